@@ -172,7 +172,7 @@ step "tiny faults of PostgreSQL" target/debug/faults \
 # What is removed is swept at once, as each scene waits for that.
 step "tiny figures of durable queues" env RETENTION_INTERVAL=100 target/debug/durable \
   --broker target/debug/queen --no-verdict \
-  --rounds 1 --duration-s 0.3 --warmup-s 0.1 --partitions 200 --wide-times 1 --stored 2000 --retained 5000
+  --rounds 1 --duration-s 0.3 --warmup-s 0.1 --partitions 200 --stored 2000 --retained 5000
 
 glommio_steps
 

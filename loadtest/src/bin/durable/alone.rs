@@ -2,16 +2,15 @@
 
 use queen_loadtest::LoadError;
 use queen_loadtest::goal::Goal;
-use queen_loadtest::load::Load;
-use queen_loadtest::report::median;
+use queen_loadtest::load::{Load, run_name};
 
 use crate::anchor;
 use crate::rows::{
-    BATCH, BULK_CLIENTS, Line, Pair, SINGLE_CLIENTS, Scene, SceneName, Size, fill_wide, take_some,
-    with_queue, with_queues,
+    BATCH, BULK_CLIENTS, Line, Pair, SINGLE_CLIENTS, Scene, SceneName, Size, Stands, fill_wide,
+    take_some, with_queue, with_queues,
 };
-use crate::stand::Stand;
-use crate::work::{Pushing, Spread, Taking, delivery, push};
+use crate::wire::{GROUP, Taking};
+use crate::work::{Pushing, Spread, Taken, delivery, push};
 
 /// Connections that push to a parked pop: enough that no push waits for another.
 const PUSHERS: usize = 4;
@@ -99,11 +98,12 @@ pub(crate) fn bulk() -> Scene {
                 let pushed = push(&size.closed(stand, BULK_CLIENTS), pushing)?;
                 let taking = Taking {
                     queue,
+                    group: GROUP,
                     batch: BATCH as u32,
                     partitions: 1,
                 };
                 let pops = pushed.finished as usize;
-                let taken = take_some(stand, size, BULK_CLIENTS, taking, pops)?;
+                let taken = take_some(stand, size, BULK_CLIENTS, taking, pops)?.per_s();
                 Ok((pushed.finished_per_s() * BATCH as f64, taken))
             })?;
             Ok(vec![
@@ -164,52 +164,59 @@ pub(crate) fn wide() -> Scene {
             Line::new("the same", "messages/s", "the goal").goal(Goal::AtLeast(1.0)),
         ],
         play: |stands, size| {
-            let stand = &stands.empty;
-            let narrow = wide_taken(stand, size, BULK_CLIENTS, 100)?;
-            let wide = wide_taken(stand, size, size.wide, 100)?;
-            let single = wide_taken(stand, size, size.wide, 1)?;
-            let pgbench = anchor::single(
-                &stands.alone,
-                WIDE_WORKERS,
-                size.load.payload_bytes,
-                size.duration,
-            )?;
-            Ok(vec![
-                Pair::new(wide, narrow),
-                Pair::new(wide, 50_000.0),
-                Pair::new(single, pgbench.tps / 2.0),
-                Pair::new(single, 5_000.0),
-            ])
+            with_queues(&stands.empty, size, 2, |queues| {
+                play_wide(stands, size, &queues[0], &queues[1])
+            })
         },
     }
 }
 
-/// Messages a second that are taken from queues that hold one for each of many partitions, each new and with so many
-/// partitions.
-fn wide_taken(
-    stand: &Stand,
+/// To drain a queue takes a moment only, so one new group after another does it, until each way of taking
+/// was measured for as long as anything else.
+fn play_wide(
+    stands: &Stands,
     size: &Size,
-    partitions: usize,
-    partitions_a_pop: u32,
-) -> Result<f64, LoadError> {
-    with_queues(stand, size, size.wide_times, |queues| {
-        let mut rates = Vec::new();
-        for queue in queues {
-            fill_wide(stand, size, queue, partitions)?;
-            let taking = Taking {
-                queue,
-                batch: BATCH as u32,
-                partitions: partitions_a_pop,
-            };
-            let each = BATCH.min(size.wide / partitions * partitions_a_pop as usize);
-            rates.push(take_some(
-                stand,
-                size,
-                WIDE_WORKERS,
-                taking,
-                size.wide / each,
-            )?);
+    narrow_queue: &str,
+    wide_queue: &str,
+) -> Result<Vec<Pair>, LoadError> {
+    let stand = &stands.empty;
+    fill_wide(stand, size, narrow_queue, BULK_CLIENTS)?;
+    fill_wide(stand, size, wide_queue, size.wide)?;
+    let drain = |queue, partitions: u32| {
+        let taking = Taking {
+            queue,
+            group: &run_name(),
+            batch: BATCH as u32,
+            partitions,
+        };
+        take_some(
+            stand,
+            size,
+            WIDE_WORKERS,
+            taking,
+            size.wide / partitions as usize,
+        )
+    };
+    let [mut narrow, mut wide, mut single] = [Taken::default(); 3];
+    let pgbench = anchor::single(
+        &stands.alone,
+        WIDE_WORKERS,
+        size.load.payload_bytes,
+        size.duration,
+    )?;
+    while single.elapsed < size.duration {
+        single.add(drain(wide_queue, 1)?);
+    }
+    while wide.elapsed < size.duration {
+        wide.add(drain(wide_queue, BATCH as u32)?);
+        while narrow.elapsed < wide.elapsed {
+            narrow.add(drain(narrow_queue, BATCH as u32)?);
         }
-        Ok(median(rates))
-    })
+    }
+    Ok(vec![
+        Pair::new(wide.per_s(), narrow.per_s()),
+        Pair::new(wide.per_s(), 50_000.0),
+        Pair::new(single.per_s(), pgbench.tps / 2.0),
+        Pair::new(single.per_s(), 5_000.0),
+    ])
 }

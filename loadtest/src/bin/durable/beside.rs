@@ -16,8 +16,8 @@ use crate::rows::{
     with_queue,
 };
 use crate::stand::{Stand, of_database};
-use crate::wire;
-use crate::work::{Pushing, Spread, Taking, push};
+use crate::wire::{self, GROUP, Taking};
+use crate::work::{Pushing, Spread, push};
 
 /// The queue of the filled stand.
 const STORED_QUEUE: &str = "stored";
@@ -122,6 +122,7 @@ fn work(stand: &Stand, size: &Size, queue: &str) -> Result<[f64; 3], LoadError> 
     let bulk = push(&size.closed(stand, BULK_CLIENTS), pushing(queue, BATCH))?;
     let taking = Taking {
         queue,
+        group: GROUP,
         batch: BATCH as u32,
         partitions: 1,
     };
@@ -129,7 +130,7 @@ fn work(stand: &Stand, size: &Size, queue: &str) -> Result<[f64; 3], LoadError> 
     Ok([
         single.finished_per_s(),
         bulk.finished_per_s() * BATCH as f64,
-        take_some(stand, size, BULK_CLIENTS, taking, pops)?,
+        take_some(stand, size, BULK_CLIENTS, taking, pops)?.per_s(),
     ])
 }
 

@@ -61,9 +61,6 @@ struct Cli {
     /// Partitions of a queue that has many, at least 100.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(100..))]
     partitions: u32,
-    /// How often many partitions are filled and taken from in a round, as that takes a moment only.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
-    wide_times: u32,
     /// Judge no ratio: for runs that are too short for that.
     #[arg(long)]
     no_verdict: bool,
@@ -134,7 +131,6 @@ fn size(cli: &Cli, interrupt: Interrupt) -> Result<Size, LoadError> {
         stored: cli.stored,
         retained: cli.retained,
         wide: cli.partitions as usize,
-        wide_times: cli.wide_times as usize,
     })
 }
 

@@ -12,8 +12,8 @@ use queen_loadtest::{LoadError, control};
 
 use crate::anchor;
 use crate::stand::{Alone, Plan, Stand};
-use crate::wire;
-use crate::work::{Pushing, Spread, Taking, push, take};
+use crate::wire::{self, Taking};
+use crate::work::{Pushing, Spread, Taken, push, take};
 use crate::{alone, beside};
 
 /// Clients that push one message at a time, and sessions of `pgbench`.
@@ -53,8 +53,6 @@ pub(crate) struct Size {
     pub(crate) retained: u64,
     /// Partitions of a queue that has many.
     pub(crate) wide: usize,
-    /// How often many partitions are filled and taken from in one round.
-    pub(crate) wide_times: usize,
 }
 
 /// A line of the table.
@@ -201,14 +199,14 @@ pub(crate) fn fill_wide(
     push(&load, pushing).map(drop)
 }
 
-/// Takes by so many pops, for which there is enough; messages a second.
+/// Takes by so many pops, for which there is enough.
 pub(crate) fn take_some(
     stand: &Stand,
     size: &Size,
     workers: usize,
     taking: Taking<'_>,
     pops: usize,
-) -> Result<f64, LoadError> {
+) -> Result<Taken, LoadError> {
     let load = Load {
         extent: Extent::Units((pops as f64 * TAKEN) as u64),
         warmup: Duration::ZERO,

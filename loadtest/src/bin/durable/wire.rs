@@ -5,8 +5,8 @@ use std::io::Write;
 use memchr::memmem;
 use queen_loadtest::wire::{stamped_payload, text_members};
 
-/// The group of all consumers.
-const GROUP: &str = "workers";
+/// The group of consumers where there is one only.
+pub(crate) const GROUP: &str = "workers";
 
 /// Digits of a transaction id; numbers as `u64` fit.
 const ID_DIGITS: usize = 20;
@@ -82,12 +82,27 @@ pub(crate) fn delete(queue: &str) -> Vec<u8> {
     format!("DELETE /api/v1/resources/queues/{queue} HTTP/1.1\r\n{FIELDS}\r\n").into_bytes()
 }
 
-/// A pop of the one group; `wait_ms`: how long it waits for a message.
-pub(crate) fn pop(queue: &str, batch: u32, partitions: u32, wait_ms: Option<u64>) -> Vec<u8> {
+/// A pop of as many messages from as many partitions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Taking<'a> {
+    pub(crate) queue: &'a str,
+    pub(crate) group: &'a str,
+    pub(crate) batch: u32,
+    pub(crate) partitions: u32,
+}
+
+/// A pop; `wait_ms`: how long it waits for a message.
+pub(crate) fn pop(taking: Taking<'_>, wait_ms: Option<u64>) -> Vec<u8> {
+    let Taking {
+        queue,
+        group,
+        batch,
+        partitions,
+    } = taking;
     let wait = wait_ms.map(|wait_ms| format!("&wait=true&timeout={wait_ms}"));
     let wait = wait.unwrap_or_default();
     format!(
-        "GET /api/v1/pop/queue/{queue}?consumerGroup={GROUP}&subscriptionMode=all&batch={batch}\
+        "GET /api/v1/pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all&batch={batch}\
          &partitions={partitions}{wait} HTTP/1.1\r\n{FIELDS}\r\n"
     )
     .into_bytes()
@@ -96,16 +111,15 @@ pub(crate) fn pop(queue: &str, batch: u32, partitions: u32, wait_ms: Option<u64>
 /// Appends an ack of every message in the answer to a pop to `out`, as the clients send it; returns
 /// how many there are.
 pub(crate) fn ack_all(popped: &[u8], out: &mut Vec<u8>) -> usize {
-    let lease = text_members(popped, br#""leaseId":""#)
-        .next()
-        .unwrap_or_default();
+    let first = |key| text_members(popped, key).next().unwrap_or_default();
+    let (lease, group) = (first(br#""leaseId":""#), first(br#""consumerGroup":""#));
     let ids = text_members(popped, br#""transactionId":""#);
     // The first one is that of the whole answer.
     let partitions = text_members(popped, br#""partitionId":""#).skip(1);
     let mut body = Vec::with_capacity(popped.len());
     append(
         &mut body,
-        format_args!(r#"{{"consumerGroup":"{GROUP}","acknowledgments":["#),
+        format_args!(r#"{{"consumerGroup":"{group}","acknowledgments":["#),
     );
     let mut count = 0;
     for (id, partition) in ids.zip(partitions) {

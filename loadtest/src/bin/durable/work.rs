@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use queen_loadtest::LoadError;
 use queen_loadtest::load::Load;
@@ -12,7 +12,7 @@ use queen_loadtest::report::{Report, median};
 use queen_loadtest::response::Response;
 use queen_loadtest::run::{Slot, Step, Workload, run};
 
-use crate::wire::{self, PushText};
+use crate::wire::{self, GROUP, PushText, Taking};
 
 /// Pops that find nothing, one after the other, after which the queue is taken to be empty.
 const EMPTY_MAX: u32 = 10_000;
@@ -93,18 +93,28 @@ impl Workload for Pushes {
     }
 }
 
-/// A pop of as many messages from as many partitions.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Taking<'a> {
-    pub(crate) queue: &'a str,
-    pub(crate) batch: u32,
-    pub(crate) partitions: u32,
+/// What was popped and acked, and how long that took.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Taken {
+    messages: u64,
+    pub(crate) elapsed: Duration,
 }
 
-/// Pops, each with an ack of all that it brought; a unit of work is both. Messages a second.
-pub(crate) fn take(load: &Load, taking: Taking<'_>) -> Result<f64, LoadError> {
+impl Taken {
+    pub(crate) fn add(&mut self, more: Taken) {
+        self.messages += more.messages;
+        self.elapsed += more.elapsed;
+    }
+
+    pub(crate) fn per_s(self) -> f64 {
+        self.messages as f64 / self.elapsed.as_secs_f64()
+    }
+}
+
+/// Pops, each with an ack of all that it brought; a unit of work is both.
+pub(crate) fn take(load: &Load, taking: Taking<'_>) -> Result<Taken, LoadError> {
     let mut takes = Takes {
-        pop: wire::pop(taking.queue, taking.batch, taking.partitions, None),
+        pop: wire::pop(taking, None),
         owed: vec![None; load.connections],
         empty: 0,
         taken: 0,
@@ -115,7 +125,10 @@ pub(crate) fn take(load: &Load, taking: Taking<'_>) -> Result<f64, LoadError> {
         "what is taken before was to be measured"
     );
     let report = run(load, &mut takes)?.clean()?;
-    Ok(takes.taken as f64 / report.elapsed.as_secs_f64())
+    Ok(Taken {
+        messages: takes.taken,
+        elapsed: report.elapsed,
+    })
 }
 
 struct Takes {
@@ -163,9 +176,15 @@ const CONSUMERS: usize = 8;
 /// Pushes of one message at the rate of the load while pops wait, each of which acks what it gets and
 /// waits for the next. The median time in microseconds from the sending of a push to the answer of the pop.
 pub(crate) fn delivery(load: &Load, queue: &str) -> Result<f64, LoadError> {
+    let taking = Taking {
+        queue,
+        group: GROUP,
+        batch: 1,
+        partitions: 1,
+    };
     let mut deliveries = Deliveries {
         push: PushText::new(queue, load.payload_bytes, 1),
-        pop: wire::pop(queue, 1, 1, Some(PARK_MS)),
+        pop: wire::pop(taking, Some(PARK_MS)),
         is_ack_owed: [false; CONSUMERS],
         sent: HashMap::new(),
         warmup_ns: nanoseconds(load.warmup),

@@ -14,7 +14,7 @@ struct Migration {
     sql: &'static str,
 }
 
-const MIGRATIONS: [Migration; 12] = [
+const MIGRATIONS: [Migration; 13] = [
     Migration {
         name: "ephemeral",
         sql: include_str!("sql/0001_ephemeral.sql"),
@@ -62,6 +62,10 @@ const MIGRATIONS: [Migration; 12] = [
     Migration {
         name: "epoch",
         sql: include_str!("sql/0012_epoch.sql"),
+    },
+    Migration {
+        name: "flow",
+        sql: include_str!("sql/0013_flow.sql"),
     },
 ];
 

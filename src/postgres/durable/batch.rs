@@ -1,9 +1,9 @@
 //! Stores a batch: one call of a function, one round trip.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
 use std::sync::Arc;
 
+use hashbrown::HashSet;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Statement};
@@ -24,10 +24,8 @@ const STALE: &str = "QN001";
 /// Which function stores a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
-    /// Messages for partitions that are there, and nothing else.
-    Appends,
-    /// Places of groups, and nothing else.
-    Moves,
+    /// Messages for partitions that are there and places of groups, and nothing else.
+    Flow,
     /// Anything.
     Any,
 }
@@ -39,18 +37,12 @@ impl Form {
             || !batch.dead_letters.is_empty()
             || !batch.replayed_letters.is_empty()
             || batch.spooled.is_some();
-        let appends = !batch.tails.is_empty() || !batch.segments.is_empty();
-        match (has_more, appends, !batch.cursors.is_empty()) {
-            (false, true, false) => Form::Appends,
-            (false, false, true) => Form::Moves,
-            _ => Form::Any,
-        }
+        if has_more { Form::Any } else { Form::Flow }
     }
 
     fn statement(self, statements: &Statements) -> &Statement {
         match self {
-            Form::Appends => &statements.commit_appends,
-            Form::Moves => &statements.commit_moves,
+            Form::Flow => &statements.commit_flow,
             Form::Any => &statements.commit_batch,
         }
     }
@@ -112,9 +104,7 @@ impl Session {
         let Some(number) = stored else {
             return Ok(Committed::Stale);
         };
-        if form != Form::Moves {
-            self.epoch.note(number, batch);
-        }
+        self.epoch.note(number, batch);
         Ok(Committed::Stored)
     }
 }
@@ -172,12 +162,19 @@ fn assert_fenced(batch: &Batch) {
 }
 
 /// The parameters of the function, in its order.
-struct Columns<'a>(Vec<Box<dyn ToSql + Sync + 'a>>);
+struct Columns<'a> {
+    form: Form,
+    values: Vec<Box<dyn ToSql + Sync + 'a>>,
+}
 
 impl<'a> Columns<'a> {
     fn push<R, V: ToSql + Sync + 'a>(&mut self, rows: &'a [R], value: impl Fn(&'a R) -> V) {
-        let column: Vec<V> = rows.iter().map(value).collect();
-        self.0.push(Box::new(column));
+        self.push_array(rows.iter().map(value).collect());
+    }
+
+    fn push_array<V: ToSql + Sync + 'a>(&mut self, column: Vec<V>) {
+        let is_sent = self.form == Form::Any || !column.is_empty();
+        self.values.push(Box::new(is_sent.then_some(column)));
     }
 }
 
@@ -186,7 +183,10 @@ fn columns_of<'a>(
     form: Form,
     tails: &'a Tails,
 ) -> Vec<Box<dyn ToSql + Sync + 'a>> {
-    let mut columns = Columns(Vec::new());
+    let mut columns = Columns {
+        form,
+        values: Vec::new(),
+    };
     if form == Form::Any {
         push_queues(&mut columns, &batch.queues);
         columns.push(&batch.partitions, |row| row.id);
@@ -194,12 +194,8 @@ fn columns_of<'a>(
         columns.push(&batch.partitions, |row| &*row.name);
         columns.push(&batch.partitions, |row| row.created_us);
     }
-    if form != Form::Moves {
-        push_appends(&mut columns, tails, &batch.segments);
-    }
-    if form != Form::Appends {
-        push_cursors(&mut columns, &batch.cursors);
-    }
+    push_appends(&mut columns, tails, &batch.segments);
+    push_cursors(&mut columns, &batch.cursors);
     if form == Form::Any {
         push_dead_letters(&mut columns, &batch.dead_letters);
         columns.push(&batch.replayed_letters, |id| *id);
@@ -208,7 +204,7 @@ fn columns_of<'a>(
         columns.push(steps, |step| step.from);
         columns.push(steps, |step| step.to);
     }
-    columns.0
+    columns.values
 }
 
 fn push_queues<'a>(columns: &mut Columns<'a>, rows: &'a [QueueRow]) {
@@ -229,8 +225,8 @@ pub(super) fn options_text(row: &QueueRow) -> String {
 fn push_appends<'a>(columns: &mut Columns<'a>, tails: &'a Tails, rows: &'a [NewSegment]) {
     columns.push(&tails.unknown_first, |tail| tail.partition_id);
     columns.push(&tails.unknown_first, |tail| tail.next_offset);
-    columns.0.push(Box::new(tails.unknown_count));
-    columns.0.push(Box::new(tails.epoch));
+    columns.values.push(Box::new(tails.unknown_count));
+    columns.values.push(Box::new(tails.epoch));
     columns.push(rows, |row| row.partition_id);
     columns.push(rows, |row| row.base_offset);
     columns.push(rows, |row| row.created_us);
@@ -243,7 +239,7 @@ fn push_cursors<'a>(columns: &mut Columns<'a>, rows: &'a [CursorWrite]) {
     let mut groups: Vec<i64> = rows.iter().map(|row| row.group_id).collect();
     groups.sort_unstable();
     groups.dedup();
-    columns.0.push(Box::new(groups));
+    columns.push_array(groups);
     columns.push(rows, |row| row.group_id);
     columns.push(rows, |row| row.partition_id);
     columns.push(rows, |row| row.version);

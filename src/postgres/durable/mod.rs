@@ -1,6 +1,6 @@
 //! The durable class as rows: what a broker loads of it, and the statements that store what was judged.
 //! How the rows lie, why, and what keeps several brokers apart stands in `sql/0003_durable.sql`, how a
-//! batch is stored in `sql/0011_commit.sql` and `sql/0012_epoch.sql`; the statements are in
+//! batch is stored in `sql/0011_commit.sql` to `sql/0013_flow.sql`; the statements are in
 //! `sql/durable/`.
 //!
 //! In reading order: `rows`, `load`, `marks`, `epoch`, `batch`, `groups`, `read`, `queues`, `retention`, `admin`,
@@ -55,8 +55,7 @@ pub(super) struct Statements {
     insert_group: Statement,
     place_group: Statement,
     commit_batch: Statement,
-    commit_appends: Statement,
-    commit_moves: Statement,
+    commit_flow: Statement,
     read_segments: Statement,
     read_hashes: Statement,
     save_queue: Statement,
@@ -107,8 +106,7 @@ impl Statements {
             insert_group: prepare!(client, "insert_group"),
             place_group: prepare!(client, "place_group"),
             commit_batch: prepare!(client, "commit_batch"),
-            commit_appends: prepare!(client, "commit_appends"),
-            commit_moves: prepare!(client, "commit_moves"),
+            commit_flow: prepare!(client, "commit_flow"),
             read_segments: prepare!(client, "read_segments"),
             read_hashes: prepare!(client, "read_hashes"),
             save_queue: prepare!(client, "save_queue"),
@@ -147,6 +145,7 @@ mod tests {
             (include_str!("../sql/0008_idle.sql"), 1),
             (include_str!("../sql/0011_commit.sql"), 1),
             (include_str!("../sql/0012_epoch.sql"), 2),
+            (include_str!("../sql/0013_flow.sql"), 1),
         ] {
             assert_eq!(schema.matches("advisory_xact_lock").count(), times);
             assert_eq!(schema.matches(&taken).count(), times, "{taken}");

@@ -20,6 +20,8 @@ SELECT set_config('client_min_messages', 'warning', false),
        set_config('plan_cache_mode', 'force_generic_plan', false),
        set_config('enable_seqscan', 'off', false),
        set_config('enable_bitmapscan', 'off', false),
+       -- No key is looked up twice in a batch: a cache of look-ups (from version 14 on) is made in vain.
+       (SELECT count(set_config(name, 'off', false)) FROM pg_settings WHERE name = 'enable_memoize'),
        -- Not weaker than the server's own disk; a stronger setting is kept.
        set_config(
          'synchronous_commit',

@@ -20,7 +20,7 @@ fn open_at_once(database: &Database, count: usize) {
 }
 
 /// The migrations, in order.
-const ALL: &str = "1 ephemeral, 2 broker, 3 durable, 4 administration, 5 followers, 6 outage, 7 retention, 8 idle, 9 commit, 10 sweep, 11 commit in parts, 12 epoch";
+const ALL: &str = "1 ephemeral, 2 broker, 3 durable, 4 administration, 5 followers, 6 outage, 7 retention, 8 idle, 9 commit, 10 sweep, 11 commit in parts, 12 epoch, 13 flow";
 
 fn applied(database: &Database) -> String {
     database.value(
@@ -75,7 +75,7 @@ fn functions_that_an_earlier_broker_has_made_are_replaced() {
          END $$;
          DELETE FROM queen.migration WHERE number > 8;
          DROP FUNCTION queen.end_epoch CASCADE;
-         DROP FUNCTION queen.epoch_for_tails, queen.commit_appends;
+         DROP FUNCTION queen.epoch_for_tails, queen.commit_appends, queen.commit_flow;
          DROP TABLE queen.durable_epoch",
     );
     drop(database.open());
@@ -89,13 +89,13 @@ fn functions_that_an_earlier_broker_has_made_are_replaced() {
 fn a_newer_schema_is_refused_with_both_numbers() {
     let database = Server::shared().database();
     drop(database.open());
-    database.run("INSERT INTO queen.migration (number, name) VALUES (13, 'of the future')");
+    database.run("INSERT INTO queen.migration (number, name) VALUES (99, 'of the future')");
     let reason = refused(database.try_open());
     assert!(
-        reason.contains("version 13") && reason.contains("up to 12"),
+        reason.contains("version 99") && reason.contains("up to 13"),
         "{reason}"
     );
-    database.run("DELETE FROM queen.migration WHERE number = 13");
+    database.run("DELETE FROM queen.migration WHERE number = 99");
     drop(database.open());
 }
 

@@ -117,7 +117,7 @@ fn work(session: &mut Session, ids: &[i64], group: i64, with_rows: bool) {
             .collect(),
         ..Batch::default()
     };
-    // The two forms that most batches have are stored by functions of their own.
+    // What most batches have is stored by a function of its own.
     for batch in [batch, appends, moves] {
         let committed = session.commit_batch(&batch).expect("stored");
         assert_eq!(committed, Committed::Stored);
@@ -167,7 +167,8 @@ fn check(database: &Database, seen: &mut usize, when: &str) {
         .iter()
         .filter(|plan| plan.contains("Insert on queen.durable_segment"));
     for plan in inserts {
-        assert!(plan.contains("unnest($"), "{when}: not generic: {plan}");
+        let has_parameters = plan.contains("unnest($") || plan.contains("cardinality($");
+        assert!(has_parameters, "{when}: not generic: {plan}");
     }
     let faults: Vec<String> = new.iter().filter_map(|plan| fault(plan)).collect();
     assert!(faults.is_empty(), "{when}: {}", faults.join("\n"));

@@ -359,6 +359,13 @@ pub const ENGINE_JOBS_MAX: usize = 1_024;
 /// Up to so many messages that wait are stored in one transaction; of more, about half of what keeps coming.
 pub const ENGINE_TURN_MESSAGES: usize = 32;
 
+/// Microseconds that a small batch waits at most for those who were answered by the last one, however long
+/// that took: who is further away is not waited for.
+pub const ENGINE_COMPANY_US: u64 = 1_000;
+
+/// Batches that do not wait where they have not come again and again: fewer than one in a hundred is late then.
+pub const ENGINE_COMPANY_PAUSE_TURNS: u32 = 256;
+
 /// Milliseconds that a job waits while the engine waits for PostgreSQL; then it is refused.
 pub const ENGINE_PATIENCE_MS: u64 = 1_500;
 

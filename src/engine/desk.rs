@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, select};
 
 use super::outage::{Late, Outage};
+use super::turns::Turns;
 use super::{Shards, StopOrder};
-use crate::limits::{
-    ENGINE_BEGIN_MS, ENGINE_FLUSH_MS, ENGINE_JOBS_MAX, ENGINE_PATIENCE_MS, ENGINE_TURN_MESSAGES,
-};
+use crate::limits::{ENGINE_BEGIN_MS, ENGINE_FLUSH_MS, ENGINE_JOBS_MAX, ENGINE_PATIENCE_MS};
 use crate::model::{Change, ClientRef, Job, Refusal, Reply, durable};
 
 /// Jobs that wait, and who is told what became of them.
@@ -42,51 +41,6 @@ pub(super) struct Waiting {
     pub(super) job: Job,
     /// Whether it was on its way to the database when a session broke.
     pub(super) tried: bool,
-}
-
-impl Waiting {
-    /// Messages of a request of the durable class; `None`: it is none.
-    fn messages(&self) -> Option<usize> {
-        match &self.job.change {
-            Change::Durable(command) => Some(command.messages()),
-            Change::Declare(_) | Change::Remove(_) | Change::Switch { .. } => None,
-        }
-    }
-}
-
-/// How much of the durable class is stored at once: about half of the work that keeps coming, unless that is
-/// little.
-///
-/// Whoever is answered comes back by way of the other cores. Were all answered at once, those would have
-/// nothing to do while a batch is stored, and PostgreSQL nothing while they are at work; and clients that
-/// were answered together come back together. Without this, single pushes by 64 clients took up to twice as
-/// long.
-#[derive(Debug, Default)]
-struct Turns {
-    /// Messages of the last one.
-    last: usize,
-}
-
-impl Turns {
-    /// Takes those whose turn it is, in their order. What is not of the durable class does not wait for it.
-    fn take(&mut self, waiting: &mut VecDeque<Waiting>) -> Vec<Waiting> {
-        let all: usize = waiting.iter().filter_map(Waiting::messages).sum();
-        let share = (self.last + all).div_ceil(2).max(ENGINE_TURN_MESSAGES);
-        let mut taken = 0;
-        let is_next = |waiting: &Waiting| match waiting.messages() {
-            Some(_) if taken >= share => false,
-            messages => {
-                taken += messages.unwrap_or(0);
-                true
-            }
-        };
-        let (turn, later): (Vec<Waiting>, Vec<Waiting>) = waiting.drain(..).partition(is_next);
-        *waiting = later.into();
-        if taken > 0 {
-            self.last = taken;
-        }
-        turn
-    }
 }
 
 /// What ended a wait.
@@ -131,7 +85,33 @@ impl<S: Shards> Desk<S> {
             }
         }
         self.take_in();
+        self.wait_for_company();
         Arrival::Due
+    }
+
+    fn wait_for_company(&mut self) {
+        let Some(company) = self.turns.company(&self.waiting, Instant::now()) else {
+            return;
+        };
+        while self.waiting.len() < company.requests
+            && let Ok(job) = self.inbox.recv_deadline(company.until)
+        {
+            self.put(job);
+        }
+        self.turns.note_wait(self.waiting.len() >= company.requests);
+    }
+
+    /// Answers a request of the durable class.
+    pub(super) fn answer(&mut self, client: ClientRef, reply: durable::Reply) {
+        self.turns
+            .note_answer(&reply, self.waiting.len() + self.inbox.len());
+        self.shards.answer(client, Reply::Durable(Box::new(reply)));
+    }
+
+    /// Lets the answers of a turn go: they do not wait for what the engine does next.
+    pub(super) fn end_turn(&mut self, began: Instant) {
+        self.turns.end(began, Instant::now());
+        self.flush();
     }
 
     /// When frames that wait for room have to be looked at again, at most `deadline`.
@@ -277,86 +257,5 @@ impl<S: Shards> Desk<S> {
     pub(super) fn flush(&mut self) {
         self.spool_gathered();
         self.is_flushed = !self.shards.flush();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::durable::{Ack, Command, Verdict};
-    use crate::model::{QueueName, TenantId};
-
-    fn waiting(change: Change) -> Waiting {
-        let job = Job {
-            client: ClientRef::NOBODY,
-            tenant: TenantId::from_u128(1),
-            change,
-            since: Instant::now(),
-        };
-        Waiting { job, tried: false }
-    }
-
-    /// So many requests of as many messages each.
-    fn requests(count: usize, messages: usize) -> impl Iterator<Item = Waiting> {
-        let ack = Ack {
-            partition_id: None,
-            transaction_id: "".into(),
-            verdict: Verdict::Completed,
-            group: "".into(),
-            lease_id: None,
-            error: None,
-        };
-        let request = move |_| {
-            let acks = Command::Ack(vec![ack.clone(); messages]);
-            waiting(Change::Durable(Box::new(acks)))
-        };
-        (0..count).map(request)
-    }
-
-    #[test]
-    fn clients_that_come_together_are_soon_served_in_two_halves() {
-        let mut turns = Turns::default();
-        // One is there a moment before the others; whoever is answered is back before the next turn ends.
-        let (mut desk, mut away) = (VecDeque::from_iter(requests(1, 1)), 63);
-        let mut sizes = Vec::new();
-        for _ in 0..8 {
-            let served = turns.take(&mut desk).len();
-            desk.extend(requests(away, 1));
-            away = served;
-            sizes.push(served);
-        }
-        assert_eq!(sizes, [1, 32, 32, 32, 32, 32, 32, 32]);
-    }
-
-    #[test]
-    fn little_work_is_done_at_once_and_much_in_few_turns() {
-        for (count, messages, sizes) in [
-            (32, 1, &[32, 0][..]),
-            (8, 100, &[4, 4, 0]),
-            (1_000, 1, &[500, 500, 0]),
-            (2, 1_000, &[1, 1, 0]),
-        ] {
-            let mut turns = Turns::default();
-            let mut desk = VecDeque::from_iter(requests(count, messages));
-            let served = sizes.iter().map(|_| turns.take(&mut desk).len());
-            assert_eq!(served.collect::<Vec<usize>>(), sizes);
-        }
-    }
-
-    #[test]
-    fn declarations_do_not_wait_for_the_durable_class() {
-        let mut turns = Turns::default();
-        let mut desk = VecDeque::from_iter(requests(100, 1));
-        for name in ["first", "second"] {
-            let name = QueueName::new(name).expect("a name").into_owned();
-            desk.push_back(waiting(Change::Remove(name)));
-        }
-        let turn = turns.take(&mut desk);
-        assert_eq!((turn.len(), desk.len()), (52, 50));
-        let names = turn.iter().filter_map(|waiting| match &waiting.job.change {
-            Change::Remove(name) => Some(name.as_str()),
-            _ => None,
-        });
-        assert_eq!(names.collect::<Vec<&str>>(), ["first", "second"]);
     }
 }

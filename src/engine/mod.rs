@@ -2,8 +2,8 @@
 //! the process. Lives on a core of its own. Knows no sockets, no HTTP and no rings; what it tells
 //! the shard cores it tells through [`Shards`].
 //!
-//! In reading order: `desk` is where jobs wait, `connect` gets hold of a server, `store` runs what
-//! has gathered as one transaction, `follow` takes over what other brokers have changed, `status`
+//! In reading order: `desk` is where jobs wait, `turns` says which go together, `connect` gets hold of a
+//! server, `store` runs what has gathered as one transaction, `follow` takes over what other brokers have changed, `status`
 //! is what everybody may know, `stop` the order to end. `durable` is the durable class, `outage` and
 //! `spool` take its pushes while no server answers, `seal` encrypts payloads. `reader` answers questions
 //! and removes what is old.
@@ -21,6 +21,7 @@ mod spool;
 mod status;
 mod stop;
 mod store;
+mod turns;
 mod whereabouts;
 
 use std::sync::Arc;

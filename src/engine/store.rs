@@ -26,6 +26,7 @@ impl<S: Shards> Engine<S> {
             self.desk.tend();
             return;
         }
+        let began = Instant::now();
         let (mut batch, mut durable) = (Vec::new(), Vec::new());
         for waiting in self.desk.take_turn() {
             match waiting.job.change {
@@ -40,6 +41,7 @@ impl<S: Shards> Engine<S> {
         }
         self.store(batch);
         self.serve_durable(durable);
+        self.desk.end_turn(began);
     }
 
     /// Stores changes as one transaction; each gets its own answer. Whoever has come meanwhile is not

@@ -177,11 +177,13 @@ impl<S: Shards> Engine<S> {
     }
 
     fn answer_durable(&mut self, client: ClientRef, answer: Answered) {
-        let reply = match answer {
-            Ok(reply) => crate::model::Reply::Durable(Box::new(reply)),
-            Err(refusal) => crate::model::Reply::Refused(refusal),
-        };
-        self.desk.shards.answer(client, reply);
+        match answer {
+            Ok(reply) => self.desk.answer(client, reply),
+            Err(refusal) => {
+                let reply = crate::model::Reply::Refused(refusal);
+                self.desk.shards.answer(client, reply);
+            }
+        }
     }
 
     fn refuse_durable(&mut self, client: ClientRef, reason: &str, uncertain: bool) {

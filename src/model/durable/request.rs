@@ -6,7 +6,6 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::{Administer, OptionChanges};
-use crate::limits::ENGINE_TURN_MESSAGES;
 use crate::model::ClientRef;
 
 /// One request of the durable class.
@@ -46,18 +45,6 @@ pub enum Command {
 }
 
 impl Command {
-    /// About how many messages it moves, which says what it costs to serve it. A pop may ask for far more than
-    /// is there.
-    pub fn messages(&self) -> usize {
-        match self {
-            Command::Push(items) => items.len(),
-            Command::Pop(pop) => (pop.batch as usize).min(ENGINE_TURN_MESSAGES),
-            Command::Ack(acks) => acks.len(),
-            Command::Step(step) => step.operations.len(),
-            _ => 1,
-        }
-    }
-
     /// Whether it puts messages into partitions.
     pub fn pushes(&self) -> bool {
         let is_push = |operation: &StepOperation| matches!(operation, StepOperation::Push(_));

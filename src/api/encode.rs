@@ -6,6 +6,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::JSON;
 use super::status::put_refusal;
+use super::system::{put_maintenance, put_switched};
 use super::write_json::{
     put, put_escaped, put_flag, put_hex, put_member, put_number, put_text, put_thousandths,
 };
@@ -141,13 +142,8 @@ fn put_reply(echo: Echo<'_>, reply: &Reply, shape: Shape, out: &mut BytesMut) {
         (Reply::Depth(depth), Echo::Depth { queue, group }) => {
             write_answer(200, shape, out, |out| put_depth(out, queue, group, depth));
         }
-        (Reply::Switched { enabled, mirrored }, _) => write_answer(200, shape, out, |out| {
-            put(out, "{\"ephemeralEnabled\":");
-            put_flag(out, *enabled);
-            put(out, ",\"mirrored\":");
-            put_flag(out, *mirrored);
-            put(out, "}");
-        }),
+        (Reply::Switched { enabled, mirrored }, _) => put_switched(*enabled, *mirrored, shape, out),
+        (Reply::Maintenance(state), _) => put_maintenance(state, shape, out),
         (Reply::Exchanged(exchanged), _) => match shape {
             Shape::Response(style) => encode_exchanged(exchanged, style, out),
             Shape::Leg => panic!("an exchange is no leg of another one"),

@@ -6,6 +6,7 @@ mod durable;
 mod reads;
 
 use crate::http::Method;
+use crate::model::Switch;
 
 pub use admin::{AdminRoute, MessagePath};
 pub use durable::DurableRoute;
@@ -33,11 +34,11 @@ pub enum Route<'a> {
     Queues,
     /// `/api/v1/ephemeral/queues/:queue/depth`
     Depth(&'a [u8]),
-    /// `/api/v1/system/ephemeral`
-    PauseSwitch,
+    /// `/api/v1/system/ephemeral`, `/api/v1/system/maintenance`, `/api/v1/system/maintenance/pop`
+    PauseSwitch(Switch),
     /// A route of the durable class.
     Durable(DurableRoute<'a>),
-    /// `/health`
+    /// `/health`, `/status`
     Health,
     /// `/metrics`
     Metrics,
@@ -54,8 +55,10 @@ const EPHEMERAL: &[u8] = b"/api/v1/ephemeral/";
 pub fn find_route(path: &[u8]) -> Option<Route<'_>> {
     let Some(verb) = path.strip_prefix(EPHEMERAL) else {
         return match path {
-            b"/api/v1/system/ephemeral" => Some(Route::PauseSwitch),
-            b"/health" => Some(Route::Health),
+            b"/api/v1/system/ephemeral" => Some(Route::PauseSwitch(Switch::Ephemeral)),
+            b"/api/v1/system/maintenance" => Some(Route::PauseSwitch(Switch::Push)),
+            b"/api/v1/system/maintenance/pop" => Some(Route::PauseSwitch(Switch::Pop)),
+            b"/health" | b"/status" => Some(Route::Health),
             b"/metrics" => Some(Route::Metrics),
             b"/metrics/prometheus" => Some(Route::Prometheus),
             _ => durable::find(path).map(Route::Durable),
@@ -95,7 +98,7 @@ impl Route<'_> {
             // HEAD would take messages that nobody sees.
             Route::Pop => "GET, OPTIONS",
             Route::Queue(_) => "DELETE, OPTIONS",
-            Route::PauseSwitch => "GET, HEAD, POST, OPTIONS",
+            Route::PauseSwitch(_) => "GET, HEAD, POST, OPTIONS",
             Route::Durable(route) => route.allow(),
             Route::Queues
             | Route::Depth(_)
@@ -113,7 +116,7 @@ impl Route<'_> {
             }
             Route::Pop => method == Method::Get,
             Route::Queue(_) => method == Method::Delete,
-            Route::PauseSwitch => matches!(method, Method::Get | Method::Head | Method::Post),
+            Route::PauseSwitch(_) => matches!(method, Method::Get | Method::Head | Method::Post),
             Route::Durable(route) => route.takes(method),
             Route::Queues
             | Route::Depth(_)
@@ -148,7 +151,10 @@ mod tests {
                 "/api/v1/ephemeral/queues/depth/depth",
                 Route::Depth(b"depth"),
             ),
-            ("/api/v1/system/ephemeral", Route::PauseSwitch),
+            (
+                "/api/v1/system/ephemeral",
+                Route::PauseSwitch(Switch::Ephemeral),
+            ),
             ("/health", Route::Health),
             ("/metrics", Route::Metrics),
             ("/metrics/prometheus", Route::Prometheus),
@@ -209,7 +215,7 @@ mod tests {
             Route::Queue(b"a"),
             Route::Queues,
             Route::Depth(b"a"),
-            Route::PauseSwitch,
+            Route::PauseSwitch(Switch::Pop),
             Route::Health,
         ] {
             let allow: Vec<&str> = route.allow().split(", ").collect();

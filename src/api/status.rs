@@ -314,6 +314,10 @@ fn refusal_answer(refusal: &Refusal) -> ErrorAnswer<'_> {
             ErrorAnswer::new(500, unopened_code(*why), text)
         }
         Refusal::Overloaded { text } => ErrorAnswer::new(429, "overloaded", *text).retry_after(1),
+        Refusal::PopsPaused => {
+            let text = "durable pops are paused by the operator; retry later";
+            ErrorAnswer::new(503, "pop_maintenance", text).retry_after(1)
+        }
         Refusal::Paused => {
             let text = "ephemeral queues are paused by the operator; retry later";
             ErrorAnswer::new(503, "ephemeral_disabled", text).retry_after(1)

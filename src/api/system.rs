@@ -5,6 +5,7 @@ use bytes::BytesMut;
 use super::encode::{Shape, write_answer};
 use super::write_json::{put, put_flag, put_member, put_number, put_text, put_thousandths};
 use crate::http::{ResponseHead, ResponseStyle, write_response};
+use crate::model::Maintenance;
 
 /// Figures of the process, as `GET /metrics` shows them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,7 +90,7 @@ pub struct Buffers {
     pub failed: u64,
     /// Whether the database answers.
     pub database_answers: bool,
-    /// `idle`, `waiting` for the database, or `off`.
+    /// `idle`, `replaying`, `paused` by the operator, `waiting` for the database, or `off`.
     pub worker: &'static str,
 }
 
@@ -105,6 +106,31 @@ pub fn encode_buffers(buffers: &Buffers, style: ResponseStyle, out: &mut BytesMu
         put(out, ",\"worker\":\"");
         put(out, buffers.worker);
         put(out, "\"}");
+    });
+}
+
+/// Appends the answer of the switch of the ephemeral class.
+pub(super) fn put_switched(enabled: bool, mirrored: bool, shape: Shape, out: &mut BytesMut) {
+    write_answer(200, shape, out, |out| {
+        put(out, "{\"ephemeralEnabled\":");
+        put_flag(out, enabled);
+        put(out, ",\"mirrored\":");
+        put_flag(out, mirrored);
+        put(out, "}");
+    });
+}
+
+/// Appends the answer of both routes of maintenance.
+pub(super) fn put_maintenance(state: &Maintenance, shape: Shape, out: &mut BytesMut) {
+    write_answer(200, shape, out, |out| {
+        put(out, "{\"maintenanceMode\":");
+        put_flag(out, state.pushes_paused);
+        put(out, ",\"popMaintenanceMode\":");
+        put_flag(out, state.pops_paused);
+        put_member(out, "bufferedMessages", state.buffered);
+        put(out, ",\"mirrored\":");
+        put_flag(out, state.mirrored);
+        put(out, "}");
     });
 }
 

@@ -20,7 +20,7 @@ use crate::engine::{Database, Status};
 use crate::http::{Fault, Head, ResponseStyle};
 use crate::limits;
 use crate::model::durable::read::Read;
-use crate::model::{ClientRef, Command, Moment, Reply, TenantId, durable};
+use crate::model::{ClientRef, Command, Moment, Reply, Switch, TenantId, durable};
 use crate::net::{Body, Called, Connections, Request, Service};
 use crate::observe::{self, CoreCounters, Observed, ParkedQueue};
 use crate::runtime::{self, Notify};
@@ -377,6 +377,8 @@ impl Broker {
             database_answers: database == Database::Connected,
             worker: match database {
                 Database::Off => "off",
+                Database::Connected if self.engine.get().pushes_paused => "paused",
+                Database::Connected if self.engine.spooled().0 > 0 => "replaying",
                 Database::Connected => "idle",
                 Database::Away => "waiting",
             },
@@ -389,15 +391,19 @@ impl Broker {
     /// Sets the operator's switch.
     fn switch(
         &self,
+        switch: Switch,
         enabled: bool,
         client: ClientRef,
         style: ResponseStyle,
         out: &mut BytesMut,
     ) -> Called<Claim, Listing> {
-        let asked = self.core.borrow().switch(client, enabled);
+        let asked = self.core.borrow().switch(client, switch, enabled);
         let reply = match asked {
             Some(Ok(())) => return Called::Forwarded,
             Some(Err(refusal)) => Reply::Refused(refusal),
+            None if switch != Switch::Ephemeral => {
+                without_engine(self.engine.get().reason.as_deref())
+            }
             None => {
                 self.directory.set_paused(!enabled);
                 if !enabled {
@@ -489,7 +495,11 @@ impl Broker {
     fn system(&self, call: &Call<'_>, style: ResponseStyle, out: &mut BytesMut) {
         self.publish();
         match call {
-            Call::PauseGet => {
+            Call::PauseGet(Switch::Push | Switch::Pop) => {
+                let reply = Reply::Maintenance(self.engine.maintenance());
+                api::encode_reply(Echo::Nothing, &reply, style, out);
+            }
+            Call::PauseGet(Switch::Ephemeral) => {
                 let reply = Reply::Switched {
                     enabled: !self.directory.paused(),
                     mirrored: self.engine.get().mirrored,
@@ -508,7 +518,7 @@ impl Broker {
             | Call::Read { .. }
             | Call::Exchange(_)
             | Call::Listing { .. }
-            | Call::PauseSet(_) => unreachable!("served elsewhere"),
+            | Call::PauseSet(..) => unreachable!("served elsewhere"),
         }
     }
 }
@@ -555,7 +565,9 @@ impl Service for Broker {
                 Called::Streaming(more.then_some(listing))
             }
             Ok(Call::Exchange(exchange)) => self.exchange(exchange, client, request.style, out),
-            Ok(Call::PauseSet(enabled)) => self.switch(enabled, client, request.style, out),
+            Ok(Call::PauseSet(switch, enabled)) => {
+                self.switch(switch, enabled, client, request.style, out)
+            }
             Ok(call) => {
                 self.system(&call, request.style, out);
                 Called::Answered(None)

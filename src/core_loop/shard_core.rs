@@ -13,7 +13,7 @@ use crate::channel::{self, Forwarded, Frame, Port};
 use crate::directory::Directory;
 use crate::dispatch::{self, Route};
 use crate::model::{
-    Change, ClientRef, Command, Moment, PeerMessage, Pop, Popped, Refusal, Reply, TenantId,
+    Change, ClientRef, Command, Moment, PeerMessage, Pop, Popped, Refusal, Reply, Switch, TenantId,
     cores_of,
 };
 use crate::placement;
@@ -177,9 +177,14 @@ impl ShardCore {
 
     /// Sets the operator's switch: where there is an engine, it does so and answers some time, unless
     /// it refuses; `None`: there is none, and the caller does it.
-    pub fn switch(&self, client: ClientRef, enabled: bool) -> Option<Result<(), Refusal>> {
+    pub fn switch(
+        &self,
+        client: ClientRef,
+        switch: Switch,
+        enabled: bool,
+    ) -> Option<Result<(), Refusal>> {
         self.engine.as_ref()?;
-        let change = Change::Switch { enabled };
+        let change = Change::Switch { switch, enabled };
         Some(self.send_to_engine(client, TenantId::DEFAULT, change))
     }
 

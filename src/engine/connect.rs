@@ -44,7 +44,7 @@ impl<S: Shards> Engine<S> {
                 self.backoff = Backoff::new(Instant::now());
                 self.desk.reopen();
                 self.plan.status.connected();
-                self.save_switch();
+                self.save_switches();
                 self.report(Report::Loaded);
             }
             Err(fault) => {

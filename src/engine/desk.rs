@@ -1,16 +1,17 @@
 //! Where jobs wait. Whatever the engine blocks on, it tends the desk meanwhile, so that nobody waits
 //! longer than a client should.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, select};
 
 use super::outage::{Late, Outage};
 use super::turns::Turns;
-use super::{Shards, StopOrder};
+use super::{Shards, Status, StopOrder};
 use crate::limits::{ENGINE_BEGIN_MS, ENGINE_FLUSH_MS, ENGINE_JOBS_MAX, ENGINE_PATIENCE_MS};
-use crate::model::{Change, ClientRef, Job, Refusal, Reply, durable};
+use crate::model::{Change, ClientRef, Job, Refusal, Reply, Switch, durable};
 
 /// Jobs that wait, and who is told what became of them.
 #[derive(Debug)]
@@ -24,7 +25,8 @@ pub(super) struct Desk<S> {
     /// Why no server answers, if none does: whoever comes is told so at once.
     closed: Option<String>,
     /// What the operator has switched and nobody has stored.
-    pub(super) unsaved_switch: Option<bool>,
+    pub(super) unsaved_switches: BTreeMap<Switch, bool>,
+    status: Arc<Status>,
     /// Where pushes go that cannot be stored now.
     pub(super) outage: Outage,
     /// Those that have gathered: they are spooled together.
@@ -58,6 +60,7 @@ impl<S: Shards> Desk<S> {
         end: Receiver<()>,
         shards: S,
         outage: Outage,
+        status: Arc<Status>,
     ) -> Desk<S> {
         Desk {
             inbox,
@@ -66,7 +69,8 @@ impl<S: Shards> Desk<S> {
             turns: Turns::default(),
             shards,
             closed: None,
-            unsaved_switch: None,
+            unsaved_switches: BTreeMap::new(),
+            status,
             outage,
             late: Vec::new(),
             is_flushed: true,
@@ -200,13 +204,9 @@ impl<S: Shards> Desk<S> {
     /// same, and is stored as soon as it can be.
     pub(super) fn refuse(&mut self, job: Job, reason: String) {
         let reply = match job.change {
-            Change::Switch { enabled } => {
-                self.unsaved_switch = Some(enabled);
-                self.shards.set_enabled(enabled);
-                Reply::Switched {
-                    enabled,
-                    mirrored: false,
-                }
+            Change::Switch { switch, enabled } => {
+                self.switch_unsaved(switch, enabled);
+                self.switched(switch, enabled)
             }
             Change::Declare(_) | Change::Remove(_) => {
                 Reply::Refused(Refusal::DatabaseAway { reason })
@@ -229,6 +229,31 @@ impl<S: Shards> Desk<S> {
         self.shards.answer(job.client, reply);
     }
 
+    /// A switch holds on this broker from now on.
+    pub(super) fn set_switch(&mut self, switch: Switch, enabled: bool) {
+        match switch {
+            Switch::Ephemeral => self.shards.set_enabled(enabled),
+            Switch::Push => self.status.change(|state| state.pushes_paused = !enabled),
+            Switch::Pop => self.status.change(|state| state.pops_paused = !enabled),
+        }
+    }
+
+    /// The same for one that is still to be stored.
+    pub(super) fn switch_unsaved(&mut self, switch: Switch, enabled: bool) {
+        self.unsaved_switches.insert(switch, enabled);
+        self.status.set_mirrored(false);
+        self.set_switch(switch, enabled);
+    }
+
+    /// What is answered to whoever has switched.
+    pub(super) fn switched(&self, switch: Switch, enabled: bool) -> Reply {
+        let mirrored = self.status.get().mirrored;
+        match switch {
+            Switch::Ephemeral => Reply::Switched { enabled, mirrored },
+            Switch::Push | Switch::Pop => Reply::Maintenance(self.status.maintenance()),
+        }
+    }
+
     /// A push that cannot be stored now is spooled, with all others that have gathered.
     pub(super) fn spool_later(&mut self, client: ClientRef, late: Late) {
         self.late.push((client, late));
@@ -241,11 +266,12 @@ impl<S: Shards> Desk<S> {
         }
         let (clients, late): (Vec<ClientRef>, Vec<Late>) = self.late.drain(..).unzip();
         let accepted = self.outage.accept(&late);
+        self.status.set_spooled(self.outage.size());
         for (client, accepted) in clients.into_iter().zip(accepted) {
             let reply = match accepted {
                 Ok(reply) => Reply::Durable(Box::new(reply)),
                 Err(reason) => Reply::Refused(Refusal::DurableAway {
-                    reason: format!("PostgreSQL does not answer, and {reason}"),
+                    reason: format!("PostgreSQL takes no pushes now, and {reason}"),
                     uncertain: false,
                 }),
             };

@@ -3,7 +3,7 @@
 use hashbrown::HashMap;
 
 use super::{Engine, Shards};
-use crate::model::{ClientRef, Declaration, QueueName, TenantId};
+use crate::model::{ClientRef, Declaration, QueueName, Switch, TenantId};
 use crate::postgres::{Changes, SessionFault};
 
 /// The declarations as they were last stored or read: tenant, then queue, then options.
@@ -97,26 +97,22 @@ impl<S: Shards> Engine<S> {
             }
         }
         self.desk.shards.set_grants(changes.grants);
-        self.follow_switch(changes.ephemeral_enabled);
+        self.follow_switches(&changes.paused);
         self.desk.flush();
         self.revision = Some(changes.revision);
     }
 
-    /// The switch as it stands in the database holds, unless this broker's operator has switched
+    /// A switch as it stands in the database holds, unless this broker's operator has switched
     /// since and it could not be stored.
-    fn follow_switch(&mut self, enabled: bool) {
-        let unsaved = self.desk.unsaved_switch.is_some();
-        if !unsaved {
-            self.desk.shards.set_enabled(enabled);
+    fn follow_switches(&mut self, paused: &[Switch]) {
+        for switch in Switch::ALL {
+            if !self.desk.unsaved_switches.contains_key(&switch) {
+                self.desk.set_switch(switch, !paused.contains(&switch));
+            }
         }
-        self.plan.status.set_mirrored(!unsaved);
-    }
-
-    /// Stores what the operator has switched while that was not possible.
-    pub(super) fn save_switch(&mut self) {
-        if let Some(enabled) = self.desk.unsaved_switch {
-            self.store_switch(enabled);
-        }
+        self.plan
+            .status
+            .set_mirrored(self.desk.unsaved_switches.is_empty());
     }
 }
 

@@ -147,11 +147,12 @@ impl<S: Shards> Engine<S> {
         let outage = Outage::new(plan.spool.clone(), plan.durable.seal.clone());
         let memory = durable::Memory::new(plan.durable.clone());
         let expiry = durable::Expiry::new(plan.retention, now);
+        let status = Arc::clone(&plan.status);
         Engine {
             plan,
             reports: ends.reports,
             stop: ends.stop,
-            desk: Desk::new(ends.inbox, ends.end, shards, outage),
+            desk: Desk::new(ends.inbox, ends.end, shards, outage, status),
             cluster: None,
             session: None,
             backoff: Backoff::new(now),
@@ -236,7 +237,7 @@ impl<S: Shards> Engine<S> {
                 self.note_others(others);
                 self.desk.outage.take_over_late();
                 self.desk.tend();
-                self.save_switch();
+                self.save_switches();
             }
             Err(fault) => {
                 next = WRITE_RETRY_MS;
@@ -252,7 +253,7 @@ impl<S: Shards> Engine<S> {
         if others != self.others && !others.is_empty() {
             tracing::warn!(
                 others = others.join(", "),
-                "other brokers use this database: declared queues, grants and the pause switch \
+                "other brokers use this database: declared queues, grants and the switches \
                  hold for all of them, but what an ephemeral queue holds is each broker's own"
             );
         }

@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
 
+use crate::model::Maintenance;
+
 /// Whether there is a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Database {
@@ -25,8 +27,12 @@ pub struct State {
     pub reason: Option<String>,
     /// Whether declarations were loaded once.
     pub loaded: bool,
-    /// Whether the operator's switch stands in the database as it stands here.
+    /// Whether the operator's switches stand in the database as they stand here.
     pub mirrored: bool,
+    /// Whether the operator has durable pushes spooled instead of stored.
+    pub pushes_paused: bool,
+    /// Whether the operator has durable pops refused.
+    pub pops_paused: bool,
 }
 
 impl State {
@@ -80,6 +86,8 @@ impl Status {
             reason: Some(reason.to_owned()),
             loaded: false,
             mirrored: false,
+            pushes_paused: false,
+            pops_paused: false,
         };
         Status {
             state: ArcSwap::from_pointee(state),
@@ -95,6 +103,17 @@ impl Status {
     /// The state now.
     pub fn get(&self) -> Guard<Arc<State>> {
         self.state.load()
+    }
+
+    /// What is paused of the durable class.
+    pub fn maintenance(&self) -> Maintenance {
+        let state = self.get();
+        Maintenance {
+            pushes_paused: state.pushes_paused,
+            pops_paused: state.pops_paused,
+            mirrored: state.mirrored,
+            buffered: self.spooled().0,
+        }
     }
 
     /// Pushes that wait on disk to be stored, and the bytes of their files.
@@ -128,7 +147,7 @@ impl Status {
         }
     }
 
-    fn change(&self, change: impl Fn(&mut State)) {
+    pub(super) fn change(&self, change: impl Fn(&mut State)) {
         let before = self.get();
         let mut after = State::clone(&before);
         change(&mut after);

@@ -31,7 +31,7 @@ impl<S: Shards> Engine<S> {
         for waiting in self.desk.take_turn() {
             match waiting.job.change {
                 Change::Switch { .. } => {
-                    // What came before it is stored before it.
+                    // Declarations that came before it are stored before it.
                     self.store(std::mem::take(&mut batch));
                     self.switch(waiting);
                 }
@@ -176,34 +176,29 @@ impl<S: Shards> Engine<S> {
     fn switch(&mut self, waiting: Waiting) {
         self.desk.tend();
         for Waiting { job, .. } in self.desk.in_time(vec![waiting]) {
-            let Change::Switch { enabled } = job.change else {
+            let Change::Switch { switch, enabled } = job.change else {
                 unreachable!("changes of declarations are stored in batches");
             };
-            self.desk.shards.set_enabled(enabled);
-            self.desk.unsaved_switch = Some(enabled);
-            let mirrored = self.store_switch(enabled);
-            let reply = Reply::Switched { enabled, mirrored };
+            self.desk.switch_unsaved(switch, enabled);
+            self.save_switches();
+            let reply = self.desk.switched(switch, enabled);
             self.desk.shards.answer(job.client, reply);
         }
     }
 
-    /// Stores the switch; false if it cannot be now.
-    pub(super) fn store_switch(&mut self, enabled: bool) -> bool {
-        let Some(session) = &mut self.session else {
-            return false;
-        };
-        match session.set_ephemeral_enabled(enabled, statement_timeout()) {
-            Ok(()) => {
-                self.desk.unsaved_switch = None;
-                self.plan.status.stored(1);
-                self.plan.status.set_mirrored(true);
-                true
+    /// Stores what the operator has switched, as far as that can be done now.
+    pub(super) fn save_switches(&mut self) {
+        while let Some(session) = &mut self.session
+            && let Some((&switch, &enabled)) = self.desk.unsaved_switches.first_key_value()
+        {
+            if let Err(fault) = session.set_switch(switch, enabled, statement_timeout()) {
+                return self.note_fault(fault);
             }
-            Err(fault) => {
-                self.plan.status.set_mirrored(false);
-                self.note_fault(fault);
-                false
-            }
+            self.desk.unsaved_switches.remove(&switch);
+            self.plan.status.stored(1);
+            self.plan
+                .status
+                .set_mirrored(self.desk.unsaved_switches.is_empty());
         }
     }
 }

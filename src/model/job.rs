@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{ClientRef, Configure, QueueName, TenantId, durable};
+use super::{ClientRef, Configure, QueueName, Switch, TenantId, durable};
 
 /// Something that has to be stored before it holds.
 #[derive(Clone, Debug)]
@@ -24,8 +24,10 @@ pub enum Change {
     Declare(Configure<'static>),
     /// That a queue is declared no more.
     Remove(QueueName<'static>),
-    /// Whether the ephemeral class is enabled, for all tenants.
+    /// Whether something is enabled, for all tenants.
     Switch {
+        /// What.
+        switch: Switch,
         /// `false`: paused.
         enabled: bool,
     },

@@ -14,6 +14,7 @@ mod peer;
 mod refusal;
 mod reply;
 mod request;
+mod switch;
 mod tenant;
 
 pub use client::ClientRef;
@@ -33,4 +34,5 @@ pub use reply::{
     QueuePage, QueueRow, Reply, Tier,
 };
 pub use request::{Ack, AckItem, Command, Configure, Exchange, ListQueues, Pop, Push, Verdict};
+pub use switch::{Maintenance, Switch};
 pub use tenant::TenantId;

@@ -95,6 +95,8 @@ pub enum Refusal {
     },
     /// The operator has paused the class.
     Paused,
+    /// The operator has paused durable pops.
+    PopsPaused,
     /// No such queue (depth only).
     QueueNotFound {
         /// The queue.

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Command, EffectiveOptions, Incarnation, Moment, QueueRef, Refusal, TenantId, durable};
+use super::{
+    Command, EffectiveOptions, Incarnation, Maintenance, Moment, QueueRef, Refusal, TenantId,
+    durable,
+};
 
 /// The answer to one command.
 #[derive(Debug)]
@@ -44,6 +47,8 @@ pub enum Reply {
         /// Whether that is stored, and holds for all brokers on the database.
         mirrored: bool,
     },
+    /// What is paused of the durable class.
+    Maintenance(Maintenance),
     /// One step of a listing.
     Queues(QueuePage),
     /// How much a queue holds.

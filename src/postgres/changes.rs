@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::patience::Patience;
 use crate::limits::LOAD_STEP_ROWS;
-use crate::model::{Declaration, Grant, TenantId};
+use crate::model::{Declaration, Grant, Switch, TenantId};
 
 /// What has changed, or everything.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,8 +21,8 @@ pub struct Changes {
     pub removed: Vec<(TenantId, String)>,
     /// All grants, always.
     pub grants: Vec<(TenantId, Grant)>,
-    /// The operator's switch of the class.
-    pub ephemeral_enabled: bool,
+    /// What the operator has paused, always.
+    pub paused: Vec<Switch>,
 }
 
 /// The prepared statements of this file.
@@ -73,13 +73,15 @@ impl Questions {
         let purged = unsigned(state.try_get("purged")?);
         // A revision of the future is of another past: the database was put back.
         let since = known.filter(|known| *known >= purged && *known <= revision);
+        let names: Vec<&str> = state.try_get("paused")?;
+        let is_paused = |switch: &Switch| names.contains(&switch.name());
         let mut changes = Changes {
             revision,
             complete: since.is_none(),
             declared: Vec::new(),
             removed: Vec::new(),
             grants: Vec::new(),
-            ephemeral_enabled: state.try_get("ephemeral_enabled")?,
+            paused: Switch::ALL.into_iter().filter(is_paused).collect(),
         };
         let mut declare = |row: &Row| {
             changes.declared.push(Declaration {

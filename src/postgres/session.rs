@@ -20,6 +20,7 @@ use crate::limits::{
     SESSION_CONNECT_MS, SESSION_IDLE_MS, SESSION_LOAD_STALL_MS, SESSION_LOCK_MS, SESSION_MARGIN_MS,
     SESSION_MIGRATE_MS, SESSION_STATEMENT_MS,
 };
+use crate::model::Switch;
 
 /// What is asked of a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -164,17 +165,20 @@ impl Session {
         })
     }
 
-    /// Sets the operator's switch of the ephemeral class for all brokers.
+    /// Sets a switch of the operator for all brokers.
     ///
     /// # Errors
     /// As [`Session::store`].
-    pub fn set_ephemeral_enabled(
+    pub fn set_switch(
         &mut self,
+        switch: Switch,
         enabled: bool,
         timeout: Duration,
     ) -> Result<(), SessionFault> {
         self.write(timeout, async |client, statements| {
-            client.execute(&statements.switch, &[&enabled]).await?;
+            client
+                .execute(&statements.switch, &[&switch.name(), &enabled])
+                .await?;
             Ok(())
         })
     }

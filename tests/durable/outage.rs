@@ -7,9 +7,9 @@ use std::io::Write;
 use queen::limits::SPOOL_READ_ENTRIES;
 use serde_json::{Value, json};
 
-use crate::rig::{wait_until_away, wait_until_stored};
+use crate::rig::{PATIENCE, wait_until_away, wait_until_stored};
 use crate::support::home::Home;
-use crate::support::{Broker, Database, Plan, Server, unique};
+use crate::support::{Broker, Database, Plan, Server, eventually_within, unique};
 
 struct Scene {
     database: Database,
@@ -211,4 +211,73 @@ fn a_second_outage_after_a_restart_loses_nothing_of_a_long_spool() {
     let all = scene.all("audit").into_iter().map(|(id, _)| id);
     let expected = ["a".to_owned()].into_iter().chain(ids);
     assert!(all.eq(expected), "{}", scene.broker.output());
+}
+
+const PUSHES: &str = "/api/v1/system/maintenance";
+const POPS: &str = "/api/v1/system/maintenance/pop";
+
+#[track_caller]
+fn maintain(broker: &Broker, path: &str, enabled: bool) -> Value {
+    broker
+        .plain_client()
+        .post(path, &json!({"enabled": enabled}))
+        .expect(200)
+}
+
+#[test]
+fn maintenance_keeps_pushes_in_the_spool_across_a_crash_while_consumers_go_on() {
+    let mut scene = Scene::begin();
+    let mut expected = vec![("a".to_owned(), scene.push("a").1)];
+    maintain(&scene.broker, PUSHES, true);
+    let (status, id) = scene.push("b");
+    assert_eq!(status, "buffered");
+    scene.broker.kill();
+    scene.broker = broker(&scene.database, &scene.home);
+    let mut client = scene.broker.plain_client();
+    let state = json!({
+        "maintenanceMode": true, "popMaintenanceMode": false, "bufferedMessages": 1, "mirrored": true,
+    });
+    eventually_within(PATIENCE, "it holds", || client.get(PUSHES).json() == state);
+    assert_eq!(scene.all("meanwhile"), expected);
+    assert_eq!(client.get("/status").expect(200)["buffered"], 1);
+    let step = json!({"operations": [{"type": "push", "queue": scene.queue}]});
+    assert_eq!(
+        client.post("/api/v1/transaction", &step).expect(503)["code"],
+        "durable_unavailable"
+    );
+    maintain(&scene.broker, PUSHES, false);
+    expected.extend([("b".to_owned(), id), ("c".to_owned(), scene.push("c").1)]);
+    wait_until_stored(&scene.broker);
+    assert_eq!(scene.all("afterwards"), expected);
+}
+
+#[test]
+fn maintenance_of_pops_holds_for_all_brokers_and_ends_their_waits() {
+    let (scene, home) = (Scene::begin(), Home::empty());
+    let other = broker(&scene.database, &home);
+    wait_until_stored(&other);
+    let pop = format!("/api/v1/pop/queue/{}?wait=true&timeout=60000", scene.queue);
+    let mut waiting = other.plain_client();
+    waiting.send("GET", &pop, None);
+    eventually_within(PATIENCE, "it waits", || {
+        let metrics = other.plain_client().get("/metrics/prometheus").text();
+        metrics.contains("queen_parked_long_polls{queue=\"*\"} 1")
+    });
+    assert_eq!(
+        maintain(&scene.broker, POPS, true)["popMaintenanceMode"],
+        true
+    );
+    for refused in [waiting.read(), scene.broker.plain_client().get(&pop)] {
+        assert_eq!(refused.expect(503)["code"], "pop_maintenance");
+        assert_eq!(refused.header("retry-after"), Some("1"));
+    }
+    assert_eq!(scene.push("a").0, "queued");
+    // What is switched during an outage holds at once, and for the others afterwards.
+    scene.database.server().stop_immediately();
+    wait_until_away(&scene.broker);
+    assert_eq!(maintain(&scene.broker, POPS, false)["mirrored"], false);
+    scene.database.server().start_again();
+    eventually_within(PATIENCE, "pops go on", || {
+        other.plain_client().get(&pop).status == 200
+    });
 }

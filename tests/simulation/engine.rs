@@ -134,7 +134,7 @@ impl Rig {
                 self.stored.remove(queue.as_str());
                 Command::Delete(queue)
             }
-            Change::Switch { enabled } => {
+            Change::Switch { enabled, .. } => {
                 self.directory.set_paused(!enabled);
                 let answer = Box::new(Answer {
                     client: job.client,

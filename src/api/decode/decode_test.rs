@@ -51,8 +51,15 @@ fn routes_and_methods() {
     assert_eq!(kind("HEAD /health"), "Health");
     assert_eq!(kind("GET /metrics"), "Metrics");
     assert_eq!(kind("GET /metrics/prometheus"), "Prometheus");
-    assert_eq!(kind("GET /api/v1/system/ephemeral"), "PauseGet");
-    assert_eq!(kind("POST /api/v1/system/ephemeral"), "PauseSet(false)");
+    assert_eq!(kind("GET /api/v1/system/ephemeral"), "PauseGet(Ephemeral)");
+    assert_eq!(
+        kind("POST /api/v1/system/ephemeral"),
+        "PauseSet(Ephemeral, false)"
+    );
+    assert_eq!(
+        kind("POST /api/v1/system/maintenance"),
+        "PauseSet(Push, true)"
+    );
     assert_eq!(kind("GET /nowhere"), "NoSuchRoute");
     assert_eq!(kind("OPTIONS /nowhere"), "NoSuchRoute");
     assert_eq!(kind("DELETE /api/v1/ephemeral/queue"), "NoSuchRoute");

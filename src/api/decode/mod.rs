@@ -20,7 +20,7 @@ use super::status::ApiFault;
 use crate::auth::{self, Access, Authenticator, Principal};
 use crate::http::{Fault, Head, Method, decode_path_segment};
 use crate::model::durable::read::Read;
-use crate::model::{Command, Configure, Exchange, Pop, QueueName, Refusal, TenantId};
+use crate::model::{Command, Configure, Exchange, Pop, QueueName, Refusal, Switch, TenantId};
 
 /// A request body, framing removed.
 #[derive(Clone, Copy, Debug)]
@@ -125,10 +125,10 @@ pub enum Call<'a> {
         /// What is to be listed.
         listing: ListRequest<'a>,
     },
-    /// Whether the class is paused.
-    PauseGet,
-    /// Enable (`true`) or pause the class.
-    PauseSet(bool),
+    /// Whether something is paused.
+    PauseGet(Switch),
+    /// Enable (`true`) or pause it.
+    PauseSet(Switch, bool),
     /// How the broker is.
     Health,
     /// Figures as JSON.
@@ -209,10 +209,8 @@ pub fn decode<'a>(
     let route = taken.ok_or(ApiFault::MethodNotAllowed { allow })?;
     let principal = authorize(head, route.access(), rules)?;
     match route {
-        Route::PauseSwitch if head.method == Method::Post => Ok(Call::PauseSet(
-            pause::decode(body).map_err(ApiFault::BadSystemRequest)?,
-        )),
-        Route::PauseSwitch => Ok(Call::PauseGet),
+        Route::PauseSwitch(switch) if head.method == Method::Post => decode_switch(switch, body),
+        Route::PauseSwitch(switch) => Ok(Call::PauseGet(switch)),
         Route::Health => Ok(Call::Health),
         Route::Metrics => Ok(Call::Metrics),
         Route::Prometheus => Ok(Call::Prometheus),
@@ -235,6 +233,15 @@ pub fn decode<'a>(
             durable::decode(route, head, body, rules, &principal).map_err(ApiFault::Durable)
         }
     }
+}
+
+fn decode_switch(switch: Switch, body: BodyBytes<'_>) -> Result<Call<'static>, ApiFault> {
+    let enabled = pause::decode(body).map_err(ApiFault::BadSystemRequest)?;
+    Ok(match switch {
+        Switch::Ephemeral => Call::PauseSet(switch, enabled),
+        // On the routes of maintenance it is the pause that is enabled.
+        Switch::Push | Switch::Pop => Call::PauseSet(switch, !enabled),
+    })
 }
 
 /// Checks by its head whether a request may be sent at all, before its body is received: strangers shall
@@ -326,7 +333,7 @@ fn decode_ephemeral<'a>(
             return Ok(Call::Listing { tenant, listing });
         }
         Route::Durable(_)
-        | Route::PauseSwitch
+        | Route::PauseSwitch(_)
         | Route::Health
         | Route::Metrics
         | Route::Prometheus => {

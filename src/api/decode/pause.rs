@@ -23,7 +23,7 @@ impl<'a> Fields<'a> for PauseBody {
     }
 }
 
-/// Decodes the body of `POST /api/v1/system/ephemeral`; `Err` is the text for the client.
+/// Decodes the body of a POST to a switch; `Err` is the text for the client.
 pub(super) fn decode(body: BodyBytes<'_>) -> Result<bool, String> {
     const REQUIRED: &str = "enabled (boolean) is required";
     if body.is_empty() {

@@ -15,7 +15,7 @@ impl Route<'_> {
             Route::Ack | Route::Configure | Route::Reset | Route::Queue(_) => {
                 Some(Access::ReadWrite)
             }
-            Route::PauseSwitch => Some(Access::Admin),
+            Route::PauseSwitch(_) => Some(Access::Admin),
             Route::Durable(route) => Some(route.access()),
         }
     }

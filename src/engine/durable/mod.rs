@@ -90,6 +90,12 @@ type Answered = Result<Reply, Refusal>;
 impl<S: Shards> Engine<S> {
     /// Serves requests of the durable class, and whoever waits.
     pub(super) fn serve_durable(&mut self, jobs: Vec<Job>) {
+        let pops_paused = self.plan.status.get().pops_paused;
+        if pops_paused {
+            for waiter in self.durable.waiters.take_all() {
+                self.answer_durable(waiter.client, Err(Refusal::PopsPaused));
+            }
+        }
         let mut batch = Vec::new();
         for job in jobs {
             let Change::Durable(command) = job.change else {
@@ -111,6 +117,9 @@ impl<S: Shards> Engine<S> {
                     for asked in self.divert(vec![asked]) {
                         self.serve_operator(asked);
                     }
+                }
+                Command::Pop(_) if pops_paused => {
+                    self.answer_durable(asked.client, Err(Refusal::PopsPaused))
                 }
                 _ => batch.push(asked),
             }

@@ -10,17 +10,20 @@ use crate::postgres::SessionFault;
 use crate::postgres::durable::SpoolStep;
 
 impl<S: Shards> Engine<S> {
-    /// While pushes wait to be stored, later ones wait behind them; what pushes and must happen at once
-    /// is refused.
+    /// While pushes wait to be stored, later ones wait behind them, as all do that the operator has
+    /// paused; what pushes and must happen at once is refused.
     pub(super) fn divert(&mut self, batch: Vec<Asked>) -> Vec<Asked> {
         // What gathered for the spool has come before.
         self.desk.spool_gathered();
-        if !self.desk.outage.has_waiting() {
+        let reason = if self.plan.status.get().pushes_paused {
+            "durable pushes are paused by the operator; retry later"
+        } else if self.desk.outage.has_waiting() {
+            "earlier pushes wait to be stored"
+        } else {
             return batch;
-        }
+        };
         let (pushes, rest): (Vec<Asked>, Vec<Asked>) =
             batch.into_iter().partition(|asked| asked.command.pushes());
-        let reason = "earlier pushes wait to be stored";
         pushes
             .into_iter()
             .for_each(|asked| self.refuse_or_spool(asked, reason, false));
@@ -31,7 +34,10 @@ impl<S: Shards> Engine<S> {
     pub(super) fn restore_spooled(&mut self) {
         // What has come is behind what waits.
         self.desk.spool_gathered();
-        while self.desk.outage.has_waiting() && self.session.is_some() {
+        while self.desk.outage.has_waiting()
+            && self.session.is_some()
+            && !self.plan.status.get().pushes_paused
+        {
             if let Err(reason) = self.restore_some() {
                 self.desk.outage.complain(reason);
                 break;

@@ -1,3 +1,3 @@
 SELECT revision, purged,
-       coalesce((SELECT enabled FROM queen.switch WHERE name = 'ephemeral'), true) AS ephemeral_enabled
+       ARRAY(SELECT name FROM queen.switch WHERE NOT enabled) AS paused
 FROM queen.revision

@@ -1,3 +1,3 @@
-INSERT INTO queen.switch AS stored (name, enabled) VALUES ('ephemeral', $1)
+INSERT INTO queen.switch AS stored (name, enabled) VALUES ($1, $2)
 ON CONFLICT (name) DO UPDATE SET enabled = excluded.enabled
 WHERE stored.enabled <> excluded.enabled

@@ -1,6 +1,6 @@
 //! Following what others change: brokers, and operators with SQL.
 
-use queen::model::{Grant, TenantId};
+use queen::model::{Grant, Switch, TenantId};
 use queen::postgres::{Changes, Session, StoreItem, Target, TargetSettings};
 
 use super::server::{CALM, RULES, Server};
@@ -47,7 +47,7 @@ fn another_broker_sees_what_one_stores() {
     let database = Server::shared().database();
     let (mut one, mut other) = (database.open(), database.open());
     let start = everything(&mut other);
-    assert!(start.complete && start.declared.is_empty() && start.ephemeral_enabled);
+    assert!(start.complete && start.declared.is_empty() && start.paused.is_empty());
     assert_eq!(other.changes(Some(start.revision), &mut || true), Ok(None));
     one.store(&[declare("a", "{}"), declare("b", "{}")], CALM)
         .expect("stored");
@@ -187,16 +187,16 @@ fn the_switch_is_one_for_all_brokers() {
     let database = Server::shared().database();
     let (mut one, mut other) = (database.open(), database.open());
     let start = everything(&mut other);
-    one.set_ephemeral_enabled(false, CALM).expect("set");
+    one.set_switch(Switch::Ephemeral, false, CALM).expect("set");
     let paused = since(&mut other, &start);
-    assert!(!paused.ephemeral_enabled && !paused.complete);
+    assert!(paused.paused == [Switch::Ephemeral] && !paused.complete);
     database.run("UPDATE queen.switch SET enabled = true WHERE name = 'ephemeral'");
     let resumed = since(&mut other, &paused);
-    assert!(resumed.ephemeral_enabled);
+    assert!(resumed.paused.is_empty());
     database.run("DELETE FROM queen.switch");
-    assert!(since(&mut other, &resumed).ephemeral_enabled);
-    one.set_ephemeral_enabled(false, CALM).expect("set");
-    assert!(!everything(&mut other).ephemeral_enabled);
+    assert!(since(&mut other, &resumed).paused.is_empty());
+    one.set_switch(Switch::Ephemeral, false, CALM).expect("set");
+    assert_eq!(everything(&mut other).paused, [Switch::Ephemeral]);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use queen::model::Switch;
 use queen::postgres::{Session, SessionFault};
 use rustix::process::Signal;
 
@@ -46,7 +47,7 @@ fn a_session_whose_backend_hangs_is_given_up() {
             session.store(&batch, Duration::from_millis(700))
         }),
         (Duration::from_millis(700), |session| {
-            session.set_ephemeral_enabled(true, Duration::from_millis(700))
+            session.set_switch(Switch::Ephemeral, true, Duration::from_millis(700))
         }),
         (Duration::from_millis(700), |session| {
             session.beat("here:1", Duration::from_millis(700)).map(drop)

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use queen::model::{Declaration, TenantId};
+use queen::model::{Declaration, Switch, TenantId};
 use queen::postgres::{Session, SessionFault, StoreItem};
 
 use super::server::{CALM, Database, Server, away, healing};
@@ -223,7 +223,7 @@ fn a_lock_of_another_session_is_not_waited_for_beyond_the_bound() {
         begin.elapsed()
     );
     assert!(reason.contains("lock timeout"), "{reason}");
-    healing(session.set_ephemeral_enabled(false, Duration::from_secs(1)));
+    healing(session.set_switch(Switch::Ephemeral, false, Duration::from_secs(1)));
     // Reading and beating go on.
     assert!(session.changes(None, &mut || true).is_ok());
     assert!(session.beat("here:1", timeout).is_ok());

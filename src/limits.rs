@@ -426,6 +426,12 @@ pub const SPOOL_READ_ENTRIES: usize = 2_000;
 /// Bytes of them.
 pub const SPOOL_READ_BYTES: usize = 8 * 1024 * 1024;
 
+/// Spooled pushes in a row that become dead letters; of more the database is at fault, and they wait for it.
+pub const SPOOL_GIVEN_UP_MAX: u32 = 8;
+
+/// Milliseconds of replay after which other requests have a turn.
+pub const SPOOL_TURN_MS: u64 = 50;
+
 /// How often a batch is judged anew because other brokers were faster; then it is refused.
 pub const DURABLE_TRIES_MAX: usize = 16;
 

@@ -384,7 +384,7 @@ impl Broker {
             },
             pending: self.engine.spooled().0,
             bytes: self.engine.spooled().1,
-            failed: 0,
+            failed: self.engine.totals().spool_failures,
         }
     }
 

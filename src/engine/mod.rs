@@ -130,6 +130,7 @@ pub struct Engine<S: Shards> {
     /// What is remembered of the durable class.
     durable: durable::Memory,
     expiry: durable::Expiry,
+    restoring: durable::Restoring,
     /// What is declared, as it was last stored or read.
     declared: Declared,
     /// How much of the database's changes has been taken over.
@@ -158,6 +159,7 @@ impl<S: Shards> Engine<S> {
             backoff: Backoff::new(now),
             durable: memory,
             expiry,
+            restoring: durable::Restoring::default(),
             declared: Declared::default(),
             revision: None,
             poll_at: now,
@@ -207,7 +209,9 @@ impl<S: Shards> Engine<S> {
     }
 
     fn next_deadline(&self) -> Instant {
-        let next = if self.session.is_some() {
+        let next = if self.session.is_some() && self.restoring.is_due() {
+            Instant::now()
+        } else if self.session.is_some() {
             let mut next = self.poll_at.min(self.beat_at);
             if !self.stop.is_ordered() {
                 next = next.min(self.expiry.next());

@@ -262,15 +262,15 @@ impl Outage {
         (entries, Reply::Pushed(outcomes))
     }
 
-    /// The next pushes to be stored, and the step that says so. What cannot be decrypted waits, and what
+    /// The next `count` pushes at most, and the step that says so. What cannot be decrypted waits, and what
     /// is behind it: nothing overtakes it.
-    pub(super) fn next(&self) -> Result<Option<(Vec<Entry>, SpoolStep)>, SpoolFault> {
+    pub(super) fn next(&self, count: usize) -> Result<Option<(Vec<Entry>, SpoolStep)>, SpoolFault> {
         let (Some(spool), Some(stored)) = (&self.spool, self.stored) else {
             return Ok(None);
         };
         let mut entries = Vec::new();
         let mut next = stored;
-        for (number, entry) in spool.read(stored, SPOOL_READ_ENTRIES, SPOOL_READ_BYTES)? {
+        for (number, entry) in spool.read(stored, count, SPOOL_READ_BYTES)? {
             let place = place_of(spool.identity(), number, &entry);
             match self.seal.open(place, entry.record.clone()) {
                 Ok(record) => entries.push(Entry { record, ..entry }),
@@ -412,7 +412,10 @@ mod tests {
     /// Stores the next pushes, which are these, as the database would.
     #[track_caller]
     fn store(outage: &mut Outage, ids: &[u128], from: i64, to: i64) {
-        let (entries, step) = outage.next().expect("it reads").expect("some wait");
+        let (entries, step) = outage
+            .next(SPOOL_READ_ENTRIES)
+            .expect("it reads")
+            .expect("some wait");
         let found: Vec<u128> = entries
             .iter()
             .map(|entry| entry.record.message_id.as_u128())

@@ -55,6 +55,8 @@ pub struct Totals {
     pub transactions: u64,
     /// Changes that were stored.
     pub changes: u64,
+    /// Spooled pushes that the database has refused: they are dead letters.
+    pub spool_failures: u64,
 }
 
 /// State and totals, written by the engine and read by anybody.
@@ -64,6 +66,7 @@ pub struct Status {
     sessions: AtomicU64,
     transactions: AtomicU64,
     changes: AtomicU64,
+    spool_failures: AtomicU64,
     spooled: AtomicU64,
     spooled_bytes: AtomicU64,
     waiting: AtomicU64,
@@ -94,6 +97,7 @@ impl Status {
             sessions: AtomicU64::new(0),
             transactions: AtomicU64::new(0),
             changes: AtomicU64::new(0),
+            spool_failures: AtomicU64::new(0),
             spooled: AtomicU64::new(0),
             spooled_bytes: AtomicU64::new(0),
             waiting: AtomicU64::new(0),
@@ -129,6 +133,10 @@ impl Status {
         self.spooled_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    pub(super) fn count_spool_failure(&self) {
+        self.spool_failures.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Pops of durable queues that wait for a message.
     pub fn waiting(&self) -> u64 {
         self.waiting.load(Ordering::Relaxed)
@@ -143,6 +151,7 @@ impl Status {
         Totals {
             sessions: self.sessions.load(Ordering::Relaxed),
             transactions: self.transactions.load(Ordering::Relaxed),
+            spool_failures: self.spool_failures.load(Ordering::Relaxed),
             changes: self.changes.load(Ordering::Relaxed),
         }
     }

@@ -4,7 +4,7 @@
 use std::fs::OpenOptions;
 use std::io::Write;
 
-use queen::limits::SPOOL_READ_ENTRIES;
+use queen::limits::{SPOOL_GIVEN_UP_MAX, SPOOL_READ_ENTRIES};
 use serde_json::{Value, json};
 
 use crate::rig::{PATIENCE, wait_until_away, wait_until_stored};
@@ -20,9 +20,13 @@ struct Scene {
 
 /// A broker on a database, with a data folder.
 fn broker(database: &Database, home: &Home) -> Broker {
+    plan(database, home).start()
+}
+
+fn plan(database: &Database, home: &Home) -> Plan {
     let plan = Plan::any().set("QUEEN_DURABLE", "on");
     let plan = plan.set("DATABASE_URL", database.url());
-    plan.set("QUEEN_DATA_DIR", home.data().display()).start()
+    plan.set("QUEEN_DATA_DIR", home.data().display())
 }
 
 impl Scene {
@@ -280,4 +284,118 @@ fn maintenance_of_pops_holds_for_all_brokers_and_ends_their_waits() {
     eventually_within(PATIENCE, "pops go on", || {
         other.plain_client().get(&pop).status == 200
     });
+}
+
+/// Has the database refuse one message for good.
+const NO_POISON: &str = "ALTER TABLE queen.durable_segment
+    ADD CONSTRAINT no_poison CHECK (position('poison' IN payload) = 0)";
+
+fn ids(all: Vec<(String, String)>) -> Vec<String> {
+    all.into_iter().map(|(id, _)| id).collect()
+}
+
+#[test]
+fn a_push_that_the_database_refuses_is_answered_alone() {
+    let scene = Scene::begin();
+    scene.database.execute(NO_POISON);
+    let mut client = scene.broker.plain_client();
+    // They gather while the first one has its queue read and made.
+    let pipelined = ["a", "b", "poison", "c"].map(|id| {
+        let body = json!({"items": [{"queue": scene.queue, "transactionId": id}]}).to_string();
+        client.request_bytes("POST", "/api/v1/push", Some(body.as_bytes()))
+    });
+    client.send_raw(&pipelined.concat());
+    assert_eq!(
+        pipelined.map(|_| client.read().status),
+        [201, 201, 500, 201]
+    );
+    assert_eq!(ids(scene.all("g")), ["a", "b", "c"]);
+}
+
+#[test]
+fn a_spooled_push_that_the_database_refuses_is_a_dead_letter_and_holds_nothing_up() {
+    let scene = Scene::begin();
+    scene.database.execute(NO_POISON);
+    maintain(&scene.broker, PUSHES, true);
+    for id in ["a", "b", "poison", "c"] {
+        assert_eq!(scene.push(id).0, "buffered");
+    }
+    maintain(&scene.broker, PUSHES, false);
+    wait_until_stored(&scene.broker);
+    assert_eq!(ids(scene.all("g")), ["a", "b", "c"]);
+    let mut client = scene.broker.plain_client();
+    assert_eq!(client.get("/api/v1/status/buffers").json()["failed"], 1);
+    let letters = client.get("/api/v1/dlq").expect(200);
+    assert_eq!(letters["messages"][0]["data"], "poison");
+    scene
+        .database
+        .execute("ALTER TABLE queen.durable_segment DROP CONSTRAINT no_poison");
+    client
+        .post("/api/v1/dlq/replay", &json!({"consumerGroup": "__SPOOL__"}))
+        .expect(200);
+    assert_eq!(scene.all("g").len(), 1);
+}
+
+#[test]
+fn consumers_are_served_while_a_spool_is_replayed() {
+    let scene = Scene::begin();
+    maintain(&scene.broker, PUSHES, true);
+    let body = json!({"items": vec![json!({"queue": scene.queue}); SPOOL_READ_ENTRIES]});
+    for _ in 0..5 {
+        scene
+            .broker
+            .plain_client()
+            .post("/api/v1/push", &body)
+            .expect(201);
+    }
+    // Each step takes longer than a turn.
+    scene.database.execute(
+        "CREATE FUNCTION public.slow() RETURNS trigger LANGUAGE plpgsql
+         AS 'BEGIN PERFORM pg_sleep(0.6); RETURN NULL; END';
+         CREATE TRIGGER slow AFTER INSERT ON queen.durable_segment EXECUTE FUNCTION public.slow()",
+    );
+    maintain(&scene.broker, PUSHES, false);
+    let meanwhile = scene.all("g").len();
+    assert!(meanwhile < 5 * SPOOL_READ_ENTRIES);
+    wait_until_stored(&scene.broker);
+    assert_eq!(meanwhile + scene.all("g").len(), 5 * SPOOL_READ_ENTRIES);
+}
+
+#[test]
+fn a_full_spool_refuses_and_keeps_what_it_has_accepted() {
+    let mut scene = Scene::begin();
+    scene.broker.terminate();
+    scene.broker = plan(&scene.database, &scene.home)
+        .set("QUEEN_SPOOL_MAX_BYTES", 1 << 20)
+        .start();
+    scene.database.server().stop_immediately();
+    wait_until_away(&scene.broker);
+    let body = json!({"items": [{"queue": scene.queue, "payload": "x".repeat(600_000)}]});
+    let push = || scene.broker.plain_client().post("/api/v1/push", &body);
+    push().expect(201);
+    let refused = push();
+    refused.assert_refused(503, "durable_unavailable");
+    assert_eq!(refused.header("retry-after"), Some("1"));
+    scene.database.server().start_again();
+    wait_until_stored(&scene.broker);
+    assert_eq!(scene.all("g").len(), 1);
+}
+
+#[test]
+fn a_database_that_refuses_everything_is_waited_for() {
+    let scene = Scene::begin();
+    scene.database.execute(NO_POISON);
+    maintain(&scene.broker, PUSHES, true);
+    for number in 0..SPOOL_GIVEN_UP_MAX + 2 {
+        scene.push(&format!("poison-{number}"));
+    }
+    maintain(&scene.broker, PUSHES, false);
+    eventually_within(PATIENCE, "it says so", || {
+        scene.broker.plain_client().get("/health").json()["status"] == "degraded"
+    });
+    scene
+        .database
+        .execute("ALTER TABLE queen.durable_segment DROP CONSTRAINT no_poison");
+    wait_until_stored(&scene.broker);
+    assert_eq!(scene.all("g").len(), 2);
 }

@@ -56,6 +56,7 @@ use self::draft::{Answer, Draft};
 pub(super) use self::expire::Expiry;
 use self::follow::{changes_of_others, take_over};
 use self::judge::Judge;
+pub(super) use self::restore::Restoring;
 pub use self::state::DurableRules;
 pub(super) use self::state::Memory;
 use self::store::Store;

@@ -1,13 +1,44 @@
 //! Pushes that were spooled, on their way into the database; later ones wait behind them.
 
-use super::judge::Judge;
-use super::state::Memory;
-use super::store::Store;
+use std::time::{Duration, Instant};
+
 use super::{Asked, Served, set_clock, store_judged};
-use crate::engine::spool::Entry;
+use crate::engine::spool::SpoolFault;
 use crate::engine::{Engine, Shards};
+use crate::limits::{SPOOL_GIVEN_UP_MAX, SPOOL_READ_ENTRIES, SPOOL_TURN_MS};
 use crate::postgres::SessionFault;
-use crate::postgres::durable::SpoolStep;
+
+/// How the replay of the spool goes on.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Restoring {
+    /// Pushes that were left when it made way for other requests.
+    left: Option<u64>,
+    /// How often a step is halved, in search of a push that the database refuses.
+    halvings: u32,
+    /// Pushes that were given up since the last one was stored.
+    given_up: u32,
+}
+
+impl Restoring {
+    /// Whether it goes on in the next turn.
+    pub(in crate::engine) fn is_due(&self) -> bool {
+        self.left.is_some()
+    }
+}
+
+/// Why it does not go on now.
+#[derive(Debug, thiserror::Error)]
+enum Halt {
+    #[error(transparent)]
+    Session(#[from] SessionFault),
+    #[error(transparent)]
+    Spool(#[from] SpoolFault),
+    #[error("the spool has nothing where the database says it goes on")]
+    Gap,
+    /// Another broker may have stored them, or it was this one and the answer was lost.
+    #[error("the spool is stored up to somewhere else; it is looked up again")]
+    Elsewhere,
+}
 
 impl<S: Shards> Engine<S> {
     /// While pushes wait to be stored, later ones wait behind them, as all do that the operator has
@@ -30,83 +61,87 @@ impl<S: Shards> Engine<S> {
         rest
     }
 
-    /// Stores some of the pushes that were accepted while PostgreSQL did not answer.
+    /// Stores spooled pushes for [`SPOOL_TURN_MS`], and until fewer are left than the last time: other
+    /// requests have their turns in between, and however much is pushed meanwhile, it comes to an end.
     pub(super) fn restore_spooled(&mut self) {
         // What has come is behind what waits.
         self.desk.spool_gathered();
+        let until = Instant::now() + Duration::from_millis(SPOOL_TURN_MS);
+        let before = self.restoring.left.take().unwrap_or(u64::MAX);
         while self.desk.outage.has_waiting()
             && self.session.is_some()
             && !self.plan.status.get().pushes_paused
         {
-            if let Err(reason) = self.restore_some() {
-                self.desk.outage.complain(reason);
+            let (left, _) = self.desk.outage.size();
+            if left < before && Instant::now() >= until {
+                self.restoring.left = Some(left);
+                break;
+            }
+            if let Err(halt) = self.restore_some() {
+                self.desk.outage.complain(halt.to_string());
+                if let Halt::Session(fault) = halt {
+                    self.desk.outage.forget_stored();
+                    self.note_fault(fault);
+                }
                 break;
             }
             self.desk.tend();
         }
     }
 
-    fn restore_some(&mut self) -> Result<(), String> {
-        let Some(session) = &mut self.session else {
+    fn restore_some(&mut self) -> Result<(), Halt> {
+        let (memory, outage) = (&mut self.durable, &mut self.desk.outage);
+        let (Some(session), Some(identity)) = (&mut self.session, outage.identity()) else {
             return Ok(());
         };
-        let known = match (self.desk.outage.stored(), self.desk.outage.identity()) {
-            (None, Some(identity)) => set_clock(&mut self.durable, session)
-                .and_then(|()| session.spool_position(identity))
-                .map(Some),
-            (stored, _) => Ok(stored),
-        };
-        let done = match known {
-            Ok(Some(stored)) => {
-                let noted = self.desk.outage.set_stored(stored);
-                noted.map_err(|fault| fault.to_string())?;
-                if !self.desk.outage.has_waiting() {
-                    return Ok(());
-                }
-                let next = self.desk.outage.next().map_err(|fault| fault.to_string())?;
-                let Some((entries, step)) = next else {
-                    return Err(
-                        "the spool has nothing where the database says it goes on".to_owned()
-                    );
-                };
-                restore(&mut self.durable, session, (&entries, step))
-                    .map(|served| (served, entries, step))
-            }
-            Ok(None) => return Ok(()),
-            Err(fault) => Err(fault),
-        };
-        match done {
-            Ok((Served::Done(answers), entries, step)) => {
-                for (client, answer) in answers {
-                    self.answer_durable(client, answer);
-                }
-                let settled = self.desk.outage.settle(&entries, &step);
-                settled.map_err(|fault| fault.to_string())
-            }
-            Ok((Served::Contended, ..)) => {
-                // Another one may have stored them, or it was this one and the answer was lost.
-                self.desk.outage.forget_stored();
-                Err("the spool is stored up to somewhere else; it is looked up again".to_owned())
-            }
-            Err(fault) => {
-                self.desk.outage.forget_stored();
-                let reason = fault.to_string();
-                self.note_fault(fault);
-                Err(reason)
-            }
+        if outage.stored().is_none() {
+            set_clock(memory, session)?;
+            return Ok(outage.set_stored(session.spool_position(identity)?)?);
         }
+        let Restoring {
+            halvings, given_up, ..
+        } = &mut self.restoring;
+        let (entries, step) = outage
+            .next(SPOOL_READ_ENTRIES >> *halvings)?
+            .ok_or(Halt::Gap)?;
+        let mut store = |refused: Option<&str>| {
+            store_judged(memory, session, &mut |judge| {
+                judge.draft.spooled = Some(step);
+                entries.iter().try_for_each(|entry| match refused {
+                    None => judge.restore(entry),
+                    Some(reason) => judge.give_up_spooled(entry, reason),
+                })
+            })
+        };
+        let (served, is_given_up) = match store(None) {
+            // One of them is at fault: by halves it is soon alone.
+            Err(SessionFault::Write { heals: false, .. }) if entries.len() > 1 => {
+                *halvings += 1;
+                return Ok(());
+            }
+            Err(SessionFault::Write {
+                heals: false,
+                reason,
+            }) if *given_up < SPOOL_GIVEN_UP_MAX => (store(Some(&reason))?, true),
+            served => (served?, false),
+        };
+        let Served::Done(answers) = served else {
+            outage.forget_stored();
+            return Err(Halt::Elsewhere);
+        };
+        *halvings = halvings.saturating_sub(1);
+        *given_up = if is_given_up { *given_up + 1 } else { 0 };
+        if is_given_up {
+            let queue = &*entries[0].queue;
+            tracing::warn!(
+                queue,
+                "PostgreSQL refuses a spooled push: it is a dead letter"
+            );
+            self.plan.status.count_spool_failure();
+        }
+        for (client, answer) in answers {
+            self.answer_durable(client, answer);
+        }
+        Ok(self.desk.outage.settle(&entries, &step)?)
     }
-}
-
-/// Stores spooled pushes.
-fn restore(
-    memory: &mut Memory,
-    store: &mut dyn Store,
-    (entries, step): (&[Entry], SpoolStep),
-) -> Result<Served, SessionFault> {
-    let mut judge_all = |judge: &mut Judge<'_>| {
-        judge.draft.spooled = Some(step);
-        entries.iter().try_for_each(|entry| judge.restore(entry))
-    };
-    store_judged(memory, store, &mut judge_all)
 }

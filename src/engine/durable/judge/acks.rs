@@ -1,6 +1,7 @@
 //! Acks: which message is meant, and what they do to the group's place.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::{Judge, Judged};
 use crate::engine::durable::image::{CursorRef, QueueSlot};
@@ -199,13 +200,25 @@ impl Judge<'_> {
 
     /// A message becomes a dead letter.
     pub(super) fn bury(&mut self, cursor: CursorRef, given_up: &GivenUp, record: &Record) {
+        let group = Arc::clone(&self.memory.queue(cursor.queue).groups[cursor.group].name);
+        self.bury_for(&group, (cursor.queue, cursor.partition), given_up, record);
+    }
+
+    /// The same for a group that need not be registered.
+    pub(super) fn bury_for(
+        &mut self,
+        group: &str,
+        (slot, partition): (QueueSlot, usize),
+        given_up: &GivenUp,
+        record: &Record,
+    ) {
         let mut writer = SegmentWriter::default();
-        let queue = self.memory.queue(cursor.queue);
+        let queue = self.memory.queue(slot);
         let place = Place::Stored {
-            partition_id: queue.partitions[cursor.partition].id,
+            partition_id: queue.partitions[partition].id,
             offset: given_up.offset,
         };
-        match self.memory.seal_of(cursor.queue) {
+        match self.memory.seal_of(slot) {
             // It is not encrypted yet if this very batch stores it, or an earlier one has without it.
             Some(seal) if !record.encrypted => writer.push(&seal.close(place, record.clone())),
             _ => writer.push(record),
@@ -213,8 +226,8 @@ impl Judge<'_> {
         let row = queue.row.as_ref().expect("a queue with messages is there");
         self.draft.dead_letters.push(NewDeadLetter {
             queue_id: row.id,
-            partition_id: queue.partitions[cursor.partition].id,
-            group: (&*queue.groups[cursor.group].name).into(),
+            partition_id: queue.partitions[partition].id,
+            group: group.into(),
             offset: given_up.offset,
             error: given_up.error.as_str().into(),
             retries: given_up.retries,

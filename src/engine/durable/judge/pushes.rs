@@ -9,11 +9,15 @@ use hashbrown::HashSet;
 use super::{Judge, Judged};
 use crate::engine::durable::draft::{Answer, Append};
 use crate::engine::durable::image::QueueSlot;
+use crate::engine::durable::settle::GivenUp;
 use crate::engine::durable::window::hash_of;
 use crate::engine::spool::Entry;
 use crate::limits::SPOOL_CLOCK_US;
 use crate::model::durable::{PushItem, PushOutcome, PushStatus, Record, Reply};
 use crate::model::{Refusal, TenantId};
+
+/// The group of dead letters that come from a spool.
+const SPOOL_GROUP: &str = "__SPOOL__";
 
 /// A message that is stored already.
 pub(super) struct Known {
@@ -162,6 +166,20 @@ impl Judge<'_> {
             return Ok(());
         }
         self.push_record(slot, &entry.partition, entry.record.clone())?;
+        Ok(())
+    }
+
+    /// What was spooled and cannot be stored is a dead letter whatever the options: it was accepted.
+    pub(in crate::engine) fn give_up_spooled(&mut self, entry: &Entry, reason: &str) -> Judged<()> {
+        let slot = self.queue(entry.tenant, &entry.queue)?;
+        let partition = self.make_partition(slot, &entry.partition)?;
+        let given_up = GivenUp {
+            // It never had one.
+            offset: -1,
+            error: reason.to_owned(),
+            retries: 0,
+        };
+        self.bury_for(SPOOL_GROUP, (slot, partition), &given_up, &entry.record);
         Ok(())
     }
 

@@ -4,11 +4,13 @@ use std::borrow::Cow;
 
 use serde::de::MapAccess;
 
-use super::{flag, named_time, values};
+use super::{flag, named_time};
 use crate::api::decode::durable::name;
 use crate::api::decode::json::{Fields, NullableText, parse_body, store};
+use crate::api::decode::query::known;
 use crate::api::decode::{BodyBytes, segment_text};
 use crate::api::durable_fault::DurableFault;
+use crate::http::form_pairs;
 use crate::model::durable::{LetterFilter, Replay};
 
 /// What a filter can name, and the word for everything.
@@ -20,11 +22,16 @@ type Text<'a> = Option<Cow<'a, str>>;
 struct FilterBody<'a> {
     texts: [Option<Text<'a>>; 5],
     all: Option<Option<bool>>,
+    has_unknown: bool,
 }
 
 impl<'a> Fields<'a> for FilterBody<'a> {
-    const NAME: &'static str = "the body of a replay";
+    const NAME: &'static str = "a filter";
     const KEYS: &'static [&'static str] = &KEYS;
+
+    fn unknown(&mut self, _: &str) {
+        self.has_unknown = true;
+    }
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = KEYS[key];
@@ -35,25 +42,34 @@ impl<'a> Fields<'a> for FilterBody<'a> {
     }
 }
 
-/// Decodes which dead letters are to be pushed once more.
-pub(super) fn decode_filter_of_body(body: BodyBytes<'_>) -> Result<LetterFilter, DurableFault> {
-    let fields: FilterBody<'_> = parse_body(body).map_err(DurableFault::bad_request)?;
-    let all = fields.all.flatten().unwrap_or(false);
-    filter(fields.texts.map(said), all)
-}
-
-/// An empty text says nothing.
-fn said(text: Option<Text<'_>>) -> Text<'_> {
-    text.flatten().filter(|text| !text.is_empty())
-}
-
-/// Decodes which dead letters are to be thrown away.
-pub(super) fn decode_filter_of_query(query: &[u8]) -> Result<LetterFilter, DurableFault> {
-    let [queue, group, partition, from, to, all] = values(query, KEYS)?;
-    filter(
-        [queue, group, partition, from, to],
-        flag("all", all, false)?,
-    )
+/// Decodes which dead letters are to be pushed once more, or thrown away. Nothing but null is ignored, not
+/// even an empty value: more would be meant without it.
+pub(super) fn decode_filter(
+    query: &[u8],
+    body: BodyBytes<'_>,
+) -> Result<LetterFilter, DurableFault> {
+    let (texts, all, has_unknown) = if body.is_empty() {
+        let [texts @ .., all] = known(query, KEYS).map_err(DurableFault::bad_request)?;
+        let has_unknown = form_pairs(query)
+            .flatten()
+            .any(|(key, _)| !KEYS.contains(&&*key));
+        (texts, flag("all", all, false)?, has_unknown)
+    } else if query.is_empty() {
+        let fields: FilterBody<'_> = parse_body(body).map_err(DurableFault::bad_request)?;
+        let all = fields.all.flatten().unwrap_or(false);
+        (fields.texts.map(Option::flatten), all, fields.has_unknown)
+    } else {
+        return Err(DurableFault::bad_request(
+            "a filter stands in the body or in the query, not in both",
+        ));
+    };
+    if has_unknown {
+        return Err(DurableFault::bad_request(format!(
+            "a filter has no other keys than {}",
+            KEYS.join(", ")
+        )));
+    }
+    filter(texts, all)
 }
 
 /// Nobody means everything by saying nothing.
@@ -138,8 +154,12 @@ mod tests {
     use super::*;
     use crate::api::durable_fault::DurableFaultKind;
 
+    fn of_query(query: &[u8]) -> Result<LetterFilter, DurableFault> {
+        decode_filter(query, BodyBytes::borrowed(b""))
+    }
+
     fn of_body(body: &str) -> Result<LetterFilter, DurableFault> {
-        decode_filter_of_body(BodyBytes::borrowed(body.as_bytes()))
+        decode_filter(b"", BodyBytes::borrowed(body.as_bytes()))
     }
 
     #[test]
@@ -153,29 +173,26 @@ mod tests {
         };
         let query =
             "queue=q&consumerGroup=g%2F1&partition=p&from=1970-01-01&to=1970-01-01T00:00:01Z";
-        assert_eq!(
-            decode_filter_of_query(query.as_bytes()),
-            Ok(everything.clone())
-        );
+        assert_eq!(of_query(query.as_bytes()), Ok(everything.clone()));
         let body = "{\"queue\":\"q\",\"consumerGroup\":\"g/1\",\"partition\":\"p\",\
-                    \"from\":\"1970-01-01\",\"to\":\"1970-01-01T00:00:01Z\",\"all\":null,\"x\":1}";
+                    \"from\":\"1970-01-01\",\"to\":\"1970-01-01T00:00:01Z\",\"all\":null}";
         assert_eq!(of_body(body), Ok(everything));
         let all = LetterFilter::default();
-        assert_eq!(decode_filter_of_query(b"all=true&queue="), Ok(all.clone()));
+        assert_eq!(of_query(b"all=true"), Ok(all.clone()));
         assert_eq!(of_body("{\"all\":true,\"queue\":null}"), Ok(all));
     }
 
     #[test]
     fn nothing_is_not_everything() {
-        for query in ["", "queue=", "all=false", "limit=5"] {
-            let fault = decode_filter_of_query(query.as_bytes()).unwrap_err();
+        for query in ["", "all=false"] {
+            let fault = of_query(query.as_bytes()).unwrap_err();
             assert!(
                 fault.text.contains("or all (true)"),
                 "{query}: {}",
                 fault.text
             );
         }
-        for body in ["{}", "{\"queue\":\"\"}", "{\"all\":false}"] {
+        for body in ["{}", "{\"all\":false}"] {
             let fault = of_body(body).unwrap_err();
             assert!(
                 fault.text.contains("or all (true)"),
@@ -193,25 +210,29 @@ mod tests {
             ("partition=%0a", "partition must not"),
             ("from=yesterday", "from must be"),
             ("queue=q&to=17", "to must be"),
+            ("queue=q&partiton=p", "no other keys"),
+            ("queue=q&partition=", "partition must not be empty"),
             ("all=maybe", "all must be"),
             ("queue=a&queue=b", "more than once"),
             ("queue=a&all=true", "stands alone"),
             ("from=2024-01-02&to=2024-01-01", "from lies behind to"),
         ] {
-            let fault = decode_filter_of_query(query.as_bytes()).unwrap_err();
+            let fault = of_query(query.as_bytes()).unwrap_err();
             assert!(fault.text.contains(part), "{query}: {}", fault.text);
         }
         for (body, part) in [
-            ("", "a JSON body is required"),
-            ("[]", "an object as the body of a replay"),
+            ("{\"queue\":\"q\",\"group\":\"g\"}", "no other keys"),
+            ("[]", "an object as a filter"),
             ("{\"queue\":1}", "as queue"),
             ("{\"all\":\"true\"}", "not valid"),
         ] {
             let fault = of_body(body).unwrap_err();
             assert!(fault.text.contains(part), "{body}: {}", fault.text);
         }
+        let both = decode_filter(b"queue=q", BodyBytes::borrowed(b"{\"partition\":\"p\"}"));
+        assert!(both.unwrap_err().text.contains("not in both"));
         let long = format!("queue={}", "x".repeat(513));
-        let fault = decode_filter_of_query(long.as_bytes()).unwrap_err();
+        let fault = of_query(long.as_bytes()).unwrap_err();
         assert_eq!(fault.kind, DurableFaultKind::NameTooLong);
     }
 

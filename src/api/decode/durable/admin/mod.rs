@@ -43,11 +43,9 @@ pub(super) fn decode(
         AdminRoute::Subscription(group) => {
             groups::decode_subscription(group_in_path(group)?, body).map(Administer::Subscribe)
         }
-        AdminRoute::Letters => {
-            letters::decode_filter_of_query(query).map(Administer::DiscardLetters)
-        }
+        AdminRoute::Letters => letters::decode_filter(query, body).map(Administer::DiscardLetters),
         AdminRoute::ReplayLetters => {
-            letters::decode_filter_of_body(body).map(Administer::ReplayLetters)
+            letters::decode_filter(query, body).map(Administer::ReplayLetters)
         }
         AdminRoute::ReplayLetter(id) => letters::decode_replay(id, body).map(Administer::Replay),
         AdminRoute::Message(path) => address(path).map(Administer::DiscardLetter),

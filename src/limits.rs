@@ -388,6 +388,12 @@ pub const SEGMENT_MESSAGES_MAX: u32 = 256;
 /// 32 bytes each; beyond that it begins anew.
 pub const EPOCH_PARTITIONS_MAX: usize = 131_072;
 
+/// Messages after which the pops of one batch give up no more for their age: others wait for that batch.
+pub const POP_EXPIRED_MAX: usize = 1_000;
+
+/// The same in bytes of payloads.
+pub const POP_EXPIRED_BYTES: usize = 4 * 1024 * 1024;
+
 /// Bytes of a partition's newest messages that are kept in memory, so that they are delivered without
 /// reading them.
 pub const DURABLE_TAIL_BYTES: usize = 65_536;

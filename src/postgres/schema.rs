@@ -14,7 +14,7 @@ struct Migration {
     sql: &'static str,
 }
 
-const MIGRATIONS: [Migration; 13] = [
+const MIGRATIONS: [Migration; 14] = [
     Migration {
         name: "ephemeral",
         sql: include_str!("sql/0001_ephemeral.sql"),
@@ -66,6 +66,10 @@ const MIGRATIONS: [Migration; 13] = [
     Migration {
         name: "flow",
         sql: include_str!("sql/0013_flow.sql"),
+    },
+    Migration {
+        name: "discovery",
+        sql: include_str!("sql/0014_discovery.sql"),
     },
 ];
 

@@ -37,13 +37,34 @@ fn listed(queue: &Queue) -> Vec<String> {
     ids
 }
 
+fn limit_age(queue: &Queue, seconds: u32) {
+    let body = json!({"queue": queue.name, "options": {"maxWaitTimeSeconds": seconds}});
+    queue.post("configure", &body).expect(200);
+}
+
+#[test]
+fn a_pop_delivers_nothing_that_is_too_old_however_much_that_is() {
+    let queue = Queue::configured(json!({"maxWaitTimeSeconds": 1}));
+    assert!(queue.pop("first", "").is_empty());
+    queue.push("p", &Vec::from_iter(0..2_500));
+    let is_given_up_for = |group: &str| {
+        let path = format!("dlq?queue={}&consumerGroup={group}", encode(&queue.name));
+        queue.get(&path).expect(200)["total"] == 2_500
+    };
+    eventually_within(PATIENCE, "all are too old", || is_given_up_for("first"));
+    // No round has seen this group yet.
+    assert!(queue.pop("late", "").is_empty());
+    eventually_within(PATIENCE, "each once", || is_given_up_for("late"));
+}
+
 #[test]
 fn what_waits_too_long_is_given_up_even_if_it_is_leased() {
-    let queue = Queue::configured(json!({"maxWaitTimeSeconds": 1, "leaseTime": 300}));
+    let queue = Queue::configured(json!({"leaseTime": 300}));
     queue.push("p", &[1, 2]);
     queue.push("q", &[3]);
     let taken = queue.pop("g", "batch=100");
     assert_eq!(taken.len(), 3);
+    limit_age(&queue, 1);
     eventually_within(PATIENCE, "all are dead letters", || {
         letters(&queue).len() == 3
     });
@@ -52,8 +73,7 @@ fn what_waits_too_long_is_given_up_even_if_it_is_leased() {
     assert_eq!(letters(&queue), expected);
     assert!(queue.pop("g", "batch=100").is_empty());
     // Others come as ever, however slow this test is.
-    let body = json!({"queue": queue.name, "options": {"maxWaitTimeSeconds": 0}});
-    queue.post("configure", &body).expect(200);
+    limit_age(&queue, 0);
     queue.push("p", &[4]);
     assert_eq!(queue.pop_numbers("g"), [4]);
 }
@@ -61,11 +81,12 @@ fn what_waits_too_long_is_given_up_even_if_it_is_leased() {
 #[test]
 fn what_waits_too_long_is_not_kept_where_dead_letters_are_not() {
     let queue = Queue::configured(json!({
-        "maxWaitTimeSeconds": 1, "deadLetterQueue": false, "dlqAfterMaxRetries": false,
+        "deadLetterQueue": false, "dlqAfterMaxRetries": false,
     }));
     queue.push("p", &[1]);
     let taken = queue.pop("g", "batch=1");
     assert_eq!(taken.len(), 1);
+    limit_age(&queue, 1);
     eventually_within(PATIENCE, "the lease is over", || {
         let lease = taken[0]["leaseId"].as_str().expect("a lease");
         let answer = queue.post(&format!("lease/{lease}/extend"), &json!({"seconds": 60}));

@@ -96,3 +96,47 @@ fn a_fetch_of_no_bytes_is_refused() {
         assert!(text.contains("maxBytes must be at least 1"), "{text}");
     }
 }
+
+#[test]
+fn a_discovery_misses_nothing_of_a_queue_that_comes_to_be_between_two_pops() {
+    let queue = Queue::configured(json!({}));
+    let space = queue.name.replace('.', "-");
+    let push = |task: &str| {
+        let item = json!({"queue": format!("{space}.{task}"), "payload": task});
+        queue.post("push", &json!({"items": [item]})).expect(201);
+    };
+    let pop = || {
+        queue.get(&format!(
+            "pop?namespace={space}&consumerGroup=g&autoAck=true"
+        ))
+    };
+    push("before");
+    assert_eq!(pop().status, 204);
+    push("between");
+    assert_eq!(pop().expect(200)["messages"][0]["data"], "between");
+    // A group that is forgotten begins behind the newest message, and only there.
+    push("later");
+    queue
+        .delete(&format!("consumer-groups/g/queues/{space}.between"))
+        .expect(200);
+    assert_eq!(pop().expect(200)["messages"][0]["data"], "later");
+    assert_eq!(pop().status, 204);
+}
+
+#[test]
+fn the_acks_of_a_transaction_make_room_for_its_pushes() {
+    let queue = Queue::configured(json!({"maxSize": 2}));
+    queue.push("p", &[1, 2]);
+    let taken = &queue.pop("g", "batch=1")[0];
+    let step = |pushes: usize| {
+        let ack = json!({
+            "type": "ack", "consumerGroup": "g", "transactionId": "1",
+            "partitionId": taken["partitionId"], "leaseId": taken["leaseId"],
+        });
+        let push = json!({"type": "push", "items": vec![json!({"queue": queue.name}); pushes]});
+        queue.post("transaction", &json!({"operations": [ack, push]}))
+    };
+    assert_eq!(step(2).expect(429)["code"], "queue_full");
+    assert_eq!(step(1).expect(200)["success"], true);
+    assert_eq!(step(1).expect(200)["reason"], "rejected_ack");
+}

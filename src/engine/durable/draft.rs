@@ -27,6 +27,9 @@ pub(super) struct Draft {
     /// Places that change, and what they were.
     pub(super) cursors: BTreeMap<CursorRef, CursorState>,
     pub(super) dead_letters: Vec<NewDeadLetter>,
+    /// Messages that pops have found too old, and their bytes.
+    pub(super) expired: usize,
+    pub(super) expired_bytes: usize,
     /// The spooled pushes that it stores, if it does.
     pub(super) spooled: Option<SpoolStep>,
     /// Dead letters that are pushed once more.

@@ -4,6 +4,7 @@ use super::durable_test::{Broker, TENANT, pop_of};
 use super::expire::give_up;
 use super::store_test::Database;
 use super::*;
+use crate::limits::POP_EXPIRED_MAX;
 use crate::model::durable::Verdict;
 use crate::postgres::durable::{Expired, Removed};
 
@@ -86,4 +87,24 @@ fn what_is_removed_is_not_delivered() {
         first_offset: None,
     });
     assert_eq!(broker.memory.slot_of_partition(partition_id), None);
+}
+
+#[test]
+fn pops_give_up_what_is_too_old_in_bounded_steps_and_get_what_is_behind_it() {
+    let (mut database, mut broker) = (Database::default(), Broker::new());
+    let ids = Vec::from_iter((0..2 * POP_EXPIRED_MAX).map(|id| id.to_string()));
+    broker.push(
+        &mut database,
+        &Vec::from_iter(ids.iter().map(|id| ("a", id.as_str()))),
+    );
+    let (memory, now) = (&mut broker.memory, Instant::now());
+    memory.set_clock(now, memory.time_us(now) + 601_000_000);
+    let slot = memory.slot(TENANT, "orders").expect("it is known");
+    let row = memory.queue_mut(slot).row.as_mut().expect("it is there");
+    row.options.max_wait_s = 600;
+    broker.push(&mut database, &[("a", "young")]);
+    assert!(broker.pop(&mut database, pop_of(10, 1)).is_empty());
+    assert!((POP_EXPIRED_MAX..ids.len()).contains(&database.dead_letters.len()));
+    assert_eq!(broker.pop(&mut database, pop_of(10, 1)).len(), 1);
+    assert_eq!(database.dead_letters.len(), ids.len());
 }

@@ -7,8 +7,9 @@ use uuid::Uuid;
 
 use crate::model::TenantId;
 use crate::postgres::durable::{
-    Batch, Committed, CursorRow, DurableChanges, GroupRow, GroupStart, HashRow, Letters,
-    LettersWanted, PartitionRow, QueueLoad, QueueRow, Range as OffsetRange, SegmentRow,
+    Batch, Committed, CursorRow, Discovered, Discovery, DurableChanges, GroupRow, GroupStart,
+    HashRow, Letters, LettersWanted, PartitionRow, QueueLoad, QueueRow, Range as OffsetRange,
+    SegmentRow,
 };
 use crate::postgres::{Session, SessionFault};
 
@@ -60,13 +61,12 @@ pub(super) trait Store {
         lease_id: Uuid,
         group_id: i64,
     ) -> Result<Vec<Box<str>>, SessionFault>;
-    /// The queues of a namespace, a task, or both.
+    /// The queues of a namespace, a task, or both. Notes a first discovery at once, whatever becomes of the batch.
     fn discover_queues(
         &mut self,
         tenant: TenantId,
-        namespace: Option<&str>,
-        task: Option<&str>,
-    ) -> Result<Vec<Box<str>>, SessionFault>;
+        asked: Discovery<'_>,
+    ) -> Result<Vec<Discovered>, SessionFault>;
     /// Dead letters that are to be pushed once more.
     fn find_letters(
         &mut self,
@@ -150,10 +150,9 @@ impl Store for Session {
     fn discover_queues(
         &mut self,
         tenant: TenantId,
-        namespace: Option<&str>,
-        task: Option<&str>,
-    ) -> Result<Vec<Box<str>>, SessionFault> {
-        Session::discover_queues(self, tenant, namespace, task)
+        asked: Discovery<'_>,
+    ) -> Result<Vec<Discovered>, SessionFault> {
+        Session::discover_queues(self, tenant, asked)
     }
 
     fn find_letters(

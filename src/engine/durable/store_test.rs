@@ -8,9 +8,9 @@ use super::store::Store;
 use crate::model::TenantId;
 use crate::postgres::SessionFault;
 use crate::postgres::durable::{
-    Batch, Committed, CursorRow, CursorState, DurableChanges, GroupRow, GroupStart, HashRow,
-    LetterRow, Letters, LettersWanted, NewDeadLetter, NewSegment, PartitionRow, QueueLoad,
-    QueueRow, Range as OffsetRange, SegmentRow,
+    Batch, Committed, CursorRow, CursorState, Discovered, Discovery, DurableChanges, GroupRow,
+    GroupStart, HashRow, LetterRow, Letters, LettersWanted, NewDeadLetter, NewSegment,
+    PartitionRow, QueueLoad, QueueRow, Range as OffsetRange, SegmentRow,
 };
 
 #[derive(Clone, Debug, Default)]
@@ -393,15 +393,20 @@ impl Store for Database {
     fn discover_queues(
         &mut self,
         tenant: TenantId,
-        namespace: Option<&str>,
-        task: Option<&str>,
-    ) -> Result<Vec<Box<str>>, SessionFault> {
+        asked: Discovery<'_>,
+    ) -> Result<Vec<Discovered>, SessionFault> {
         let own = self.queues.values().filter(|row| row.tenant == tenant);
         let meant = own.filter(|row| {
-            namespace.is_none_or(|namespace| &*row.namespace == namespace)
-                && task.is_none_or(|task| &*row.task == task)
+            asked
+                .namespace
+                .is_none_or(|namespace| &*row.namespace == namespace)
+                && asked.task.is_none_or(|task| &*row.task == task)
         });
-        Ok(meant.map(|row| row.name.clone()).collect())
+        let found = meant.map(|row| Discovered {
+            name: row.name.clone(),
+            is_younger: false,
+        });
+        Ok(found.collect())
     }
 
     fn find_letters(

@@ -23,6 +23,7 @@ pub use admin::{GroupsChanged, LetterRow, Letters, LettersWanted};
 pub(super) use epoch::Epoch;
 pub use followers::DurableChanges;
 pub use marks::{Mark, Marks, Ticket};
+pub use queues::{Discovered, Discovery};
 pub use retention::{Expired, ExpiredStep, Removed, RetainStep, Round};
 pub use rows::{
     Batch, Committed, CursorRow, CursorState, CursorWrite, GroupRow, GroupStart, HashRow,

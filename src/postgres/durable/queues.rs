@@ -13,6 +13,28 @@ use crate::model::TenantId;
 use crate::postgres::patience::Patience;
 use crate::postgres::{Session, SessionFault};
 
+/// A pop by namespace, task, or both.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Discovery<'a> {
+    /// `None`: any.
+    pub namespace: Option<&'a str>,
+    /// `None`: any.
+    pub task: Option<&'a str>,
+    /// The group that asks, if it begins behind the newest message.
+    pub group: Option<&'a str>,
+    /// When, in microseconds since 1970.
+    pub now_us: i64,
+}
+
+/// A queue that it finds.
+#[derive(Clone, Debug)]
+pub struct Discovered {
+    /// Its name.
+    pub name: Box<str>,
+    /// Whether it came to be after the group's first such pop.
+    pub is_younger: bool,
+}
+
 impl Session {
     /// Stores options, namespace and task of a queue that is there; false: it is not any more. No
     /// batch is judged on them, so they need no lock.
@@ -128,25 +150,34 @@ impl Session {
     }
 
     /// The names of a tenant's queues with this namespace, this task, or both, in order; none where
-    /// neither is named.
+    /// neither is named. The first discovery of a group is stored.
     ///
     /// # Errors
     /// `Away`, or `Write`.
     pub fn discover_queues(
         &mut self,
         tenant: TenantId,
-        namespace: Option<&str>,
-        task: Option<&str>,
-    ) -> Result<Vec<Box<str>>, SessionFault> {
+        asked: Discovery<'_>,
+    ) -> Result<Vec<Discovered>, SessionFault> {
         let owner = uuid_of(tenant);
         let patience = Patience::of_ms(SESSION_STATEMENT_MS);
         self.run(&patience, &mut || true, async |line, statements| {
             let statement = &statements.durable.discover_queues;
-            let values: [&(dyn tokio_postgres::types::ToSql + Sync); 3] =
-                [&owner, &namespace, &task];
-            let names = line.client.query(statement, &values).await?;
-            let names = names.iter().map(|row| row.try_get("name"));
-            names.collect::<Result<Vec<Box<str>>, Error>>()
+            let values: [&(dyn tokio_postgres::types::ToSql + Sync); 5] = [
+                &owner,
+                &asked.namespace,
+                &asked.task,
+                &asked.group,
+                &asked.now_us,
+            ];
+            let rows = line.client.query(statement, &values).await?;
+            let found = rows.iter().map(|row| {
+                Ok(Discovered {
+                    name: row.try_get("name")?,
+                    is_younger: row.try_get("is_younger")?,
+                })
+            });
+            found.collect::<Result<_, Error>>()
         })
     }
 }

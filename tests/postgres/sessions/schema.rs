@@ -20,7 +20,7 @@ fn open_at_once(database: &Database, count: usize) {
 }
 
 /// The migrations, in order.
-const ALL: &str = "1 ephemeral, 2 broker, 3 durable, 4 administration, 5 followers, 6 outage, 7 retention, 8 idle, 9 commit, 10 sweep, 11 commit in parts, 12 epoch, 13 flow";
+const ALL: &str = "1 ephemeral, 2 broker, 3 durable, 4 administration, 5 followers, 6 outage, 7 retention, 8 idle, 9 commit, 10 sweep, 11 commit in parts, 12 epoch, 13 flow, 14 discovery";
 
 fn applied(database: &Database) -> String {
     database.value(
@@ -76,7 +76,7 @@ fn functions_that_an_earlier_broker_has_made_are_replaced() {
          DELETE FROM queen.migration WHERE number > 8;
          DROP FUNCTION queen.end_epoch CASCADE;
          DROP FUNCTION queen.epoch_for_tails, queen.commit_appends, queen.commit_flow;
-         DROP TABLE queen.durable_epoch",
+         DROP TABLE queen.durable_epoch, queen.durable_discovery",
     );
     drop(database.open());
     assert_eq!(applied(&database), ALL);
@@ -92,7 +92,7 @@ fn a_newer_schema_is_refused_with_both_numbers() {
     database.run("INSERT INTO queen.migration (number, name) VALUES (99, 'of the future')");
     let reason = refused(database.try_open());
     assert!(
-        reason.contains("version 99") && reason.contains("up to 13"),
+        reason.contains("version 99") && reason.contains("up to 14"),
         "{reason}"
     );
     database.run("DELETE FROM queen.migration WHERE number = 99");

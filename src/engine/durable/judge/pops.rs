@@ -13,7 +13,7 @@ use crate::engine::durable::waiters::{Key, Waiter};
 use crate::limits::{DURABLE_REFUSALS_MAX, DURABLE_WAIT_MS_MAX};
 use crate::model::durable::{Extend, Extended, Pop, QUEUE_MODE_GROUP, Reply, Source, Start};
 use crate::model::{ClientRef, TenantId};
-use crate::postgres::durable::{CursorState, GroupStart};
+use crate::postgres::durable::{CursorState, Discovered, Discovery, GroupStart};
 
 /// What a group finds at its place in a partition.
 pub(super) enum Look {
@@ -62,7 +62,7 @@ impl Judge<'_> {
 
     /// Takes what is there for a pop; nothing while it gathers and there is less than it asks for.
     fn take(&mut self, tenant: TenantId, pop: &Pop, gather_until_us: i64) -> Judged<Popped> {
-        let names = self.names_of(tenant, &pop.source)?;
+        let queues = self.queues_of(tenant, pop)?;
         let mut popped = Popped {
             queue: None,
             group: (&*pop.group).into(),
@@ -73,12 +73,12 @@ impl Judge<'_> {
             waiter: None,
         };
         let is_wide = matches!(pop.source, Source::Discovery { .. });
-        for name in names {
+        for Discovered { name, is_younger } in queues {
             let slot = self.queue(tenant, &name)?;
             if !is_wide {
                 popped.queue = Some(Arc::clone(&self.memory.queue(slot).name));
             }
-            let group = self.group(slot, pop)?;
+            let group = self.group(slot, pop, is_younger)?;
             if gather_until_us > self.now_us && !self.has_enough((slot, group), pop)? {
                 continue;
             }
@@ -96,22 +96,35 @@ impl Judge<'_> {
     }
 
     /// The queues that a pop takes from.
-    fn names_of(&mut self, tenant: TenantId, source: &Source) -> Judged<Vec<Box<str>>> {
+    fn queues_of(&mut self, tenant: TenantId, pop: &Pop) -> Judged<Vec<Discovered>> {
+        let source = &pop.source;
         let (namespace, task) = match source {
             Source::Queue(queue) | Source::Partition { queue, .. } => {
-                return Ok(vec![queue.clone()]);
+                return Ok(vec![Discovered {
+                    name: queue.clone(),
+                    is_younger: false,
+                }]);
             }
             Source::Discovery { namespace, task } => (namespace.as_deref(), task.as_deref()),
         };
-        let mut names = self.store.discover_queues(tenant, namespace, task)?;
+        let asked = Discovery {
+            namespace,
+            task,
+            group: matches!(self.start_of(pop), Start::New).then_some(&*pop.group),
+            now_us: self.now_us,
+        };
+        let mut discovered = self.store.discover_queues(tenant, asked)?;
         let made = self
             .draft
             .queues
             .iter()
             .map(|&slot| self.memory.queue(slot));
         let found = made.filter(|queue| queue.tenant == tenant && queue.is_found_by(source));
-        names.extend(found.map(|queue| Box::from(&*queue.name)));
-        Ok(names)
+        discovered.extend(found.map(|queue| Discovered {
+            name: Box::from(&*queue.name),
+            is_younger: true,
+        }));
+        Ok(discovered)
     }
 
     /// The groups of discoveries that wait begin before the first message of a queue that comes to be.
@@ -123,7 +136,7 @@ impl Judge<'_> {
                 number = waiter.number;
                 let pop = Arc::clone(&waiter.pop);
                 if self.memory.queue(slot).is_found_by(&pop.source) {
-                    self.group(slot, &pop)?;
+                    self.group(slot, &pop, true)?;
                     break;
                 }
             }
@@ -131,19 +144,25 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// The group's number in the queue's image; noted in the database if it is new.
-    fn group(&mut self, slot: QueueSlot, pop: &Pop) -> Judged<usize> {
+    /// Where its group begins in a queue that it is new to.
+    fn start_of(&self, pop: &Pop) -> Start {
+        if &*pop.group == QUEUE_MODE_GROUP {
+            Start::All
+        } else {
+            pop.start.unwrap_or(self.memory.rules.default_start)
+        }
+    }
+
+    /// The group's number in the queue's image; noted in the database if it is new. All messages of a queue
+    /// that came to be since the group has been discovering are new to it.
+    fn group(&mut self, slot: QueueSlot, pop: &Pop, is_younger: bool) -> Judged<usize> {
         let queue = self.memory.queue(slot);
         if let Some(group) = queue.group(&pop.group) {
             return Ok(group);
         }
-        let start = if &*pop.group == QUEUE_MODE_GROUP {
-            Start::All
-        } else {
-            pop.start.unwrap_or(self.memory.rules.default_start)
-        };
-        let start = match start {
+        let start = match self.start_of(pop) {
             Start::All => GroupStart::All,
+            Start::New if is_younger => GroupStart::All,
             Start::New => GroupStart::New,
             Start::At(time_us) => GroupStart::At(time_us),
         };
@@ -202,6 +221,11 @@ impl Judge<'_> {
             group,
             partition,
         };
+        if !self.pass_too_old(cursor)? {
+            self.memory.look_again(self.now_us + 1, cursor);
+            popped.refusals += 1;
+            return Ok(());
+        }
         match self.look(cursor, left_of(pop, popped))? {
             Look::Nothing => {}
             Look::Later(time_us) => self.memory.look_again(time_us, cursor),

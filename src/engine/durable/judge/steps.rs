@@ -8,10 +8,10 @@ use super::{Judge, Judged, new_id};
 use crate::engine::durable::draft::Answer;
 use crate::engine::durable::image::CursorRef;
 use crate::engine::durable::settle::Settled;
-use crate::model::TenantId;
 use crate::model::durable::{
     Ack, AckRefused, PushItem, Reply, Step, StepOperation, StepOutcome, StepRefused, StepResult,
 };
+use crate::model::{Refusal, TenantId};
 
 /// What all acks of a step come to.
 struct Acks {
@@ -22,27 +22,46 @@ struct Acks {
 
 impl Judge<'_> {
     pub(super) fn step(&mut self, tenant: TenantId, step: &Step) -> Judged<Answer> {
-        let mut pushes = step
-            .operations
-            .iter()
-            .filter_map(|operation| match operation {
-                StepOperation::Push(item) => Some(item),
-                StepOperation::Ack(_) => None,
-            });
-        if let Some(refusal) = self.find_full(tenant, &mut pushes)? {
-            return Ok(Answer::Refused(refusal));
-        }
         let result = match self.judge_step(tenant, step)? {
             Err(refused) => {
                 self.draft.refuses = true;
                 Err(refused)
             }
-            Ok(acks) => Ok(self.carry_out_step(tenant, step, acks)?),
+            Ok(acks) => match self.find_full_after(tenant, step, &acks)? {
+                Some(refusal) => return Ok(Answer::Refused(refusal)),
+                None => Ok(self.carry_out_step(tenant, step, acks)?),
+            },
         };
         Ok(Answer::Reply(Reply::Stepped(Box::new(StepOutcome {
             id: new_id(),
             result,
         }))))
+    }
+
+    /// A queue that has no room for the pushes even when the acks have made some; nothing changes.
+    fn find_full_after(
+        &mut self,
+        tenant: TenantId,
+        step: &Step,
+        acks: &Acks,
+    ) -> Judged<Option<Refusal>> {
+        let mut before = Vec::with_capacity(acks.settled.len());
+        for (cursor, settled) in &acks.settled {
+            before.push((cursor, self.cursor_state(*cursor)));
+            let queue = self.memory.queue_mut(cursor.queue);
+            queue.set_cursor(cursor.group, cursor.partition, settled.state);
+        }
+        let operations = step.operations.iter();
+        let mut pushes = operations.filter_map(|operation| match operation {
+            StepOperation::Push(item) => Some(item),
+            StepOperation::Ack(_) => None,
+        });
+        let full = self.find_full(tenant, &mut pushes);
+        for (cursor, state) in before {
+            let queue = self.memory.queue_mut(cursor.queue);
+            queue.set_cursor(cursor.group, cursor.partition, state);
+        }
+        full
     }
 
     fn judge_step(&mut self, tenant: TenantId, step: &Step) -> Judged<Result<Acks, StepRefused>> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use queen::model::TenantId;
 use queen::model::durable::QueueOptions;
-use queen::postgres::durable::{Batch, GroupStart, QueueRow};
+use queen::postgres::durable::{Batch, Discovery, GroupStart, QueueRow};
 
 use super::rig::{QUEUE, Rig, dead_letter, moved, moves, partition, queue};
 use crate::poll::eventually_within;
@@ -194,8 +194,13 @@ fn queues_are_found_by_namespace_and_task() {
     }
     rig.stored(&batch);
     let mut found = |namespace: Option<&str>, task: Option<&str>| {
-        let names = rig.session.discover_queues(TENANT, namespace, task);
-        names.expect("names").join(" ")
+        let asked = Discovery {
+            namespace,
+            task,
+            ..Discovery::default()
+        };
+        let names = rig.session.discover_queues(TENANT, asked);
+        Vec::from_iter(names.expect("names").into_iter().map(|found| found.name)).join(" ")
     };
     assert_eq!(found(Some("shop"), None), "a b c");
     assert_eq!(found(None, Some("mail")), "a c d");

@@ -72,8 +72,10 @@ fn finds_postgres(folder: Option<&Path>) -> Result<bool, String> {
 }
 
 fn serve(config: &Config) -> Result<(), Fatal> {
-    observe::start_logs(&config.log_filter).map_err(|fault| Fatal::Configuration {
-        faults: vec![fault],
+    observe::start_logs(&config.log_filter, config.log_json).map_err(|fault| {
+        Fatal::Configuration {
+            faults: vec![fault],
+        }
     })?;
     for warning in &config.warnings {
         tracing::warn!("{warning}");

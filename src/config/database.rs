@@ -81,7 +81,12 @@ const NAMING: [&str; 5] = [
 ];
 
 /// These say how to talk to it.
-const TLS: [&str; 2] = ["PG_SSLMODE", "PG_SSLROOTCERT"];
+const TLS: [&str; 4] = [
+    "PG_SSLMODE",
+    "PG_USE_SSL",
+    "PG_SSL_REJECT_UNAUTHORIZED",
+    "PG_SSLROOTCERT",
+];
 
 const HOW_TO_NAME: &str = "DATABASE_URL or PG_HOST names a server";
 
@@ -195,6 +200,7 @@ impl Given {
     /// The server, if one is named.
     fn server_settings(&mut self) -> Option<ServerSettings> {
         // Every value is judged, also one that is ignored.
+        let (ssl_mode, ssl_root_cert) = self.tls();
         let settings = ServerSettings {
             database_url: None,
             host: self.text_if_given("PG_HOST"),
@@ -202,8 +208,8 @@ impl Given {
             user: self.text_if_given("PG_USER"),
             password: self.secret("PG_PASSWORD"),
             database: self.text_if_given("PG_DATABASE"),
-            ssl_mode: self.is_given("PG_SSLMODE").then(|| self.word("PG_SSLMODE")),
-            ssl_root_cert: self.text_if_given("PG_SSLROOTCERT"),
+            ssl_mode,
+            ssl_root_cert,
         };
         if let Some(url) = self.secret("DATABASE_URL") {
             return Some(ServerSettings {
@@ -213,6 +219,21 @@ impl Given {
         }
         let named = !self.given_among(&NAMING).is_empty();
         named.then_some(settings)
+    }
+
+    /// The mode of TLS and the root certificates, in the words of libpq.
+    fn tls(&mut self) -> (Option<String>, Option<String>) {
+        let roots = self.text_if_given("PG_SSLROOTCERT");
+        let switches = (
+            self.switch("PG_USE_SSL"),
+            self.switch("PG_SSL_REJECT_UNAUTHORIZED"),
+        );
+        match switches {
+            _ if self.is_given("PG_SSLMODE") => (Some(self.word("PG_SSLMODE")), roots),
+            (true, true) => (Some("verify-full".into()), roots.or(Some("system".into()))),
+            (true, false) => (Some("require".into()), roots),
+            (false, _) => (None, roots),
+        }
     }
 
     /// Grants stand in the database: without one nobody can have any.
@@ -282,6 +303,21 @@ mod tests {
         match config.durable.choice {
             DatabaseChoice::Server(server) => server,
             other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn who_asks_for_tls_by_a_switch_gets_a_verified_server() {
+        for (more, mode, roots) in [
+            (("PG_HOST", "db"), "verify-full", Some("system")),
+            (("PG_SSL_ROOT_CERT", "/ca"), "verify-full", Some("/ca")),
+            (("PG_SSL_REJECT_UNAUTHORIZED", "no"), "require", None),
+            (("PG_SSLMODE", "verify-ca"), "verify-ca", None),
+        ] {
+            let named = server(load(&[("PG_DB", "x"), ("PG_USE_SSL", "true"), more], true));
+            assert_eq!(named.database.as_deref(), Some("x"));
+            assert_eq!(named.ssl_mode.as_deref(), Some(mode));
+            assert_eq!(named.ssl_root_cert.as_deref(), roots);
         }
     }
 

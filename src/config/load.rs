@@ -179,6 +179,7 @@ impl Given {
             jwt: self.jwt(),
             durable,
             log_filter: self.filter("QUEEN_LOG"),
+            log_json: self.switch("QUEEN_LOG_JSON"),
             warnings: Vec::new(),
         };
         let ephemeral = &config.ephemeral;

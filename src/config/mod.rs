@@ -35,6 +35,8 @@ pub struct Config {
     pub durable: DurableConfig,
     /// Filter of the log, in the syntax of `tracing` (`QUEEN_LOG`).
     pub log_filter: String,
+    /// Whether each line of it is JSON (`QUEEN_LOG_JSON`).
+    pub log_json: bool,
     /// What is allowed but probably not meant; to be logged at the start.
     pub warnings: Vec<String>,
 }

@@ -100,7 +100,7 @@ const fn secret(name: &'static str, meaning: &'static str) -> Setting {
     }
 }
 
-static SETTINGS: [Setting; 54] = [
+static SETTINGS: [Setting; 57] = [
     setting(
         "PORT",
         "port",
@@ -383,13 +383,16 @@ static SETTINGS: [Setting; 54] = [
         "User to log in as; not set: postgres",
     ),
     secret("PG_PASSWORD", "Password to log in with"),
-    setting(
-        "PG_DATABASE",
-        "pg-database",
-        "",
-        Kind::Text,
-        "Database to use; not set: postgres",
-    ),
+    Setting {
+        alias: Some("PG_DB"),
+        ..setting(
+            "PG_DATABASE",
+            "pg-database",
+            "",
+            Kind::Text,
+            "Database to use; not set: postgres",
+        )
+    },
     setting(
         "PG_SSLMODE",
         "pg-sslmode",
@@ -405,12 +408,29 @@ static SETTINGS: [Setting; 54] = [
         "How far TLS to the server is insisted on, as libpq means it",
     ),
     setting(
-        "PG_SSLROOTCERT",
-        "pg-sslrootcert",
-        "",
-        Kind::Path,
-        "File with the certificates that the server's is verified by",
+        "PG_USE_SSL",
+        "pg-use-ssl",
+        "off",
+        Kind::Switch,
+        "Where PG_SSLMODE is not set: whether TLS to the server is insisted on",
     ),
+    setting(
+        "PG_SSL_REJECT_UNAUTHORIZED",
+        "pg-ssl-reject-unauthorized",
+        "on",
+        Kind::Switch,
+        "With PG_USE_SSL: verify-full, by the machine's certificates if none are named; off: require",
+    ),
+    Setting {
+        alias: Some("PG_SSL_ROOT_CERT"),
+        ..setting(
+            "PG_SSLROOTCERT",
+            "pg-sslrootcert",
+            "",
+            Kind::Path,
+            "File with the certificates that the server's is verified by",
+        )
+    },
     setting(
         "QUEEN_PG_BIN",
         "pg-bin",
@@ -485,7 +505,17 @@ static SETTINGS: [Setting; 54] = [
         Kind::Switch,
         "Whether a PostgreSQL server with fsync off is used, which may lose what it has confirmed",
     ),
-    setting("QUEEN_LOG", "log", "info", Kind::Filter, "What is logged"),
+    Setting {
+        alias: Some("LOG_LEVEL"),
+        ..setting("QUEEN_LOG", "log", "info", Kind::Filter, "What is logged")
+    },
+    setting(
+        "QUEEN_LOG_JSON",
+        "log-json",
+        "off",
+        Kind::Switch,
+        "Whether each line of the log is a JSON object",
+    ),
 ];
 
 /// All settings, in the order of the help.

@@ -435,6 +435,9 @@ pub const SPOOL_READ_BYTES: usize = 8 * 1024 * 1024;
 /// Spooled pushes in a row that become dead letters; of more the database is at fault, and they wait for it.
 pub const SPOOL_GIVEN_UP_MAX: u32 = 8;
 
+/// Milliseconds over which durable messages are counted before metrics show them.
+pub const METER_MS: u64 = 1_000;
+
 /// Milliseconds of replay after which other requests have a turn.
 pub const SPOOL_TURN_MS: u64 = 50;
 
@@ -533,6 +536,9 @@ pub const READ_GROUPS_MAX: u32 = 10_000;
 
 /// Rows of a listing that are left out: what is far behind is found by a name or a time.
 pub const READ_OFFSET_MAX: u32 = 1_000_000;
+
+/// The same of the partitions with most to do: all before the page are ranked and read, too.
+pub const RANKS_OFFSET_MAX: u64 = 10_000;
 
 /// Stored bytes of messages in one answer: what a reader may hold in memory.
 pub const READ_BYTES_MAX: u64 = 8 * 1024 * 1024;

@@ -453,6 +453,10 @@ impl Broker {
             sessions: totals.sessions,
             transactions: totals.transactions,
             changes: totals.changes,
+            pushed: totals.messages.pushed,
+            popped: totals.messages.popped,
+            settled: totals.messages.settled,
+            spooled: self.engine.spooled().0,
         }
     }
 
@@ -476,19 +480,20 @@ impl Broker {
     fn metrics(&self) -> api::ProcessFigures {
         let totals = self.observed.totals();
         let process = observe::ProcessFigures::read();
+        let database = self.database();
         api::ProcessFigures {
             uptime_s: self.observed.uptime().as_secs(),
             requests: totals.requests,
             request_rate_milli: (self.observed.request_rate() * 1_000.0) as u64,
-            pushed: totals.pushed,
-            popped: totals.popped,
-            acked: totals.acked,
+            pushed: totals.pushed + database.pushed,
+            popped: totals.popped + database.popped,
+            acked: totals.acked + database.settled,
             dropped: totals.dropped.bounds + totals.dropped.ttl + totals.dropped.retry,
             held_bytes: self.directory.broker().used(),
             resident_bytes: process.resident_bytes,
             cpu_user_us: (process.cpu_user_s * 1e6) as u64,
             cpu_system_us: (process.cpu_system_s * 1e6) as u64,
-            database_sessions: self.database().open,
+            database_sessions: database.open,
         }
     }
 

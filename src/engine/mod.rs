@@ -3,15 +3,16 @@
 //! the shard cores it tells through [`Shards`].
 //!
 //! In reading order: `desk` is where jobs wait, `turns` says which go together, `connect` gets hold of a
-//! server, `store` runs what has gathered as one transaction, `follow` takes over what other brokers have changed, `status`
-//! is what everybody may know, `stop` the order to end. `durable` is the durable class, `outage` and
-//! `spool` take its pushes while no server answers, `seal` encrypts payloads. `reader` answers questions
-//! and removes what is old.
+//! server, `store` runs what has gathered as one transaction, `follow` takes over what other brokers have
+//! changed, `status` and `meter` are what everybody may know, `stop` the order to end. `durable` is the
+//! durable class, `outage` and `spool` take its pushes while no server answers, `seal` encrypts payloads.
+//! `reader` answers questions and removes what is old.
 
 mod connect;
 mod desk;
 mod durable;
 mod follow;
+mod meter;
 mod outage;
 mod reader;
 mod retention;
@@ -34,13 +35,14 @@ use self::connect::Backoff;
 use self::desk::{Arrival, Desk};
 use self::follow::Declared;
 use self::outage::Outage;
-use crate::limits::{BEAT_MS, POLL_MS, WRITE_RETRY_MS};
+use crate::limits::{BEAT_MS, METER_MS, POLL_MS, WRITE_RETRY_MS};
 use crate::model::Job;
 use crate::postgres::{
     ClusterFault, ClusterPlan, PrivateCluster, ServerRules, Session, SessionFault, Target,
 };
 
 pub use durable::DurableRules;
+pub use meter::Traffic;
 pub use outage::SpoolPlan;
 pub use reader::{Askers, Reader, ReaderEnds, ReaderPlan};
 pub use retention::RetentionPlan;
@@ -137,6 +139,7 @@ pub struct Engine<S: Shards> {
     revision: Option<u64>,
     poll_at: Instant,
     beat_at: Instant,
+    metered_at: Instant,
     /// Other brokers that were seen last, to log a change only.
     others: Vec<String>,
 }
@@ -164,6 +167,7 @@ impl<S: Shards> Engine<S> {
             revision: None,
             poll_at: now,
             beat_at: now,
+            metered_at: now,
             others: Vec::new(),
         }
     }
@@ -205,7 +209,19 @@ impl<S: Shards> Engine<S> {
         self.desk.flush();
         self.plan.status.set_spooled(self.desk.outage.size());
         self.plan.status.set_waiting(self.durable.waiting());
+        self.read_meter(now);
         true
+    }
+
+    /// Tells everybody what was counted, once in a period.
+    fn read_meter(&mut self, now: Instant) {
+        let period = now - self.metered_at;
+        if period >= Duration::from_millis(METER_MS) {
+            let meter = &self.plan.status.meter;
+            let counted = std::mem::take(&mut self.durable.traffic);
+            meter.store(Arc::new(meter.load().after(period, counted)));
+            self.metered_at = now;
+        }
     }
 
     fn next_deadline(&self) -> Instant {

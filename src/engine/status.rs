@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
 
+use super::meter::{Meter, Traffic};
 use crate::model::Maintenance;
 
 /// Whether there is a database.
@@ -55,6 +56,8 @@ pub struct Totals {
     pub transactions: u64,
     /// Changes that were stored.
     pub changes: u64,
+    /// Messages of the durable class.
+    pub messages: Traffic,
     /// Spooled pushes that the database has refused: they are dead letters.
     pub spool_failures: u64,
 }
@@ -63,6 +66,7 @@ pub struct Totals {
 #[derive(Debug)]
 pub struct Status {
     state: ArcSwap<State>,
+    pub(super) meter: ArcSwap<Meter>,
     sessions: AtomicU64,
     transactions: AtomicU64,
     changes: AtomicU64,
@@ -94,6 +98,7 @@ impl Status {
         };
         Status {
             state: ArcSwap::from_pointee(state),
+            meter: ArcSwap::default(),
             sessions: AtomicU64::new(0),
             transactions: AtomicU64::new(0),
             changes: AtomicU64::new(0),
@@ -152,6 +157,7 @@ impl Status {
             sessions: self.sessions.load(Ordering::Relaxed),
             transactions: self.transactions.load(Ordering::Relaxed),
             spool_failures: self.spool_failures.load(Ordering::Relaxed),
+            messages: self.meter.load().total,
             changes: self.changes.load(Ordering::Relaxed),
         }
     }

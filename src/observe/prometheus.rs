@@ -48,6 +48,14 @@ pub struct DatabaseFigures {
     pub transactions: u64,
     /// Changes that were stored.
     pub changes: u64,
+    /// Durable messages that were stored.
+    pub pushed: u64,
+    /// Those that were delivered.
+    pub popped: u64,
+    /// Those that a group has passed.
+    pub settled: u64,
+    /// Those that are in the spool now.
+    pub spooled: u64,
 }
 
 /// Parked pops of one queue.
@@ -111,7 +119,24 @@ fn register_database(registry: &mut Registry, database: &DatabaseFigures) {
         "1 while the broker has a session with its database",
         u64::from(database.open > 0),
     );
+    gauge(
+        registry,
+        "queen_durable_spooled",
+        "Messages that wait on disk for the database",
+        database.spooled,
+    );
     for (name, help, count) in [
+        ("queen_durable_pushed", "Messages stored", database.pushed),
+        (
+            "queen_durable_popped",
+            "Messages delivered",
+            database.popped,
+        ),
+        (
+            "queen_durable_settled",
+            "Messages that a group has passed",
+            database.settled,
+        ),
         (
             "queen_engine_sessions",
             "Sessions with the database that were opened",

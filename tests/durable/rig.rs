@@ -47,7 +47,8 @@ pub(crate) struct Rig {
 }
 
 impl Rig {
-    fn start() -> Rig {
+    /// One of a test's own.
+    pub(crate) fn start() -> Rig {
         let database = Server::start().database();
         let plan = Plan::any().set("QUEEN_DURABLE", "on");
         let plan = plan.set("RETENTION_INTERVAL", 200);

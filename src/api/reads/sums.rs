@@ -48,7 +48,7 @@ struct Spread {
     max: f64,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Throughput {
     ingested_per_second: f64,
@@ -262,7 +262,10 @@ pub(super) fn overview(overview: &Overview) -> Sums {
             tasks,
             messages,
             lag: lag(queues),
-            throughput: Throughput::default(),
+            throughput: Throughput {
+                ingested_per_second: overview.pushed_per_s,
+                processed_per_second: overview.settled_per_s,
+            },
             timestamp: Time(now_us),
             stats_age: 0,
         })),

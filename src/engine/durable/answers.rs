@@ -112,7 +112,7 @@ pub(super) fn end_of(row: &SegmentRow) -> i64 {
 }
 
 /// The answers of a draft that is stored.
-pub(super) fn answers_of(memory: &Memory, draft: Draft) -> Vec<(ClientRef, Answered)> {
+pub(super) fn answers_of(memory: &mut Memory, draft: Draft) -> Vec<(ClientRef, Answered)> {
     let mut answers = Vec::with_capacity(draft.answers.len());
     for (client, answer) in draft.answers {
         let answer = match answer {
@@ -131,8 +131,9 @@ pub(super) fn answers_of(memory: &Memory, draft: Draft) -> Vec<(ClientRef, Answe
 }
 
 /// A pop's answer.
-fn popped_of(memory: &Memory, popped: draft::Popped) -> Popped {
+fn popped_of(memory: &mut Memory, popped: draft::Popped) -> Popped {
     let claims = popped.claims.into_iter().map(|claim| {
+        memory.traffic_of(claim.cursor.queue).popped += claim.to.abs_diff(claim.from);
         let queue = memory.queue(claim.cursor.queue);
         let partition = &queue.partitions[claim.cursor.partition];
         Claim {

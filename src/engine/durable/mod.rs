@@ -420,15 +420,18 @@ fn batch_of(memory: &mut Memory, draft: &Draft) -> Batch {
 /// A draft is stored: cursors count on, and of what was appended only the newest is kept in memory.
 fn settle_draft(memory: &mut Memory, draft: &Draft, now_us: i64) {
     memory.changed.clear();
-    for cursor in draft.cursors.keys() {
+    for (cursor, before) in &draft.cursors {
         let group = &mut memory.queue_mut(cursor.queue).groups[cursor.group];
         let place = group
             .cursors
             .get_mut(&cursor.partition)
             .expect("it was moved");
         place.version += 1;
+        let settled = place.state.settled_count.abs_diff(before.settled_count);
+        memory.traffic_of(cursor.queue).settled += settled;
     }
-    for &(slot, partition) in draft.appends.keys() {
+    for (&(slot, partition), append) in &draft.appends {
+        memory.traffic_of(slot).pushed += append.records.len() as u64;
         let kept = &mut memory.queue_mut(slot).partitions[partition];
         kept.tail.shrink_to(DURABLE_TAIL_BYTES);
         memory.weigh((slot, partition), now_us);

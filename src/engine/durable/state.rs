@@ -13,6 +13,7 @@ use super::bounds::Recent;
 use super::image::{CursorRef, Queue, QueueSlot};
 use super::store::Store;
 use super::waiters::Waiters;
+use crate::engine::Traffic;
 use crate::engine::seal::Seal;
 use crate::model::TenantId;
 use crate::model::durable::Start;
@@ -55,6 +56,8 @@ pub(in crate::engine) struct Memory {
     pub(super) ids: Range<i64>,
     /// Ids of queues in which something damaged was found, or encrypted that should not be.
     pub(super) suspects: HashSet<i64>,
+    /// Messages that were committed since the meter was read.
+    pub(in crate::engine) traffic: HashMap<TenantId, Traffic>,
     clock: Option<(Instant, i64)>,
     next_slot: u64,
     /// Up to which number other brokers' changes are taken over, and when they were looked for last.
@@ -129,6 +132,12 @@ impl Memory {
         let queue = self.queue(slot);
         let is_suspect = |row: &QueueRow| self.suspects.contains(&row.id);
         queue.options().may_hold_encrypted() || queue.row.as_ref().is_some_and(is_suspect)
+    }
+
+    /// Where the messages of a queue are counted.
+    pub(super) fn traffic_of(&mut self, slot: QueueSlot) -> &mut Traffic {
+        let tenant = self.queue(slot).tenant;
+        self.traffic.entry(tenant).or_default()
     }
 
     /// What encrypts the messages of a queue, if they are to be.
@@ -255,6 +264,7 @@ impl Memory {
             rules: self.rules.clone(),
             waiters: std::mem::take(&mut self.waiters),
             clock: self.clock,
+            traffic: std::mem::take(&mut self.traffic),
             next_slot: self.next_slot,
             look_at_all: true,
             ..Memory::default()

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::engine::Status;
 use crate::engine::seal::{Place, Seal};
 use crate::model::TenantId;
 use crate::model::durable::read::{
@@ -11,7 +12,7 @@ use crate::model::durable::read::{
     PartitionDepth, PartitionRanks, QueueDepth, QueueDetail, QueueFilter, QueueForm, QueueListing,
     QueueSummary, Read, ReadReply,
 };
-use crate::model::durable::{SegmentWriter, records};
+use crate::model::durable::{FindTraces, SegmentWriter, records};
 use crate::postgres::SessionFault;
 use crate::postgres::durable::reads::{Ledger, QueueQuery, QueueSums, ReadSession};
 
@@ -33,6 +34,7 @@ pub(super) struct Source<'a> {
     pub(super) session: &'a mut ReadSession,
     pub(super) ledger: &'a mut Ledger,
     pub(super) seal: &'a Seal,
+    pub(super) status: &'a Status,
     pub(super) waiting: &'a mut dyn FnMut() -> bool,
 }
 
@@ -80,37 +82,26 @@ impl Asking<'_> {
             Read::Queue { queue, page, form } => self.queue(source, queue, page, *form),
             Read::Depth { queue, group, page } => self.depth(source, queue, group.as_deref(), page),
             Read::Overview(form) => self.overview(source, *form),
-            Read::Namespaces => {
-                let sums = self.sums_by(source, |queue| &queue.face.namespace)?;
+            Read::Namespaces(page) => {
+                let sums = self.sums_by(source, page, |queue| &queue.face.namespace)?;
                 Ok(ReadReply::Namespaces(sums))
             }
-            Read::Tasks => {
-                let sums = self.sums_by(source, |queue| &queue.face.task)?;
+            Read::Tasks(page) => {
+                let sums = self.sums_by(source, page, |queue| &queue.face.task)?;
                 Ok(ReadReply::Tasks(sums))
             }
-            Read::Partitions { queue, limit } => {
-                let asked = (self.tenant, queue.as_deref(), *limit);
+            Read::Partitions {
+                queue,
+                limit,
+                offset,
+            } => {
+                let asked = (self.tenant, queue.as_deref(), limit + offset);
                 let (session, ledger, waiting) = source.remembering();
                 let rows = session.partition_ranks_by(ledger, asked, waiting)?;
+                let rows = rows.into_iter().skip(*offset as usize).collect();
                 Ok(ReadReply::Partitions(PartitionRanks { rows }))
             }
-            Read::Traces(asked) => {
-                let Source {
-                    session,
-                    seal,
-                    waiting,
-                    ..
-                } = source;
-                let mut reveal = |(partition_id, offset), record| {
-                    let place = Place::Stored {
-                        partition_id,
-                        offset,
-                    };
-                    seal.open(place, record).ok().map(|record| record.payload)
-                };
-                let found = session.find_traces(self.tenant, asked, waiting, &mut reveal)?;
-                Ok(ReadReply::Traces(found))
-            }
+            Read::Traces(asked) => self.traces(source, asked),
             Read::Refresh => {
                 source.session.look(source.waiting)?;
                 source.ledger.forget();
@@ -247,6 +238,24 @@ impl Asking<'_> {
         }))
     }
 
+    fn traces(self, source: &mut Source<'_>, asked: &FindTraces) -> Answered {
+        let Source {
+            session,
+            seal,
+            waiting,
+            ..
+        } = source;
+        let mut reveal = |(partition_id, offset), record| {
+            let place = Place::Stored {
+                partition_id,
+                offset,
+            };
+            seal.open(place, record).ok().map(|record| record.payload)
+        };
+        let found = session.find_traces(self.tenant, asked, waiting, &mut reveal)?;
+        Ok(ReadReply::Traces(found))
+    }
+
     fn overview(self, source: &mut Source<'_>, form: OverviewForm) -> Answered {
         let query = QueueQuery {
             with_ages: true,
@@ -257,7 +266,10 @@ impl Asking<'_> {
             Some(now_us) => now_us,
             None => source.session.now_us(source.waiting)?,
         };
+        let (pushed_per_s, settled_per_s) = source.status.meter.load().rates(self.tenant);
         Ok(ReadReply::Overview(Box::new(Overview {
+            pushed_per_s,
+            settled_per_s,
             form,
             now_us,
             queues: sums.rows,
@@ -268,13 +280,15 @@ impl Asking<'_> {
     fn sums_by(
         self,
         source: &mut Source<'_>,
+        page: &Page,
         key: impl Fn(&QueueSummary) -> &str,
     ) -> Found<Vec<SumOf>> {
         let query = QueueQuery::default();
         let queues = source.queues(self.tenant, query)?;
         let mut sums: BTreeMap<Box<str>, (i64, i64, Counts)> = BTreeMap::new();
         for queue in &queues.rows {
-            if key(queue).is_empty() {
+            // The empty name is none.
+            if key(queue) <= page.after.as_deref().unwrap_or("") {
                 continue;
             }
             let sum = sums.entry(key(queue).into()).or_default();
@@ -284,6 +298,8 @@ impl Asking<'_> {
         }
         let rows = sums
             .into_iter()
+            .skip(page.offset as usize)
+            .take(page.limit as usize)
             .map(|(name, (queues, partitions, counts))| (name, queues, partitions, counts));
         Ok(rows.collect())
     }

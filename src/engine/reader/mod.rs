@@ -226,6 +226,7 @@ impl<A: Askers> Reader<A> {
             session,
             ledger: &mut self.ledger,
             seal: &plan.seal,
+            status: &plan.status,
             waiting: &mut || !stop.is_ordered(),
         };
         let answered = asked.answer(&mut source);

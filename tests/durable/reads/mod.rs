@@ -1,5 +1,6 @@
 //! What the durable class tells of itself.
 
+mod figures;
 mod groups;
 mod messages;
 mod offsets;

@@ -14,7 +14,9 @@ use crate::api::routes::ReadRoute;
 use crate::api::timestamp::parse_timestamp;
 use crate::auth;
 use crate::http::Head;
-use crate::limits::{MESSAGES_LOOK_MAX, READ_GROUPS_MAX, READ_OFFSET_MAX, READ_ROWS_MAX};
+use crate::limits::{
+    MESSAGES_LOOK_MAX, RANKS_OFFSET_MAX, READ_GROUPS_MAX, READ_OFFSET_MAX, READ_ROWS_MAX,
+};
 use crate::model::durable::read::{
     DeadLetterFilter, MessageFilter, MessageStatus, OverviewForm, Page, QueueFilter, QueueForm,
     Read,
@@ -70,13 +72,14 @@ fn decode_query(route: ReadRoute<'_>, query: &[u8]) -> Result<Read, DurableFault
         ReadRoute::Analytics => overview(query, OverviewForm::Analytics)?,
         ReadRoute::SystemMetrics => overview(query, OverviewForm::System)?,
         ReadRoute::WorkerMetrics => overview(query, OverviewForm::Workers)?,
-        ReadRoute::Namespaces => Read::Namespaces,
-        ReadRoute::Tasks => Read::Tasks,
+        ReadRoute::Namespaces => Read::Namespaces(page_within(query, u32::MAX)?),
+        ReadRoute::Tasks => Read::Tasks(page_within(query, u32::MAX)?),
         ReadRoute::Partitions => {
-            let [queue, limit] = values(query, ["queue", "limit"])?;
+            let [queue, limit, offset] = values(query, ["queue", "limit", "offset"])?;
             Read::Partitions {
                 queue: name("queue", queue)?,
                 limit: rows("limit", limit, RANKS_DEFAULT)?,
+                offset: number("offset", offset, (0, RANKS_OFFSET_MAX))?.unwrap_or(0) as u32,
             }
         }
         ReadRoute::Messages => Read::Messages(messages(query)?),

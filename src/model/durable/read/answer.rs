@@ -105,6 +105,10 @@ pub struct Overview {
     pub form: OverviewForm,
     /// The database's time, in microseconds since 1970.
     pub now_us: i64,
+    /// Messages a second that were stored by this broker lately.
+    pub pushed_per_s: f64,
+    /// The same of those that were settled.
+    pub settled_per_s: f64,
     /// Each queue in sums.
     pub queues: Vec<QueueSummary>,
 }

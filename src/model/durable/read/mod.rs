@@ -67,15 +67,17 @@ pub enum Read {
     /// Everything in sums.
     Overview(OverviewForm),
     /// The namespaces, each in sums.
-    Namespaces,
+    Namespaces(Page),
     /// The tasks, each in sums.
-    Tasks,
+    Tasks(Page),
     /// The partitions with the most to do.
     Partitions {
         /// Of this queue only.
         queue: Option<Box<str>>,
         /// How many at most.
         limit: u32,
+        /// How many are left out before them.
+        offset: u32,
     },
     /// Messages, newest first.
     Messages(MessageFilter),

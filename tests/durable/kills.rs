@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -29,8 +29,8 @@ const ANSWERED_MIN: u64 = 20;
 struct Told {
     /// By partition: how many pushes were answered. They are numbered from 0.
     pushed: Mutex<BTreeMap<String, u64>>,
-    /// Acks that were answered with success.
-    acked: Mutex<Vec<String>>,
+    /// Acks that were answered with success, and when first.
+    acked: Mutex<BTreeMap<String, Instant>>,
     answers: AtomicU64,
     end: AtomicBool,
     address: Mutex<Option<std::net::SocketAddr>>,
@@ -113,12 +113,21 @@ impl Told {
             "/api/v1/pop/queue/{QUEUE}?consumerGroup=workers&subscriptionMode=all&batch=5&partitions=2&leaseSeconds=2"
         );
         while !self.is_over() {
+            let asked_at = Instant::now();
             let taken = self.ask(&mut connection, ("GET", &target, None));
             let Some((200, popped)) = taken else {
                 step();
                 continue;
             };
             let messages = popped["messages"].as_array().cloned().unwrap_or_default();
+            for message in &messages {
+                let id = message["transactionId"].as_str().expect("text");
+                let acked_at = self.acked.lock().unwrap().get(id).copied();
+                assert!(
+                    acked_at.is_none_or(|at| at > asked_at),
+                    "{id} was acked and came again"
+                );
+            }
             let acks: Vec<Value> = messages
                 .iter()
                 .map(|message| {
@@ -135,7 +144,13 @@ impl Told {
                 let outcomes = outcomes.as_array().cloned().unwrap_or_default();
                 let done = outcomes.iter().filter(|one| one["success"] == true);
                 let ids = done.map(|one| one["transactionId"].as_str().expect("text").to_owned());
-                self.acked.lock().unwrap().extend(ids);
+                for id in ids {
+                    self.acked
+                        .lock()
+                        .unwrap()
+                        .entry(id)
+                        .or_insert_with(Instant::now);
+                }
             }
         }
     }
@@ -242,7 +257,7 @@ fn answered_pushes_are_there_once_and_answered_acks_hold_however_often_something
                 .sum::<u64>()
                 == 0
     });
-    for id in &acked {
+    for id in acked.keys() {
         assert!(!left.contains(id), "{id} was acked and came again");
     }
 }

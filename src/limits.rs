@@ -377,9 +377,9 @@ pub const ENGINE_BEGIN_MS: u64 = 2_400;
 /// one: whoever waits is answered within 5 s whatever happens.
 pub const ENGINE_RETRY_MS: u64 = 500;
 
-/// Bytes of a segment of the durable class, but for a single message that is larger: one row then lies
+/// Bytes of a segment with its hashes, but for a single message that is larger: one row then lies
 /// in one page of PostgreSQL.
-pub const SEGMENT_BYTES: usize = 7_900;
+pub const SEGMENT_BYTES: usize = 8_080;
 
 /// Messages of one segment: whoever looks for one of them looks through all.
 pub const SEGMENT_MESSAGES_MAX: u32 = 256;

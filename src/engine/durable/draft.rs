@@ -1,13 +1,12 @@
 //! What a batch of requests comes to: what is to be stored, and what everybody is answered once it is.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::{BufMut, BytesMut};
 use uuid::Uuid;
 
 use super::image::{CursorRef, QueueSlot};
-use super::tail::TailSegment;
 use super::waiters::Waiter;
 use crate::engine::seal::{Place, Seal};
 use crate::limits::{SEGMENT_BYTES, SEGMENT_MESSAGES_MAX};
@@ -127,82 +126,79 @@ impl Draft {
 
 impl Append {
     /// Packs the messages into segments: as many in each as lie in one page of the database.
-    pub(super) fn pack(
-        &self,
-        partition_id: i64,
-        seal: Option<&Seal>,
-    ) -> Vec<(NewSegment, TailSegment)> {
-        let mut segments = Vec::new();
-        let mut packer = Packer::new(self.base_offset);
-        for (record, &hash) in self.records.iter().zip(&self.hashes) {
-            let place = Place::Stored {
-                partition_id,
-                offset: packer.end(),
-            };
-            let record = match seal {
-                Some(seal) => &seal.close(place, record.clone()),
-                None => record,
-            };
-            if packer.is_full_for(record) {
-                let next = Packer::new(packer.end());
-                segments.push(std::mem::replace(&mut packer, next).finish(partition_id));
+    pub(super) fn pack(&self, partition_id: i64, seal: Option<&Seal>) -> Vec<NewSegment> {
+        let records: Cow<'_, [Record]> = match seal {
+            None => Cow::Borrowed(&self.records),
+            Some(seal) => {
+                let place = |offset| Place::Stored {
+                    partition_id,
+                    offset,
+                };
+                let numbered = (self.base_offset..).zip(&self.records);
+                numbered
+                    .map(|(offset, record)| seal.close(place(offset), record.clone()))
+                    .collect()
             }
-            packer.push(record, hash);
+        };
+        let (mut segments, mut first) = (Vec::new(), 0);
+        while first < records.len() {
+            let part = first..first + count_in_page(&records[first..]);
+            let hashes = self.hashes[part.clone()].iter();
+            segments.push(NewSegment {
+                partition_id,
+                base_offset: self.base_offset + first as i64,
+                count: i32::try_from(part.len()).expect("a segment holds a few hundred"),
+                // None is older than the one before it.
+                created_us: records[part.end - 1].created_us,
+                hashes: hashes.flat_map(|hash| hash.to_le_bytes()).collect(),
+                payload: SegmentWriter::pack(&records[part.clone()]),
+            });
+            first = part.end;
         }
-        segments.push(packer.finish(partition_id));
         segments
     }
 }
 
-struct Packer {
-    base_offset: i64,
-    created_us: i64,
-    writer: SegmentWriter,
-    hashes: BytesMut,
+/// How many of the first messages make a segment, with their hashes; one however large it is.
+fn count_in_page(records: &[Record]) -> usize {
+    let mut bytes = 0;
+    let fits = |record: &&Record| {
+        bytes += record.packed_bytes() + size_of::<u64>();
+        bytes <= SEGMENT_BYTES
+    };
+    let candidates = records.iter().take(SEGMENT_MESSAGES_MAX as usize);
+    candidates.take_while(fits).count().max(1)
 }
 
-impl Packer {
-    fn new(base_offset: i64) -> Packer {
-        Packer {
-            base_offset,
-            created_us: 0,
-            writer: SegmentWriter::default(),
-            hashes: BytesMut::new(),
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::durable::records;
+
+    #[test]
+    fn a_segment_lies_in_one_page_with_its_hashes() {
+        for payload_bytes in [1, 60, 256, 3_000, 9_000] {
+            let record = Record {
+                message_id: Uuid::nil(),
+                transaction_id: "id".into(),
+                created_us: 1,
+                trace_id: Some(Uuid::nil()),
+                producer: Some("ada".into()),
+                encrypted: false,
+                payload: vec![b'1'; payload_bytes].into(),
+            };
+            let append = Append {
+                base_offset: 7,
+                records: vec![record; 300],
+                hashes: vec![1; 300],
+            };
+            let mut read = Vec::new();
+            for row in append.pack(1, None) {
+                assert!(row.count == 1 || row.payload.len() + row.hashes.len() <= SEGMENT_BYTES);
+                assert_eq!(row.base_offset, 7 + read.len() as i64);
+                read.extend(records(&row.payload));
+            }
+            assert_eq!(read, append.records);
         }
-    }
-
-    fn is_full_for(&self, record: &Record) -> bool {
-        let bytes = self.writer.len() + record.payload.len() + record.transaction_id.len();
-        !self.writer.is_empty()
-            && (bytes > SEGMENT_BYTES || self.writer.count() >= SEGMENT_MESSAGES_MAX)
-    }
-
-    fn push(&mut self, record: &Record, hash: u64) {
-        self.writer.push(record);
-        self.hashes.put_u64_le(hash);
-        self.created_us = self.created_us.max(record.created_us);
-    }
-
-    fn end(&self) -> i64 {
-        self.base_offset + i64::from(self.writer.count())
-    }
-
-    fn finish(self, partition_id: i64) -> (NewSegment, TailSegment) {
-        let count = self.writer.count();
-        let payload = self.writer.finish();
-        let tail = TailSegment {
-            base_offset: self.base_offset,
-            count: i64::from(count),
-            payload: payload.clone(),
-        };
-        let row = NewSegment {
-            partition_id,
-            base_offset: self.base_offset,
-            count: i32::try_from(count).expect("a segment holds a few hundred"),
-            created_us: self.created_us,
-            hashes: self.hashes.freeze(),
-            payload,
-        };
-        (row, tail)
     }
 }

@@ -60,6 +60,7 @@ pub(super) use self::restore::Restoring;
 pub use self::state::DurableRules;
 pub(super) use self::state::Memory;
 use self::store::Store;
+use self::tail::TailSegment;
 pub(super) use self::window::hash_of;
 use super::desk::UNCERTAIN;
 use super::outage::Late;
@@ -396,9 +397,13 @@ fn batch_of(memory: &mut Memory, draft: &Draft) -> Batch {
                 next_offset: append.base_offset,
             });
         }
-        for (row, tail) in append.pack(partition.id, seal.as_ref()) {
+        for row in append.pack(partition.id, seal.as_ref()) {
+            partition.tail.push(TailSegment {
+                base_offset: row.base_offset,
+                count: i64::from(row.count),
+                payload: row.payload.clone(),
+            });
             batch.segments.push(row);
-            partition.tail.push(tail);
         }
     }
     for &cursor in draft.cursors.keys() {

@@ -34,6 +34,15 @@ pub struct Record {
     pub payload: Bytes,
 }
 
+impl Record {
+    /// Bytes that it takes in a segment.
+    pub fn packed_bytes(&self) -> usize {
+        let trace = self.trace_id.map_or(0, |_| 16);
+        let producer = self.producer.as_ref().map_or(0, |name| 2 + name.len());
+        4 + 1 + 8 + 16 + 2 + self.transaction_id.len() + trace + producer + self.payload.len()
+    }
+}
+
 /// Packs messages into a segment.
 #[derive(Debug, Default)]
 pub struct SegmentWriter {
@@ -42,6 +51,16 @@ pub struct SegmentWriter {
 }
 
 impl SegmentWriter {
+    /// A segment of these messages that takes no more memory than it needs.
+    pub fn pack(records: &[Record]) -> Bytes {
+        let length = records.iter().map(Record::packed_bytes).sum();
+        let bytes = BytesMut::with_capacity(length);
+        let mut writer = SegmentWriter { bytes, count: 0 };
+        records.iter().for_each(|record| writer.push(record));
+        assert_eq!(writer.bytes.len(), length);
+        writer.finish()
+    }
+
     /// Appends a message.
     ///
     /// # Panics
@@ -81,16 +100,6 @@ impl SegmentWriter {
     /// Messages so far.
     pub fn count(&self) -> u32 {
         self.count
-    }
-
-    /// Bytes so far.
-    pub fn len(&self) -> usize {
-        self.bytes.len()
-    }
-
-    /// Whether there is no message yet.
-    pub fn is_empty(&self) -> bool {
-        self.count == 0
     }
 
     /// The packed messages.

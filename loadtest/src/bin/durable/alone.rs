@@ -7,9 +7,9 @@ use queen_loadtest::load::{Load, run_name};
 use crate::anchor;
 use crate::rows::{
     BATCH, BULK_CLIENTS, Line, Pair, SINGLE_CLIENTS, Scene, SceneName, Size, Stands, fill_wide,
-    take_some, with_queue, with_queues,
+    take_bulk, take_some, with_queue, with_queues,
 };
-use crate::wire::{GROUP, Taking};
+use crate::wire::Taking;
 use crate::work::{Pushing, Spread, Taken, delivery, push};
 
 /// Connections that push to a parked pop: enough that no push waits for another.
@@ -96,14 +96,7 @@ pub(crate) fn bulk() -> Scene {
                     spread: Spread::Whole,
                 };
                 let pushed = push(&size.closed(stand, BULK_CLIENTS), pushing)?;
-                let taking = Taking {
-                    queue,
-                    group: GROUP,
-                    batch: BATCH as u32,
-                    partitions: 1,
-                };
-                let pops = pushed.finished as usize;
-                let taken = take_some(stand, size, BULK_CLIENTS, taking, pops)?.per_s();
+                let taken = take_bulk(stand, size, queue, pushed.finished as usize)?;
                 Ok((pushed.finished_per_s() * BATCH as f64, taken))
             })?;
             Ok(vec![
@@ -154,14 +147,14 @@ pub(crate) fn wide() -> Scene {
             )
             .goal(Goal::AtLeast(0.5))
             .floor(Goal::AtLeast(0.3)),
-            Line::new("the same", "messages/s", "the goal").goal(Goal::AtLeast(1.0)),
+            Line::further_goal(),
             Line::new(
                 "the same with one partition for each pop",
                 "messages/s",
                 "half the commits of `pgbench`, 4 clients, 1 row",
             )
             .floor(Goal::AtLeast(0.8)),
-            Line::new("the same", "messages/s", "the goal").goal(Goal::AtLeast(1.0)),
+            Line::further_goal(),
         ],
         play: |stands, size| {
             with_queues(&stands.empty, size, 2, |queues| {

@@ -12,11 +12,11 @@ use queen_loadtest::scenario::{self, Settle};
 use queen_loadtest::{LoadError, control, pin};
 
 use crate::rows::{
-    BATCH, BULK_CLIENTS, Line, Pair, SINGLE_CLIENTS, Scene, SceneName, Size, Stands, take_some,
+    BATCH, BULK_CLIENTS, Line, Pair, SINGLE_CLIENTS, Scene, SceneName, Size, Stands, take_bulk,
     with_queue,
 };
 use crate::stand::{Stand, of_database};
-use crate::wire::{self, GROUP, Taking};
+use crate::wire;
 use crate::work::{Pushing, Spread, push};
 
 /// The queue of the filled stand.
@@ -120,17 +120,10 @@ fn pushing(queue: &str, batch: usize) -> Pushing<'_> {
 fn work(stand: &Stand, size: &Size, queue: &str) -> Result<[f64; 3], LoadError> {
     let single = push(&size.closed(stand, SINGLE_CLIENTS), pushing(queue, 1))?;
     let bulk = push(&size.closed(stand, BULK_CLIENTS), pushing(queue, BATCH))?;
-    let taking = Taking {
-        queue,
-        group: GROUP,
-        batch: BATCH as u32,
-        partitions: 1,
-    };
-    let pops = bulk.finished as usize;
     Ok([
         single.finished_per_s(),
         bulk.finished_per_s() * BATCH as f64,
-        take_some(stand, size, BULK_CLIENTS, taking, pops)?.per_s(),
+        take_bulk(stand, size, queue, bulk.finished as usize)?,
     ])
 }
 

@@ -12,7 +12,7 @@ use queen_loadtest::{LoadError, control};
 
 use crate::anchor;
 use crate::stand::{Alone, Plan, Stand};
-use crate::wire::{self, Taking};
+use crate::wire::{self, GROUP, Taking};
 use crate::work::{Pushing, Spread, Taken, push, take};
 use crate::{alone, beside};
 
@@ -66,6 +66,8 @@ pub(crate) struct Line {
     pub(crate) goal: Option<Goal>,
     /// Of the ratio: what it must not fall short of even where the goal is missed.
     pub(crate) floor: Option<Goal>,
+    /// Whether it is a further goal of the line before, whose floor is its floor.
+    pub(crate) is_further_goal: bool,
     pub(crate) pairs: Vec<Pair>,
 }
 
@@ -98,7 +100,16 @@ impl Line {
             beside,
             goal: None,
             floor: None,
+            is_further_goal: false,
             pairs: Vec::new(),
+        }
+    }
+
+    /// The line before once more, beside a goal in messages a second.
+    pub(crate) fn further_goal() -> Line {
+        Line {
+            is_further_goal: true,
+            ..Line::new("the same", "messages/s", "the goal").goal(Goal::AtLeast(1.0))
         }
     }
 
@@ -213,4 +224,28 @@ pub(crate) fn take_some(
         ..size.closed(stand, workers)
     };
     take(&load, taking)
+}
+
+/// Messages a second that are taken by the hundred from a queue that has enough for so many pops. Where that
+/// is over too soon, further groups take some of it again.
+pub(crate) fn take_bulk(
+    stand: &Stand,
+    size: &Size,
+    queue: &str,
+    pops: usize,
+) -> Result<f64, LoadError> {
+    let by = |group: &str, pops| {
+        let taking = Taking {
+            queue,
+            group,
+            batch: BATCH as u32,
+            partitions: 1,
+        };
+        take_some(stand, size, BULK_CLIENTS, taking, pops)
+    };
+    let mut taken = by(GROUP, pops)?;
+    while taken.elapsed < size.duration {
+        taken.add(by(&run_name(), (pops / 4).max(pops.min(BULK_CLIENTS)))?);
+    }
+    Ok(taken.per_s())
 }

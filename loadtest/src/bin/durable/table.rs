@@ -48,7 +48,8 @@ pub(crate) fn table(scenes: &[Scene]) -> String {
 
 /// What missed its floor, or its goal where it has no floor, in words.
 pub(crate) fn missed(scenes: &[Scene]) -> Vec<String> {
-    let missed = lines(scenes).filter(|line| line.verdict() == Verdict::Missed);
+    let missed =
+        lines(scenes).filter(|line| !line.is_further_goal && line.verdict() == Verdict::Missed);
     missed
         .map(|line| {
             let asked = line.floor.or(line.goal).expect("something is asked of it");

@@ -62,6 +62,8 @@ pub(super) struct Popped {
     pub(super) group: Arc<str>,
     pub(super) lease_id: Option<Uuid>,
     pub(super) claims: Vec<Claim>,
+    /// Messages that it may still take.
+    pub(super) left: i64,
     /// Partitions of which nothing could be taken where something is ready.
     pub(super) refusals: usize,
     /// Why nothing was taken where something is ready: it is answered where there is nothing else.
@@ -87,6 +89,13 @@ pub(super) struct Append {
     pub(super) base_offset: i64,
     pub(super) records: Vec<Record>,
     pub(super) hashes: Vec<u64>,
+}
+
+impl Popped {
+    pub(super) fn add(&mut self, claim: Claim) {
+        self.left -= claim.to - claim.from;
+        self.claims.push(claim);
+    }
 }
 
 impl Draft {

@@ -260,6 +260,7 @@ impl Judge<'_> {
             group: (&*waiter.pop.group).into(),
             lease_id: None,
             claims: Vec::new(),
+            left: 0,
             refusals: 0,
             unopened: None,
             waiter: None,

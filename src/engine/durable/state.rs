@@ -44,7 +44,7 @@ pub(in crate::engine) struct Memory {
     /// When queues were looked for last that nobody uses.
     pub(super) swept_us: i64,
     /// Leases that may be live, with the places they hold in queues that are remembered.
-    pub(super) leases: HashMap<Uuid, Vec<CursorRef>>,
+    pub(super) leases: HashMap<Uuid, HashSet<CursorRef>>,
     /// When a place has to be looked at again: its lease ends, or a delay is over.
     pub(super) timers: BinaryHeap<Reverse<(i64, CursorRef)>>,
     pub(super) waiters: Waiters,
@@ -162,7 +162,7 @@ impl Memory {
                         group,
                         partition,
                     };
-                    self.leases.entry(lease_id).or_default().push(held);
+                    self.leases.entry(lease_id).or_default().insert(held);
                 }
             }
         }
@@ -296,13 +296,13 @@ impl Memory {
         if let Some(lease_id) = before
             && let Some(held) = self.leases.get_mut(&lease_id)
         {
-            held.retain(|other| *other != cursor);
+            held.remove(&cursor);
             if held.is_empty() {
                 self.leases.remove(&lease_id);
             }
         }
         if let Some(lease_id) = after {
-            self.leases.entry(lease_id).or_default().push(cursor);
+            self.leases.entry(lease_id).or_default().insert(cursor);
         }
     }
 

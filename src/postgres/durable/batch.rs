@@ -173,6 +173,7 @@ impl<'a> Columns<'a> {
     }
 
     fn push_array<V: ToSql + Sync + 'a>(&mut self, column: Vec<V>) {
+        // The function of this form tells by NULL what a batch does not have (`sql/0013_flow.sql`).
         let is_sent = self.form == Form::Any || !column.is_empty();
         self.values.push(Box::new(is_sent.then_some(column)));
     }

@@ -1,7 +1,7 @@
 //! The durable class as rows: what a broker loads of it, and the statements that store what was judged.
 //! How the rows lie, why, and what keeps several brokers apart stands in `sql/0003_durable.sql`, how a
-//! batch is stored in `sql/0011_commit.sql` to `sql/0013_flow.sql`; the statements are in
-//! `sql/durable/`.
+//! batch is stored in `sql/0011_commit.sql` to `sql/0013_flow.sql`, where the last definition of a
+//! function holds; the statements are in `sql/durable/`.
 //!
 //! In reading order: `rows`, `load`, `marks`, `epoch`, `batch`, `groups`, `read`, `queues`, `retention`, `admin`,
 //! `followers`.

@@ -68,6 +68,7 @@ impl Judge<'_> {
             group: (&*pop.group).into(),
             lease_id: None,
             claims: Vec::new(),
+            left: i64::from(pop.batch),
             refusals: 0,
             unopened: None,
             waiter: None,
@@ -196,7 +197,7 @@ impl Judge<'_> {
         for _ in 0..turns {
             // Those that are left are looked at by later pops.
             if popped.claims.len() >= pop.partitions as usize
-                || left_of(pop, popped) == 0
+                || popped.left == 0
                 || popped.refusals >= DURABLE_REFUSALS_MAX
             {
                 break;
@@ -226,7 +227,7 @@ impl Judge<'_> {
             popped.refusals += 1;
             return Ok(());
         }
-        match self.look(cursor, left_of(pop, popped))? {
+        match self.look(cursor, popped.left)? {
             Look::Nothing => {}
             Look::Later(time_us) => self.memory.look_again(time_us, cursor),
             Look::Ready { from, to } if self.memory.must_open(queue) => {
@@ -235,7 +236,7 @@ impl Judge<'_> {
                         let to = opened.as_ref().map_or(to, |piece| piece.to);
                         let claim = self.claim(cursor, from..to, pop, popped.lease_id);
                         let pieces = Some(Vec::from_iter(opened));
-                        popped.claims.push(Claim { pieces, ..claim });
+                        popped.add(Claim { pieces, ..claim });
                     }
                     Err(refusal) => {
                         // It stays in turn: nobody is told that there is nothing.
@@ -247,7 +248,7 @@ impl Judge<'_> {
             }
             Look::Ready { from, to } => {
                 let claim = self.claim(cursor, from..to, pop, popped.lease_id);
-                popped.claims.push(claim);
+                popped.add(claim);
             }
         }
         Ok(())
@@ -477,14 +478,4 @@ impl Judge<'_> {
         let own = held.filter(|cursor| self.memory.queue(cursor.queue).tenant == tenant);
         own.copied().collect()
     }
-}
-
-/// Messages that a pop may still take.
-fn left_of(pop: &Pop, popped: &Popped) -> i64 {
-    let taken: i64 = popped
-        .claims
-        .iter()
-        .map(|claim| claim.to - claim.from)
-        .sum();
-    i64::from(pop.batch) - taken
 }

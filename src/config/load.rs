@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 use super::host::Host;
 use super::pinning::{self, Pin, PinPlan};
@@ -412,7 +412,9 @@ impl Given {
 
     fn filter(&mut self, name: &'static str) -> String {
         let (setting, source, text) = self.text(name);
-        if EnvFilter::try_new(&text).is_err() {
+        // A word that is no level would be taken for the one module that may log.
+        let is_meant = |part: &str| part.contains('=') || part.parse::<LevelFilter>().is_ok();
+        if EnvFilter::try_new(&text).is_err() || !text.split(',').all(is_meant) {
             self.refuse(setting, &source, &text);
         }
         text
@@ -671,6 +673,11 @@ pub(super) mod tests {
         ] {
             assert!(faults.iter().any(|fault| fault.starts_with(part)), "{part}");
         }
+    }
+
+    #[test]
+    fn a_word_that_is_no_level_does_not_silence_the_log() {
+        assert!(faults(&[], &[("LOG_LEVEL", "warning")])[0].starts_with("LOG_LEVEL"));
     }
 
     #[test]

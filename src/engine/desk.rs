@@ -279,9 +279,10 @@ impl<S: Shards> Desk<S> {
         }
     }
 
-    /// Sends what waits for room at the cores.
+    /// Sends what waits for room at the cores, and tells how much is spooled.
     pub(super) fn flush(&mut self) {
         self.spool_gathered();
+        self.status.set_spooled(self.outage.size());
         self.is_flushed = !self.shards.flush();
     }
 }

@@ -207,7 +207,6 @@ impl<S: Shards> Engine<S> {
             self.expire();
         }
         self.desk.flush();
-        self.plan.status.set_spooled(self.desk.outage.size());
         self.plan.status.set_waiting(self.durable.waiting());
         self.read_meter(now);
         true

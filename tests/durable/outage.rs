@@ -338,7 +338,7 @@ fn a_spooled_push_that_the_database_refuses_is_a_dead_letter_and_holds_nothing_u
 
 #[test]
 fn consumers_are_served_while_a_spool_is_replayed() {
-    let scene = Scene::begin();
+    let mut scene = Scene::begin();
     maintain(&scene.broker, PUSHES, true);
     let body = json!({"items": vec![json!({"queue": scene.queue}); SPOOL_READ_ENTRIES]});
     for _ in 0..5 {
@@ -354,7 +354,14 @@ fn consumers_are_served_while_a_spool_is_replayed() {
          AS 'BEGIN PERFORM pg_sleep(0.6); RETURN NULL; END';
          CREATE TRIGGER slow AFTER INSERT ON queen.durable_segment EXECUTE FUNCTION public.slow()",
     );
-    maintain(&scene.broker, PUSHES, false);
+    scene.broker.kill();
+    scene.database.execute("DELETE FROM queen.switch");
+    scene.broker = broker(&scene.database, &scene.home);
+    let health = scene.broker.plain_client().get("/health").json();
+    assert!(
+        health["buffered"].as_u64() > Some(0),
+        "it is told from the start"
+    );
     let meanwhile = scene.all("g").len();
     assert!(meanwhile < 5 * SPOOL_READ_ENTRIES);
     wait_until_stored(&scene.broker);

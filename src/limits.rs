@@ -414,7 +414,8 @@ pub const DURABLE_PLACES_MAX: usize = 500_000;
 pub const DURABLE_UNUSED_S: i64 = 10;
 
 /// Bytes from which a file of the spool is followed by another one: what is stored goes file by file.
-pub const SPOOL_FILE_BYTES: u64 = 16 * 1024 * 1024;
+/// Each step of a replay reads the whole file that it begins in.
+pub const SPOOL_FILE_BYTES: u64 = 2 * 1024 * 1024;
 
 /// Milliseconds that a start waits for the folder of the spool.
 pub const SPOOL_LOCK_MS: u64 = 1_000;

@@ -139,8 +139,11 @@ impl<S: Shards> Desk<S> {
     }
 
     /// Takes what is stored next.
-    pub(super) fn take_turn(&mut self) -> Vec<Waiting> {
-        self.turns.take(&mut self.waiting)
+    pub(super) fn take_turn(&mut self, is_replaying: bool) -> Vec<Waiting> {
+        match is_replaying {
+            true => Turns::take_beside_replay(&mut self.waiting),
+            false => self.turns.take(&mut self.waiting),
+        }
     }
 
     /// Puts back what is to be tried once more.

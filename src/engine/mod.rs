@@ -224,7 +224,7 @@ impl<S: Shards> Engine<S> {
     }
 
     fn next_deadline(&self) -> Instant {
-        let next = if self.session.is_some() && self.restoring.is_due() {
+        let next = if self.session.is_some() && self.restoring.is_due {
             Instant::now()
         } else if self.session.is_some() {
             let mut next = self.poll_at.min(self.beat_at);

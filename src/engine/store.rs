@@ -28,7 +28,7 @@ impl<S: Shards> Engine<S> {
         }
         let began = Instant::now();
         let (mut batch, mut durable) = (Vec::new(), Vec::new());
-        for waiting in self.desk.take_turn() {
+        for waiting in self.desk.take_turn(self.restoring.is_due) {
             match waiting.job.change {
                 Change::Switch { .. } => {
                     // Declarations that came before it are stored before it.

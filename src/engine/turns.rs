@@ -84,6 +84,15 @@ impl Turns {
         turn
     }
 
+    /// Takes all but pushes, which wait for the end of the replay as long as anybody may wait: spooled at once,
+    /// they would outrun it.
+    pub(super) fn take_beside_replay(waiting: &mut VecDeque<Waiting>) -> Vec<Waiting> {
+        let is_push = |one: &Waiting| matches!(&one.job.change, Change::Durable(command) if matches!(**command, Command::Push(_)));
+        let (pushes, turn): (Vec<Waiting>, Vec<Waiting>) = waiting.drain(..).partition(is_push);
+        *waiting = pushes.into();
+        turn
+    }
+
     /// A request is answered while so many are `there` for the next turn.
     pub(super) fn note_answer(&mut self, reply: &Reply, there: usize) {
         *self.expected.get_or_insert(there) += 1;
@@ -230,6 +239,17 @@ mod tests {
             }
             assert!(waits_wanted.contains(&waits), "{missing_every}: {waits}");
         }
+    }
+
+    #[test]
+    fn only_pushes_wait_for_a_replay() {
+        let push = Change::Durable(Box::new(Command::Push(Vec::new())));
+        let mut desk = VecDeque::from([waiting(push)]);
+        desk.extend(requests(100, 1));
+        assert_eq!(
+            (Turns::take_beside_replay(&mut desk).len(), desk.len()),
+            (100, 1)
+        );
     }
 
     #[test]

@@ -11,19 +11,12 @@ use crate::postgres::SessionFault;
 /// How the replay of the spool goes on.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Restoring {
-    /// Pushes that were left when it made way for other requests.
-    left: Option<u64>,
+    /// Whether it has only made way for other requests, and goes on in the next turn.
+    pub(in crate::engine) is_due: bool,
     /// How often a step is halved, in search of a push that the database refuses.
     halvings: u32,
     /// Pushes that were given up since the last one was stored.
     given_up: u32,
-}
-
-impl Restoring {
-    /// Whether it goes on in the next turn.
-    pub(in crate::engine) fn is_due(&self) -> bool {
-        self.left.is_some()
-    }
 }
 
 /// Why it does not go on now.
@@ -61,20 +54,18 @@ impl<S: Shards> Engine<S> {
         rest
     }
 
-    /// Stores spooled pushes for [`SPOOL_TURN_MS`], and until fewer are left than the last time: other
-    /// requests have their turns in between, and however much is pushed meanwhile, it comes to an end.
+    /// Stores spooled pushes for [`SPOOL_TURN_MS`]; then other requests have a turn.
     pub(super) fn restore_spooled(&mut self) {
         // What has come is behind what waits.
         self.desk.spool_gathered();
         let until = Instant::now() + Duration::from_millis(SPOOL_TURN_MS);
-        let before = self.restoring.left.take().unwrap_or(u64::MAX);
+        self.restoring.is_due = false;
         while self.desk.outage.has_waiting()
             && self.session.is_some()
             && !self.plan.status.get().pushes_paused
         {
-            let (left, _) = self.desk.outage.size();
-            if left < before && Instant::now() >= until {
-                self.restoring.left = Some(left);
+            if Instant::now() >= until {
+                self.restoring.is_due = true;
                 break;
             }
             if let Err(halt) = self.restore_some() {

@@ -29,7 +29,7 @@ pub(crate) fn push_single() -> Scene {
             Line::new(work, "messages/s", "`pgbench`, 64 clients, 1 row")
                 .goal(Goal::AtLeast(2.5))
                 .floor(Goal::AtLeast(2.0)),
-            Line::new("its p99", "us", "mean of that `pgbench`").goal(Goal::AtMost(1.0)),
+            Line::new("its p99", "us", "mean of that `pgbench`").further_goal(Goal::AtMost(1.0)),
             Line::new(
                 "the same over many partitions",
                 "messages/s",
@@ -147,14 +147,14 @@ pub(crate) fn wide() -> Scene {
             )
             .goal(Goal::AtLeast(0.5))
             .floor(Goal::AtLeast(0.3)),
-            Line::further_goal(),
+            Line::new("the same", "messages/s", "the goal").further_goal(Goal::AtLeast(1.0)),
             Line::new(
                 "the same with one partition for each pop",
                 "messages/s",
                 "half the commits of `pgbench`, 4 clients, 1 row",
             )
             .floor(Goal::AtLeast(0.8)),
-            Line::further_goal(),
+            Line::new("the same", "messages/s", "the goal").further_goal(Goal::AtLeast(1.0)),
         ],
         play: |stands, size| {
             with_queues(&stands.empty, size, 2, |queues| {

@@ -68,21 +68,10 @@ pub(crate) fn stored() -> Scene {
             line("pop 100 + ack, 8 workers, there").goal(Goal::AtLeast(0.9)),
         ],
         play: |stands, size| {
-            let filled = match stands.filled.get() {
-                Some(filled) => filled,
-                None => {
-                    let made = fill(stands, size)?;
-                    stands.filled.get_or_init(|| made)
-                }
-            };
             let empty = with_queue(&stands.empty, size, |queue| {
                 work(&stands.empty, size, queue)
             })?;
-            stands.empty.server.hold()?;
-            filled.server.release()?;
-            let full = work(filled, size, STORED_QUEUE)?;
-            filled.server.hold()?;
-            stands.empty.server.release()?;
+            let full = work(&fill(stands, size)?, size, STORED_QUEUE)?;
             let pairs = full.into_iter().zip(empty);
             Ok(pairs
                 .map(|(broker, anchor)| Pair::new(broker, anchor))
@@ -91,7 +80,7 @@ pub(crate) fn stored() -> Scene {
     }
 }
 
-/// A stand with many messages, held.
+/// A stand with many messages. One for each round: measuring adds half as many again.
 fn fill(stands: &Stands, size: &Size) -> Result<Stand, LoadError> {
     let stand = stands.plan.make("filled")?;
     eprintln!("storing {} messages", size.stored);
@@ -102,7 +91,6 @@ fn fill(stands: &Stands, size: &Size) -> Result<Stand, LoadError> {
     };
     push(&load, pushing(STORED_QUEUE, BATCH))?;
     stand.rest()?;
-    stand.server.hold()?;
     Ok(stand)
 }
 

@@ -11,7 +11,6 @@ mod table;
 mod wire;
 mod work;
 
-use std::cell::OnceCell;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -98,7 +97,6 @@ fn play(rounds: u32, plan: &Plan, size: &Size, scenes: &mut [Scene]) -> Result<(
     let stands = Stands {
         alone: plan.make_alone()?,
         empty: plan.make("empty")?,
-        filled: OnceCell::new(),
         plan: plan.clone(),
     };
     for round in 0..rounds {

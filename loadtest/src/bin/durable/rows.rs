@@ -1,7 +1,6 @@
 //! What is measured: each scene is played once a round, broker and anchor one after the other, and
 //! gives the figures of one or more lines of the table.
 
-use std::cell::OnceCell;
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -105,12 +104,9 @@ impl Line {
         }
     }
 
-    /// The line before once more, beside a goal in messages a second.
-    pub(crate) fn further_goal() -> Line {
-        Line {
-            is_further_goal: true,
-            ..Line::new("the same", "messages/s", "the goal").goal(Goal::AtLeast(1.0))
-        }
+    pub(crate) fn further_goal(mut self, goal: Goal) -> Line {
+        self.is_further_goal = true;
+        self.goal(goal)
     }
 
     pub(crate) fn goal(mut self, goal: Goal) -> Line {
@@ -144,9 +140,7 @@ pub(crate) struct Stands {
     pub(crate) alone: Alone,
     /// Stores nothing between two scenes.
     pub(crate) empty: Stand,
-    /// Stores much; made when it is first asked for, and held while it is not measured.
-    pub(crate) filled: OnceCell<Stand>,
-    /// How it is made.
+    /// How further ones are made.
     pub(crate) plan: Plan,
 }
 

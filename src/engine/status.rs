@@ -177,6 +177,10 @@ impl Status {
             }
             _ => {}
         }
+        let (pushes_paused, pops_paused) = (after.pushes_paused, after.pops_paused);
+        if (before.pushes_paused, before.pops_paused) != (pushes_paused, pops_paused) {
+            tracing::warn!(pushes_paused, pops_paused, "maintenance is switched");
+        }
         self.state.store(Arc::new(after));
     }
 

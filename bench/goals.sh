@@ -1,26 +1,26 @@
 #!/usr/bin/env bash
-# Measures everything that the ephemeral class has goals for, in turn, on a machine that does nothing else:
-# beside Redis and NATS, beside a null responder without and with polling, memory, what needs no sockets,
-# and counts of instructions. Half an hour. Exit status 1 where a goal is missed.
+# Checks all performance goals of ephemeral queues: against Redis and NATS, against the null
+# responder with and without busy-polling, memory use, microbenchmarks and instruction counts. Takes
+# about 30 minutes and needs an idle machine. Exits with status 1 if a goal is missed.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-programs=${CARGO_TARGET_DIR:-target}/release
+bin_dir=${CARGO_TARGET_DIR:-target}/release
 
 cargo build --release --locked --workspace --bins
 missed=()
-judge() {
+check() {
   printf '\n==> %s s: %s\n' "$SECONDS" "$*"
   "$@" || missed+=("$*")
 }
-judge "$programs/peers" --broker "$programs/queen"
-judge env QUEEN_SPIN_US=0 "$programs/compare" --broker "$programs/queen"
-judge "$programs/compare" --broker "$programs/queen"
-judge "$programs/memory" --broker "$programs/queen"
-judge cargo bench --locked --bench in_process
-judge bash bench/instructions.sh
+check "$bin_dir/queen-loadtest" peers --broker "$bin_dir/queen"
+check env QUEEN_SPIN_US=0 "$bin_dir/queen-loadtest" compare --broker "$bin_dir/queen"
+check "$bin_dir/queen-loadtest" compare --broker "$bin_dir/queen"
+check "$bin_dir/queen-loadtest" memory --broker "$bin_dir/queen"
+check cargo bench --locked --bench in_process
+check bash bench/instructions.sh
 
 printf '\n'
-for one in ${missed[@]+"${missed[@]}"}; do
-  printf 'a goal is missed or something failed: %s\n' "$one"
+for command in ${missed[@]+"${missed[@]}"}; do
+  printf 'failed or missed a goal: %s\n' "$command"
 done
 [ ${#missed[@]} -eq 0 ]

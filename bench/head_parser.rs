@@ -1,5 +1,5 @@
-//! `http::parse_head` beside `httparse`, in bytes a second, on the heads that the published clients
-//! send. Ours also decides framing, connection and escapes, which `httparse` leaves to its caller.
+//! Compares the throughput of `http::parse_head` and `httparse` on SDK request heads. Our parser
+//! also validates framing, keep-alive and escapes, which `httparse` leaves to its caller.
 
 #[path = "common/heads.rs"]
 mod heads;

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Counts the instructions of each operation of the in-process benchmarks under valgrind's callgrind
-# and prints them as a table. Counts hardly vary between runs, so a change shows without noise.
+# Prints the instruction count of each in-process benchmark, measured with callgrind. Counts are
+# nearly deterministic, so they reveal changes that timing noise would hide.
 #
-#   bash bench/instructions.sh            # the table; builds for release first
-#   bash bench/instructions.sh --tiny     # a build that is there, each once with what it sets up: that it works
+#   bash bench/instructions.sh            # optimised build
+#   bash bench/instructions.sh --tiny     # smoke run on the test build; counts include setup
 #
-# Needs: valgrind, which is installed where it is missing (Debian or Ubuntu).
+# Installs valgrind with apt-get if it is missing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -15,7 +15,7 @@ build=(build --profile bench)
 tiny=
 if [ "${1:-}" = --tiny ]; then
   few=10
-  # What `cargo test --workspace` has built.
+  # Reuse the build of `cargo test --workspace`.
   build=(test --no-run --workspace)
   tiny=yes
 fi
@@ -29,12 +29,12 @@ if ! command -v valgrind >/dev/null; then
   as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends valgrind >&2
 fi
 
-# The program as cargo names it.
+# The executable's name contains a hash, so read it from cargo's output.
 program=$(cargo "${build[@]}" --quiet --locked --bench in_process --message-format json |
   sed -n 's/.*"name":"in_process".*"executable":"\([^"]*\)".*/\1/p' | tail -n 1)
 [ -x "$program" ] || { echo "in_process was not built" >&2; exit 1; }
 
-# Instructions of a run that repeats an operation so often.
+# count NAME ITERATIONS: prints the total instructions of one run.
 count() {
   valgrind --tool=callgrind --callgrind-out-file=/dev/null "$program" --repeat "$1" "$2" 2>&1 |
     sed -n 's/.*Collected : \([0-9]*\).*/\1/p'
@@ -45,9 +45,11 @@ echo "|---|--:|"
 "$program" --list | while IFS= read -r name; do
   instructions=$(count "$name" "$few")
   if [ -z "$tiny" ]; then
-    # The difference leaves out what is done once.
+    # Subtracting the shorter run cancels the setup cost.
     instructions=$((($(count "$name" "$many") - instructions) / (many - few)))
   fi
-  [ -n "$instructions" ] || { echo "$name was not counted" >&2; exit 1; }
+  [ -n "$instructions" ] || { echo "callgrind reported no count for $name" >&2; exit 1; }
   echo "| $name | $instructions |"
 done
+echo
+"$program" --frames

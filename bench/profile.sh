@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Shows where a thread of the broker spends its time while a command runs: samples of the CPU clock with the
-# kernel's call chains, sorted into a few classes and printed as a table.
+# Profiles one broker thread while a command runs, and prints its CPU time by category.
 #
 #   cargo build --release --workspace --bins
-#   bash bench/profile.sh target/release/peers --broker target/release/queen --rows request-reply1 --rounds 2
-#   THREAD=null_responder bash bench/profile.sh target/release/compare --connections 16
+#   bash bench/profile.sh target/release/queen-loadtest peers --rows request-reply1 --rounds 2
+#   THREAD=null-responder bash bench/profile.sh target/release/queen-loadtest compare --connections
+# 16
 #
-# What the command prints goes to standard error. Samples of all CPUs are taken, so that it may start and stop the
-# broker as it likes; only those of threads with the name THREAD count (shard-0).
+# The command's output goes to stderr. All CPUs are sampled, so the command may restart the broker;
+# only threads named THREAD (default: shard-0) are counted.
 #
-# Needs perf, which is installed where it is missing (Debian: linux-perf), and root or
-# kernel.perf_event_paranoid = -1. So it is no part of the tests.
+# Installs perf (Debian: linux-perf) if it is missing. Requires root or kernel.perf_event_paranoid =
+# -1, so the test suite does not run it.
 set -euo pipefail
 [ $# -gt 0 ] || { sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$0" >&2; exit 2; }
 
@@ -25,49 +25,49 @@ fi
 
 samples=$(mktemp)
 trap 'rm -f "$samples"' EXIT
-# Status 1 is a missed goal; where perf itself failed, there are no samples, which is said below. The clock, and not
-# cycles, which a virtual machine may not count.
+# Tolerate status 1, which means a missed goal. A perf failure is reported below as missing samples.
+# Sample cpu-clock because virtual machines may lack a cycle counter.
 status=0
 perf record --quiet --all-cpus --event cpu-clock --freq 1500 --call-graph fp --output "$samples" -- "$@" >&2 ||
   status=$?
 [ "$status" -le 1 ] || exit "$status"
 
 perf script --input "$samples" --fields comm,ip,sym,dso | awk -v thread="${THREAD:-shard-0}" '
-  # A sample: a line with the thread, one for each frame, the innermost first, and an empty line.
-  # A frame without an object is the kernel, whose addresses may be hidden.
+  # Each sample is a thread name, one line per frame (innermost first) and a blank line. Frames of
+  # an unknown object count as kernel frames, whose addresses may be hidden.
   function is_kernel(frame) { return frame ~ /\(\[(kernel|guest)|\(\[unknown\]\)/ }
   function class(frame, chain) {
     if (is_kernel(frame)) {
-      if (chain ~ /tcp_sendmsg/) return "kernel: send, as far as into the other socket"
+      if (chain ~ /tcp_sendmsg/) return "kernel: send, including loopback delivery"
       if (chain ~ /tcp_recvmsg/) return "kernel: receive"
       if (chain ~ /schedule/) return "kernel: sleep and wake"
-      if (chain ~ /io_/) return "kernel: io_uring without those"
-      return "kernel: rest"
+      if (chain ~ /io_/) return "kernel: other io_uring"
+      return "kernel: other"
     }
     if (frame ~ /clock_gettime|Timespec|Instant/) return "clock"
     if (frame ~ /_rjem|arena_|tcache_|do_rallocx/) return "allocator"
     if (frame ~ /__mem/) return "copies and comparisons"
-    if (frame ~ /serde|queen::api::decode/) return "decode JSON"
-    if (frame ~ /queen::api::encode|write_json|itoa/) return "encode"
-    if (frame ~ /queen::http/) return "heads"
-    if (frame ~ /queen::shard|hashbrown|queen::model/) return "shard: queues, rings, parked pops"
-    if (frame ~ /queen::(core_loop|net|api)/) return "connections, routes, core loop"
+    if (frame ~ /queen::.*api::.*(encode|write_)|write_json|itoa/) return "JSON encoding"
+    if (frame ~ /serde|queen::.*api::.*(decode|json)/) return "JSON decoding"
+    if (frame ~ /queen::http/) return "HTTP"
+    if (frame ~ /queen::ephemeral::(shard|types)|hashbrown|queen::types/) return "shard: queues, rings, long polls"
+    if (frame ~ /queen::(server|net|api|ephemeral::api)/) return "connections, routing, event loop"
     if (frame ~ /monoio|io_uring| syscall |queen::runtime/) return "runtime: monoio"
-    return "rest"
+    return "other"
   }
-  function note() {
+  function record() {
     if (name == thread && top != "") { count[class(top, chain)]++; total++ }
     name = top = chain = ""
   }
-  /^$/ { note(); next }
+  /^$/ { record(); next }
   /^[^ \t]/ { name = $1; next }
-  # Only the kernel has frame pointers: of a program the innermost frame is all that is used.
+  # Only the kernel has frame pointers, so user code is classified by its innermost frame.
   { if (top == "") top = $0; if (is_kernel($0)) chain = chain $0 }
   END {
-    note()
-    if (total == 0) { print "no sample of a thread " thread > "/dev/stderr"; exit 1 }
-    print "| Where | % of " total " samples |"
+    record()
+    if (total == 0) { print "no samples for thread " thread > "/dev/stderr"; exit 1 }
+    print "| Category | % of " total " samples |"
     print "|---|--:|"
     sort = "sort -t \"|\" -k 3 -n -r"
-    for (one in count) printf "| %s | %.1f |\n", one, 100 * count[one] / total | sort
+    for (category in count) printf "| %s | %.1f |\n", category, 100 * count[category] / total | sort
   }'

@@ -1,52 +1,53 @@
-//! `Shard::apply` for push, pop and ack: what the owner of a ring costs without sockets and JSON.
+//! Benchmarks `Shard::apply` for push, pop and ack, without sockets or JSON.
 
-#[path = "common/rig.rs"]
-mod rig;
+#[path = "common/harness.rs"]
+mod harness;
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use queen::model::{Policy, QueueOptions};
-use rig::{DECLARED, Rig, id_of};
+use harness::{DECLARED, Harness, id_of};
+use queen::ephemeral::types::{Policy, QueueOptions};
 
-/// Messages that stand in the queue while one operation after the other is timed.
-const STANDING: u64 = 1_000;
+/// Maximum queue depth during a measurement.
+const QUEUE_DEPTH: u64 = 1_000;
 
-/// Has `work` time its operation on `iterations` messages, in portions that are pushed untimed.
-fn in_portions(iterations: u64, mut work: impl FnMut(&mut Rig, u64) -> Duration) -> Duration {
-    let mut rig = Rig::new(QueueOptions::default());
+/// Sums the time reported by `work` over `iterations` messages, refilling the queue between
+/// batches.
+fn in_batches(iterations: u64, mut work: impl FnMut(&mut Harness, u64) -> Duration) -> Duration {
+    let mut harness = Harness::new(QueueOptions::default());
     let mut total = Duration::ZERO;
-    let mut left = iterations;
-    while left > 0 {
-        let portion = left.min(STANDING);
-        rig.push_many(portion);
-        total += work(&mut rig, portion);
-        left -= portion;
+    let mut remaining = iterations;
+    while remaining > 0 {
+        let count = remaining.min(QUEUE_DEPTH);
+        harness.push_many(count);
+        total += work(&mut harness, count);
+        remaining -= count;
     }
     total
 }
 
-fn pops(rig: &mut Rig, portion: u64, auto_ack: bool) -> Duration {
+fn time_pops(harness: &mut Harness, count: u64, auto_ack: bool) -> Duration {
     let mut ids = Vec::new();
     let started = Instant::now();
-    for _ in 0..portion {
-        ids.push(black_box(rig.take(DECLARED, auto_ack)));
+    for _ in 0..count {
+        ids.push(black_box(harness.pop_one(DECLARED, auto_ack)));
     }
     let elapsed = started.elapsed();
     for id in ids.into_iter().filter(|_| !auto_ack) {
-        rig.ack(&id_of(id));
+        harness.ack(&id_of(id));
     }
     elapsed
 }
 
-fn acks(rig: &mut Rig, portion: u64) -> Duration {
-    let ids: Vec<String> = (0..portion)
-        .map(|_| id_of(rig.take(DECLARED, false)))
+fn time_acks(harness: &mut Harness, count: u64) -> Duration {
+    let ids: Vec<String> = (0..count)
+        .map(|_| id_of(harness.pop_one(DECLARED, false)))
         .collect();
     let started = Instant::now();
     for id in &ids {
-        rig.ack(black_box(id));
+        harness.ack(black_box(id));
     }
     started.elapsed()
 }
@@ -56,38 +57,42 @@ fn main() {
     let mut group = criterion.benchmark_group("shard");
     group.throughput(Throughput::Elements(1));
     group.bench_function("push_dropping_oldest", |bencher| {
-        let mut rig = Rig::new(QueueOptions {
-            max_length: Some(STANDING),
+        let mut harness = Harness::new(QueueOptions {
+            max_length: Some(QUEUE_DEPTH),
             policy: Policy::DropOldest,
             ..QueueOptions::default()
         });
-        bencher.iter(|| rig.push_many(1));
+        bencher.iter(|| harness.push_many(1));
     });
     group.bench_function("pop_leased", |bencher| {
-        bencher.iter_custom(|iterations| in_portions(iterations, |rig, n| pops(rig, n, false)));
+        bencher.iter_custom(|iterations| {
+            in_batches(iterations, |harness, n| time_pops(harness, n, false))
+        });
     });
     group.bench_function("pop_auto_ack", |bencher| {
-        bencher.iter_custom(|iterations| in_portions(iterations, |rig, n| pops(rig, n, true)));
+        bencher.iter_custom(|iterations| {
+            in_batches(iterations, |harness, n| time_pops(harness, n, true))
+        });
     });
     group.bench_function("ack", |bencher| {
-        bencher.iter_custom(|iterations| in_portions(iterations, acks));
+        bencher.iter_custom(|iterations| in_batches(iterations, time_acks));
     });
     group.bench_function("push_pop_ack", |bencher| {
-        let mut rig = Rig::new(QueueOptions::default());
+        let mut harness = Harness::new(QueueOptions::default());
         bencher.iter(|| {
-            rig.push_many(1);
-            let sequence = rig.take(DECLARED, false);
-            rig.ack(&id_of(sequence));
+            harness.push_many(1);
+            let sequence = harness.pop_one(DECLARED, false);
+            harness.ack(&id_of(sequence));
         });
     });
     group.bench_function("park_and_wake", |bencher| {
-        let mut rig = Rig::new(QueueOptions::default());
+        let mut harness = Harness::new(QueueOptions::default());
         bencher.iter(|| {
             assert!(
-                rig.pop(DECLARED, true, Some(30_000)).is_none(),
+                harness.pop(DECLARED, true, Some(30_000)).is_none(),
                 "the queue is empty"
             );
-            rig.push(DECLARED)
+            harness.push(DECLARED)
         });
     });
     group.finish();

@@ -1,12 +1,18 @@
-//! The broker `queen`: ephemeral queues in RAM, thread per core, over the Queen MQ HTTP/JSON wire.
+//! A message broker for the Queen MQ HTTP/JSON protocol, with ephemeral queues in RAM and durable
+//! queues in PostgreSQL.
 //!
-//! The modules are declared in the order in which a request flows through them; README.md has the
-//! map of the source.
+//! `docs/architecture.md` has the code map and the import rules.
 
+pub mod catalog;
+pub mod durable;
+pub mod ephemeral;
 pub mod limits;
 
+pub mod cli;
+pub mod cluster;
 pub mod config;
-pub mod model;
+pub mod tls;
+pub mod types;
 
 pub mod runtime;
 
@@ -18,23 +24,10 @@ pub mod auth;
 
 pub mod api;
 
-pub mod placement;
-
-pub mod dispatch;
-
 pub mod channel;
-
-pub mod directory;
-
-pub mod shard;
 
 pub mod postgres;
 
-pub mod engine;
+pub mod server;
 
-pub mod core_loop;
-
-pub mod observe;
-
-pub mod fatal;
-pub mod shutdown;
+pub mod metrics;

@@ -1,20 +1,18 @@
 #!/usr/bin/env bash
-# Sets what check.sh asks for, writes a script that undoes it, then checks again. What it sets lasts
-# until the machine boots; the files beside it (README.md) are for what should last longer.
+# Applies the recommendations of check.sh, writes an undo script, then checks again. Changes last
+# until the next boot; README.md explains how to persist them.
 #
-#   sudo bash tuning/apply.sh [--dry-run] [--idle] [--interrupts] [--io-uring] [of check.sh: ...]
+#   sudo bash tuning/apply.sh [--dry-run] [--idle] [--interrupts] [--io-uring] [check.sh options]
 #
-#   (always)      governor, huge pages, swappiness, NUMA balancing, backlogs, nr_open: each only
-#                 where check.sh finds it wrong
-#   --idle        no deep sleep on the shards' CPUs: costs power and heat, may cost their neighbours
-#                 the highest frequency
-#   --interrupts  interrupts and packets of network cards off the shards' CPUs
-#   --io-uring    io_uring for all processes: a decision about the safety of the machine
-#   --dry-run     changes nothing, as any user
-#   --undo FILE   where the undo script goes (default: a new file in /var/lib/queen-tuning)
-#   --pin, --shards, --pid, --max-connections, --root go to check.sh
+#   (always)      fixes governor, huge pages, swappiness, NUMA balancing, backlogs and nr_open
+#   --idle        disables deep C-states on the shards' CPUs; costs power and turbo headroom
+#   --interrupts  moves NIC interrupts and packet steering off the shards' CPUs
+#   --io-uring    enables io_uring for all processes, which widens the kernel's attack surface
+#   --dry-run     changes nothing and needs no privileges
+#   --undo FILE   path of the undo script (default: a new file in /var/lib/queen-tuning)
+#   --pin, --shards, --pid, --max-connections and --root are passed to check.sh
 #
-# Exit status: that of check.sh; 3 where the kernel refused something; 2 the arguments are wrong.
+# Exit status: that of check.sh, 2 for invalid arguments, or 3 if the kernel rejected a setting.
 set -euo pipefail
 
 check=$(dirname "${BASH_SOURCE[0]}")/check.sh
@@ -22,7 +20,7 @@ dry_run=no undo="" root="" classes=" safe " refused=0 changed=0
 arguments=()
 
 usage() {
-  printf 'apply.sh: %s; the head of the file says how it is used\n' "$1" >&2
+  printf 'apply.sh: %s; see the top of the script for usage\n' "$1" >&2
   exit 2
 }
 
@@ -44,10 +42,10 @@ while [ $# -gt 0 ]; do
   shift
 done
 if [ "$dry_run" = no ] && [ -z "$root" ] && [ "$(id -u)" -ne 0 ]; then
-  usage "it has to be root to set anything; --dry-run says what it would set"
+  usage "run as root, or use --dry-run to preview the changes"
 fi
 
-# What a file holds: of a choice the word in brackets, else its first line.
+# Prints a file's first line, or its bracketed choice if it has one.
 value_of() {
   local line=""
   IFS= read -r line <"$1" || [ -n "$line" ] || return 1
@@ -60,10 +58,10 @@ begin_undo() {
     install -d -m 0700 /var/lib/queen-tuning
     undo=/var/lib/queen-tuning/undo-$(date +%Y%m%dT%H%M%S)-$$.sh
   fi
-  # Fails where there is one: what it holds are the values of an earlier time.
+  # Never overwrite an undo script: it has the original values.
   (set -o noclobber && umask 077 && cat >"$undo") <<'END'
 #!/usr/bin/env bash
-# Sets back what apply.sh has set. Of several such scripts the newest goes first.
+# Reverts apply.sh. If there are several such scripts, run the newest first.
 set -euo pipefail
 status=0
 back() {
@@ -86,7 +84,7 @@ set_value() {
     return
   fi
   [ "$changed" -gt 0 ] || [ "$refused" -gt 0 ] || begin_undo
-  # Before the change, so that one that is broken off is undone too.
+  # Recorded first, so that an interrupted change is also undone.
   printf 'back %q %q\n' "$root$2" "$old" >>"$undo"
   if { printf '%s\n' "$3" >"$root$2"; } 2>/dev/null; then
     now=$(value_of "$root$2") || now=""
@@ -98,7 +96,7 @@ set_value() {
   fi
 }
 
-# Its exit status says whether something is bad, 2 and more that it could not look.
+# Status 1 only means that a finding is bad.
 status=0
 fixes=$(bash "$check" --fixes ${arguments[@]+"${arguments[@]}"}) || status=$?
 [ "$status" -le 1 ] || exit "$status"

@@ -1,41 +1,40 @@
 #!/usr/bin/env bash
-# Says what is wrong with a machine for work where latency counts, and how bad it is. Reads only, as
-# any user; what is not there (containers, other kernels) it cannot tell. Paths and their meaning
-# are those of the kernel's documentation (admin-guide, networking/scaling, proc(5), sysfs).
+# Reports host settings that hurt latency. Read-only; needs no privileges. The paths are described
+# in the kernel documentation (admin-guide, networking/scaling, proc(5), sysfs).
 #
 #   bash tuning/check.sh [--pin LIST --shards N] [--pid PID] [--max-connections N]
 #
-#   --pin LIST, --shards N  the CPUs to judge by, as QUEEN_PIN and QUEEN_SHARDS (default: those of
-#                           the environment, else of the running broker)
-#   --pid PID               the broker to look at (default: a process named queen)
+#   --pin LIST, --shards N  the CPU layout (default: QUEEN_PIN and QUEEN_SHARDS, else the layout
+#                           of the running broker)
+#   --pid PID               the broker to inspect (default: a process named queen)
 #   --max-connections N     as QUEEN_MAX_CONNECTIONS
-#   --root FOLDER           a tree with proc and sys to look at in place of this machine's
-#   --fixes                 prints instead what apply.sh can set: class, name, path, new value
+#   --root DIR              inspects DIR/proc and DIR/sys instead of this machine
+#   --fixes                 prints the changes for apply.sh: class, name, path, new value
 #
-# One line each:  LEVEL  NAME: what is | what should be | why. Levels: ok; note (worth knowing, a
-# choice); warn (costs latency or room under load); bad (spoils both); cannot tell.
-# Exit status: 0 nothing is bad, 1 something is, 2 the arguments are wrong.
+# Output: LEVEL  NAME: current | recommended | reason. Levels: ok, note (informational), warn (costs
+# latency or capacity under load), bad (severe), unknown.
+# Exit status: 0, 1 if a finding is bad, or 2 for invalid arguments.
 set -euo pipefail
 
 # As in src/limits.rs (LISTEN_BACKLOG), config/open_files.rs (RESERVED_FILES).
 readonly backlog=4096 reserved_files=128
-# Between the shallow sleep of current processors and the next deeper one, as their drivers say.
+# Separates the shallow C-states of current processors from the deep ones.
 readonly idle_exit_us_max=10
-# What the thread-per-core runtimes on io_uring lock for each of their threads.
+# Memory that an io_uring runtime locks per thread.
 readonly memlock_shard_kb=512
 
 root="" fixes=no pid="" pin=${QUEEN_PIN:-} shards=${QUEEN_SHARDS:-}
 max_connections=${QUEEN_MAX_CONNECTIONS:-65536}
-declare -A count=([ok]=0 [note]=0 [warn]=0 [bad]=0 ["cannot tell"]=0)
-declare -A colour=([ok]=32 [note]=36 [warn]=33 [bad]=31 ["cannot tell"]=35)
+declare -A count=([ok]=0 [note]=0 [warn]=0 [bad]=0 ["unknown"]=0)
+declare -A colour=([ok]=32 [note]=36 [warn]=33 [bad]=31 ["unknown"]=35)
 
 usage() {
-  printf 'check.sh: %s; the head of the file says how it is used\n' "$1" >&2
+  printf 'check.sh: %s; see the top of the script for usage\n' "$1" >&2
   exit 2
 }
 
 number() {
-  [[ $2 =~ ^[0-9]{1,9}$ ]] || usage "$1 is no number: $2"
+  [[ $2 =~ ^[0-9]{1,9}$ ]] || usage "$1 is not a number: $2"
 }
 
 while [ $# -gt 0 ]; do
@@ -61,16 +60,16 @@ max_connections=$((10#$max_connections))
 [ -z "$shards" ] || number --shards "$shards"
 [ -z "$pid" ] || number --pid "$pid"
 
-# --- what everything below is written with -------------------------------------------------------
+# --- shared functions ----------------------------------------------------------------------------
 
-# Reads the first line of a file into `value`; fails where it cannot be read or is empty.
-look() {
+# Reads a file's first line into `value`. Fails if the file is unreadable or empty.
+read_value() {
   value=""
   [ -r "$root$1" ] || return 1
   { IFS= read -r value <"$root$1" || [ -n "$value" ]; } 2>/dev/null
 }
 
-# finding LEVEL NAME IS SHOULD WHY
+# finding LEVEL NAME CURRENT RECOMMENDED REASON
 finding() {
   count[$1]=$((count[$1] + 1))
   [ "$fixes" = no ] || return 0
@@ -87,7 +86,7 @@ fix() {
   [ "$fixes" = no ] || printf '%s\t%s\t%s\t%s\n' "$@"
 }
 
-# A list of CPUs such as 0,2-5 as words; fails on anything else.
+# Expands a CPU list such as 0,2-5 into `expanded`. Fails on invalid input.
 expand() {
   local part first last
   expanded=""
@@ -100,7 +99,7 @@ expand() {
   expanded=${expanded# }
 }
 
-# Words as a list of CPUs: 0,2-5.
+# The inverse of expand.
 collapse() {
   local cpu first="" last="" text=""
   for cpu in $(printf '%s\n' "$@" | sort -nu); do
@@ -115,7 +114,7 @@ collapse() {
   printf '%s' "${text#,}"
 }
 
-# The words of $1 that are among those of $2, and those that are not.
+# Intersection and difference of two word lists.
 both() {
   local word
   for word in $1; do if [[ " $2 " == *" $word "* ]]; then printf '%s ' "$word"; fi; done
@@ -125,7 +124,7 @@ without() {
   for word in $1; do if [[ " $2 " != *" $word "* ]]; then printf '%s ' "$word"; fi; done
 }
 
-# A mask of the kernel (hexadecimal, a comma before each 32 CPUs) as words, and words as a mask.
+# Convert between CPU numbers and a kernel mask (hexadecimal, comma-separated 32-bit groups).
 cpus_of_mask() {
   local digits=${1//,/} at digit bit
   for ((at = 0; at < ${#digits}; at++)); do
@@ -148,32 +147,32 @@ mask_of_cpus() {
   printf '%s' "${text#,}"
 }
 
-# The word in brackets of a file that offers a choice.
+# Reads the bracketed choice of a sysfs file into `value`.
 chosen() {
-  look "$1" || return 1
+  read_value "$1" || return 1
   [[ $value =~ \[([^]]+)\] ]] && value=${BASH_REMATCH[1]}
 }
 
 # --- the machine and the broker ------------------------------------------------------------------
 
 online=""
-if look /sys/devices/system/cpu/online && expand "$value"; then online=$expanded; fi
+if read_value /sys/devices/system/cpu/online && expand "$value"; then online=$expanded; fi
 isolated=""
-if look /sys/devices/system/cpu/isolated && expand "$value"; then isolated=$expanded; fi
+if read_value /sys/devices/system/cpu/isolated && expand "$value"; then isolated=$expanded; fi
 
-look_at_machine() {
+check_machine() {
   local kind="" place="no container seen" steal=""
   if [ -r "$root/proc/cpuinfo" ] && grep -qw -m 1 hypervisor "$root/proc/cpuinfo"; then
     kind="a virtual machine"
-  elif look /sys/hypervisor/type; then
+  elif read_value /sys/hypervisor/type; then
     kind="a virtual machine ($value)"
-  elif look /sys/class/dmi/id/product_name && [[ $value =~ KVM|Virtual|VMware|HVM ]]; then
+  elif read_value /sys/class/dmi/id/product_name && [[ $value =~ KVM|Virtual|VMware|HVM ]]; then
     kind="a virtual machine ($value)"
   fi
   if [ -e "$root/.dockerenv" ] || [ -e "$root/run/.containerenv" ] || [ -e "$root/run/systemd/container" ]; then
     place="in a container"
   fi
-  if look /proc/stat; then
+  if read_value /proc/stat; then
     # cpu user nice system idle iowait irq softirq steal, in ticks (proc(5)).
     read -r -a value <<<"$value"
     local total=0 part
@@ -185,18 +184,18 @@ look_at_machine() {
     unset value
   fi
   if [ -n "$kind" ]; then
-    finding note machine "$kind, $place$steal" "as it is" \
-      "frequency, sleep and the time that neighbours steal are decided by its host"
+    finding note machine "$kind, $place$steal" "no change" \
+      "the hypervisor controls frequency, C-states and steal time"
   else
-    finding ok machine "no sign of a hypervisor, $place$steal" "as it is" \
-      "what is set here is what the hardware does"
+    finding ok machine "no sign of a hypervisor, $place$steal" "no change" \
+      "settings apply directly to the hardware"
   fi
 }
 
-# Processes that matter, by name (comm of proc(5)).
+# Find brokers and irqbalance by process name.
 brokers=() irqbalance=""
 for file in "$root"/proc/[0-9]*/comm; do
-  look "${file#"$root"}" || continue
+  read_value "${file#"$root"}" || continue
   file=${file%/comm}
   case $value in
     queen) brokers+=("${file##*/}") ;;
@@ -205,7 +204,7 @@ for file in "$root"/proc/[0-9]*/comm; do
 done
 if [ -z "$pid" ] && [ ${#brokers[@]} -gt 0 ]; then pid=${brokers[0]}; fi
 
-# One word per shard in `pins`, - where it is not pinned; the engine's CPUs in `engine`.
+# `pins` has one CPU per shard, or - if it is not pinned. `engine` has the engine's CPUs.
 pins="" engine="" source=""
 pins_of_settings() {
   local mask list=() usable=()
@@ -222,7 +221,7 @@ pins_of_settings() {
       pins=${usable[*]:0:shards} engine=${usable[*]:shards}
       ;;
     *)
-      expand "$pin" || usage "QUEEN_PIN is no list of CPUs: $pin"
+      expand "$pin" || usage "QUEEN_PIN is not a CPU list: $pin"
       read -r -a list <<<"$expanded"
       [ ${#list[@]} -ge "$shards" ] || usage "QUEEN_PIN names fewer CPUs than there are shards"
       pins=${list[*]:0:shards} engine=${list[*]:shards}
@@ -233,7 +232,7 @@ pins_of_broker() {
   local task mask
   source="broker $pid"
   for task in "$root/proc/$pid/task"/*; do
-    look "${task#"$root"}/comm" || continue
+    read_value "${task#"$root"}/comm" || continue
     [[ $value == shard-* || $value == engine ]] || continue
     mask=$(sed -n 's/^Cpus_allowed_list:[[:space:]]*//p' "$task/status" 2>/dev/null) || continue
     expand "$mask" || continue
@@ -261,32 +260,32 @@ where="the shards' CPUs"
 [ -n "$pinned" ] || where="all CPUs"
 watched=${pinned:-$online}
 
-look_at_pins() {
+check_pins() {
   local twice siblings shared="" beside="" cpu missing
   if [ -z "$pins" ]; then
-    finding "cannot tell" pins "no shards are seen to run${pid:+ in broker $pid} and no --pin is given" \
-      "a CPU of its own for each shard" "interrupts and isolation are judged by the shards' CPUs"
+    finding unknown pins "no running shards found${pid:+ in broker $pid} and no --pin is given" \
+      "a dedicated CPU per shard" "the interrupt and isolation checks need the shards' CPUs"
     return
   fi
   missing=$(without "$pinned" "$online")
   twice=$(tr ' ' '\n' <<<"$pinned" | sort -n | uniq -d | tr '\n' ' ')
   if [ -n "$online" ] && [ -n "$missing" ]; then
-    finding bad pins "$source: CPU $(collapse $missing) is not online" "CPUs that are" \
+    finding bad pins "$source: CPU $(collapse $missing) is not online" "online CPUs" \
       "the broker refuses to start on a CPU that it may not use"
   elif [ -n "$twice" ]; then
-    finding bad pins "$source: several shards on CPU $(collapse $twice)" "one shard for a CPU" \
-      "each waits while the other runs"
+    finding bad pins "$source: several shards on CPU $(collapse $twice)" "one shard per CPU" \
+      "the shards preempt each other"
   elif [ "$pinned" != "$pins" ]; then
     finding warn pins "$source: $(wc -w <<<"${pins//[0-9]/}") of $shards shards not pinned" \
-      "a CPU of its own for each shard" \
-      "a thread that is moved loses its cache, one that shares a CPU waits for it"
+      "a dedicated CPU per shard" \
+      "migration and preemption add latency"
   else
     finding ok pins "$source: shards on CPU $(collapse $pinned), engine on ${engine:+CPU }$(
-      [ -n "$engine" ] && collapse $engine || printf 'any')" "a CPU of its own for each shard" \
-      "nothing of the broker waits for a CPU"
+      [ -n "$engine" ] && collapse $engine || printf 'any')" "a dedicated CPU per shard" \
+      "broker threads do not compete for CPUs"
   fi
   for cpu in $pinned; do
-    look "/sys/devices/system/cpu/cpu$cpu/topology/thread_siblings_list" || continue
+    read_value "/sys/devices/system/cpu/cpu$cpu/topology/thread_siblings_list" || continue
     expand "$value" || continue
     siblings=$(without "$expanded" "$cpu")
     beside+=" $siblings"
@@ -294,118 +293,118 @@ look_at_pins() {
   done
   if [ -n "${shared// /}" ]; then
     finding warn smt "shards on CPU $(collapse $shared) share a core with another shard" \
-      "one shard for a core" "two threads of a core slow each other down when both are busy"
+      "one shard per core" "two threads of a core slow each other down when both are busy"
   elif [ -n "${beside// /}" ]; then
-    finding note smt "beside shards: CPU $(collapse $beside)" "idle, or SMT off" \
+    finding note smt "SMT siblings of shards: CPU $(collapse $beside)" "idle, or SMT off" \
       "two threads of a core slow each other down when both are busy"
   else
-    finding ok smt "no shard's core has a second thread" "one shard for a core" \
+    finding ok smt "no shard's core has a second thread" "one shard per core" \
       "two threads of a core slow each other down when both are busy"
   fi
 }
 
 # --- processors ----------------------------------------------------------------------------------
 
-look_at_governor() {
+check_governor() {
   local cpu driver slow="" dynamic="" seen=""
   for cpu in $online; do
-    look "/sys/devices/system/cpu/cpu$cpu/cpufreq/scaling_governor" || continue
+    read_value "/sys/devices/system/cpu/cpu$cpu/cpufreq/scaling_governor" || continue
     seen+=" $cpu"
     [ "$value" != performance ] || continue
     local governor=$value
     driver=""
-    if look "/sys/devices/system/cpu/cpu$cpu/cpufreq/scaling_driver"; then driver=$value; fi
-    # The active drivers mean by powersave: as the load asks. Others mean: always the lowest.
+    if read_value "/sys/devices/system/cpu/cpu$cpu/cpufreq/scaling_driver"; then driver=$value; fi
+    # With the active P-state drivers powersave scales with load; otherwise it is the minimum.
     if [ "$governor" = powersave ] && [[ $driver != intel_pstate && $driver != amd-pstate-epp ]]; then
       slow+=" $cpu"
     else
       dynamic+=" $cpu"
     fi
-    if look "/sys/devices/system/cpu/cpu$cpu/cpufreq/scaling_available_governors" &&
+    if read_value "/sys/devices/system/cpu/cpu$cpu/cpufreq/scaling_available_governors" &&
       [[ " $value " != *" performance "* ]]; then continue; fi
     fix safe governor "/sys/devices/system/cpu/cpu$cpu/cpufreq/scaling_governor" performance
   done
   if [ -z "$seen" ]; then
-    finding "cannot tell" governor "no cpufreq here" performance \
-      "the host or the firmware sets the frequency: look there"
+    finding unknown governor "no cpufreq here" performance \
+      "the host or the firmware controls the frequency"
   elif [ -n "$slow" ]; then
     finding bad governor "powersave on CPU $(collapse $slow)" performance \
       "the frequency stays at its lowest"
   elif [ -n "$dynamic" ]; then
     finding warn governor "not performance on CPU $(collapse $dynamic)" performance \
-      "after a pause the first work is done at a low frequency"
+      "requests after an idle period run at a low frequency"
   else
     finding ok governor performance performance "the frequency does not follow the load"
   fi
 }
 
-look_at_idle() {
+check_idle() {
   local driver=none cpu state latency name deepest="" deepest_us=0 cpus="" seen=no
-  if look /sys/devices/system/cpu/cpuidle/current_driver; then driver=$value; fi
+  if read_value /sys/devices/system/cpu/cpuidle/current_driver; then driver=$value; fi
   for cpu in $watched; do
     for state in "$root/sys/devices/system/cpu/cpu$cpu/cpuidle"/state*; do
       state=${state#"$root"}
-      look "$state/latency" || continue
+      read_value "$state/latency" || continue
       seen=yes latency=$value
       [ "$latency" -gt "$idle_exit_us_max" ] || continue
-      if look "$state/disable" && [ "$value" != 0 ]; then continue; fi
+      if read_value "$state/disable" && [ "$value" != 0 ]; then continue; fi
       cpus+=" $cpu"
       if [ "$latency" -gt "$deepest_us" ]; then
-        look "$state/name" || value=${state##*/}
+        read_value "$state/name" || value=${state##*/}
         deepest=$value deepest_us=$latency
       fi
       fix idle c-states "$state/disable" 1
     done
   done
   if [ "$seen" = no ]; then
-    finding "cannot tell" c-states "driver $driver, no states shown" \
-      "none that takes over $idle_exit_us_max us to leave" \
-      "the processor or the host decides by itself how deep a CPU sleeps"
+    finding unknown c-states "driver $driver, no states shown" \
+      "none that takes over $idle_exit_us_max us to exit" \
+      "the processor or the host controls C-states"
   elif [ -n "$cpus" ]; then
-    finding warn c-states "driver $driver, down to $deepest ($deepest_us us to leave) on CPU $(collapse $cpus)" \
+    finding warn c-states "driver $driver, down to $deepest ($deepest_us us to exit) on CPU $(collapse $cpus)" \
       "none over $idle_exit_us_max us on $where" \
-      "who wakes a sleeping core waits for it, unless somebody holds /dev/cpu_dma_latency"
+      "exit latency delays requests, unless /dev/cpu_dma_latency limits it"
   else
     finding ok c-states "driver $driver, none over $idle_exit_us_max us on $where" \
       "none over $idle_exit_us_max us" "a core wakes at once"
   fi
 }
 
-look_at_isolation() {
+check_isolation() {
   local full="" inside outside
   outside=$(without "$pinned" "$isolated")
   inside=$(both "$engine" "$isolated")
   if [ -z "$isolated" ]; then
     finding note isolation "no CPU is isolated" "isolcpus= with $where" \
-      "any other process may run there; README.md beside this file says when it is worth it"
+      "any other process may run there; see tuning/README.md"
   elif [ -z "$pins" ]; then
-    finding "cannot tell" isolation "isolated: CPU $(collapse $isolated)" "the shards' CPUs" \
-      "it is not known where the shards are"
+    finding unknown isolation "isolated: CPU $(collapse $isolated)" "the shards' CPUs" \
+      "the shards' CPUs are unknown"
   elif [ -n "$(without "$isolated" "$pinned $engine")" ]; then
     finding warn isolation "isolated and not used: CPU $(collapse $(without "$isolated" "$pinned $engine"))" \
-      "isolated CPUs are those of the shards" "the scheduler puts nothing there by itself"
+      "isolated CPUs are those of the shards" "these CPUs stay idle"
   elif [ "$(wc -w <<<"$inside")" -gt 1 ]; then
     finding warn isolation "the engine's CPUs are isolated: $(collapse $inside)" \
       "engine and PostgreSQL outside" \
-      "among isolated CPUs the scheduler balances nothing: all processes of PostgreSQL stay on one"
+      "isolated CPUs are not load-balanced, so PostgreSQL would use only one"
   elif [ -n "$outside" ]; then
     finding note isolation "not isolated: CPU $(collapse $outside)" "$where isolated" \
       "any other process may run there"
   else
     finding ok isolation "CPU $(collapse $isolated)" "$where" "no other process runs there"
   fi
-  if look /sys/devices/system/cpu/nohz_full && expand "$value"; then full=$(both "$watched" "$expanded"); fi
+  if read_value /sys/devices/system/cpu/nohz_full && expand "$value"; then full=$(both "$watched" "$expanded"); fi
   if [ -n "$full" ]; then
     finding note nohz_full "CPU $(collapse $full)" "no shard's CPU" \
-      "it makes each way into the kernel dearer, and a shard takes one every turn"
+      "it slows system calls, and a shard makes one per loop iteration"
   fi
 }
 
-look_at_quota() {
+check_quota() {
   local path throttled=0 quota="" file=/proc/self/cgroup line lines
   [ -z "$pid" ] || file=/proc/$pid/cgroup
   if ! lines=$(cat "$root$file" 2>/dev/null); then
-    finding "cannot tell" quota "no $file" "no quota" "one that is used up stops all threads"
+    finding unknown quota "no $file" "no quota" "throttling stops all threads"
     return
   fi
   while IFS= read -r line; do
@@ -417,8 +416,8 @@ look_at_quota() {
     esac
     path=${path%/}
     while [[ $path == /sys/fs/cgroup* ]]; do
-      if look "$path/cpu.max" && [[ $value != max* ]]; then quota=$value; fi
-      if look "$path/cpu.cfs_quota_us" && [ "$value" != -1 ]; then quota="$value us a period"; fi
+      if read_value "$path/cpu.max" && [[ $value != max* ]]; then quota=$value; fi
+      if read_value "$path/cpu.cfs_quota_us" && [ "$value" != -1 ]; then quota="$value us a period"; fi
       if [ -n "$quota" ] && [ -r "$root$path/cpu.stat" ]; then
         throttled=$(sed -n 's/^nr_throttled //p' "$root$path/cpu.stat" 2>/dev/null) || throttled=0
         break 2
@@ -429,54 +428,54 @@ look_at_quota() {
   if [ -z "$quota" ]; then
     finding ok quota "none" "none" "all threads may run whenever there is work"
   elif [ "${throttled:-0}" -gt 0 ]; then
-    finding bad quota "$quota, used up in $throttled periods" "none, or CPUs of its own" \
+    finding bad quota "$quota, throttled in $throttled periods" "none, or dedicated CPUs" \
       "all threads stop until the next period"
   else
-    finding warn quota "$quota, never used up yet" "none, or QUEEN_SHARDS that fits it" \
-      "once it is used up all threads stop until the next period"
+    finding warn quota "$quota, not throttled yet" "none, or QUEEN_SHARDS that fits it" \
+      "throttling stops all threads until the next period"
   fi
 }
 
-look_at_clock() {
+check_clock() {
   local source others=""
-  if ! look /sys/devices/system/clocksource/clocksource0/current_clocksource; then
-    finding "cannot tell" clocksource "not shown" tsc "the clock is read many times for each request"
+  if ! read_value /sys/devices/system/clocksource/clocksource0/current_clocksource; then
+    finding unknown clocksource "not available" tsc "the clock is read many times for each request"
     return
   fi
   source=$value
-  if look /sys/devices/system/clocksource/clocksource0/available_clocksource; then others=$value; fi
+  if read_value /sys/devices/system/clocksource/clocksource0/available_clocksource; then others=$value; fi
   case $source in
     tsc | arch_sys_counter | kvm-clock | hyperv_clocksource_tsc_page)
       finding ok clocksource "$source" "$source" "it is read without entering the kernel"
       ;;
     hpet | acpi_pm | jiffies | refined-jiffies)
-      finding bad clocksource "$source (there are: $others)" \
-        "tsc; the kernel's log says why it was given up" \
+      finding bad clocksource "$source (available: $others)" \
+        "tsc; see dmesg for why it is not in use" \
         "each reading enters the kernel, and reads a slow device or a coarse clock"
       ;;
     *)
-      finding note clocksource "$source (there are: $others)" "tsc where there is one" \
+      finding note clocksource "$source (available: $others)" "tsc if available" \
         "it may be read by entering the kernel"
       ;;
   esac
 }
 
-look_at_mitigations() {
+check_mitigations() {
   local file active=0 open=0
   for file in "$root"/sys/devices/system/cpu/vulnerabilities/*; do
-    look "${file#"$root"}" || continue
+    read_value "${file#"$root"}" || continue
     case $value in
       Mitigation:*) active=$((active + 1)) ;;
       Vulnerable*) open=$((open + 1)) ;;
     esac
   done
-  finding note mitigations "$active active, $open faults of the processor open" "as they are" \
-    "for information: some cost time on each way into the kernel; they are a matter of safety"
+  finding note mitigations "$active active, $open unmitigated" "no change" \
+    "some mitigations slow system calls, but they protect the host"
 }
 
 # --- interrupts and packets ----------------------------------------------------------------------
 
-# The folders of network cards, without those that are software only.
+# The sysfs directories of network interfaces that have a device.
 cards() {
   local card
   for card in "$root"/sys/class/net/*; do
@@ -484,17 +483,17 @@ cards() {
   done
 }
 
-look_at_interrupts() {
-  local card folder irq hits="" hit_cpus="" total=0 where_to
+check_interrupts() {
+  local card dir irq hits="" hit_cpus="" total=0 where_to
   where_to=$(collapse $free)
   for card in $(cards); do
-    # Of a virtio card they belong to the PCI device above.
-    for folder in "$card/device/msi_irqs" "$card/device/../msi_irqs"; do
-      [ -d "$folder" ] || continue
-      for irq in "$folder"/*; do
+    # A virtio NIC's interrupts belong to its parent PCI device.
+    for dir in "$card/device/msi_irqs" "$card/device/../msi_irqs"; do
+      [ -d "$dir" ] || continue
+      for irq in "$dir"/*; do
         irq=${irq##*/}
-        if ! look "/proc/irq/$irq/effective_affinity_list"; then
-          look "/proc/irq/$irq/smp_affinity_list" || continue
+        if ! read_value "/proc/irq/$irq/effective_affinity_list"; then
+          read_value "/proc/irq/$irq/smp_affinity_list" || continue
         fi
         expand "$value" || continue
         total=$((total + 1))
@@ -506,27 +505,27 @@ look_at_interrupts() {
     done
   done
   if [ "$total" -eq 0 ]; then
-    finding "cannot tell" irq "no network card whose interrupts are shown" "off the shards' CPUs" \
-      "an interrupt breaks into what a shard does"
+    finding unknown irq "no network card whose interrupts are shown" "off the shards' CPUs" \
+      "interrupts preempt shards"
   elif [ -z "$pinned" ]; then
-    finding "cannot tell" irq "$total of network cards" "off the shards' CPUs" \
-      "it is not known where the shards are"
+    finding unknown irq "$total NIC interrupts" "off the shards' CPUs" \
+      "the shards' CPUs are unknown"
   elif [ -n "$hits" ]; then
     finding warn irq "on shards' CPU $(collapse $hit_cpus): irq $(collapse $hits) of network cards" \
-      "on CPU ${where_to:-of which none is free}" "an interrupt breaks into what a shard does"
+      "on CPU ${where_to:-(none is free)}" "interrupts preempt shards"
   else
-    finding ok irq "$total of network cards, none on a shard's CPU" "off the shards' CPUs" \
-      "no card breaks into what a shard does"
+    finding ok irq "$total NIC interrupts, none on a shard's CPU" "off the shards' CPUs" \
+      "NIC interrupts do not preempt shards"
   fi
 }
 
-look_at_irqbalance() {
+check_irqbalance() {
   local open banned
   open=$(without "$pinned" "$isolated")
   banned=$(grep -hE '^[^#]*IRQBALANCE_BANNED_CPU' "$root/etc/default/irqbalance" \
     "$root/etc/sysconfig/irqbalance" 2>/dev/null | head -n 1) || banned=""
   if [ -z "$irqbalance" ]; then
-    finding ok irqbalance "is not seen to run" "off, or kept from the shards' CPUs" \
+    finding ok irqbalance "not running" "off, or kept from the shards' CPUs" \
       "interrupts stay where they are put"
   elif [ -n "$banned" ]; then
     finding note irqbalance "runs with $banned" "that names the shards' CPUs" \
@@ -541,13 +540,13 @@ look_at_irqbalance() {
   fi
 }
 
-look_at_steering() {
+check_steering() {
   local card queue mask steered="" single="" on_shards="" queues flows=0 value_new
-  if look /proc/sys/net/core/rps_sock_flow_entries; then flows=$value; fi
+  if read_value /proc/sys/net/core/rps_sock_flow_entries; then flows=$value; fi
   for card in $(cards); do
     queues=0
     for queue in "$card"/queues/rx-*; do
-      look "${queue#"$root"}/rps_cpus" || continue
+      read_value "${queue#"$root"}/rps_cpus" || continue
       queues=$((queues + 1)) mask=$(cpus_of_mask "$value")
       [ -n "$mask" ] || continue
       steered+=" ${card##*/}"
@@ -561,7 +560,7 @@ look_at_steering() {
   done
   if [ -n "$on_shards" ]; then
     finding warn rps "packets are steered to shards' CPU $(collapse $on_shards)" \
-      "to CPU $(collapse $free)" "the work for packets of others breaks into what a shard does"
+      "to CPU $(collapse $free)" "packet processing preempts shards"
   elif [ -z "$steered" ] && [ -n "$single" ]; then
     finding note rps "off; one receive queue:$single" \
       "off, unless the CPU of its interrupt is busy: then on, over other CPUs without shards" \
@@ -573,57 +572,57 @@ look_at_steering() {
   if [ -n "$steered" ] || [ "$flows" -eq 0 ]; then
     finding ok rfs "$flows flows" "0, or more than 0 together with RPS" "it refines RPS"
   else
-    finding note rfs "$flows flows, RPS is off" "0" "without RPS it only keeps records"
+    finding note rfs "$flows flows, RPS is off" "0" "it has no effect without RPS"
   fi
 }
 
 # --- memory --------------------------------------------------------------------------------------
 
-look_at_huge_pages() {
-  local folder=/sys/kernel/mm/transparent_hugepage
-  if ! chosen $folder/enabled; then
-    finding ok thp "not there" "madvise or never" "no memory is moved to make huge pages"
+check_huge_pages() {
+  local dir=/sys/kernel/mm/transparent_hugepage
+  if ! chosen $dir/enabled; then
+    finding ok thp "not supported" "madvise or never" "no compaction for huge pages"
     return
   fi
   if [ "$value" = always ]; then
     finding warn thp always "madvise or never" \
-      "a first touch clears 2 MiB in place of 4 KiB, and memory is moved together behind one's back"
-    fix safe thp $folder/enabled madvise
+      "page faults zero 2 MiB instead of 4 KiB, and compaction causes stalls"
+    fix safe thp $dir/enabled madvise
   else
-    finding ok thp "$value" "madvise or never" "only who asks for huge pages gets them"
+    finding ok thp "$value" "madvise or never" "huge pages are used only on request"
   fi
-  chosen $folder/defrag || return 0
+  chosen $dir/defrag || return 0
   if [ "$value" = always ]; then
     finding warn thp-defrag always "madvise, defer or never" \
-      "a first touch waits while memory is moved to make a huge page"
-    fix safe thp-defrag $folder/defrag madvise
+      "page faults wait for compaction"
+    fix safe thp-defrag $dir/defrag madvise
   else
-    finding ok thp-defrag "$value" "not always" "a first touch does not wait for memory to be moved"
+    finding ok thp-defrag "$value" "not always" "page faults do not wait for compaction"
   fi
 }
 
-look_at_swap() {
+check_swap() {
   local devices swapped=0 swappiness
   if [ ! -r "$root/proc/swaps" ]; then
-    finding "cannot tell" swap "no /proc/swaps" "off" "a message on disk is no message in memory"
+    finding unknown swap "no /proc/swaps" "off" "swapping stalls shards"
     return
   fi
   devices=$(awk 'NR > 1' "$root/proc/swaps" | wc -l)
   if [ -n "$pid" ]; then
-    # The process may end meanwhile, here as elsewhere.
+    # The process may exit at any time.
     swapped=$(awk '/^VmSwap:/ { kb = $2 } END { print kb + 0 }' "$root/proc/$pid/status" 2>/dev/null) ||
       swapped=0
   fi
-  look /proc/sys/vm/swappiness || value=0
+  read_value /proc/sys/vm/swappiness || value=0
   swappiness=$value
   if [ "$swapped" -gt 0 ]; then
     finding bad swap "$swapped KiB of broker $pid are swapped out" "0, by MemorySwapMax=0 or swapoff" \
-      "whoever touches them waits for the disk, and the whole shard with it"
+      "accessing them stalls the whole shard"
   elif [ "$devices" -eq 0 ]; then
-    finding ok swap off off "what is in memory stays there"
+    finding ok swap off off "queues stay in RAM"
   elif [ "$swappiness" -gt 1 ]; then
     finding warn swap "on, swappiness $swappiness" "off, or swappiness 1 and MemorySwapMax=0 of the unit" \
-      "queues that rest are swapped out; who touches them waits for the disk"
+      "idle queues may be swapped out and stall their shard"
   else
     finding note swap "on, swappiness $swappiness" "off, or MemorySwapMax=0 of the unit" \
       "under pressure queues may still be swapped out"
@@ -633,58 +632,58 @@ look_at_swap() {
   fi
 }
 
-look_at_numa() {
-  local folder nodes=0 used=0 balancing=0 card far=""
-  for folder in "$root"/sys/devices/system/node/node[0-9]*; do
-    look "${folder#"$root"}/cpulist" && expand "$value" || continue
+check_numa() {
+  local dir nodes=0 used=0 balancing=0 card far=""
+  for dir in "$root"/sys/devices/system/node/node[0-9]*; do
+    read_value "${dir#"$root"}/cpulist" && expand "$value" || continue
     nodes=$((nodes + 1))
     if [ -n "$(both "$pinned" "$expanded")" ]; then used=$((used + 1)); fi
     for card in $(cards); do
-      if look "${card#"$root"}/device/numa_node" && [ "$value" = "${folder##*node}" ] &&
+      if read_value "${card#"$root"}/device/numa_node" && [ "$value" = "${dir##*node}" ] &&
         [ -n "$pinned" ] && [ -z "$(both "$pinned" "$expanded")" ]; then far+=" ${card##*/}"; fi
     done
   done
-  if look /proc/sys/kernel/numa_balancing; then balancing=$value; fi
+  if read_value /proc/sys/kernel/numa_balancing; then balancing=$value; fi
   if [ "$nodes" -le 1 ]; then
-    finding ok numa "$nodes nodes shown" "one, or all shards on one" "all memory is equally near"
+    finding ok numa "$nodes nodes shown" "one, or all shards on one" "memory access is uniform"
     return
   fi
   if [ "$balancing" != 0 ]; then
     finding warn numa-balancing "$balancing" 0 \
-      "it takes pages away to see who misses them: faults in the middle of the work"
+      "hinting page faults interrupt shards"
     fix safe numa-balancing /proc/sys/kernel/numa_balancing 0
   else
-    finding ok numa-balancing 0 0 "no page is taken away to see who misses it"
+    finding ok numa-balancing 0 0 "no hinting page faults"
   fi
   if [ -z "$pinned" ]; then
-    finding "cannot tell" numa "$nodes nodes" "all shards on one" "it is not known where the shards are"
+    finding unknown numa "$nodes nodes" "all shards on one" "the shards' CPUs are unknown"
   elif [ "$used" -gt 1 ]; then
     finding warn numa "shards on $used of $nodes nodes" "on one, that of the network card" \
-      "what shards exchange crosses between the nodes"
+      "cross-shard traffic crosses NUMA nodes"
   elif [ -n "$far" ]; then
     finding warn numa "the shards are on another node than:$far" "on one node" \
       "each packet crosses between the nodes"
   else
-    finding ok numa "shards on one of $nodes nodes" "on one" "all their memory is near"
+    finding ok numa "shards on one of $nodes nodes" "on one" "their memory is local"
   fi
 }
 
 # --- limits --------------------------------------------------------------------------------------
 
-look_at_backlogs() {
+check_backlogs() {
   local cookies=1
-  if ! look /proc/sys/net/core/somaxconn; then
-    finding "cannot tell" somaxconn "not shown" "at least $backlog" "it cuts the broker's backlog"
+  if ! read_value /proc/sys/net/core/somaxconn; then
+    finding unknown somaxconn "not available" "at least $backlog" "it caps the broker's backlog"
   elif [ "$value" -lt "$backlog" ]; then
     finding "$([ "$value" -le 128 ] && printf bad || printf warn)" somaxconn "$value" \
-      "at least $backlog" "it cuts the backlog; clients that connect at once wait a second and more"
+      "at least $backlog" "connection bursts overflow the backlog and wait for a retransmit"
     fix safe somaxconn /proc/sys/net/core/somaxconn "$backlog"
   else
-    finding ok somaxconn "$value" "at least $backlog" "the broker's backlog is not cut"
+    finding ok somaxconn "$value" "at least $backlog" "the broker's backlog is not capped"
   fi
-  if look /proc/sys/net/ipv4/tcp_syncookies; then cookies=$value; fi
-  if ! look /proc/sys/net/ipv4/tcp_max_syn_backlog; then
-    finding "cannot tell" syn-backlog "not shown" "at least $backlog" "it bounds half-open connections"
+  if read_value /proc/sys/net/ipv4/tcp_syncookies; then cookies=$value; fi
+  if ! read_value /proc/sys/net/ipv4/tcp_max_syn_backlog; then
+    finding unknown syn-backlog "not available" "at least $backlog" "it bounds half-open connections"
   elif [ "$value" -ge "$backlog" ]; then
     finding ok syn-backlog "$value" "at least $backlog" "the backlog fits"
   else
@@ -693,7 +692,7 @@ look_at_backlogs() {
         "half-open connections beyond are dropped; the client tries again after a second"
     else
       finding note syn-backlog "$value" "at least $backlog" \
-        "it counts only where tcp_syncookies is 0; here it is $cookies"
+        "it applies only if tcp_syncookies is 0; here it is $cookies"
     fi
     fix safe syn-backlog /proc/sys/net/ipv4/tcp_max_syn_backlog "$backlog"
   fi
@@ -705,84 +704,84 @@ limit() {
   if [ -n "$pid" ] && [ -r "$root/proc/$pid/limits" ]; then
     line=$(grep -m 1 "^$1 " "$root/proc/$pid/limits" 2>/dev/null) || line=""
     # Name, soft, hard, unit.
-    read -r _ whose_hard _ <<<"${line#"$1"}"
-    whose="broker $pid"
+    read -r _ hard_limit _ <<<"${line#"$1"}"
+    owner="broker $pid"
   else
-    whose_hard=$(ulimit -H "$2") whose="this shell"
-    if [ "$2" = -l ] && [ "$whose_hard" != unlimited ]; then whose_hard=$((whose_hard * 1024)); fi
+    hard_limit=$(ulimit -H "$2") owner="this shell"
+    if [ "$2" = -l ] && [ "$hard_limit" != unlimited ]; then hard_limit=$((hard_limit * 1024)); fi
   fi
 }
 
-look_at_limits() {
+check_limits() {
   local needed=$((max_connections + reserved_files)) locked
   limit "Max open files" -n
-  if [ -z "$whose_hard" ]; then
-    finding "cannot tell" files "the limit is not shown" "at least $needed" "each connection is a file"
-  elif [ "$whose_hard" = unlimited ] || [ "$whose_hard" -ge "$needed" ]; then
-    finding ok files "$whose_hard ($whose)" "at least $needed" "room for $max_connections connections"
+  if [ -z "$hard_limit" ]; then
+    finding unknown files "the limit is not available" "at least $needed" "each connection is a file"
+  elif [ "$hard_limit" = unlimited ] || [ "$hard_limit" -ge "$needed" ]; then
+    finding ok files "$hard_limit ($owner)" "at least $needed" "allows $max_connections connections"
   else
-    finding "$([ "$whose_hard" -le 1024 ] && printf bad || printf warn)" files "$whose_hard ($whose)" \
-      "at least $needed, by LimitNOFILE or limits.conf" "the broker takes that many fewer connections"
+    finding "$([ "$hard_limit" -le 1024 ] && printf bad || printf warn)" files "$hard_limit ($owner)" \
+      "at least $needed, by LimitNOFILE or limits.conf" "the broker accepts fewer connections"
   fi
-  if look /proc/sys/fs/nr_open && [ "$value" -lt "$needed" ]; then
-    finding warn nr_open "$value" "at least $needed" "no limit of open files can be above it"
+  if read_value /proc/sys/fs/nr_open && [ "$value" -lt "$needed" ]; then
+    finding warn nr_open "$value" "at least $needed" "it caps every open file limit"
     fix safe nr_open /proc/sys/fs/nr_open "$needed"
   fi
   locked=$(((shards > 0 ? shards : 1) * memlock_shard_kb * 1024))
   limit "Max locked memory" -l
-  if [ -z "$whose_hard" ]; then
-    finding "cannot tell" memlock "the limit is not shown" "at least $locked" "io_uring may lock memory"
-  elif [ "$whose_hard" = unlimited ] || [ "$whose_hard" -ge "$locked" ]; then
-    finding ok memlock "$whose_hard bytes ($whose)" "at least $locked" "io_uring may lock what it needs"
+  if [ -z "$hard_limit" ]; then
+    finding unknown memlock "the limit is not available" "at least $locked" "io_uring may lock memory"
+  elif [ "$hard_limit" = unlimited ] || [ "$hard_limit" -ge "$locked" ]; then
+    finding ok memlock "$hard_limit bytes ($owner)" "at least $locked" "io_uring may lock what it needs"
   else
-    finding note memlock "$whose_hard bytes ($whose)" "at least $locked, by LimitMEMLOCK" \
+    finding note memlock "$hard_limit bytes ($owner)" "at least $locked, by LimitMEMLOCK" \
       "buffers that io_uring locks count against it"
   fi
 }
 
-look_at_io_uring() {
+check_io_uring() {
   local release="" major minor
-  if look /proc/sys/kernel/osrelease; then release=$value; fi
+  if read_value /proc/sys/kernel/osrelease; then release=$value; fi
   IFS=.- read -r major minor _ <<<"$release"
   if [[ ! $major =~ ^[0-9]+$ || ! $minor =~ ^[0-9]+$ ]]; then
-    finding "cannot tell" io_uring "the kernel's release is not shown" "Linux 6.1 or newer" \
-      "older ones lack what the broker asks for; it takes epoll then"
+    finding unknown io_uring "the kernel's release is not available" "Linux 6.1 or newer" \
+      "on older kernels the broker falls back to epoll"
   elif [ $((major * 1000 + minor)) -lt 6001 ]; then
     finding note io_uring "Linux $release" "6.1 or newer" \
-      "older ones lack what the broker asks for; it takes epoll then"
-  elif ! look /proc/sys/kernel/io_uring_disabled; then
-    finding ok io_uring "Linux $release, no switch" "Linux 6.1 or newer" \
-      "the switch came with 6.6; a container may refuse all the same"
+      "on older kernels the broker falls back to epoll"
+  elif ! read_value /proc/sys/kernel/io_uring_disabled; then
+    finding ok io_uring "Linux $release, no io_uring_disabled" "Linux 6.1 or newer" \
+      "that setting needs Linux 6.6; a container may still block it"
   elif [ "$value" = 0 ]; then
     finding ok io_uring "Linux $release, io_uring_disabled 0" 0 \
-      "any process may use it; a container may refuse all the same"
+      "any process may use it; a container may still block it"
   else
     finding note io_uring "io_uring_disabled $value" "0, or 1 and the broker in io_uring_group" \
-      "2 refuses everybody, 1 whoever is not in that group; the broker takes epoll then"
+      "without io_uring the broker falls back to epoll"
     fix io-uring io_uring /proc/sys/kernel/io_uring_disabled 0
   fi
 }
 
-look_at_machine
-look_at_pins
-look_at_governor
-look_at_idle
-look_at_isolation
-look_at_quota
-look_at_clock
-look_at_mitigations
-look_at_interrupts
-look_at_irqbalance
-look_at_steering
-look_at_huge_pages
-look_at_swap
-look_at_numa
-look_at_backlogs
-look_at_limits
-look_at_io_uring
+check_machine
+check_pins
+check_governor
+check_idle
+check_isolation
+check_quota
+check_clock
+check_mitigations
+check_interrupts
+check_irqbalance
+check_steering
+check_huge_pages
+check_swap
+check_numa
+check_backlogs
+check_limits
+check_io_uring
 
 if [ "$fixes" = no ]; then
-  printf '%d bad, %d warn, %d note, %d ok, %d cannot tell\n' "${count[bad]}" "${count[warn]}" \
-    "${count[note]}" "${count[ok]}" "${count["cannot tell"]}"
+  printf '%d bad, %d warn, %d note, %d ok, %d unknown\n' "${count[bad]}" "${count[warn]}" \
+    "${count[note]}" "${count[ok]}" "${count["unknown"]}"
 fi
 [ "${count[bad]}" -eq 0 ]

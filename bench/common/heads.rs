@@ -1,6 +1,6 @@
-//! Request heads as the published clients send them.
+//! Benchmark input: request heads sent by the published SDKs.
 
-/// Client and verb, and the head.
+/// Benchmark name and raw head.
 pub(crate) const HEADS: [(&str, &[u8]); 5] = [
     (
         "rust_push",

@@ -1,15 +1,16 @@
-//! The goals that need no sockets, judged: `cargo bench --bench in_process`. The exit status is 1 if
-//! one is missed.
+//! Checks the performance goals that need no sockets: `cargo bench --bench in_process`. Exits with
+//! status 1 if a goal is missed.
 //!
-//! `--list` names the operations, `--repeat NAME COUNT` does one so often and nothing else: what
-//! `bench/instructions.sh` counts the instructions of.
+//! `--list` prints the operation names, and `--repeat NAME COUNT` runs one of them untimed.
+//! `bench/instructions.sh` uses these to count instructions. `--frames` counts cross-core traffic.
 
+#[path = "../common/harness.rs"]
+mod harness;
 #[path = "../common/heads.rs"]
 mod heads;
-mod lanes;
+mod many_cores;
 mod operations;
-#[path = "../common/rig.rs"]
-mod rig;
+mod round_trip;
 
 use std::env;
 use std::io::{self, Write};
@@ -17,37 +18,37 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use heads::HEADS;
-use operations::{Work, all, one_of_many_partitions, parse_ours, parse_theirs};
+use many_cores::{ManyCores, PAIRS, SHARD_COUNTS};
+use operations::{Work, all, one_of_many_partitions, parse_httparse, parse_queen};
 
-/// The broker's.
+/// The same allocator as the broker.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Rounds of which the median is taken.
+/// Measurements per ratio; the median is reported.
 const ROUNDS: usize = 11;
 
-/// How often something is done.
 #[derive(Clone, Copy)]
-struct Size {
-    lane_trips: usize,
+struct Iterations {
+    round_trips: usize,
     pops: u32,
     heads: u32,
 }
 
-const FULL: Size = Size {
-    lane_trips: 200_000,
+const FULL: Iterations = Iterations {
+    round_trips: 200_000,
     pops: 20_000,
     heads: 200_000,
 };
 
-const TINY: Size = Size {
-    lane_trips: 100,
+const SMOKE: Iterations = Iterations {
+    round_trips: 100,
     pops: 10,
     heads: 10,
 };
 
 struct Row {
-    what: String,
+    name: String,
     goal: String,
     measured: String,
     is_met: bool,
@@ -57,11 +58,12 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let outcome = match arguments[..] {
+        ["--frames", ..] => count_frames(),
         ["--list", ..] => list(),
         ["--repeat", name, count] => repeat(name, count),
-        // As cargo bench calls it; cargo test does not say so.
-        _ if arguments.contains(&"--bench") => judge(FULL, true),
-        _ => judge(TINY, false),
+        // `cargo bench` passes this flag. Under `cargo test`, only do a smoke run.
+        _ if arguments.contains(&"--bench") => check_goals(FULL, true),
+        _ => check_goals(SMOKE, false),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -80,9 +82,26 @@ fn list() -> io::Result<bool> {
     Ok(true)
 }
 
+fn count_frames() -> io::Result<bool> {
+    let mut out = io::stdout().lock();
+    writeln!(
+        out,
+        "| Shards | Frames per round trip | Wake-ups |\n|--:|--:|--:|"
+    )?;
+    for shards in SHARD_COUNTS {
+        let mut cores = ManyCores::new(shards);
+        let before = (cores.frames(), cores.wakeups);
+        (0..PAIRS).for_each(|_| cores.round_trip());
+        let [frames, wakeups] = [cores.frames() - before.0, cores.wakeups - before.1]
+            .map(|total| total as f64 / PAIRS as f64);
+        writeln!(out, "| {shards} | {frames:.1} | {wakeups:.1} |")?;
+    }
+    Ok(true)
+}
+
 fn repeat(name: &str, count: &str) -> io::Result<bool> {
     let operation = all().into_iter().find(|operation| operation.name == name);
-    let operation = operation.ok_or_else(|| io::Error::other("no operation of this name"))?;
+    let operation = operation.ok_or_else(|| io::Error::other("unknown operation; see --list"))?;
     let count: u32 = count.parse().map_err(io::Error::other)?;
     let mut work = (operation.prepare)();
     for _ in 0..count {
@@ -91,59 +110,58 @@ fn repeat(name: &str, count: &str) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Measures all goals; whether they are met, if that `counts`.
-fn judge(size: Size, counts: bool) -> io::Result<bool> {
+/// Prints a table of all goals. Returns `false` if `enforce` is set and a goal is missed.
+fn check_goals(iterations: Iterations, enforce: bool) -> io::Result<bool> {
     let mut rows = Vec::new();
-    match lanes::round_trip_ns(size.lane_trips) {
+    match round_trip::round_trip_ns(iterations.round_trips) {
         Some((p50, p99)) => rows.push(Row {
-            what: "request and reply through two lanes, p50".to_owned(),
+            name: "request and reply between cores, p50".to_owned(),
             goal: "at most 2 us".to_owned(),
             measured: format!("{:.2} us (p99 {:.2})", p50 / 1e3, p99 / 1e3),
             is_met: p50 <= 2_000.0,
         }),
         None => writeln!(
             io::stdout(),
-            "NOTE: one core only: no round trip between two"
+            "NOTE: skipping the inter-core round trip, which needs two CPUs"
         )?,
     }
     let (any, named) = (one_of_many_partitions(false), one_of_many_partitions(true));
-    let slower = ratio(any, named, size.pops);
+    let slower = ratio(any, named, iterations.pops);
     rows.push(Row {
-        what: "push and pop without partition over 10,000 : naming it, time".to_owned(),
+        name: "10,000 partitions: time of any-partition pop / named pop".to_owned(),
         goal: "at most 1.2".to_owned(),
         measured: format!("{slower:.2}"),
         is_met: slower <= 1.2,
     });
     for (client, head) in HEADS {
-        let faster = ratio(parse_theirs(head), parse_ours(head), size.heads);
+        let faster = ratio(parse_httparse(head), parse_queen(head), iterations.heads);
         rows.push(Row {
-            what: format!("head of {client}, speed : httparse"),
+            name: format!("head of {client}, speed relative to httparse"),
             goal: "at least 1.0".to_owned(),
             measured: format!("{faster:.2}"),
             is_met: faster >= 1.0,
         });
     }
     let mut out = io::stdout().lock();
-    writeln!(out, "| What | Goal | Measured | |\n|---|--:|--:|---|")?;
+    writeln!(out, "| Benchmark | Goal | Measured | |\n|---|--:|--:|---|")?;
     for row in &rows {
-        let verdict = match row.is_met {
-            _ if !counts => "not judged",
+        let status = match row.is_met {
+            _ if !enforce => "not checked",
             true => "met",
             false => "MISSED",
         };
         let Row {
-            what,
+            name,
             goal,
             measured,
             ..
         } = row;
-        writeln!(out, "| {what} | {goal} | {measured} | {verdict} |")?;
+        writeln!(out, "| {name} | {goal} | {measured} | {status} |")?;
     }
-    Ok(!counts || rows.iter().all(|row| row.is_met))
+    Ok(!enforce || rows.iter().all(|row| row.is_met))
 }
 
-/// How many times longer the first work takes than the second: the median over rounds in which they
-/// take turns.
+/// Returns the median of time(`first`) / time(`second`) over interleaved rounds.
 fn ratio(mut first: Work, mut second: Work, count: u32) -> f64 {
     let time = |work: &mut Work| {
         let started = Instant::now();

@@ -1,34 +1,35 @@
-//! The operations of the benchmarks as plain functions: each is made ready once and then repeated,
-//! under a clock or under an instruction counter.
+//! Hot-path operations as closures, which are set up once and then repeated for timing or
+//! instruction counting.
 
 use std::hint::black_box;
 
-use queen::channel::{Answer, Forwarded, Frame, Port, mesh};
+use queen::channel::{MeshEndpoint, mesh};
+use queen::ephemeral::types::{Command, Policy, Push, Pushed, QueueOptions, Reply};
 use queen::http::{FieldSlots, HeadScan, ParsedHead, parse_head};
 use queen::limits;
-use queen::model::{
-    ClientRef, Command, PartitionName, Policy, Push, QueueName, QueueOptions, Reply, TenantId,
-};
+use queen::server::core::frame::{Forwarded, Frame, ReplyFrame};
+use queen::types::{PartitionName, QueueName, RequestId, TenantId};
 
+use crate::harness::{DECLARED, Harness, Target, id_of};
 use crate::heads::HEADS;
-use crate::rig::{DECLARED, Rig, To, id_of};
+use crate::many_cores::{ManyCores, SHARD_COUNTS};
 
-/// What is repeated.
+/// One iteration of an operation.
 pub(crate) type Work = Box<dyn FnMut()>;
 
-/// A name and what makes the work ready.
+/// A named operation and its setup function.
 pub(crate) struct Operation {
     pub(crate) name: String,
     pub(crate) prepare: Box<dyn Fn() -> Work>,
 }
 
-/// Partitions of which one has something.
+/// Partition count of the sparse-queue operations, in which only one partition has a message.
 const PARTITIONS: usize = 10_000;
 
-/// Inboxes that are compared with one.
+/// Queue count of the many-inboxes operation.
 const INBOXES: usize = 10_000;
 
-/// All of them, in the order of the table.
+/// All operations, in report order.
 pub(crate) fn all() -> Vec<Operation> {
     let mut operations = vec![
         operation("push, dropping the oldest", push_dropping_oldest),
@@ -44,12 +45,21 @@ pub(crate) fn all() -> Vec<Operation> {
         operation("push, pop without partition over 10,000", || {
             one_of_many_partitions(false)
         }),
-        operation("request and reply through two lanes", two_lanes),
+        operation("request and reply between cores", channel_round_trip),
     ];
+    for shards in SHARD_COUNTS {
+        operations.push(operation(
+            &format!("exchange round trip, shards: {shards}"),
+            move || {
+                let mut cores = ManyCores::new(shards);
+                Box::new(move || cores.round_trip())
+            },
+        ));
+    }
     for (client, head) in HEADS {
-        let ours = move || parse_ours(head);
+        let ours = move || parse_queen(head);
         operations.push(operation(&format!("head of {client}"), ours));
-        let theirs = move || parse_theirs(head);
+        let theirs = move || parse_httparse(head);
         operations.push(operation(&format!("head of {client}, httparse"), theirs));
     }
     operations
@@ -64,28 +74,28 @@ fn operation(name: &str, prepare: impl Fn() -> Work + 'static) -> Operation {
 
 fn push_dropping_oldest() -> Work {
     const LENGTH: u64 = 1_000;
-    let mut rig = Rig::new(QueueOptions {
+    let mut harness = Harness::new(QueueOptions {
         max_length: Some(LENGTH),
         policy: Policy::DropOldest,
         ..QueueOptions::default()
     });
-    rig.push_many(LENGTH);
-    Box::new(move || rig.push_many(1))
+    harness.push_many(LENGTH);
+    Box::new(move || harness.push_many(1))
 }
 
 fn push_pop(inboxes: usize) -> Work {
-    let mut rig = Rig::new(QueueOptions::default());
+    let mut harness = Harness::new(QueueOptions::default());
     let names: Vec<String> = (0..inboxes).map(|at| format!("inbox-{at:026}")).collect();
-    let mut turn = 0;
+    let mut index = 0;
     let mut work = move || {
-        // Visits each, in an order that jumps.
-        turn = (turn + 7_919) % names.len();
-        let inbox = To {
-            queue: &names[turn],
+        // A prime stride visits every queue, in a cache-unfriendly order.
+        index = (index + 7_919) % names.len();
+        let inbox = Target {
+            queue: &names[index],
             partition: None,
         };
-        rig.push(inbox);
-        black_box(rig.take(inbox, true));
+        harness.push(inbox);
+        black_box(harness.pop_one(inbox, true));
     };
     for _ in 0..inboxes {
         work();
@@ -94,58 +104,61 @@ fn push_pop(inboxes: usize) -> Work {
 }
 
 fn push_pop_ack() -> Work {
-    let mut rig = Rig::new(QueueOptions::default());
+    let mut harness = Harness::new(QueueOptions::default());
     Box::new(move || {
-        rig.push_many(1);
-        let sequence = rig.take(DECLARED, false);
-        rig.ack(&id_of(sequence));
+        harness.push_many(1);
+        let sequence = harness.pop_one(DECLARED, false);
+        harness.ack(&id_of(sequence));
     })
 }
 
 fn park_and_wake() -> Work {
-    let mut rig = Rig::new(QueueOptions::default());
+    let mut harness = Harness::new(QueueOptions::default());
     Box::new(move || {
-        let parked = rig.pop(DECLARED, true, Some(30_000));
+        let parked = harness.pop(DECLARED, true, Some(30_000));
         assert!(parked.is_none(), "the queue is empty");
-        black_box(rig.push(DECLARED));
+        black_box(harness.push(DECLARED));
     })
 }
 
-/// A push to one of many partitions and a pop that names it, or does not.
+/// Pushes to one of many partitions, then pops with or without naming the partition.
 pub(crate) fn one_of_many_partitions(is_named: bool) -> Work {
-    let mut rig = Rig::new(QueueOptions::default());
+    let mut harness = Harness::new(QueueOptions::default());
     let names: Vec<String> = (0..PARTITIONS).map(|at| format!("p{at}")).collect();
     for name in &names {
-        rig.push(in_partition(name));
-        rig.take(in_partition(name), true);
+        harness.push(in_partition(name));
+        harness.pop_one(in_partition(name), true);
     }
-    let mut turn = 0;
+    let mut index = 0;
     Box::new(move || {
-        turn = (turn + 7_919) % PARTITIONS;
-        let partition = in_partition(&names[turn]);
-        rig.push(partition);
+        index = (index + 7_919) % PARTITIONS;
+        let partition = in_partition(&names[index]);
+        harness.push(partition);
         let from = if is_named { partition } else { DECLARED };
-        black_box(rig.take(from, true));
+        black_box(harness.pop_one(from, true));
     })
 }
 
-fn in_partition(name: &str) -> To<'_> {
-    To {
+fn in_partition(name: &str) -> Target<'_> {
+    Target {
         partition: Some(name),
         ..DECLARED
     }
 }
 
-/// The ports of two cores.
-pub(crate) fn two_ports() -> [Port; 2] {
-    let ports = mesh(2, limits::REQUEST_LANE_SLOTS, limits::REPLY_LANE_SLOTS);
-    ports.try_into().expect("two cores")
+pub(crate) fn endpoint_pair() -> [MeshEndpoint<Frame>; 2] {
+    let endpoints = mesh(
+        2,
+        limits::REQUEST_CHANNEL_SLOTS,
+        limits::REPLY_CHANNEL_SLOTS,
+    );
+    endpoints.try_into().expect("two cores")
 }
 
 /// Sends a request to core 1.
-pub(crate) fn send_request(port: &mut Port, request: u64) {
+pub(crate) fn send_request(endpoint: &mut MeshEndpoint<Frame>, request: u64) {
     let forwarded = Forwarded {
-        client: ClientRef {
+        client: RequestId {
             core: 0,
             connection: 0,
             request,
@@ -156,52 +169,53 @@ pub(crate) fn send_request(port: &mut Port, request: u64) {
             queue: QueueName::new("presence").expect("a valid name"),
             partition: PartitionName::DEFAULT,
             payloads: Vec::new(),
+            ttls_ms: Vec::new(),
         }),
     };
-    let sent = port.try_send(1, Frame::Request(Box::new(forwarded)));
-    assert!(sent.is_ok(), "the lane has room");
-    assert_eq!(port.take_rings(), 0, "nobody sleeps");
+    let sent = endpoint.try_send(1, Frame::Request(Box::new(forwarded)));
+    assert!(sent.is_ok(), "channel is full");
+    assert_eq!(endpoint.take_wakeups(), 0, "unexpected wake-up");
 }
 
-/// Answers the request that has come from core 0, if one has; whether one had.
-pub(crate) fn answer_request(port: &mut Port) -> bool {
-    let Some((from, frame)) = port.receive() else {
+/// Replies to one request. Returns `false` if none is queued.
+pub(crate) fn serve_request(endpoint: &mut MeshEndpoint<Frame>) -> bool {
+    let Some((from, frame)) = endpoint.receive() else {
         return false;
     };
     let Frame::Request(forwarded) = frame else {
-        panic!("only requests come: {frame:?}");
+        panic!("expected a request, got {frame:?}");
     };
-    let answer = Answer {
+    let reply = ReplyFrame {
         client: forwarded.client,
-        reply: Reply::Pushed { count: 1 },
+        reply: Reply::Pushed(Pushed::without_ttl(1)),
     };
-    port.reply(from, Frame::Reply(Box::new(answer)));
-    assert_eq!(port.take_rings(), 0, "nobody sleeps");
+    endpoint.reply(from, Frame::Reply(Box::new(reply)));
+    assert_eq!(endpoint.take_wakeups(), 0, "unexpected wake-up");
     true
 }
 
-/// Takes the answer, if it has come; the number of its request.
-pub(crate) fn take_answer(port: &mut Port) -> Option<u64> {
-    let (_, frame) = port.receive()?;
-    assert_eq!(port.take_rings(), 0, "nobody sleeps");
+/// Receives a reply, if one is queued, and returns its request number.
+pub(crate) fn receive_reply(endpoint: &mut MeshEndpoint<Frame>) -> Option<u64> {
+    let (_, frame) = endpoint.receive()?;
+    assert_eq!(endpoint.take_wakeups(), 0, "unexpected wake-up");
     match frame {
-        Frame::Reply(answer) => Some(answer.client.request),
-        other => panic!("only answers come: {other:?}"),
+        Frame::Reply(reply) => Some(reply.client.request),
+        other => panic!("expected a reply, got {other:?}"),
     }
 }
 
-fn two_lanes() -> Work {
-    let [mut asking, mut answering] = two_ports();
+fn channel_round_trip() -> Work {
+    let [mut requester, mut responder] = endpoint_pair();
     let mut request = 0;
     Box::new(move || {
         request += 1;
-        send_request(&mut asking, request);
-        assert!(answer_request(&mut answering));
-        assert_eq!(take_answer(&mut asking), Some(request));
+        send_request(&mut requester, request);
+        assert!(serve_request(&mut responder));
+        assert_eq!(receive_reply(&mut requester), Some(request));
     })
 }
 
-pub(crate) fn parse_ours(head: &'static [u8]) -> Work {
+pub(crate) fn parse_queen(head: &'static [u8]) -> Work {
     let mut slots = FieldSlots::new();
     Box::new(move || {
         let mut scan = HeadScan::default();
@@ -212,7 +226,7 @@ pub(crate) fn parse_ours(head: &'static [u8]) -> Work {
     })
 }
 
-pub(crate) fn parse_theirs(head: &'static [u8]) -> Work {
+pub(crate) fn parse_httparse(head: &'static [u8]) -> Work {
     let mut fields = [httparse::EMPTY_HEADER; limits::HEAD_FIELDS_MAX];
     Box::new(move || {
         let mut request = httparse::Request::new(&mut fields);

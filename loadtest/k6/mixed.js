@@ -1,4 +1,4 @@
-// request/reply, presence, workers with nacks, reads of the state: all at once
+// concurrent request/reply, fan-out, workers with retries, and monitoring
 import exec from 'k6/execution';
 import { Counter } from 'k6/metrics';
 import { ack, expect, finished, get, getPlain, load, pop, push, role, sized } from './shared/wire.js';
@@ -31,8 +31,8 @@ export function teardown() {
   expect('no job is left', get(`queues/${JOBS}/depth?group=${GROUP}`).pending === 0);
 }
 
-// Does `step` until the time is over, at least once.
-function untilTheEnd(step) {
+// Repeats `step` for the duration of the run, at least once.
+function repeatUntilDeadline(step) {
   const end = Date.now() + SIZE.seconds * 1000;
   do {
     step();
@@ -40,29 +40,29 @@ function untilTheEnd(step) {
   finished();
 }
 
-// A batch in a partition of its own, of which the first job fails once.
+// Processes batches in a per-worker partition, retrying the first job of each batch once.
 export function work() {
   const partition = `worker-${exec.vu.idInTest}`;
-  const take = { group: GROUP, partition, batch: BATCH };
-  untilTheEnd(() => {
+  const popOptions = { group: GROUP, partition, batch: BATCH };
+  repeatUntilDeadline(() => {
     push(JOBS, Array.from({ length: BATCH }, (_, n) => ({ n })), partition);
-    const got = pop(JOBS, take);
-    const isRight = (message, n) => message.payload.n === n && message.attempts === 1;
-    if (!expect('the batch comes as it was pushed', got.length === BATCH && got.every(isRight))) {
-      throw new Error(`${partition}: ${JSON.stringify(got)}`);
+    const messages = pop(JOBS, popOptions);
+    const isExpected = (message, n) => message.payload.n === n && message.attempts === 1;
+    if (!expect('batch arrives complete and in order', messages.length === BATCH && messages.every(isExpected))) {
+      throw new Error(`${partition}: ${JSON.stringify(messages)}`);
     }
-    ack(JOBS, GROUP, got.slice(0, 1), 'retry');
-    ack(JOBS, GROUP, got.slice(1));
-    const again = pop(JOBS, take);
-    expect('what failed comes again', again.length === 1 && again[0].id === got[0].id && again[0].attempts === 2);
+    ack(JOBS, GROUP, messages.slice(0, 1), 'retry');
+    ack(JOBS, GROUP, messages.slice(1));
+    const again = pop(JOBS, popOptions);
+    expect('retried job is redelivered', again.length === 1 && again[0].id === messages[0].id && again[0].attempts === 2);
     ack(JOBS, GROUP, again);
     DONE.add(BATCH);
   });
 }
 
-// What an operator looks at.
+// Polls the monitoring routes.
 export function watch() {
-  untilTheEnd(() => {
+  repeatUntilDeadline(() => {
     const { queues, count } = get('queues');
     expect('the list is complete', queues.length === count);
     getPlain('/health');

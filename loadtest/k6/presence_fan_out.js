@@ -1,4 +1,4 @@
-// heartbeats of one pusher, all of them to each of many groups
+// heartbeat fan-out from one producer to many consumer groups
 import { load } from './shared/wire.js';
 import { checkPresence, preparePresence, presenceRoles } from './shared/presence.js';
 

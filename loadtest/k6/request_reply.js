@@ -1,4 +1,4 @@
-// request/reply by exchange: one round trip for each turn
+// request/reply through the exchange route, one round trip per side
 import { load } from './shared/wire.js';
 import { prepareRequestReply, requestReplyRoles } from './shared/request_reply.js';
 

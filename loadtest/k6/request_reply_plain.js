@@ -1,4 +1,4 @@
-// request/reply by push, pop and ack, a round trip each
+// request/reply with separate push, pop and ack requests
 import { load } from './shared/wire.js';
 import { prepareRequestReply, requestReplyRoles } from './shared/request_reply.js';
 

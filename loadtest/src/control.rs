@@ -1,56 +1,55 @@
-//! Single blocking requests: what is done before and after a run.
+//! One-off blocking requests for setting up and cleaning up a run.
 
 use std::net::SocketAddr;
 
-use crate::pipe::Pipe;
+use crate::client::BlockingClient;
 use crate::protocol::Protocol;
 use crate::{LoadError, wire};
 
-/// Sends one request on a connection of its own and returns the body of the answer, of which 400 or
-/// above is an error.
+/// Sends an HTTP request on a new connection and returns the response body. A status of 400 or
+/// above is [`LoadError::Rejected`].
 pub fn request(address: SocketAddr, request: &[u8]) -> Result<Vec<u8>, LoadError> {
-    sent(address, request)?.body(<[u8]>::to_vec)
+    connect_and_send(address, request)?.body(<[u8]>::to_vec)
 }
 
-/// Sends what is one request of another wire on a connection of its own, and has `look` see what
-/// comes until it knows what to make of it.
-pub fn ask<P: Protocol, T>(
+/// Sends a request on a new connection and passes responses to `inspect` until it returns `Some`.
+pub fn request_until<P: Protocol, T>(
     address: SocketAddr,
     request: &[u8],
-    mut look: impl FnMut(&P::Answer<'_>) -> Option<Result<T, LoadError>>,
+    mut inspect: impl FnMut(&P::Response<'_>) -> Option<Result<T, LoadError>>,
 ) -> Result<T, LoadError> {
-    let mut pipe = sent(address, request)?;
+    let mut client = connect_and_send(address, request)?;
     loop {
-        if let Some(outcome) = pipe.answer::<P, _>(&mut look)? {
+        if let Some(outcome) = client.next_response::<P, _>(&mut inspect)? {
             return outcome;
         }
     }
 }
 
-fn sent(address: SocketAddr, request: &[u8]) -> Result<Pipe, LoadError> {
-    let mut pipe = Pipe::open(address)?;
-    pipe.requests.extend_from_slice(request);
-    pipe.send()?;
-    Ok(pipe)
+fn connect_and_send(address: SocketAddr, request: &[u8]) -> Result<BlockingClient, LoadError> {
+    let mut client = BlockingClient::open(address)?;
+    client.requests.extend_from_slice(request);
+    client.send()?;
+    Ok(client)
 }
 
-/// Declares `queue` with `options` (JSON text).
+/// Declares an ephemeral queue. `options` is a JSON object.
 pub fn configure(address: SocketAddr, queue: &str, options: &str) -> Result<(), LoadError> {
-    let mut text = Vec::new();
-    wire::configure(queue, options, &mut text);
-    request(address, &text).map(drop)
+    let mut bytes = Vec::new();
+    wire::configure(queue, options, &mut bytes);
+    request(address, &bytes).map(drop)
 }
 
-/// Whether the broker says that nothing is wrong.
+/// Returns whether `/health` reports `healthy`.
 pub fn is_healthy(address: SocketAddr) -> Result<bool, LoadError> {
-    let mut text = Vec::new();
-    wire::health(&mut text);
-    Ok(wire::is_healthy(&request(address, &text)?))
+    let mut bytes = Vec::new();
+    wire::health(&mut bytes);
+    Ok(wire::is_healthy(&request(address, &bytes)?))
 }
 
-/// Removes `queue`.
+/// Deletes an ephemeral queue.
 pub fn delete(address: SocketAddr, queue: &str) -> Result<(), LoadError> {
-    let mut text = Vec::new();
-    wire::delete(queue, &mut text);
-    request(address, &text).map(drop)
+    let mut bytes = Vec::new();
+    wire::delete(queue, &mut bytes);
+    request(address, &bytes).map(drop)
 }

@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM as a flag: a program that is interrupted still ends what it has started.
+//! Turns termination signals into a flag, so that an interrupted benchmark can stop its servers.
 
 use std::io;
 use std::sync::Arc;
@@ -10,16 +10,15 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::LoadError;
 
-/// Longest sleep between two looks at the flag.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Whether the program was told to end. Clones share it.
+/// Set when a termination signal arrives. Clones share the flag; the default value is never set.
 #[derive(Clone, Debug, Default)]
 pub struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    /// Catches the signals from now on.
-    pub fn by_signals() -> io::Result<Interrupt> {
+    /// Installs handlers for SIGHUP, SIGINT and SIGTERM.
+    pub fn install() -> io::Result<Interrupt> {
         let interrupt = Interrupt::default();
         for signal in [SIGHUP, SIGINT, SIGTERM] {
             signal_hook::flag::register(signal, Arc::clone(&interrupt.0))?;
@@ -27,28 +26,27 @@ impl Interrupt {
         Ok(interrupt)
     }
 
-    /// Whether a signal has come.
-    pub fn has_come(&self) -> bool {
+    pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Breaks off what asks, once a signal has come.
+    /// Returns [`LoadError::Interrupted`] if a signal has arrived.
     pub fn check(&self) -> Result<(), LoadError> {
-        if self.has_come() {
+        if self.is_set() {
             return Err(LoadError::Interrupted);
         }
         Ok(())
     }
 
-    /// Lets time pass until `deadline`.
+    /// Sleeps until `deadline`, or returns [`LoadError::Interrupted`] early.
     pub fn wait_until(&self, deadline: Instant) -> Result<(), LoadError> {
         loop {
             self.check()?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Ok(());
             }
-            thread::sleep(left.min(LOOK));
+            thread::sleep(remaining.min(POLL_INTERVAL));
         }
     }
 }

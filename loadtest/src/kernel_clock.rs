@@ -1,5 +1,5 @@
-//! When bytes arrived, as the kernel noted it while it received them: on loopback that is in the
-//! sender's own call. What delays the generator after that does not count.
+//! Kernel receive timestamps. On loopback they are taken during the sender's write, so they exclude
+//! any scheduling delay of the generator.
 
 use std::io::{self, IoSliceMut};
 use std::net::TcpStream;
@@ -11,29 +11,27 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeSpec;
 
-/// A time of the clock by which the kernel notes when packets arrive (SO_TIMESTAMPNS, socket(7)).
+/// A reading of the real-time clock, which `SO_TIMESTAMPNS` uses (socket(7)).
 #[derive(Clone, Copy, Debug)]
 pub struct KernelTime(Duration);
 
 impl KernelTime {
-    /// The present time.
     pub fn now() -> KernelTime {
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed();
         KernelTime(since_epoch.expect("the clock is past 1970"))
     }
 
-    /// Time since `earlier`; zero if the clock was set back meanwhile.
+    /// Returns the time since `earlier`, or zero if the clock was set back.
     pub fn since(self, earlier: KernelTime) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-/// Has the kernel note when what arrives from now on does.
-pub fn note_arrivals(stream: &TcpStream) -> io::Result<()> {
+pub fn enable_timestamps(stream: &TcpStream) -> io::Result<()> {
     Ok(setsockopt(stream, ReceiveTimestampns, &true)?)
 }
 
-/// Reads, and says when the last of the bytes arrived.
+/// Reads from the socket. Returns the byte count and the arrival time of the last byte.
 pub fn receive(stream: &impl AsRawFd, bytes: &mut [u8]) -> io::Result<(usize, Option<KernelTime>)> {
     let mut control = nix::cmsg_space!(TimeSpec);
     let mut parts = [IoSliceMut::new(bytes)];
@@ -59,27 +57,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_waits_to_be_read_has_arrived_before() {
+    fn timestamp_excludes_read_delay() {
         let wait = Duration::from_millis(100);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let receiver = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut sender, _) = listener.accept().unwrap();
-        note_arrivals(&receiver).unwrap();
+        enable_timestamps(&receiver).unwrap();
         let deadline = Instant::now() + Duration::from_secs(10);
         loop {
+            sender.write_all(b"packet").unwrap();
             let sent = KernelTime::now();
-            sender.write_all(b"answer").unwrap();
             while KernelTime::now().since(sent) < wait {
                 std::thread::yield_now();
             }
             let (count, arrived) = receive(&receiver, &mut [0; 100]).unwrap();
             assert_eq!(count, 6);
-            // The kernel begins a moment after the first socket asked for it.
+            // The kernel enables timestamping asynchronously, so the first packets may have none.
             if let Some(arrived) = arrived {
                 assert!(arrived.since(sent) < wait, "{:?}", arrived.since(sent));
                 return;
             }
-            assert!(Instant::now() < deadline, "no arrival is noted");
+            assert!(Instant::now() < deadline, "no timestamp received");
         }
     }
 }

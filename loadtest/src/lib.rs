@@ -1,83 +1,79 @@
-//! A load generator for a running broker. One thread, one epoll loop, many connections, request
-//! texts written by hand: small enough that the generator is not what is measured. In the open loop
-//! work is due at a fixed rate and its latency counts from then, not from when it could be sent.
+//! The load generator behind `queen-loadtest`.
+//!
+//! A [`scenario`] implements [`run::Workload`]. [`run::run`] drives it over a connection [`pool`]
+//! according to a [`schedule`] and returns a [`report::Report`]. An *operation* is the unit that is
+//! scheduled and timed, such as one push or one push-pop-ack cycle.
+//!
+//! The generator uses one thread, one epoll loop and pre-encoded requests to keep its own overhead
+//! out of the results.
 
 use std::{fmt, io};
 
-pub mod cli;
+pub mod build;
+pub mod client;
 pub mod control;
-pub mod fleet;
-pub mod goal;
 pub mod interrupt;
 pub mod kernel_clock;
 pub mod load;
 pub mod open_files;
-pub mod pace;
 pub mod parked;
 pub mod pin;
-pub mod pipe;
-pub mod programs;
+pub mod pool;
 pub mod protocol;
 pub mod report;
 pub mod response;
 pub mod run;
 pub mod scenario;
+pub mod schedule;
 pub mod server;
 pub mod wire;
 
-/// Why a run broke off.
+/// An error that aborts a run.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The kernel refused something, or what is told in words.
+    /// An I/O error, or a message from [`LoadError::other`].
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The server sent something else than HTTP/1.1.
     #[error(transparent)]
-    Protocol(#[from] response::Fault),
-    /// The server closed a connection.
+    Protocol(#[from] response::ParseError),
     #[error("the server closed a connection")]
     Closed,
-    /// The server refused what the run cannot do without.
     #[error(transparent)]
-    Refused(#[from] Refused),
-    /// A core that cannot be used.
-    #[error("CPU {0} is not one that this process may use")]
+    Rejected(#[from] Rejected),
+    #[error("CPU {0} is not available to this process")]
     Cpu(usize),
-    /// A signal told the program to end.
     #[error("interrupted")]
     Interrupted,
 }
 
 impl LoadError {
-    /// A fault that only its words tell.
-    pub fn text(text: impl Into<String>) -> LoadError {
+    pub fn other(text: impl Into<String>) -> LoadError {
         io::Error::other(text.into()).into()
     }
 }
 
-/// An answer that is not the one asked for.
+/// An error response, or any other response that the workload did not expect.
 #[derive(Clone, Debug, thiserror::Error)]
-pub struct Refused {
-    /// Its status, where the wire has such.
+pub struct Rejected {
+    /// The HTTP status; `None` for other protocols.
     pub status: Option<u16>,
-    /// What it says, shortened.
+    /// The first 300 bytes of the body.
     pub text: String,
 }
 
-impl Refused {
-    /// An answer that says `text`.
-    pub fn new(status: Option<u16>, text: &[u8]) -> Refused {
-        let shown = &text[..text.len().min(300)];
-        Refused {
+impl Rejected {
+    pub fn new(status: Option<u16>, text: &[u8]) -> Rejected {
+        let prefix = &text[..text.len().min(300)];
+        Rejected {
             status,
-            text: String::from_utf8_lossy(shown).into_owned(),
+            text: String::from_utf8_lossy(prefix).into_owned(),
         }
     }
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for Rejected {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("the server answered")?;
+        out.write_str("the server responded")?;
         if let Some(status) = self.status {
             write!(out, " {status}")?;
         }

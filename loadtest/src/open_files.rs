@@ -1,4 +1,4 @@
-//! The limit of open files: every connection is one, here as in a server, which takes the limit over.
+//! Raises the open-file limit for benchmarks with many connections.
 
 use std::io;
 
@@ -6,20 +6,21 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::LoadError;
 
-/// Files that a server or the generator has open beside the connections, at most.
+/// Allowance for descriptors other than client connections.
 const OTHER_FILES: u64 = 500;
 
-/// Lets this process, and what it starts from now on, have so many connections.
-pub fn allow(connections: usize) -> Result<(), LoadError> {
-    let wanted = connections as u64 + OTHER_FILES;
+/// Raises the soft limit of this process and its future children to fit `connections`. Fails if the
+/// hard limit is too low.
+pub fn raise_limit(connections: usize) -> Result<(), LoadError> {
+    let required = connections as u64 + OTHER_FILES;
     let limit = getrlimit(Resource::Nofile);
-    if limit.current.is_none_or(|current| current >= wanted) {
+    if limit.current.is_none_or(|current| current >= required) {
         return Ok(());
     }
-    if let Some(maximum) = limit.maximum.filter(|&maximum| maximum < wanted) {
-        return Err(LoadError::text(format!(
-            "{wanted} open files are needed and {maximum} allowed: raise the limit (ulimit -Hn) \
-             or take fewer connections"
+    if let Some(maximum) = limit.maximum.filter(|&maximum| maximum < required) {
+        return Err(LoadError::other(format!(
+            "need {required} open files but the limit is {maximum}; raise it (ulimit -Hn) or use \
+             fewer connections"
         )));
     }
     let raised = Rlimit {

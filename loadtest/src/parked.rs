@@ -1,56 +1,54 @@
-//! Consumers that wait, each on a connection of its own.
+//! Parks many idle consumers on a server, one per connection, for memory measurements.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use crate::client::BlockingClient;
 use crate::interrupt::Interrupt;
-use crate::pipe::Pipe;
 use crate::wire::{self, PopMode};
 use crate::{LoadError, control};
 
-/// How long a server may take until all wait.
-const PARK_LIMIT: Duration = Duration::from_secs(60);
+const PARK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time between two looks.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Milliseconds that a pop waits: longer than all of it takes.
+/// Long-poll timeout, longer than any measurement.
 const WAIT_MS: u64 = 300_000;
 
-/// Connects `count` consumers, each of which sends what `wait` writes for its number, and returns once
-/// as many wait as `waiting` is to say.
+/// Opens `count` connections, sends the request from `write_request` on each, and waits until
+/// `count_parked` reports all of them. Fails after 60 s.
 pub fn park(
     address: SocketAddr,
     count: usize,
     interrupt: &Interrupt,
-    wait: impl Fn(usize, &mut Vec<u8>),
-    mut waiting: impl FnMut(&mut [Pipe]) -> Result<usize, LoadError>,
-) -> Result<Vec<Pipe>, LoadError> {
-    assert!(count > 0, "somebody waits");
+    write_request: impl Fn(usize, &mut Vec<u8>),
+    mut count_parked: impl FnMut(&mut [BlockingClient]) -> Result<usize, LoadError>,
+) -> Result<Vec<BlockingClient>, LoadError> {
+    assert!(count > 0, "count must be positive");
     let mut consumers = Vec::with_capacity(count);
     for index in 0..count {
         interrupt.check()?;
-        let mut consumer = Pipe::open(address)?;
-        wait(index, &mut consumer.requests);
+        let mut consumer = BlockingClient::open(address)?;
+        write_request(index, &mut consumer.requests);
         consumer.send()?;
         consumers.push(consumer);
     }
-    let deadline = Instant::now() + PARK_LIMIT;
+    let deadline = Instant::now() + PARK_TIMEOUT;
     loop {
-        let waiting = waiting(&mut consumers)?;
-        if waiting >= count {
+        let parked = count_parked(&mut consumers)?;
+        if parked >= count {
             return Ok(consumers);
         }
         if Instant::now() > deadline {
-            let text = format!("only {waiting} of {count} consumers wait");
-            return Err(LoadError::text(text));
+            let text = format!("timed out with {parked} of {count} consumers parked");
+            return Err(LoadError::other(text));
         }
-        interrupt.wait_until(Instant::now() + LOOK)?;
+        interrupt.wait_until(Instant::now() + POLL_INTERVAL)?;
     }
 }
 
-/// Appends a pop of `inbox` that waits for as long as anybody looks.
-pub fn waiting_pop(inbox: &str, out: &mut Vec<u8>) {
+/// Appends a long poll on `inbox` that outlasts the measurement.
+pub fn long_poll(inbox: &str, out: &mut Vec<u8>) {
     let mode = PopMode {
         wait_ms: Some(WAIT_MS),
         auto_ack: true,
@@ -58,7 +56,7 @@ pub fn waiting_pop(inbox: &str, out: &mut Vec<u8>) {
     wire::pop(inbox, mode, out);
 }
 
-/// Pops that wait, over all cores of the broker.
+/// Reads the total number of parked long polls from the broker's metrics.
 pub fn parked_pops(address: SocketAddr) -> Result<usize, LoadError> {
     let mut text = Vec::new();
     wire::metrics(&mut text);

@@ -1,4 +1,4 @@
-//! Which cores a thread, and what it starts, runs on.
+//! CPU affinity for the generator and the servers it starts.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::LoadError;
 
-/// CPUs that this thread may use, ascending; empty where the kernel does not tell.
+/// Returns this thread's allowed CPUs in ascending order, or an empty list if the query fails.
 pub fn usable_cpus() -> Vec<usize> {
     let Ok(mask) = sched_getaffinity(None) else {
         return Vec::new();
@@ -16,7 +16,7 @@ pub fn usable_cpus() -> Vec<usize> {
         .collect()
 }
 
-/// Holds the current thread on these CPUs. Threads and processes that it starts inherit that.
+/// Pins the current thread. New threads and child processes inherit the affinity.
 pub fn pin(cpus: &[usize]) -> Result<(), LoadError> {
     let mut mask = CpuSet::new();
     for &cpu in cpus {
@@ -25,21 +25,22 @@ pub fn pin(cpus: &[usize]) -> Result<(), LoadError> {
         }
         mask.set(cpu);
     }
-    let cannot = |fault: rustix::io::Errno| match *cpus {
+    let to_error = |error: rustix::io::Errno| match *cpus {
         [cpu] => LoadError::Cpu(cpu),
-        _ => io::Error::from(fault).into(),
+        _ => io::Error::from(error).into(),
     };
-    sched_setaffinity(None, &mask).map_err(cannot)
+    sched_setaffinity(None, &mask).map_err(to_error)
 }
 
-/// Has `start` run on `cpus`, where what it starts stays; the current thread goes on on `afterwards`.
+/// Runs `start` pinned to `cpus`, so that its children inherit them, then pins the current thread
+/// to `return_cpu`.
 pub fn start_on<T>(
     cpus: &[usize],
-    afterwards: usize,
+    return_cpu: usize,
     start: impl FnOnce() -> Result<T, LoadError>,
 ) -> Result<T, LoadError> {
     pin(cpus)?;
     let started = start();
-    pin(&[afterwards])?;
+    pin(&[return_cpu])?;
     started
 }

@@ -1,32 +1,31 @@
-//! What a generator must know of a wire: where an answer ends, and how to say what is wrong with one.
+//! The interface between the generator and a wire protocol (HTTP, RESP or NATS).
 
 use crate::response::{Response, read_response};
-use crate::{LoadError, Refused};
+use crate::{LoadError, Rejected};
 
-/// A wire.
 pub trait Protocol {
-    /// One whole answer, or a message that the server sends unasked.
-    type Answer<'a>;
+    /// A complete response or server-initiated message.
+    type Response<'a>;
 
-    /// Reads the answer at the beginning of `bytes`, with its length; `None`: more bytes are needed.
-    fn read(bytes: &[u8]) -> Result<Option<(Self::Answer<'_>, usize)>, LoadError>;
+    /// Parses the first response in `bytes` and returns it with its encoded length, or `None` if it
+    /// is incomplete.
+    fn read(bytes: &[u8]) -> Result<Option<(Self::Response<'_>, usize)>, LoadError>;
 
-    /// What is said of an answer that is not the one asked for.
-    fn refused(answer: &Self::Answer<'_>) -> Refused;
+    /// Describes an unexpected response.
+    fn to_error(response: &Self::Response<'_>) -> Rejected;
 }
 
-/// HTTP/1.1.
 #[derive(Clone, Copy, Debug)]
 pub struct Http;
 
 impl Protocol for Http {
-    type Answer<'a> = Response<'a>;
+    type Response<'a> = Response<'a>;
 
     fn read(bytes: &[u8]) -> Result<Option<(Response<'_>, usize)>, LoadError> {
         let mut skipped = 0;
         while let Some(response) = read_response(&bytes[skipped..])? {
             let length = skipped + response.length;
-            // An interim answer (RFC 9110, 15.2) is not the answer.
+            // Skip interim 1xx responses (RFC 9110, 15.2).
             if response.status >= 200 {
                 return Ok(Some((response, length)));
             }
@@ -35,8 +34,8 @@ impl Protocol for Http {
         Ok(None)
     }
 
-    fn refused(response: &Response<'_>) -> Refused {
-        Refused::new(Some(response.status), &response.body)
+    fn to_error(response: &Response<'_>) -> Rejected {
+        Rejected::new(Some(response.status), &response.body)
     }
 }
 
@@ -45,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interim_answers_belong_to_the_one_that_follows() {
+    fn interim_responses_are_skipped() {
         let bytes = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 No Content\r\n\r\nHTTP/1.1 2";
         let (response, length) = Http::read(bytes).unwrap().unwrap();
         assert_eq!((response.status, length), (204, bytes.len() - 10));

@@ -1,38 +1,30 @@
-//! Reads HTTP/1.1 answers (RFC 9112) as far as a generator needs: status and body, the body framed
-//! by `Content-Length` or by chunks. Stateless: the caller keeps the bytes until an answer is whole.
+//! A minimal, stateless HTTP/1.1 response parser (RFC 9112). Extracts the status and a body framed
+//! by `Content-Length` or chunked encoding.
 
 use std::borrow::Cow;
 
 use memchr::memmem;
 
-/// Bytes of a head above which the peer cannot be a broker.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// One whole answer.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response<'a> {
-    /// Status code.
     pub status: u16,
-    /// The body, framing removed.
+    /// The body with any chunk framing removed.
     pub body: Cow<'a, [u8]>,
-    /// Bytes that the answer took, framing included.
+    /// Encoded length of the whole response in bytes.
     pub length: usize,
 }
 
-/// Bytes that are not an answer this reader knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
-    /// The first line is not a status line of HTTP/1.1.
-    #[error("the answer does not begin with a status line of HTTP/1.1")]
+pub enum ParseError {
+    #[error("invalid HTTP/1.1 status line")]
     StatusLine,
-    /// The head does not end.
-    #[error("the head of the answer is longer than 64 KiB")]
+    #[error("response head exceeds 64 KiB")]
     HeadTooLong,
-    /// Neither a length nor chunks, or a length that is not a number.
-    #[error("the answer has no framing that can be read")]
+    #[error("missing or invalid Content-Length or Transfer-Encoding in response")]
     Framing,
-    /// A chunk has no size, or does not end where its size says.
-    #[error("the answer has a broken chunk")]
+    #[error("malformed chunk in response")]
     Chunk,
 }
 
@@ -41,11 +33,11 @@ enum Framing {
     Chunked,
 }
 
-/// Reads the answer at the beginning of `bytes`; `None`: more bytes are needed.
-pub fn read_response(bytes: &[u8]) -> Result<Option<Response<'_>>, Fault> {
+/// Parses the first response in `bytes`, or returns `None` if it is incomplete.
+pub fn read_response(bytes: &[u8]) -> Result<Option<Response<'_>>, ParseError> {
     let Some(head_end) = memmem::find(bytes, b"\r\n\r\n") else {
         if bytes.len() > HEAD_BYTES_MAX {
-            return Err(Fault::HeadTooLong);
+            return Err(ParseError::HeadTooLong);
         }
         return Ok(None);
     };
@@ -53,7 +45,7 @@ pub fn read_response(bytes: &[u8]) -> Result<Option<Response<'_>>, Fault> {
     let body_start = head_end + 4;
     match framing {
         Framing::Length(length) => {
-            let end = body_start.checked_add(length).ok_or(Fault::Framing)?;
+            let end = body_start.checked_add(length).ok_or(ParseError::Framing)?;
             Ok(bytes.get(body_start..end).map(|body| Response {
                 status,
                 body: Cow::Borrowed(body),
@@ -64,7 +56,7 @@ pub fn read_response(bytes: &[u8]) -> Result<Option<Response<'_>>, Fault> {
     }
 }
 
-fn read_head(head: &[u8]) -> Result<(u16, Framing), Fault> {
+fn read_head(head: &[u8]) -> Result<(u16, Framing), ParseError> {
     let mut lines = head.split(|&byte| byte == b'\n');
     let status = read_status(lines.next().unwrap_or_default())?;
     let mut framing = None;
@@ -77,10 +69,10 @@ fn read_head(head: &[u8]) -> Result<(u16, Framing), Fault> {
             let length = std::str::from_utf8(value)
                 .ok()
                 .and_then(|text| text.parse().ok());
-            framing = Some(Framing::Length(length.ok_or(Fault::Framing)?));
+            framing = Some(Framing::Length(length.ok_or(ParseError::Framing)?));
         } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
             if !value.eq_ignore_ascii_case(b"chunked") {
-                return Err(Fault::Framing);
+                return Err(ParseError::Framing);
             }
             framing = Some(Framing::Chunked);
             break;
@@ -89,22 +81,24 @@ fn read_head(head: &[u8]) -> Result<(u16, Framing), Fault> {
     if status < 200 || status == 204 || status == 304 {
         return Ok((status, Framing::Length(0)));
     }
-    Ok((status, framing.ok_or(Fault::Framing)?))
+    Ok((status, framing.ok_or(ParseError::Framing)?))
 }
 
-fn read_status(line: &[u8]) -> Result<u16, Fault> {
-    let rest = line.strip_prefix(b"HTTP/1.1 ").ok_or(Fault::StatusLine)?;
-    let digits = rest.get(..3).ok_or(Fault::StatusLine)?;
-    let text = std::str::from_utf8(digits).map_err(|_| Fault::StatusLine)?;
-    text.parse().map_err(|_| Fault::StatusLine)
+fn read_status(line: &[u8]) -> Result<u16, ParseError> {
+    let rest = line
+        .strip_prefix(b"HTTP/1.1 ")
+        .ok_or(ParseError::StatusLine)?;
+    let digits = rest.get(..3).ok_or(ParseError::StatusLine)?;
+    let text = std::str::from_utf8(digits).map_err(|_| ParseError::StatusLine)?;
+    text.parse().map_err(|_| ParseError::StatusLine)
 }
 
-/// Removes the framing of chunks (RFC 9112, 7.1); extensions and trailers are skipped.
+/// Decodes a chunked body (RFC 9112, 7.1), ignoring extensions and trailers.
 fn read_chunks(
     status: u16,
     bytes: &[u8],
     body_start: usize,
-) -> Result<Option<Response<'_>>, Fault> {
+) -> Result<Option<Response<'_>>, ParseError> {
     let mut body = Vec::new();
     let mut at = body_start;
     loop {
@@ -116,12 +110,12 @@ fn read_chunks(
         if size == 0 {
             break;
         }
-        let end = at.checked_add(size).ok_or(Fault::Chunk)?;
+        let end = at.checked_add(size).ok_or(ParseError::Chunk)?;
         let Some(tail) = bytes.get(end..end.saturating_add(2)) else {
             return Ok(None);
         };
         if tail != b"\r\n" {
-            return Err(Fault::Chunk);
+            return Err(ParseError::Chunk);
         }
         body.extend_from_slice(&bytes[at..end]);
         at = end + 2;
@@ -141,21 +135,21 @@ fn read_chunks(
     }
 }
 
-fn read_chunk_size(line: &[u8]) -> Result<usize, Fault> {
+fn read_chunk_size(line: &[u8]) -> Result<usize, ParseError> {
     let end = memchr::memchr(b';', line).unwrap_or(line.len());
     let digits = line[..end].trim_ascii();
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_hexdigit) {
-        return Err(Fault::Chunk);
+        return Err(ParseError::Chunk);
     }
-    let text = std::str::from_utf8(digits).map_err(|_| Fault::Chunk)?;
-    usize::from_str_radix(text, 16).map_err(|_| Fault::Chunk)
+    let text = std::str::from_utf8(digits).map_err(|_| ParseError::Chunk)?;
+    usize::from_str_radix(text, 16).map_err(|_| ParseError::Chunk)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const ANSWERS: [(&[u8], u16, &[u8]); 6] = [
+    const RESPONSES: [(&[u8], u16, &[u8]); 6] = [
         (
             b"HTTP/1.1 201 Created\r\ncontent-length: 12\r\n\r\n{\"pushed\":1}",
             201,
@@ -186,8 +180,8 @@ mod tests {
     ];
 
     #[test]
-    fn an_answer_cut_at_every_byte_is_partial_until_it_is_whole() {
-        for (bytes, status, body) in ANSWERS {
+    fn truncated_responses_are_incomplete() {
+        for (bytes, status, body) in RESPONSES {
             for cut in 0..bytes.len() {
                 assert_eq!(
                     read_response(&bytes[..cut]),
@@ -204,8 +198,8 @@ mod tests {
     }
 
     #[test]
-    fn pipelined_answers_are_read_one_by_one() {
-        let stream: Vec<u8> = ANSWERS
+    fn parses_pipelined_responses() {
+        let stream: Vec<u8> = RESPONSES
             .iter()
             .flat_map(|(bytes, ..)| bytes.to_vec())
             .collect();
@@ -213,7 +207,7 @@ mod tests {
             let mut at = 0;
             let mut seen = 0;
             while let Some(response) = read_response(&stream[at..cut]).unwrap() {
-                assert_eq!(response.status, ANSWERS[seen].1);
+                assert_eq!(response.status, RESPONSES[seen].1);
                 at += response.length;
                 seen += 1;
             }
@@ -222,27 +216,27 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_an_answer_is_refused() {
+    fn rejects_malformed_responses() {
         let head = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
-        for (bytes, fault) in [
-            ("HTTP/1.0 200 OK\r\n\r\n".to_owned(), Fault::StatusLine),
-            ("HTTP/1.1 2\r\n\r\n".to_owned(), Fault::StatusLine),
-            ("HTTP/1.1 200 OK\r\n\r\n".to_owned(), Fault::Framing),
+        for (bytes, error) in [
+            ("HTTP/1.0 200 OK\r\n\r\n".to_owned(), ParseError::StatusLine),
+            ("HTTP/1.1 2\r\n\r\n".to_owned(), ParseError::StatusLine),
+            ("HTTP/1.1 200 OK\r\n\r\n".to_owned(), ParseError::Framing),
             (
                 "HTTP/1.1 200 OK\r\ncontent-length: x\r\n\r\n".to_owned(),
-                Fault::Framing,
+                ParseError::Framing,
             ),
             (
                 "HTTP/1.1 200 OK\r\ntransfer-encoding: gzip\r\n\r\n".to_owned(),
-                Fault::Framing,
+                ParseError::Framing,
             ),
-            (format!("{head}\r\n"), Fault::Chunk),
-            (format!("{head}+1\r\n"), Fault::Chunk),
-            (format!("{head}1\r\nabc\r\n"), Fault::Chunk),
-            (format!("{head}ffffffffffffffff\r\n"), Fault::Chunk),
-            ("x".repeat(HEAD_BYTES_MAX + 1), Fault::HeadTooLong),
+            (format!("{head}\r\n"), ParseError::Chunk),
+            (format!("{head}+1\r\n"), ParseError::Chunk),
+            (format!("{head}1\r\nabc\r\n"), ParseError::Chunk),
+            (format!("{head}ffffffffffffffff\r\n"), ParseError::Chunk),
+            ("x".repeat(HEAD_BYTES_MAX + 1), ParseError::HeadTooLong),
         ] {
-            assert_eq!(read_response(bytes.as_bytes()), Err(fault), "{bytes:.60}");
+            assert_eq!(read_response(bytes.as_bytes()), Err(error), "{bytes:.60}");
         }
     }
 }

@@ -1,114 +1,118 @@
-//! One run: a workload on its connections, paced by a schedule, measured from when work was due.
+//! The generator's event loop: starts operations on schedule, passes responses to the workload and
+//! records latencies.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::LoadError;
-use crate::fleet::{Fleet, Heard};
 use crate::load::Load;
-use crate::pace::{Due, Pace, nanoseconds};
+use crate::pool::{ConnectionPool, Received};
 use crate::protocol::Protocol;
 use crate::report::Report;
+use crate::schedule::{Due, Schedule, nanoseconds};
 
-/// Longest sleep, so that a run that makes no progress is given up in time.
+/// Limits each sleep so that interrupts and the drain timeout are noticed promptly.
 const SLEEP_MAX: Duration = Duration::from_millis(50);
 
-/// What is done on the connections. Those below `standing` begin once, at the start, and go on by
-/// themselves (a consumer). The others have `depth` slots each, and a slot that is free is given a
-/// unit of work whenever one is due.
+/// The request logic of a scenario.
+///
+/// The first [`Self::consumers`] connections are started once and then driven by their responses.
+/// Each remaining connection has [`Load::depth`] slots, which run the scheduled operations.
 pub trait Workload {
-    /// What is spoken.
     type Protocol: Protocol;
 
-    /// How many connections do standing work.
-    fn standing(&self) -> usize {
+    /// Returns the number of consumer connections.
+    fn consumers(&self) -> usize {
         0
     }
 
-    /// Appends the first request of a connection that does standing work to `out`.
-    fn stand(&mut self, connection: usize, out: &mut Vec<u8>) {
-        panic!("connection {connection} does no standing work: {out:?}");
+    /// Appends a consumer's first request to `out`.
+    fn start_consumer(&mut self, connection: usize, out: &mut Vec<u8>) {
+        panic!("connection {connection} is not a consumer: {out:?}");
     }
 
-    /// Whether every unit of work is answered on the connection that began it; else a slot is free as
-    /// soon as its request is written, and the units end by [`Step::Arrived`].
-    fn is_answered(&self) -> bool {
+    /// Returns false for fire-and-forget requests. A slot is then free as soon as its request is
+    /// written, and the operation completes with [`Step::Delivered`].
+    fn expects_response(&self) -> bool {
         true
     }
 
-    /// Begins a unit of work, due at `due_ns`: appends its first request to `out`.
+    /// Appends the first request of an operation scheduled for `due_ns` to `out`.
     fn begin(&mut self, slot: Slot, due_ns: u64, out: &mut Vec<u8>);
 
-    /// An answer came; the next request of the connection, if any, is appended to `out`.
-    fn answered(
+    /// Handles a response and appends any follow-up request to `out`.
+    fn on_response(
         &mut self,
         connection: usize,
-        answer: &AnswerOf<'_, Self>,
+        response: &ResponseOf<'_, Self>,
         out: &mut Vec<u8>,
     ) -> Step;
+
+    /// Returns the next slot that finished with the last response, if that was a batch.
+    fn next_finished(&mut self) -> Option<usize> {
+        None
+    }
+
+    /// Appends a request that combines the work deferred by `begin` and `on_response`.
+    fn send_batch(&mut self, _connection: usize, _out: &mut Vec<u8>) {}
 }
 
-/// An answer to what a workload asked.
-pub type AnswerOf<'a, W> = <<W as Workload>::Protocol as Protocol>::Answer<'a>;
+pub type ResponseOf<'a, W> = <<W as Workload>::Protocol as Protocol>::Response<'a>;
 
-/// Where a unit of work is done.
+/// Capacity for one in-flight operation on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
-    /// Counts all slots, from 0.
+    /// Zero-based and unique across connections.
     pub index: usize,
-    /// Its connection.
     pub connection: usize,
 }
 
 impl Slot {
-    /// The slot `index` on the `scheduled` connections after the `standing` ones: neighbours in time
-    /// go to different connections.
-    pub fn spread(index: usize, standing: usize, scheduled: usize) -> Slot {
-        let connection = standing + index % scheduled;
+    /// Assigns slots round-robin to the `scheduled` connections that follow the consumers.
+    pub fn spread(index: usize, consumers: usize, scheduled: usize) -> Slot {
+        let connection = consumers + index % scheduled;
         Slot { index, connection }
     }
 }
 
-/// What an answer meant. A slot is given by its index.
+/// The effect of a response. The `usize` fields are slot indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The next request was written, or others will be answered.
+    /// No operation has completed.
     Continued,
-    /// The unit of work of this slot is over.
+    /// The slot's operation succeeded.
     Finished(usize),
-    /// The slot is free; its unit of work ends on another connection, by [`Step::Arrived`].
-    HandedOver(usize),
-    /// A unit of work that another connection began, due at `due_ns`, has ended here; the next
-    /// request was written.
-    Arrived {
-        /// When it was due.
-        due_ns: u64,
-    },
-    /// The answer is not what was asked for: the unit of work is over and its time not recorded.
-    Refused(usize),
-    /// The same where the whole run means nothing any more, as on a connection that does standing
-    /// work: it breaks off with what the answer says.
-    Broken,
+    /// The slot is free, but its operation completes on a consumer with [`Step::Delivered`].
+    Published(usize),
+    /// A consumer received the message of the operation scheduled for `due_ns`.
+    Delivered { due_ns: u64 },
+    /// The operation failed. Its latency is not recorded.
+    Rejected(usize),
+    /// The response invalidates the measurement, so the run aborts.
+    Fatal,
 }
 
-/// Runs `workload` and reports what was measured.
+/// Runs `workload` to the end of its schedule. Connection errors and [`Step::Fatal`] abort the run;
+/// rejected and timed-out operations are counted in the report.
 pub fn run<W: Workload>(load: &Load, workload: &mut W) -> Result<Report, LoadError> {
-    let (standing, scheduled) = (workload.standing(), load.connections);
-    assert!(scheduled > 0, "a connection is there for scheduled work");
-    assert!(load.depth > 0, "a connection has a slot");
+    let (consumers, scheduled) = (workload.consumers(), load.connections);
+    assert!(scheduled > 0, "connections must be positive");
+    assert!(load.depth > 0, "depth must be positive");
     assert!(
-        load.depth == 1 || !load.is_kernel_timed,
-        "the time in which a request is served is known of one at a time"
+        load.depth == 1 || !load.kernel_timestamps,
+        "kernel timestamps require a depth of 1"
     );
     assert!(
-        workload.is_answered() || load.rate_per_s > 0.0,
-        "what nobody answers is held back by the rate alone"
+        workload.expects_response() || load.rate_per_s > 0.0,
+        "fire-and-forget workloads require a rate"
     );
     let slots = scheduled * load.depth;
-    let mut fleet = Fleet::connect(load.address, standing + scheduled, load.is_kernel_timed)?;
+    let addresses = (0..consumers + scheduled)
+        .map(|index| *load.address_overrides.get(index).unwrap_or(&load.address));
+    let mut pool = ConnectionPool::connect(addresses, load.kernel_timestamps)?;
     let mut run = Run {
         workload,
-        pace: Pace::new(load.rate_per_s, load.warmup, load.extent),
+        schedule: Schedule::new(load.rate_per_s, load.warmup, load.run_length),
         started: Instant::now(),
         due: vec![
             Due {
@@ -118,24 +122,27 @@ pub fn run<W: Workload>(load: &Load, workload: &mut W) -> Result<Report, LoadErr
             slots
         ],
         free: (0..slots)
-            .map(|index| Slot::spread(index, standing, scheduled))
+            .map(|index| Slot::spread(index, consumers, scheduled))
             .collect(),
-        standing,
+        consumers,
         scheduled,
-        owed: 0,
-        owed_measured: 0,
+        in_flight: 0,
+        in_flight_measured: 0,
         last_due_ns: 0,
-        last_answer_ns: 0,
+        last_response_ns: 0,
         idle_ns: 0,
         report: Report::default(),
     };
-    for connection in 0..standing {
-        run.workload.stand(connection, fleet.outgoing(connection));
-        fleet.flush(connection)?;
+    for connection in 0..consumers {
+        run.workload
+            .start_consumer(connection, pool.outgoing(connection));
+        pool.flush(connection)?;
     }
-    run.go(load, &mut fleet)?;
+    run.event_loop(load, &mut pool)?;
     let mut report = run.report;
-    let measured_ns = run.last_answer_ns.saturating_sub(run.pace.warmup_ns());
+    let measured_ns = run
+        .last_response_ns
+        .saturating_sub(run.schedule.warmup_ns());
     report.elapsed = Duration::from_nanos(measured_ns);
     report.idle = load.spin.then_some(Duration::from_nanos(run.idle_ns));
     Ok(report)
@@ -143,20 +150,19 @@ pub fn run<W: Workload>(load: &Load, workload: &mut W) -> Result<Report, LoadErr
 
 struct Run<'a, W> {
     workload: &'a mut W,
-    pace: Pace,
+    schedule: Schedule,
     started: Instant,
-    /// Connections that do standing work, and those that do not.
-    standing: usize,
+    /// Numbers of consumer and scheduled connections.
+    consumers: usize,
     scheduled: usize,
-    /// What each slot works on.
+    /// The current operation of each slot.
     due: Vec<Due>,
     free: VecDeque<Slot>,
-    /// Units of work begun and not ended.
-    owed: u64,
-    /// Those of them that are measured.
-    owed_measured: u64,
+    in_flight: u64,
+    /// In-flight operations that were due after the warm-up.
+    in_flight_measured: u64,
     last_due_ns: u64,
-    last_answer_ns: u64,
+    last_response_ns: u64,
     idle_ns: u64,
     report: Report,
 }
@@ -166,46 +172,49 @@ impl<W: Workload> Run<'_, W> {
         nanoseconds(self.started.elapsed())
     }
 
-    fn go(&mut self, load: &Load, fleet: &mut Fleet) -> Result<(), LoadError> {
+    fn event_loop(&mut self, load: &Load, pool: &mut ConnectionPool) -> Result<(), LoadError> {
         loop {
             load.interrupt.check()?;
             let now_ns = self.now_ns();
             while let Some(&slot) = self.free.front() {
-                if !self.begin(slot, now_ns, fleet.outgoing(slot.connection)) {
+                if !self.begin(slot, now_ns, pool.outgoing(slot.connection)) {
                     break;
                 }
                 self.free.pop_front();
-                if !self.workload.is_answered() {
+                if !self.workload.expects_response() {
                     self.free.push_back(slot);
                 }
-                fleet.flush(slot.connection)?;
+                self.workload
+                    .send_batch(slot.connection, pool.outgoing(slot.connection));
+                pool.flush(slot.connection)?;
             }
-            let next_ns = self.pace.next_ns(now_ns);
-            if next_ns.is_none() && self.owed == 0 {
+            let next_ns = self.schedule.next_ns(now_ns);
+            if next_ns.is_none() && self.in_flight == 0 {
                 return Ok(());
             }
-            let end_ns = self.pace.end_ns().unwrap_or(self.last_answer_ns);
+            let end_ns = self.schedule.end_ns().unwrap_or(self.last_response_ns);
             if now_ns.saturating_sub(end_ns) > nanoseconds(load.drain) {
-                self.give_up(now_ns);
+                self.record_timeouts(now_ns);
                 return Ok(());
             }
             let timeout = self.timeout(load.spin, now_ns, next_ns);
-            let answers =
-                fleet.turn::<W::Protocol>(timeout, &mut |heard, out| self.heard(heard, out))?;
-            if answers == 0 && now_ns >= self.pace.warmup_ns() {
+            let responses = pool.poll::<W::Protocol>(timeout, &mut |received, out| {
+                self.on_response(received, out)
+            })?;
+            if responses == 0 && now_ns >= self.schedule.warmup_ns() {
                 self.idle_ns += self.now_ns() - now_ns;
             }
         }
     }
 
-    /// Gives the slot the next unit of work if one is due.
+    /// Starts the next operation in `slot`. Returns false if none is due.
     fn begin(&mut self, slot: Slot, now_ns: u64, out: &mut Vec<u8>) -> bool {
-        let Some(due) = self.pace.take(now_ns) else {
+        let Some(due) = self.schedule.take(now_ns) else {
             return false;
         };
         self.due[slot.index] = due;
-        self.owed += 1;
-        self.owed_measured += u64::from(due.measured);
+        self.in_flight += 1;
+        self.in_flight_measured += u64::from(due.measured);
         self.last_due_ns = due.at_ns;
         self.workload.begin(slot, due.at_ns, out);
         true
@@ -218,22 +227,21 @@ impl<W: Workload> Run<'_, W> {
         let Some(at_ns) = next_ns.filter(|_| !self.free.is_empty()) else {
             return SLEEP_MAX;
         };
-        let early_ns = at_ns.saturating_sub(now_ns);
-        Duration::from_nanos(early_ns).min(SLEEP_MAX)
+        let remaining_ns = at_ns.saturating_sub(now_ns);
+        Duration::from_nanos(remaining_ns).min(SLEEP_MAX)
     }
 
-    /// The slot's unit of work is over here: it gets the next one.
-    fn freed(&mut self, index: usize, now_ns: u64, out: &mut Vec<u8>) {
-        let slot = Slot::spread(index, self.standing, self.scheduled);
+    fn reuse_slot(&mut self, index: usize, now_ns: u64, out: &mut Vec<u8>) {
+        let slot = Slot::spread(index, self.consumers, self.scheduled);
         if !self.begin(slot, now_ns, out) {
             self.free.push_back(slot);
         }
     }
 
-    fn ended(&mut self, due_ns: u64, now_ns: u64) {
-        self.owed = self.owed.saturating_sub(1);
-        if due_ns >= self.pace.warmup_ns() {
-            self.owed_measured = self.owed_measured.saturating_sub(1);
+    fn record_completion(&mut self, due_ns: u64, now_ns: u64) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        if due_ns >= self.schedule.warmup_ns() {
+            self.in_flight_measured = self.in_flight_measured.saturating_sub(1);
             self.report.finished += 1;
             self.report
                 .latency
@@ -241,57 +249,70 @@ impl<W: Workload> Run<'_, W> {
         }
     }
 
-    /// What has not ended must not vanish from the percentiles: it took at least until now.
-    fn give_up(&mut self, now_ns: u64) {
+    /// Records a lower bound for each unfinished operation; omitting them would hide the worst
+    /// latencies.
+    fn record_timeouts(&mut self, now_ns: u64) {
         let waited_ns = now_ns.saturating_sub(self.last_due_ns).max(1);
         self.report
             .latency
-            .saturating_record_n(waited_ns, self.owed_measured);
-        self.report.given_up = self.owed_measured;
-        if !self.pace.is_open_loop() {
+            .saturating_record_n(waited_ns, self.in_flight_measured);
+        self.report.timed_out = self.in_flight_measured;
+        if !self.schedule.is_open_loop() {
             return;
         }
-        while let Some(due) = self.pace.take(now_ns) {
+        while let Some(due) = self.schedule.take(now_ns) {
             if due.measured {
                 self.report
                     .latency
                     .saturating_record((now_ns - due.at_ns).max(1));
-                self.report.given_up += 1;
+                self.report.timed_out += 1;
             }
         }
     }
 
-    fn heard(&mut self, heard: Heard<'_, W::Protocol>, out: &mut Vec<u8>) -> Result<(), LoadError> {
-        let Heard {
+    fn on_response(
+        &mut self,
+        received: Received<'_, W::Protocol>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), LoadError> {
+        let Received {
             connection,
-            answer,
-            served,
-        } = heard;
+            response,
+            service_time,
+        } = received;
         let now_ns = self.now_ns();
-        self.last_answer_ns = now_ns;
-        if now_ns >= self.pace.warmup_ns() {
-            self.report.answers += 1;
-            if let Some(served) = served {
-                self.report.served.saturating_record(nanoseconds(served));
+        self.last_response_ns = now_ns;
+        if now_ns >= self.schedule.warmup_ns() {
+            self.report.responses += 1;
+            if let Some(service_time) = service_time {
+                self.report
+                    .service_time
+                    .saturating_record(nanoseconds(service_time));
             }
         }
-        match self.workload.answered(connection, &answer, out) {
+        match self.workload.on_response(connection, &response, out) {
             Step::Continued => {}
             Step::Finished(slot) => {
-                self.ended(self.due[slot].at_ns, now_ns);
-                self.freed(slot, now_ns, out);
+                self.record_completion(self.due[slot].at_ns, now_ns);
+                self.reuse_slot(slot, now_ns, out);
             }
-            Step::HandedOver(slot) => self.freed(slot, now_ns, out),
-            Step::Arrived { due_ns } => self.ended(due_ns, now_ns),
-            Step::Broken => return Err(W::Protocol::refused(&answer).into()),
-            Step::Refused(slot) => {
-                self.owed = self.owed.saturating_sub(1);
+            Step::Published(slot) => self.reuse_slot(slot, now_ns, out),
+            Step::Delivered { due_ns } => self.record_completion(due_ns, now_ns),
+            Step::Fatal => return Err(W::Protocol::to_error(&response).into()),
+            Step::Rejected(slot) => {
+                self.in_flight = self.in_flight.saturating_sub(1);
                 let measured = u64::from(self.due[slot].measured);
-                self.owed_measured = self.owed_measured.saturating_sub(measured);
-                self.report.refuse(W::Protocol::refused(&answer));
-                self.freed(slot, now_ns, out);
+                self.in_flight_measured = self.in_flight_measured.saturating_sub(measured);
+                self.report
+                    .record_rejection(W::Protocol::to_error(&response));
+                self.reuse_slot(slot, now_ns, out);
             }
         }
+        while let Some(slot) = self.workload.next_finished() {
+            self.record_completion(self.due[slot].at_ns, now_ns);
+            self.reuse_slot(slot, now_ns, out);
+        }
+        self.workload.send_batch(connection, out);
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! A server process that a comparison starts: on one core, with a port of its own, killed at the
-//! end, and held while another one is measured.
+//! Server processes under test. Servers in a comparison share one core, so all but the one being
+//! measured are suspended.
 
 use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,77 +13,72 @@ use crate::LoadError;
 use crate::pin::{start_on, usable_cpus};
 use crate::report::Report;
 
-/// How long a server may take to accept connections.
-const START_LIMIT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long it may take to end.
-const END_LIMIT: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where a server runs and where its load comes from.
+/// The CPUs of the servers and of the load generator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cpus {
-    /// The core of the servers.
     pub server: usize,
-    /// The core of the generator, to which the current thread returns.
     pub load: usize,
 }
 
-/// A running server.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Server {
     child: Child,
-    /// Where it listens.
     pub address: SocketAddr,
 }
 
 impl Cpus {
-    /// The CPUs that were given, else the first usable one for servers and the second for the
-    /// generator.
+    /// Defaults to the first available CPU for servers and the second for the generator.
     pub fn choose(server: Option<usize>, load: Option<usize>) -> Result<Cpus, LoadError> {
         let usable = usable_cpus();
         let first = *usable
             .first()
-            .ok_or_else(|| LoadError::text("no CPU can be pinned to"))?;
+            .ok_or_else(|| LoadError::other("could not determine the available CPUs"))?;
         let cpus = Cpus {
             server: server.unwrap_or(first),
             load: load.unwrap_or(usable.get(1).copied().unwrap_or(first)),
         };
         if cpus.server == cpus.load {
-            eprintln!("servers and generator share one CPU: the ratios say little");
+            eprintln!(
+                "warning: the servers and the generator share one CPU; results are unreliable"
+            );
         }
         Ok(cpus)
     }
 }
 
 impl Server {
-    /// Starts `program` without a database, pinned to its core, `QUEEN_IO` set to `io`, and waits
-    /// until it accepts connections. Its log goes to standard error if it is a warning.
-    pub fn start(program: &Path, io: &str, cpus: Cpus) -> Result<Server, LoadError> {
-        let mut command = without_database(program, io);
-        start_on(&[cpus.server], cpus.load, || Server::spawn(&mut command))
+    /// Starts a broker or null responder on the server CPU, without a database.
+    pub fn start(command: &mut Command, io: &str, cpus: Cpus) -> Result<Server, LoadError> {
+        without_database(command, io);
+        start_on(&[cpus.server], cpus.load, || Server::spawn(command))
     }
 
-    /// Starts `broker` with one shard, which it pins itself, and with these settings;
-    /// unless they say how long it polls, it does as it is made to.
+    /// Starts a broker with one pinned shard and no database. `settings` are environment variables;
+    /// an inherited `QUEEN_SPIN_US` is ignored.
     pub fn one_shard(
         broker: &Path,
         io: &str,
         cpus: Cpus,
         settings: &[(&str, String)],
     ) -> Result<Server, LoadError> {
-        let mut command = without_database(broker, io);
-        command
+        let mut command = Command::new(broker);
+        without_database(&mut command, io)
             .env("QUEEN_SHARDS", "1")
             .env("QUEEN_PIN", cpus.server.to_string())
             .env_remove("QUEEN_SPIN_US")
             .envs(settings.iter().cloned());
-        // A broker that had no CPU beside that of its shard would not poll; what else it does, which
-        // is nothing while it is measured, is done there.
+        // The broker only busy-polls if it has a spare CPU. Its other threads are idle during the
+        // measurement, so they can share the generator's.
         let cores = [cpus.server, cpus.load];
         start_on(&cores, cpus.load, || Server::spawn(&mut command))
     }
 
-    /// Starts what `command` says, on the cores of the current thread, and waits until it accepts
+    /// Starts a broker on a free port with this thread's affinity, and waits until it accepts
     /// connections.
     pub fn spawn(command: &mut Command) -> Result<Server, LoadError> {
         let address = free_address()?;
@@ -93,62 +88,75 @@ impl Server {
         Server::spawn_at(address, command)
     }
 
-    /// The same for a program that `command` has told to listen at `address`.
+    /// Starts a server that is configured to listen on `address`. Fails if it exits or does not
+    /// accept connections within 20 s.
     pub fn spawn_at(address: SocketAddr, command: &mut Command) -> Result<Server, LoadError> {
         let started = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
         let mut server = Server {
             child: started?,
             address,
         };
-        if let Err(fault) = server.wait_until_up() {
-            // It may have started a database.
-            server.end();
-            return Err(fault);
+        if let Err(error) = server.wait_until_up() {
+            // Shut down gracefully so that an embedded PostgreSQL stops too.
+            server.shut_down();
+            return Err(error);
         }
         Ok(server)
     }
 
-    /// Waits until it accepts connections; one that ends by itself is not waited for.
     fn wait_until_up(&mut self) -> Result<(), LoadError> {
         let started = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait()? {
-                return Err(std::io::Error::other(format!("the server ended: {status}")).into());
+                return Err(std::io::Error::other(format!(
+                    "the server exited during startup: {status}"
+                ))
+                .into());
             }
             match TcpStream::connect(self.address) {
                 Ok(_) => return Ok(()),
-                Err(error) if started.elapsed() > START_LIMIT => return Err(error.into()),
+                Err(error) if started.elapsed() > START_TIMEOUT => return Err(error.into()),
                 Err(_) => std::thread::sleep(Duration::from_millis(5)),
             }
         }
     }
 
-    /// Lets it run while `run` loads it at its address; the report, which must be clean.
+    /// Waits for a broker to connect to its database, which can happen after it starts listening.
+    pub fn wait_until_healthy(&self) -> Result<(), LoadError> {
+        let started = Instant::now();
+        while !crate::control::is_healthy(self.address)? {
+            if started.elapsed() > START_TIMEOUT {
+                return Err(LoadError::other("timed out waiting for a healthy broker"));
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        Ok(())
+    }
+
+    /// Resumes the server for the duration of `run`. Fails if any operation failed.
     pub fn measure(
         &self,
         run: impl FnOnce(SocketAddr) -> Result<Report, LoadError>,
     ) -> Result<Report, LoadError> {
-        self.release()?;
+        self.resume()?;
         let report = run(self.address);
-        self.hold()?;
-        report?.clean()
+        self.suspend()?;
+        report?.ensure_success()
     }
 
-    /// Stops its clock: a server that is not measured takes nothing from the core.
-    pub fn hold(&self) -> Result<(), LoadError> {
+    pub fn suspend(&self) -> Result<(), LoadError> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets it run again.
-    pub fn release(&self) -> Result<(), LoadError> {
+    pub fn resume(&self) -> Result<(), LoadError> {
         self.signal(Signal::CONT)
     }
 
-    /// Has it end in order, with whatever it has started itself; one that does not is killed.
-    pub fn end(&mut self) {
-        let asked = self.release().and_then(|()| self.signal(Signal::TERM));
+    /// Sends SIGTERM and waits up to 20 s for the process to exit.
+    pub fn shut_down(&mut self) {
+        let signalled = self.resume().and_then(|()| self.signal(Signal::TERM));
         let started = Instant::now();
-        while asked.is_ok() && started.elapsed() < END_LIMIT {
+        while signalled.is_ok() && started.elapsed() < STOP_TIMEOUT {
             if !matches!(self.child.try_wait(), Ok(None)) {
                 return;
             }
@@ -156,14 +164,30 @@ impl Server {
         }
     }
 
-    /// Bytes of memory that it holds now (VmRSS, proc(5)).
+    /// Returns the resident set size (`VmRSS` in proc(5)).
     pub fn resident_bytes(&self) -> Result<u64, LoadError> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
-        let words = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = words.and_then(|words| words.split_whitespace().next()?.parse::<u64>().ok());
-        let kib =
-            kib.ok_or_else(|| LoadError::text("the kernel does not tell a server's memory"))?;
+        let value = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let kib = value.and_then(|value| value.split_whitespace().next()?.parse::<u64>().ok());
+        let kib = kib.ok_or_else(|| LoadError::other("no VmRSS in the server's /proc status"))?;
         Ok(kib * 1024)
+    }
+
+    /// Returns the user and system time of all threads (`utime` and `stime` in proc(5)).
+    pub fn cpu_time(&self) -> Result<Duration, LoadError> {
+        const CLOCK_TICK: Duration = Duration::from_millis(10);
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
+        let after_name = stat
+            .rsplit(')')
+            .next()
+            .unwrap_or_default()
+            .split_whitespace();
+        Ok(CLOCK_TICK
+            * after_name
+                .skip(11)
+                .take(2)
+                .flat_map(str::parse::<u32>)
+                .sum::<u32>())
     }
 
     fn signal(&self, signal: Signal) -> Result<(), LoadError> {
@@ -174,22 +198,30 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // One that has ended by itself cannot be killed, and need not be.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-fn without_database(program: &Path, io: &str) -> Command {
-    let mut command = Command::new(program);
+fn without_database<'a>(command: &'a mut Command, io: &str) -> &'a mut Command {
     command
         .env("QUEEN_IO", io)
         .env("QUEEN_DURABLE", "off")
-        .env("QUEEN_LOG", "warn");
-    command
+        .env("QUEEN_LOG", "warn")
 }
 
-/// A port that nobody listens on.
+/// Prints the end of a broker's log to stderr, to help diagnose a failed run.
+pub fn print_log_tail(log: &Path) {
+    const TAIL_LINES: usize = 20;
+    let text = fs::read_to_string(log).unwrap_or_default();
+    let lines: Vec<&str> = text.lines().collect();
+    for line in &lines[lines.len().saturating_sub(TAIL_LINES)..] {
+        eprintln!("broker: {line}");
+    }
+}
+
+/// Returns a loopback address with a currently unused port.
 pub fn free_address() -> Result<SocketAddr, LoadError> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }

@@ -1,65 +1,70 @@
-//! Request texts as the published Rust client sends them, written by hand so that a generator
-//! spends nothing on them, and the few members of an answer that a scenario looks at.
+//! Encodes ephemeral-queue requests as the Rust SDK sends them, and extracts fields from responses.
+//!
+//! To keep the generator cheap, there is no JSON parser and no escaping: names and ids must be safe
+//! in JSON strings and URLs. Encoders append to `out`. A *stamp* is the scheduled send time in
+//! nanoseconds, carried in the payload to measure delivery latency.
 
 use std::io::Write;
 
 use memchr::memmem;
 
-/// Digits of a stamp, the time at which a message is due; nanoseconds as `u64` fit.
+/// Enough for any `u64`.
 const STAMP_DIGITS: usize = 20;
 
-/// Bytes of the smallest payload that can carry a stamp.
+/// The smallest payload that fits a stamp.
 pub const PAYLOAD_BYTES_MIN: usize = br#"{"n":"","pad":""}"#.len() + STAMP_DIGITS;
 
-const FIELDS: &str = "accept: */*\r\ncontent-type: application/json\r\nhost: localhost\r\n";
+pub const HEADERS: &str = "accept: */*\r\ncontent-type: application/json\r\nhost: localhost\r\n";
 
-/// A push; the payload of its first message carries a stamp that can be set in place.
+/// A pre-encoded push whose first stamp is updated in place.
 #[derive(Clone, Debug)]
-pub struct PushText {
+pub struct PushTemplate {
     bytes: Vec<u8>,
     stamp_at: usize,
 }
 
-impl PushText {
-    /// A push of `batch` messages of `payload_bytes` each (at least [`PAYLOAD_BYTES_MIN`]) to `queue`.
-    pub fn new(queue: &str, payload_bytes: usize, batch: usize) -> PushText {
+impl PushTemplate {
+    /// Encodes `batch` messages of `payload_bytes` each (at least [`PAYLOAD_BYTES_MIN`]).
+    pub fn new(queue: &str, payload_bytes: usize, batch: usize) -> PushTemplate {
         let payload = stamped_payload(payload_bytes);
         let mut bytes = Vec::new();
         push_all(queue, &vec![payload.as_bytes(); batch], &mut bytes);
-        PushText::of(bytes)
+        PushTemplate::from_bytes(bytes)
     }
 
-    /// A push as another wire has it, which holds a [`stamped_payload`].
-    pub fn of(bytes: Vec<u8>) -> PushText {
-        let stamp_at = memmem::find(&bytes, STAMP_KEY).expect("a payload has a place for a stamp");
-        PushText {
+    /// Wraps a request of any protocol that contains a [`stamped_payload`].
+    pub fn from_bytes(bytes: Vec<u8>) -> PushTemplate {
+        let stamp_at = memmem::find(&bytes, STAMP_KEY).expect("payload contains a stamp");
+        PushTemplate {
             bytes,
             stamp_at: stamp_at + STAMP_KEY.len(),
         }
     }
 
-    /// The request with `stamp` in its payload.
+    /// Sets the stamp and returns the request.
     pub fn stamped(&mut self, stamp: u64) -> &[u8] {
-        let mut rest = stamp;
-        for digit in self.bytes[self.stamp_at..self.stamp_at + STAMP_DIGITS]
-            .iter_mut()
-            .rev()
-        {
-            *digit = b'0' + (rest % 10) as u8;
-            rest /= 10;
-        }
-        assert_eq!(rest, 0, "a stamp has at most 20 digits");
+        put_digits(&mut self.bytes[self.stamp_at..][..STAMP_DIGITS], stamp);
         &self.bytes
     }
 }
 
+/// Overwrites `field` with a zero-padded decimal number. Panics if it does not fit.
+pub fn put_digits(field: &mut [u8], number: u64) {
+    let mut rest = number;
+    for digit in field.iter_mut().rev() {
+        *digit = b'0' + (rest % 10) as u8;
+        rest /= 10;
+    }
+    assert_eq!(rest, 0, "{number} has too many digits");
+}
+
 const STAMP_KEY: &[u8] = br#""n":""#;
 
-/// A payload of `payload_bytes` (at least [`PAYLOAD_BYTES_MIN`]) with a place for a stamp.
+/// Returns a JSON payload of exactly `payload_bytes` with a zero stamp.
 pub fn stamped_payload(payload_bytes: usize) -> String {
     assert!(
         payload_bytes >= PAYLOAD_BYTES_MIN,
-        "a payload carries a stamp"
+        "payload is too small for a stamp"
     );
     let pad = "x".repeat(payload_bytes - PAYLOAD_BYTES_MIN);
     let stamp = "0".repeat(STAMP_DIGITS);
@@ -68,21 +73,18 @@ pub fn stamped_payload(payload_bytes: usize) -> String {
     payload
 }
 
-/// How a pop waits and settles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PopMode {
-    /// Milliseconds to wait for a message; `None`: not at all.
+    /// Long-poll timeout; `None` returns immediately.
     pub wait_ms: Option<u64>,
-    /// Settle at delivery instead of leasing.
+    /// Acknowledge on delivery instead of leasing.
     pub auto_ack: bool,
 }
 
-/// Appends a push of one message to `out`. `queue` needs no escape in JSON.
 pub fn push(queue: &str, payload: &[u8], out: &mut Vec<u8>) {
     push_all(queue, &[payload], out);
 }
 
-/// Appends a push of several messages to `out`. `queue` needs no escape in JSON.
 pub fn push_all(queue: &str, payloads: &[&[u8]], out: &mut Vec<u8>) {
     let mut body = Vec::new();
     push_body(queue, payloads, &mut body);
@@ -90,24 +92,21 @@ pub fn push_all(queue: &str, payloads: &[&[u8]], out: &mut Vec<u8>) {
     out.extend_from_slice(&body);
 }
 
-/// Appends the body of a push, as the leg of an exchange has it.
 pub fn push_body(queue: &str, payloads: &[&[u8]], out: &mut Vec<u8>) {
     append(out, format_args!(r#"{{"queue":"{queue}","messages":["#));
     for (index, payload) in payloads.iter().enumerate() {
-        let before = if index == 0 { "" } else { "," };
-        append(out, format_args!(r#"{before}{{"payload":"#));
+        let separator = if index == 0 { "" } else { "," };
+        append(out, format_args!(r#"{separator}{{"payload":"#));
         out.extend_from_slice(payload);
         out.push(b'}');
     }
     out.extend_from_slice(b"]}");
 }
 
-/// Appends a pop of one message to `out`. `queue` needs no escape in a query.
 pub fn pop(queue: &str, mode: PopMode, out: &mut Vec<u8>) {
     pop_batch(queue, 1, mode, out);
 }
 
-/// Appends a pop of at most `batch` messages to `out`. `queue` needs no escape in a query.
 pub fn pop_batch(queue: &str, batch: u32, mode: PopMode, out: &mut Vec<u8>) {
     append(
         out,
@@ -119,11 +118,11 @@ pub fn pop_batch(queue: &str, batch: u32, mode: PopMode, out: &mut Vec<u8>) {
     if mode.auto_ack {
         append(out, format_args!("&autoAck=true"));
     }
-    append(out, format_args!(" HTTP/1.1\r\n{FIELDS}\r\n"));
+    append(out, format_args!(" HTTP/1.1\r\n{HEADERS}\r\n"));
 }
 
-/// Appends a pop as the last leg of an exchange, with its key.
-pub fn pop_leg(queue: &str, batch: u32, mode: PopMode, out: &mut Vec<u8>) {
+/// Appends the `"pop":{...}` field of an exchange.
+pub fn exchange_pop(queue: &str, batch: u32, mode: PopMode, out: &mut Vec<u8>) {
     append(
         out,
         format_args!(r#""pop":{{"queue":"{queue}","batch":{batch}"#),
@@ -137,32 +136,33 @@ pub fn pop_leg(queue: &str, batch: u32, mode: PopMode, out: &mut Vec<u8>) {
     out.push(b'}');
 }
 
-/// Appends an exchange to `out`: `acks` and `pushes` are bodies of such, with commas between them, or
-/// nothing; `pop` is what [`pop_leg`] writes.
+/// Appends an exchange request. `acks` and `pushes` are comma-separated, possibly empty lists of
+/// [`ack_body`] and [`push_body`] output; `pop` comes from [`exchange_pop`].
 pub fn exchange(acks: &[u8], pushes: &[u8], pop: &[u8], out: &mut Vec<u8>) {
-    fn leg<'a>(key: &'a [u8], bodies: &'a [u8]) -> [&'a [u8]; 3] {
+    fn section<'a>(key: &'a [u8], bodies: &'a [u8]) -> [&'a [u8]; 3] {
         match bodies {
             b"" => [b""; 3],
             _ => [key, bodies, b"],"],
         }
     }
-    let legs = [leg(br#""acks":["#, acks), leg(br#""pushes":["#, pushes)];
-    let lengths = legs.iter().flatten().map(|part| part.len());
+    let sections = [
+        section(br#""acks":["#, acks),
+        section(br#""pushes":["#, pushes),
+    ];
+    let lengths = sections.iter().flatten().map(|part| part.len());
     post("exchange", 2 + pop.len() + lengths.sum::<usize>(), out);
     out.push(b'{');
-    for part in legs.iter().flatten() {
+    for part in sections.iter().flatten() {
         out.extend_from_slice(part);
     }
     out.extend_from_slice(pop);
     out.push(b'}');
 }
 
-/// Appends an ack of one message to `out`. Neither text needs an escape in JSON.
 pub fn ack(queue: &str, id: &str, out: &mut Vec<u8>) {
     ack_all(queue, [id], out);
 }
 
-/// Appends an ack of several messages to `out`. No text needs an escape in JSON.
 pub fn ack_all(queue: &str, ids: impl IntoIterator<Item = impl AsRef<str>>, out: &mut Vec<u8>) {
     let mut body = Vec::new();
     ack_body(queue, ids, &mut body);
@@ -170,17 +170,19 @@ pub fn ack_all(queue: &str, ids: impl IntoIterator<Item = impl AsRef<str>>, out:
     out.extend_from_slice(&body);
 }
 
-/// Appends the body of an ack, as the leg of an exchange has it.
 pub fn ack_body(queue: &str, ids: impl IntoIterator<Item = impl AsRef<str>>, out: &mut Vec<u8>) {
     append(out, format_args!(r#"{{"queue":"{queue}","acks":["#));
     for (index, id) in ids.into_iter().enumerate() {
-        let before = if index == 0 { "" } else { "," };
-        append(out, format_args!(r#"{before}{{"id":"{}"}}"#, id.as_ref()));
+        let separator = if index == 0 { "" } else { "," };
+        append(
+            out,
+            format_args!(r#"{separator}{{"id":"{}"}}"#, id.as_ref()),
+        );
     }
     out.extend_from_slice(b"]}");
 }
 
-/// Replaces `out` by a payload that names `inbox`, filled up to `payload_bytes`.
+/// Overwrites `out` with a payload that names the reply `inbox`, padded to `payload_bytes`.
 pub fn inbox_payload(inbox: &str, payload_bytes: usize, out: &mut Vec<u8>) {
     out.clear();
     out.push(b'{');
@@ -191,34 +193,30 @@ pub fn inbox_payload(inbox: &str, payload_bytes: usize, out: &mut Vec<u8>) {
     out.extend_from_slice(br#""}"#);
 }
 
-/// What stands before the name of an inbox in a payload.
 pub const INBOX_KEY: &[u8] = br#""inbox":""#;
 
-/// Appends a declaration of `queue` with `options` (JSON text) to `out`.
+/// Appends a configure request. `options` is a JSON object.
 pub fn configure(queue: &str, options: &str, out: &mut Vec<u8>) {
     let body = format!(r#"{{"queue":"{queue}","options":{options}}}"#);
     post("configure", body.len(), out);
     out.extend_from_slice(body.as_bytes());
 }
 
-/// Appends a deletion of `queue` to `out`.
 pub fn delete(queue: &str, out: &mut Vec<u8>) {
     append(
         out,
-        format_args!("DELETE /api/v1/ephemeral/queue/{queue} HTTP/1.1\r\n{FIELDS}\r\n"),
+        format_args!("DELETE /api/v1/ephemeral/queue/{queue} HTTP/1.1\r\n{HEADERS}\r\n"),
     );
 }
 
-/// Appends a question for the broker's health to `out`.
 pub fn health(out: &mut Vec<u8>) {
-    append(out, format_args!("GET /health HTTP/1.1\r\n{FIELDS}\r\n"));
+    append(out, format_args!("GET /health HTTP/1.1\r\n{HEADERS}\r\n"));
 }
 
-/// Appends a question for the broker's metrics to `out`.
 pub fn metrics(out: &mut Vec<u8>) {
     append(
         out,
-        format_args!("GET /metrics/prometheus HTTP/1.1\r\n{FIELDS}\r\n"),
+        format_args!("GET /metrics/prometheus HTTP/1.1\r\n{HEADERS}\r\n"),
     );
 }
 
@@ -226,59 +224,56 @@ fn post(verb: &str, length: usize, out: &mut Vec<u8>) {
     append(
         out,
         format_args!(
-            "POST /api/v1/ephemeral/{verb} HTTP/1.1\r\n{FIELDS}content-length: {length}\r\n\r\n"
+            "POST /api/v1/ephemeral/{verb} HTTP/1.1\r\n{HEADERS}content-length: {length}\r\n\r\n"
         ),
     );
 }
 
-fn append(out: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
+pub fn append(out: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
     out.write_fmt(text)
         .expect("writing to memory does not fail");
 }
 
-/// The id of the first message of a pop's answer; `None` when it is empty.
 pub fn first_id(body: &[u8]) -> Option<&str> {
     ids(body).next()
 }
 
-/// The stamp of the first message of a pop's answer.
 pub fn first_stamp(body: &[u8]) -> Option<u64> {
-    text_member(body, STAMP_KEY)?.parse().ok()
+    string_field(body, STAMP_KEY)?.parse().ok()
 }
 
-/// Whether the answer about the health says that nothing is wrong.
 pub fn is_healthy(body: &[u8]) -> bool {
-    text_member(body, br#""status":""#) == Some("healthy")
+    string_field(body, br#""status":""#) == Some("healthy")
 }
 
-/// The ids of all messages of a pop's answer.
+/// Returns the message ids in a pop response.
 pub fn ids(body: &[u8]) -> impl Iterator<Item = &str> {
-    text_members(body, br#""id":""#)
+    string_fields(body, br#""id":""#)
 }
 
-/// What the pop of an exchange brought, which stands last; of the answer to a plain pop, all.
+/// Returns the trailing `pop` section of an exchange response, or all of a plain pop response.
 pub fn popped(body: &[u8]) -> &[u8] {
     &body[memmem::find(body, br#""pop":{"#).unwrap_or(0)..]
 }
 
-/// How many acks of an answer settled their message.
 pub fn count_acked(body: &[u8]) -> usize {
     memmem::find_iter(body, br#""outcome":"acked""#).count()
 }
 
-/// Whether a leg of an exchange has another status than 200 or 201.
-pub fn has_refused_leg(body: &[u8]) -> bool {
+/// Returns whether an exchange response contains a status other than 20x.
+pub fn has_failed_sub_request(body: &[u8]) -> bool {
     let key = br#""status":"#;
     memmem::find_iter(body, key).any(|at| !body[at + key.len()..].starts_with(b"20"))
 }
 
-/// Whether the first ack of an answer settled its message.
+/// Returns whether the first ack succeeded.
 pub fn is_acked(body: &[u8]) -> bool {
-    text_member(body, br#""outcome":""#) == Some("acked")
+    string_field(body, br#""outcome":""#) == Some("acked")
 }
 
-/// The texts after each `key`, up to the next quotation mark: for members that hold no escapes.
-pub fn text_members<'a>(body: &'a [u8], key: &[u8]) -> impl Iterator<Item = &'a str> {
+/// Returns the string after each occurrence of `key`, which must include the opening quote. Escapes
+/// are not supported.
+pub fn string_fields<'a>(body: &'a [u8], key: &[u8]) -> impl Iterator<Item = &'a str> {
     let mut rest = body;
     std::iter::from_fn(move || {
         rest = &rest[memmem::find(rest, key)? + key.len()..];
@@ -287,9 +282,8 @@ pub fn text_members<'a>(body: &'a [u8], key: &[u8]) -> impl Iterator<Item = &'a 
     })
 }
 
-/// The first of [`text_members`].
-pub fn text_member<'a>(body: &'a [u8], key: &[u8]) -> Option<&'a str> {
-    text_members(body, key).next()
+pub fn string_field<'a>(body: &'a [u8], key: &[u8]) -> Option<&'a str> {
+    string_fields(body, key).next()
 }
 
 #[cfg(test)]
@@ -308,9 +302,9 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_survives_the_way_through_a_queue() {
+    fn stamp_round_trips() {
         for payload_bytes in [PAYLOAD_BYTES_MIN, 256, 100_000] {
-            let mut text = PushText::new("q", payload_bytes, 1);
+            let mut text = PushTemplate::new("q", payload_bytes, 1);
             for stamp in [0, 7, 1_234_567_890, u64::MAX] {
                 let body = body_of(text.stamped(stamp));
                 let payload = body
@@ -318,11 +312,11 @@ mod tests {
                     .unwrap();
                 let payload = payload.strip_suffix("}]}").unwrap();
                 assert_eq!(payload.len(), payload_bytes);
-                let answer = format!(
+                let response = format!(
                     r#"{{"messages":[{{"id":"e:1:Default:4","attempts":1,"payload":{payload}}}]}}"#
                 );
-                assert_eq!(first_stamp(answer.as_bytes()), Some(stamp));
-                assert_eq!(first_id(answer.as_bytes()), Some("e:1:Default:4"));
+                assert_eq!(first_stamp(response.as_bytes()), Some(stamp));
+                assert_eq!(first_id(response.as_bytes()), Some("e:1:Default:4"));
             }
         }
         assert_eq!(first_id(br#"{"queue":"q","messages":[]}"#), None);
@@ -347,17 +341,17 @@ mod tests {
             wait_ms: Some(5),
             auto_ack: true,
         };
-        let (mut acks, mut pushes, mut leg) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut acks, mut pushes, mut section) = (Vec::new(), Vec::new(), Vec::new());
         ack_body("q", ["a", "b"], &mut acks);
         push_body("r", &[b"1"], &mut pushes);
-        pop_leg("q", 7, mode, &mut leg);
-        exchange(&acks, &pushes, &leg, &mut out);
+        exchange_pop("q", 7, mode, &mut section);
+        exchange(&acks, &pushes, &section, &mut out);
         let settled = r#""acks":[{"queue":"q","acks":[{"id":"a"},{"id":"b"}]}]"#;
         let pushed = r#""pushes":[{"queue":"r","messages":[{"payload":1}]}]"#;
         let popped = r#""pop":{"queue":"q","batch":7,"wait":true,"timeout":5,"autoAck":true}"#;
         assert_eq!(body_of(&out), format!("{{{settled},{pushed},{popped}}}"));
         out.clear();
-        exchange(b"", b"", &leg, &mut out);
+        exchange(b"", b"", &section, &mut out);
         assert_eq!(body_of(&out), format!("{{{popped}}}"));
         out.clear();
         configure("q", r#"{"maxLength":5}"#, &mut out);
@@ -370,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_several_legs_is_told_apart() {
+    fn extracts_exchange_sections() {
         let body = concat!(
             r#"{"acks":[{"status":200,"results":[{"id":"a","outcome":"acked"},"#,
             r#"{"id":"b","outcome":"unknown"}]}],"pushes":[{"status":201,"pushed":1}],"#,
@@ -380,11 +374,11 @@ mod tests {
         );
         let body = body.as_bytes();
         assert_eq!(count_acked(body), 1);
-        assert!(!has_refused_leg(body));
+        assert!(!has_failed_sub_request(body));
         assert_eq!(ids(popped(body)).collect::<Vec<&str>>(), ["c", "d"]);
-        let inboxes: Vec<&str> = text_members(popped(body), INBOX_KEY).collect();
+        let inboxes: Vec<&str> = string_fields(popped(body), INBOX_KEY).collect();
         assert_eq!(inboxes, ["i", "j"]);
-        assert!(has_refused_leg(
+        assert!(has_failed_sub_request(
             br#"{"pushes":[{"status":429,"code":"x"}]}"#
         ));
         let mut payload = b"before".to_vec();

@@ -1,4 +1,4 @@
--- sixteen requests in one write: eight pushes, each with a pop
+-- eight pipelined push/pop pairs per write
 local checks = require("checks")
 local wire = require("wire")
 
@@ -7,11 +7,11 @@ local pairs_per_write = 8
 local batch
 
 function setup(thread)
-  checks.join(thread)
+  checks.register(thread)
 end
 
--- The requests of a connection are served in order where they concern one partition, so before every
--- pop at least as many pushes were served as pops: it finds something, whatever others do.
+-- A connection's requests to one partition execute in order. Each pop follows its own push, so it
+-- finds a message regardless of other connections.
 function init()
   local queue = "wrk-pipelined-" .. number
   local pair = wire.push(queue) .. wire.pop(queue, "&partition=Default&group=g&autoAck=true")
@@ -23,12 +23,12 @@ function request()
 end
 
 function response(status, _, body)
-  checks.judge(wire.answered(status, body), "a push or pop", status, body)
+  checks.record(wire.classify(status, body), "push or pop", status, body)
 end
 
--- wrk puts back what a slow answer kept it from sending, and reckons as if each request had a write of
--- its own: its percentiles mean nothing here.
+-- wrk's coordinated-omission correction assumes one request per write, which invalidates its
+-- percentiles here.
 function done(summary)
-  io.write("the latencies above are not those of requests: wrk does not know of pipelining\n")
-  checks.verdict(summary, { "push", "pop" })
+  io.write("ignore the latencies above: wrk does not account for pipelining\n")
+  checks.report(summary, { "push", "pop" })
 end

@@ -1,14 +1,14 @@
--- pops with autoAck of single messages, as many as are pushed
+-- single-message pushes and autoAck pops in equal numbers
 local checks = require("checks")
 local wire = require("wire")
 
 local push, pop
--- Messages that are stored and that no pop was sent for. Connections of a thread share the queue: a
--- pop is sent only when an answered push has made sure that it finds something.
+-- Confirmed pushes minus pops sent. A thread's connections share one queue and pop only while this
+-- is positive, so no pop should be empty.
 local ready = 0
 
 function setup(thread)
-  checks.join(thread)
+  checks.register(thread)
 end
 
 function init()
@@ -26,13 +26,13 @@ function request()
 end
 
 function response(status, _, body)
-  local kind = wire.answered(status, body)
+  local kind = wire.classify(status, body)
   if kind == "push" then
     ready = ready + 1
   end
-  checks.judge(kind, "a push or pop", status, body)
+  checks.record(kind, "push or pop", status, body)
 end
 
 function done(summary)
-  checks.verdict(summary, { "push", "pop" })
+  checks.report(summary, { "push", "pop" })
 end

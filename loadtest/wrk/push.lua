@@ -2,14 +2,14 @@
 local checks = require("checks")
 local wire = require("wire")
 
--- At a bounded size every push evicts one message: a load of any length fits.
+-- Once the queue is full each push evicts one message, so memory stays constant.
 local options = '{"maxLength":1024,"policy":"dropOldest"}'
 
 local declare, push
 local is_declared = false
 
 function setup(thread)
-  checks.join(thread)
+  checks.register(thread)
 end
 
 function init()
@@ -18,24 +18,23 @@ function init()
   push = wire.push(queue)
 end
 
--- wrk throws the first request away that it asks for, so the queue counts as declared when an answer
--- says so.
+-- wrk discards the first request it generates, so repeat configure until a response confirms it.
 function request()
   return is_declared and push or declare
 end
 
 function response(status, _, body)
   if status ~= 201 then
-    checks.fault("a push or configure", status, body)
-  elseif body == '{"pushed":1}' then
+    checks.fail("push or configure", status, body)
+  elseif body == '{"pushed":1,"expiresAt":null}' then
     checks.count("push")
   elseif body:find('"declared":true', 1, true) then
     is_declared = true
   else
-    checks.fault("a push or configure", status, body)
+    checks.fail("push or configure", status, body)
   end
 end
 
 function done(summary)
-  checks.verdict(summary, { "push" })
+  checks.report(summary, { "push" })
 end

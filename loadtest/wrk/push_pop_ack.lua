@@ -1,14 +1,14 @@
--- whole cycles: a push, a pop that leases the message, its ack
+-- full cycles of push, leased pop and ack
 local checks = require("checks")
 local wire = require("wire")
 
 local queue, push, pop
--- Messages that are stored and that no pop was sent for; ids that no ack was sent for; messages whose
--- ack is not answered. Connections of a thread share them, so whichever is free does what comes next.
-local ready, taken, leased = 0, {}, {}
+-- Shared by a thread's connections: the number of messages available to pop, the ids still to ack,
+-- and the set of ids whose ack is not yet confirmed.
+local ready, to_ack, leased = 0, {}, {}
 
 function setup(thread)
-  checks.join(thread)
+  checks.register(thread)
 end
 
 function init()
@@ -18,8 +18,8 @@ function init()
 end
 
 function request()
-  if #taken > 0 then
-    return wire.ack(queue, "g", table.remove(taken))
+  if #to_ack > 0 then
+    return wire.ack(queue, "g", table.remove(to_ack))
   elseif ready > 0 then
     ready = ready - 1
     return pop
@@ -30,18 +30,18 @@ end
 local function on_pop(status, body)
   local id = wire.popped(body)
   if not id or leased[id] then
-    checks.fault("a pop", status, body)
+    checks.fail("pop", status, body)
     return
   end
   leased[id] = true
-  table.insert(taken, id)
+  table.insert(to_ack, id)
   checks.count("pop")
 end
 
 local function on_ack(status, body)
   local id = body:match('^{"results":%[{"id":"([^"]+)","outcome":"acked"}%]}$')
   if not id or not leased[id] then
-    checks.fault("an ack", status, body)
+    checks.fail("ack", status, body)
     return
   end
   leased[id] = nil
@@ -49,7 +49,7 @@ local function on_ack(status, body)
 end
 
 function response(status, _, body)
-  if status == 201 and body == '{"pushed":1}' then
+  if status == 201 and body == '{"pushed":1,"expiresAt":null}' then
     ready = ready + 1
     checks.count("push")
   elseif status == 200 and body:find('^{"queue"') then
@@ -57,10 +57,10 @@ function response(status, _, body)
   elseif status == 200 then
     on_ack(status, body)
   else
-    checks.fault("a push, pop or ack", status, body)
+    checks.fail("push, pop or ack", status, body)
   end
 end
 
 function done(summary)
-  checks.verdict(summary, { "push", "pop", "ack" })
+  checks.report(summary, { "push", "pop", "ack" })
 end

@@ -1,32 +1,27 @@
-//! The only room that knows paths, JSON and status codes: route table, decoding to a command,
-//! encoding from a reply, refusal to status. Pure functions, called on the core of the connection.
-//! Knows no cores and no channels.
+//! Building blocks for route handlers: [`Request`], [`JsonResponse`], [`ApiError`] and JSON helpers.
+//!
+//! The handlers live with their features, and `server::routes` lists them. Most use serde derive
+//! through [`Request::json`] and [`JsonResponse::new`]. Push, pop and ack use the hand-written
+//! helpers in `json` and `write_json`, which avoid allocation.
 
-mod decode;
-mod durable_fault;
-mod encode;
-mod listing;
-mod reads;
-mod routes;
-mod status;
-mod system;
-mod timestamp;
-mod write_json;
+mod error;
+pub(crate) mod json;
+pub(crate) mod nesting;
+mod object_writer;
+pub(crate) mod openapi;
+mod request;
+mod response;
+pub(crate) mod series;
+pub(crate) mod strict_json;
+pub mod timestamp;
+pub mod ttl;
+pub(crate) mod unknown;
+pub(crate) mod write_json;
 
-pub use decode::{
-    BodyBytes, Call, DecodeRules, ExchangeRequest, ListRequest, check_token, decode,
-    read_declaration,
-};
-pub use durable_fault::{DurableFault, DurableFaultKind, DurableShape};
-pub use encode::{DurableEcho, Echo, encode_exchanged, encode_popped, encode_reply};
-pub use listing::ListWriter;
-pub use reads::encode_read;
-pub use routes::{AdminRoute, DurableRoute, MessagePath, ReadRoute, Route, find_read, find_route};
-pub use status::{ApiFault, encode_api_fault, encode_fault, encode_refusal};
-pub use system::{
-    Buffers, Health, ProcessFigures, encode_buffers, encode_health, encode_metrics, encode_options,
-    encode_text,
-};
-
-/// Media type of all answers but the Prometheus text.
-const JSON: &str = "application/json";
+pub(crate) use error::ErrorBody;
+pub use error::{ApiError, ErrorEnvelope, ErrorKind, OperationError};
+pub(crate) use object_writer::ObjectWriter;
+pub use request::{BodyBytes, Request};
+pub(crate) use request::{query_flag, query_values};
+pub use response::JsonResponse;
+pub(crate) use response::{JSON, write_json_response};

@@ -1,24 +1,30 @@
-//! Pieces of JSON written straight into an answer, without allocation.
+//! Appends JSON fragments to an output buffer without allocating.
 
 use bytes::{BufMut, BytesMut};
+use serde::Serialize;
 
-/// Appends `text` as it is: JSON that needs no escaping.
-pub(super) fn put(out: &mut BytesMut, text: &str) {
+/// Appends `value` as JSON.
+pub(crate) fn put_json(out: &mut BytesMut, value: &impl Serialize) {
+    serde_json::to_writer(out.writer(), value).expect("response types serialize to JSON");
+}
+
+/// Appends `text` verbatim.
+pub(crate) fn put(out: &mut BytesMut, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
 /// Appends `text` as a JSON string (RFC 8259 section 7).
-pub(super) fn put_text(out: &mut BytesMut, text: &str) {
+pub(crate) fn put_text(out: &mut BytesMut, text: &str) {
     out.put_u8(b'"');
     put_escaped(out, text);
     out.put_u8(b'"');
 }
 
-/// Appends `text` as the inside of a JSON string.
-pub(super) fn put_escaped(out: &mut BytesMut, text: &str) {
+/// Appends `text` with JSON escapes but without quotes.
+pub(crate) fn put_escaped(out: &mut BytesMut, text: &str) {
     let needs_escape = |byte: u8| byte < 0x20 || byte == b'"' || byte == b'\\';
     let mut rest = text.as_bytes();
-    // Most texts have none. Looking at every byte is many bytes at a time; stopping early is not.
+    // Most strings need no escapes. `fold` has no early exit, so unlike `any` it is vectorized.
     if !rest
         .iter()
         .fold(false, |found, byte| found | needs_escape(*byte))
@@ -50,18 +56,16 @@ pub(super) fn put_escaped(out: &mut BytesMut, text: &str) {
     out.put_slice(rest);
 }
 
-/// Appends a decimal number.
-pub(super) fn put_number(out: &mut BytesMut, value: u64) {
+pub(crate) fn put_number(out: &mut BytesMut, value: u64) {
     out.put_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
-/// Appends a decimal number that may be below zero.
-pub(super) fn put_signed(out: &mut BytesMut, value: i64) {
+pub(crate) fn put_signed(out: &mut BytesMut, value: i64) {
     out.put_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
 /// Appends a hexadecimal number in lower case, without leading zeros.
-pub(super) fn put_hex(out: &mut BytesMut, value: u64) {
+pub(crate) fn put_hex(out: &mut BytesMut, value: u64) {
     let mut digits = [0_u8; 16];
     let mut start = digits.len();
     let mut rest = value;
@@ -76,31 +80,23 @@ pub(super) fn put_hex(out: &mut BytesMut, value: u64) {
     out.put_slice(&digits[start..]);
 }
 
-/// Appends thousandths as a JSON number without trailing zeros: 1500 is `1.5`.
-pub(super) fn put_thousandths(out: &mut BytesMut, value: u64) {
-    put_number(out, value / 1_000);
-    let rest = value % 1_000;
-    if rest == 0 {
-        return;
+/// Returns `value / 1000` as a JSON number, without a fraction if it is whole: `1.5`, `30`.
+pub(crate) fn thousandths(value: u64) -> serde_json::Number {
+    if value.is_multiple_of(1_000) {
+        return (value / 1_000).into();
     }
-    let digit = |value: u64| b'0' + (value % 10) as u8;
-    let digits = [digit(rest / 100), digit(rest / 10), digit(rest)];
-    let zeros = digits.iter().rev().take_while(|digit| **digit == b'0');
-    let length = digits.len() - zeros.count();
-    out.put_u8(b'.');
-    out.put_slice(&digits[..length]);
+    serde_json::Number::from_f64(value as f64 / 1_000.0).expect("the quotient is finite")
 }
 
 /// Appends `,"key":` and a number. `key` needs no escaping.
-pub(super) fn put_member(out: &mut BytesMut, key: &str, value: u64) {
+pub(crate) fn put_member(out: &mut BytesMut, key: &str, value: u64) {
     put(out, ",\"");
     put(out, key);
     put(out, "\":");
     put_number(out, value);
 }
 
-/// Appends `true` or `false`.
-pub(super) fn put_flag(out: &mut BytesMut, value: bool) {
+pub(crate) fn put_flag(out: &mut BytesMut, value: bool) {
     put(out, if value { "true" } else { "false" });
 }
 
@@ -130,12 +126,12 @@ mod tests {
             (30_000, "30"),
             (86_400_250, "86400.25"),
         ] {
-            assert_eq!(written(|out| put_thousandths(out, value)), text);
+            assert_eq!(thousandths(value).to_string(), text);
         }
     }
 
     #[test]
-    fn every_ascii_byte_is_escaped_as_serde_json_does() {
+    fn ascii_escapes_match_serde_json() {
         for byte in 0..0x80_u8 {
             let text = format!("a{}b", char::from(byte));
             let expected = serde_json::to_string(&text).unwrap();
@@ -145,7 +141,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_escaped_as_serde_json_does(text in any::<String>()) {
+        fn escapes_match_serde_json(text in any::<String>()) {
             let expected = serde_json::to_string(&text).unwrap();
             prop_assert_eq!(written(|out| put_text(out, &text)), expected);
         }

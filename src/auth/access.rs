@@ -1,25 +1,23 @@
-//! What a request needs and what a token grants, in the same words.
+//! Access levels, which routes require and token roles grant.
 
-/// A level of access. They are ordered by what they include: every level includes [`Access::Authenticated`],
-/// [`Access::ReadWrite`] includes reading and writing, [`Access::Admin`] includes all. Reading and
-/// writing do not include each other.
+/// An access level. Levels form a lattice: `Authenticated` < `Read`, `Write` < `ReadWrite` <
+/// `Admin`. Neither of `Read` and `Write` includes the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// A token that holds, whatever its roles.
+    /// Any valid token, regardless of roles.
     Authenticated,
-    /// To look at what is there, and to take from ephemeral queues.
+    /// Inspect state without changing it.
     Read,
-    /// To push.
+    /// Push messages.
     Write,
-    /// All but what [`Access::Admin`] alone may.
+    /// Everything except administration.
     ReadWrite,
-    /// To delete durable queues and groups, and to operate the broker.
+    /// Also delete durable queues and groups, and operate the broker.
     Admin,
 }
 
 impl Access {
-    /// The least level that includes both: what two roles grant together, or what a request needs
-    /// that needs both.
+    /// Returns the lowest level that includes both.
     pub fn join(self, other: Access) -> Access {
         match (self, other) {
             (Access::Authenticated, level) | (level, Access::Authenticated) => level,
@@ -29,12 +27,12 @@ impl Access {
         }
     }
 
-    /// Whether who has this level may do what needs the other one.
+    /// Whether this level permits an operation that requires `needed`.
     pub fn includes(self, needed: Access) -> bool {
         self.join(needed) == self
     }
 
-    /// The level as a role of a token names it, and an error text.
+    /// The role name used in tokens and error messages.
     pub fn name(self) -> &'static str {
         match self {
             Access::Authenticated => "none",
@@ -45,8 +43,8 @@ impl Access {
         }
     }
 
-    /// What a role of a token grants; one that is not known grants nothing.
-    pub fn of_role(role: &str) -> Access {
+    /// Parses a role name. Unknown roles grant only [`Access::Authenticated`].
+    pub fn from_role(role: &str) -> Access {
         let known = [
             Access::Read,
             Access::Write,
@@ -66,7 +64,7 @@ mod tests {
     const LEVELS: [Access; 5] = [Authenticated, Read, Write, ReadWrite, Admin];
 
     #[test]
-    fn each_level_includes_what_it_should() {
+    fn level_inclusion() {
         for (level, included) in [
             (Authenticated, vec![Authenticated]),
             (Read, vec![Authenticated, Read]),
@@ -82,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn both_together_need_the_least_that_includes_both() {
+    fn join_is_least_upper_bound() {
         for one in LEVELS {
             for other in LEVELS {
                 let both = one.join(other);
@@ -101,11 +99,11 @@ mod tests {
     }
 
     #[test]
-    fn a_role_is_the_name_of_a_level() {
+    fn role_names_round_trip() {
         for level in LEVELS {
-            assert_eq!(Access::of_role(level.name()), level);
+            assert_eq!(Access::from_role(level.name()), level);
         }
-        assert_eq!(Access::of_role("Admin"), Authenticated);
-        assert_eq!(Access::of_role(""), Authenticated);
+        assert_eq!(Access::from_role("Admin"), Authenticated);
+        assert_eq!(Access::from_role(""), Authenticated);
     }
 }

@@ -1,38 +1,46 @@
-//! Bearer tokens (RFC 6750): JSON Web Tokens (RFC 7519) that somebody else has signed.
+//! Verifies JWT bearer tokens (RFC 7519, RFC 6750). The broker does not issue tokens.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell, RefMut};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hashbrown::HashMap;
 use jsonwebtoken::errors::{Error, ErrorKind};
-use jsonwebtoken::{Algorithm, DecodingKey, Validation};
+use jsonwebtoken::{Algorithm, Validation};
 use serde_json::{Map, Value};
 
 use super::access::Access;
+use super::keys::KeyStore;
 use crate::http::Head;
 use crate::limits;
+use crate::types::TenantId;
 
-/// What is asked of tokens.
+/// Capacity of each core's cache of verified tokens.
+const CACHED_TOKENS_MAX: usize = 1_024;
+
+/// JWT validation settings.
 #[derive(Clone, Debug)]
 pub struct TokenSettings {
-    /// The one way tokens may be signed; one that names another way is refused.
+    /// The only accepted signature algorithm.
     pub algorithm: Algorithm,
-    /// The key that has signed them.
-    pub key: DecodingKey,
-    /// The issuer (`iss`) that a token must name.
+    pub keys: Arc<KeyStore>,
+    /// Required `iss` claim.
     pub issuer: Option<String>,
-    /// The audience (`aud`) that a token must name.
+    /// Required `aud` claim.
     pub audience: Option<String>,
-    /// By how much clocks may differ.
+    /// Leeway applied to `exp` and `nbf`.
     pub clock_skew: Duration,
-    /// Paths for which no token is asked, besides those that are open to all.
+    /// Exact paths exempt from authentication, in addition to the public routes.
     pub skip_paths: Vec<String>,
-    /// The claims that name roles.
+    /// Names of the claims that contain roles.
     pub role_claims: [String; 2],
+    /// Name of the claim that binds a token to a tenant.
+    pub tenant_claim: String,
+    /// Whether only administrators may omit that claim.
+    pub requires_tenant: bool,
 }
 
-/// Tells which tokens hold. Made once, shared by all cores.
+/// Verifies signatures and claims. Shared by all cores.
 #[derive(Debug)]
 pub struct TokenVerifier {
     settings: TokenSettings,
@@ -40,10 +48,9 @@ pub struct TokenVerifier {
 }
 
 impl TokenVerifier {
-    /// A verifier by these settings.
     pub fn new(settings: TokenSettings) -> TokenVerifier {
         let mut validation = Validation::new(settings.algorithm);
-        // Times are compared at each request, not only when a token is seen for the first time.
+        // Verified tokens are cached, so expiry is checked per request in `principal_at`.
         validation.validate_exp = false;
         validation.validate_aud = settings.audience.is_some();
         if let Some(audience) = &settings.audience {
@@ -60,195 +67,276 @@ impl TokenVerifier {
         }
     }
 
-    /// What a token says, whatever the time is.
-    fn verify(&self, token: &[u8]) -> Result<VerifiedToken, AuthFault> {
+    /// Performs all checks that do not depend on the current time.
+    fn verify(&self, token: &[u8]) -> Result<VerifiedToken, AuthError> {
         if token.len() > limits::TOKEN_BYTES_MAX {
-            return Err(AuthFault::TooLong);
+            return Err(AuthError::TooLong);
         }
         let TokenSettings {
-            key, role_claims, ..
+            keys,
+            role_claims,
+            tenant_claim,
+            ..
         } = &self.settings;
+        let (keys, header) = (keys.current(), jsonwebtoken::decode_header(token)?);
+        let key = keys
+            .find(header.kid.as_deref())
+            .ok_or(AuthError::UnknownKey)?;
         let claims: Map<String, Value> = jsonwebtoken::decode(token, key, &self.validation)?.claims;
         let subject = match claims.get("sub") {
             None | Some(Value::Null) => None,
             Some(Value::String(text)) if text.len() <= limits::SUBJECT_BYTES_MAX => {
                 Some(text.as_str().into())
             }
-            Some(_) => return Err(AuthFault::Claim("sub")),
+            Some(_) => return Err(AuthError::Claim("sub")),
         };
+        let tenant = claims.get(tenant_claim).map(|claim| {
+            claim
+                .as_str()
+                .and_then(TenantId::parse)
+                .ok_or(AuthError::InvalidTenant)
+        });
         let roles = role_claims.iter().filter_map(|name| claims.get(name));
         Ok(VerifiedToken {
-            expires_at: time(&claims, "exp")?.ok_or(AuthFault::Claim("exp"))?,
-            not_before: time(&claims, "nbf")?.unwrap_or_default(),
+            expires_at: time_claim(&claims, "exp")?.ok_or(AuthError::Claim("exp"))?,
+            not_before: time_claim(&claims, "nbf")?.unwrap_or_default(),
             principal: Principal {
-                level: roles.fold(Access::Authenticated, granted),
+                level: roles.fold(Access::Authenticated, add_roles),
                 subject,
+                tenant: tenant.transpose()?,
             },
         })
     }
 }
 
-/// A time since 1970 (RFC 7519 section 2, NumericDate).
-fn time(claims: &Map<String, Value>, name: &'static str) -> Result<Option<Duration>, AuthFault> {
+/// Reads a NumericDate claim (RFC 7519 section 2) as time since the Unix epoch.
+fn time_claim(
+    claims: &Map<String, Value>,
+    name: &'static str,
+) -> Result<Option<Duration>, AuthError> {
     let Some(value) = claims.get(name).filter(|value| !value.is_null()) else {
         return Ok(None);
     };
-    let seconds = value.as_f64().ok_or(AuthFault::Claim(name))?;
-    let since = Duration::try_from_secs_f64(seconds);
-    since.map(Some).map_err(|_| AuthFault::Claim(name))
+    let seconds = value.as_f64().ok_or(AuthError::Claim(name))?;
+    let since_epoch = Duration::try_from_secs_f64(seconds);
+    since_epoch.map(Some).map_err(|_| AuthError::Claim(name))
 }
 
-/// What the roles of a claim grant besides what is granted already.
-fn granted(already: Access, claim: &Value) -> Access {
+/// Raises `current` by the roles in `claim`, a string or an array of strings.
+fn add_roles(current: Access, claim: &Value) -> Access {
     let one = std::slice::from_ref(claim);
     let roles = claim.as_array().map_or(one, Vec::as_slice);
     let roles = roles.iter().filter_map(Value::as_str);
-    roles.map(Access::of_role).fold(already, Access::join)
+    roles.map(Access::from_role).fold(current, Access::join)
 }
 
-/// A token whose signature holds.
+/// A token with a valid signature. Times are relative to the Unix epoch.
 #[derive(Debug)]
 struct VerifiedToken {
-    /// Since 1970.
     expires_at: Duration,
     not_before: Duration,
     principal: Principal,
 }
 
 impl VerifiedToken {
-    fn principal_at(&self, now: SystemTime, skew: Duration) -> Result<Principal, AuthFault> {
+    fn principal_at(&self, now: SystemTime, skew: Duration) -> Result<Principal, AuthError> {
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         if now >= self.expires_at.saturating_add(skew) {
-            return Err(AuthFault::Expired);
+            return Err(AuthError::Expired);
         }
         if now.saturating_add(skew) < self.not_before {
-            return Err(AuthFault::NotYetValid);
+            return Err(AuthError::NotYetValid);
         }
         Ok(self.principal.clone())
     }
 }
 
-/// Who sends a request, and what that one may do.
+/// The identity and access level of a caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
     level: Access,
     subject: Option<Arc<str>>,
+    tenant: Option<TenantId>,
 }
 
 impl Principal {
-    /// Whoever sends a request for which no token is asked.
+    /// The principal of requests that are exempt from authentication.
     pub const UNCHECKED: Principal = Principal {
         level: Access::Admin,
         subject: None,
+        tenant: None,
     };
+
+    /// Restores a principal that another broker has authenticated.
+    pub fn new(level: Access, subject: Option<Arc<str>>) -> Principal {
+        Principal {
+            level,
+            subject,
+            tenant: None,
+        }
+    }
+
+    /// The tenant to which the token is bound. Only the broker that received the request knows it.
+    pub fn tenant(&self) -> Option<TenantId> {
+        self.tenant
+    }
+
+    pub fn level(&self) -> Access {
+        self.level
+    }
 
     /// The subject of the token, at most [`SUBJECT_BYTES_MAX`](limits::SUBJECT_BYTES_MAX) bytes.
     pub fn subject(&self) -> Option<&Arc<str>> {
         self.subject.as_ref()
     }
 
-    /// Requires the level.
+    /// Checks that the caller has the `needed` access level.
     ///
     /// # Errors
-    /// The token's roles do not grant it.
-    pub fn require(&self, needed: Access) -> Result<(), AuthFault> {
+    /// [`AuthError::Forbidden`] if it does not.
+    pub fn require(&self, needed: Access) -> Result<(), AuthError> {
         if self.level.includes(needed) {
             return Ok(());
         }
-        Err(AuthFault::Forbidden { needed })
+        Err(AuthError::Forbidden { needed })
     }
 }
 
-/// Why a request is not served.
+/// An authentication or authorization failure. The message is sent to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AuthFault {
-    /// There is no bearer token.
-    #[error("a token is required: send it as authorization: Bearer <token>")]
+pub enum AuthError {
+    #[error("a token is required; send Authorization: Bearer <token>")]
     Missing,
-    /// The field is there more than once, or has no token in it.
-    #[error("the header authorization must be there once, as Bearer <token>")]
+    #[error("expected exactly one Authorization header of the form Bearer <token>")]
     MalformedHeader,
-    /// The token has too many bytes.
-    #[error("the token has more than {} bytes", limits::TOKEN_BYTES_MAX)]
+    #[error("token exceeds {} bytes", limits::TOKEN_BYTES_MAX)]
     TooLong,
-    /// It is no token.
-    #[error("the token is not a JSON Web Token of three parts, or lacks the claim iss or aud")]
+    #[error("token is not a well-formed JWT, or lacks a required claim (exp, iss or aud)")]
     Malformed,
-    /// A claim cannot be used.
     #[error(
-        "the claim {0} of the token is missing or not usable: exp and nbf are seconds since 1970, \
-         sub is a text of at most {max} bytes",
+        "token claim {0} is missing or invalid; exp and nbf must be Unix times in seconds, \
+         and sub a string of at most {max} bytes",
         max = limits::SUBJECT_BYTES_MAX
     )]
     Claim(&'static str),
-    /// It is signed in another way.
-    #[error("the token is signed by another algorithm than this broker is set to (JWT_ALGORITHM)")]
+    #[error("token algorithm does not match JWT_ALGORITHM")]
     OtherAlgorithm,
-    /// The key has not signed it.
-    #[error("the signature of the token was not made with the key that this broker is set to")]
+    #[error("token signature does not match the configured key")]
     Signature,
-    /// It is another issuer's.
-    #[error("the claim iss of the token names another issuer than this broker is set to")]
+    #[error("token claim iss does not match the configured issuer")]
     WrongIssuer,
-    /// It is meant for others.
-    #[error("the claim aud of the token names another audience than this broker is set to")]
+    #[error("token claim aud does not match the configured audience")]
     WrongAudience,
-    /// It holds no longer.
-    #[error("the token has expired: get a new one")]
+    #[error("token has expired; request a new one")]
     Expired,
-    /// It does not hold yet.
-    #[error("the token is not valid yet (nbf): wait, or compare the clocks (JWT_CLOCK_SKEW)")]
+    #[error("token is not valid yet (nbf); retry later, or check the clocks and JWT_CLOCK_SKEW")]
     NotYetValid,
-    /// It holds, but not for this.
-    #[error("insufficient permissions: this takes a token with the role {}", .needed.name())]
-    Forbidden {
-        /// What it takes.
-        needed: Access,
-    },
+    #[error("token header kid names no usable key of JWT_JWKS_URL")]
+    UnknownKey,
+    #[error("the token's tenant claim (JWT_TENANT_CLAIM) must be a UUID")]
+    InvalidTenant,
+    #[error(
+        "token has no tenant claim (JWT_TENANT_CLAIM); add one, or set JWT_TRUST_TENANT_HEADER"
+    )]
+    MissingTenant,
+    #[error("token is bound to another tenant; check x-queen-tenant and QUEEN_TENANCY_HEADER")]
+    OtherTenant,
+    #[error("this route affects all tenants; use an admin token without a tenant claim")]
+    BoundToTenant,
+    /// The token is valid but its roles are insufficient.
+    #[error("insufficient permissions: requires the role {}", .needed.name())]
+    Forbidden { needed: Access },
 }
 
-impl From<Error> for AuthFault {
-    fn from(error: Error) -> AuthFault {
+impl AuthError {
+    /// Whether the token is valid but does not permit the request.
+    pub fn is_forbidden(self) -> bool {
+        matches!(
+            self,
+            AuthError::Forbidden { .. }
+                | AuthError::MissingTenant
+                | AuthError::OtherTenant
+                | AuthError::BoundToTenant
+        )
+    }
+}
+
+impl From<Error> for AuthError {
+    fn from(error: Error) -> AuthError {
         match error.kind() {
-            ErrorKind::InvalidSignature => AuthFault::Signature,
+            ErrorKind::InvalidSignature => AuthError::Signature,
             ErrorKind::InvalidAlgorithm | ErrorKind::InvalidAlgorithmName => {
-                AuthFault::OtherAlgorithm
+                AuthError::OtherAlgorithm
             }
-            ErrorKind::InvalidIssuer => AuthFault::WrongIssuer,
-            ErrorKind::InvalidAudience => AuthFault::WrongAudience,
-            // Of a key nothing can be wrong: it was tried at the start.
-            _ => AuthFault::Malformed,
+            ErrorKind::InvalidIssuer => AuthError::WrongIssuer,
+            ErrorKind::InvalidAudience => AuthError::WrongAudience,
+            // Key errors cannot occur here: keys are validated when they are loaded.
+            _ => AuthError::Malformed,
         }
     }
 }
 
-/// Asks those who send requests to one core for their tokens. To verify a signature takes longer than
-/// to serve a request, so tokens whose signature holds are remembered.
+/// Per-core token checker. Caches verified tokens, because verifying a signature costs more than
+/// serving a request.
 #[derive(Debug)]
 pub struct Authenticator {
     verifier: Arc<TokenVerifier>,
-    /// By the token's own bytes.
+    /// Keyed by the raw token, and cleared when full.
     verified: RefCell<HashMap<Box<[u8]>, VerifiedToken>>,
+    /// The version of the keys that verified the cached tokens.
+    keys_version: Cell<u64>,
 }
 
 impl Authenticator {
-    /// One that knows nobody yet.
     pub fn new(verifier: Arc<TokenVerifier>) -> Authenticator {
         Authenticator {
             verifier,
             verified: RefCell::default(),
+            keys_version: Cell::new(0),
         }
     }
 
-    /// Who sends the request; `None`: no token is asked for.
+    /// Returns the request's token if authorizing it would verify a signature.
+    pub fn uncached_token<'a>(&self, head: &Head<'a>) -> Option<&'a [u8]> {
+        bearer_token(head)
+            .ok()
+            .filter(|token| !self.cache().contains_key(*token))
+    }
+
+    /// Starts a reload of the keys if `token` names an unknown one, as it does after a rotation. The
+    /// returned function tells whether the reload has finished.
+    pub fn reload_keys_for(&self, token: &[u8]) -> Option<impl Fn() -> bool + use<>> {
+        let (keys, header) = (
+            &self.verifier.settings.keys,
+            jsonwebtoken::decode_header(token).ok()?,
+        );
+        keys.current()
+            .find(header.kid.as_deref())
+            .is_none()
+            .then(|| Arc::clone(keys).request_reload())
+    }
+
+    /// Empties the cache first if the keys have changed, because one may have been revoked.
+    fn cache(&self) -> RefMut<'_, HashMap<Box<[u8]>, VerifiedToken>> {
+        let (mut cache, version) = (
+            self.verified.borrow_mut(),
+            self.verifier.settings.keys.version(),
+        );
+        if self.keys_version.replace(version) != version {
+            cache.clear();
+        }
+        cache
+    }
+
+    /// Authenticates a request and checks its access level. `needed` is `None` for public routes.
     ///
     /// # Errors
-    /// There is no token that holds now and grants the level.
+    /// The token is missing, invalid or expired, or does not grant `needed`.
     pub fn authorize(
         &self,
         head: &Head<'_>,
         needed: Option<Access>,
-    ) -> Result<Principal, AuthFault> {
+    ) -> Result<Principal, AuthError> {
         self.authorize_at(head, needed, SystemTime::now())
     }
 
@@ -257,7 +345,7 @@ impl Authenticator {
         head: &Head<'_>,
         needed: Option<Access>,
         now: SystemTime,
-    ) -> Result<Principal, AuthFault> {
+    ) -> Result<Principal, AuthError> {
         let Some(needed) = needed else {
             return Ok(Principal::UNCHECKED);
         };
@@ -265,42 +353,48 @@ impl Authenticator {
         if skipped.any(|path| path.as_bytes() == head.path) {
             return Ok(Principal::UNCHECKED);
         }
-        let principal = self.principal(bearer(head)?, now)?;
+        let principal = self.principal(bearer_token(head)?, now)?;
         principal.require(needed)?;
+        if self.verifier.settings.requires_tenant
+            && principal.tenant.is_none()
+            && principal.level != Access::Admin
+        {
+            return Err(AuthError::MissingTenant);
+        }
         Ok(principal)
     }
 
-    fn principal(&self, token: &[u8], now: SystemTime) -> Result<Principal, AuthFault> {
+    fn principal(&self, token: &[u8], now: SystemTime) -> Result<Principal, AuthError> {
         let skew = self.verifier.settings.clock_skew;
-        let mut verified = self.verified.borrow_mut();
+        let mut verified = self.cache();
         if let Some(token) = verified.get(token) {
             return token.principal_at(now, skew);
         }
-        let read = self.verifier.verify(token)?;
-        let principal = read.principal_at(now, skew);
-        if verified.len() >= limits::TOKENS_REMEMBERED_MAX {
+        let entry = self.verifier.verify(token)?;
+        let principal = entry.principal_at(now, skew);
+        if verified.len() >= CACHED_TOKENS_MAX {
             verified.clear();
         }
-        verified.insert(token.into(), read);
+        verified.insert(token.into(), entry);
         principal
     }
 }
 
-/// The token in the one field `authorization` (RFC 6750 section 2.1).
-fn bearer<'a>(head: &Head<'a>) -> Result<&'a [u8], AuthFault> {
+/// Extracts the token from the `Authorization` header (RFC 6750 section 2.1).
+fn bearer_token<'a>(head: &Head<'a>) -> Result<&'a [u8], AuthError> {
     const SCHEME: &[u8] = b"Bearer";
     let mut values = head.fields("authorization");
-    let value = values.next().ok_or(AuthFault::Missing)?;
+    let value = values.next().ok_or(AuthError::Missing)?;
     if values.next().is_some() {
-        return Err(AuthFault::MalformedHeader);
+        return Err(AuthError::MalformedHeader);
     }
     let end = memchr::memchr(b' ', value).unwrap_or(value.len());
     let (scheme, token) = value.split_at(end);
     if !scheme.eq_ignore_ascii_case(SCHEME) {
-        return Err(AuthFault::Missing);
+        return Err(AuthError::Missing);
     }
     match token.trim_ascii() {
-        b"" => Err(AuthFault::MalformedHeader),
+        b"" => Err(AuthError::MalformedHeader),
         token => Ok(token),
     }
 }

@@ -1,4 +1,6 @@
-use jsonwebtoken::{AlgorithmFamily, EncodingKey, Header};
+//! Tests of JWT validation and the token cache.
+
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, EncodingKey, Header};
 use serde_json::json;
 
 use super::*;
@@ -8,10 +10,12 @@ use crate::http::{FieldSlots, HeadScan, ParsedHead, parse_head};
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const NOW_S: u64 = 1_800_000_000;
 
-fn rules(issuer: Option<&str>, audience: Option<&str>) -> TokenVerifier {
+fn verifier(issuer: Option<&str>, audience: Option<&str>) -> TokenVerifier {
     TokenVerifier::new(TokenSettings {
         algorithm: Algorithm::HS256,
-        key: DecodingKey::from_secret(SECRET.as_bytes()).expect("a key"),
+        keys: KeyStore::fixed(DecodingKey::from_secret(SECRET.as_bytes()).expect("a key")),
+        tenant_claim: "tenant".to_owned(),
+        requires_tenant: false,
         issuer: issuer.map(str::to_owned),
         audience: audience.map(str::to_owned),
         clock_skew: Duration::from_secs(30),
@@ -20,8 +24,8 @@ fn rules(issuer: Option<&str>, audience: Option<&str>) -> TokenVerifier {
     })
 }
 
-fn gate() -> Authenticator {
-    Authenticator::new(Arc::new(rules(None, None)))
+fn auth() -> Authenticator {
+    Authenticator::new(Arc::new(verifier(None, None)))
 }
 
 fn signed_with(algorithm: Algorithm, secret: &str, claims: &Value) -> String {
@@ -33,39 +37,39 @@ fn signed(claims: &Value) -> String {
     signed_with(Algorithm::HS256, SECRET, claims)
 }
 
-/// Asks the gate with these fields, `since` seconds after the moment of all these tests.
-fn admitted(
-    gate: &Authenticator,
+/// Authorizes a request with the given header lines at `NOW_S + elapsed_s`.
+fn authorize(
+    auth: &Authenticator,
     path: &str,
     fields: &str,
     needed: Option<Access>,
-    since: u64,
-) -> Result<Principal, AuthFault> {
+    elapsed_s: u64,
+) -> Result<Principal, AuthError> {
     let bytes = format!("GET {path} HTTP/1.1\r\nhost: a\r\n{fields}\r\n");
     let mut slots = FieldSlots::new();
-    let now = UNIX_EPOCH + Duration::from_secs(NOW_S + since);
+    let now = UNIX_EPOCH + Duration::from_secs(NOW_S + elapsed_s);
     match parse_head(bytes.as_bytes(), &mut HeadScan::default(), &mut slots) {
-        ParsedHead::Complete { head, .. } => gate.authorize_at(&head, needed, now),
+        ParsedHead::Complete { head, .. } => auth.authorize_at(&head, needed, now),
         other => panic!("{other:?}"),
     }
 }
 
-fn asked(
-    gate: &Authenticator,
+fn check(
+    auth: &Authenticator,
     token: &str,
     needed: Access,
-    since: u64,
-) -> Result<Principal, AuthFault> {
+    elapsed_s: u64,
+) -> Result<Principal, AuthError> {
     let field = format!("Authorization: Bearer {token}\r\n");
-    admitted(gate, "/", &field, Some(needed), since)
+    authorize(auth, "/", &field, Some(needed), elapsed_s)
 }
 
-fn fault_of(claims: &Value) -> AuthFault {
-    asked(&gate(), &signed(claims), Access::Authenticated, 0).unwrap_err()
+fn error_for(claims: &Value) -> AuthError {
+    check(&auth(), &signed(claims), Access::Authenticated, 0).unwrap_err()
 }
 
 #[test]
-fn a_token_grants_what_its_roles_grant_together() {
+fn roles_are_combined() {
     for (claims, level) in [
         (json!({}), Access::Authenticated),
         (json!({"role": "read-only"}), Access::Read),
@@ -90,22 +94,22 @@ fn a_token_grants_what_its_roles_grant_together() {
         let mut claims = claims;
         claims["exp"] = json!(NOW_S + 60);
         claims["sub"] = json!("me");
-        let gate = gate();
+        let auth = auth();
         let token = signed(&claims);
-        // Once it is read, then it is remembered.
+        // The second pass hits the cache.
         for _ in 0..2 {
-            let caller = asked(&gate, &token, level, 0).expect("admitted");
+            let caller = check(&auth, &token, level, 0).expect("authorized");
             assert_eq!(
                 (caller.level, caller.subject().map(|subject| &**subject)),
                 (level, Some("me")),
                 "{claims}"
             );
-            let more = asked(&gate, &token, Access::Admin, 0);
+            let as_admin = check(&auth, &token, Access::Admin, 0);
             match level {
-                Access::Admin => assert_eq!(more, Ok(caller)),
+                Access::Admin => assert_eq!(as_admin, Ok(caller)),
                 _ => assert_eq!(
-                    more,
-                    Err(AuthFault::Forbidden {
+                    as_admin,
+                    Err(AuthError::Forbidden {
                         needed: Access::Admin
                     })
                 ),
@@ -115,26 +119,29 @@ fn a_token_grants_what_its_roles_grant_together() {
 }
 
 #[test]
-fn without_a_level_and_on_open_paths_nobody_is_asked() {
-    let gate = gate();
-    assert_eq!(admitted(&gate, "/", "", None, 0), Ok(Principal::UNCHECKED));
+fn public_routes_and_skip_paths_need_no_token() {
+    let auth = auth();
+    assert_eq!(authorize(&auth, "/", "", None, 0), Ok(Principal::UNCHECKED));
     let admin = Some(Access::Admin);
     assert_eq!(
-        admitted(&gate, "/open", "", admin, 0),
+        authorize(&auth, "/open", "", admin, 0),
         Ok(Principal::UNCHECKED)
     );
     for path in ["/open/", "/Open", "/ope", "/"] {
-        assert_eq!(admitted(&gate, path, "", admin, 0), Err(AuthFault::Missing));
+        assert_eq!(
+            authorize(&auth, path, "", admin, 0),
+            Err(AuthError::Missing)
+        );
     }
 }
 
 #[test]
-fn a_token_stands_once_in_its_field() {
-    let gate = gate();
+fn authorization_header_is_validated() {
+    let auth = auth();
     let token = signed(&json!({"exp": NOW_S + 1}));
-    let asked = |fields: &str| admitted(&gate, "/", fields, Some(Access::Authenticated), 0);
-    assert!(asked(&format!("authorization: bearer   {token} \r\n")).is_ok());
-    assert_eq!(asked("x: y\r\n"), Err(AuthFault::Missing));
+    let check = |fields: &str| authorize(&auth, "/", fields, Some(Access::Authenticated), 0);
+    assert!(check(&format!("authorization: bearer   {token} \r\n")).is_ok());
+    assert_eq!(check("x: y\r\n"), Err(AuthError::Missing));
     let twice = format!("authorization: Bearer {token}\r\n").repeat(2);
     for malformed in [
         &twice,
@@ -142,42 +149,42 @@ fn a_token_stands_once_in_its_field() {
         "authorization: Bearer  \r\n",
     ] {
         assert_eq!(
-            asked(malformed),
-            Err(AuthFault::MalformedHeader),
+            check(malformed),
+            Err(AuthError::MalformedHeader),
             "{malformed}"
         );
     }
     for other in ["", "Basic YTpi", token.as_str()] {
         let field = format!("authorization: {other}\r\n");
-        assert_eq!(asked(&field), Err(AuthFault::Missing), "{other}");
+        assert_eq!(check(&field), Err(AuthError::Missing), "{other}");
     }
     let long = "a".repeat(limits::TOKEN_BYTES_MAX + 1);
-    let long = asked(&format!("authorization: Bearer {long}\r\n"));
-    assert_eq!(long, Err(AuthFault::TooLong));
+    let long = check(&format!("authorization: Bearer {long}\r\n"));
+    assert_eq!(long, Err(AuthError::TooLong));
 }
 
 #[test]
-fn a_token_holds_for_its_time_also_where_it_is_known() {
-    let gate = gate();
+fn validity_period_applies_to_cached_tokens() {
+    let auth = auth();
     let token = signed(&json!({"exp": NOW_S + 100, "nbf": NOW_S + 40}));
-    let asked = |since| asked(&gate, &token, Access::Authenticated, since).map(|_| ());
-    assert_eq!(asked(9), Err(AuthFault::NotYetValid));
-    assert_eq!(asked(10), Ok(()));
-    assert_eq!(asked(129), Ok(()));
-    assert_eq!(asked(130), Err(AuthFault::Expired));
-    // A clock that was set back.
-    assert_eq!(asked(0), Err(AuthFault::NotYetValid));
+    let check = |elapsed_s| check(&auth, &token, Access::Authenticated, elapsed_s).map(|_| ());
+    assert_eq!(check(9), Err(AuthError::NotYetValid));
+    assert_eq!(check(10), Ok(()));
+    assert_eq!(check(129), Ok(()));
+    assert_eq!(check(130), Err(AuthError::Expired));
+    // The clock steps backwards.
+    assert_eq!(check(0), Err(AuthError::NotYetValid));
 }
 
 #[test]
-fn what_somebody_else_has_signed_does_not_hold() {
+fn forged_tokens_are_rejected() {
     let claims = json!({"exp": NOW_S + 60, "role": "admin"});
-    let gate = gate();
-    let fault = |token: &str| asked(&gate, token, Access::Authenticated, 0).unwrap_err();
+    let auth = auth();
+    let err = |token: &str| check(&auth, token, Access::Authenticated, 0).unwrap_err();
     let other_key = signed_with(Algorithm::HS256, "another", &claims);
-    assert_eq!(fault(&other_key), AuthFault::Signature);
+    assert_eq!(err(&other_key), AuthError::Signature);
     let other_algorithm = signed_with(Algorithm::HS512, SECRET, &claims);
-    assert_eq!(fault(&other_algorithm), AuthFault::OtherAlgorithm);
+    assert_eq!(err(&other_algorithm), AuthError::OtherAlgorithm);
     let token = signed(&claims);
     let (rest, signature) = token.rsplit_once('.').expect("three parts");
     // {"alg":"none"}
@@ -185,25 +192,25 @@ fn what_somebody_else_has_signed_does_not_hold() {
         "eyJhbGciOiJub25lIn0.{}.",
         rest.split_once('.').expect("two parts").1
     );
-    assert!(asked(&gate, &none, Access::Authenticated, 0).is_err());
-    assert_eq!(fault(&format!("{rest}.")), AuthFault::Signature);
-    assert_eq!(fault(rest), AuthFault::Malformed);
-    assert_eq!(fault("x"), AuthFault::Malformed);
+    assert!(check(&auth, &none, Access::Authenticated, 0).is_err());
+    assert_eq!(err(&format!("{rest}.")), AuthError::Signature);
+    assert_eq!(err(rest), AuthError::Malformed);
+    assert_eq!(err("x"), AuthError::Malformed);
     let reversed: String = signature.chars().rev().collect();
     assert!(
-        asked(
-            &gate,
+        check(
+            &auth,
             &format!("{rest}.{reversed}"),
             Access::Authenticated,
             0
         )
         .is_err()
     );
-    assert!(asked(&gate, &token, Access::Authenticated, 0).is_ok());
+    assert!(check(&auth, &token, Access::Authenticated, 0).is_ok());
 }
 
 #[test]
-fn claims_that_are_no_such_claims_do_not_hold() {
+fn invalid_claims_are_rejected() {
     let long = "a".repeat(limits::SUBJECT_BYTES_MAX + 1);
     for (name, claims) in [
         ("exp", json!({})),
@@ -215,78 +222,74 @@ fn claims_that_are_no_such_claims_do_not_hold() {
         ("sub", json!({"exp": NOW_S + 60, "sub": 5})),
         ("sub", json!({"exp": NOW_S + 60, "sub": long})),
     ] {
-        let fault = fault_of(&claims);
-        // The library has a word of its own for a missing exp.
-        let is_named = fault == AuthFault::Claim(name);
+        let err = error_for(&claims);
+        // jsonwebtoken rejects a missing `exp` first, which maps to `Malformed`.
+        let is_named = err == AuthError::Claim(name);
         assert!(
-            is_named || (name, fault) == ("exp", AuthFault::Malformed),
-            "{claims}: {fault:?}"
+            is_named || (name, err) == ("exp", AuthError::Malformed),
+            "{claims}: {err:?}"
         );
     }
-    assert_eq!(fault_of(&json!([])), AuthFault::Malformed);
+    assert_eq!(error_for(&json!([])), AuthError::Malformed);
     let fraction = signed(&json!({"exp": NOW_S as f64 + 0.5, "sub": null}));
-    let caller = asked(&gate(), &fraction, Access::Authenticated, 0).expect("admitted");
+    let caller = check(&auth(), &fraction, Access::Authenticated, 0).expect("authorized");
     assert_eq!(caller.subject().map(|subject| &**subject), None);
 }
 
 #[test]
-fn a_token_of_another_issuer_or_for_others_does_not_hold() {
-    let gate = Authenticator::new(Arc::new(rules(Some("us"), Some("queen"))));
-    let fault = |claims: Value| {
+fn issuer_and_audience_must_match() {
+    let auth = Authenticator::new(Arc::new(verifier(Some("us"), Some("queen"))));
+    let err = |claims: Value| {
         let mut claims = claims;
         claims["exp"] = json!(NOW_S + 60);
-        asked(&gate, &signed(&claims), Access::Authenticated, 0).err()
+        check(&auth, &signed(&claims), Access::Authenticated, 0).err()
     };
-    assert_eq!(fault(json!({"iss": "us", "aud": "queen"})), None);
-    assert_eq!(fault(json!({"iss": "us", "aud": ["x", "queen"]})), None);
-    let them = json!({"iss": "them", "aud": "queen"});
-    assert_eq!(fault(them), Some(AuthFault::WrongIssuer));
-    let others = json!({"iss": "us", "aud": "x"});
-    assert_eq!(fault(others), Some(AuthFault::WrongAudience));
+    assert_eq!(err(json!({"iss": "us", "aud": "queen"})), None);
+    assert_eq!(err(json!({"iss": "us", "aud": ["x", "queen"]})), None);
+    let wrong_issuer = json!({"iss": "them", "aud": "queen"});
+    assert_eq!(err(wrong_issuer), Some(AuthError::WrongIssuer));
+    let wrong_audience = json!({"iss": "us", "aud": "x"});
+    assert_eq!(err(wrong_audience), Some(AuthError::WrongAudience));
     for claims in [
         json!({"iss": "us"}),
         json!({"aud": "queen"}),
         json!({"iss": 5, "aud": "queen"}),
     ] {
-        assert_eq!(
-            fault(claims.clone()),
-            Some(AuthFault::Malformed),
-            "{claims}"
-        );
+        assert_eq!(err(claims.clone()), Some(AuthError::Malformed), "{claims}");
     }
-    // Where nobody is named an audience does no harm.
-    let aimed = signed(&json!({"exp": NOW_S + 60, "aud": "x", "iss": "y"}));
-    assert!(asked(&self::gate(), &aimed, Access::Authenticated, 0).is_ok());
+    // Both claims are ignored unless configured.
+    let token = signed(&json!({"exp": NOW_S + 60, "aud": "x", "iss": "y"}));
+    assert!(check(&self::auth(), &token, Access::Authenticated, 0).is_ok());
 }
 
 #[test]
-fn so_many_tokens_are_remembered() {
-    let gate = gate();
-    for number in 0..=limits::TOKENS_REMEMBERED_MAX {
+fn token_cache_is_bounded() {
+    let auth = auth();
+    for number in 0..=CACHED_TOKENS_MAX {
         let token = signed(&json!({"exp": NOW_S + 60, "sub": number.to_string()}));
-        let caller = asked(&gate, &token, Access::Authenticated, 0).expect("admitted");
+        let caller = check(&auth, &token, Access::Authenticated, 0).expect("authorized");
         assert_eq!(
             caller.subject().map(|subject| &**subject),
             Some(number.to_string().as_str())
         );
-        assert!(gate.verified.borrow().len() <= limits::TOKENS_REMEMBERED_MAX);
+        assert!(auth.verified.borrow().len() <= CACHED_TOKENS_MAX);
     }
-    assert_eq!(gate.verified.borrow().len(), 1);
-    // One whose signature holds, too, whatever the time is; no other one.
+    assert_eq!(auth.verified.borrow().len(), 1);
+    // Expired tokens are cached; malformed ones are not.
     let expired = signed(&json!({"exp": NOW_S - 60}));
-    let asked = |token: &str| asked(&gate, token, Access::Authenticated, 0).unwrap_err();
-    assert_eq!(asked(&expired), AuthFault::Expired);
-    assert_eq!(asked("a.b.c"), AuthFault::Malformed);
-    assert_eq!(gate.verified.borrow().len(), 2);
-    // What is remembered is not verified again.
-    let token = gate.verified.borrow_mut().remove(expired.as_bytes());
-    let token = token.expect("remembered");
-    gate.verified.borrow_mut().insert((*b"x").into(), token);
-    assert_eq!(asked("x"), AuthFault::Expired);
+    let check = |token: &str| check(&auth, token, Access::Authenticated, 0).unwrap_err();
+    assert_eq!(check(&expired), AuthError::Expired);
+    assert_eq!(check("a.b.c"), AuthError::Malformed);
+    assert_eq!(auth.verified.borrow().len(), 2);
+    // A cache hit skips verification.
+    let token = auth.verified.borrow_mut().remove(expired.as_bytes());
+    let token = token.expect("token is cached");
+    auth.verified.borrow_mut().insert((*b"x").into(), token);
+    assert_eq!(check("x"), AuthError::Expired);
 }
 
 #[test]
-fn each_algorithm_verifies_its_own_tokens_and_no_other_ones() {
+fn only_the_configured_algorithm_is_accepted() {
     for (algorithm, key, _) in TOKENS {
         let pem = key.as_bytes();
         let key = match algorithm.family() {
@@ -295,31 +298,36 @@ fn each_algorithm_verifies_its_own_tokens_and_no_other_ones() {
             AlgorithmFamily::Ec => DecodingKey::from_ec_pem(pem),
             _ => DecodingKey::from_ed_pem(pem),
         };
-        let mut verifier = rules(None, None);
-        verifier.settings.key = key.expect("a key");
+        let mut verifier = verifier(None, None);
+        let key = key.expect("a key");
+        assert!(crate::types::is_valid_jwt_key(algorithm, &key));
+        verifier.settings.keys = KeyStore::fixed(key);
         verifier.settings.algorithm = algorithm;
-        let gate = Authenticator::new(Arc::new(TokenVerifier::new(verifier.settings)));
+        let auth = Authenticator::new(Arc::new(TokenVerifier::new(verifier.settings)));
         for (signed_by, _, token) in TOKENS {
-            let asked = asked(&gate, token, Access::Admin, 0);
+            let check = check(&auth, token, Access::Admin, 0);
             if signed_by == algorithm {
                 let subject = format!("{algorithm:?}");
                 assert_eq!(
-                    asked.expect("admitted").subject().map(|subject| &**subject),
+                    check
+                        .expect("authorized")
+                        .subject()
+                        .map(|subject| &**subject),
                     Some(&*subject)
                 );
             } else {
-                assert_eq!(asked, Err(AuthFault::OtherAlgorithm), "{signed_by:?}");
+                assert_eq!(check, Err(AuthError::OtherAlgorithm), "{signed_by:?}");
             }
         }
-        // The public key taken for a shared secret.
+        // Algorithm confusion attack: the public key is used as an HMAC secret.
         let confused = signed_with(
             Algorithm::HS256,
             &String::from_utf8_lossy(pem),
             &json!({"exp": NOW_S + 60}),
         );
         if algorithm != Algorithm::HS256 {
-            let asked = asked(&gate, &confused, Access::Authenticated, 0);
-            assert_eq!(asked, Err(AuthFault::OtherAlgorithm));
+            let check = check(&auth, &confused, Access::Authenticated, 0);
+            assert_eq!(check, Err(AuthError::OtherAlgorithm));
         }
     }
 }

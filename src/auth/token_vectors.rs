@@ -1,4 +1,5 @@
-//! A token of each algorithm, signed elsewhere, with the keys that verify them. The private ones are gone.
+//! Test vectors: an independently signed token per algorithm, and the verification keys. The
+//! private keys were discarded.
 
 use jsonwebtoken::Algorithm;
 
@@ -38,7 +39,8 @@ pub(super) const ED_25519: &str = "\
     MCowBQYDK2VwAyEAJ2gRh41hgtDUVH5qJbQtIjmZIsnmDgCURvnNlMiUgws=\n\
     -----END PUBLIC KEY-----\n";
 
-/// Algorithm, key and token, whose subject is the algorithm's name and whose role is `admin`, until 2100.
+/// Algorithm, key and token. Each token has the algorithm name as `sub` and the `admin` role, and
+/// expires in 2100.
 pub(super) const TOKENS: [(Algorithm, &str, &str); 12] = [
     (
         Algorithm::HS256,

@@ -1,78 +1,72 @@
-//! Which database the broker uses.
+//! Durable-queue settings, and the choice between external, embedded and no PostgreSQL.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use super::host::Host;
-use super::load::Given;
+use super::Host;
+use super::parse::Loader;
 use super::secret::{EncryptionKey, Secret};
+use super::settings::{PostgresArgs, Settings, TenancyArgs};
+use crate::types::{LogGroups, StateLimits};
 
-/// The database and what stands in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DurableConfig {
-    /// Which database.
     pub choice: DatabaseChoice,
-    /// Folder for the private cluster and whatever else the broker keeps (`QUEEN_DATA_DIR`);
-    /// `None`: where it lies by default.
-    pub data_folder: Option<PathBuf>,
-    /// Folder of PostgreSQL's programs (`QUEEN_PG_BIN`); `None`: they are searched for.
-    pub programs_folder: Option<PathBuf>,
-    /// Folder of the spool (`QUEEN_SPOOL_DIR`); `None`: `spool` in the data folder.
-    pub spool_folder: Option<PathBuf>,
-    /// Bytes that it may hold (`QUEEN_SPOOL_MAX_BYTES`).
+    /// `None` selects the default location.
+    pub data_dir: Option<PathBuf>,
+    /// Location of the PostgreSQL binaries; `None` searches for them.
+    pub pg_bin_dir: Option<PathBuf>,
+    /// `None` selects `spool` in the data directory.
+    pub spool_dir: Option<PathBuf>,
     pub spool_bytes_max: u64,
-    /// Time between two rounds of retention (`RETENTION_INTERVAL`).
+    pub cache_bytes: usize,
+    pub dedup_cache_bytes: usize,
+    pub pop_max_bytes: usize,
+    pub state_limits: StateLimits,
+    pub timer_tick: Duration,
+    pub log_groups: LogGroups,
     pub retention_interval: Duration,
-    /// Rows of one step of it (`RETENTION_BATCH_SIZE`).
+    /// Row limit of one retention batch.
     pub retention_rows: i32,
-    /// For how long a partition is unused that is removed once it is empty
-    /// (`PARTITION_CLEANUP_DAYS`); `None`: it is not.
+    /// Idle time before an empty partition is deleted; `None` means never.
     pub partition_idle: Option<Duration>,
-    /// The key that payloads are encrypted with (`QUEEN_ENCRYPTION_KEY`); `None`: they are not.
+    /// `None` disables encryption at rest.
     pub encryption_key: Option<EncryptionKey>,
-    /// Whether a group that does not say starts at the oldest message (`DEFAULT_SUBSCRIPTION_MODE`).
+    /// Whether new consumer groups start at the oldest message by default.
     pub starts_at_oldest: bool,
-    /// Whether a server that may lose what it has confirmed (`fsync=off`) is accepted.
     pub allow_fsync_off: bool,
 }
 
-/// Which database the broker uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DatabaseChoice {
-    /// None: the ephemeral class alone.
+    /// Only ephemeral queues are served.
     Off {
-        /// Why, and what to install or set to have one.
-        why: String,
+        /// The cause and the remedy, for operators.
+        reason: String,
+        /// Whether the operator asked for this. Otherwise the broker is degraded.
+        is_intended: bool,
     },
-    /// A server that is there.
+    /// An existing PostgreSQL server.
     Server(ServerSettings),
-    /// A private cluster, which the broker runs itself.
-    Private,
+    /// A PostgreSQL server that the broker starts and manages.
+    Embedded,
 }
 
-/// Where the server is and how to log in, as given. With a URL the rest is `None`.
+/// `DATABASE_URL` or the `PG_*` settings. If the URL is set, all other fields are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerSettings {
-    /// `DATABASE_URL`.
     pub database_url: Option<Secret>,
-    /// `PG_HOST`.
     pub host: Option<String>,
-    /// `PG_PORT`.
     pub port: Option<String>,
-    /// `PG_USER`.
     pub user: Option<String>,
-    /// `PG_PASSWORD`.
     pub password: Option<Secret>,
-    /// `PG_DATABASE`.
     pub database: Option<String>,
-    /// `PG_SSLMODE`.
     pub ssl_mode: Option<String>,
-    /// `PG_SSLROOTCERT`.
     pub ssl_root_cert: Option<String>,
 }
 
-/// Any of these names a server.
-const NAMING: [&str; 5] = [
+/// Setting any of these selects an external server.
+const SERVER_SETTINGS: [&str; 5] = [
     "PG_HOST",
     "PG_PORT",
     "PG_USER",
@@ -80,221 +74,161 @@ const NAMING: [&str; 5] = [
     "PG_DATABASE",
 ];
 
-/// These say how to talk to it.
-const TLS: [&str; 4] = [
+/// These apply to an external server but do not select one.
+const TLS_SETTINGS: [&str; 4] = [
     "PG_SSLMODE",
     "PG_USE_SSL",
     "PG_SSL_REJECT_UNAUTHORIZED",
     "PG_SSLROOTCERT",
 ];
 
-const HOW_TO_NAME: &str = "DATABASE_URL or PG_HOST names a server";
-
-impl Given {
-    /// The database, and whether tenants need a grant.
-    pub(super) fn durable(&mut self, host: &Host<'_>, tenancy: bool) -> (DurableConfig, bool) {
-        let programs_folder = self.path("QUEEN_PG_BIN");
-        let choice = self.database_choice(host, programs_folder.as_deref());
-        let require_grant = self.require_grant(choice.as_ref(), tenancy);
-        let durable = DurableConfig {
-            // Where a fault was noted the choice is not used.
-            choice: choice.unwrap_or(DatabaseChoice::Private),
-            data_folder: self.path("QUEEN_DATA_DIR"),
-            programs_folder,
-            spool_folder: self.path("QUEEN_SPOOL_DIR"),
-            spool_bytes_max: self.number("QUEEN_SPOOL_MAX_BYTES"),
-            retention_interval: Duration::from_millis(self.number("RETENTION_INTERVAL")),
-            retention_rows: i32::try_from(self.number("RETENTION_BATCH_SIZE"))
-                .unwrap_or(1)
-                .max(1),
-            partition_idle: match self.number("PARTITION_CLEANUP_DAYS") {
+impl Loader {
+    pub(super) fn durable(&mut self, settings: &Settings, host: &Host<'_>) -> DurableConfig {
+        let args = &settings.durable;
+        DurableConfig {
+            choice: self.database_choice(settings, host),
+            data_dir: args.data_dir.clone(),
+            pg_bin_dir: args.pg_bin.clone(),
+            spool_dir: args.spool_dir.clone(),
+            spool_bytes_max: args.spool_max_bytes,
+            cache_bytes: args.durable_cache_bytes as usize,
+            dedup_cache_bytes: args.dedup_cache_bytes as usize,
+            pop_max_bytes: args.pop_max_bytes as usize,
+            state_limits: StateLimits {
+                reads_per_s: settings.state.kv_read_rate,
+                writes_per_s: settings.state.kv_write_rate,
+                kv_rows: settings.state.kv_max_rows,
+                kv_bytes: settings.state.kv_max_bytes,
+                timer_rows: settings.state.timers_max_rows,
+            },
+            timer_tick: Duration::from_millis(settings.state.timer_tick_ms),
+            log_groups: LogGroups(args.log_groups as usize),
+            retention_interval: Duration::from_millis(args.retention_interval),
+            retention_rows: args.retention_batch_size as i32,
+            partition_idle: match args.partition_cleanup_days {
                 0 => None,
                 days => Some(Duration::from_secs(days * 24 * 60 * 60)),
             },
-            encryption_key: self.encryption_key(),
-            starts_at_oldest: self.word("DEFAULT_SUBSCRIPTION_MODE") == "all",
-            allow_fsync_off: self.switch("QUEEN_ALLOW_FSYNC_OFF"),
+            encryption_key: args.encryption_key.clone(),
+            starts_at_oldest: args.default_subscription_mode == "all",
+            allow_fsync_off: args.allow_fsync_off,
+        }
+    }
+
+    fn database_choice(&mut self, settings: &Settings, host: &Host<'_>) -> DatabaseChoice {
+        let disabled = |cause: &str| DatabaseChoice::Off {
+            reason: format!("{cause} (for an external server, set DATABASE_URL or PG_HOST)"),
+            is_intended: !settings.durable.durable,
         };
-        (durable, require_grant)
-    }
-
-    /// Whoever has given a key wants it used: one that cannot be is a fault, and is not shown either.
-    fn encryption_key(&mut self) -> Option<EncryptionKey> {
-        let text = self.secret("QUEEN_ENCRYPTION_KEY")?;
-        let key = EncryptionKey::parse(text.expose().trim());
-        if key.is_none() {
-            let text = "QUEEN_ENCRYPTION_KEY must be 64 hexadecimal digits (32 bytes)";
-            self.faults.push(text.to_owned());
+        let mut pg_settings = [&SERVER_SETTINGS[..], &TLS_SETTINGS].concat();
+        if !settings.durable.durable {
+            pg_settings.insert(0, "DATABASE_URL");
+            self.warn_ignored("QUEEN_DURABLE is off", &pg_settings);
+            return disabled("QUEEN_DURABLE is off; turn it on to enable durable queues");
         }
-        key
-    }
-
-    /// `None` where a fault was noted.
-    fn database_choice(
-        &mut self,
-        host: &Host<'_>,
-        programs_folder: Option<&Path>,
-    ) -> Option<DatabaseChoice> {
-        let durable = self.switch_if_given("QUEEN_DURABLE");
-        let server = self.server_settings();
-        let tls = self.given_among(&TLS);
-        if durable == Some(false) {
-            self.ignored("QUEEN_DURABLE is off", &["DATABASE_URL"], &NAMING, &TLS);
-            return Some(DatabaseChoice::Off {
-                why: format!(
-                    "QUEEN_DURABLE is off; on, the broker runs a PostgreSQL of its own, and \
-                     {HOW_TO_NAME}"
-                ),
-            });
-        }
-        if let Some(server) = server {
-            if server.database_url.is_some() {
-                self.ignored("DATABASE_URL holds", &[], &NAMING, &TLS);
-            }
-            return Some(DatabaseChoice::Server(server));
-        }
-        if !tls.is_empty() {
-            self.ignored("no server is named", &[], &[], &TLS);
-        }
-        match (host.finds_postgres)(programs_folder) {
-            Ok(true) => Some(DatabaseChoice::Private),
-            Ok(false) => Some(DatabaseChoice::Off {
-                why: format!(
-                    "PostgreSQL's programs initdb and postgres were not found; install PostgreSQL \
-                     (package postgresql or postgresql-server), or say with QUEEN_PG_BIN which \
-                     folder they are in; {HOW_TO_NAME}"
-                ),
-            }),
-            Err(fault) => {
-                self.faults.push(fault);
-                None
-            }
-        }
-    }
-
-    fn ignored(
-        &mut self,
-        why: &str,
-        url: &[&'static str],
-        naming: &[&'static str],
-        tls: &[&'static str],
-    ) {
-        let names: Vec<&str> = [url, naming, tls]
-            .iter()
-            .flat_map(|names| self.given_among(names))
-            .collect();
-        match names.as_slice() {
-            [] => {}
-            [name] => self.warnings.push(format!("{why}: {name} is ignored")),
-            names => self
-                .warnings
-                .push(format!("{why}: {} are ignored", names.join(", "))),
-        }
-    }
-
-    fn given_among(&self, names: &[&'static str]) -> Vec<&'static str> {
-        let given = names.iter().filter(|name| self.is_given(name));
-        given.copied().collect()
-    }
-
-    /// The server, if one is named.
-    fn server_settings(&mut self) -> Option<ServerSettings> {
-        // Every value is judged, also one that is ignored.
-        let (ssl_mode, ssl_root_cert) = self.tls();
-        let settings = ServerSettings {
-            database_url: None,
-            host: self.text_if_given("PG_HOST"),
-            port: self.number_if_given("PG_PORT").map(|port| port.to_string()),
-            user: self.text_if_given("PG_USER"),
-            password: self.secret("PG_PASSWORD"),
-            database: self.text_if_given("PG_DATABASE"),
-            ssl_mode,
-            ssl_root_cert,
-        };
-        if let Some(url) = self.secret("DATABASE_URL") {
-            return Some(ServerSettings {
-                database_url: Some(url),
+        if let Some(url) = &settings.postgres.database_url {
+            self.warn_ignored("DATABASE_URL is set", &pg_settings);
+            return DatabaseChoice::Server(ServerSettings {
+                database_url: Some(url.clone()),
                 ..ServerSettings::default()
             });
         }
-        let named = !self.given_among(&NAMING).is_empty();
-        named.then_some(settings)
-    }
-
-    /// The mode of TLS and the root certificates, in the words of libpq.
-    fn tls(&mut self) -> (Option<String>, Option<String>) {
-        let roots = self.text_if_given("PG_SSLROOTCERT");
-        let switches = (
-            self.switch("PG_USE_SSL"),
-            self.switch("PG_SSL_REJECT_UNAUTHORIZED"),
-        );
-        match switches {
-            _ if self.is_given("PG_SSLMODE") => (Some(self.word("PG_SSLMODE")), roots),
-            (true, true) => (Some("verify-full".into()), roots.or(Some("system".into()))),
-            (true, false) => (Some("require".into()), roots),
-            (false, _) => (None, roots),
+        if SERVER_SETTINGS.iter().any(|name| self.is_set(name)) {
+            return DatabaseChoice::Server(server_settings(&settings.postgres));
         }
-    }
-
-    /// Grants stand in the database: without one nobody can have any.
-    fn require_grant(&mut self, choice: Option<&DatabaseChoice>, tenancy: bool) -> bool {
-        const NAME: &str = "QUEEN_EPHEMERAL_REQUIRE_GRANT";
-        let asked = self.switch_if_given(NAME);
-        match (asked, choice) {
-            (Some(true), Some(DatabaseChoice::Off { why })) => {
-                self.faults.push(format!(
-                    "{} is on, but there is no database that a grant could stand in, and so no \
-                     tenant would be served: {why}",
-                    self.source(NAME)
-                ));
-                true
+        self.warn_ignored("no external server is configured", &TLS_SETTINGS);
+        match (host.has_postgres)(settings.durable.pg_bin.as_deref()) {
+            Ok(true) => DatabaseChoice::Embedded,
+            Ok(false) => disabled(
+                "initdb and postgres were not found; install the package postgresql or \
+                 postgresql-server, or set QUEEN_PG_BIN to their directory",
+            ),
+            Err(error) => {
+                self.errors.push(error);
+                DatabaseChoice::Embedded
             }
-            (Some(asked), _) => asked,
-            (None, Some(DatabaseChoice::Off { .. }) | None) => false,
-            (None, Some(_)) => tenancy,
         }
+    }
+
+    /// Grants are stored in the database, so requiring them without one would reject every tenant.
+    pub(super) fn require_grant(&mut self, args: &TenancyArgs, database: &DatabaseChoice) -> bool {
+        let DatabaseChoice::Off { reason, .. } = database else {
+            return args.ephemeral_require_grant.unwrap_or(args.tenancy_header);
+        };
+        if args.ephemeral_require_grant == Some(true) {
+            let source = self.source("QUEEN_EPHEMERAL_REQUIRE_GRANT");
+            self.errors.push(format!(
+                "{source} is on, but there is no database to store grants: {reason}"
+            ));
+        }
+        false
+    }
+}
+
+/// Collects the `PG_*` settings, translating the TLS switches to a libpq `sslmode`.
+fn server_settings(args: &PostgresArgs) -> ServerSettings {
+    let mut ssl_root_cert = args.pg_sslrootcert.clone();
+    let ssl_mode = match args.pg_sslmode.as_deref() {
+        None if args.pg_use_ssl && args.pg_ssl_reject_unauthorized => {
+            ssl_root_cert.get_or_insert_with(|| "system".to_owned());
+            Some("verify-full")
+        }
+        None if args.pg_use_ssl => Some("require"),
+        mode => mode,
+    };
+    ServerSettings {
+        database_url: None,
+        host: args.pg_host.clone(),
+        port: args.pg_port.map(|port| port.to_string()),
+        user: args.pg_user.clone(),
+        password: args.pg_password.clone(),
+        database: args.pg_database.clone(),
+        ssl_mode: ssl_mode.map(str::to_owned),
+        ssl_root_cert,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
+    use std::path::Path;
 
     use super::*;
-    use crate::config::{Config, ConfigStop};
+    use crate::config::{Config, ConfigError};
 
     type Environment<'a> = &'a [(&'a str, &'a str)];
 
     fn load_on(
         environment: Environment<'_>,
         usable_cpus: &[usize],
-        finds_postgres: &dyn Fn(Option<&Path>) -> Result<bool, String>,
-    ) -> Result<Config, ConfigStop> {
+        has_postgres: &dyn Fn(Option<&Path>) -> Result<bool, String>,
+    ) -> Result<Config, ConfigError> {
         let variable = |name: &str| {
             let found = environment.iter().find(|(key, _)| *key == name);
             found.map(|(_, value)| (*value).into())
         };
         let host = Host {
+            cgroup: Default::default(),
             usable_cpus,
-            finds_postgres,
+            has_postgres,
         };
         Config::load(["queen"], variable, &host)
     }
 
     fn load(environment: Environment<'_>, found: bool) -> Config {
-        load_on(environment, &[0, 1, 2, 3], &|_| Ok(found)).expect("settings without a fault")
+        load_on(environment, &[0, 1, 2, 3], &|_| Ok(found)).unwrap()
     }
 
-    fn faults(environment: Environment<'_>, found: bool) -> Vec<String> {
+    fn errors(environment: Environment<'_>, found: bool) -> Vec<String> {
         match load_on(environment, &[0, 1, 2, 3], &|_| Ok(found)) {
-            Err(ConfigStop::Faults(faults)) => faults,
+            Err(ConfigError::Invalid(errors)) => errors,
             other => panic!("{other:?}"),
         }
     }
 
-    fn why(config: &Config) -> &str {
+    fn reason(config: &Config) -> &str {
         match &config.durable.choice {
-            DatabaseChoice::Off { why } => why,
+            DatabaseChoice::Off { reason, .. } => reason,
             other => panic!("{other:?}"),
         }
     }
@@ -307,38 +241,38 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_tls_by_a_switch_gets_a_verified_server() {
-        for (more, mode, roots) in [
+    fn tls_switch_verifies_by_default() {
+        for (extra, mode, roots) in [
             (("PG_HOST", "db"), "verify-full", Some("system")),
             (("PG_SSL_ROOT_CERT", "/ca"), "verify-full", Some("/ca")),
             (("PG_SSL_REJECT_UNAUTHORIZED", "no"), "require", None),
             (("PG_SSLMODE", "verify-ca"), "verify-ca", None),
         ] {
-            let named = server(load(&[("PG_DB", "x"), ("PG_USE_SSL", "true"), more], true));
-            assert_eq!(named.database.as_deref(), Some("x"));
-            assert_eq!(named.ssl_mode.as_deref(), Some(mode));
-            assert_eq!(named.ssl_root_cert.as_deref(), roots);
+            let settings = server(load(&[("PG_DB", "x"), ("PG_USE_SSL", "true"), extra], true));
+            assert_eq!(settings.database.as_deref(), Some("x"));
+            assert_eq!(settings.ssl_mode.as_deref(), Some(mode));
+            assert_eq!(settings.ssl_root_cert.as_deref(), roots);
         }
     }
 
     #[test]
-    fn without_a_server_it_is_a_private_cluster_if_there_are_programs() {
+    fn defaults_to_embedded_if_installed() {
         let config = load(&[], true);
-        assert_eq!(config.durable.choice, DatabaseChoice::Private);
-        assert_eq!(config.durable.data_folder, None);
+        assert_eq!(config.durable.choice, DatabaseChoice::Embedded);
+        assert_eq!(config.durable.data_dir, None);
         assert!(!config.durable.allow_fsync_off);
         assert!(config.warnings.is_empty());
         let config = load(&[], false);
         for word in ["install", "QUEEN_PG_BIN", "DATABASE_URL", "PG_HOST"] {
-            assert!(why(&config).contains(word), "{}", why(&config));
+            assert!(reason(&config).contains(word), "{}", reason(&config));
         }
         assert!(config.warnings.is_empty());
         let config = load(&[("QUEEN_DURABLE", "off")], true);
-        assert!(why(&config).starts_with("QUEEN_DURABLE is off"));
+        assert!(reason(&config).starts_with("QUEEN_DURABLE is off"));
     }
 
     #[test]
-    fn a_private_cluster_gets_a_cpu_and_what_the_shards_leave_is_the_engines() {
+    fn embedded_postgres_reserves_a_cpu() {
         let config = load(&[], true);
         assert_eq!(
             (config.server.shards, &config.server.engine_cpus[..]),
@@ -352,7 +286,7 @@ mod tests {
                 (3, &[3][..])
             );
         }
-        let few = load_on(&[], &[4, 5, 6], &|_| Ok(true)).expect("no fault");
+        let few = load_on(&[], &[4, 5, 6], &|_| Ok(true)).unwrap();
         assert_eq!(
             (few.server.shards, &few.server.engine_cpus[..]),
             (2, &[6][..])
@@ -360,35 +294,35 @@ mod tests {
     }
 
     #[test]
-    fn the_programs_are_searched_for_only_where_they_are_needed() {
-        let asked = RefCell::new(Vec::new());
-        let finds = |folder: Option<&Path>| {
-            asked.borrow_mut().push(folder.map(Path::to_owned));
-            Err("QUEEN_PG_BIN=/nowhere holds no initdb".to_owned())
+    fn searches_for_binaries_only_when_needed() {
+        let searched = RefCell::new(Vec::new());
+        let search = |dir: Option<&Path>| {
+            searched.borrow_mut().push(dir.map(Path::to_owned));
+            Err("QUEEN_PG_BIN=/nowhere contains no initdb".to_owned())
         };
-        let folder = ("QUEEN_PG_BIN", "/nowhere");
+        let dir = ("QUEEN_PG_BIN", "/nowhere");
         for other in [
             ("QUEEN_DURABLE", "off"),
             ("PG_USER", "u"),
             ("DATABASE_URL", "x"),
         ] {
-            assert!(load_on(&[folder, other], &[0], &finds).is_ok());
+            assert!(load_on(&[dir, other], &[0], &search).is_ok());
         }
-        assert!(asked.borrow().is_empty());
-        let stop = load_on(&[folder], &[0], &finds);
-        let fault = "QUEEN_PG_BIN=/nowhere holds no initdb".to_owned();
-        assert_eq!(stop, Err(ConfigStop::Faults(vec![fault])));
-        assert_eq!(*asked.borrow(), [Some(PathBuf::from("/nowhere"))]);
-        // What depends on the database is not judged on top.
+        assert!(searched.borrow().is_empty());
+        let result = load_on(&[dir], &[0], &search);
+        let error = "QUEEN_PG_BIN=/nowhere contains no initdb".to_owned();
+        assert_eq!(result, Err(ConfigError::Invalid(vec![error])));
+        assert_eq!(*searched.borrow(), [Some(PathBuf::from("/nowhere"))]);
+        // No follow-up error for settings that need a database.
         let required = ("QUEEN_EPHEMERAL_REQUIRE_GRANT", "on");
-        match load_on(&[folder, required], &[0], &finds) {
-            Err(ConfigStop::Faults(faults)) => assert_eq!(faults.len(), 1, "{faults:?}"),
+        match load_on(&[dir, required], &[0], &search) {
+            Err(ConfigError::Invalid(errors)) => assert_eq!(errors.len(), 1, "{errors:?}"),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn a_server_is_named_by_its_parts() {
+    fn pg_settings_select_external_server() {
         let parts = [
             ("PG_HOST", "db"),
             ("PG_PORT", "5433"),
@@ -406,7 +340,7 @@ mod tests {
             host: text("db"),
             port: text("5433"),
             user: text("queen"),
-            password: Some(Secret::new(" p w ".to_owned())),
+            password: Some(Secret::from(" p w ".to_owned())),
             database: text("broker"),
             ssl_mode: text("verify-full"),
             ssl_root_cert: text("/ca.pem"),
@@ -415,16 +349,16 @@ mod tests {
         for (name, value) in &parts[..5] {
             assert!(server(load(&[(name, value)], true)).database_url.is_none());
         }
-        let of_tls = load(&parts[5..], true);
-        assert_eq!(of_tls.durable.choice, DatabaseChoice::Private);
+        let tls_only = load(&parts[5..], true);
+        assert_eq!(tls_only.durable.choice, DatabaseChoice::Embedded);
         assert_eq!(
-            of_tls.warnings,
-            ["no server is named: PG_SSLMODE, PG_SSLROOTCERT are ignored"]
+            tls_only.warnings,
+            ["no external server is configured: PG_SSLMODE, PG_SSLROOTCERT are ignored"]
         );
     }
 
     #[test]
-    fn a_url_wins_over_the_parts_and_off_over_both() {
+    fn off_overrides_url_overrides_pg_settings() {
         let all = [
             ("DATABASE_URL", "postgres://a:hunter2@h/d"),
             ("PG_PASSWORD", "hunter3"),
@@ -433,26 +367,26 @@ mod tests {
         let config = load(&all, true);
         assert_eq!(
             config.warnings,
-            ["DATABASE_URL holds: PG_PASSWORD, PG_SSLMODE are ignored"]
+            ["DATABASE_URL is set: PG_PASSWORD, PG_SSLMODE are ignored"]
         );
         let expected = ServerSettings {
-            database_url: Some(Secret::new("postgres://a:hunter2@h/d".to_owned())),
+            database_url: Some(Secret::from("postgres://a:hunter2@h/d".to_owned())),
             ..ServerSettings::default()
         };
         assert_eq!(server(config), expected);
         let off = [&all[..], &[("QUEEN_DURABLE", "off")]].concat();
         let config = load(&off, true);
-        assert!(why(&config).starts_with("QUEEN_DURABLE is off"));
+        assert!(reason(&config).starts_with("QUEEN_DURABLE is off"));
         assert_eq!(
             config.warnings,
             ["QUEEN_DURABLE is off: DATABASE_URL, PG_PASSWORD, PG_SSLMODE are ignored"]
         );
         let one = load(&[("DATABASE_URL", "x"), ("PG_HOST", "y")], true);
-        assert_eq!(one.warnings, ["DATABASE_URL holds: PG_HOST is ignored"]);
+        assert_eq!(one.warnings, ["DATABASE_URL is set: PG_HOST is ignored"]);
     }
 
     #[test]
-    fn what_may_hold_a_password_is_shown_nowhere() {
+    fn passwords_are_never_printed() {
         let secrets = [
             ("DATABASE_URL", "postgres://a:hunter2@h/d"),
             ("PG_PASSWORD", "hunter2"),
@@ -463,7 +397,7 @@ mod tests {
         let off = [&secrets[..], &[("QUEEN_DURABLE", "off")]].concat();
         let config = load(&off, true);
         assert!(!format!("{config:?}").contains("hunter2"));
-        let faulty = [
+        let invalid = [
             &secrets[..],
             &[
                 ("PG_PORT", "0"),
@@ -472,20 +406,21 @@ mod tests {
             ],
         ]
         .concat();
-        let found = faults(&faulty, true);
+        let found = errors(&invalid, true);
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(!found.concat().contains("hunter2"));
-        // As flags they are unknown, and what follows is not repeated.
+        // Secrets have no flags, and the error does not echo the value.
         for flag in ["--pg-password", "--database-url"] {
             let joined = format!("{flag}=hunter2");
             for arguments in [vec!["queen", flag, "hunter2"], vec!["queen", &joined]] {
                 let host = Host {
+                    cgroup: Default::default(),
                     usable_cpus: &[0],
-                    finds_postgres: &|_| Ok(false),
+                    has_postgres: &|_| Ok(false),
                 };
-                let stop = Config::load(arguments, |_| None, &host).expect_err("no such flag");
-                let ConfigStop::Faults(found) = stop else {
-                    panic!("{stop:?}")
+                let result = Config::load(arguments, |_| None, &host).expect_err("no such flag");
+                let ConfigError::Invalid(found) = result else {
+                    panic!("{result:?}")
                 };
                 assert!(found[0].contains(flag), "{found:?}");
                 assert!(!found.concat().contains("hunter2"), "{found:?}");
@@ -494,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_is_required_as_tenancy_says_where_there_is_a_database() {
+    fn require_grant_defaults_to_tenancy() {
         const TENANCY: (&str, &str) = ("QUEEN_TENANCY_HEADER", "on");
         const ON: (&str, &str) = ("QUEEN_EPHEMERAL_REQUIRE_GRANT", "on");
         const OFF: (&str, &str) = ("QUEEN_EPHEMERAL_REQUIRE_GRANT", "off");
@@ -517,7 +452,7 @@ mod tests {
             &[ON, TENANCY],
             &[ON, SERVER, ("QUEEN_DURABLE", "off")],
         ] {
-            let found = faults(environment, false);
+            let found = errors(environment, false);
             assert_eq!(found.len(), 1, "{found:?}");
             let start = "QUEEN_EPHEMERAL_REQUIRE_GRANT is on, but there is no database";
             assert!(found[0].starts_with(start), "{}", found[0]);
@@ -526,40 +461,37 @@ mod tests {
     }
 
     #[test]
-    fn folders_and_switches_of_the_cluster() {
+    fn reads_embedded_settings() {
         let environment = [
-            ("QUEEN_DATA_DIR", "/a folder"),
+            ("QUEEN_DATA_DIR", "/data dir"),
             ("QUEEN_PG_BIN", "/bin"),
             ("QUEEN_ALLOW_FSYNC_OFF", "yes"),
         ];
         let durable = load(&environment, true).durable;
-        assert_eq!(durable.data_folder, Some(PathBuf::from("/a folder")));
-        assert_eq!(durable.programs_folder, Some(PathBuf::from("/bin")));
+        assert_eq!(durable.data_dir, Some(PathBuf::from("/data dir")));
+        assert_eq!(durable.pg_bin_dir, Some(PathBuf::from("/bin")));
         assert!(durable.allow_fsync_off);
     }
 
     #[test]
-    fn a_malformed_key_is_a_fault_that_does_not_show_it() {
+    fn malformed_key_is_rejected_and_redacted() {
         let load = |key: &str| load_on(&[("QUEEN_ENCRYPTION_KEY", key)], &[0], &|_| Ok(true));
         let key = "0123456789abcdef".repeat(4);
-        let config = load(&format!(" {key}\n")).expect("a key");
-        let kept = config.durable.encryption_key.expect("it was given");
-        assert_eq!(kept.expose()[7], 0xef);
-        assert_eq!(
-            load("").expect("nothing given").durable.encryption_key,
-            None
-        );
+        let config = load(&format!(" {key}\n")).unwrap();
+        let parsed = config.durable.encryption_key.unwrap();
+        assert_eq!(parsed.expose()[7], 0xef);
+        assert_eq!(load("").unwrap().durable.encryption_key, None);
         for malformed in ["hunter2", &key[1..], &key.replace('f', "x")] {
-            let Err(ConfigStop::Faults(faults)) = load(malformed) else {
-                panic!("{malformed} is no key");
+            let Err(ConfigError::Invalid(errors)) = load(malformed) else {
+                panic!("{malformed} should be rejected");
             };
             let text = "QUEEN_ENCRYPTION_KEY must be 64 hexadecimal digits (32 bytes)";
-            assert_eq!(faults, [text]);
+            assert_eq!(errors, [text]);
         }
     }
 
     #[test]
-    fn where_new_groups_start() {
+    fn default_subscription_mode() {
         let load =
             |mode: &str| load_on(&[("DEFAULT_SUBSCRIPTION_MODE", mode)], &[0], &|_| Ok(true));
         for (mode, at_oldest) in [
@@ -568,13 +500,13 @@ mod tests {
             ("new-only", false),
             ("ALL", true),
         ] {
-            let config = load(mode).expect("a mode");
+            let config = load(mode).unwrap();
             assert_eq!(config.durable.starts_at_oldest, at_oldest, "{mode}");
         }
-        let Err(ConfigStop::Faults(faults)) = load("oldest") else {
-            panic!("there is no such mode");
+        let Err(ConfigError::Invalid(errors)) = load("oldest") else {
+            panic!("the mode should be rejected");
         };
         let text = "DEFAULT_SUBSCRIPTION_MODE must be one of new, new-only, all, not \"oldest\"";
-        assert_eq!(faults, [text]);
+        assert_eq!(errors, [text]);
     }
 }

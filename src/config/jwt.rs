@@ -1,27 +1,28 @@
-//! Whether callers are asked for a token, and which tokens hold.
+//! JWT authentication settings and validation of the verification key.
 
 use std::time::Duration;
 
-use jsonwebtoken::crypto::CryptoProvider;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 
-use super::load::Given;
+use super::parse::Loader;
 use super::secret::Secret;
+use super::settings::JwtArgs;
+use crate::types::is_valid_jwt_key;
 
-/// The ways a token may be signed, as `JWT_ALGORITHM` names them.
+/// Accepted values of `JWT_ALGORITHM`.
 pub(super) const ALGORITHMS: [&str; 12] = [
     "hs256", "hs384", "hs512", "rs256", "rs384", "rs512", "ps256", "ps384", "ps512", "es256",
     "es384", "eddsa",
 ];
 
-/// How the PEM of a public key begins (RFC 7468 section 13, RFC 8017 appendix A.1.1).
-const PUBLIC: [&str; 2] = [
+/// RFC 7468 section 13 and RFC 8017 appendix A.1.1.
+const PUBLIC_KEY_HEADERS: [&str; 2] = [
     "-----BEGIN PUBLIC KEY-----",
     "-----BEGIN RSA PUBLIC KEY-----",
 ];
 
-/// All the settings that have no effect where nobody is asked for a token.
-const OF_TOKENS: [&str; 9] = [
+/// Settings that apply only when `JWT_ENABLED` is on.
+const JWT_SETTINGS: [&str; 13] = [
     "JWT_ALGORITHM",
     "JWT_SECRET",
     "JWT_PUBLIC_KEY",
@@ -31,151 +32,170 @@ const OF_TOKENS: [&str; 9] = [
     "JWT_SKIP_PATHS",
     "JWT_ROLES_CLAIM",
     "JWT_ROLES_ARRAY_CLAIM",
+    "JWT_JWKS_URL",
+    "JWT_JWKS_REFRESH_S",
+    "JWT_TENANT_CLAIM",
+    "JWT_TRUST_TENANT_HEADER",
 ];
 
-/// Which tokens hold.
+/// Requirements for bearer tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtConfig {
-    /// The one way a token may be signed.
     pub algorithm: Algorithm,
-    /// The issuer that a token must name; `None`: any or none.
+    /// Required `iss` claim, if any.
     pub issuer: Option<String>,
-    /// The audience that a token must name; `None`: any or none.
+    /// Required `aud` claim, if any.
     pub audience: Option<String>,
-    /// By how much clocks may differ.
+    /// Tolerance for `exp` and `nbf`.
     pub clock_skew: Duration,
-    /// Paths for which no token is asked.
+    /// Exact paths that need no token.
     pub skip_paths: Vec<String>,
-    /// The claims that name roles.
     pub role_claims: [String; 2],
-    key: Secret,
+    pub tenant_claim: String,
+    /// Whether only administrators may omit the tenant claim.
+    pub requires_tenant: bool,
+    keys: JwtKeys<Secret>,
+}
+
+/// Where the keys for verifying signatures come from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JwtKeys<Key> {
+    Fixed(Key),
+    /// A JSON Web Key Set at a URL or path.
+    Set {
+        location: String,
+        refresh: Duration,
+    },
 }
 
 impl JwtConfig {
-    /// The key that tokens are verified by.
-    ///
-    /// # Panics
-    /// Never: a key that is none of the algorithm's refuses the start.
-    pub fn key(&self) -> DecodingKey {
-        decoding_key(self.algorithm, &self.key).expect("it was read when the settings were")
+    pub fn keys(&self) -> JwtKeys<DecodingKey> {
+        match self.keys.clone() {
+            JwtKeys::Fixed(key) => JwtKeys::Fixed(
+                decoding_key(self.algorithm, &key).expect("the key was validated at startup"),
+            ),
+            JwtKeys::Set { location, refresh } => JwtKeys::Set { location, refresh },
+        }
     }
 }
 
-/// The key, if tokens of the algorithm can be verified by it. Of an RSA key it is not known before one is.
+/// Parses `key`, or returns `None` if it does not suit `algorithm`.
 fn decoding_key(algorithm: Algorithm, key: &Secret) -> Option<DecodingKey> {
     let decoding_key = match algorithm.family() {
         AlgorithmFamily::Hmac => DecodingKey::from_secret(key.expose().as_bytes()).ok()?,
         family => {
-            // An environment that holds no line ends has them as a backslash and an n.
+            // Some environments cannot contain line breaks, so accept them escaped.
             let pem = key.expose().trim().replace("\\n", "\n");
-            let is_public = PUBLIC.iter().any(|title| pem.starts_with(title));
+            let is_public = PUBLIC_KEY_HEADERS
+                .iter()
+                .any(|header| pem.starts_with(header));
             let pem = is_public.then_some(pem.as_bytes())?;
             match family {
-                AlgorithmFamily::Rsa => {
-                    DecodingKey::from_rsa_pem(pem).ok().filter(has_2_048_bits)?
-                }
+                AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(pem).ok()?,
                 AlgorithmFamily::Ec => DecodingKey::from_ec_pem(pem).ok()?,
-                _ => DecodingKey::from_ed_pem(pem).ok().filter(is_of_32_bytes)?,
+                _ => DecodingKey::from_ed_pem(pem).ok()?,
             }
         }
     };
-    let verifier = CryptoProvider::try_get_default()?.verifier_factory;
-    verifier(&algorithm, &decoding_key).ok()?;
-    Some(decoding_key)
+    is_valid_jwt_key(algorithm, &decoding_key).then_some(decoding_key)
 }
 
-/// RFC 7518 section 3.3. The key is little more than its modulus.
-fn has_2_048_bits(key: &DecodingKey) -> bool {
-    key.try_get_as_bytes().is_ok_and(|bytes| bytes.len() >= 256)
-}
-
-/// The verifier takes it for granted (RFC 8032 section 5.1.5).
-fn is_of_32_bytes(key: &DecodingKey) -> bool {
-    key.try_get_as_bytes().is_ok_and(|bytes| bytes.len() == 32)
-}
-
-impl Given {
-    /// `None`: nobody is asked for a token, or a fault was noted.
-    pub(super) fn jwt(&mut self) -> Option<JwtConfig> {
-        let word = self.word("JWT_ALGORITHM");
-        let algorithm = match word.as_str() {
-            "eddsa" => Some(Algorithm::EdDSA),
-            word => word.to_ascii_uppercase().parse().ok(),
-        };
-        let clock_skew = Duration::from_secs(self.number("JWT_CLOCK_SKEW"));
-        let role_claims =
-            ["JWT_ROLES_CLAIM", "JWT_ROLES_ARRAY_CLAIM"].map(|name| self.text(name).2);
-        let skip_paths = self.skip_paths();
-        if !self.switch("JWT_ENABLED") {
-            for name in OF_TOKENS {
-                if self.is_given(name) {
-                    let text = format!("{name} has no effect: JWT_ENABLED is off");
-                    self.warnings.push(text);
-                }
-            }
+impl Loader {
+    /// Returns `None` if authentication is disabled or the key is missing.
+    pub(super) fn jwt(&mut self, args: &JwtArgs, tenancy: bool) -> Option<JwtConfig> {
+        let skip_paths = self.skip_paths(args.jwt_skip_paths.as_deref().unwrap_or_default());
+        if !args.jwt_enabled {
+            self.warn_ignored("JWT_ENABLED is off", &JWT_SETTINGS);
             return None;
         }
-        let algorithm = algorithm?;
+        let algorithm = match args.jwt_algorithm.as_str() {
+            _ if args.jwt_jwks_url.is_some() && !self.is_set("JWT_ALGORITHM") => Algorithm::RS256,
+            "eddsa" => Algorithm::EdDSA,
+            name => name
+                .to_ascii_uppercase()
+                .parse()
+                .expect("listed in ALGORITHMS"),
+        };
         Some(JwtConfig {
             algorithm,
-            issuer: self.text_if_given("JWT_ISSUER"),
-            audience: self.text_if_given("JWT_AUDIENCE"),
-            clock_skew,
+            issuer: args.jwt_issuer.clone(),
+            audience: args.jwt_audience.clone(),
+            clock_skew: Duration::from_secs(args.jwt_clock_skew),
             skip_paths,
-            role_claims,
-            key: self.jwt_key(algorithm)?,
+            role_claims: [
+                args.jwt_roles_claim.clone(),
+                args.jwt_roles_array_claim.clone(),
+            ],
+            tenant_claim: args.jwt_tenant_claim.clone(),
+            requires_tenant: tenancy && !args.jwt_trust_tenant_header,
+            keys: self.jwt_keys(args, algorithm)?,
         })
     }
 
-    fn jwt_key(&mut self, algorithm: Algorithm) -> Option<Secret> {
-        let (name, other, what) = match algorithm.family() {
-            AlgorithmFamily::Hmac => ("JWT_SECRET", "JWT_PUBLIC_KEY", "a secret"),
-            _ => ("JWT_PUBLIC_KEY", "JWT_SECRET", "a public key as PEM"),
+    fn jwt_keys(&mut self, args: &JwtArgs, algorithm: Algorithm) -> Option<JwtKeys<Secret>> {
+        let Some(location) = args.jwt_jwks_url.clone() else {
+            self.warn_ignored("JWT_JWKS_URL is unset", &["JWT_JWKS_REFRESH_S"]);
+            return self.jwt_key(args, algorithm).map(JwtKeys::Fixed);
         };
-        if self.is_given(other) {
-            let text = format!("{other} has no effect: tokens are signed by {algorithm:?}");
-            self.warnings.push(text);
+        self.warn_ignored("JWT_JWKS_URL is set", &["JWT_SECRET", "JWT_PUBLIC_KEY"]);
+        if algorithm.family() == AlgorithmFamily::Hmac {
+            self.errors
+                .push("JWT_JWKS_URL needs an asymmetric JWT_ALGORITHM, such as rs256".into());
         }
-        let key = self.secret(name);
+        if location.starts_with("http:") {
+            self.warnings
+                .push("JWT_JWKS_URL is not HTTPS, so the keys can be replaced in transit".into());
+        }
+        Some(JwtKeys::Set {
+            location,
+            refresh: Duration::from_secs(args.jwt_jwks_refresh_s),
+        })
+    }
+
+    fn jwt_key(&mut self, args: &JwtArgs, algorithm: Algorithm) -> Option<Secret> {
+        let (key, name, unused) = match algorithm.family() {
+            AlgorithmFamily::Hmac => (args.jwt_secret.clone(), "JWT_SECRET", "JWT_PUBLIC_KEY"),
+            _ => (args.jwt_public_key.clone(), "JWT_PUBLIC_KEY", "JWT_SECRET"),
+        };
+        self.warn_ignored(&format!("JWT_ALGORITHM is {algorithm:?}"), &[unused]);
         let bytes = key.as_ref().map_or(0, |key| key.expose().len());
         if key
             .as_ref()
             .is_none_or(|key| decoding_key(algorithm, key).is_none())
         {
-            let text = format!(
-                "{name} must be {what} of JWT_ALGORITHM, which is {algorithm:?}, because JWT_ENABLED \
-                 is on"
-            );
-            self.faults.push(text);
-        } else if let Some(least) = hash_bytes(algorithm).filter(|least| bytes < *least) {
+            let size = if algorithm.family() == AlgorithmFamily::Rsa {
+                " of at least 2048 bits"
+            } else {
+                ""
+            };
+            let text = format!("{name} must be a valid key{size} for JWT_ALGORITHM={algorithm:?}");
+            self.errors.push(text);
+        } else if let Some(minimum) = hash_bytes(algorithm).filter(|minimum| bytes < *minimum) {
             self.warnings.push(format!(
-                "JWT_SECRET has {bytes} bytes; {algorithm:?} needs at least {least}, or it can be \
-                 guessed from a token (RFC 7518 section 3.2)"
+                "JWT_SECRET has {bytes} bytes; {algorithm:?} needs at least {minimum} to resist \
+                 brute-force attacks (RFC 7518 section 3.2)"
             ));
         }
         key
     }
 
-    /// Whole paths, with commas between them.
-    fn skip_paths(&mut self) -> Vec<String> {
-        let text = self.text_if_given("JWT_SKIP_PATHS").unwrap_or_default();
+    fn skip_paths(&mut self, text: &str) -> Vec<String> {
         let paths = text
             .split(',')
             .map(str::trim)
             .filter(|path| !path.is_empty());
         let paths: Vec<String> = paths.map(str::to_owned).collect();
-        let is_whole = |path: &&String| path.starts_with('/') && !path.contains(['*', '?', ' ']);
-        if let Some(path) = paths.iter().find(|path| !is_whole(path)) {
-            self.faults.push(format!(
-                "JWT_SKIP_PATHS: {path:?} must be a whole path such as /api/v1/status; there are no \
-                 patterns"
+        let is_exact = |path: &&String| path.starts_with('/') && !path.contains(['*', '?', ' ']);
+        if let Some(path) = paths.iter().find(|path| !is_exact(path)) {
+            self.errors.push(format!(
+                "JWT_SKIP_PATHS: {path:?} must be an exact path such as /api/v1/status, not a pattern"
             ));
         }
         paths
     }
 }
 
-/// Bytes of the hash of an algorithm with a shared secret.
+/// Digest size of an HMAC algorithm.
 fn hash_bytes(algorithm: Algorithm) -> Option<usize> {
     match algorithm {
         Algorithm::HS256 => Some(32),
@@ -188,7 +208,7 @@ fn hash_bytes(algorithm: Algorithm) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::load::tests::{faults, load};
+    use crate::config::load::tests::{errors, load};
 
     const ED_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
         MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
@@ -199,34 +219,38 @@ mod tests {
         /NFOImc0TBpsxSQIohfr1i8gPteBkbH7eFzLuhwxvurBl8p8DxT302UXQQ==\n\
         -----END PUBLIC KEY-----\n";
 
+    /// 2,040 bits.
     const SHORT_RSA: &str = "\
         -----BEGIN PUBLIC KEY-----\n\
-        MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQKBgQCxdwLONAERh0K8mWG8Eg4MU7C2\n\
-        Vj0NP78br3lH88s6SNIOxEmIof4I3nCsCs+MaGYFU7tgzG1jqZc+95YpSny7RaBj\n\
-        EzgcvfZctzkcnAhg5tfxqKa8snC/Mn1gRRQcNyx32fYontQ5kqIEU9eUfNoqhvAq\n\
-        8hKknGf9WYeq9iLPAQIDAQAB\n\
+        MIIBITANBgkqhkiG9w0BAQEFAAOCAQ4AMIIBCQKCAQAAtyfGyVzoUW7YFMHJWCbS\n\
+        i+SpkWsNRdg6FbFw2k/o3isjNVukdxzn5hp7t6Y5lgOvgT2X/glTFeVmWXeWseBn\n\
+        XK5QDEYbOxO02NCcKSEQgFLECyykYsFLIlfozUFVrzBNQuYOp0YbftaXb46/JHSg\n\
+        taUdVAq0w2l8huLyAIwhsKXRgyyoSswAkxOGBRgn/ibzemUs32xQJsitMn2VHODe\n\
+        SwzMDTDZRYgavo6+fBqeSXeAOdxIqzheRhKjKiqhp5v7+iVW1OUHAHMmftj+1Ot1\n\
+        NavO3won0DZ9JJ/5J1GWF5gznkbp2MkMjtks9Bwy6ebJLCSqqjWiG8TrFw+CpEHl\n\
+        AgMBAAE=\n\
         -----END PUBLIC KEY-----\n";
 
     fn jwt(environment: &[(&str, &str)]) -> Option<JwtConfig> {
-        load(&[], environment).expect("a configuration").jwt
+        load(&[], environment).unwrap().jwt
     }
 
     #[test]
-    fn nobody_is_asked_where_nothing_is_said() {
+    fn disabled_by_default() {
         assert_eq!(jwt(&[]), None);
-        let config = load(&[], &[("JWT_SECRET", "hunter2")]).expect("a configuration");
+        let config = load(&[], &[("JWT_SECRET", "hunter2")]).unwrap();
         assert_eq!(config.jwt, None);
         assert_eq!(config.warnings.len(), 1);
-        assert!(config.warnings[0].starts_with("JWT_SECRET has no effect"));
+        assert!(config.warnings[0].ends_with("JWT_SECRET is ignored"));
         assert!(!config.warnings[0].contains("hunter2"));
     }
 
     #[test]
-    fn what_is_said_holds() {
+    fn reads_all_settings() {
         let on = ("JWT_ENABLED", "on");
-        let config = jwt(&[on, ("JWT_SECRET", " a secret ")]).expect("tokens");
+        let config = jwt(&[on, ("JWT_SECRET", " a secret ")]).unwrap();
         assert_eq!(config.algorithm, Algorithm::HS256);
-        assert_eq!(config.key.expose(), " a secret ");
+        assert!(matches!(&config.keys, JwtKeys::Fixed(key) if key.expose() == " a secret "));
         assert_eq!(config.clock_skew, Duration::from_secs(30));
         assert_eq!(config.role_claims, ["role", "roles"]);
         assert!(
@@ -245,9 +269,9 @@ mod tests {
                 ("JWT_ROLES_CLAIM", "r"),
                 ("JWT_ROLES_ARRAY_CLAIM", "rs"),
             ]);
-            let config = config.expect("tokens");
+            let config = config.unwrap();
             assert_eq!(config.algorithm, Algorithm::EdDSA);
-            config.key();
+            config.keys();
             assert_eq!(config.issuer.as_deref(), Some("us"));
             assert_eq!(config.audience.as_deref(), Some("them"));
             assert_eq!(config.clock_skew, Duration::ZERO);
@@ -257,32 +281,32 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_none_refuses_the_start_and_is_not_shown() {
-        for word in ALGORITHMS {
-            let name = match word.starts_with("hs") {
+    fn invalid_key_is_rejected_and_redacted() {
+        for algorithm_name in ALGORITHMS {
+            let name = match algorithm_name.starts_with("hs") {
                 true => "JWT_SECRET",
                 false => "JWT_PUBLIC_KEY",
             };
-            let environment = [("JWT_ENABLED", "1"), ("JWT_ALGORITHM", word)];
-            let missing = faults(&[], &environment);
-            assert_eq!(missing.len(), 1, "{word}: {missing:?}");
+            let environment = [("JWT_ENABLED", "1"), ("JWT_ALGORITHM", algorithm_name)];
+            let missing = errors(&[], &environment);
+            assert_eq!(missing.len(), 1, "{algorithm_name}: {missing:?}");
             assert!(missing[0].starts_with(name), "{missing:?}");
             if name == "JWT_PUBLIC_KEY" {
                 let [on, algorithm] = environment;
-                let malformed = faults(&[], &[on, algorithm, (name, "hunter2")]);
+                let malformed = errors(&[], &[on, algorithm, (name, "hunter2")]);
                 assert_eq!(malformed, missing);
             }
         }
-        let other = faults(&[], &[("JWT_ENABLED", "1"), ("JWT_ALGORITHM", "none")]);
+        let other = errors(&[], &[("JWT_ENABLED", "1"), ("JWT_ALGORITHM", "none")]);
         assert!(
             other[0].starts_with("JWT_ALGORITHM must be one of hs256"),
             "{other:?}"
         );
         let short = "-----BEGIN PUBLIC KEY-----\nMCEwBQYDK2VwAxgAGb9ECWmEzf6FQbrBZ9w7lshQhqowtg==\n\
             -----END PUBLIC KEY-----";
-        // Another kind's, another curve's, a private one, too few bytes.
+        // Wrong key type, wrong curve, private key and short keys.
         let private = ED_KEY.replace("PUBLIC", "PRIVATE");
-        for (word, key) in [
+        for (algorithm_name, key) in [
             ("rs256", ED_KEY),
             ("ps512", SHORT_RSA),
             ("es384", ED_KEY),
@@ -291,22 +315,22 @@ mod tests {
             ("eddsa", private.as_str()),
             ("eddsa", short),
         ] {
-            let given = [
+            let environment = [
                 ("JWT_ENABLED", "1"),
-                ("JWT_ALGORITHM", word),
+                ("JWT_ALGORITHM", algorithm_name),
                 ("JWT_PUBLIC_KEY", key),
             ];
-            assert_eq!(faults(&[], &given).len(), 1, "{word}");
+            assert_eq!(errors(&[], &environment).len(), 1, "{algorithm_name}");
         }
         let paths = [
             ("JWT_ENABLED", "1"),
             ("JWT_SECRET", "hunter2"),
             ("JWT_SKIP_PATHS", "/api/v1/status,/api/*"),
         ];
-        let faults = faults(&[], &paths);
+        let errors = errors(&[], &paths);
         assert!(
-            faults[0].contains("\"/api/*\" must be a whole path"),
-            "{faults:?}"
+            errors[0].contains("\"/api/*\" must be an exact path"),
+            "{errors:?}"
         );
     }
 }

@@ -1,14 +1,14 @@
-//! The limit of open files, which every connection counts against.
+//! Raises `RLIMIT_NOFILE` and fits the connection limit within it.
 
 use super::Config;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors that are not connections: standard streams, listeners, rings, doorbells, signals,
-/// and a margin for connections that are being refused.
+/// Descriptors reserved for standard streams, listeners, io_uring, notifiers, signals and
+/// connections that are being rejected.
 const RESERVED_FILES: u64 = 128;
 
-/// Raises the soft limit of open files to the hard one and returns the soft limit then in force.
-/// Where the system refuses, the old limit stays; `u64::MAX` means that there is none.
+/// Tries to raise the soft open-file limit to the hard limit. Returns the resulting soft limit, or
+/// `u64::MAX` if unlimited.
 pub fn raise_open_files_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -16,32 +16,31 @@ pub fn raise_open_files_limit() -> u64 {
             current: limit.maximum,
             maximum: limit.maximum,
         };
-        // A container may forbid it; what is in force is read back and lowers the connections.
+        // Containers may forbid this; the effective limit is read back below.
         let _ = setrlimit(Resource::Nofile, raised);
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 impl Config {
-    /// Lowers the connections to what `open_files` descriptors allow, which adds a warning.
+    /// Lowers `max_connections`, with a warning, if it needs more than `open_files` descriptors.
     pub fn fit_open_files(&mut self, open_files: u64) {
-        let wanted = self.server.max_connections;
-        let allowed = connections_allowed(wanted, open_files);
-        if allowed < wanted {
+        let requested = self.server.max_connections;
+        let allowed = connections_allowed(requested, open_files);
+        if allowed < requested {
             self.server.max_connections = allowed;
             self.warnings.push(format!(
-                "QUEEN_MAX_CONNECTIONS ({wanted}) is lowered to {allowed}: the limit of open \
-                 files is {open_files} (raise it with `ulimit -n` or LimitNOFILE)"
+                "QUEEN_MAX_CONNECTIONS ({requested}) is lowered to {allowed} because the open-file \
+                 limit is {open_files}; raise it with `ulimit -n` or LimitNOFILE"
             ));
         }
     }
 }
 
-/// Connections that fit, of `wanted`, where `open_files` descriptors are allowed; at least 1.
-fn connections_allowed(wanted: usize, open_files: u64) -> usize {
-    assert!(wanted > 0);
-    let room = open_files.saturating_sub(RESERVED_FILES).max(1);
-    wanted.min(usize::try_from(room).unwrap_or(usize::MAX))
+fn connections_allowed(requested: usize, open_files: u64) -> usize {
+    assert!(requested > 0);
+    let available = open_files.saturating_sub(RESERVED_FILES).max(1);
+    requested.min(usize::try_from(available).unwrap_or(usize::MAX))
 }
 
 #[cfg(test)]
@@ -49,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_leave_room_for_other_files() {
+    fn reserves_descriptors() {
         assert_eq!(connections_allowed(65_536, 1_024), 896);
         assert_eq!(connections_allowed(500, 1_024), 500);
         assert_eq!(connections_allowed(500, 10), 1);
@@ -63,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_soft_limit_reaches_the_hard_one() {
+    fn raises_soft_limit() {
         let raised = raise_open_files_limit();
         let limit = getrlimit(Resource::Nofile);
         assert_eq!(raised, limit.current.unwrap_or(u64::MAX));

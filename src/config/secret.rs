@@ -1,18 +1,18 @@
-//! What is shown nowhere: text that may hold a password, and the key of encryption.
+//! Wrappers that keep passwords and keys out of `Debug` output.
 
 use std::fmt;
 
-/// Text that may hold a password: it is shown nowhere, and whoever needs it says so.
+/// A sensitive string, readable only through [`Secret::expose`].
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
-impl Secret {
-    /// Keeps the text from being shown.
-    pub fn new(text: String) -> Secret {
+impl From<String> for Secret {
+    fn from(text: String) -> Secret {
         Secret(text)
     }
+}
 
-    /// The text itself, for whoever logs in with it.
+impl Secret {
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -20,16 +20,16 @@ impl Secret {
 
 impl fmt::Debug for Secret {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("(not shown)")
+        formatter.write_str("<redacted>")
     }
 }
 
-/// The key that payloads are encrypted with: it is shown nowhere.
+/// The AES-256 key for payload encryption at rest.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EncryptionKey([u8; 32]);
 
 impl EncryptionKey {
-    /// Reads 64 hexadecimal digits; `None`: it is something else.
+    /// Parses exactly 64 hexadecimal digits.
     pub fn parse(text: &str) -> Option<EncryptionKey> {
         let digits = text.as_bytes();
         if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
@@ -43,7 +43,6 @@ impl EncryptionKey {
         Some(EncryptionKey(key))
     }
 
-    /// The key itself, for whoever encrypts with it.
     pub fn expose(&self) -> &[u8; 32] {
         &self.0
     }
@@ -51,7 +50,7 @@ impl EncryptionKey {
 
 impl fmt::Debug for EncryptionKey {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("(not shown)")
+        formatter.write_str("<redacted>")
     }
 }
 
@@ -60,12 +59,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_so_many_digits_and_not_shown() {
+    fn key_is_parsed_and_redacted() {
         let text = "00ff".repeat(8) + &"A1b2".repeat(8);
-        let key = EncryptionKey::parse(&text).expect("a key");
+        let key = EncryptionKey::parse(&text).unwrap();
         assert_eq!(key.expose()[..4], [0, 255, 0, 255]);
         assert_eq!(key.expose()[30..], [0xa1, 0xb2]);
-        assert_eq!(format!("{key:?}"), "(not shown)");
+        assert_eq!(format!("{key:?}"), "<redacted>");
         let long = text.clone() + "0";
         let signed = "+f".repeat(32);
         let wide = "é".repeat(32);
@@ -75,9 +74,9 @@ mod tests {
     }
 
     #[test]
-    fn it_is_not_shown() {
-        let secret = Secret::new("hunter2".to_owned());
-        assert_eq!(format!("{secret:?}"), "(not shown)");
+    fn secret_is_redacted() {
+        let secret = Secret::from("hunter2".to_owned());
+        assert_eq!(format!("{secret:?}"), "<redacted>");
         assert_eq!(secret.expose(), "hunter2");
     }
 }

@@ -1,563 +1,513 @@
-//! The one list of settings: name, flag, default, bounds, meaning.
+//! The clap definition of every setting. The doc comments become `--help` and `docs/configuration.md`.
+//!
+//! `hide = true` marks a secret, which is read only from the environment and never printed. A value
+//! parser's error describes the accepted values and completes the sentence "NAME must be ...".
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use clap::builder::ValueParser;
+use clap::{Args, Parser};
+use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 
 use super::jwt::ALGORITHMS;
+use super::pinning::Pin;
+use super::secret::{EncryptionKey, Secret};
 use crate::limits;
 
-/// One setting. It can be given as an environment variable or as a flag; the flag wins. What may
-/// hold a password has no flag: the arguments of a process are shown to every user of the machine.
-#[derive(Clone, Copy, Debug)]
-pub struct Setting {
-    /// The environment variable.
-    pub name: &'static str,
-    /// Another name for it, read where the first is not set.
-    pub alias: Option<&'static str>,
-    /// The long flag, without the dashes; `None`: the environment alone.
-    pub flag: Option<&'static str>,
-    /// What holds where nothing is given; empty: nothing.
-    pub default: &'static str,
-    /// What values it takes.
-    pub kind: Kind,
-    /// What it means, with its unit.
-    pub meaning: &'static str,
-}
-
-/// What values a setting takes.
-#[derive(Clone, Copy, Debug)]
-pub enum Kind {
-    /// A whole number, both bounds included.
-    Number {
-        /// The least.
-        min: u64,
-        /// The greatest.
-        max: u64,
-    },
-    /// One of these words.
-    Word(&'static [&'static str]),
-    /// Yes or no.
-    Switch,
-    /// An IP address.
-    Address,
-    /// A filter of the log.
-    Filter,
-    /// How shards are pinned to CPUs.
-    Pin,
-    /// Any text.
-    Text,
-    /// A file or folder.
-    Path,
-    /// Text that may hold a password: taken as it is, shown nowhere.
-    Secret,
-}
-
-impl Setting {
-    /// The bounds as the help and the fault texts say them.
-    pub fn bounds(&self) -> String {
-        match self.kind {
-            Kind::Number { min, max } => format!("{min} to {max}"),
-            Kind::Word(words) => words.join(", "),
-            Kind::Switch => "1, 0, true, false, on, off, yes, no".to_owned(),
-            Kind::Address => "an IPv4 or IPv6 address".to_owned(),
-            Kind::Filter => "a level or a tracing filter such as queen=debug".to_owned(),
-            Kind::Pin => "auto, off, or a list of CPUs such as 0,2-5".to_owned(),
-            Kind::Text | Kind::Secret => "any text".to_owned(),
-            Kind::Path => "a path".to_owned(),
-        }
-    }
-}
-
-const BYTES_MAX: u64 = 1 << 50;
-const SECONDS_MAX: u64 = limits::TTL_MS_MAX / 1_000;
-
-const fn number(min: u64, max: u64) -> Kind {
-    Kind::Number { min, max }
-}
-
-const fn setting(
-    name: &'static str,
-    flag: &'static str,
-    default: &'static str,
-    kind: Kind,
-    meaning: &'static str,
-) -> Setting {
-    Setting {
-        name,
-        alias: None,
-        flag: Some(flag),
-        default,
-        kind,
-        meaning,
-    }
-}
-
-const fn secret(name: &'static str, meaning: &'static str) -> Setting {
-    Setting {
-        name,
-        alias: None,
-        flag: None,
-        default: "",
-        kind: Kind::Secret,
-        meaning,
-    }
-}
-
-static SETTINGS: [Setting; 57] = [
-    setting(
-        "PORT",
-        "port",
-        "6632",
-        number(0, 65_535),
-        "TCP port to listen on; 0 takes one that is free",
-    ),
-    setting(
-        "QUEEN_BIND_ADDR",
-        "bind-addr",
-        "0.0.0.0",
-        Kind::Address,
-        "Address to listen on",
-    ),
-    setting(
-        "QUEEN_IO",
-        "io",
-        "auto",
-        Kind::Word(&["auto", "uring", "epoll", "glommio"]),
-        "I/O driver; auto takes io_uring where kernel and container allow it, else epoll; glommio \
-         is there if the broker was built with the feature of that name",
-    ),
-    setting(
-        "QUEEN_SHARDS",
-        "shards",
-        "",
-        number(1, limits::SHARDS_MAX as u64),
-        "Shard cores; not set: one less than the CPUs that the process may use, two less where a \
-         private cluster runs and there are at least 4, at least 1",
-    ),
-    setting(
-        "QUEEN_PIN",
-        "pin",
-        "auto",
-        Kind::Pin,
-        "CPUs that the shards are pinned to, shard i to the i-th of the list, and the engine to \
-         what the list has left; auto pins to the first usable ones if one more stays free",
-    ),
-    setting(
-        "QUEEN_SPIN_US",
-        "spin-us",
-        "",
-        number(0, limits::SPIN_US_MAX),
-        "Microseconds that a shard polls after the last event before it sleeps; not set: 50 where \
-         shards are pinned, else 0",
-    ),
-    setting(
-        "QUEEN_MAX_BODY_BYTES",
-        "max-body-bytes",
-        "67108864",
-        number(1, 1 << 30),
-        "Bytes of a request body; a larger one is refused with 413",
-    ),
-    setting(
-        "QUEEN_HEAD_TIMEOUT_MS",
-        "head-timeout-ms",
-        "10000",
-        number(1, 3_600_000),
-        "Milliseconds from the first byte of a request head to its end, and the longest pause \
-         inside a body; then 408",
-    ),
-    setting(
-        "QUEEN_IDLE_TIMEOUT_MS",
-        "idle-timeout-ms",
-        "75000",
-        number(1, 86_400_000),
-        "Milliseconds that an idle keep-alive connection lasts",
-    ),
-    setting(
-        "QUEEN_MAX_CONNECTIONS",
-        "max-connections",
-        "65536",
-        number(1, 4_194_304),
-        "Connections of the whole process, lowered to what the open-files limit allows; \
-         one more is answered with 503",
-    ),
-    setting(
-        "QUEEN_TTL_TICK_MS",
-        "ttl-tick-ms",
-        "100",
-        number(1, 60_000),
-        "Milliseconds between two looks at the deadlines of messages",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_LINGER_S",
-        "ephemeral-linger-s",
-        "60",
-        number(0, SECONDS_MAX),
-        "Seconds that an idle partition keeps messages that every group has passed, for a group \
-         that appears later; 0 keeps none",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_MAX_BYTES",
-        "ephemeral-max-bytes",
-        "268435456",
-        number(0, BYTES_MAX),
-        "Payload bytes of the whole broker; 0 becomes 1: only a payload of one byte fits",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_QUEUE_MAX_BYTES",
-        "ephemeral-queue-max-bytes",
-        "16777216",
-        number(1, BYTES_MAX),
-        "Payload bytes of a queue, default and ceiling",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH",
-        "ephemeral-queue-max-length",
-        "10000",
-        number(1, 1 << 32),
-        "Messages of a queue, default and ceiling",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_LEASE_S",
-        "ephemeral-lease-s",
-        "30",
-        number(1, limits::LEASE_MS_MAX / 1_000),
-        "Seconds of a lease where the queue does not say",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_RETRY_LIMIT",
-        "ephemeral-retry-limit",
-        "5",
-        number(1, limits::RETRY_LIMIT_MAX),
-        "Deliveries of a message to a group where the queue does not say",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_IMPLICIT_IDLE_S",
-        "ephemeral-implicit-idle-s",
-        "300",
-        number(0, SECONDS_MAX),
-        "Seconds after which an empty, unused queue that nobody declared is collected; 0: never",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_RATE",
-        "ephemeral-rate",
-        "",
-        number(1, BYTES_MAX),
-        "Messages a second that one tenant may push; not set: no limit",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_BURST",
-        "ephemeral-burst",
-        "10000",
-        number(1, BYTES_MAX),
-        "Messages that one tenant may push at once where a rate is set",
-    ),
-    Setting {
-        name: "POP_DEFAULT_TIMEOUT_MS",
-        alias: Some("DEFAULT_TIMEOUT"),
-        flag: Some("pop-default-timeout-ms"),
-        default: "30000",
-        kind: number(0, limits::POP_WAIT_MS_MAX),
-        meaning: "Milliseconds that a waiting pop waits if it does not say",
-    },
-    setting(
-        "QUEEN_KV_MAX_TENANTS",
-        "kv-max-tenants",
-        "10000",
-        number(1, limits::TENANTS_MAX as u64),
-        "Tenants of the broker; a later one is refused with 503",
-    ),
-    setting(
-        "QUEEN_TENANCY_HEADER",
-        "tenancy-header",
-        "off",
-        Kind::Switch,
-        "Whether every request names its tenant in the header x-queen-tenant",
-    ),
-    setting(
-        "QUEEN_EPHEMERAL_REQUIRE_GRANT",
-        "ephemeral-require-grant",
-        "",
-        Kind::Switch,
-        "Whether a tenant without a grant is refused; not set: as QUEEN_TENANCY_HEADER says where \
-         there is a database, else off",
-    ),
-    setting(
-        "JWT_ENABLED",
-        "jwt-enabled",
-        "off",
-        Kind::Switch,
-        "Whether callers are asked for a token, and may do what its roles grant",
-    ),
-    setting(
-        "JWT_ALGORITHM",
-        "jwt-algorithm",
-        "hs256",
-        Kind::Word(&ALGORITHMS),
-        "The one way tokens may be signed",
-    ),
-    secret(
-        "JWT_SECRET",
-        "Secret that tokens of the HS algorithms are signed with, of at least as many bytes as the hash \
-         has",
-    ),
-    setting(
-        "JWT_PUBLIC_KEY",
-        "jwt-public-key",
-        "",
-        Kind::Text,
-        "Public key, as PEM, of what tokens of the other algorithms are signed with; line ends may be \
-         given as \\n",
-    ),
-    setting(
-        "JWT_ISSUER",
-        "jwt-issuer",
-        "",
-        Kind::Text,
-        "Issuer (iss) that a token must name; not set: any or none",
-    ),
-    setting(
-        "JWT_AUDIENCE",
-        "jwt-audience",
-        "",
-        Kind::Text,
-        "Audience (aud) that a token must name; not set: any or none",
-    ),
-    setting(
-        "JWT_CLOCK_SKEW",
-        "jwt-clock-skew",
-        "30",
-        number(0, 86_400),
-        "Seconds by which the clocks of who signs and of the broker may differ (exp, nbf)",
-    ),
-    setting(
-        "JWT_SKIP_PATHS",
-        "jwt-skip-paths",
-        "",
-        Kind::Text,
-        "Paths for which nobody is asked for a token, with commas between them; health and metrics \
-         are open anyway",
-    ),
-    setting(
-        "JWT_ROLES_CLAIM",
-        "jwt-roles-claim",
-        "role",
-        Kind::Text,
-        "Claim with a role, or a list of roles",
-    ),
-    setting(
-        "JWT_ROLES_ARRAY_CLAIM",
-        "jwt-roles-array-claim",
-        "roles",
-        Kind::Text,
-        "Another claim with a role, or a list of roles",
-    ),
-    setting(
-        "QUEEN_DURABLE",
-        "durable",
-        "on",
-        Kind::Switch,
-        "Whether there is a database: the server that is named, else a private cluster; off: the \
-         ephemeral class alone, whatever else is set",
-    ),
-    secret(
-        "DATABASE_URL",
-        "PostgreSQL server as a URL, postgres://user:password@host:port/database; it wins over PG_*",
-    ),
-    setting(
-        "PG_HOST",
-        "pg-host",
-        "",
-        Kind::Text,
-        "Host of the PostgreSQL server, or the folder of its unix socket; any of PG_HOST, PG_PORT, \
-         PG_USER, PG_PASSWORD and PG_DATABASE names a server; not set: localhost",
-    ),
-    setting(
-        "PG_PORT",
-        "pg-port",
-        "",
-        number(1, 65_535),
-        "Port of the PostgreSQL server; not set: 5432",
-    ),
-    setting(
-        "PG_USER",
-        "pg-user",
-        "",
-        Kind::Text,
-        "User to log in as; not set: postgres",
-    ),
-    secret("PG_PASSWORD", "Password to log in with"),
-    Setting {
-        alias: Some("PG_DB"),
-        ..setting(
-            "PG_DATABASE",
-            "pg-database",
-            "",
-            Kind::Text,
-            "Database to use; not set: postgres",
-        )
-    },
-    setting(
-        "PG_SSLMODE",
-        "pg-sslmode",
-        "prefer",
-        Kind::Word(&[
-            "disable",
-            "allow",
-            "prefer",
-            "require",
-            "verify-ca",
-            "verify-full",
-        ]),
-        "How far TLS to the server is insisted on, as libpq means it",
-    ),
-    setting(
-        "PG_USE_SSL",
-        "pg-use-ssl",
-        "off",
-        Kind::Switch,
-        "Where PG_SSLMODE is not set: whether TLS to the server is insisted on",
-    ),
-    setting(
-        "PG_SSL_REJECT_UNAUTHORIZED",
-        "pg-ssl-reject-unauthorized",
-        "on",
-        Kind::Switch,
-        "With PG_USE_SSL: verify-full, by the machine's certificates if none are named; off: require",
-    ),
-    Setting {
-        alias: Some("PG_SSL_ROOT_CERT"),
-        ..setting(
-            "PG_SSLROOTCERT",
-            "pg-sslrootcert",
-            "",
-            Kind::Path,
-            "File with the certificates that the server's is verified by",
-        )
-    },
-    setting(
-        "QUEEN_PG_BIN",
-        "pg-bin",
-        "",
-        Kind::Path,
-        "Folder of initdb and postgres for the private cluster; not set: searched for",
-    ),
-    setting(
-        "QUEEN_DATA_DIR",
-        "data-dir",
-        "",
-        Kind::Path,
-        "Folder of the private cluster; not set: ./queen-data, as root /var/lib/queen",
-    ),
-    Setting {
-        alias: Some("FILE_BUFFER_DIR"),
-        ..setting(
-            "QUEEN_SPOOL_DIR",
-            "spool-dir",
-            "",
-            Kind::Path,
-            "Folder for pushes that are accepted while PostgreSQL does not answer; not set: spool in the \
-             folder of QUEEN_DATA_DIR",
-        )
-    },
-    setting(
-        "QUEEN_SPOOL_MAX_BYTES",
-        "spool-max-bytes",
-        "1073741824",
-        number(1_048_576, 1 << 42),
-        "Bytes that folder may hold; then pushes are refused with 503",
-    ),
-    secret(
-        "QUEEN_ENCRYPTION_KEY",
-        "Key that payloads of durable queues with encryptionEnabled are stored encrypted with: 64 \
-         hexadecimal digits; not set: they are stored as plain text",
-    ),
-    setting(
-        "RETENTION_INTERVAL",
-        "retention-interval",
-        "5000",
-        number(10, limits::RETENTION_INTERVAL_MS_MAX),
-        "Milliseconds between two rounds in which what is too old is removed or given up",
-    ),
-    setting(
-        "RETENTION_BATCH_SIZE",
-        "retention-batch-size",
-        "1000",
-        number(1, limits::RETENTION_STEP_ROWS_MAX as u64),
-        "Rows that one step of such a round removes or gives up",
-    ),
-    setting(
-        "PARTITION_CLEANUP_DAYS",
-        "partition-cleanup-days",
-        "30",
-        number(0, limits::PARTITION_CLEANUP_DAYS_MAX),
-        "Days for which a durable partition is unused that is removed once retention has left \
-         nothing but its newest segment; 0: never",
-    ),
-    setting(
-        "DEFAULT_SUBSCRIPTION_MODE",
-        "default-subscription-mode",
-        "new",
-        Kind::Word(&["new", "new-only", "all"]),
-        "Where a group that is new to a durable queue starts if its pop does not say: new and \
-         new-only behind the newest message, all at the oldest",
-    ),
-    setting(
-        "QUEEN_ALLOW_FSYNC_OFF",
-        "allow-fsync-off",
-        "off",
-        Kind::Switch,
-        "Whether a PostgreSQL server with fsync off is used, which may lose what it has confirmed",
-    ),
-    Setting {
-        alias: Some("LOG_LEVEL"),
-        ..setting("QUEEN_LOG", "log", "info", Kind::Filter, "What is logged")
-    },
-    setting(
-        "QUEEN_LOG_JSON",
-        "log-json",
-        "off",
-        Kind::Switch,
-        "Whether each line of the log is a JSON object",
-    ),
+/// Pairs of an environment variable and the alias that is read if it is unset.
+pub(super) const ENV_ALIASES: &[(&str, &str)] = &[
+    ("POP_DEFAULT_TIMEOUT_MS", "DEFAULT_TIMEOUT"),
+    ("PG_DATABASE", "PG_DB"),
+    ("PG_SSLROOTCERT", "PG_SSL_ROOT_CERT"),
+    ("QUEEN_SPOOL_DIR", "FILE_BUFFER_DIR"),
+    ("QUEEN_LOG_GROUPS", "QUEEN_RAFT_GROUPS"),
+    ("QUEEN_TIMER_TICK_MS", "QUEEN_RAFT_TIMER_TICK_MS"),
+    ("QUEEN_LOG", "LOG_LEVEL"),
 ];
 
-/// All settings, in the order of the help.
-pub fn settings() -> &'static [Setting] {
-    &SETTINGS
+const QUOTA_MAX: u64 = 1 << 50;
+const SECONDS_MAX: u64 = limits::TTL_MS_MAX / 1_000;
+const SSL_MODES: [&str; 6] = [
+    "disable",
+    "allow",
+    "prefer",
+    "require",
+    "verify-ca",
+    "verify-full",
+];
+
+/// A boolean that takes a value. clap would turn a plain `bool` into a flag without one.
+type Switch = bool;
+/// One comma-separated value. clap would turn a plain `Vec` into a repeatable flag.
+type List = Vec<String>;
+
+#[derive(Parser)]
+pub(super) struct Settings {
+    #[command(flatten, next_help_heading = "Server")]
+    pub server: ServerArgs,
+    #[command(flatten, next_help_heading = "CPU and I/O")]
+    pub cpu: CpuArgs,
+    #[command(flatten, next_help_heading = "Ephemeral queues")]
+    pub ephemeral: EphemeralArgs,
+    #[command(flatten, next_help_heading = "Durable queues")]
+    pub durable: DurableArgs,
+    #[command(flatten, next_help_heading = "KV and timers")]
+    pub state: StateArgs,
+    #[command(flatten, next_help_heading = "External PostgreSQL")]
+    pub postgres: PostgresArgs,
+    #[command(flatten, next_help_heading = "Tenancy")]
+    pub tenancy: TenancyArgs,
+    #[command(flatten, next_help_heading = "Authentication")]
+    pub jwt: JwtArgs,
+    #[command(flatten, next_help_heading = "Logging")]
+    pub logging: LoggingArgs,
 }
 
-/// Names of all settings, aliases included.
-pub fn setting_names() -> Vec<&'static str> {
-    settings()
-        .iter()
-        .flat_map(|setting| std::iter::once(setting.name).chain(setting.alias))
+#[derive(Args)]
+pub(super) struct ServerArgs {
+    /// TCP port to listen on; 0 picks a free port.
+    #[arg(long, env = "PORT", default_value = "6632")]
+    #[arg(value_parser = integer(0, 65_535))]
+    pub port: u64,
+    /// Address to listen on; `0.0.0.0` or `::` listens on all interfaces.
+    #[arg(long, env = "QUEEN_BIND_ADDR", default_value = "127.0.0.1")]
+    #[arg(value_parser = ip_address)]
+    pub bind_addr: IpAddr,
+    /// The host:port at which other brokers reach this one. Defaults to the bind address or, for a
+    /// wildcard, the local address that routes to the database.
+    #[arg(long, env = "QUEEN_ADVERTISE_ADDR", value_parser = host_and_port)]
+    pub advertise_addr: Option<String>,
+    /// PEM file with the certificate chain. If set, the port accepts only TLS. SIGHUP reloads it.
+    #[arg(long, env = "QUEEN_TLS_CERT")]
+    pub tls_cert: Option<PathBuf>,
+    /// PEM file with the certificate's private key.
+    #[arg(long, env = "QUEEN_TLS_KEY")]
+    pub tls_key: Option<PathBuf>,
+    /// Web origins that may call the broker from a browser, besides its own.
+    #[arg(long, env = "QUEEN_CORS_ORIGINS", value_parser = origins)]
+    pub cors_origins: Option<List>,
+    /// Names accepted in the `Host` header, besides IP addresses and local names. If unset, the header
+    /// is checked only on a loopback address without authentication.
+    #[arg(long, env = "QUEEN_ALLOWED_HOSTS", value_parser = host_names)]
+    pub allowed_hosts: Option<List>,
+    /// Maximum request body size; larger requests receive 413.
+    #[arg(long, env = "QUEEN_MAX_BODY_BYTES", default_value = "67108864")]
+    #[arg(value_parser = integer(1, 1 << 30))]
+    pub max_body_bytes: u64,
+    /// Memory for all request bodies over 16 KiB. Further ones wait, and receive 429 after
+    /// `QUEEN_HEAD_TIMEOUT_MS`.
+    #[arg(long, env = "QUEEN_REQUEST_BUFFER_BYTES", default_value = "268435456")]
+    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    pub request_buffer_bytes: u64,
+    /// Memory for all unsent responses over 16 KiB. When it is used up, pops return fewer messages and
+    /// large reads receive 429.
+    #[arg(long, env = "QUEEN_RESPONSE_BUFFER_BYTES", default_value = "268435456")]
+    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    pub response_buffer_bytes: u64,
+    /// Lowest sustained rate at which a client may send a large body or read a response.
+    #[arg(long, env = "QUEEN_MIN_TRANSFER_BYTES_PER_S", default_value = "65536")]
+    #[arg(value_parser = integer(1, 1 << 30))]
+    pub min_transfer_bytes_per_s: u64,
+    /// Time limit for receiving the request headers, counted from their first byte, and for any
+    /// pause within a body; slower requests receive 408.
+    #[arg(long, env = "QUEEN_HEAD_TIMEOUT_MS", default_value = "10000")]
+    #[arg(value_parser = integer(1, 3_600_000))]
+    pub head_timeout_ms: u64,
+    /// Time after which an idle keep-alive connection is closed.
+    #[arg(long, env = "QUEEN_IDLE_TIMEOUT_MS", default_value = "75000")]
+    #[arg(value_parser = integer(1, 86_400_000))]
+    pub idle_timeout_ms: u64,
+    /// Maximum number of connections, lowered to fit the open-file limit; further connections
+    /// receive 503.
+    #[arg(long, env = "QUEEN_MAX_CONNECTIONS", default_value = "65536")]
+    #[arg(value_parser = integer(1, 4_194_304))]
+    pub max_connections: u64,
+    /// Long-poll timeout for pops that do not specify one.
+    #[arg(long, env = "POP_DEFAULT_TIMEOUT_MS", default_value = "30000")]
+    #[arg(value_parser = integer(0, limits::POP_WAIT_MS_MAX))]
+    pub pop_default_timeout_ms: u64,
+}
+
+#[derive(Args)]
+pub(super) struct CpuArgs {
+    /// I/O driver. `auto` uses io_uring if the kernel and container allow it, otherwise epoll.
+    /// `glommio` requires a build with that feature.
+    #[arg(long, env = "QUEEN_IO", default_value = "auto")]
+    #[arg(value_parser = one_of(&["auto", "uring", "epoll", "glommio"]))]
+    pub io: String,
+    /// Number of shard threads. Defaults to the usable CPUs minus one (at least 1), or minus two
+    /// with embedded PostgreSQL on four or more CPUs. A cgroup CPU quota lowers the count.
+    #[arg(long, env = "QUEEN_SHARDS")]
+    #[arg(value_parser = integer(1, limits::SHARDS_MAX.into()))]
+    pub shards: Option<u64>,
+    /// CPUs to pin the shards to, in order; the engine gets the rest. `auto` uses the first usable
+    /// CPUs, provided that one is left for the engine and that no cgroup quota limits them.
+    #[arg(long, env = "QUEEN_PIN", default_value = "auto", value_parser = pin)]
+    pub pin: Pin,
+    /// How long a shard busy-polls after its last event before it sleeps. Defaults to 50 for pinned
+    /// shards without a cgroup CPU quota, otherwise 0.
+    #[arg(long, env = "QUEEN_SPIN_US", value_parser = integer(0, 100_000))]
+    pub spin_us: Option<u64>,
+}
+
+#[derive(Args)]
+pub(super) struct EphemeralArgs {
+    /// Limit on the payloads of all queues, and separately on their overhead; 0 means 1 byte.
+    #[arg(long, env = "QUEEN_EPHEMERAL_MAX_BYTES", default_value = "268435456")]
+    #[arg(value_parser = integer(0, QUOTA_MAX))]
+    pub ephemeral_max_bytes: u64,
+    /// Default and maximum for the total payload size of one queue.
+    #[arg(
+        long,
+        env = "QUEEN_EPHEMERAL_QUEUE_MAX_BYTES",
+        default_value = "16777216"
+    )]
+    #[arg(value_parser = integer(1, QUOTA_MAX))]
+    pub ephemeral_queue_max_bytes: u64,
+    /// Default and maximum for the number of messages in one queue.
+    #[arg(
+        long,
+        env = "QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH",
+        default_value = "10000"
+    )]
+    #[arg(value_parser = integer(1, 1 << 32))]
+    pub ephemeral_queue_max_length: u64,
+    /// Default lease duration.
+    #[arg(long, env = "QUEEN_EPHEMERAL_LEASE_S", default_value = "30")]
+    #[arg(value_parser = integer(1, limits::LEASE_MS_MAX / 1_000))]
+    pub ephemeral_lease_s: u64,
+    /// Default limit on deliveries of a message to one consumer group.
+    #[arg(long, env = "QUEEN_EPHEMERAL_RETRY_LIMIT", default_value = "5")]
+    #[arg(value_parser = integer(1, limits::RETRY_LIMIT_MAX))]
+    pub ephemeral_retry_limit: u64,
+    /// How long an idle partition keeps fully consumed messages for late consumer groups; 0 keeps
+    /// none.
+    #[arg(long, env = "QUEEN_EPHEMERAL_LINGER_S", default_value = "60")]
+    #[arg(value_parser = integer(0, SECONDS_MAX))]
+    pub ephemeral_linger_s: u64,
+    /// Idle time after which an empty, undeclared queue is deleted; 0 means never.
+    #[arg(long, env = "QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", default_value = "300")]
+    #[arg(value_parser = integer(0, SECONDS_MAX))]
+    pub ephemeral_implicit_idle_s: u64,
+    /// Upper bound on queue and message TTLs. Messages without a TTL still never expire.
+    #[arg(long, env = "QUEEN_EPHEMERAL_MAX_TTL_S")]
+    #[arg(value_parser = integer(1, SECONDS_MAX))]
+    pub ephemeral_max_ttl_s: Option<u64>,
+    /// Default time after which an unused consumer group is deleted; 0 means never.
+    #[arg(long, env = "QUEEN_EPHEMERAL_GROUP_EXPIRES_MS", default_value = "0")]
+    #[arg(value_parser = integer(0, limits::TTL_MS_MAX))]
+    pub ephemeral_group_expires_ms: u64,
+    /// Interval between checks for expired messages.
+    #[arg(long, env = "QUEEN_TTL_TICK_MS", default_value = "100")]
+    #[arg(value_parser = integer(1, 60_000))]
+    pub ttl_tick_ms: u64,
+    /// Push rate limit per tenant, in messages per second. Unlimited by default.
+    #[arg(long, env = "QUEEN_EPHEMERAL_RATE")]
+    #[arg(value_parser = integer(1, QUOTA_MAX))]
+    pub ephemeral_rate: Option<u64>,
+    /// Burst size of the rate limit, in messages.
+    #[arg(long, env = "QUEEN_EPHEMERAL_BURST", default_value = "10000")]
+    #[arg(value_parser = integer(1, QUOTA_MAX))]
+    pub ephemeral_burst: u64,
+}
+
+#[derive(Args)]
+pub(super) struct StateArgs {
+    /// KV and lock read requests per second for each tenant; 0 means unlimited.
+    #[arg(long, env = "QUEEN_KV_READ_RATE", default_value = "0")]
+    #[arg(value_parser = integer(0, 1_000_000))]
+    pub kv_read_rate: u64,
+    /// KV, lock and timer write requests per second for each tenant; 0 means unlimited.
+    #[arg(long, env = "QUEEN_KV_WRITE_RATE", default_value = "0")]
+    #[arg(value_parser = integer(0, 1_000_000))]
+    pub kv_write_rate: u64,
+    /// KV keys and lock permits that each tenant may store; 0 means unlimited.
+    #[arg(long, env = "QUEEN_KV_MAX_ROWS", default_value = "0")]
+    #[arg(value_parser = integer(0, 1 << 50))]
+    pub kv_max_rows: u64,
+    /// Bytes of KV values that each tenant may store; 0 means unlimited.
+    #[arg(long, env = "QUEEN_KV_MAX_BYTES", default_value = "0")]
+    #[arg(value_parser = integer(0, 1 << 50))]
+    pub kv_max_bytes: u64,
+    /// Pending timers that each tenant may have; 0 means unlimited.
+    #[arg(long, env = "QUEEN_TIMERS_MAX_ROWS", default_value = "0")]
+    #[arg(value_parser = integer(0, 1 << 50))]
+    pub timers_max_rows: u64,
+    /// Shortest interval between two scans for due timers, unless there is a backlog.
+    #[arg(long, env = "QUEEN_TIMER_TICK_MS", default_value = "50")]
+    #[arg(value_parser = integer(1, 60_000))]
+    pub timer_tick_ms: u64,
+}
+
+#[derive(Args)]
+pub(super) struct DurableArgs {
+    /// Number of durable leaders that share the tenants. Fixed when the database is created.
+    #[arg(long, env = "QUEEN_LOG_GROUPS", default_value = "1")]
+    #[arg(value_parser = integer(1, crate::types::LogGroups::MAX))]
+    pub log_groups: u64,
+
+    /// Use a database: an external PostgreSQL server if one is configured, otherwise an embedded
+    /// one. If off, only ephemeral queues are served, regardless of other settings.
+    #[arg(long, env = "QUEEN_DURABLE", default_value = "on")]
+    #[arg(value_parser = switch)]
+    pub durable: Switch,
+    /// Data directory of embedded PostgreSQL. Defaults to `./queen-data`, or `/var/lib/queen` for
+    /// root.
+    #[arg(long, env = "QUEEN_DATA_DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Directory of the `initdb` and `postgres` binaries for embedded PostgreSQL; startup fails if
+    /// they are not there. Detected by default.
+    #[arg(long, env = "QUEEN_PG_BIN")]
+    pub pg_bin: Option<PathBuf>,
+    /// Directory that buffers pushes while PostgreSQL is unavailable. Defaults to `spool` in the
+    /// data directory.
+    #[arg(long, env = "QUEEN_SPOOL_DIR")]
+    pub spool_dir: Option<PathBuf>,
+    /// Maximum spool size; pushes receive 503 when it is full.
+    #[arg(long, env = "QUEEN_SPOOL_MAX_BYTES", default_value = "1073741824")]
+    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    pub spool_max_bytes: u64,
+    /// Memory for cached durable state: half for metadata and KV entries, half for messages.
+    #[arg(long, env = "QUEEN_DURABLE_CACHE_BYTES", default_value = "268435456")]
+    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    pub durable_cache_bytes: u64,
+    /// Memory for the index of transaction ids, at 6 to 11 bytes per id. Beyond it, deduplication
+    /// stays exact but searches PostgreSQL, which is much slower.
+    #[arg(long, env = "QUEEN_DEDUP_CACHE_BYTES", default_value = "268435456")]
+    #[arg(value_parser = integer(1 << 20, 1 << 42))]
+    pub dedup_cache_bytes: u64,
+    /// Maximum size of the messages in one durable pop. At least one message is always delivered.
+    #[arg(long, env = "QUEEN_POP_MAX_BYTES", default_value = "16777216")]
+    #[arg(value_parser = integer(1 << 16, 1 << 30))]
+    pub pop_max_bytes: u64,
+    /// Key for the payloads of queues with `encryptionEnabled`. Without a key they are stored
+    /// unencrypted.
+    #[arg(long, hide = true, env = "QUEEN_ENCRYPTION_KEY")]
+    #[arg(value_parser = encryption_key)]
+    pub encryption_key: Option<EncryptionKey>,
+    /// Default start position of a new consumer group: after the newest message (`new`, `new-only`)
+    /// or at the oldest (`all`).
+    #[arg(long, env = "DEFAULT_SUBSCRIPTION_MODE", default_value = "new")]
+    #[arg(value_parser = one_of(&["new", "new-only", "all"]))]
+    pub default_subscription_mode: String,
+    /// Milliseconds between retention runs, which delete and expire old messages.
+    #[arg(long, env = "RETENTION_INTERVAL", default_value = "5000")]
+    #[arg(value_parser = integer(10, 86_400_000))]
+    pub retention_interval: u64,
+    /// Rows deleted or expired per retention batch; other requests are served between batches.
+    #[arg(long, env = "RETENTION_BATCH_SIZE", default_value = "1000")]
+    #[arg(value_parser = integer(1, limits::RETENTION_STEP_ROWS_MAX as u64))]
+    pub retention_batch_size: u64,
+    /// Idle time after which a partition is deleted, once retention has left only its last segment;
+    /// 0 means never.
+    #[arg(long, env = "PARTITION_CLEANUP_DAYS", default_value = "30")]
+    #[arg(value_parser = integer(0, 3_650))]
+    pub partition_cleanup_days: u64,
+    /// Accept a server with `fsync = off`, which can lose committed data in a crash.
+    #[arg(long, env = "QUEEN_ALLOW_FSYNC_OFF", default_value = "off")]
+    #[arg(value_parser = switch)]
+    pub allow_fsync_off: Switch,
+}
+
+#[derive(Args)]
+pub(super) struct PostgresArgs {
+    /// Connection string, such as `postgres://user:password@host:port/database`. All `PG_*`
+    /// settings are then ignored, with a warning.
+    #[arg(long, hide = true, env = "DATABASE_URL")]
+    pub database_url: Option<Secret>,
+    /// Host name or Unix socket directory; defaults to `localhost`. Setting the host, port, user,
+    /// password or database selects an external server.
+    #[arg(long, env = "PG_HOST")]
+    pub pg_host: Option<String>,
+    /// Server port; defaults to 5432.
+    #[arg(long, env = "PG_PORT", value_parser = integer(1, 65_535))]
+    pub pg_port: Option<u64>,
+    /// User name; defaults to `postgres`.
+    #[arg(long, env = "PG_USER")]
+    pub pg_user: Option<String>,
+    /// Password, used verbatim.
+    #[arg(long, hide = true, env = "PG_PASSWORD")]
+    pub pg_password: Option<Secret>,
+    /// Database name; defaults to `postgres`.
+    #[arg(long, env = "PG_DATABASE")]
+    pub pg_database: Option<String>,
+    /// TLS mode, as in libpq; defaults to `prefer`.
+    #[arg(long, env = "PG_SSLMODE", value_parser = one_of(&SSL_MODES))]
+    pub pg_sslmode: Option<String>,
+    /// Require TLS. Applies only if `PG_SSLMODE` is unset.
+    #[arg(long, env = "PG_USE_SSL", default_value = "off", value_parser = switch)]
+    pub pg_use_ssl: Switch,
+    /// With `PG_USE_SSL`, on selects `verify-full` (against the system trust store, unless
+    /// `PG_SSLROOTCERT` is set) and off selects `require`.
+    #[arg(long, env = "PG_SSL_REJECT_UNAUTHORIZED", default_value = "on")]
+    #[arg(value_parser = switch)]
+    pub pg_ssl_reject_unauthorized: Switch,
+    /// File of trusted CA certificates, or `system`.
+    #[arg(long, env = "PG_SSLROOTCERT")]
+    pub pg_sslrootcert: Option<String>,
+}
+
+#[derive(Args)]
+pub(super) struct TenancyArgs {
+    /// Require requests to identify their tenant in the `x-queen-tenant` header.
+    #[arg(long, env = "QUEEN_TENANCY_HEADER", default_value = "off")]
+    #[arg(value_parser = switch)]
+    pub tenancy_header: Switch,
+    /// Maximum number of tenants; further tenants receive 503.
+    #[arg(long, env = "QUEEN_KV_MAX_TENANTS", default_value = "10000")]
+    #[arg(value_parser = integer(1, limits::TENANTS_MAX as u64))]
+    pub kv_max_tenants: u64,
+    /// Reject tenants that have no grant; requires a database. Defaults to `QUEEN_TENANCY_HEADER`
+    /// with a database, otherwise off.
+    #[arg(long, env = "QUEEN_EPHEMERAL_REQUIRE_GRANT", value_parser = switch)]
+    pub ephemeral_require_grant: Option<Switch>,
+}
+
+#[derive(Args)]
+pub(super) struct JwtArgs {
+    /// Require a bearer token, and authorize requests by its roles.
+    #[arg(long, env = "JWT_ENABLED", default_value = "off")]
+    #[arg(value_parser = switch)]
+    pub jwt_enabled: Switch,
+    /// The only accepted signature algorithm. With `JWT_JWKS_URL`, it defaults to `rs256`.
+    #[arg(long, env = "JWT_ALGORITHM", default_value = "hs256")]
+    #[arg(value_parser = one_of(&ALGORITHMS))]
+    pub jwt_algorithm: String,
+    /// Shared secret for the HS algorithms, used verbatim. A secret shorter than the hash causes a
+    /// warning.
+    #[arg(long, hide = true, env = "JWT_SECRET")]
+    pub jwt_secret: Option<Secret>,
+    /// PEM public key for asymmetric algorithms; line breaks may be written as `\n`.
+    #[arg(long, env = "JWT_PUBLIC_KEY")]
+    pub jwt_public_key: Option<Secret>,
+    /// URL or file path of a JSON Web Key Set, used instead of `JWT_PUBLIC_KEY`.
+    #[arg(long, env = "JWT_JWKS_URL")]
+    pub jwt_jwks_url: Option<String>,
+    /// Interval between reloads of the key set. A token with an unknown key id causes an earlier one.
+    #[arg(long, env = "JWT_JWKS_REFRESH_S", default_value = "60")]
+    #[arg(value_parser = integer(1, 86_400))]
+    pub jwt_jwks_refresh_s: u64,
+    /// Required `iss` claim; not checked by default.
+    #[arg(long, env = "JWT_ISSUER")]
+    pub jwt_issuer: Option<String>,
+    /// Required `aud` claim; not checked by default.
+    #[arg(long, env = "JWT_AUDIENCE")]
+    pub jwt_audience: Option<String>,
+    /// Tolerance for the `exp` and `nbf` claims, in seconds.
+    #[arg(long, env = "JWT_CLOCK_SKEW", default_value = "30")]
+    #[arg(value_parser = integer(0, 86_400))]
+    pub jwt_clock_skew: u64,
+    /// Comma-separated exact paths that need no token. Health and metrics never need one.
+    #[arg(long, env = "JWT_SKIP_PATHS")]
+    pub jwt_skip_paths: Option<String>,
+    /// Claim that contains a role or a list of roles.
+    #[arg(long, env = "JWT_ROLES_CLAIM", default_value = "role")]
+    pub jwt_roles_claim: String,
+    /// Second claim to read roles from.
+    #[arg(long, env = "JWT_ROLES_ARRAY_CLAIM", default_value = "roles")]
+    pub jwt_roles_array_claim: String,
+    /// Claim that binds a token to the tenant with that UUID.
+    #[arg(long, env = "JWT_TENANT_CLAIM", default_value = "tenant")]
+    pub jwt_tenant_claim: String,
+    /// Let tokens without a tenant claim act for any tenant. Safe only behind a proxy that sets
+    /// `x-queen-tenant`.
+    #[arg(long, env = "JWT_TRUST_TENANT_HEADER", default_value = "off")]
+    #[arg(value_parser = switch)]
+    pub jwt_trust_tenant_header: Switch,
+}
+
+#[derive(Args)]
+pub(super) struct LoggingArgs {
+    /// Log verbosity.
+    #[arg(long, env = "QUEEN_LOG", default_value = "info")]
+    #[arg(value_parser = log_filter)]
+    pub log: String,
+    /// Write each log line as a JSON object.
+    #[arg(long, env = "QUEEN_LOG_JSON", default_value = "off")]
+    #[arg(value_parser = switch)]
+    pub log_json: Switch,
+}
+
+fn integer(min: u64, max: u64) -> ValueParser {
+    ValueParser::new(move |text: &str| match text.parse::<u64>() {
+        Ok(value) if (min..=max).contains(&value) => Ok(value),
+        _ => Err(format!("an integer from {min} to {max}")),
+    })
+}
+
+/// Matches case-insensitively and yields the lowercase choice.
+fn one_of(choices: &'static [&'static str]) -> ValueParser {
+    ValueParser::new(move |text: &str| match text.to_ascii_lowercase() {
+        choice if choices.contains(&choice.as_str()) => Ok(choice),
+        _ => Err(format!("one of {}", choices.join(", "))),
+    })
+}
+
+fn switch(text: &str) -> Result<bool, &'static str> {
+    match text.to_ascii_lowercase().as_str() {
+        "1" | "true" | "on" | "yes" => Ok(true),
+        "0" | "false" | "off" | "no" => Ok(false),
+        _ => Err("on or off"),
+    }
+}
+
+fn ip_address(text: &str) -> Result<IpAddr, &'static str> {
+    text.parse().map_err(|_| "an IPv4 or IPv6 address")
+}
+
+fn host_and_port(text: &str) -> Result<String, &'static str> {
+    let is_name = |host: &str| !host.is_empty() && !host.contains([':', '/', ' ']);
+    let is_valid = text.parse::<SocketAddr>().is_ok()
+        || text
+            .split_once(':')
+            .is_some_and(|(host, port)| is_name(host) && port.parse::<u16>().is_ok());
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or("a host and port such as broker-1:6632 or [fd00::1]:6632")
+}
+
+fn origins(text: &str) -> Result<List, &'static str> {
+    let is_origin = |entry: &str| {
+        entry
+            .split_once("://")
+            .is_some_and(|(scheme, host)| is_name(scheme, "+") && is_name(host, ":[]"))
+    };
+    list(text, is_origin)
+        .ok_or("* or comma-separated origins without a path, such as https://app.example")
+}
+
+fn host_names(text: &str) -> Result<List, &'static str> {
+    list(text, |entry| is_name(entry, "")).ok_or("* or comma-separated host names without a port")
+}
+
+fn list(text: &str, is_valid: impl Fn(&str) -> bool) -> Option<List> {
+    text.split(',')
+        .map(str::trim)
+        .map(|entry| (entry == "*" || is_valid(entry)).then(|| entry.to_owned()))
         .collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn is_name(text: &str, also_allowed: &str) -> bool {
+    !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c) || also_allowed.contains(c))
+}
 
-    #[test]
-    fn a_flag_is_the_name_in_lower_case_and_a_secret_has_none() {
-        for setting in settings() {
-            let short = setting
-                .name
-                .strip_prefix("QUEEN_")
-                .unwrap_or(setting.name)
-                .to_lowercase()
-                .replace('_', "-");
-            match setting.kind {
-                Kind::Secret => assert_eq!(setting.flag, None, "{} is seen in ps", setting.name),
-                _ => assert_eq!(setting.flag, Some(short.as_str())),
-            }
-        }
-    }
+fn pin(text: &str) -> Result<Pin, &'static str> {
+    Pin::parse(text).ok_or("auto, off, or a list of CPUs such as 0,2-5")
+}
 
-    #[test]
-    fn no_name_twice() {
-        let mut names = setting_names();
-        assert!(names.contains(&"DEFAULT_TIMEOUT"));
-        names.sort_unstable();
-        let before = names.len();
-        names.dedup();
-        assert_eq!(names.len(), before);
+fn encryption_key(text: &str) -> Result<EncryptionKey, &'static str> {
+    EncryptionKey::parse(text.trim()).ok_or("64 hexadecimal digits (32 bytes)")
+}
+
+fn log_filter(text: &str) -> Result<String, &'static str> {
+    // `tracing` would read a misspelled level as a module name and silence all other modules.
+    let is_explicit = |part: &str| part.contains('=') || part.parse::<LevelFilter>().is_ok();
+    if !text.split(',').all(is_explicit) || EnvFilter::try_new(text).is_err() {
+        return Err("a level or a tracing filter such as queen=debug");
     }
+    Ok(text.to_owned())
 }

@@ -1,38 +1,35 @@
-//! Chunked bodies (RFC 9112 section 7.1): a decoder that can be fed in pieces of any size.
+//! Incremental decoder for chunked request bodies (RFC 9112 section 7.1).
 
 use bytes::BytesMut;
 
-use super::Fault;
+use super::ParseError;
 use super::octets::{TOKEN, VALUE, hex_value, is_blank};
 use crate::limits;
 
-/// Hexadecimal digits of a chunk size: what fits 64 bits.
+/// Hex digits in a 64-bit chunk size.
 const SIZE_DIGITS_MAX: u8 = 16;
 
-/// Removes the framing of one chunked body. Extensions and trailers are checked and ignored.
+/// Decodes one chunked body. Extensions and trailers are validated and discarded.
 #[derive(Clone, Debug)]
 pub struct ChunkedDecoder {
     state: State,
-    /// Bytes that the body may still grow by.
-    allowance: u64,
-    /// Bytes of the extensions of the current chunk.
+    /// Bytes left under the body size limit.
+    budget_bytes: u64,
+    /// Extension bytes in the current chunk.
     extension_bytes: usize,
-    /// Bytes of all extensions.
-    extensions_bytes: usize,
-    /// Bytes of the trailer section.
+    total_extension_bytes: usize,
     trailer_bytes: usize,
-    /// Fields of the trailer section.
     trailer_fields: usize,
 }
 
-/// What comes next.
+/// The syntax element expected next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Size { value: u64, digits: u8 },
     Extension { value: u64 },
     SizeLineFeed { value: u64 },
     Data { remaining: u64 },
-    DataReturn,
+    DataCarriageReturn,
     DataLineFeed,
     TrailerStart,
     TrailerName,
@@ -40,13 +37,13 @@ enum State {
     TrailerLineFeed,
     EndLineFeed,
     Complete,
-    Failed(Fault),
+    Failed(ParseError),
 }
 
-/// How far one call came.
+/// Result of one [`ChunkedDecoder::decode`] call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkedProgress {
-    /// Bytes of the input that belong to the body; all of them unless it is complete.
+    /// Input bytes consumed. Less than the input length only if `complete` is set.
     pub consumed: usize,
     /// The end of the body, trailers included, was reached.
     pub complete: bool,
@@ -58,21 +55,28 @@ const SIZE_START: State = State::Size {
 };
 
 impl ChunkedDecoder {
-    /// A decoder for a body of at most `limit_bytes`, framing not counted.
+    /// Creates a decoder that accepts at most `limit_bytes` of decoded data.
     pub fn new(limit_bytes: u64) -> ChunkedDecoder {
         ChunkedDecoder {
             state: SIZE_START,
-            allowance: limit_bytes,
+            budget_bytes: limit_bytes,
             extension_bytes: 0,
-            extensions_bytes: 0,
+            total_extension_bytes: 0,
             trailer_bytes: 0,
             trailer_fields: 0,
         }
     }
 
-    /// Decodes the next piece and appends what it carries to `body`. After a fault every call
-    /// gives the same fault; after the end nothing is consumed.
-    pub fn decode(&mut self, input: &[u8], body: &mut BytesMut) -> Result<ChunkedProgress, Fault> {
+    /// Decodes `input`, which may be split anywhere, and appends the data to `body`. Consumes
+    /// nothing once the body is complete.
+    ///
+    /// # Errors
+    /// The framing is malformed or exceeds a limit. Later calls return the same error.
+    pub fn decode(
+        &mut self,
+        input: &[u8],
+        body: &mut BytesMut,
+    ) -> Result<ChunkedProgress, ParseError> {
         let mut at = 0;
         loop {
             match self.state {
@@ -82,7 +86,7 @@ impl ChunkedDecoder {
                         complete: true,
                     });
                 }
-                State::Failed(fault) => return Err(fault),
+                State::Failed(err) => return Err(err),
                 _ if at == input.len() => {
                     return Ok(ChunkedProgress {
                         consumed: at,
@@ -97,14 +101,14 @@ impl ChunkedDecoder {
                     body.extend_from_slice(&input[at..at + taken]);
                     at += taken;
                     self.state = match remaining - taken as u64 {
-                        0 => State::DataReturn,
+                        0 => State::DataCarriageReturn,
                         remaining => State::Data { remaining },
                     };
                 }
                 _ => {
                     self.state = match self.step(input[at]) {
                         Ok(state) => state,
-                        Err(fault) => State::Failed(*fault),
+                        Err(err) => State::Failed(*err),
                     };
                     at += 1;
                 }
@@ -112,8 +116,8 @@ impl ChunkedDecoder {
         }
     }
 
-    /// Takes one byte of framing.
-    fn step(&mut self, byte: u8) -> Result<State, &'static Fault> {
+    /// Returns the state after one framing byte.
+    fn step(&mut self, byte: u8) -> Result<State, &'static ParseError> {
         match (self.state, byte) {
             (State::Size { value, digits }, _) => self.step_size(value, digits, byte),
             (State::Extension { value }, b'\r') => Ok(State::SizeLineFeed { value }),
@@ -123,10 +127,10 @@ impl ChunkedDecoder {
             }
             (State::SizeLineFeed { value: 0 }, b'\n') => Ok(State::TrailerStart),
             (State::SizeLineFeed { value }, b'\n') => {
-                self.allowance -= value;
+                self.budget_bytes -= value;
                 Ok(State::Data { remaining: value })
             }
-            (State::DataReturn, b'\r') => Ok(State::DataLineFeed),
+            (State::DataCarriageReturn, b'\r') => Ok(State::DataLineFeed),
             (State::DataLineFeed, b'\n') => Ok(SIZE_START),
             (State::EndLineFeed, b'\n') => Ok(State::Complete),
             (
@@ -136,51 +140,57 @@ impl ChunkedDecoder {
                 | State::TrailerLineFeed,
                 _,
             ) => self.step_trailer(byte),
-            _ => Err(&Fault::BAD_CHUNK),
+            _ => Err(&ParseError::BAD_CHUNK),
         }
     }
 
-    fn step_size(&mut self, value: u64, digits: u8, byte: u8) -> Result<State, &'static Fault> {
+    fn step_size(
+        &mut self,
+        value: u64,
+        digits: u8,
+        byte: u8,
+    ) -> Result<State, &'static ParseError> {
         if let Some(digit) = hex_value(byte) {
-            let value = value.checked_mul(16).ok_or(&Fault::BODY_TOO_LARGE)? + u64::from(digit);
-            if value > self.allowance {
-                return Err(&Fault::BODY_TOO_LARGE);
+            let value =
+                value.checked_mul(16).ok_or(&ParseError::BODY_TOO_LARGE)? + u64::from(digit);
+            if value > self.budget_bytes {
+                return Err(&ParseError::BODY_TOO_LARGE);
             }
             return match digits < SIZE_DIGITS_MAX {
                 true => Ok(State::Size {
                     value,
                     digits: digits + 1,
                 }),
-                false => Err(&Fault::BAD_CHUNK),
+                false => Err(&ParseError::BAD_CHUNK),
             };
         }
         match byte {
-            _ if digits == 0 => Err(&Fault::BAD_CHUNK),
+            _ if digits == 0 => Err(&ParseError::BAD_CHUNK),
             b'\r' => Ok(State::SizeLineFeed { value }),
             b';' => {
                 self.extension_bytes = 0;
                 self.count_extension_byte()?;
                 Ok(State::Extension { value })
             }
-            _ => Err(&Fault::BAD_CHUNK),
+            _ => Err(&ParseError::BAD_CHUNK),
         }
     }
 
-    fn count_extension_byte(&mut self) -> Result<(), &'static Fault> {
+    fn count_extension_byte(&mut self) -> Result<(), &'static ParseError> {
         self.extension_bytes += 1;
-        self.extensions_bytes += 1;
+        self.total_extension_bytes += 1;
         if self.extension_bytes > limits::CHUNK_EXTENSION_BYTES_MAX
-            || self.extensions_bytes > limits::CHUNK_EXTENSIONS_BYTES_MAX
+            || self.total_extension_bytes > limits::CHUNK_EXTENSIONS_BYTES_MAX
         {
-            return Err(&Fault::CHUNK_EXTENSION_TOO_LARGE);
+            return Err(&ParseError::CHUNK_EXTENSION_TOO_LARGE);
         }
         Ok(())
     }
 
-    fn step_trailer(&mut self, byte: u8) -> Result<State, &'static Fault> {
+    fn step_trailer(&mut self, byte: u8) -> Result<State, &'static ParseError> {
         self.trailer_bytes += 1;
         if self.trailer_bytes > limits::HEAD_BYTES_MAX {
-            return Err(&Fault::HEAD_TOO_LARGE);
+            return Err(&ParseError::HEAD_TOO_LARGE);
         }
         match (self.state, byte) {
             (State::TrailerStart, b'\r') => Ok(State::EndLineFeed),
@@ -188,18 +198,18 @@ impl ChunkedDecoder {
                 self.trailer_fields += 1;
                 match self.trailer_fields <= limits::HEAD_FIELDS_MAX {
                     true => Ok(State::TrailerName),
-                    false => Err(&Fault::TOO_MANY_FIELDS),
+                    false => Err(&ParseError::TOO_MANY_FIELDS),
                 }
             }
-            (State::TrailerStart, _) if is_blank(byte) => Err(&Fault::FOLDED_HEADER),
+            (State::TrailerStart, _) if is_blank(byte) => Err(&ParseError::FOLDED_HEADER),
             (State::TrailerName, b':') => Ok(State::TrailerValue),
             (State::TrailerName, _) if TOKEN[usize::from(byte)] => Ok(State::TrailerName),
             (State::TrailerValue, b'\r') => Ok(State::TrailerLineFeed),
             (State::TrailerValue, _) if VALUE[usize::from(byte)] => Ok(State::TrailerValue),
             (State::TrailerLineFeed, b'\n') => Ok(State::TrailerStart),
-            (State::TrailerStart | State::TrailerName, _) => Err(&Fault::BAD_HEADER_NAME),
-            (State::TrailerValue, _) => Err(&Fault::BAD_HEADER_VALUE),
-            _ => Err(&Fault::BAD_LINE_END),
+            (State::TrailerStart | State::TrailerName, _) => Err(&ParseError::BAD_HEADER_NAME),
+            (State::TrailerValue, _) => Err(&ParseError::BAD_HEADER_VALUE),
+            _ => Err(&ParseError::BAD_LINE_END),
         }
     }
 }
@@ -208,14 +218,14 @@ impl ChunkedDecoder {
 mod tests {
     use super::*;
 
-    fn decoded(limit_bytes: u64, input: &[u8]) -> (Result<ChunkedProgress, Fault>, BytesMut) {
+    fn decoded(limit_bytes: u64, input: &[u8]) -> (Result<ChunkedProgress, ParseError>, BytesMut) {
         let mut body = BytesMut::new();
         let progress = ChunkedDecoder::new(limit_bytes).decode(input, &mut body);
         (progress, body)
     }
 
     #[test]
-    fn what_follows_the_body_is_left_alone() {
+    fn stops_at_end_of_body() {
         let (progress, body) = decoded(5, b"3\r\nabc\r\n2;x\r\nde\r\n0\r\nT: v\r\n\r\nGET /");
         assert_eq!(
             progress,
@@ -228,9 +238,12 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_counts_all_chunks() {
-        assert_eq!(decoded(5, b"3\r\nabc\r\n3").0, Err(Fault::BODY_TOO_LARGE));
-        assert_eq!(decoded(0, b"1").0, Err(Fault::BODY_TOO_LARGE));
+    fn size_limit_spans_chunks() {
+        assert_eq!(
+            decoded(5, b"3\r\nabc\r\n3").0,
+            Err(ParseError::BODY_TOO_LARGE)
+        );
+        assert_eq!(decoded(0, b"1").0, Err(ParseError::BODY_TOO_LARGE));
         assert!(
             decoded(0, b"0\r\n\r\n")
                 .0
@@ -246,24 +259,24 @@ mod tests {
         );
         assert_eq!(
             decoded(u64::MAX, b"10000000000000000").0,
-            Err(Fault::BODY_TOO_LARGE)
+            Err(ParseError::BODY_TOO_LARGE)
         );
     }
 
     #[test]
-    fn nothing_of_a_chunk_is_reserved_before_it_arrives() {
+    fn declared_chunk_size_is_not_preallocated() {
         let (progress, body) = decoded(u64::MAX, b"ffffffff\r\nabc");
         assert!(progress.is_ok());
         assert!(body.capacity() < 1_024);
     }
 
     #[test]
-    fn extensions_and_trailers_are_bounded_over_the_whole_body() {
+    fn extension_and_trailer_totals_are_limited() {
         let extension = [b"1;", &[b'e'; 4_000][..], b"\r\nx\r\n"].concat();
         assert!(decoded(1_000, &extension.repeat(16)).0.is_ok());
-        let fault = decoded(1_000, &extension.repeat(17)).0;
-        assert_eq!(fault, Err(Fault::CHUNK_EXTENSION_TOO_LARGE));
+        let err = decoded(1_000, &extension.repeat(17)).0;
+        assert_eq!(err, Err(ParseError::CHUNK_EXTENSION_TOO_LARGE));
         let trailer = [b"0\r\nT: ", &[b't'; limits::HEAD_BYTES_MAX][..]].concat();
-        assert_eq!(decoded(0, &trailer).0, Err(Fault::HEAD_TOO_LARGE));
+        assert_eq!(decoded(0, &trailer).0, Err(ParseError::HEAD_TOO_LARGE));
     }
 }

@@ -1,56 +1,42 @@
-//! The values that a request head is parsed into.
+//! Types that represent a parsed request head: the request line and headers.
 
 use std::fmt;
 
-use super::Fault;
+use super::ParseError;
 use crate::limits;
 
 /// The method of a request, case-sensitive (RFC 9110 section 9.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
-    /// GET.
     Get,
-    /// HEAD.
     Head,
-    /// POST.
     Post,
-    /// PUT.
     Put,
-    /// DELETE.
     Delete,
-    /// PATCH.
     Patch,
-    /// OPTIONS.
     Options,
-    /// TRACE.
     Trace,
-    /// CONNECT.
     Connect,
-    /// A token that is none of these.
+    /// Any other valid method token.
     Other,
 }
 
-/// The version that the client speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// HTTP/1.0.
     Http10,
-    /// HTTP/1.1.
     Http11,
 }
 
-/// How the end of the body is found (RFC 9112 section 6.3).
+/// How the body is delimited (RFC 9112 section 6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
-    /// No body follows.
     None,
-    /// So many bytes follow.
+    /// `Content-Length`, in bytes.
     Length(u64),
-    /// Chunks follow.
     Chunked,
 }
 
-/// Where a field stands in the head. The head is at most [`limits::HEAD_BYTES_MAX`], so `u32` does.
+/// Byte offsets of one header within the head.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Slot {
     pub(super) name_start: u32,
@@ -61,11 +47,10 @@ pub(super) struct Slot {
 
 const _: () = assert!(limits::HEAD_BYTES_MAX <= u32::MAX as usize);
 
-/// Room for the fields of one head, lent to [`super::parse_head`] and reusable for the next.
+/// Reusable storage for header offsets, so that [`super::parse_head`] does not allocate.
 pub struct FieldSlots(pub(super) [Slot; limits::HEAD_FIELDS_MAX]);
 
 impl FieldSlots {
-    /// Empty room.
     pub fn new() -> FieldSlots {
         FieldSlots([Slot::default(); limits::HEAD_FIELDS_MAX])
     }
@@ -83,52 +68,52 @@ impl fmt::Debug for FieldSlots {
     }
 }
 
-/// How far the search for the end of one head went, so that a head that arrives in many small
-/// pieces is not scanned from its start each time.
+/// Parser progress kept between reads. Prevents quadratic rescanning of a head that arrives in
+/// small fragments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeadScan {
-    /// Bytes in which no end of the head and no line with a fault was found.
+    /// Length of the prefix already searched for a blank or invalid line.
     pub(super) searched: usize,
-    /// Bytes that were there when the head was last parsed from its start.
+    /// Input length at the last full parse.
     pub(super) parsed: usize,
 }
 
 /// A request head; borrows from the buffer it was parsed from.
 #[derive(Clone, Copy)]
 pub struct Head<'a> {
-    /// The method.
     pub method: Method,
-    /// The path, raw: still percent-encoded, every escape well-formed. An absolute-form target is
-    /// reduced to it; `*` for the asterisk-form, the authority for CONNECT.
+    /// The path, still percent-encoded, with validated escapes. Scheme and host are stripped from
+    /// an absolute-form target. `*` for the asterisk-form, and the authority for CONNECT.
     pub path: &'a [u8],
-    /// The query, raw, without its question mark.
+    /// The undecoded query string, without the `?`.
     pub query: Option<&'a [u8]>,
-    /// The version.
     pub version: Version,
     /// Whether the client wants the connection to stay open (RFC 9112 section 9.3).
     pub keep_alive: bool,
-    /// Whether the client waits for an interim answer before it sends the body.
+    /// Whether the client sent `Expect: 100-continue`.
     pub expect_continue: bool,
-    /// How the end of the body is found.
+    /// Whether there is an `Origin`, `Referer`, `Sec-Fetch-Site` or `Accept-Language` header. Browsers
+    /// always send one, so other requests can skip the cross-site checks.
+    pub has_browser_headers: bool,
     pub framing: Framing,
     pub(super) buffer: &'a [u8],
     pub(super) slots: &'a [Slot],
 }
 
 impl<'a> Head<'a> {
-    /// The value of the first field of that name (any case), without whitespace around it.
+    /// Returns the trimmed value of the first header called `name`, ignoring case.
     pub fn field(&self, name: &str) -> Option<&'a [u8]> {
         self.fields(name).next()
     }
 
-    /// The values of all fields of that name (any case), in order.
+    /// Returns the trimmed values of all headers called `name`, ignoring case.
     pub fn fields(&self, name: &str) -> impl Iterator<Item = &'a [u8]> {
         self.all_fields()
             .filter(move |(candidate, _)| candidate.eq_ignore_ascii_case(name.as_bytes()))
             .map(|(_, value)| value)
     }
 
-    /// All fields in order: name as sent, value without whitespace around it.
+    /// Returns the name and trimmed value of every header, in order.
     pub fn all_fields(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         let buffer = self.buffer;
         self.slots.iter().map(move |slot| {
@@ -139,7 +124,7 @@ impl<'a> Head<'a> {
     }
 }
 
-/// Leaves the fields out: they carry credentials.
+/// Omits headers because they may contain credentials.
 impl fmt::Debug for Head<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
@@ -154,18 +139,16 @@ impl fmt::Debug for Head<'_> {
     }
 }
 
-/// What became of the bytes at the start of a buffer.
+/// Result of [`super::parse_head`].
 #[derive(Debug)]
 pub enum ParsedHead<'a> {
-    /// A whole head.
     Complete {
-        /// The head.
         head: Head<'a>,
-        /// Bytes of the head, its empty line included; the body starts there.
+        /// Size of the head including the blank line, which is the offset of the body.
         length: usize,
     },
-    /// Nothing is wrong so far; more bytes are needed.
+    /// More input is needed.
     Partial,
-    /// This is no request that can be served.
-    Bad(Fault),
+    /// The request is malformed, unsupported or too large.
+    Bad(ParseError),
 }

@@ -1,24 +1,23 @@
-//! HTTP/1.1 as bytes: request heads, body framing, response writing, percent and form decoding
-//! (RFC 9110, RFC 9112). Knows no sockets, no JSON and no queues; lives on no core in particular
-//! and keeps no state of its own. Strict: what the grammar does not allow is a [`Fault`].
+//! Sans-I/O HTTP/1.1 (RFC 9110, RFC 9112): request parsing, chunked bodies, URL decoding and
+//! response encoding. Parsing is strict: malformed input is a [`ParseError`].
 
 mod chunked;
-mod decode;
-mod fault;
-mod field_meaning;
+mod control_headers;
+mod error;
 mod head;
 mod octets;
 mod parse;
+mod percent;
 mod response;
 mod simd;
 mod target;
 
 pub use chunked::{ChunkedDecoder, ChunkedProgress};
-pub use decode::{FormPairs, decode_path_segment, form_pairs};
-pub use fault::Fault;
+pub use error::ParseError;
 pub use head::{FieldSlots, Framing, Head, HeadScan, Method, ParsedHead, Version};
 pub use parse::parse_head;
+pub use percent::{FormPairs, decode_path_segment, form_pairs};
 pub use response::{
-    CONTINUE, ResponseHead, ResponseStyle, end_streamed_response, start_streamed_response,
-    write_chunk, write_response,
+    CONTINUE, ResponseHead, ResponseStyle, end_streamed_response, insert_header, relay_response,
+    response_head_len, start_streamed_response, write_chunk, write_response,
 };

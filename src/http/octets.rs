@@ -1,4 +1,4 @@
-//! Classes of bytes, as tables, and how far a text stays in one.
+//! Character classes of the HTTP grammar, and scanners for runs of them.
 
 use super::simd::{self, Run};
 
@@ -40,27 +40,25 @@ const fn table(class: Class) -> [bool; 256] {
 /// `tchar` of RFC 9110 section 5.6.2.
 pub(super) static TOKEN: [bool; 256] = table(Class::Token);
 
-/// What a field value may contain: RFC 9110 section 5.5, obsolete text included.
+/// Header value bytes, including `obs-text` (RFC 9110 section 5.5).
 pub(super) static VALUE: [bool; 256] = table(Class::Value);
 
-/// What a request target may contain besides escapes and question marks. Wider than RFC 3986:
-/// clients in use send characters such as `|` and `[` as they are, and nothing here gives them a
-/// meaning.
+/// Request target bytes other than `%` and `?`. More lenient than RFC 3986, because real clients
+/// send characters such as `|` and `[` unescaped, and they have no special meaning here.
 pub(super) static TARGET: [bool; 256] = table(Class::Target);
 
-/// `reg-name` of RFC 3986 section 3.2.2 without escapes: a host has no use for them.
+/// `reg-name` of RFC 3986 section 3.2.2, excluding percent escapes.
 static REG_NAME: [bool; 256] = table(Class::RegName);
 
-/// How many bytes at the start of `text` are in the class. For what is short: a processor that
-/// guesses the branches does not wait for the bytes.
+/// Length of the longest prefix of `text` in `class`. For short inputs, branch prediction makes
+/// this scalar loop faster than SIMD.
 #[inline]
 pub(super) fn span(text: &[u8], class: &[bool; 256]) -> usize {
     let is_other = |byte: &u8| !class[usize::from(*byte)];
     text.iter().position(is_other).unwrap_or(text.len())
 }
 
-/// As [`span`], sixteen bytes a step, for a `run` that is part of the class; may end early, where
-/// the run does.
+/// SIMD version of [`span`]. `run` is a subset of `class`, so the scan may stop at a valid byte.
 #[inline]
 fn run_span(text: &[u8], run: Run, class: &[bool; 256]) -> usize {
     let mut rest = text;
@@ -71,8 +69,8 @@ fn run_span(text: &[u8], run: Run, class: &[bool; 256]) -> usize {
         }
         rest = after;
     }
-    // Less than a chunk is left: the last chunk takes in some of what was seen, and where there is
-    // none, two halves overlap.
+    // Scan the tail with an overlapping chunk, or with two overlapping halves if the whole input is
+    // shorter than a chunk.
     if let Some(chunk) = text.last_chunk() {
         return text.len() - simd::WIDTH + simd::run_length(run, chunk);
     }
@@ -85,7 +83,7 @@ fn run_span(text: &[u8], run: Run, class: &[bool; 256]) -> usize {
     }
 }
 
-/// How many bytes at the start of `text` are of a token.
+/// Length of the token at the start of `text`.
 #[inline]
 pub(super) fn token_span(text: &[u8]) -> usize {
     let length = run_span(text, Run::Name, &TOKEN);
@@ -95,29 +93,29 @@ pub(super) fn token_span(text: &[u8]) -> usize {
     }
 }
 
-/// How many bytes at the start of `text` are of a `reg-name`.
+/// Length of the `reg-name` at the start of `text`.
 #[inline]
 pub(super) fn reg_name_span(text: &[u8]) -> usize {
     let length = run_span(text, Run::Host, &REG_NAME);
     length + span(&text[length..], &REG_NAME)
 }
 
-/// How many bytes at the start of `text` may stand in a field value; may end early, at a byte that
-/// is seldom there.
+/// Length of a prefix of valid header value bytes. May stop early at a tab or non-ASCII byte.
 #[inline]
 pub(super) fn value_span(text: &[u8]) -> usize {
     run_span(text, Run::Value, &VALUE)
 }
 
-/// Whether `text`, of tokens and blanks, is `lower` in any case.
+/// Compares `text` with the lowercase `lower`, ignoring case. `text` must be a valid header name or
+/// value.
 #[inline]
-pub(super) fn is_in_any_case<const N: usize>(text: &[u8], lower: &[u8; N]) -> bool {
+pub(super) fn eq_ignore_case<const N: usize>(text: &[u8], lower: &[u8; N]) -> bool {
     let Ok(text) = <&[u8; N]>::try_from(text) else {
         return false;
     };
     let (text_words, text_rest) = text.as_chunks::<4>();
     let (lower_words, lower_rest) = lower.as_chunks::<4>();
-    // Beside letters the bit tells only control characters from others.
+    // Setting bit 0x20 folds case. The only false matches would be control characters.
     let words = text_words
         .iter()
         .zip(lower_words)
@@ -177,26 +175,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_end_at_bytes_outside_of_their_class() {
+    fn spans_match_scalar_scan() {
         type Span = fn(&[u8]) -> usize;
         let spans: [(Span, &[bool; 256]); 3] = [
             (token_span, &TOKEN),
             (value_span, &VALUE),
             (reg_name_span, &REG_NAME),
         ];
-        for (part, class) in spans {
-            // As its callers do: where a part ended at a member, the next begins behind it.
-            let whole = |text: &[u8]| {
-                let mut length = part(text);
+        for (scan, class) in spans {
+            // Like the parser, resume when the scan stops early at a valid byte.
+            let scan_all = |text: &[u8]| {
+                let mut length = scan(text);
                 while text
                     .get(length)
                     .is_some_and(|byte| class[usize::from(*byte)])
                 {
-                    length += 1 + part(&text[length + 1..]);
+                    length += 1 + scan(&text[length + 1..]);
                 }
                 length
             };
-            // Shorter than half a chunk, than one, and longer.
+            // Lengths around the half-chunk and chunk boundaries.
             for length in [1, 7, 8, 11, 15, 16, 17, 32, 40] {
                 for (position, byte) in (0..length).flat_map(|at| (0..=255).map(move |to| (at, to)))
                 {
@@ -204,14 +202,14 @@ mod tests {
                     text[position] = byte;
                     let text = &text[..length];
                     let expected = span(text, class);
-                    assert_eq!(whole(text), expected, "{byte} at {position} of {length}");
+                    assert_eq!(scan_all(text), expected, "{byte} at {position} of {length}");
                 }
             }
         }
     }
 
     #[test]
-    fn classes_have_the_sizes_of_the_grammar() {
+    fn class_sizes_match_grammar() {
         let size = |class: &[bool; 256]| class.iter().filter(|member| **member).count();
         assert_eq!(size(&TOKEN), 77);
         assert_eq!(size(&VALUE), 256 - 32 - 1 + 1);
@@ -220,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn blanks_are_trimmed_at_the_ends_only() {
+    fn trim_keeps_inner_whitespace() {
         assert_eq!(trim_blanks(b" \t a b\t "), b"a b");
         assert_eq!(trim_blanks(b" \t"), b"");
     }

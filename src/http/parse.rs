@@ -1,41 +1,40 @@
-//! The push parser of request heads (RFC 9112 sections 2 to 5): one forward pass, no allocation.
+//! Single-pass, allocation-free request head parser (RFC 9112 sections 2 to 5).
 //!
-//! A fault depends only on the bytes up to it. So it does not matter how a head was cut on its way:
-//! every cutting ends in the same head or the same fault, and only the moment may differ at which
-//! the fault is noticed.
+//! An error depends only on the input up to the offending byte. Fragmentation can therefore delay
+//! an error, but never changes the result.
 
-use super::field_meaning::{FieldMeaning, is_faulty_by_itself};
+use super::control_headers::{ControlHeaders, is_always_invalid};
 use super::head::{FieldSlots, Head, HeadScan, Method, ParsedHead, Slot, Version};
 use super::octets::{
     TARGET, TOKEN, VALUE, is_blank, span, token_span, trim_end, trim_start, value_span,
 };
 use super::simd::{self, Run};
-use super::{Fault, target};
+use super::{ParseError, target};
 use crate::limits;
 
-/// Why a pass ended before the end of the head.
+/// The reason a parse stopped before the end of the head.
 enum Stop {
     Partial,
-    Bad(&'static Fault),
+    Bad(&'static ParseError),
 }
 
-impl From<&'static Fault> for Stop {
-    fn from(fault: &'static Fault) -> Stop {
-        Stop::Bad(fault)
+impl From<&'static ParseError> for Stop {
+    fn from(err: &'static ParseError) -> Stop {
+        Stop::Bad(err)
     }
 }
 
-/// Parses the request head at the start of `buffer`. While the outcome is `Partial`, the caller
-/// keeps `buffer`, appends to it and calls again with the same `scan`; after any other outcome
-/// `scan` is as new. A head of more than [`limits::HEAD_BYTES_MAX`] bytes or
-/// [`limits::HEAD_FIELDS_MAX`] fields is `Bad`.
+/// Parses the request head at the start of `buffer`.
+///
+/// After `Partial`, append more input and call again with the same `scan`; other results reset
+/// `scan`. A head that exceeds [`limits::HEAD_BYTES_MAX`] or [`limits::HEAD_FIELDS_MAX`] is `Bad`.
 pub fn parse_head<'a>(
     buffer: &'a [u8],
     scan: &mut HeadScan,
     slots: &'a mut FieldSlots,
 ) -> ParsedHead<'a> {
     let bytes = &buffer[..buffer.len().min(limits::HEAD_BYTES_MAX)];
-    if !scan.is_worth_parsing(bytes) {
+    if !scan.should_parse(bytes) {
         return ParsedHead::Partial;
     }
     match parse(bytes, slots) {
@@ -43,13 +42,13 @@ pub fn parse_head<'a>(
             *scan = HeadScan::default();
             ParsedHead::Complete { head, length }
         }
-        Err(Stop::Bad(fault)) => {
+        Err(Stop::Bad(err)) => {
             *scan = HeadScan::default();
-            ParsedHead::Bad(*fault)
+            ParsedHead::Bad(*err)
         }
         Err(Stop::Partial) if bytes.len() == limits::HEAD_BYTES_MAX => {
             *scan = HeadScan::default();
-            ParsedHead::Bad(Fault::HEAD_TOO_LARGE)
+            ParsedHead::Bad(ParseError::HEAD_TOO_LARGE)
         }
         Err(Stop::Partial) => {
             *scan = HeadScan {
@@ -62,10 +61,12 @@ pub fn parse_head<'a>(
 }
 
 impl HeadScan {
-    /// Whether a pass over `bytes` can end in anything but `Partial`, or is due so that faults are
-    /// found early. A pass that is due has twice the length of the one before, one for a line happens
-    /// once or is the last, and no line is looked at twice: all of them together stay linear.
-    fn is_worth_parsing(&mut self, bytes: &[u8]) -> bool {
+    /// Whether to parse again: either a new line may decide the result, or the input has doubled,
+    /// which catches other errors early.
+    ///
+    /// Total work is linear. The doubling passes form a geometric series, the request line triggers
+    /// one pass, a pass triggered by any other line is final, and each line is checked only once.
+    fn should_parse(&mut self, bytes: &[u8]) -> bool {
         let is_new = self.searched == 0 || bytes.len() < self.searched;
         let is_due = bytes.len() >= self.parsed * 2 || bytes.len() == limits::HEAD_BYTES_MAX;
         if is_new || is_due {
@@ -73,12 +74,12 @@ impl HeadScan {
         }
         for line_feed in memchr::memchr_iter(b'\n', &bytes[self.searched..]) {
             let line_end = self.searched + line_feed;
-            // A line feed without CR before it, or the end of an empty line.
+            // A bare LF, or the blank line that ends the head.
             if !bytes[..line_end].ends_with(b"\r") || bytes[..line_end].ends_with(b"\n\r") {
                 return true;
             }
             match memchr::memrchr(b'\n', &bytes[..line_end]) {
-                Some(before) if is_faulty_field(&bytes[before + 1..=line_end]) => return true,
+                Some(before) if is_invalid_line(&bytes[before + 1..=line_end]) => return true,
                 Some(_) => {}
                 // The request line.
                 None => return true,
@@ -89,14 +90,14 @@ impl HeadScan {
     }
 }
 
-/// Whether a field line that ends with CR LF has a fault, whatever stands before it.
-fn is_faulty_field(line: &[u8]) -> bool {
+/// Whether a CRLF-terminated header line is invalid regardless of earlier lines.
+fn is_invalid_line(line: &[u8]) -> bool {
     let (name, rest) = line.split_at(token_span(line));
     if name.is_empty() || rest[0] != b':' {
         return true;
     }
     match split_line(line) {
-        Ok((line, _)) => is_faulty_by_itself(name, trim_end(trim_start(&line[name.len() + 1..]))),
+        Ok((line, _)) => is_always_invalid(name, trim_end(trim_start(&line[name.len() + 1..]))),
         Err(_) => true,
     }
 }
@@ -106,48 +107,48 @@ fn parse<'a>(bytes: &'a [u8], slots: &'a mut FieldSlots) -> Result<(Head<'a>, us
     let (target_end, question) = scan_target(bytes, target_start)?;
     let (version, fields_start) = parse_version(bytes, target_end + 1)?;
     let target = target::split(method, &bytes[target_start..target_end], question)?;
-    let mut meaning = FieldMeaning::new(version);
-    let (count, length) = parse_fields(bytes, fields_start, slots, &mut meaning)?;
-    meaning.finish()?;
+    let mut control = ControlHeaders::new(version);
+    let (count, length) = parse_fields(bytes, fields_start, slots, &mut control)?;
+    control.finish()?;
     let head = Head {
         method,
         path: target.path,
         query: target.query,
         version,
-        keep_alive: meaning.keep_alive(),
-        expect_continue: meaning.expect_continue,
-        framing: meaning.framing(),
+        keep_alive: control.keep_alive(),
+        expect_continue: control.expect_continue,
+        has_browser_headers: control.has_browser_headers,
+        framing: control.framing(),
         buffer: bytes,
         slots: &slots.0[..count],
     };
     Ok((head, length))
 }
 
-/// The byte at `at`, which decides what comes next.
 #[inline]
 fn byte_at(bytes: &[u8], at: usize) -> Result<u8, Stop> {
     bytes.get(at).copied().ok_or(Stop::Partial)
 }
 
-/// The position after the CR LF at `at`, where a CR is known to stand.
+/// Checks that the CR at `at` is followed by LF, and returns the offset after it.
 #[inline]
 fn after_line_end(bytes: &[u8], at: usize) -> Result<usize, Stop> {
     match byte_at(bytes, at + 1)? {
         b'\n' => Ok(at + 2),
-        _ => Err(Stop::Bad(&Fault::BAD_LINE_END)),
+        _ => Err(Stop::Bad(&ParseError::BAD_LINE_END)),
     }
 }
 
-/// The fault of an unexpected `byte`.
+/// Reports a bare LF as a line-ending error, and any other byte as `otherwise`.
 #[cold]
-fn unexpected(byte: u8, otherwise: &'static Fault) -> Stop {
+fn unexpected(byte: u8, otherwise: &'static ParseError) -> Stop {
     match byte {
-        b'\n' => Stop::Bad(&Fault::BAD_LINE_END),
+        b'\n' => Stop::Bad(&ParseError::BAD_LINE_END),
         _ => Stop::Bad(otherwise),
     }
 }
 
-/// The method, and where the target starts.
+/// Returns the method and the offset of the target.
 #[inline]
 fn parse_method(bytes: &[u8]) -> Result<(Method, usize), Stop> {
     if bytes.starts_with(b"GET ") {
@@ -159,7 +160,7 @@ fn parse_method(bytes: &[u8]) -> Result<(Method, usize), Stop> {
     let end = span(bytes, &TOKEN);
     let after = byte_at(bytes, end)?;
     if after != b' ' || end == 0 {
-        return Err(unexpected(after, &Fault::BAD_REQUEST_LINE));
+        return Err(unexpected(after, &ParseError::BAD_REQUEST_LINE));
     }
     let method = match &bytes[..end] {
         b"HEAD" => Method::Head,
@@ -174,13 +175,13 @@ fn parse_method(bytes: &[u8]) -> Result<(Method, usize), Stop> {
     Ok((method, end + 1))
 }
 
-/// The end of the target, where a space stands, and its first question mark, counted from `start`.
+/// Returns the offset of the space after the target, and that of the first `?` relative to `start`.
 #[inline]
 fn scan_target(bytes: &[u8], start: usize) -> Result<(usize, Option<usize>), Stop> {
     let mut question = None;
     let mut at = start;
-    // All stops of a chunk are read off one mask, and the next chunk begins behind it wherever they
-    // are: the processor can scan ahead.
+    // Handle every stop in the mask and advance by a fixed stride. The next load then does not
+    // depend on this chunk, so the CPU can run ahead.
     while let Some(chunk) = bytes[at..].first_chunk() {
         let mut stops = simd::stops(Run::Target, chunk);
         while stops != 0 {
@@ -200,7 +201,7 @@ fn scan_target(bytes: &[u8], start: usize) -> Result<(usize, Option<usize>), Sto
     Err(Stop::Partial)
 }
 
-/// Whether the target that began at `start` ends at `at`; notes its first question mark.
+/// Validates the byte at `at` and returns whether it ends the target. Records the first `?`.
 #[inline]
 fn ends_target(
     bytes: &[u8],
@@ -214,18 +215,18 @@ fn ends_target(
         b'%' => {
             for digit in at + 1..at + 3 {
                 if !byte_at(bytes, digit)?.is_ascii_hexdigit() {
-                    return Err(Stop::Bad(&Fault::BAD_ESCAPE));
+                    return Err(Stop::Bad(&ParseError::BAD_ESCAPE));
                 }
             }
         }
         byte if TARGET[usize::from(byte)] => {}
-        b' ' | b'\r' => return Err(Stop::Bad(&Fault::BAD_REQUEST_LINE)),
-        byte => return Err(unexpected(byte, &Fault::BAD_TARGET)),
+        b' ' | b'\r' => return Err(Stop::Bad(&ParseError::BAD_REQUEST_LINE)),
+        byte => return Err(unexpected(byte, &ParseError::BAD_TARGET)),
     }
     Ok(false)
 }
 
-/// The version, and where the fields start.
+/// Returns the version and the offset of the first header.
 #[inline]
 fn parse_version(bytes: &[u8], start: usize) -> Result<(Version, usize), Stop> {
     const LINE: &[u8; 10] = b"HTTP/1.1\r\n";
@@ -237,24 +238,24 @@ fn parse_version(bytes: &[u8], start: usize) -> Result<(Version, usize), Stop> {
         match expected {
             b'1' if byte.is_ascii_digit() => {}
             _ if byte == expected => {}
-            b'\n' => return Err(Stop::Bad(&Fault::BAD_LINE_END)),
-            _ => return Err(unexpected(byte, &Fault::BAD_REQUEST_LINE)),
+            b'\n' => return Err(Stop::Bad(&ParseError::BAD_LINE_END)),
+            _ => return Err(unexpected(byte, &ParseError::BAD_REQUEST_LINE)),
         }
     }
     match (bytes[start + 5], bytes[start + 7]) {
         (b'1', b'0') => Ok((Version::Http10, start + LINE.len())),
-        _ => Err(Stop::Bad(&Fault::UNSUPPORTED_VERSION)),
+        _ => Err(Stop::Bad(&ParseError::UNSUPPORTED_VERSION)),
     }
 }
 
-/// Fills the slots up to the empty line; how many were filled, and the position after the line. Not
-/// inlined, so that the loop has the registers to itself.
+/// Parses headers into `slots`. Returns their count and the offset after the blank line. Not
+/// inlined, to avoid register spills in the loop.
 #[inline(never)]
 fn parse_fields(
     bytes: &[u8],
     start: usize,
     slots: &mut FieldSlots,
-    meaning: &mut FieldMeaning,
+    control: &mut ControlHeaders,
 ) -> Result<(usize, usize), Stop> {
     let mut rest = &bytes[start..];
     let mut free = slots.0.iter_mut();
@@ -265,13 +266,13 @@ fn parse_fields(
             return Ok((count, after_line_end(bytes, line_start)?));
         }
         let Some(slot) = free.next() else {
-            return Err(Stop::Bad(&Fault::TOO_MANY_FIELDS));
+            return Err(Stop::Bad(&ParseError::TOO_MANY_FIELDS));
         };
         let name_length = token_span(rest);
         if name_length == 0 || rest.get(name_length) != Some(&b':') {
             return Err(bad_name(rest, name_length));
         }
-        // Scanned from the start of the line, not of the value: so the scan need not wait for the name.
+        // Scanning from the start of the line avoids a data dependency on the name scan.
         let (line, lines) = split_line(rest)?;
         let value = trim_start(&line[name_length + 1..]);
         let value_start = line_start + line.len() - value.len();
@@ -282,22 +283,22 @@ fn parse_fields(
             value_start: value_start as u32,
             value_end: (value_start + value.len()) as u32,
         };
-        meaning.take(&line[..name_length], value)?;
+        control.record(&line[..name_length], value)?;
         rest = lines;
     }
 }
 
-/// Why no name with a colon after it stands at the start of `line`, but a token of `length` bytes.
+/// Classifies a line whose leading token of `length` bytes is empty or not followed by a colon.
 #[cold]
 fn bad_name(line: &[u8], length: usize) -> Stop {
     match (line.first(), line.get(length)) {
         (_, None) => Stop::Partial,
-        (Some(first), _) if is_blank(*first) => Stop::Bad(&Fault::FOLDED_HEADER),
-        (_, Some(byte)) => unexpected(*byte, &Fault::BAD_HEADER_NAME),
+        (Some(first), _) if is_blank(*first) => Stop::Bad(&ParseError::FOLDED_HEADER),
+        (_, Some(byte)) => unexpected(*byte, &ParseError::BAD_HEADER_NAME),
     }
 }
 
-/// The line at the start of `text`, of which a name and a colon are known, and the lines after it.
+/// Validates the first header line and splits `text` at its CRLF. The name is already validated.
 #[inline]
 fn split_line(text: &[u8]) -> Result<(&[u8], &[u8]), Stop> {
     let mut length = 0;
@@ -307,9 +308,9 @@ fn split_line(text: &[u8]) -> Result<(&[u8], &[u8]), Stop> {
         match after {
             [b'\r', b'\n', lines @ ..] => return Ok((line, lines)),
             [] | [b'\r'] => return Err(Stop::Partial),
-            [b'\r', ..] => return Err(Stop::Bad(&Fault::BAD_LINE_END)),
+            [b'\r', ..] => return Err(Stop::Bad(&ParseError::BAD_LINE_END)),
             [byte, ..] if VALUE[usize::from(*byte)] => length += 1,
-            [byte, ..] => return Err(unexpected(*byte, &Fault::BAD_HEADER_VALUE)),
+            [byte, ..] => return Err(unexpected(*byte, &ParseError::BAD_HEADER_VALUE)),
         }
     }
 }
@@ -321,12 +322,12 @@ mod tests {
     const HEAD: &[u8] = b"GET /a?b HTTP/1.1\r\nHost: a\r\nX-One: 1 \r\nx-one:\t2\r\n\r\nrest";
 
     #[test]
-    fn fields_are_found_by_name_in_any_case() {
+    fn header_lookup_ignores_case() {
         let mut slots = FieldSlots::new();
         let ParsedHead::Complete { head, length } =
             parse_head(HEAD, &mut HeadScan::default(), &mut slots)
         else {
-            panic!("a good head");
+            panic!("expected a complete head");
         };
         assert_eq!(&HEAD[length..], b"rest");
         assert_eq!(head.field("HOST"), Some(&b"a"[..]));
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scan_is_as_new_after_a_head() {
+    fn scan_resets_after_complete_head() {
         let mut slots = FieldSlots::new();
         let mut scan = HeadScan::default();
         assert!(matches!(
@@ -353,34 +354,37 @@ mod tests {
     }
 
     #[test]
-    fn a_line_with_a_fault_is_refused_where_it_ends_however_it_was_cut() {
+    fn invalid_line_is_rejected_under_any_fragmentation() {
         let lines = [
-            ("GET /%zz HTTP/1.1\r\n", Fault::BAD_ESCAPE),
+            ("GET /%zz HTTP/1.1\r\n", ParseError::BAD_ESCAPE),
             (
                 "GET / HTTP/1.1\r\nHost: a\r\nX-O ne: 1\r\n",
-                Fault::BAD_HEADER_NAME,
+                ParseError::BAD_HEADER_NAME,
             ),
             (
                 "GET / HTTP/1.1\r\nHost: a\r\n: 1\r\n",
-                Fault::BAD_HEADER_NAME,
+                ParseError::BAD_HEADER_NAME,
             ),
             (
                 "GET / HTTP/1.1\r\nHost: a\r\n folded\r\n",
-                Fault::FOLDED_HEADER,
+                ParseError::FOLDED_HEADER,
             ),
             (
                 "GET / HTTP/1.1\r\nHost: a\r\nX: \x01\r\n",
-                Fault::BAD_HEADER_VALUE,
+                ParseError::BAD_HEADER_VALUE,
             ),
             (
                 "GET / HTTP/1.1\r\nHost: a\r\nX: 1\ry\r\n",
-                Fault::BAD_LINE_END,
+                ParseError::BAD_LINE_END,
             ),
-            ("GET / HTTP/1.1\r\nHost: a\r\nX: 1\n", Fault::BAD_LINE_END),
-            ("GET / HTTP/1.1\r\nHost: a b\r\n", Fault::BAD_HOST),
+            (
+                "GET / HTTP/1.1\r\nHost: a\r\nX: 1\n",
+                ParseError::BAD_LINE_END,
+            ),
+            ("GET / HTTP/1.1\r\nHost: a b\r\n", ParseError::BAD_HOST),
             (
                 "GET / HTTP/1.1\r\nContent-Length: -1\r\n",
-                Fault::BAD_LENGTH,
+                ParseError::BAD_LENGTH,
             ),
         ];
         for (text, expected) in lines {
@@ -390,9 +394,9 @@ mod tests {
                 let mut ends = (piece..text.len()).step_by(piece).chain([text.len()]);
                 let found = ends.find_map(|end| {
                     match parse_head(&text.as_bytes()[..end], &mut scan, &mut slots) {
-                        ParsedHead::Bad(fault) => Some(fault),
+                        ParsedHead::Bad(err) => Some(err),
                         ParsedHead::Partial => None,
-                        ParsedHead::Complete { .. } => panic!("{text:?} is no head"),
+                        ParsedHead::Complete { .. } => panic!("accepted {text:?}"),
                     }
                 });
                 assert_eq!(found, Some(expected), "{text:?} in pieces of {piece}");
@@ -401,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_in_many_pieces_is_seldom_parsed_from_its_start() {
+    fn fragmented_head_is_rarely_reparsed() {
         let mut bytes = b"GET / HTTP/1.1\r\nHost: a\r\n".to_vec();
         for number in 0..120 {
             bytes.extend_from_slice(format!("X-{number}: {}\r\n", "v".repeat(400)).as_bytes());

@@ -1,64 +1,73 @@
-//! Writing of responses (RFC 9112 sections 4 to 7) straight into the connection's buffer.
+//! Encodes responses (RFC 9112 sections 4 to 7) directly into the connection's output buffer.
 
 use bytes::{BufMut, BytesMut};
 
 use super::{Head, Method, Version};
 
-/// The interim answer to `Expect: 100-continue` (RFC 9110 section 15.2.1).
+/// The interim response to `Expect: 100-continue` (RFC 9110 section 15.2.1).
 pub const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
-/// Digits kept free for a length that is known only after the body: just below 10 GB.
+/// The wildcard is safe because tokens are sent explicitly, never as ambient credentials.
+const CORS_HEADERS: &[u8] = b"access-control-allow-origin: *\r\n\
+    access-control-expose-headers: *\r\nvary: origin\r\n";
+const PREFLIGHT_HEADERS: &[u8] = b"access-control-allow-methods: GET, POST, PUT, DELETE\r\n\
+    access-control-allow-headers: authorization, content-type, *\r\n\
+    access-control-max-age: 600\r\n";
+
+/// Width of the `Content-Length` placeholder, enough for just under 10 GB.
 const LENGTH_DIGITS: usize = 10;
 
-/// Bodies that are moved so that no free digit remains before them: copying so little costs less
-/// than anything else about the answer.
+/// Bodies up to this size are shifted to remove the placeholder's padding, at negligible cost.
 const SHIFTED_BODY_BYTES_MAX: usize = 4 * 1024;
 
-/// Digits kept free for the size of a chunk: 4 GiB.
+/// Width of the chunk size placeholder, enough for just under 4 GiB.
 const CHUNK_DIGITS: usize = 8;
 
-/// Bytes of the longest head that is written without growing the buffer twice.
-const HEAD_BYTES_USUAL: usize = 256;
+/// Capacity reserved up front, so that a typical head causes at most one reallocation.
+const HEAD_RESERVE_BYTES: usize = 256;
 
-/// How an answer must be framed.
+/// Properties of the request that determine how its response is framed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResponseStyle {
-    /// The client spoke HTTP/1.0: no chunked answers, keep-alive must be said.
+    /// HTTP/1.0 has no chunked encoding and needs an explicit `Connection: keep-alive`.
     pub http_1_0: bool,
-    /// The connection stays open after the answer.
+    /// The connection stays open after the response.
     pub keep_alive: bool,
-    /// HEAD: the head of the answer alone, with the length the body would have.
+    /// For HEAD requests: send `Content-Length` but no body.
     pub head_only: bool,
+    /// Lets the page that sent the request read the response. A service must reject the origins that
+    /// it does not allow, and clear this flag for that response.
+    pub cors: bool,
 }
 
 impl ResponseStyle {
-    /// The style of the last answer of a connection, where no request says how to frame it.
+    /// For a final error response when no request could be parsed.
     pub const CLOSING: ResponseStyle = ResponseStyle {
         http_1_0: false,
         keep_alive: false,
         head_only: false,
+        cors: false,
     };
 
-    /// The style that the request `head` asks for.
     pub fn of(head: &Head<'_>) -> ResponseStyle {
         ResponseStyle {
             http_1_0: head.version == Version::Http10,
             keep_alive: head.keep_alive,
             head_only: head.method == Method::Head,
+            cors: head.has_browser_headers && head.field("origin").is_some(),
         }
     }
 
-    /// Whether the connection stays open after a streamed answer: on HTTP/1.0 only its close can
-    /// end the body.
+    /// Whether the connection survives a streamed response. On HTTP/1.0, closing it ends the body.
     pub fn keeps_alive_after_stream(self) -> bool {
         self.keep_alive && !self.http_1_0
     }
 }
 
-/// The head of a response.
+/// The status and headers of a response.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseHead {
-    /// Status code, 200 to 599. With 204 there is no content, hence no content type.
+    /// 200 to 599. A 204 response has no body or content type.
     pub status: u16,
     /// Media type of the body.
     pub content_type: &'static str,
@@ -68,12 +77,11 @@ pub struct ResponseHead {
     pub allow: Option<&'static str>,
     /// The challenge for `WWW-Authenticate` (RFC 9110 section 11.6.1).
     pub challenge: Option<&'static str>,
-    /// How the answer must be framed.
     pub style: ResponseStyle,
 }
 
 impl ResponseHead {
-    /// A head with nothing in it that only some answers have.
+    /// Creates a head without optional headers.
     pub fn new(status: u16, content_type: &'static str, style: ResponseStyle) -> ResponseHead {
         ResponseHead {
             status,
@@ -86,17 +94,18 @@ impl ResponseHead {
     }
 }
 
-/// Appends a whole response; `write_body` appends the body to the same buffer and must leave what
-/// stands before it alone. The length is filled in afterwards. On HEAD the body is cut off again
-/// and its length stays; on 204 `write_body` is not called.
+/// Appends a complete response, filling in `Content-Length` after the body is written.
+///
+/// `write_body` must only append to the buffer. For HEAD its output is measured and discarded; for
+/// 204 it is not called.
 pub fn write_response(
     out: &mut BytesMut,
     head: &ResponseHead,
     write_body: impl FnOnce(&mut BytesMut),
 ) {
-    out.reserve(HEAD_BYTES_USUAL);
+    out.reserve(HEAD_RESERVE_BYTES);
     write_head_start(out, head);
-    write_connection(out, head.style, head.style.keep_alive);
+    write_style_headers(out, head.style, head.style.keep_alive);
     if head.status == 204 {
         out.put_slice(b"\r\n");
         return;
@@ -109,14 +118,14 @@ pub fn write_response(
     let digits_end = body_start - b"\r\n\r\n".len();
     let mut digits = itoa::Buffer::new();
     let digits = digits.format(length);
-    assert!(digits.len() <= LENGTH_DIGITS, "more digits than room");
+    assert!(digits.len() <= LENGTH_DIGITS, "response body too large");
     let digits_start = digits_end - digits.len();
     out[digits_start..digits_end].copy_from_slice(digits.as_bytes());
     if head.style.head_only {
         out.truncate(body_start);
     }
-    // Whitespace before a value has no meaning (RFC 9110 section 5.5), so the digits of a long body
-    // stay on the right; before a short one there is none, for clients that read less well.
+    // Leading whitespace in a value is legal (RFC 9110 section 5.5), so large bodies keep the
+    // padding. Remove it where that is cheap, for the sake of simplistic clients.
     if length <= SHIFTED_BODY_BYTES_MAX {
         let field_start = digits_end - LENGTH_DIGITS;
         out.copy_within(digits_start.., field_start);
@@ -124,21 +133,49 @@ pub fn write_response(
     }
 }
 
-/// Appends the head of a response whose length is not known: chunked, on HTTP/1.0 ended by the
-/// close of the connection, which it then announces whatever the style says.
+/// Appends a complete `response` that has no `Connection` header, converted to `style`.
+pub fn relay_response(out: &mut BytesMut, response: &[u8], style: ResponseStyle) {
+    let response = if style.head_only {
+        &response[..response_head_len(response)]
+    } else {
+        response
+    };
+    let status_line_len = memchr::memchr(b'\n', response).map_or(0, |index| index + 1);
+    out.reserve(HEAD_RESERVE_BYTES + response.len());
+    out.put_slice(&response[..status_line_len]);
+    write_style_headers(out, style, style.keep_alive);
+    out.put_slice(&response[status_line_len..]);
+}
+
+/// Adds a header line to the response that starts at `out[start]`. This moves the body, so it is
+/// meant for headers that few routes have.
+pub fn insert_header(out: &mut BytesMut, start: usize, line: &str) {
+    let at = start + response_head_len(&out[start..]) - b"\r\n".len();
+    out.put_slice(line.as_bytes());
+    out.put_slice(b"\r\n");
+    out[at..].rotate_right(line.len() + b"\r\n".len());
+}
+
+/// Returns the offset of the body in an encoded response.
+pub fn response_head_len(response: &[u8]) -> usize {
+    memchr::memmem::find(response, b"\r\n\r\n").map_or(response.len(), |index| index + 4)
+}
+
+/// Appends the head of a response of unknown length. Uses chunked encoding, or `Connection: close`
+/// on HTTP/1.0.
 pub fn start_streamed_response(out: &mut BytesMut, head: &ResponseHead) {
     assert!(head.status != 204);
-    out.reserve(HEAD_BYTES_USUAL);
+    out.reserve(HEAD_RESERVE_BYTES);
     write_head_start(out, head);
-    write_connection(out, head.style, head.style.keeps_alive_after_stream());
+    write_style_headers(out, head.style, head.style.keeps_alive_after_stream());
     if !head.style.http_1_0 {
         out.put_slice(b"transfer-encoding: chunked\r\n");
     }
     out.put_slice(b"\r\n");
 }
 
-/// Appends what `write_part` appends, framed as the style demands; nothing for an empty part,
-/// because an empty chunk would end the body, and nothing for HEAD.
+/// Appends the output of `write_part` as one chunk, unframed on HTTP/1.0. Writes nothing for HEAD
+/// or for empty output, since an empty chunk would end the body.
 pub fn write_chunk(
     out: &mut BytesMut,
     style: ResponseStyle,
@@ -203,10 +240,16 @@ fn write_head_start(out: &mut BytesMut, head: &ResponseHead) {
         out.put_slice(b"allow: ");
         out.put_slice(methods.as_bytes());
         out.put_slice(b"\r\n");
+        if head.style.cors {
+            out.put_slice(PREFLIGHT_HEADERS);
+        }
     }
 }
 
-fn write_connection(out: &mut BytesMut, style: ResponseStyle, keep_alive: bool) {
+fn write_style_headers(out: &mut BytesMut, style: ResponseStyle, keep_alive: bool) {
+    if style.cors {
+        out.put_slice(CORS_HEADERS);
+    }
     if !keep_alive {
         out.put_slice(b"connection: close\r\n");
     } else if style.http_1_0 {
@@ -242,16 +285,15 @@ fn reason(status: u16) -> &'static str {
     }
 }
 
-/// Writes `value` over the whole of `field`, which must have room for it.
+/// Fills `field` with `value` in zero-padded hexadecimal.
 fn write_hexadecimal(field: &mut [u8], mut value: u64) {
     for digit in field.iter_mut().rev() {
         *digit = b"0123456789abcdef"[(value % 16) as usize];
         value /= 16;
     }
-    assert!(value == 0, "more digits than room");
+    assert!(value == 0, "chunk too large");
 }
 
-/// Appends `value`.
 fn put_decimal(out: &mut BytesMut, value: u64) {
     out.put_slice(itoa::Buffer::new().format(value).as_bytes());
 }
@@ -260,10 +302,11 @@ fn put_decimal(out: &mut BytesMut, value: u64) {
 mod tests {
     use super::*;
 
-    const KEPT: ResponseStyle = ResponseStyle {
+    const KEEP_ALIVE: ResponseStyle = ResponseStyle {
         http_1_0: false,
         keep_alive: true,
         head_only: false,
+        cors: false,
     };
 
     fn head(status: u16, style: ResponseStyle) -> ResponseHead {
@@ -277,32 +320,32 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_answer() {
+    fn basic_response() {
         assert_eq!(
-            written(&head(200, KEPT), b"{\"a\":123456}"),
+            written(&head(200, KEEP_ALIVE), b"{\"a\":123456}"),
             "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n\
              content-length: 12\r\n\r\n{\"a\":123456}"
         );
     }
 
     #[test]
-    fn every_length_is_right() {
+    fn content_length_matches_body() {
         for length in [0, 1, 9, 10, 99, 100, 12_345, 1_000_000] {
-            let text = written(&head(200, KEPT), &vec![b'x'; length]);
+            let text = written(&head(200, KEEP_ALIVE), &vec![b'x'; length]);
             let (fields, body) = text.split_once("\r\n\r\n").unwrap();
-            let (_, said) = fields.rsplit_once(':').unwrap();
-            assert_eq!(said.trim_start().parse(), Ok(length));
+            let (_, declared) = fields.rsplit_once(':').unwrap();
+            assert_eq!(declared.trim_start().parse(), Ok(length));
             assert_eq!(body.len(), length);
         }
     }
 
     #[test]
-    fn an_answer_without_content() {
+    fn no_content_response() {
         let mut head = head(
             204,
             ResponseStyle {
                 keep_alive: false,
-                ..KEPT
+                ..KEEP_ALIVE
             },
         );
         head.allow = Some("GET, HEAD, OPTIONS");
@@ -313,13 +356,13 @@ mod tests {
     }
 
     #[test]
-    fn the_head_alone_says_the_length_of_the_body() {
+    fn head_response_keeps_content_length() {
         let text = written(
             &head(
                 200,
                 ResponseStyle {
                     head_only: true,
-                    ..KEPT
+                    ..KEEP_ALIVE
                 },
             ),
             b"12345",
@@ -328,12 +371,12 @@ mod tests {
     }
 
     #[test]
-    fn advice_and_persistence_are_said() {
+    fn retry_after_and_connection_headers() {
         let mut head = head(
             429,
             ResponseStyle {
                 http_1_0: true,
-                ..KEPT
+                ..KEEP_ALIVE
             },
         );
         head.retry_after_s = Some(u64::MAX);
@@ -364,8 +407,8 @@ mod tests {
     }
 
     #[test]
-    fn a_streamed_answer_is_chunked() {
-        let (head, body) = streamed(KEPT);
+    fn streamed_response_is_chunked() {
+        let (head, body) = streamed(KEEP_ALIVE);
         assert!(head.ends_with("\r\ntransfer-encoding: chunked"), "{head}");
         assert!(!head.contains("content-length"));
         let mut decoded = BytesMut::new();
@@ -377,10 +420,10 @@ mod tests {
     }
 
     #[test]
-    fn a_streamed_answer_on_1_0_ends_with_the_connection() {
+    fn http_1_0_stream_closes_connection() {
         let style = ResponseStyle {
             http_1_0: true,
-            ..KEPT
+            ..KEEP_ALIVE
         };
         let (head, body) = streamed(style);
         assert!(head.ends_with("\r\nconnection: close"), "{head}");
@@ -389,10 +432,10 @@ mod tests {
     }
 
     #[test]
-    fn a_streamed_answer_to_head_has_no_body() {
+    fn streamed_head_response_has_no_body() {
         let (_, body) = streamed(ResponseStyle {
             head_only: true,
-            ..KEPT
+            ..KEEP_ALIVE
         });
         assert_eq!(body, "");
     }

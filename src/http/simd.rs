@@ -1,12 +1,12 @@
-//! Sixteen bytes at once: where a run of the usual bytes of a name, a value or a target ends.
+//! SIMD fast path that classifies 16 bytes of a request head at a time.
 //!
-//! The runs are of what clients send, not of all that the grammar allows: what ends a run may still
-//! be allowed, and the caller looks it up in its table of [`super::octets`].
+//! A [`Run`] covers only the common bytes of a character class. A byte outside it, called a stop,
+//! may still be valid, so callers check it against the tables in [`super::octets`].
 
-/// Bytes that are looked at together.
+/// Bytes per vector.
 pub(super) const WIDTH: usize = 16;
 
-/// What a run is made of.
+/// A set of bytes that the fast path skips over.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Run {
     /// Letters and hyphens.
@@ -19,26 +19,26 @@ pub(super) enum Run {
     Target,
 }
 
-/// A chunk of two halves.
+/// Concatenates two half-width chunks.
 #[inline]
 pub(super) fn halves(first: &[u8; WIDTH / 2], last: &[u8; WIDTH / 2]) -> [u8; WIDTH] {
     let (first, last) = (u64::from_le_bytes(*first), u64::from_le_bytes(*last));
     (u128::from(first) | u128::from(last) << 64).to_le_bytes()
 }
 
-/// How many bytes at the start of `chunk` are of the run.
+/// Number of bytes before the first stop.
 #[inline]
 pub(super) fn run_length(run: Run, chunk: &[u8; WIDTH]) -> usize {
-    // A bit above those of the bytes: a chunk without any stop is one run.
+    // The sentinel bit yields `WIDTH` if there is no stop.
     (stops(run, chunk) | 1 << WIDTH).trailing_zeros() as usize
 }
 
-/// A bit for each byte that is not of the run, that of the first byte lowest.
+/// Returns a mask with bit `i` set if `chunk[i]` is not in `run`.
 #[inline]
 pub(super) fn stops(run: Run, chunk: &[u8; WIDTH]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     // SAFETY: every x86_64 has SSE2.
-    #[allow(unsafe_code, reason = "the compiler makes no such scan of safe code")]
+    #[allow(unsafe_code, reason = "the safe version is not auto-vectorized")]
     return unsafe { sse2::stops(run, chunk) };
     #[cfg(not(target_arch = "x86_64"))]
     portable::stops(run, chunk)
@@ -56,7 +56,7 @@ mod sse2 {
     #[inline]
     #[target_feature(enable = "sse2")]
     pub(super) fn stops(run: Run, chunk: &[u8; WIDTH]) -> u32 {
-        // By value: the load instruction takes a pointer, which would be unsafe.
+        // Build the vector from integers, because the load intrinsic needs a raw pointer.
         let number = u128::from_le_bytes(*chunk);
         let bytes = _mm_set_epi64x((number >> 64) as i64, number as i64);
         let stops = match run {
@@ -68,28 +68,28 @@ mod sse2 {
         _mm_movemask_epi8(stops) as u32
     }
 
-    /// Bytes below `bound`, DEL and those above ASCII: one more than these is below one more than
-    /// `bound`, as signed numbers.
+    /// Matches bytes below `min`, DEL and non-ASCII bytes. Adding 1 makes the latter two at most 0
+    /// as signed values, so one comparison suffices.
     #[inline]
     #[target_feature(enable = "sse2")]
-    fn stops_below(bytes: __m128i, bound: u8) -> __m128i {
+    fn stops_below(bytes: __m128i, min: u8) -> __m128i {
         let next = _mm_add_epi8(bytes, _mm_set1_epi8(1));
-        _mm_cmplt_epi8(next, _mm_set1_epi8(bound as i8 + 1))
+        _mm_cmplt_epi8(next, _mm_set1_epi8(min as i8 + 1))
     }
 
-    /// Bytes from `first` to `last`, both ASCII: moved so that `last` is the highest of the signed
-    /// numbers, one comparison finds them.
+    /// Matches the ASCII range `first..=last`. Shifting `last` to `i8::MAX` reduces this to one
+    /// signed comparison.
     #[inline]
     #[target_feature(enable = "sse2")]
-    fn from_to(bytes: __m128i, first: u8, last: u8) -> __m128i {
-        let moved = _mm_add_epi8(bytes, _mm_set1_epi8((0x7f - last) as i8));
-        _mm_cmpgt_epi8(moved, _mm_set1_epi8((0x7f - last + first - 1) as i8))
+    fn in_range(bytes: __m128i, first: u8, last: u8) -> __m128i {
+        let shifted = _mm_add_epi8(bytes, _mm_set1_epi8((0x7f - last) as i8));
+        _mm_cmpgt_epi8(shifted, _mm_set1_epi8((0x7f - last + first - 1) as i8))
     }
 
     #[inline]
     #[target_feature(enable = "sse2")]
     fn letters(bytes: __m128i) -> __m128i {
-        from_to(_mm_or_si128(bytes, _mm_set1_epi8(0x20)), b'a', b'z')
+        in_range(_mm_or_si128(bytes, _mm_set1_epi8(0x20)), b'a', b'z')
     }
 
     #[inline]
@@ -102,25 +102,25 @@ mod sse2 {
     #[inline]
     #[target_feature(enable = "sse2")]
     fn host_stops(bytes: __m128i) -> __m128i {
-        // What stands from the hyphen to the digits, less the one that is neither, nor a dot.
+        // The range `-` to `9` consists of `-`, `.`, `/` and the digits; exclude `/`.
         let slashes = _mm_cmpeq_epi8(bytes, _mm_set1_epi8(b'/' as i8));
-        let usual = _mm_or_si128(letters(bytes), from_to(bytes, b'-', b'9'));
-        _mm_or_si128(slashes, _mm_andnot_si128(usual, _mm_set1_epi8(-1)))
+        let common = _mm_or_si128(letters(bytes), in_range(bytes, b'-', b'9'));
+        _mm_or_si128(slashes, _mm_andnot_si128(common, _mm_set1_epi8(-1)))
     }
 
     #[inline]
     #[target_feature(enable = "sse2")]
     fn target_stops(bytes: __m128i) -> __m128i {
-        // Four of one pattern: `!`, `#`, `%` and `'`.
+        // `!`, `#`, `%` and `'` differ only in bits 1 and 2.
         let pattern = _mm_and_si128(bytes, _mm_set1_epi8(!0x06));
         let escapes = _mm_cmpeq_epi8(pattern, _mm_set1_epi8(b'!' as i8));
         let questions = _mm_cmpeq_epi8(bytes, _mm_set1_epi8(b'?' as i8));
-        let marks = _mm_or_si128(escapes, questions);
-        _mm_or_si128(marks, stops_below(bytes, b'!'))
+        let punctuation = _mm_or_si128(escapes, questions);
+        _mm_or_si128(punctuation, stops_below(bytes, b'!'))
     }
 }
 
-/// For other processors, and what the other way is tested against.
+/// Fallback for other architectures, and the reference implementation in tests.
 #[cfg(any(test, not(target_arch = "x86_64")))]
 mod portable {
     use super::{Run, WIDTH};
@@ -128,11 +128,11 @@ mod portable {
     pub(super) fn stops(run: Run, chunk: &[u8; WIDTH]) -> u32 {
         let bits = chunk.iter().rev();
         bits.fold(0, |stops, &byte| {
-            stops << 1 | u32::from(!is_usual(run, byte))
+            stops << 1 | u32::from(!is_in_run(run, byte))
         })
     }
 
-    fn is_usual(run: Run, byte: u8) -> bool {
+    fn is_in_run(run: Run, byte: u8) -> bool {
         match run {
             Run::Name => byte.is_ascii_alphabetic() || byte == b'-',
             Run::Host => byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'),
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_stop_at_the_same_bytes() {
+    fn simd_matches_portable() {
         for run in [Run::Name, Run::Host, Run::Value, Run::Target] {
             for byte in 0..=255 {
                 for position in 0..WIDTH {

@@ -1,30 +1,29 @@
-//! The forms of a request target (RFC 9112 section 3.2).
+//! Splits a request target into path and query (RFC 9112 section 3.2).
 
 use super::octets::reg_name_span;
-use super::{Fault, Method};
+use super::{Method, ParseError};
 
-/// A request target, taken apart.
 pub(super) struct Target<'a> {
     pub(super) path: &'a [u8],
     pub(super) query: Option<&'a [u8]>,
 }
 
-const SCHEME: &[u8] = b"http://";
+const SCHEMES: [&[u8]; 2] = [b"http://", b"https://"];
 
-/// Takes a target apart whose bytes are known to be allowed and whose escapes are well-formed.
-/// `question` is the position of its first question mark.
+/// Splits a target whose characters and escapes are already validated. `question` is the offset of
+/// the first `?`.
 pub(super) fn split<'a>(
     method: Method,
     target: &'a [u8],
     question: Option<usize>,
-) -> Result<Target<'a>, &'static Fault> {
+) -> Result<Target<'a>, &'static ParseError> {
     if method == Method::Connect {
         return match is_authority(target) {
             true => Ok(Target {
                 path: target,
                 query: None,
             }),
-            false => Err(&Fault::BAD_TARGET),
+            false => Err(&ParseError::BAD_TARGET),
         };
     }
     let (hierarchy, query) = match question {
@@ -41,26 +40,25 @@ pub(super) fn split<'a>(
     }
 }
 
-/// Reduces an absolute-form target; its host counts for nothing here, as the broker has one site.
+/// Strips the scheme and host from an absolute-form target; the broker has no virtual hosts.
 fn absolute<'a>(
     method: Method,
     hierarchy: &'a [u8],
     query: Option<&'a [u8]>,
-) -> Result<Target<'a>, &'static Fault> {
-    let Some((scheme, rest)) = hierarchy.split_at_checked(SCHEME.len()) else {
-        return Err(&Fault::BAD_TARGET);
-    };
-    if !scheme.eq_ignore_ascii_case(SCHEME) {
-        return Err(&Fault::BAD_TARGET);
-    }
+) -> Result<Target<'a>, &'static ParseError> {
+    let rest = SCHEMES.iter().find_map(|expected| {
+        let (scheme, rest) = hierarchy.split_at_checked(expected.len())?;
+        scheme.eq_ignore_ascii_case(expected).then_some(rest)
+    });
+    let rest = rest.ok_or(&ParseError::BAD_TARGET)?;
     let (authority, path) = rest.split_at(memchr::memchr(b'/', rest).unwrap_or(rest.len()));
     // RFC 9110 section 4.2: no empty host, and user information is treated as an error.
     if authority.is_empty() || !is_authority(authority) {
-        return Err(&Fault::BAD_TARGET);
+        return Err(&ParseError::BAD_TARGET);
     }
     let path: &[u8] = match (path.is_empty(), method, query) {
         (false, ..) => path,
-        // RFC 9112 section 3.2.4: what a client sends to a proxy in place of `*`.
+        // RFC 9112 section 3.2.4: the proxy form of `OPTIONS *`.
         (true, Method::Options, None) => b"*",
         (true, ..) => b"/",
     };
@@ -68,7 +66,7 @@ fn absolute<'a>(
 }
 
 /// Whether `text` is a host with an optional port (RFC 3986 section 3.2, without user information
-/// and escapes). An empty host is one: RFC 9112 section 3.2 lets a Host field be empty.
+/// and escapes). Accepts an empty string, which RFC 9112 section 3.2 allows for `Host`.
 pub(super) fn is_authority(text: &[u8]) -> bool {
     let host_end = match text {
         [b'[', rest @ ..] => {

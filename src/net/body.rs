@@ -1,58 +1,103 @@
-//! A request body that outgrows the read buffer.
+//! Accumulates request bodies that are chunked or too large for the read buffer.
 
 use bytes::{Bytes, BytesMut};
 
 use super::input::Input;
-use crate::http::{ChunkedDecoder, Fault};
+use super::pace::Pace;
+use crate::http::{ChunkedDecoder, ParseError};
+use crate::limits::{MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
+use crate::runtime;
+use crate::types::Charge;
 
-/// Bytes that a growing body starts with.
-const START_BYTES: usize = 64 * 1024;
+const INITIAL_CAPACITY: usize = 64 * 1024;
+/// A socket can hold megabytes, and copying them at once would delay other connections.
+const READ_BYTES_MAX: usize = 256 * 1024;
 
-/// A body on its way, with the head that announced it.
+/// A partially received body and its request head.
 #[derive(Debug)]
 pub(super) struct PendingBody {
-    /// The head, to be parsed again when the body is complete.
-    head: Vec<u8>,
+    /// Raw head, parsed again once the body is complete.
+    pub(super) head: Vec<u8>,
     bytes: BytesMut,
-    framing: Pending,
-    /// A part has arrived.
-    begun: bool,
+    framing: BodyFraming,
+    /// At least one body byte has been received.
+    started: bool,
+    /// The size that the body may reach with its current charge.
+    admitted_bytes: usize,
+    charge: Charge,
+    /// `None` while the body is not charged.
+    pub(super) pace: Option<Pace>,
 }
 
 #[derive(Debug)]
-enum Pending {
+enum BodyFraming {
     Length(usize),
-    Chunked(ChunkedDecoder),
+    Chunked {
+        decoder: ChunkedDecoder,
+        bytes_max: usize,
+    },
 }
 
 impl PendingBody {
-    /// A body of `length` bytes.
-    pub(super) fn sized(head: &[u8], length: usize) -> PendingBody {
-        let bytes = BytesMut::with_capacity(length.min(START_BYTES));
-        PendingBody {
-            head: head.to_vec(),
-            bytes,
-            framing: Pending::Length(length),
-            begun: false,
-        }
+    pub(super) fn sized(head: &[u8], length: usize) -> Box<PendingBody> {
+        PendingBody::new(head, BodyFraming::Length(length))
     }
 
     /// A chunked body of at most `bytes_max` bytes.
-    pub(super) fn chunked(head: &[u8], bytes_max: u64) -> PendingBody {
-        let decoder = ChunkedDecoder::new(bytes_max);
-        PendingBody {
+    pub(super) fn chunked(head: &[u8], bytes_max: u64) -> Box<PendingBody> {
+        PendingBody::new(
+            head,
+            BodyFraming::Chunked {
+                decoder: ChunkedDecoder::new(bytes_max),
+                bytes_max: bytes_max as usize,
+            },
+        )
+    }
+
+    fn new(head: &[u8], framing: BodyFraming) -> Box<PendingBody> {
+        Box::new(PendingBody {
             head: head.to_vec(),
             bytes: BytesMut::new(),
-            framing: Pending::Chunked(decoder),
-            begun: false,
+            framing,
+            started: false,
+            admitted_bytes: UNBUDGETED_BYTES,
+            charge: Charge::NONE,
+            pace: None,
+        })
+    }
+
+    /// The size to charge before more is read, if the current charge is too small. Charging the final
+    /// size at once keeps partial bodies from using up the budget and waiting for each other.
+    pub(super) fn bytes_to_admit(&self) -> Option<usize> {
+        let bytes = match (&self.framing, self.bytes.len()) {
+            (BodyFraming::Length(length), _) => *length,
+            (_, ..=UNBUDGETED_BYTES) => 0,
+            (_, ..=MEDIUM_BUFFER_BYTES) => MEDIUM_BUFFER_BYTES,
+            (BodyFraming::Chunked { bytes_max, .. }, _) => *bytes_max,
+        };
+        (bytes > self.admitted_bytes).then_some(bytes)
+    }
+
+    pub(super) fn admit(&mut self, bytes: usize, charge: Charge, pace: Pace) {
+        (self.admitted_bytes, self.charge, self.pace) = (bytes, charge, Some(pace));
+        // Growing a large buffer later would copy it. Pages become resident only when written.
+        let missing = bytes.saturating_sub(self.bytes.len());
+        if matches!(self.framing, BodyFraming::Length(_)) || bytes > MEDIUM_BUFFER_BYTES {
+            grow(&mut self.bytes, missing, bytes);
         }
     }
 
-    /// Takes from `input` what belongs to the body; whether it is complete now.
-    pub(super) fn feed(&mut self, input: &mut Input) -> Result<bool, Fault> {
-        self.begun |= !input.is_empty();
+    fn record_progress(&mut self, bytes: usize) {
+        if let Some(pace) = &mut self.pace {
+            pace.record(runtime::now(), bytes);
+        }
+    }
+
+    /// Consumes body bytes from `input`. Returns whether the body is complete.
+    pub(super) fn feed(&mut self, input: &mut Input) -> Result<bool, ParseError> {
+        self.started |= !input.is_empty();
         match &mut self.framing {
-            Pending::Length(length) => {
+            BodyFraming::Length(length) => {
                 let length = *length;
                 let count = (length - self.bytes.len()).min(input.unread().len());
                 if count > 0 {
@@ -62,45 +107,54 @@ impl PendingBody {
                 }
                 Ok(self.bytes.len() == length)
             }
-            Pending::Chunked(decoder) => {
+            BodyFraming::Chunked { decoder, .. } => {
+                let before = self.bytes.len();
                 let progress = decoder.decode(input.unread(), &mut self.bytes)?;
                 input.consume(progress.consumed);
+                self.record_progress(self.bytes.len() - before);
                 Ok(progress.complete)
             }
         }
     }
 
-    /// Whether a part of it has arrived.
-    pub(super) fn has_begun(&self) -> bool {
-        self.begun
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
     }
 
-    /// Lends the buffer to be read into directly, with how many bytes may be read; `None` if the
-    /// framing has to be removed first.
+    pub(super) fn has_started(&self) -> bool {
+        self.started
+    }
+
+    /// Lends the buffer for a direct socket read, along with the number of bytes to read.
+    /// Returns `None` for chunked bodies, which must pass through the decoder.
     pub(super) fn lend(&mut self) -> Option<(BytesMut, usize)> {
-        let Pending::Length(length) = self.framing else {
+        let BodyFraming::Length(length) = self.framing else {
             return None;
         };
-        let rest = length - self.bytes.len();
-        assert!(rest > 0);
+        let remaining = length - self.bytes.len();
+        assert!(remaining > 0);
         grow(&mut self.bytes, 1, length);
-        Some((std::mem::take(&mut self.bytes), rest))
+        Some((
+            std::mem::take(&mut self.bytes),
+            remaining.min(READ_BYTES_MAX),
+        ))
     }
 
-    /// Takes the buffer back.
-    pub(super) fn restore(&mut self, bytes: BytesMut) {
-        self.begun |= !bytes.is_empty();
+    /// Returns the buffer taken by [`Self::lend`], after a read of `count` bytes.
+    pub(super) fn restore(&mut self, bytes: BytesMut, count: usize) {
+        self.record_progress(count);
+        self.started |= !bytes.is_empty();
         self.bytes = bytes;
     }
 
-    /// Head and body, once complete.
-    pub(super) fn into_parts(self) -> (Vec<u8>, Bytes) {
-        (self.head, self.bytes.freeze())
+    /// Returns the raw head, the completed body and its charge.
+    pub(super) fn into_parts(self) -> (Vec<u8>, Bytes, Charge) {
+        (self.head, self.bytes.freeze(), self.charge)
     }
 }
 
-/// Makes room for `count` more bytes, doubling, but never for more than `length` bytes in all:
-/// what was announced is only believed as it arrives.
+/// Reserves `count` more bytes by doubling, up to `length`. Growing on demand stops a client from
+/// allocating memory merely by declaring a large `Content-Length`.
 fn grow(bytes: &mut BytesMut, count: usize, length: usize) {
     let needed = bytes.len() + count;
     if needed <= bytes.capacity() {
@@ -108,7 +162,7 @@ fn grow(bytes: &mut BytesMut, count: usize, length: usize) {
     }
     let capacity = needed
         .max(bytes.capacity() * 2)
-        .max(START_BYTES)
+        .max(INITIAL_CAPACITY)
         .min(length);
     assert!(capacity >= needed);
     let mut larger = BytesMut::with_capacity(capacity);
@@ -121,9 +175,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_never_holds_more_than_its_length() {
+    fn capacity_never_exceeds_content_length() {
         let mut bytes = BytesMut::new();
-        let length = START_BYTES * 3;
+        let length = INITIAL_CAPACITY * 3;
         while bytes.len() < length {
             grow(&mut bytes, 1, length);
             assert!(bytes.capacity() <= length);

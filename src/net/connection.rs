@@ -1,5 +1,7 @@
-//! The task of one connection: read once, serve every complete request, write all answers that may
-//! leave with one write.
+//! The task that serves one connection. Each iteration reads once, dispatches every complete
+//! request, and sends all ready responses in a single write.
+
+mod large_body;
 
 use std::future::poll_fn;
 use std::io;
@@ -10,368 +12,479 @@ use std::task::Poll;
 use bytes::BytesMut;
 
 use super::body::PendingBody;
-use super::connections::{Core, LineOf};
-use super::deadline::Limit;
+use super::deadline::TimeoutKind;
+use super::handle::WaitReason;
 use super::input::Input;
-use super::line::Waiting;
-use super::lingering::linger;
+use super::linger::linger;
 use super::listener::Permit;
-use super::{Body, Called, Request, Service};
-use crate::http::{self, Fault, FieldSlots, Framing, Head, HeadScan, ParsedHead, ResponseStyle};
+use super::pace::Pace;
+use super::registry::{HandleOf, Shared};
+use super::{Body, CallOutcome, Decoded, Deferral, Request, Service};
+use crate::http::{
+    self, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, ResponseStyle,
+};
 use crate::limits;
-use crate::model::Moment;
-use crate::runtime;
+use crate::runtime::{self, AcceptError};
+use crate::types::MonoTime;
 
-/// Serves the connection until it ends.
-pub(super) async fn run<S: Service>(core: Rc<Core<S>>, line: Rc<LineOf<S>>, permit: Permit) {
-    let mut conversation = Conversation {
+/// Consecutive reads that may complete without waiting before the task yields.
+const IMMEDIATE_READS_MAX: u32 = 8;
+
+/// Largest request, head plus body, assembled in the read buffer rather than a [`PendingBody`].
+const INLINE_REQUEST_BYTES_MAX: usize = 16 * 1024;
+
+const TLS_REQUIRED: ParseError = ParseError {
+    status: 400,
+    code: "tls_required",
+    text: "this port requires TLS; use an https:// URL",
+};
+
+pub(super) async fn run<S: Service>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>, permit: Permit) {
+    let mut task = ConnectionTask {
         core,
-        line,
+        handle,
         input: Input::default(),
         scan: HeadScan::default(),
-        head_began: None,
-        needed: 0,
+        head_started_at: None,
+        request_len: 0,
         body: None,
+        undecoded: None,
+        deferral: None,
+        was_deferred: false,
         continue_due: false,
         half_closed: false,
-        dropped: 0,
-        ready_receives: 0,
+        discarded_bytes: 0,
+        immediate_reads: 0,
         _permit: permit,
     };
-    if conversation.converse().await.is_ok() {
-        conversation.close().await;
+    if task.handle.stream.tls().is_some() && Box::pin(task.accept_tls()).await.is_err() {
+        return;
+    }
+    if task.serve().await.is_ok() {
+        task.close().await;
     }
 }
 
-/// What the task of a connection alone knows of it. Dropping it gives back what was not delivered,
-/// on every way out.
-struct Conversation<S: Service> {
-    core: Rc<Core<S>>,
-    line: Rc<LineOf<S>>,
+/// Connection state private to the task. `Drop` requeues unsent deliveries and cancels pending
+/// requests, so every exit path cleans up.
+struct ConnectionTask<S: Service> {
+    core: Rc<Shared<S>>,
+    handle: Rc<HandleOf<S>>,
     input: Input,
     scan: HeadScan,
-    /// When the first byte of an incomplete head came.
-    head_began: Option<Moment>,
-    /// Bytes of head and body that the request in the read buffer has; 0 while unknown.
-    needed: usize,
-    /// The body that is on its way in a buffer of its own.
-    body: Option<PendingBody>,
-    /// The client waits for the interim answer before it sends the body.
+    /// Arrival time of the first byte of an incomplete head.
+    head_started_at: Option<MonoTime>,
+    /// Total size, head plus body, of the partial request in `input`; 0 if not yet known.
+    request_len: usize,
+    /// A body being received outside `input`.
+    body: Option<Box<PendingBody>>,
+    /// A complete body that needs [`Service::decode`].
+    undecoded: Option<Box<PendingBody>>,
+    /// What the next request in `input` has to wait for.
+    deferral: Option<Deferral>,
+    /// That request has waited already.
+    was_deferred: bool,
+    /// The client is waiting for `100 Continue`.
     continue_due: bool,
-    /// The client has closed its half: there is nothing more to receive.
+    /// The client has sent FIN.
     half_closed: bool,
-    /// Bytes dropped behind the last request.
-    dropped: usize,
-    /// Receives in a row that did not have to wait.
-    ready_receives: u32,
+    /// Bytes received after the connection stopped accepting requests.
+    discarded_bytes: usize,
+    /// Consecutive reads that completed without waiting.
+    immediate_reads: u32,
     _permit: Permit,
 }
 
-/// The connection is over, or not to be trusted any more: it is closed without further ado.
-struct Gone;
+/// The connection was lost or is unusable, and is closed without lingering.
+struct Disconnected;
 
-/// Why no further request was taken.
+/// The reason request dispatch stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Need {
-    /// Bytes are missing.
-    Bytes,
-    /// Answers have to leave first.
-    Room,
+enum BlockedOn {
+    /// More input is needed.
+    Input,
+    /// Backpressure: responses must be written first.
+    Output,
 }
 
-/// What one step of taking requests did.
 enum Step {
-    Served,
-    Bytes,
+    Progress,
+    Incomplete,
 }
 
-impl<S: Service> Conversation<S> {
-    async fn converse(&mut self) -> Result<(), Gone> {
+impl<S: Service> ConnectionTask<S> {
+    /// Runs the TLS handshake, which has the same time limit as a request head.
+    async fn accept_tls(&self) -> Result<(), Disconnected> {
+        let (core, handle) = (&self.core, &self.handle);
+        let tls = handle.stream.tls().ok_or(Disconnected)?;
+        let end = handle.accepted_at.after_ms(core.settings.head_timeout_ms);
+        handle.waiting.set(WaitReason::Handshake);
+        core.set_deadline(
+            handle,
+            TimeoutKind::Request,
+            end.min(core.drain_deadline(handle)),
+        );
+        match tls.accept(&core.handshakes).await {
+            Ok(()) => {
+                handle.waiting.set(WaitReason::Reading);
+                return Ok(());
+            }
+            Err(AcceptError::Io(error)) => tracing::debug!(%error, "TLS handshake failed"),
+            Err(AcceptError::Plaintext) => {
+                let mut response = BytesMut::new();
+                core.service()
+                    .write_error(&TLS_REQUIRED, ResponseStyle::CLOSING, &mut response);
+                if tls.plain().write_all(response).await.0.is_ok() {
+                    linger(tls.plain(), core.pool.take(), || {
+                        handle.expired.get().is_some()
+                    })
+                    .await;
+                }
+            }
+        }
+        Err(Disconnected)
+    }
+
+    async fn serve(&mut self) -> Result<(), Disconnected> {
         loop {
-            let need = self.take_requests();
+            let blocked_on = self.dispatch_requests();
             self.flush().await?;
-            let (can_take, has_open) = {
-                let outbox = self.line.outbox.borrow();
+            if let Some(deferral) = self.deferral.take() {
+                self.wait_for(deferral).await;
+                self.was_deferred = true;
+                continue;
+            }
+            if let Some(pending) = self.undecoded.take() {
+                Box::pin(self.decode_and_call(pending)).await;
+                continue;
+            }
+            if let Some(bytes) = self.bytes_to_admit() {
+                Box::pin(self.admit_body(bytes)).await?;
+                continue;
+            }
+            let (accepts_requests, has_pending) = {
+                let outbox = self.handle.outbox.borrow();
                 if outbox.is_finished() {
                     return Ok(());
                 }
-                if outbox.is_cut() {
-                    return Err(Gone);
+                if outbox.is_aborted() {
+                    return Err(Disconnected);
                 }
-                (outbox.can_take(), outbox.has_open())
+                (outbox.accepts_requests(), outbox.has_pending())
             };
-            if need == Need::Room && can_take {
+            if blocked_on == BlockedOn::Output && accepts_requests {
                 continue;
             }
-            if has_open {
-                self.wait_for_answer(need).await?;
+            if has_pending {
+                self.wait_for_response(blocked_on).await?;
             } else {
-                self.read_on().await?;
+                self.wait_for_request().await?;
             }
         }
     }
 
-    /// Serves all requests that are complete and may be served.
-    fn take_requests(&mut self) -> Need {
+    async fn wait_for<T>(&self, event: impl Future<Output = T>) -> T {
+        self.handle.waiting.set(WaitReason::Response);
+        self.handle.deadline.clear();
+        let output = event.await;
+        self.handle.waiting.set(WaitReason::Reading);
+        output
+    }
+
+    /// Dispatches buffered requests until input runs out or a pipeline limit is reached.
+    fn dispatch_requests(&mut self) -> BlockedOn {
         let core = Rc::clone(&self.core);
         let mut slots = core.slots.borrow_mut();
-        let need = loop {
-            let outbox = self.line.outbox.borrow();
+        let blocked_on = loop {
+            let outbox = self.handle.outbox.borrow();
             if outbox.is_sealed() {
-                self.dropped += self.input.unread().len();
+                self.discarded_bytes += self.input.unread().len();
                 self.input.discard();
                 self.body = None;
-                self.head_began = None;
-                break if self.dropped > limits::HEAD_BYTES_MAX {
-                    Need::Room
+                self.head_started_at = None;
+                break if self.discarded_bytes > limits::HEAD_BYTES_MAX {
+                    BlockedOn::Output
                 } else {
-                    Need::Bytes
+                    BlockedOn::Input
                 };
             }
-            if !outbox.can_take() {
-                break Need::Room;
+            if !outbox.accepts_requests() {
+                break BlockedOn::Output;
             }
             drop(outbox);
-            match self.take_request(&mut slots) {
-                Step::Served => self.head_began = None,
-                Step::Bytes => break Need::Bytes,
+            match self.dispatch_next(&mut slots) {
+                Step::Progress => self.head_started_at = None,
+                Step::Incomplete => break BlockedOn::Input,
             }
         };
-        let partial = !self.input.is_empty() || self.body.is_some();
-        self.line.partial.set(partial);
-        if partial && self.body.is_none() && need == Need::Bytes && self.head_began.is_none() {
-            self.head_began = Some(runtime::now());
+        let partial = !self.input.is_empty() || self.body.is_some() || self.undecoded.is_some();
+        self.handle.partial.set(partial);
+        if partial
+            && self.body.is_none()
+            && blocked_on == BlockedOn::Input
+            && self.head_started_at.is_none()
+        {
+            self.head_started_at = Some(runtime::now());
         }
         self.send_continue();
-        need
+        blocked_on
     }
 
-    /// Serves the request that is next in the read buffer, if it is complete.
-    fn take_request(&mut self, slots: &mut FieldSlots) -> Step {
+    /// Parses the next buffered request and dispatches it if it is complete.
+    fn dispatch_next(&mut self, slots: &mut FieldSlots) -> Step {
         if self.body.is_some() {
-            return self.take_pending_body(slots);
+            return self.continue_body(slots);
         }
         let unread = self.input.unread();
-        if unread.is_empty() || unread.len() < self.needed {
-            return Step::Bytes;
+        if unread.is_empty() || unread.len() < self.request_len {
+            return Step::Incomplete;
         }
         let (head, length) = match http::parse_head(unread, &mut self.scan, slots) {
-            ParsedHead::Partial => return Step::Bytes,
-            ParsedHead::Bad(fault) => return self.refuse(&fault, ResponseStyle::CLOSING),
+            ParsedHead::Partial => return Step::Incomplete,
+            ParsedHead::Bad(err) => return self.reject(&err, ResponseStyle::CLOSING),
             ParsedHead::Complete { head, length } => (head, length),
         };
+        if !std::mem::take(&mut self.was_deferred)
+            && let Some(deferral) = self.core.service().defer(&head)
+        {
+            self.deferral = Some(deferral);
+            return Step::Incomplete;
+        }
         let max_body_bytes = self.core.settings.max_body_bytes;
         let body_bytes = match head.framing {
             Framing::None => 0,
             Framing::Length(bytes) if bytes > max_body_bytes => {
                 let style = ResponseStyle::of(&head);
-                return self.refuse(&Fault::BODY_TOO_LARGE, style);
+                return self.reject(&ParseError::BODY_TOO_LARGE, style);
             }
             Framing::Length(bytes) => bytes as usize,
             Framing::Chunked => {
-                if self.is_turned_away(&head) {
-                    return Step::Served;
+                if self.rejected_before_body(&head, false) {
+                    return Step::Progress;
                 }
                 self.continue_due = head.expect_continue;
                 self.body = Some(PendingBody::chunked(&unread[..length], max_body_bytes));
                 self.input.consume(length);
-                return Step::Served;
+                return Step::Progress;
             }
         };
         let total = length + body_bytes;
-        if total <= unread.len() {
-            let is_last = total == unread.len();
-            let body = Body::Borrowed(&unread[length..total]);
-            self.call(&head, body, is_last);
-            self.needed = 0;
+        if let Some(body) = unread.get(length..total)
+            && !self.core.service().is_expensive(&head, body)
+        {
+            self.call(&head, Body::Borrowed(body), None, total == unread.len());
+            self.request_len = 0;
             self.continue_due = false;
             self.input.consume(total);
-            return Step::Served;
+            return Step::Progress;
         }
-        if self.needed == 0 {
-            if self.is_turned_away(&head) {
-                return Step::Served;
+        if self.request_len == 0 {
+            if self.rejected_before_body(&head, false) {
+                return Step::Progress;
             }
             self.continue_due = head.expect_continue;
         }
-        if total <= limits::INLINE_REQUEST_BYTES_MAX {
-            self.needed = total;
-            return Step::Bytes;
+        if unread.len() < total && total <= INLINE_REQUEST_BYTES_MAX {
+            self.request_len = total;
+            return Step::Incomplete;
         }
+        self.request_len = 0;
         self.body = Some(PendingBody::sized(&unread[..length], body_bytes));
         self.input.consume(length);
-        Step::Served
+        Step::Progress
     }
 
-    /// Goes on with the body that has a buffer of its own.
-    fn take_pending_body(&mut self, slots: &mut FieldSlots) -> Step {
-        let Some(mut pending) = self.body.take() else {
-            return Step::Bytes;
-        };
-        match pending.feed(&mut self.input) {
-            Err(fault) => self.refuse(&fault, ResponseStyle::CLOSING),
-            Ok(false) => {
-                self.body = Some(pending);
-                Step::Bytes
-            }
-            Ok(true) => {
-                let (head_bytes, body) = pending.into_parts();
-                let parsed = http::parse_head(&head_bytes, &mut HeadScan::default(), slots);
-                let ParsedHead::Complete { head, .. } = parsed else {
-                    unreachable!("the head was complete before");
-                };
-                self.continue_due = false;
-                self.call(&head, Body::Owned(body), self.input.is_empty());
-                Step::Served
-            }
-        }
-    }
-
-    /// Hands a complete request to the service. `is_last`: nothing has arrived behind it.
-    fn call(&self, head: &Head<'_>, body: Body<'_>, is_last: bool) {
+    /// Passes a request to the service. `is_last` means that no further input is buffered.
+    fn call(&self, head: &Head<'_>, body: Body<'_>, decoded: Decoded, is_last: bool) {
         let mut style = ResponseStyle::of(head);
-        let ending = self.core.is_stopping() || self.line.expired.get().is_some();
-        style.keep_alive &= !(ending && is_last);
-        let mut draft = {
-            let mut outbox = self.line.outbox.borrow_mut();
+        let closing = self.core.is_stopping() || self.handle.expired.get().is_some();
+        style.keep_alive &= !(closing && is_last);
+        let mut buffer = {
+            let mut outbox = self.handle.outbox.borrow_mut();
             if !style.keep_alive {
                 outbox.seal();
             }
             outbox.begin_call(style)
         };
-        let client = self.line.client(draft.request);
-        let request = Request { head, body, style };
-        let called = self.core.service().call(&request, client, &mut draft.bytes);
-        self.line.outbox.borrow_mut().end_call(draft, called);
+        let request_id = self.handle.request_id(buffer.request);
+        let request = Request {
+            head,
+            body,
+            style,
+            decoded: decoded.into(),
+        };
+        let outcome = self
+            .core
+            .service()
+            .call(&request, request_id, &mut buffer.bytes);
+        self.handle.outbox.borrow_mut().end_call(buffer, outcome);
     }
 
-    /// Answers what is no request that can be served; the last answer of the connection.
-    fn refuse(&self, fault: &Fault, style: ResponseStyle) -> Step {
+    /// Queues an error as the connection's final response.
+    fn reject(&self, err: &ParseError, style: ResponseStyle) -> Step {
         let style = ResponseStyle {
             keep_alive: false,
             ..style
         };
-        self.answer_last(style, |out| self.core.service().refuse(fault, style, out))
+        self.queue_final_response(style, |out| {
+            self.core.service().write_error(err, style, out)
+        })
     }
 
-    /// Whether the request was answered by its head, so that its body need not be received; then that was
-    /// the last answer of the connection.
-    fn is_turned_away(&self, head: &Head<'_>) -> bool {
+    /// Asks the service to check the head before the body is read. Returns `true` if it rejected
+    /// the request, in which case the connection's final response has been queued.
+    fn rejected_before_body(&self, head: &Head<'_>, is_large: bool) -> bool {
         let style = ResponseStyle {
             keep_alive: false,
             ..ResponseStyle::of(head)
         };
-        let mut answer = BytesMut::new();
-        let is_turned_away = self.core.service().turn_away(head, style, &mut answer);
-        if is_turned_away {
-            self.answer_last(style, |out| out.extend_from_slice(&answer));
+        let mut response = BytesMut::new();
+        let rejected = self
+            .core
+            .service()
+            .reject_before_body(head, is_large, style, &mut response);
+        if rejected {
+            self.queue_final_response(style, |out| out.extend_from_slice(&response));
         }
-        is_turned_away
+        rejected
     }
 
-    fn answer_last(&self, style: ResponseStyle, write: impl FnOnce(&mut BytesMut)) -> Step {
-        let mut outbox = self.line.outbox.borrow_mut();
+    fn queue_final_response(
+        &self,
+        style: ResponseStyle,
+        write: impl FnOnce(&mut BytesMut),
+    ) -> Step {
+        let mut outbox = self.handle.outbox.borrow_mut();
         outbox.seal();
-        let mut draft = outbox.begin_call(style);
+        let mut buffer = outbox.begin_call(style);
         drop(outbox);
-        write(&mut draft.bytes);
-        self.line
+        write(&mut buffer.bytes);
+        self.handle
             .outbox
             .borrow_mut()
-            .end_call(draft, Called::Answered(None));
-        Step::Served
+            .end_call(buffer, CallOutcome::Responded(None));
+        Step::Progress
     }
 
-    /// Writes the interim answer once everything before it is answered, unless the body has begun
-    /// to arrive anyway (RFC 9110 section 10.1.1).
+    /// Queues `100 Continue` once all earlier responses are queued. It is omitted if the body has
+    /// already started to arrive (RFC 9110 section 10.1.1).
     fn send_continue(&mut self) {
-        if !self.continue_due {
+        if !self.continue_due || self.bytes_to_admit().is_some() {
             return;
         }
-        let mut outbox = self.line.outbox.borrow_mut();
-        let begun = match &self.body {
-            Some(body) => body.has_begun(),
+        let mut outbox = self.handle.outbox.borrow_mut();
+        let started = match &self.body {
+            Some(body) => body.has_started(),
             None => false,
         };
-        if begun || outbox.is_sealed() {
+        if started || outbox.is_sealed() {
             self.continue_due = false;
-        } else if outbox.is_settled() {
+        } else if outbox.all_responded() {
             outbox.push_interim(http::CONTINUE);
             self.continue_due = false;
         }
     }
 
-    /// Writes everything that may leave, the steps of a streamed answer included.
-    async fn flush(&mut self) -> Result<(), Gone> {
+    /// Writes all ready responses, running a streamed response to completion.
+    async fn flush(&mut self) -> Result<(), Disconnected> {
         loop {
-            let bytes = self.line.outbox.borrow_mut().take_out();
+            let bytes = self.handle.outbox.borrow_mut().take_output();
             if let Some(bytes) = bytes {
                 self.write(bytes).await?;
                 continue;
             }
-            let step = self.line.outbox.borrow_mut().begin_step();
-            let Some((mut listing, mut bytes)) = step else {
+            let chunk = self.handle.outbox.borrow_mut().begin_chunk();
+            let Some((mut stream_state, mut bytes)) = chunk else {
                 return Ok(());
             };
             let before = bytes.len();
-            let more = self.core.service().advance(&mut listing, &mut bytes);
-            let listing = more.then_some(listing);
-            self.line
+            let more = self
+                .core
+                .service()
+                .write_next_chunk(&mut stream_state, &mut bytes);
+            let stream_state = more.then_some(stream_state);
+            self.handle
                 .outbox
                 .borrow_mut()
-                .end_step(listing, before, bytes);
-            // A client that reads as fast as the steps are written must not keep the core.
-            self.line.waiting.set(Waiting::Writing);
-            runtime::next_turn().await;
-            self.line.waiting.set(Waiting::Reading);
+                .end_chunk(stream_state, before, bytes);
+            // Yield between chunks so that a fast reader cannot monopolise the core.
+            self.handle.waiting.set(WaitReason::Writing);
+            runtime::yield_now().await;
+            self.handle.waiting.set(WaitReason::Reading);
         }
     }
 
-    async fn write(&mut self, mut bytes: bytes::BytesMut) -> Result<(), Gone> {
+    async fn write(&mut self, mut bytes: bytes::BytesMut) -> Result<(), Disconnected> {
         let mut sent = 0;
-        self.line.waiting.set(Waiting::Writing);
-        while sent < bytes.len() {
-            let end = self.core.write_end(runtime::now());
-            self.core.set_deadline(&self.line, Limit::Write, end);
-            let (result, returned) = self.line.stream.write(bytes, sent).await;
+        self.handle.waiting.set(WaitReason::Writing);
+        let mut now = runtime::now();
+        let mut pace = Pace::start(
+            now,
+            limits::WRITE_STALL_MS,
+            self.core.settings.min_transfer_bytes_per_s,
+        );
+        loop {
+            let end = self.core.write_deadline(now).min(pace.deadline);
+            self.core
+                .set_deadline(&self.handle, TimeoutKind::Write, end);
+            let (result, returned) = self.handle.stream.write(bytes, sent).await;
             bytes = returned;
             match result {
-                Ok(0) => return Err(Gone),
+                Ok(0) => return Err(Disconnected),
                 Ok(count) => {
                     sent += count;
-                    self.line.outbox.borrow_mut().accept(count);
+                    self.handle.outbox.borrow_mut().mark_written(count);
+                    if sent == bytes.len() {
+                        if !self.handle.outbox.borrow().has_segments() {
+                            break;
+                        }
+                        // The pieces of a large response share one pace.
+                        runtime::yield_now().await;
+                        let piece = self.handle.outbox.borrow_mut().take_output();
+                        (bytes, sent) = (piece.expect("checked above"), 0);
+                    }
+                    now = runtime::now();
+                    pace.record(now, count);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) => return Err(Gone),
+                Err(_) => return Err(Disconnected),
             }
         }
-        self.line.waiting.set(Waiting::Reading);
-        self.line.deadline.clear();
-        self.line.outbox.borrow_mut().recycle(bytes);
+        self.handle.waiting.set(WaitReason::Reading);
+        self.handle.deadline.clear();
+        self.handle.outbox.borrow_mut().recycle(bytes);
+        if let Some(pace) = self.body.as_mut().and_then(|body| body.pace.as_mut()) {
+            pace.restart(runtime::now());
+        }
         Ok(())
     }
 
-    /// Receives while nothing is open. The end of what the client sends is the end of the
-    /// connection, because everything is answered.
-    async fn read_on(&mut self) -> Result<(), Gone> {
-        self.line.waiting.set(Waiting::Reading);
-        let (limit, at) = self.read_deadline();
-        self.core.set_deadline(&self.line, limit, at);
+    /// Reads while no request is pending. EOF ends the connection, after an error response if a
+    /// partial request timed out or is malformed.
+    async fn wait_for_request(&mut self) -> Result<(), Disconnected> {
+        self.handle.waiting.set(WaitReason::Reading);
+        let (kind, at) = self.read_deadline();
+        self.core.set_deadline(&self.handle, kind, at);
         if self.receive_fairly().await? > 0 {
             return Ok(());
         }
-        match self.line.expired.get() {
-            Some(Limit::Request) if self.line.partial.get() => {
+        match self.handle.expired.get() {
+            Some(TimeoutKind::Request) if self.handle.partial.get() => {
                 self.time_out();
                 Ok(())
             }
-            None if self.refuse_malformed() => Ok(()),
-            _ => Err(Gone),
+            None if self.reject_if_malformed() => Ok(()),
+            _ => {
+                if let Some(tls) = self.handle.stream.tls() {
+                    tls.notify_close();
+                }
+                Err(Disconnected)
+            }
         }
     }
 
-    /// Receives; a connection that never has to wait for its client stands back now and then.
-    async fn receive_fairly(&mut self) -> Result<usize, Gone> {
+    /// Reads, yielding periodically so that an always-ready socket cannot starve other tasks.
+    async fn receive_fairly(&mut self) -> Result<usize, Disconnected> {
         let mut waited = false;
         let received = {
             let mut receive = pin!(self.receive());
@@ -382,193 +495,219 @@ impl<S: Service> Conversation<S> {
             })
             .await
         };
-        self.ready_receives = if waited { 0 } else { self.ready_receives + 1 };
-        if self.ready_receives == limits::READY_RECEIVES_MAX {
-            self.ready_receives = 0;
-            runtime::next_turn().await;
+        self.immediate_reads = if waited { 0 } else { self.immediate_reads + 1 };
+        if self.immediate_reads == IMMEDIATE_READS_MAX {
+            self.immediate_reads = 0;
+            runtime::yield_now().await;
         }
         received
     }
 
-    /// What a receive with nothing open may take.
-    fn read_deadline(&self) -> (Limit, Moment) {
+    /// Returns the timeout that applies to the next read.
+    fn read_deadline(&self) -> (TimeoutKind, MonoTime) {
         let settings = &self.core.settings;
         let now = runtime::now();
-        let (limit, at) = if self.line.partial.get() {
-            let since = self.head_began.filter(|_| !self.in_body()).unwrap_or(now);
-            (Limit::Request, since.after_ms(settings.head_timeout_ms))
+        let (kind, at) = if let Some(pace) = self.body.as_ref().and_then(|body| body.pace) {
+            (TimeoutKind::Request, pace.deadline)
+        } else if self.handle.partial.get() {
+            let since = self
+                .head_started_at
+                .filter(|_| !self.in_body())
+                .unwrap_or(now);
+            (
+                TimeoutKind::Request,
+                since.after_ms(settings.head_timeout_ms),
+            )
         } else {
-            (Limit::Idle, now.after_ms(settings.idle_timeout_ms))
+            (TimeoutKind::Idle, now.after_ms(settings.idle_timeout_ms))
         };
-        let drain_end = self.core.drain_end(&self.line);
-        if drain_end < at {
-            (Limit::Drain, drain_end)
+        let drain_deadline = self.core.drain_deadline(&self.handle);
+        if drain_deadline < at {
+            (TimeoutKind::Drain, drain_deadline)
         } else {
-            (limit, at)
+            (kind, at)
         }
     }
 
-    /// Whether the head of the request that is arriving is complete.
+    /// Whether the partial request has a complete head.
     fn in_body(&self) -> bool {
-        self.body.is_some() || self.needed > 0
+        self.body.is_some() || self.request_len > 0
     }
 
-    /// Waits, with a request open, for its answer or for a sign of the client. No receive is
-    /// outstanding meanwhile. If a request is parked, what ends the client's sending ends the
-    /// connection: a client that closes its half does not wait for messages. It does wait for the
-    /// answers to requests that were only forwarded.
-    async fn wait_for_answer(&mut self, need: Need) -> Result<(), Gone> {
+    /// Waits for the response to a pending request or for more input. Only readiness is polled, so
+    /// a long poll ties up no read buffer.
+    ///
+    /// EOF counts as a disconnect if a request is parked. If all pending requests are forwarded, it
+    /// is a half-close and their responses are still sent.
+    async fn wait_for_response(&mut self, blocked_on: BlockedOn) -> Result<(), Disconnected> {
         self.input.release(&self.core.pool);
-        self.line.outbox.borrow_mut().release();
-        self.line.waiting.set(Waiting::Answer);
-        self.line.deadline.clear();
-        if self.line.partial.get() && need == Need::Bytes {
-            let (limit, at) = self.read_deadline();
-            self.core.set_deadline(&self.line, limit, at);
+        self.handle.outbox.borrow_mut().release();
+        self.handle.waiting.set(WaitReason::Response);
+        self.handle.deadline.clear();
+        if self.handle.partial.get() && blocked_on == BlockedOn::Input {
+            let (kind, at) = self.read_deadline();
+            self.core.set_deadline(&self.handle, kind, at);
         }
-        // A socket whose end was received stays readable for ever.
-        let readable = if need == Need::Bytes && !self.half_closed {
-            let mut readable = pin!(self.line.stream.readable());
+        // After EOF the socket stays readable, so polling it would spin.
+        let readable = if blocked_on == BlockedOn::Input && !self.half_closed {
+            let mut readable = pin!(self.handle.stream.readable());
             poll_fn(|context| {
-                if self.line.wake.poll_notified(context).is_ready() {
+                if self.handle.wake.poll_notified(context).is_ready() {
                     return Poll::Ready(Ok(false));
                 }
                 readable.as_mut().poll(context).map_ok(|()| true)
             })
             .await
         } else {
-            self.line.wake.notified().await;
+            self.handle.wake.notified().await;
             Ok(false)
         };
         match readable {
             Ok(true) => {
-                // As it is now: an answer given while the end is received does not undo the end.
-                let has_parked = self.line.outbox.borrow().has_parked();
-                if self.receive().await? == 0 {
-                    if has_parked {
-                        return Err(Gone);
+                // Sample before the read: a response queued meanwhile must not turn a disconnect
+                // into a half-close.
+                let has_parked = self.handle.outbox.borrow().has_parked();
+                // A second read, for the rest of a TLS record, could delay the response.
+                match self.receive_once().await {
+                    Ok(0) if has_parked => return Err(Disconnected),
+                    Ok(0) => self.handle_half_close(),
+                    Err(error) if error.kind() != io::ErrorKind::Interrupted => {
+                        return Err(Disconnected);
                     }
-                    self.take_half_close();
+                    _ => {}
                 }
             }
-            Ok(false) => self.look_at_clock(),
-            Err(_) => return Err(Gone),
+            Ok(false) => self.handle_expired_deadline(),
+            Err(_) => return Err(Disconnected),
         }
-        self.line.waiting.set(Waiting::Reading);
+        self.handle.waiting.set(WaitReason::Reading);
         Ok(())
     }
 
-    /// The client has closed its half with nothing but forwarded requests open: they are answered,
-    /// without waiting for messages.
-    fn take_half_close(&mut self) {
+    /// Stops accepting requests and asks the service to finish the forwarded ones without
+    /// long-polling.
+    fn handle_half_close(&mut self) {
         self.half_closed = true;
-        self.refuse_malformed();
+        self.reject_if_malformed();
         let requests = {
-            let mut outbox = self.line.outbox.borrow_mut();
+            let mut outbox = self.handle.outbox.borrow_mut();
             outbox.seal();
-            outbox.unsettled()
+            outbox.outstanding()
         };
         for request in requests {
-            // To hurry one may have answered the next.
-            let is_open = self.line.outbox.borrow().is_open(request);
-            if is_open {
-                self.core.service().hurry(self.line.client(request));
+            // The previous callback may have completed this request too.
+            let is_pending = self.handle.outbox.borrow().is_pending(request);
+            if is_pending {
+                self.core
+                    .service()
+                    .on_half_close(self.handle.request_id(request));
             }
         }
     }
 
-    /// Ends the request that is arriving behind an open one if it took too long.
-    fn look_at_clock(&mut self) {
-        match self.line.expired.take() {
-            Some(Limit::Request) if self.line.outbox.borrow().can_take() => self.time_out(),
-            Some(_) => self.line.outbox.borrow_mut().seal(),
+    /// Handles the timeout of a partial request pipelined after a pending one.
+    fn handle_expired_deadline(&mut self) {
+        match self.handle.expired.take() {
+            Some(TimeoutKind::Request) if self.handle.outbox.borrow().accepts_requests() => {
+                self.time_out()
+            }
+            Some(_) => self.handle.outbox.borrow_mut().seal(),
             None => {}
         }
     }
 
     fn time_out(&mut self) {
-        if self.refuse_malformed() {
+        if self.reject_if_malformed() {
             return;
         }
-        self.refuse(&Fault::REQUEST_TIMEOUT, ResponseStyle::CLOSING);
+        self.reject(&ParseError::REQUEST_TIMEOUT, ResponseStyle::CLOSING);
         self.input.discard();
         self.body = None;
     }
 
-    /// Refuses a head that will not be completed if what there is of it is malformed: one that comes in
-    /// pieces is not judged with each of them.
-    fn refuse_malformed(&mut self) -> bool {
-        if self.in_body() || self.line.outbox.borrow().is_sealed() {
+    /// Reparses a head that will never be completed, and rejects it if it is malformed. The
+    /// incremental parser skips some passes, so it may not have reported the error yet.
+    fn reject_if_malformed(&mut self) -> bool {
+        if self.in_body() || self.handle.outbox.borrow().is_sealed() {
             return false;
         }
         let core = Rc::clone(&self.core);
         let mut slots = core.slots.borrow_mut();
         let mut scan = HeadScan::default();
-        let ParsedHead::Bad(fault) = http::parse_head(self.input.unread(), &mut scan, &mut slots)
+        let ParsedHead::Bad(err) = http::parse_head(self.input.unread(), &mut scan, &mut slots)
         else {
             return false;
         };
-        self.refuse(&fault, ResponseStyle::CLOSING);
+        self.reject(&err, ResponseStyle::CLOSING);
         self.input.discard();
         true
     }
 
-    /// Receives, into the buffer where the bytes belong; 0 at the end of what the client sends.
-    async fn receive(&mut self) -> Result<usize, Gone> {
+    /// Reads into the pending body or the input buffer. Returns 0 at EOF.
+    async fn receive(&mut self) -> Result<usize, Disconnected> {
         loop {
             match self.receive_once().await {
                 Ok(count) => return Ok(count),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) => return Err(Gone),
+                Err(_) => return Err(Disconnected),
             }
         }
     }
 
     async fn receive_once(&mut self) -> io::Result<usize> {
-        let sealed = self.line.outbox.borrow().is_sealed();
+        let sealed = self.handle.outbox.borrow().is_sealed();
         let direct = match &mut self.body {
             Some(body) if self.input.is_empty() && !sealed => body.lend(),
             _ => None,
         };
         if let Some((bytes, bytes_max)) = direct {
             self.input.release(&self.core.pool);
-            let (result, bytes) = self.line.stream.read(bytes, bytes_max).await;
+            let (result, bytes) = self.handle.stream.read(bytes, bytes_max).await;
             if let Some(body) = &mut self.body {
-                body.restore(bytes);
+                body.restore(bytes, *result.as_ref().unwrap_or(&0));
             }
             result
         } else {
-            let bytes = self.input.lend(&self.core.pool, self.needed);
-            let (result, bytes) = self.line.stream.read(bytes, usize::MAX).await;
+            let bytes = self.input.lend(&self.core.pool, self.request_len);
+            let (result, bytes) = self.handle.stream.read(bytes, usize::MAX).await;
             self.input.restore(bytes, *result.as_ref().unwrap_or(&0));
             result
         }
     }
 
-    /// Everything has left: closes so that the client can read it.
+    /// Closes gracefully after the last response has been written.
     async fn close(&mut self) {
-        self.line.waiting.set(Waiting::Lingering);
-        self.line.expired.set(None);
+        self.handle.waiting.set(WaitReason::Lingering);
+        self.handle.expired.set(None);
         let end = runtime::now().after_ms(limits::LINGER_MS);
-        self.core.set_deadline(&self.line, Limit::Linger, end);
+        self.core
+            .set_deadline(&self.handle, TimeoutKind::Linger, end);
         let buffer = self.core.pool.take();
-        let line = &self.line;
-        let buffer = linger(&line.stream, buffer, || line.expired.get().is_some()).await;
-        self.core.pool.give(buffer);
+        let handle = &self.handle;
+        let buffer = linger(&handle.stream, buffer, || handle.expired.get().is_some()).await;
+        self.core.pool.put(buffer);
     }
 }
 
-impl<S: Service> Drop for Conversation<S> {
+/// Parses a head that is known to be valid.
+pub(crate) fn parse_again<'a>(bytes: &'a [u8], slots: &'a mut FieldSlots) -> Head<'a> {
+    match http::parse_head(bytes, &mut HeadScan::default(), slots) {
+        ParsedHead::Complete { head, .. } => head,
+        _ => unreachable!("the same head already parsed successfully"),
+    }
+}
+
+impl<S: Service> Drop for ConnectionTask<S> {
     fn drop(&mut self) {
-        self.core.unregister(self.line.key);
+        self.core.unregister(self.handle.key);
         self.input.discard();
         self.input.release(&self.core.pool);
-        let remains = self.line.outbox.borrow_mut().tear_down();
-        for claim in remains.claims {
-            self.core.service().undelivered(claim);
+        let unfinished = self.handle.outbox.borrow_mut().tear_down();
+        for delivery in unfinished.deliveries {
+            self.core.service().requeue(delivery);
         }
-        for request in remains.open {
-            self.core.service().abandon(self.line.client(request));
+        for request in unfinished.pending {
+            self.core.cancel(self.handle.request_id(request));
         }
     }
 }

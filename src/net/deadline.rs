@@ -1,85 +1,86 @@
-//! Deadlines of all connections of a core: one heap, one timer task, no timer per request.
+//! Connection timeouts, kept in one heap per core instead of a timer per request.
 //!
-//! A connection has one deadline at a time. Moving it to a later moment costs a store: its entry in
-//! the heap is left where it is and put in order when it comes up.
+//! A connection has at most one deadline. Postponing it is a plain store: the old heap entry stays
+//! in place and is rescheduled when it is popped.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::model::Moment;
 use crate::runtime::Notify;
+use crate::types::MonoTime;
 
-/// What lasted too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Limit {
-    /// A head was begun and is not complete, or a body paused.
+pub(super) enum TimeoutKind {
+    /// An incomplete head or a stalled body.
     Request,
-    /// No request came.
+    /// No request on a keep-alive connection.
     Idle,
     /// A write made no progress.
     Write,
-    /// The peer does not close.
+    /// The peer has not closed after our FIN.
     Linger,
-    /// The core is stopping.
+    /// The shutdown grace period.
     Drain,
 }
 
 /// The deadline of one connection.
 #[derive(Debug)]
 pub(super) struct Deadline {
-    at: Cell<Moment>,
-    limit: Cell<Limit>,
-    /// Moment of the heap entry that counts; [`Moment::NEVER`] without one.
-    armed: Cell<Moment>,
+    at: Cell<MonoTime>,
+    kind: Cell<TimeoutKind>,
+    /// Time of this connection's live heap entry, or `NEVER`. Its other entries are stale.
+    armed: Cell<MonoTime>,
 }
 
 impl Deadline {
-    /// None.
     pub(super) fn new() -> Deadline {
         Deadline {
-            at: Cell::new(Moment::NEVER),
-            limit: Cell::new(Limit::Idle),
-            armed: Cell::new(Moment::NEVER),
+            at: Cell::new(MonoTime::NEVER),
+            kind: Cell::new(TimeoutKind::Idle),
+            armed: Cell::new(MonoTime::NEVER),
         }
     }
 
-    /// Where its entry is that counts.
-    pub(super) fn armed(&self) -> Moment {
+    pub(super) fn armed(&self) -> MonoTime {
         self.armed.get()
     }
 
-    /// None any more.
     pub(super) fn clear(&self) {
-        self.at.set(Moment::NEVER);
+        self.at.set(MonoTime::NEVER);
     }
 }
 
-/// Entries of the heap that are not worth looking through.
-const ENTRIES_KEPT: usize = 1_024;
+/// Heaps smaller than this are never compacted.
+const COMPACT_MIN_ENTRIES: usize = 1_024;
 
-/// Names a connection for as long as it lives.
+/// Identifies a connection within its core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConnectionKey {
-    /// Its place in the registry.
+    /// Index in the registry's slab.
     pub(super) slot: u32,
-    /// Distinguishes those that had the same place.
+    /// Distinguishes connections that reuse a slot.
     pub(super) generation: u64,
 }
 
-/// The heap of a core.
+/// Min-heap of the deadlines of one core.
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
-    entries: RefCell<BinaryHeap<Reverse<(Moment, ConnectionKey)>>>,
-    /// The earliest entry is earlier than it was.
+    entries: RefCell<BinaryHeap<Reverse<(MonoTime, ConnectionKey)>>>,
     earlier: Notify,
 }
 
 impl Deadlines {
-    /// Sets the deadline of a connection, in place of the one it has.
-    pub(super) fn set(&self, key: ConnectionKey, deadline: &Deadline, limit: Limit, at: Moment) {
+    /// Replaces a connection's deadline.
+    pub(super) fn set(
+        &self,
+        key: ConnectionKey,
+        deadline: &Deadline,
+        kind: TimeoutKind,
+        at: MonoTime,
+    ) {
         deadline.at.set(at);
-        deadline.limit.set(limit);
+        deadline.kind.set(kind);
         if at >= deadline.armed.get() {
             return;
         }
@@ -93,33 +94,34 @@ impl Deadlines {
         }
     }
 
-    /// The earliest moment at which something may be due.
-    pub(super) fn next(&self) -> Moment {
+    /// Time of the earliest entry, which may be stale, or `NEVER`.
+    pub(super) fn next(&self) -> MonoTime {
         let entries = self.entries.borrow();
-        entries.peek().map_or(Moment::NEVER, |Reverse((at, _))| *at)
+        entries
+            .peek()
+            .map_or(MonoTime::NEVER, |Reverse((at, _))| *at)
     }
 
-    /// Told when [`Deadlines::next`] became earlier.
+    /// Notified when [`Deadlines::next`] moves earlier.
     pub(super) fn earlier(&self) -> &Notify {
         &self.earlier
     }
 
-    /// Forgets entries that do not count, once they are the most of those of `connections`:
-    /// connections that came and went leave theirs behind. `armed_at` is where the entry of a
-    /// connection is that counts, if the connection is still there.
-    pub(super) fn forget_gone(
+    /// Removes stale entries, such as those of closed connections, once they dominate the heap.
+    /// `armed_at` returns the time of a connection's live entry, or `None` if it has closed.
+    pub(super) fn compact(
         &self,
         connections: usize,
-        armed_at: impl Fn(ConnectionKey) -> Option<Moment>,
+        armed_at: impl Fn(ConnectionKey) -> Option<MonoTime>,
     ) {
         let mut entries = self.entries.borrow_mut();
-        if entries.len() > 4 * connections + ENTRIES_KEPT {
+        if entries.len() > 4 * connections + COMPACT_MIN_ENTRIES {
             entries.retain(|Reverse((at, key))| armed_at(*key) == Some(*at));
         }
     }
 
-    /// Takes the first entry that is not later than `now`.
-    pub(super) fn pop(&self, now: Moment) -> Option<(Moment, ConnectionKey)> {
+    /// Removes the earliest entry if it is due.
+    pub(super) fn pop(&self, now: MonoTime) -> Option<(MonoTime, ConnectionKey)> {
         let mut entries = self.entries.borrow_mut();
         if entries.peek()?.0.0 > now {
             return None;
@@ -127,26 +129,26 @@ impl Deadlines {
         entries.pop().map(|Reverse(entry)| entry)
     }
 
-    /// Judges the entry of `entry_at` of a live connection: what is due, or nothing; a deadline
-    /// that was moved gets a new entry.
-    pub(super) fn judge(
+    /// Processes a popped entry. Returns the timeout if the deadline has really passed, and
+    /// reschedules the entry if the deadline was postponed.
+    pub(super) fn check_expired(
         &self,
         key: ConnectionKey,
         deadline: &Deadline,
-        entry_at: Moment,
-        now: Moment,
-    ) -> Option<Limit> {
+        entry_at: MonoTime,
+        now: MonoTime,
+    ) -> Option<TimeoutKind> {
         if deadline.armed.get() != entry_at {
             return None;
         }
-        deadline.armed.set(Moment::NEVER);
+        deadline.armed.set(MonoTime::NEVER);
         let at = deadline.at.get();
         if at <= now {
             deadline.clear();
-            return Some(deadline.limit.get());
+            return Some(deadline.kind.get());
         }
-        if at < Moment::NEVER {
-            self.set(key, deadline, deadline.limit.get(), at);
+        if at < MonoTime::NEVER {
+            self.set(key, deadline, deadline.kind.get(), at);
         }
         None
     }
@@ -161,60 +163,60 @@ mod tests {
         generation: 2,
     };
 
-    fn due(deadlines: &Deadlines, deadline: &Deadline, now_us: u64) -> Option<Limit> {
-        let now = Moment::from_us(now_us);
+    fn due(deadlines: &Deadlines, deadline: &Deadline, now_us: u64) -> Option<TimeoutKind> {
+        let now = MonoTime::from_us(now_us);
         let mut due = None;
         while let Some((at, key)) = deadlines.pop(now) {
             assert_eq!(key, KEY);
-            due = due.or(deadlines.judge(KEY, deadline, at, now));
+            due = due.or(deadlines.check_expired(KEY, deadline, at, now));
         }
         due
     }
 
     #[test]
-    fn a_deadline_that_moves_keeps_one_entry() {
+    fn postponing_keeps_one_entry() {
         let deadlines = Deadlines::default();
         let deadline = Deadline::new();
         for at in 10..1_000 {
-            deadlines.set(KEY, &deadline, Limit::Idle, Moment::from_us(at));
+            deadlines.set(KEY, &deadline, TimeoutKind::Idle, MonoTime::from_us(at));
         }
         assert_eq!(deadlines.entries.borrow().len(), 1);
         assert_eq!(due(&deadlines, &deadline, 500), None);
         assert_eq!(deadlines.entries.borrow().len(), 1);
-        assert_eq!(due(&deadlines, &deadline, 999), Some(Limit::Idle));
-        assert_eq!(deadlines.next(), Moment::NEVER);
+        assert_eq!(due(&deadlines, &deadline, 999), Some(TimeoutKind::Idle));
+        assert_eq!(deadlines.next(), MonoTime::NEVER);
     }
 
     #[test]
-    fn connections_that_came_and_went_leave_nothing_behind() {
+    fn compaction_removes_closed_connections() {
         let deadlines = Deadlines::default();
-        let stays = Deadline::new();
-        deadlines.set(KEY, &stays, Limit::Idle, Moment::from_us(1_000_000));
+        let live = Deadline::new();
+        deadlines.set(KEY, &live, TimeoutKind::Idle, MonoTime::from_us(1_000_000));
         for generation in 3..100_000 {
             let key = ConnectionKey {
                 slot: 2,
                 generation,
             };
-            let at = Moment::from_us(generation);
-            deadlines.set(key, &Deadline::new(), Limit::Idle, at);
-            deadlines.forget_gone(1, |key| (key == KEY).then(|| stays.armed()));
-            assert!(deadlines.entries.borrow().len() <= ENTRIES_KEPT + 4);
+            let at = MonoTime::from_us(generation);
+            deadlines.set(key, &Deadline::new(), TimeoutKind::Idle, at);
+            deadlines.compact(1, |key| (key == KEY).then(|| live.armed()));
+            assert!(deadlines.entries.borrow().len() <= COMPACT_MIN_ENTRIES + 4);
         }
-        deadlines.forget_gone(0, |key| (key == KEY).then(|| stays.armed()));
-        assert_eq!(due(&deadlines, &stays, 0), None);
+        deadlines.compact(0, |key| (key == KEY).then(|| live.armed()));
+        assert_eq!(due(&deadlines, &live, 0), None);
         let entries = deadlines.entries.borrow();
         assert!(entries.iter().any(|Reverse((_, key))| *key == KEY));
     }
 
     #[test]
-    fn an_earlier_deadline_comes_first_and_a_cleared_one_never() {
+    fn deadline_can_be_advanced_or_cleared() {
         let deadlines = Deadlines::default();
         let deadline = Deadline::new();
-        deadlines.set(KEY, &deadline, Limit::Idle, Moment::from_us(100));
-        deadlines.set(KEY, &deadline, Limit::Request, Moment::from_us(50));
-        assert_eq!(deadlines.next(), Moment::from_us(50));
-        assert_eq!(due(&deadlines, &deadline, 50), Some(Limit::Request));
-        deadlines.set(KEY, &deadline, Limit::Write, Moment::from_us(200));
+        deadlines.set(KEY, &deadline, TimeoutKind::Idle, MonoTime::from_us(100));
+        deadlines.set(KEY, &deadline, TimeoutKind::Request, MonoTime::from_us(50));
+        assert_eq!(deadlines.next(), MonoTime::from_us(50));
+        assert_eq!(due(&deadlines, &deadline, 50), Some(TimeoutKind::Request));
+        deadlines.set(KEY, &deadline, TimeoutKind::Write, MonoTime::from_us(200));
         deadline.clear();
         assert_eq!(due(&deadlines, &deadline, 1_000), None);
         assert!(deadlines.entries.borrow().is_empty());

@@ -1,19 +1,18 @@
-//! What a connection received and has not consumed.
+//! Connection read buffers and the per-core pool that recycles them.
 
 use std::cell::RefCell;
 
 use bytes::BytesMut;
 
-/// Bytes of a read buffer at rest: what every idle connection holds.
+/// Default buffer size, and therefore the buffer memory of an idle connection.
 pub(super) const READ_BYTES: usize = 4 * 1024;
 
-/// Bytes of a read buffer of a connection that fills the small one.
-const READ_BYTES_WIDE: usize = 64 * 1024;
+/// Buffer size after a read has filled the default buffer.
+const LARGE_READ_BYTES: usize = 64 * 1024;
 
-/// Read buffers that a core keeps for connections that gave theirs back.
 const POOL_BUFFERS_MAX: usize = 256;
 
-/// Read buffers of one core that nobody uses.
+/// Unused read buffers of one core.
 #[derive(Debug, Default)]
 pub(super) struct BufferPool(RefCell<Vec<BytesMut>>);
 
@@ -24,8 +23,8 @@ impl BufferPool {
         pooled.unwrap_or_else(|| BytesMut::with_capacity(READ_BYTES))
     }
 
-    /// Keeps a buffer that came from here, if it is still as it was.
-    pub(super) fn give(&self, mut buffer: BytesMut) {
+    /// Returns a buffer to the pool, unless it was resized or the pool is full.
+    pub(super) fn put(&self, mut buffer: BytesMut) {
         let mut buffers = self.0.borrow_mut();
         if buffer.capacity() == READ_BYTES && buffers.len() < POOL_BUFFERS_MAX {
             buffer.clear();
@@ -38,24 +37,21 @@ impl BufferPool {
 #[derive(Debug, Default)]
 pub(super) struct Input {
     bytes: BytesMut,
-    /// Bytes of `bytes` that were consumed.
+    /// Offset of the first unconsumed byte.
     start: usize,
-    /// The last read filled the buffer.
-    wide: bool,
+    /// Recent reads were large enough to justify [`LARGE_READ_BYTES`].
+    use_large: bool,
 }
 
 impl Input {
-    /// What was not consumed.
     pub(super) fn unread(&self) -> &[u8] {
         &self.bytes[self.start..]
     }
 
-    /// Whether all was consumed.
     pub(super) fn is_empty(&self) -> bool {
         self.start == self.bytes.len()
     }
 
-    /// Consumes `count` bytes.
     pub(super) fn consume(&mut self, count: usize) {
         self.start += count;
         assert!(self.start <= self.bytes.len());
@@ -65,30 +61,30 @@ impl Input {
         }
     }
 
-    /// Lends the buffer for a read, with room for at least one more byte and for `needed` unread
-    /// bytes in all.
+    /// Compacts the buffer and lends it for a read. Its capacity is at least `needed`, with at
+    /// least one spare byte.
     pub(super) fn lend(&mut self, pool: &BufferPool, needed: usize) -> BytesMut {
         let mut bytes = std::mem::take(&mut self.bytes);
         if self.start > 0 {
-            let rest = bytes.len() - self.start;
+            let unread = bytes.len() - self.start;
             bytes.copy_within(self.start.., 0);
-            bytes.truncate(rest);
+            bytes.truncate(unread);
             self.start = 0;
         }
         if bytes.is_empty() {
-            if self.wide && bytes.capacity() < READ_BYTES_WIDE {
-                pool.give(bytes);
-                bytes = BytesMut::with_capacity(READ_BYTES_WIDE);
-            } else if !self.wide && bytes.capacity() != READ_BYTES {
+            if self.use_large && bytes.capacity() < LARGE_READ_BYTES {
+                pool.put(bytes);
+                bytes = BytesMut::with_capacity(LARGE_READ_BYTES);
+            } else if !self.use_large && bytes.capacity() != READ_BYTES {
                 bytes = pool.take();
             }
         }
-        let full = if bytes.len() == bytes.capacity() {
+        let doubled = if bytes.len() == bytes.capacity() {
             bytes.len() * 2
         } else {
             0
         };
-        let needed = needed.max(full);
+        let needed = needed.max(doubled);
         if needed > bytes.capacity() {
             bytes.reserve(needed - bytes.len());
         }
@@ -98,19 +94,19 @@ impl Input {
     /// Takes the buffer back after a read of `count` bytes.
     pub(super) fn restore(&mut self, bytes: BytesMut, count: usize) {
         assert!(self.bytes.is_empty() && self.start == 0);
-        self.wide = bytes.len() == bytes.capacity() || (self.wide && count > READ_BYTES / 2);
+        self.use_large =
+            bytes.len() == bytes.capacity() || (self.use_large && count > READ_BYTES / 2);
         self.bytes = bytes;
     }
 
-    /// Gives the buffer back if nothing is in it.
+    /// Returns the buffer to the pool if it is empty.
     pub(super) fn release(&mut self, pool: &BufferPool) {
         if self.is_empty() {
-            pool.give(std::mem::take(&mut self.bytes));
+            pool.put(std::mem::take(&mut self.bytes));
             self.start = 0;
         }
     }
 
-    /// Drops what was received.
     pub(super) fn discard(&mut self) {
         self.bytes.clear();
         self.start = 0;
@@ -130,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_request_moves_to_the_front_and_grows() {
+    fn partial_request_is_compacted_and_grown() {
         let pool = BufferPool::default();
         let mut input = Input::default();
         assert_eq!(
@@ -147,13 +143,13 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_connection_returns_to_a_small_buffer() {
+    fn buffer_shrinks_after_small_reads() {
         let pool = BufferPool::default();
         let mut input = Input::default();
         receive(&mut input, &pool, 0, &[1; READ_BYTES]);
         input.consume(READ_BYTES);
         receive(&mut input, &pool, 0, b"x");
-        assert_eq!(input.bytes.capacity(), READ_BYTES_WIDE);
+        assert_eq!(input.bytes.capacity(), LARGE_READ_BYTES);
         input.consume(1);
         receive(&mut input, &pool, 0, b"x");
         assert_eq!(input.bytes.capacity(), READ_BYTES);

@@ -1,4 +1,4 @@
-//! Listening and accepting.
+//! Binds the listening sockets, runs the per-core accept loop and enforces the connection limit.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -11,70 +11,78 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::Service;
-use super::connections::Connections;
-use super::lingering::linger;
+use super::linger::linger;
 use super::port_holder::{self, PortHolder};
-use crate::http::{Fault, ResponseStyle};
+use super::registry::Connections;
+use crate::http::{ParseError, ResponseStyle};
 use crate::limits;
 use crate::runtime::{self, Listener, Stream};
+use crate::tls::ServerTls;
 
-/// Quiet time after which the kernel asks whether the peer is still there.
+/// How long startup waits for a port that is in use but has no visible owner.
+const PORT_RELEASE_MS: u64 = 2_000;
+
+/// Per-core limit on 503 responses in progress. Further excess connections are just closed.
+const CONCURRENT_REJECTIONS_MAX: usize = 256;
+
+/// Delay after accept(2) fails for lack of descriptors or memory.
+const ACCEPT_BACKOFF_MS: u64 = 20;
+
+/// Connections accepted before yielding to other tasks.
+const ACCEPT_BATCH_MAX: usize = 64;
+
+/// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
 
-/// Time between two such questions.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time that bytes may stay unacknowledged, keepalive questions included.
+/// `TCP_USER_TIMEOUT`: how long data or keepalive probes may remain unacknowledged.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Answer to a client that finds no room.
-const TOO_MANY_CONNECTIONS: Fault = Fault {
+const TOO_MANY_CONNECTIONS: ParseError = ParseError {
     status: 503,
     code: "too_many_connections",
-    text: "the broker has as many connections as it may have",
+    text: "connection limit reached; retry later",
 };
 
-/// The address cannot be listened on.
+/// Failure to bind or listen.
 #[derive(Debug, thiserror::Error)]
-pub enum ListenFault {
-    /// Somebody else does already.
-    #[error("{address} is in use{}", by(.holder))]
+pub enum ListenError {
+    #[error("{address} is in use{}", holder_suffix(.holder))]
     InUse {
-        /// The address.
         address: SocketAddr,
-        /// Who does, if /proc shows it.
+        /// The listening process, if visible in /proc.
         holder: Option<PortHolder>,
     },
-    /// Anything else, such as a missing right or an address that this host does not have.
+    /// For example, missing privileges or a non-local address.
     #[error("cannot listen on {address}: {source}")]
     Other {
-        /// The address.
         address: SocketAddr,
-        /// What the kernel said.
         source: io::Error,
     },
 }
 
-fn by(holder: &Option<PortHolder>) -> String {
+fn holder_suffix(holder: &Option<PortHolder>) -> String {
     holder
         .as_ref()
         .map_or_else(String::new, |holder| format!(" by {holder}"))
 }
 
-/// Tries whether `address` is free. Without `SO_REUSEPORT`, so that a second broker is refused
-/// instead of sharing the port; with `SO_REUSEADDR`, so that connections which a predecessor left
-/// in TIME_WAIT do not matter. Port 0 is always free. Blocks up to [`limits::PORT_RELEASE_MS`] while
-/// nobody is seen to hold the port: of a killed predecessor the kernel may still be taking an
-/// io_uring down, and with it the listening socket.
+/// Checks that `address` is free.
+///
+/// Binds without `SO_REUSEPORT`, so that a second broker fails instead of sharing the port, and
+/// with `SO_REUSEADDR`, so that TIME_WAIT connections are ignored. If the port is in use but has no
+/// visible owner, retries for up to `PORT_RELEASE_MS`: the kernel tears down the io_uring of a
+/// killed process, and with it the listening socket, asynchronously.
 ///
 /// # Errors
-/// The address cannot be listened on.
-pub fn probe(address: SocketAddr) -> Result<(), ListenFault> {
-    let give_up = Instant::now() + Duration::from_millis(limits::PORT_RELEASE_MS);
+/// The address is in use or cannot be bound.
+pub fn probe(address: SocketAddr) -> Result<(), ListenError> {
+    let deadline = Instant::now() + Duration::from_millis(PORT_RELEASE_MS);
     loop {
         let result = socket(address, false).and_then(|socket| socket.bind(&address.into()));
-        match result.map_err(|source| fault(address, source)) {
-            Err(ListenFault::InUse { holder: None, .. }) if Instant::now() < give_up => {
+        match result.map_err(|source| listen_error(address, source)) {
+            Err(ListenError::InUse { holder: None, .. }) if Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(10));
             }
             result => return result,
@@ -82,12 +90,11 @@ pub fn probe(address: SocketAddr) -> Result<(), ListenFault> {
     }
 }
 
-/// Listens on `address`, sharing the port with the other cores of this process; at most `backlog`
-/// connections wait to be accepted.
+/// Creates a non-blocking listener with `SO_REUSEPORT`, so that each core can have its own.
 ///
 /// # Errors
-/// The address cannot be listened on.
-pub fn bind(address: SocketAddr, backlog: u32) -> Result<TcpListener, ListenFault> {
+/// The address is in use or cannot be bound.
+pub fn bind(address: SocketAddr, backlog: u32) -> Result<TcpListener, ListenError> {
     let backlog = i32::try_from(backlog).unwrap_or(i32::MAX);
     let listen = || -> io::Result<TcpListener> {
         let socket = socket(address, true)?;
@@ -96,7 +103,7 @@ pub fn bind(address: SocketAddr, backlog: u32) -> Result<TcpListener, ListenFaul
         socket.set_nonblocking(true)?;
         Ok(socket.into())
     };
-    listen().map_err(|source| fault(address, source))
+    listen().map_err(|source| listen_error(address, source))
 }
 
 fn socket(address: SocketAddr, share_port: bool) -> io::Result<Socket> {
@@ -112,32 +119,30 @@ fn socket(address: SocketAddr, share_port: bool) -> io::Result<Socket> {
     Ok(socket)
 }
 
-fn fault(address: SocketAddr, source: io::Error) -> ListenFault {
+fn listen_error(address: SocketAddr, source: io::Error) -> ListenError {
     if source.kind() == io::ErrorKind::AddrInUse {
-        return ListenFault::InUse {
+        return ListenError::InUse {
             address,
             holder: port_holder::find(address.port()),
         };
     }
-    ListenFault::Other { address, source }
+    ListenError::Other { address, source }
 }
 
-/// Connections of the process; one for all cores.
+/// Number of open connections, shared by all cores.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionCount(Arc<AtomicUsize>);
 
 impl ConnectionCount {
-    /// None yet.
     pub fn new() -> ConnectionCount {
         ConnectionCount::default()
     }
 
-    /// Connections that are open now.
     pub fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Counts one more in, unless there are `maximum`.
+    /// Reserves a connection slot, or returns `None` if `maximum` connections are open.
     pub fn acquire(&self, maximum: usize) -> Option<Permit> {
         let added = self
             .0
@@ -148,7 +153,7 @@ impl ConnectionCount {
     }
 }
 
-/// The right of one connection to be open; counted out when dropped.
+/// A slot under the connection limit, released on drop.
 #[derive(Debug)]
 pub struct Permit(Arc<AtomicUsize>);
 
@@ -158,38 +163,40 @@ impl Drop for Permit {
     }
 }
 
-/// Starts the task that accepts for this core. It ends with [`Connections::stop`], after everything
-/// in the accept queue was accepted. One listener for each registry.
+/// Spawns this core's accept loop. After [`Connections::stop`] it empties the accept queue and
+/// exits. Call at most once per registry.
 ///
 /// # Errors
-/// Those of registering the socket with the runtime.
+/// The socket cannot be registered with the runtime.
 pub fn listen<S: Service>(
     socket: TcpListener,
     connections: &Connections<S>,
     count: &ConnectionCount,
+    tls: Option<Arc<ServerTls>>,
 ) -> io::Result<()> {
     let listener = Listener::from_std(socket)?;
-    let door = Door {
+    let acceptor = Acceptor {
         connections: connections.clone(),
         count: count.clone(),
+        tls,
     };
-    connections.core.count_other(1);
+    connections.core.add_aux_tasks(1);
     runtime::spawn(async move {
-        door.accept_until_stop(&listener).await;
-        door.drain(&listener).await;
+        acceptor.accept_until_stop(&listener).await;
+        acceptor.drain(&listener).await;
         listener.close();
-        door.connections.core.count_other(-1);
+        acceptor.connections.core.add_aux_tasks(-1);
     });
     Ok(())
 }
 
-/// Where the connections of one core come in.
-struct Door<S: Service> {
+struct Acceptor<S: Service> {
     connections: Connections<S>,
     count: ConnectionCount,
+    tls: Option<Arc<ServerTls>>,
 }
 
-impl<S: Service> Door<S> {
+impl<S: Service> Acceptor<S> {
     async fn accept_until_stop(&self, listener: &Listener) {
         let mut failing = false;
         while !self.connections.is_stopping() {
@@ -199,7 +206,7 @@ impl<S: Service> Door<S> {
                     if self
                         .connections
                         .core
-                        .stop_notice
+                        .stop_signal
                         .poll_notified(context)
                         .is_ready()
                     {
@@ -210,93 +217,106 @@ impl<S: Service> Door<S> {
                 .await
             };
             let result = match readable {
-                Ok(()) => self.accept_waiting(listener).await.map(|_| ()),
+                Ok(()) => self.accept_batch(listener).await.map(|_| ()),
                 Err(error) => Err(error),
             };
             if let Err(error) = &result {
                 if !failing {
-                    tracing::warn!(%error, "connections cannot be accepted");
+                    tracing::warn!(%error, "accept failed; retrying");
                 }
-                pause().await;
+                back_off().await;
             } else if failing {
-                tracing::info!("connections can be accepted again");
+                tracing::info!("accepting connections again");
             }
             failing = result.is_err();
         }
     }
 
-    /// Accepts what is left in the queue; gives up when the kernel refuses.
+    /// Empties the accept queue, stopping at the first error.
     async fn drain(&self, listener: &Listener) {
-        while let Ok(true) = self.accept_waiting(listener).await {}
+        while let Ok(true) = self.accept_batch(listener).await {}
     }
 
-    /// Accepts what waits, a step at most; whether more may wait.
-    async fn accept_waiting(&self, listener: &Listener) -> io::Result<bool> {
-        for _ in 0..limits::ACCEPT_STEP_MAX {
+    /// Accepts one batch of connections. Returns whether more may be queued.
+    async fn accept_batch(&self, listener: &Listener) -> io::Result<bool> {
+        for _ in 0..ACCEPT_BATCH_MAX {
             match listener.accept() {
                 Ok(Some(socket)) => self.admit(socket),
                 Ok(None) => return Ok(false),
-                Err(error) if is_of_one_connection(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => return Err(error),
             }
         }
-        runtime::next_turn().await;
+        runtime::yield_now().await;
         Ok(true)
     }
 
     fn admit(&self, socket: TcpStream) {
-        // A connection that is gone already refuses its options, and its first read tells.
+        // Fails only if the connection is already dead, which the first read reports.
         let _ = set_options(&socket);
-        let Ok(stream) = Stream::from_std(socket) else {
+        let Ok(stream) = self.stream(socket) else {
             return;
         };
         let maximum = self.connections.settings().max_connections;
         match self.count.acquire(maximum) {
             Some(permit) => self.connections.serve(stream, permit),
-            None => self.turn_away(stream),
+            None => self.reject_over_limit(stream),
         }
     }
 
-    /// Answers 503 to a connection that finds no room.
-    fn turn_away(&self, stream: Stream) {
+    fn stream(&self, socket: TcpStream) -> io::Result<Stream> {
+        let stream = Stream::from_std(socket)?;
+        Ok(match &self.tls {
+            Some(tls) => stream.with_tls(tls.session()?.into()),
+            None => stream,
+        })
+    }
+
+    /// Responds with 503, or just closes the socket if too many rejections are in progress.
+    fn reject_over_limit(&self, stream: Stream) {
         let core = &self.connections.core;
-        if core.others.get() > limits::REFUSED_CONNECTIONS_MAX {
+        if core.aux_tasks.get() > CONCURRENT_REJECTIONS_MAX {
             return;
         }
-        core.count_other(1);
+        core.add_aux_tasks(1);
         let connections = self.connections.clone();
         runtime::spawn(async move {
             let mut bytes = bytes::BytesMut::new();
-            connections
-                .service()
-                .refuse(&TOO_MANY_CONNECTIONS, ResponseStyle::CLOSING, &mut bytes);
+            connections.service().write_error(
+                &TOO_MANY_CONNECTIONS,
+                ResponseStyle::CLOSING,
+                &mut bytes,
+            );
             let stream = std::rc::Rc::new(stream);
-            let watched = std::rc::Rc::downgrade(&stream);
+            let weak = std::rc::Rc::downgrade(&stream);
             runtime::spawn(async move {
                 runtime::sleep(Duration::from_millis(limits::LINGER_MS)).await;
-                if let Some(stream) = watched.upgrade() {
+                if let Some(stream) = weak.upgrade() {
                     stream.shutdown_both();
                 }
             });
-            if stream.write_all(bytes).await.0.is_ok() {
+            let is_established = match stream.tls() {
+                Some(tls) => tls.accept(&connections.core.handshakes).await.is_ok(),
+                None => true,
+            };
+            if is_established && stream.write_all(bytes).await.0.is_ok() {
                 let started = runtime::now();
                 let end = started.after_ms(limits::LINGER_MS);
                 let buffer = connections.core.pool.take();
                 let buffer = linger(&stream, buffer, || runtime::now() >= end).await;
-                connections.core.pool.give(buffer);
+                connections.core.pool.put(buffer);
             }
-            connections.core.count_other(-1);
+            connections.core.add_aux_tasks(-1);
         });
     }
 }
 
-async fn pause() {
-    runtime::sleep(Duration::from_millis(limits::ACCEPT_PAUSE_MS)).await;
+async fn back_off() {
+    runtime::sleep(Duration::from_millis(ACCEPT_BACKOFF_MS)).await;
 }
 
-/// Whether accept(2) reports a fault of the connection, which it has taken from the queue, rather
-/// than one of the process.
-fn is_of_one_connection(error: &io::Error) -> bool {
+/// Whether an accept(2) error affects only one connection, unlike for example `EMFILE`.
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted
@@ -320,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_count_is_bounded_and_given_back() {
+    fn permits_are_limited_and_released() {
         let count = ConnectionCount::new();
         let first = count.acquire(1).unwrap();
         assert!(count.acquire(1).is_none());
@@ -330,11 +350,11 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_listened_on_is_refused_with_its_holder() {
+    fn probe_names_the_port_holder() {
         let listener = bind("127.0.0.1:0".parse().unwrap(), 16).unwrap();
         let address = listener.local_addr().unwrap();
-        let fault = probe(address).unwrap_err();
-        let text = fault.to_string();
+        let err = probe(address).unwrap_err();
+        let text = err.to_string();
         assert!(
             text.contains(&format!("process {}", std::process::id())),
             "{text}"

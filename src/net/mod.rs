@@ -1,126 +1,161 @@
-//! Sockets and HTTP connections of one core: listener, one task per connection, answers put back in
-//! request order, vanished clients. Knows neither queues nor other cores: what a request means is
-//! the business of a [`Service`].
+//! Per-core HTTP server: accepts connections, reads requests and writes responses in request order.
 //!
-//! In reading order: `listener` accepts, `connections` registers, `connection` is the task with its
-//! `input`, `body` and `outbox`; `deadline` ends what lasts too long.
+//! Requests are handled by a [`Service`]; this module knows nothing about queues or other cores.
+//! `listener` accepts sockets, `registry` is the per-core registry, and `connection` is the task
+//! that serves one socket using `input`, `body` and `outbox`. `deadline` implements timeouts.
 
 mod body;
 mod connection;
-mod connections;
 mod deadline;
+mod handle;
 mod input;
-mod line;
-mod lingering;
+mod linger;
 pub mod listener;
 mod outbox;
+mod pace;
 mod port_holder;
+mod registry;
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::pin::Pin;
 
 use bytes::{Bytes, BytesMut};
 
 use crate::http;
-use crate::model::ClientRef;
+use crate::types::{RequestId, RequestTag};
 
-pub use connections::Connections;
+pub(crate) use connection::parse_again;
 pub use port_holder::PortHolder;
+pub use registry::Connections;
 
-/// What the operator can set about connections.
+/// Configurable connection limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Bytes of a request body, framing not counted (413 above it).
+    /// Maximum body size, excluding chunk framing. Larger requests receive 413.
     pub max_body_bytes: u64,
-    /// Milliseconds from the first byte of a head to its last, and between two pieces of a body
-    /// (408 after it).
+    /// Lowest sustained rate of large bodies and of responses. Must not be 0.
+    pub min_transfer_bytes_per_s: u64,
+    /// Maximum time to receive a head, and maximum pause within a body. Exceeding it gives 408.
     pub head_timeout_ms: u64,
-    /// Milliseconds that a connection without a request stays open.
+    /// How long a connection stays open without a request.
     pub idle_timeout_ms: u64,
-    /// Connections of the whole process (503 above it).
+    /// Process-wide connection limit. Further connections receive 503.
     pub max_connections: usize,
 }
 
-/// What answers the requests of a core. Implemented by the broker and by the null responder that
-/// the benchmarks use as the floor.
+/// Handles the requests of one core. Implemented by the broker and by the benchmarks' null
+/// responder.
 pub trait Service: 'static {
-    /// What an answer took from the broker and must give back if it cannot be delivered.
-    type Claim;
-    /// An answer that is written in steps.
-    type Listing;
+    /// Identifies the messages in a response, so that they can be requeued if it cannot be sent.
+    type Delivery;
+    /// Progress of a response that is produced chunk by chunk.
+    type StreamState;
 
-    /// Serves one complete request. An immediate answer is written to `out` in full, head and body,
-    /// after what stands there already.
+    /// Lets the service postpone a request as soon as its head is known. The connection waits for the
+    /// returned future, and then continues with the request without asking again.
+    fn defer(&self, _head: &http::Head<'_>) -> Option<Deferral> {
+        None
+    }
+
+    /// Whether a complete request should pass through [`Self::decode`] before [`Self::call`].
+    fn is_expensive(&self, _head: &http::Head<'_>, _body: &[u8]) -> bool {
+        false
+    }
+
+    /// Decodes a request without blocking the core. Later requests on its connection wait.
+    fn decode(&self, _head: Vec<u8>, _body: Bytes) -> impl Future<Output = Decoded> {
+        async { None }
+    }
+
+    /// Handles a complete request. An immediate response, head and body, is appended to `out`.
     fn call(
         &self,
         request: &Request<'_>,
-        client: ClientRef,
+        request_id: RequestId,
         out: &mut BytesMut,
-    ) -> Called<Self::Claim, Self::Listing>;
+    ) -> CallOutcome<Self::Delivery, Self::StreamState>;
 
-    /// Writes the next step of a streamed answer; `false` when it is complete.
-    fn advance(&self, listing: &mut Self::Listing, out: &mut BytesMut) -> bool;
+    /// Reports a response written by [`Connections::respond`], with the tag from
+    /// [`Connections::set_tag`].
+    fn on_deferred_response(&self, _tag: RequestTag, _response: &[u8]) {}
 
-    /// The client of a parked or forwarded request is gone: it must not be answered any more.
-    fn abandon(&self, client: ClientRef);
+    /// Appends the next chunk of a streamed response. Returns `false` after the last one.
+    fn write_next_chunk(&self, stream_state: &mut Self::StreamState, out: &mut BytesMut) -> bool;
 
-    /// The client of a forwarded request has closed its half: whoever waits for messages does so
-    /// no longer. Told once per request that is open then. The request is still answered by
-    /// [`Connections::answer`], or given up by [`Connections::drop_request`] if it had to wait;
-    /// both may happen within this call.
-    fn hurry(&self, client: ClientRef);
+    /// Cancels a parked or forwarded request because its connection has closed.
+    fn cancel(&self, request_id: RequestId);
 
-    /// A connection was opened or closed: how many are open now, and how many ever were.
+    /// Called once for each pending forwarded request when the client half-closes the connection.
+    ///
+    /// The service must finish the request without long-polling: with [`Connections::respond`] if
+    /// it can be served now, otherwise with [`Connections::drop_request`]. Either may be called
+    /// from within this method.
+    fn on_half_close(&self, request_id: RequestId);
+
+    /// Reports the current and cumulative connection counts after each accept or close.
     fn connections_changed(&self, _open: usize, _accepted: u64) {}
 
-    /// An answer could not be delivered: what it took goes back.
-    fn undelivered(&self, claim: Self::Claim);
+    /// Requeues the messages of a response that was not completely written.
+    fn requeue(&self, delivery: Self::Delivery);
 
-    /// Whether a request is to be answered though its body is still to come, which is then not received:
-    /// the answer is written to `out`, in full, and is the last of the connection.
-    fn turn_away(
+    /// Lets the service reject a request whose body has not arrived yet, for example for a bad
+    /// token. It is asked again, with `is_large`, before the body may use the request budget.
+    ///
+    /// To reject, append a response to `out` and return `true`; the connection then closes.
+    fn reject_before_body(
         &self,
         _head: &http::Head<'_>,
+        _is_large: bool,
         _style: http::ResponseStyle,
         _out: &mut BytesMut,
     ) -> bool {
         false
     }
 
-    /// Writes the answer to bytes that never became a request, in full, to the end of `out`.
-    fn refuse(&self, fault: &http::Fault, style: http::ResponseStyle, out: &mut BytesMut);
+    /// Appends the response for a protocol or connection-level error to `out`.
+    fn write_error(&self, err: &http::ParseError, style: http::ResponseStyle, out: &mut BytesMut);
 }
 
-/// What became of a call.
+/// Result of [`Service::defer`]. Once polled, it is run to completion.
+pub type Deferral = Pin<Box<dyn Future<Output = ()>>>;
+
+/// Result of [`Service::decode`], in a type of the service's choice.
+pub type Decoded = Option<Box<dyn Any>>;
+
+/// Result of [`Service::call`].
 #[derive(Debug)]
-pub enum Called<Claim, Listing> {
-    /// The answer is in the buffer; the claim, if any, is held until the kernel has the last byte.
-    Answered(Option<Claim>),
-    /// The head of an answer without length and the first step are in the buffer; more steps follow,
-    /// or none. A client that knows no chunks sees the end of it when the connection closes.
-    Streaming(Option<Listing>),
-    /// The answer comes later, by [`Connections::answer`]; nothing was written. A client that
-    /// closes its half meanwhile is gone.
+pub enum CallOutcome<Delivery, StreamState> {
+    /// The response is in the buffer. The delivery is tracked until the kernel accepts the last
+    /// byte.
+    Responded(Option<Delivery>),
+    /// The head and first chunk of a streamed response are in the buffer; `Some` if more chunks
+    /// follow. On HTTP/1.0 the body ends when the connection closes.
+    Streaming(Option<StreamState>),
+    /// The request is a long poll, to be completed by [`Connections::respond`]. Nothing was
+    /// written. A half-close counts as a disconnect.
     Parked,
-    /// The answer comes soon, by [`Connections::answer`], from another core; nothing was written.
-    /// A client that closes its half meanwhile is answered all the same, unless another request of
-    /// its connection is parked; see [`Service::hurry`].
+    /// Another thread is serving the request, to be completed by [`Connections::respond`]. Nothing
+    /// was written. A client that half-closes still receives the response, unless the connection
+    /// also has a parked request; see [`Service::on_half_close`].
     Forwarded,
 }
 
-/// One complete request as the service sees it.
+/// A fully received request.
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// The head.
     pub head: &'a http::Head<'a>,
-    /// The body, framing removed.
     pub body: Body<'a>,
-    /// How the answer must be framed.
     pub style: http::ResponseStyle,
+    /// For the service to take.
+    pub decoded: RefCell<Decoded>,
 }
 
-/// A request body, framing removed.
+/// A request body with any chunk framing removed.
 #[derive(Debug)]
 pub enum Body<'a> {
-    /// It stands in the connection's read buffer, which is reused after the call.
+    /// A slice of the connection's read buffer, valid only during the call.
     Borrowed(&'a [u8]),
-    /// It has a buffer of its own, which may be kept.
+    /// A separate allocation, which the service may keep.
     Owned(Bytes),
 }

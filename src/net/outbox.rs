@@ -1,418 +1,527 @@
-//! What a connection still owes: answers in request order, the bytes of those that may leave, and
-//! the claims of those that have not left.
+//! Orders the responses of a pipelined connection and tracks them until they are written.
+//!
+//! The response to the oldest request is encoded directly into the output buffer. A response that
+//! completes out of order waits in its own buffer. Each delivery is kept until the kernel has
+//! accepted the last byte of its response, so that it can be requeued if the connection fails.
 
 use std::collections::VecDeque;
 use std::mem;
 use std::ops::Range;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 
-use super::Called;
+use super::CallOutcome;
 use crate::http::ResponseStyle;
 use crate::limits;
+use crate::types::{BufferBudget, Charge, RequestTag};
 
-/// Capacity above which a buffer is not kept once it is empty.
-const KEEP_BYTES_MAX: usize = 64 * 1024;
+/// Shared bodies are copied and written in pieces of this size.
+const PIECE_BYTES: usize = 256 * 1024;
 
-/// Requests that a connection keeps room for while it waits for an answer.
-const ORDER_KEPT: usize = 4;
+/// Larger output buffers are freed instead of reused.
+const RETAINED_BYTES_MAX: usize = 64 * 1024;
+
+/// Slot capacity retained while the connection waits for a response.
+const RETAINED_SLOTS: usize = 4;
+
+/// Pipeline depth while the response budget is overdrawn. Responses to writes cannot be refused.
+const OVERDRAWN_REQUESTS_MAX: usize = 4;
 
 const _: () = assert!(size_of::<Slot<[u64; 16], [u64; 16]>>() <= 16);
 
-/// The answers of one connection.
+/// Response queue of one connection. `D` and `S` are the service's delivery and stream state types.
 #[derive(Debug)]
-pub(super) struct Outbox<C, L> {
-    /// Requests without an answer in `out`, oldest first; the oldest is never ready, except while
-    /// a listing is under way.
-    order: VecDeque<Slot<C, L>>,
-    /// Number of the first request of `order`.
+pub(super) struct Outbox<D, S> {
+    /// Requests whose response is not yet in `out`, oldest first. The front is `Ready` only while a
+    /// stream is active or `out` is lent.
+    slots: VecDeque<Slot<D, S>>,
+    /// Request number of the front of `slots`.
     first: u64,
-    /// Answers that may leave.
+    /// Output that precedes `out`: shared bodies, and the bytes before each of them.
+    segments: VecDeque<Bytes>,
+    /// Their original size, because a body is freed only as a whole.
+    segment_bytes: usize,
+    /// Bytes ready to write.
     out: BytesMut,
-    /// `out` is with the writer of an answer.
+    /// `out` has been moved into a [`ResponseBuffer`].
     lent: bool,
-    /// Bytes in the slots of `order`.
+    /// Total size of the responses in `slots`.
     slot_bytes: usize,
-    /// The answer in steps that is under way; nothing behind it leaves.
-    listing: Option<L>,
-    /// An answer in steps waits in `order`.
-    listing_waits: bool,
-    /// Claims by the stream offset behind the last byte of their answers.
-    claims: VecDeque<(u64, C)>,
-    /// Stream offset behind the last byte that was put into `out`.
-    queued: u64,
-    /// Stream offset behind the last byte that the kernel accepted.
-    accepted: u64,
-    /// No further request is taken: the last one was, or never will come.
+    /// The active streamed response, which blocks all later responses.
+    stream_state: Option<S>,
+    /// `slots` contains a streamed response that has not started.
+    stream_queued: bool,
+    /// Unsent deliveries, each with the output offset at which its response ends.
+    deliveries: VecDeque<(u64, D)>,
+    /// Total bytes appended to `out`.
+    queued_bytes: u64,
+    /// Total bytes accepted by the kernel.
+    written_bytes: u64,
+    /// The connection accepts no more requests.
     sealed: bool,
+    /// Size of the buffer from [`Self::take_output`], until it is recycled.
+    writing_bytes: usize,
+    budget: BufferBudget,
+    charge: Charge,
 }
 
-/// One request and what became of it.
 #[derive(Debug)]
-enum Slot<C, L> {
-    /// Its answer comes later; `forwarded`: even if the client closes its half meanwhile.
-    Open {
+enum Slot<D, S> {
+    /// No response yet. Forwarded requests survive a half-close; parked ones do not.
+    Pending {
         style: ResponseStyle,
         forwarded: bool,
+        tag: RequestTag,
     },
-    /// Its answer waits for its turn.
-    Ready(Box<Answer<C, L>>),
-    /// It gets no answer, and neither does what is behind it.
+    /// Completed, but waiting for earlier responses.
+    Ready(Box<QueuedResponse<D, S>>),
+    /// Neither this request nor any later one receives a response.
     Dropped,
 }
 
-/// An answer that waits for its turn.
 #[derive(Debug)]
-struct Answer<C, L> {
+struct QueuedResponse<D, S> {
     bytes: BytesMut,
-    claim: Option<C>,
-    listing: Option<L>,
+    shared_body: Bytes,
+    delivery: Option<D>,
+    stream_state: Option<S>,
 }
 
-/// A buffer lent for an answer.
+/// A buffer lent out for encoding one response.
 #[derive(Debug)]
-pub(super) struct Draft {
-    /// Number of the request on its connection.
+pub(super) struct ResponseBuffer {
+    /// Request number within the connection.
     pub(super) request: u64,
-    /// How the answer is framed.
     pub(super) style: ResponseStyle,
-    /// Where to append it.
     pub(super) bytes: BytesMut,
-    /// Bytes that belong to earlier answers.
-    before: usize,
+    /// Follows `bytes`, and is not copied until it is written.
+    pub(super) shared_body: Option<Bytes>,
+    /// Length of the earlier responses already in `bytes`.
+    start: usize,
     /// Whether `bytes` is the outbox's own buffer.
     direct: bool,
 }
 
-/// What is left when a connection ends.
+/// Work to undo when a connection closes.
 #[derive(Debug)]
-pub(super) struct Remains<C> {
-    /// Requests that were never answered and not dropped either.
-    pub(super) open: Vec<u64>,
-    /// Claims of answers that did not leave whole.
-    pub(super) claims: Vec<C>,
+pub(super) struct Unfinished<D> {
+    /// Requests to cancel.
+    pub(super) pending: Vec<u64>,
+    /// Deliveries to requeue.
+    pub(super) deliveries: Vec<D>,
 }
 
-impl<C, L> Outbox<C, L> {
-    /// Owes nothing.
-    pub(super) fn new() -> Outbox<C, L> {
+impl<D, S> Outbox<D, S> {
+    pub(super) fn new(budget: BufferBudget) -> Outbox<D, S> {
         Outbox {
-            order: VecDeque::new(),
+            slots: VecDeque::new(),
             first: 0,
+            segments: VecDeque::new(),
+            segment_bytes: 0,
             out: BytesMut::new(),
             lent: false,
             slot_bytes: 0,
-            listing: None,
-            listing_waits: false,
-            claims: VecDeque::new(),
-            queued: 0,
-            accepted: 0,
+            stream_state: None,
+            stream_queued: false,
+            deliveries: VecDeque::new(),
+            queued_bytes: 0,
+            written_bytes: 0,
             sealed: false,
+            writing_bytes: 0,
+            budget,
+            charge: Charge::NONE,
         }
     }
 
-    /// Whether another request may be called now.
-    pub(super) fn can_take(&self) -> bool {
+    /// Whether another request may be dispatched.
+    pub(super) fn accepts_requests(&self) -> bool {
         !self.sealed
-            && self.listing.is_none()
-            && !self.listing_waits
-            && self.order.len() < limits::PIPELINE_REQUESTS_MAX
-            && self.out.len() + self.slot_bytes <= limits::PIPELINE_ANSWER_BYTES_MAX
+            && self.stream_state.is_none()
+            && !self.stream_queued
+            && self.segments.is_empty()
+            && self.slots.len() < limits::PIPELINE_REQUESTS_MAX
+            && self.out.len() + self.slot_bytes <= limits::PIPELINE_RESPONSE_BYTES_MAX
+            && (self.slots.len() < OVERDRAWN_REQUESTS_MAX || !self.budget.is_overdrawn())
+            && self.budget.allows(self.out.len() + self.slot_bytes)
     }
 
-    /// No further request is taken.
+    fn update_charge(&mut self) {
+        self.charge = self
+            .budget
+            .charge(self.writing_bytes + self.segment_bytes + self.out.len() + self.slot_bytes);
+    }
+
+    /// Stops accepting requests.
     pub(super) fn seal(&mut self) {
         self.sealed = true;
     }
 
-    /// Whether no further request is taken.
     pub(super) fn is_sealed(&self) -> bool {
         self.sealed
     }
 
-    /// Whether a request waits for its answer.
-    pub(super) fn has_open(&self) -> bool {
-        !self.order.is_empty()
+    pub(super) fn has_pending(&self) -> bool {
+        !self.slots.is_empty()
     }
 
-    /// Whether a request waits for its answer that only a client waits for that has not closed its
-    /// half.
+    /// Whether any pending request is parked rather than forwarded.
     pub(super) fn has_parked(&self) -> bool {
-        let parked = |slot: &Slot<C, L>| {
+        let parked = |slot: &Slot<D, S>| {
             matches!(
                 slot,
-                Slot::Open {
+                Slot::Pending {
                     forwarded: false,
                     ..
                 }
             )
         };
-        self.order.iter().any(parked)
+        self.slots.iter().any(parked)
     }
 
-    /// Whether this request waits for its answer.
-    pub(super) fn is_open(&self, request: u64) -> bool {
+    pub(super) fn is_pending(&self, request: u64) -> bool {
         let index = self.index(request);
-        index.is_some_and(|index| matches!(self.order[index], Slot::Open { .. }))
+        index.is_some_and(|index| matches!(self.slots[index], Slot::Pending { .. }))
     }
 
-    /// Numbers of the requests whose answers are not in `out`.
-    pub(super) fn unsettled(&self) -> Range<u64> {
-        self.first..self.requests()
-    }
-
-    /// Whether the next to be answered never will be, after everything before it is in `out`.
-    pub(super) fn is_cut(&self) -> bool {
-        matches!(self.order.front(), Some(Slot::Dropped))
-    }
-
-    /// Whether every answer is in `out` or has left.
-    pub(super) fn is_settled(&self) -> bool {
-        self.order.is_empty() && self.listing.is_none()
-    }
-
-    /// Whether everything has left and nothing will follow.
-    pub(super) fn is_finished(&self) -> bool {
-        self.sealed && self.is_settled() && self.out.is_empty()
-    }
-
-    /// Number of the next request; also how many there were.
-    pub(super) fn requests(&self) -> u64 {
-        self.first + self.order.len() as u64
-    }
-
-    /// Appends bytes that are no answer. Only when settled.
-    pub(super) fn push_interim(&mut self, bytes: &[u8]) {
-        assert!(self.is_settled());
-        self.out.extend_from_slice(bytes);
-        self.queued += bytes.len() as u64;
-    }
-
-    /// Takes the next request and lends a buffer for an immediate answer.
-    pub(super) fn begin_call(&mut self, style: ResponseStyle) -> Draft {
-        assert!(self.order.len() < limits::PIPELINE_REQUESTS_MAX);
-        assert!(!self.lent);
-        let request = self.requests();
-        self.order.push_back(Slot::Open {
-            style,
-            forwarded: false,
-        });
-        self.lend(request, style, self.order.len() == 1)
-    }
-
-    /// Takes the buffer back with what became of the call.
-    pub(super) fn end_call(&mut self, draft: Draft, called: Called<C, L>) {
-        match called {
-            Called::Answered(claim) => self.ready(draft, claim, None),
-            Called::Streaming(listing) => {
-                if !draft.style.keeps_alive_after_stream() {
-                    self.sealed = true;
-                }
-                self.ready(draft, None, listing);
-            }
-            Called::Parked => self.leave_open(draft, false),
-            Called::Forwarded => self.leave_open(draft, true),
+    /// The tag of a pending request.
+    pub(super) fn tag(&mut self, request: u64) -> Option<&mut RequestTag> {
+        let index = self.index(request)?;
+        match &mut self.slots[index] {
+            Slot::Pending { tag, .. } => Some(tag),
+            _ => None,
         }
     }
 
-    /// The answer to the request of `draft` comes later, or came while it was called.
-    fn leave_open(&mut self, draft: Draft, is_forwarded: bool) {
+    pub(super) fn is_forwarded(&self, request: u64) -> bool {
+        self.index(request).is_some_and(|index| {
+            matches!(
+                self.slots[index],
+                Slot::Pending {
+                    forwarded: true,
+                    ..
+                }
+            )
+        })
+    }
+
+    /// Numbers of the requests whose responses are not yet in `out`.
+    pub(super) fn outstanding(&self) -> Range<u64> {
+        self.first..self.request_count()
+    }
+
+    /// Whether the oldest remaining request was dropped, so that no further response can be sent.
+    pub(super) fn is_aborted(&self) -> bool {
+        matches!(self.slots.front(), Some(Slot::Dropped))
+    }
+
+    /// Whether every response is in `out` or already written.
+    pub(super) fn all_responded(&self) -> bool {
+        self.slots.is_empty() && self.stream_state.is_none()
+    }
+
+    /// Whether the outbox is sealed and all output has been taken.
+    pub(super) fn is_finished(&self) -> bool {
+        self.sealed && self.all_responded() && self.out.is_empty() && self.segments.is_empty()
+    }
+
+    /// Number of requests so far, which is also the next request number.
+    pub(super) fn request_count(&self) -> u64 {
+        self.first + self.slots.len() as u64
+    }
+
+    /// Appends a 1xx response. Requires [`Self::all_responded`].
+    pub(super) fn push_interim(&mut self, bytes: &[u8]) {
+        assert!(self.all_responded());
+        self.out.extend_from_slice(bytes);
+        self.queued_bytes += bytes.len() as u64;
+    }
+
+    /// Registers a new request and lends a buffer for an immediate response.
+    pub(super) fn begin_call(&mut self, style: ResponseStyle) -> ResponseBuffer {
+        assert!(self.slots.len() < limits::PIPELINE_REQUESTS_MAX);
+        assert!(!self.lent);
+        let request = self.request_count();
+        self.slots.push_back(Slot::Pending {
+            style,
+            forwarded: false,
+            tag: RequestTag::UNMATCHED,
+        });
+        self.lend(request, style, self.slots.len() == 1)
+    }
+
+    /// Returns the buffer lent by [`Self::begin_call`] and records the outcome.
+    pub(super) fn end_call(&mut self, buffer: ResponseBuffer, outcome: CallOutcome<D, S>) {
+        match outcome {
+            CallOutcome::Responded(delivery) => self.complete(buffer, delivery, None),
+            CallOutcome::Streaming(stream_state) => {
+                if !buffer.style.keeps_alive_after_stream() {
+                    self.sealed = true;
+                }
+                self.complete(buffer, None, stream_state);
+            }
+            CallOutcome::Parked => self.defer(buffer, false),
+            CallOutcome::Forwarded => self.defer(buffer, true),
+        }
+    }
+
+    /// Handles a deferred outcome. The service may already have responded re-entrantly.
+    fn defer(&mut self, buffer: ResponseBuffer, is_forwarded: bool) {
         assert!(
-            draft.bytes.len() == draft.before,
-            "a request without an answer wrote one"
+            buffer.bytes.len() == buffer.start,
+            "service wrote output for a deferred request"
         );
-        if let Some(index) = self.index(draft.request)
-            && let Slot::Open { forwarded, .. } = &mut self.order[index]
+        if let Some(index) = self.index(buffer.request)
+            && let Slot::Pending { forwarded, .. } = &mut self.slots[index]
         {
             *forwarded = is_forwarded;
         }
-        if draft.direct {
-            self.take_back(draft.bytes);
+        if buffer.direct {
+            self.restore_out(buffer.bytes);
         }
-        self.settle();
+        self.promote_ready();
     }
 
-    /// Lends a buffer for the answer to an open request; `None` if it is not open (any more).
-    pub(super) fn begin_answer(&mut self, request: u64) -> Option<Draft> {
+    /// Lends a buffer for a deferred response, or returns `None` if the request is not pending.
+    pub(super) fn begin_response(&mut self, request: u64) -> Option<ResponseBuffer> {
         let index = self.index(request)?;
-        let Slot::Open { mut style, .. } = self.order[index] else {
+        let Slot::Pending { mut style, .. } = self.slots[index] else {
             return None;
         };
-        let is_last = matches!(self.order.get(index + 1), None | Some(Slot::Dropped));
+        let is_last = matches!(self.slots.get(index + 1), None | Some(Slot::Dropped));
         if self.sealed && is_last {
             style.keep_alive = false;
         }
-        let direct = index == 0 && !self.lent && self.listing.is_none();
+        let direct = index == 0 && !self.lent && self.stream_state.is_none();
         Some(self.lend(request, style, direct))
     }
 
-    /// Takes the buffer back with the answer in it.
-    pub(super) fn end_answer(&mut self, draft: Draft, claim: Option<C>) {
-        self.ready(draft, claim, None);
+    /// Queues the response encoded after [`Self::begin_response`].
+    pub(super) fn end_response(&mut self, buffer: ResponseBuffer, delivery: Option<D>) {
+        self.complete(buffer, delivery, None);
     }
 
-    /// An open request gets no answer; no further request is taken.
+    /// Ends a pending request without a response and seals the outbox.
     pub(super) fn drop_request(&mut self, request: u64) {
-        if self.is_open(request)
+        if self.is_pending(request)
             && let Some(index) = self.index(request)
         {
-            self.order[index] = Slot::Dropped;
+            self.slots[index] = Slot::Dropped;
             self.sealed = true;
         }
     }
 
-    /// Where a request is in `order`.
     fn index(&self, request: u64) -> Option<usize> {
         let index = usize::try_from(request.checked_sub(self.first)?).ok()?;
-        (index < self.order.len()).then_some(index)
+        (index < self.slots.len()).then_some(index)
     }
 
-    fn lend(&mut self, request: u64, style: ResponseStyle, direct: bool) -> Draft {
-        let direct = direct && self.listing.is_none();
+    fn lend(&mut self, request: u64, style: ResponseStyle, direct: bool) -> ResponseBuffer {
+        let direct = direct && self.stream_state.is_none();
         let bytes = if direct {
             mem::take(&mut self.out)
         } else {
             BytesMut::new()
         };
         self.lent |= direct;
-        Draft {
+        ResponseBuffer {
             request,
             style,
-            before: bytes.len(),
+            start: bytes.len(),
             bytes,
+            shared_body: None,
             direct,
         }
     }
 
-    fn take_back(&mut self, bytes: BytesMut) {
+    fn restore_out(&mut self, bytes: BytesMut) {
         assert!(self.lent);
         self.lent = false;
         self.out = bytes;
     }
 
-    /// The request of `draft` has its answer.
-    fn ready(&mut self, draft: Draft, claim: Option<C>, listing: Option<L>) {
-        let index = (draft.request - self.first) as usize;
+    fn complete(&mut self, buffer: ResponseBuffer, delivery: Option<D>, stream_state: Option<S>) {
+        let index = (buffer.request - self.first) as usize;
         assert!(
-            matches!(self.order[index], Slot::Open { .. }),
-            "a request was answered twice, or answered and dropped"
+            matches!(self.slots[index], Slot::Pending { .. }),
+            "request was already completed or dropped"
         );
-        if draft.direct {
+        if buffer.direct {
             assert!(index == 0);
-            self.order.pop_front();
+            self.slots.pop_front();
             self.first += 1;
-            self.queued += (draft.bytes.len() - draft.before) as u64;
-            self.take_back(draft.bytes);
-            self.listing = listing;
-            self.claims.extend(claim.map(|claim| (self.queued, claim)));
+            self.queued_bytes += (buffer.bytes.len() - buffer.start) as u64;
+            self.restore_out(buffer.bytes);
+            if let Some(body) = buffer.shared_body {
+                self.queued_bytes += body.len() as u64;
+                self.push_shared(body);
+            }
+            self.stream_state = stream_state;
+            self.deliveries
+                .extend(delivery.map(|delivery| (self.queued_bytes, delivery)));
         } else {
-            self.slot_bytes += draft.bytes.len();
-            self.listing_waits |= listing.is_some();
-            self.order[index] = Slot::Ready(Box::new(Answer {
-                bytes: draft.bytes,
-                claim,
-                listing,
+            let shared_body = buffer.shared_body.unwrap_or_default();
+            self.slot_bytes += buffer.bytes.len() + shared_body.len();
+            self.stream_queued |= stream_state.is_some();
+            self.slots[index] = Slot::Ready(Box::new(QueuedResponse {
+                bytes: buffer.bytes,
+                shared_body,
+                delivery,
+                stream_state,
             }));
         }
-        self.settle();
+        self.promote_ready();
+        self.update_charge();
     }
 
-    /// Moves the answers whose turn it is into `out`.
-    fn settle(&mut self) {
-        while self.listing.is_none() && !self.lent {
-            if !matches!(self.order.front(), Some(Slot::Ready(_))) {
+    /// Appends `bytes` to the output without copying them.
+    fn push_shared(&mut self, bytes: Bytes) {
+        if !bytes.is_empty() {
+            self.segment_bytes += self.out.len() + bytes.len();
+            self.segments
+                .extend([mem::take(&mut self.out).freeze(), bytes]);
+        }
+    }
+
+    /// Whether [`Self::take_output`] has more of a large response.
+    pub(super) fn has_segments(&self) -> bool {
+        !self.segments.is_empty()
+    }
+
+    fn take_piece(&mut self) -> BytesMut {
+        let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+        while piece.len() < PIECE_BYTES
+            && let Some(segment) = self.segments.front_mut()
+        {
+            piece
+                .extend_from_slice(&segment.split_to(segment.len().min(PIECE_BYTES - piece.len())));
+            if segment.is_empty() {
+                self.segments.pop_front();
+            }
+        }
+        if self.segments.is_empty() {
+            self.segment_bytes = 0;
+        }
+        piece
+    }
+
+    /// Moves completed responses from the front of `slots` into `out`.
+    fn promote_ready(&mut self) {
+        while self.stream_state.is_none() && !self.lent {
+            if !matches!(self.slots.front(), Some(Slot::Ready(_))) {
                 return;
             }
-            let Some(Slot::Ready(answer)) = self.order.pop_front() else {
+            let Some(Slot::Ready(response)) = self.slots.pop_front() else {
                 unreachable!()
             };
             self.first += 1;
-            self.slot_bytes -= answer.bytes.len();
-            self.queued += answer.bytes.len() as u64;
+            self.slot_bytes -= response.bytes.len() + response.shared_body.len();
+            self.queued_bytes += response.bytes.len() as u64;
             if self.out.is_empty() {
-                self.out = answer.bytes;
+                self.out = response.bytes;
+            } else if self.out.len() > PIECE_BYTES {
+                self.push_shared(response.bytes.freeze());
             } else {
-                self.out.extend_from_slice(&answer.bytes);
+                self.out.extend_from_slice(&response.bytes);
             }
-            self.claims
-                .extend(answer.claim.map(|claim| (self.queued, claim)));
-            if answer.listing.is_some() {
-                self.listing = answer.listing;
-                self.listing_waits = false;
+            self.queued_bytes += response.shared_body.len() as u64;
+            self.push_shared(response.shared_body);
+            self.deliveries.extend(
+                response
+                    .delivery
+                    .map(|delivery| (self.queued_bytes, delivery)),
+            );
+            if response.stream_state.is_some() {
+                self.stream_state = response.stream_state;
+                self.stream_queued = false;
             }
         }
     }
 
-    /// The answer in steps that is under way, and the buffer for its next step.
-    pub(super) fn begin_step(&mut self) -> Option<(L, BytesMut)> {
-        let listing = self.listing.take()?;
-        Some((listing, mem::take(&mut self.out)))
+    /// Takes the active stream, if any, and the buffer for its next chunk.
+    pub(super) fn begin_chunk(&mut self) -> Option<(S, BytesMut)> {
+        let stream_state = self.stream_state.take()?;
+        Some((stream_state, mem::take(&mut self.out)))
     }
 
-    /// Takes the next step back; without a listing it was the last one.
-    pub(super) fn end_step(&mut self, listing: Option<L>, before: usize, bytes: BytesMut) {
-        self.queued += (bytes.len() - before) as u64;
+    /// Queues the chunk at `bytes[start..]`. `stream_state` is `None` after the last chunk.
+    pub(super) fn end_chunk(&mut self, stream_state: Option<S>, start: usize, bytes: BytesMut) {
+        self.queued_bytes += (bytes.len() - start) as u64;
         self.out = bytes;
-        self.listing = listing;
-        self.settle();
+        self.stream_state = stream_state;
+        self.promote_ready();
+        self.update_charge();
     }
 
-    /// The bytes that may leave now, if any.
-    pub(super) fn take_out(&mut self) -> Option<BytesMut> {
+    /// Takes the bytes that are ready to write.
+    pub(super) fn take_output(&mut self) -> Option<BytesMut> {
         assert!(!self.lent);
-        if self.out.is_empty() {
+        let bytes = if self.has_segments() {
+            self.take_piece()
+        } else if self.out.is_empty() {
             return None;
-        }
-        Some(mem::take(&mut self.out))
+        } else {
+            mem::take(&mut self.out)
+        };
+        self.writing_bytes = bytes.len();
+        Some(bytes)
     }
 
-    /// The kernel accepted `count` more bytes; the claims of whole answers end.
-    pub(super) fn accept(&mut self, count: usize) {
-        self.accepted += count as u64;
-        assert!(self.accepted <= self.queued);
+    /// Records `count` bytes as written and stops tracking the deliveries that are fully sent.
+    pub(super) fn mark_written(&mut self, count: usize) {
+        self.written_bytes += count as u64;
+        assert!(self.written_bytes <= self.queued_bytes);
         while self
-            .claims
+            .deliveries
             .front()
-            .is_some_and(|(end, _)| *end <= self.accepted)
+            .is_some_and(|(end, _)| *end <= self.written_bytes)
         {
-            self.claims.pop_front();
+            self.deliveries.pop_front();
         }
     }
 
-    /// Keeps a written buffer for the next answers unless it is large.
+    /// Reuses a written buffer unless it is too large.
     pub(super) fn recycle(&mut self, mut bytes: BytesMut) {
-        if self.out.capacity() == 0 && bytes.capacity() <= KEEP_BYTES_MAX {
+        self.writing_bytes = 0;
+        self.update_charge();
+        if self.out.capacity() == 0 && bytes.capacity() <= RETAINED_BYTES_MAX {
             bytes.clear();
             self.out = bytes;
         }
     }
 
-    /// Gives back what answers have used that have left: whoever waits for long holds no buffer.
+    /// Frees empty buffers to minimise the memory of a long poll.
     pub(super) fn release(&mut self) {
         assert!(!self.lent);
         if self.out.is_empty() {
             self.out = BytesMut::new();
         }
-        if self.claims.is_empty() {
-            self.claims = VecDeque::new();
+        if self.deliveries.is_empty() {
+            self.deliveries = VecDeque::new();
         }
-        self.order.shrink_to(ORDER_KEPT);
+        self.slots.shrink_to(RETAINED_SLOTS);
     }
 
-    /// Ends everything.
-    pub(super) fn tear_down(&mut self) -> Remains<C> {
-        let mut claims: Vec<C> = self.claims.drain(..).map(|(_, claim)| claim).collect();
-        let mut open = Vec::new();
-        for (request, slot) in (self.first..).zip(self.order.drain(..)) {
+    /// Empties the outbox when the connection closes.
+    pub(super) fn tear_down(&mut self) -> Unfinished<D> {
+        let mut deliveries: Vec<D> = self
+            .deliveries
+            .drain(..)
+            .map(|(_, delivery)| delivery)
+            .collect();
+        let mut pending = Vec::new();
+        for (request, slot) in (self.first..).zip(self.slots.drain(..)) {
             match slot {
-                Slot::Open { .. } => open.push(request),
-                Slot::Ready(answer) => claims.extend(answer.claim),
+                Slot::Pending { .. } => pending.push(request),
+                Slot::Ready(response) => deliveries.extend(response.delivery),
                 Slot::Dropped => {}
             }
         }
-        self.listing = None;
+        self.stream_state = None;
         self.sealed = true;
-        Remains { open, claims }
+        Unfinished {
+            pending,
+            deliveries,
+        }
     }
 }
 
@@ -424,165 +533,191 @@ mod tests {
         http_1_0: false,
         keep_alive: true,
         head_only: false,
+        cors: false,
     };
 
     type TestOutbox = Outbox<char, ()>;
 
-    fn answer_now(outbox: &mut TestOutbox, bytes: &[u8], claim: char) {
-        let mut draft = outbox.begin_call(STYLE);
-        draft.bytes.extend_from_slice(bytes);
-        outbox.end_call(draft, Called::Answered(Some(claim)));
+    fn respond_now(outbox: &mut TestOutbox, bytes: &[u8], delivery: char) {
+        let mut buffer = outbox.begin_call(STYLE);
+        buffer.bytes.extend_from_slice(bytes);
+        outbox.end_call(buffer, CallOutcome::Responded(Some(delivery)));
+    }
+
+    #[test]
+    fn shared_bodies_are_written_in_order_and_in_pieces() {
+        let body = Bytes::from(vec![b'.'; 2 * PIECE_BYTES]);
+        for order in [[0, 1, 2], [2, 1, 0]] {
+            let budget = BufferBudget::default();
+            let mut outbox = TestOutbox::new(budget.clone());
+            (0..3).for_each(|_| _ = forward(&mut outbox));
+            for request in order {
+                let mut buffer = outbox.begin_response(request.into()).unwrap();
+                buffer.bytes.extend_from_slice(&[request]);
+                buffer.shared_body = (request < 2).then(|| body.clone());
+                outbox.end_response(buffer, Some(char::from(b'a' + request)));
+            }
+            assert!(budget.used_bytes() > 2 * body.len() && !outbox.accepts_requests());
+            let mut output = Vec::new();
+            for unsent_deliveries in [3, 3, 2, 2, 1, 0] {
+                output.extend(written(&mut outbox));
+                outbox.recycle(BytesMut::new());
+                assert_eq!(outbox.deliveries.len(), unsent_deliveries);
+            }
+            assert!(output == [&[0], &body[..], &[1], &body, &[2]].concat());
+            assert!(budget.used_bytes() == 0 && outbox.accepts_requests());
+        }
     }
 
     fn park(outbox: &mut TestOutbox) -> u64 {
-        leave(outbox, Called::Parked)
+        defer(outbox, CallOutcome::Parked)
     }
 
     fn forward(outbox: &mut TestOutbox) -> u64 {
-        leave(outbox, Called::Forwarded)
+        defer(outbox, CallOutcome::Forwarded)
     }
 
-    fn leave(outbox: &mut TestOutbox, called: Called<char, ()>) -> u64 {
-        let draft = outbox.begin_call(STYLE);
-        let request = draft.request;
-        outbox.end_call(draft, called);
+    fn defer(outbox: &mut TestOutbox, outcome: CallOutcome<char, ()>) -> u64 {
+        let buffer = outbox.begin_call(STYLE);
+        let request = buffer.request;
+        outbox.end_call(buffer, outcome);
         request
     }
 
-    fn answer_later(outbox: &mut TestOutbox, request: u64, bytes: &[u8], claim: char) -> bool {
-        let Some(mut draft) = outbox.begin_answer(request) else {
+    fn respond_later(outbox: &mut TestOutbox, request: u64, bytes: &[u8], delivery: char) -> bool {
+        let Some(mut buffer) = outbox.begin_response(request) else {
             return false;
         };
-        draft.bytes.extend_from_slice(bytes);
-        outbox.end_answer(draft, Some(claim));
+        buffer.bytes.extend_from_slice(bytes);
+        outbox.end_response(buffer, Some(delivery));
         true
     }
 
     fn written(outbox: &mut TestOutbox) -> Vec<u8> {
-        let bytes = outbox.take_out().unwrap_or_default();
-        outbox.accept(bytes.len());
+        let bytes = outbox.take_output().unwrap_or_default();
+        outbox.mark_written(bytes.len());
         bytes.to_vec()
     }
 
     #[test]
-    fn answers_leave_in_request_order() {
-        let mut outbox = Outbox::new();
-        answer_now(&mut outbox, b"0", 'a');
+    fn responses_are_written_in_request_order() {
+        let mut outbox = Outbox::new(BufferBudget::default());
+        respond_now(&mut outbox, b"0", 'a');
         let (first, second) = (park(&mut outbox), park(&mut outbox));
-        answer_now(&mut outbox, b"3", 'd');
+        respond_now(&mut outbox, b"3", 'd');
         assert_eq!(written(&mut outbox), b"0");
-        assert!(answer_later(&mut outbox, second, b"2", 'c'));
+        assert!(respond_later(&mut outbox, second, b"2", 'c'));
         assert_eq!(written(&mut outbox), b"");
-        assert!(answer_later(&mut outbox, first, b"1", 'b'));
-        assert!(!answer_later(&mut outbox, first, b"1", 'b'));
-        assert!(!answer_later(&mut outbox, 99, b"1", 'b'));
+        assert!(respond_later(&mut outbox, first, b"1", 'b'));
+        assert!(!respond_later(&mut outbox, first, b"1", 'b'));
+        assert!(!respond_later(&mut outbox, 99, b"1", 'b'));
         assert_eq!(written(&mut outbox), b"123");
-        assert!(outbox.is_settled() && !outbox.is_finished());
-        assert!(outbox.tear_down().claims.is_empty());
+        assert!(outbox.all_responded() && !outbox.is_finished());
+        assert!(outbox.tear_down().deliveries.is_empty());
     }
 
     #[test]
-    fn a_claim_ends_with_the_last_byte_of_its_answer() {
-        let mut outbox = Outbox::new();
-        answer_now(&mut outbox, b"1234", 'a');
-        answer_now(&mut outbox, b"5678", 'b');
+    fn delivery_is_tracked_until_last_byte() {
+        let mut outbox = Outbox::new(BufferBudget::default());
+        respond_now(&mut outbox, b"1234", 'a');
+        respond_now(&mut outbox, b"5678", 'b');
         let parked = park(&mut outbox);
-        answer_now(&mut outbox, b"9", 'c');
-        assert_eq!(outbox.take_out().unwrap().len(), 8);
-        outbox.accept(7);
-        let remains = outbox.tear_down();
-        assert_eq!(remains.claims, ['b', 'c']);
-        assert_eq!(remains.open, [parked]);
+        respond_now(&mut outbox, b"9", 'c');
+        assert_eq!(outbox.take_output().unwrap().len(), 8);
+        outbox.mark_written(7);
+        let unfinished = outbox.tear_down();
+        assert_eq!(unfinished.deliveries, ['b', 'c']);
+        assert_eq!(unfinished.pending, [parked]);
     }
 
     #[test]
-    fn the_last_answer_of_a_sealed_connection_says_so() {
-        let mut outbox = TestOutbox::new();
+    fn last_response_after_seal_closes_connection() {
+        let mut outbox = TestOutbox::new(BufferBudget::default());
         let (first, second) = (park(&mut outbox), park(&mut outbox));
         outbox.seal();
-        let draft = outbox.begin_answer(first).unwrap();
-        assert!(draft.style.keep_alive);
-        outbox.end_answer(draft, None);
-        let draft = outbox.begin_answer(second).unwrap();
-        assert!(!draft.style.keep_alive);
-        outbox.end_answer(draft, None);
+        let buffer = outbox.begin_response(first).unwrap();
+        assert!(buffer.style.keep_alive);
+        outbox.end_response(buffer, None);
+        let buffer = outbox.begin_response(second).unwrap();
+        assert!(!buffer.style.keep_alive);
+        outbox.end_response(buffer, None);
         assert!(outbox.is_finished());
     }
 
     #[test]
-    fn only_an_open_request_is_parked() {
-        let mut outbox = TestOutbox::new();
+    fn completed_request_is_not_parked() {
+        let mut outbox = TestOutbox::new(BufferBudget::default());
         let forwarded = forward(&mut outbox);
-        assert!(outbox.has_open() && !outbox.has_parked());
+        assert!(outbox.has_pending() && !outbox.has_parked());
         let parked = park(&mut outbox);
         assert!(outbox.has_parked());
-        assert!(answer_later(&mut outbox, parked, b"1", 'b'));
+        assert!(respond_later(&mut outbox, parked, b"1", 'b'));
         assert!(!outbox.has_parked());
-        assert!(!outbox.is_open(parked) && outbox.is_open(forwarded));
-        assert_eq!(outbox.unsettled(), forwarded..parked + 1);
-        assert!(answer_later(&mut outbox, forwarded, b"0", 'a'));
-        assert!(!outbox.has_open() && !outbox.is_open(forwarded));
+        assert!(!outbox.is_pending(parked) && outbox.is_pending(forwarded));
+        assert_eq!(outbox.outstanding(), forwarded..parked + 1);
+        assert!(respond_later(&mut outbox, forwarded, b"0", 'a'));
+        assert!(!outbox.has_pending() && !outbox.is_pending(forwarded));
         assert_eq!(written(&mut outbox), b"01");
     }
 
     #[test]
-    fn nothing_behind_a_dropped_request_leaves() {
-        let mut outbox = TestOutbox::new();
+    fn dropped_request_blocks_later_responses() {
+        let mut outbox = TestOutbox::new(BufferBudget::default());
         let (first, dropped) = (forward(&mut outbox), forward(&mut outbox));
-        answer_now(&mut outbox, b"2", 'c');
+        respond_now(&mut outbox, b"2", 'c');
         let (later, last) = (forward(&mut outbox), forward(&mut outbox));
         outbox.drop_request(dropped);
         outbox.drop_request(dropped);
-        assert!(outbox.is_sealed() && !outbox.is_cut());
-        assert!(!answer_later(&mut outbox, dropped, b"1", 'b'));
-        assert!(answer_later(&mut outbox, later, b"3", 'd'));
-        let mut draft = outbox.begin_answer(first).unwrap();
-        assert!(!draft.style.keep_alive, "nothing follows it");
-        draft.bytes.extend_from_slice(b"0");
-        outbox.end_answer(draft, Some('a'));
-        assert!(outbox.is_cut() && !outbox.is_finished());
+        assert!(outbox.is_sealed() && !outbox.is_aborted());
+        assert!(!respond_later(&mut outbox, dropped, b"1", 'b'));
+        assert!(respond_later(&mut outbox, later, b"3", 'd'));
+        let mut buffer = outbox.begin_response(first).unwrap();
+        assert!(!buffer.style.keep_alive, "last response must close");
+        buffer.bytes.extend_from_slice(b"0");
+        outbox.end_response(buffer, Some('a'));
+        assert!(outbox.is_aborted() && !outbox.is_finished());
         outbox.drop_request(first);
         assert_eq!(written(&mut outbox), b"0");
-        let remains = outbox.tear_down();
-        assert_eq!(remains.claims, ['c', 'd']);
-        assert_eq!(remains.open, [last]);
+        let unfinished = outbox.tear_down();
+        assert_eq!(unfinished.deliveries, ['c', 'd']);
+        assert_eq!(unfinished.pending, [last]);
     }
 
     #[test]
-    fn a_request_may_be_answered_or_dropped_while_it_is_called() {
-        let mut outbox = TestOutbox::new();
-        let draft = outbox.begin_call(STYLE);
-        assert!(answer_later(&mut outbox, 0, b"0", 'a'));
-        outbox.end_call(draft, Called::Forwarded);
+    fn request_can_complete_reentrantly() {
+        let mut outbox = TestOutbox::new(BufferBudget::default());
+        let buffer = outbox.begin_call(STYLE);
+        assert!(respond_later(&mut outbox, 0, b"0", 'a'));
+        outbox.end_call(buffer, CallOutcome::Forwarded);
         assert_eq!(written(&mut outbox), b"0");
-        let before = forward(&mut outbox);
-        let draft = outbox.begin_call(STYLE);
-        assert!(answer_later(&mut outbox, draft.request, b"2", 'c'));
-        assert!(answer_later(&mut outbox, before, b"1", 'b'));
-        outbox.end_call(draft, Called::Forwarded);
+        let earlier = forward(&mut outbox);
+        let buffer = outbox.begin_call(STYLE);
+        assert!(respond_later(&mut outbox, buffer.request, b"2", 'c'));
+        assert!(respond_later(&mut outbox, earlier, b"1", 'b'));
+        outbox.end_call(buffer, CallOutcome::Forwarded);
         assert_eq!(written(&mut outbox), b"12");
-        let draft = outbox.begin_call(STYLE);
-        outbox.drop_request(draft.request);
-        outbox.end_call(draft, Called::Forwarded);
-        assert!(outbox.is_cut());
-        assert!(outbox.tear_down().open.is_empty());
+        let buffer = outbox.begin_call(STYLE);
+        outbox.drop_request(buffer.request);
+        outbox.end_call(buffer, CallOutcome::Forwarded);
+        assert!(outbox.is_aborted());
+        assert!(outbox.tear_down().pending.is_empty());
     }
 
     #[test]
-    fn what_waits_is_bounded() {
-        let mut outbox = TestOutbox::new();
+    fn pipeline_limits_requests_and_bytes() {
+        let mut outbox = TestOutbox::new(BufferBudget::default());
         for _ in 0..limits::PIPELINE_REQUESTS_MAX {
-            assert!(outbox.can_take());
+            assert!(outbox.accepts_requests());
             park(&mut outbox);
         }
-        assert!(!outbox.can_take());
-        let mut outbox = TestOutbox::new();
+        assert!(!outbox.accepts_requests());
+        let mut outbox = TestOutbox::new(BufferBudget::default());
         park(&mut outbox);
-        answer_now(
+        respond_now(
             &mut outbox,
-            &vec![0; limits::PIPELINE_ANSWER_BYTES_MAX + 1],
+            &vec![0; limits::PIPELINE_RESPONSE_BYTES_MAX + 1],
             'a',
         );
-        assert!(!outbox.can_take());
+        assert!(!outbox.accepts_requests());
     }
 }

@@ -1,4 +1,4 @@
-//! Who listens on a port, as far as /proc shows it.
+//! Finds the process listening on a port through /proc, for the "address in use" error.
 
 use std::fmt;
 use std::fs;
@@ -10,9 +10,8 @@ const STATE_LISTEN: &str = "0A";
 /// A process that listens on a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortHolder {
-    /// Its process id.
     pub pid: u32,
-    /// Its command line, or its name if that is all that can be read.
+    /// The command line, or the process name if the command line is unreadable.
     pub command: String,
 }
 
@@ -22,8 +21,7 @@ impl fmt::Display for PortHolder {
     }
 }
 
-/// A process that listens on TCP `port`; `None` if there is none or its descriptors are hidden from
-/// this user.
+/// Returns a process listening on TCP `port`, if this user can see its descriptors.
 pub(super) fn find(port: u16) -> Option<PortHolder> {
     let inodes = listening_inodes(port);
     if inodes.is_empty() {
@@ -41,23 +39,23 @@ pub(super) fn find(port: u16) -> Option<PortHolder> {
             holders.push((pid, process.path()));
         }
     }
-    // A process that the holder has just started has its descriptors until it begins its program.
+    // A forked child shares the socket until it calls exec, so prefer the parent.
     let is_holder = |wanted: u32| holders.iter().any(|(pid, _)| *pid == wanted);
-    let mut first = holders
+    let mut roots = holders
         .iter()
         .filter(|(_, process)| !parent(process).is_some_and(is_holder));
-    first.next().map(|(pid, process)| PortHolder {
+    roots.next().map(|(pid, process)| PortHolder {
         pid: *pid,
         command: command(process),
     })
 }
 
-/// The process that has started one (`/proc/PID/stat`).
+/// Reads the parent pid from `/proc/PID/stat`.
 fn parent(process: &Path) -> Option<u32> {
     let stat = fs::read_to_string(process.join("stat")).ok()?;
-    // The name, which may hold anything, is in brackets.
-    let (_, behind) = stat.rsplit_once(')')?;
-    behind.split_ascii_whitespace().nth(1)?.parse().ok()
+    // Skip the parenthesised name, which may contain any character.
+    let (_, after_name) = stat.rsplit_once(')')?;
+    after_name.split_ascii_whitespace().nth(1)?.parse().ok()
 }
 
 fn listening_inodes(port: u16) -> Vec<u64> {
@@ -118,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_the_table_of_sockets() {
+    fn parses_proc_net_tcp() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 00000000:19E8 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0000000000000000 100 0 0 10 0
    1: 0100007F:19E8 0100007F:C001 01 00000000:00000000 00:00000000 00000000     0        0 4712 1 0000000000000000 20 4 30 10 -1

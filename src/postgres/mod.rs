@@ -1,34 +1,31 @@
-//! PostgreSQL as the broker meets it. `cluster` finds the programs, creates, starts, adopts and stops a
-//! server that belongs to this broker. A [`Session`] is one connection to that server or to one that
-//! was named: opened at a [`Target`] it checks the server, brings the schema `queen` up to date, and
-//! then loads, follows and stores what the ephemeral class keeps,
-//! and all that the durable class has.
+//! PostgreSQL infrastructure: connections, the schema and the embedded server. Queries belong to
+//! the feature modules.
 //!
-//! Everything here blocks and is called on a thread that may be kept waiting, each call within a bound
-//! that holds whatever the server does. Knows no HTTP, no queues and no shards.
-//!
-//! In reading order: `target` with its `connection_text`, `tls`, `dial`, `patience`, `session`,
-//! `schema`, `changes`, `store`, `durable`, `fault`; `sql/` has the statements, the numbered files are migrations.
+//! A [`Session`] is one connection, opened from [`ConnectOptions`]. Calls block, so they must not
+//! run on a shard thread. Each has a client-side timeout that applies even if the server hangs.
 
-mod changes;
-mod cluster;
-mod connection_text;
-mod dial;
-pub mod durable;
-mod fault;
-mod patience;
+mod availability;
+mod connection;
+mod connection_string;
+mod embedded;
+mod error;
+mod options;
+mod pooler;
 mod schema;
 mod session;
-mod store;
-mod target;
+mod snapshot;
+pub mod timeout;
 mod tls;
 
-pub use changes::Changes;
-pub use cluster::{
-    Address, ClusterFault, ClusterPlan, PrivateCluster, ProgramSearch, Programs, Progress, Started,
-    Stopped, address_in, default_data_folder, find_programs,
+pub use availability::{ActiveEndpoint, ConnectionHealth, ConnectionStatus};
+pub(crate) use availability::{Backoff, EndpointState};
+pub(crate) use connection::CANCEL_TIMEOUT_MS;
+pub use embedded::{
+    Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, InstallationSearch,
+    Progress, Started, Stopped, address_in, default_data_dir, find_installations,
 };
-pub use fault::SessionFault;
+pub use error::DbError;
+pub use options::{ConnectOptions, ConnectSettings};
+pub use schema::Schema;
 pub use session::{ServerRules, Session};
-pub use store::StoreItem;
-pub use target::{Target, TargetSettings};
+pub(crate) use snapshot::{SnapshotReader, snapshot};

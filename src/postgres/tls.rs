@@ -1,23 +1,23 @@
-//! TLS to the server, by libpq's rules (PostgreSQL's manual, "SSL Support"): which certificates are
-//! trusted, and whether the name in one must be the host's.
+//! TLS for PostgreSQL connections, following libpq's certificate and host name checks (PostgreSQL
+//! manual, "SSL Support").
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-/// The values of `sslmode`.
+use crate::tls::{AnyCertificate, CertificatePolicy, verifier};
+
+/// libpq's `sslmode`, ordered from weakest to strictest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum SslMode {
+pub(crate) enum SslMode {
     Disable,
     Allow,
     Prefer,
@@ -27,7 +27,17 @@ pub(super) enum SslMode {
 }
 
 impl SslMode {
-    pub(super) fn parse(text: &str) -> Option<SslMode> {
+    /// In the order of the variants.
+    pub(crate) const NAMES: [&str; 6] = [
+        "disable",
+        "allow",
+        "prefer",
+        "require",
+        "verify-ca",
+        "verify-full",
+    ];
+
+    pub(crate) fn parse(text: &str) -> Option<SslMode> {
         Some(match text {
             "disable" => SslMode::Disable,
             "allow" => SslMode::Allow,
@@ -40,57 +50,49 @@ impl SslMode {
     }
 }
 
-/// Whom to trust.
+/// The source of trusted root certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Roots {
-    /// Every certificate: encryption alone.
+pub(crate) enum Roots {
+    /// Encrypt without verifying the server.
     Any,
-    /// The certificates of a file.
     File(PathBuf),
-    /// What the machine trusts.
     System,
 }
 
-/// How a connection is encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct TlsRules {
-    pub(super) mode: SslMode,
-    pub(super) roots: Roots,
-    /// The files of the broker's own certificate and of its key.
-    pub(super) own: Option<(PathBuf, PathBuf)>,
+pub(crate) struct TlsOptions {
+    pub(crate) mode: SslMode,
+    pub(crate) roots: Roots,
+    /// Paths of the client certificate and its private key.
+    pub(crate) client_cert: Option<(PathBuf, PathBuf)>,
 }
 
-impl TlsRules {
-    /// A connector as of now: files are read anew for each session, so that they can be renewed.
-    ///
-    /// # Errors
-    /// What is wrong with a file, as a whole sentence.
-    pub(super) fn connector(&self) -> Result<MakeRustlsConnect, String> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let trusted = self.trusted()?;
-        let chain = match &trusted {
-            Some(trusted) => Some(chain_verifier(trusted, &provider)?),
-            None => None,
-        };
-        let verifier = Verifier {
-            chain,
-            trusted: trusted.unwrap_or_default(),
-            checks_name: self.mode == SslMode::VerifyFull,
-            provider: Arc::clone(&provider),
+impl TlsOptions {
+    /// Builds a connector. The files are read on every call, so certificates can be rotated without
+    /// a restart.
+    pub(crate) fn connector(&self) -> Result<MakeRustlsConnect, String> {
+        let provider = crate::tls::provider();
+        let verifier = match self.trusted()? {
+            None => verifier(AnyCertificate),
+            Some(trusted) => verifier(TrustedRoots {
+                chain: chain_verifier(&trusted, &provider)?,
+                trusted,
+                verify_hostname: self.mode == SslMode::VerifyFull,
+            }),
         };
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|fault| fault.to_string())?
+            .map_err(|err| err.to_string())?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
-        let config = match &self.own {
+            .with_custom_certificate_verifier(verifier);
+        let config = match &self.client_cert {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
                 let read = PrivateKeyDer::from_pem_file(key);
-                let private = read.map_err(|fault| unusable(key, &fault))?;
+                let private = read.map_err(|err| load_error(key, &err))?;
                 builder
                     .with_client_auth_cert(certificates(certificate)?, private)
-                    .map_err(|fault| unusable(certificate, &fault))?
+                    .map_err(|err| load_error(certificate, &err))?
             }
         };
         Ok(MakeRustlsConnect::new(config))
@@ -103,7 +105,7 @@ impl TlsRules {
             Roots::System => {
                 let found = rustls_native_certs::load_native_certs();
                 if found.certs.is_empty() {
-                    let text = "this machine has no trusted certificates (sslrootcert=system)";
+                    let text = "the system trust store is empty (sslrootcert=system)";
                     return Err(text.to_owned());
                 }
                 Ok(Some(found.certs))
@@ -112,16 +114,16 @@ impl TlsRules {
     }
 }
 
-fn unusable(path: &Path, fault: &dyn std::fmt::Display) -> String {
-    format!("{} cannot be used: {fault}", path.display())
+fn load_error(path: &Path, err: &dyn std::fmt::Display) -> String {
+    format!("cannot load {}: {err}", path.display())
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path)
         .and_then(Iterator::collect)
-        .map_err(|fault| unusable(path, &fault));
+        .map_err(|err| load_error(path, &err));
     match found {
-        Ok(found) if found.is_empty() => Err(unusable(path, &"it has no certificate")),
+        Ok(found) if found.is_empty() => Err(load_error(path, &"no certificate found")),
         found => found,
     }
 }
@@ -131,29 +133,27 @@ fn chain_verifier(
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<WebPkiServerVerifier>, String> {
     let mut roots = RootCertStore::empty();
-    // One that cannot be read is of no use to anybody; the others still are.
+    // Skip malformed certificates rather than rejecting the whole store.
     roots.add_parsable_certificates(trusted.iter().cloned());
     WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
         .build()
-        .map_err(|fault| format!("the root certificates cannot be used: {fault}"))
+        .map_err(|err| format!("invalid root certificates: {err}"))
 }
 
-/// Judges the server's certificate.
+/// Verifies the server certificate as strictly as `sslmode` requires.
 #[derive(Debug)]
-struct Verifier {
-    /// Judges chain and name; `None` where every certificate will do.
-    chain: Option<Arc<WebPkiServerVerifier>>,
+struct TrustedRoots {
+    chain: Arc<WebPkiServerVerifier>,
     trusted: Vec<CertificateDer<'static>>,
-    checks_name: bool,
-    provider: Arc<CryptoProvider>,
+    verify_hostname: bool,
 }
 
-impl Verifier {
-    /// A server's own certificate that is trusted as such: the usual way with self-signed ones, which
-    /// a chain must not end in because they may sign others too.
-    fn is_trusted_itself(&self, certificate: &CertificateDer<'_>, fault: &Error) -> bool {
-        let is_over = matches!(
-            fault,
+impl TrustedRoots {
+    /// Whether the server certificate is itself a trusted root and within its validity period.
+    /// libpq accepts such self-signed certificates, but webpki rejects a CA certificate as a leaf.
+    fn is_trusted_root(&self, certificate: &CertificateDer<'_>, err: &Error) -> bool {
+        let is_outside_validity = matches!(
+            err,
             Error::InvalidCertificate(
                 CertificateError::Expired
                     | CertificateError::ExpiredContext { .. }
@@ -161,71 +161,41 @@ impl Verifier {
                     | CertificateError::NotValidYetContext { .. }
             )
         );
-        !is_over && self.trusted.iter().any(|one| one == certificate)
+        !is_outside_validity && self.trusted.iter().any(|root| root == certificate)
     }
 }
 
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+impl CertificatePolicy for TrustedRoots {
+    fn check(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let trusted = Ok(ServerCertVerified::assertion());
-        let Some(chain) = &self.chain else {
-            return trusted;
+    ) -> Result<(), Error> {
+        // webpki checks the chain before the name, so a name error implies a valid chain.
+        let Err(err) =
+            self.chain
+                .verify_server_cert(end_entity, intermediates, server_name, &[], now)
+        else {
+            return Ok(());
         };
-        // The chain comes first there: where only the name is wrong, the chain is right.
-        let judged =
-            chain.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
-        let fault = match judged {
-            Ok(_) => return trusted,
-            Err(fault) => fault,
-        };
-        let is_name = matches!(
-            fault,
+        let is_name_mismatch = matches!(
+            err,
             Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
             )
         );
-        match fault {
-            _ if is_name && !self.checks_name => trusted,
-            fault if !is_name && self.is_trusted_itself(end_entity, &fault) => {
-                if self.checks_name {
+        match err {
+            _ if is_name_mismatch && !self.verify_hostname => Ok(()),
+            err if !is_name_mismatch && self.is_trusted_root(end_entity, &err) => {
+                if self.verify_hostname {
                     let parsed = ParsedCertificate::try_from(end_entity)?;
                     rustls::client::verify_server_name(&parsed, server_name)?;
                 }
-                trusted
+                Ok(())
             }
-            fault => Err(fault),
+            err => Err(err),
         }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        algorithms.supported_schemes()
     }
 }

@@ -1,16 +1,11 @@
-//! The process's clock.
+//! The process-wide monotonic clock.
 
-use std::sync::OnceLock;
-use std::time::Instant;
+use crate::types::MonoTime;
 
-use crate::model::Moment;
-
-static START: OnceLock<Instant> = OnceLock::new();
-
-/// The present moment on the monotonic clock; the first call of the process is its start.
-pub fn now() -> Moment {
-    let start = START.get_or_init(Instant::now);
-    Moment::from_us(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX))
+/// Returns the monotonic time, measured from [`MonoTime::origin`].
+pub fn now() -> MonoTime {
+    let start = MonoTime::origin();
+    MonoTime::from_us(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Which of the kernel's interfaces serves a thread, and running a future on it.
+//! Selects the I/O driver and runs a thread's main future on it.
 
 use std::cell::Cell;
 use std::fmt;
@@ -12,23 +12,22 @@ use monoio::{IoUringDriver, LegacyDriver, Runtime, RuntimeBuilder};
 
 #[cfg(feature = "glommio")]
 use super::glommio;
-use super::{look, turn};
+use super::{poll_io, yield_now};
 
 thread_local! {
     static CURRENT: Cell<Option<Driver>> = const { Cell::new(None) };
 }
 
-/// What the operator asked for.
+/// The configured driver preference (`QUEEN_IO`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IoChoice {
-    /// io_uring where kernel and container allow it, else epoll.
+    /// io_uring if the kernel and container allow it, otherwise epoll.
     #[default]
     Auto,
-    /// io_uring or nothing.
+    /// io_uring, with no fallback.
     Uring,
-    /// epoll.
     Epoll,
-    /// glommio, if it was built in.
+    /// Requires the `glommio` feature.
     Glommio,
 }
 
@@ -41,19 +40,18 @@ impl FromStr for IoChoice {
             "uring" => Ok(IoChoice::Uring),
             "epoll" => Ok(IoChoice::Epoll),
             "glommio" => Ok(IoChoice::Glommio),
-            _ => Err(format!("{text:?} is none of auto, uring, epoll, glommio")),
+            _ => Err(format!(
+                "{text:?} must be one of auto, uring, epoll, glommio"
+            )),
         }
     }
 }
 
-/// What serves the thread.
+/// The driver in use on a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Driver {
-    /// Completions of an io_uring.
     Uring,
-    /// Readiness of an epoll.
     Epoll,
-    /// glommio's executor.
     #[cfg(feature = "glommio")]
     Glommio,
 }
@@ -69,54 +67,51 @@ impl fmt::Display for Driver {
     }
 }
 
-/// The driver that was chosen, for the log.
+/// The selected driver and the reason for selecting it, for the startup log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Choice {
-    /// The driver.
+pub struct DriverSelection {
     pub driver: Driver,
-    /// Why it was chosen.
     pub reason: String,
 }
 
-/// The runtime cannot be built.
+/// Failure to start the runtime.
 #[derive(Debug, thiserror::Error)]
-pub enum RuntimeFault {
-    /// io_uring was demanded and is refused.
-    #[error("io_uring was asked for but is refused here: {0}")]
+pub enum RuntimeError {
+    #[error("io_uring is unavailable: {0}; set QUEEN_IO to auto or epoll")]
     Uring(#[source] io::Error),
-    /// No epoll either: the process is out of descriptors or memory.
-    #[error("epoll cannot be set up: {0}")]
+    /// The process is out of descriptors or memory.
+    #[error("cannot initialize epoll: {0}")]
     Epoll(#[source] io::Error),
-    /// glommio was not built in, may lock too little memory, or needs an io_uring that is refused.
-    #[error("glommio was asked for but cannot run: {0}")]
+    /// The feature is disabled, the locked-memory limit is too low, or io_uring is unavailable.
+    #[error("cannot start glommio: {0}")]
     Glommio(#[source] io::Error),
     /// The process is out of descriptors.
-    #[error("the runtime cannot be started: {0}")]
+    #[error("cannot start the runtime: {0}")]
     Start(#[source] io::Error),
 }
 
-/// Chooses a driver and runs on this thread the future that `main` makes, until it is ready. Tasks
-/// that are still there then are dropped or forgotten: `main` must see them end.
+/// Starts a runtime on this thread and runs the future returned by `main` to completion. Tasks
+/// still running at that point are dropped or leaked, so `main` should wait for them.
 ///
 /// # Errors
-/// The runtime cannot be built.
+/// The requested driver cannot be initialized.
 ///
 /// # Panics
-/// A runtime is running on this thread already.
+/// If this thread is already running a runtime.
 pub fn run<F: Future>(
     io: IoChoice,
-    main: impl FnOnce(&Choice) -> F,
-) -> Result<F::Output, RuntimeFault> {
+    main: impl FnOnce(&DriverSelection) -> F,
+) -> Result<F::Output, RuntimeError> {
     match io {
-        IoChoice::Epoll => run_epoll("asked for".to_owned(), main),
+        IoChoice::Epoll => run_epoll("configured".to_owned(), main),
         IoChoice::Uring => {
-            let runtime = build_uring().map_err(RuntimeFault::Uring)?;
-            run_uring(runtime, "asked for", main)
+            let runtime = build_uring().map_err(RuntimeError::Uring)?;
+            run_uring(runtime, "configured", main)
         }
         IoChoice::Glommio => run_glommio(main),
         IoChoice::Auto => match build_uring() {
             Ok(runtime) => run_uring(runtime, "the kernel supports it", main),
-            Err(error) => run_epoll(format!("io_uring is refused: {error}"), main),
+            Err(error) => run_epoll(format!("io_uring is unavailable: {error}"), main),
         },
     }
 }
@@ -124,66 +119,70 @@ pub fn run<F: Future>(
 fn run_uring<F: Future>(
     mut runtime: Runtime<TimeDriver<IoUringDriver>>,
     reason: &str,
-    main: impl FnOnce(&Choice) -> F,
-) -> Result<F::Output, RuntimeFault> {
-    let choice = Choice {
+    main: impl FnOnce(&DriverSelection) -> F,
+) -> Result<F::Output, RuntimeError> {
+    let choice = DriverSelection {
         driver: Driver::Uring,
         reason: reason.to_owned(),
     };
-    let _running = Running::enter(choice.driver);
+    let _guard = DriverGuard::enter(choice.driver);
     runtime.block_on(start(choice, main))
 }
 
 fn run_epoll<F: Future>(
     reason: String,
-    main: impl FnOnce(&Choice) -> F,
-) -> Result<F::Output, RuntimeFault> {
+    main: impl FnOnce(&DriverSelection) -> F,
+) -> Result<F::Output, RuntimeError> {
     let mut runtime = RuntimeBuilder::<LegacyDriver>::new()
         .enable_timer()
         .build()
-        .map_err(RuntimeFault::Epoll)?;
-    let choice = Choice {
+        .map_err(RuntimeError::Epoll)?;
+    let choice = DriverSelection {
         driver: Driver::Epoll,
         reason,
     };
-    let _running = Running::enter(choice.driver);
+    let _guard = DriverGuard::enter(choice.driver);
     runtime.block_on(start(choice, main))
 }
 
 #[cfg(feature = "glommio")]
-fn run_glommio<F: Future>(main: impl FnOnce(&Choice) -> F) -> Result<F::Output, RuntimeFault> {
-    let executor = glommio::build().map_err(RuntimeFault::Glommio)?;
-    let choice = Choice {
+fn run_glommio<F: Future>(
+    main: impl FnOnce(&DriverSelection) -> F,
+) -> Result<F::Output, RuntimeError> {
+    let executor = glommio::build().map_err(RuntimeError::Glommio)?;
+    let choice = DriverSelection {
         driver: Driver::Glommio,
-        reason: "asked for".to_owned(),
+        reason: "configured".to_owned(),
     };
-    let _running = Running::enter(choice.driver);
+    let _guard = DriverGuard::enter(choice.driver);
     executor.run(start(choice, main))
 }
 
 #[cfg(not(feature = "glommio"))]
-fn run_glommio<F: Future>(_: impl FnOnce(&Choice) -> F) -> Result<F::Output, RuntimeFault> {
-    let fault = io::Error::new(
+fn run_glommio<F: Future>(
+    _: impl FnOnce(&DriverSelection) -> F,
+) -> Result<F::Output, RuntimeError> {
+    let err = io::Error::new(
         io::ErrorKind::Unsupported,
-        "this program was built without the feature glommio",
+        "this binary was built without it; rebuild with --features glommio",
     );
-    Err(RuntimeFault::Glommio(fault))
+    Err(RuntimeError::Glommio(err))
 }
 
 async fn start<F: Future>(
-    choice: Choice,
-    main: impl FnOnce(&Choice) -> F,
-) -> Result<F::Output, RuntimeFault> {
-    turn::start().map_err(RuntimeFault::Start)?;
-    look::start().map_err(RuntimeFault::Start)?;
+    choice: DriverSelection,
+    main: impl FnOnce(&DriverSelection) -> F,
+) -> Result<F::Output, RuntimeError> {
+    yield_now::start().map_err(RuntimeError::Start)?;
+    poll_io::start().map_err(RuntimeError::Start)?;
     let output = main(&choice).await;
-    look::finish();
-    turn::finish().await;
+    poll_io::finish();
+    yield_now::finish().await;
     Ok(output)
 }
 
-/// Builds the ring on the calling thread, which becomes its only issuer. The three flags (Linux
-/// 6.1) let completions run in the thread's own time instead of interrupting it.
+/// Builds an io_uring with the calling thread as its only issuer. The flags (Linux 6.1) defer
+/// completion work until the thread enters the kernel, instead of interrupting it.
 fn build_uring() -> io::Result<Runtime<TimeDriver<IoUringDriver>>> {
     let mut flags = io_uring::IoUring::builder();
     flags
@@ -197,7 +196,7 @@ fn build_uring() -> io::Result<Runtime<TimeDriver<IoUringDriver>>> {
         .build()
 }
 
-/// A container may allow the set-up of a ring and yet refuse to use it.
+/// Checks that io_uring is usable: a container may permit setup but block submission.
 pub(super) fn probe_operations(flags: &io_uring::Builder) -> io::Result<()> {
     use io_uring::opcode;
 
@@ -219,12 +218,12 @@ pub(super) fn probe_operations(flags: &io_uring::Builder) -> io::Result<()> {
     } else {
         Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "an operation is missing",
+            "a required io_uring operation is not supported",
         ))
     }
 }
 
-/// Starts a task on this thread. It runs until it ends by itself.
+/// Spawns a detached task on this thread.
 pub fn spawn(task: impl Future<Output = ()> + 'static) {
     match current() {
         Driver::Uring | Driver::Epoll => drop(monoio::spawn(task)),
@@ -233,7 +232,7 @@ pub fn spawn(task: impl Future<Output = ()> + 'static) {
     }
 }
 
-/// Waits for `duration`, bounded by the horizon of the runtime's timers.
+/// Sleeps for `duration`, which must be within the range of the runtime's timer wheel.
 pub(super) async fn sleep(duration: Duration) {
     match current() {
         Driver::Uring | Driver::Epoll => monoio::time::sleep(duration).await,
@@ -242,22 +241,21 @@ pub(super) async fn sleep(duration: Duration) {
     }
 }
 
-/// The driver of the runtime that runs on this thread.
 pub(super) fn current() -> Driver {
-    CURRENT.get().expect("sockets are made within the runtime")
+    CURRENT.get().expect("no runtime on this thread")
 }
 
-/// Marks the thread for as long as its runtime runs.
-struct Running;
+/// Sets [`CURRENT`] until dropped.
+struct DriverGuard;
 
-impl Running {
-    fn enter(driver: Driver) -> Running {
+impl DriverGuard {
+    fn enter(driver: Driver) -> DriverGuard {
         CURRENT.set(Some(driver));
-        Running
+        DriverGuard
     }
 }
 
-impl Drop for Running {
+impl Drop for DriverGuard {
     fn drop(&mut self) {
         CURRENT.set(None);
     }

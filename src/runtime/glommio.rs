@@ -1,8 +1,7 @@
-//! The second runtime: glommio, one executor and its three rings per thread.
+//! The optional glommio backend, with one executor and three io_uring instances per thread.
 //!
-//! Its sockets are never handed a buffer for later: it waits until a descriptor is ready and then
-//! receives or sends at once, so a wait may be dropped at any time. A task that wakes itself keeps
-//! the executor from its rings until a time slice is over.
+//! glommio sockets are readiness-based and never lend a buffer to the kernel, so all waits are
+//! cancel-safe. A self-waking task delays I/O polling until its time slice ends.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -23,36 +22,42 @@ use socket2_glommio as socket2;
 
 use super::driver::probe_operations;
 
-/// Entries of each ring. More sockets than that may wait at once: what does not fit follows in the
+/// Submission queue depth. It does not limit the number of sockets: excess operations go into the
 /// next submission.
 const RING_ENTRIES: usize = 128;
 
-/// Memory for files that are read past the page cache, of which there are none: the least that the
-/// executor takes. It is locked if the limit allows it.
+/// Buffer pool for direct file I/O, which is unused, so this is glommio's minimum. It is locked in
+/// memory if the limit allows.
 const IO_MEMORY_BYTES: usize = 64 * 1024;
 
-/// The limit of locked memory below which glommio does not start.
+/// Minimum `RLIMIT_MEMLOCK` that glommio requires.
 const LOCKED_BYTES_MIN: u64 = 512 * 1024;
 
-/// The most that one read takes: the room for it is cleared before.
+/// Maximum size of one read, which limits the cost of zeroing the buffer first.
 const READ_BYTES_MAX: usize = 64 * 1024;
 
-/// For how long a timer is set that is then due at once.
-const LOOK_MAX: Duration = Duration::from_secs(1);
+/// Arbitrary initial duration of the timer in [`poll_io`].
+const POLL_TIMER: Duration = Duration::from_secs(1);
 
-/// Builds the executor of the calling thread, which stays on the CPUs that it has.
+/// Effectively disables preemption, which is unnecessary because tasks yield. If this timer fires
+/// before the first task of an iteration has run, as after a scheduling stall, glommio goes to sleep
+/// although tasks are runnable.
+const PREEMPT_TIMER: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Builds an executor for the calling thread without changing its CPU affinity.
 pub(super) fn build() -> io::Result<LocalExecutor> {
     check_locked_memory()?;
-    // Where io_uring is refused glommio would panic.
+    // glommio panics if io_uring is unavailable.
     probe_operations(&io_uring::IoUring::builder())?;
     LocalExecutorBuilder::new(Placement::Unbound)
         .ring_depth(RING_ENTRIES)
+        .preempt_timer(PREEMPT_TIMER)
         .io_memory(IO_MEMORY_BYTES)
         .make()
         .map_err(io::Error::from)
 }
 
-/// glommio asks for this much, too, but what it says then tells nobody what to do.
+/// Duplicates glommio's own check in order to report a remedy.
 fn check_locked_memory() -> io::Result<()> {
     let Some(limit) = getrlimit(Resource::Memlock).current else {
         return Ok(());
@@ -61,36 +66,35 @@ fn check_locked_memory() -> io::Result<()> {
         return Ok(());
     }
     let text = format!(
-        "it needs {} KiB of locked memory and may have {}; raise the limit (`ulimit -l`, \
-         LimitMEMLOCK of a systemd unit)",
+        "it needs {} KiB of locked memory but the limit is {} KiB; raise it with `ulimit -l` \
+         or systemd's LimitMEMLOCK",
         LOCKED_BYTES_MIN / 1024,
         limit / 1024
     );
     Err(io::Error::new(io::ErrorKind::OutOfMemory, text))
 }
 
-/// Starts a task; like everybody else it has its turn later, not within this call.
+/// Spawns a detached task without polling it during this call.
 pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
     let executor = glommio::executor();
     let queue = executor.current_task_queue();
     let spawned = executor.spawn_local_into(task, queue);
-    drop(spawned.expect("the queue of the running task").detach());
+    drop(spawned.expect("current task queue exists").detach());
 }
 
-/// Waits for `duration`.
 pub(super) async fn sleep(duration: Duration) {
     glommio::timer::sleep(duration).await;
 }
 
-/// Lets everybody else who can run have run, and the rings be looked at, without sleeping.
-pub(super) async fn look() {
-    let mut timer = Timer::new(LOOK_MAX);
+/// Runs all other ready tasks and polls for I/O, without sleeping.
+pub(super) async fn poll_io() {
+    let mut timer = Timer::new(POLL_TIMER);
     let mut is_due = false;
     poll_fn(|context| {
         let polled = Pin::new(&mut timer).poll(context).map(drop);
         if !is_due {
             is_due = true;
-            // One that is due from the start would not go through the reactor.
+            // Expire the timer only after registration; otherwise it would bypass the reactor.
             timer.reset(Duration::ZERO);
         }
         polled
@@ -98,18 +102,17 @@ pub(super) async fn look() {
     .await;
 }
 
-/// A connected socket.
 #[derive(Debug)]
 pub(super) struct Socket(RefCell<TcpStream>);
 
 impl Socket {
-    /// Hands a connected socket to the executor of this thread.
+    /// Registers a connected socket with this thread's executor.
     pub(super) fn from_std(socket: std::net::TcpStream) -> Socket {
         let socket = socket2::Socket::from(socket);
         Socket(RefCell::new(TcpStream::from(socket)))
     }
 
-    /// Receives once, behind what `buffer` holds, up to byte `end` of its capacity.
+    /// Reads once, appending to `buffer` up to a total length of `end`.
     pub(super) async fn read(
         &self,
         mut buffer: BytesMut,
@@ -122,7 +125,7 @@ impl Socket {
         (result, buffer)
     }
 
-    /// Sends once, from byte `start` of `buffer` on.
+    /// Writes once from `buffer[start..]`.
     pub(super) async fn write(
         &self,
         buffer: BytesMut,
@@ -136,9 +139,9 @@ impl Socket {
         (result, buffer)
     }
 
-    /// Waits until there is something to receive, or nothing more will come.
+    /// Waits for data or EOF.
     pub(super) async fn readable(&self) -> io::Result<()> {
-        // recv(2) of no byte at all refuses to go on as long as nothing has arrived.
+        // A zero-length recv(2) returns EAGAIN until the socket is readable.
         poll_fn(|context| self.poll_read(context, &mut []).map_ok(drop)).await
     }
 
@@ -153,29 +156,27 @@ impl AsRawFd for Socket {
     }
 }
 
-/// Any descriptor that can be polled.
+/// Read readiness for an arbitrary socket descriptor.
 #[derive(Debug)]
-pub(super) struct Watched {
+pub(super) struct Readiness {
     descriptor: OwnedFd,
     watch: RefCell<TcpStream>,
-    /// The watch has told what it had to tell.
-    is_spent: Cell<bool>,
+    /// `watch` has reported readiness once and must be recreated.
+    needs_rearm: Cell<bool>,
 }
 
-impl Watched {
-    /// Watches `descriptor`.
-    pub(super) fn new(descriptor: OwnedFd) -> io::Result<Watched> {
+impl Readiness {
+    pub(super) fn new(descriptor: OwnedFd) -> io::Result<Readiness> {
         let watch = RefCell::new(watch(&descriptor)?);
-        Ok(Watched {
+        Ok(Readiness {
             descriptor,
             watch,
-            is_spent: Cell::new(false),
+            needs_rearm: Cell::new(false),
         })
     }
 
-    /// Waits until it is readable.
     pub(super) async fn readable(&self) -> io::Result<()> {
-        if self.is_spent.replace(false) {
+        if self.needs_rearm.replace(false) {
             *self.watch.borrow_mut() = watch(&self.descriptor)?;
         }
         let received = poll_fn(|context| {
@@ -184,9 +185,9 @@ impl Watched {
         });
         match received.await {
             Ok(_) => Ok(()),
-            // A listening socket. Readiness is waited for before the first receive, and only then.
+            // A listening socket. glommio waits for readiness only before the first read.
             Err(error) if error.kind() == io::ErrorKind::NotConnected => {
-                self.is_spent.set(true);
+                self.needs_rearm.set(true);
                 Ok(())
             }
             Err(error) => Err(error),
@@ -194,7 +195,7 @@ impl Watched {
     }
 }
 
-/// glommio has no watch but its sockets, and those are made from anything.
+/// Wraps a duplicate of `descriptor` in a `TcpStream`, since glommio has no generic readiness API.
 fn watch(descriptor: &OwnedFd) -> io::Result<TcpStream> {
     let socket = UnixStream::from(descriptor.try_clone()?);
     Ok(TcpStream::from(socket2::Socket::from(socket)))

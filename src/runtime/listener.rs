@@ -1,43 +1,36 @@
-//! A listening socket.
+//! A listening TCP socket registered with the runtime.
 
 use std::io;
 use std::net::{TcpListener, TcpStream};
 
 use socket2::SockRef;
 
-use super::watched::Watched;
+use super::readiness::Readiness;
 
 /// A non-blocking listening socket: wait until it is readable, then accept without waiting.
 #[derive(Debug)]
 pub struct Listener {
     socket: TcpListener,
-    /// A second descriptor of `socket`, known to the runtime.
-    watched: Watched,
+    readiness: Readiness,
 }
 
 impl Listener {
-    /// Watches `socket`, which becomes non-blocking.
+    /// Makes `socket` non-blocking and registers it with this thread's runtime.
     ///
     /// # Errors
-    /// Those of duplicating and registering a descriptor.
+    /// The descriptor cannot be duplicated or registered.
     pub fn from_std(socket: TcpListener) -> io::Result<Listener> {
         socket.set_nonblocking(true)?;
-        let watched = Watched::new(socket.try_clone()?.into())?;
-        Ok(Listener { socket, watched })
+        let readiness = Readiness::new(socket.try_clone()?.into())?;
+        Ok(Listener { socket, readiness })
     }
 
-    /// Waits until a connection can be accepted. May be dropped while it waits.
-    ///
-    /// # Errors
-    /// Those of polling the descriptor.
+    /// Waits until a connection can be accepted. Cancel-safe.
     pub async fn readable(&self) -> io::Result<()> {
-        self.watched.readable().await
+        self.readiness.readable().await
     }
 
-    /// Accepts a connection that has already arrived; `None` if there is none.
-    ///
-    /// # Errors
-    /// Those of accept(2).
+    /// Accepts a queued connection without blocking. Returns `None` if the queue is empty.
     pub fn accept(&self) -> io::Result<Option<TcpStream>> {
         match self.socket.accept() {
             Ok((stream, _)) => Ok(Some(stream)),
@@ -46,9 +39,9 @@ impl Listener {
         }
     }
 
-    /// Stops listening now, not when the last descriptor is closed.
+    /// Stops listening immediately.
     pub fn close(self) {
-        // Closing may be deferred by the runtime; shutting a listening socket down is not.
+        // The runtime may defer close(2), whereas shutdown(2) takes effect at once.
         let _ = SockRef::from(&self.socket).shutdown(std::net::Shutdown::Both);
     }
 }

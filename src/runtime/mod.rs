@@ -1,32 +1,33 @@
-//! The one seam to an I/O runtime: listen, read, write, wait until readable, sleep, spawn; owned
-//! buffers everywhere. One runtime per thread. Knows neither HTTP nor queues.
+//! Abstraction over the async runtime: sockets with owned buffers, timers and task spawning.
 //!
-//! Wakers of one thread must not be used on another: what comes from outside arrives on a
-//! descriptor ([`Doorbell`]).
-//!
-//! monoio on io_uring or epoll is always there, glommio with the cargo feature of its name.
+//! Each thread runs its own single-threaded runtime: monoio on io_uring or epoll, or glommio with
+//! the `glommio` feature. Wakers must not cross threads; use a [`Notifier`] to wake another thread.
 
-mod bell;
 mod clock;
-mod doorbell;
 mod driver;
 #[cfg(feature = "glommio")]
 mod glommio;
 mod listener;
-mod look;
 mod notify;
+mod offload;
+pub mod poll_io;
+mod readiness;
 mod stream;
 mod timer;
-mod turn;
-mod watched;
+mod tls;
+mod turns;
+mod wake;
+mod yield_now;
 
-pub use bell::Bell;
 pub use clock::now;
-pub use doorbell::Doorbell;
-pub use driver::{Choice, Driver, IoChoice, RuntimeFault, run, spawn};
+pub use driver::{Driver, DriverSelection, IoChoice, RuntimeError, run, spawn};
 pub use listener::Listener;
-pub use look::look;
 pub use notify::Notify;
+pub use offload::OffloadThread;
+pub use poll_io::poll_io;
 pub use stream::Stream;
 pub use timer::{sleep, sleep_until};
-pub use turn::next_turn;
+pub use tls::{AcceptError, BlockingStream, ChannelBinding, TlsStream};
+pub use turns::TurnQueue;
+pub use wake::{Notifier, WakeReceiver};
+pub use yield_now::yield_now;

@@ -1,11 +1,11 @@
-//! A wake-up between tasks of one thread.
+//! Wake-ups between tasks on the same thread.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
-/// One pending wake-up for one waiting task. A notice given while nobody waits is kept; several
-/// are one.
+/// Single-threaded, single-waiter notification. A notification is stored until it is consumed, and
+/// repeated notifications coalesce.
 #[derive(Debug, Default)]
 pub struct Notify {
     pending: Cell<bool>,
@@ -13,7 +13,6 @@ pub struct Notify {
 }
 
 impl Notify {
-    /// Without a notice.
     pub const fn new() -> Notify {
         Notify {
             pending: Cell::new(false),
@@ -21,7 +20,7 @@ impl Notify {
         }
     }
 
-    /// Leaves a notice and wakes the waiting task, if there is one.
+    /// Stores a notification and wakes the waiter, if any.
     pub fn notify(&self) {
         self.pending.set(true);
         let waiter = self.waiter.borrow_mut().take();
@@ -30,20 +29,20 @@ impl Notify {
         }
     }
 
-    /// Takes the notice, or registers the task that polls to be woken by the next one.
+    /// Consumes the stored notification, or registers the waker for the next one.
     pub fn poll_notified(&self, context: &mut Context<'_>) -> Poll<()> {
         if self.pending.replace(false) {
             return Poll::Ready(());
         }
         let mut waiter = self.waiter.borrow_mut();
         match &mut *waiter {
-            Some(known) => known.clone_from(context.waker()),
+            Some(waker) => waker.clone_from(context.waker()),
             None => *waiter = Some(context.waker().clone()),
         }
         Poll::Pending
     }
 
-    /// Waits for a notice and takes it.
+    /// Waits for a notification and consumes it.
     pub async fn notified(&self) {
         poll_fn(|context| self.poll_notified(context)).await;
     }
@@ -54,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_notice_waits_for_its_reader_and_is_taken_once() {
+    fn notifications_are_stored_and_coalesced() {
         let notify = Notify::new();
         let mut context = Context::from_waker(Waker::noop());
         assert!(notify.poll_notified(&mut context).is_pending());

@@ -1,4 +1,4 @@
-//! A connected socket. The only file with unsafe code: see [`Stream::as_fd`].
+//! A TCP stream with owned-buffer reads and writes on any driver.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -14,36 +14,36 @@ use socket2::SockRef;
 use super::driver::{self, Driver};
 #[cfg(feature = "glommio")]
 use super::glommio;
+use super::tls::TlsStream;
 
-/// A connected TCP socket. One read or write at a time; shutdown and socket options at any time.
+/// A connected TCP socket, with or without TLS. Only one read or write may be in flight; shutdown
+/// and socket options are allowed at any time.
 #[derive(Debug)]
 pub struct Stream {
     socket: Socket,
     /// The descriptor that `socket` owns.
     descriptor: RawFd,
-    /// Whether a wait for something to receive was given up. On io_uring the kernel goes on with it, and keeps
-    /// the descriptor open, until something arrives: to cancel each would take a twentieth of a shard's time
-    /// where clients park. There is at most one for each request that waited.
-    has_given_up: Cell<bool>,
+    /// A [`Self::readable`] future was dropped. io_uring keeps that poll, and the descriptor, alive
+    /// until data arrives. Cancelling each poll would cost about 5% of a shard's time under long
+    /// polling. At most one poll is left per deferred request.
+    poll_abandoned: Cell<bool>,
 }
 
-/// As the runtime of the thread has it.
 #[derive(Debug)]
 enum Socket {
-    /// Borrowed for as long as a read or write is under way.
+    /// Borrowed for the duration of each operation.
     Monoio(RefCell<TcpStream>),
     #[cfg(feature = "glommio")]
     Glommio(glommio::Socket),
+    /// Boxed, like its futures, to keep plain connections small.
+    Tls(Box<TlsStream>),
 }
 
 impl Stream {
-    /// Hands a connected socket to the runtime of this thread.
-    ///
-    /// # Errors
-    /// Those of setting its mode and registering it.
+    /// Registers a connected socket with this thread's runtime.
     pub fn from_std(socket: std::net::TcpStream) -> io::Result<Stream> {
         let driver = driver::current();
-        // io_uring answers EAGAIN on a non-blocking socket instead of waiting; epoll needs one.
+        // io_uring returns EAGAIN for a non-blocking socket instead of waiting; epoll requires one.
         socket.set_nonblocking(driver == Driver::Epoll)?;
         let descriptor = socket.as_raw_fd();
         let socket = match driver {
@@ -56,24 +56,57 @@ impl Stream {
         Ok(Stream {
             socket,
             descriptor,
-            has_given_up: Cell::new(false),
+            poll_abandoned: Cell::new(false),
         })
     }
 
-    /// Receives once, at most `bytes_max` bytes, appended to what `buffer` holds in its spare
-    /// capacity, of which there must be some. 0 bytes: the peer sends no more. Must not be dropped
-    /// before it is ready: shut the socket down instead.
+    /// Encrypts all further reads and writes.
+    pub fn with_tls(self, connection: rustls::Connection) -> Stream {
+        Stream::from_tls(TlsStream::new(self, connection))
+    }
+
+    fn from_tls(tls: TlsStream) -> Stream {
+        Stream {
+            descriptor: tls.plain().descriptor,
+            socket: Socket::Tls(Box::new(tls)),
+            poll_abandoned: Cell::new(false),
+        }
+    }
+
+    pub fn tls(&self) -> Option<&TlsStream> {
+        match &self.socket {
+            Socket::Tls(tls) => Some(tls),
+            _ => None,
+        }
+    }
+
+    /// Returns a second stream for the same connection, so that one can read while the other writes.
+    pub fn try_clone(&self) -> io::Result<Stream> {
+        match self.tls() {
+            Some(tls) => tls.try_clone().map(Stream::from_tls),
+            None => Stream::from_std(self.as_fd().try_clone_to_owned()?.into()),
+        }
+    }
+
+    /// Reads up to `bytes_max` bytes into the spare capacity of `buffer`. Returns 0 at EOF, and
+    /// `Interrupted` if the data that arrived completes no TLS record.
     ///
-    /// # Errors
-    /// Those of recv(2).
+    /// Not cancel-safe: shut the socket down to interrupt it.
+    ///
+    /// # Panics
+    /// If `buffer` has no spare capacity.
     #[expect(
         clippy::await_holding_refcell_ref,
         reason = "asserts one operation at a time"
     )]
-    pub async fn read(&self, buffer: BytesMut, bytes_max: usize) -> (io::Result<usize>, BytesMut) {
+    pub async fn read(
+        &self,
+        mut buffer: BytesMut,
+        bytes_max: usize,
+    ) -> (io::Result<usize>, BytesMut) {
         let start = buffer.len();
         let end = buffer.capacity().min(start.saturating_add(bytes_max));
-        assert!(end > start, "no room to receive into");
+        assert!(end > start, "read buffer has no spare capacity");
         match &self.socket {
             Socket::Monoio(socket) => {
                 let mut socket = socket.borrow_mut();
@@ -82,14 +115,14 @@ impl Stream {
             }
             #[cfg(feature = "glommio")]
             Socket::Glommio(socket) => socket.read(buffer, end).await,
+            Socket::Tls(tls) => {
+                let result = Box::pin(tls.read(&mut buffer, end)).await;
+                (result, buffer)
+            }
         }
     }
 
-    /// Sends once, from byte `start` of `buffer` on; returns how many bytes the kernel accepted.
-    /// Must not be dropped before it is ready.
-    ///
-    /// # Errors
-    /// Those of send(2).
+    /// Writes once from `buffer[start..]` and returns the number of bytes written. Not cancel-safe.
     #[expect(
         clippy::await_holding_refcell_ref,
         reason = "asserts one operation at a time"
@@ -105,13 +138,14 @@ impl Stream {
             }
             #[cfg(feature = "glommio")]
             Socket::Glommio(socket) => socket.write(buffer, start).await,
+            Socket::Tls(tls) => {
+                let result = Box::pin(tls.write(&buffer[start..])).await;
+                (result, buffer)
+            }
         }
     }
 
-    /// Sends all of `buffer`.
-    ///
-    /// # Errors
-    /// Those of send(2); a part may have been sent.
+    /// Writes all of `buffer`. After an error, part of it may have been sent.
     pub async fn write_all(&self, mut buffer: BytesMut) -> (io::Result<()>, BytesMut) {
         let mut sent = 0;
         while sent < buffer.len() {
@@ -127,57 +161,54 @@ impl Stream {
         (Ok(()), buffer)
     }
 
-    /// Waits until there is something to receive, an end or an error included. May be dropped
-    /// while it waits.
-    ///
-    /// # Errors
-    /// Those of polling the descriptor.
+    /// Waits for data, EOF or a socket error. Cancel-safe.
     #[expect(
         clippy::await_holding_refcell_ref,
         reason = "asserts one operation at a time"
     )]
     pub async fn readable(&self) -> io::Result<()> {
-        self.has_given_up.set(true);
+        self.poll_abandoned.set(true);
         let readable = match &self.socket {
             Socket::Monoio(socket) => socket.borrow().readable(false).await,
             #[cfg(feature = "glommio")]
             Socket::Glommio(socket) => socket.readable().await,
+            Socket::Tls(tls) => Box::pin(tls.readable()).await,
         };
-        // What has ended this wait has ended those before it.
-        self.has_given_up.set(false);
+        // The same event has completed any earlier abandoned polls.
+        self.poll_abandoned.set(false);
         readable
     }
 
-    /// Receiving returns what has arrived, then the end; completes a read under way.
+    /// Makes reads, including one in flight, return any buffered data and then EOF.
     pub fn shutdown_read(&self) {
         self.shutdown(Shutdown::Read);
     }
 
-    /// Tells the peer that nothing follows what was sent.
+    /// Sends FIN after the data already written.
     pub fn shutdown_write(&self) {
         self.shutdown(Shutdown::Write);
     }
 
-    /// Ends both directions; completes a read or write under way.
+    /// Shuts down both directions, completing any operation in flight.
     pub fn shutdown_both(&self) {
         self.shutdown(Shutdown::Both);
     }
 
-    /// Closing will reset the connection and drop what the kernel still has to send.
+    /// Makes close send RST and discard unsent data.
     pub fn reset_on_close(&self) {
         let _ = SockRef::from(self).set_linger(Some(std::time::Duration::ZERO));
     }
 
     fn shutdown(&self, how: Shutdown) {
-        // It fails only if the connection is gone already, which every operation reports.
+        // Fails only if the connection is already dead, which the next operation reports.
         let _ = SockRef::from(self).shutdown(how);
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        if self.has_given_up.get() {
-            // Ends the wait, so that the descriptor is closed now and not when the peer says something.
+        if self.poll_abandoned.get() {
+            // Complete the poll, which would keep the socket open until the peer sends data.
             self.shutdown_both();
         }
     }
@@ -186,7 +217,7 @@ impl Drop for Stream {
 impl AsFd for Stream {
     #[expect(
         unsafe_code,
-        reason = "the runtime's socket lends its descriptor as a number only"
+        reason = "the runtime's socket exposes only a raw descriptor"
     )]
     fn as_fd(&self) -> BorrowedFd<'_> {
         // SAFETY: `socket` owns the descriptor, is never replaced or taken out, and closes it only

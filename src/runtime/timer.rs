@@ -1,29 +1,29 @@
-//! Waiting for time to pass.
+//! Async sleeps of any length.
 
 use std::time::Duration;
 
-use crate::model::Moment;
+use crate::types::MonoTime;
 
 use super::{clock, driver};
 
-/// The longest single sleep: the timer wheel has a horizon, and a moment may be
-/// [`Moment::NEVER`].
+/// Longer sleeps are split, because the timer wheel has a limited range and a deadline may be
+/// `NEVER`.
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Waits for `duration`, rounded up to a millisecond.
 pub async fn sleep(duration: Duration) {
     let end = clock::now().as_us().saturating_add(micros(duration));
-    sleep_until(Moment::from_us(end)).await;
+    sleep_until(MonoTime::from_us(end)).await;
 }
 
-/// Waits until `moment` has come; returns at once if it has passed.
-pub async fn sleep_until(moment: Moment) {
+/// Waits until `deadline`, returning immediately if it has passed.
+pub async fn sleep_until(deadline: MonoTime) {
     loop {
-        let rest = moment.since(clock::now());
-        if rest.is_zero() {
+        let remaining = deadline.since(clock::now());
+        if remaining.is_zero() {
             return;
         }
-        driver::sleep(rest.min(SLEEP_MAX)).await;
+        driver::sleep(remaining.min(SLEEP_MAX)).await;
     }
 }
 

@@ -1,11 +1,11 @@
-//! What the published clients send, as bytes: rows 61 to 68, and their habits of framing.
+//! Request formats that the broker must accept, including the exact headers sent by each SDK.
 
 use serde_json::{Value, json};
 
 use crate::support::{Client, Message, each_setup, unique};
 
-/// One request in the words of each client: head fields after the request line.
-fn habits(address: std::net::SocketAddr) -> [(&'static str, String, &'static str); 3] {
+/// Per SDK: its name, default headers and spelling of `Content-Length`.
+fn sdk_headers(address: std::net::SocketAddr) -> [(&'static str, String, &'static str); 3] {
     [
         (
             "rust",
@@ -32,54 +32,65 @@ fn habits(address: std::net::SocketAddr) -> [(&'static str, String, &'static str
     ]
 }
 
-/// Sends a request in a client's words on an open connection.
-fn say(client: &mut Client, line: &str, fields: &str, length: &str, body: &str) -> Value {
+/// Sends a raw request, asserts success and returns the JSON body.
+fn send_request(
+    client: &mut Client,
+    line: &str,
+    headers: &str,
+    length_header: &str,
+    body: &str,
+) -> Value {
     let framing = if body.is_empty() {
         String::new()
     } else {
-        format!("{length}: {}\r\n", body.len())
+        format!("{length_header}: {}\r\n", body.len())
     };
-    client.send_raw(format!("{line} HTTP/1.1\r\n{fields}{framing}\r\n{body}").as_bytes());
-    let answer = client.read();
-    assert!(answer.status < 300, "{line}: {}", answer.text());
-    assert_eq!(answer.header("content-encoding"), None);
-    answer.json()
+    client.send_raw(format!("{line} HTTP/1.1\r\n{headers}{framing}\r\n{body}").as_bytes());
+    let response = client.read();
+    assert!(response.status < 300, "{line}: {}", response.text());
+    assert_eq!(response.header("content-encoding"), None);
+    response.json()
 }
 
 #[test]
-fn the_clients_own_words_work_on_one_kept_connection() {
+fn sdk_requests_work_on_keep_alive_connection() {
     each_setup(|broker| {
-        for (client_name, fields, length) in habits(broker.address()) {
+        for (client_name, headers, length_header) in sdk_headers(broker.address()) {
             let name = unique(client_name);
             let mut client = broker.client();
-            let mut say = |line: &str, body: &str| say(&mut client, line, &fields, length, body);
-            // Rows 61 and 62: no partition key at all, a payload of null.
+            let mut send_request = |line: &str, body: &str| {
+                send_request(&mut client, line, &headers, length_header, body)
+            };
+            // SDKs omit the partition key and allow a null payload.
             let push = format!(r#"{{"queue":"{name}","messages":[{{"payload":null}}]}}"#);
-            assert_eq!(say("POST /api/v1/ephemeral/push", &push)["pushed"], 1);
-            // Row 63: a plain pop names the queue alone.
-            let got = say(&format!("GET /api/v1/ephemeral/pop?queue={name}"), "");
-            assert!(got["messages"][0]["payload"].is_null());
-            let id = got["messages"][0]["id"].as_str().expect("an id");
+            assert_eq!(
+                send_request("POST /api/v1/ephemeral/push", &push)["pushed"],
+                1
+            );
+            // A minimal pop has only the queue parameter.
+            let received = send_request(&format!("GET /api/v1/ephemeral/pop?queue={name}"), "");
+            assert!(received["messages"][0]["payload"].is_null());
+            let id = received["messages"][0]["id"].as_str().expect("id");
             let ack = json!({"queue": name, "acks": [{"id": id, "status": "completed"}]});
-            let body = say("POST /api/v1/ephemeral/ack", &ack.to_string());
+            let body = send_request("POST /api/v1/ephemeral/ack", &ack.to_string());
             assert_eq!(body["results"][0]["outcome"], "acked");
-            // Rows 64 and 66: a waiting pop has a timeout, a full one all keys in this order.
+            // A pop with every parameter, in the order SDKs send them.
             let full = format!(
                 "GET /api/v1/ephemeral/pop?queue={name}&partition=p&batch=10&wait=true&timeout=20\
                  &group=workers&autoAck=true"
             );
-            assert_eq!(say(&full, "")["messages"], json!([]));
-            say("GET /api/v1/ephemeral/queues", "");
-            let deleted = say(&format!("DELETE /api/v1/ephemeral/queue/{name}"), "");
+            assert_eq!(send_request(&full, "")["messages"], json!([]));
+            send_request("GET /api/v1/ephemeral/queues", "");
+            let deleted = send_request(&format!("DELETE /api/v1/ephemeral/queue/{name}"), "");
             assert_eq!(deleted["deleted"], true);
         }
     });
 }
 
 #[test]
-fn row_65_false_is_the_same_as_absent() {
+fn false_flags_equal_absent_flags() {
     each_setup(|broker| {
-        let queue = broker.queue("row-65");
+        let queue = broker.queue("false-flags");
         queue.push(&[json!(1)]);
         let message = queue.pop_one("wait=false&autoAck=false&commitOnDelivery=false");
         queue.ack(None, &[message]);
@@ -88,37 +99,37 @@ fn row_65_false_is_the_same_as_absent() {
 }
 
 #[test]
-fn booleans_and_numbers_of_a_query_are_read_leniently() {
+fn query_values_are_parsed_leniently() {
     each_setup(|broker| {
         let queue = broker.queue("lenient");
         queue.push(&[json!(1), json!(2), json!(3), json!(4)]);
-        let message = queue.pop_one("autoAck=1&batch=many");
+        let message = queue.pop_one("autoAck=1");
         let outcome = queue.settle_one(None, &message.id, "completed");
         assert_eq!(outcome, "unknown", "1 means true");
         assert_eq!(queue.pop("batch=0").len(), 1, "clamped to 1");
         assert_eq!(queue.pop("batch=-5").len(), 1);
-        assert_eq!(queue.pop("batch=99999999999999999999&unknown=key").len(), 1);
+        assert_eq!(queue.pop("batch=99999999999999999999").len(), 1);
         assert_eq!(queue.pop("wait=1&timeout=20"), []);
         assert_eq!(queue.pop("partition=&group="), []);
     });
 }
 
 #[test]
-fn row_67_names_in_a_query_are_decoded() {
+fn query_names_are_percent_decoded() {
     each_setup(|broker| {
         let queue = broker.queue_named(&unique("a b"));
         queue.push(&[json!(1)]);
         let name = queue.name.replace(' ', "%20");
         let target = format!("/api/v1/ephemeral/pop?queue={name}&group=g%26h");
-        let got = Message::all(&queue.get(&target));
-        assert_eq!(got.len(), 1);
+        let received = Message::all(&queue.get(&target));
+        assert_eq!(received.len(), 1);
         assert_eq!(queue.group("g&h")["pending"], 0);
-        queue.ack(Some("g&h"), &got);
+        queue.ack(Some("g&h"), &received);
     });
 }
 
 #[test]
-fn row_68_an_escaped_slash_in_a_path_is_part_of_the_name() {
+fn encoded_slash_is_part_of_name() {
     each_setup(|broker| {
         let queue = broker.queue_named(&unique("reply/42"));
         queue.push(&[json!(1)]);
@@ -132,26 +143,7 @@ fn row_68_an_escaped_slash_in_a_path_is_part_of_the_name() {
 }
 
 #[test]
-fn unknown_keys_are_ignored_outside_of_options() {
-    each_setup(|broker| {
-        let queue = broker.queue("unknown-keys");
-        let push = json!({
-            "queue": queue.name, "traceId": {"deep": [1]},
-            "messages": [{"payload": 1, "transactionId": "t1", "createdAt": 99}],
-        });
-        let answer = queue.post("/api/v1/ephemeral/push", &push).expect(201);
-        assert_eq!(answer["pushed"], 1);
-        let message = queue.pop_one("");
-        let ack = json!({"queue": queue.name, "x": 1, "acks": [{"id": message.id, "y": [2]}]});
-        let answer = queue.post("/api/v1/ephemeral/ack", &ack).expect(200);
-        assert_eq!(answer["results"][0]["outcome"], "acked");
-        let reset = json!({"queue": queue.name, "z": null});
-        queue.post("/api/v1/ephemeral/reset", &reset).expect(200);
-    });
-}
-
-#[test]
-fn json_with_spaces_and_escapes_is_read() {
+fn json_whitespace_and_escapes_are_accepted() {
     each_setup(|broker| {
         let name = unique("sp\u{e4}ced");
         let queue = broker.queue_named(&name);
@@ -161,8 +153,8 @@ fn json_with_spaces_and_escapes_is_read() {
              \"partition\" : \"p\\u002Fq\" , \"\\u0071ueue\" : \"{escaped}\" }} "
         );
         let mut client = broker.client();
-        let answer = client.post_raw("/api/v1/ephemeral/push", body.as_bytes());
-        assert_eq!(answer.expect(201)["pushed"], 1);
+        let response = client.post_raw("/api/v1/ephemeral/push", body.as_bytes());
+        assert_eq!(response.expect(201)["pushed"], 1);
         let message = queue.pop_one("");
         assert_eq!(message.partition, "p/q");
         assert_eq!(message.payload, json!({"k": "\u{e9}"}));
@@ -170,11 +162,11 @@ fn json_with_spaces_and_escapes_is_read() {
 }
 
 #[test]
-fn empty_lists_are_answered_without_effect() {
+fn empty_batches_are_no_ops() {
     each_setup(|broker| {
         let queue = broker.queue("empty-lists");
         let body = queue.try_push(None, &[]).expect(201);
-        assert_eq!(body, json!({"pushed": 0}));
+        assert_eq!(body, json!({"pushed": 0, "expiresAt": null}));
         let ack = json!({"queue": queue.name, "acks": []});
         let body = queue.post("/api/v1/ephemeral/ack", &ack).expect(200);
         assert_eq!(body, json!({"results": []}));

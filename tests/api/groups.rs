@@ -1,4 +1,4 @@
-//! Consumer groups: rows 15 to 22.
+//! Consumer groups: fan-out, shared cursors, and lingering messages for late groups.
 
 use std::time::{Duration, Instant};
 
@@ -8,17 +8,17 @@ use crate::support::each_setup;
 use crate::support::queue::{numbers, payloads};
 
 #[test]
-fn row_15_each_known_group_gets_everything() {
+fn each_group_receives_all_messages() {
     each_setup(|broker| {
-        let queue = broker.queue("row-15");
+        let queue = broker.queue("each-group");
         assert_eq!(queue.pop("group=alpha"), []);
         assert_eq!(queue.pop("group=beta"), []);
         for number in 0..3 {
             queue.push(&[json!(number)]);
         }
         for group in ["alpha", "beta"] {
-            let got = queue.pop_payloads(&format!("batch=10&group={group}"));
-            assert_eq!(got, numbers(0..3));
+            let received = queue.pop_payloads(&format!("batch=10&group={group}"));
+            assert_eq!(received, numbers(0..3));
         }
         let depth = queue.depth();
         assert_eq!(depth["partitions"].as_array().unwrap().len(), 1, "{depth}");
@@ -27,9 +27,9 @@ fn row_15_each_known_group_gets_everything() {
 }
 
 #[test]
-fn row_16_a_message_is_stored_once_and_freed_after_the_last_group() {
+fn message_is_freed_after_last_group() {
     each_setup(|broker| {
-        let queue = broker.queue("row-16");
+        let queue = broker.queue("message-freed");
         let groups = ["x", "y", "z"];
         for group in groups {
             assert_eq!(queue.pop(&format!("group={group}")), []);
@@ -37,17 +37,17 @@ fn row_16_a_message_is_stored_once_and_freed_after_the_last_group() {
         queue.push(&numbers(0..2));
         for group in groups {
             assert_eq!(queue.held(), (2, 2), "stored once");
-            let got = queue.pop_payloads(&format!("batch=2&autoAck=true&group={group}"));
-            assert_eq!(got, numbers(0..2));
+            let received = queue.pop_payloads(&format!("batch=2&autoAck=true&group={group}"));
+            assert_eq!(received, numbers(0..2));
         }
         assert_eq!(queue.held(), (0, 0));
     });
 }
 
 #[test]
-fn row_17_without_a_group_consumers_share_one_cursor() {
+fn ungrouped_consumers_share_cursor() {
     each_setup(|broker| {
-        let queue = broker.queue("row-17");
+        let queue = broker.queue("ungrouped-consumers");
         queue.push(&numbers(1..5));
         assert_eq!(queue.pop_payloads("batch=2"), numbers(1..3));
         assert_eq!(queue.pop_payloads("batch=2"), numbers(3..5));
@@ -63,9 +63,9 @@ fn row_17_without_a_group_consumers_share_one_cursor() {
 }
 
 #[test]
-fn row_18_the_shared_cursor_has_a_name() {
+fn default_group_is_queue_mode() {
     each_setup(|broker| {
-        let queue = broker.queue("row-18");
+        let queue = broker.queue("default-group");
         queue.push(&numbers(0..2));
         assert_eq!(queue.pop_payloads("group="), [json!(0)]);
         let second = queue.pop("group=__QUEUE_MODE__");
@@ -75,9 +75,9 @@ fn row_18_the_shared_cursor_has_a_name() {
 }
 
 #[test]
-fn row_19_two_consumers_of_a_group_get_disjoint_messages() {
+fn group_members_receive_disjoint_messages() {
     each_setup(|broker| {
-        let queue = broker.queue("row-19");
+        let queue = broker.queue("group-members");
         queue.push(&numbers(0..4));
         let mut all = queue.pop_payloads("batch=2&group=g");
         all.extend(queue.pop_payloads("batch=2&group=g"));
@@ -87,20 +87,19 @@ fn row_19_two_consumers_of_a_group_get_disjoint_messages() {
 }
 
 #[test]
-fn row_20_a_first_group_gets_what_was_pushed_before_it() {
+fn first_group_receives_backlog() {
     each_setup(|broker| {
-        let queue = broker.queue("row-20");
+        let queue = broker.queue("first-group");
         queue.push(&numbers(0..3));
         assert_eq!(queue.pop_payloads("batch=3&group=new"), numbers(0..3));
     });
 }
 
-/// Row 21 gives way to the class's own example: what every known group has passed lingers for a
-/// group that appears later.
+/// Messages consumed by every known group linger for groups that join later.
 #[test]
-fn row_21_a_late_group_gets_what_lingers() {
+fn late_group_receives_lingering_messages() {
     each_setup(|broker| {
-        let queue = broker.queue("row-21");
+        let queue = broker.queue("late-group");
         queue.push(&numbers(0..3));
         queue.pop("batch=3&autoAck=true&group=early");
         assert_eq!(queue.held(), (0, 0), "lingering messages are not counted");
@@ -109,7 +108,7 @@ fn row_21_a_late_group_gets_what_lingers() {
 }
 
 #[test]
-fn a_late_group_gets_what_was_acked_and_can_ack_it_itself() {
+fn late_group_can_ack_lingering_messages() {
     each_setup(|broker| {
         let queue = broker.queue("late-after-ack");
         queue.push(&numbers(0..2));
@@ -125,7 +124,7 @@ fn a_late_group_gets_what_was_acked_and_can_ack_it_itself() {
 }
 
 #[test]
-fn what_lingers_is_never_counted_as_dropped_or_skipped() {
+fn lingering_messages_do_not_count_as_drops() {
     each_setup(|broker| {
         let queue = broker.queue("linger-counts");
         queue.configure(json!({"maxLength": 2, "policy": "dropOldest"}));
@@ -141,7 +140,7 @@ fn what_lingers_is_never_counted_as_dropped_or_skipped() {
 }
 
 #[test]
-fn a_reset_ends_lingering() {
+fn reset_discards_lingering_messages() {
     each_setup(|broker| {
         let queue = broker.queue("linger-reset");
         queue.push(&numbers(0..3));
@@ -152,9 +151,9 @@ fn a_reset_ends_lingering() {
 }
 
 #[test]
-fn row_22_a_parked_group_misses_nothing_on_a_queue_without_partitions() {
+fn parked_groups_receive_from_new_partition() {
     each_setup(|broker| {
-        let queue = broker.queue("row-22");
+        let queue = broker.queue("parked-groups");
         let mut fast = queue.park(broker.client(), "group=fast&autoAck=true");
         let mut slow = queue.park(broker.client(), "group=slow");
         queue.push_to("born-now", &[json!("one")]);
@@ -164,7 +163,7 @@ fn row_22_a_parked_group_misses_nothing_on_a_queue_without_partitions() {
 }
 
 #[test]
-fn a_group_name_survives_the_end_of_its_poll() {
+fn group_stays_registered_after_poll_timeout() {
     each_setup(|broker| {
         let queue = broker.queue("remembered");
         assert_eq!(queue.pop("group=slow&wait=true&timeout=30"), []);
@@ -175,7 +174,7 @@ fn a_group_name_survives_the_end_of_its_poll() {
 }
 
 #[test]
-fn a_new_group_finds_what_lies_in_partitions_it_never_asked_for() {
+fn new_group_sees_all_partitions() {
     each_setup(|broker| {
         let queue = broker.queue("new-everywhere");
         for number in 0..8 {
@@ -191,9 +190,9 @@ fn a_new_group_finds_what_lies_in_partitions_it_never_asked_for() {
     });
 }
 
-/// It counts what is there already, wherever it lies, and so does not wait for its timeout.
+/// The backlog fills the window, so the pop returns before its timeout.
 #[test]
-fn the_window_of_a_new_group_counts_what_lies_in_all_partitions() {
+fn new_group_window_counts_all_partitions() {
     each_setup(|broker| {
         let queue = broker.queue("new-window");
         queue.configure(json!({"windowBuffer": {"ms": 0, "count": 8}}));
@@ -210,14 +209,14 @@ fn the_window_of_a_new_group_counts_what_lies_in_all_partitions() {
 }
 
 #[test]
-fn past_4096_groups_a_pop_by_a_new_one_is_refused() {
+fn group_limit_is_enforced() {
     each_setup(|broker| {
         let queue = broker.queue("many-groups");
         for number in 0..4_096 {
             assert_eq!(queue.pop(&format!("group=g{number}")), []);
         }
-        let answer = queue.get(&queue.pop_target("group=one-more"));
-        answer.assert_refused(403, "ephemeral_quota_exceeded");
+        let response = queue.get(&queue.pop_target("group=one-more"));
+        response.assert_error(403, "ephemeral_quota_exceeded");
         assert_eq!(queue.row().unwrap()["groups"], 4_096);
         queue.push(&[json!(1)]);
         assert_eq!(queue.pop_payloads("group=g0"), [json!(1)]);
@@ -226,7 +225,7 @@ fn past_4096_groups_a_pop_by_a_new_one_is_refused() {
 }
 
 #[test]
-fn a_lease_belongs_to_its_group() {
+fn lease_belongs_to_its_group() {
     each_setup(|broker| {
         let queue = broker.queue("lease-of-group");
         queue.push(&[json!(1)]);

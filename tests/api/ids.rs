@@ -1,4 +1,4 @@
-//! Message ids: rows 39 to 43 and 48.
+//! Message IDs: uniqueness, and ack outcomes for stale or malformed IDs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,22 +7,21 @@ use serde_json::json;
 
 use crate::support::poll::eventually_within;
 use crate::support::queue::numbers;
-use crate::support::{each_plan, each_setup, shared};
+use crate::support::{each_builder, each_setup, shared};
 
-/// The id with another incarnation in it.
-fn of_another_process(id: &str) -> String {
-    let (incarnation, rest) = id[2..].split_once(':').expect("an id");
+fn with_other_incarnation(id: &str) -> String {
+    let (incarnation, rest) = id[2..].split_once(':').expect("id");
     let number = u64::from_str_radix(incarnation, 16).expect("hexadecimal");
     format!("e:{:x}:{rest}", number ^ 1)
 }
 
 #[test]
-fn row_39_an_id_of_another_process_is_stale() {
+fn id_from_other_incarnation_is_stale() {
     each_setup(|broker| {
-        let queue = broker.queue("row-39");
+        let queue = broker.queue("id-other");
         queue.push(&[json!(1)]);
         let message = queue.pop_one("");
-        let foreign = of_another_process(&message.id);
+        let foreign = with_other_incarnation(&message.id);
         assert_eq!(queue.settle_one(None, &foreign, "completed"), "stale");
         assert_eq!(queue.settle_one(None, &foreign, "retry"), "stale");
         queue.ack(None, &[message]);
@@ -30,9 +29,9 @@ fn row_39_an_id_of_another_process_is_stale() {
 }
 
 #[test]
-fn rows_40_and_41_what_is_no_id_is_unknown() {
+fn malformed_id_is_unknown() {
     each_setup(|broker| {
-        let queue = broker.queue("row-40");
+        let queue = broker.queue("malformed-id");
         queue.push(&[json!(1)]);
         let garbage = [
             "e:1:2",
@@ -45,8 +44,8 @@ fn rows_40_and_41_what_is_no_id_is_unknown() {
             "e:::",
             "e:1:p:99999999999999999999999",
         ];
-        let verdicts: Vec<(&str, &str)> = garbage.iter().map(|id| (*id, "completed")).collect();
-        let outcomes = queue.settle(None, &verdicts);
+        let acks: Vec<(&str, &str)> = garbage.iter().map(|id| (*id, "completed")).collect();
+        let outcomes = queue.settle(None, &acks);
         assert!(
             outcomes.iter().all(|outcome| outcome == "unknown"),
             "{outcomes:?}"
@@ -55,9 +54,9 @@ fn rows_40_and_41_what_is_no_id_is_unknown() {
 }
 
 #[test]
-fn row_42_a_partition_with_colons_survives() {
+fn id_supports_colons_in_partition() {
     each_setup(|broker| {
-        let queue = broker.queue("row-42");
+        let queue = broker.queue("id-supports");
         queue.push_to("orders:eu:west", &[json!(1)]);
         let message = queue.pop_one("partition=orders%3Aeu%3Awest");
         assert_eq!(message.partition, "orders:eu:west");
@@ -67,13 +66,13 @@ fn row_42_a_partition_with_colons_survives() {
 }
 
 #[test]
-fn row_43_an_ack_on_a_queue_that_does_not_exist_judges_each_id() {
+fn ack_on_missing_queue_classifies_each_id() {
     each_setup(|broker| {
-        let source = broker.queue("row-43-source");
+        let source = broker.queue("ack-missing-source");
         source.push(&[json!(1)]);
         let ours = source.pop_one("").id;
-        let queue = broker.queue("row-43");
-        let foreign = of_another_process(&ours);
+        let queue = broker.queue("ack-missing");
+        let foreign = with_other_incarnation(&ours);
         let outcomes = queue.settle(None, &[(&ours, "completed"), (&foreign, "completed")]);
         assert_eq!(outcomes, ["unknown", "stale"]);
         assert_eq!(queue.row(), None, "an ack creates nothing");
@@ -81,13 +80,13 @@ fn row_43_an_ack_on_a_queue_that_does_not_exist_judges_each_id() {
 }
 
 #[test]
-fn row_48_a_new_life_of_a_queue_reuses_no_id() {
-    each_plan(|plan| {
-        let broker = shared(plan.set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1));
-        let queue = broker.queue("row-48");
+fn recreated_queue_does_not_reuse_ids() {
+    each_builder(|builder| {
+        let broker = shared(builder.set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1));
+        let queue = broker.queue("recreated-queue");
         queue.push(&[json!("old")]);
         let old = queue.pop_one("autoAck=true");
-        eventually_within(Duration::from_secs(8), "the queue is collected", || {
+        eventually_within(Duration::from_secs(30), "the queue is collected", || {
             queue.row().is_none()
         });
         queue.push(&[json!("new")]);

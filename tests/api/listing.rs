@@ -1,18 +1,18 @@
-//! The list of queues and the depth of one.
+//! The queue listing and queue depth routes.
 
 use serde_json::{Value, json};
 
 use crate::support::queue::numbers;
-use crate::support::{each_plan, each_setup, encode, unique};
+use crate::support::{each_builder, each_setup, encode, unique};
 
 fn names(list: &Value) -> Vec<String> {
     let rows = list["queues"].as_array().expect("queues");
-    let name = |row: &Value| row["queue"].as_str().expect("a name").to_owned();
+    let name = |row: &Value| row["queue"].as_str().expect("valid name").to_owned();
     rows.iter().map(name).collect()
 }
 
 #[test]
-fn a_row_has_all_its_fields() {
+fn listing_entry_has_all_fields() {
     each_setup(|broker| {
         let queue = broker.queue("row-fields");
         queue.push_to("a", &[json!("xx")]);
@@ -40,7 +40,7 @@ fn a_row_has_all_its_fields() {
 }
 
 #[test]
-fn limit_after_and_prefix_cut_the_list() {
+fn listing_supports_prefix_and_pagination() {
     each_setup(|broker| {
         let prefix = unique("cut");
         let mut client = broker.client();
@@ -64,7 +64,7 @@ fn limit_after_and_prefix_cut_the_list() {
             "{all}"
         );
 
-        let mut got = Vec::new();
+        let mut received = Vec::new();
         let mut after = String::new();
         loop {
             let page = client
@@ -72,14 +72,14 @@ fn limit_after_and_prefix_cut_the_list() {
                 .expect(200);
             let rows = names(&page);
             assert_eq!(page["count"], rows.len());
-            got.extend(rows);
+            received.extend(rows);
             if page["truncated"] != json!(true) {
                 break;
             }
-            after = page["nextAfter"].as_str().expect("a name").to_owned();
-            assert_eq!(Some(&after), got.last(), "nextAfter is exclusive");
+            after = page["nextAfter"].as_str().expect("valid name").to_owned();
+            assert_eq!(Some(&after), received.last(), "nextAfter is exclusive");
         }
-        assert_eq!(got, expected);
+        assert_eq!(received, expected);
         let rest = client
             .get(&format!("{base}&after={}", encode(&expected[2])))
             .expect(200);
@@ -89,35 +89,35 @@ fn limit_after_and_prefix_cut_the_list() {
 
 #[test]
 fn three_thousand_queues_are_streamed_in_order() {
-    each_plan(|plan| {
-        let broker = plan.start();
+    each_builder(|builder| {
+        let broker = builder.start();
         let mut client = broker.client();
         for number in 0..3_000_u32 {
-            // Created in another order than the one they are listed in.
+            // Create the queues out of order.
             let name = format!("q{:04}", (number * 7_919) % 3_000);
             let body = json!({"queue": name, "messages": [{"payload": 0}]});
             client.post("/api/v1/ephemeral/push", &body).expect(201);
         }
-        let answer = client.get("/api/v1/ephemeral/queues");
-        assert_eq!(answer.header("transfer-encoding"), Some("chunked"));
-        assert_eq!(answer.header("content-length"), None);
-        let list = answer.expect(200);
+        let response = client.get("/api/v1/ephemeral/queues");
+        assert_eq!(response.header("transfer-encoding"), Some("chunked"));
+        assert_eq!(response.header("content-length"), None);
+        let list = response.expect(200);
         let expected: Vec<String> = (0..3_000).map(|number| format!("q{number:04}")).collect();
         assert_eq!(names(&list), expected);
         assert_eq!(list["count"], 3_000);
         assert_eq!(list["cellBytes"], 3_000);
-        // The connection is in step after a streamed answer.
+        // The connection is reusable after a chunked response.
         assert_eq!(client.get("/health").status, 200);
         assert_eq!(broker.sample("queen_ephemeral_queues"), 3_000.0);
     });
 }
 
 #[test]
-fn an_old_client_reads_a_long_list_until_the_connection_ends() {
+fn http_1_0_listing_is_close_delimited() {
     each_setup(|broker| {
         let queue = broker.queue("http-1-0");
         queue.push(&[json!(1)]);
-        // Asked to keep it or not, only the end of the connection ends the answer.
+        // HTTP/1.0 has no chunked encoding, so the connection closes even with keep-alive.
         for keep_alive in ["", "Connection: keep-alive\r\n"] {
             for method in ["GET", "HEAD"] {
                 let mut client = broker.client();
@@ -126,9 +126,9 @@ fn an_old_client_reads_a_long_list_until_the_connection_ends() {
                         .as_bytes(),
                 );
                 let mut all = Vec::new();
-                std::io::Read::read_to_end(&mut client.stream(), &mut all).expect("an answer");
+                std::io::Read::read_to_end(&mut client.stream(), &mut all).expect("read response");
                 let text = String::from_utf8(all).expect("UTF-8");
-                let (head, body) = text.split_once("\r\n\r\n").expect("a head");
+                let (head, body) = text.split_once("\r\n\r\n").expect("head");
                 assert!(!head.to_ascii_lowercase().contains("chunked"), "{head}");
                 if method == "HEAD" {
                     assert_eq!(body, "");
@@ -142,18 +142,18 @@ fn an_old_client_reads_a_long_list_until_the_connection_ends() {
 }
 
 #[test]
-fn reading_is_no_use_of_a_queue() {
+fn reads_do_not_create_queue() {
     each_setup(|broker| {
         let queue = broker.queue("not-created");
         queue
             .try_depth("")
-            .assert_refused(404, "ephemeral_queue_not_found");
+            .assert_error(404, "ephemeral_queue_not_found");
         assert_eq!(queue.row(), None);
     });
 }
 
 #[test]
-fn the_depth_has_all_its_fields() {
+fn depth_has_all_fields() {
     each_setup(|broker| {
         let queue = broker.queue("depth-fields");
         queue.push_to("a", &numbers(0..3));
@@ -183,7 +183,7 @@ fn the_depth_has_all_its_fields() {
 }
 
 #[test]
-fn pending_leaves_out_what_is_leased_and_counts_what_comes_back() {
+fn pending_excludes_leases_and_includes_redeliveries() {
     each_setup(|broker| {
         let queue = broker.queue("pending");
         queue.push(&numbers(0..4));
@@ -197,7 +197,7 @@ fn pending_leaves_out_what_is_leased_and_counts_what_comes_back() {
 }
 
 #[test]
-fn without_a_group_the_worst_named_one_speaks() {
+fn depth_defaults_to_slowest_named_group() {
     each_setup(|broker| {
         let queue = broker.queue("worst");
         queue.push(&numbers(0..3));
@@ -213,7 +213,7 @@ fn without_a_group_the_worst_named_one_speaks() {
 }
 
 #[test]
-fn groups_of_the_depth_are_sorted() {
+fn depth_groups_are_sorted() {
     each_setup(|broker| {
         let queue = broker.queue("sorted-groups");
         queue.push(&[json!(1)]);

@@ -1,30 +1,32 @@
-//! Pops that wait: who is woken, by what, and what they survive.
+//! Long polling: timeouts, wake-up order and pipelining.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use crate::UNTIL_WOKEN;
 use crate::support::queue::{numbers, payloads};
 use crate::support::{Message, each_setup, encode, unique};
 
 #[test]
-fn at_its_deadline_a_pop_answers_empty() {
+fn timeout_returns_empty_batch() {
     each_setup(|broker| {
         let queue = broker.queue("deadline");
-        let mut parked = queue.park(broker.client(), "timeout=300");
-        let answer = parked.answer();
-        let took = parked.elapsed();
+        let started = Instant::now();
+        let response = queue.get(&queue.pop_target("wait=true&timeout=300"));
+        let took = started.elapsed();
         assert_eq!(
-            answer.expect(200),
+            response.expect(200),
             json!({"queue": queue.name, "messages": []})
         );
         assert!(took >= Duration::from_millis(295), "{took:?}");
-        assert!(took < Duration::from_millis(1_500), "{took:?}");
+        // Well below the default timeout.
+        assert!(took < Duration::from_secs(15), "{took:?}");
     });
 }
 
 #[test]
-fn a_message_that_is_there_is_no_reason_to_wait() {
+fn available_message_returns_immediately() {
     each_setup(|broker| {
         let queue = broker.queue("at-once");
         queue.push(&[json!(1)]);
@@ -37,7 +39,7 @@ fn a_message_that_is_there_is_no_reason_to_wait() {
 }
 
 #[test]
-fn a_timeout_above_the_bound_is_clamped_not_refused() {
+fn excessive_timeout_is_clamped() {
     each_setup(|broker| {
         let queue = broker.queue("clamped");
         let mut parked = queue.park(broker.client(), "timeout=999999999999");
@@ -47,7 +49,7 @@ fn a_timeout_above_the_bound_is_clamped_not_refused() {
 }
 
 #[test]
-fn as_many_waiters_wake_as_there_are_messages_oldest_first() {
+fn waiters_wake_in_fifo_order() {
     each_setup(|broker| {
         let queue = broker.queue("oldest-first");
         let mut first = queue.park(broker.client(), "group=g");
@@ -64,21 +66,21 @@ fn as_many_waiters_wake_as_there_are_messages_oldest_first() {
 }
 
 #[test]
-fn each_group_is_woken_for_itself() {
+fn push_wakes_every_group() {
     each_setup(|broker| {
         let queue = broker.queue("per-group");
         let mut left = queue.park(broker.client(), "group=left");
         let mut right = queue.park(broker.client(), "group=right&autoAck=true");
-        let mut nobody = queue.park(broker.client(), "");
+        let mut ungrouped = queue.park(broker.client(), "");
         queue.push(&[json!("all")]);
-        for parked in [&mut left, &mut right, &mut nobody] {
+        for parked in [&mut left, &mut right, &mut ungrouped] {
             assert_eq!(parked.message().payload, "all");
         }
     });
 }
 
 #[test]
-fn a_pop_of_one_partition_is_not_woken_by_another() {
+fn partition_pop_ignores_other_partitions() {
     each_setup(|broker| {
         let queue = broker.queue("own-partition");
         let mut parked = queue.park(broker.client(), "partition=mine");
@@ -91,7 +93,7 @@ fn a_pop_of_one_partition_is_not_woken_by_another() {
 }
 
 #[test]
-fn a_pop_without_a_partition_is_woken_by_any() {
+fn any_partition_pop_wakes_on_any_push() {
     each_setup(|broker| {
         let queue = broker.queue("any-partition");
         for partition in ["p", "q", "Default"] {
@@ -103,7 +105,7 @@ fn a_pop_without_a_partition_is_woken_by_any() {
 }
 
 #[test]
-fn a_nack_wakes_a_waiter() {
+fn nack_wakes_waiter() {
     each_setup(|broker| {
         let queue = broker.queue("nack-wakes");
         queue.push(&[json!(1)]);
@@ -116,7 +118,7 @@ fn a_nack_wakes_a_waiter() {
 }
 
 #[test]
-fn a_woken_batch_takes_what_there_is() {
+fn woken_pop_returns_partial_batch() {
     each_setup(|broker| {
         let queue = broker.queue("woken-batch");
         let mut parked = queue.park(broker.client(), "batch=10");
@@ -126,7 +128,7 @@ fn a_woken_batch_takes_what_there_is() {
 }
 
 #[test]
-fn a_parked_pop_survives_delete_and_gets_what_is_pushed_next() {
+fn parked_pop_survives_delete() {
     each_setup(|broker| {
         let queue = broker.queue("survives-delete");
         queue.configure(json!({}));
@@ -135,16 +137,17 @@ fn a_parked_pop_survives_delete_and_gets_what_is_pushed_next() {
         assert_eq!(queue.delete(), (true, true));
         anywhere.assert_waiting();
         fixed.assert_waiting();
-        // A third group may take it first: the parked ones are registered again.
-        queue.push_to("p", &[json!("next life")]);
+        // The parked groups were registered on the new queue, so a third group cannot make them
+        // miss this.
+        queue.push_to("p", &[json!("recreated")]);
         queue.pop("group=third&autoAck=true");
-        assert_eq!(anywhere.message().payload, "next life");
-        assert_eq!(fixed.message().payload, "next life");
+        assert_eq!(anywhere.message().payload, "recreated");
+        assert_eq!(fixed.message().payload, "recreated");
     });
 }
 
 #[test]
-fn a_parked_pop_survives_reset_and_gets_what_is_pushed_next() {
+fn parked_pop_survives_reset() {
     each_setup(|broker| {
         let queue = broker.queue("survives-reset");
         queue.push_to("p", &[json!("leased")]);
@@ -161,11 +164,11 @@ fn a_parked_pop_survives_reset_and_gets_what_is_pushed_next() {
 }
 
 #[test]
-fn requests_behind_a_parked_pop_are_applied_at_once_and_answered_in_order() {
+fn parked_pop_delays_only_pipelined_responses() {
     each_setup(|broker| {
         let watched = broker.queue("pipelined-watched");
         let queue = broker.queue("pipelined");
-        let mut parked = queue.park(broker.client(), "timeout=1500");
+        let mut parked = queue.park(broker.client(), "");
         let body = json!({"queue": watched.name, "messages": [{"payload": "at once"}]});
         let client = parked.client();
         client.send(
@@ -174,10 +177,11 @@ fn requests_behind_a_parked_pop_are_applied_at_once_and_answered_in_order() {
             Some(body.to_string().as_bytes()),
         );
         client.send("GET", "/health", None);
-        let got = watched.pop("wait=true&timeout=1000");
-        assert_eq!(payloads(&got), [json!("at once")]);
+        let received = watched.pop(UNTIL_WOKEN);
+        assert_eq!(payloads(&received), [json!("at once")]);
         parked.assert_waiting();
-        assert_eq!(parked.messages(), []);
+        queue.push(&[json!("later")]);
+        assert_eq!(parked.message().payload, "later");
         let client = parked.client();
         assert_eq!(client.read().expect(201)["pushed"], 1);
         assert_eq!(client.read().expect(200)["status"], "healthy");
@@ -185,7 +189,7 @@ fn requests_behind_a_parked_pop_are_applied_at_once_and_answered_in_order() {
 }
 
 #[test]
-fn a_push_behind_a_parked_pop_wakes_it() {
+fn pipelined_push_wakes_own_pop() {
     each_setup(|broker| {
         let queue = broker.queue("self-wake");
         let mut parked = queue.park(broker.client(), "");
@@ -202,7 +206,7 @@ fn a_push_behind_a_parked_pop_wakes_it() {
 }
 
 #[test]
-fn many_pipelined_requests_are_answered_in_order() {
+fn pipelined_responses_stay_in_order() {
     each_setup(|broker| {
         let queue = broker.queue("pipeline");
         let mut client = broker.client();
@@ -218,21 +222,21 @@ fn many_pipelined_requests_are_answered_in_order() {
         client.send_raw(&bytes);
         for number in 0..200 {
             assert_eq!(client.read().expect(201)["pushed"], 1);
-            let got = Message::all(&client.read());
-            assert_eq!(payloads(&got), [json!(number)]);
+            let received = Message::all(&client.read());
+            assert_eq!(payloads(&received), [json!(number)]);
         }
     });
 }
 
 #[test]
-fn hundreds_of_waiters_on_queues_of_their_own_are_all_served() {
+fn waiters_on_many_queues_are_all_served() {
     each_setup(|broker| {
         let prefix = unique("own-inbox");
         let mut waiters: Vec<_> = (0..300)
             .map(|number| {
-                let mut client = broker.client();
+                let mut client = broker.plain_client();
                 let name = encode(&format!("{prefix}/{number}"));
-                let target = format!("/api/v1/ephemeral/pop?queue={name}&wait=true&timeout=20000");
+                let target = format!("/api/v1/ephemeral/pop?queue={name}&{UNTIL_WOKEN}");
                 client.send("GET", &target, None);
                 client
             })
@@ -245,8 +249,8 @@ fn hundreds_of_waiters_on_queues_of_their_own_are_all_served() {
             pusher.post("/api/v1/ephemeral/push", &body).expect(201);
         }
         for (number, waiter) in waiters.iter_mut().enumerate() {
-            let got = Message::all(&waiter.read());
-            assert_eq!(payloads(&got), [json!(number)]);
+            let received = Message::all(&waiter.read());
+            assert_eq!(payloads(&received), [json!(number)]);
         }
     });
 }

@@ -1,19 +1,28 @@
-//! The ephemeral class over a real socket: the real binary, raw HTTP. Tests that share a broker use
-//! queue names of their own, so all of them can run side by side. A number in a test's name is the
-//! number of its row in the list of edge cases that the class was specified with.
+//! End-to-end tests of the ephemeral queue API, using raw HTTP against the broker binary. Tests
+//! that share a broker use unique queue names so that they can run in parallel.
 
 #[path = "../support/mod.rs"]
 mod support;
 
 mod accepted_input;
-mod bounds;
-mod collection;
+mod auth;
+mod browsers;
+mod buffers;
+mod busy_poll;
+mod capacity;
 mod concurrency;
 mod cores;
 mod delivery;
+mod disconnect;
+mod errors;
 mod exchange;
+mod expiry;
 mod groups;
+mod idle_collection;
 mod ids;
+mod jwks;
+mod large_requests;
+mod lifecycle;
 mod listing;
 mod long_poll;
 mod memory;
@@ -24,14 +33,14 @@ mod options;
 mod partitions;
 mod pause;
 mod payloads;
-mod polling;
 mod process;
-mod refusals;
 mod request_reply;
-mod seed_program;
 mod tenancy;
-mod tokens;
+mod tls;
 mod ttl;
-mod vanish;
+mod unsupported_input;
 mod window;
 mod without_database;
+
+/// Query of a long poll that outlasts the client's read timeout, so only a wake-up can complete it.
+const UNTIL_WOKEN: &str = "wait=true&timeout=300000";

@@ -1,31 +1,40 @@
-//! Memory: resident bytes stay within a small multiple of the bytes that are counted.
+//! Resident memory stays within a small multiple of the accounted bytes.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::support::{Broker, Plan, Setup, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Setup, eventually_within};
 
 const MIB: u64 = 1024 * 1024;
 
-fn roomy(setup: Setup) -> Broker {
-    Plan::new(setup)
-        .set("QUEEN_EPHEMERAL_MAX_BYTES", 64 * MIB)
+/// Starts a broker whose allocator returns freed pages at once, so that RSS measures live memory
+/// and does not depend on jemalloc's decay timers.
+fn start_with_limit(setup: Setup, max_bytes: u64) -> Broker {
+    BrokerBuilder::new(setup)
+        .set(
+            "_RJEM_MALLOC_CONF",
+            "background_thread:false,dirty_decay_ms:0,muzzy_decay_ms:0,thp:never",
+        )
+        .set("QUEEN_EPHEMERAL_MAX_BYTES", max_bytes)
         .set("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 64 * MIB)
         .set("QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH", 10_000_000)
         .start()
 }
 
-/// How many bytes above `before` are resident.
-fn grown(broker: &Broker, before: u64) -> u64 {
+fn start_broker(setup: Setup) -> Broker {
+    start_with_limit(setup, 64 * MIB)
+}
+
+fn rss_growth(broker: &Broker, before: u64) -> u64 {
     broker.resident_bytes().saturating_sub(before)
 }
 
 #[test]
-fn small_payloads_cost_a_small_multiple() {
+fn small_payloads_cost_small_multiple() {
     for &setup in Setup::all() {
         eprintln!("on {setup:?}");
-        let broker = roomy(setup);
+        let broker = start_broker(setup);
         let queue = broker.queue("small-payloads");
         let batch: Vec<Value> = (0..1_000).map(|_| json!("p".repeat(98))).collect();
         queue.push(&batch);
@@ -37,30 +46,32 @@ fn small_payloads_cost_a_small_multiple() {
             }
         }
         let counted = queue.held().1;
-        let grown = grown(&broker, before);
-        assert!(grown < 3 * counted, "{grown} bytes hold {counted}");
+        let rss_growth = rss_growth(&broker, before);
+        assert!(
+            rss_growth < 3 * counted,
+            "RSS grew by {rss_growth} bytes for {counted} payload bytes"
+        );
     }
 }
 
 #[test]
-fn one_kept_message_does_not_keep_the_body_it_came_in() {
+fn retained_message_does_not_retain_its_request_body() {
     for &setup in Setup::all() {
         eprintln!("on {setup:?}");
-        let broker = roomy(setup);
+        let broker = start_broker(setup);
         let queue = broker.queue("kept-bodies");
         let batch: Vec<Value> = (0..500).map(|_| json!("b".repeat(2_000))).collect();
         let before = broker.resident_bytes();
         for _ in 0..200 {
             queue.push(&batch);
-            let taken = queue.pop("batch=500&group=g");
-            queue.ack(Some("g"), &taken[1..]);
+            let popped = queue.pop("batch=500&group=g");
+            queue.ack(Some("g"), &popped[1..]);
         }
         assert_eq!(queue.held().0, 200, "one of each push is held");
-        // 200 MB went through; the linger cap is 4 MiB, buffers have their share, and so has the
-        // allocator of every core.
-        let bound = (40 + 8 * u64::from(setup.shards)) * MIB;
+        // Of the 200 MB pushed, 4 MiB may linger. I/O buffers and per-core arenas take the rest.
+        let limit = (40 + 8 * u64::from(setup.shards)) * MIB;
         eventually_within(Duration::from_secs(20), "the bodies are freed", || {
-            grown(&broker, before) < bound
+            rss_growth(&broker, before) < limit
         });
     }
 }
@@ -69,7 +80,7 @@ fn one_kept_message_does_not_keep_the_body_it_came_in() {
 fn memory_is_reused_when_messages_come_and_go() {
     for &setup in Setup::all() {
         eprintln!("on {setup:?}");
-        let broker = roomy(setup);
+        let broker = start_broker(setup);
         let queue = broker.queue("come-and-go");
         let batch: Vec<Value> = (0..1_000).map(|_| json!("c".repeat(998))).collect();
         let round = || {
@@ -86,21 +97,23 @@ fn memory_is_reused_when_messages_come_and_go() {
         for _ in 0..8 {
             round();
         }
-        let grown = grown(&broker, before);
-        assert!(grown < 24 * MIB, "{grown} bytes more after 8 equal rounds");
+        // A leak of the payloads would add 128 MB.
+        eventually_within(Duration::from_secs(20), "the payloads are freed", || {
+            rss_growth(&broker, before) < 24 * MIB
+        });
     }
 }
 
 #[test]
-fn a_large_body_is_taken_and_one_above_the_bound_is_refused_unread() {
+fn body_limit_is_enforced_before_reading() {
     for &setup in Setup::all() {
         eprintln!("on {setup:?}");
-        let broker = roomy(setup);
+        let broker = start_broker(setup);
         let queue = broker.queue("large-body");
         let large = json!("L".repeat(48 * 1024 * 1024));
         queue.push(std::slice::from_ref(&large));
-        let got = queue.pop_one("autoAck=true");
-        assert!(got.payload == large, "the payload came back changed");
+        let received = queue.pop_one("autoAck=true");
+        assert!(received.payload == large, "the payload came back changed");
 
         let mut client = broker.client();
         let head = format!(
@@ -110,5 +123,81 @@ fn a_large_body_is_taken_and_one_above_the_bound_is_refused_unread() {
         client.send_raw(head.as_bytes());
         assert_eq!(client.read().status, 413);
         assert!(client.is_closed());
+    }
+}
+
+/// Repeats an exchange until the broker rejects part of it. Returns the response.
+fn exchange_until_full(broker: &Broker, body: impl Fn(u64) -> Value) -> String {
+    let mut client = broker.client();
+    let mut responses = (0..1_000).map(|round| {
+        client
+            .post("/api/v1/ephemeral/exchange", &body(round))
+            .text()
+    });
+    responses
+        .find(|text| text.contains("\"error\""))
+        .expect("a rejection")
+}
+
+#[test]
+fn overhead_counts_towards_the_broker_limit() {
+    const LIMIT: u64 = 8 * MIB;
+    fn pushes(count: u64, messages: usize, target: impl Fn(u64) -> (u64, u64)) -> Value {
+        let push = |(queue, partition)| json!({"queue": format!("q{queue}"), "partition": format!("p{partition}"), "messages": vec![json!({"payload": 1}); messages]});
+        json!({"pushes": Vec::from_iter((0..count).map(target).map(push))})
+    }
+    fn pop(group: u64, batch: u64) -> Value {
+        json!({"pop": {"queue": "q0", "group": format!("g{group}"), "batch": batch}})
+    }
+    type Case = (&'static str, fn(u64) -> Value);
+    let cases: [Case; 5] = [
+        ("messages", |_| pushes(1, 2_000, |_| (0, 0))),
+        ("partitions", |round| {
+            pushes(200, 1, |index| (0, round * 200 + index))
+        }),
+        ("queues", |round| {
+            pushes(200, 1, |index| (round * 200 + index, 0))
+        }),
+        ("groups", |round| {
+            if round == 0 {
+                pushes(1_000, 1, |index| (0, index))
+            } else {
+                pop(round, 1)
+            }
+        }),
+        ("leases", |round| {
+            if round == 0 {
+                pushes(1, 2_000, |_| (0, 0))
+            } else {
+                pop(round, 2_000)
+            }
+        }),
+    ];
+    for (name, body) in cases {
+        let broker = start_with_limit(Setup::all()[0], LIMIT);
+        // Loads the code and the buffers, which are not part of the limit.
+        broker
+            .client()
+            .post("/api/v1/ephemeral/exchange", &pushes(1, 1, |_| (0, 0)))
+            .expect(200);
+        let before = broker.resident_bytes();
+        let rejection = exchange_until_full(&broker, body);
+        assert!(
+            rejection.contains("QUEEN_EPHEMERAL_MAX_BYTES"),
+            "{name}: {rejection}"
+        );
+        eventually_within(Duration::from_secs(20), name, || {
+            rss_growth(&broker, before) < 3 * LIMIT
+        });
+        let queue = broker.queue_named("q0");
+        match name {
+            "messages" => while !queue.pop("autoAck=true&batch=10000").is_empty() {},
+            "queues" => {
+                (0..500).for_each(|index| _ = broker.queue_named(&format!("q{index}")).delete())
+            }
+            _ => _ = queue.delete(),
+        }
+        queue.push(&[json!(1)]);
+        queue.pop_one("");
     }
 }

@@ -1,14 +1,14 @@
-//! Health, counters as JSON, counters as Prometheus text: row 85.
+//! `/health`, `/metrics` and `/metrics/prometheus`.
 
 use serde_json::json;
 
 use crate::support::queue::numbers;
-use crate::support::{each_plan, each_setup, eventually};
+use crate::support::{BrokerBuilder, each_builder, each_setup, eventually};
 
 #[test]
-fn row_85_a_fresh_process_has_every_family() {
-    each_plan(|plan| {
-        let broker = plan.start();
+fn all_families_are_exported_at_startup() {
+    each_builder(|builder| {
+        let broker = builder.start();
         let zeros = [
             "queen_ephemeral_messages_total{verb=\"pushed\"}",
             "queen_ephemeral_messages_total{verb=\"popped\"}",
@@ -43,17 +43,17 @@ fn row_85_a_fresh_process_has_every_family() {
 }
 
 #[test]
-fn counters_count_what_happened() {
-    each_plan(|plan| {
-        let broker = plan.start();
+fn counters_track_operations() {
+    each_builder(|builder| {
+        let broker = builder.start();
         let queue = broker.queue("counted");
         queue.configure(json!({"maxLength": 4, "policy": "dropOldest", "retryLimit": 1}));
         queue.push(&numbers(0..4));
         queue.push(&[json!(4)]);
-        let taken = queue.pop("batch=3");
-        queue.ack(None, &taken[..2]);
-        queue.settle_one(None, &taken[2].id, "retry");
-        queue.settle_one(None, &taken[0].id, "completed");
+        let popped = queue.pop("batch=3");
+        queue.ack(None, &popped[..2]);
+        queue.settle_one(None, &popped[2].id, "retry");
+        queue.settle_one(None, &popped[0].id, "completed");
         let verb = |verb: &str| {
             broker.sample(&format!(
                 "queen_ephemeral_messages_total{{verb=\"{verb}\"}}"
@@ -76,9 +76,9 @@ fn counters_count_what_happened() {
 }
 
 #[test]
-fn parked_pops_of_declared_queues_have_a_series_of_their_own() {
-    each_plan(|plan| {
-        let broker = plan.start();
+fn declared_queues_have_own_parked_series() {
+    each_builder(|builder| {
+        let broker = builder.start();
         let declared = broker.queue("parked-declared");
         declared.configure(json!({}));
         let implicit = broker.queue("parked-implicit");
@@ -88,32 +88,29 @@ fn parked_pops_of_declared_queues_have_a_series_of_their_own() {
             implicit.park(broker.client(), ""),
         ];
         let series = format!("queen_parked_long_polls{{queue=\"eph:{}\"}}", declared.name);
+        // A core publishes its gauges after it has replied to other cores.
+        eventually("all pops are counted", || {
+            sum(&broker.metrics(), "queen_parked_long_polls") == 3.0
+        });
         assert_eq!(broker.sample(&series), 2.0);
-        let text = broker.client().get("/metrics/prometheus").text();
-        let all: f64 = text
-            .lines()
-            .filter(|line| line.starts_with("queen_parked_long_polls{"))
-            .map(|line| line.rsplit_once(' ').unwrap().1.parse::<f64>().unwrap())
-            .sum();
-        assert_eq!(all, 3.0, "{text}");
         declared.push_to("p", &[json!(1)]);
         implicit.push(&[json!(1)]);
         for pop in &mut parked {
             pop.message();
         }
-        eventually("nobody is parked", || broker.sample(&series) == 0.0);
+        eventually("no pops are parked", || broker.sample(&series) == 0.0);
     });
 }
 
 #[test]
-fn figures_of_the_cores_add_up_to_those_of_the_process() {
-    each_plan(|plan| {
-        let broker = plan.start();
+fn per_core_metrics_sum_to_totals() {
+    each_builder(|builder| {
+        let broker = builder.start();
         let queue = broker.queue("cores");
         let mut parked: Vec<_> = (0..8)
             .map(|_| queue.park(broker.client(), "group=g"))
             .collect();
-        // The figures of a scrape are read one after the other, while other cores go on.
+        // A scrape is not an atomic snapshot, so retry.
         eventually("the sums agree", || {
             let text = broker.client().get("/metrics/prometheus").text();
             let agree = [
@@ -150,7 +147,7 @@ fn sum(text: &str, family: &str) -> f64 {
 }
 
 #[test]
-fn health_says_that_all_is_well() {
+fn health_reports_healthy() {
     each_setup(|broker| {
         let body = broker.client().get("/health").expect(200);
         assert_eq!(body["status"], "healthy");
@@ -161,7 +158,7 @@ fn health_says_that_all_is_well() {
 }
 
 #[test]
-fn the_json_metrics_have_their_shape() {
+fn json_metrics_have_expected_fields() {
     each_setup(|broker| {
         let body = broker.client().get("/metrics").expect(200);
         for path in [
@@ -184,4 +181,84 @@ fn the_json_metrics_have_their_shape() {
         assert!(body["messages"].is_object(), "{body}");
         assert!(body["memory"]["rss"].as_f64().unwrap() > 0.0);
     });
+}
+
+#[test]
+fn responses_are_counted_and_waiting_is_not_timed() {
+    each_builder(|builder| {
+        let broker = builder.start();
+        let queue = broker.queue("timed");
+        let mut parked = queue.park(broker.client(), "");
+        queue.push(&[json!(1)]);
+        parked.message();
+        (0..8).for_each(|_| assert!(queue.pop("").is_empty()));
+        broker.client().get("/api/v1/ephemeral/pop").expect(400);
+        broker.client().get("/api/v1/missing").expect(404);
+        let pop = r#"method="GET",route="/api/v1/ephemeral/pop""#;
+        for (labels, status, count) in [
+            (pop, 200, 9.0),
+            (pop, 400, 1.0),
+            (r#"method="other",route="other""#, 404, 1.0),
+        ] {
+            let series = format!("queen_http_responses_total{{{labels},status=\"{status}\"}}");
+            assert_eq!(broker.sample(&series), count, "{series}");
+        }
+        assert_eq!(
+            broker.sample(&format!(
+                "queen_http_request_duration_seconds_count{{{pop}}}"
+            )),
+            9.0
+        );
+    });
+}
+
+#[test]
+fn accept_selects_the_metrics_format() {
+    each_setup(|broker| {
+        for (accept, start) in [
+            ("application/openmetrics-text;version=1.0.0,*/*;q=0.1", '#'),
+            ("text/plain", '#'),
+            ("application/json, text/plain, */*", '{'),
+            ("*/*", '{'),
+        ] {
+            let mut client = broker.plain_client().with_header("accept", accept);
+            assert!(client.get("/metrics").text().starts_with(start), "{accept}");
+        }
+    });
+}
+
+#[test]
+fn history_works_without_a_database() {
+    let broker = BrokerBuilder::any().set("QUEEN_SHARDS", 2).start();
+    let series = |query: &str| {
+        let path = format!("/api/v1/analytics/system-metrics?{query}");
+        broker.plain_client().get(&path).expect(200)["replicas"][0]["timeSeries"].take()
+    };
+    let push = json!({"queue": "q", "messages": [{"payload": 1}]});
+    for interval in ["second", "minute", "hour"] {
+        eventually("a point shows the load", || {
+            broker.plain_client().post("/api/v1/ephemeral/push", &push);
+            series(&format!("interval={interval}"))
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|point| {
+                    let is_positive =
+                        |path| point.pointer(path).and_then(|value| value.as_f64()) > Some(0.0);
+                    let paths = [
+                        "/ephemeral/pushedPerSecond",
+                        "/latencyMs/p99",
+                        "/residentBytes",
+                    ];
+                    paths.into_iter().all(is_positive) && point["coreLoad"][1].is_number()
+                })
+        });
+    }
+    let first = series("interval=second")[0].take();
+    let time = first["timestamp"].as_str().unwrap();
+    assert_eq!(
+        series(&format!("interval=second&to={time}")),
+        json!([first])
+    );
+    assert_ne!(series(&format!("interval=second&from={time}"))[0], first);
 }

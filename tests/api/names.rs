@@ -1,4 +1,4 @@
-//! Names of queues, partitions and groups on the wire.
+//! Validation and encoding of queue, partition and group names.
 
 use serde_json::json;
 
@@ -37,7 +37,7 @@ fn any_printable_name_works_everywhere() {
 }
 
 #[test]
-fn a_plus_in_a_query_is_a_space_and_in_a_path_a_plus() {
+fn plus_decodes_to_space_only_in_query() {
     each_setup(|broker| {
         let name = unique("plus sign");
         let queue = broker.queue_named(&name);
@@ -50,12 +50,12 @@ fn a_plus_in_a_query_is_a_space_and_in_a_path_a_plus() {
         let target = format!("/api/v1/ephemeral/queues/{plus}/depth");
         queue
             .get(&target)
-            .assert_refused(404, "ephemeral_queue_not_found");
+            .assert_error(404, "ephemeral_queue_not_found");
     });
 }
 
 #[test]
-fn a_path_is_decoded_once() {
+fn path_is_decoded_once() {
     each_setup(|broker| {
         let name = unique("twice%2Fencoded");
         let queue = broker.queue_named(&name);
@@ -65,7 +65,7 @@ fn a_path_is_decoded_once() {
 }
 
 #[test]
-fn keys_of_a_query_may_be_escaped_and_come_in_any_order() {
+fn query_keys_may_be_encoded_and_unordered() {
     each_setup(|broker| {
         let queue = broker.queue("key-order");
         queue.push(&[json!(1), json!(2)]);
@@ -77,7 +77,7 @@ fn keys_of_a_query_may_be_escaped_and_come_in_any_order() {
 }
 
 #[test]
-fn the_length_of_a_name_is_bounded_in_bytes() {
+fn name_length_is_limited_in_bytes() {
     each_setup(|broker| {
         let fits = broker.queue_named(&format!("{}{}", unique("long"), "x".repeat(480)));
         assert!(fits.name.len() <= 512);
@@ -85,52 +85,52 @@ fn the_length_of_a_name_is_bounded_in_bytes() {
         fits.delete();
         for name in ["x".repeat(513), "\u{e9}".repeat(257), String::new()] {
             let queue = broker.queue_named(&name);
-            let refused = |answer: crate::support::Answer| {
-                answer.assert_refused(400, "ephemeral_bad_request");
+            let assert_rejected = |response: crate::support::Response| {
+                response.assert_error(400, "ephemeral_bad_request");
             };
-            refused(queue.try_push(None, &[json!(1)]));
-            refused(queue.get(&queue.pop_target("")));
-            refused(queue.try_configure(json!({})));
-            refused(queue.post("/api/v1/ephemeral/reset", &json!({"queue": name})));
+            assert_rejected(queue.try_push(None, &[json!(1)]));
+            assert_rejected(queue.get(&queue.pop_target("")));
+            assert_rejected(queue.try_configure(json!({})));
+            assert_rejected(queue.post("/api/v1/ephemeral/reset", &json!({"queue": name})));
             let ack = json!({"queue": name, "acks": []});
-            refused(queue.post("/api/v1/ephemeral/ack", &ack));
+            assert_rejected(queue.post("/api/v1/ephemeral/ack", &ack));
         }
     });
 }
 
 #[test]
-fn an_empty_name_in_a_path_is_refused_as_a_name() {
+fn empty_path_name_returns_400() {
     each_setup(|broker| {
         let mut client = broker.client();
         for (method, target) in [
             ("DELETE", "/api/v1/ephemeral/queue/"),
             ("GET", "/api/v1/ephemeral/queues//depth"),
         ] {
-            let answer = client.request(method, target, None);
-            answer.assert_refused(400, "ephemeral_bad_request");
-            assert!(answer.text().contains("empty"), "{}", answer.text());
+            let response = client.request(method, target, None);
+            response.assert_error(400, "ephemeral_bad_request");
+            assert!(response.text().contains("empty"), "{}", response.text());
         }
     });
 }
 
 #[test]
-fn control_characters_are_refused_in_every_name() {
+fn control_characters_are_rejected_in_every_name() {
     each_setup(|broker| {
         let queue = broker.queue("control");
         let bad = "a\u{1f}b";
-        let answer = queue.try_push(Some(bad), &[json!(1)]);
-        answer.assert_refused(400, "ephemeral_bad_request");
+        let response = queue.try_push(Some(bad), &[json!(1)]);
+        response.assert_error(400, "ephemeral_bad_request");
         for query in ["partition=a%00b", "group=a%0Ab", "group=%1F"] {
-            let answer = queue.get(&queue.pop_target(query));
-            answer.assert_refused(400, "ephemeral_bad_request");
+            let response = queue.get(&queue.pop_target(query));
+            response.assert_error(400, "ephemeral_bad_request");
         }
-        let answer = broker.client().delete("/api/v1/ephemeral/queue/a%00b");
-        answer.assert_refused(400, "ephemeral_bad_request");
+        let response = broker.client().delete("/api/v1/ephemeral/queue/a%00b");
+        response.assert_error(400, "ephemeral_bad_request");
     });
 }
 
 #[test]
-fn malformed_escapes_are_refused() {
+fn malformed_escapes_are_rejected() {
     each_setup(|broker| {
         for target in [
             "/api/v1/ephemeral/pop?queue=a%",

@@ -1,4 +1,4 @@
-//! configure, reset, delete: rows 51 to 56.
+//! The configure, reset and delete routes.
 
 use serde_json::{Value, json};
 
@@ -6,42 +6,42 @@ use crate::support::each_setup;
 use crate::support::queue::numbers;
 
 #[test]
-fn row_51_an_unknown_option_is_refused_by_name() {
+fn unknown_option_is_named_in_error() {
     each_setup(|broker| {
-        let queue = broker.queue("row-51");
-        let answer = queue.try_configure(json!({"ttlSecond": 5}));
-        answer.assert_refused(400, "ephemeral_bad_request");
-        assert!(answer.text().contains("ttlSecond"), "{}", answer.text());
+        let queue = broker.queue("unknown-option");
+        let response = queue.try_configure(json!({"ttlSecond": 5}));
+        response.assert_error(400, "ephemeral_bad_request");
+        assert!(response.text().contains("ttlSecond"), "{}", response.text());
         assert_eq!(queue.row(), None, "nothing is declared");
     });
 }
 
 #[test]
-fn row_52_a_full_set_of_options_is_echoed_and_in_force() {
+fn all_options_are_echoed_and_applied() {
     each_setup(|broker| {
-        let queue = broker.queue("row-52");
+        let queue = broker.queue("all-options");
         let options = json!({
             "maxBytes": 1_000_000, "maxLength": 500, "policy": "dropOldest", "ttlSeconds": 60,
             "leaseSeconds": 10, "retryLimit": 3, "windowBuffer": {"ms": 25, "count": 50},
         });
-        let answer = queue.configure(options.clone());
-        assert_eq!(answer["queue"], queue.name);
-        assert_eq!(answer["options"], options);
-        assert_eq!(answer["declared"], true);
-        assert_eq!(answer["durable"], false);
-        assert_eq!(answer["effective"]["maxLength"], 500);
+        let response = queue.configure(options.clone());
+        assert_eq!(response["queue"], queue.name);
+        assert_eq!(response["options"], options);
+        assert_eq!(response["declared"], true);
+        assert_eq!(response["durable"], false);
+        assert_eq!(response["effective"]["maxLength"], 500);
         let row = queue.row().expect("declared queues are listed");
         assert_eq!(row["tier"], "declared");
         for (key, value) in options.as_object().unwrap() {
             assert_eq!(&row["options"][key], value, "{key}");
-            assert_eq!(&answer["effective"][key], value, "{key}");
+            assert_eq!(&response["effective"][key], value, "{key}");
         }
         assert_eq!(row["options"]["ttlMs"], 60_000);
     });
 }
 
 #[test]
-fn options_are_echoed_as_they_were_sent() {
+fn options_are_echoed_verbatim() {
     each_setup(|broker| {
         let queue = broker.queue("as-sent");
         for options in [
@@ -55,16 +55,16 @@ fn options_are_echoed_as_they_were_sent() {
             json!({"queue": queue.name}),
             json!({"queue": queue.name, "options": null}),
         ] {
-            let answer = queue.post("/api/v1/ephemeral/configure", &body);
-            assert_eq!(answer.expect(201)["declared"], true);
+            let response = queue.post("/api/v1/ephemeral/configure", &body);
+            assert_eq!(response.expect(201)["declared"], true);
         }
     });
 }
 
 #[test]
-fn row_53_a_reset_drops_everything_and_keeps_the_declaration() {
+fn reset_drops_messages_and_keeps_declaration() {
     each_setup(|broker| {
-        let queue = broker.queue("row-53");
+        let queue = broker.queue("reset-drops");
         queue.configure(json!({"maxLength": 9}));
         queue.push(&numbers(0..4));
         let leased = queue.pop_one("group=g");
@@ -83,7 +83,7 @@ fn row_53_a_reset_drops_everything_and_keeps_the_declaration() {
 }
 
 #[test]
-fn a_reset_of_an_unknown_queue_drops_nothing_and_creates_nothing() {
+fn reset_of_missing_queue_is_no_op() {
     each_setup(|broker| {
         let queue = broker.queue("reset-unknown");
         assert_eq!(queue.reset(), 0);
@@ -92,9 +92,9 @@ fn a_reset_of_an_unknown_queue_drops_nothing_and_creates_nothing() {
 }
 
 #[test]
-fn row_54_a_delete_says_what_was_there() {
+fn delete_reports_previous_state() {
     each_setup(|broker| {
-        let queue = broker.queue("row-54");
+        let queue = broker.queue("delete-reports");
         queue.configure(json!({}));
         queue.push(&[json!(1)]);
         assert_eq!(queue.delete(), (true, true));
@@ -102,46 +102,51 @@ fn row_54_a_delete_says_what_was_there() {
         assert_eq!(queue.row(), None);
         queue
             .try_depth("")
-            .assert_refused(404, "ephemeral_queue_not_found");
+            .assert_error(404, "ephemeral_queue_not_found");
 
-        let implicit = broker.queue("row-54-implicit");
+        let implicit = broker.queue("delete-reports-implicit");
         implicit.push(&[json!(1)]);
         assert_eq!(implicit.delete(), (true, false));
-        assert_eq!(implicit.pop(""), [], "what was deleted is gone");
+        assert_eq!(implicit.pop(""), [], "delete discards messages");
     });
 }
 
 #[test]
-fn row_56_options_above_the_ceilings_are_clamped() {
+fn excessive_options_are_clamped() {
     each_setup(|broker| {
-        let queue = broker.queue("row-56");
-        let asked = json!({
+        let queue = broker.queue("excessive-options");
+        let requested = json!({
             "maxBytes": 1_000_000_000_000_u64, "maxLength": 1_000_000_000, "leaseSeconds": 1_000_000,
             "retryLimit": 1_000_000, "windowBuffer": {"ms": 1_000_000, "count": 1_000_000},
         });
-        let answer = queue.configure(asked.clone());
-        assert_eq!(answer["options"], asked);
-        let in_force = json!({
+        let response = queue.configure(requested.clone());
+        assert_eq!(response["options"], requested);
+        let effective = json!({
             "maxBytes": 16_777_216, "maxLength": 10_000, "leaseSeconds": 86_400,
             "retryLimit": 1_000, "windowBuffer": {"ms": 60_000, "count": 10_000},
         });
         let row = queue.row().unwrap();
-        for (key, value) in in_force.as_object().unwrap() {
+        for (key, value) in effective.as_object().unwrap() {
             assert_eq!(&row["options"][key], value, "{key}");
-            assert_eq!(&answer["effective"][key], value, "{key}");
+            assert_eq!(&response["effective"][key], value, "{key}");
         }
     });
 }
 
 #[test]
-fn defaults_are_in_force_where_nothing_is_said() {
+fn implicit_queue_uses_defaults() {
     each_setup(|broker| {
         let queue = broker.queue("defaults");
         queue.push(&[json!(1)]);
         let row = queue.row().unwrap();
         assert_eq!(row["tier"], "implicit");
         let mut options = row["options"].clone();
-        options.as_object_mut().unwrap().remove("ttlMs");
+        for key in ["ttlMs", "queueExpiresMs", "groupExpiresMs"] {
+            assert_eq!(
+                options.as_object_mut().unwrap().remove(key),
+                Some(json!(null))
+            );
+        }
         let expected = json!({
             "maxBytes": 16_777_216, "maxLength": 10_000, "policy": "reject", "ttlSeconds": 0,
             "leaseSeconds": 30, "retryLimit": 5, "windowBuffer": {"ms": 0, "count": 0},
@@ -151,7 +156,7 @@ fn defaults_are_in_force_where_nothing_is_said() {
 }
 
 #[test]
-fn bad_options_are_refused_and_declare_nothing() {
+fn invalid_options_are_rejected() {
     each_setup(|broker| {
         let queue = broker.queue("bad-options");
         let bad = [
@@ -172,16 +177,16 @@ fn bad_options_are_refused_and_declare_nothing() {
             json!("fast"),
         ];
         for options in bad {
-            let answer = queue.try_configure(options.clone());
-            assert_eq!(answer.status, 400, "{options}: {}", answer.text());
-            answer.assert_refused(400, "ephemeral_bad_request");
+            let response = queue.try_configure(options.clone());
+            assert_eq!(response.status, 400, "{options}: {}", response.text());
+            response.assert_error(400, "ephemeral_bad_request");
         }
         assert_eq!(queue.row(), None);
     });
 }
 
 #[test]
-fn a_bad_ttl_says_why_in_a_word() {
+fn invalid_ttl_reports_reason() {
     each_setup(|broker| {
         let queue = broker.queue("bad-ttl");
         let cases: [(Value, &str); 8] = [
@@ -195,9 +200,9 @@ fn a_bad_ttl_says_why_in_a_word() {
             (json!(u64::MAX), "ttl_too_large"),
         ];
         for (ttl, reason) in cases {
-            let answer = queue.try_configure(json!({"ttlSeconds": ttl}));
-            answer.assert_refused(400, "ephemeral_bad_request");
-            let body = answer.json();
+            let response = queue.try_configure(json!({"ttlSeconds": ttl}));
+            response.assert_error(400, "ephemeral_bad_request");
+            let body = response.json();
             assert_eq!(body["reason"], reason, "{ttl}: {body}");
             let field = body["field"].as_str().unwrap_or_default();
             assert!(field.contains("ttlSeconds"), "{body}");
@@ -208,7 +213,7 @@ fn a_bad_ttl_says_why_in_a_word() {
 }
 
 #[test]
-fn a_later_configure_replaces_an_earlier_one() {
+fn configure_replaces_all_options() {
     each_setup(|broker| {
         let queue = broker.queue("replace");
         queue.configure(json!({"maxLength": 7, "leaseSeconds": 3}));
@@ -220,7 +225,7 @@ fn a_later_configure_replaces_an_earlier_one() {
 }
 
 #[test]
-fn a_configure_promotes_a_live_queue_and_keeps_its_contents() {
+fn configure_promotes_implicit_queue() {
     each_setup(|broker| {
         let queue = broker.queue("promote");
         queue.push(&numbers(0..2));

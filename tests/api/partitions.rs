@@ -1,4 +1,4 @@
-//! Partitions: the default one, and pops that name none.
+//! The default partition, and pops across all partitions.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::support::each_setup;
 use crate::support::queue::numbers;
 
 #[test]
-fn a_push_without_a_partition_goes_to_the_default_one() {
+fn push_uses_default_partition() {
     each_setup(|broker| {
         let queue = broker.queue("default-partition");
         queue.push(&[json!(1)]);
@@ -16,9 +16,13 @@ fn a_push_without_a_partition_goes_to_the_default_one() {
             "queue": queue.name, "partition": null, "messages": [{"payload": 2}],
         });
         queue.post("/api/v1/ephemeral/push", &body).expect(201);
-        let got = queue.pop("batch=9&partition=Default");
-        assert_eq!(got.len(), 2);
-        assert!(got.iter().all(|message| message.partition == "Default"));
+        let received = queue.pop("batch=9&partition=Default");
+        assert_eq!(received.len(), 2);
+        assert!(
+            received
+                .iter()
+                .all(|message| message.partition == "Default")
+        );
     });
 }
 
@@ -29,11 +33,11 @@ fn one_batch_spans_partitions() {
         for partition in ["a", "b", "c"] {
             queue.push_to(partition, &numbers(0..2));
         }
-        let got = queue.pop("batch=6");
-        let names: BTreeSet<&str> = got.iter().map(|message| &*message.partition).collect();
+        let received = queue.pop("batch=6");
+        let names: BTreeSet<&str> = received.iter().map(|message| &*message.partition).collect();
         assert_eq!(names, BTreeSet::from(["a", "b", "c"]));
         for partition in ["a", "b", "c"] {
-            let order: Vec<&Value> = got
+            let order: Vec<&Value> = received
                 .iter()
                 .filter(|message| message.partition == partition)
                 .map(|message| &message.payload)
@@ -44,26 +48,26 @@ fn one_batch_spans_partitions() {
 }
 
 #[test]
-fn a_busy_early_name_cannot_starve_a_late_one() {
+fn busy_partition_does_not_starve_others() {
     each_setup(|broker| {
         let queue = broker.queue("starve");
         queue.push_to("a", &numbers(0..50));
         queue.push_to("z", &[json!("last")]);
-        let mut taken = 0;
+        let mut popped = 0;
         loop {
             let message = queue.pop_one("autoAck=true");
-            taken += 1;
+            popped += 1;
             if message.partition == "z" {
                 break;
             }
             queue.push_to("a", &[json!("more")]);
-            assert!(taken < 4, "partition z waits behind a for ever");
+            assert!(popped < 4, "partition z is starved");
         }
     });
 }
 
 #[test]
-fn a_pop_without_a_partition_creates_none() {
+fn any_partition_pop_creates_no_partition() {
     each_setup(|broker| {
         let queue = broker.queue("creates-none");
         assert_eq!(queue.pop("group=g"), []);

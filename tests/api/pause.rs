@@ -1,47 +1,49 @@
-//! The operator's switch. Each test has a broker of its own: the switch is for all queues.
+//! Pausing ephemeral queues. The flag is broker-wide, so each test starts its own broker.
 
 use serde_json::json;
 
-use crate::support::{Answer, Broker, each_plan};
+use crate::support::{Broker, Response, each_builder};
 
-const SWITCH: &str = "/api/v1/system/ephemeral";
+const PAUSE_PATH: &str = "/api/v1/system/ephemeral";
 
-fn each_own(test: impl Fn(&Broker) + Sync) {
-    each_plan(|plan| {
-        test(&plan.start());
+fn each_dedicated_broker(test: impl Fn(&Broker) + Sync) {
+    each_builder(|builder| {
+        test(&builder.start());
     });
 }
 
 #[track_caller]
-fn assert_paused(answer: &Answer) {
-    answer.assert_refused(503, "ephemeral_disabled");
-    assert_eq!(answer.header("retry-after"), Some("1"));
+fn assert_paused(response: &Response) {
+    response.assert_error(503, "ephemeral_disabled");
+    assert_eq!(response.header("retry-after"), Some("1"));
 }
 
 #[test]
-fn the_switch_answers_the_same_object_to_get_and_post() {
-    each_own(|broker| {
+fn get_and_post_return_same_state() {
+    each_dedicated_broker(|broker| {
         let mut client = broker.client();
         let on = json!({"ephemeralEnabled": true, "mirrored": false});
         let off = json!({"ephemeralEnabled": false, "mirrored": false});
-        assert_eq!(client.get(SWITCH).expect(200), on);
-        let answer = client.post(SWITCH, &json!({"enabled": false}));
-        assert_eq!(answer.expect(200), off);
-        assert_eq!(client.get(SWITCH).expect(200), off);
-        let answer = client.post(SWITCH, &json!({"enabled": true}));
-        assert_eq!(answer.expect(200), on);
-        assert_eq!(client.get(SWITCH).expect(200), on);
+        assert_eq!(client.get(PAUSE_PATH).expect(200), on);
+        let response = client.post(PAUSE_PATH, &json!({"enabled": false}));
+        assert_eq!(response.expect(200), off);
+        assert_eq!(client.get(PAUSE_PATH).expect(200), off);
+        let response = client.post(PAUSE_PATH, &json!({"enabled": true}));
+        assert_eq!(response.expect(200), on);
+        assert_eq!(client.get(PAUSE_PATH).expect(200), on);
     });
 }
 
 #[test]
-fn while_paused_every_verb_is_refused_and_nothing_is_lost() {
-    each_own(|broker| {
+fn pause_rejects_requests_and_keeps_messages() {
+    each_dedicated_broker(|broker| {
         let queue = broker.queue("paused");
         queue.configure(json!({}));
         queue.push(&[json!("kept")]);
         let mut client = broker.client();
-        client.post(SWITCH, &json!({"enabled": false})).expect(200);
+        client
+            .post(PAUSE_PATH, &json!({"enabled": false}))
+            .expect(200);
         assert_paused(&queue.try_push(None, &[json!(1)]));
         assert_paused(&queue.get(&queue.pop_target("")));
         assert_paused(&queue.get(&queue.pop_target("wait=true&timeout=5000")));
@@ -56,43 +58,49 @@ fn while_paused_every_verb_is_refused_and_nothing_is_lost() {
         assert_paused(&client.delete(&target));
         assert_eq!(client.get("/health").status, 200);
         assert_eq!(client.get("/metrics/prometheus").status, 200);
-        client.post(SWITCH, &json!({"enabled": true})).expect(200);
+        client
+            .post(PAUSE_PATH, &json!({"enabled": true}))
+            .expect(200);
         assert_eq!(queue.pop_payloads(""), [json!("kept")]);
     });
 }
 
 #[test]
-fn a_pause_answers_parked_pops_too() {
-    each_own(|broker| {
+fn pause_rejects_parked_pops() {
+    each_dedicated_broker(|broker| {
         let queue = broker.queue("paused-parked");
         let mut anywhere = queue.park(broker.client(), "group=g");
         let mut fixed = queue.park(broker.client(), "partition=p");
         let mut client = broker.client();
-        client.post(SWITCH, &json!({"enabled": false})).expect(200);
-        assert_paused(&anywhere.answer());
-        assert_paused(&fixed.answer());
-        client.post(SWITCH, &json!({"enabled": true})).expect(200);
+        client
+            .post(PAUSE_PATH, &json!({"enabled": false}))
+            .expect(200);
+        assert_paused(&anywhere.response());
+        assert_paused(&fixed.response());
+        client
+            .post(PAUSE_PATH, &json!({"enabled": true}))
+            .expect(200);
         queue.push(&[json!(1)]);
         assert_eq!(queue.pop_payloads("group=g"), [json!(1)]);
-        // The connections are as good as before.
+        // The connection remains usable.
         assert_eq!(anywhere.client().get("/health").status, 200);
     });
 }
 
 #[test]
-fn the_switch_wants_a_boolean() {
-    each_own(|broker| {
+fn enabled_must_be_boolean() {
+    each_dedicated_broker(|broker| {
         let mut client = broker.client();
         for body in [
             json!({}),
             json!({"enabled": "no"}),
             json!({"enabled": null}),
         ] {
-            let answer = client.post(SWITCH, &body);
-            assert_eq!(answer.status, 400, "{body}");
-            assert_eq!(answer.json()["error"], "enabled (boolean) is required");
+            let response = client.post(PAUSE_PATH, &body);
+            assert_eq!(response.status, 400, "{body}");
+            assert_eq!(response.json()["error"], "enabled (boolean) is required");
         }
-        assert_eq!(client.post(SWITCH, &json!([])).status, 400);
-        assert_eq!(client.get(SWITCH).expect(200)["ephemeralEnabled"], true);
+        assert_eq!(client.post(PAUSE_PATH, &json!([])).status, 400);
+        assert_eq!(client.get(PAUSE_PATH).expect(200)["ephemeralEnabled"], true);
     });
 }

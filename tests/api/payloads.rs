@@ -1,10 +1,10 @@
-//! A payload comes back as the exact bytes that were pushed.
+//! Payload validation, size limits and byte-exact round trips.
 
 use serde_json::json;
 
 use crate::support::{Queue, each_setup};
 
-fn push_raw(queue: &Queue, payload: &str) -> crate::support::Answer {
+fn push_raw(queue: &Queue, payload: &str) -> crate::support::Response {
     let body = format!(
         "{{\"queue\":{},\"messages\":[{{\"payload\":{payload}}}]}}",
         json!(queue.name)
@@ -12,21 +12,21 @@ fn push_raw(queue: &Queue, payload: &str) -> crate::support::Answer {
     push_body(queue, body.as_bytes())
 }
 
-fn push_body(queue: &Queue, body: &[u8]) -> crate::support::Answer {
+fn push_body(queue: &Queue, body: &[u8]) -> crate::support::Response {
     queue.post_raw("/api/v1/ephemeral/push", body)
 }
 
-/// The text of the only message's payload in a pop's answer.
+/// Pops one message and returns its payload as raw JSON text.
 fn popped_text(queue: &Queue) -> String {
     let text = queue.get(&queue.pop_target("autoAck=true")).text();
-    let (_, rest) = text.split_once("\"payload\":").expect("a payload");
+    let (_, rest) = text.split_once("\"payload\":").expect("payload");
     rest.strip_suffix("}]}")
         .expect("payload is the last key")
         .to_owned()
 }
 
 #[test]
-fn payloads_come_back_byte_for_byte() {
+fn payloads_round_trip_exactly() {
     each_setup(|broker| {
         let queue = broker.queue("fidelity");
         let deep = format!("{}1{}", "[".repeat(115), "]".repeat(115));
@@ -64,7 +64,7 @@ fn payloads_come_back_byte_for_byte() {
 }
 
 #[test]
-fn whitespace_around_a_payload_is_trimmed_and_not_counted() {
+fn surrounding_whitespace_is_trimmed() {
     each_setup(|broker| {
         let queue = broker.queue("trimmed");
         assert_eq!(push_raw(&queue, " \t\r\n{ \"a\": 1 } \n").status, 201);
@@ -74,7 +74,7 @@ fn whitespace_around_a_payload_is_trimmed_and_not_counted() {
 }
 
 #[test]
-fn bytes_count_the_payload_text_alone() {
+fn only_payload_bytes_are_counted() {
     each_setup(|broker| {
         let queue = broker.queue("bytes");
         push_raw(&queue, "\"\u{e9}\"");
@@ -84,16 +84,16 @@ fn bytes_count_the_payload_text_alone() {
 }
 
 #[test]
-fn nesting_is_bounded_by_what_clients_can_read() {
+fn nesting_depth_is_limited() {
     each_setup(|broker| {
         let queue = broker.queue("nesting");
         let nested = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
         assert_eq!(push_raw(&queue, &nested(120)).status, 201);
-        push_raw(&queue, &nested(121)).assert_refused(400, "ephemeral_bad_request");
-        push_raw(&queue, &nested(100_000)).assert_refused(400, "ephemeral_bad_request");
+        push_raw(&queue, &nested(121)).assert_error(400, "ephemeral_bad_request");
+        push_raw(&queue, &nested(100_000)).assert_error(400, "ephemeral_bad_request");
         let objects = |depth: usize| format!("{}1{}", "{\"a\":".repeat(depth), "}".repeat(depth));
         assert_eq!(push_raw(&queue, &objects(120)).status, 201);
-        push_raw(&queue, &objects(121)).assert_refused(400, "ephemeral_bad_request");
+        push_raw(&queue, &objects(121)).assert_error(400, "ephemeral_bad_request");
         let in_a_string = format!("\"{}\"", "[{".repeat(500));
         assert_eq!(push_raw(&queue, &in_a_string).status, 201);
         let side_by_side = format!("[{}0]", "[],".repeat(500));
@@ -103,7 +103,7 @@ fn nesting_is_bounded_by_what_clients_can_read() {
 }
 
 #[test]
-fn what_is_no_json_is_refused_with_a_place() {
+fn invalid_json_is_rejected() {
     each_setup(|broker| {
         let queue = broker.queue("no-json");
         let bad: [&[u8]; 14] = [
@@ -130,29 +130,34 @@ fn what_is_no_json_is_refused_with_a_place() {
             .into_bytes();
             body.extend_from_slice(payload);
             body.extend_from_slice(b"}]}");
-            let answer = push_body(&queue, &body);
-            assert_eq!(answer.status, 400, "{:?}", String::from_utf8_lossy(payload));
-            answer.assert_refused(400, "ephemeral_bad_request");
+            let response = push_body(&queue, &body);
+            assert_eq!(
+                response.status,
+                400,
+                "{:?}",
+                String::from_utf8_lossy(payload)
+            );
+            response.assert_error(400, "ephemeral_bad_request");
         }
         assert_eq!(queue.row(), None, "nothing was created");
     });
 }
 
 #[test]
-fn ten_thousand_messages_fit_one_push_and_not_one_more() {
+fn push_is_limited_to_10_000_messages() {
     each_setup(|broker| {
         let queue = broker.queue("ten-thousand");
         let payloads: Vec<_> = (0..10_001).map(|number| json!(number)).collect();
-        let answer = queue.try_push(None, &payloads);
-        answer.assert_refused(400, "ephemeral_bad_request");
+        let response = queue.try_push(None, &payloads);
+        response.assert_error(400, "ephemeral_bad_request");
         queue.push(&payloads[..10_000]);
-        let got = queue.pop_payloads("batch=10000&autoAck=true");
-        assert_eq!(got, payloads[..10_000]);
+        let received = queue.pop_payloads("batch=10000&autoAck=true");
+        assert_eq!(received, payloads[..10_000]);
     });
 }
 
 #[test]
-fn large_payloads_survive() {
+fn large_payloads_round_trip() {
     each_setup(|broker| {
         let queue = broker.queue("large");
         for size in [1_000, 65_536, 300_000, 3_000_000] {
@@ -164,7 +169,7 @@ fn large_payloads_survive() {
 }
 
 #[test]
-fn a_chunked_body_is_a_body() {
+fn chunked_body_is_accepted() {
     each_setup(|broker| {
         let queue = broker.queue("chunked");
         let body = json!({"queue": queue.name, "messages": [{"payload": "in pieces"}]}).to_string();
@@ -184,7 +189,7 @@ fn a_chunked_body_is_a_body() {
 }
 
 #[test]
-fn a_client_that_asks_first_is_told_to_continue() {
+fn expect_header_gets_100_continue() {
     each_setup(|broker| {
         let queue = broker.queue("expect");
         let body = json!({"queue": queue.name, "messages": [{"payload": 1}]}).to_string();
@@ -196,7 +201,7 @@ fn a_client_that_asks_first_is_told_to_continue() {
         );
         client.send_raw(head.as_bytes());
         let mut line = [0; 25];
-        std::io::Read::read_exact(&mut client.stream(), &mut line).expect("an interim answer");
+        std::io::Read::read_exact(&mut client.stream(), &mut line).expect("interim response");
         assert_eq!(&line, b"HTTP/1.1 100 Continue\r\n\r\n");
         client.send_raw(body.as_bytes());
         assert_eq!(client.read().expect(201)["pushed"], 1);

@@ -1,4 +1,4 @@
-//! Start, stop, restart.
+//! Process lifecycle: startup, configuration errors, CPU pinning, shutdown and restart.
 
 use std::fs;
 use std::process::Command;
@@ -8,49 +8,49 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 use serde_json::json;
 
 #[cfg(feature = "glommio")]
-use crate::support::broker::STATUS_DRIVER_REFUSED;
-use crate::support::broker::{STATUS_ADDRESS_TAKEN, free_port};
+use crate::support::broker::EXIT_DRIVER_UNAVAILABLE;
+use crate::support::broker::{EXIT_ADDRESS_IN_USE, free_port};
 use crate::support::queue::numbers;
-use crate::support::{Broker, Plan, Setup, each_plan, eventually};
+use crate::support::{Broker, BrokerBuilder, Setup, each_builder, eventually};
 
-fn each_own(test: impl Fn(Broker) + Sync) {
-    each_plan(|plan| {
-        test(plan.start());
+fn each_dedicated_broker(test: impl Fn(Broker) + Sync) {
+    each_builder(|builder| {
+        test(builder.start());
     });
 }
 
-/// Fills a queue, ends the broker, starts it again, and looks.
-fn assert_empty_after(end: impl Fn(&Broker) + Sync) {
-    each_own(|broker| {
+/// Fills a queue, stops the broker with `stop` and asserts that it restarts empty.
+fn assert_empty_after(stop: impl Fn(&Broker) + Sync) {
+    each_dedicated_broker(|broker| {
         let queue = broker.queue("restart");
         queue.configure(json!({"maxLength": 7}));
         queue.push(&numbers(0..3));
         let message = queue.pop_one("group=g");
-        end(&broker);
-        let next = broker.start_again();
+        stop(&broker);
+        let next = broker.restart();
         let queue = next.queue_named(&queue.name);
         let list = queue.get("/api/v1/ephemeral/queues").expect(200);
         assert_eq!(list, json!({"queues": [], "count": 0, "cellBytes": 0}));
         let outcome = queue.settle_one(Some("g"), &message.id, "completed");
         assert_eq!(outcome, "stale");
         assert_eq!(queue.pop("group=g"), []);
-        queue.push(&[json!("new life")]);
+        queue.push(&[json!("restarted")]);
         assert_ne!(queue.pop_one("group=g").id, message.id);
     });
 }
 
 #[test]
-fn a_restart_leaves_every_queue_empty_and_old_ids_stale() {
+fn restart_discards_messages() {
     assert_empty_after(Broker::terminate);
 }
 
 #[test]
-fn a_kill_leaves_every_queue_empty_and_old_ids_stale() {
+fn kill_discards_messages() {
     assert_empty_after(Broker::kill);
 }
 
-fn assert_parked_pops_answer_empty(signal: impl Fn(&Broker) + Sync) {
-    each_own(|broker| {
+fn assert_drains_parked_pops(signal: impl Fn(&Broker) + Sync) {
+    each_dedicated_broker(|broker| {
         let queue = broker.queue("stop");
         let mut parked: Vec<_> = (0..20)
             .map(|number| {
@@ -61,8 +61,8 @@ fn assert_parked_pops_answer_empty(signal: impl Fn(&Broker) + Sync) {
         let _idle = broker.client();
         signal(&broker);
         for pop in &mut parked {
-            let answer = pop.answer();
-            assert_eq!(answer.expect(200)["messages"], json!([]));
+            let response = pop.response();
+            assert_eq!(response.expect(200)["messages"], json!([]));
         }
         let status = broker.wait_for_exit();
         assert_eq!(status.code(), Some(0), "{}", broker.output());
@@ -70,18 +70,18 @@ fn assert_parked_pops_answer_empty(signal: impl Fn(&Broker) + Sync) {
 }
 
 #[test]
-fn sigterm_answers_parked_pops_empty_and_exits_cleanly() {
-    assert_parked_pops_answer_empty(Broker::send_sigterm);
+fn sigterm_drains_parked_pops() {
+    assert_drains_parked_pops(Broker::send_sigterm);
 }
 
 #[test]
-fn sigint_answers_parked_pops_empty_and_exits_cleanly() {
-    assert_parked_pops_answer_empty(Broker::send_sigint);
+fn sigint_drains_parked_pops() {
+    assert_drains_parked_pops(Broker::send_sigint);
 }
 
 #[test]
-fn half_a_request_and_a_client_that_does_not_read_do_not_hold_the_exit() {
-    each_own(|broker| {
+fn stalled_clients_do_not_block_shutdown() {
+    each_dedicated_broker(|broker| {
         let queue = broker.queue("stop-held");
         let large = json!("x".repeat(1_000_000));
         queue.push(&vec![large; 15]);
@@ -100,12 +100,12 @@ fn half_a_request_and_a_client_that_does_not_read_do_not_hold_the_exit() {
 }
 
 #[test]
-fn a_second_broker_on_the_same_port_is_refused_and_names_the_holder() {
-    each_own(|broker| {
+fn port_conflict_error_names_holder() {
+    each_dedicated_broker(|broker| {
         let port = broker.address().port();
-        let failure = Plan::any().start_in_vain(port);
+        let failure = BrokerBuilder::any().start_expecting_failure(port);
         let status = failure.status.and_then(|status| status.code());
-        assert_eq!(status, Some(STATUS_ADDRESS_TAKEN), "{failure:?}");
+        assert_eq!(status, Some(EXIT_ADDRESS_IN_USE), "{failure:?}");
         assert!(failure.output.contains(&port.to_string()), "{failure:?}");
         assert!(
             failure.output.contains(&broker.pid().to_string()),
@@ -116,10 +116,10 @@ fn a_second_broker_on_the_same_port_is_refused_and_names_the_holder() {
 }
 
 #[test]
-fn a_restart_on_the_same_port_is_not_refused() {
-    each_own(|mut broker| {
+fn restart_can_rebind_port() {
+    each_dedicated_broker(|mut broker| {
         for _ in 0..3 {
-            // Connections that the broker closes first leave their port waiting in the kernel.
+            // Connections that the broker closes first stay in TIME_WAIT.
             let clients: Vec<_> = (0..20)
                 .map(|_| {
                     let mut client = broker.client();
@@ -129,13 +129,13 @@ fn a_restart_on_the_same_port_is_not_refused() {
                 .collect();
             broker.terminate();
             drop(clients);
-            broker = broker.start_again();
+            broker = broker.restart();
         }
     });
 }
 
 #[test]
-fn bad_settings_are_reported_all_at_once() {
+fn invalid_settings_are_reported_together() {
     let output = Command::new(env!("CARGO_BIN_EXE_queen"))
         .env_clear()
         .env("PORT", "not-a-port")
@@ -150,38 +150,38 @@ fn bad_settings_are_reported_all_at_once() {
     }
 }
 
-/// The CPUs that this process may use, and so the brokers that it starts.
+/// This process's CPU affinity, which brokers inherit.
 fn usable_cpus() -> Vec<usize> {
-    let mask = sched_getaffinity(None).expect("a mask of CPUs");
+    let mask = sched_getaffinity(None).expect("CPU affinity");
     (0..CpuSet::MAX_CPU)
         .filter(|&cpu| mask.is_set(cpu))
         .collect()
 }
 
 #[test]
-fn a_pin_to_a_cpu_that_may_not_be_used_is_refused() {
+fn pinning_to_unavailable_cpu_is_rejected() {
     let usable = usable_cpus();
     let unusable = (0..)
         .find(|cpu| !usable.contains(cpu))
-        .expect("CPUs are few");
-    let failure = Plan::any()
+        .expect("unavailable CPU");
+    let failure = BrokerBuilder::any()
         .set("QUEEN_SHARDS", 1)
         .set("QUEEN_PIN", unusable)
         .set("QUEEN_TTL_TICK_MS", 0)
-        .start_in_vain(free_port());
+        .start_expecting_failure(free_port());
     let status = failure.status.and_then(|status| status.code());
     assert_eq!(status, Some(78), "{failure:?}");
     for part in [
-        &format!("QUEEN_PIN names CPU {unusable}, which the process may not use; it may use "),
+        &format!("QUEEN_PIN lists unavailable CPU {unusable}; usable CPUs: "),
         "QUEEN_TTL_TICK_MS",
     ] {
         assert!(failure.output.contains(part), "{part} in {failure:?}");
     }
 }
 
-/// What `/proc` says of one thread's CPUs (`Cpus_allowed_list` of proc(5)).
+/// The `Cpus_allowed_list` of the named broker thread.
 fn allowed_cpus(broker: &Broker, thread: &str) -> Option<String> {
-    let tasks = fs::read_dir(format!("/proc/{}/task", broker.pid())).expect("the broker runs");
+    let tasks = fs::read_dir(format!("/proc/{}/task", broker.pid())).expect("read /proc");
     let read = |task: &fs::DirEntry, file| fs::read_to_string(task.path().join(file)).ok();
     let task = tasks
         .filter_map(Result::ok)
@@ -194,20 +194,22 @@ fn allowed_cpus(broker: &Broker, thread: &str) -> Option<String> {
 }
 
 #[test]
-fn a_pinned_shard_runs_on_its_cpu_alone() {
+fn pinning_sets_thread_affinity() {
     for setup in Setup::each_driver_with(1) {
-        // The last one: nothing else would choose it.
-        let cpu = *usable_cpus().last().expect("a CPU");
-        let plan = Plan::new(setup);
-        let broker = plan.clone().set("QUEEN_PIN", cpu).start();
+        // Use the last CPU, which would not be chosen by default.
+        let cpu = *usable_cpus().last().expect("CPU");
+        let builder = BrokerBuilder::new(setup);
+        let broker = builder.clone().set("QUEEN_PIN", cpu).start();
         assert_eq!(allowed_cpus(&broker, "shard-0"), Some(cpu.to_string()));
-        let told = format!("1 shard pinned to CPU {cpu}, as QUEEN_PIN lists them");
-        eventually("the log says so", || broker.output().contains(&told));
+        let expected = format!("1 shard pinned to CPU {cpu} (from QUEEN_PIN)");
+        eventually("the CPU placement is logged", || {
+            broker.output().contains(&expected)
+        });
         let others = allowed_cpus(&broker, "queen");
         broker.terminate();
-        let unpinned = plan.set("QUEEN_PIN", "off").start();
+        let unpinned = builder.set("QUEEN_PIN", "off").start();
         assert_eq!(allowed_cpus(&unpinned, "shard-0"), others);
-        eventually("the log says so", || {
+        eventually("the CPU placement is logged", || {
             unpinned
                 .output()
                 .contains("shards and engine are not pinned")
@@ -216,9 +218,9 @@ fn a_pinned_shard_runs_on_its_cpu_alone() {
 }
 
 #[test]
-fn the_log_names_the_driver_and_the_address() {
+fn startup_logs_driver_and_address() {
     for &setup in Setup::all() {
-        let broker = Plan::new(setup).start();
+        let broker = BrokerBuilder::new(setup).start();
         let port = broker.address().port().to_string();
         crate::support::eventually("the log names both", || {
             let output = broker.output();
@@ -229,21 +231,21 @@ fn the_log_names_the_driver_and_the_address() {
 
 #[cfg(feature = "glommio")]
 #[test]
-fn glommio_is_refused_where_it_may_lock_too_little_memory() {
+fn glommio_requires_enough_locked_memory() {
     let script = "ulimit -l 64 && exec timeout 60 \"$0\" --io glommio --port 0 --shards 1";
     let output = Command::new("sh")
         .args(["-c", script, env!("CARGO_BIN_EXE_queen")])
         .env("QUEEN_DURABLE", "off")
         .env("QUEEN_BIND_ADDR", "127.0.0.1")
         .output()
-        .expect("a shell");
+        .expect("shell");
     let status = output.status.code();
-    assert_eq!(status, Some(STATUS_DRIVER_REFUSED), "{output:?}");
+    assert_eq!(status, Some(EXIT_DRIVER_UNAVAILABLE), "{output:?}");
     let text = String::from_utf8_lossy(&output.stderr);
     for part in [
         "glommio",
         "512 KiB of locked memory",
-        "may have 64",
+        "limit is 64 KiB",
         "ulimit -l",
     ] {
         assert!(text.contains(part), "{part} in {text}");
@@ -251,8 +253,8 @@ fn glommio_is_refused_where_it_may_lock_too_little_memory() {
 }
 
 #[test]
-fn auto_finds_a_driver() {
-    let broker = Plan::any().set("QUEEN_IO", "auto").start();
+fn auto_finds_driver() {
+    let broker = BrokerBuilder::any().set("QUEEN_IO", "auto").start();
     let queue = broker.queue("auto");
     queue.push(&[json!(1)]);
     assert_eq!(queue.pop_payloads(""), [json!(1)]);
@@ -260,34 +262,36 @@ fn auto_finds_a_driver() {
 }
 
 #[test]
-fn above_the_bound_of_connections_the_next_one_gets_503() {
-    each_plan(|plan| {
-        let broker = plan.set("QUEEN_MAX_CONNECTIONS", 16).start();
+fn connection_limit_returns_503() {
+    each_builder(|builder| {
+        let broker = builder.set("QUEEN_MAX_CONNECTIONS", 16).start();
         let mut kept = Vec::new();
-        crate::support::eventually("the bound is reached", || {
+        crate::support::eventually("the connection limit is reached", || {
             let mut client = broker.plain_client();
             client.send("GET", "/health", None);
             match client.try_read() {
-                Ok(answer) if answer.status == 503 => true,
+                Ok(response) if response.status == 503 => true,
                 Ok(_) => {
                     kept.push(client);
                     false
                 }
-                Err(fault) => panic!("neither served nor refused: {fault}"),
+                Err(err) => panic!("no response: {err}"),
             }
         });
         assert!(kept.len() <= 16, "{} connections", kept.len());
         kept.clear();
-        crate::support::eventually("there is room again", || {
+        crate::support::eventually("connections are accepted again", || {
             let mut client = broker.plain_client();
             client.send("GET", "/health", None);
-            client.try_read().is_ok_and(|answer| answer.status == 200)
+            client
+                .try_read()
+                .is_ok_and(|response| response.status == 200)
         });
     });
 }
 
 #[test]
-fn help_and_a_port_given_as_a_flag() {
+fn help_succeeds_and_unknown_flag_fails() {
     let output = Command::new(env!("CARGO_BIN_EXE_queen"))
         .env_clear()
         .arg("--help")

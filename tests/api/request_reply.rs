@@ -1,17 +1,18 @@
-//! What the class is meant for: a requester mints an inbox, names it in the request and waits there.
+//! The request/reply pattern: each requester names a temporary inbox queue and long-polls it.
 
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
+use crate::UNTIL_WOKEN;
 use crate::support::queue::payloads;
-use crate::support::{Broker, Message, Plan, Queue, Setup, encode, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Message, Queue, Setup, encode, eventually_within};
 
 const INBOXES: usize = 2_000;
 
-/// One socket per waiting inbox on this side.
-fn allow_many_sockets() {
+/// The test needs one socket per inbox.
+fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.map_or(8_192, |maximum| maximum.min(8_192));
     if limit.current.is_some_and(|current| current < wanted) {
@@ -25,26 +26,30 @@ fn allow_many_sockets() {
 
 fn respond(broker: &Broker, requests: &Queue, count: usize) {
     let mut client = broker.client();
-    let mut answered = 0;
-    while answered < count {
-        let got = requests.pop("batch=100&autoAck=true&wait=true&timeout=5000&group=responders");
-        assert!(!got.is_empty(), "only {answered} of {count} requests came");
-        for request in got {
+    let mut replied = 0;
+    while replied < count {
+        let received =
+            requests.pop("batch=100&autoAck=true&wait=true&timeout=5000&group=responders");
+        assert!(
+            !received.is_empty(),
+            "only {replied} of {count} requests came"
+        );
+        for request in received {
             let body = json!({
                 "queue": request.payload["replyTo"],
                 "messages": [{"payload": {"sum": request.payload["n"].as_u64().unwrap() + 1}}],
             });
             client.post("/api/v1/ephemeral/push", &body).expect(201);
-            answered += 1;
+            replied += 1;
         }
     }
 }
 
 #[test]
-fn thousands_of_inboxes_at_once_are_served_and_then_collected() {
-    allow_many_sockets();
+fn concurrent_inboxes_are_served_and_collected() {
+    raise_file_limit();
     for &setup in Setup::all() {
-        let broker = Plan::new(setup)
+        let broker = BrokerBuilder::new(setup)
             .set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1)
             .start();
         let requests = broker.queue("requests");
@@ -53,9 +58,9 @@ fn thousands_of_inboxes_at_once_are_served_and_then_collected() {
         let mut waiting = Vec::new();
         for number in 0..INBOXES {
             let inbox = format!("inbox/{number}");
-            let mut client = broker.client();
+            let mut client = broker.plain_client();
             let target = format!(
-                "/api/v1/ephemeral/pop?queue={}&wait=true&timeout=30000&autoAck=true",
+                "/api/v1/ephemeral/pop?queue={}&{UNTIL_WOKEN}&autoAck=true",
                 encode(&inbox)
             );
             client.send("GET", &target, None);
@@ -68,25 +73,25 @@ fn thousands_of_inboxes_at_once_are_served_and_then_collected() {
         }
         respond(&broker, &requests, INBOXES);
         for (number, client) in waiting.iter_mut().enumerate() {
-            let got = Message::all(&client.read());
-            assert_eq!(payloads(&got), [json!({"sum": number + 1})]);
+            let received = Message::all(&client.read());
+            assert_eq!(payloads(&received), [json!({"sum": number + 1})]);
         }
         let list = "/api/v1/ephemeral/queues?prefix=inbox%2F";
         eventually_within(Duration::from_secs(20), "the inboxes are collected", || {
             sender.get(list).expect(200)["count"] == 0
+                && broker.sample("queen_ephemeral_queues") == 1.0
         });
-        assert_eq!(broker.sample("queen_ephemeral_queues"), 1.0);
         assert_eq!(broker.sample("queen_ephemeral_bytes"), 0.0);
     }
 }
 
 #[test]
-fn a_reply_that_comes_before_the_requester_waits_is_not_lost() {
+fn early_reply_is_not_lost() {
     for &setup in Setup::all() {
-        let broker = crate::support::shared(Plan::new(setup));
+        let broker = crate::support::shared(BrokerBuilder::new(setup));
         let inbox = broker.queue("early-reply");
         inbox.push(&[json!("early")]);
-        let got: Vec<Value> = inbox.pop_payloads("wait=true&timeout=5000&autoAck=true");
-        assert_eq!(got, [json!("early")]);
+        let received: Vec<Value> = inbox.pop_payloads("wait=true&timeout=5000&autoAck=true");
+        assert_eq!(received, [json!("early")]);
     }
 }

@@ -1,17 +1,17 @@
-//! Tenants by header: row 23.
+//! Tenant isolation with the `x-queen-tenant` header.
 
 use std::sync::Arc;
 
 use serde_json::json;
 
-use crate::support::{Broker, Client, Queue, each_plan, each_setup, shared};
+use crate::support::{Broker, Client, Queue, each_builder, each_setup, shared};
 
 const FIRST: &str = "11111111-2222-4333-8444-555555555555";
 const SECOND: &str = "aaaaaaaa-bbbb-4ccc-8ddd-eeeeeeeeeeee";
 
 fn each_with_tenants(test: impl Fn(&Broker) + Sync) {
-    each_plan(|plan| {
-        let broker: Arc<Broker> = shared(plan.set("QUEEN_TENANCY_HEADER", "true"));
+    each_builder(|builder| {
+        let broker: Arc<Broker> = shared(builder.set("QUEEN_TENANCY_HEADER", "true"));
         test(&broker);
     });
 }
@@ -19,18 +19,18 @@ fn each_with_tenants(test: impl Fn(&Broker) + Sync) {
 fn queue_of(broker: &Broker, tenant: &str, name: &str) -> Queue {
     broker
         .queue_named(name)
-        .with_field("x-queen-tenant", tenant)
+        .with_header("x-queen-tenant", tenant)
 }
 
 fn client_of(broker: &Broker, tenant: &str) -> Client {
-    broker.client().with_field("x-queen-tenant", tenant)
+    broker.client().with_header("x-queen-tenant", tenant)
 }
 
 #[test]
-fn row_23_two_tenants_share_a_name_and_nothing_else() {
+fn same_queue_name_is_isolated_per_tenant() {
     each_with_tenants(|broker| {
-        let first = queue_of(broker, FIRST, "row-23");
-        let second = queue_of(broker, SECOND, "row-23");
+        let first = queue_of(broker, FIRST, "same-queue");
+        let second = queue_of(broker, SECOND, "same-queue");
         first.push(&[json!("mine")]);
         assert_eq!(second.pop(""), []);
         assert_eq!(second.held(), (0, 0));
@@ -47,7 +47,7 @@ fn row_23_two_tenants_share_a_name_and_nothing_else() {
 }
 
 #[test]
-fn a_parked_pop_waits_for_its_own_tenant() {
+fn parked_pop_ignores_other_tenants() {
     each_with_tenants(|broker| {
         let first = queue_of(broker, FIRST, "tenant-parked");
         let second = queue_of(broker, SECOND, "tenant-parked");
@@ -60,29 +60,29 @@ fn a_parked_pop_waits_for_its_own_tenant() {
 }
 
 #[test]
-fn the_header_is_required_and_must_be_a_uuid() {
+fn header_is_required_and_must_be_uuid() {
     each_with_tenants(|broker| {
         let push = json!({"queue": "q", "messages": [{"payload": 1}]});
         let targets = ["/api/v1/ephemeral/pop?queue=q", "/api/v1/ephemeral/queues"];
-        let strangers = [
+        let invalid_clients = [
             broker.client(),
             client_of(broker, "not-a-uuid"),
             client_of(broker, ""),
-            client_of(broker, FIRST).with_field("x-queen-tenant", SECOND),
+            client_of(broker, FIRST).with_header("x-queen-tenant", SECOND),
         ];
-        for mut client in strangers {
-            let answer = client.post("/api/v1/ephemeral/push", &push);
-            answer.assert_refused(400, "ephemeral_bad_request");
+        for mut client in invalid_clients {
+            let response = client.post("/api/v1/ephemeral/push", &push);
+            response.assert_error(400, "ephemeral_bad_request");
             for target in targets {
-                let answer = client.get(target);
-                answer.assert_refused(400, "ephemeral_bad_request");
+                let response = client.get(target);
+                response.assert_error(400, "ephemeral_bad_request");
             }
         }
     });
 }
 
 #[test]
-fn health_metrics_and_the_switch_need_no_tenant() {
+fn system_routes_need_no_tenant() {
     each_with_tenants(|broker| {
         let mut client = broker.client();
         for target in [
@@ -97,7 +97,7 @@ fn health_metrics_and_the_switch_need_no_tenant() {
 }
 
 #[test]
-fn metrics_name_no_tenant_and_no_queue_of_one() {
+fn metrics_omit_tenant_and_queue_names() {
     each_with_tenants(|broker| {
         let queue = queue_of(broker, FIRST, "secret-name");
         queue.configure(json!({}));
@@ -111,7 +111,7 @@ fn metrics_name_no_tenant_and_no_queue_of_one() {
 }
 
 #[test]
-fn without_the_switch_the_header_means_nothing() {
+fn header_is_ignored_without_tenancy() {
     each_setup(|broker| {
         let name = crate::support::unique("no-tenancy");
         let first = queue_of(broker, FIRST, &name);
@@ -122,9 +122,9 @@ fn without_the_switch_the_header_means_nothing() {
 }
 
 #[test]
-fn a_full_table_of_tenants_refuses_the_next_one_only() {
-    each_plan(|plan| {
-        let broker = plan
+fn tenant_limit_rejects_only_new_tenants() {
+    each_builder(|builder| {
+        let broker = builder
             .set("QUEEN_TENANCY_HEADER", "true")
             .set("QUEEN_KV_MAX_TENANTS", 2)
             .start();
@@ -133,8 +133,8 @@ fn a_full_table_of_tenants_refuses_the_next_one_only() {
         first.push(&[json!(1)]);
         second.push(&[json!(2)]);
         let third = queue_of(&broker, "99999999-2222-4333-8444-555555555555", "q");
-        let answer = third.try_push(None, &[json!(3)]);
-        answer.assert_refused(503, "ephemeral_unavailable");
+        let response = third.try_push(None, &[json!(3)]);
+        response.assert_error(503, "ephemeral_unavailable");
         assert_eq!(first.pop_payloads(""), [json!(1)]);
         assert_eq!(second.pop_payloads(""), [json!(2)]);
     });

@@ -1,28 +1,32 @@
-//! Time to live: rows 24 to 27, leases that span the deadline, skip counts.
+//! Message TTL and its interaction with leases, groups and capacity.
 
 use std::time::Duration;
 
 use serde_json::json;
 
-use crate::support::poll::{eventually, let_pass};
+use crate::support::poll::{eventually, sleep};
 use crate::support::queue::numbers;
-use crate::support::{Queue, each_plan, each_setup};
+use crate::support::{Queue, each_builder, each_setup};
 
-/// Longer than a TTL of one second, its rounding and one tick.
-const PAST_ONE_SECOND: Duration = Duration::from_millis(1_300);
+/// Long enough to pop a message before it expires, even on a busy machine.
+const TTL_S: u64 = 3;
+const TTL: Duration = Duration::from_secs(TTL_S);
+
+/// The TTL plus rounding and one expiry tick.
+const PAST_TTL: Duration = Duration::from_millis(TTL_S * 1_000 + 300);
 
 fn queue_with(broker: &crate::support::Broker, name: &str, lease_s: u64) -> Queue {
     let queue = broker.queue(name);
-    queue.configure(json!({"ttlSeconds": 1, "leaseSeconds": lease_s, "retryLimit": 5}));
+    queue.configure(json!({"ttlSeconds": TTL_S, "leaseSeconds": lease_s, "retryLimit": 5}));
     queue
 }
 
 #[test]
-fn row_24_past_its_ttl_a_message_is_never_delivered() {
+fn expired_message_is_not_delivered() {
     each_setup(|broker| {
-        let queue = queue_with(broker, "row-24", 30);
+        let queue = queue_with(broker, "expired-message", 30);
         queue.push(&[json!(1)]);
-        let_pass(Duration::from_secs(1));
+        sleep(TTL);
         assert_eq!(queue.pop(""), []);
         eventually("the drop is counted", || queue.drops("ttl") == 1);
         assert_eq!(queue.drops("bounds"), 0);
@@ -31,27 +35,27 @@ fn row_24_past_its_ttl_a_message_is_never_delivered() {
 }
 
 #[test]
-fn row_25_a_message_consumed_in_time_is_no_ttl_drop() {
+fn consumed_message_is_not_counted_as_expired() {
     each_setup(|broker| {
-        let queue = queue_with(broker, "row-25", 30);
+        let queue = queue_with(broker, "consumed-message", 30);
         queue.push(&numbers(0..2));
         queue.pop_one("autoAck=true");
         let leased = queue.pop_one("");
         queue.ack(None, &[leased]);
-        let_pass(PAST_ONE_SECOND);
+        sleep(PAST_TTL);
         assert_eq!(queue.pop(""), []);
         assert_eq!(queue.drops("ttl"), 0);
     });
 }
 
 #[test]
-fn row_26_expiry_gives_the_bytes_back_to_every_budget() {
-    each_plan(|plan| {
-        let broker = plan.start();
-        let queue = queue_with(&broker, "row-26", 30);
+fn expiry_releases_bytes() {
+    each_builder(|builder| {
+        let broker = builder.start();
+        let queue = queue_with(&broker, "expiry-releases", 30);
         queue.push(&numbers(0..4));
         assert_eq!(broker.sample("queen_ephemeral_bytes"), 4.0);
-        let_pass(PAST_ONE_SECOND);
+        sleep(PAST_TTL);
         assert_eq!(queue.pop(""), []);
         assert_eq!(queue.held(), (0, 0));
         let list = queue.get("/api/v1/ephemeral/queues").expect(200);
@@ -63,7 +67,7 @@ fn row_26_expiry_gives_the_bytes_back_to_every_budget() {
 }
 
 #[test]
-fn expiry_needs_no_touch() {
+fn expiry_runs_without_traffic() {
     each_setup(|broker| {
         let queue = queue_with(broker, "untouched", 30);
         queue.push(&numbers(0..1_000));
@@ -72,25 +76,24 @@ fn expiry_needs_no_touch() {
     });
 }
 
-/// Row 27 gives way: a negative option is refused.
 #[test]
-fn row_27_a_negative_ttl_is_refused() {
+fn negative_ttl_is_rejected() {
     each_setup(|broker| {
-        let queue = broker.queue("row-27");
-        let answer = queue.try_configure(json!({"ttlSeconds": -1}));
-        answer.assert_refused(400, "ephemeral_bad_request");
-        assert_eq!(answer.json()["reason"], "ttl_negative");
+        let queue = broker.queue("negative-ttl");
+        let response = queue.try_configure(json!({"ttlSeconds": -1}));
+        response.assert_error(400, "ephemeral_bad_request");
+        assert_eq!(response.json()["reason"], "ttl_negative");
         assert_eq!(queue.row(), None);
     });
 }
 
 #[test]
-fn a_ttl_of_zero_seconds_is_off() {
+fn zero_ttl_disables_expiry() {
     each_setup(|broker| {
         let queue = broker.queue("ttl-off");
         queue.configure(json!({"ttlSeconds": 0}));
         queue.push(&[json!(1)]);
-        let_pass(Duration::from_millis(300));
+        sleep(Duration::from_millis(300));
         assert_eq!(queue.pop_payloads(""), [json!(1)]);
         let row = queue.row().unwrap();
         assert_eq!(row["options"]["ttlSeconds"], 0);
@@ -99,7 +102,7 @@ fn a_ttl_of_zero_seconds_is_off() {
 }
 
 #[test]
-fn completed_inside_a_lease_that_spans_the_deadline_is_acked() {
+fn lease_can_be_acked_after_ttl() {
     each_setup(|broker| {
         let queue = queue_with(broker, "span-ack", 20);
         queue.push(&[json!(1)]);
@@ -107,7 +110,7 @@ fn completed_inside_a_lease_that_spans_the_deadline_is_acked() {
         eventually("depth and bytes drop at the deadline", || {
             queue.held() == (0, 0)
         });
-        assert_eq!(queue.drops("ttl"), 0, "judged when the lease has ended");
+        assert_eq!(queue.drops("ttl"), 0, "not counted while leased");
         let outcome = queue.settle_one(Some("g"), &message.id, "completed");
         assert_eq!(outcome, "acked");
         assert_eq!(queue.drops("ttl"), 0);
@@ -118,12 +121,12 @@ fn completed_inside_a_lease_that_spans_the_deadline_is_acked() {
 }
 
 #[test]
-fn a_nack_past_the_deadline_answers_acked_and_counts_as_ttl() {
+fn nack_after_ttl_counts_as_expired() {
     each_setup(|broker| {
         let queue = queue_with(broker, "span-nack", 20);
         queue.push(&[json!(1)]);
         let message = queue.pop_one("group=g");
-        let_pass(PAST_ONE_SECOND);
+        sleep(PAST_TTL);
         let outcome = queue.settle_one(Some("g"), &message.id, "retry");
         assert_eq!(outcome, "acked");
         assert_eq!(queue.pop("group=g"), []);
@@ -134,12 +137,12 @@ fn a_nack_past_the_deadline_answers_acked_and_counts_as_ttl() {
 }
 
 #[test]
-fn a_lease_that_ends_past_the_deadline_brings_nothing_back() {
+fn lease_expiry_after_ttl_does_not_redeliver() {
     each_setup(|broker| {
-        let queue = queue_with(broker, "span-expiry", 2);
+        let queue = queue_with(broker, "span-expiry", 2 * TTL_S);
         queue.push(&[json!(1)]);
         let message = queue.pop_one("group=g");
-        let_pass(PAST_ONE_SECOND);
+        sleep(PAST_TTL);
         assert_eq!(queue.drops("ttl"), 0, "the lease is live");
         eventually("the drop is counted at the lease's end", || {
             queue.drops("ttl") == 1
@@ -152,21 +155,21 @@ fn a_lease_that_ends_past_the_deadline_brings_nothing_back() {
 }
 
 #[test]
-fn before_the_deadline_a_nack_keeps_the_first_clock() {
+fn nack_does_not_reset_ttl() {
     each_setup(|broker| {
         let queue = queue_with(broker, "nack-in-time", 20);
         queue.push(&[json!(1)]);
-        let_pass(Duration::from_millis(500));
+        sleep(Duration::from_millis(300));
         let message = queue.pop_one("");
         assert_eq!(queue.settle_one(None, &message.id, "retry"), "redelivered");
-        let_pass(Duration::from_millis(500));
-        assert_eq!(queue.pop(""), [], "a redelivery has no new life");
+        sleep(TTL - Duration::from_millis(300));
+        assert_eq!(queue.pop(""), [], "redelivery must not reset the TTL");
         eventually("the drop is counted", || queue.drops("ttl") == 1);
     });
 }
 
 #[test]
-fn groups_are_skipped_each_for_itself_and_the_message_counts_once() {
+fn expiry_counts_one_drop_and_skips_per_group() {
     each_setup(|broker| {
         let queue = queue_with(broker, "span-groups", 20);
         for group in ["done", "leasing", "never"] {
@@ -188,7 +191,7 @@ fn groups_are_skipped_each_for_itself_and_the_message_counts_once() {
 }
 
 #[test]
-fn a_pending_redelivery_is_skipped_at_its_ttl() {
+fn pending_redelivery_expires() {
     each_setup(|broker| {
         let queue = queue_with(broker, "skip-pending", 20);
         queue.push(&[json!(1)]);
@@ -200,14 +203,14 @@ fn a_pending_redelivery_is_skipped_at_its_ttl() {
 }
 
 #[test]
-fn expired_messages_make_room_before_a_push_is_refused() {
+fn push_reclaims_expired_queue_capacity() {
     each_setup(|broker| {
         let queue = broker.queue("expired-room");
-        queue.configure(json!({"ttlSeconds": 1, "maxLength": 2}));
+        queue.configure(json!({"ttlSeconds": TTL_S, "maxLength": 2}));
         queue.push(&numbers(0..2));
-        let answer = queue.try_push(None, &[json!(2)]);
-        answer.assert_refused(429, "queue_full");
-        let_pass(Duration::from_secs(1));
+        let response = queue.try_push(None, &[json!(2)]);
+        response.assert_error(429, "queue_full");
+        sleep(TTL);
         queue.push(&numbers(2..4));
         assert_eq!(queue.pop_payloads("batch=4"), numbers(2..4));
         assert_eq!(queue.drops("bounds"), 0);
@@ -215,40 +218,43 @@ fn expired_messages_make_room_before_a_push_is_refused() {
 }
 
 #[test]
-fn expired_messages_of_a_queue_make_room_in_the_broker_as_well() {
-    each_plan(|plan| {
-        let plan = plan.set("QUEEN_EPHEMERAL_MAX_BYTES", 10);
-        let broker = plan.set("QUEEN_TTL_TICK_MS", 60_000).start();
+fn push_reclaims_expired_broker_capacity() {
+    each_builder(|builder| {
+        let builder = builder.set("QUEEN_EPHEMERAL_MAX_BYTES", 10);
+        let broker = builder.set("QUEEN_TTL_TICK_MS", 60_000).start();
         let queue = queue_with(&broker, "room-in-broker", 30);
         queue.push(&[json!("123456")]);
-        let_pass(PAST_ONE_SECOND);
+        sleep(PAST_TTL);
         queue.push(&[json!("654321")]);
         assert_eq!(queue.held(), (1, 8));
     });
 }
 
 #[test]
-fn a_parked_pop_never_gets_an_expired_message() {
+fn parked_pop_never_gets_expired_message() {
     each_setup(|broker| {
-        let queue = queue_with(broker, "parked-expired", 2);
+        let queue = queue_with(broker, "parked-expired", TTL_S + 1);
         queue.push(&[json!("old")]);
         queue.pop_one("group=g");
-        let mut parked = queue.park(broker.client(), "group=g&timeout=2600");
-        assert_eq!(parked.messages(), []);
+        let past_lease_ms = (TTL_S + 1) * 1_000 + 600;
+        assert_eq!(
+            queue.pop(&format!("group=g&wait=true&timeout={past_lease_ms}")),
+            []
+        );
     });
 }
 
 #[test]
-fn configure_ages_what_is_already_there() {
+fn ttl_applies_to_existing_messages() {
     each_setup(|broker| {
         let queue = broker.queue("retroactive");
         queue.push(&numbers(0..3));
-        let_pass(Duration::from_secs(1));
-        queue.configure(json!({"ttlSeconds": 1}));
+        sleep(TTL);
+        queue.configure(json!({"ttlSeconds": TTL_S}));
         eventually("the old ones expire", || queue.drops("ttl") == 3);
         queue.push(&[json!("kept")]);
         queue.configure(json!({}));
-        let_pass(PAST_ONE_SECOND);
+        sleep(PAST_TTL);
         assert_eq!(queue.pop_payloads(""), [json!("kept")]);
     });
 }

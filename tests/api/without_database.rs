@@ -1,4 +1,4 @@
-//! Durable queues, asked of a broker without a database.
+//! Durable routes on a broker that has no database.
 
 use serde_json::json;
 
@@ -19,30 +19,30 @@ const REQUESTS: [(&str, &str, &str); 7] = [
 ];
 
 #[test]
-fn a_durable_route_says_what_to_install_or_set() {
+fn durable_routes_return_503_with_remedy() {
     each_setup(|broker| {
         let mut client = broker.client();
         for (method, target, body) in REQUESTS {
             let body = Some(body.as_bytes()).filter(|body| !body.is_empty());
-            let answer = client.request(method, target, body);
-            answer.assert_refused(503, "durable_unavailable");
-            assert_eq!(answer.header("retry-after"), Some("1"), "{target}");
-            let text = answer.json()["error"].to_string();
+            let response = client.request(method, target, body);
+            response.assert_error(503, "durable_unavailable");
+            assert_eq!(response.header("retry-after"), Some("1"), "{target}");
+            let text = response.json()["error"].to_string();
             assert!(text.contains("QUEEN_DURABLE"), "{target}: {text}");
         }
     });
 }
 
 #[test]
-fn what_is_malformed_is_told_so_first() {
+fn validation_precedes_availability_check() {
     each_setup(|broker| {
         let mut client = broker.client();
-        let answer = client.post("/api/v1/push", &json!({}));
-        answer.assert_refused(400, "bad_request");
-        let answer = client.get("/api/v1/pop");
-        answer.assert_refused(400, "bad_request");
-        assert_eq!(answer.json()["messages"], json!([]));
-        let answer = client.request("HEAD", "/api/v1/pop/queue/q", None);
-        assert_eq!(answer.status, 405);
+        let response = client.post("/api/v1/push", &json!({}));
+        response.assert_error(400, "bad_request");
+        let response = client.get("/api/v1/pop");
+        response.assert_error(400, "bad_request");
+        assert_eq!(response.json()["messages"], json!([]));
+        let response = client.request("HEAD", "/api/v1/pop/queue/q", None);
+        assert_eq!(response.status, 405);
     });
 }

@@ -1,5 +1,5 @@
-//! The client's buffer against a full queue: it blocks its producer, keeps the refused batch in
-//! front and drains in order as room comes, as its documentation says.
+//! The Rust SDK's push buffer under backpressure: it blocks the producer, retries rejected batches
+//! and preserves order.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::support::{Broker, unique};
 use crate::{brokers, connect};
 
 const MESSAGES: u64 = 120;
-const ROOM: i64 = 20;
+const CAPACITY: i64 = 20;
 
 async fn produce(queen: Queen, queue: String) {
     let options = BufferOptions {
@@ -20,14 +20,14 @@ async fn produce(queen: Queen, queue: String) {
         ..BufferOptions::default()
     };
     for number in 0..MESSAGES {
-        let answer = queen
+        let response = queen
             .ephemeral()
             .push(&queue, number)
             .buffered(options)
             .send()
             .await
             .expect("buffered");
-        assert!(answer.buffered);
+        assert!(response.buffered);
     }
 }
 
@@ -39,7 +39,7 @@ async fn wait_until_full(broker: &Broker, queue: &str) {
             if queen
                 .depth(queue)
                 .await
-                .is_ok_and(|depth| depth["pending"] == ROOM)
+                .is_ok_and(|depth| depth["pending"] == CAPACITY)
             {
                 return;
             }
@@ -53,8 +53,8 @@ async fn wait_until_full(broker: &Broker, queue: &str) {
 
 async fn drain(broker: &Broker, queue: &str) -> Vec<Value> {
     let queen = connect(broker).ephemeral();
-    let mut got = Vec::new();
-    while got.len() < MESSAGES as usize {
+    let mut received = Vec::new();
+    while received.len() < MESSAGES as usize {
         let batch = queen
             .pop(queue)
             .batch(10)
@@ -64,19 +64,19 @@ async fn drain(broker: &Broker, queue: &str) -> Vec<Value> {
             .send()
             .await
             .expect("popped");
-        assert!(!batch.is_empty(), "only {} messages came", got.len());
-        got.extend(batch.messages.into_iter().map(|message| message.payload));
+        assert!(!batch.is_empty(), "only {} messages came", received.len());
+        received.extend(batch.messages.into_iter().map(|message| message.payload));
     }
-    got
+    received
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_buffered_push_drains_against_a_full_queue() {
+async fn buffered_push_retries_on_full_queue() {
     for broker in brokers() {
         let queue = unique("rust-buffered");
         let queen = connect(&broker);
         let options = EphemeralOptions {
-            max_length: Some(ROOM),
+            max_length: Some(CAPACITY),
             policy: Some(EphemeralPolicy::Reject),
             ..EphemeralOptions::default()
         };
@@ -84,18 +84,18 @@ async fn a_buffered_push_drains_against_a_full_queue() {
         declared.expect("configured");
         let producer = tokio::spawn(produce(queen.clone(), queue.clone()));
         wait_until_full(&broker, &queue).await;
-        assert!(!producer.is_finished(), "the producer is held back");
+        assert!(!producer.is_finished(), "the producer should be blocked");
         assert!(queen.buffer_stats().total_buffered_messages > 0);
-        let got = drain(&broker, &queue).await;
-        producer.await.expect("everything was buffered");
-        queen.close().await.expect("everything was sent");
+        let received = drain(&broker, &queue).await;
+        producer.await.expect("producer task");
+        queen.close().await.expect("flush buffer");
         let expected: Vec<Value> = (0..MESSAGES).map(|number| json!(number)).collect();
-        assert_eq!(got, expected, "in order, nothing twice");
+        assert_eq!(received, expected, "in order, nothing twice");
     }
 }
 
 #[tokio::test]
-async fn closing_sends_what_is_buffered() {
+async fn close_flushes_buffer() {
     for broker in brokers() {
         let queue = unique("rust-close");
         let queen = connect(&broker);
@@ -106,7 +106,7 @@ async fn closing_sends_what_is_buffered() {
         };
         let push = queen.ephemeral().push_many(&queue, 0..7).buffered(options);
         push.send().await.expect("buffered");
-        queen.close().await.expect("everything was sent");
+        queen.close().await.expect("flush buffer");
         let batch = connect(&broker)
             .ephemeral()
             .pop(&queue)

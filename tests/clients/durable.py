@@ -1,4 +1,4 @@
-"""The published Python client on the durable class: what its own README shows, against a broker.
+"""Exercises durable queues with the published Python SDK, following the examples in its README.
 
 usage: durable.py URL; prints `ok` at the end.
 """
@@ -13,24 +13,23 @@ RUN = uuid.uuid4().hex[:8]
 
 
 def name(text):
-    """A queue of this run alone: the broker may keep those of earlier ones."""
+    """Returns a queue name unique to this run; queues from earlier runs may still exist."""
     return f"{text}-{RUN}"
 
 
-async def drained(queen, queue, group=None, count=1):
-    """Takes and acks until `count` messages have come, in the order of their delivery."""
-    taken = []
+async def drain(queen, queue, group=None, count=1):
+    """Pops and acks until `count` messages have arrived. Returns them in delivery order."""
+    received = []
     for _ in range(200):
         builder = queen.queue(queue).batch(50).partitions(16).wait(True)
         if group:
             builder = builder.group(group).subscription_mode("all")
         for message in await builder.pop():
-            taken.append(message)
-            # Builder and ack agree about the group by the message itself.
+            received.append(message)
             await queen.ack(message, True, {"group": group} if group else {})
-        if len(taken) >= count:
-            return taken
-    raise AssertionError(f"{len(taken)} of {count} messages came")
+        if len(received) >= count:
+            return received
+    raise AssertionError(f"{len(received)} of {count} messages came")
 
 
 async def quick_start(queen):
@@ -42,7 +41,7 @@ async def quick_start(queen):
     async def process(message):
         seen.append(message["data"])
 
-    # Without a batch the broker sizes it, and the handler would get a list.
+    # Without batch(1) the broker chooses the size and the handler receives a list.
     await queen.queue(queue).batch(1).limit(1).consume(process)
     assert seen == [{"task": "send-email", "to": "alice@example.com"}], seen
 
@@ -52,29 +51,29 @@ async def partitions_keep_their_order(queen):
     for event in ("login", "view-page", "logout"):
         await queen.queue(queue).partition("user-123").push([{"data": {"event": event}}])
     await queen.queue(queue).partition("user-456").push([{"data": {"event": "login"}}])
-    taken = await drained(queen, queue, count=4)
-    order = [m["data"]["event"] for m in taken if m["partition"] == "user-123"]
+    received = await drain(queen, queue, count=4)
+    order = [m["data"]["event"] for m in received if m["partition"] == "user-123"]
     assert order == ["login", "view-page", "logout"], order
 
 
-async def every_group_gets_everything(queen):
+async def each_group_receives_all_messages(queen):
     queue = name("emails")
     await queen.queue(queue).push([{"data": {"n": n}} for n in range(3)])
     for group in ("processors", "analytics"):
-        taken = await drained(queen, queue, group, 3)
-        assert [m["data"]["n"] for m in taken] == [0, 1, 2], taken
+        received = await drain(queen, queue, group, 3)
+        assert [m["data"]["n"] for m in received] == [0, 1, 2], received
 
 
-async def a_repeated_push_is_one_message(queen):
+async def duplicate_push_is_ignored(queen):
     queue = name("payments")
     for _ in range(2):
         await queen.queue(queue).push([{"transactionId": "charge-1", "data": {"value": 42}}])
     await queen.queue(queue).push([{"transactionId": "charge-2", "data": {"value": 43}}])
-    taken = await drained(queen, queue, count=2)
-    assert [m["transactionId"] for m in taken] == ["charge-1", "charge-2"], taken
+    received = await drain(queen, queue, count=2)
+    assert [m["transactionId"] for m in received] == ["charge-1", "charge-2"], received
 
 
-async def batches_are_consumed_whole(queen):
+async def consumes_in_batches(queen):
     queue = name("batches")
     await queen.queue(queue).push([{"data": {"n": n}} for n in range(40)])
     seen = []
@@ -86,7 +85,7 @@ async def batches_are_consumed_whole(queen):
     assert sorted(seen) == list(range(40)), seen
 
 
-async def a_failure_brings_the_message_back(queen):
+async def nack_redelivers(queen):
     queue = name("flaky")
     await queen.queue(queue).push([{"data": {"n": 1}}])
     [message] = await queen.queue(queue).batch(1).wait(True).pop()
@@ -96,7 +95,7 @@ async def a_failure_brings_the_message_back(queen):
     await queen.ack(again, True)
 
 
-async def a_transaction_happens_whole(queen):
+async def transaction_is_atomic(queen):
     source, target = name("input"), name("output")
     await queen.queue(source).push([{"data": {"n": 1}}])
     [message] = await queen.queue(source).batch(1).wait(True).pop()
@@ -105,13 +104,13 @@ async def a_transaction_happens_whole(queen):
     )
     [result] = await queen.queue(target).batch(1).wait(True).pop()
     assert result["data"] == {"n": 2}, result
-    # What is acked already refuses the whole of it.
+    # Acking the same message again must abort the whole transaction.
     try:
         await (
             queen.transaction().ack(message).queue(target).push([{"data": {"n": 3}}]).commit()
         )
-    except Exception as fault:
-        assert "invalid or expired lease" in str(fault), fault
+    except Exception as err:
+        assert "invalid or expired lease" in str(err), err
     else:
         raise AssertionError("an acked message was acked again")
     await queen.ack(result, True)
@@ -125,15 +124,15 @@ async def buffered_pushes_arrive(queen):
             [{"data": {"n": n}}]
         )
     await queen.flush_all_buffers()
-    taken = await drained(queen, queue, count=250)
-    assert [m["data"]["n"] for m in taken] == list(range(250))
+    received = await drain(queen, queue, count=250)
+    assert [m["data"]["n"] for m in received] == list(range(250))
 
 
-async def a_commit_at_delivery_needs_no_ack(queen):
+async def commit_on_delivery_needs_no_ack(queen):
     queue = name("metrics")
     await queen.queue(queue).push([{"data": {"n": 1}}])
-    taken = await queen.queue(queue).batch(5).commit_on_delivery().pop()
-    assert len(taken) == 1, taken
+    received = await queen.queue(queue).batch(5).commit_on_delivery().pop()
+    assert len(received) == 1, received
     assert await queen.queue(queue).batch(5).wait(False).pop() == []
 
 
@@ -142,13 +141,13 @@ async def main(url):
         for step in (
             quick_start,
             partitions_keep_their_order,
-            every_group_gets_everything,
-            a_repeated_push_is_one_message,
-            batches_are_consumed_whole,
-            a_failure_brings_the_message_back,
-            a_transaction_happens_whole,
+            each_group_receives_all_messages,
+            duplicate_push_is_ignored,
+            consumes_in_batches,
+            nack_redelivers,
+            transaction_is_atomic,
             buffered_pushes_arrive,
-            a_commit_at_delivery_needs_no_ack,
+            commit_on_delivery_needs_no_ack,
         ):
             await asyncio.wait_for(step(queen), 60)
             print(step.__name__)

@@ -1,23 +1,24 @@
-//! The published clients, unmodified, against the real binary: Rust here, Python and JavaScript as
-//! child processes. `tests/all.sh` installs their interpreters and packages.
+//! Tests of the unmodified published SDKs and of the libraries in `clients/`. Rust runs in this
+//! process; Python and JavaScript run as child processes.
 
 #[path = "../support/mod.rs"]
 mod support;
 
 mod buffered_push;
-mod interpreters;
+mod cli;
+mod docs;
+mod lifecycle;
 mod request_reply;
-mod seed_program;
+mod rpc;
+mod scripts;
 
 use queen_mq::{Config, Ephemeral, Queen};
-use support::{Broker, Plan, Setup, shared};
+use support::{Broker, BrokerBuilder, Setup, shared};
 
-/// The published client, connected.
 fn connect(broker: &Broker) -> Queen {
     Queen::connect(Config::new(broker.url())).expect("the client accepts the URL")
 }
 
-/// The client's view of the ephemeral class.
 fn ephemeral(broker: &Broker) -> Ephemeral {
     connect(broker).ephemeral()
 }
@@ -25,5 +26,7 @@ fn ephemeral(broker: &Broker) -> Ephemeral {
 /// The shared broker of each setup.
 fn brokers() -> Vec<std::sync::Arc<Broker>> {
     let setups = Setup::all().iter();
-    setups.map(|&setup| shared(Plan::new(setup))).collect()
+    setups
+        .map(|&setup| shared(BrokerBuilder::new(setup)))
+        .collect()
 }

@@ -1,4 +1,4 @@
-//! Request and reply through the published Rust client.
+//! The request/reply pattern with the Rust SDK.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use queen_mq::Ephemeral;
 use serde_json::json;
 
 use crate::support::queue::metrics_sample;
-use crate::support::{Plan, Setup, unique};
+use crate::support::{BrokerBuilder, Setup, unique};
 use crate::{brokers, ephemeral};
 
 const REQUESTS: usize = 200;
 
 async fn respond(queen: Ephemeral, requests: String, count: usize) {
-    let mut answered = 0;
-    while answered < count {
+    let mut replied = 0;
+    while replied < count {
         let batch = queen
             .pop(&requests)
             .group("responders")
@@ -24,19 +24,23 @@ async fn respond(queen: Ephemeral, requests: String, count: usize) {
             .await
             .expect("popped");
         for message in &batch.messages {
-            let inbox = message.payload["replyTo"].as_str().expect("an inbox");
+            let inbox = message.payload["replyTo"].as_str().expect("inbox");
             let reply = json!({"square": message.payload["n"].as_u64().expect("n").pow(2)});
             queen.push(inbox, reply).send().await.expect("replied");
         }
         queen.ack(&batch).await.expect("acked");
-        answered += batch.len();
+        replied += batch.len();
     }
 }
 
-async fn ask(queen: Ephemeral, requests: String, number: usize) {
+async fn send_request(queen: Ephemeral, requests: String, number: usize) {
     let inbox = unique("rust-inbox");
     let request = json!({"replyTo": inbox, "n": number});
-    queen.push(&requests, request).send().await.expect("asked");
+    queen
+        .push(&requests, request)
+        .send()
+        .await
+        .expect("push request");
     let batch = queen
         .pop(&inbox)
         .wait(true)
@@ -44,7 +48,7 @@ async fn ask(queen: Ephemeral, requests: String, number: usize) {
         .poll_timeout(Duration::from_secs(20))
         .send()
         .await
-        .expect("a reply");
+        .expect("reply");
     assert_eq!(batch.len(), 1, "request {number}");
     assert_eq!(batch.messages[0].payload["square"], number * number);
 }
@@ -56,29 +60,31 @@ async fn many_requesters_each_get_their_own_reply() {
         let requests = unique("rust-requests");
         let responder = tokio::spawn(respond(queen.clone(), requests.clone(), REQUESTS));
         let requesters: Vec<_> = (0..REQUESTS)
-            .map(|number| tokio::spawn(ask(queen.clone(), requests.clone(), number)))
+            .map(|number| tokio::spawn(send_request(queen.clone(), requests.clone(), number)))
             .collect();
         for requester in requesters {
-            requester.await.expect("a reply");
+            requester.await.expect("reply");
         }
-        responder.await.expect("the responder ends");
+        responder.await.expect("responder task");
     }
 }
 
-/// Connections are opened until the broker's counters show that every core serves some.
+/// Keeps creating clients until the per-core counters show that every core has served requests.
 #[tokio::test]
-async fn clients_of_every_core_share_a_queue() {
+async fn clients_on_all_cores_share_queue() {
     for &setup in Setup::all() {
-        let broker = Plan::new(setup).start();
+        let broker = BrokerBuilder::new(setup).start();
         let served = || {
             let text = broker.metrics();
-            let of = |core| {
+            let requests_on = |core| {
                 metrics_sample(
                     &text,
                     &format!("queen_core_requests_total{{core=\"{core}\"}}"),
                 )
             };
-            (0..setup.shards).map(of).fold(f64::INFINITY, f64::min)
+            (0..setup.shards)
+                .map(requests_on)
+                .fold(f64::INFINITY, f64::min)
         };
         let before = served();
         let mut opened = 0;
@@ -88,7 +94,7 @@ async fn clients_of_every_core_share_a_queue() {
                 "the kernel leaves a core without connections"
             );
             opened += 1;
-            // A client has connections of its own.
+            // Each SDK client has its own connection pool.
             let (pusher, popper) = (ephemeral(&broker), ephemeral(&broker));
             let parked = tokio::spawn(async move {
                 let pop = popper.pop("shared").group("g").wait(true);
@@ -101,7 +107,7 @@ async fn clients_of_every_core_share_a_queue() {
                 .send()
                 .await
                 .expect("pushed");
-            assert_eq!(parked.await.expect("a message"), opened);
+            assert_eq!(parked.await.expect("message"), opened);
         }
         let crossed = broker.sample("queen_core_hops_total{core=\"0\"}") > 0.0;
         assert_eq!(crossed, setup.shards > 1);

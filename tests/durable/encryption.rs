@@ -1,56 +1,60 @@
-//! Payloads that are encrypted where they are stored: nobody finds them there, the key reads them,
-//! another one says so, and what cannot be read is neither taken nor lost.
+//! Encryption at rest. Plaintext reaches neither PostgreSQL nor the spool, and a message that
+//! cannot be decrypted causes an error without being consumed.
 
 use serde_json::{Value, json};
 
-use crate::rig::{PATIENCE, address, wait_until_away, wait_until_stored};
+use crate::fixture::{
+    WAIT_TIMEOUT, address, durable_broker, wait_until_disconnected, wait_until_drained,
+};
 use crate::support::broker::free_port;
-use crate::support::home::Home;
-use crate::support::{Answer, Broker, Database, Plan, Server, eventually_within, unique};
+use crate::support::data_dir::DataDir;
+use crate::support::{
+    Broker, BrokerBuilder, Database, Response, Server, eventually_within, unique,
+};
 
 const KEY: &str = "00112233445566778899aabbccddeeff0123456789abcdef0123456789ABCDEF";
 const OTHER_KEY: &str = "ff112233445566778899aabbccddeeff0123456789abcdef0123456789abcdef";
 
-/// What no file and no row may hold.
+/// Appears in every payload, so that tests can search for plaintext.
 const SECRET: &str = "swordfish";
 
-struct Scene {
+struct Deployment {
     database: Database,
-    home: Home,
+    data_dir: DataDir,
     broker: Broker,
     queue: String,
 }
 
-impl Scene {
-    fn begin(key: &str) -> Scene {
-        let (database, home) = (Server::start().database(), Home::empty());
-        let scene = Scene {
-            broker: plan(&database, &home, key).start(),
+impl Deployment {
+    fn start(key: &str) -> Deployment {
+        let (database, data_dir) = (Server::start().database(), DataDir::empty());
+        let env = Deployment {
+            broker: builder(&database, &data_dir, key).start(),
             database,
-            home,
-            queue: unique("sealed"),
+            data_dir,
+            queue: unique("encrypted"),
         };
-        wait_until_stored(&scene.broker);
-        scene
+        wait_until_drained(&env.broker);
+        env
     }
 
-    /// Goes on with another broker, which has this key.
+    /// Kills the broker and starts one with `key`. An empty key means none.
     fn restart(&mut self, key: &str) {
         self.broker.kill();
-        self.broker = plan(&self.database, &self.home, key).start();
+        self.broker = builder(&self.database, &self.data_dir, key).start();
     }
 
     fn restart_and_wait(&mut self, key: &str) {
         self.restart(key);
-        wait_until_stored(&self.broker);
+        wait_until_drained(&self.broker);
     }
 
-    fn post(&self, path: &str, body: &Value) -> Answer {
+    fn post(&self, path: &str, body: &Value) -> Response {
         let path = format!("/api/v1/{path}");
         self.broker.plain_client().post(&path, body)
     }
 
-    fn get(&self, path: &str) -> Answer {
+    fn get(&self, path: &str) -> Response {
         self.broker.plain_client().get(&format!("/api/v1/{path}"))
     }
 
@@ -60,31 +64,31 @@ impl Scene {
         self.post("configure", &body).expect(200)
     }
 
-    /// Pushes one message; its status.
+    /// Pushes one message and returns its status.
     #[track_caller]
     fn push(&self, id: &str) -> String {
         let item = json!({
-            "queue": self.queue, "partition": "p", "payload": secret_of(id), "transactionId": id,
+            "queue": self.queue, "partition": "p", "payload": secret_payload(id), "transactionId": id,
         });
-        let answer = self.post("push", &json!({"items": [item]})).expect(201);
-        answer[0]["status"].as_str().expect("a status").to_owned()
+        let response = self.post("push", &json!({"items": [item]})).expect(201);
+        response[0]["status"].as_str().unwrap().to_owned()
     }
 
-    fn pop(&self, group: &str, query: &str) -> Answer {
+    fn pop(&self, group: &str, query: &str) -> Response {
         self.get(&format!(
             "pop/queue/{}?consumerGroup={group}&subscriptionMode=all&{query}",
             self.queue
         ))
     }
 
-    /// What a group takes, by transaction ids; payloads are as they were pushed.
+    /// Pops messages, verifies their payloads and returns their transaction ids.
     #[track_caller]
-    fn take(&self, group: &str, query: &str) -> Vec<String> {
-        let answer = self.pop(group, query).expect(200);
-        let messages = answer["messages"].as_array().expect("messages");
+    fn pop_ids(&self, group: &str, query: &str) -> Vec<String> {
+        let response = self.pop(group, query).expect(200);
+        let messages = response["messages"].as_array().unwrap();
         let id_of = |message: &Value| {
-            let id = message["transactionId"].as_str().expect("an id").to_owned();
-            assert_eq!(message["data"], secret_of(&id), "{message}");
+            let id = message["transactionId"].as_str().unwrap().to_owned();
+            assert_eq!(message["data"], secret_payload(&id), "{message}");
             id
         };
         messages.iter().map(id_of).collect()
@@ -93,148 +97,140 @@ impl Scene {
     #[track_caller]
     fn fetch(&self, offset: i64) -> Value {
         let entry = json!({"queue": self.queue, "partition": "p", "offset": offset});
-        let answer = self.post("fetch", &json!({"entries": [entry]})).expect(200);
-        answer["entries"][0].clone()
+        let response = self.post("fetch", &json!({"entries": [entry]})).expect(200);
+        response["entries"][0].clone()
     }
 
-    /// Whether the database holds the secret in any message or dead letter.
-    fn database_tells(&self) -> bool {
-        let question = format!(
+    fn database_has_plaintext(&self) -> bool {
+        let query = format!(
             "SELECT EXISTS (
                SELECT FROM queen.durable_segment WHERE position('{SECRET}'::bytea IN payload) > 0
              ) OR EXISTS (
                SELECT FROM queen.dead_letter WHERE position('{SECRET}'::bytea IN record) > 0
              )"
         );
-        let row = self.database.client().query_one(&question, &[]);
-        row.expect("the tables are there").get(0)
+        let row = self.database.client().query_one(&query, &[]);
+        row.unwrap().get(0)
     }
 
-    /// Whether a file of the spool holds the secret.
-    fn spool_tells(&self) -> bool {
-        let files = std::fs::read_dir(self.home.data().join("spool")).expect("the spool is there");
-        let mut bytes =
-            files.map(|file| std::fs::read(file.expect("a file").path()).expect("bytes"));
+    fn spool_has_plaintext(&self) -> bool {
+        let files = std::fs::read_dir(self.data_dir.data().join("spool")).unwrap();
+        let mut bytes = files.map(|file| std::fs::read(file.unwrap().path()).unwrap());
         bytes.any(|bytes| {
             bytes
                 .windows(SECRET.len())
-                .any(|part| part == SECRET.as_bytes())
+                .any(|fragment| fragment == SECRET.as_bytes())
         })
     }
 }
 
-fn plan(database: &Database, home: &Home, key: &str) -> Plan {
-    Plan::any()
-        .set("QUEEN_DURABLE", "on")
-        .set("DATABASE_URL", database.url())
-        .set("QUEEN_DATA_DIR", home.data().display())
+fn builder(database: &Database, data_dir: &DataDir, key: &str) -> BrokerBuilder {
+    durable_broker(database)
+        .set("QUEEN_DATA_DIR", data_dir.data().display())
         .set("QUEEN_ENCRYPTION_KEY", key)
 }
 
-fn secret_of(id: &str) -> Value {
+fn secret_payload(id: &str) -> Value {
     json!({"word": format!("{SECRET} {id}")})
 }
 
 #[track_caller]
-fn assert_refused(answer: &Answer, code: &str, part: &str) {
-    let body = answer.json();
+fn assert_unreadable(response: &Response, code: &str, fragment: &str) {
+    let body = response.json();
     assert_eq!(
-        (answer.status, &body["code"]),
+        (response.status, &body["code"]),
         (500, &json!(code)),
         "{body}"
     );
-    let text = body["error"].as_str().expect("a text");
-    assert!(text.contains(part), "{text}");
+    let text = body["error"].as_str().unwrap();
+    assert!(text.contains(fragment), "{text}");
 }
 
 #[test]
-fn what_is_stored_tells_nothing_and_is_read_everywhere() {
-    let mut scene = Scene::begin(KEY);
-    let answer = scene.configure(json!({"encryptionEnabled": true}));
-    assert_eq!(answer["options"]["encryptionEnabled"], true);
-    assert_eq!(answer.get("warning"), None);
+fn payloads_are_encrypted_and_readable_on_every_route() {
+    let mut env = Deployment::start(KEY);
+    let response = env.configure(json!({"encryptionEnabled": true}));
+    assert_eq!(response["options"]["encryptionEnabled"], true);
+    assert_eq!(response.get("warning"), None);
     for id in ["a", "b", "c"] {
-        assert_eq!(scene.push(id), "queued");
+        assert_eq!(env.push(id), "queued");
     }
-    assert_eq!(scene.push("b"), "duplicate");
+    assert_eq!(env.push("b"), "duplicate");
     let item = json!({
-        "queue": scene.queue, "partition": "p", "payload": secret_of("d"), "transactionId": "d",
+        "queue": env.queue, "partition": "p", "payload": secret_payload("d"), "transactionId": "d",
     });
-    let step = json!({"operations": [{"type": "push", "items": [item]}]});
+    let transaction = json!({"operations": [{"type": "push", "items": [item]}]});
     assert_eq!(
-        scene.post("transaction", &step).expect(200)["success"],
+        env.post("transaction", &transaction).expect(200)["success"],
         true
     );
-    assert_eq!(scene.take("early", "batch=2&autoAck=true"), ["a", "b"]);
-    assert!(!scene.database_tells());
+    assert_eq!(env.pop_ids("early", "batch=2&autoAck=true"), ["a", "b"]);
+    assert!(!env.database_has_plaintext());
 
-    scene.restart_and_wait(KEY);
-    assert_eq!(scene.push("c"), "duplicate");
-    assert_eq!(scene.take("early", "batch=9&autoAck=true"), ["c", "d"]);
-    let popped = scene.pop("g", "batch=4").expect(200);
+    env.restart_and_wait(KEY);
+    assert_eq!(env.push("c"), "duplicate");
+    assert_eq!(env.pop_ids("early", "batch=9&autoAck=true"), ["c", "d"]);
+    let popped = env.pop("g", "batch=4").expect(200);
     let message = &popped["messages"][0];
-    assert_eq!(message["data"], secret_of("a"));
-    let detail = scene
+    assert_eq!(message["data"], secret_payload("a"));
+    let detail = env
         .get(&format!("messages/{}", address(message)))
         .expect(200);
     assert_eq!(
         (&detail["isEncrypted"], &detail["data"]),
-        (&json!(true), &secret_of("a"))
+        (&json!(true), &secret_payload("a"))
     );
-    let listing = scene
-        .get(&format!("messages?queue={}", scene.queue))
+    let listing = env
+        .get(&format!("messages?queue={}", env.queue))
         .expect(200);
-    for row in listing["messages"].as_array().expect("messages") {
-        let id = row["transactionId"].as_str().expect("an id");
+    for row in listing["messages"].as_array().unwrap() {
+        let id = row["transactionId"].as_str().unwrap();
         assert_eq!(
             (&row["payload"], &row["payloadAvailable"]),
-            (&secret_of(id), &json!(true))
+            (&secret_payload(id), &json!(true))
         );
     }
-    assert_eq!(scene.fetch(1)["records"][0]["payload"], secret_of("b"));
+    assert_eq!(env.fetch(1)["records"][0]["payload"], secret_payload("b"));
     let trace = json!({
         "transactionId": "a", "partitionId": message["partitionId"], "data": 1, "traceNames": ["t"],
         "consumerGroup": "g",
     });
-    scene.post("traces", &trace).expect(201);
-    let traces = scene.get("traces/by-name/t").expect(200);
-    assert_eq!(traces["traces"][0]["message_payload"], secret_of("a"));
+    env.post("traces", &trace).expect(201);
+    let traces = env.get("traces/by-name/t").expect(200);
+    assert_eq!(traces["traces"][0]["message_payload"], secret_payload("a"));
 
     let ack = json!({
         "transactionId": "a", "partitionId": message["partitionId"], "status": "dlq",
         "consumerGroup": "g", "leaseId": message["leaseId"],
     });
-    assert_eq!(scene.post("ack", &ack).expect(200)[0]["dlq"], true);
-    assert!(!scene.database_tells());
-    let letters = scene.get(&format!("dlq?queue={}", scene.queue)).expect(200);
-    assert_eq!(letters["messages"][0]["data"], secret_of("a"));
-    assert_eq!(letters["messages"][0]["payloadAvailable"], true);
+    assert_eq!(env.post("ack", &ack).expect(200)[0]["dlq"], true);
+    assert!(!env.database_has_plaintext());
+    let dead_letters = env.get(&format!("dlq?queue={}", env.queue)).expect(200);
+    assert_eq!(dead_letters["messages"][0]["data"], secret_payload("a"));
+    assert_eq!(dead_letters["messages"][0]["payloadAvailable"], true);
     let retry = format!("messages/{}/retry", address(message));
-    assert_eq!(
-        scene.post(&retry, &json!({})).expect(200)["result"],
-        "moved"
-    );
-    let replayed = scene.pop("early", "batch=9&autoAck=true").expect(200);
-    assert_eq!(replayed["messages"][0]["data"], secret_of("a"));
-    assert!(!scene.database_tells());
+    assert_eq!(env.post(&retry, &json!({})).expect(200)["result"], "moved");
+    let replayed = env.pop("early", "batch=9&autoAck=true").expect(200);
+    assert_eq!(replayed["messages"][0]["data"], secret_payload("a"));
+    assert!(!env.database_has_plaintext());
 }
 
 #[test]
-fn another_key_or_none_takes_nothing_and_says_so() {
-    let mut scene = Scene::begin(KEY);
-    scene.configure(json!({"encryptionEnabled": true}));
+fn wrong_or_missing_key_consumes_nothing() {
+    let mut env = Deployment::start(KEY);
+    env.configure(json!({"encryptionEnabled": true}));
     for id in ["a", "b"] {
-        scene.push(id);
+        env.push(id);
     }
-    let popped = scene.pop("giver", "batch=1").expect(200);
+    let popped = env.pop("failing", "batch=1").expect(200);
     let message = &popped["messages"][0];
     let ack = json!({
         "transactionId": "a", "partitionId": message["partitionId"], "status": "dlq",
-        "consumerGroup": "giver", "leaseId": message["leaseId"],
+        "consumerGroup": "failing", "leaseId": message["leaseId"],
     });
-    scene.post("ack", &ack).expect(200);
-    for (key, part) in [(OTHER_KEY, "another key"), ("", "this broker has no key")] {
-        scene.restart_and_wait(key);
+    env.post("ack", &ack).expect(200);
+    for (key, fragment) in [(OTHER_KEY, "another key"), ("", "this broker has no key")] {
+        env.restart_and_wait(key);
         let code = "wrong_encryption_key";
         for query in [
             "batch=1",
@@ -242,219 +238,207 @@ fn another_key_or_none_takes_nothing_and_says_so() {
             "wait=true&timeout=60000",
             "batch=1&partitions=9",
         ] {
-            let answer = scene.pop("g", query);
-            assert_refused(&answer, code, part);
-            assert_eq!(answer.json()["messages"], json!([]));
+            let response = env.pop("g", query);
+            assert_unreadable(&response, code, fragment);
+            assert_eq!(response.json()["messages"], json!([]));
         }
-        let detail = scene.get(&format!("messages/{}", address(message)));
-        assert_refused(&detail, code, part);
+        let detail = env.get(&format!("messages/{}", address(message)));
+        assert_unreadable(&detail, code, fragment);
         let retry = format!("messages/{}/retry", address(message));
-        assert_refused(&scene.post(&retry, &json!({})), code, part);
-        let all = json!({"queue": scene.queue});
-        assert_refused(&scene.post("dlq/replay", &all), code, part);
-        let fetched = scene.fetch(0);
+        assert_unreadable(&env.post(&retry, &json!({})), code, fragment);
+        let all = json!({"queue": env.queue});
+        assert_unreadable(&env.post("dlq/replay", &all), code, fragment);
+        let fetched = env.fetch(0);
         assert_eq!(
             (&fetched["error"], &fetched["records"]),
             (&json!("WRONG_ENCRYPTION_KEY"), &json!([]))
         );
         for path in ["messages", "dlq"] {
-            let listing = scene
-                .get(&format!("{path}?queue={}", scene.queue))
-                .expect(200);
+            let listing = env.get(&format!("{path}?queue={}", env.queue)).expect(200);
             let row = &listing["messages"][0];
             assert_eq!(
                 (&row["data"], &row["payloadAvailable"]),
                 (&Value::Null, &json!(false))
             );
         }
-        // What is not encrypted is as ever.
+        // Unencrypted queues are unaffected.
         let plain = unique("plain");
         let item = json!({"queue": plain, "payload": 7});
-        scene.post("push", &json!({"items": [item]})).expect(201);
-        let popped = scene.get(&format!("pop/queue/{plain}")).expect(200);
+        env.post("push", &json!({"items": [item]})).expect(201);
+        let popped = env.get(&format!("pop/queue/{plain}")).expect(200);
         assert_eq!(popped["messages"][0]["data"], 7);
     }
-    scene.restart_and_wait(KEY);
-    let popped = scene.pop("g", "batch=9").expect(200);
+    env.restart_and_wait(KEY);
+    let popped = env.pop("g", "batch=9").expect(200);
     assert_eq!(popped["messages"].as_array().map(Vec::len), Some(2));
     assert_eq!(popped["messages"][0]["deliveryAttempt"], 1);
-    let letters = scene.get(&format!("dlq?queue={}", scene.queue)).expect(200);
+    let dead_letters = env.get(&format!("dlq?queue={}", env.queue)).expect(200);
     assert_eq!(
-        (&letters["total"], &letters["messages"][0]["data"]),
-        (&json!(1), &secret_of("a"))
+        (&dead_letters["total"], &dead_letters["messages"][0]["data"]),
+        (&json!(1), &secret_payload("a"))
     );
 }
 
 #[test]
-fn what_cannot_be_read_does_not_stop_what_comes_before_it() {
-    let mut scene = Scene::begin(KEY);
-    scene.configure(json!({"encryptionEnabled": true}));
-    scene.push("a");
-    scene.restart_and_wait(OTHER_KEY);
-    scene.push("b");
-    assert_refused(
-        &scene.pop("g", "batch=9"),
-        "wrong_encryption_key",
-        "offset 0",
-    );
-    scene.restart_and_wait(KEY);
-    assert_eq!(scene.take("g", "batch=9&autoAck=true"), ["a"]);
-    assert_refused(
-        &scene.pop("g", "batch=9&autoAck=true"),
+fn pop_stops_before_an_unreadable_message() {
+    let mut env = Deployment::start(KEY);
+    env.configure(json!({"encryptionEnabled": true}));
+    env.push("a");
+    env.restart_and_wait(OTHER_KEY);
+    env.push("b");
+    assert_unreadable(&env.pop("g", "batch=9"), "wrong_encryption_key", "offset 0");
+    env.restart_and_wait(KEY);
+    assert_eq!(env.pop_ids("g", "batch=9&autoAck=true"), ["a"]);
+    assert_unreadable(
+        &env.pop("g", "batch=9&autoAck=true"),
         "wrong_encryption_key",
         "offset 1",
     );
-    assert_eq!(scene.fetch(0)["records"].as_array().map(Vec::len), Some(1));
-    assert_eq!(scene.fetch(1)["error"], "WRONG_ENCRYPTION_KEY");
-    scene.restart_and_wait(OTHER_KEY);
-    assert_eq!(scene.take("g", "batch=9&autoAck=true"), ["b"]);
+    assert_eq!(env.fetch(0)["records"].as_array().map(Vec::len), Some(1));
+    assert_eq!(env.fetch(1)["error"], "WRONG_ENCRYPTION_KEY");
+    env.restart_and_wait(OTHER_KEY);
+    assert_eq!(env.pop_ids("g", "batch=9&autoAck=true"), ["b"]);
 }
 
 #[test]
-fn bytes_that_were_moved_are_refused() {
-    let mut scene = Scene::begin(KEY);
-    scene.configure(json!({"encryptionEnabled": true}));
+fn swapped_ciphertexts_are_rejected() {
+    let mut env = Deployment::start(KEY);
+    env.configure(json!({"encryptionEnabled": true}));
     // One segment each.
     for id in ["a", "b"] {
-        scene.push(id);
+        env.push(id);
     }
     let swap =
         "UPDATE queen.durable_segment AS one SET payload = other.payload, hashes = other.hashes
       FROM queen.durable_segment AS other
       WHERE other.partition_id = one.partition_id AND other.base_offset = 1 - one.base_offset";
-    scene.database.execute(swap);
-    scene.restart_and_wait(KEY);
-    assert_refused(
-        &scene.pop("g", "autoAck=true"),
-        "message_damaged",
-        "offset 0",
-    );
-    assert_eq!(scene.fetch(0)["error"], "MESSAGE_DAMAGED");
-    scene.database.execute(swap);
-    scene.restart_and_wait(KEY);
-    assert_eq!(scene.take("g", "autoAck=true"), ["a", "b"]);
+    env.database.execute(swap);
+    env.restart_and_wait(KEY);
+    assert_unreadable(&env.pop("g", "autoAck=true"), "message_damaged", "offset 0");
+    assert_eq!(env.fetch(0)["error"], "MESSAGE_DAMAGED");
+    env.database.execute(swap);
+    env.restart_and_wait(KEY);
+    assert_eq!(env.pop_ids("g", "autoAck=true"), ["a", "b"]);
 }
 
 #[test]
-fn bytes_that_are_missing_are_told_of_and_stop_nothing_else() {
+fn truncated_segment_blocks_only_its_partition() {
     for encrypted in [true, false] {
-        let mut scene = Scene::begin(KEY);
+        let mut env = Deployment::start(KEY);
         if encrypted {
-            scene.configure(json!({"encryptionEnabled": true}));
+            env.configure(json!({"encryptionEnabled": true}));
         }
         for id in ["a", "b"] {
-            scene.push(id);
+            env.push(id);
         }
         for damage in ["substr(payload, 1, octet_length(payload) - 1)", "''"] {
-            scene.database.execute(&format!(
+            env.database.execute(&format!(
                 "UPDATE queen.durable_segment SET payload = {damage} WHERE base_offset = 0"
             ));
-            scene.restart_and_wait(KEY);
+            env.restart_and_wait(KEY);
             for query in ["batch=9", "batch=9&autoAck=true"] {
-                let answer = scene.pop("g", query);
-                assert_refused(&answer, "message_damaged", "offset 0");
+                let response = env.pop("g", query);
+                assert_unreadable(&response, "message_damaged", "offset 0");
             }
-            assert_eq!(scene.fetch(0)["error"], "MESSAGE_DAMAGED");
+            assert_eq!(env.fetch(0)["error"], "MESSAGE_DAMAGED");
             let other = json!({
-                "queue": scene.queue, "partition": "q", "payload": secret_of(damage),
+                "queue": env.queue, "partition": "q", "payload": secret_payload(damage),
                 "transactionId": damage,
             });
-            scene.post("push", &json!({"items": [other]})).expect(201);
-            assert_eq!(scene.take("g", "batch=9&autoAck=true"), [damage]);
+            env.post("push", &json!({"items": [other]})).expect(201);
+            assert_eq!(env.pop_ids("g", "batch=9&autoAck=true"), [damage]);
         }
     }
 }
 
 #[test]
-fn a_flag_that_was_cleared_delivers_no_sealed_bytes() {
-    let mut scene = Scene::begin(KEY);
-    scene.configure(json!({"encryptionEnabled": true}));
-    scene.push("a");
+fn cleared_encryption_flag_is_detected() {
+    let mut env = Deployment::start(KEY);
+    env.configure(json!({"encryptionEnabled": true}));
+    env.push("a");
     let flip = "UPDATE queen.durable_segment SET payload = set_byte(payload, 4, \
                 get_byte(payload, 4) # 4)";
-    scene.database.execute(flip);
-    scene.restart_and_wait(KEY);
-    let answer = scene.pop("g", "autoAck=true");
-    assert_refused(&answer, "message_damaged", "offset 0");
-    assert_eq!(scene.fetch(0)["error"], "MESSAGE_DAMAGED");
-    scene.database.execute(flip);
-    // A queue that knows of no encryption.
-    scene.database.execute(
-        "UPDATE queen.durable_queue SET options = options - 'encryption' - 'was_encrypted'",
-    );
-    scene.restart_and_wait(KEY);
-    assert_eq!(scene.take("g", "autoAck=true"), ["a"]);
+    env.database.execute(flip);
+    env.restart_and_wait(KEY);
+    let response = env.pop("g", "autoAck=true");
+    assert_unreadable(&response, "message_damaged", "offset 0");
+    assert_eq!(env.fetch(0)["error"], "MESSAGE_DAMAGED");
+    env.database.execute(flip);
+    // Decryption depends on the record's flag, not on the queue's options.
+    env.database
+        .execute("UPDATE queen.durable_queue SET options = options - 'encryption'");
+    env.restart_and_wait(KEY);
+    assert_eq!(env.pop_ids("g", "autoAck=true"), ["a"]);
 }
 
 #[test]
-fn the_spool_tells_nothing_and_waits_for_its_key() {
-    let mut scene = Scene::begin(KEY);
-    scene.configure(json!({"encryptionEnabled": true}));
-    scene.push("a");
-    scene.database.server().stop_immediately();
-    wait_until_away(&scene.broker);
+fn spool_is_encrypted_and_waits_for_its_key() {
+    let mut env = Deployment::start(KEY);
+    env.configure(json!({"encryptionEnabled": true}));
+    env.push("a");
+    env.database.server().stop_immediately();
+    wait_until_disconnected(&env.broker);
     for id in ["b", "c"] {
-        assert_eq!(scene.push(id), "buffered");
+        assert_eq!(env.push(id), "buffered");
     }
-    assert!(!scene.spool_tells());
-    scene.broker.kill();
-    scene.database.server().start_again();
-    scene.restart(OTHER_KEY);
-    eventually_within(PATIENCE, "the broker says why they wait", || {
-        scene
-            .broker
+    assert!(!env.spool_has_plaintext());
+    env.broker.kill();
+    env.database.server().restart();
+    env.restart(OTHER_KEY);
+    eventually_within(WAIT_TIMEOUT, "the key mismatch is logged", || {
+        env.broker
             .output()
-            .contains("entry 0 of the spool is encrypted with another key")
+            .contains("spool entry 0 is encrypted with another key")
     });
-    // What comes meanwhile is accepted, and keeps its place behind them.
-    assert_eq!(scene.push("b"), "duplicate");
-    assert_eq!(scene.push("d"), "buffered");
-    // What must happen at once and would overtake them does not happen.
-    let step = json!({"operations": [{"type": "push", "queue": scene.queue, "payload": 1}]});
-    let mut client = scene.broker.plain_client();
-    let refused = client.post("/api/v1/transaction", &step);
-    assert_eq!(refused.status, 503, "{refused:?}");
-    assert_eq!(refused.json()["code"], "durable_unavailable");
-    assert!(!scene.spool_tells());
-    scene.restart(KEY);
-    eventually_within(PATIENCE, "its own entries are stored", || {
-        scene.fetch(0)["highWatermark"] == 3
+    // New pushes are spooled behind the unreadable entries.
+    assert_eq!(env.push("b"), "duplicate");
+    assert_eq!(env.push("d"), "buffered");
+    // A transaction cannot be spooled and must not overtake the spool.
+    let transaction = json!({"operations": [{"type": "push", "queue": env.queue, "payload": 1}]});
+    let mut client = env.broker.plain_client();
+    let rejected = client.post("/api/v1/transaction", &transaction);
+    assert_eq!(rejected.status, 503, "{rejected:?}");
+    assert_eq!(rejected.json()["code"], "durable_unavailable");
+    assert!(!env.spool_has_plaintext());
+    env.restart(KEY);
+    eventually_within(WAIT_TIMEOUT, "the readable entries are replayed", || {
+        env.fetch(0)["highWatermark"] == 3
     });
-    scene.restart_and_wait(OTHER_KEY);
-    assert_eq!(scene.fetch(3)["records"][0]["transactionId"], "d");
-    scene.restart_and_wait(KEY);
-    assert_eq!(scene.take("g", "batch=3&autoAck=true"), ["a", "b", "c"]);
-    assert!(!scene.database_tells());
+    env.restart_and_wait(OTHER_KEY);
+    assert_eq!(env.fetch(3)["records"][0]["transactionId"], "d");
+    env.restart_and_wait(KEY);
+    assert_eq!(env.pop_ids("g", "batch=3&autoAck=true"), ["a", "b", "c"]);
+    assert!(!env.database_has_plaintext());
 }
 
 #[test]
-fn without_a_key_there_is_a_warning_and_plain_text() {
-    let mut scene = Scene::begin("");
-    let answer = scene.configure(json!({"encryptionEnabled": true}));
-    assert_eq!(answer["options"]["encryptionEnabled"], true);
-    let warning = answer["warning"].as_str().expect("a warning");
+fn missing_key_warns_and_stores_plaintext() {
+    let mut env = Deployment::start("");
+    let response = env.configure(json!({"encryptionEnabled": true}));
+    assert_eq!(response["options"]["encryptionEnabled"], true);
+    let warning = response["warning"].as_str().unwrap();
     assert!(warning.contains("QUEEN_ENCRYPTION_KEY"), "{warning}");
-    eventually_within(PATIENCE, "the log warns", || {
-        let log = scene.broker.output();
+    eventually_within(WAIT_TIMEOUT, "the warning is logged", || {
+        let log = env.broker.output();
         log.contains("messages are stored as plain text")
     });
-    scene.push("a");
-    assert!(scene.database_tells());
-    // With a key those that were stored before stay readable.
-    scene.restart_and_wait(KEY);
-    scene.push("b");
-    assert_eq!(scene.take("g", "batch=9&autoAck=true"), ["a", "b"]);
-    // What is encrypted stays so where the option is taken back.
-    scene.configure(json!({"encryptionEnabled": false}));
-    scene.push("c");
-    assert_eq!(scene.take("h", "batch=9&autoAck=true"), ["a", "b", "c"]);
+    env.push("a");
+    assert!(env.database_has_plaintext());
+    // Plaintext messages stay readable once a key is set.
+    env.restart_and_wait(KEY);
+    env.push("b");
+    assert_eq!(env.pop_ids("g", "batch=9&autoAck=true"), ["a", "b"]);
+    // Encrypted messages stay readable after the option is disabled.
+    env.configure(json!({"encryptionEnabled": false}));
+    env.push("c");
+    assert_eq!(env.pop_ids("h", "batch=9&autoAck=true"), ["a", "b", "c"]);
 }
 
 #[test]
-fn a_malformed_key_refuses_the_start_and_is_not_shown() {
+fn malformed_key_fails_startup_without_being_logged() {
     for malformed in ["hunter2", &KEY[1..], &KEY.replace('a', "z")] {
-        let plan = Plan::any().set("QUEEN_ENCRYPTION_KEY", malformed);
-        let failure = plan.start_in_vain(free_port());
+        let builder = BrokerBuilder::any().set("QUEEN_ENCRYPTION_KEY", malformed);
+        let failure = builder.start_expecting_failure(free_port());
         assert_eq!(failure.status.and_then(|status| status.code()), Some(78));
         let text = "QUEEN_ENCRYPTION_KEY must be 64 hexadecimal digits";
         assert!(failure.output.contains(text), "{}", failure.output);

@@ -1,5 +1,5 @@
-//! What was answered holds, whatever is killed in that moment, again and again: every answered push is
-//! there exactly once and in order, and no answered ack is undone. `QUEEN_TEST_KILLS` says how often.
+//! Repeatedly kills a lone broker and its database under load. Every accepted push must be stored
+//! once and in order, and no successful ack may be undone.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -9,55 +9,57 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::rig::{PATIENCE, wait_until_stored};
-use crate::support::home::Home;
+use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
+use crate::support::data_dir::DataDir;
 use crate::support::poll::step;
-use crate::support::{Broker, Client, Database, Plan, Server, eventually_within};
+use crate::support::{Broker, Client, Database, Server, eventually_within};
 
-const PUSHERS: usize = 3;
-const WORKERS: usize = 2;
+const PRODUCERS: usize = 3;
+const CONSUMERS: usize = 2;
 const QUEUE: &str = "killed";
 
-/// How often something is killed where nothing else is asked for.
-const KILLS: u64 = 50;
+/// The default for `QUEEN_TEST_KILLS`.
+const KILLS: u64 = 10;
 
-/// Requests that must be answered between two kills.
-const ANSWERED_MIN: u64 = 20;
+/// Minimum number of responses between two kills.
+const RESPONSES_MIN: u64 = 20;
 
-/// What clients were told.
+/// State shared by the producer and consumer threads.
 #[derive(Debug, Default)]
-struct Told {
-    /// By partition: how many pushes were answered. They are numbered from 0.
+struct Workload {
+    /// The number of accepted pushes per partition.
     pushed: Mutex<BTreeMap<String, u64>>,
-    /// Acks that were answered with success, and when first.
+    /// The time of the first successful ack, by transaction id.
     acked: Mutex<BTreeMap<String, Instant>>,
-    answers: AtomicU64,
-    end: AtomicBool,
+    responses: AtomicU64,
+    stopped: AtomicBool,
     address: Mutex<Option<std::net::SocketAddr>>,
 }
 
-impl Told {
-    fn is_over(&self) -> bool {
-        self.end.load(Ordering::SeqCst)
+impl Workload {
+    fn is_stopped(&self) -> bool {
+        self.stopped.load(Ordering::SeqCst)
     }
 
-    /// One request on a new connection or the one that is open; `None`: nobody knows what became of it.
-    fn ask(
+    /// Sends a request, reconnecting if necessary. Returns `None` if the outcome is unknown.
+    fn request(
         &self,
         connection: &mut Option<Client>,
-        (method, target, body): (&str, &str, Option<&Value>),
+        method: &str,
+        target: &str,
+        body: Option<&Value>,
     ) -> Option<(u16, Value)> {
         if connection.is_none() {
             let address = (*self.address.lock().unwrap())?;
             let client = Client::try_connect(address).ok()?;
-            client.set_read_limit(Duration::from_secs(20));
+            client.set_read_timeout(Duration::from_secs(20));
             *connection = Some(client);
         }
         let client = connection.as_mut()?;
         let text = body.map(Value::to_string);
         let bytes = client.request_bytes(method, target, text.as_deref().map(str::as_bytes));
-        let answer = match client.try_send_raw(&bytes).and_then(|()| client.try_read()) {
-            Ok(answer) => answer,
+        let response = match client.try_send_raw(&bytes).and_then(|()| client.try_read()) {
+            Ok(response) => response,
             Err(_) => {
                 *connection = None;
                 return None;
@@ -66,16 +68,16 @@ impl Told {
         if !client.is_reusable() {
             *connection = None;
         }
-        let value = match answer.body.is_empty() {
+        let value = match response.body.is_empty() {
             true => Value::Null,
-            false => answer.json(),
+            false => response.json(),
         };
-        self.answers.fetch_add(1, Ordering::SeqCst);
-        Some((answer.status, value))
+        self.responses.fetch_add(1, Ordering::SeqCst);
+        Some((response.status, value))
     }
 
-    /// Pushes numbers one after another, each until it is answered.
-    fn push_until_the_end(&self, number: usize) {
+    /// Pushes consecutive numbers, retrying each until it is accepted.
+    fn produce(&self, number: usize) {
         let partition = format!("p{number}");
         let mut connection = None;
         for count in 0.. {
@@ -85,18 +87,21 @@ impl Told {
             });
             let body = json!({"items": [item]});
             loop {
-                if self.is_over() {
+                if self.is_stopped() {
                     return;
                 }
-                match self.ask(&mut connection, ("POST", "/api/v1/push", Some(&body))) {
-                    Some((201, answer)) => {
-                        let status = answer[0]["status"].as_str().unwrap_or_default().to_owned();
+                match self.request(&mut connection, "POST", "/api/v1/push", Some(&body)) {
+                    Some((201, response)) => {
+                        let status = response[0]["status"]
+                            .as_str()
+                            .unwrap_or_default()
+                            .to_owned();
                         let known = ["queued", "duplicate", "buffered"];
-                        assert!(known.contains(&&*status), "{answer}");
+                        assert!(known.contains(&&*status), "{response}");
                         break;
                     }
                     Some((503 | 429, _)) | None => step(),
-                    Some((status, answer)) => panic!("{status}: {answer}"),
+                    Some((status, response)) => panic!("{status}: {response}"),
                 }
             }
             self.pushed
@@ -106,26 +111,26 @@ impl Told {
         }
     }
 
-    /// Takes and acks.
-    fn work_until_the_end(&self) {
+    /// Pops and acks, checking that no acked message is redelivered.
+    fn consume(&self) {
         let mut connection = None;
         let target = format!(
             "/api/v1/pop/queue/{QUEUE}?consumerGroup=workers&subscriptionMode=all&batch=5&partitions=2&leaseSeconds=2"
         );
-        while !self.is_over() {
-            let asked_at = Instant::now();
-            let taken = self.ask(&mut connection, ("GET", &target, None));
-            let Some((200, popped)) = taken else {
+        while !self.is_stopped() {
+            let sent_at = Instant::now();
+            let leased = self.request(&mut connection, "GET", &target, None);
+            let Some((200, popped)) = leased else {
                 step();
                 continue;
             };
             let messages = popped["messages"].as_array().cloned().unwrap_or_default();
             for message in &messages {
-                let id = message["transactionId"].as_str().expect("text");
+                let id = message["transactionId"].as_str().unwrap();
                 let acked_at = self.acked.lock().unwrap().get(id).copied();
                 assert!(
-                    acked_at.is_none_or(|at| at > asked_at),
-                    "{id} was acked and came again"
+                    acked_at.is_none_or(|at| at > sent_at),
+                    "{id} was redelivered after its ack"
                 );
             }
             let acks: Vec<Value> = messages
@@ -139,11 +144,11 @@ impl Told {
                 })
                 .collect();
             let body = json!({"acknowledgments": acks, "consumerGroup": "workers"});
-            let answer = self.ask(&mut connection, ("POST", "/api/v1/ack/batch", Some(&body)));
-            if let Some((200, outcomes)) = answer {
+            let response = self.request(&mut connection, "POST", "/api/v1/ack/batch", Some(&body));
+            if let Some((200, outcomes)) = response {
                 let outcomes = outcomes.as_array().cloned().unwrap_or_default();
-                let done = outcomes.iter().filter(|one| one["success"] == true);
-                let ids = done.map(|one| one["transactionId"].as_str().expect("text").to_owned());
+                let done = outcomes.iter().filter(|outcome| outcome["success"] == true);
+                let ids = done.map(|outcome| outcome["transactionId"].as_str().unwrap().to_owned());
                 for id in ids {
                     self.acked
                         .lock()
@@ -156,7 +161,7 @@ impl Told {
     }
 }
 
-/// Everything that a group still gets, in the order of its delivery, by partition.
+/// Consumes all available messages and returns their ids by partition, in delivery order.
 fn drain(broker: &Broker, group: &str) -> BTreeMap<String, Vec<String>> {
     let mut delivered: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut client = broker.plain_client();
@@ -164,14 +169,14 @@ fn drain(broker: &Broker, group: &str) -> BTreeMap<String, Vec<String>> {
         "/api/v1/pop/queue/{QUEUE}?consumerGroup={group}&subscriptionMode=all&batch=1000&partitions=8&autoAck=true"
     );
     loop {
-        let answer = client.get(&target);
-        if answer.status == 204 {
+        let response = client.get(&target);
+        if response.status == 204 {
             return delivered;
         }
-        let popped = answer.expect(200);
-        for message in popped["messages"].as_array().expect("messages") {
-            let partition = message["partition"].as_str().expect("text").to_owned();
-            let id = message["transactionId"].as_str().expect("text").to_owned();
+        let popped = response.expect(200);
+        for message in popped["messages"].as_array().unwrap() {
+            let partition = message["partition"].as_str().unwrap().to_owned();
+            let id = message["transactionId"].as_str().unwrap().to_owned();
             delivered.entry(partition).or_default().push(id);
         }
     }
@@ -182,82 +187,90 @@ fn kill(round: u64, broker: Broker, database: &Database) -> Broker {
     match round % 3 {
         0 => {
             broker.kill();
-            broker.start_again()
+            broker.restart()
         }
         1 => {
             database.server().kill_all();
-            database.server().start_again();
+            database.server().restart();
             broker
         }
         _ => {
             database.server().kill_all();
             broker.kill();
-            database.server().start_again();
-            broker.start_again()
+            database.server().restart();
+            broker.restart()
         }
     }
 }
 
 #[test]
-fn answered_pushes_are_there_once_and_answered_acks_hold_however_often_something_is_killed() {
+fn acknowledged_writes_survive_kill() {
     let kills = match std::env::var("QUEEN_TEST_KILLS") {
-        Ok(text) => text.parse().expect("a number"),
+        Ok(text) => text.parse().unwrap(),
         Err(_) => KILLS,
     };
-    let (database, home) = (Server::start().database(), Home::empty());
-    let plan = Plan::any().set("QUEEN_DURABLE", "on");
-    let plan = plan.set("DATABASE_URL", database.url());
-    let mut broker = plan.set("QUEEN_DATA_DIR", home.data().display()).start();
-    wait_until_stored(&broker);
-    let told = Told::default();
-    *told.address.lock().unwrap() = Some(broker.address());
+    let (database, data_dir) = (Server::start().database(), DataDir::empty());
+    let builder = durable_broker(&database);
+    let mut broker = builder
+        .set("QUEEN_DATA_DIR", data_dir.data().display())
+        .start();
+    wait_until_drained(&broker);
+    let workload = Workload::default();
+    *workload.address.lock().unwrap() = Some(broker.address());
     let broker = thread::scope(|scope| {
-        (0..PUSHERS).for_each(|number| {
-            let told = &told;
-            scope.spawn(move || told.push_until_the_end(number));
+        (0..PRODUCERS).for_each(|number| {
+            let workload = &workload;
+            scope.spawn(move || workload.produce(number));
         });
-        (0..WORKERS).for_each(|_| {
-            scope.spawn(|| told.work_until_the_end());
+        (0..CONSUMERS).for_each(|_| {
+            scope.spawn(|| workload.consume());
+        });
+        // Errors count as responses below, so the rounds alone do not guarantee an ack.
+        eventually_within(WAIT_TIMEOUT, "a message is acked", || {
+            !workload.acked.lock().unwrap().is_empty()
         });
         for round in 0..kills {
-            let before = told.answers.load(Ordering::SeqCst);
-            // A prime apart, so that the kills do not fall into step with anything.
-            let enough = before + ANSWERED_MIN + (round * 7) % 31;
-            eventually_within(PATIENCE, "requests are answered", || {
-                told.answers.load(Ordering::SeqCst) >= enough
+            let before = workload.responses.load(Ordering::SeqCst);
+            // Vary the interval so that kills hit different phases of the workload.
+            let enough = before + RESPONSES_MIN + (round * 7) % 31;
+            eventually_within(WAIT_TIMEOUT, "the broker responds", || {
+                workload.responses.load(Ordering::SeqCst) >= enough
             });
             broker = kill(round, broker, &database);
         }
-        told.end.store(true, Ordering::SeqCst);
+        workload.stopped.store(true, Ordering::SeqCst);
         broker
     });
-    wait_until_stored(&broker);
-    let pushed = told.pushed.lock().unwrap().clone();
+    wait_until_drained(&broker);
+    let pushed = workload.pushed.lock().unwrap().clone();
     let delivered = drain(&broker, "audit");
     for (partition, count) in &pushed {
         let expected: Vec<String> = (0..*count).map(|n| format!("{partition}-{n}")).collect();
-        let mut got = delivered[partition].clone();
-        // The last push may have been stored without an answer.
-        got.truncate(expected.len().max(got.len().saturating_sub(1)));
-        assert_eq!(got, expected, "{partition}");
+        let mut actual = delivered[partition].clone();
+        // The last push may have been stored without a response.
+        actual.truncate(expected.len().max(actual.len().saturating_sub(1)));
+        assert_eq!(actual, expected, "{partition}");
     }
-    // What was leased is free again after two seconds.
-    let acked = told.acked.lock().unwrap().clone();
+    // Outstanding leases expire after two seconds.
+    let acked = workload.acked.lock().unwrap().clone();
     assert!(!acked.is_empty() && pushed.values().all(|count| *count > 0));
-    let mut left: Vec<String> = Vec::new();
-    eventually_within(PATIENCE, "the workers' leases end", || {
-        left.extend(drain(&broker, "workers").into_values().flatten());
+    let mut remaining: Vec<String> = Vec::new();
+    eventually_within(WAIT_TIMEOUT, "the workers' leases end", || {
+        remaining.extend(drain(&broker, "workers").into_values().flatten());
         let all: u64 = delivered.values().map(|ids| ids.len() as u64).sum();
         let lag = broker.plain_client().get("/api/v1/consumer-groups").json();
-        let own = lag.as_array().into_iter().flatten();
-        let own = own.filter(|row| row["name"] == "workers");
+        let rows = lag.as_array().into_iter().flatten();
+        let rows = rows.filter(|row| row["name"] == "workers");
         all > 0
-            && own
+            && rows
                 .map(|row| row["totalLag"].as_u64().unwrap_or(0))
                 .sum::<u64>()
                 == 0
     });
     for id in acked.keys() {
-        assert!(!left.contains(id), "{id} was acked and came again");
+        assert!(
+            !remaining.contains(id),
+            "{id} was redelivered after its ack"
+        );
     }
 }

@@ -1,20 +1,27 @@
-//! The durable class over HTTP, with PostgreSQL behind it.
+//! Black-box tests of durable queues: the broker binary over HTTP, with a real PostgreSQL server.
 
 #[path = "../support/mod.rs"]
 mod support;
 
-mod ages;
-mod clients;
+mod access;
+mod auth;
+mod clock;
+mod cluster;
+mod dlq;
 mod encryption;
+mod fixture;
 mod groups;
-mod idle;
+mod idle_partitions;
 mod kills;
-mod letters;
+mod monitoring;
+mod openapi;
 mod outage;
 mod paused;
 mod pops;
+mod python_sdk;
 mod reads;
-mod rig;
-mod survival;
-mod tokens;
+mod replication;
+mod restarts;
+mod retention;
+mod state;
 mod traces;

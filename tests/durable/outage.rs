@@ -1,86 +1,85 @@
-//! PostgreSQL away, hanging, and the broker killed with what it has spooled: pushes are accepted all the
-//! same and stored later, once and in order; everything else is refused in time and heals by itself.
+//! Database outages and maintenance mode. Pushes are spooled and later stored once, in order; other
+//! requests receive 503 until the broker recovers.
 
 use std::fs::OpenOptions;
 use std::io::Write;
+use std::process::Command;
 
-use queen::limits::{SPOOL_GIVEN_UP_MAX, SPOOL_READ_ENTRIES};
+use queen::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
+use queen::postgres::{InstallationSearch, find_installations};
 use serde_json::{Value, json};
 
-use crate::rig::{PATIENCE, wait_until_away, wait_until_stored};
-use crate::support::home::Home;
-use crate::support::{Broker, Database, Plan, Server, eventually_within, unique};
+use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_disconnected, wait_until_drained};
+use crate::support::data_dir::{DataDir, note};
+use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within, unique};
 
-struct Scene {
+struct Deployment {
     database: Database,
-    home: Home,
+    data_dir: DataDir,
     broker: Broker,
     queue: String,
 }
 
-/// A broker on a database, with a data folder.
-fn broker(database: &Database, home: &Home) -> Broker {
-    plan(database, home).start()
+fn broker(database: &Database, data_dir: &DataDir) -> Broker {
+    builder(database, data_dir).start()
 }
 
-fn plan(database: &Database, home: &Home) -> Plan {
-    let plan = Plan::any().set("QUEEN_DURABLE", "on");
-    let plan = plan.set("DATABASE_URL", database.url());
-    plan.set("QUEEN_DATA_DIR", home.data().display())
+fn builder(database: &Database, data_dir: &DataDir) -> BrokerBuilder {
+    durable_broker(database).set("QUEEN_DATA_DIR", data_dir.data().display())
 }
 
-impl Scene {
-    fn begin() -> Scene {
-        let (database, home) = (Server::start().database(), Home::empty());
-        let broker = broker(&database, &home);
-        let scene = Scene {
+impl Deployment {
+    fn start() -> Deployment {
+        let (database, data_dir) = (Server::start().database(), DataDir::empty());
+        let broker = broker(&database, &data_dir);
+        let env = Deployment {
             database,
-            home,
+            data_dir,
             broker,
             queue: unique("outage"),
         };
-        wait_until_stored(&scene.broker);
-        scene
+        wait_until_drained(&env.broker);
+        env
     }
 
-    /// Pushes one message; its status.
+    /// Pushes one message and returns `(status, message id)`.
     #[track_caller]
     fn push(&self, id: &str) -> (String, String) {
         let item = json!({
             "queue": self.queue, "partition": "p", "payload": id, "transactionId": id,
         });
-        let answer = self
+        let response = self
             .broker
             .plain_client()
             .post("/api/v1/push", &json!({"items": [item]}))
             .expect(201);
-        let text = |key: &str| answer[0][key].as_str().expect("text").to_owned();
+        let text = |key: &str| response[0][key].as_str().unwrap().to_owned();
         (text("status"), text("message_id"))
     }
 
-    /// Ends the broker after an outage of which everything is stored: the message `a`.
-    fn end_with_an_emptied_spool(&mut self) {
+    /// Spools message `a` during an outage, waits for its replay, and stops the broker.
+    fn stop_with_drained_spool(&mut self) {
         self.database.server().stop_immediately();
-        wait_until_away(&self.broker);
+        wait_until_disconnected(&self.broker);
         assert_eq!(self.push("a").0, "buffered");
-        self.database.server().start_again();
-        wait_until_stored(&self.broker);
+        self.database.server().restart();
+        wait_until_drained(&self.broker);
         self.broker.terminate();
     }
 
-    /// Everything that a new group gets: transaction ids and message ids.
-    fn all(&self, group: &str) -> Vec<(String, String)> {
+    /// Consumes all messages and returns their `(transaction id, message id)` pairs.
+    fn consume(&self, group: &str) -> Vec<(String, String)> {
         let target = format!(
             "/api/v1/pop/queue/{}?consumerGroup={group}&subscriptionMode=all&batch=10000&autoAck=true",
             self.queue
         );
-        let answer = self.broker.plain_client().get(&target);
-        if answer.status == 204 {
+        let response = self.broker.plain_client().get(&target);
+        if response.status == 204 {
             return Vec::new();
         }
-        let popped = answer.expect(200);
+        let popped = response.expect(200);
         let messages = popped["messages"].as_array().cloned().unwrap_or_default();
-        let text = |message: &Value, key: &str| message[key].as_str().expect("text").to_owned();
+        let text = |message: &Value, key: &str| message[key].as_str().unwrap().to_owned();
         messages
             .iter()
             .map(|message| (text(message, "transactionId"), text(message, "id")))
@@ -89,60 +88,97 @@ impl Scene {
 }
 
 #[test]
-fn pushes_are_spooled_while_the_database_is_away_and_stored_in_order_when_it_is_back() {
-    let scene = Scene::begin();
-    let mut expected = vec![("a".to_owned(), scene.push("a").1)];
-    scene.database.server().stop_immediately();
-    wait_until_away(&scene.broker);
+fn missing_postgres_binaries_degrade_health() {
+    // Hide every installation in a private mount namespace.
+    let mut script = String::new();
+    if let InstallationSearch::Found(installations) = find_installations(None).unwrap() {
+        for installation in installations {
+            script += &format!(
+                "mount --bind /dev/null {:?} && ",
+                installation.dir().join("postgres")
+            );
+        }
+    }
+    script += "exec \"$0\"";
+    let wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", &script];
+    let trial = Command::new(wrapper[0])
+        .args(&wrapper[1..])
+        .arg("true")
+        .output();
+    if !trial.is_ok_and(|output| output.status.success()) {
+        return note("missing PostgreSQL binaries were not tested: no user namespaces");
+    }
+    let health = |durable: &str| {
+        let broker = BrokerBuilder::any()
+            .wrapped_in(&wrapper)
+            .set("QUEEN_DURABLE", durable)
+            .start();
+        broker.plain_client().get("/health").expect(200)
+    };
+    assert_eq!(health("off")["status"], "healthy");
+    let degraded = health("on");
+    assert_eq!(degraded["status"], "degraded");
+    assert!(
+        degraded["reason"].to_string().contains("QUEEN_PG_BIN"),
+        "{degraded}"
+    );
+}
+
+#[test]
+fn spooled_pushes_are_replayed_in_order() {
+    let env = Deployment::start();
+    let mut expected = vec![("a".to_owned(), env.push("a").1)];
+    env.database.server().stop_immediately();
+    wait_until_disconnected(&env.broker);
     for id in ["b", "c", "d"] {
-        let (status, message_id) = scene.push(id);
+        let (status, message_id) = env.push(id);
         assert_eq!(status, "buffered");
         expected.push((id.to_owned(), message_id));
     }
-    let (status, message_id) = scene.push("c");
+    let (status, message_id) = env.push("c");
     assert_eq!((&*status, &message_id), ("duplicate", &expected[2].1));
-    let mut client = scene.broker.plain_client();
+    let mut client = env.broker.plain_client();
     let counts = client.get("/api/v1/status/buffers").expect(200);
     assert_eq!(
         (&counts["pending"], &counts["dbHealthy"]),
         (&json!(3), &json!(false))
     );
-    let pop = client.get(&format!("/api/v1/pop/queue/{}", scene.queue));
+    let pop = client.get(&format!("/api/v1/pop/queue/{}", env.queue));
     assert_eq!((pop.status, pop.header("retry-after")), (503, Some("1")));
-    let step = json!({"operations": [{"type": "push", "queue": scene.queue, "payload": 1}]});
-    let step = client.post("/api/v1/transaction", &step);
-    assert_eq!(step.json()["code"], "durable_unavailable");
-    scene.database.server().start_again();
-    wait_until_stored(&scene.broker);
-    expected.push(("e".to_owned(), scene.push("e").1));
-    assert_eq!(scene.all("audit"), expected);
+    let transaction = json!({"operations": [{"type": "push", "queue": env.queue, "payload": 1}]});
+    let transaction = client.post("/api/v1/transaction", &transaction);
+    assert_eq!(transaction.json()["code"], "durable_unavailable");
+    env.database.server().restart();
+    wait_until_drained(&env.broker);
+    expected.push(("e".to_owned(), env.push("e").1));
+    assert_eq!(env.consume("audit"), expected);
 }
 
 #[test]
-fn a_database_that_hangs_holds_no_push_up() {
-    let scene = Scene::begin();
-    scene.push("a");
-    scene.database.server().hang();
-    // Whether it was on its way when the session broke or came later: it is accepted.
-    let (status, message_id) = scene.push("b");
+fn push_is_spooled_when_the_database_hangs() {
+    let env = Deployment::start();
+    env.push("a");
+    env.database.server().hang();
+    // The push is accepted whether or not its commit was sent before the timeout.
+    let (status, message_id) = env.push("b");
     assert_eq!(status, "buffered");
-    scene.database.server().go_on();
-    wait_until_stored(&scene.broker);
-    let all = scene.all("audit");
+    env.database.server().resume();
+    wait_until_drained(&env.broker);
+    let all = env.consume("audit");
     assert_eq!(all.len(), 2, "{all:?}");
     assert_eq!(all[1], ("b".to_owned(), message_id));
 }
 
 #[test]
-fn a_spool_outlives_its_broker_without_what_is_torn() {
-    let mut scene = Scene::begin();
-    scene.push("a");
-    scene.database.server().stop_immediately();
-    wait_until_away(&scene.broker);
-    assert_eq!(scene.push("b").0, "buffered");
-    scene.broker.kill();
-    let folder = scene.home.data().join("spool");
-    let files = std::fs::read_dir(&folder).expect("the spool is there");
+fn spool_survives_kill_with_a_torn_record() {
+    let mut env = Deployment::start();
+    env.push("a");
+    env.database.server().stop_immediately();
+    wait_until_disconnected(&env.broker);
+    assert_eq!(env.push("b").0, "buffered");
+    env.broker.kill();
+    let spool_dir = env.data_dir.data().join("spool");
+    let files = std::fs::read_dir(&spool_dir).unwrap();
     let last = files
         .filter_map(|file| file.ok().map(|file| file.path()))
         .filter(|path| {
@@ -150,78 +186,72 @@ fn a_spool_outlives_its_broker_without_what_is_torn() {
                 .is_some_and(|extension| extension == "spool")
         })
         .max()
-        .expect("a file");
-    let mut file = OpenOptions::new()
-        .append(true)
-        .open(last)
-        .expect("it opens");
-    file.write_all(&[200, 0, 0, 0, 1, 2, 3])
-        .expect("it is written");
+        .unwrap();
+    let mut file = OpenOptions::new().append(true).open(last).unwrap();
+    file.write_all(&[200, 0, 0, 0, 1, 2, 3]).unwrap();
     drop(file);
-    scene.broker = scene.broker.start_again();
-    assert_eq!(scene.push("c").0, "buffered");
-    scene.database.server().start_again();
-    wait_until_stored(&scene.broker);
-    let ids: Vec<String> = scene.all("audit").into_iter().map(|(id, _)| id).collect();
+    env.broker = env.broker.restart();
+    assert_eq!(env.push("c").0, "buffered");
+    env.database.server().restart();
+    wait_until_drained(&env.broker);
+    let ids: Vec<String> = env.consume("audit").into_iter().map(|(id, _)| id).collect();
     assert_eq!(ids, ["a", "b", "c"]);
 }
 
 #[test]
-fn an_emptied_spool_is_none_to_another_database() {
-    let mut scene = Scene::begin();
-    scene.end_with_an_emptied_spool();
-    let other = scene.database.server().database();
-    scene.broker = broker(&other, &scene.home);
-    wait_until_stored(&scene.broker);
+fn drained_spool_works_with_another_database() {
+    let mut env = Deployment::start();
+    env.stop_with_drained_spool();
+    let other = env.database.server().database();
+    env.broker = broker(&other, &env.data_dir);
+    wait_until_drained(&env.broker);
     for id in ["b", "c"] {
-        assert_eq!(scene.push(id).0, "queued", "{}", scene.broker.output());
+        assert_eq!(env.push(id).0, "queued", "{}", env.broker.output());
     }
     other.server().stop_immediately();
-    wait_until_away(&scene.broker);
-    assert_eq!(scene.push("d").0, "buffered");
-    other.server().start_again();
-    wait_until_stored(&scene.broker);
-    let ids: Vec<String> = scene.all("audit").into_iter().map(|(id, _)| id).collect();
+    wait_until_disconnected(&env.broker);
+    assert_eq!(env.push("d").0, "buffered");
+    other.server().restart();
+    wait_until_drained(&env.broker);
+    let ids: Vec<String> = env.consume("audit").into_iter().map(|(id, _)| id).collect();
     assert_eq!(ids, ["b", "c", "d"]);
-    let output = scene.broker.output();
-    assert!(!output.contains("nothing where the database"), "{output}");
+    let output = env.broker.output();
+    assert!(!output.contains("outdated copy"), "{output}");
 }
 
-/// More than one step of storing takes: what the first one leaves must not go with it.
+/// The spool needs several replay steps, and the first must not discard the remaining entries.
 #[test]
-fn a_second_outage_after_a_restart_loses_nothing_of_a_long_spool() {
-    let mut scene = Scene::begin();
-    scene.end_with_an_emptied_spool();
-    scene.broker = scene.broker.start_again();
-    wait_until_stored(&scene.broker);
-    scene.database.server().stop_immediately();
-    wait_until_away(&scene.broker);
+fn long_spool_is_fully_replayed_after_restart() {
+    let mut env = Deployment::start();
+    env.stop_with_drained_spool();
+    env.broker = env.broker.restart();
+    wait_until_drained(&env.broker);
+    env.database.server().stop_immediately();
+    wait_until_disconnected(&env.broker);
     let ids: Vec<String> = (0..2 * SPOOL_READ_ENTRIES + 1)
         .map(|number| number.to_string())
         .collect();
     let items: Vec<Value> = ids
         .iter()
-        .map(
-            |id| json!({"queue": scene.queue, "partition": "p", "payload": 1, "transactionId": id}),
-        )
+        .map(|id| json!({"queue": env.queue, "partition": "p", "payload": 1, "transactionId": id}))
         .collect();
-    let mut client = scene.broker.plain_client();
+    let mut client = env.broker.plain_client();
     let pushed = client
         .post("/api/v1/push", &json!({"items": items}))
         .expect(201);
     assert_eq!(pushed[0]["status"], "buffered");
-    scene.database.server().start_again();
-    wait_until_stored(&scene.broker);
-    let all = scene.all("audit").into_iter().map(|(id, _)| id);
+    env.database.server().restart();
+    wait_until_drained(&env.broker);
+    let all = env.consume("audit").into_iter().map(|(id, _)| id);
     let expected = ["a".to_owned()].into_iter().chain(ids);
-    assert!(all.eq(expected), "{}", scene.broker.output());
+    assert!(all.eq(expected), "{}", env.broker.output());
 }
 
-const PUSHES: &str = "/api/v1/system/maintenance";
-const POPS: &str = "/api/v1/system/maintenance/pop";
+const PUSH_MAINTENANCE: &str = "/api/v1/system/maintenance";
+const POP_MAINTENANCE: &str = "/api/v1/system/maintenance/pop";
 
 #[track_caller]
-fn maintain(broker: &Broker, path: &str, enabled: bool) -> Value {
+fn set_maintenance(broker: &Broker, path: &str, enabled: bool) -> Value {
     broker
         .plain_client()
         .post(path, &json!({"enabled": enabled}))
@@ -229,64 +259,69 @@ fn maintain(broker: &Broker, path: &str, enabled: bool) -> Value {
 }
 
 #[test]
-fn maintenance_keeps_pushes_in_the_spool_across_a_crash_while_consumers_go_on() {
-    let mut scene = Scene::begin();
-    let mut expected = vec![("a".to_owned(), scene.push("a").1)];
-    maintain(&scene.broker, PUSHES, true);
-    let (status, id) = scene.push("b");
+fn push_maintenance_survives_kill() {
+    let mut env = Deployment::start();
+    let mut expected = vec![("a".to_owned(), env.push("a").1)];
+    set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
+    let (status, id) = env.push("b");
     assert_eq!(status, "buffered");
-    scene.broker.kill();
-    scene.broker = broker(&scene.database, &scene.home);
-    let mut client = scene.broker.plain_client();
+    env.broker.kill();
+    env.broker = broker(&env.database, &env.data_dir);
+    let mut client = env.broker.plain_client();
     let state = json!({
         "maintenanceMode": true, "popMaintenanceMode": false, "bufferedMessages": 1, "mirrored": true,
     });
-    eventually_within(PATIENCE, "it holds", || client.get(PUSHES).json() == state);
-    assert_eq!(scene.all("meanwhile"), expected);
+    eventually_within(WAIT_TIMEOUT, "maintenance mode is restored", || {
+        client.get(PUSH_MAINTENANCE).json() == state
+    });
+    assert_eq!(env.consume("meanwhile"), expected);
     assert_eq!(client.get("/status").expect(200)["buffered"], 1);
-    let step = json!({"operations": [{"type": "push", "queue": scene.queue}]});
+    let transaction = json!({"operations": [{"type": "push", "queue": env.queue}]});
     assert_eq!(
-        client.post("/api/v1/transaction", &step).expect(503)["code"],
+        client.post("/api/v1/transaction", &transaction).expect(503)["code"],
         "durable_unavailable"
     );
-    maintain(&scene.broker, PUSHES, false);
-    expected.extend([("b".to_owned(), id), ("c".to_owned(), scene.push("c").1)]);
-    wait_until_stored(&scene.broker);
-    assert_eq!(scene.all("afterwards"), expected);
+    set_maintenance(&env.broker, PUSH_MAINTENANCE, false);
+    expected.extend([("b".to_owned(), id), ("c".to_owned(), env.push("c").1)]);
+    wait_until_drained(&env.broker);
+    assert_eq!(env.consume("afterwards"), expected);
 }
 
 #[test]
-fn maintenance_of_pops_holds_for_all_brokers_and_ends_their_waits() {
-    let (scene, home) = (Scene::begin(), Home::empty());
-    let other = broker(&scene.database, &home);
-    wait_until_stored(&other);
-    let pop = format!("/api/v1/pop/queue/{}?wait=true&timeout=60000", scene.queue);
+fn pop_maintenance_applies_to_all_brokers() {
+    let (env, data_dir) = (Deployment::start(), DataDir::empty());
+    let other = broker(&env.database, &data_dir);
+    wait_until_drained(&other);
+    let pop = format!("/api/v1/pop/queue/{}?wait=true&timeout=60000", env.queue);
     let mut waiting = other.plain_client();
     waiting.send("GET", &pop, None);
-    eventually_within(PATIENCE, "it waits", || {
-        let metrics = other.plain_client().get("/metrics/prometheus").text();
-        metrics.contains("queen_parked_long_polls{queue=\"*\"} 1")
+    // Long polls are forwarded to the leader and park there.
+    eventually_within(WAIT_TIMEOUT, "the pop is parked", || {
+        env.broker.sample("queen_parked_long_polls{queue=\"*\"}") == 1.0
     });
     assert_eq!(
-        maintain(&scene.broker, POPS, true)["popMaintenanceMode"],
+        set_maintenance(&env.broker, POP_MAINTENANCE, true)["popMaintenanceMode"],
         true
     );
-    for refused in [waiting.read(), scene.broker.plain_client().get(&pop)] {
-        assert_eq!(refused.expect(503)["code"], "pop_maintenance");
-        assert_eq!(refused.header("retry-after"), Some("1"));
+    for rejected in [waiting.read(), env.broker.plain_client().get(&pop)] {
+        assert_eq!(rejected.expect(503)["code"], "pop_maintenance");
+        assert_eq!(rejected.header("retry-after"), Some("1"));
     }
-    assert_eq!(scene.push("a").0, "queued");
-    // What is switched during an outage holds at once, and for the others afterwards.
-    scene.database.server().stop_immediately();
-    wait_until_away(&scene.broker);
-    assert_eq!(maintain(&scene.broker, POPS, false)["mirrored"], false);
-    scene.database.server().start_again();
-    eventually_within(PATIENCE, "pops go on", || {
+    assert_eq!(env.push("a").0, "queued");
+    // A change during an outage applies locally at once, and on other brokers after recovery.
+    env.database.server().stop_immediately();
+    wait_until_disconnected(&env.broker);
+    assert_eq!(
+        set_maintenance(&env.broker, POP_MAINTENANCE, false)["mirrored"],
+        false
+    );
+    env.database.server().restart();
+    eventually_within(WAIT_TIMEOUT, "pops resume", || {
         other.plain_client().get(&pop).status == 200
     });
 }
 
-/// Has the database refuse one message for good.
+/// Makes PostgreSQL reject every message that contains "poison".
 const NO_POISON: &str = "ALTER TABLE queen.durable_segment
     ADD CONSTRAINT no_poison CHECK (position('poison' IN payload) = 0)";
 
@@ -295,13 +330,13 @@ fn ids(all: Vec<(String, String)>) -> Vec<String> {
 }
 
 #[test]
-fn a_push_that_the_database_refuses_is_answered_alone() {
-    let scene = Scene::begin();
-    scene.database.execute(NO_POISON);
-    let mut client = scene.broker.plain_client();
-    // They gather while the first one has its queue read and made.
+fn rejected_push_does_not_fail_its_batch() {
+    let env = Deployment::start();
+    env.database.execute(NO_POISON);
+    let mut client = env.broker.plain_client();
+    // These share a batch, because they all wait for the queue to load.
     let pipelined = ["a", "b", "poison", "c"].map(|id| {
-        let body = json!({"items": [{"queue": scene.queue, "transactionId": id}]}).to_string();
+        let body = json!({"items": [{"queue": env.queue, "transactionId": id}]}).to_string();
         client.request_bytes("POST", "/api/v1/push", Some(body.as_bytes()))
     });
     client.send_raw(&pipelined.concat());
@@ -309,100 +344,100 @@ fn a_push_that_the_database_refuses_is_answered_alone() {
         pipelined.map(|_| client.read().status),
         [201, 201, 500, 201]
     );
-    assert_eq!(ids(scene.all("g")), ["a", "b", "c"]);
+    assert_eq!(ids(env.consume("g")), ["a", "b", "c"]);
 }
 
 #[test]
-fn a_spooled_push_that_the_database_refuses_is_a_dead_letter_and_holds_nothing_up() {
-    let scene = Scene::begin();
-    scene.database.execute(NO_POISON);
-    maintain(&scene.broker, PUSHES, true);
+fn rejected_spool_entry_is_dead_lettered() {
+    let env = Deployment::start();
+    env.database.execute(NO_POISON);
+    set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
     for id in ["a", "b", "poison", "c"] {
-        assert_eq!(scene.push(id).0, "buffered");
+        assert_eq!(env.push(id).0, "buffered");
     }
-    maintain(&scene.broker, PUSHES, false);
-    wait_until_stored(&scene.broker);
-    assert_eq!(ids(scene.all("g")), ["a", "b", "c"]);
-    let mut client = scene.broker.plain_client();
+    set_maintenance(&env.broker, PUSH_MAINTENANCE, false);
+    wait_until_drained(&env.broker);
+    assert_eq!(ids(env.consume("g")), ["a", "b", "c"]);
+    let mut client = env.broker.plain_client();
     assert_eq!(client.get("/api/v1/status/buffers").json()["failed"], 1);
-    let letters = client.get("/api/v1/dlq").expect(200);
-    assert_eq!(letters["messages"][0]["data"], "poison");
-    scene
-        .database
+    let dead_letters = client.get("/api/v1/dlq").expect(200);
+    assert_eq!(dead_letters["messages"][0]["data"], "poison");
+    env.database
         .execute("ALTER TABLE queen.durable_segment DROP CONSTRAINT no_poison");
     client
         .post("/api/v1/dlq/replay", &json!({"consumerGroup": "__SPOOL__"}))
         .expect(200);
-    assert_eq!(scene.all("g").len(), 1);
+    assert_eq!(env.consume("g").len(), 1);
 }
 
 #[test]
 fn consumers_are_served_while_a_spool_is_replayed() {
-    let mut scene = Scene::begin();
-    maintain(&scene.broker, PUSHES, true);
-    let body = json!({"items": vec![json!({"queue": scene.queue}); SPOOL_READ_ENTRIES]});
+    let mut env = Deployment::start();
+    set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
+    let body = json!({"items": vec![json!({"queue": env.queue}); SPOOL_READ_ENTRIES]});
     for _ in 0..5 {
-        scene
-            .broker
+        env.broker
             .plain_client()
             .post("/api/v1/push", &body)
             .expect(201);
     }
-    // Each step takes longer than a turn.
-    scene.database.execute(
+    // Slow down the replay so that the pop arrives during it.
+    env.database.execute(
         "CREATE FUNCTION public.slow() RETURNS trigger LANGUAGE plpgsql
          AS 'BEGIN PERFORM pg_sleep(0.6); RETURN NULL; END';
          CREATE TRIGGER slow AFTER INSERT ON queen.durable_segment EXECUTE FUNCTION public.slow()",
     );
-    scene.broker.kill();
-    scene.database.execute("DELETE FROM queen.switch");
-    scene.broker = broker(&scene.database, &scene.home);
-    let health = scene.broker.plain_client().get("/health").json();
+    env.broker.kill();
+    env.database.execute("DELETE FROM queen.switch");
+    env.broker = broker(&env.database, &env.data_dir);
+    let health = env.broker.plain_client().get("/health").json();
     assert!(
         health["buffered"].as_u64() > Some(0),
-        "it is told from the start"
+        "the spool size must be reported at startup"
     );
-    let meanwhile = scene.all("g").len();
-    assert!(meanwhile < 5 * SPOOL_READ_ENTRIES);
-    wait_until_stored(&scene.broker);
-    assert_eq!(meanwhile + scene.all("g").len(), 5 * SPOOL_READ_ENTRIES);
+    let during_replay = env.consume("g").len();
+    assert!(during_replay < 5 * SPOOL_READ_ENTRIES);
+    wait_until_drained(&env.broker);
+    assert_eq!(
+        during_replay + env.consume("g").len(),
+        5 * SPOOL_READ_ENTRIES
+    );
 }
 
 #[test]
-fn a_full_spool_refuses_and_keeps_what_it_has_accepted() {
-    let mut scene = Scene::begin();
-    scene.broker.terminate();
-    scene.broker = plan(&scene.database, &scene.home)
+fn full_spool_rejects_new_pushes() {
+    let mut env = Deployment::start();
+    env.broker.terminate();
+    env.broker = builder(&env.database, &env.data_dir)
         .set("QUEEN_SPOOL_MAX_BYTES", 1 << 20)
         .start();
-    scene.database.server().stop_immediately();
-    wait_until_away(&scene.broker);
-    let body = json!({"items": [{"queue": scene.queue, "payload": "x".repeat(600_000)}]});
-    let push = || scene.broker.plain_client().post("/api/v1/push", &body);
+    env.database.server().stop_immediately();
+    wait_until_disconnected(&env.broker);
+    let body = json!({"items": [{"queue": env.queue, "payload": "x".repeat(600_000)}]});
+    let push = || env.broker.plain_client().post("/api/v1/push", &body);
     push().expect(201);
-    let refused = push();
-    refused.assert_refused(503, "durable_unavailable");
-    assert_eq!(refused.header("retry-after"), Some("1"));
-    scene.database.server().start_again();
-    wait_until_stored(&scene.broker);
-    assert_eq!(scene.all("g").len(), 1);
+    let rejected = push();
+    rejected.assert_error(503, "durable_unavailable");
+    assert_eq!(rejected.header("retry-after"), Some("1"));
+    env.database.server().restart();
+    wait_until_drained(&env.broker);
+    assert_eq!(env.consume("g").len(), 1);
 }
 
 #[test]
-fn a_database_that_refuses_everything_is_waited_for() {
-    let scene = Scene::begin();
-    scene.database.execute(NO_POISON);
-    maintain(&scene.broker, PUSHES, true);
-    for number in 0..SPOOL_GIVEN_UP_MAX + 2 {
-        scene.push(&format!("poison-{number}"));
+fn replay_pauses_after_repeated_rejections() {
+    let env = Deployment::start();
+    env.database.execute(NO_POISON);
+    set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
+    for number in 0..SPOOL_DEAD_LETTERS_MAX + 2 {
+        env.push(&format!("poison-{number}"));
     }
-    maintain(&scene.broker, PUSHES, false);
-    eventually_within(PATIENCE, "it says so", || {
-        scene.broker.plain_client().get("/health").json()["status"] == "degraded"
+    set_maintenance(&env.broker, PUSH_MAINTENANCE, false);
+    eventually_within(WAIT_TIMEOUT, "health is degraded", || {
+        env.broker.plain_client().get("/health").json()["status"] == "degraded"
     });
-    scene
-        .database
+    env.database
         .execute("ALTER TABLE queen.durable_segment DROP CONSTRAINT no_poison");
-    wait_until_stored(&scene.broker);
-    assert_eq!(scene.all("g").len(), 2);
+    wait_until_drained(&env.broker);
+    assert_eq!(env.consume("g").len(), 2);
 }

@@ -1,28 +1,27 @@
-//! What a pop gets beside its messages: time to gather, sizes that the broker chooses, and a start; and
-//! what a request is told that asks for more, or less, than there can be.
+//! Pop options (minimum wait, autopilot, start position, namespaces) and size limits.
 
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::rig::{Queue, wait_until_connected};
-use crate::support::{Plan, Server, encode, unique};
+use crate::fixture::{Queue, durable_broker, wait_until_connected};
+use crate::support::{Server, encode, unique};
 
 #[test]
-fn a_waiting_pop_gathers_for_as_long_as_its_queue_says() {
+fn long_poll_honours_min_pop_wait_time() {
     let queue = Queue::configured(json!({"minPopWaitTime": 400}));
     queue.push("p", &[1]);
-    let begin = Instant::now();
+    let started = Instant::now();
     assert_eq!(queue.pop("g", "batch=10&wait=true&timeout=30000").len(), 1);
-    assert!(begin.elapsed() >= Duration::from_millis(400));
+    assert!(started.elapsed() >= Duration::from_millis(400));
     assert!(
-        begin.elapsed() < Duration::from_secs(25),
-        "it was not held to its end"
+        started.elapsed() < Duration::from_secs(25),
+        "the pop must return before its timeout"
     );
 }
 
 #[test]
-fn what_autopilot_has_chosen_is_told() {
+fn autopilot_reports_its_limits() {
     let queue = Queue::configured(json!({}));
     let chosen = |number: u64, query: &str| {
         queue.push("p", &[number]);
@@ -30,20 +29,20 @@ fn what_autopilot_has_chosen_is_told() {
         queue.get(&path).expect(200).get("autopilot").cloned()
     };
     for (number, query, batch) in [(1, "", 200), (2, "&batch=7", 7)] {
-        let told = json!({"partitions": 64, "batch": batch});
+        let expected = json!({"partitions": 64, "batch": batch});
         let query = format!("&autopilot=true{query}");
-        assert_eq!(chosen(number, &query), Some(told));
+        assert_eq!(chosen(number, &query), Some(expected));
     }
     assert_eq!(chosen(3, ""), None);
 }
 
 #[test]
-fn a_group_that_does_not_say_starts_where_the_broker_says() {
+fn default_subscription_mode_applies() {
     let database = Server::start().database();
     for (mode, expected) in [("all", 200), ("new", 204)] {
-        let plan = Plan::any().set("QUEEN_DURABLE", "on");
-        let plan = plan.set("DEFAULT_SUBSCRIPTION_MODE", mode);
-        let broker = plan.set("DATABASE_URL", database.url()).start();
+        let broker = durable_broker(&database)
+            .set("DEFAULT_SUBSCRIPTION_MODE", mode)
+            .start();
         wait_until_connected(&broker);
         let mut client = broker.plain_client();
         let queue = unique("start");
@@ -53,24 +52,27 @@ fn a_group_that_does_not_say_starts_where_the_broker_says() {
             .expect(201);
         let path = format!("/api/v1/pop/queue/{queue}?consumerGroup=g");
         assert_eq!(client.get(&path).status, expected, "{mode}");
-        let told = format!("/api/v1/pop/queue/{queue}?consumerGroup=h&subscriptionMode=all");
-        assert_eq!(client.get(&told).status, 200, "{mode}");
+        let explicit = format!("/api/v1/pop/queue/{queue}?consumerGroup=h&subscriptionMode=all");
+        assert_eq!(client.get(&explicit).status, 200, "{mode}");
     }
 }
 
 #[test]
-fn a_push_that_can_never_fit_is_not_told_to_try_again() {
+fn oversized_push_has_no_retry_after() {
     let queue = Queue::configured(json!({"maxSize": 3}));
     let push = |ids: &[&str]| {
         let item = |id: &&str| json!({"queue": queue.name, "transactionId": id, "payload": 1});
         let items: Vec<Value> = ids.iter().map(item).collect();
         queue.post("push", &json!({"items": items}))
     };
-    let never = push(&["1", "2", "3", "4"]);
-    assert_eq!((never.status, never.header("retry-after")), (429, None));
-    let body = never.json();
+    let oversized = push(&["1", "2", "3", "4"]);
+    assert_eq!(
+        (oversized.status, oversized.header("retry-after")),
+        (429, None)
+    );
+    let body = oversized.json();
     assert_eq!(body["code"], "queue_full");
-    let text = body["error"].as_str().expect("a text");
+    let text = body["error"].as_str().unwrap();
     assert!(
         text.contains("it can never fit and must not be retried"),
         "{text}"
@@ -79,64 +81,64 @@ fn a_push_that_can_never_fit_is_not_told_to_try_again() {
     let full = push(&["3", "4"]);
     assert_eq!((full.status, full.header("retry-after")), (429, Some("1")));
     let text = full.json()["error"].to_string();
-    assert!(text.contains("retry once messages were consumed"), "{text}");
+    assert!(text.contains("retry after messages are consumed"), "{text}");
 }
 
 #[test]
-fn a_fetch_of_no_bytes_is_refused() {
+fn fetch_rejects_zero_max_bytes() {
     let queue = Queue::configured(json!({}));
     let entry = |bytes: u64| json!({"queue": queue.name, "offset": 0, "maxBytes": bytes});
     for body in [
         json!({"entries": [entry(1), entry(0)]}),
         json!({"entries": [entry(1)], "maxBytes": 0}),
     ] {
-        let refused = queue.post("fetch", &body).expect(400);
-        assert_eq!(refused["code"], "bad_request");
-        let text = refused["error"].as_str().expect("a text");
+        let rejected = queue.post("fetch", &body).expect(400);
+        assert_eq!(rejected["code"], "bad_request");
+        let text = rejected["error"].as_str().unwrap();
         assert!(text.contains("maxBytes must be at least 1"), "{text}");
     }
 }
 
 #[test]
-fn a_discovery_misses_nothing_of_a_queue_that_comes_to_be_between_two_pops() {
+fn namespace_pop_sees_new_queues_from_the_start() {
     let queue = Queue::configured(json!({}));
-    let space = queue.name.replace('.', "-");
+    let namespace = queue.name.replace('.', "-");
     let push = |task: &str| {
-        let item = json!({"queue": format!("{space}.{task}"), "payload": task});
+        let item = json!({"queue": format!("{namespace}.{task}"), "payload": task});
         queue.post("push", &json!({"items": [item]})).expect(201);
     };
     let pop = || {
         queue.get(&format!(
-            "pop?namespace={space}&consumerGroup=g&autoAck=true"
+            "pop?namespace={namespace}&consumerGroup=g&autoAck=true"
         ))
     };
     push("before");
     assert_eq!(pop().status, 204);
     push("between");
     assert_eq!(pop().expect(200)["messages"][0]["data"], "between");
-    // A group that is forgotten begins behind the newest message, and only there.
+    // Deleting the group from one queue restarts it at that queue's end and affects no other.
     push("later");
     queue
-        .delete(&format!("consumer-groups/g/queues/{space}.between"))
+        .delete(&format!("consumer-groups/g/queues/{namespace}.between"))
         .expect(200);
     assert_eq!(pop().expect(200)["messages"][0]["data"], "later");
     assert_eq!(pop().status, 204);
 }
 
 #[test]
-fn the_acks_of_a_transaction_make_room_for_its_pushes() {
+fn transaction_acks_free_capacity_for_its_pushes() {
     let queue = Queue::configured(json!({"maxSize": 2}));
     queue.push("p", &[1, 2]);
-    let taken = &queue.pop("g", "batch=1")[0];
-    let step = |pushes: usize| {
+    let leased = &queue.pop("g", "batch=1")[0];
+    let transaction = |pushes: usize| {
         let ack = json!({
             "type": "ack", "consumerGroup": "g", "transactionId": "1",
-            "partitionId": taken["partitionId"], "leaseId": taken["leaseId"],
+            "partitionId": leased["partitionId"], "leaseId": leased["leaseId"],
         });
         let push = json!({"type": "push", "items": vec![json!({"queue": queue.name}); pushes]});
         queue.post("transaction", &json!({"operations": [ack, push]}))
     };
-    assert_eq!(step(2).expect(429)["code"], "queue_full");
-    assert_eq!(step(1).expect(200)["success"], true);
-    assert_eq!(step(1).expect(200)["reason"], "rejected_ack");
+    assert_eq!(transaction(2).expect(429)["code"], "queue_full");
+    assert_eq!(transaction(1).expect(200)["success"], true);
+    assert_eq!(transaction(1).expect(200)["reason"], "rejected_ack");
 }

@@ -1,4 +1,4 @@
-//! What was answered is stored, whatever is killed in the same moment.
+//! Acknowledged queue declarations survive a broker or PostgreSQL crash.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -6,8 +6,9 @@ use std::thread;
 
 use serde_json::json;
 
-use crate::rig::{
-    PATIENCE, database_alone, has_option, plan_on, wait_until_connected, wait_until_stored,
+use crate::fixtures::{
+    WAIT_TIMEOUT, broker_on, dedicated_database, has_option, wait_until_connected,
+    wait_until_stored,
 };
 use crate::support::poll::eventually_within;
 use crate::support::setup::in_parallel;
@@ -15,28 +16,33 @@ use crate::support::{Broker, Client, Database};
 
 const CLIENTS: u64 = 4;
 
-/// Changes that must have been answered before the end comes.
-const ANSWERED_MIN: u64 = 40;
+/// Changes to acknowledge before injecting the failure.
+const MIN_ACKNOWLEDGED: u64 = 40;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Victim {
+enum Failure {
     BrokerKilled,
     BrokerStopped,
     ServerKilled,
     ServerStopped,
-    /// All its processes, in a database that is lazy by default.
-    LazyServerKilled,
+    /// Kills every server process, with `synchronous_commit = off` as the database default.
+    AsyncCommitServerKilled,
 }
 
-/// What a client was told last of each of its queues: its length, or that it is deleted. Nothing is
-/// known of a queue while a change of it is not answered with success.
-type Told = BTreeMap<String, Option<u64>>;
+/// Last acknowledged `maxLength` per queue, or `None` if deleted. Queues whose last change has an
+/// unknown outcome are absent.
+type Acknowledged = BTreeMap<String, Option<u64>>;
 
-/// One client that declares, changes and deletes queues until the broker refuses or is gone.
-fn change_until_the_end(broker: &Broker, client: u64, count: &AtomicU64, end: &AtomicBool) -> Told {
-    let mut told = Told::new();
+/// Declares, updates and deletes queues until a request fails or `stop` is set.
+fn write_until_failure(
+    broker: &Broker,
+    client: u64,
+    count: &AtomicU64,
+    stop: &AtomicBool,
+) -> Acknowledged {
+    let mut acknowledged = Acknowledged::new();
     let Ok(mut connection) = Client::try_connect(broker.address()) else {
-        return told;
+        return acknowledged;
     };
     for number in 1.. {
         let name = format!("client-{client}.{}", number % 7);
@@ -47,30 +53,32 @@ fn change_until_the_end(broker: &Broker, client: u64, count: &AtomicU64, end: &A
             let target = "/api/v1/ephemeral/configure".to_owned();
             ("POST", target, Some(body.to_string()))
         };
-        told.remove(&name);
+        acknowledged.remove(&name);
         let body = body.as_ref().map(String::as_bytes);
         let request = connection.request_bytes(method, &target, body);
         let sent = connection.try_send_raw(&request);
         match sent.and_then(|()| connection.try_read()) {
-            Ok(answer) if answer.status == 201 => told.insert(name, Some(number)),
-            Ok(answer) if answer.status == 200 => told.insert(name, None),
-            _ => return told,
+            Ok(response) if response.status == 201 => acknowledged.insert(name, Some(number)),
+            Ok(response) if response.status == 200 => acknowledged.insert(name, None),
+            _ => return acknowledged,
         };
         count.fetch_add(1, Ordering::Relaxed);
-        if end.load(Ordering::Relaxed) && number > 10 * ANSWERED_MIN {
-            return told;
+        if stop.load(Ordering::Relaxed) && number > 10 * MIN_ACKNOWLEDGED {
+            return acknowledged;
         }
     }
-    told
+    acknowledged
 }
 
 #[track_caller]
-fn assert_has_what_was_told(broker: &Broker, database: &Database, told: &Told) {
-    for (name, length) in told {
+fn assert_persisted(broker: &Broker, database: &Database, acknowledged: &Acknowledged) {
+    for (name, length) in acknowledged {
         let queue = broker.queue_named(name);
-        let question = "SELECT options FROM queen.ephemeral_queue WHERE queue = $1";
-        let row = database.client().query_opt(question, &[&name]);
-        let stored = row.expect("an answer").map(|row| row.get::<_, String>(0));
+        let sql = "SELECT options FROM queen.ephemeral_queue WHERE queue = $1";
+        let row = database.client().query_opt(sql, &[&name]);
+        let stored = row
+            .expect("query result")
+            .map(|row| row.get::<_, String>(0));
         let expected = length.map(|length| format!(r#"{{"maxLength":{length}}}"#));
         assert_eq!(stored, expected, "{name} in the database");
         match length {
@@ -81,60 +89,68 @@ fn assert_has_what_was_told(broker: &Broker, database: &Database, told: &Told) {
 }
 
 #[test]
-fn what_was_answered_is_stored_whatever_is_killed_in_that_moment() {
-    use Victim::{BrokerKilled, BrokerStopped, LazyServerKilled, ServerKilled, ServerStopped};
+fn acknowledged_declarations_survive_kill() {
+    use Failure::{
+        AsyncCommitServerKilled, BrokerKilled, BrokerStopped, ServerKilled, ServerStopped,
+    };
     in_parallel(
         &[
             BrokerKilled,
             BrokerStopped,
             ServerKilled,
             ServerStopped,
-            LazyServerKilled,
+            AsyncCommitServerKilled,
         ],
-        |&victim| {
-            let database = database_alone();
-            if victim == LazyServerKilled {
+        |&failure| {
+            let database = dedicated_database();
+            if failure == AsyncCommitServerKilled {
                 let name = database.name();
                 database.execute(&format!(
                     "ALTER DATABASE {name} SET synchronous_commit = off"
                 ));
             }
-            let broker = plan_on(&database).start();
-            let (count, end) = (AtomicU64::new(0), AtomicBool::new(false));
-            let told: Vec<Told> = thread::scope(|scope| {
+            let broker = broker_on(&database).start();
+            let (count, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+            let acknowledged: Vec<Acknowledged> = thread::scope(|scope| {
                 let clients: Vec<_> = (0..CLIENTS)
                     .map(|client| {
-                        let (broker, count, end) = (&broker, &count, &end);
-                        scope.spawn(move || change_until_the_end(broker, client, count, end))
+                        let (broker, count, stop) = (&broker, &count, &stop);
+                        scope.spawn(move || write_until_failure(broker, client, count, stop))
                     })
                     .collect();
-                eventually_within(PATIENCE, "changes are answered", || {
-                    count.load(Ordering::Relaxed) >= ANSWERED_MIN
+                eventually_within(WAIT_TIMEOUT, "enough changes are acknowledged", || {
+                    count.load(Ordering::Relaxed) >= MIN_ACKNOWLEDGED
                 });
-                match victim {
+                match failure {
                     BrokerKilled => broker.kill(),
                     BrokerStopped => broker.terminate(),
                     ServerKilled => database.server().kill(),
                     ServerStopped => database.server().stop_immediately(),
-                    LazyServerKilled => database.server().kill_all(),
+                    AsyncCommitServerKilled => database.server().kill_all(),
                 }
-                end.store(true, Ordering::Relaxed);
-                let told = clients.into_iter().map(|client| client.join());
-                told.map(|told| told.expect("it ends")).collect()
+                stop.store(true, Ordering::Relaxed);
+                let acknowledged = clients.into_iter().map(|client| client.join());
+                acknowledged
+                    .map(|acknowledged| acknowledged.expect("clean completion"))
+                    .collect()
             });
-            let broker = match victim {
-                BrokerKilled | BrokerStopped => broker.start_again(),
-                ServerKilled | ServerStopped | LazyServerKilled => {
-                    database.server().start_again();
+            let broker = match failure {
+                BrokerKilled | BrokerStopped => broker.restart(),
+                ServerKilled | ServerStopped | AsyncCommitServerKilled => {
+                    database.server().restart();
                     broker
                 }
             };
             wait_until_stored(&broker.queue("after"), &json!({}));
             wait_until_connected(&broker);
-            for told in &told {
-                assert_has_what_was_told(&broker, &database, told);
+            for acknowledged in &acknowledged {
+                assert_persisted(&broker, &database, acknowledged);
             }
-            assert!(told.iter().any(|told| !told.is_empty()));
+            assert!(
+                acknowledged
+                    .iter()
+                    .any(|acknowledged| !acknowledged.is_empty())
+            );
         },
     );
 }

@@ -1,80 +1,79 @@
-//! A server without room on its disk, on a small file system of its own.
+//! Broker behaviour when PostgreSQL runs out of disk space, using a small tmpfs.
 
 use std::fs;
 
 use serde_json::json;
 
-use crate::rig::{
-    PATIENCE, assert_unavailable, configure, declare, delete, has_option, health, plan_on,
+use crate::fixtures::{
+    WAIT_TIMEOUT, assert_unavailable, broker_on, configure, declare, delete, has_option, health,
     wait_until_connected, wait_until_degraded, wait_until_stored,
 };
-use crate::support::home::{Home, note};
+use crate::support::data_dir::{DataDir, note};
 use crate::support::poll::eventually_within;
 use crate::support::{Broker, Server};
 use crate::traffic::with_traffic;
 
-/// Declarations that are tried before one of them must have found no room: a page of the table holds
-/// a few of them.
+/// Far more rows than fit in the table's already allocated pages.
 const DECLARATIONS_MAX: usize = 200;
 
-/// Declares queues with long names until there is no room for another one; all are answered in time.
+/// Declares queues with long, incompressible names until a request returns 503.
 #[track_caller]
 fn declare_until_full(broker: &Broker) {
     for _ in 0..DECLARATIONS_MAX {
         let noise: String = (0..12).map(|_| uuid::Uuid::new_v4().to_string()).collect();
-        let answer = configure(&broker.queue_named(&noise), json!({"maxLength": 7}));
-        if answer.status != 201 {
-            assert_unavailable(&answer);
+        let response = configure(&broker.queue_named(&noise), json!({"maxLength": 7}));
+        if response.status != 201 {
+            assert_unavailable(&response);
             return;
         }
     }
-    panic!("{DECLARATIONS_MAX} declarations found room on a full disk");
+    panic!("{DECLARATIONS_MAX} declarations succeeded on a full disk");
 }
 
 #[test]
-fn a_full_disk_is_told_and_heals_when_there_is_room() {
-    let mut home = Home::empty();
-    if !home.mount("160m") {
-        note("mounting is not allowed: the full disk of a server did not run");
+fn reports_full_disk_and_recovers() {
+    let mut data_dir = DataDir::empty();
+    if !data_dir.mount("160m") {
+        note("skipped the external server disk-full test: cannot mount tmpfs");
         return;
     }
-    home.put_cluster();
-    let server = Server::start_in(home, &[]);
+    data_dir.copy_template_cluster();
+    let server = Server::start_in(data_dir, &[]);
     let database = server.database();
-    let broker = plan_on(&database).start();
+    let broker = broker_on(&database).start();
     let declared = broker.queue("declared");
     declare(&declared, json!({"maxLength": 7}));
     with_traffic(&broker, &declared.name, || {
-        let filler = server.home().fill();
+        let filler = server.data_dir().fill();
         declare_until_full(&broker);
         let reason = wait_until_degraded(&broker);
         assert!(reason.contains("No space left on device"), "{reason}");
         assert!(has_option(&declared, "maxLength", 7));
-        fs::remove_file(&filler).expect("the filler");
+        fs::remove_file(&filler).expect("remove filler file");
         wait_until_connected(&broker);
         wait_until_stored(&declared, &json!({"maxLength": 8}));
 
-        // Without room for its log the server ends itself, and its recovery may fail, too.
-        let filler = server.home().fill();
+        // PostgreSQL panics when it cannot write WAL, and crash recovery may fail too.
+        let filler = server.data_dir().fill();
         let mut client = database.client();
         let logs = "SELECT pg_logical_emit_message(true, 'filler', repeat('x', 1000000))";
-        eventually_within(PATIENCE, "the server has no room for its log", || {
+        eventually_within(WAIT_TIMEOUT, "a WAL write fails", || {
             let mut written = (0..16).map(|_| client.batch_execute(logs));
             written.any(|written| written.is_err())
         });
-        for answer in [
+        for response in [
             configure(&declared, json!({"maxLength": 9})),
             delete(&declared),
         ] {
-            if answer.status >= 300 {
-                assert_unavailable(&answer);
+            if response.status >= 300 {
+                assert_unavailable(&response);
             }
         }
-        fs::remove_file(&filler).expect("the filler");
-        eventually_within(PATIENCE, "the database is back", || {
-            // When it gives up for good is its own matter.
+        fs::remove_file(&filler).expect("remove filler file");
+        eventually_within(WAIT_TIMEOUT, "the database is back", || {
+            // The postmaster may exit at any point after a failed recovery.
             if !server.is_running() {
-                server.start_again();
+                server.restart();
             }
             health(&broker)["database"] == "connected"
         });

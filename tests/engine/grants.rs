@@ -1,66 +1,68 @@
-//! What tenants may use, as the table of grants says: rows 57 and 58.
+//! Tenant access and quotas from the `queen.ephemeral_grant` table.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::rig::{PATIENCE, common, database, declare, plan_on};
+use crate::fixtures::{WAIT_TIMEOUT, broker_on, database, declare, shared};
 use crate::support::queue::numbers;
-use crate::support::{Answer, Broker, Database, Queue, eventually_within};
+use crate::support::{Broker, Database, Queue, Response, eventually_within};
 
-/// A broker whose tenants need grants. Every test has tenants of its own.
-struct Granting {
+/// A shared broker that requires grants. Each test creates its own tenants.
+struct Fixture {
     broker: Broker,
     database: Database,
 }
 
-impl Granting {
-    fn common() -> Arc<Granting> {
-        static KEPT: Mutex<Weak<Granting>> = Mutex::new(Weak::new());
-        common(&KEPT, || {
+impl Fixture {
+    fn shared() -> Arc<Fixture> {
+        static SHARED: Mutex<Weak<Fixture>> = Mutex::new(Weak::new());
+        shared(&SHARED, || {
             let database = database();
-            // Under tenancy grants are required unless the operator says otherwise.
-            let broker = plan_on(&database).set("QUEEN_TENANCY_HEADER", true).start();
-            Arc::new(Granting { broker, database })
+            // Enabling tenancy makes grants required by default.
+            let broker = broker_on(&database)
+                .set("QUEEN_TENANCY_HEADER", true)
+                .start();
+            Arc::new(Fixture { broker, database })
         })
     }
 
     fn tenant(&self) -> Tenant<'_> {
         Tenant {
-            granting: self,
+            fixture: self,
             id: uuid::Uuid::new_v4().to_string(),
         }
     }
 }
 
 struct Tenant<'a> {
-    granting: &'a Granting,
+    fixture: &'a Fixture,
     id: String,
 }
 
 impl Tenant<'_> {
     fn queue(&self, name: &str) -> Queue {
-        let queue = self.granting.broker.queue_named(name);
-        queue.with_field("x-queen-tenant", &self.id)
+        let queue = self.fixture.broker.queue_named(name);
+        queue.with_header("x-queen-tenant", &self.id)
     }
 
-    /// Grants columns with these values, in place of what was granted before.
+    /// Replaces the tenant's grant. `columns` and `values` are SQL lists.
     fn grant(&self, columns: &str, values: &str) {
         let (comma, id) = (if columns.is_empty() { "" } else { ", " }, &self.id);
-        self.granting.database.execute(&format!(
+        self.fixture.database.execute(&format!(
             "DELETE FROM queen.ephemeral_grant WHERE tenant = '{id}';
              INSERT INTO queen.ephemeral_grant (tenant{comma}{columns})
              VALUES ('{id}'{comma}{values})"
         ));
     }
 
-    /// Grants, and waits until the first request is admitted.
+    /// Sets the grant and waits until the broker admits the tenant.
     #[track_caller]
     fn grant_and_wait(&self, columns: &str, values: &str) {
         self.grant(columns, values);
         let queue = self.queue("admitted");
-        eventually_within(PATIENCE, "the grant is in force", || {
+        eventually_within(WAIT_TIMEOUT, "the grant applies", || {
             queue.get("/api/v1/ephemeral/queues");
             queue.get(&queue.pop_target("")).status == 200
         });
@@ -69,22 +71,22 @@ impl Tenant<'_> {
 }
 
 #[track_caller]
-fn assert_gated(answer: &Answer) {
-    answer.assert_refused(403, "feature_gated");
-    assert_eq!(answer.header("retry-after"), None);
+fn assert_gated(response: &Response) {
+    response.assert_error(403, "feature_gated");
+    assert_eq!(response.header("retry-after"), None);
 }
 
-/// Waits until a push is answered so.
+/// Retries a push until it returns `status`.
 #[track_caller]
-fn wait_for_push(queue: &Queue, status: u16) -> Answer {
+fn wait_for_push(queue: &Queue, status: u16) -> Response {
     let mut last = None;
-    eventually_within(PATIENCE, "the change of the grant is in force", || {
-        let answer = queue.try_push(None, &[json!(1)]);
-        let is_so = answer.status == status;
-        last = Some(answer);
-        is_so
+    eventually_within(WAIT_TIMEOUT, "the updated grant applies", || {
+        let response = queue.try_push(None, &[json!(1)]);
+        let matches = response.status == status;
+        last = Some(response);
+        matches
     });
-    last.expect("an answer")
+    last.expect("query result")
 }
 
 #[track_caller]
@@ -96,98 +98,105 @@ fn assert_all_gated(queue: &Queue) {
 }
 
 #[test]
-fn row_57_without_the_grant_that_is_required_push_and_pop_are_403() {
-    let granting = Granting::common();
-    assert_all_gated(&granting.tenant().queue("q"));
+fn missing_grant_returns_403() {
+    let fixture = Fixture::shared();
+    assert_all_gated(&fixture.tenant().queue("q"));
 }
 
 #[test]
-fn a_disabled_grant_is_403_as_if_there_was_none() {
-    let granting = Granting::common();
-    let tenant = granting.tenant();
+fn disabled_grant_returns_403() {
+    let fixture = Fixture::shared();
+    let tenant = fixture.tenant();
     tenant.grant_and_wait("", "");
     let queue = tenant.queue("q");
     queue.push(&numbers(0..3));
     tenant.grant("enabled", "false");
-    eventually_within(PATIENCE, "the grant is off", || {
+    eventually_within(WAIT_TIMEOUT, "the grant is disabled", || {
         queue.get(&queue.pop_target("group=other")).status == 403
     });
     assert_all_gated(&queue);
-    // What was there before is there again.
+    // Messages are retained while the grant is disabled.
     tenant.grant_and_wait("", "");
     assert_eq!(queue.pop_payloads("group=g&batch=10"), numbers(0..3));
 }
 
 #[test]
-fn row_58_over_the_allowance_of_bytes_the_refusal_speaks_of_the_allowance() {
-    let granting = Granting::common();
-    let tenant = granting.tenant();
+fn byte_quota_is_enforced() {
+    let fixture = Fixture::shared();
+    let tenant = fixture.tenant();
     tenant.grant_and_wait("max_bytes", "200");
     let queue = tenant.queue("q");
     let payload = json!("x".repeat(28));
     let mut pushed = 0;
-    let refused = loop {
-        let answer = queue.try_push(None, std::slice::from_ref(&payload));
-        if answer.status != 201 {
-            break answer;
+    let rejected = loop {
+        let response = queue.try_push(None, std::slice::from_ref(&payload));
+        if response.status != 201 {
+            break response;
         }
         pushed += 1;
     };
-    // 30 bytes each with its quotes.
+    // Each payload is 30 bytes including quotes.
     assert_eq!(pushed, 6);
-    refused.assert_refused(403, "ephemeral_quota_exceeded");
-    let text = refused.json()["error"].as_str().expect("a text").to_owned();
-    assert!(text.contains("allowance"), "{text}");
+    rejected.assert_error(403, "ephemeral_quota_exceeded");
+    let text = rejected.json()["error"]
+        .as_str()
+        .expect("error message")
+        .to_owned();
+    assert!(text.contains("quota"), "{text}");
     assert!(!text.contains("the queue"), "{text}");
-    assert_eq!(refused.header("retry-after"), None);
-    // Over all queues of the tenant, and only of this one.
+    assert_eq!(rejected.header("retry-after"), None);
+    // The quota covers all of the tenant's queues.
     let other = tenant.queue("other");
-    let answer = other.try_push(None, std::slice::from_ref(&payload));
-    answer.assert_refused(403, "ephemeral_quota_exceeded");
+    let response = other.try_push(None, std::slice::from_ref(&payload));
+    response.assert_error(403, "ephemeral_quota_exceeded");
     let message = queue.pop_one("");
     queue.ack(None, &[message]);
     other.push(&[payload]);
 }
 
 #[test]
-fn the_allowance_of_queues_counts_declared_and_implicit_ones_and_is_exact() {
-    let granting = Granting::common();
-    let tenant = granting.tenant();
+fn queue_quota_counts_declared_and_implicit_queues() {
+    let fixture = Fixture::shared();
+    let tenant = fixture.tenant();
     tenant.grant_and_wait("max_queues", "3");
     let queues: Vec<Queue> = (0..5).map(|n| tenant.queue(&format!("q{n}"))).collect();
     declare(&queues[0], json!({}));
     queues[1].push(&[json!(1)]);
     declare(&queues[2], json!({}));
-    let refusals = || {
+    let over_quota_requests = || {
         [
             queues[3].try_push(None, &[json!(1)]),
             queues[3].try_configure(json!({})),
         ]
     };
-    for refused in refusals() {
-        refused.assert_refused(403, "ephemeral_quota_exceeded");
+    for rejected in over_quota_requests() {
+        rejected.assert_error(403, "ephemeral_quota_exceeded");
     }
-    // Those that are there may be declared anew and promoted.
+    // Reconfiguring or promoting an existing queue needs no extra quota.
     declare(&queues[0], json!({"maxLength": 7}));
     declare(&queues[1], json!({"maxLength": 7}));
     assert_eq!(queues[0].delete(), (true, true));
     declare(&queues[4], json!({}));
-    for refused in refusals() {
-        refused.assert_refused(403, "ephemeral_quota_exceeded");
+    for rejected in over_quota_requests() {
+        rejected.assert_error(403, "ephemeral_quota_exceeded");
     }
     let stored = "SELECT count(*) FROM queen.ephemeral_queue WHERE tenant::text = $1";
-    let row = granting
+    let row = fixture
         .database
         .client()
         .query_one(stored, &[&tenant.id])
-        .expect("a count");
-    assert_eq!(row.get::<_, i64>(0), 3, "what was refused is not stored");
+        .expect("count");
+    assert_eq!(
+        row.get::<_, i64>(0),
+        3,
+        "rejected queues must not be stored"
+    );
 }
 
 #[test]
-fn clients_that_declare_and_push_at_once_get_exactly_the_queues_they_are_granted() {
-    let granting = Granting::common();
-    let tenant = granting.tenant();
+fn queue_quota_is_exact_under_concurrency() {
+    let fixture = Fixture::shared();
+    let tenant = fixture.tenant();
     tenant.grant_and_wait("max_queues", "5");
     let statuses: Vec<u16> = thread::scope(|scope| {
         let clients: Vec<_> = (0..10)
@@ -195,74 +204,77 @@ fn clients_that_declare_and_push_at_once_get_exactly_the_queues_they_are_granted
                 let tenant = &tenant;
                 scope.spawn(move || {
                     let queue = tenant.queue(&format!("q{number}"));
-                    let answer = if number % 2 == 0 {
+                    let response = if number % 2 == 0 {
                         queue.try_configure(json!({}))
                     } else {
                         queue.try_push(None, &[json!(1)])
                     };
-                    answer.status
+                    response.status
                 })
             })
             .collect();
         let statuses = clients.into_iter().map(|client| client.join());
-        statuses.map(|status| status.expect("an answer")).collect()
+        statuses
+            .map(|status| status.expect("client thread"))
+            .collect()
     });
     let granted = statuses.iter().filter(|&&status| status == 201).count();
-    let refused = statuses.iter().filter(|&&status| status == 403).count();
-    assert_eq!((granted, refused), (5, 5), "{statuses:?}");
+    let rejected = statuses.iter().filter(|&&status| status == 403).count();
+    assert_eq!((granted, rejected), (5, 5), "{statuses:?}");
     let list = tenant.queue("any").get("/api/v1/ephemeral/queues");
     assert_eq!(list.expect(200)["count"], 5);
 }
 
 #[test]
-fn the_granted_rate_is_both_rate_and_burst() {
-    let granting = Granting::common();
-    let tenant = granting.tenant();
+fn granted_rate_also_sets_burst() {
+    let fixture = Fixture::shared();
+    let tenant = fixture.tenant();
     tenant.grant_and_wait("max_messages_per_second", "5");
     let queue = tenant.queue("q");
     queue.push(&numbers(0..5));
-    let refused = queue.try_push(None, &numbers(5..10));
-    refused.assert_refused(429, "rate_limited");
-    assert_eq!(refused.header("retry-after"), Some("1"));
+    let rejected = queue.try_push(None, &numbers(5..10));
+    rejected.assert_error(429, "rate_limited");
+    assert_eq!(rejected.header("retry-after"), Some("1"));
     assert_eq!(queue.pop_payloads("group=g&batch=10"), numbers(0..5));
-    eventually_within(PATIENCE, "the bucket fills", || {
+    eventually_within(WAIT_TIMEOUT, "the bucket fills", || {
         queue.try_push(None, &numbers(5..10)).status == 201
     });
 }
 
 #[test]
-fn grants_are_refreshed_while_the_broker_runs() {
-    let granting = Granting::common();
-    let tenant = granting.tenant();
+fn grant_changes_apply_without_restart() {
+    let fixture = Fixture::shared();
+    let tenant = fixture.tenant();
     let queue = tenant.queue("q");
     assert_gated(&queue.try_push(None, &[json!(1)]));
     tenant.grant("", "");
     wait_for_push(&queue, 201);
     tenant.grant("max_bytes", "0");
-    let refused = wait_for_push(&queue, 403);
-    refused.assert_refused(403, "ephemeral_quota_exceeded");
-    // Lowering evicts nothing.
+    let rejected = wait_for_push(&queue, 403);
+    rejected.assert_error(403, "ephemeral_quota_exceeded");
+    // Lowering a quota does not evict messages.
     assert_eq!(queue.pop_one("group=g").payload, 1);
     tenant.grant("max_bytes", "NULL");
     wait_for_push(&queue, 201);
     let id = &tenant.id;
     let revoke = format!("DELETE FROM queen.ephemeral_grant WHERE tenant = '{id}'");
-    granting.database.execute(&revoke);
+    fixture.database.execute(&revoke);
     assert_gated(&wait_for_push(&queue, 403));
 }
 
 #[test]
-fn the_grant_of_one_tenant_bounds_no_other() {
-    let granting = Granting::common();
-    let (bounded, free) = (granting.tenant(), granting.tenant());
-    bounded.grant_and_wait("max_bytes, max_queues", "10, 1");
-    free.grant_and_wait("", "");
-    bounded.queue("q").push(&[json!(1)]);
+fn quotas_are_per_tenant() {
+    let fixture = Fixture::shared();
+    let (limited, unlimited) = (fixture.tenant(), fixture.tenant());
+    limited.grant_and_wait("max_bytes, max_queues", "10, 1");
+    unlimited.grant_and_wait("", "");
+    limited.queue("q").push(&[json!(1)]);
     let payload: Value = json!("x".repeat(1_000));
     for number in 0..5 {
-        free.queue(&format!("q{number}"))
+        unlimited
+            .queue(&format!("q{number}"))
             .push(std::slice::from_ref(&payload));
     }
-    let answer = bounded.queue("q").try_push(None, &[payload]);
-    answer.assert_refused(403, "ephemeral_quota_exceeded");
+    let response = limited.queue("q").try_push(None, &[payload]);
+    response.assert_error(403, "ephemeral_quota_exceeded");
 }

@@ -1,29 +1,32 @@
-//! The broker with PostgreSQL behind it: what is declared survives, brokers on one database agree,
-//! and a database that is away, hangs or has no room holds up nothing that it is not needed for.
+//! End-to-end tests of the broker with PostgreSQL: persistence of ephemeral queue declarations,
+//! synchronisation between brokers, and database failures.
 
 #[path = "../support/mod.rs"]
 mod support;
 
-mod away;
+mod catalog_sync;
+mod concurrent_writes;
 mod durability;
-mod ends;
-mod faults;
-mod flood;
+mod embedded;
+mod escaping;
+mod expiry;
+mod failure_cleanup;
+mod fault_injection;
+mod fixture_checks;
+mod fixtures;
 mod full_disk;
-mod grant_sources;
+mod grant_requirement;
+mod grant_routes;
 mod grants;
-mod leftovers;
-mod opening;
-mod operators;
-mod ordinary_user;
+mod interrupted_startup;
+mod manual_changes;
+mod outage;
+mod overload;
 mod passwords;
 mod pause;
-mod private_cluster;
-mod reconcile;
-mod rig;
-mod servers;
-mod stored_text;
-mod support_itself;
-mod survival;
-mod together;
+mod persistence;
+mod readiness;
+mod server_requirements;
+mod startup;
 mod traffic;
+mod unprivileged;

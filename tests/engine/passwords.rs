@@ -1,23 +1,23 @@
-//! A password is printed nowhere, whatever becomes of the login.
+//! Database passwords never appear in logs, health, metrics or process arguments.
 
 use serde_json::json;
 
-use crate::rig::{
-    DATABASE_URL, database, declare, durable, health, wait_until_away, wait_until_connected,
-    wait_until_degraded,
+use crate::fixtures::{
+    DATABASE_URL, database, declare, durable, health, wait_until_connected, wait_until_degraded,
+    wait_until_disconnected,
 };
 use crate::support::broker::free_port;
 use crate::support::setup::in_parallel;
-use crate::support::{Broker, Database, Plan, encode};
+use crate::support::{Broker, BrokerBuilder, Database, encode};
 
-/// With everything that means something in a URL or in a connection string.
+/// Contains every character that is special in a URL or connection string.
 const PASSWORD: &str = "s3cret'word @:/?#%20\\\"";
 const WRONG: &str = "wr0ng'word @:/?#%20\\\"";
 
-/// Parts of both, as they are and as a URL has them, that are in nothing else.
-const TRACES: [&str; 2] = ["s3cret", "wr0ng"];
+/// Distinctive substrings of both passwords that percent-encoding leaves unchanged.
+const FRAGMENTS: [&str; 2] = ["s3cret", "wr0ng"];
 
-/// A user who has to say the password.
+/// Creates a role that requires password authentication and returns its name.
 fn login(database: &Database) -> String {
     let user = format!("{}_user", database.name());
     let quoted = PASSWORD.replace('\'', "''");
@@ -30,12 +30,12 @@ fn login(database: &Database) -> String {
     user
 }
 
-fn url_plan(database: &Database, user: &str, password: &str) -> Plan {
+fn with_url(database: &Database, user: &str, password: &str) -> BrokerBuilder {
     let login = format!("{user}:{}", encode(password));
-    durable().set(DATABASE_URL, database.url_of(&login))
+    durable().set(DATABASE_URL, database.url_with_login(&login))
 }
 
-fn parts_plan(database: &Database, user: &str, password: &str) -> Plan {
+fn with_pg_variables(database: &Database, user: &str, password: &str) -> BrokerBuilder {
     durable()
         .set("PG_HOST", "127.0.0.1")
         .set("PG_PORT", database.server().port())
@@ -44,69 +44,70 @@ fn parts_plan(database: &Database, user: &str, password: &str) -> Plan {
         .set("PG_DATABASE", database.name())
 }
 
-fn loud(plan: Plan) -> Plan {
-    plan.set("QUEEN_LOG", "trace")
+fn with_trace_logging(builder: BrokerBuilder) -> BrokerBuilder {
+    builder.set("QUEEN_LOG", "trace")
 }
 
 #[track_caller]
-fn assert_untold(text: &str) {
+fn assert_no_password(text: &str) {
     let line = text
         .lines()
-        .find(|line| TRACES.iter().any(|trace| line.contains(trace)));
+        .find(|line| FRAGMENTS.iter().any(|fragment| line.contains(fragment)));
     assert_eq!(line, None);
 }
 
 #[track_caller]
-fn assert_says_nothing(broker: &Broker) {
-    assert_untold(&health(broker).to_string());
-    assert_untold(&broker.metrics());
+fn assert_no_leak(broker: &Broker) {
+    assert_no_password(&health(broker).to_string());
+    assert_no_password(&broker.metrics());
     broker.terminate();
-    assert_untold(&broker.output());
+    assert_no_password(&broker.output());
 }
 
 #[test]
-fn a_right_password_is_printed_nowhere() {
+fn successful_login_does_not_leak_password() {
     let database = database();
     let user = login(&database);
-    let plans = [
-        url_plan(&database, &user, PASSWORD),
-        parts_plan(&database, &user, PASSWORD),
+    let builders = [
+        with_url(&database, &user, PASSWORD),
+        with_pg_variables(&database, &user, PASSWORD),
     ];
-    in_parallel(&plans, |plan| {
-        let broker = loud(plan.clone()).start();
+    for builder in builders {
+        let broker = with_trace_logging(builder).start();
+        broker.wait_for_members(1);
         wait_until_connected(&broker);
         declare(&broker.queue("secret"), json!({}));
-        assert_says_nothing(&broker);
-    });
+        assert_no_leak(&broker);
+    }
 }
 
 #[test]
-fn a_wrong_password_is_printed_nowhere_and_the_reason_is_told() {
+fn failed_login_does_not_leak_password() {
     let database = database();
     let user = login(&database);
-    let plans = [
-        url_plan(&database, &user, WRONG),
-        parts_plan(&database, &user, WRONG),
+    let builders = [
+        with_url(&database, &user, WRONG),
+        with_pg_variables(&database, &user, WRONG),
     ];
-    in_parallel(&plans, |plan| {
-        let broker = loud(plan.clone()).start();
+    in_parallel(&builders, |builder| {
+        let broker = with_trace_logging(builder.clone()).start();
         let reason = wait_until_degraded(&broker);
         assert!(reason.contains("password"), "{reason}");
-        assert_says_nothing(&broker);
+        assert_no_leak(&broker);
     });
 }
 
 #[test]
-fn the_password_for_a_server_that_is_not_there_is_printed_nowhere() {
+fn connection_error_does_not_leak_password() {
     let login = format!("user:{}", encode(PASSWORD));
     let url = format!("postgres://{login}@127.0.0.1:{}/nowhere", free_port());
-    let broker = loud(durable().set(DATABASE_URL, url)).start();
-    wait_until_away(&broker);
-    assert_says_nothing(&broker);
+    let broker = with_trace_logging(durable().set(DATABASE_URL, url)).start();
+    wait_until_disconnected(&broker);
+    assert_no_leak(&broker);
 }
 
 #[test]
-fn settings_that_cannot_be_used_are_reported_without_the_password_in_them() {
+fn config_error_does_not_leak_password() {
     let password = encode(PASSWORD);
     let urls = [
         format!("postgres://user:{PASSWORD}@127.0.0.1:1/x"),
@@ -118,21 +119,22 @@ fn settings_that_cannot_be_used_are_reported_without_the_password_in_them() {
         format!("user:{password}"),
     ];
     for url in urls {
-        let plan = loud(durable().set(DATABASE_URL, &url));
-        let failure = plan.start_in_vain(free_port());
+        let builder = with_trace_logging(durable().set(DATABASE_URL, &url));
+        let failure = builder.start_expecting_failure(free_port());
         let status = failure.status.and_then(|status| status.code());
         assert_eq!(status, Some(78), "{url}: {failure:?}");
         assert!(failure.output.contains(DATABASE_URL), "{failure:?}");
-        assert_untold(&failure.output);
+        assert_no_password(&failure.output);
     }
 }
 
 #[test]
-fn the_arguments_of_the_process_hold_no_password() {
+fn command_line_does_not_leak_password() {
     let database = database();
     let user = login(&database);
-    let broker = parts_plan(&database, &user, PASSWORD).start();
+    let broker = with_pg_variables(&database, &user, PASSWORD).start();
     wait_until_connected(&broker);
-    let line = std::fs::read(format!("/proc/{}/cmdline", broker.pid())).expect("it runs");
-    assert_untold(&String::from_utf8_lossy(&line));
+    let line =
+        std::fs::read(format!("/proc/{}/cmdline", broker.pid())).expect("process is running");
+    assert_no_password(&String::from_utf8_lossy(&line));
 }

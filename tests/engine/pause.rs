@@ -1,28 +1,30 @@
-//! The operator's switch, which lives in the database.
+//! The ephemeral pause flag is stored in the database and shared by all brokers.
 
 use serde_json::{Value, json};
 
-use crate::rig::{
-    PATIENCE, database, database_alone, durable, plan_on, wait_until_away, wait_until_connected,
+use crate::fixtures::{
+    WAIT_TIMEOUT, broker_on, database, dedicated_database, durable, wait_until_connected,
+    wait_until_disconnected,
 };
+use crate::support::queue::name_with_owners;
 use crate::support::{Broker, eventually_within};
 
-const SWITCH: &str = "/api/v1/system/ephemeral";
+const PAUSE_PATH: &str = "/api/v1/system/ephemeral";
 
 #[track_caller]
 fn set(broker: &Broker, enabled: bool) -> Value {
     let body = json!({"enabled": enabled});
-    crate::rig::in_time("the switch", || {
-        broker.plain_client().post(SWITCH, &body).expect(200)
+    crate::fixtures::within_timeout("pause request", || {
+        broker.plain_client().post(PAUSE_PATH, &body).expect(200)
     })
 }
 
 #[track_caller]
 fn get(broker: &Broker) -> Value {
-    broker.plain_client().get(SWITCH).expect(200)
+    broker.plain_client().get(PAUSE_PATH).expect(200)
 }
 
-fn switch(enabled: bool, mirrored: bool) -> Value {
+fn pause_state(enabled: bool, mirrored: bool) -> Value {
     json!({"ephemeralEnabled": enabled, "mirrored": mirrored})
 }
 
@@ -35,42 +37,47 @@ fn push_status(broker: &Broker) -> u16 {
 
 #[track_caller]
 fn wait_for(broker: &Broker, enabled: bool) {
-    eventually_within(PATIENCE, "the switch is seen", || {
-        get(broker) == switch(enabled, true)
+    eventually_within(WAIT_TIMEOUT, "the pause state propagates", || {
+        get(broker) == pause_state(enabled, true)
     });
     let expected = if enabled { 201 } else { 503 };
-    assert_eq!(push_status(broker), expected);
+    // After a resume, the queue's owner may be the last to know.
+    eventually_within(WAIT_TIMEOUT, "pushes follow the state", || {
+        push_status(broker) == expected
+    });
 }
 
 #[test]
-fn a_pause_holds_for_all_brokers_on_the_database_and_survives_the_restart_of_all() {
+fn pause_is_shared_and_survives_restart() {
     let database = database();
-    let plan = plan_on(&database);
-    let (first, second) = (plan.clone().start(), plan.clone().start());
-    assert_eq!(get(&first), switch(true, true));
+    let builder = broker_on(&database);
+    let (first, second) = (builder.clone().start(), builder.clone().start());
+    assert_eq!(get(&first), pause_state(true, true));
+    first.wait_for_members(2);
     let queue = second.queue("parked");
     let mut parked = queue.park(second.client(), "group=g");
-    assert_eq!(set(&first, false), switch(false, true));
+    assert_eq!(set(&first, false), pause_state(false, true));
     wait_for(&first, false);
     wait_for(&second, false);
-    parked.answer().assert_refused(503, "ephemeral_disabled");
+    parked.response().assert_error(503, "ephemeral_disabled");
     drop(queue);
     first.terminate();
     second.kill();
-    let (first, second) = (first.start_again(), second.start_again());
+    let (first, second) = (first.restart(), second.restart());
+    first.wait_for_members(2);
     for broker in [&first, &second] {
         assert_eq!(push_status(broker), 503);
-        assert_eq!(get(broker), switch(false, true));
+        assert_eq!(get(broker), pause_state(false, true));
     }
-    assert_eq!(set(&second, true), switch(true, true));
+    assert_eq!(set(&second, true), pause_state(true, true));
     wait_for(&second, true);
     wait_for(&first, true);
 }
 
 #[test]
-fn a_pause_set_by_sql_is_seen() {
+fn pause_can_be_set_by_sql() {
     let database = database();
-    let broker = plan_on(&database).start();
+    let broker = broker_on(&database).start();
     database.execute("UPDATE queen.switch SET enabled = false WHERE name = 'ephemeral'");
     wait_for(&broker, false);
     database.execute("DELETE FROM queen.switch");
@@ -78,41 +85,44 @@ fn a_pause_set_by_sql_is_seen() {
 }
 
 #[test]
-fn a_pause_without_the_database_is_local_and_says_so() {
+fn pause_is_local_without_database() {
     let off = durable().set("QUEEN_DURABLE", "off").start();
-    assert_eq!(get(&off), switch(true, false));
-    assert_eq!(set(&off, false), switch(false, false));
-    assert_eq!(get(&off), switch(false, false));
+    assert_eq!(get(&off), pause_state(true, false));
+    assert_eq!(set(&off, false), pause_state(false, false));
+    assert_eq!(get(&off), pause_state(false, false));
     assert_eq!(push_status(&off), 503);
 
-    let database = database_alone();
-    let broker = plan_on(&database).start();
-    assert_eq!(get(&broker), switch(true, true));
+    let database = dedicated_database();
+    let broker = broker_on(&database).start();
+    assert_eq!(get(&broker), pause_state(true, true));
     database.server().stop();
-    wait_until_away(&broker);
-    assert_eq!(set(&broker, false), switch(false, false));
-    assert_eq!(get(&broker), switch(false, false));
+    wait_until_disconnected(&broker);
+    assert_eq!(set(&broker, false), pause_state(false, false));
+    assert_eq!(get(&broker), pause_state(false, false));
     assert_eq!(push_status(&broker), 503);
-    assert_eq!(set(&broker, true), switch(true, false));
+    assert_eq!(set(&broker, true), pause_state(true, false));
     assert_eq!(push_status(&broker), 201);
-    database.server().start_again();
+    database.server().restart();
     wait_until_connected(&broker);
     wait_for(&broker, true);
 }
 
 #[test]
-fn a_pause_set_while_the_database_was_away_is_stored_when_it_is_back_and_holds_for_all() {
-    let database = database_alone();
-    let plan = plan_on(&database);
-    let (first, second) = (plan.clone().start(), plan.start());
+fn pause_during_outage_is_persisted_on_reconnect() {
+    let database = dedicated_database();
+    let builder = broker_on(&database);
+    let (first, second) = (builder.clone().start(), builder.start());
+    first.wait_for_members(2);
     database.server().stop();
-    wait_until_away(&first);
-    wait_until_away(&second);
-    assert_eq!(set(&first, false), switch(false, false));
-    assert_eq!(push_status(&second), 201);
-    database.server().start_again();
+    wait_until_disconnected(&first);
+    wait_until_disconnected(&second);
+    assert_eq!(set(&first, false), pause_state(false, false));
+    second
+        .queue_named(&name_with_owners(2, 1, 2))
+        .push(&[json!(1)]);
+    database.server().restart();
     wait_for(&first, false);
     wait_for(&second, false);
     first.terminate();
-    assert_eq!(push_status(&first.start_again()), 503);
+    assert_eq!(push_status(&first.restart()), 503);
 }

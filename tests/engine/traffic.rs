@@ -1,45 +1,45 @@
-//! Push, pop and ack that go on while something happens to the database.
+//! Background ephemeral traffic for fault injection tests.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use crate::rig::{assert_serves, in_time};
+use crate::fixtures::{WAIT_TIMEOUT, assert_serves, within_timeout};
 use crate::support::Broker;
-use crate::support::poll::step;
+use crate::support::poll::{eventually_within, step};
 
-/// Ends the traffic also when the test fails.
-struct Stop<'a>(&'a AtomicBool);
+/// Stops the traffic thread even if the test panics.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Runs `event` while messages of an implicit and of a declared queue are pushed, popped and acked
-/// all the time: every request is served.
+/// Runs `event` while another thread pushes, pops and acks on an implicit and a declared queue.
+/// Every request must succeed.
 #[track_caller]
 pub(crate) fn with_traffic<T>(broker: &Broker, declared: &str, event: impl FnOnce() -> T) -> T {
-    let stop = AtomicBool::new(false);
+    let (stop, has_started) = (AtomicBool::new(false), AtomicBool::new(false));
     thread::scope(|scope| {
         let traffic = scope.spawn(|| {
             let queues = [broker.queue("traffic"), broker.queue_named(declared)];
-            let mut rounds = 0_u64;
             while !stop.load(Ordering::Relaxed) {
                 for queue in &queues {
-                    in_time("push, pop and ack", || assert_serves(queue));
+                    within_timeout("push, pop and ack", || assert_serves(queue));
                 }
-                rounds += 1;
+                has_started.store(true, Ordering::Relaxed);
                 step();
             }
-            rounds
         });
         let outcome = {
-            let _stop = Stop(&stop);
+            let _stop = StopOnDrop(&stop);
+            eventually_within(WAIT_TIMEOUT, "the traffic starts", || {
+                has_started.load(Ordering::Relaxed)
+            });
             event()
         };
-        let rounds = traffic.join().expect("every request was served");
-        assert!(rounds > 0);
+        traffic.join().expect("every request was served");
         outcome
     })
 }

@@ -1,4 +1,5 @@
-//! Ours against `httparse` on generated and mutated heads: ours may only be stricter.
+//! Differential test against `httparse` on generated and mutated heads. Our parser may be stricter,
+//! but must agree on every head that it accepts.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -65,7 +66,6 @@ const LINE_ENDS: [&str; 8] = ["\r\n", "\r\n", "\r\n", "\r\n", "\r\n", "\r\n", "\
 
 const BYTES: &[u8] = b"\r\n \t:,;%?#/\0\x7f\x80\xffaA0-\"";
 
-/// A small change to a head.
 #[derive(Clone, Debug)]
 enum Mutation {
     Replace(Index, u8),
@@ -168,8 +168,8 @@ fn method_of(text: &str) -> Method {
     }
 }
 
-/// What our reduction of a target must give: path, and query with its question mark.
-fn reduced(target: &str) -> String {
+/// Strips the scheme and host, leaving the path and query.
+fn origin_form(target: &str) -> String {
     let Some((_, rest)) = target
         .split_once("://")
         .filter(|_| !target.starts_with('/'))
@@ -197,7 +197,7 @@ fn compare(ours: &Head<'_>, theirs: &httparse::Request<'_, '_>) -> Result<(), Te
         target.extend_from_slice(query);
     }
     let raw = theirs.path.unwrap_or_default();
-    let expected = match (ours.method, reduced(raw)) {
+    let expected = match (ours.method, origin_form(raw)) {
         // RFC 9112 section 3.2.4.
         (Method::Options, path) if path == "/" && raw != "/" && !raw.ends_with('/') => "*".into(),
         (_, path) => path,
@@ -218,8 +218,8 @@ fn compare(ours: &Head<'_>, theirs: &httparse::Request<'_, '_>) -> Result<(), Te
     Ok(())
 }
 
-/// Judges `input` with both parsers; whether ours takes it.
-fn judge(input: &[u8]) -> Result<bool, TestCaseError> {
+/// Compares both parsers on `input`. Returns whether ours accepted it.
+fn check(input: &[u8]) -> Result<bool, TestCaseError> {
     let mut their_fields = [httparse::EMPTY_HEADER; 128];
     let mut theirs = httparse::Request::new(&mut their_fields);
     let their_outcome = theirs.parse(input);
@@ -240,7 +240,7 @@ fn judge(input: &[u8]) -> Result<bool, TestCaseError> {
 }
 
 #[test]
-fn whatever_ours_takes_httparse_takes_alike() {
+fn accepted_heads_match_httparse() {
     let config = Config {
         cases: CASES,
         failure_persistence: None,
@@ -248,17 +248,17 @@ fn whatever_ours_takes_httparse_takes_alike() {
     };
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut runner = TestRunner::new_with_rng(config, rng);
-    let taken = std::cell::Cell::new(0);
+    let accepted = std::cell::Cell::new(0);
     let outcome = runner.run(&head(), |input| {
-        taken.set(taken.get() + u32::from(judge(&input)?));
+        accepted.set(accepted.get() + u32::from(check(&input)?));
         Ok(())
     });
     if let Err(failure) = outcome {
         panic!("{failure}");
     }
     assert!(
-        taken.get() > CASES / 20,
-        "only {} heads were good: the test is idle",
-        taken.get()
+        accepted.get() > CASES / 20,
+        "the generator produced only {} valid heads",
+        accepted.get()
     );
 }

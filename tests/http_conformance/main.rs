@@ -1,5 +1,5 @@
-//! HTTP/1.1 conformance of `queen::http`: vectors, each also cut at every byte, and a comparison
-//! with `httparse`.
+//! HTTP/1.1 conformance of `queen::http`: test vectors split at every byte, and a differential test
+//! against `httparse`.
 
 mod differential;
 mod receiver;
@@ -38,7 +38,7 @@ fn check(vector: &Vector) {
         let context = context(&format!("cut at {cut}"));
         let (front, back) = input.split_at(cut);
         assert_eq!(outcomes([front, back]), vector.expected, "{context}");
-        // What the front alone gives is what the whole gives, as far as it goes.
+        // A prefix of the input must yield a prefix of the outcomes.
         let mut early = outcomes([front]);
         if early.last().is_some_and(|last| last == "partial") {
             early.pop();
@@ -48,16 +48,16 @@ fn check(vector: &Vector) {
 }
 
 #[test]
-fn every_vector_in_every_cutting() {
+fn vectors_pass_at_every_split() {
     for (file, text) in FILES {
         let vectors = vectors::read(file, text);
-        assert!(vectors.len() >= 5, "{file} has lost its vectors");
+        assert!(vectors.len() >= 5, "too few vectors in {file}");
         vectors.iter().for_each(check);
     }
 }
 
 #[test]
-fn every_good_vector_with_another_request_behind_it() {
+fn valid_vectors_can_be_pipelined() {
     let follower = b"GET /follower HTTP/1.1\r\nHost: a\r\n\r\n";
     for (file, text) in FILES.iter().filter(|(file, _)| *file != "bad_heads.txt") {
         for mut vector in vectors::read(file, text) {
@@ -85,7 +85,7 @@ fn head_of(length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn heads_at_the_bound() {
+fn head_size_limit() {
     let good = ["GET / - 1.1 keep-alive none"];
     let bad = ["431 header_too_large"];
     let limit = queen::limits::HEAD_BYTES_MAX;
@@ -109,13 +109,13 @@ fn heads_at_the_bound() {
             );
         }
     }
-    // Refused as soon as it cannot become a head within the bound.
+    // Rejected as soon as the limit is reached, without waiting for the end of the head.
     assert_eq!(outcomes([&head_of(limit * 2)[..limit]]), bad);
     assert_eq!(outcomes([&head_of(limit * 2)[..limit - 1]]), ["partial"]);
 }
 
 #[test]
-fn fields_at_the_bound() {
+fn header_count_limit() {
     let with_fields = |count: usize| {
         let mut head = b"GET / HTTP/1.1\r\nHost: a\r\n".to_vec();
         for number in 1..count {
@@ -141,11 +141,11 @@ fn fields_at_the_bound() {
 }
 
 #[test]
-fn control_bytes_are_refused_everywhere() {
+fn control_bytes_are_rejected() {
     let template = b"GET /a?b=c HTTP/1.1\r\nHost: a\r\nX-Name: some value\r\n\r\n";
     for byte in (0..0x20).chain([0x7f]) {
         for position in 0..template.len() {
-            // Where a tab is blank space or part of a value.
+            // A tab is legal as whitespace and inside a value.
             let may_be_tab = matches!(position, 26 | 27 | 37..48);
             if template[position] == byte || (byte == b'\t' && may_be_tab) {
                 continue;

@@ -1,11 +1,13 @@
-//! The receiving half of a connection without the socket: pieces in, one text per outcome out.
+//! Drives the parsers as a connection would, and records each head, body or error as a line of
+//! text.
 
 use bytes::BytesMut;
 use queen::http::{
-    ChunkedDecoder, Fault, FieldSlots, Framing, Head, HeadScan, ParsedHead, Version, parse_head,
+    ChunkedDecoder, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, Version,
+    parse_head,
 };
 
-/// Bytes that a chunked body may have here.
+/// Size limit for chunked bodies in the vectors.
 pub(crate) const BODY_LIMIT_BYTES: u64 = 100;
 
 #[derive(Default)]
@@ -17,7 +19,6 @@ enum Stage {
     Closed,
 }
 
-/// Takes a byte stream in pieces.
 #[derive(Default)]
 pub(crate) struct Receiver {
     buffer: Vec<u8>,
@@ -56,7 +57,7 @@ fn describe(head: &Head<'_>) -> String {
 }
 
 impl Receiver {
-    /// Takes the next piece and everything that it completes.
+    /// Appends input and parses as much as possible.
     pub(crate) fn feed(&mut self, piece: &[u8]) {
         self.buffer.extend_from_slice(piece);
         while self.advance() {}
@@ -75,7 +76,7 @@ impl Receiver {
         self.outcomes
     }
 
-    /// One step; `false` when it needs more bytes.
+    /// Parses one head or body. Returns `false` if no further progress is possible.
     fn advance(&mut self) -> bool {
         match &mut self.stage {
             Stage::Head => self.take_head(),
@@ -91,8 +92,8 @@ impl Receiver {
             Stage::Chunked(decoder, body) => {
                 let progress = match decoder.decode(&self.buffer, body) {
                     Ok(progress) => progress,
-                    Err(fault) => {
-                        self.close(fault);
+                    Err(err) => {
+                        self.close(err);
                         return false;
                     }
                 };
@@ -115,8 +116,8 @@ impl Receiver {
                 (head.framing, length)
             }
             ParsedHead::Partial => return false,
-            ParsedHead::Bad(fault) => {
-                self.close(fault);
+            ParsedHead::Bad(err) => {
+                self.close(err);
                 return false;
             }
         };
@@ -141,9 +142,8 @@ impl Receiver {
         self.stage = Stage::Head;
     }
 
-    fn close(&mut self, fault: Fault) {
-        self.outcomes
-            .push(format!("{} {}", fault.status, fault.code));
+    fn close(&mut self, err: ParseError) {
+        self.outcomes.push(format!("{} {}", err.status, err.code));
         self.stage = Stage::Closed;
     }
 }

@@ -1,11 +1,12 @@
-//! Reads vector files: `#` begins a comment, `>` a line of input that ends with CR LF, `|` a piece
-//! of input without a line end, `=` an expected outcome. A vector ends with its last outcome.
-//! Input knows the escapes `\r`, `\n`, `\t`, `\\` and `\xHH`, and `\{COUNT*TEXT}` for repetition.
+//! Parser for the test vector files.
+//!
+//! The first character gives the line type: `#` comment, `>` input followed by CRLF, `|` input
+//! without a line ending, `=` expected outcome. A vector is its input lines followed by its
+//! outcomes. Input supports `\r`, `\n`, `\t`, `\\`, `\xHH` and `\{COUNT*TEXT}` for repetition.
 
-/// Input and the outcomes that it must have.
 pub(crate) struct Vector {
     pub(crate) file: &'static str,
-    /// Where it ends in its file.
+    /// Line number of the last expected outcome.
     pub(crate) line: usize,
     pub(crate) input: Vec<u8>,
     pub(crate) expected: Vec<String>,

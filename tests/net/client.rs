@@ -1,10 +1,10 @@
-//! A client that is only a socket.
+//! A raw-socket HTTP client, for pipelining, half-closes and malformed input.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::server::PATIENCE;
+use crate::server::TEST_TIMEOUT;
 
 pub(crate) struct Client {
     pub(crate) socket: TcpStream,
@@ -18,23 +18,31 @@ pub(crate) struct Response {
     pub(crate) body: Vec<u8>,
 }
 
-/// A request without a body.
 pub(crate) fn get(target: &str) -> Vec<u8> {
     format!("GET {target} HTTP/1.1\r\nhost: test\r\n\r\n").into_bytes()
 }
 
-/// A request with a body.
 pub(crate) fn post(target: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!("POST {target} HTTP/1.1\r\nhost: test\r\ncontent-length: {length}\r\n\r\n");
     [head.as_bytes(), body].concat()
 }
 
+/// Repeats a read that was interrupted. The kernel never restarts one on a socket with a timeout.
+pub(crate) fn uninterrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+    loop {
+        match read() {
+            Err(err) if err.kind() == ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
 impl Client {
     pub(crate) fn connect(address: SocketAddr) -> Client {
         let socket = TcpStream::connect(address).unwrap();
         socket.set_nodelay(true).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         Client {
             socket,
             received: Vec::new(),
@@ -45,16 +53,16 @@ impl Client {
         self.socket.write_all(bytes).unwrap();
     }
 
-    pub(crate) fn ask(&mut self, bytes: &[u8]) -> Response {
+    pub(crate) fn request(&mut self, bytes: &[u8]) -> Response {
         self.send(bytes);
         self.response()
     }
 
-    /// Reads until the socket ends or `is_enough`.
+    /// Reads until `is_enough` accepts the buffered bytes. Panics at EOF.
     fn fill(&mut self, is_enough: impl Fn(&[u8]) -> bool) {
         let mut piece = vec![0; 64 * 1024];
         while !is_enough(&self.received) {
-            let count = self.socket.read(&mut piece).unwrap();
+            let count = uninterrupted(|| self.socket.read(&mut piece)).unwrap();
             assert!(
                 count > 0,
                 "closed after {:?}",
@@ -64,7 +72,7 @@ impl Client {
         }
     }
 
-    /// The head that comes next, without a body.
+    /// Reads the next response head and returns it in lowercase.
     pub(crate) fn head(&mut self) -> String {
         let end = |bytes: &[u8]| bytes.windows(4).position(|window| window == b"\r\n\r\n");
         self.fill(|bytes| end(bytes).is_some());
@@ -73,7 +81,6 @@ impl Client {
         String::from_utf8(head).unwrap().to_lowercase()
     }
 
-    /// The response that comes next.
     pub(crate) fn response(&mut self) -> Response {
         let head = self.head();
         let status = head[9..12].parse().unwrap();
@@ -86,14 +93,13 @@ impl Client {
         Response { status, head, body }
     }
 
-    /// Everything up to the end of the connection.
-    pub(crate) fn rest(&mut self) -> Vec<u8> {
+    pub(crate) fn read_to_end(&mut self) -> Vec<u8> {
         let mut rest = std::mem::take(&mut self.received);
         self.socket.read_to_end(&mut rest).unwrap();
         rest
     }
 
-    /// Waits for the end of the connection; a reset is one.
+    /// Asserts that the connection ends, by FIN or RST, without further data.
     pub(crate) fn assert_closed(&mut self) {
         let mut rest = std::mem::take(&mut self.received);
         match self.socket.read_to_end(&mut rest) {
@@ -103,21 +109,21 @@ impl Client {
         assert_eq!(rest.escape_ascii().to_string(), "");
     }
 
-    /// Nothing came so far.
+    /// Asserts that no data arrives within 20 ms.
     pub(crate) fn assert_silent(&mut self) {
         self.socket
             .set_read_timeout(Some(Duration::from_millis(20)))
             .unwrap();
-        let error = self.socket.read(&mut [0]).unwrap_err();
+        let error = uninterrupted(|| self.socket.read(&mut [0])).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::WouldBlock);
-        self.socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        self.socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     }
 
     pub(crate) fn half_close(&self) {
         self.socket.shutdown(Shutdown::Write).unwrap();
     }
 
-    /// Closes by a reset.
+    /// Closes the connection with RST.
     pub(crate) fn reset(self) {
         socket2::SockRef::from(&self.socket)
             .set_linger(Some(Duration::ZERO))

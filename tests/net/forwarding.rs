@@ -1,26 +1,28 @@
-//! Requests that another core answers: in their place, and even if the client has closed its half.
+//! Forwarded requests: response order, half-closes, limits and shutdown.
 
 use crate::client::{Client, get, post};
-use crate::server::{SETTINGS, Server, on_each_driver};
+use crate::server::{SETTINGS, SHORT_TIMEOUT_MS, Server, on_each_driver};
 
 use queen::net::Settings;
 
 fn wake(server: &Server, name: &str) {
-    let woken = server.client().ask(&get(&format!("/wake?{name}")));
+    let woken = server.client().request(&get(&format!("/wake?{name}")));
     assert_eq!(woken.body, b"yes", "{name}");
 }
 
-/// Sends `requests`, closes the half and waits until `names` were hurried in all.
-fn half_close_behind(server: &Server, requests: &[Vec<u8>], names: &[&str]) -> Client {
+/// Sends `requests`, half-closes, and waits until the `on_half_close` log equals `names`.
+fn send_and_half_close(server: &Server, requests: &[Vec<u8>], names: &[&str]) -> Client {
     let mut client = server.client();
     client.send(&requests.concat());
     client.half_close();
-    server.until("all are hurried", |events| events.hurried == names);
+    server.wait_until("the half-close is reported", |events| {
+        events.half_closed == names
+    });
     client
 }
 
 #[test]
-fn immediate_forwarded_and_parked_answers_leave_in_order() {
+fn mixed_responses_keep_request_order() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         let requests = [
@@ -30,11 +32,11 @@ fn immediate_forwarded_and_parked_answers_leave_in_order() {
             get("/park?b"),
             get("/forward?c"),
             get("/forward_ms?1"),
-            get("/crumbs?30"),
+            get("/stream_tiny?30"),
         ];
         client.send(&[requests.concat(), post("/echo", b"3")].concat());
         assert_eq!(client.response().body, b"1");
-        server.until("the timer has answered", |events| {
+        server.wait_until("the timer has fired", |events| {
             events.calls == 7 && events.forwarded == 2
         });
         wake(server, "c");
@@ -46,19 +48,19 @@ fn immediate_forwarded_and_parked_answers_leave_in_order() {
         }
         assert!(client.head().contains("transfer-encoding: chunked"));
         client.half_close();
-        let rest = client.rest();
+        let rest = client.read_to_end();
         assert_eq!(rest.iter().filter(|byte| **byte == b'#').count(), 30);
         assert!(rest.ends_with(b"3"));
-        assert!(server.log.get().hurried.is_empty());
+        assert!(server.log.get().half_closed.is_empty());
     });
 }
 
 #[test]
-fn requests_that_come_behind_a_forwarded_one_are_served() {
+fn forwarded_request_does_not_block_dispatch() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         client.send(&get("/forward?a"));
-        server.until("it is forwarded", |events| events.forwarded == 1);
+        server.wait_until("the request is forwarded", |events| events.forwarded == 1);
         for byte in post("/echo", b"slow") {
             client.send(&[byte]);
         }
@@ -67,21 +69,25 @@ fn requests_that_come_behind_a_forwarded_one_are_served() {
             assert_eq!(client.response().body, expected);
         }
         for _ in 0..20 {
-            assert_eq!(client.ask(&get("/forward_ms?0")).body, b"forwarded");
+            assert_eq!(client.request(&get("/forward_ms?0")).body, b"forwarded");
         }
     });
 }
 
 #[test]
-fn a_half_closed_client_is_answered_then_closed() {
+fn half_closed_client_receives_responses() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         let (a, b) = (get("/forward?a"), get("/forward?b"));
         client.send(&[post("/echo", b"1"), a, post("/echo", b"2"), b].concat());
-        server.until("both are forwarded", |events| events.forwarded == 2);
+        server.wait_until("both requests are forwarded", |events| {
+            events.forwarded == 2
+        });
         assert_eq!(client.response().body, b"1");
         client.half_close();
-        server.until("both are hurried", |events| events.hurried == ["a", "b"]);
+        server.wait_until("the half-close is reported", |events| {
+            events.half_closed == ["a", "b"]
+        });
         client.assert_silent();
         wake(server, "b");
         client.assert_silent();
@@ -91,15 +97,15 @@ fn a_half_closed_client_is_answered_then_closed() {
         let last = client.response();
         assert_eq!(last.body, b"woken");
         client.assert_closed();
-        server.until("it is closed", |events| events.open == 0);
+        server.wait_until("the connection is closed", |events| events.open == 0);
         let events = server.log.get();
-        assert_eq!((events.hurried.len(), events.abandoned), (2, 0));
-        assert!(events.undelivered.is_empty());
+        assert_eq!((events.half_closed.len(), events.cancelled), (2, 0));
+        assert!(events.requeued.is_empty());
     });
 }
 
 #[test]
-fn an_end_in_the_same_breath_is_a_half_close_too() {
+fn immediate_half_close_receives_response() {
     on_each_driver(SETTINGS, |server| {
         for round in 1..=20 {
             let mut client = server.client();
@@ -107,16 +113,16 @@ fn an_end_in_the_same_breath_is_a_half_close_too() {
             client.half_close();
             assert_eq!(client.response().body, b"forwarded");
             client.assert_closed();
-            server.until("it is closed", |events| events.open == 0);
+            server.wait_until("the connection is closed", |events| events.open == 0);
             let events = server.log.get();
-            assert_eq!((events.calls, events.abandoned), (round, 0));
-            assert!(events.hurried.len() <= round);
+            assert_eq!((events.calls, events.cancelled), (round, 0));
+            assert!(events.half_closed.len() <= round);
         }
     });
 }
 
 #[test]
-fn what_is_incomplete_at_a_half_close_is_forgotten() {
+fn half_close_discards_partial_request() {
     on_each_driver(SETTINGS, |server| {
         let partial = [
             b"GET /ec".to_vec(),
@@ -128,7 +134,7 @@ fn what_is_incomplete_at_a_half_close_is_forgotten() {
         ];
         for (round, partial) in (1..).zip(partial) {
             let names = ["a"].repeat(round);
-            let mut client = half_close_behind(server, &[get("/forward?a"), partial], &names);
+            let mut client = send_and_half_close(server, &[get("/forward?a"), partial], &names);
             wake(server, "a");
             let response = client.response();
             assert_eq!(response.body, b"woken");
@@ -139,22 +145,22 @@ fn what_is_incomplete_at_a_half_close_is_forgotten() {
 }
 
 #[test]
-fn a_request_may_be_answered_while_it_is_hurried() {
+fn on_half_close_can_respond() {
     on_each_driver(SETTINGS, |server| {
-        let names = ["a", "willing", "b", "c"];
+        let names = ["a", "respond_all", "b", "c"];
         let requests = names.map(|name| get(&format!("/forward?{name}")));
-        // Those behind it are answered before it is their turn to be hurried.
-        let mut client = half_close_behind(server, &requests, &names[..2]);
+        // `respond_all` completes `b` and `c`, so they get no callback.
+        let mut client = send_and_half_close(server, &requests, &names[..2]);
         for _ in names {
             assert_eq!(client.response().body, b"woken");
         }
         client.assert_closed();
-        assert_eq!(server.log.get().hurried, names[..2]);
+        assert_eq!(server.log.get().half_closed, names[..2]);
     });
 }
 
 #[test]
-fn a_dropped_request_ends_the_connection_behind_what_precedes_it() {
+fn dropped_request_closes_after_earlier_responses() {
     on_each_driver(SETTINGS, |server| {
         let requests = [
             get("/forward?a"),
@@ -162,74 +168,76 @@ fn a_dropped_request_ends_the_connection_behind_what_precedes_it() {
             get("/big?100"),
             get("/forward?c"),
         ];
-        let mut client = half_close_behind(server, &requests, &["a", "b", "c"]);
-        assert_eq!(server.client().ask(&get("/drop?b")).body, b"yes");
+        let mut client = send_and_half_close(server, &requests, &["a", "b", "c"]);
+        assert_eq!(server.client().request(&get("/drop?b")).body, b"yes");
         client.assert_silent();
-        assert_eq!(server.log.get().abandoned, 0);
+        assert_eq!(server.log.get().cancelled, 0);
         wake(server, "a");
         let response = client.response();
         assert_eq!(response.body, b"woken");
         assert!(response.head.contains("connection: close"));
         client.assert_closed();
-        server.until("it is closed", |events| {
-            events.abandoned == 1 && events.forwarded == 0 && events.open == 0
+        server.wait_until("the connection is closed", |events| {
+            events.cancelled == 1 && events.forwarded == 0 && events.open == 0
         });
-        assert_eq!(server.log.get().undelivered, [100]);
+        assert_eq!(server.log.get().requeued, [100]);
     });
 }
 
 #[test]
-fn a_request_may_be_dropped_while_it_is_hurried() {
+fn on_half_close_can_drop_request() {
     on_each_driver(SETTINGS, |server| {
         let requests = [
             post("/echo", b"1"),
-            get("/forward?unwilling"),
-            get("/forward?willing"),
+            get("/forward?drop_self"),
+            get("/forward?respond_all"),
         ];
-        let mut client = half_close_behind(server, &requests, &["unwilling", "willing"]);
+        let mut client = send_and_half_close(server, &requests, &["drop_self", "respond_all"]);
         assert_eq!(client.response().body, b"1");
         client.assert_closed();
-        server.until("it is closed", |events| events.open == 0);
+        server.wait_until("the connection is closed", |events| events.open == 0);
         let events = server.log.get();
-        assert_eq!((events.abandoned, events.forwarded), (0, 0));
-        assert_eq!(events.undelivered, [b"woken".len()]);
+        assert_eq!((events.cancelled, events.forwarded), (0, 0));
+        assert_eq!(events.requeued, [b"woken".len()]);
     });
 }
 
 #[test]
-fn a_reset_abandons_what_is_forwarded() {
+fn reset_cancels_forwarded_requests() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         client.send(&[get("/forward?a"), get("/big?100"), get("/forward?b")].concat());
-        server.until("both are forwarded", |events| events.forwarded == 2);
+        server.wait_until("both requests are forwarded", |events| {
+            events.forwarded == 2
+        });
         client.reset();
-        server.until("both are abandoned", |events| {
-            events.abandoned == 2 && events.open == 0
+        server.wait_until("both requests are cancelled", |events| {
+            events.cancelled == 2 && events.open == 0
         });
         let events = server.log.get();
         assert_eq!(
-            (&events.undelivered[..], events.hurried.len()),
+            (&events.requeued[..], events.half_closed.len()),
             (&[100][..], 0)
         );
     });
 }
 
 #[test]
-fn a_reset_after_a_half_close_shows_at_the_write() {
+fn reset_after_half_close_is_detected_on_write() {
     on_each_driver(SETTINGS, |server| {
         let requests = [get("/forward?a"), get("/forward?b")];
-        let client = half_close_behind(server, &requests, &["a", "b"]);
+        let client = send_and_half_close(server, &requests, &["a", "b"]);
         client.reset();
         wake(server, "a");
-        server.until("the rest is abandoned", |events| {
-            events.abandoned == 1 && events.forwarded == 0 && events.open == 0
+        server.wait_until("the second request is cancelled", |events| {
+            events.cancelled == 1 && events.forwarded == 0 && events.open == 0
         });
-        assert_eq!(server.log.get().undelivered, [b"woken".len()]);
+        assert_eq!(server.log.get().requeued, [b"woken".len()]);
     });
 }
 
 #[test]
-fn a_half_close_with_a_parked_request_too_ends_everything() {
+fn half_close_with_parked_request_cancels_all() {
     on_each_driver(SETTINGS, |server| {
         for (round, requests) in (1..).zip([
             [get("/forward?a"), get("/park?b")],
@@ -238,19 +246,21 @@ fn a_half_close_with_a_parked_request_too_ends_everything() {
             let mut client = server.client();
             client.send(&requests.concat());
             client.half_close();
-            server.until("both are abandoned", |events| {
-                events.abandoned == 2 * round && events.open == 0
+            server.wait_until("both requests are cancelled", |events| {
+                events.cancelled == 2 * round && events.open == 0
             });
             client.assert_closed();
-            assert!(server.log.get().hurried.is_empty());
+            assert!(server.log.get().half_closed.is_empty());
         }
-        // One that was parked and is answered does not count.
+        // A parked request that has completed no longer counts.
         let mut client = server.client();
         client.send(&[get("/forward?a"), get("/park?b")].concat());
-        server.until("one is parked", |events| events.parked == 1);
+        server.wait_until("one is parked", |events| events.parked == 1);
         wake(server, "b");
         client.half_close();
-        server.until("the other is hurried", |events| events.hurried == ["a"]);
+        server.wait_until("the half-close is reported", |events| {
+            events.half_closed == ["a"]
+        });
         wake(server, "a");
         assert_eq!(client.response().body, b"woken");
         assert_eq!(client.response().body, b"woken");
@@ -259,16 +269,16 @@ fn a_half_close_with_a_parked_request_too_ends_everything() {
 }
 
 #[test]
-fn a_bounded_number_waits_behind_a_forwarded_request() {
+fn pipeline_limits_apply_to_forwarded_requests() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         client.send(&[get("/forward?a"), post("/echo", b"e").repeat(200)].concat());
         client.half_close();
-        server.until("64 wait", |events| events.calls == 64);
+        server.wait_until("64 requests are queued", |events| events.calls == 64);
         client.assert_silent();
         assert_eq!(server.log.get().calls, 64);
-        // The end is behind what is not read.
-        assert!(server.log.get().hurried.is_empty());
+        // The server has stopped reading, so it has not seen the FIN.
+        assert!(server.log.get().half_closed.is_empty());
         wake(server, "a");
         assert_eq!(client.response().body, b"woken");
         for _ in 0..200 {
@@ -279,18 +289,18 @@ fn a_bounded_number_waits_behind_a_forwarded_request() {
         let mut client = server.client();
         let before = server.log.get().calls;
         client.send(&get("/forward?b").repeat(100));
-        server.until("64 are forwarded", |events| events.forwarded == 64);
+        server.wait_until("64 are forwarded", |events| events.forwarded == 64);
         client.assert_silent();
         assert_eq!(server.log.get().calls, before + 64);
         for round in 0..100 {
-            server.until("there is one", |events| events.forwarded > 0);
+            server.wait_until("a request is forwarded", |events| events.forwarded > 0);
             wake(server, "b");
             assert_eq!(client.response().body, b"woken", "{round}");
         }
 
         let before = server.log.get().calls;
         client.send(&[get("/forward?c"), get("/big?300000").repeat(10)].concat());
-        server.until("1 MiB waits", |events| events.calls == before + 5);
+        server.wait_until("1 MiB is queued", |events| events.calls == before + 5);
         client.assert_silent();
         assert_eq!(server.log.get().calls, before + 5);
         wake(server, "c");
@@ -302,7 +312,7 @@ fn a_bounded_number_waits_behind_a_forwarded_request() {
 }
 
 #[test]
-fn closing_requests_may_be_forwarded() {
+fn last_request_can_be_forwarded() {
     on_each_driver(SETTINGS, |server| {
         for request in [
             &b"GET /forward_ms?20 HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\nrubbish\n\n"[..],
@@ -324,17 +334,17 @@ fn closing_requests_may_be_forwarded() {
         }
         let mut client = server.client();
         client.send(&[get("/forward?a"), b"RUBBISH\n\n".to_vec()].concat());
-        server.until("it is forwarded", |events| events.forwarded == 1);
+        server.wait_until("the request is forwarded", |events| events.forwarded == 1);
         wake(server, "a");
         assert_eq!(client.response().body, b"woken");
         assert_eq!(client.response().status, 400);
         client.assert_closed();
-        assert_eq!(server.log.get().abandoned, 0);
+        assert_eq!(server.log.get().cancelled, 0);
     });
 }
 
 #[test]
-fn a_client_is_told_to_go_on_behind_a_forwarded_answer() {
+fn continue_follows_forwarded_response() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         for framing in ["content-length: 100000", "transfer-encoding: chunked"] {
@@ -342,46 +352,47 @@ fn a_client_is_told_to_go_on_behind_a_forwarded_answer() {
                 "POST /echo HTTP/1.1\r\nhost: test\r\nexpect: 100-continue\r\n{framing}\r\n\r\n"
             );
             client.send(&[get("/forward?a"), head.into_bytes()].concat());
-            server.until("it is forwarded", |events| events.forwarded == 1);
+            server.wait_until("the request is forwarded", |events| events.forwarded == 1);
             client.assert_silent();
             wake(server, "a");
             assert_eq!(client.response().body, b"woken");
             assert_eq!(client.head(), "http/1.1 100 continue\r\n\r\n");
             if framing.starts_with("content-length") {
-                assert_eq!(client.ask(&[b'b'; 100_000]).body.len(), 100_000);
+                assert_eq!(client.request(&[b'b'; 100_000]).body.len(), 100_000);
             } else {
-                assert_eq!(client.ask(b"1\r\nz\r\n0\r\n\r\n").body, b"z");
+                assert_eq!(client.request(b"1\r\nz\r\n0\r\n\r\n").body, b"z");
             }
         }
     });
 }
 
 #[test]
-fn a_forwarded_request_has_no_deadline_and_a_partial_one_behind_it_has() {
+fn only_partial_requests_time_out() {
     let settings = Settings {
-        head_timeout_ms: 200,
-        idle_timeout_ms: 200,
+        head_timeout_ms: SHORT_TIMEOUT_MS,
+        idle_timeout_ms: SHORT_TIMEOUT_MS,
         ..SETTINGS
     };
     on_each_driver(settings, |server| {
+        let slow = get(&format!("/forward_ms?{}", 2 * SHORT_TIMEOUT_MS));
         let mut whole = server.client();
-        whole.send(&get("/forward_ms?600"));
+        whole.send(&slow);
         let mut partial = server.client();
-        partial.send(&[get("/forward_ms?600"), b"GET /ec".to_vec()].concat());
+        partial.send(&[slow, b"GET /ec".to_vec()].concat());
         assert_eq!(whole.response().body, b"forwarded");
         assert_eq!(partial.response().body, b"forwarded");
         assert_eq!(partial.response().status, 408);
         whole.assert_closed();
         partial.assert_closed();
-        assert_eq!(server.log.get().abandoned, 0);
+        assert_eq!(server.log.get().cancelled, 0);
     });
 }
 
 #[test]
-fn a_stopping_core_waits_for_forwarded_answers() {
+fn shutdown_waits_for_forwarded_responses() {
     on_each_driver(SETTINGS, |server| {
         let (mut open, mut half) = (server.client(), server.client());
-        let (mut timed, mut waker) = (server.client(), server.client());
+        let (mut idle, mut waker) = (server.client(), server.client());
         open.send(
             &[
                 get("/forward?a"),
@@ -392,25 +403,25 @@ fn a_stopping_core_waits_for_forwarded_answers() {
         );
         half.send(&get("/forward?c"));
         half.half_close();
-        server.until("it is hurried", |events| events.hurried == ["c"]);
+        server.wait_until("the half-close is reported", |events| {
+            events.half_closed == ["c"]
+        });
         let wakes = ["a", "b", "c"]
             .map(|name| get(&format!("/wake?{name}")))
             .concat();
         waker.send(&[get("/echo"), wakes[..5].to_vec()].concat());
         assert_eq!(waker.response().status, 200);
-        timed.send(&get("/forward_ms?100"));
-        server.until("all are called", |events| events.calls == 6);
+        assert_eq!(idle.request(&get("/echo")).status, 200);
+        server.wait_until("all requests are dispatched", |events| events.calls == 6);
         server.begin_stop();
-        let response = timed.response();
-        assert_eq!(response.body, b"forwarded");
-        assert!(response.head.contains("connection: close"));
-        timed.assert_closed();
+        idle.assert_closed();
         open.assert_silent();
         half.assert_silent();
-        waker.send(&wakes[5..]);
-        for _ in 0..3 {
-            assert_eq!(waker.response().body, b"yes");
+        waker.send(&[&wakes[5..], &get("/forward_ms?1")].concat());
+        for expected in [&b"yes"[..], b"yes", b"yes", b"forwarded"] {
+            assert_eq!(waker.response().body, expected);
         }
+        waker.assert_closed();
         for expected in [&b"woken"[..], b"behind"] {
             assert_eq!(open.response().body, expected);
         }
@@ -420,6 +431,6 @@ fn a_stopping_core_waits_for_forwarded_answers() {
             assert!(response.head.contains("connection: close"));
             client.assert_closed();
         }
-        assert_eq!(server.log.get().abandoned, 0);
+        assert_eq!(server.log.get().cancelled, 0);
     });
 }

@@ -1,10 +1,10 @@
-//! Bodies: in pieces, large, chunked, announced, refused.
+//! Request bodies: fragmentation, size limits, chunked encoding and `100 Continue`.
 
 use crate::client::{get, post};
 use crate::server::{SETTINGS, on_each_driver};
 
 #[test]
-fn a_request_may_arrive_byte_by_byte() {
+fn request_can_arrive_byte_by_byte() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         for byte in post("/echo", b"slow") {
@@ -19,7 +19,7 @@ fn a_request_may_arrive_byte_by_byte() {
 }
 
 #[test]
-fn bodies_of_all_sizes_come_through() {
+fn bodies_of_all_sizes_round_trip() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         for size in [
@@ -48,7 +48,7 @@ fn bodies_of_all_sizes_come_through() {
 }
 
 #[test]
-fn chunked_bodies_come_through() {
+fn chunked_bodies_round_trip() {
     on_each_driver(SETTINGS, |server| {
         let head = b"POST /echo HTTP/1.1\r\nhost: test\r\ntransfer-encoding: chunked\r\n\r\n";
         let mut client = server.client();
@@ -69,7 +69,7 @@ fn chunked_bodies_come_through() {
 }
 
 #[test]
-fn a_body_that_is_too_large_is_refused_before_it_comes() {
+fn oversized_body_is_rejected_early() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         client.send(b"POST /echo HTTP/1.1\r\nhost: test\r\nexpect: 100-continue\r\n");
@@ -80,12 +80,12 @@ fn a_body_that_is_too_large_is_refused_before_it_comes() {
             (413, &b"body_too_large"[..])
         );
         assert!(response.head.contains("connection: close"));
-        // What comes nevertheless is read for a while, so that the answer is not lost to a reset.
+        // The lingering close drains this data, so that no RST destroys the response.
         client.send(&[0; 100_000]);
         client.half_close();
         client.assert_closed();
 
-        // A length that no integer holds is no malformed one.
+        // A length that overflows u64 is too large, not malformed.
         let mut client = server.client();
         client.send(b"POST /echo HTTP/1.1\r\nhost: test\r\n");
         client.send(b"content-length: 99999999999999999999999999\r\n\r\n");
@@ -102,7 +102,7 @@ fn a_body_that_is_too_large_is_refused_before_it_comes() {
 }
 
 #[test]
-fn a_client_that_expects_it_is_told_to_go_on() {
+fn expect_100_continue() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         for size in [5, 100_000] {
@@ -111,19 +111,19 @@ fn a_client_that_expects_it_is_told_to_go_on() {
             );
             client.send(head.as_bytes());
             assert_eq!(client.head(), "http/1.1 100 continue\r\n\r\n");
-            assert_eq!(client.ask(&vec![b'b'; size]).body.len(), size);
-            // Not to one that did not wait.
+            assert_eq!(client.request(&vec![b'b'; size]).body.len(), size);
+            // No `100 Continue` if the body has already started.
             client.send(&[head.as_bytes(), &vec![b'b'; size]].concat());
             assert_eq!(client.response().status, 200);
         }
         let head = "POST /echo HTTP/1.1\r\nhost: test\r\nexpect: 100-continue\r\n\
                     transfer-encoding: chunked\r\n\r\n";
         client.send(&[get("/park?a"), head.as_bytes().to_vec()].concat());
-        server.until("it is parked", |events| events.parked == 1);
+        server.wait_until("the request is parked", |events| events.parked == 1);
         client.assert_silent();
-        assert_eq!(server.client().ask(&get("/wake?a")).body, b"yes");
+        assert_eq!(server.client().request(&get("/wake?a")).body, b"yes");
         assert_eq!(client.response().body, b"woken");
         assert_eq!(client.head(), "http/1.1 100 continue\r\n\r\n");
-        assert_eq!(client.ask(b"1\r\nz\r\n0\r\n\r\n").body, b"z");
+        assert_eq!(client.request(b"1\r\nz\r\n0\r\n\r\n").body, b"z");
     });
 }

@@ -1,4 +1,4 @@
-//! Listening, and stopping to.
+//! Port binding and graceful shutdown.
 
 use std::net::{TcpListener, TcpStream};
 use std::time::Instant;
@@ -9,17 +9,17 @@ use crate::client::{Client, get, post};
 use crate::server::{SETTINGS, Server, on_each_driver};
 
 #[test]
-fn a_second_listener_is_refused_and_the_holder_named() {
+fn port_in_use_error_names_the_holder() {
     on_each_driver(SETTINGS, |server| {
-        let fault = listener::probe(server.address).unwrap_err().to_string();
+        let err = listener::probe(server.address).unwrap_err().to_string();
         let holder = format!("process {}", std::process::id());
-        assert!(fault.contains(&holder), "{fault}");
-        assert!(fault.contains(&server.address.to_string()), "{fault}");
+        assert!(err.contains(&holder), "{err}");
+        assert!(err.contains(&server.address.to_string()), "{err}");
     });
 }
 
 #[test]
-fn a_restart_is_not_refused() {
+fn time_wait_does_not_block_restart() {
     let first = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = first.local_addr().unwrap();
     let client = TcpStream::connect(address).unwrap();
@@ -31,26 +31,26 @@ fn a_restart_is_not_refused() {
     listener::bind(address, 16).unwrap();
 }
 
-fn stop_while(server: &Server, check: impl FnOnce()) {
+fn during_shutdown(server: &Server, check: impl FnOnce()) {
     server.begin_stop();
     check();
 }
 
 #[test]
-fn a_stopping_core_answers_what_is_in_flight() {
+fn shutdown_completes_in_flight_requests() {
     on_each_driver(SETTINGS, |server| {
         let (mut idle, mut parked) = (server.client(), server.client());
         let (mut pipelined, mut partial) = (server.client(), server.client());
-        assert_eq!(idle.ask(&get("/echo")).status, 200);
+        assert_eq!(idle.request(&get("/echo")).status, 200);
         parked.send(&get("/park?a"));
         pipelined.send(&[get("/park?b"), post("/echo", b"behind"), get("/park?c")].concat());
         let request = post("/echo", b"body");
         partial.send(&request[..request.len() - 1]);
-        server.until("all are called", |events| {
+        server.wait_until("all requests are dispatched", |events| {
             events.calls == 5 && events.open == 4
         });
         let start = Instant::now();
-        stop_while(server, || {
+        during_shutdown(server, || {
             idle.assert_closed();
             let response = parked.response();
             assert_eq!(response.body, b"stopping");
@@ -68,39 +68,52 @@ fn a_stopping_core_answers_what_is_in_flight() {
             partial.assert_closed();
         });
         assert!(start.elapsed().as_secs() < 10);
-        assert_eq!(server.log.get().abandoned, 0);
+        assert_eq!(server.log.get().cancelled, 0);
     });
 }
 
 #[test]
-fn a_stopping_core_serves_what_is_in_its_accept_queue() {
+fn shutdown_serves_the_accept_queue() {
     on_each_driver(SETTINGS, |server| {
         for _ in 0..3 {
-            assert_eq!(server.client().ask(&get("/echo")).status, 200);
+            assert_eq!(server.client().request(&get("/echo")).status, 200);
         }
-        let mut clients: Vec<Client> = (0..200).map(|_| server.client()).collect();
-        stop_while(server, || {
-            for client in &mut clients {
+        let mut silent = server.client();
+        let (mut clients, mut stopped) = (Vec::<Client>::new(), Instant::now());
+        // The first request blocks the core on the log's lock, so later connections stay queued.
+        server.log.update(|_| {
+            for _ in 0..200 {
+                let mut client = server.client();
                 client.send(&get("/echo"));
+                clients.push(client);
             }
-            for client in &mut clients {
-                assert_eq!(client.response().status, 200);
-                client.half_close();
-            }
+            stopped = Instant::now();
+            server.begin_stop();
         });
+        silent.assert_closed();
+        assert!(
+            stopped.elapsed().as_millis() >= 200,
+            "a new connection gets time to send its request"
+        );
+        for mut client in clients {
+            assert_eq!(client.response().status, 200);
+        }
     });
 }
 
 #[test]
-fn a_stopped_core_no_longer_listens() {
+fn shutdown_closes_the_listener() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
-        assert_eq!(client.ask(&get("/echo")).status, 200);
+        assert_eq!(client.request(&get("/echo")).status, 200);
         server.begin_stop();
         client.assert_closed();
         let start = Instant::now();
         while TcpStream::connect(server.address).is_ok() {
-            assert!(start.elapsed() < crate::server::PATIENCE, "still listening");
+            assert!(
+                start.elapsed() < crate::server::TEST_TIMEOUT,
+                "still listening"
+            );
         }
     });
 }

@@ -1,14 +1,13 @@
-//! Connections over real sockets, every test on each driver: clients that vanish, answers in
-//! request order, bounds, deadlines, and stopping. The service behind them is a plain one of this
-//! suite; see `service.rs` for what its paths do.
+//! Tests `queen::net` over real sockets on every I/O driver, using the stub service in
+//! `service.rs`.
 
-mod bounds;
 mod client;
-mod deadlines;
+mod disconnects;
 mod forwarding;
 mod framing;
+mod limits;
 mod listening;
 mod order;
 mod server;
 mod service;
-mod vanishing;
+mod timeouts;

@@ -1,13 +1,13 @@
-//! Answers leave in request order, whoever is answered first.
+//! Responses are written in request order, regardless of completion order.
 
 use std::io::Write;
 
 use crate::client::{get, post};
 use crate::server::{SETTINGS, on_each_driver};
-use crate::service::STEP_BYTES;
+use crate::service::CHUNK_BYTES;
 
 #[test]
-fn pipelined_requests_are_answered_in_order() {
+fn pipelined_responses_keep_order() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         let bodies: Vec<Vec<u8>> = (0..500).map(|number| vec![b'a'; number]).collect();
@@ -20,7 +20,7 @@ fn pipelined_requests_are_answered_in_order() {
 }
 
 #[test]
-fn answers_behind_a_parked_request_wait_for_it() {
+fn parked_request_delays_later_responses() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         let requests = [
@@ -31,21 +31,21 @@ fn answers_behind_a_parked_request_wait_for_it() {
         ];
         client.send(&[requests.concat(), post("/echo", b"3")].concat());
         assert_eq!(client.response().body, b"1");
-        server.until("all are called", |events| events.calls == 5);
+        server.wait_until("all requests are dispatched", |events| events.calls == 5);
         client.assert_silent();
         let mut other = server.client();
-        assert_eq!(other.ask(&get("/wake?b")).body, b"yes");
+        assert_eq!(other.request(&get("/wake?b")).body, b"yes");
         client.assert_silent();
-        assert_eq!(other.ask(&get("/wake?a")).body, b"yes");
+        assert_eq!(other.request(&get("/wake?a")).body, b"yes");
         for expected in [&b"woken"[..], b"2", b"woken", b"3"] {
             assert_eq!(client.response().body, expected);
         }
-        assert_eq!(client.ask(&post("/echo", b"4")).body, b"4");
+        assert_eq!(client.request(&post("/echo", b"4")).body, b"4");
     });
 }
 
 #[test]
-fn a_request_can_wake_one_before_it_on_its_own_connection() {
+fn request_can_wake_its_own_connection() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         client.send(&[get("/park?a"), get("/wake?a"), get("/wake?a")].concat());
@@ -56,36 +56,36 @@ fn a_request_can_wake_one_before_it_on_its_own_connection() {
 }
 
 #[test]
-fn a_streamed_answer_keeps_its_place() {
+fn streamed_response_keeps_order() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
-        client.send(&[get("/park?a"), get("/list?30"), post("/echo", b"after")].concat());
-        server.until("the list is called", |events| events.calls == 2);
-        assert_eq!(server.client().ask(&get("/wake?a")).body, b"yes");
+        client.send(&[get("/park?a"), get("/stream?30"), post("/echo", b"after")].concat());
+        server.wait_until("the stream is dispatched", |events| events.calls == 2);
+        assert_eq!(server.client().request(&get("/wake?a")).body, b"yes");
         assert_eq!(client.response().body, b"woken");
         assert!(client.head().contains("transfer-encoding: chunked"));
         client.half_close();
-        let rest = client.rest();
+        let rest = client.read_to_end();
         assert_eq!(
             rest.iter().filter(|byte| **byte == b'#').count(),
-            30 * STEP_BYTES
+            30 * CHUNK_BYTES
         );
         assert!(rest.ends_with(b"after"), "{}", rest.len());
     });
 }
 
 #[test]
-fn a_streamed_answer_to_http_1_0_ends_with_the_connection() {
+fn http_1_0_stream_ends_at_close() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
-        client.send(b"GET /list?3 HTTP/1.0\r\nconnection: keep-alive\r\n\r\n");
+        client.send(b"GET /stream?3 HTTP/1.0\r\nconnection: keep-alive\r\n\r\n");
         assert!(client.head().contains("connection: close"));
-        assert_eq!(client.rest(), vec![b'#'; 3 * STEP_BYTES]);
+        assert_eq!(client.read_to_end(), vec![b'#'; 3 * CHUNK_BYTES]);
     });
 }
 
 #[test]
-fn the_last_answer_closes() {
+fn connection_closes_after_last_response() {
     on_each_driver(SETTINGS, |server| {
         for request in [
             &b"GET /echo HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\nGET /echo HTTP/1.1\r\n"
@@ -93,7 +93,7 @@ fn the_last_answer_closes() {
             b"GET /echo HTTP/1.0\r\n\r\n",
         ] {
             let mut client = server.client();
-            assert!(client.ask(request).head.contains("connection: close"));
+            assert!(client.request(request).head.contains("connection: close"));
             client.assert_closed();
         }
         let mut client = server.client();
@@ -105,13 +105,13 @@ fn the_last_answer_closes() {
 }
 
 #[test]
-fn a_fault_is_answered_after_everything_before_it() {
+fn parse_error_follows_earlier_responses() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         client.send(&[get("/echo"), get("/park?a"), b"RUBBISH\n\n".to_vec()].concat());
         assert_eq!(client.response().status, 200);
-        server.until("it is parked", |events| events.parked == 1);
-        assert_eq!(server.client().ask(&get("/wake?a")).body, b"yes");
+        server.wait_until("the request is parked", |events| events.parked == 1);
+        assert_eq!(server.client().request(&get("/wake?a")).body, b"yes");
         assert_eq!(client.response().body, b"woken");
         let response = client.response();
         assert_eq!(response.status, 400);
@@ -121,7 +121,7 @@ fn a_fault_is_answered_after_everything_before_it() {
 }
 
 #[test]
-fn connections_that_always_have_more_leave_room_for_others_and_for_time() {
+fn busy_connections_do_not_starve_others_or_timers() {
     on_each_driver(SETTINGS, |server| {
         let flood = post("/echo", &[b'f'; 100]).repeat(2_000);
         let hot: Vec<_> = (0..2).map(|_| server.client()).collect();
@@ -138,12 +138,12 @@ fn connections_that_always_have_more_leave_room_for_others_and_for_time() {
                     writer.shutdown(std::net::Shutdown::Write).unwrap();
                 });
             }
-            server.until("the flood is there", |events| events.calls > 10_000);
+            server.wait_until("the flood has started", |events| events.calls > 10_000);
             let mut client = server.client();
             for _ in 0..20 {
-                assert_eq!(client.ask(&post("/echo", b"here")).body, b"here");
+                assert_eq!(client.request(&post("/echo", b"here")).body, b"here");
             }
-            assert_eq!(client.ask(&get("/sleepless")).body, b"a moment later");
+            assert_eq!(client.request(&get("/park_briefly")).body, b"timer fired");
             stop.store(true, std::sync::atomic::Ordering::Relaxed);
         });
     });

@@ -1,4 +1,4 @@
-//! One core in a thread.
+//! Runs a single-core test server on a background thread.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -9,16 +9,20 @@ use std::time::{Duration, Instant};
 
 use queen::net::listener::{self, ConnectionCount};
 use queen::net::{Connections, Settings};
-use queen::runtime::{self, Doorbell, IoChoice, RuntimeFault};
+use queen::runtime::{self, IoChoice, RuntimeError, WakeReceiver};
 
 use crate::client::Client;
 use crate::service::{Events, Log, TestService};
 
-/// Longer than anything that is waited for takes on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// Generous enough for a heavily loaded machine.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A server timeout that tests wait out, but that does not expire between two steps of a test.
+pub(crate) const SHORT_TIMEOUT_MS: u64 = 1_500;
 
 pub(crate) const SETTINGS: Settings = Settings {
     max_body_bytes: 8 * 1024 * 1024,
+    min_transfer_bytes_per_s: 65_536,
     head_timeout_ms: 60_000,
     idle_timeout_ms: 60_000,
     max_connections: 1_000,
@@ -28,11 +32,11 @@ pub(crate) const SETTINGS: Settings = Settings {
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
     pub(crate) log: Log,
-    bell: UnixStream,
+    control: UnixStream,
+    snapshots: mpsc::Receiver<Events>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// Every driver that this program has, by its name.
 const DRIVERS: &[(&str, IoChoice)] = &[
     ("uring", IoChoice::Uring),
     ("epoll", IoChoice::Epoll),
@@ -40,59 +44,63 @@ const DRIVERS: &[(&str, IoChoice)] = &[
     ("glommio", IoChoice::Glommio),
 ];
 
-/// Runs `test` against a core on each driver, or on the one that `QUEEN_TEST_IO` names. Where the
-/// machine refuses one, says so.
+/// Runs `test` on each driver, or only on `QUEEN_TEST_IO` if set. Unavailable drivers are reported
+/// and skipped.
 pub(crate) fn on_each_driver(settings: Settings, test: impl Fn(&Server)) {
-    let asked = std::env::var("QUEEN_TEST_IO").ok();
-    let is_wanted = |name: &str| asked.as_deref().is_none_or(|asked| asked == name);
+    let selected = std::env::var("QUEEN_TEST_IO").ok();
+    let is_wanted = |name: &str| selected.as_deref().is_none_or(|selected| selected == name);
     let wanted: Vec<_> = DRIVERS.iter().filter(|(name, _)| is_wanted(name)).collect();
-    assert!(!wanted.is_empty(), "no driver to test on: {asked:?}");
+    assert!(!wanted.is_empty(), "no driver to test on: {selected:?}");
     for &&(_, io) in &wanted {
         match Server::start(io, settings) {
             Ok(server) => {
                 eprintln!("on {io:?}");
                 test(&server);
             }
-            Err(fault) => eprintln!("{io:?} did not run: {fault}"),
+            Err(err) => eprintln!("{io:?} did not run: {err}"),
         }
     }
 }
 
 impl Server {
-    fn start(io: IoChoice, settings: Settings) -> Result<Server, RuntimeFault> {
+    fn start(io: IoChoice, settings: Settings) -> Result<Server, RuntimeError> {
         let socket = listener::bind("127.0.0.1:0".parse().unwrap(), 512).unwrap();
         let address = socket.local_addr().unwrap();
-        let (bell, ringing) = UnixStream::pair().unwrap();
+        let (control, control_peer) = UnixStream::pair().unwrap();
         let log = Log::default();
         let core_log = log.clone();
         let (started, start) = mpsc::channel();
+        let (snapshot_sender, snapshots) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            let up = started.clone();
+            let ready = started.clone();
             let result = runtime::run(io, |_| async move {
-                let connections =
-                    Connections::new(0, settings, |made| TestService::new(made, core_log.clone()));
+                let connections = Connections::new(0, settings, Default::default(), |registry| {
+                    TestService::new(registry, core_log.clone())
+                });
                 let count = ConnectionCount::new();
-                listener::listen(socket, &connections, &count).unwrap();
-                let bell = Doorbell::new(ringing).unwrap();
-                up.send(Ok(())).unwrap();
-                // One byte asks for the number of connections; closing asks to stop.
-                while bell.wait().await.unwrap() > 0 {
-                    core_log.note(|events| events.open = count.get());
+                listener::listen(socket, &connections, &count, None).unwrap();
+                let control = WakeReceiver::new(control_peer).unwrap();
+                ready.send(Ok(())).unwrap();
+                // A byte requests a snapshot of the log; EOF starts shutdown.
+                while control.wait().await.unwrap() > 0 {
+                    core_log.update(|events| events.open = count.get());
+                    snapshot_sender.send(core_log.get()).unwrap();
                 }
                 connections.stop();
                 connections.service().release_all();
-                connections.gone().await;
+                connections.drained().await;
                 assert_eq!(count.get(), 0);
             });
-            if let Err(fault) = result {
-                started.send(Err(fault)).unwrap();
+            if let Err(err) = result {
+                started.send(Err(err)).unwrap();
             }
         });
         start.recv().unwrap()?;
         Ok(Server {
             address,
             log,
-            bell,
+            control,
+            snapshots,
             thread: Some(thread),
         })
     }
@@ -101,31 +109,32 @@ impl Server {
         Client::connect(self.address)
     }
 
-    /// Waits until what happened is as `expected` says.
-    pub(crate) fn until(&self, what: &str, expected: impl Fn(&Events) -> bool) {
-        let end = Instant::now() + PATIENCE;
+    /// Polls the event log until `expected` returns true. The core copies the log between tasks, so
+    /// `expected` sees neither a partial update nor an outdated connection count.
+    pub(crate) fn wait_until(&self, description: &str, expected: impl Fn(&Events) -> bool) {
+        let end = Instant::now() + TEST_TIMEOUT;
         loop {
-            (&self.bell).write_all(b"?").unwrap();
-            let events = self.log.get();
+            (&self.control).write_all(b"?").unwrap();
+            let events = self.snapshots.recv_timeout(TEST_TIMEOUT).unwrap();
             if expected(&events) {
                 return;
             }
             assert!(
                 Instant::now() < end,
-                "waited in vain until {what}: {events:?}"
+                "timed out waiting until {description}: {events:?}"
             );
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
-    /// Asks the core to stop.
+    /// Starts shutdown without waiting for it.
     pub(crate) fn begin_stop(&self) {
-        self.bell.shutdown(std::net::Shutdown::Both).unwrap();
+        self.control.shutdown(std::net::Shutdown::Both).unwrap();
     }
 
-    /// Stops the core and waits until it has.
+    /// Shuts down and joins the thread.
     pub(crate) fn stop(&mut self) {
-        let _ = self.bell.shutdown(std::net::Shutdown::Both);
+        let _ = self.control.shutdown(std::net::Shutdown::Both);
         if let Some(thread) = self.thread.take() {
             thread.join().unwrap();
         }

@@ -1,38 +1,45 @@
-//! A service whose paths show what the connection does: `/echo`, `/park?name`, `/wake?name`,
-//! `/big?bytes` (with a claim), `/list?steps`, `/crumbs?steps` (of one byte each),
-//! `/sleepless` (answered by a timer), `/forward?name` (woken like a parked one; when `willing` is
-//! hurried all that are forwarded are answered, when `unwilling` is hurried it is dropped),
-//! `/forward_ms?milliseconds` (answered by a timer), `/drop?name`.
+//! A stub service with one route per connection behaviour.
+//!
+//! | Route | Behaviour |
+//! |---|---|
+//! | `/echo` | returns the request body |
+//! | `/big?BYTES` | returns that many bytes as a tracked delivery |
+//! | `/stream?N`, `/stream_tiny?N` | streams N large or one-byte chunks |
+//! | `/park?NAME`, `/forward?NAME` | stays pending until `/wake?NAME` |
+//! | `/drop?NAME` | drops a forwarded request |
+//! | `/park_briefly`, `/forward_ms?MS` | completed by a timer |
+//!
+//! On half-close, `/forward?respond_all` completes all forwarded requests, and `/forward?drop_self`
+//! is dropped.
 
 use std::cell::RefCell;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
-use queen::http::{self, Fault, ResponseHead, ResponseStyle};
-use queen::model::ClientRef;
-use queen::net::{Body, Called, Connections, Request, Service};
+use queen::http::{self, ParseError, ResponseHead, ResponseStyle};
+use queen::net::{Body, CallOutcome, Connections, Request, Service};
 use queen::runtime;
+use queen::types::RequestId;
 
-/// What happened, as the test sees it.
+/// Service events, shared with the test thread.
 #[derive(Clone, Default)]
 pub(crate) struct Log(Arc<Mutex<Events>>);
 
-/// What happened so far.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Events {
     pub(crate) calls: usize,
     pub(crate) owned_bodies: usize,
     pub(crate) parked: usize,
     pub(crate) forwarded: usize,
-    /// Names of forwarded requests, in the order they were hurried.
-    pub(crate) hurried: Vec<String>,
-    pub(crate) abandoned: usize,
-    pub(crate) undelivered: Vec<usize>,
+    /// Names of the requests passed to `on_half_close`, in order.
+    pub(crate) half_closed: Vec<String>,
+    pub(crate) cancelled: usize,
+    pub(crate) requeued: Vec<usize>,
     pub(crate) open: usize,
-    /// Steps of listings since another task ran, and the most of them.
-    pub(crate) steps_in_a_row: usize,
-    pub(crate) steps_in_a_row_max: usize,
+    /// Chunks produced since another task last ran.
+    pub(crate) consecutive_chunks: usize,
+    pub(crate) consecutive_chunks_max: usize,
 }
 
 impl Log {
@@ -40,26 +47,25 @@ impl Log {
         self.0.lock().unwrap().clone()
     }
 
-    pub(crate) fn note(&self, change: impl FnOnce(&mut Events)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Events)) {
         change(&mut self.0.lock().unwrap());
     }
 }
 
 pub(crate) struct TestService {
     connections: Connections<TestService>,
-    parked: RefCell<Vec<(String, ClientRef)>>,
-    forwarded: RefCell<Vec<(String, ClientRef)>>,
+    parked: RefCell<Vec<(String, RequestId)>>,
+    forwarded: RefCell<Vec<(String, RequestId)>>,
     log: Log,
 }
 
-pub(crate) struct Listing {
-    steps: usize,
-    step_bytes: usize,
+pub(crate) struct StreamState {
+    chunks: usize,
+    chunk_bytes: usize,
     style: ResponseStyle,
 }
 
-/// Bytes of one step of a listing.
-pub(crate) const STEP_BYTES: usize = 100_000;
+pub(crate) const CHUNK_BYTES: usize = 100_000;
 
 impl TestService {
     pub(crate) fn new(connections: &Connections<TestService>, log: Log) -> TestService {
@@ -71,97 +77,99 @@ impl TestService {
         }
     }
 
-    /// Answers every parked request, as a stopping broker does.
+    /// Completes all parked requests, as the broker does at shutdown.
     pub(crate) fn release_all(&self) {
         let parked = self.parked.take();
-        for (_, client) in parked {
-            self.log.note(|events| events.parked -= 1);
-            assert!(self.answer(client, b"stopping"));
+        for (_, request_id) in parked {
+            self.log.update(|events| events.parked -= 1);
+            assert!(self.respond(request_id, b"stopping"));
         }
     }
 
     fn wake(&self, name: &str) -> bool {
-        if let Some(client) = take(&self.parked, |parked, _| parked == name) {
-            self.log.note(|events| events.parked -= 1);
-            return self.answer(client, b"woken");
+        if let Some(request_id) = take(&self.parked, |parked, _| parked == name) {
+            self.log.update(|events| events.parked -= 1);
+            return self.respond(request_id, b"woken");
         }
-        let client = self.take_forwarded(|forwarded, _| forwarded == name);
-        client.is_some_and(|client| self.answer(client, b"woken"))
+        let request_id = self.take_forwarded(|forwarded, _| forwarded == name);
+        request_id.is_some_and(|request_id| self.respond(request_id, b"woken"))
     }
 
     fn drop_request(&self, name: &str) -> bool {
-        let client = self.take_forwarded(|forwarded, _| forwarded == name);
-        let Some(client) = client else {
+        let request_id = self.take_forwarded(|forwarded, _| forwarded == name);
+        let Some(request_id) = request_id else {
             return false;
         };
-        self.connections.drop_request(client);
-        self.assert_gone(client);
+        self.connections.drop_request(request_id);
+        self.assert_not_pending(request_id);
         true
     }
 
-    fn forward(&self, name: &str, client: ClientRef) -> Called<usize, Listing> {
-        self.forwarded.borrow_mut().push((name.to_owned(), client));
-        self.log.note(|events| events.forwarded += 1);
-        Called::Forwarded
+    fn forward(&self, name: &str, request_id: RequestId) -> CallOutcome<usize, StreamState> {
+        self.forwarded
+            .borrow_mut()
+            .push((name.to_owned(), request_id));
+        self.log.update(|events| events.forwarded += 1);
+        CallOutcome::Forwarded
     }
 
-    fn forward_ms(&self, query: &str, client: ClientRef) -> Called<usize, Listing> {
+    fn forward_ms(&self, query: &str, request_id: RequestId) -> CallOutcome<usize, StreamState> {
         let connections = self.connections.clone();
         let delay = Duration::from_millis(query.parse().unwrap());
         runtime::spawn(async move {
             runtime::sleep(delay).await;
             let service = connections.service();
-            let taken = service.take_forwarded(|_, forwarded| forwarded == client);
-            if let Some(client) = taken {
-                assert!(service.answer(client, b"forwarded"));
+            let taken = service.take_forwarded(|_, forwarded| forwarded == request_id);
+            if let Some(request_id) = taken {
+                assert!(service.respond(request_id, b"forwarded"));
             }
         });
-        self.forward(query, client)
+        self.forward(query, request_id)
     }
 
-    /// Answers every forwarded request, the latest first.
-    fn answer_forwarded(&self) {
+    /// Completes all forwarded requests, newest first.
+    fn respond_to_forwarded(&self) {
         let forwarded = self.forwarded.take();
-        self.log.note(|events| events.forwarded = 0);
-        for (_, client) in forwarded.into_iter().rev() {
-            assert!(self.answer(client, b"woken"));
+        self.log.update(|events| events.forwarded = 0);
+        for (_, request_id) in forwarded.into_iter().rev() {
+            assert!(self.respond(request_id, b"woken"));
         }
     }
 
-    fn take_forwarded(&self, is_it: impl Fn(&str, ClientRef) -> bool) -> Option<ClientRef> {
-        let taken = take(&self.forwarded, is_it);
+    fn take_forwarded(&self, matches: impl Fn(&str, RequestId) -> bool) -> Option<RequestId> {
+        let taken = take(&self.forwarded, matches);
         if taken.is_some() {
-            self.log.note(|events| events.forwarded -= 1);
+            self.log.update(|events| events.forwarded -= 1);
         }
         taken
     }
 
-    /// Nothing that is said of a request that is gone has an effect.
-    fn assert_gone(&self, client: ClientRef) {
-        self.connections.drop_request(client);
-        let answered = self
+    /// Asserts that a finished request can be neither dropped again nor responded to.
+    fn assert_not_pending(&self, request_id: RequestId) {
+        self.connections.drop_request(request_id);
+        let responded = self
             .connections
-            .answer(client, |_, _| unreachable!("it is gone"));
-        assert!(!answered);
+            .respond(request_id, |_, _| unreachable!("request is not pending"));
+        assert!(!responded);
     }
 
-    fn answer(&self, client: ClientRef, body: &[u8]) -> bool {
-        self.connections.answer(client, |style, out| {
+    fn respond(&self, request_id: RequestId, body: &[u8]) -> bool {
+        self.connections.respond(request_id, |style, out| {
             write(out, 200, style, body);
             Some(body.len())
         })
     }
 }
 
-/// Takes the first request that `is_it`.
+/// Removes the first matching request.
 fn take(
-    requests: &RefCell<Vec<(String, ClientRef)>>,
-    is_it: impl Fn(&str, ClientRef) -> bool,
-) -> Option<ClientRef> {
+    requests: &RefCell<Vec<(String, RequestId)>>,
+    matches: impl Fn(&str, RequestId) -> bool,
+) -> Option<RequestId> {
     let mut requests = requests.borrow_mut();
     let position = requests
         .iter()
-        .position(|(name, client)| is_it(name, *client))?;
+        .position(|(name, request_id)| matches(name, *request_id))?;
     Some(requests.remove(position).1)
 }
 
@@ -174,16 +182,16 @@ fn head(status: u16, style: ResponseStyle) -> ResponseHead {
 }
 
 impl Service for TestService {
-    type Claim = usize;
-    type Listing = Listing;
+    type Delivery = usize;
+    type StreamState = StreamState;
 
     fn call(
         &self,
         request: &Request<'_>,
-        client: ClientRef,
+        request_id: RequestId,
         out: &mut BytesMut,
-    ) -> Called<usize, Listing> {
-        self.log.note(|events| events.calls += 1);
+    ) -> CallOutcome<usize, StreamState> {
+        self.log.update(|events| events.calls += 1);
         let query = std::str::from_utf8(request.head.query.unwrap_or_default()).unwrap();
         let style = request.style;
         match request.head.path {
@@ -191,31 +199,33 @@ impl Service for TestService {
                 let body: &[u8] = match &request.body {
                     Body::Borrowed(bytes) => bytes,
                     Body::Owned(bytes) => {
-                        self.log.note(|events| events.owned_bodies += 1);
+                        self.log.update(|events| events.owned_bodies += 1);
                         bytes
                     }
                 };
                 write(out, 200, style, body);
-                Called::Answered(None)
+                CallOutcome::Responded(None)
             }
             b"/park" => {
-                self.parked.borrow_mut().push((query.to_owned(), client));
-                self.log.note(|events| events.parked += 1);
-                Called::Parked
+                self.parked
+                    .borrow_mut()
+                    .push((query.to_owned(), request_id));
+                self.log.update(|events| events.parked += 1);
+                CallOutcome::Parked
             }
-            b"/sleepless" => {
+            b"/park_briefly" => {
                 let connections = self.connections.clone();
                 runtime::spawn(async move {
                     runtime::sleep(Duration::from_millis(5)).await;
-                    connections.answer(client, |style, out| {
-                        write(out, 200, style, b"a moment later");
+                    connections.respond(request_id, |style, out| {
+                        write(out, 200, style, b"timer fired");
                         None
                     });
                 });
-                Called::Parked
+                CallOutcome::Parked
             }
-            b"/forward" => self.forward(query, client),
-            b"/forward_ms" => self.forward_ms(query, client),
+            b"/forward" => self.forward(query, request_id),
+            b"/forward_ms" => self.forward_ms(query, request_id),
             b"/wake" | b"/drop" => {
                 let is_done = if request.head.path == b"/wake" {
                     self.wake(query)
@@ -223,77 +233,81 @@ impl Service for TestService {
                     self.drop_request(query)
                 };
                 write(out, 200, style, if is_done { b"yes" } else { b"no" });
-                Called::Answered(None)
+                CallOutcome::Responded(None)
             }
             b"/big" => {
                 let count = query.parse().unwrap();
                 write(out, 200, style, &vec![b'x'; count]);
-                Called::Answered(Some(count))
+                CallOutcome::Responded(Some(count))
             }
-            b"/list" | b"/crumbs" => {
+            b"/stream" | b"/stream_tiny" => {
                 http::start_streamed_response(out, &head(200, style));
-                let small = request.head.path == b"/crumbs";
-                Called::Streaming(Some(Listing {
-                    steps: query.parse().unwrap(),
-                    step_bytes: if small { 1 } else { STEP_BYTES },
+                let small = request.head.path == b"/stream_tiny";
+                CallOutcome::Streaming(Some(StreamState {
+                    chunks: query.parse().unwrap(),
+                    chunk_bytes: if small { 1 } else { CHUNK_BYTES },
                     style,
                 }))
             }
             _ => {
                 write(out, 404, style, b"");
-                Called::Answered(None)
+                CallOutcome::Responded(None)
             }
         }
     }
 
-    fn advance(&self, listing: &mut Listing, out: &mut BytesMut) -> bool {
-        if listing.steps == 0 {
-            http::end_streamed_response(out, listing.style);
+    fn write_next_chunk(&self, stream_state: &mut StreamState, out: &mut BytesMut) -> bool {
+        if stream_state.chunks == 0 {
+            http::end_streamed_response(out, stream_state.style);
             return false;
         }
-        listing.steps -= 1;
-        self.log.note(|events| {
-            events.steps_in_a_row += 1;
-            events.steps_in_a_row_max = events.steps_in_a_row_max.max(events.steps_in_a_row);
+        stream_state.chunks -= 1;
+        self.log.update(|events| {
+            events.consecutive_chunks += 1;
+            events.consecutive_chunks_max =
+                events.consecutive_chunks_max.max(events.consecutive_chunks);
         });
         let log = self.log.clone();
-        runtime::spawn(async move { log.note(|events| events.steps_in_a_row = 0) });
-        let step_bytes = listing.step_bytes;
-        http::write_chunk(out, listing.style, |out| out.put_bytes(b'#', step_bytes));
+        runtime::spawn(async move { log.update(|events| events.consecutive_chunks = 0) });
+        let chunk_bytes = stream_state.chunk_bytes;
+        http::write_chunk(out, stream_state.style, |out| {
+            out.put_bytes(b'#', chunk_bytes)
+        });
         true
     }
 
-    fn abandon(&self, client: ClientRef) {
-        if take(&self.parked, |_, parked| parked == client).is_some() {
-            self.log.note(|events| events.parked -= 1);
+    fn cancel(&self, request_id: RequestId) {
+        if take(&self.parked, |_, parked| parked == request_id).is_some() {
+            self.log.update(|events| events.parked -= 1);
         } else {
-            let forwarded = self.take_forwarded(|_, forwarded| forwarded == client);
-            assert!(forwarded.is_some(), "abandoned for nothing");
+            let forwarded = self.take_forwarded(|_, forwarded| forwarded == request_id);
+            assert!(forwarded.is_some(), "cancel called for an unknown request");
         }
-        self.assert_gone(client);
-        self.log.note(|events| events.abandoned += 1);
+        self.assert_not_pending(request_id);
+        self.log.update(|events| events.cancelled += 1);
     }
 
-    fn hurry(&self, client: ClientRef) {
+    fn on_half_close(&self, request_id: RequestId) {
         let name = self
             .forwarded
             .borrow()
             .iter()
-            .find_map(|(name, forwarded)| (*forwarded == client).then(|| name.clone()))
-            .expect("hurried for nothing");
-        self.log.note(|events| events.hurried.push(name.clone()));
+            .find_map(|(name, forwarded)| (*forwarded == request_id).then(|| name.clone()))
+            .expect("on_half_close called for an unknown request");
+        self.log
+            .update(|events| events.half_closed.push(name.clone()));
         match name.as_str() {
-            "willing" => self.answer_forwarded(),
-            "unwilling" => assert!(self.drop_request(&name)),
+            "respond_all" => self.respond_to_forwarded(),
+            "drop_self" => assert!(self.drop_request(&name)),
             _ => {}
         }
     }
 
-    fn undelivered(&self, claim: usize) {
-        self.log.note(|events| events.undelivered.push(claim));
+    fn requeue(&self, delivery: usize) {
+        self.log.update(|events| events.requeued.push(delivery));
     }
 
-    fn refuse(&self, fault: &Fault, style: ResponseStyle, out: &mut BytesMut) {
-        write(out, fault.status, style, fault.code.as_bytes());
+    fn write_error(&self, err: &ParseError, style: ResponseStyle, out: &mut BytesMut) {
+        write(out, err.status, style, err.code.as_bytes());
     }
 }

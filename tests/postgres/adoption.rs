@@ -1,4 +1,4 @@
-//! Broker and server killed, in either order; what is left of them is adopted or healed.
+//! Embedded PostgreSQL is adopted or restarted after the broker, the server or both are killed.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -7,198 +7,208 @@ use std::process::Command;
 use std::time::Duration;
 
 use postgres::Client;
-use queen::postgres::{ClusterFault, PrivateCluster, Started, Stopped};
+use queen::postgres::{EmbeddedError, EmbeddedPostgres, Started, Stopped};
 use rustix::process::Signal;
 
-use crate::home::{
-    Home, STOP_LIMIT, connect, is_alive, rows, signal, start, try_start, wait_until_gone, write_row,
+use crate::data_dir::{
+    DataDir, STOP_TIMEOUT, connect, is_alive, rows, signal, start, try_start,
+    wait_for_process_exit, write_row,
 };
 use crate::owner::Owner;
 use crate::poll::eventually;
 
 #[test]
-fn a_second_broker_is_refused_and_told_who_has_the_folder() {
-    let home = Home::with_cluster();
-    let owner = Owner::start(home.data());
-    match PrivateCluster::open(home.plan()) {
-        Err(fault @ ClusterFault::Taken { holder, .. }) => {
+fn locked_data_dir_error_names_holder() {
+    let data_dir = DataDir::with_cluster();
+    let owner = Owner::start(data_dir.data());
+    match EmbeddedPostgres::open(data_dir.config()) {
+        Err(err @ EmbeddedError::Locked { holder, .. }) => {
             assert_eq!(holder, Some(owner.pid()));
-            let text = fault.to_string();
+            let text = err.to_string();
             assert!(text.contains(&format!("process {}", owner.pid())), "{text}");
         }
         other => panic!("{other:?}"),
     }
     assert_eq!(owner.finish(), "Fast");
-    drop(home.open());
+    drop(data_dir.open());
 }
 
 #[test]
-fn a_server_left_by_a_killed_broker_is_adopted() {
-    let home = Home::with_cluster();
-    let owner = Owner::start(home.data());
-    let pid = home.postmaster().expect("it runs");
+fn open_waits_for_a_lock_that_is_about_to_be_released() {
+    let data_dir = DataDir::empty();
+    let (previous, config) = (data_dir.open(), data_dir.config());
+    let next = std::thread::spawn(|| EmbeddedPostgres::open(config).map(drop));
+    crate::poll::sleep(Duration::from_millis(100));
+    drop(previous);
+    next.join().unwrap().expect("lock data directory");
+}
+
+#[test]
+fn orphaned_server_is_adopted() {
+    let data_dir = DataDir::with_cluster();
+    let owner = Owner::start(data_dir.data());
+    let pid = data_dir.postmaster().expect("process is running");
     owner.kill();
     assert!(is_alive(pid));
-    let mut cluster = home.open();
+    let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Adopted);
     assert_eq!(cluster.pid(), Some(pid));
-    let address = cluster.address().expect("it is adopted");
+    let address = cluster.address().expect("server address");
     write_row(&cluster);
-    // And once more, by a broker that did not start it either.
+    // An adopted server can be adopted again.
     drop(cluster);
-    let mut cluster = home.open();
+    let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Adopted);
     assert_eq!(rows(&cluster), 1);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
-    wait_until_gone(pid);
-    assert!(!address.socket_folder.exists());
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
+    wait_for_process_exit(pid);
+    assert!(!address.socket_dir.exists());
 }
 
 #[test]
-fn a_server_is_adopted_while_it_starts() {
-    let home = Home::with_cluster();
-    let owner = Owner::spawn(home.data());
+fn server_is_adopted_during_startup() {
+    let data_dir = DataDir::with_cluster();
+    let owner = Owner::spawn(data_dir.data());
     owner.wait_for("STEP starting");
     owner.kill();
-    let mut cluster = home.open();
-    // Whether it had come to say that it has the folder is chance; there is one server at the end.
+    let mut cluster = data_dir.open();
+    // The first server may not have written its PID file yet. Either way, exactly one must run.
     start(&mut cluster);
-    assert_eq!(cluster.pid(), home.postmaster());
+    assert_eq!(cluster.pid(), data_dir.postmaster());
     write_row(&cluster);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
 #[test]
-fn a_killed_server_is_started_again_and_recovers() {
-    let home = Home::with_cluster();
-    let mut cluster = home.open();
+fn killed_server_restarts_and_recovers() {
+    let data_dir = DataDir::with_cluster();
+    let mut cluster = data_dir.open();
     start(&mut cluster);
     for round in 1..=2 {
         write_row(&cluster);
-        let pid = cluster.pid().expect("it runs");
+        let pid = cluster.pid().expect("process is running");
         signal(pid, Signal::KILL);
-        eventually("its end is seen", || !cluster.is_running());
+        eventually("the server exit is detected", || !cluster.is_running());
         assert_eq!(start(&mut cluster), Started::Started);
         assert_ne!(cluster.pid(), Some(pid));
         assert_eq!(rows(&cluster), round);
     }
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
 #[test]
 fn broker_and_then_server_killed() {
-    let home = Home::with_cluster();
-    let owner = Owner::start(home.data());
-    let pid = home.postmaster().expect("it runs");
+    let data_dir = DataDir::with_cluster();
+    let owner = Owner::start(data_dir.data());
+    let pid = data_dir.postmaster().expect("process is running");
     owner.kill();
-    let mut cluster = home.open();
+    let mut cluster = data_dir.open();
     start(&mut cluster);
     write_row(&cluster);
     drop(cluster);
     signal(pid, Signal::KILL);
-    wait_until_gone(pid);
-    let mut cluster = home.open();
+    wait_for_process_exit(pid);
+    let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Started);
     assert_eq!(rows(&cluster), 1);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
 #[test]
 fn server_and_then_broker_killed() {
-    let home = Home::with_cluster();
-    let owner = Owner::start(home.data());
-    let pid = home.postmaster().expect("it runs");
+    let data_dir = DataDir::with_cluster();
+    let owner = Owner::start(data_dir.data());
+    let pid = data_dir.postmaster().expect("process is running");
     signal(pid, Signal::KILL);
-    wait_until_gone(pid);
+    wait_for_process_exit(pid);
     owner.kill();
-    let mut cluster = home.open();
+    let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Started);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
-/// A session that does not come to see that its server was killed would keep the next one out.
+/// A stuck backend stays attached to shared memory, which prevents a new postmaster from starting.
 #[test]
-fn a_session_that_outlives_its_server_is_ended() {
-    let home = Home::with_cluster();
-    let mut cluster = home.open();
+fn orphaned_backend_is_killed() {
+    let data_dir = DataDir::with_cluster();
+    let mut cluster = data_dir.open();
     start(&mut cluster);
-    let mut client = connect(&cluster.address().expect("it is started"));
+    let mut client = connect(&cluster.address().expect("server address"));
     let session = backend(&mut client);
     signal(session, Signal::STOP);
-    signal(cluster.pid().expect("it runs"), Signal::KILL);
-    eventually("its end is seen", || !cluster.is_running());
+    signal(cluster.pid().expect("process is running"), Signal::KILL);
+    eventually("the server exit is detected", || !cluster.is_running());
     assert!(is_alive(session));
     assert_eq!(start(&mut cluster), Started::Started);
     assert!(!is_alive(session));
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
 pub(crate) fn backend(client: &mut Client) -> u32 {
     let row = client.query_one("SELECT pg_backend_pid()", &[]);
-    let pid: i32 = row.expect("its process id").get(0);
+    let pid: i32 = row.expect("backend PID").get(0);
     pid.unsigned_abs()
 }
 
 #[test]
-fn a_file_that_names_a_stranger_is_healed() {
-    let home = Home::with_cluster();
-    let owner = fs::metadata(home.cluster()).expect("a cluster");
+fn stale_pid_file_does_not_kill_unrelated_process() {
+    let data_dir = DataDir::with_cluster();
+    let owner = fs::metadata(data_dir.cluster()).expect("stat cluster");
     let mut command = Command::new("sleep");
     command.arg("600");
-    if crate::home::is_root() {
+    if crate::data_dir::is_root() {
         command.uid(owner.uid()).gid(owner.gid());
     }
-    let mut stranger = command.spawn().expect("sleep runs");
-    let file = home.cluster().join("postmaster.pid");
-    let cluster_path = home.cluster();
+    let mut unrelated = command.spawn().expect("sleep runs");
+    let file = data_dir.cluster().join("postmaster.pid");
+    let cluster_path = data_dir.cluster();
     let text = format!(
         "{}\n{}\n1700000000\n5432\n/tmp\n\n",
-        stranger.id(),
+        unrelated.id(),
         cluster_path.display()
     );
-    fs::write(&file, text).expect("a file");
-    let mut cluster = home.open();
+    fs::write(&file, text).expect("access file");
+    let mut cluster = data_dir.open();
     let started = try_start(&mut cluster);
-    let alive = is_alive(stranger.id());
-    stranger.kill().expect("it can be killed");
-    stranger.wait().expect("it can be waited for");
-    assert!(alive, "a stranger is left alone");
-    assert_eq!(started.expect("it starts"), Started::Started);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    let alive = is_alive(unrelated.id());
+    unrelated.kill().expect("kill child");
+    unrelated.wait().expect("wait for child");
+    assert!(alive, "the unrelated process was killed");
+    assert_eq!(started.expect("successful start"), Started::Started);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
 #[test]
-fn a_server_that_hangs_is_a_fault_until_it_goes_on() {
-    let home = Home::with_cluster();
-    let mut plan = home.plan();
-    plan.stall_limit = Duration::from_millis(1_500);
-    let mut cluster = PrivateCluster::open(plan).expect("the data folder is free");
+fn hung_server_is_reported_as_stalled() {
+    let data_dir = DataDir::with_cluster();
+    // The short timeout must not apply to the server's startup.
+    start(&mut data_dir.open());
+    let mut config = data_dir.config();
+    config.stall_timeout = Duration::from_millis(1_500);
+    let mut cluster = EmbeddedPostgres::open(config).expect("lock data directory");
     start(&mut cluster);
-    let pid = cluster.pid().expect("it runs");
+    let pid = cluster.pid().expect("process is running");
     signal(pid, Signal::STOP);
-    let fault = try_start(&mut cluster);
-    assert!(
-        matches!(fault, Err(ClusterFault::Stalled { .. })),
-        "{fault:?}"
-    );
+    let err = try_start(&mut cluster);
+    assert!(matches!(err, Err(EmbeddedError::Stalled { .. })), "{err:?}");
     assert!(cluster.is_running());
     signal(pid, Signal::CONT);
     assert_eq!(start(&mut cluster), Started::Adopted);
     assert_eq!(cluster.pid(), Some(pid));
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
 #[test]
-fn a_server_that_lost_its_socket_is_replaced() {
-    let home = Home::with_cluster();
-    let mut cluster = home.open();
+fn server_without_socket_is_restarted() {
+    let data_dir = DataDir::with_cluster();
+    let mut cluster = data_dir.open();
     start(&mut cluster);
     write_row(&cluster);
-    let pid = cluster.pid().expect("it runs");
-    let address = cluster.address().expect("it is started");
-    fs::remove_dir_all(address.socket_folder).expect("the socket's folder");
+    let pid = cluster.pid().expect("process is running");
+    let address = cluster.address().expect("server address");
+    fs::remove_dir_all(address.socket_dir).expect("remove socket directory");
     assert_eq!(start(&mut cluster), Started::Started);
     assert_ne!(cluster.pid(), Some(pid));
     assert_eq!(rows(&cluster), 1);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }

@@ -1,4 +1,4 @@
-//! Creation, restart, and a creation that is broken off.
+//! Creating and restarting an embedded cluster, including interrupted `initdb` runs.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -6,39 +6,39 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use queen::postgres::{ClusterFault, Progress, Started, Stopped};
+use queen::postgres::{EmbeddedError, Progress, Started, Stopped};
 use rustix::process::{Pid, getpgid};
 
-use crate::home::{
-    Home, STOP_LIMIT, connect, is_root, processes_naming, rows, show, start, try_start,
-    wait_until_gone, write_row,
+use crate::data_dir::{
+    DataDir, STOP_TIMEOUT, connect, is_root, processes_using, rows, show, start, try_start,
+    wait_for_process_exit, write_row,
 };
 use crate::owner::Owner;
 use crate::poll::eventually_within;
 
 fn mode(path: &Path) -> u32 {
     fs::metadata(path)
-        .expect("it is there")
+        .expect("path exists")
         .permissions()
         .mode()
         & 0o777
 }
 
 #[test]
-fn a_cluster_is_created_and_is_there_after_a_restart() {
-    let home = Home::empty();
-    let mut cluster = home.open();
+fn cluster_is_created_and_survives_restart() {
+    let data_dir = DataDir::empty();
+    let mut cluster = data_dir.open();
     let mut steps = Vec::new();
     let started = cluster.start(&mut |progress| {
-        if let Progress::Step(text) = progress {
+        if let Progress::Step(text) | Progress::Initdb(text) = progress {
             steps.push(text.to_owned());
         }
         ControlFlow::Continue(())
     });
-    assert_eq!(started.expect("it is created"), Started::Created);
+    assert_eq!(started.expect("create cluster"), Started::Created);
     for part in [
-        "creating a private PostgreSQL",
-        "initdb: creating",
+        "creating an embedded PostgreSQL",
+        "creating subdirectories",
         "starting PostgreSQL",
     ] {
         assert!(
@@ -46,7 +46,7 @@ fn a_cluster_is_created_and_is_there_after_a_restart() {
             "{part}: {steps:?}"
         );
     }
-    let address = cluster.address().expect("it is started");
+    let address = cluster.address().expect("server address");
     let mut client = connect(&address);
     for (setting, value) in [
         ("server_encoding", "UTF8"),
@@ -60,119 +60,119 @@ fn a_cluster_is_created_and_is_there_after_a_restart() {
         assert_eq!(show(&mut client, setting), value, "{setting}");
     }
     drop(client);
-    assert_eq!(mode(&home.cluster()), 0o700);
-    assert_eq!(mode(&address.socket_folder), 0o700);
-    let owner = fs::metadata(&address.socket_folder)
-        .expect("it is there")
+    assert_eq!(mode(&data_dir.cluster()), 0o700);
+    assert_eq!(mode(&address.socket_dir), 0o700);
+    let owner = fs::metadata(&address.socket_dir)
+        .expect("path exists")
         .uid();
     assert_eq!(
-        fs::metadata(home.cluster()).expect("it is there").uid(),
+        fs::metadata(data_dir.cluster()).expect("path exists").uid(),
         owner
     );
     assert_ne!(owner, 0, "PostgreSQL does not run as root");
     if !is_root() {
         assert_eq!(owner, rustix::process::geteuid().as_raw());
     }
-    let pid = cluster.pid().expect("it runs");
-    let group = getpgid(Pid::from_raw(pid.cast_signed())).expect("it runs");
+    let pid = cluster.pid().expect("process is running");
+    let group = getpgid(Pid::from_raw(pid.cast_signed())).expect("process is running");
     assert_eq!(group.as_raw_nonzero().get().unsigned_abs(), pid);
     write_row(&cluster);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
-    wait_until_gone(pid);
-    assert!(!address.socket_folder.exists());
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::NotRunning);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
+    wait_for_process_exit(pid);
+    assert!(!address.socket_dir.exists());
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::NotRunning);
 
     assert_eq!(start(&mut cluster), Started::Started);
     assert_eq!(rows(&cluster), 1);
     assert_eq!(start(&mut cluster), Started::Adopted);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
     drop(cluster);
-    let mut cluster = home.open();
+    let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Started);
     assert_eq!(rows(&cluster), 1);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
 #[test]
-fn a_path_may_be_long_and_hold_anything() {
+fn supports_long_and_unusual_paths() {
     let long = "a folder with a rather long name".repeat(5);
-    let home = Home::named(&format!("{long}/it's \"my\" data, $HOME \u{e9}\\/{long}"));
-    home.put_cluster();
-    let mut cluster = home.open();
+    let data_dir = DataDir::named(&format!("{long}/it's \"my\" data, $HOME \u{e9}\\/{long}"));
+    data_dir.copy_template_cluster();
+    let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Started);
     write_row(&cluster);
     drop(cluster);
-    let mut cluster = home.open();
+    let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Adopted);
     assert_eq!(rows(&cluster), 1);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
 #[test]
-fn a_creation_that_was_killed_is_healed() {
-    let home = Home::named("my data");
-    let owner = Owner::spawn(home.data());
+fn recovers_from_kill_during_initdb() {
+    let data_dir = DataDir::named("my data");
+    let owner = Owner::spawn(data_dir.data());
     owner.wait_for("STEP initdb:");
-    let half = home.unfinished();
-    assert_eq!(half.len(), 1);
+    let staging = data_dir.unfinished();
+    assert_eq!(staging.len(), 1);
     owner.kill();
-    assert!(!home.cluster().exists());
-    let mut cluster = home.open();
+    assert!(!data_dir.cluster().exists());
+    let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Created);
-    assert_eq!(home.unfinished(), Vec::<std::path::PathBuf>::new());
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
-    eventually_within(STOP_LIMIT, "nobody works in the half any more", || {
-        processes_naming(&half[0]).is_empty()
+    assert_eq!(data_dir.unfinished(), Vec::<std::path::PathBuf>::new());
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
+    eventually_within(STOP_TIMEOUT, "the orphaned initdb exits", || {
+        processes_using(&staging[0]).is_empty()
     });
 }
 
 #[test]
-fn a_creation_is_broken_off_at_once() {
-    let home = Home::empty();
-    let mut cluster = home.open();
-    let mut broken_off = None;
-    let fault = cluster.start(&mut |progress| match progress {
-        Progress::Step(text) if text.contains("bootstrap") => {
-            broken_off = Some(Instant::now());
+fn initdb_can_be_cancelled() {
+    let data_dir = DataDir::empty();
+    let mut cluster = data_dir.open();
+    let mut cancelled_at = None;
+    let err = cluster.start(&mut |progress| match progress {
+        Progress::Initdb(text) if text.contains("bootstrap") => {
+            cancelled_at = Some(Instant::now());
             ControlFlow::Break(())
         }
         _ => ControlFlow::Continue(()),
     });
-    assert!(matches!(fault, Err(ClusterFault::BrokenOff)), "{fault:?}");
-    let broken_off = broken_off.expect("the step was told");
-    assert!(broken_off.elapsed() < Duration::from_secs(5));
-    assert_eq!(home.unfinished(), Vec::<std::path::PathBuf>::new());
-    assert!(!home.cluster().exists());
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::NotRunning);
+    assert!(matches!(err, Err(EmbeddedError::Cancelled)), "{err:?}");
+    let cancelled_at = cancelled_at.expect("bootstrap step was reported");
+    assert!(cancelled_at.elapsed() < Duration::from_secs(5));
+    assert_eq!(data_dir.unfinished(), Vec::<std::path::PathBuf>::new());
+    assert!(!data_dir.cluster().exists());
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::NotRunning);
 }
 
 #[test]
-fn a_start_is_broken_off_and_taken_up_again() {
-    let home = Home::with_cluster();
-    let mut cluster = home.open();
-    let fault = cluster.start(&mut |progress| match progress {
+fn cancelled_start_can_be_resumed() {
+    let data_dir = DataDir::with_cluster();
+    let mut cluster = data_dir.open();
+    let err = cluster.start(&mut |progress| match progress {
         Progress::Waiting => ControlFlow::Break(()),
-        Progress::Step(_) => ControlFlow::Continue(()),
+        _ => ControlFlow::Continue(()),
     });
-    assert!(matches!(fault, Err(ClusterFault::BrokenOff)), "{fault:?}");
+    assert!(matches!(err, Err(EmbeddedError::Cancelled)), "{err:?}");
     assert_eq!(start(&mut cluster), Started::Adopted);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
     assert!(try_start(&mut cluster).is_ok());
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }
 
 #[test]
-fn a_log_that_has_grown_is_put_aside() {
-    let home = Home::with_cluster();
-    let log = home.data().join("postgres.log");
-    let file = fs::File::create(&log).expect("a log");
-    file.set_len(9 * 1024 * 1024).expect("a sparse file");
-    let mut cluster = home.open();
+fn large_log_is_rotated() {
+    let data_dir = DataDir::with_cluster();
+    let log = data_dir.data().join("postgres.log");
+    let file = fs::File::create(&log).expect("open log");
+    file.set_len(9 * 1024 * 1024).expect("sparse file");
+    let mut cluster = data_dir.open();
     assert_eq!(start(&mut cluster), Started::Started);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
-    assert!(fs::metadata(&log).expect("a log").len() < 1024 * 1024);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
+    assert!(fs::metadata(&log).expect("open log").len() < 1024 * 1024);
     assert_eq!(mode(&log), 0o600);
-    let old = home.data().join("postgres.log.1");
+    let old = data_dir.data().join("postgres.log.1");
     assert_eq!(
         fs::metadata(old).expect("the old log").len(),
         9 * 1024 * 1024

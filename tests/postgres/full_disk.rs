@@ -1,35 +1,35 @@
-//! A disk without room, on a small file system of its own.
+//! Embedded PostgreSQL on a full disk, using a small tmpfs.
 
 use std::fs;
 use std::path::PathBuf;
 
-use crate::home::{Home, STOP_LIMIT, note, rows, start, try_start, write_row};
-use queen::postgres::{ClusterFault, Started, Stopped};
+use crate::data_dir::{DataDir, STOP_TIMEOUT, note, rows, start, try_start, write_row};
+use queen::postgres::{EmbeddedError, Started, Stopped};
 
 #[test]
-fn a_full_disk_is_told_and_healed() {
-    let mut home = Home::empty();
-    if !home.mount("24m") {
-        note("mounting is not allowed: the full disk of a private cluster did not run");
+fn reports_full_disk_and_recovers() {
+    let mut data_dir = DataDir::empty();
+    if !data_dir.mount("24m") {
+        note("skipped the embedded server disk-full test: cannot mount tmpfs");
         return;
     }
-    let mut cluster = home.open();
-    let fault = try_start(&mut cluster).expect_err("there is no room");
-    assert!(matches!(fault, ClusterFault::DiskFull { .. }), "{fault:?}");
-    assert!(fault.to_string().contains("make room"), "{fault}");
-    assert_eq!(home.unfinished(), Vec::<PathBuf>::new());
+    let mut cluster = data_dir.open();
+    let err = try_start(&mut cluster).expect_err("disk should be full");
+    assert!(matches!(err, EmbeddedError::DiskFull { .. }), "{err:?}");
+    assert!(err.to_string().contains("free some space"), "{err}");
+    assert_eq!(data_dir.unfinished(), Vec::<PathBuf>::new());
 
-    home.resize("120m");
+    data_dir.resize("120m");
     assert_eq!(start(&mut cluster), Started::Created);
     write_row(&cluster);
-    // In order, so that its next start has to make files.
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
-    let filler = home.fill();
-    let fault = try_start(&mut cluster).expect_err("there is no room");
-    assert!(matches!(fault, ClusterFault::DiskFull { .. }), "{fault:?}");
+    // Stop cleanly so that the next start has to create files.
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
+    let filler = data_dir.fill();
+    let err = try_start(&mut cluster).expect_err("disk should be full");
+    assert!(matches!(err, EmbeddedError::DiskFull { .. }), "{err:?}");
 
-    fs::remove_file(&filler).expect("the filler");
+    fs::remove_file(&filler).expect("remove filler file");
     assert_eq!(start(&mut cluster), Started::Started);
     assert_eq!(rows(&cluster), 1);
-    assert_eq!(cluster.stop(STOP_LIMIT), Stopped::Fast);
+    assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
 }

@@ -1,18 +1,18 @@
-//! The private cluster with the real programs of PostgreSQL, as root and as an ordinary user; and
-//! sessions with a real server.
+//! Tests of `queen::postgres` against real PostgreSQL binaries: the embedded server's lifecycle,
+//! and client sessions.
 
-#[path = "../support/home.rs"]
+#[path = "../support/data_dir.rs"]
 #[allow(dead_code)]
-mod home;
+mod data_dir;
 #[path = "../support/poll.rs"]
 #[allow(dead_code)]
 mod poll;
 
 mod adoption;
 mod creation;
-mod faults;
 mod full_disk;
-mod ordinary_user;
 mod owner;
 mod sessions;
-mod stopping;
+mod shutdown;
+mod startup_errors;
+mod unprivileged;

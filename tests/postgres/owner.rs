@@ -1,5 +1,5 @@
-//! Another broker, as far as the cluster is concerned: this test binary once more, as a process of
-//! its own that owns a cluster and can be killed.
+//! A killable stand-in for a broker: re-executes this test binary as a process that owns an
+//! embedded cluster.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::ops::ControlFlow;
@@ -9,16 +9,16 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-use queen::postgres::{ClusterPlan, PrivateCluster, Progress};
+use queen::postgres::{EmbeddedConfig, EmbeddedPostgres, Progress};
 
-use crate::home::{STOP_LIMIT, programs};
+use crate::data_dir::{STOP_TIMEOUT, installations};
 
-/// Names the data folder to the process; without it the test below has nothing to do.
-const VARIABLE: &str = "QUEEN_TEST_CLUSTER_OWNER";
+/// Passes the data directory to the child process.
+const DATA_DIR_VARIABLE: &str = "QUEEN_TEST_CLUSTER_OWNER";
 
-const START_LIMIT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The process. It stays when a test ends early no longer than its standard input does.
+/// The child process. It exits when its stdin closes, so it cannot outlive the test.
 #[derive(Debug)]
 pub(crate) struct Owner {
     child: Child,
@@ -26,22 +26,21 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    /// Starts it without waiting for anything.
     pub(crate) fn spawn(data: &Path) -> Owner {
-        let binary = std::env::current_exe().expect("this binary");
+        let binary = std::env::current_exe().expect("test binary path");
         let mut child = Command::new(binary)
             .args([
                 "--exact",
-                "owner::owns_a_cluster",
+                "owner::child_main",
                 "--nocapture",
                 "--test-threads=1",
             ])
-            .env(VARIABLE, data)
+            .env(DATA_DIR_VARIABLE, data)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("this binary runs");
-        let output = child.stdout.take().expect("its output");
+            .expect("run test binary");
+        let output = child.stdout.take().expect("piped stdout");
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
@@ -53,7 +52,7 @@ impl Owner {
         Owner { child, lines }
     }
 
-    /// Starts it and waits until its server lets clients in.
+    /// Spawns the child and waits until its server accepts connections.
     #[track_caller]
     pub(crate) fn start(data: &Path) -> Owner {
         let owner = Owner::spawn(data);
@@ -61,13 +60,13 @@ impl Owner {
         owner
     }
 
-    /// The rest of its next line that begins with a word.
+    /// Waits for an output line starting with `prefix` and returns the remainder.
     #[track_caller]
-    pub(crate) fn wait_for(&self, word: &str) -> String {
+    pub(crate) fn wait_for(&self, prefix: &str) -> String {
         loop {
-            let line = self.lines.recv_timeout(START_LIMIT);
-            let line = line.unwrap_or_else(|fault| panic!("no line {word}: {fault}"));
-            if let Some(rest) = line.strip_prefix(word) {
+            let line = self.lines.recv_timeout(START_TIMEOUT);
+            let line = line.unwrap_or_else(|err| panic!("no line {prefix}: {err}"));
+            if let Some(rest) = line.strip_prefix(prefix) {
                 return rest.trim().to_owned();
             }
         }
@@ -77,55 +76,54 @@ impl Owner {
         self.child.id()
     }
 
-    /// `kill -9`.
     pub(crate) fn kill(mut self) {
-        self.child.kill().expect("it can be killed");
-        self.child.wait().expect("it can be waited for");
+        self.child.kill().expect("kill child");
+        self.child.wait().expect("wait for child");
     }
 
-    /// Stops it in order; how its server was stopped.
+    /// Shuts the child down cleanly and returns the name of its `Stopped` variant.
     #[track_caller]
     pub(crate) fn finish(mut self) -> String {
         drop(self.child.stdin.take());
         let stopped = self.wait_for("STOPPED");
-        self.child.wait().expect("it ends");
+        self.child.wait().expect("clean completion");
         stopped
     }
 }
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        // It has mostly ended already.
+        // Usually the child has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Not a test of its own: what the other process does.
+/// Entry point of the child process, selected by name in [`Owner::spawn`]. A no-op in a normal run.
 #[test]
-fn owns_a_cluster() {
-    let Some(data) = std::env::var_os(VARIABLE) else {
+fn child_main() {
+    let Some(data) = std::env::var_os(DATA_DIR_VARIABLE) else {
         return;
     };
     let mut output = std::io::stdout();
-    let mut say = |line: &str| {
-        // The harness has begun a line.
-        writeln!(output, "\n{line}").expect("somebody listens");
-        output.flush().expect("somebody listens");
+    let mut report = |line: &str| {
+        // The test harness leaves its own line unterminated.
+        writeln!(output, "\n{line}").expect("write to parent");
+        output.flush().expect("write to parent");
     };
-    let plan = ClusterPlan::new(PathBuf::from(data), programs());
-    let mut cluster = PrivateCluster::open(plan).expect("the data folder is free");
-    say("TAKEN");
+    let config = EmbeddedConfig::new(PathBuf::from(data), installations());
+    let mut cluster = EmbeddedPostgres::open(config).expect("lock data directory");
+    report("TAKEN");
     let started = cluster.start(&mut |progress| {
-        if let Progress::Step(text) = progress {
-            say(&format!("STEP {text}"));
+        match progress {
+            Progress::Step(text) => report(&format!("STEP {text}")),
+            Progress::Initdb(line) => report(&format!("STEP initdb: {line}")),
+            Progress::Waiting => {}
         }
         ControlFlow::Continue(())
     });
-    say(&format!("OWNS {:?}", started.expect("it starts")));
+    report(&format!("OWNS {:?}", started.expect("successful start")));
     let mut rest = Vec::new();
-    std::io::stdin()
-        .read_to_end(&mut rest)
-        .expect("the other end closes");
-    say(&format!("STOPPED {:?}", cluster.stop(STOP_LIMIT)));
+    std::io::stdin().read_to_end(&mut rest).expect("read stdin");
+    report(&format!("STOPPED {:?}", cluster.stop(STOP_TIMEOUT)));
 }

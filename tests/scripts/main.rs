@@ -1,5 +1,5 @@
-//! The scripts of wrk and k6 in `loadtest/`: each one at its tiny size with a broker of its own, as
-//! `loadtest/run.sh` starts it; and that the launcher sees faults and leaves nothing behind.
+//! Runs every wrk and k6 script at its tiny size through `loadtest/run.sh`, and tests the
+//! launcher's error handling and cleanup.
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -15,28 +15,27 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use support::eventually_within;
 
-/// How long a tiny run may take, in seconds: a few, and more where a program is missing yet and is
-/// installed by the run.
-const RUN_S_MAX: &str = "200";
+/// A tiny run takes a few seconds, but may first have to install wrk or k6.
+const TIMEOUT_S: &str = "200";
 
-/// Whether the settings of the one who tests would change what the broker does.
+/// Matches inherited environment variables that would change the broker's behaviour.
 fn is_setting(name: &str) -> bool {
     name.starts_with("QUEEN_") || name.starts_with("POP_")
 }
 
-fn top() -> &'static Path {
+fn repo_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 fn launcher() -> PathBuf {
-    top().join("loadtest/run.sh")
+    repo_root().join("loadtest/run.sh")
 }
 
-/// The launcher, in any folder; `timeout` ends it with its broker where it takes too long.
-fn run_of(arguments: &[&str]) -> Command {
+/// Runs the launcher under `timeout`, from outside the repository.
+fn launcher_command(arguments: &[&str]) -> Command {
     let mut command = Command::new("timeout");
     command
-        .args(["--kill-after=60", RUN_S_MAX, "bash"])
+        .args(["--kill-after=60", TIMEOUT_S, "bash"])
         .arg(launcher())
         .args(arguments)
         .current_dir(std::env::temp_dir())
@@ -47,10 +46,9 @@ fn run_of(arguments: &[&str]) -> Command {
     command
 }
 
-/// One scenario with the broker under test.
-fn scenario(tool: &str, name: &str, more: &[&str]) -> Command {
-    let mut command = run_of(&[tool, name, "--broker", env!("CARGO_BIN_EXE_queen")]);
-    command.args(more);
+fn scenario(tool: &str, name: &str, extra_args: &[&str]) -> Command {
+    let mut command = launcher_command(&[tool, name, "--broker", env!("CARGO_BIN_EXE_queen")]);
+    command.args(extra_args);
     command
 }
 
@@ -59,107 +57,115 @@ fn text(output: &Output) -> (String, String) {
     (text(&output.stdout), text(&output.stderr))
 }
 
-/// What it printed to stdout and stderr; it must have ended with `status`.
+/// Asserts the exit status and returns stdout and stderr.
 #[track_caller]
 fn run(command: &mut Command, status: i32) -> (String, String) {
-    let output = command.output().expect("timeout is there");
-    let (said, complained) = text(&output);
+    let output = command.output().expect("spawn timeout");
+    let (stdout, stderr) = text(&output);
     assert_eq!(
         output.status.code(),
         Some(status),
-        "{command:?}:\n{said}{complained}"
+        "{command:?}:\n{stdout}{stderr}"
     );
-    (said, complained)
+    (stdout, stderr)
 }
 
-/// The names of the scripts of a tool.
-fn scenarios(tool: &str, ending: &str) -> BTreeSet<String> {
-    let folder = top().join("loadtest").join(tool);
-    let entries = fs::read_dir(folder).expect("scripts");
+fn scenarios(tool: &str, extension: &str) -> BTreeSet<String> {
+    let dir = repo_root().join("loadtest").join(tool);
+    let entries = fs::read_dir(dir).expect("scripts");
     let names = entries.map(|entry| entry.expect("an entry").file_name());
     let names = names.map(|name| name.into_string().expect("names are UTF-8"));
-    let stems = names.filter_map(|name| name.strip_suffix(ending).map(str::to_owned));
+    let stems = names.filter_map(|name| name.strip_suffix(extension).map(str::to_owned));
     let found: BTreeSet<String> = stems.collect();
     assert!(found.len() >= 4, "{found:?}");
     found
 }
 
 fn every_scenario() -> Vec<(&'static str, String)> {
-    let of = |tool, ending| {
-        scenarios(tool, ending)
+    let for_tool = |tool, extension| {
+        scenarios(tool, extension)
             .into_iter()
-            .map(move |one| (tool, one))
+            .map(move |name| (tool, name))
     };
-    of("wrk", ".lua").chain(of("k6", ".js")).collect()
+    for_tool("wrk", ".lua")
+        .chain(for_tool("k6", ".js"))
+        .collect()
 }
 
 #[track_caller]
-fn all_work(tool: &'static str) {
-    for (_, name) in every_scenario().iter().filter(|(of, _)| *of == tool) {
-        let (said, _) = run(&mut scenario(tool, name, &["--tiny"]), 0);
-        assert!(said.ends_with(&format!("\nok: {tool} {name}\n")), "{said}");
-        assert!(said.starts_with("broker: process "), "{said}");
+fn assert_scripts_pass(tool: &'static str) {
+    for (_, name) in every_scenario().iter().filter(|(other, _)| *other == tool) {
+        let (stdout, _) = run(&mut scenario(tool, name, &["--tiny"]), 0);
+        assert!(
+            stdout.ends_with(&format!("\nok: {tool} {name}\n")),
+            "{stdout}"
+        );
+        assert!(stdout.starts_with("broker: process "), "{stdout}");
     }
 }
 
 #[test]
-fn every_script_of_wrk_works() {
-    all_work("wrk");
+fn wrk_scripts_pass() {
+    assert_scripts_pass("wrk");
 }
 
 #[test]
-fn every_script_of_k6_works() {
-    all_work("k6");
+fn k6_scripts_pass() {
+    assert_scripts_pass("k6");
 }
 
 #[test]
-fn every_scenario_is_listed_and_in_the_readme() {
-    let readme = fs::read_to_string(top().join("README.md")).expect("a README");
-    let (list, _) = run(&mut run_of(&[]), 0);
+fn scenarios_are_listed_and_documented() {
+    let docs = fs::read_to_string(repo_root().join("docs/benchmarks.md"))
+        .expect("read docs/benchmarks.md");
+    let (list, _) = run(&mut launcher_command(&[]), 0);
     let all = every_scenario();
     assert_eq!(list.lines().count(), all.len(), "{list}");
-    let words = |line: &str| {
-        let (command, what) = line.split_once(" # ").unwrap_or((line, ""));
+    let parse_line = |line: &str| {
+        let (command, description) = line.split_once(" # ").unwrap_or((line, ""));
         let command: Vec<&str> = command.split_whitespace().collect();
-        (command.join(" "), what.to_owned())
+        (command.join(" "), description.to_owned())
     };
     for (tool, name) in all {
         let command = format!("bash loadtest/run.sh {tool} {name}");
         let listed = list
             .lines()
-            .map(words)
+            .map(parse_line)
             .find(|(listed, _)| *listed == command);
-        let (_, what) = listed.unwrap_or_else(|| panic!("{command} in {list}"));
-        assert!(!what.is_empty(), "{command} says what it does");
-        let is_in_readme = readme.lines().any(|line| words(line).0 == command);
-        assert!(is_in_readme, "{command} in the README");
+        let (_, description) = listed.unwrap_or_else(|| panic!("{command} in {list}"));
+        assert!(!description.is_empty(), "{command} has no description");
+        let is_documented = docs.lines().any(|line| parse_line(line).0 == command);
+        assert!(
+            is_documented,
+            "{command} is missing from docs/benchmarks.md"
+        );
     }
 }
 
-/// A broker that is full refuses every push: each tool must say so.
+/// A one-byte memory budget makes the broker reject every push.
 #[test]
-fn a_refused_request_fails_the_run() {
+fn rejected_request_fails_run() {
     for (tool, name) in [("wrk", "pipelined"), ("k6", "presence_fan_out")] {
         let mut command = scenario(tool, name, &["--tiny"]);
         command.env("QUEEN_EPHEMERAL_MAX_BYTES", "1");
-        let (said, complained) = run(&mut command, 1);
-        assert!(said.contains("503"), "{said}{complained}");
+        let (stdout, stderr) = run(&mut command, 1);
+        assert!(stdout.contains("503"), "{stdout}{stderr}");
         assert!(
-            complained.ends_with(&format!("\nFAILED: {tool} {name}\n")),
-            "{complained}"
+            stderr.ends_with(&format!("\nFAILED: {tool} {name}\n")),
+            "{stderr}"
         );
     }
 }
 
 #[test]
-fn a_broker_that_ends_fails_the_run() {
-    let mut command = run_of(&["wrk", "push", "--tiny", "--broker", "/bin/false"]);
-    let (_, complained) = run(&mut command, 1);
-    assert!(complained.contains("the broker has ended"), "{complained}");
+fn broker_exit_fails_run() {
+    let mut command = launcher_command(&["wrk", "push", "--tiny", "--broker", "/bin/false"]);
+    let (_, stderr) = run(&mut command, 1);
+    assert!(stderr.contains("the broker exited"), "{stderr}");
 }
 
 #[test]
-fn wrong_arguments_are_named() {
+fn invalid_arguments_are_reported() {
     for arguments in [
         &["wrk"][..],
         &["wrk", "nonsense"],
@@ -171,24 +177,21 @@ fn wrong_arguments_are_named() {
         &["wrk", "push", "--broker", "/nonsense"],
         &["--install", "--tiny"],
     ] {
-        let (said, complained) = run(&mut run_of(arguments), 2);
-        assert_eq!(said, "", "{arguments:?}");
-        assert!(
-            complained.starts_with("run.sh: "),
-            "{arguments:?}: {complained}"
-        );
+        let (stdout, stderr) = run(&mut launcher_command(arguments), 2);
+        assert_eq!(stdout, "", "{arguments:?}");
+        assert!(stderr.starts_with("run.sh: "), "{arguments:?}: {stderr}");
     }
 }
 
 fn signal(child: &Child, signal: Signal) {
-    kill_process(Pid::from_child(child), signal).expect("it can be signalled");
+    kill_process(Pid::from_child(child), signal).expect("send signal");
 }
 
-/// A long run that is interrupted in the middle of its load.
+/// Signals the launcher during a full-size run and checks that it stops the broker.
 #[track_caller]
-fn interrupt(tool: &str, name: &str, how: Signal) {
-    // Without `timeout`, which a signal would reach first. A shell cannot catch what was ignored when it
-    // began, as SIGINT is where all of this runs in the background.
+fn interrupt(tool: &str, name: &str, kind: Signal) {
+    // Avoid `timeout`, which would receive the signal instead. Reset SIGINT, because background
+    // jobs inherit it as ignored and a shell cannot trap a signal that was ignored at startup.
     let mut command = Command::new("env");
     let broker = env!("CARGO_BIN_EXE_queen");
     command
@@ -198,34 +201,32 @@ fn interrupt(tool: &str, name: &str, how: Signal) {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut child = command.spawn().expect("bash is there");
-    let mut said = BufReader::new(child.stdout.take().expect("stdout is piped"));
+    let mut child = command.spawn().expect("spawn launcher");
+    let mut stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
     let mut line = String::new();
-    said.read_line(&mut line).expect("its first line");
-    let pid = line.split_whitespace().nth(2).expect("the broker's id");
+    stdout.read_line(&mut line).expect("read first line");
+    let pid = line.split_whitespace().nth(2).expect("broker pid");
     let process = Path::new("/proc").join(pid);
     assert!(process.exists(), "{line}");
-    signal(&child, how);
+    signal(&child, kind);
     let limit = Duration::from_secs(60);
-    eventually_within(limit, "the run ends", || {
-        child.try_wait().expect("a child").is_some()
+    eventually_within(limit, "the launcher exits", || {
+        child.try_wait().expect("poll launcher").is_some()
     });
-    assert!(!process.exists(), "its broker has ended");
-    let status = child.wait().expect("a child").code();
-    assert_eq!(status, Some(128 + how.as_raw()));
-    let mut complained = String::new();
-    let mut stderr = child.stderr.take().expect("stderr is piped");
-    stderr
-        .read_to_string(&mut complained)
-        .expect("its complaint");
+    assert!(!process.exists(), "the broker is still running");
+    let status = child.wait().expect("wait for launcher").code();
+    assert_eq!(status, Some(128 + kind.as_raw()));
+    let mut stderr = String::new();
+    let mut stream = child.stderr.take().expect("stderr is piped");
+    stream.read_to_string(&mut stderr).expect("read stderr");
     assert!(
-        complained.ends_with(&format!("FAILED: {tool} {name}\n")),
-        "{complained}"
+        stderr.ends_with(&format!("FAILED: {tool} {name}\n")),
+        "{stderr}"
     );
 }
 
 #[test]
-fn an_interrupted_run_leaves_no_broker() {
+fn interrupt_stops_broker() {
     interrupt("wrk", "push", Signal::TERM);
     interrupt("k6", "mixed", Signal::INT);
 }

@@ -1,11 +1,9 @@
-//! The seeded source of every choice: splitmix64, the same on every machine.
+//! A seeded SplitMix64 generator, so that runs are reproducible on every machine.
 
-/// A generator of numbers that depend on nothing but its seed.
 #[derive(Debug)]
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// The generator of `seed`.
     pub(crate) fn new(seed: u64) -> Random {
         Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x5851_f42d_4c95_7f2d)
     }
@@ -24,22 +22,20 @@ impl Random {
         self.next() % bound
     }
 
-    /// A number from `low` to `high`, both included.
+    /// A number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True `percent` times out of a hundred.
     pub(crate) fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// One of `items`.
     pub(crate) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         &items[self.below(items.len() as u64) as usize]
     }
 
-    /// One of `items`, the first ones far more often than the last.
+    /// Picks an item with a strong bias towards the start of the slice.
     pub(crate) fn skewed<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         let first = self.below(items.len() as u64);
         let second = self.below(first + 1);

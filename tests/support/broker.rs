@@ -1,4 +1,4 @@
-//! The real binary as a child process on a port of its own.
+//! Runs the broker binary as a child process on a free port.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read};
@@ -15,90 +15,94 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::client::Client;
-use super::cores::Cores;
-use super::home::copy;
+use super::cores::CorePool;
+use super::data_dir::copy;
 use super::poll::{eventually, eventually_within, step};
 use super::queue::{Queue, metrics_sample, unique};
 use super::setup::Setup;
 
-/// The broker's program.
 const BINARY: &str = env!("CARGO_BIN_EXE_queen");
 
-/// How long a start may take.
-const START_LIMIT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a stop may take: what the broker promises.
-const STOP_LIMIT: Duration = Duration::from_secs(10);
+/// The documented upper limit on graceful shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Starts that are tried when the chosen port was taken meanwhile.
-const PORT_TRIES: usize = 10;
+/// Another process can bind a port between `free_port` and the broker's startup.
+const PORT_ATTEMPTS: usize = 10;
 
-/// Exit status of a broker whose port is taken.
-pub(crate) const STATUS_ADDRESS_TAKEN: i32 = 69;
+pub(crate) const EXIT_ADDRESS_IN_USE: i32 = 69;
 
-/// Exit status of a broker whose I/O driver cannot be had.
-pub(crate) const STATUS_DRIVER_REFUSED: i32 = 72;
+pub(crate) const EXIT_DRIVER_UNAVAILABLE: i32 = 72;
 
-/// The settings a broker is started with.
+/// Environment variables and user account for a broker process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Plan {
+pub(crate) struct BrokerBuilder {
     settings: BTreeMap<String, String>,
     account: Option<Account>,
+    /// A command that receives the path of the binary as its last argument and executes it.
+    wrapper: Vec<String>,
 }
 
-/// Another user than the test's, and the binary where that user can reach it.
+/// A user to run as, with a copy of the binary that this user can execute.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Account {
     id: u32,
     program: PathBuf,
 }
 
-impl Plan {
-    /// Defaults, with this driver and this number of shards.
-    pub(crate) fn new(setup: Setup) -> Plan {
+impl BrokerBuilder {
+    pub(crate) fn new(setup: Setup) -> BrokerBuilder {
         let mut settings = BTreeMap::new();
         settings.insert("QUEEN_IO".into(), setup.driver.name().into());
         settings.insert("QUEEN_SHARDS".into(), setup.shards.to_string());
         settings.insert("QUEEN_BIND_ADDR".into(), "127.0.0.1".into());
-        // Brokers of several tests run side by side: they must not all take the same CPU.
+        // Brokers of concurrent tests would all pin themselves to the same CPUs.
         settings.insert("QUEEN_PIN".into(), "off".into());
-        // No private cluster: tests of the database ask for one.
+        // Tests that need PostgreSQL opt in.
         settings.insert("QUEEN_DURABLE".into(), "off".into());
         settings.insert("RUST_BACKTRACE".into(), "1".into());
-        Plan {
+        BrokerBuilder {
             settings,
             account: None,
+            wrapper: Vec::new(),
         }
     }
 
-    /// Defaults, for what neither the driver nor the number of shards makes a difference to.
-    pub(crate) fn any() -> Plan {
-        Plan::new(Setup::with_shards(2))
+    /// Defaults for tests that do not depend on the I/O driver or shard count.
+    pub(crate) fn any() -> BrokerBuilder {
+        BrokerBuilder::new(Setup::with_shards(2))
     }
 
-    /// How many shards the broker has.
     pub(crate) fn shards(&self) -> u16 {
-        self.settings["QUEEN_SHARDS"].parse().expect("a number")
+        self.settings["QUEEN_SHARDS"]
+            .parse()
+            .expect("numeric value")
     }
 
-    /// One more setting.
-    pub(crate) fn set(mut self, name: &str, value: impl ToString) -> Plan {
+    /// Sets an environment variable.
+    pub(crate) fn set(mut self, name: &str, value: impl ToString) -> BrokerBuilder {
         self.settings.insert(name.into(), value.to_string());
         self
     }
 
-    /// Runs as another user, which only root can ask for. `folder` is one that the user can enter;
-    /// the binary is copied there, because what Cargo builds may be closed to the user.
-    pub(crate) fn run_as(mut self, id: u32, folder: &Path) -> Plan {
-        let program = folder.join("queen");
+    pub(crate) fn wrapped_in(mut self, command: &[&str]) -> BrokerBuilder {
+        self.wrapper = command.iter().map(|&word| word.to_owned()).collect();
+        self
+    }
+
+    /// Runs the broker as user `id`; requires root. The binary is copied to `dir` because the user
+    /// may not have access to Cargo's target directory.
+    pub(crate) fn run_as(mut self, id: u32, dir: &Path) -> BrokerBuilder {
+        let program = dir.join("queen");
         copy(Path::new(BINARY), &program);
         let mode = std::fs::Permissions::from_mode(0o755);
-        std::fs::set_permissions(&program, mode).expect("its mode");
+        std::fs::set_permissions(&program, mode).expect("set permissions");
         self.account = Some(Account { id, program });
         self
     }
 
-    /// Starts a broker that answers; panics with its output when it does not.
+    /// Starts a broker and waits for `/health` to return 200. Panics with its output on failure.
     #[track_caller]
     pub(crate) fn start(self) -> Broker {
         match self.try_start() {
@@ -107,34 +111,32 @@ impl Plan {
         }
     }
 
-    /// Starts a broker and waits until it answers.
     pub(crate) fn try_start(&self) -> Result<Broker, StartFailure> {
-        for _ in 0..PORT_TRIES {
+        for _ in 0..PORT_ATTEMPTS {
             match self.start_on(free_port()) {
                 Err(StartFailure {
                     status: Some(status),
                     ..
-                }) if status.code() == Some(STATUS_ADDRESS_TAKEN) => continue,
+                }) if status.code() == Some(EXIT_ADDRESS_IN_USE) => continue,
                 outcome => return outcome,
             }
         }
-        panic!("no free port in {PORT_TRIES} tries");
+        panic!("no free port in {PORT_ATTEMPTS} tries");
     }
 
-    /// Starts a broker on a given port, which must be free: an answer from whoever holds it would
-    /// be taken for the broker's.
+    /// `port` must be free, or the health check would reach a different process.
     pub(crate) fn start_on(&self, port: u16) -> Result<Broker, StartFailure> {
         let broker = self.spawn_on(port);
         broker.wait_until_healthy()?;
         Ok(broker)
     }
 
-    /// Starts a broker that is expected to give up, and waits until it has.
+    /// Starts a broker and waits for it to exit.
     #[track_caller]
-    pub(crate) fn start_in_vain(&self, port: u16) -> StartFailure {
+    pub(crate) fn start_expecting_failure(&self, port: u16) -> StartFailure {
         let broker = self.spawn_on(port);
         let status = broker.wait_for_exit();
-        eventually("its output is read to the end", || {
+        eventually("broker output reaches EOF", || {
             broker.collectors.iter().all(JoinHandle::is_finished)
         });
         StartFailure {
@@ -143,20 +145,25 @@ impl Plan {
         }
     }
 
-    /// Starts a broker without waiting for anything.
+    /// Starts a broker without waiting for it to become healthy.
     pub(crate) fn spawn(&self) -> Broker {
         self.spawn_on(free_port())
     }
 
-    /// Starts a broker on a given port without waiting for anything.
     pub(crate) fn spawn_on(&self, port: u16) -> Broker {
-        self.spawn_in(port, Arc::new(DataFolder::new()))
+        self.spawn_in(port, Arc::new(TempDataDir::new()))
     }
 
-    /// The same in this folder, where the settings name none.
-    fn spawn_in(&self, port: u16, folder: Arc<DataFolder>) -> Broker {
+    /// Uses `dir` as the data directory unless `QUEEN_DATA_DIR` is set.
+    fn spawn_in(&self, port: u16, dir: Arc<TempDataDir>) -> Broker {
+        super::tls::register(port, self.settings.contains_key("QUEEN_TLS_CERT"));
         let mut command = match &self.account {
-            None => Command::new(BINARY),
+            None if self.wrapper.is_empty() => Command::new(BINARY),
+            None => {
+                let mut command = Command::new(&self.wrapper[0]);
+                command.args(&self.wrapper[1..]).arg(BINARY);
+                command
+            }
             Some(account) => {
                 let mut command = Command::new(&account.program);
                 command.uid(account.id).gid(account.id).current_dir("/");
@@ -165,14 +172,14 @@ impl Plan {
         };
         let mut child = command
             .env_clear()
-            .env("QUEEN_DATA_DIR", &folder.0)
+            .env("QUEEN_DATA_DIR", &dir.0)
             .envs(&self.settings)
             .env("PORT", port.to_string())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .expect("the broker's binary can be started");
+            .expect("spawn broker");
         let output = Arc::new(Mutex::new(Vec::new()));
         let stdout = child.stdout.take().expect("stdout is piped");
         let stderr = child.stderr.take().expect("stderr is piped");
@@ -183,56 +190,54 @@ impl Plan {
             address,
             output,
             collectors,
-            plan: self.clone(),
-            folder,
-            cores: Cores::new(address, self.shards()),
+            builder: self.clone(),
+            dir,
+            cores: CorePool::new(address, self.shards()),
             next_core: AtomicUsize::new(0),
         }
     }
 }
 
-/// The data folder of a broker whose settings name none: what is usual as root is one for all of them,
-/// and one would find the lock and the pushes of another. Made by the broker, gone with the last that
-/// was started in it.
+/// A temporary data directory, so that test brokers do not share the default one with its lock and
+/// spool. The broker creates it; it is removed when the last `Broker` using it is dropped.
 #[derive(Debug)]
-struct DataFolder(PathBuf);
+struct TempDataDir(PathBuf);
 
-impl DataFolder {
-    fn new() -> DataFolder {
+impl TempDataDir {
+    fn new() -> TempDataDir {
         let name = format!("queen-test-{}", uuid::Uuid::new_v4());
-        DataFolder(std::env::temp_dir().join(name))
+        TempDataDir(std::env::temp_dir().join(name))
     }
 }
 
-impl Drop for DataFolder {
+impl Drop for TempDataDir {
     fn drop(&mut self) {
         match std::fs::remove_dir_all(&self.0) {
-            Err(fault) if fault.kind() != ErrorKind::NotFound => {
-                eprintln!("{} stays behind: {fault}", self.0.display());
+            Err(err) if err.kind() != ErrorKind::NotFound => {
+                eprintln!("failed to remove {}: {err}", self.0.display());
             }
             _ => {}
         }
     }
 }
 
-/// A broker that did not come up.
 #[derive(Debug)]
 pub(crate) struct StartFailure {
-    /// How it exited; `None`: it runs but does not answer.
+    /// `None` if the process is still running but unresponsive.
     pub(crate) status: Option<ExitStatus>,
-    /// What it printed.
+    /// Combined stdout and stderr.
     pub(crate) output: String,
 }
 
-/// A port that was free a moment ago. Below the range that the kernel takes the local ports of
-/// outgoing connections from, so that no client takes it while a broker restarts.
+/// Returns a currently unused port. It is below the kernel's ephemeral range, so an outgoing
+/// connection cannot take it while a broker restarts.
 pub(crate) fn free_port() -> u16 {
     const FIRST: u32 = 10_000;
     const COUNT: u32 = 22_000;
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        // Two runs at the same time begin at different places.
+        // Offset by PID to avoid collisions between concurrent test processes.
         let port =
             (FIRST + (std::process::id().wrapping_mul(97).wrapping_add(step)) % COUNT) as u16;
         if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
@@ -251,25 +256,51 @@ fn collect(mut source: impl Read + Send + 'static, output: &Arc<Mutex<Vec<u8>>>)
     })
 }
 
-/// A running broker; killed when dropped, its output printed when the test failed.
+/// A broker process. Dropping it kills the process and prints its output if the test failed.
 #[derive(Debug)]
 pub(crate) struct Broker {
     child: Mutex<Child>,
     address: SocketAddr,
     output: Arc<Mutex<Vec<u8>>>,
-    /// They end with the output.
+    /// Threads that read stdout and stderr until EOF.
     collectors: [JoinHandle<()>; 2],
-    plan: Plan,
-    folder: Arc<DataFolder>,
-    cores: Arc<Cores>,
+    builder: BrokerBuilder,
+    dir: Arc<TempDataDir>,
+    cores: Arc<CorePool>,
     next_core: AtomicUsize,
 }
 
 impl Broker {
+    pub(crate) fn members(&self) -> Vec<serde_json::Value> {
+        serde_json::from_value(
+            self.plain_client().get("/api/v1/cluster").expect(200)["members"].take(),
+        )
+        .unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_for_members(&self, count: usize) {
+        super::eventually_within(Duration::from_secs(60), "all members are reachable", || {
+            let members = self.members();
+            members.len() == count && members.iter().all(|member| member["reachable"] == true)
+        });
+    }
+
+    #[track_caller]
+    pub(crate) fn put_policy(&self, name: &str, policy: &serde_json::Value) -> super::Response {
+        let (path, body) = (format!("/api/v1/policies/{name}"), policy.to_string());
+        self.client().request("PUT", &path, Some(body.as_bytes()))
+    }
+
     fn wait_until_healthy(&self) -> Result<(), StartFailure> {
-        let deadline = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            let exited = self.child.lock().unwrap().try_wait().expect("a child");
+            let exited = self
+                .child
+                .lock()
+                .unwrap()
+                .try_wait()
+                .expect("wait for child");
             if exited.is_some() || Instant::now() > deadline {
                 return Err(StartFailure {
                     status: exited,
@@ -283,96 +314,97 @@ impl Broker {
         }
     }
 
-    /// Where it listens.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Its base URL.
     pub(crate) fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Its process id.
     pub(crate) fn pid(&self) -> u32 {
         self.child.lock().unwrap().id()
     }
 
-    /// What it has printed so far.
+    /// Combined stdout and stderr so far.
     pub(crate) fn output(&self) -> String {
         String::from_utf8_lossy(&self.output.lock().unwrap()).into_owned()
     }
 
-    /// Connections to it, by the core that serves them.
-    pub(crate) fn cores(&self) -> &Arc<Cores> {
+    pub(crate) fn cores(&self) -> &Arc<CorePool> {
         &self.cores
     }
 
-    /// A connection of its own; each is served by another core than the one before.
+    /// Returns a dedicated connection, rotating through the cores.
     #[track_caller]
     pub(crate) fn client(&self) -> Client {
         let next = self.next_core.fetch_add(1, Ordering::Relaxed);
         self.cores.take(next % self.cores.count())
     }
 
-    /// A connection of its own, and nothing else: for tests that count connections or requests, or
-    /// that need thousands.
+    /// Connects without probing for the core. Use this in tests that count connections or requests,
+    /// or that open thousands of connections.
     #[track_caller]
     pub(crate) fn plain_client(&self) -> Client {
         Client::connect(self.address)
     }
 
-    /// A queue with a name that no other test uses.
+    /// Returns a queue handle whose name is `name` plus a unique suffix.
     pub(crate) fn queue(&self, name: &str) -> Queue {
         self.queue_named(&unique(name))
     }
 
-    /// A queue with exactly this name.
     pub(crate) fn queue_named(&self, name: &str) -> Queue {
         Queue::new(Arc::clone(&self.cores), name)
     }
 
-    /// Whether it answers that it is in service.
     pub(crate) fn is_healthy(&self) -> bool {
         Client::try_connect(self.address).is_ok_and(|mut client| {
             let request = client.request_bytes("GET", "/health", None);
             client.try_send_raw(&request).is_ok()
-                && client.try_read().is_ok_and(|answer| answer.status == 200)
+                && client
+                    .try_read()
+                    .is_ok_and(|response| response.status == 200)
         })
     }
 
-    /// Whether its process is there.
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.child.lock().unwrap().try_wait(), Ok(None))
     }
 
     fn signal(&self, signal: Signal) {
         let pid = Pid::from_child(&self.child.lock().unwrap());
-        kill_process(pid, signal).expect("the broker can be signalled");
+        kill_process(pid, signal).expect("signal broker");
     }
 
-    /// Sends SIGTERM without waiting.
     pub(crate) fn send_sigterm(&self) {
         self.signal(Signal::TERM);
     }
 
-    /// Sends SIGINT without waiting.
+    pub(crate) fn send_sighup(&self) {
+        self.signal(Signal::HUP);
+    }
+
     pub(crate) fn send_sigint(&self) {
         self.signal(Signal::INT);
     }
 
-    /// Waits for the exit that a signal asked for and returns its status.
     #[track_caller]
     pub(crate) fn wait_for_exit(&self) -> ExitStatus {
         let mut status = None;
-        eventually_within(STOP_LIMIT, "the broker exits", || {
-            status = self.child.lock().unwrap().try_wait().expect("a child");
+        eventually_within(STOP_TIMEOUT, "the broker exits", || {
+            status = self
+                .child
+                .lock()
+                .unwrap()
+                .try_wait()
+                .expect("wait for child");
             status.is_some()
         });
-        status.expect("it has exited")
+        status.expect("exit status")
     }
 
-    /// SIGTERM, then exit status 0 within the promised time.
+    /// Sends SIGTERM and asserts a clean exit within [`STOP_TIMEOUT`].
     #[track_caller]
     pub(crate) fn terminate(&self) {
         self.send_sigterm();
@@ -380,58 +412,58 @@ impl Broker {
         assert_eq!(status.code(), Some(0), "{}", self.output());
     }
 
-    /// `kill -9`.
+    /// Sends SIGKILL and waits for the exit.
     pub(crate) fn kill(&self) {
         let mut child = self.child.lock().unwrap();
-        child.kill().expect("the broker can be killed");
-        child.wait().expect("the broker can be waited for");
+        child.kill().expect("kill broker");
+        child.wait().expect("wait for broker");
     }
 
-    /// Starts a broker with the same settings, data folder and port, after this one has ended.
+    /// Starts a new process with the same settings, data directory and port. This one must have
+    /// exited.
     #[track_caller]
-    pub(crate) fn start_again(&self) -> Broker {
-        let folder = Arc::clone(&self.folder);
-        let broker = self.plan.spawn_in(self.address.port(), folder);
+    pub(crate) fn restart(&self) -> Broker {
+        let dir = Arc::clone(&self.dir);
+        let broker = self.builder.spawn_in(self.address.port(), dir);
         match broker.wait_until_healthy() {
             Ok(()) => broker,
             Err(failure) => panic!("{failure:?}"),
         }
     }
 
-    /// Its data folder, unless its settings name another one.
-    pub(crate) fn data_folder(&self) -> &Path {
-        &self.folder.0
+    /// The default data directory; unused if the test set `QUEEN_DATA_DIR`.
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.dir.0
     }
 
-    /// Bytes of memory resident.
     pub(crate) fn resident_bytes(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))
-            .expect("the broker runs");
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("read /proc");
         let line = status
             .lines()
             .find_map(|line| line.strip_prefix("VmRSS:"))
-            .expect("a resident size");
+            .expect("VmRSS line");
         let kilobytes: u64 = line
             .trim()
             .trim_end_matches("kB")
             .trim()
             .parse()
-            .expect("a number");
+            .expect("numeric value");
         kilobytes * 1024
     }
 
-    /// The value of one sample of `/metrics/prometheus`, by its exact name and labels.
+    /// Returns a Prometheus sample by its exact name and labels.
     #[track_caller]
     pub(crate) fn sample(&self, name: &str) -> f64 {
         metrics_sample(&self.metrics(), name)
     }
 
-    /// The text of `/metrics/prometheus`.
+    /// Returns the body of `/metrics/prometheus`.
     #[track_caller]
     pub(crate) fn metrics(&self) -> String {
-        let answer = self.plain_client().get("/metrics/prometheus");
-        assert_eq!(answer.status, 200, "{answer:?}");
-        answer.text()
+        let response = self.plain_client().get("/metrics/prometheus");
+        assert_eq!(response.status, 200, "{response:?}");
+        response.text()
     }
 }
 
@@ -443,7 +475,7 @@ impl Drop for Broker {
             .unwrap_or_else(|poison| poison.into_inner());
         let running = matches!(child.try_wait(), Ok(None));
         if running {
-            // A failure means that it has just exited by itself.
+            // Fails only if the process has just exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -453,17 +485,17 @@ impl Drop for Broker {
     }
 }
 
-/// The broker that all tests with the same settings share. The first asks for it, the last one that
-/// lets go of it ends it, so that none is left behind.
-pub(crate) fn shared(plan: Plan) -> Arc<Broker> {
-    static RUNNING: Mutex<BTreeMap<Plan, Weak<Broker>>> = Mutex::new(BTreeMap::new());
+/// Returns a broker shared by all running tests with the same settings. It starts on first use and
+/// is killed when the last reference is dropped.
+pub(crate) fn shared(builder: BrokerBuilder) -> Arc<Broker> {
+    static RUNNING: Mutex<BTreeMap<BrokerBuilder, Weak<Broker>>> = Mutex::new(BTreeMap::new());
     let mut running = RUNNING.lock().unwrap_or_else(|poison| poison.into_inner());
-    // One that has ended by itself failed the test that made it end, not those that follow.
+    // Replace a crashed broker so that one failure does not spread to later tests.
     let alive = |broker: &Arc<Broker>| broker.is_running();
-    if let Some(broker) = running.get(&plan).and_then(Weak::upgrade).filter(alive) {
+    if let Some(broker) = running.get(&builder).and_then(Weak::upgrade).filter(alive) {
         return broker;
     }
-    let broker = Arc::new(plan.clone().start());
-    running.insert(plan, Arc::downgrade(&broker));
+    let broker = Arc::new(builder.clone().start());
+    running.insert(builder, Arc::downgrade(&broker));
     broker
 }

@@ -1,13 +1,14 @@
-//! A blocking HTTP/1.1 client that sends what it is told and reads what comes.
+//! A blocking HTTP/1.1 client on a raw socket. Supports pipelining, half-close and malformed input.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use queen::runtime::BlockingStream;
 use serde_json::Value;
 
-/// How long an answer may take unless the test says otherwise: longer than any pop of the tests.
-const READ_LIMIT: Duration = Duration::from_secs(30);
+/// Longer than any long poll that a test waits out.
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Percent-encodes everything that is not unreserved (RFC 3986 section 2.3).
 pub(crate) fn encode(text: &str) -> String {
@@ -22,38 +23,35 @@ pub(crate) fn encode(text: &str) -> String {
     encoded
 }
 
-/// One answer.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     /// Names in lower case.
     pub(crate) headers: Vec<(String, String)>,
-    /// Framing removed.
+    /// The body after chunked decoding.
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
-    /// The first header of that name (in lower case).
+impl Response {
+    /// Returns the first header called `name`, which must be lower case.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         let named = |(key, _): &&(String, String)| key == name;
         self.headers.iter().find(named).map(|(_, value)| &**value)
     }
 
-    /// The body as text.
     pub(crate) fn text(&self) -> String {
         String::from_utf8(self.body.clone()).expect("UTF-8")
     }
 
-    /// The body as JSON.
     #[track_caller]
     pub(crate) fn json(&self) -> Value {
         serde_json::from_slice(&self.body)
-            .unwrap_or_else(|fault| panic!("{fault} in {:?} of {self:?}", self.text()))
+            .unwrap_or_else(|err| panic!("{err} in {:?} of {self:?}", self.text()))
     }
 
-    /// This status and this code in an error body that also has a text.
+    /// Asserts a JSON error response with this status and code and a non-empty message.
     #[track_caller]
-    pub(crate) fn assert_refused(&self, status: u16, code: &str) {
+    pub(crate) fn assert_error(&self, status: u16, code: &str) {
         assert_eq!(self.status, status, "{}", self.text());
         let body = self.json();
         assert_eq!(body["code"], code, "{body}");
@@ -62,7 +60,7 @@ impl Answer {
         assert_eq!(self.header("content-type"), Some("application/json"));
     }
 
-    /// This status; the body as JSON.
+    /// Asserts the status and returns the JSON body.
     #[track_caller]
     pub(crate) fn expect(&self, status: u16) -> Value {
         assert_eq!(self.status, status, "{}", self.text());
@@ -70,56 +68,53 @@ impl Answer {
     }
 }
 
-/// One connection, opened anew when the broker has closed it.
+/// A single connection. `request` reconnects after a `Connection: close` response.
 #[derive(Debug)]
 pub(crate) struct Client {
     address: SocketAddr,
-    stream: TcpStream,
+    stream: BlockingStream,
     received: Vec<u8>,
     closing: bool,
-    /// Fields sent with every request.
-    fields: String,
+    /// Header lines sent with every request.
+    extra_headers: String,
 }
 
 impl Client {
-    /// Connects; panics when nobody listens.
     #[track_caller]
     pub(crate) fn connect(address: SocketAddr) -> Client {
         Client::try_connect(address).expect("the broker accepts connections")
     }
 
-    /// Connects if somebody listens.
     pub(crate) fn try_connect(address: SocketAddr) -> io::Result<Client> {
         Ok(Client {
             address,
             stream: open(address)?,
             received: Vec::new(),
             closing: false,
-            fields: String::new(),
+            extra_headers: String::new(),
         })
     }
 
-    /// From now on every request has this field.
-    pub(crate) fn with_field(mut self, name: &str, value: &str) -> Client {
-        self.fields.push_str(&format!("{name}: {value}\r\n"));
+    /// Adds a header to all subsequent requests.
+    pub(crate) fn with_header(mut self, name: &str, value: &str) -> Client {
+        self.extra_headers.push_str(&format!("{name}: {value}\r\n"));
         self
     }
 
-    /// The socket, for tests that do to it what clients should not.
     pub(crate) fn stream(&self) -> &TcpStream {
-        &self.stream
+        &self.stream.socket
     }
 
-    /// How long an answer may take.
-    pub(crate) fn set_read_limit(&self, limit: Duration) {
-        self.stream.set_read_timeout(Some(limit)).expect("a limit");
+    pub(crate) fn set_read_timeout(&self, timeout: Duration) {
+        self.stream()
+            .set_read_timeout(Some(timeout))
+            .expect("set timeout");
     }
 
-    /// The bytes of a request.
     pub(crate) fn request_bytes(&self, method: &str, target: &str, body: Option<&[u8]>) -> Vec<u8> {
         let mut bytes = format!(
             "{method} {target} HTTP/1.1\r\nhost: {}\r\n{}",
-            self.address, self.fields
+            self.address, self.extra_headers
         );
         if let Some(body) = body {
             bytes.push_str(&format!(
@@ -133,26 +128,23 @@ impl Client {
         bytes
     }
 
-    /// Sends bytes as they are.
     #[track_caller]
     pub(crate) fn send_raw(&mut self, bytes: &[u8]) {
-        self.try_send_raw(bytes).expect("the broker reads");
+        self.try_send_raw(bytes).expect("send request");
     }
 
-    /// Sends bytes as they are, if the broker takes them.
     pub(crate) fn try_send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)
     }
 
-    /// Sends a request without reading the answer.
+    /// Sends a request without reading the response.
     pub(crate) fn send(&mut self, method: &str, target: &str, body: Option<&[u8]>) {
         let bytes = self.request_bytes(method, target, body);
         self.send_raw(&bytes);
     }
 
-    /// Sends a request and reads its answer.
     #[track_caller]
-    pub(crate) fn request(&mut self, method: &str, target: &str, body: Option<&[u8]>) -> Answer {
+    pub(crate) fn request(&mut self, method: &str, target: &str, body: Option<&[u8]>) -> Response {
         if self.closing {
             self.stream = open(self.address).expect("the broker accepts connections");
             self.received.clear();
@@ -160,76 +152,86 @@ impl Client {
         }
         self.send(method, target, body);
         self.read_for(method)
-            .unwrap_or_else(|fault| panic!("{method} {target}: {fault}"))
+            .unwrap_or_else(|err| panic!("{method} {target}: {err}"))
     }
 
     #[track_caller]
-    pub(crate) fn get(&mut self, target: &str) -> Answer {
+    pub(crate) fn get(&mut self, target: &str) -> Response {
         self.request("GET", target, None)
     }
 
     #[track_caller]
-    pub(crate) fn delete(&mut self, target: &str) -> Answer {
+    pub(crate) fn delete(&mut self, target: &str) -> Response {
         self.request("DELETE", target, None)
     }
 
     #[track_caller]
-    pub(crate) fn post(&mut self, target: &str, body: &Value) -> Answer {
+    pub(crate) fn post(&mut self, target: &str, body: &Value) -> Response {
         self.post_raw(target, body.to_string().as_bytes())
     }
 
     #[track_caller]
-    pub(crate) fn post_raw(&mut self, target: &str, body: &[u8]) -> Answer {
+    pub(crate) fn post_raw(&mut self, target: &str, body: &[u8]) -> Response {
         self.request("POST", target, Some(body))
     }
 
-    /// Reads the next answer.
     #[track_caller]
-    pub(crate) fn read(&mut self) -> Answer {
-        self.read_for("GET").expect("an answer")
+    pub(crate) fn read(&mut self) -> Response {
+        self.read_for("GET").expect("read response")
     }
 
-    /// Reads the next answer, or says why there is none.
-    pub(crate) fn try_read(&mut self) -> io::Result<Answer> {
+    pub(crate) fn try_read(&mut self) -> io::Result<Response> {
         self.read_for("GET")
     }
 
-    /// Whether the broker has closed the connection without sending more.
+    /// Blocks until a response starts to arrive, without reading it.
+    pub(crate) fn wait_for_response(&self) {
+        assert_eq!(
+            uninterrupted(|| self.stream().peek(&mut [0])).expect("response"),
+            1
+        );
+    }
+
+    /// Blocks for input and returns whether it is EOF with no unread data.
     pub(crate) fn is_closed(&mut self) -> bool {
         self.received.is_empty() && matches!(self.fill(), Ok(false))
     }
 
-    /// Whether it can serve another request: open, and nothing left of an earlier answer.
+    /// Whether the connection is open and has no unread data.
     pub(crate) fn is_reusable(&self) -> bool {
-        let quiet = || {
-            self.stream.set_nonblocking(true)?;
-            let peeked = self.stream.peek(&mut [0]);
-            self.stream.set_nonblocking(false)?;
+        let peek = || {
+            self.stream().set_nonblocking(true)?;
+            let peeked = self.stream().peek(&mut [0]);
+            self.stream().set_nonblocking(false)?;
             peeked
         };
-        let open = matches!(quiet(), Err(fault) if fault.kind() == io::ErrorKind::WouldBlock);
+        let open = matches!(peek(), Err(err) if err.kind() == io::ErrorKind::WouldBlock);
         open && !self.closing && self.received.is_empty()
     }
 
-    /// Closes the sending half: FIN.
-    pub(crate) fn close_sending(&self) {
-        self.stream.shutdown(Shutdown::Write).expect("a socket");
+    /// Half-closes the connection (FIN).
+    pub(crate) fn shutdown_write(&self) {
+        self.stream()
+            .shutdown(Shutdown::Write)
+            .expect("configure socket");
     }
 
-    /// Ends the connection with RST instead of FIN.
+    /// Aborts the connection (RST).
     pub(crate) fn reset(self) {
-        let socket = socket2::Socket::from(self.stream);
-        socket.set_linger(Some(Duration::ZERO)).expect("a socket");
+        let socket = socket2::Socket::from(self.stream.socket);
+        socket
+            .set_linger(Some(Duration::ZERO))
+            .expect("configure socket");
     }
 
     fn fill(&mut self) -> io::Result<bool> {
         let mut chunk = [0; 65_536];
-        let count = self.stream.read(&mut chunk)?;
+        let count = uninterrupted(|| self.stream.read(&mut chunk))?;
         self.received.extend_from_slice(&chunk[..count]);
         Ok(count > 0)
     }
 
-    fn fill_or_end(&mut self) -> io::Result<()> {
+    fn fill_or_fail(&mut self) -> io::Result<()> {
         if self.fill()? {
             return Ok(());
         }
@@ -237,32 +239,34 @@ impl Client {
         Err(io::Error::new(io::ErrorKind::UnexpectedEof, text))
     }
 
-    fn read_for(&mut self, method: &str) -> io::Result<Answer> {
+    fn read_for(&mut self, method: &str) -> io::Result<Response> {
         loop {
-            let mut answer = self.read_head()?;
-            if answer.status == 100 {
+            let mut response = self.read_head()?;
+            if response.status == 100 {
                 continue;
             }
-            let said = |name: &str, word: &str| {
-                answer
+            let header_is = |name: &str, expected: &str| {
+                response
                     .header(name)
-                    .is_some_and(|value| value.eq_ignore_ascii_case(word))
+                    .is_some_and(|value| value.eq_ignore_ascii_case(expected))
             };
-            self.closing = said("connection", "close");
-            if method == "HEAD" || answer.status == 204 || answer.status == 304 {
-                return Ok(answer);
+            self.closing = header_is("connection", "close");
+            if method == "HEAD" || response.status == 204 || response.status == 304 {
+                return Ok(response);
             }
-            answer.body = if said("transfer-encoding", "chunked") {
+            response.body = if header_is("transfer-encoding", "chunked") {
                 self.read_chunks()?
             } else {
-                let length = answer.header("content-length").expect("a framed answer");
-                self.take(length.parse().expect("a length"))?
+                let length = response
+                    .header("content-length")
+                    .expect("Content-Length header");
+                self.take(length.parse().expect("valid length"))?
             };
-            return Ok(answer);
+            return Ok(response);
         }
     }
 
-    fn read_head(&mut self) -> io::Result<Answer> {
+    fn read_head(&mut self) -> io::Result<Response> {
         let line = self.take_line()?;
         let status = line
             .strip_prefix("HTTP/1.1 ")
@@ -275,11 +279,11 @@ impl Client {
             if line.is_empty() {
                 break;
             }
-            let (name, value) = line.split_once(':').expect("a field");
+            let (name, value) = line.split_once(':').expect("header line");
             // Whitespace around a value has no meaning (RFC 9110 section 5.5).
             headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
         }
-        Ok(Answer {
+        Ok(Response {
             status,
             headers,
             body: Vec::new(),
@@ -290,7 +294,7 @@ impl Client {
         let mut body = Vec::new();
         loop {
             let line = self.take_line()?;
-            let size = usize::from_str_radix(&line, 16).expect("a chunk size");
+            let size = usize::from_str_radix(&line, 16).expect("chunk size");
             let chunk = self.take(size)?;
             body.extend_from_slice(&chunk);
             assert_eq!(self.take_line()?, "", "a chunk ends with CRLF");
@@ -307,23 +311,36 @@ impl Client {
                 self.received.drain(..end + 2);
                 return Ok(line);
             }
-            self.fill_or_end()?;
+            self.fill_or_fail()?;
         }
     }
 
     fn take(&mut self, count: usize) -> io::Result<Vec<u8>> {
         while self.received.len() < count {
-            self.fill_or_end()?;
+            self.fill_or_fail()?;
         }
         let rest = self.received.split_off(count);
         Ok(std::mem::replace(&mut self.received, rest))
     }
 }
 
-fn open(address: SocketAddr) -> io::Result<TcpStream> {
+/// Repeats a read that was interrupted. The kernel never restarts one on a socket with a timeout.
+fn uninterrupted(mut read: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+    loop {
+        match read() {
+            Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
+fn open(address: SocketAddr) -> io::Result<BlockingStream> {
     let stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(READ_LIMIT))?;
-    stream.set_write_timeout(Some(READ_LIMIT))?;
-    Ok(stream)
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
+    Ok(BlockingStream {
+        socket: stream,
+        tls: super::tls::session(address),
+    })
 }

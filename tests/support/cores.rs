@@ -1,5 +1,6 @@
-//! Connections to a broker, by the core that serves them. Where one lands is the kernel's choice, so
-//! they are opened until every core has one, and the broker's own counters tell them apart.
+//! A connection pool keyed by the broker core that serves each connection. The kernel chooses the
+//! core, so the pool opens connections until it gets the right one, identifying each through the
+//! per-core request counters.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -7,38 +8,34 @@ use std::sync::{Arc, Mutex};
 use super::client::Client;
 use super::queue::metrics_sample;
 
-/// Requests in a burst by which a core is recognised. All of them are served in one turn.
+/// Pipelined requests per probe; few enough to be served in one event loop iteration.
 const BURST: usize = 40;
 
-/// Connections that are opened before one to every core must be among them: by chance one of 64
-/// cores is missed once in 10^12.
-const OPENED_MAX: usize = 2_000;
+/// With 64 cores, this many attempts miss a given core about once in 10^12 runs.
+const MAX_ATTEMPTS: usize = 2_000;
 
-/// Connections that nobody uses at the moment, by core.
 #[derive(Debug)]
-pub(crate) struct Cores {
+pub(crate) struct CorePool {
     address: SocketAddr,
     idle: Vec<Mutex<Vec<Client>>>,
 }
 
-impl Cores {
-    pub(crate) fn new(address: SocketAddr, shards: u16) -> Arc<Cores> {
+impl CorePool {
+    pub(crate) fn new(address: SocketAddr, shards: u16) -> Arc<CorePool> {
         let idle = (0..shards).map(|_| Mutex::default()).collect();
-        Arc::new(Cores { address, idle })
+        Arc::new(CorePool { address, idle })
     }
 
-    /// How many cores there are.
     pub(crate) fn count(&self) -> usize {
         self.idle.len()
     }
 
-    /// A connection to this core.
     #[track_caller]
     pub(crate) fn take(&self, core: usize) -> Client {
         if self.count() == 1 {
             return Client::connect(self.address);
         }
-        for _ in 0..OPENED_MAX {
+        for _ in 0..MAX_ATTEMPTS {
             let idle = self.idle[core].lock().unwrap().pop();
             match idle {
                 Some(client) if client.is_reusable() => return client,
@@ -46,10 +43,10 @@ impl Cores {
                 None => self.open_one(),
             }
         }
-        panic!("the kernel gives core {core} no connection");
+        panic!("no connection was assigned to core {core}");
     }
 
-    /// Puts a connection of this core back.
+    /// Returns a connection to the pool.
     pub(crate) fn put(&self, core: usize, client: Client) {
         if self.count() > 1 && client.is_reusable() {
             self.idle[core].lock().unwrap().push(client);
@@ -63,16 +60,16 @@ impl Cores {
     }
 }
 
-/// The core that serves a connection, of so many: the one that serves a burst of requests between
-/// two looks at the counters. Others serve requests of their own meanwhile, but hardly as many.
+/// Identifies the core serving `client` by sending a burst of requests between two metric scrapes.
+/// Retries until exactly one core's counter has grown by the size of the burst.
 #[track_caller]
 pub(crate) fn core_of(client: &mut Client, cores: usize) -> usize {
-    let look = client.request_bytes("GET", "/metrics/prometheus", None);
-    let mut burst = look.clone();
+    let scrape = client.request_bytes("GET", "/metrics/prometheus", None);
+    let mut burst = scrape.clone();
     for _ in 0..BURST {
         burst.extend(client.request_bytes("GET", "/health", None));
     }
-    burst.extend(look);
+    burst.extend(scrape);
     for _ in 0..100 {
         client.send_raw(&burst);
         let before = client.read().text();
@@ -91,5 +88,5 @@ pub(crate) fn core_of(client: &mut Client, cores: usize) -> usize {
             return core;
         }
     }
-    panic!("no core can be told from the others");
+    panic!("could not identify the connection's core");
 }

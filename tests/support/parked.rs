@@ -1,24 +1,21 @@
-//! A pop that waits at the broker.
+//! A handle to a long poll that is waiting in the broker.
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::client::{Answer, Client};
+use super::client::{Client, Response};
 use super::poll::eventually;
 use super::queue::{Message, Queue};
 
-/// A pop that has been sent and is parked.
 #[derive(Debug)]
-pub(crate) struct Parked {
+pub(crate) struct ParkedPop {
     client: Client,
-    sent: Instant,
 }
 
-impl Parked {
+impl ParkedPop {
     #[track_caller]
-    pub(crate) fn start(queue: &Queue, mut client: Client, query: &str) -> Parked {
+    pub(crate) fn start(queue: &Queue, mut client: Client, query: &str) -> ParkedPop {
         let before = queue.waiting();
-        let sent = Instant::now();
         let mut pairs = vec!["wait=true"];
         if !query.contains("timeout=") {
             pairs.push("timeout=20000");
@@ -28,29 +25,25 @@ impl Parked {
         }
         client.send("GET", &queue.pop_target(&pairs.join("&")), None);
         eventually("the pop is parked", || queue.waiting() > before);
-        Parked { client, sent }
+        ParkedPop { client }
     }
 
-    /// The connection, for what else is done to it.
     pub(crate) fn client(&mut self) -> &mut Client {
         &mut self.client
     }
 
-    /// Gives the connection back.
     pub(crate) fn into_client(self) -> Client {
         self.client
     }
 
-    /// Waits for the answer.
     #[track_caller]
-    pub(crate) fn answer(&mut self) -> Answer {
+    pub(crate) fn response(&mut self) -> Response {
         self.client.read()
     }
 
-    /// Waits for the messages.
     #[track_caller]
     pub(crate) fn messages(&mut self) -> Vec<Message> {
-        Message::all(&self.answer())
+        Message::all(&self.response())
     }
 
     /// Waits for exactly one message.
@@ -61,25 +54,20 @@ impl Parked {
         messages.remove(0)
     }
 
-    /// Time since the pop was sent.
-    pub(crate) fn elapsed(&self) -> Duration {
-        self.sent.elapsed()
-    }
-
-    /// Nothing has come so far, and nothing comes for a moment longer.
+    /// Asserts that no response arrives within the next 50 ms.
     #[track_caller]
     pub(crate) fn assert_waiting(&mut self) {
-        self.client.set_read_limit(Duration::from_millis(50));
+        self.client.set_read_timeout(Duration::from_millis(50));
         match self.client.try_read() {
-            Ok(answer) => panic!("answered with {}", answer.text()),
-            Err(fault) => assert!(
+            Ok(response) => panic!("unexpected response: {}", response.text()),
+            Err(err) => assert!(
                 matches!(
-                    fault.kind(),
+                    err.kind(),
                     io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
                 ),
-                "{fault}"
+                "{err}"
             ),
         }
-        self.client.set_read_limit(Duration::from_secs(30));
+        self.client.set_read_timeout(Duration::from_secs(30));
     }
 }

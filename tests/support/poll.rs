@@ -1,33 +1,38 @@
-//! Polling with a deadline: the only place of the tests that sleeps.
+//! Polling with a deadline. All sleeps in the integration tests go through this module.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Time between two looks.
-const STEP: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Looks until `look` is true; panics with `what` after 5 s.
+/// Polls until `condition` is true; panics after 30 s.
 #[track_caller]
-pub(crate) fn eventually(what: &str, look: impl FnMut() -> bool) {
-    eventually_within(Duration::from_secs(5), what, look);
+pub(crate) fn eventually(description: &str, condition: impl FnMut() -> bool) {
+    eventually_within(Duration::from_secs(30), description, condition);
 }
 
-/// Looks until `look` is true; panics with `what` after `limit`.
 #[track_caller]
-pub(crate) fn eventually_within(limit: Duration, what: &str, mut look: impl FnMut() -> bool) {
-    let deadline = Instant::now() + limit;
-    while !look() {
-        assert!(Instant::now() < deadline, "not within {limit:?}: {what}");
-        thread::sleep(STEP);
+pub(crate) fn eventually_within(
+    timeout: Duration,
+    description: &str,
+    mut condition: impl FnMut() -> bool,
+) {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        assert!(
+            Instant::now() < deadline,
+            "timed out after {timeout:?} waiting until {description}"
+        );
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Lets `time` pass where a test is about time itself: that nothing happens until then.
-pub(crate) fn let_pass(time: Duration) {
-    thread::sleep(time);
+/// Only for tests of time-dependent behaviour. Prefer [`eventually`].
+pub(crate) fn sleep(duration: Duration) {
+    thread::sleep(duration);
 }
 
-/// A pause between two looks, for loops that decide themselves when to give up.
+/// Sleeps for one poll interval, for loops that manage their own deadline.
 pub(crate) fn step() {
-    thread::sleep(STEP);
+    thread::sleep(POLL_INTERVAL);
 }

@@ -1,25 +1,45 @@
-//! The verbs of the ephemeral class on one queue, with the answers that a test takes for granted
-//! asserted.
+//! A test client for one ephemeral queue. Operations assert success; their `try_` variants return
+//! the raw response.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use queen::model::{DEFAULT_PARTITION, TenantId};
-use queen::placement;
+use queen::ephemeral::routing;
+use queen::types::{DEFAULT_PARTITION, MemberNumber, Placement, PlacementKey, TenantId};
 use serde_json::{Value, json};
 
-use super::client::{Answer, Client, encode};
-use super::cores::Cores;
-use super::parked::Parked;
+use super::client::{Client, Response, encode};
+use super::cores::CorePool;
+use super::parked::ParkedPop;
 
-/// A name that no other test of this run uses.
+/// Appends a suffix that is unique within this process.
 pub(crate) fn unique(name: &str) -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     format!("{name}.{}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// One delivered message.
+/// Returns a new name that `owner` owns among the first `members` brokers, and `fallback` otherwise.
+pub(crate) fn name_with_owners(
+    owner: MemberNumber,
+    fallback: MemberNumber,
+    members: MemberNumber,
+) -> String {
+    let owner_without = |name: &str, absent| {
+        let owners = (1..=members).filter(|&member| member != absent).collect();
+        Placement {
+            owners,
+            ..Placement::default()
+        }
+        .remote_owner(PlacementKey::new(TenantId::DEFAULT, name))
+    };
+    std::iter::repeat_with(|| unique("q"))
+        .find(|name| {
+            owner_without(name, 0) == Some(owner) && owner_without(name, owner) == Some(fallback)
+        })
+        .unwrap()
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Message {
     pub(crate) id: String,
@@ -29,23 +49,22 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// The messages of a pop's answer.
+    /// Parses the messages of a successful pop response.
     #[track_caller]
-    pub(crate) fn all(answer: &Answer) -> Vec<Message> {
-        let body = answer.expect(200);
+    pub(crate) fn all(response: &Response) -> Vec<Message> {
+        let body = response.expect(200);
         let rows = body["messages"].as_array().expect("messages");
         rows.iter()
             .map(|row| Message {
-                id: row["id"].as_str().expect("an id").to_owned(),
-                partition: row["partition"].as_str().expect("a partition").to_owned(),
+                id: row["id"].as_str().expect("id").to_owned(),
+                partition: row["partition"].as_str().expect("partition").to_owned(),
                 attempts: row["attempts"].as_u64().expect("attempts"),
-                payload: row.get("payload").expect("a payload").clone(),
+                payload: row.get("payload").expect("payload").clone(),
             })
             .collect()
     }
 }
 
-/// The payloads of some messages, in order.
 pub(crate) fn payloads(messages: &[Message]) -> Vec<Value> {
     messages
         .iter()
@@ -65,89 +84,85 @@ pub(crate) fn metrics_sample(text: &str, name: &str) -> f64 {
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
         .unwrap_or_else(|| panic!("no sample {name} in\n{text}"))
         .parse()
-        .expect("a number")
+        .expect("numeric value")
 }
 
-/// A queue and connections to ask about it, one to each core.
+/// A queue name and one connection per core.
 #[derive(Debug)]
 pub(crate) struct Queue {
-    cores: Arc<Cores>,
-    /// By core; opened when it is first needed.
+    cores: Arc<CorePool>,
+    /// Indexed by core; opened lazily.
     clients: RefCell<Vec<Option<Client>>>,
     requests: Cell<usize>,
     /// The core that owns the queue's default partition.
     home: usize,
-    /// A field that every request has.
-    field: Option<(String, String)>,
+    /// Sent with every request.
+    header: Option<(String, String)>,
     pub(crate) name: String,
 }
 
 impl Queue {
-    pub(crate) fn new(cores: Arc<Cores>, name: &str) -> Queue {
+    pub(crate) fn new(cores: Arc<CorePool>, name: &str) -> Queue {
         let shards = cores.count() as u16;
-        let home = placement::owner(TenantId::DEFAULT, name, DEFAULT_PARTITION, shards);
+        let home = routing::owner(TenantId::DEFAULT, name, DEFAULT_PARTITION, shards);
         Queue {
             clients: RefCell::new((0..shards).map(|_| None).collect()),
             cores,
             requests: Cell::new(0),
             home: usize::from(home),
-            field: None,
+            header: None,
             name: name.to_owned(),
         }
     }
 
-    /// From now on every request has this field.
-    pub(crate) fn with_field(mut self, name: &str, value: &str) -> Queue {
-        self.field = Some((name.to_owned(), value.to_owned()));
+    pub(crate) fn with_header(mut self, name: &str, value: &str) -> Queue {
+        self.header = Some((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Sends each request to another core than the one before, in turn, beginning with one that
-    /// does not own the default partition: most requests cross cores.
+    /// Rotates through the cores, starting with one that does not own the default partition, so
+    /// that most requests cross cores.
     #[track_caller]
-    fn request(&self, method: &str, target: &str, body: Option<&[u8]>) -> Answer {
+    fn request(&self, method: &str, target: &str, body: Option<&[u8]>) -> Response {
         let count = self.cores.count();
         let number = self.requests.replace(self.requests.get() + 1);
         let core = (self.home + 1 + number % (count + 1)) % count;
         let client = self.clients.borrow_mut()[core].take();
         let mut client = client.unwrap_or_else(|| {
             let client = self.cores.take(core);
-            match &self.field {
-                Some((name, value)) => client.with_field(name, value),
+            match &self.header {
+                Some((name, value)) => client.with_header(name, value),
                 None => client,
             }
         });
-        let answer = client.request(method, target, body);
+        let response = client.request(method, target, body);
         self.clients.borrow_mut()[core] = Some(client);
-        answer
+        response
     }
 
-    /// A request on a connection of the queue's own.
     #[track_caller]
-    pub(crate) fn post(&self, target: &str, body: &Value) -> Answer {
+    pub(crate) fn post(&self, target: &str, body: &Value) -> Response {
         self.request("POST", target, Some(body.to_string().as_bytes()))
     }
 
-    /// A request on a connection of the queue's own.
     #[track_caller]
-    pub(crate) fn get(&self, target: &str) -> Answer {
+    pub(crate) fn get(&self, target: &str) -> Response {
         self.request("GET", target, None)
     }
 
-    /// A request on a connection of the queue's own, its body as bytes.
     #[track_caller]
-    pub(crate) fn post_raw(&self, target: &str, body: &[u8]) -> Answer {
+    pub(crate) fn post_raw(&self, target: &str, body: &[u8]) -> Response {
         self.request("POST", target, Some(body))
     }
 
-    /// Declares it; the answer's body.
+    /// Declares the queue and returns the response body.
     #[track_caller]
     pub(crate) fn configure(&self, options: Value) -> Value {
         self.try_configure(options).expect(201)
     }
 
     #[track_caller]
-    pub(crate) fn try_configure(&self, options: Value) -> Answer {
+    pub(crate) fn try_configure(&self, options: Value) -> Response {
         let body = json!({"queue": self.name, "options": options});
         self.post("/api/v1/ephemeral/configure", &body)
     }
@@ -158,20 +173,22 @@ impl Queue {
         self.expect_pushed(&self.try_push(None, payloads), payloads.len());
     }
 
-    /// Pushes to a partition.
     #[track_caller]
     pub(crate) fn push_to(&self, partition: &str, payloads: &[Value]) {
         self.expect_pushed(&self.try_push(Some(partition), payloads), payloads.len());
     }
 
     #[track_caller]
-    fn expect_pushed(&self, answer: &Answer, count: usize) {
-        assert_eq!(answer.expect(201)["pushed"], count);
+    fn expect_pushed(&self, response: &Response, count: usize) {
+        assert_eq!(response.expect(201)["pushed"], count);
     }
 
     #[track_caller]
-    pub(crate) fn try_push(&self, partition: Option<&str>, payloads: &[Value]) -> Answer {
-        let messages: Vec<Value> = payloads.iter().map(|one| json!({"payload": one})).collect();
+    pub(crate) fn try_push(&self, partition: Option<&str>, payloads: &[Value]) -> Response {
+        let messages: Vec<Value> = payloads
+            .iter()
+            .map(|payload| json!({"payload": payload}))
+            .collect();
         let mut body = json!({"queue": self.name, "messages": messages});
         if let Some(partition) = partition {
             body["partition"] = json!(partition);
@@ -179,7 +196,7 @@ impl Queue {
         self.post("/api/v1/ephemeral/push", &body)
     }
 
-    /// The target of a pop; `query` is what follows the queue's name, already encoded.
+    /// Builds a pop request target. `query` contains further parameters, already percent-encoded.
     pub(crate) fn pop_target(&self, query: &str) -> String {
         let separator = if query.is_empty() { "" } else { "&" };
         format!(
@@ -188,19 +205,16 @@ impl Queue {
         )
     }
 
-    /// Pops; `query` is what follows the queue's name, already encoded.
     #[track_caller]
     pub(crate) fn pop(&self, query: &str) -> Vec<Message> {
         Message::all(&self.get(&self.pop_target(query)))
     }
 
-    /// The payloads of a pop.
     #[track_caller]
     pub(crate) fn pop_payloads(&self, query: &str) -> Vec<Value> {
         payloads(&self.pop(query))
     }
 
-    /// Pops exactly one message.
     #[track_caller]
     pub(crate) fn pop_one(&self, query: &str) -> Message {
         let mut messages = self.pop(query);
@@ -208,16 +222,16 @@ impl Queue {
         messages.remove(0)
     }
 
-    /// Parks a pop on a connection of its own; returns once the broker has it parked.
+    /// Sends a long poll on `client` and returns once the broker has parked it.
     #[track_caller]
-    pub(crate) fn park(&self, client: Client, query: &str) -> Parked {
-        Parked::start(self, client, query)
+    pub(crate) fn park(&self, client: Client, query: &str) -> ParkedPop {
+        ParkedPop::start(self, client, query)
     }
 
-    /// Sends verdicts; the outcomes.
+    /// Acknowledges `(id, status)` pairs and returns their outcomes.
     #[track_caller]
-    pub(crate) fn settle(&self, group: Option<&str>, verdicts: &[(&str, &str)]) -> Vec<String> {
-        let acks: Vec<Value> = verdicts
+    pub(crate) fn settle(&self, group: Option<&str>, statuses: &[(&str, &str)]) -> Vec<String> {
+        let acks: Vec<Value> = statuses
             .iter()
             .map(|(id, status)| json!({"id": id, "status": status}))
             .collect();
@@ -227,30 +241,29 @@ impl Queue {
         }
         let body = self.post("/api/v1/ephemeral/ack", &body).expect(200);
         let results = body["results"].as_array().expect("results");
-        assert_eq!(results.len(), verdicts.len(), "{body}");
-        for (result, (id, _)) in results.iter().zip(verdicts) {
+        assert_eq!(results.len(), statuses.len(), "{body}");
+        for (result, (id, _)) in results.iter().zip(statuses) {
             assert_eq!(result["id"], *id, "{body}");
         }
         results
             .iter()
-            .map(|result| result["outcome"].as_str().expect("an outcome").to_owned())
+            .map(|result| result["outcome"].as_str().expect("outcome").to_owned())
             .collect()
     }
 
-    /// One verdict; its outcome.
     #[track_caller]
     pub(crate) fn settle_one(&self, group: Option<&str>, id: &str, status: &str) -> String {
         self.settle(group, &[(id, status)]).remove(0)
     }
 
-    /// Completes messages, all of which must have been leased.
+    /// Completes leased messages and asserts that each outcome is `acked`.
     #[track_caller]
     pub(crate) fn ack(&self, group: Option<&str>, messages: &[Message]) {
-        let verdicts: Vec<(&str, &str)> = messages
+        let statuses: Vec<(&str, &str)> = messages
             .iter()
             .map(|message| (message.id.as_str(), "completed"))
             .collect();
-        let outcomes = self.settle(group, &verdicts);
+        let outcomes = self.settle(group, &statuses);
         assert!(
             outcomes.iter().all(|outcome| outcome == "acked"),
             "{outcomes:?}"
@@ -262,44 +275,42 @@ impl Queue {
         let body = self.post("/api/v1/ephemeral/reset", &json!({"queue": self.name}));
         let body = body.expect(200);
         assert_eq!(body["queue"], self.name);
-        body["dropped"].as_u64().expect("a count")
+        body["dropped"].as_u64().expect("count")
     }
 
-    /// Deletes it; `(deleted, declared)`.
+    /// Returns the response's `(deleted, declared)` flags.
     #[track_caller]
     pub(crate) fn delete(&self) -> (bool, bool) {
         let body = self.try_delete().expect(200);
         assert_eq!(body["queue"], self.name);
-        let flag = |key: &str| body[key].as_bool().expect("a flag");
+        let flag = |key: &str| body[key].as_bool().expect("flag");
         (flag("deleted"), flag("declared"))
     }
 
     #[track_caller]
-    pub(crate) fn try_delete(&self) -> Answer {
+    pub(crate) fn try_delete(&self) -> Response {
         let target = format!("/api/v1/ephemeral/queue/{}", encode(&self.name));
         self.request("DELETE", &target, None)
     }
 
     #[track_caller]
-    pub(crate) fn try_depth(&self, query: &str) -> Answer {
+    pub(crate) fn try_depth(&self, query: &str) -> Response {
         let name = encode(&self.name);
         self.get(&format!("/api/v1/ephemeral/queues/{name}/depth{query}"))
     }
 
-    /// The depth of all groups.
     #[track_caller]
     pub(crate) fn depth(&self) -> Value {
         self.try_depth("").expect(200)
     }
 
-    /// The depth as one group sees it.
     #[track_caller]
     pub(crate) fn depth_of(&self, group: &str) -> Value {
         self.try_depth(&format!("?group={}", encode(group)))
             .expect(200)
     }
 
-    /// The row of one group in the depth.
+    /// Returns the group's entry in the depth response.
     #[track_caller]
     pub(crate) fn group(&self, group: &str) -> Value {
         let depth = self.depth();
@@ -310,17 +321,17 @@ impl Queue {
             .clone()
     }
 
-    /// Pops parked on it now; 0 when it does not exist.
+    /// Number of parked pops; 0 if the queue does not exist.
     #[track_caller]
     pub(crate) fn waiting(&self) -> u64 {
-        let answer = self.try_depth("");
-        if answer.status == 404 {
+        let response = self.try_depth("");
+        if response.status == 404 {
             return 0;
         }
-        answer.expect(200)["waiting"].as_u64().expect("a count")
+        response.expect(200)["waiting"].as_u64().expect("count")
     }
 
-    /// Its row in the list.
+    /// Returns this queue's entry in the queue listing.
     #[track_caller]
     pub(crate) fn row(&self) -> Option<Value> {
         let target = format!("/api/v1/ephemeral/queues?prefix={}", encode(&self.name));
@@ -329,11 +340,11 @@ impl Queue {
         rows.iter().find(|row| row["queue"] == self.name).cloned()
     }
 
-    /// Messages held, bytes held.
+    /// Returns the stored `(messages, bytes)`.
     #[track_caller]
     pub(crate) fn held(&self) -> (u64, u64) {
         let row = self.row().expect("the queue exists");
-        let number = |key: &str| row[key].as_u64().expect("a number");
+        let number = |key: &str| row[key].as_u64().expect("numeric value");
         (number("depth"), number("bytes"))
     }
 
@@ -341,14 +352,14 @@ impl Queue {
     #[track_caller]
     pub(crate) fn drops(&self, cause: &str) -> u64 {
         let row = self.row().expect("the queue exists");
-        row["drops"][cause].as_u64().expect("a counter")
+        row["drops"][cause].as_u64().expect("counter")
     }
 }
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        // A request that failed may have left something of its answer behind.
-        if self.field.is_none() && !std::thread::panicking() {
+        // After a panic, a connection may have an unread response.
+        if self.header.is_none() && !std::thread::panicking() {
             for (core, client) in self.clients.get_mut().drain(..).enumerate() {
                 if let Some(client) = client {
                     self.cores.put(core, client);

@@ -1,5 +1,5 @@
-//! A PostgreSQL server that belongs to no broker, and databases on it. It listens on a unix socket
-//! and on a port of this machine, and can be stopped, hung, killed and started again.
+//! An external PostgreSQL server for fault injection: it can be stopped, suspended, killed and
+//! restarted. Listens on a Unix socket and on loopback TCP.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -13,110 +13,109 @@ use postgres::{Client, NoTls};
 use rustix::process::Signal;
 
 use super::broker::free_port;
-use super::home::{ENDING_LIMIT, Home, children_of, is_alive, is_root, programs, signal};
+use super::data_dir::{
+    DataDir, QUIT_TIMEOUT, children_of, installations, is_alive, is_root, signal, suspend,
+};
 use super::poll::{eventually_within, step};
 use super::queue::unique;
 
-/// How long a start, recovery included, or a stop may take on a busy machine.
-const SERVER_LIMIT: Duration = Duration::from_secs(30);
+/// Covers startup, crash recovery or shutdown on a loaded machine.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The superuser of the copied cluster, who needs no password.
 const SUPERUSER: &str = "queen";
 
-/// Who may log in: everybody but one group needs no password.
-const LOGINS: &str = "\
+/// Only members of `with_password` need a password.
+const PG_HBA: &str = "\
 host  all  +with_password  127.0.0.1/32  scram-sha-256
 host  all  all             127.0.0.1/32  trust
 local all  all                           trust
+host  replication  all     127.0.0.1/32  trust
 ";
 
-/// Settings of every start. What brokers write must be as safe as they ask for.
+/// Overrides the template's `fsync = off`, which brokers reject.
 const SETTINGS: [&str; 6] = [
     "listen_addresses=127.0.0.1",
     "fsync=on",
     "max_connections=200",
-    // What a server that is killed leaves of shared memory goes with its folder.
+    // File-backed shared memory is removed with the directory, even after SIGKILL.
     "dynamic_shared_memory_type=mmap",
     "lc_messages=C",
     "log_line_prefix=%m [%p] %d ",
 ];
 
-/// A server; gone when dropped, with all that it has written.
+/// Dropping the server stops it and removes its files.
 #[derive(Debug)]
 pub(crate) struct Server {
     port: u16,
     settings: Vec<String>,
     child: Mutex<Option<Child>>,
-    /// Dropped last: it looks for processes that are left, and removes the folder.
-    home: Home,
+    /// Must be dropped last: it kills leftover processes and removes the directory.
+    data_dir: DataDir,
 }
 
 impl Server {
-    /// A running one.
     pub(crate) fn start() -> Arc<Server> {
         Server::start_with(&[])
     }
 
-    /// A running one with more settings.
+    /// `settings` are extra `name=value` server options.
     pub(crate) fn start_with(settings: &[&str]) -> Arc<Server> {
-        let home = Home::in_memory("data");
-        home.put_cluster();
-        Server::start_in(home, settings)
+        let data_dir = DataDir::in_memory("data");
+        data_dir.copy_template_cluster();
+        Server::start_in(data_dir, settings)
     }
 
-    /// A running one in this data folder, with more settings.
-    pub(crate) fn start_in(home: Home, settings: &[&str]) -> Arc<Server> {
-        fs::write(home.cluster().join("pg_hba.conf"), LOGINS).expect("who may log in");
+    pub(crate) fn start_in(data_dir: DataDir, settings: &[&str]) -> Arc<Server> {
+        fs::write(data_dir.cluster().join("pg_hba.conf"), PG_HBA).expect("write pg_hba.conf");
         let server = Server {
             port: free_port(),
-            settings: settings.iter().map(|&one| one.to_owned()).collect(),
+            settings: settings.iter().map(|&setting| setting.to_owned()).collect(),
             child: Mutex::new(None),
-            home,
+            data_dir,
         };
-        server.make_socket_folder();
+        server.create_socket_dir();
         server.launch();
         server.wait_until_ready();
         let group = "CREATE ROLE with_password";
         server
             .superuser("postgres")
             .batch_execute(group)
-            .expect("a role");
+            .expect("create role");
         Arc::new(server)
     }
 
-    fn make_socket_folder(&self) {
-        let folder = self.socket_folder();
-        fs::create_dir(&folder).expect("a folder");
-        // A broker of an ordinary user comes in here, too.
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).expect("its mode");
+    fn create_socket_dir(&self) {
+        let dir = self.socket_dir();
+        fs::create_dir(&dir).expect("access directory");
+        // Unprivileged brokers need access too.
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).expect("set permissions");
         let (uid, gid) = self.owner();
-        chown(&folder, Some(uid), Some(gid)).expect("its owner");
+        chown(&dir, Some(uid), Some(gid)).expect("chown");
     }
 
-    fn socket_folder(&self) -> PathBuf {
-        self.home.top().join("socket")
+    fn socket_dir(&self) -> PathBuf {
+        self.data_dir.root().join("socket")
     }
 
-    /// The user and the group that it runs as.
+    /// The `(uid, gid)` the server runs as.
     fn owner(&self) -> (u32, u32) {
-        let cluster = fs::metadata(self.home.cluster()).expect("a cluster");
+        let cluster = fs::metadata(self.data_dir.cluster()).expect("stat cluster");
         (cluster.uid(), cluster.gid())
     }
 
-    /// Starts its process without waiting for it.
     fn launch(&self) {
         let log = fs::OpenOptions::new()
             .create(true)
             .append(true)
-            .open(self.home.top().join("server.log"))
-            .expect("a log");
-        let version = programs_of_cluster(&self.home);
+            .open(self.data_dir.root().join("server.log"))
+            .expect("open log");
+        let version = bin_dir_for(&self.data_dir);
         let mut command = Command::new(version.join("postgres"));
-        command.arg("-D").arg(self.home.cluster());
-        let folder = format!("unix_socket_directories={}", self.socket_folder().display());
+        command.arg("-D").arg(self.data_dir.cluster());
+        let dir = format!("unix_socket_directories={}", self.socket_dir().display());
         let port = format!("port={}", self.port);
-        let fixed = SETTINGS.iter().map(|&one| one.to_owned());
-        for setting in fixed.chain([folder, port]).chain(self.settings.clone()) {
+        let fixed = SETTINGS.iter().map(|&setting| setting.to_owned());
+        for setting in fixed.chain([dir, port]).chain(self.settings.clone()) {
             command.arg("-c").arg(setting);
         }
         if is_root() {
@@ -129,79 +128,84 @@ impl Server {
             .current_dir("/")
             .process_group(0)
             .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a descriptor"))
+            .stdout(log.try_clone().expect("clone descriptor"))
             .stderr(log)
             .spawn()
             .expect("postgres runs");
         *self.child.lock().unwrap() = Some(child);
     }
 
-    /// Starts it again after it has ended, as often as what a killed one left is in its way.
+    /// Starts a stopped server. Retries because backends of a killed postmaster block startup until
+    /// they exit.
     #[track_caller]
-    pub(crate) fn start_again(&self) {
-        let deadline = Instant::now() + SERVER_LIMIT;
+    pub(crate) fn restart(&self) {
+        let deadline = Instant::now() + SERVER_TIMEOUT;
         loop {
             self.launch();
             while self.is_running() {
-                if self.lets_in() {
+                if self.accepts_connections() {
                     return;
                 }
-                assert!(Instant::now() < deadline, "it starts: {}", self.log());
+                assert!(
+                    Instant::now() < deadline,
+                    "server start timed out: {}",
+                    self.log()
+                );
                 step();
             }
-            assert!(Instant::now() < deadline, "it starts: {}", self.log());
+            assert!(
+                Instant::now() < deadline,
+                "server start timed out: {}",
+                self.log()
+            );
             step();
         }
     }
 
     #[track_caller]
     fn wait_until_ready(&self) {
-        eventually_within(SERVER_LIMIT, "the server lets clients in", || {
-            assert!(self.is_running(), "it has ended: {}", self.log());
-            self.lets_in()
+        eventually_within(SERVER_TIMEOUT, "the server accepts connections", || {
+            assert!(self.is_running(), "server exited: {}", self.log());
+            self.accepts_connections()
         });
     }
 
-    fn lets_in(&self) -> bool {
+    fn accepts_connections(&self) -> bool {
         self.try_connect("postgres").is_ok()
     }
 
-    /// Whether its first process is there.
     pub(crate) fn is_running(&self) -> bool {
         let mut child = self.child.lock().unwrap();
         match child.as_mut() {
-            Some(child) => child.try_wait().expect("a child").is_none(),
+            Some(child) => child.try_wait().expect("wait for child").is_none(),
             None => false,
         }
     }
 
-    /// What it has logged.
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.home.top().join("server.log")).unwrap_or_default()
+        fs::read_to_string(self.data_dir.root().join("server.log")).unwrap_or_default()
     }
 
-    /// Its data folder.
-    pub(crate) fn home(&self) -> &Home {
-        &self.home
+    pub(crate) fn data_dir(&self) -> &DataDir {
+        &self.data_dir
     }
 
-    /// The port it listens on.
     pub(crate) fn port(&self) -> u16 {
         self.port
     }
 
-    /// The id of its first process.
+    /// The postmaster's PID.
     pub(crate) fn pid(&self) -> u32 {
         let child = self.child.lock().unwrap();
-        child.as_ref().expect("it was started").id()
+        child.as_ref().expect("server process").id()
     }
 
-    /// A new, empty database.
+    /// Creates an empty database.
     pub(crate) fn database(self: &Arc<Server>) -> Database {
         let name = unique("broker").replace('.', "_");
         let create = format!("CREATE DATABASE {name}");
         let mut client = self.superuser("postgres");
-        client.batch_execute(&create).expect("a database");
+        client.batch_execute(&create).expect("create database");
         Database {
             server: Arc::clone(self),
             name,
@@ -211,40 +215,50 @@ impl Server {
     fn try_connect(&self, database: &str) -> Result<Client, postgres::Error> {
         let mut config = Client::configure();
         config
-            .host_path(self.socket_folder())
+            .host_path(self.socket_dir())
             .port(self.port)
             .user(SUPERUSER)
             .dbname(database)
             .application_name("queen-test")
+            // DDL can deadlock with a broker's background queries. The broker must be the one to retry.
+            .options("-c deadlock_timeout=1min")
             .connect_timeout(Duration::from_secs(5));
         config.connect(NoTls)
     }
 
     #[track_caller]
     fn superuser(&self, database: &str) -> Client {
-        self.try_connect(database)
-            .expect("the server lets a client in")
+        self.try_connect(database).expect("connect to PostgreSQL")
     }
 
-    /// Stops it in order, sessions or not.
+    /// Turns a standby into a primary. Its commits block until it has a standby of its own.
+    #[track_caller]
+    pub(crate) fn promote(&self) {
+        let row = self
+            .superuser("postgres")
+            .query_one("SELECT pg_promote()", &[]);
+        assert!(row.unwrap().get::<_, bool>(0), "promotion timed out");
+    }
+
+    /// Fast shutdown: disconnects clients and writes a checkpoint.
     #[track_caller]
     pub(crate) fn stop(&self) {
-        self.end_by(Signal::INT);
+        self.stop_with(Signal::INT);
     }
 
-    /// Stops it without a checkpoint: the next start recovers.
+    /// Immediate shutdown: the next start runs crash recovery.
     #[track_caller]
     pub(crate) fn stop_immediately(&self) {
-        self.end_by(Signal::QUIT);
+        self.stop_with(Signal::QUIT);
     }
 
-    /// `kill -9` of its first process; the others find out by themselves.
+    /// Sends SIGKILL to the postmaster only.
     #[track_caller]
     pub(crate) fn kill(&self) {
-        self.end_by(Signal::KILL);
+        self.stop_with(Signal::KILL);
     }
 
-    /// `kill -9` of all its processes at once: what they have not written to a file is lost.
+    /// Sends SIGKILL to every server process, losing WAL that is still in shared buffers.
     #[track_caller]
     pub(crate) fn kill_all(&self) {
         self.hang();
@@ -254,27 +268,26 @@ impl Server {
     }
 
     #[track_caller]
-    fn end_by(&self, how: Signal) {
-        signal(self.pid(), how);
-        eventually_within(SERVER_LIMIT, "the server ends", || !self.is_running());
+    fn stop_with(&self, sig: Signal) {
+        signal(self.pid(), sig);
+        eventually_within(SERVER_TIMEOUT, "the server exits", || !self.is_running());
     }
 
-    /// Stops its first process: no new session comes in, those that are there go on.
+    /// Suspends the postmaster. New connections hang; existing sessions keep working.
     pub(crate) fn hang_postmaster(&self) {
-        signal(self.pid(), Signal::STOP);
+        suspend(self.pid());
     }
 
-    /// Stops all its processes.
+    /// Suspends every server process with SIGSTOP.
     pub(crate) fn hang(&self) {
         self.hang_postmaster();
-        // No other process is born any more.
+        // The postmaster can no longer fork, so this list is complete.
         for pid in children_of(self.pid()) {
             signal(pid, Signal::STOP);
         }
     }
 
-    /// Lets go on what was stopped.
-    pub(crate) fn go_on(&self) {
+    pub(crate) fn resume(&self) {
         for pid in children_of(self.pid()) {
             signal(pid, Signal::CONT);
         }
@@ -294,17 +307,17 @@ impl Drop for Server {
         let Some(child) = child.as_mut() else {
             return;
         };
-        // One that is stopped would see neither the signal nor the end of the others.
+        // Suspended processes must be resumed before they can handle SIGQUIT.
         let all = children_of(child.id());
-        let how = [Signal::CONT, Signal::QUIT];
+        let sig = [Signal::CONT, Signal::QUIT];
         all.iter().for_each(|&pid| signal(pid, Signal::CONT));
         if matches!(child.try_wait(), Ok(None)) {
-            how.iter().for_each(|&how| signal(child.id(), how));
+            sig.iter().for_each(|&sig| signal(child.id(), sig));
         }
-        let deadline = Instant::now() + ENDING_LIMIT;
+        let deadline = Instant::now() + QUIT_TIMEOUT;
         while matches!(child.try_wait(), Ok(None)) {
             if Instant::now() > deadline {
-                // A failure means that it has just ended by itself.
+                // Fails only if the process has just exited.
                 let _ = child.kill();
             }
             step();
@@ -318,16 +331,17 @@ impl Drop for Server {
     }
 }
 
-/// Where the programs of this version of a cluster are.
-fn programs_of_cluster(home: &Home) -> PathBuf {
-    let version = fs::read_to_string(home.cluster().join("PG_VERSION")).expect("a version");
-    let found = programs().into_iter();
-    let mut fitting = found.filter(|programs| programs.version().to_string() == version.trim());
-    let programs = fitting.next().expect("programs of its version");
-    programs.folder().to_owned()
+/// The binary directory matching the cluster's major version.
+fn bin_dir_for(data_dir: &DataDir) -> PathBuf {
+    let version = fs::read_to_string(data_dir.cluster().join("PG_VERSION")).expect("version");
+    let found = installations().into_iter();
+    let mut matching =
+        found.filter(|installations| installations.version().to_string() == version.trim());
+    let installations = matching.next().expect("binaries for the cluster version");
+    installations.dir().to_owned()
 }
 
-/// A database of a test's own.
+/// A database used by a single test.
 #[derive(Debug)]
 pub(crate) struct Database {
     server: Arc<Server>,
@@ -335,60 +349,112 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// The server it is on.
     pub(crate) fn server(&self) -> &Arc<Server> {
         &self.server
     }
 
-    /// Its name.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// `DATABASE_URL` over the port.
+    /// A TCP `DATABASE_URL` for the superuser.
     pub(crate) fn url(&self) -> String {
-        self.url_of(SUPERUSER)
+        self.url_with_login(SUPERUSER)
     }
 
-    /// `DATABASE_URL` over the port for somebody else, as it stands before the `@`.
-    pub(crate) fn url_of(&self, login: &str) -> String {
+    /// `login` is `user` or `user:password`, percent-encoded.
+    pub(crate) fn url_with_login(&self, login: &str) -> String {
         let (port, name) = (self.server.port, &self.name);
         format!("postgres://{login}@127.0.0.1:{port}/{name}")
     }
 
-    /// `DATABASE_URL` over the unix socket.
+    /// A `DATABASE_URL` that connects through a proxy on a loopback port.
+    pub(crate) fn proxy_url(&self, port: u16) -> String {
+        format!(
+            "postgres://{SUPERUSER}@127.0.0.1:{port}/{}?sslmode=disable",
+            self.name
+        )
+    }
+
+    /// Starts a synchronous standby of the server, and returns its copy of this database.
+    pub(crate) fn start_standby(&self) -> Database {
+        self.execute("ALTER SYSTEM SET synchronous_standby_names = 'standby'");
+        self.execute("ALTER SYSTEM SET wal_keep_size = '256MB'");
+        self.execute("SELECT pg_reload_conf()");
+
+        let data_dir = DataDir::in_memory("data");
+        let (uid, gid) = self.server.owner();
+        fs::create_dir_all(data_dir.data()).unwrap();
+        chown(data_dir.data(), Some(uid), Some(gid)).unwrap();
+        let primary = format!("host=127.0.0.1 port={} user={SUPERUSER}", self.server.port);
+        let backup = Command::new(bin_dir_for(&self.server.data_dir).join("pg_basebackup"))
+            .args([
+                "--checkpoint=fast",
+                "--write-recovery-conf",
+                "-d",
+                &primary,
+                "-D",
+            ])
+            .arg(data_dir.cluster())
+            .uid(uid)
+            .gid(gid)
+            .current_dir("/")
+            .output()
+            .unwrap();
+        assert!(backup.status.success(), "{backup:?}");
+
+        let server = Arc::new(Server {
+            port: free_port(),
+            settings: vec![
+                format!("primary_conninfo={primary} application_name=standby"),
+                "wal_retrieve_retry_interval=200ms".to_owned(),
+            ],
+            child: Mutex::new(None),
+            data_dir,
+        });
+        server.create_socket_dir();
+        server.restart();
+        let mut client = self.client();
+        eventually_within(SERVER_TIMEOUT, "the standby is synchronous", || {
+            let query = "SELECT FROM pg_stat_replication WHERE sync_state = 'sync'";
+            client.execute(query, &[]).unwrap() == 1
+        });
+        Database {
+            server,
+            name: self.name.clone(),
+        }
+    }
+
     pub(crate) fn socket_url(&self) -> String {
-        let folder = super::client::encode(&self.server.socket_folder().display().to_string());
+        let dir = super::client::encode(&self.server.socket_dir().display().to_string());
         let (port, name) = (self.server.port, &self.name);
-        format!("postgres://{SUPERUSER}@{folder}:{port}/{name}")
+        format!("postgres://{SUPERUSER}@{dir}:{port}/{name}")
     }
 
-    /// The folder of the unix socket.
-    pub(crate) fn socket_folder(&self) -> PathBuf {
-        self.server.socket_folder()
+    pub(crate) fn socket_dir(&self) -> PathBuf {
+        self.server.socket_dir()
     }
 
-    /// A session of the test's.
+    /// Opens a superuser session that `sessions` does not count.
     #[track_caller]
     pub(crate) fn client(&self) -> Client {
         self.server.superuser(&self.name)
     }
 
-    /// Runs statements.
     #[track_caller]
     pub(crate) fn execute(&self, statements: &str) {
-        if let Err(fault) = self.client().batch_execute(statements) {
-            panic!("{statements}: {fault:?}");
+        if let Err(err) = self.client().batch_execute(statements) {
+            panic!("{statements}: {err:?}");
         }
     }
 
-    /// The processes of the sessions of brokers.
+    /// Backend PIDs of the brokers connected to this database.
     #[track_caller]
     pub(crate) fn sessions(&self) -> Vec<u32> {
-        let question = "SELECT pid FROM pg_stat_activity WHERE datname = $1 \
+        let sql = "SELECT pid FROM pg_stat_activity WHERE datname = $1 \
                         AND application_name <> 'queen-test' AND backend_type = 'client backend'";
         let rows = self.server.superuser("postgres");
-        let rows = { rows }.query(question, &[&self.name]).expect("sessions");
+        let rows = { rows }.query(sql, &[&self.name]).expect("sessions");
         let pids = rows.iter().map(|row| row.get::<_, i32>(0).unsigned_abs());
         pids.collect()
     }

@@ -1,12 +1,11 @@
-//! What a broker is tested on: the I/O drivers that this machine has, and numbers of shards.
+//! The test matrix: available I/O drivers and shard counts.
 
 use std::io::Write;
 use std::sync::OnceLock;
 use std::thread;
 
-use super::broker::{Broker, Plan, STATUS_DRIVER_REFUSED, shared};
+use super::broker::{Broker, BrokerBuilder, EXIT_DRIVER_UNAVAILABLE, shared};
 
-/// The I/O drivers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Driver {
     Uring,
@@ -33,25 +32,26 @@ impl Driver {
         }
     }
 
-    /// The drivers that this machine has, or the one that `QUEEN_TEST_IO` names.
+    /// The drivers this machine supports, optionally restricted by `QUEEN_TEST_IO`.
     fn available() -> &'static [Driver] {
         static AVAILABLE: OnceLock<Vec<Driver>> = OnceLock::new();
         AVAILABLE.get_or_init(|| {
-            let asked = std::env::var("QUEEN_TEST_IO").ok();
-            let wanted = |driver: &Driver| asked.as_deref().is_none_or(|io| io == driver.name());
+            let requested = std::env::var("QUEEN_TEST_IO").ok();
+            let wanted =
+                |driver: &Driver| requested.as_deref().is_none_or(|io| io == driver.name());
             let wanted = Driver::ALL.iter().copied().filter(wanted);
             let available: Vec<Driver> = wanted.filter(|driver| driver.is_available()).collect();
-            assert!(!available.is_empty(), "no driver to test on: {asked:?}");
+            assert!(!available.is_empty(), "no driver to test on: {requested:?}");
             available
         })
     }
 
-    /// Whether a broker starts on it; says on stderr if the machine does not allow it.
+    /// Probes the driver by starting a broker on it.
     fn is_available(self) -> bool {
         if self == Driver::Epoll {
             return true;
         }
-        match Plan::new(Setup::lone(self)).try_start() {
+        match BrokerBuilder::new(Setup::single_shard(self)).try_start() {
             Ok(broker) => {
                 broker.terminate();
                 true
@@ -59,13 +59,13 @@ impl Driver {
             Err(failure) => {
                 assert_eq!(
                     failure.status.and_then(|status| status.code()),
-                    Some(STATUS_DRIVER_REFUSED),
-                    "the broker did not start on {self:?}, and not because it is refused:\n{}",
+                    Some(EXIT_DRIVER_UNAVAILABLE),
+                    "unexpected startup failure on {self:?}:\n{}",
                     failure.output
                 );
-                // Past the capture of the test's output: it must be seen although nothing fails.
+                // Bypass output capture so that the skip is visible in a passing run.
                 let note = format!(
-                    "NOTE: the machine refuses {}: this part did not run\n",
+                    "NOTE: skipped the {} driver: unavailable on this machine\n",
                     self.name()
                 );
                 std::io::stderr()
@@ -77,7 +77,6 @@ impl Driver {
     }
 }
 
-/// A driver and a number of shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Setup {
     pub(crate) driver: Driver,
@@ -85,11 +84,11 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    const fn lone(driver: Driver) -> Setup {
+    const fn single_shard(driver: Driver) -> Setup {
         Setup { driver, shards: 1 }
     }
 
-    /// Every driver with one shard and with two; the first one with four, too.
+    /// Every driver with one and two shards, plus the first driver with four.
     pub(crate) fn all() -> &'static [Setup] {
         static ALL: OnceLock<Vec<Setup>> = OnceLock::new();
         ALL.get_or_init(|| {
@@ -102,32 +101,31 @@ impl Setup {
         })
     }
 
-    /// Every driver, with so many shards.
     pub(crate) fn each_driver_with(shards: u16) -> Vec<Setup> {
         let drivers = Driver::available().iter();
         drivers.map(|&driver| Setup { driver, shards }).collect()
     }
 
-    /// The first driver that this machine has, with so many shards.
+    /// Uses the first available driver.
     pub(crate) fn with_shards(shards: u16) -> Setup {
         let driver = Driver::available()[0];
         Setup { driver, shards }
     }
 }
 
-/// Runs a test on a shared broker of each setup, on all of them at the same time.
+/// Runs `test` concurrently against the shared broker of each setup.
 #[track_caller]
 pub(crate) fn each_setup(test: impl Fn(&Broker) + Sync) {
-    each_plan(|plan| test(&shared(plan)));
+    each_builder(|builder| test(&shared(builder)));
 }
 
-/// Runs a test with the plan of each setup, with all of them at the same time.
+/// Runs `test` concurrently with a builder for each setup.
 #[track_caller]
-pub(crate) fn each_plan(test: impl Fn(Plan) + Sync) {
-    in_parallel(Setup::all(), |&setup| test(Plan::new(setup)));
+pub(crate) fn each_builder(test: impl Fn(BrokerBuilder) + Sync) {
+    in_parallel(Setup::all(), |&setup| test(BrokerBuilder::new(setup)));
 }
 
-/// Runs a test for each of `cases`, for all of them at the same time; says which one failed.
+/// Runs `test` on one thread per case and reports which cases failed.
 #[track_caller]
 pub(crate) fn in_parallel<T: Sync + std::fmt::Debug>(cases: &[T], test: impl Fn(&T) + Sync) {
     thread::scope(|scope| {

@@ -1,16 +1,20 @@
-//! Tokens for brokers that ask for one.
+//! JWTs for brokers with authentication enabled.
 
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use serde_json::json;
+use serde_json::{Value, json};
 
-/// What brokers of the tests are given as `JWT_SECRET`.
+/// The `JWT_SECRET` of test brokers.
 pub(crate) const SECRET: &str = "correct-horse-battery-staple-01234567";
 
-/// The value of `authorization` for a caller with this role.
+/// Returns an `Authorization` header value.
 pub(crate) fn bearer(role: &str, subject: &str) -> String {
-    let key = EncodingKey::from_secret(SECRET.as_bytes()).expect("a key");
+    bearer_with(json!({"role": role, "sub": subject}))
+}
+
+pub(crate) fn bearer_with(mut claims: Value) -> String {
+    let key = EncodingKey::from_secret(SECRET.as_bytes()).expect("key");
     // The year 2100.
-    let claims = json!({"exp": 4_102_444_800_u64, "role": role, "sub": subject});
+    claims["exp"] = json!(4_102_444_800_u64);
     let token = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &key);
-    format!("Bearer {}", token.expect("a token"))
+    format!("Bearer {}", token.expect("token"))
 }

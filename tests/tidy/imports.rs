@@ -1,156 +1,209 @@
-//! Which room of `src` may use which other one.
-
-use std::collections::BTreeSet;
+//! Enforces the import rules in `docs/architecture.md`.
 
 use crate::assert_none;
-use crate::source::{File, code_of, rust_files};
+use crate::source::{code_of, rust_files};
 
-/// A room and the rooms it may use. `limits` may be used by all and uses none.
-const ROOMS: [(&str, &[&str]); 20] = [
-    ("limits", &[]),
-    ("config", &[]),
-    ("model", &[]),
-    // Moments are the values that deadlines are given in.
-    ("runtime", &["model"]),
-    ("http", &[]),
-    // An answer is addressed by a value of the model.
-    ("net", &["runtime", "http", "model"]),
-    // The tenant is read from a field of the head.
-    ("auth", &["http", "model"]),
-    ("api", &["http", "model", "auth"]),
-    ("placement", &["model"]),
-    ("dispatch", &["placement", "channel", "shard", "model"]),
-    ("channel", &["model"]),
-    ("directory", &["model"]),
-    ("shard", &["model", "directory", "placement"]),
-    ("postgres", &["model"]),
-    ("engine", &["model", "postgres"]),
+/// Each module and what it may import besides itself, `types`, `limits` and `tls`.
+///
+/// The longest matching row applies. A nested module also gets the imports of its top-level row,
+/// and a feature's `api` module may import `api`, `http` and `auth`.
+const RULES: &[(&str, &str)] = &[
+    ("cli", "server config postgres"),
     (
-        "core_loop",
-        &[
-            "config",
-            "model",
-            "runtime",
-            "http",
-            "net",
-            "auth",
-            "api",
-            "placement",
-            "dispatch",
-            "channel",
-            "directory",
-            "shard",
-            "postgres",
-            "engine",
-            "observe",
-        ],
+        "server",
+        "cluster catalog ephemeral durable api auth net http runtime channel postgres metrics config",
     ),
-    ("observe", &["model"]),
-    // A part of the process, like `main.rs`.
-    ("engine_start", &[]),
-    ("fatal", &[]),
-    ("shutdown", &["fatal"]),
+    ("cluster", "http runtime postgres"),
+    ("catalog", "ephemeral::types ephemeral::registry postgres"),
+    ("ephemeral", "ephemeral::types"),
+    ("ephemeral::api", ""),
+    ("ephemeral::shard", "ephemeral::registry ephemeral::routing"),
+    ("ephemeral::registry", ""),
+    ("ephemeral::routing", ""),
+    ("ephemeral::types", ""),
+    ("durable", "postgres metrics api::JsonResponse"),
+    ("api", "http auth metrics"),
+    ("net", "http runtime"),
+    ("auth", "http"),
+    ("channel", ""),
+    ("config", ""),
+    ("http", ""),
+    ("limits", ""),
+    ("metrics", ""),
+    ("postgres", ""),
+    ("runtime", ""),
+    ("tls", ""),
+    ("types", ""),
 ];
 
-/// The room a file of `src` belongs to; none for the two roots.
-fn room_of(path: &str) -> Option<&str> {
-    let rest = path.strip_prefix("src/")?;
-    let room = rest.split('/').next()?.trim_end_matches(".rs");
-    (!matches!(room, "lib" | "main")).then_some(room)
+/// The layers of `durable`, highest first. A module may import only from lower layers.
+const DURABLE_LAYERS: &[&str] = &[
+    "engine api",
+    "api",
+    "streams",
+    "transaction locks",
+    "groups dlq traces messages stats retention expiry spool kv timers",
+    "state",
+    "queue",
+    "cache query admin",
+    "storage status",
+    "meter",
+    "types",
+];
+
+/// Exceptions to the rules above: commands carry admin operations, which build their own responses.
+const EXCEPTIONS: &[(&str, &str)] = &[
+    ("durable::types", "durable::admin::AdminOp"),
+    ("durable::types", "api::JsonResponse"),
+    ("durable::admin", "api::JsonResponse"),
+];
+
+fn is_within(path: &str, module: &str) -> bool {
+    path.strip_prefix(module)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
-/// The rooms that code names behind `crate::`, groups in braces included.
-fn used_rooms(code: &str) -> BTreeSet<String> {
-    let mut used = BTreeSet::new();
-    let name = |text: &str| -> String {
-        let word = |letter: &char| letter.is_alphanumeric() || *letter == '_';
-        text.trim_start().chars().take_while(word).collect()
-    };
-    for (at, found) in code.match_indices("crate::") {
-        let whole = !code[..at].ends_with(|letter: char| letter.is_alphanumeric() || letter == '_');
-        let rest = &code[at + found.len()..];
-        match rest.strip_prefix('{') {
-            Some(group) if whole => used.extend(top_level_parts(group).into_iter().map(name)),
-            None if whole => {
-                used.insert(name(rest));
-            }
-            _ => {}
-        }
-    }
-    used
-}
-
-/// The parts of a brace group up to its end, split at the commas of the first level.
-fn top_level_parts(group: &str) -> Vec<&str> {
-    let (mut depth, mut start, mut parts) = (1, 0, Vec::new());
-    for (at, letter) in group.char_indices() {
-        match letter {
-            '{' => depth += 1,
-            '}' => depth -= 1,
-            ',' if depth == 1 => {
-                parts.push(&group[start..at]);
-                start = at + 1;
-            }
-            _ => {}
-        }
-        if depth == 0 {
-            parts.push(&group[start..at]);
-            break;
-        }
-    }
-    parts
-        .into_iter()
-        .filter(|part| !part.trim().is_empty())
-        .collect()
-}
-
-fn faults_of(file: &File) -> Vec<String> {
-    let Some(room) = room_of(&file.path) else {
-        return Vec::new();
-    };
-    let Some((_, allowed)) = ROOMS.iter().find(|(name, _)| *name == room) else {
-        return vec![format!(
-            "{}: the room {room} is not in the table",
-            file.path
-        )];
-    };
-    let known = |name: &str| ROOMS.iter().any(|(room, _)| *room == name);
-    let may = |name: &str| name == room || name == "limits" || allowed.contains(&name);
-    used_rooms(&file.code())
-        .into_iter()
-        .filter(|name| known(name) && !may(name))
-        .map(|name| format!("{}: {room} must not use {name}", file.path))
-        .collect()
-}
-
-#[test]
-fn rooms_use_only_what_they_may() {
-    let faults: Vec<String> = rust_files().iter().flat_map(faults_of).collect();
-    assert_none("a room uses one that it must not know", &faults);
-}
-
-/// A path of `super::super::` would leave a room unseen.
-#[test]
-fn rooms_name_each_other_by_crate_only() {
-    let leaves = |file: &&File| {
-        let depth = file.path.matches('/').count();
-        let chain = "super::".repeat(depth.max(1) + 1);
-        room_of(&file.path).is_some() && file.code().contains(&chain)
-    };
-    let faults: Vec<String> = rust_files()
+/// The child of `durable` that contains a path, and its layer.
+fn durable_layer(path: &str) -> Option<(&str, usize)> {
+    let name = path.strip_prefix("durable::")?.split("::").next()?;
+    let layer = DURABLE_LAYERS
         .iter()
-        .filter(leaves)
-        .map(|file| file.path.clone())
+        .position(|names| names.split(' ').any(|one| one == name));
+    Some((
+        name,
+        layer.unwrap_or_else(|| panic!("durable::{name} has no layer")),
+    ))
+}
+
+fn may_import(module: &str, path: &str) -> bool {
+    if EXCEPTIONS
+        .iter()
+        .any(|(from, to)| is_within(module, from) && path == *to)
+    {
+        return true;
+    }
+
+    if let Some(((from, high), (to, low))) = durable_layer(module).zip(durable_layer(path)) {
+        return from == to || high < low;
+    }
+    let rules: Vec<_> = RULES
+        .iter()
+        .filter(|(name, _)| is_within(module, name))
         .collect();
-    assert_none("a chain of super:: leaves its room", &faults);
+    let (own, _) = rules
+        .last()
+        .unwrap_or_else(|| panic!("{module} has no import rule"));
+    let mut allowed = vec![*own, "types", "limits", "tls"];
+    allowed.extend(
+        rules
+            .iter()
+            .flat_map(|(_, imports)| imports.split_whitespace()),
+    );
+    if module.split("::").any(|name| name == "api") {
+        allowed.extend(["api", "http", "auth"]);
+    }
+    allowed.iter().any(|prefix| is_within(path, prefix))
+}
+
+/// Reads one path or `use` tree from the front of `code`, and adds its leaves to `paths`.
+fn read_tree<'a>(code: &mut &'a str, mut path: Vec<&'a str>, paths: &mut Vec<String>) {
+    loop {
+        *code = code.trim_start();
+        if code.starts_with('{') {
+            while !code.starts_with('}') {
+                *code = code[1..].trim_start();
+                if !code.starts_with('}') {
+                    read_tree(code, path.clone(), paths);
+                    *code = code.trim_start_matches(|c| c != ',' && c != '}');
+                }
+            }
+            *code = &code[1..];
+            return;
+        }
+        let rest = code.trim_start_matches(is_identifier_char);
+        match &code[..code.len() - rest.len()] {
+            "crate" => path.clear(),
+            "super" => drop(path.pop()),
+            "self" | "" => {}
+            name => path.push(name),
+        }
+        *code = rest.strip_prefix("::").unwrap_or(rest);
+        if !rest.starts_with("::") {
+            return paths.push(path.join("::"));
+        }
+    }
+}
+
+fn is_identifier_char(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
+}
+
+/// The absolute form of every `crate::` and `super::` path in a module's code.
+fn imported_paths(module: &str, code: &str) -> Vec<String> {
+    let mut paths = Vec::new();
+    for (at, _) in code
+        .match_indices("crate::")
+        .chain(code.match_indices("super::"))
+    {
+        let before = &code[..at];
+        if !before.ends_with(|c| is_identifier_char(c) || c == ':') && !before.ends_with("pub(in ")
+        {
+            read_tree(&mut &code[at..], module.split("::").collect(), &mut paths);
+        }
+    }
+    paths
 }
 
 #[test]
-fn groups_and_paths_are_read() {
+fn modules_follow_the_import_rules() {
+    let mut violations = Vec::new();
+    for file in rust_files() {
+        let Some(name) = file.path.strip_prefix("src/") else {
+            continue;
+        };
+        let module = name
+            .trim_end_matches(".rs")
+            .trim_end_matches("/mod")
+            .replace('/', "::");
+        // Unit tests may drive a module through a higher layer.
+        if ["lib", "main"].contains(&&*module)
+            || module.ends_with("_test")
+            || module.contains("::tests")
+        {
+            continue;
+        }
+        let code = file.code();
+        let code = code.split("mod tests {").next().unwrap_or_default();
+        let forbidden = imported_paths(&module, code)
+            .into_iter()
+            .filter(|path| !may_import(&module, path));
+        violations.extend(forbidden.map(|path| format!("{}: {path}", file.path)));
+    }
+    assert_none("forbidden imports", &violations);
+}
+
+#[test]
+fn nested_and_relative_paths_are_resolved() {
     let code = code_of(
-        "use crate::{http, model::{A, B}, net::x};\nuse crate::shard::Ring; my_crate::no(); \
-         // crate::comment\n let x = crate::limits::Y;",
+        "use crate::{http, a::{self, B as C,}}; use super::super::d; my_crate::no(); // crate::e",
     );
-    let used: Vec<String> = used_rooms(&code).into_iter().collect();
-    assert_eq!(used, ["http", "limits", "model", "net", "shard"]);
+    assert_eq!(
+        imported_paths("x::y::z", &code),
+        ["http", "a", "a::B", "x::d"]
+    );
+}
+
+#[test]
+fn rules_apply_to_nested_modules() {
+    for (module, path, allowed) in [
+        ("durable::engine", "durable::storage::Store", true),
+        ("durable::storage::commit", "durable::engine", false),
+        ("durable::dlq", "durable::groups", false),
+        ("durable::dlq::api::list", "api::Request", true),
+        ("durable::dlq::replay", "api::Request", false),
+        ("durable::queue", "ephemeral::types", false),
+        ("ephemeral::registry", "ephemeral::shard", false),
+    ] {
+        assert_eq!(may_import(module, path), allowed, "{module} imports {path}");
+    }
 }

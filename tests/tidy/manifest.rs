@@ -1,14 +1,19 @@
-//! Manifests and the top folder.
+//! Checks the Cargo manifests and the repository root.
 
 use std::fs;
 
 use crate::assert_none;
-use crate::source::{files, top};
+use crate::source::{files, project_root};
 
-/// What the top folder consists of, beside files that begin with a dot and what is made.
-const TOP: [&str; 9] = [
+/// The entries of the repository root, apart from dotfiles and generated directories.
+const ROOT_ENTRIES: &[&str] = &[
+    "run.sh",
+    "clients",
+    "docs",
+    "examples",
     "Cargo.toml",
     "Cargo.lock",
+    "CHANGELOG.md",
     "LICENSE",
     "README.md",
     "src",
@@ -17,49 +22,52 @@ const TOP: [&str; 9] = [
     "tests",
     "tuning",
 ];
-const MADE: [&str; 2] = ["target", "queen-data"];
+const GENERATED_DIRS: [&str; 2] = ["target", "queen-data"];
 
 #[test]
-fn the_top_folder_holds_what_it_should() {
-    let mut faults = Vec::new();
-    for entry in fs::read_dir(top()).expect("the top folder") {
+fn root_has_no_stray_entries() {
+    let mut violations = Vec::new();
+    for entry in fs::read_dir(project_root()).expect("the repository root") {
         let name = entry.expect("an entry").file_name();
         let name = name.into_string().expect("names are UTF-8");
-        if !name.starts_with('.') && !TOP.contains(&&*name) && !MADE.contains(&&*name) {
-            faults.push(name);
+        if !name.starts_with('.')
+            && !ROOT_ENTRIES.contains(&&*name)
+            && !GENERATED_DIRS.contains(&&*name)
+        {
+            violations.push(name);
         }
     }
-    assert_none("unexpected in the top folder", &faults);
+    assert_none("unexpected in the repository root", &violations);
 }
 
 #[test]
-fn every_dependency_has_its_reason() {
-    let mut faults = Vec::new();
+fn every_dependency_has_a_reason() {
+    let mut violations = Vec::new();
     for file in files() {
         if !file.path.ends_with("Cargo.toml") {
             continue;
         }
-        let (mut of_dependencies, mut above) = (false, "");
+        let (mut in_dependencies, mut previous_line) = (false, "");
         for line in file.text.lines() {
             if line.starts_with('[') {
-                of_dependencies = line.contains("dependencies]");
-            } else if of_dependencies
-                && line.starts_with(|letter: char| letter.is_ascii_alphanumeric())
+                in_dependencies = line.contains("dependencies]");
+            } else if in_dependencies
+                && line.starts_with(|c: char| c.is_ascii_alphanumeric())
                 && line.contains('=')
-                && !above.starts_with('#')
+                && !previous_line.starts_with('#')
             {
-                faults.push(format!("{}: {line}", file.path));
+                violations.push(format!("{}: {line}", file.path));
             }
-            above = line;
+            previous_line = line;
         }
     }
-    assert_none("a dependency without a comment above it", &faults);
+    assert_none("a dependency without a comment above it", &violations);
 }
 
 #[test]
 fn every_suite_and_bench_is_in_the_manifest() {
     let manifests: String = ["Cargo.toml", "loadtest/Cargo.toml"]
-        .map(|path| fs::read_to_string(top().join(path)).expect("a manifest"))
+        .map(|path| fs::read_to_string(project_root().join(path)).expect("a manifest"))
         .concat()
         .replace("path = \"../", "path = \"");
     let is_target = |path: &str| {
@@ -68,10 +76,10 @@ fn every_suite_and_bench_is_in_the_manifest() {
             || (path.starts_with("tests/") && depth == 1 && path.ends_with(".rs"))
             || (path.starts_with("tests/") && depth == 2 && path.ends_with("/main.rs"))
     };
-    let faults: Vec<String> = files()
+    let violations: Vec<String> = files()
         .into_iter()
         .map(|file| file.path)
         .filter(|path| is_target(path) && !manifests.contains(&format!("path = \"{path}\"")))
         .collect();
-    assert_none("a suite or bench that never runs", &faults);
+    assert_none("a suite or bench that never runs", &violations);
 }

@@ -1,4 +1,4 @@
-//! Sizes of files and functions, where unsafe code may stand, what must not be in code.
+//! Size limits for files and functions, and constructs that are restricted or forbidden.
 
 use crate::assert_none;
 use crate::source::{File, code_of, rust_files};
@@ -6,20 +6,25 @@ use crate::source::{File, code_of, rust_files};
 const FILE_LINES_MAX: usize = 800;
 const FUNCTION_LINES_MAX: usize = 70;
 
-/// The only files with unsafe code: the scan of request heads calls instructions that the compiler
-/// does not choose by itself, the seam to the I/O runtime lends out a raw descriptor.
+/// The only files with unsafe code: SIMD intrinsics, and borrowing a raw file descriptor.
 const UNSAFE_FILES: [&str; 2] = ["src/http/simd.rs", "src/runtime/stream.rs"];
 
-/// The only files of the tests that let time pass: they poll with a deadline, or time is what they
-/// are about (a client or server that is slow on purpose).
-const SLEEPING_FILES: [&str; 8] = [
-    // At the start, before anything is served.
+/// Files that may sleep, because they poll with a deadline or simulate a slow peer.
+const SLEEPING_FILES: &[&str] = &[
+    // `queen tail` polls for changed partitions.
+    "src/cli/messages.rs",
+    // Waits for the first election during startup.
+    "src/server/startup/cluster.rs",
+    // Threads that sample metrics periodically.
+    "src/server/monitoring/backlog.rs",
+    "src/server/monitoring/history.rs",
+    // Waits for the port during startup.
     "src/net/listener.rs",
-    // For a process that is no child there is nothing to wait on.
-    "src/postgres/cluster/deadline.rs",
+    // Polls a process that is not our child.
+    "src/postgres/embedded/deadline.rs",
     "tests/support/poll.rs",
     "tests/net/server.rs",
-    "tests/net/deadlines.rs",
+    "tests/net/timeouts.rs",
     "loadtest/src/server.rs",
     "loadtest/src/interrupt.rs",
     "loadtest/tests/generator/fake_broker.rs",
@@ -31,8 +36,8 @@ fn no_file_is_too_long() {
         let lines = file.text.lines().count();
         (lines > FILE_LINES_MAX).then(|| format!("{}: {lines} lines", file.path))
     };
-    let faults: Vec<String> = rust_files().iter().filter_map(long).collect();
-    assert_none("a file has more than 800 lines", &faults);
+    let violations: Vec<String> = rust_files().iter().filter_map(long).collect();
+    assert_none("a file has more than 800 lines", &violations);
 }
 
 /// Name, first line (from 1) and number of lines of every function that has a body.
@@ -40,10 +45,10 @@ fn functions(code: &str) -> Vec<(String, usize, usize)> {
     let mut found = Vec::new();
     for (at, _) in code.match_indices("fn ") {
         let before = code[..at].chars().next_back();
-        if before.is_some_and(|letter| letter.is_alphanumeric() || letter == '_') {
+        if before.is_some_and(|c| c.is_alphanumeric() || c == '_') {
             continue;
         }
-        let word = |letter: &char| letter.is_alphanumeric() || *letter == '_';
+        let word = |c: &char| c.is_alphanumeric() || *c == '_';
         let name: String = code[at + 3..].chars().take_while(word).collect();
         if let Some(end) = body_end(&code[at..]).filter(|_| !name.is_empty()) {
             let lines = code[at..at + end].matches('\n').count() + 1;
@@ -53,11 +58,11 @@ fn functions(code: &str) -> Vec<(String, usize, usize)> {
     found
 }
 
-/// Where the body ends; none for a declaration without one.
+/// The end of a function's body, or `None` for a declaration.
 fn body_end(code: &str) -> Option<usize> {
     let (mut depth, mut inside) = (0_i32, false);
-    for (at, letter) in code.char_indices() {
-        match letter {
+    for (at, c) in code.char_indices() {
+        match c {
             '(' | '[' => depth += 1,
             ')' | ']' => depth -= 1,
             '{' => {
@@ -79,65 +84,63 @@ fn body_end(code: &str) -> Option<usize> {
 
 #[test]
 fn no_function_is_too_long() {
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for file in rust_files() {
         for (name, line, lines) in functions(&file.code()) {
             if lines > FUNCTION_LINES_MAX {
-                faults.push(format!("{}:{line}: {name} has {lines} lines", file.path));
+                violations.push(format!("{}:{line}: {name} has {lines} lines", file.path));
             }
         }
     }
-    assert_none("a function has more than 70 lines", &faults);
+    assert_none("a function has more than 70 lines", &violations);
 }
 
-fn with_word(word: &str, allowed: &[&str]) -> Vec<String> {
+fn occurrences(word: &str, allowed: &[&str]) -> Vec<String> {
     let is_word = |text: &str, at: usize| {
-        let edge = |letter: Option<char>| {
-            !letter.is_some_and(|letter| letter.is_alphanumeric() || letter == '_')
-        };
+        let edge = |c: Option<char>| !c.is_some_and(|c| c.is_alphanumeric() || c == '_');
         edge(text[..at].chars().next_back()) && edge(text[at + word.len()..].chars().next())
     };
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for file in rust_files() {
         if allowed.contains(&file.path.as_str()) {
             continue;
         }
         for (number, line) in file.code().lines().enumerate() {
             if line.match_indices(word).any(|(at, _)| is_word(line, at)) {
-                faults.push(format!("{}:{}", file.path, number + 1));
+                violations.push(format!("{}:{}", file.path, number + 1));
             }
         }
     }
-    faults
+    violations
 }
 
 #[test]
-fn unsafe_code_stands_where_it_may() {
+fn unsafe_code_is_confined() {
     assert_none(
-        "unsafe outside of its files",
-        &with_word("unsafe", &UNSAFE_FILES),
+        "unsafe code outside the listed files",
+        &occurrences("unsafe", &UNSAFE_FILES),
     );
     for path in UNSAFE_FILES {
         let file = rust_files().into_iter().find(|file| file.path == path);
         let used = file.is_some_and(|file| file.code().contains("unsafe"));
-        assert!(used, "{path} needs no place in the list any more");
+        assert!(used, "remove {path} from UNSAFE_FILES");
     }
 }
 
 #[test]
-fn nothing_waits_by_sleeping() {
-    let faults = with_word("thread::sleep", &SLEEPING_FILES);
-    assert_none("wait for what is expected, with a deadline", &faults);
+fn code_does_not_sleep() {
+    let violations = occurrences("thread::sleep", SLEEPING_FILES);
+    assert_none("poll with a deadline instead of sleeping", &violations);
 }
 
 #[test]
-fn nothing_is_left_undone() {
+fn no_stubs_or_ignored_tests() {
     for word in ["todo!", "unimplemented!", "dbg!"] {
-        let faults: Vec<String> = with_word(word.trim_end_matches('!'), &[])
+        let violations: Vec<String> = occurrences(word.trim_end_matches('!'), &[])
             .into_iter()
-            .filter(|place| line_at(place).contains(word))
+            .filter(|location| line_at(location).contains(word))
             .collect();
-        assert_none(word, &faults);
+        assert_none(word, &violations);
     }
     let ignored: Vec<String> = rust_files()
         .iter()
@@ -147,8 +150,8 @@ fn nothing_is_left_undone() {
     assert_none("a test is ignored", &ignored);
 }
 
-fn line_at(place: &str) -> String {
-    let (path, number) = place.rsplit_once(':').expect("a place");
+fn line_at(location: &str) -> String {
+    let (path, number) = location.rsplit_once(':').expect("a location");
     let number: usize = number.parse().expect("a number");
     let file = rust_files().into_iter().find(|file| file.path == path);
     let code = file.expect("a file").code();
@@ -156,18 +159,17 @@ fn line_at(place: &str) -> String {
 }
 
 #[test]
-fn every_file_of_the_source_says_what_it_is() {
-    // Unit tests that outgrew their file stand in a sibling, which needs no words of its own.
-    let silent = |file: &&File| {
-        let of_source = file.path.starts_with("src/") && !file.path.ends_with("_test.rs");
-        of_source && !file.text.starts_with("//! ")
+fn source_files_have_module_docs() {
+    let undocumented = |file: &&File| {
+        let is_source = file.path.starts_with("src/") && !file.path.ends_with("_test.rs");
+        is_source && !file.text.starts_with("//! ")
     };
-    let faults: Vec<String> = rust_files()
+    let violations: Vec<String> = rust_files()
         .iter()
-        .filter(silent)
+        .filter(undocumented)
         .map(|file| file.path.clone())
         .collect();
-    assert_none("a file does not begin with //!", &faults);
+    assert_none("a file does not begin with //!", &violations);
 }
 
 #[test]

@@ -1,10 +1,9 @@
-//! The files of the project, and Rust text without comments and the contents of literals.
+//! Lists the project's files, and strips comments and literals from Rust source.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Folders that are made, not written.
-const MADE: [&str; 6] = [
+const GENERATED_DIRS: [&str; 6] = [
     ".git",
     "target",
     "queen-data",
@@ -13,43 +12,40 @@ const MADE: [&str; 6] = [
     "__pycache__",
 ];
 
-/// One file of the project.
 #[derive(Debug)]
 pub(crate) struct File {
-    /// Relative to the top folder, with `/` between its parts.
+    /// Relative to the repository root.
     pub(crate) path: String,
-    /// Its text; empty when it is not text.
+    /// Empty for a binary file.
     pub(crate) text: String,
 }
 
 impl File {
-    /// Whether it is Rust.
     pub(crate) fn is_rust(&self) -> bool {
         self.path.ends_with(".rs")
     }
 
-    /// Its Rust text without comments and literals.
+    /// The source without comments and literals.
     pub(crate) fn code(&self) -> String {
         code_of(&self.text)
     }
 }
 
-/// The top folder of the project.
-pub(crate) fn top() -> &'static Path {
+pub(crate) fn project_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// All files of the project, by path.
+/// All files that are not generated, sorted by path.
 pub(crate) fn files() -> Vec<File> {
     let mut files = Vec::new();
-    let mut folders = vec![top().to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder") {
+    let mut dirs = vec![project_root().to_path_buf()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).expect("a directory") {
             let entry = entry.expect("an entry");
             let name = entry.file_name().into_string().expect("names are UTF-8");
             let kind = entry.file_type().expect("a kind");
-            if kind.is_dir() && !MADE.contains(&name.as_str()) {
-                folders.push(entry.path());
+            if kind.is_dir() && !GENERATED_DIRS.contains(&name.as_str()) {
+                dirs.push(entry.path());
             } else if kind.is_file() && name != ".git" {
                 files.push(read(&entry.path()));
             }
@@ -59,20 +55,21 @@ pub(crate) fn files() -> Vec<File> {
     files
 }
 
-/// All Rust files of the project.
 pub(crate) fn rust_files() -> Vec<File> {
     files().into_iter().filter(File::is_rust).collect()
 }
 
 fn read(path: &PathBuf) -> File {
-    let relative = path.strip_prefix(top()).expect("below the top folder");
+    let relative = path
+        .strip_prefix(project_root())
+        .expect("below the repository root");
     File {
         path: relative.to_str().expect("names are UTF-8").to_owned(),
         text: fs::read_to_string(path).unwrap_or_default(),
     }
 }
 
-/// Rust text with comments and the contents of literals blanked out; every line stays where it is.
+/// Replaces comments and literals with spaces, preserving line numbers.
 pub(crate) fn code_of(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut code = bytes.to_vec();

@@ -1,5 +1,4 @@
-//! What stands in `tuning/`: every line has its reason, scripts parse and keep their promises on this
-//! machine and on one that is made of files.
+//! Tests the scripts and configuration files in `tuning/`, on this host and on a fake one.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,39 +9,38 @@ use std::process::{Command, Output};
 use queen::limits::{LISTEN_BACKLOG, SHARDS_MAX, SHUTDOWN_MS_MAX};
 
 use crate::assert_none;
-use crate::source::top;
+use crate::source::project_root;
 
-const LEVELS: [&str; 5] = ["ok", "note", "warn", "bad", "cannot tell"];
+const LEVELS: [&str; 5] = ["ok", "note", "warn", "bad", "unknown"];
 
 fn text(name: &str) -> String {
-    fs::read_to_string(top().join("tuning").join(name)).expect("a file of tuning/")
+    fs::read_to_string(project_root().join("tuning").join(name)).expect("a file of tuning/")
 }
 
-/// Runs a script of `tuning/` without what the settings of the one who tests would add.
+/// Runs a tuning script without the caller's broker settings.
 fn run(script: &str, arguments: &[&str]) -> Output {
     Command::new("bash")
-        .arg(top().join("tuning").join(script))
+        .arg(project_root().join("tuning").join(script))
         .args(arguments)
         .env_remove("QUEEN_PIN")
         .env_remove("QUEEN_SHARDS")
         .env_remove("QUEEN_MAX_CONNECTIONS")
         .output()
-        .expect("bash is there")
+        .expect("bash is installed")
 }
 
-/// What a script printed; it must have ended with `status` and complained of nothing.
+/// Returns stdout after asserting the exit status and an empty stderr.
 #[track_caller]
-fn said(output: &Output, status: i32) -> String {
-    let faults = String::from_utf8_lossy(&output.stderr);
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert_eq!(faults, "", "{said}");
-    assert_eq!(output.status.code(), Some(status), "{said}");
-    said
+fn stdout_of(output: &Output, status: i32) -> String {
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{stdout}");
+    assert_eq!(output.status.code(), Some(status), "{stdout}");
+    stdout
 }
 
 #[test]
-fn every_line_has_its_reason() {
-    let mut faults = Vec::new();
+fn every_setting_has_a_comment() {
+    let mut violations = Vec::new();
     for name in [
         "queen.service",
         "sysctl.conf",
@@ -52,28 +50,28 @@ fn every_line_has_its_reason() {
         let mut before = "";
         let text = text(name);
         for (number, line) in text.lines().enumerate() {
-            let says_something = !line.is_empty() && !line.starts_with(['#', '[']);
-            if says_something && !before.starts_with("# ") {
-                faults.push(format!("tuning/{name}:{}: {line}", number + 1));
+            let is_setting = !line.is_empty() && !line.starts_with(['#', '[']);
+            if is_setting && !before.starts_with("# ") {
+                violations.push(format!("tuning/{name}:{}: {line}", number + 1));
             }
             before = line;
         }
     }
-    assert_none("a line without a reason above it", &faults);
+    assert_none("a line without a reason above it", &violations);
 }
 
 #[test]
 fn scripts_can_be_parsed() {
     for script in ["check.sh", "apply.sh"] {
-        let path = top().join("tuning").join(script);
+        let path = project_root().join("tuning").join(script);
         let output = Command::new("bash").arg("-n").arg(&path).output();
-        said(&output.expect("bash is there"), 0);
+        stdout_of(&output.expect("bash is installed"), 0);
         let mode = fs::metadata(&path).expect("a script").permissions().mode();
         assert_eq!(mode & 0o111, 0o111, "{script} can be run");
     }
 }
 
-/// The value behind `NAME=` or `NAME = `.
+/// The value after `NAME=` or `NAME = `.
 fn value(text: &str, name: &str) -> String {
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     let line = line.unwrap_or_else(|| panic!("no {name}"));
@@ -85,7 +83,7 @@ fn number(text: &str, name: &str) -> u64 {
 }
 
 #[test]
-fn the_unit_and_the_scripts_fit_the_broker() {
+fn limits_match_the_broker() {
     let unit = text("queen.service");
     assert!(number(&unit, "TimeoutStopSec") * 1_000 > SHUTDOWN_MS_MAX);
     assert!(number(&unit, "LimitNOFILE") > 65_536 + 128);
@@ -138,8 +136,8 @@ fn the_core_maps_add_up() {
 
 /// Level and name of each finding.
 #[track_caller]
-fn findings(said: &str) -> Vec<(String, String)> {
-    let mut lines: Vec<&str> = said.lines().collect();
+fn findings(report: &str) -> Vec<(String, String)> {
+    let mut lines: Vec<&str> = report.lines().collect();
     let sum = lines.pop().expect("a sum at the end");
     let mut found = Vec::new();
     for line in lines {
@@ -162,10 +160,10 @@ fn findings(said: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_check_of_this_machine_has_the_promised_form() {
+fn report_has_the_documented_format() {
     let output = run("check.sh", &[]);
     let status = output.status.code().expect("a status");
-    let found = findings(&said(&output, status));
+    let found = findings(&stdout_of(&output, status));
     let is_bad = found.iter().any(|(level, _)| level == "bad");
     assert_eq!(status, i32::from(is_bad));
     let names: BTreeSet<&str> = found.iter().map(|(_, name)| name.as_str()).collect();
@@ -196,7 +194,7 @@ fn a_check_of_this_machine_has_the_promised_form() {
 }
 
 #[test]
-fn wrong_arguments_are_named() {
+fn invalid_arguments_are_rejected() {
     for (script, arguments) in [
         ("check.sh", &["--pin", "1"][..]),
         ("check.sh", &["--pin", "1-x", "--shards", "1"]),
@@ -211,20 +209,20 @@ fn wrong_arguments_are_named() {
     }
 }
 
-/// A tree with proc and sys of a machine that does not exist; removed when dropped.
-struct Machine(PathBuf);
+/// A fake `/proc` and `/sys`, removed on drop.
+struct FakeHost(PathBuf);
 
-impl Machine {
-    fn new(files: &[(&str, &str)]) -> Machine {
+impl FakeHost {
+    fn new(files: &[(&str, &str)]) -> FakeHost {
         let name = format!("queen-tuning-{}", uuid::Uuid::new_v4().simple());
-        let machine = Machine(std::env::temp_dir().join(name));
-        fs::create_dir(&machine.0).expect("a folder of its own");
+        let host = FakeHost(std::env::temp_dir().join(name));
+        fs::create_dir(&host.0).expect("a new directory");
         for (path, text) in files {
-            let path = machine.0.join(path);
+            let path = host.0.join(path);
             fs::create_dir_all(path.parent().expect("below the top")).expect("folders");
             fs::write(path, format!("{text}\n")).expect("a file");
         }
-        machine
+        host
     }
 
     fn path(&self) -> &str {
@@ -233,12 +231,12 @@ impl Machine {
 
     fn files(&self) -> Vec<(PathBuf, String)> {
         let mut files = Vec::new();
-        let mut folders = vec![self.0.clone()];
-        while let Some(folder) = folders.pop() {
-            for entry in fs::read_dir(folder).expect("a folder") {
+        let mut dirs = vec![self.0.clone()];
+        while let Some(dir) = dirs.pop() {
+            for entry in fs::read_dir(dir).expect("a directory") {
                 let path = entry.expect("an entry").path();
                 if path.is_dir() {
-                    folders.push(path);
+                    dirs.push(path);
                 } else {
                     let text = fs::read_to_string(&path).expect("text");
                     files.push((path, text));
@@ -250,17 +248,16 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for FakeHost {
     fn drop(&mut self) {
-        // A temporary folder that stays behind harms nobody.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
 const CPUS: &str = "sys/devices/system/cpu";
 
-/// A machine of 34 CPUs with everything wrong that can be set.
-fn wrong_machine() -> Machine {
+/// A host with 34 CPUs on which every fixable setting is wrong.
+fn misconfigured_host() -> FakeHost {
     let cpu = |rest: &str| format!("{CPUS}/{rest}");
     let limits =
         "Limit Soft Hard Units\nMax open files 1024 1024 files\nMax locked memory 8 8 bytes";
@@ -317,14 +314,14 @@ fn wrong_machine() -> Machine {
     ];
     let mut all: Vec<(&str, &str)> = rest.to_vec();
     all.extend(files.iter().map(|(path, text)| (path.as_str(), *text)));
-    Machine::new(&all)
+    FakeHost::new(&all)
 }
 
 #[test]
-fn what_is_wrong_is_found() {
-    let machine = wrong_machine();
-    let output = run("check.sh", &["--root", machine.path()]);
-    let found = findings(&said(&output, 1));
+fn misconfiguration_is_reported() {
+    let host = misconfigured_host();
+    let output = run("check.sh", &["--root", host.path()]);
+    let found = findings(&stdout_of(&output, 1));
     for (level, name) in [
         ("bad", "governor"),
         ("bad", "clocksource"),
@@ -352,11 +349,11 @@ fn what_is_wrong_is_found() {
 }
 
 #[test]
-fn a_machine_that_shows_nothing_cannot_be_judged() {
-    let machine = Machine::new(&[]);
-    let found = findings(&said(&run("check.sh", &["--root", machine.path()]), 0));
+fn missing_files_are_reported_as_unknown() {
+    let host = FakeHost::new(&[]);
+    let found = findings(&stdout_of(&run("check.sh", &["--root", host.path()]), 0));
     let of = |wanted: &str| found.iter().filter(|(level, _)| level == wanted).count();
-    assert!(of("cannot tell") >= 8, "{found:?}");
+    assert!(of("unknown") >= 8, "{found:?}");
     assert_eq!(of("bad"), 0);
 }
 
@@ -364,45 +361,45 @@ const ALL: [&str; 3] = ["--idle", "--interrupts", "--io-uring"];
 
 #[test]
 fn a_dry_run_changes_nothing() {
-    let machine = wrong_machine();
-    let before = machine.files();
-    let mut arguments = vec!["--dry-run", "--root", machine.path()];
+    let host = misconfigured_host();
+    let before = host.files();
+    let mut arguments = vec!["--dry-run", "--root", host.path()];
     arguments.extend(ALL);
-    let told = said(&run("apply.sh", &arguments), 0);
-    assert_eq!(told.matches("would set ").count(), 11, "{told}");
-    assert_eq!(machine.files(), before);
-    // On this machine too, whoever runs it.
-    said(&run("apply.sh", &["--dry-run"]), 0);
+    let report = stdout_of(&run("apply.sh", &arguments), 0);
+    assert_eq!(report.matches("would set ").count(), 11, "{report}");
+    assert_eq!(host.files(), before);
+    // A dry run needs no privileges.
+    stdout_of(&run("apply.sh", &["--dry-run"]), 0);
 }
 
 #[test]
-fn what_is_set_is_undone() {
-    let machine = wrong_machine();
-    let undo = machine.0.with_extension("undo.sh");
+fn undo_script_restores_settings() {
+    let host = misconfigured_host();
+    let undo = host.0.with_extension("undo.sh");
     let undo_path = undo.to_str().expect("UTF-8");
-    let before = machine.files();
-    let mut arguments = vec!["--root", machine.path(), "--undo", undo_path];
-    // The files of the kernel show a choice in brackets only where they are the kernel's.
-    let thp = machine.0.join("sys/kernel/mm/transparent_hugepage");
-    let told = said(&run("apply.sh", &arguments), 1);
-    assert!(told.contains("left        c-states: "), "{told}");
+    let before = host.files();
+    let mut arguments = vec!["--root", host.path(), "--undo", undo_path];
+    // Unlike sysfs, the fake files read back without brackets.
+    let thp = host.0.join("sys/kernel/mm/transparent_hugepage");
+    let report = stdout_of(&run("apply.sh", &arguments), 1);
+    assert!(report.contains("left        c-states: "), "{report}");
     let read = |path: &Path| fs::read_to_string(path).expect("a file");
-    let irq = machine.0.join("proc/irq/41/smp_affinity_list");
+    let irq = host.0.join("proc/irq/41/smp_affinity_list");
     assert_eq!(read(&thp.join("enabled")), "madvise\n");
-    assert_eq!(read(&irq), "0-33\n", "nobody has asked for it");
+    assert_eq!(read(&irq), "0-33\n", "--interrupts was not given");
     fs::remove_file(&undo).expect("an undo script");
 
     arguments.extend(ALL);
-    said(&run("apply.sh", &arguments), 1);
+    stdout_of(&run("apply.sh", &arguments), 1);
     assert_eq!(read(&irq), "0-32\n");
-    let rps = machine.0.join("sys/class/net/eth0/queues/rx-0/rps_cpus");
+    let rps = host.0.join("sys/class/net/eth0/queues/rx-0/rps_cpus");
     assert_eq!(read(&rps), "00000001,ffffffff\n");
-    let idle = machine.0.join(CPUS).join("cpu33/cpuidle");
+    let idle = host.0.join(CPUS).join("cpu33/cpuidle");
     assert_eq!(read(&idle.join("state2/disable")), "1\n");
     assert_eq!(read(&idle.join("state1/disable")), "0\n");
 
     let output = Command::new("bash").arg(&undo).output();
-    said(&output.expect("bash is there"), 0);
+    stdout_of(&output.expect("bash is installed"), 0);
     fs::remove_file(&undo).expect("an undo script");
     for path in [irq, rps, idle.join("state2/disable")] {
         let old = before.iter().find(|(known, _)| *known == path);

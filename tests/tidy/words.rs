@@ -1,25 +1,26 @@
-//! What must not be written: vague names, paths of one machine, failures that are swallowed.
+//! Forbids vague names, machine-specific paths and scripts that ignore failures.
 
 use crate::assert_none;
 use crate::source::{files, rust_files};
 
-/// Parts of a name that say nothing.
 const VAGUE: [&str; 6] = ["util", "utils", "helper", "helpers", "manager", "misc"];
+/// Names that dependencies define.
+const FOREIGN: [&str; 2] = ["futures_util", "key_utils"];
 
 /// The parts of a snake or camel case name, in lower case.
 fn parts(name: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut previous_lower = false;
-    for letter in name.chars() {
-        if letter == '_' || (letter.is_uppercase() && previous_lower) {
+    for c in name.chars() {
+        if c == '_' || (c.is_uppercase() && previous_lower) {
             parts.push(String::new());
         }
-        previous_lower = letter.is_lowercase() || letter.is_numeric();
-        if letter != '_' {
+        previous_lower = c.is_lowercase() || c.is_numeric();
+        if c != '_' {
             parts
                 .last_mut()
                 .expect("never empty")
-                .extend(letter.to_lowercase());
+                .extend(c.to_lowercase());
         }
     }
     parts
@@ -37,31 +38,31 @@ fn no_file_has_a_vague_name() {
         path.split('/')
             .any(|part| is_vague(part.split('.').next().unwrap_or(part)))
     };
-    let faults: Vec<String> = files()
+    let violations: Vec<String> = files()
         .into_iter()
         .map(|file| file.path)
         .filter(vague)
         .collect();
-    assert_none("a file whose name says nothing", &faults);
+    assert_none("vague file names", &violations);
 }
 
 #[test]
 fn no_identifier_is_vague() {
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for file in rust_files() {
         for (number, line) in file.code().lines().enumerate() {
-            let mut names = line.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
-            if let Some(name) = names.find(|name| is_vague(name)) {
-                faults.push(format!("{}:{}: {name}", file.path, number + 1));
+            let mut names = line.split(|c: char| !c.is_alphanumeric() && c != '_');
+            if let Some(name) = names.find(|name| is_vague(name) && !FOREIGN.contains(name)) {
+                violations.push(format!("{}:{}: {name}", file.path, number + 1));
             }
         }
     }
-    assert_none("a name that says nothing", &faults);
+    assert_none("vague identifiers", &violations);
 }
 
 #[test]
-fn nothing_refers_outside_of_the_project() {
-    // Written in two halves, so that this file does not refer to them itself.
+fn no_machine_specific_paths() {
+    // Split so that this file passes its own check.
     let forbidden = [
         concat!("../", "shared"),
         concat!("/", "work/"),
@@ -69,39 +70,39 @@ fn nothing_refers_outside_of_the_project() {
         concat!("/", "home/"),
         concat!("/", "Users/"),
     ];
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for file in files() {
         for (number, line) in file.text.lines().enumerate() {
             if let Some(path) = forbidden.iter().find(|path| line.contains(**path)) {
-                faults.push(format!("{}:{}: {path}", file.path, number + 1));
+                violations.push(format!("{}:{}: {path}", file.path, number + 1));
             }
         }
     }
-    assert_none("a path of one machine", &faults);
+    assert_none("machine-specific paths", &violations);
 }
 
 #[test]
 fn no_script_swallows_a_failure() {
-    let mut faults = Vec::new();
+    let mut violations = Vec::new();
     for file in files() {
         let is_script = file.path.ends_with(".sh") || file.text.starts_with("#!/usr/bin/env bash");
         if !is_script {
             continue;
         }
         if !file.text.contains("\nset -euo pipefail\n") {
-            faults.push(format!("{}: no `set -euo pipefail`", file.path));
+            violations.push(format!("{}: no `set -euo pipefail`", file.path));
         }
         for (number, line) in file.text.lines().enumerate() {
             if line.contains("|| true") || line.contains("|| :") {
-                faults.push(format!("{}:{}", file.path, number + 1));
+                violations.push(format!("{}:{}", file.path, number + 1));
             }
         }
     }
-    assert_none("a script that goes on after a failure", &faults);
+    assert_none("scripts that ignore a failure", &violations);
 }
 
 #[test]
-fn names_are_taken_apart() {
+fn identifiers_are_split_into_words() {
     assert_eq!(parts("BudgetManager2"), ["budget", "manager2"]);
     assert_eq!(parts("test_helpers"), ["test", "helpers"]);
     assert!(is_vague("LeaseManager") && is_vague("utils") && !is_vague("utility"));

@@ -1,10 +1,10 @@
-// One pusher of heartbeats, and groups that each receive all of them.
+// Presence fan-out: one producer sends heartbeats, and every consumer group receives all of them.
 import exec from 'k6/execution';
 import { sleep } from 'k6';
 import { Counter, Trend } from 'k6/metrics';
-import { PATIENCE_MS, configure, expect, finished, get, pop, push, role, sized } from './wire.js';
+import { POLL_TIMEOUT_MS, configure, expect, finished, get, pop, push, role, sized } from './wire.js';
 
-// All heartbeats of a run fit the queue: dropping one, which the policy would do, is a fault here.
+// The queue is large enough for a whole run, so any dropped heartbeat is an error.
 const SIZE = sized(
   { groups: 3, heartbeats: 100, perSecond: 100 },
   { groups: 10, heartbeats: 1000, perSecond: 100 },
@@ -23,19 +23,19 @@ export function presenceRoles() {
   };
 }
 
-function groupOf(number) {
+function groupName(number) {
   return `widget-${number}`;
 }
 
-// A group misses nothing that is pushed after its first pop.
+// Register each group with a first pop, so that it receives all later messages.
 export function preparePresence() {
   configure(QUEUE, { policy: 'dropOldest', maxLength: 10000, ttlSeconds: 600 });
   for (let number = 0; number < SIZE.groups; number += 1) {
-    expect('nobody was there before', pop(QUEUE, { group: groupOf(number) }).length === 0);
+    expect('queue starts empty', pop(QUEUE, { group: groupName(number) }).length === 0);
   }
 }
 
-// At a fixed rate; one that is late does not wait for its turn again.
+// Pushes on a fixed schedule, catching up without sleeping after a delay.
 export function pushHeartbeats() {
   const begin = Date.now();
   for (let n = 0; n < SIZE.heartbeats; n += 1) {
@@ -48,23 +48,23 @@ export function pushHeartbeats() {
   finished();
 }
 
-// Each room's heartbeats come in order, none twice, and all of them in the end.
+// Checks that the heartbeats of each chat room arrive exactly once and in order.
 export function receiveHeartbeats() {
-  const group = groupOf(exec.scenario.iterationInTest);
+  const group = groupName(exec.scenario.iterationInTest);
   const next = Array.from({ length: ROOMS }, (_, room) => room);
   let count = 0;
   while (count < SIZE.heartbeats) {
-    const got = pop(QUEUE, { group, batch: 100, wait: true, timeout: PATIENCE_MS, autoAck: true });
-    if (!expect('heartbeats go on', got.length > 0)) {
+    const messages = pop(QUEUE, { group, batch: 100, wait: true, timeout: POLL_TIMEOUT_MS, autoAck: true });
+    if (!expect('heartbeats arrive before the timeout', messages.length > 0)) {
       throw new Error(`${group}: ${count} of ${SIZE.heartbeats} heartbeats`);
     }
-    for (const { payload, partition } of got) {
+    for (const { payload, partition } of messages) {
       const room = payload.n % ROOMS;
-      expect('a room has its next heartbeat', partition === `room-${room}` && payload.n === next[room]);
+      expect('heartbeats arrive in order', partition === `room-${room}` && payload.n === next[room]);
       next[room] = payload.n + ROOMS;
       DELIVERY.add(Date.now() - payload.at);
     }
-    count += got.length;
+    count += messages.length;
   }
   RECEIVED.add(count);
   finished();
@@ -72,6 +72,6 @@ export function receiveHeartbeats() {
 
 export function checkPresence() {
   const depth = get(`queues/${QUEUE}/depth`);
-  expect('every group is known', depth.groups.length === SIZE.groups);
-  expect('every group saw all', depth.groups.every((one) => one.pending === 0 && one.skipped === 0));
+  expect('all groups are registered', depth.groups.length === SIZE.groups);
+  expect('no group has pending or skipped messages', depth.groups.every((group) => group.pending === 0 && group.skipped === 0));
 }

@@ -1,5 +1,4 @@
-// The requests that scripts send, each with a check of its answer, and what every script's run has in
-// common.
+// Shared k6 options, and request helpers that validate each response.
 import http from 'k6/http';
 import { check } from 'k6';
 import { Counter } from 'k6/metrics';
@@ -8,23 +7,22 @@ const BASE = `${__ENV.BROKER}/api/v1/ephemeral`;
 const JSON_BODY = { headers: { 'Content-Type': 'application/json' } };
 const FINISHED = new Counter('roles_finished');
 
-// How long a pop waits for what must come, in milliseconds: only a fault makes it wait that long.
-export const PATIENCE_MS = 20000;
+// Long-poll timeout for an expected message. It only expires if something has failed.
+export const POLL_TIMEOUT_MS = 20000;
 
-// The size that the launcher asks for.
+// Selects the parameters for a --tiny or a full run.
 export function sized(tiny, full) {
   return __ENV.SIZE === 'tiny' ? tiny : full;
 }
 
-// One scenario of k6: so many virtual users that run `exec` once. Each loops by itself, so that it
-// knows when its work is done.
+// A k6 scenario in which each virtual user calls `exec` once. The function runs its own loop, so
+// that it can finish its work cleanly.
 export function role(exec, users, seconds) {
   return { executor: 'per-vu-iterations', exec, vus: users, iterations: 1, maxDuration: `${seconds + 60}s` };
 }
 
-// The options of a script. A run is good when all checks hold, no request failed and every virtual
-// user came to its end: an exception alone would not fail k6. The first check that does not hold ends
-// it, because others wait for what will not come.
+// Builds the k6 options. Finished users are counted because an exception alone does not fail k6.
+// The first failed check aborts the run, since other users would wait for lost messages.
 export function load(scenarios) {
   const users = Object.values(scenarios).reduce((sum, scenario) => sum + scenario.vus, 0);
   return {
@@ -37,32 +35,32 @@ export function load(scenarios) {
   };
 }
 
-// To be called by a virtual user that has done all its work.
+// Every virtual user must call this when it completes.
 export function finished() {
   FINISHED.add(1);
 }
 
-// Fails the run with a text when `holds` is false.
-export function expect(what, holds) {
-  check(holds, { [what]: (value) => value === true });
-  return holds;
+// Records a named check and returns its result.
+export function expect(label, condition) {
+  check(condition, { [label]: (value) => value === true });
+  return condition;
 }
 
-// The body of an answer; throws where its status is another one.
-function body(what, answer, status) {
-  if (!expect(`${what} answers ${status}`, answer.status === status)) {
-    throw new Error(`${what}: ${answer.status} ${answer.error} ${answer.body}`);
+// Returns the JSON body, or throws if the status is unexpected.
+function body(label, response, status) {
+  if (!expect(`${label} returns ${status}`, response.status === status)) {
+    throw new Error(`${label}: ${response.status} ${response.error} ${response.body}`);
   }
-  return answer.json();
+  return response.json();
 }
 
 export function get(path) {
   return body(path.split('?')[0], http.get(`${BASE}/${path}`, { tags: { name: path.split('?')[0] } }), 200);
 }
 
-// A route outside of the class whose answer need not be JSON.
+// Checks only the status of a route outside the ephemeral API.
 export function getPlain(path) {
-  expect(`${path} answers 200`, http.get(`${__ENV.BROKER}${path}`).status === 200);
+  expect(`${path} returns 200`, http.get(`${__ENV.BROKER}${path}`).status === 200);
 }
 
 function post(verb, content, status) {
@@ -70,55 +68,55 @@ function post(verb, content, status) {
 }
 
 export function configure(queue, options) {
-  const answer = post('configure', { queue, options }, 201);
-  expect('the queue is declared', answer.declared);
+  const response = post('configure', { queue, options }, 201);
+  expect('the queue is declared', response.declared);
 }
 
-// The body of a push, as a request of its own and as a leg of an exchange.
-export function pushOf(queue, payloads, partition = null) {
+// Builds the body of a push request or exchange sub-request.
+export function pushBody(queue, payloads, partition = null) {
   return { queue, partition, messages: payloads.map((payload) => ({ payload })) };
 }
 
 export function push(queue, payloads, partition = null) {
-  const answer = post('push', pushOf(queue, payloads, partition), 201);
-  expect('all messages are stored', answer.pushed === payloads.length);
+  const response = post('push', pushBody(queue, payloads, partition), 201);
+  expect('all messages are stored', response.pushed === payloads.length);
 }
 
-// The messages; `parameters` are those of the query.
+// Returns the popped messages. `parameters` become the query string.
 export function pop(queue, parameters) {
   const query = Object.entries(parameters).map(([name, value]) => `&${name}=${value}`);
   return get(`pop?queue=${queue}${query.join('')}`).messages;
 }
 
-// The body of an ack, as a request of its own and as a leg of an exchange.
-export function ackOf(queue, group, messages, status = 'completed') {
+// Builds the body of an ack request or exchange sub-request.
+export function ackBody(queue, group, messages, status = 'completed') {
   return { queue, group, acks: messages.map((message) => ({ id: message.id, status })) };
 }
 
 export function ack(queue, group, messages, status = 'completed') {
-  const answer = post('ack', ackOf(queue, group, messages, status), 200);
-  expectOutcomes(answer, messages, status === 'completed' ? 'acked' : 'redelivered');
+  const response = post('ack', ackBody(queue, group, messages, status), 200);
+  expectOutcomes(response, messages, status === 'completed' ? 'acked' : 'redelivered');
 }
 
-function expectOutcomes(answer, messages, outcome) {
-  const isRight = (result, at) => result.id === messages[at].id && result.outcome === outcome;
-  const { results } = answer;
-  expect('every ack takes effect', results.length === messages.length && results.every(isRight));
+function expectOutcomes(response, messages, outcome) {
+  const isExpected = (result, at) => result.id === messages[at].id && result.outcome === outcome;
+  const { results } = response;
+  expect('every ack takes effect', results.length === messages.length && results.every(isExpected));
 }
 
-// One round trip of several legs; all of them must succeed. The messages of its pop, or none.
-export function exchange(legs) {
-  const answer = post('exchange', legs, 200);
-  const { acks = [], pushes = [] } = legs;
-  const areStored = answer.pushes.every(
-    (leg, at) => leg.status === 201 && leg.pushed === pushes[at].messages.length,
+// Sends an exchange, checks every sub-request and returns the popped messages, if any.
+export function exchange(request) {
+  const response = post('exchange', request, 200);
+  const { acks = [], pushes = [] } = request;
+  const areStored = response.pushes.every(
+    (result, at) => result.status === 201 && result.pushed === pushes[at].messages.length,
   );
-  expect('all pushes of an exchange are stored', areStored && answer.pushes.length === pushes.length);
-  expect('all acks of an exchange are answered', answer.acks.length === acks.length);
-  answer.acks.forEach((leg, at) => expectOutcomes(leg, acks[at].acks, 'acked'));
-  if (!legs.pop) {
+  expect('all pushes of an exchange are stored', areStored && response.pushes.length === pushes.length);
+  expect('all acks of an exchange have results', response.acks.length === acks.length);
+  response.acks.forEach((result, at) => expectOutcomes(result, acks[at].acks, 'acked'));
+  if (!request.pop) {
     return [];
   }
-  expect('the pop of an exchange is served', answer.pop.status === 200);
-  return answer.pop.messages;
+  expect('the pop of an exchange succeeds', response.pop.status === 200);
+  return response.pop.messages;
 }

@@ -1,46 +1,45 @@
-//! The life of a message: pushed, popped and, if it was leased, acked.
+//! The full message cycle: push, pop and ack.
 
-use super::in_order::InOrder;
+use super::pipeline::Pipeline;
 use crate::LoadError;
 use crate::load::Load;
 use crate::protocol::Http;
 use crate::report::Report;
 use crate::response::Response;
 use crate::run::{Slot, Step, Workload, run};
-use crate::wire::{self, PopMode, PushText};
+use crate::wire::{self, PopMode, PushTemplate};
 
-/// How a cycle settles its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Settle {
-    /// The pop leases, an ack follows: three requests.
+pub enum CycleAck {
+    /// A separate ack: three requests per cycle.
     Ack,
-    /// The pop settles: two requests.
+    /// A pop with `autoAck`: two requests per cycle.
     AutoAck,
 }
 
-/// Whole cycles; a unit of work is one.
-pub fn cycle(load: &Load, settle: Settle) -> Result<Report, LoadError> {
-    load.with_queues("{}", |queues| cycle_in(load, queues, settle))
+/// Runs cycles on temporary queues. One operation is one cycle.
+pub fn cycle(load: &Load, ack: CycleAck) -> Result<Report, LoadError> {
+    load.with_queues("{}", |queues| cycle_in(load, queues, ack))
 }
 
-/// The same in queues that are there already, and empty.
-pub fn cycle_in(load: &Load, queues: &[String], settle: Settle) -> Result<Report, LoadError> {
+/// Runs cycles on existing queues, which must be empty.
+pub fn cycle_in(load: &Load, queues: &[String], ack: CycleAck) -> Result<Report, LoadError> {
     let mode = PopMode {
         wait_ms: None,
-        auto_ack: settle == Settle::AutoAck,
+        auto_ack: ack == CycleAck::AutoAck,
     };
     let mut cycles = Cycles {
         queues: queues.to_vec(),
         pushes: Vec::new(),
         pops: Vec::new(),
         stages: vec![Stage::Push; load.connections * load.depth],
-        order: InOrder::new(load.connections),
-        settle,
+        order: Pipeline::new(load.connections),
+        ack,
     };
     for queue in queues {
         cycles
             .pushes
-            .push(PushText::new(queue, load.payload_bytes, 1));
+            .push(PushTemplate::new(queue, load.payload_bytes, 1));
         let mut pop = Vec::new();
         wire::pop(queue, mode, &mut pop);
         cycles.pops.push(pop);
@@ -50,12 +49,12 @@ pub fn cycle_in(load: &Load, queues: &[String], settle: Settle) -> Result<Report
 
 struct Cycles {
     queues: Vec<String>,
-    pushes: Vec<PushText>,
+    pushes: Vec<PushTemplate>,
     pops: Vec<Vec<u8>>,
-    /// The request of each slot that is to be answered.
+    /// The request in flight in each slot.
     stages: Vec<Stage>,
-    order: InOrder,
-    settle: Settle,
+    order: Pipeline,
+    ack: CycleAck,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,27 +74,32 @@ impl Workload for Cycles {
         self.order.sent(slot);
     }
 
-    fn answered(&mut self, connection: usize, answer: &Response<'_>, out: &mut Vec<u8>) -> Step {
+    fn on_response(
+        &mut self,
+        connection: usize,
+        response: &Response<'_>,
+        out: &mut Vec<u8>,
+    ) -> Step {
         let queue = connection % self.queues.len();
-        let slot = self.order.answered(connection);
-        let next = match (self.stages[slot.index], answer.status) {
+        let slot = self.order.on_response(connection);
+        let next = match (self.stages[slot.index], response.status) {
             (Stage::Push, 201) => {
                 out.extend_from_slice(&self.pops[queue]);
                 Stage::Pop
             }
-            (Stage::Pop, 200) => match wire::first_id(&answer.body) {
-                // Every pop follows a push to its queue, so a message is there.
-                None => return Step::Refused(slot.index),
-                Some(_) if self.settle == Settle::AutoAck => return Step::Finished(slot.index),
+            (Stage::Pop, 200) => match wire::first_id(&response.body) {
+                // Every pop follows a push to the same queue, so an empty pop is an error.
+                None => return Step::Rejected(slot.index),
+                Some(_) if self.ack == CycleAck::AutoAck => return Step::Finished(slot.index),
                 Some(id) => {
                     wire::ack(&self.queues[queue], id, out);
                     Stage::Ack
                 }
             },
-            (Stage::Ack, 200) if wire::is_acked(&answer.body) => {
+            (Stage::Ack, 200) if wire::is_acked(&response.body) => {
                 return Step::Finished(slot.index);
             }
-            _ => return Step::Refused(slot.index),
+            _ => return Step::Rejected(slot.index),
         };
         self.stages[slot.index] = next;
         self.order.sent(slot);

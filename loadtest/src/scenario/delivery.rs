@@ -1,21 +1,21 @@
-//! Delivery to parked pops: from the moment a push is due to the arrival of the parked answer.
+//! Delivery latency: from the scheduled time of a push to the response of a waiting long poll.
 
-use super::PARK_MS;
+use super::LONG_POLL_MS;
 use crate::LoadError;
 use crate::load::Load;
 use crate::protocol::Http;
 use crate::report::Report;
 use crate::response::Response;
 use crate::run::{Slot, Step, Workload, run};
-use crate::wire::{self, PopMode, PushText};
+use crate::wire::{self, PopMode, PushTemplate};
 
-/// `parked` pops, spread over the queues, wait while the other connections push in turn to each
-/// queue. A unit of work is one message, pushed and delivered.
+/// Spreads `parked` long polls over the queues and pushes to the queues round-robin. One operation
+/// is one delivered message.
 pub fn delivery(load: &Load, parked: usize) -> Result<Report, LoadError> {
-    assert!(parked >= load.queues, "every queue has a consumer");
+    assert!(parked >= load.queues, "each queue needs a consumer");
     load.with_queues("{}", |queues| {
         let mode = PopMode {
-            wait_ms: Some(PARK_MS),
+            wait_ms: Some(LONG_POLL_MS),
             auto_ack: true,
         };
         let mut deliveries = Deliveries {
@@ -27,18 +27,18 @@ pub fn delivery(load: &Load, parked: usize) -> Result<Report, LoadError> {
         for queue in queues {
             deliveries
                 .pushes
-                .push(PushText::new(queue, load.payload_bytes, 1));
+                .push(PushTemplate::new(queue, load.payload_bytes, 1));
             let mut pop = Vec::new();
             wire::pop(queue, mode, &mut pop);
             deliveries.pops.push(pop);
         }
-        run(&load.in_turn(), &mut deliveries)
+        run(&load.unpipelined(), &mut deliveries)
     })
 }
 
 struct Deliveries {
     parked: usize,
-    pushes: Vec<PushText>,
+    pushes: Vec<PushTemplate>,
     pops: Vec<Vec<u8>>,
     next_queue: usize,
 }
@@ -46,11 +46,11 @@ struct Deliveries {
 impl Workload for Deliveries {
     type Protocol = Http;
 
-    fn standing(&self) -> usize {
+    fn consumers(&self) -> usize {
         self.parked
     }
 
-    fn stand(&mut self, connection: usize, out: &mut Vec<u8>) {
+    fn start_consumer(&mut self, connection: usize, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.pops[connection % self.pops.len()]);
     }
 
@@ -59,20 +59,25 @@ impl Workload for Deliveries {
         self.next_queue = (self.next_queue + 1) % self.pushes.len();
     }
 
-    fn answered(&mut self, connection: usize, answer: &Response<'_>, out: &mut Vec<u8>) -> Step {
+    fn on_response(
+        &mut self,
+        connection: usize,
+        response: &Response<'_>,
+        out: &mut Vec<u8>,
+    ) -> Step {
         if let Some(slot) = connection.checked_sub(self.parked) {
-            return if answer.status == 201 {
-                Step::HandedOver(slot)
+            return if response.status == 201 {
+                Step::Published(slot)
             } else {
-                Step::Refused(slot)
+                Step::Rejected(slot)
             };
         }
-        if answer.status != 200 {
-            return Step::Broken;
+        if response.status != 200 {
+            return Step::Fatal;
         }
         out.extend_from_slice(&self.pops[connection % self.pops.len()]);
-        match wire::first_stamp(&answer.body) {
-            Some(due_ns) => Step::Arrived { due_ns },
+        match wire::first_stamp(&response.body) {
+            Some(due_ns) => Step::Delivered { due_ns },
             None => Step::Continued,
         }
     }

@@ -1,50 +1,52 @@
-//! Request and reply over inbox queues that nobody declared. A requester mints an inbox, names it in
-//! its request and parks on it; a responder pops requests and pushes each answer into its inbox.
+//! Request/reply with plain push and pop. A requester names an implicitly created inbox queue in
+//! its request and long-polls it; a responder pops the request and pushes the reply there.
 
-use super::PARK_MS;
+use super::LONG_POLL_MS;
 use crate::LoadError;
-use crate::load::{Load, run_name};
+use crate::load::{Load, unique_name};
 use crate::protocol::Http;
 use crate::report::Report;
 use crate::response::Response;
 use crate::run::{Slot, Step, Workload, run};
 use crate::wire::{self, PopMode};
 
-/// The shape of the traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Inboxes {
-    /// Connections that answer requests.
+pub struct InboxOptions {
+    /// Number of responder connections.
     pub responders: usize,
-    /// Requests that name one inbox before the requester mints the next.
+    /// Requests sent before a requester switches to a new inbox.
     pub requests_per_inbox: u64,
-    /// A push and the pop that follows it are sent together.
+    /// Pipeline each push with the following pop.
     pub pipelined: bool,
 }
 
-/// Requesters are the scheduled connections. A unit of work is one request with its reply.
-pub fn inboxes(load: &Load, inboxes: Inboxes) -> Result<Report, LoadError> {
+/// Runs `load.connections` requesters. One operation is a request and its reply.
+pub fn inboxes(load: &Load, inboxes: InboxOptions) -> Result<Report, LoadError> {
     assert!(
         inboxes.responders >= load.queues,
-        "every queue has a responder"
+        "each queue needs a responder"
     );
-    assert!(inboxes.requests_per_inbox > 0, "an inbox is used");
+    assert!(
+        inboxes.requests_per_inbox > 0,
+        "requests_per_inbox must be positive"
+    );
     load.with_queues("{}", |queues| {
         let mut polls = Vec::new();
         for queue in queues {
             let mut poll = Vec::new();
-            wire::pop(queue, PARK, &mut poll);
+            wire::pop(queue, LONG_POLL, &mut poll);
             polls.push(poll);
         }
-        let run_name = run_name();
+        let run_id = unique_name();
         let requesters = (0..load.connections)
             .map(|index| Requester {
-                name: format!("inbox-{run_name}-{index}"),
+                name: format!("inbox-{run_id}-{index}"),
                 requests: 0,
                 inbox: String::new(),
                 parked: false,
             })
             .collect();
-        let mut exchange = Exchange {
+        let mut workload = RequestReply {
             queues: queues.to_vec(),
             polls,
             responders: vec![false; inboxes.responders],
@@ -54,21 +56,20 @@ pub fn inboxes(load: &Load, inboxes: Inboxes) -> Result<Report, LoadError> {
             payload_bytes: load.payload_bytes,
             payload: Vec::new(),
         };
-        run(&load.in_turn(), &mut exchange)
+        run(&load.unpipelined(), &mut workload)
     })
 }
 
-const PARK: PopMode = PopMode {
-    wait_ms: Some(PARK_MS),
+const LONG_POLL: PopMode = PopMode {
+    wait_ms: Some(LONG_POLL_MS),
     auto_ack: true,
 };
 
-struct Exchange {
-    /// The queues of requests.
+struct RequestReply {
     queues: Vec<String>,
-    /// A waiting pop of each.
+    /// The encoded long poll for each request queue.
     polls: Vec<Vec<u8>>,
-    /// Whether each responder is sending a reply; else it is parked.
+    /// Per responder: true while pushing a reply, false while polling.
     responders: Vec<bool>,
     requesters: Vec<Requester>,
     requests_per_inbox: u64,
@@ -81,12 +82,12 @@ struct Requester {
     name: String,
     requests: u64,
     inbox: String,
-    /// Whether it waits for the reply; else for the answer to its push.
+    /// True while polling the inbox, false while the push is in flight.
     parked: bool,
 }
 
-impl Exchange {
-    fn responder_answered(
+impl RequestReply {
+    fn on_responder_response(
         &mut self,
         connection: usize,
         response: &Response<'_>,
@@ -99,13 +100,13 @@ impl Exchange {
             200
         };
         if response.status != expected {
-            return Step::Broken;
+            return Step::Fatal;
         }
         let was_replying = std::mem::take(&mut self.responders[connection]);
         if was_replying && self.pipelined {
             return Step::Continued;
         }
-        match wire::text_member(&response.body, wire::INBOX_KEY) {
+        match wire::string_field(&response.body, wire::INBOX_KEY) {
             Some(inbox) if !was_replying => {
                 self.responders[connection] = true;
                 wire::inbox_payload(inbox, self.payload_bytes, &mut self.payload);
@@ -120,14 +121,14 @@ impl Exchange {
     }
 }
 
-impl Workload for Exchange {
+impl Workload for RequestReply {
     type Protocol = Http;
 
-    fn standing(&self) -> usize {
+    fn consumers(&self) -> usize {
         self.responders.len()
     }
 
-    fn stand(&mut self, connection: usize, out: &mut Vec<u8>) {
+    fn start_consumer(&mut self, connection: usize, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.polls[connection % self.polls.len()]);
     }
 
@@ -145,28 +146,33 @@ impl Workload for Exchange {
         let queue = &self.queues[slot.index % self.queues.len()];
         wire::push(queue, &self.payload, out);
         if self.pipelined {
-            wire::pop(&self.requesters[slot.index].inbox, PARK, out);
+            wire::pop(&self.requesters[slot.index].inbox, LONG_POLL, out);
         }
     }
 
-    fn answered(&mut self, connection: usize, answer: &Response<'_>, out: &mut Vec<u8>) -> Step {
+    fn on_response(
+        &mut self,
+        connection: usize,
+        response: &Response<'_>,
+        out: &mut Vec<u8>,
+    ) -> Step {
         let Some(slot) = connection.checked_sub(self.responders.len()) else {
-            return self.responder_answered(connection, answer, out);
+            return self.on_responder_response(connection, response, out);
         };
         let requester = &mut self.requesters[slot];
-        match (requester.parked, answer.status) {
+        match (requester.parked, response.status) {
             (false, 201) if self.pipelined => {
                 requester.parked = true;
                 return Step::Continued;
             }
             (false, 201) => {}
-            (true, 200) if wire::first_id(&answer.body).is_some() => return Step::Finished(slot),
-            // The wait ended before the reply came.
+            (true, 200) if wire::first_id(&response.body).is_some() => return Step::Finished(slot),
+            // The long poll timed out; poll again.
             (true, 200) => {}
-            _ => return Step::Refused(slot),
+            _ => return Step::Rejected(slot),
         }
         requester.parked = true;
-        wire::pop(&requester.inbox, PARK, out);
+        wire::pop(&requester.inbox, LONG_POLL, out);
         Step::Continued
     }
 }

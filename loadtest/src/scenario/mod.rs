@@ -1,22 +1,22 @@
-//! What a run can do to a broker. Each scenario is one function, so that tests call it with a tiny
-//! size.
+//! Workloads for ephemeral queues. Each scenario is a function from a load to a report.
 
+mod baseline;
 mod cycle;
 mod delivery;
 mod exchange;
-mod floor;
-mod in_order;
 mod inboxes;
+mod multiplexed;
+mod pipeline;
+mod pop;
 mod push;
-mod take;
 
-pub use cycle::{Settle, cycle, cycle_in};
+pub use baseline::{BaselineKind, baseline};
+pub use cycle::{CycleAck, cycle, cycle_in};
 pub use delivery::delivery;
-pub use exchange::{Exchanging, exchange};
-pub use floor::{FloorOf, floor};
-pub use inboxes::{Inboxes, inboxes};
-pub use push::{push, store};
-pub use take::{Taking, take};
+pub use exchange::{ExchangeOptions, exchange};
+pub use inboxes::{InboxOptions, inboxes};
+pub use multiplexed::multiplexed;
+pub use pop::{AckMode, pop};
+pub use push::{EVICTING_OPTIONS, push, push_in, store};
 
-/// Milliseconds that a parked pop waits before it asks again.
-const PARK_MS: u64 = 30_000;
+const LONG_POLL_MS: u64 = 30_000;

@@ -1,24 +1,24 @@
-//! Pushes that nobody pops.
+//! Push throughput without consumers.
 
-use super::in_order::InOrder;
+use super::pipeline::Pipeline;
 use crate::LoadError;
 use crate::load::Load;
 use crate::protocol::Http;
 use crate::report::Report;
 use crate::response::Response;
 use crate::run::{Slot, Step, Workload, run};
-use crate::wire::PushText;
+use crate::wire::PushTemplate;
 
-/// Nobody pops, so that the queue must make room: at a bounded size every push evicts one.
-const OPTIONS: &str = r#"{"maxLength":1024,"policy":"dropOldest"}"#;
+/// Keeps memory constant: once the queue is full, each new message evicts the oldest.
+pub const EVICTING_OPTIONS: &str = r#"{"maxLength":1024,"policy":"dropOldest"}"#;
 
-/// Pushes of `batch` messages into queues that are full; a unit of work is one push.
+/// Pushes to bounded, evicting queues. One operation is a push of `batch` messages.
 pub fn push(load: &Load, batch: usize) -> Result<Report, LoadError> {
-    push_to(load, batch, OPTIONS)
+    push_to(load, batch, EVICTING_OPTIONS)
 }
 
-/// The same into queues that keep all of them, which must fit (`QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH`,
-/// `QUEEN_EPHEMERAL_QUEUE_MAX_BYTES`).
+/// Pushes without eviction. All messages must fit within `QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH` and
+/// `QUEEN_EPHEMERAL_QUEUE_MAX_BYTES`.
 pub fn store(load: &Load, batch: usize) -> Result<Report, LoadError> {
     push_to(load, batch, "{}")
 }
@@ -27,36 +27,36 @@ fn push_to(load: &Load, batch: usize, options: &str) -> Result<Report, LoadError
     load.with_queues(options, |queues| push_in(load, batch, queues))
 }
 
-/// The same in queues that are there already.
-pub(super) fn push_in(load: &Load, batch: usize, queues: &[String]) -> Result<Report, LoadError> {
-    let texts = queues
+/// Pushes to existing queues.
+pub fn push_in(load: &Load, batch: usize, queues: &[String]) -> Result<Report, LoadError> {
+    let requests = queues
         .iter()
-        .map(|queue| PushText::new(queue, load.payload_bytes, batch))
+        .map(|queue| PushTemplate::new(queue, load.payload_bytes, batch))
         .collect();
-    let order = InOrder::new(load.connections);
-    run(load, &mut Pushes { texts, order })
+    let order = Pipeline::new(load.connections);
+    run(load, &mut Pushes { requests, order })
 }
 
 struct Pushes {
-    texts: Vec<PushText>,
-    order: InOrder,
+    requests: Vec<PushTemplate>,
+    order: Pipeline,
 }
 
 impl Workload for Pushes {
     type Protocol = Http;
 
     fn begin(&mut self, slot: Slot, due_ns: u64, out: &mut Vec<u8>) {
-        let queue = slot.connection % self.texts.len();
-        out.extend_from_slice(self.texts[queue].stamped(due_ns));
+        let queue = slot.connection % self.requests.len();
+        out.extend_from_slice(self.requests[queue].stamped(due_ns));
         self.order.sent(slot);
     }
 
-    fn answered(&mut self, connection: usize, answer: &Response<'_>, _: &mut Vec<u8>) -> Step {
-        let slot = self.order.answered(connection).index;
-        if answer.status == 201 {
+    fn on_response(&mut self, connection: usize, response: &Response<'_>, _: &mut Vec<u8>) -> Step {
+        let slot = self.order.on_response(connection).index;
+        if response.status == 201 {
             Step::Finished(slot)
         } else {
-            Step::Refused(slot)
+            Step::Rejected(slot)
         }
     }
 }

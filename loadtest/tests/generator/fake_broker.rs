@@ -1,5 +1,6 @@
-//! A broker just good enough to be loaded: one thread per connection, queues without groups or
-//! leases, answers in both framings and in two pieces. It can stall, fall silent or refuse.
+//! A minimal thread-per-connection broker that can stall, stop responding or reject pushes. It
+//! alternates between `Content-Length` and chunked framing, and splits each response across two
+//! writes.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, Read, Write};
@@ -7,20 +8,19 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-/// What goes wrong, and at which request.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Script {
-    /// At this request every connection stops for so long, once.
+pub(crate) struct FaultPlan {
+    /// Pauses all connections once, at this request number.
     pub(crate) stall: Option<(u64, Duration)>,
-    /// From this request on no request is answered.
+    /// Stops responding from this request number on.
     pub(crate) silent_from: Option<u64>,
-    /// One push in so many is refused.
-    pub(crate) refuse_every: Option<u64>,
+    /// Rejects every nth push with 429.
+    pub(crate) reject_every: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 struct Broker {
-    script: Script,
+    faults: FaultPlan,
     state: Mutex<State>,
     pushed: Condvar,
 }
@@ -31,18 +31,18 @@ struct State {
     queues: HashMap<String, VecDeque<String>>,
 }
 
-/// Starts a broker that lives as long as the process.
-pub(crate) fn start(script: Script) -> SocketAddr {
+/// Starts a broker that runs until the process exits.
+pub(crate) fn start(faults: FaultPlan) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let broker = Arc::new(Broker {
-        script,
+        faults,
         ..Broker::default()
     });
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let (stream, broker) = (stream.unwrap(), Arc::clone(&broker));
-            // A client that leaves ends its thread with an error.
+            // Errors only mean that the client disconnected.
             std::thread::spawn(move || drop(serve(&broker, stream)));
         }
     });
@@ -62,12 +62,12 @@ fn serve(broker: &Broker, mut stream: TcpStream) -> io::Result<()> {
             received.extend_from_slice(&part[..count]);
             continue;
         };
-        let (number, answer) = broker.answer(&line, &body);
+        let (number, response) = broker.respond(&line, &body);
         received.drain(..length);
-        if broker.script.silent_from.is_some_and(|from| number >= from) {
+        if broker.faults.silent_from.is_some_and(|from| number >= from) {
             continue;
         }
-        let (status, body) = answer;
+        let (status, body) = response;
         let text = if number.is_multiple_of(2) {
             format!(
                 "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}",
@@ -85,7 +85,7 @@ fn serve(broker: &Broker, mut stream: TcpStream) -> io::Result<()> {
     }
 }
 
-/// Request line, body and length of the first request.
+/// Returns the request line, body and encoded length of the first complete request.
 fn split_request(bytes: &[u8]) -> Option<(String, String, usize)> {
     let text = std::str::from_utf8(bytes).unwrap();
     let (head, rest) = text.split_once("\r\n\r\n")?;
@@ -100,25 +100,25 @@ fn split_request(bytes: &[u8]) -> Option<(String, String, usize)> {
 }
 
 impl Broker {
-    fn answer(&self, line: &str, body: &str) -> (u64, (u16, String)) {
+    fn respond(&self, line: &str, body: &str) -> (u64, (u16, String)) {
         let number = {
             let mut state = self.state.lock().unwrap();
             state.requests += 1;
-            if let Some((at, pause)) = self.script.stall
+            if let Some((at, pause)) = self.faults.stall
                 && state.requests == at
             {
-                // The lock is held, so that every connection stops.
+                // Sleep with the lock held to stall every connection.
                 std::thread::sleep(pause);
             }
             state.requests
         };
         let target = line.split(' ').nth(1).unwrap();
         let verb = target.trim_start_matches("/api/v1/ephemeral/");
-        let answer = match verb.split(['?', '/']).next().unwrap() {
+        let response = match verb.split(['?', '/']).next().unwrap() {
             "push"
                 if self
-                    .script
-                    .refuse_every
+                    .faults
+                    .reject_every
                     .is_some_and(|every| number.is_multiple_of(every)) =>
             {
                 (429, r#"{"error":"full","code":"queue_full"}"#.to_owned())
@@ -140,7 +140,7 @@ impl Broker {
             ),
             _ => (200, "{}".to_owned()),
         };
-        (number, answer)
+        (number, response)
     }
 
     fn pop(&self, target: &str) -> String {

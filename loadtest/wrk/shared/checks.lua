@@ -1,73 +1,73 @@
--- What every script does: counts answers and faults in each thread, sums them up at the end. The
--- launcher takes a run for good only if its output has the line `verdict: ok`.
+-- Counts valid and invalid responses per thread and prints the totals. run.sh treats a run as
+-- successful only if it prints `result: ok`.
 
 local checks = {}
 
--- wrk reads these from the thread's state at the end, so they are globals.
-counted = {}
-fault_count = 0
-first_fault = nil
+-- Global so that thread:get() can read them.
+counts = {}
+error_count = 0
+first_error = nil
 
 local threads = {}
 
--- For setup(): remembers the thread, which finds its number (from 1) as the global `number`.
-function checks.join(thread)
+-- Call from setup(). Registers the thread and sets its global `number`, starting at 1.
+function checks.register(thread)
   table.insert(threads, thread)
   thread:set("number", #threads)
 end
 
--- An answer of this kind was right.
+-- Records a valid response.
 function checks.count(kind)
-  counted[kind] = (counted[kind] or 0) + 1
+  counts[kind] = (counts[kind] or 0) + 1
 end
 
--- An answer was not what it should be.
-function checks.fault(text, status, body)
-  fault_count = fault_count + 1
-  if not first_fault then
-    first_fault = string.format("%s: %s %s", text, tostring(status), tostring(body))
+-- Records an invalid response.
+function checks.fail(text, status, body)
+  error_count = error_count + 1
+  if not first_error then
+    first_error = string.format("%s: %s %s", text, tostring(status), tostring(body))
   end
 end
 
--- An answer to what was `asked` was right if it is of some kind.
-function checks.judge(kind, asked, status, body)
+-- Records a response as valid if `kind` is set, and as an error otherwise.
+function checks.record(kind, description, status, body)
   if kind then
     checks.count(kind)
   else
-    checks.fault(asked, status, body)
+    checks.fail(description, status, body)
   end
 end
 
--- For done(): what was counted, and the verdict. Of each of `kinds` there must be some.
-function checks.verdict(summary, kinds)
-  local faults, first, sums = 0, nil, {}
+-- Call from done(). Prints the totals, and fails unless each of `kinds` occurred.
+function checks.report(summary, kinds)
+  local errors, first, sums = 0, nil, {}
   for _, thread in ipairs(threads) do
-    faults = faults + thread:get("fault_count")
-    first = first or thread:get("first_fault")
-    for kind, count in pairs(thread:get("counted")) do
+    errors = errors + thread:get("error_count")
+    first = first or thread:get("first_error")
+    for kind, count in pairs(thread:get("counts")) do
       sums[kind] = (sums[kind] or 0) + count
     end
   end
   for _, kind in ipairs({ "connect", "read", "write", "status", "timeout" }) do
     local count = summary.errors[kind]
     if count > 0 then
-      faults = faults + count
-      first = first or string.format("%d errors of wrk: %s", count, kind)
+      errors = errors + count
+      first = first or string.format("%d wrk errors: %s", count, kind)
     end
   end
   local seconds = summary.duration / 1e6
   for _, kind in ipairs(kinds) do
     local count = sums[kind] or 0
     if count == 0 then
-      faults = faults + 1
-      first = first or ("no answer: " .. kind)
+      errors = errors + 1
+      first = first or ("no valid response: " .. kind)
     end
     io.write(string.format("%s: %d, %.0f/s\n", kind, count, count / seconds))
   end
-  if faults == 0 then
-    io.write("verdict: ok\n")
+  if errors == 0 then
+    io.write("result: ok\n")
   else
-    io.write(string.format("verdict: %d faults, the first one: %s\n", faults, first))
+    io.write(string.format("result: %d errors, first: %s\n", errors, first))
   end
 end
 

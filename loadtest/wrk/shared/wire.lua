@@ -1,11 +1,11 @@
--- The requests that scripts send, as text.
+-- Request builders and response matchers for the wrk scripts.
 
 local wire = {}
 
 local base = "/api/v1/ephemeral"
 local json = { ["Content-Type"] = "application/json" }
 
--- A payload of 256 bytes: a JSON string.
+-- A 256-byte JSON string.
 wire.payload = '"' .. string.rep("x", 254) .. '"'
 
 local function post(verb, body)
@@ -21,7 +21,7 @@ function wire.push(queue)
   return post("push", string.format(body, queue, wire.payload))
 end
 
--- `more` is the rest of the query: "&autoAck=true".
+-- `more` is appended to the query string, for example "&autoAck=true".
 function wire.pop(queue, more)
   return wrk.format("GET", base .. "/pop?queue=" .. queue .. more)
 end
@@ -31,17 +31,17 @@ function wire.ack(queue, group, id)
   return post("ack", string.format(body, queue, group, id))
 end
 
--- The id of the only message of a pop's answer, if the message is one that wire.push() sent and was
--- never delivered before.
+-- Returns the message id if the body is the first delivery of one wire.push() message, else nil.
 function wire.popped(body)
-  local message = '{"id":"([^"]+)","partition":"Default","attempts":1,"payload":(.+)}'
+  local message = '{"id":"([^"]+)","partition":"Default","createdAt":"[^"]+",'
+    .. '"expiresAt":null,"attempts":1,"payload":(.+)}'
   local id, payload = body:match('"messages":%[' .. message .. "%]}$")
   return payload == wire.payload and id or nil
 end
 
--- Whether an answer is the right one to "push" or to "pop"; nil if to neither.
-function wire.answered(status, body)
-  if status == 201 and body == '{"pushed":1}' then
+-- Returns "push" or "pop" for a valid response, else nil.
+function wire.classify(status, body)
+  if status == 201 and body == '{"pushed":1,"expiresAt":null}' then
     return "push"
   end
   return status == 200 and wire.popped(body) and "pop" or nil

@@ -1,197 +1,212 @@
-//! Two brokers on one database, of which one is paused at every step of what it does: at each message
-//! between it and PostgreSQL, in either direction. Meanwhile the other one does what it likes. Then the
-//! first goes on, or its wire breaks. Whatever was answered holds, once, and for one of them.
+//! Pauses the leader's commit at each protocol message while a second broker takes over and makes
+//! conflicting changes. The commit then resumes or loses its connection. The responses of both
+//! brokers must agree with the final state.
 
 mod consumers;
 mod pushes;
 
-use std::collections::BTreeMap;
+use std::ops::Range;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::rig::{PATIENCE, wait_until_stored};
-use crate::support::home::Home;
-use crate::support::poll::step;
-use crate::support::{Broker, Client, Database, Plan, Server, Wire, encode, eventually_within};
+use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
+use crate::support::{Broker, Client, Database, PgProxy, Response, Server, eventually_within};
 
-/// How long the paused broker is left alone at most: the other one may wait for a lock that it holds.
-const PAUSE_MAX: Duration = Duration::from_millis(150);
+/// A commit is Bind, Execute and Sync, followed by a response of four messages.
+const COMMIT_STEPS: Range<u64> = 0..7;
 
-/// More messages than anything here takes.
-const STEPS_MAX: u64 = 400;
+const WORKERS: &str = "consumerGroup=workers&leaseSeconds=300";
 
-/// How a pause ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ending {
-    /// The broker goes on where it was.
-    GoesOn,
-    /// Its wire breaks there.
-    Breaks,
+/// Ends a pause: [`PgProxy::resume`] or [`PgProxy::cut`].
+type EndPause = fn(&PgProxy);
+
+struct Node {
+    broker: Broker,
+    proxy: PgProxy,
 }
 
-/// What was answered around one pause.
-struct Answers<Paused, Free> {
-    paused: Paused,
-    free: Free,
-    /// Whether there was a pause: else it was all done before that step.
-    was_held: bool,
-}
-
-/// Both brokers.
-struct Scene {
-    paused: Broker,
-    free: Broker,
-    wire: Wire,
+struct Pair {
+    leader: Node,
+    follower: Node,
     database: Database,
-    _homes: [Home; 2],
 }
 
-impl Scene {
-    fn begin() -> Scene {
+impl Node {
+    fn start(database: &Database) -> Node {
+        let proxy = PgProxy::to(database.server().port());
+        let broker = durable_broker(database)
+            .set("DATABASE_URL", database.proxy_url(proxy.port()))
+            // The tests run retention themselves.
+            .set("RETENTION_INTERVAL", 3_600_000)
+            .start();
+        wait_until_drained(&broker);
+        Node { broker, proxy }
+    }
+
+    fn wait_until_serving_as(&self, role: &str) {
+        let mut client = self.broker.plain_client();
+        eventually_within(
+            WAIT_TIMEOUT,
+            &format!("the broker serves as {role}"),
+            || {
+                client.get("/health").json()["role"] == role
+                    && client.get("/api/v1/pop/queue/empty").status == 204
+            },
+        );
+        wait_until_drained(&self.broker);
+    }
+}
+
+impl Pair {
+    fn start() -> Pair {
         let database = Server::start().database();
-        let wire = Wire::to(database.server().port());
-        let homes = [Home::empty(), Home::empty()];
-        let plan = Plan::any().set("QUEEN_DURABLE", "on");
-        // Nothing is removed but when the test says so.
-        let plan = plan.set("RETENTION_INTERVAL", 3_600_000);
-        let start = |url: &str, home: &Home| {
-            let plan = plan.clone().set("QUEEN_DATA_DIR", home.data().display());
-            plan.set("DATABASE_URL", url).start()
-        };
-        let (port, name) = (wire.port(), database.name());
-        let over_the_wire = format!("postgres://queen@127.0.0.1:{port}/{name}?sslmode=disable");
-        let scene = Scene {
-            paused: start(&over_the_wire, &homes[0]),
-            free: start(&database.url(), &homes[1]),
-            wire,
+        Pair {
+            leader: Node::start(&database),
+            follower: Node::start(&database),
             database,
-            _homes: homes,
-        };
-        scene.wait_until_stored();
-        scene
+        }
     }
 
-    fn wait_until_stored(&self) {
-        wait_until_stored(&self.paused);
-        wait_until_stored(&self.free);
+    /// Connects to the current leader.
+    fn client(&self) -> Client {
+        self.leader.broker.plain_client()
     }
 
-    /// Asks the broker that is paused after so many messages, and the other one meanwhile.
-    fn pause_after<Paused: Send, Free: Send>(
+    fn configure(&self, queue: &str, options: Value) {
+        self.client()
+            .post(
+                "/api/v1/configure",
+                &json!({"queue": queue, "options": options}),
+            )
+            .expect(200);
+    }
+
+    /// Sends `request` to the leader and runs `during_pause` after `step` messages of its commit.
+    /// Returns both results.
+    fn pause<A: Send, B>(
         &self,
-        (messages, ending): (u64, Ending),
-        ask: impl FnOnce(&mut Client) -> Paused + Send,
-        meanwhile: impl FnOnce(&mut Client) -> Free + Send,
-    ) -> Answers<Paused, Free> {
-        assert!(messages < STEPS_MAX, "it takes more steps than expected");
-        let (mut first, mut second) = (self.paused.plain_client(), self.free.plain_client());
-        self.wire.hold_after(messages);
+        step: u64,
+        end_pause: EndPause,
+        request: impl FnOnce(&mut Client) -> A + Send,
+        during_pause: impl FnOnce() -> B,
+    ) -> (A, B) {
+        // Postpones the leader's idle commit, which would otherwise be paused instead.
+        self.leader.wait_until_serving_as("leader");
+        let proxy = &self.leader.proxy;
+        proxy.pause_commit_after(step);
         thread::scope(|scope| {
-            let paused = scope.spawn(move || ask(&mut first));
-            eventually_within(PATIENCE, "a pause or an answer", || {
-                self.wire.is_held() || paused.is_finished()
-            });
-            let was_held = self.wire.is_held();
-            let free = scope.spawn(move || meanwhile(&mut second));
-            let until = Instant::now() + PAUSE_MAX;
-            while !free.is_finished() && Instant::now() < until {
-                step();
-            }
-            match ending {
-                Ending::GoesOn => self.wire.go_on(),
-                Ending::Breaks => self.wire.cut(),
-            }
-            Answers {
-                free: free.join().expect("the other broker serves"),
-                paused: paused.join().expect("the paused broker serves"),
-                was_held,
-            }
+            let paused = scope.spawn(|| request(&mut self.client()));
+            eventually_within(WAIT_TIMEOUT, "the commit is paused", || proxy.is_paused());
+            let result = during_pause();
+            end_pause(proxy);
+            (paused.join().unwrap(), result)
         })
     }
 
-    /// Removes what is old, after everything in front of an offset was made so; says how much went.
-    fn retain(&self, before_offset: u64) -> i32 {
-        let mut client = self.database.client();
-        let age = "UPDATE queen.durable_segment SET created_us = created_us - 10000000000 \
-                   WHERE base_offset + count <= $1";
-        let offset = i64::try_from(before_offset).expect("a small one");
-        client.execute(age, &[&offset]).expect("segments");
-        let retain = "SELECT removed FROM queen.retain(0, '', 1000, 1000)";
-        client.query_one(retain, &[]).expect("retention").get(0)
+    /// Like [`Pair::pause`], but the brokers swap roles during the pause.
+    fn take_over_during<A: Send, B>(
+        &mut self,
+        step: u64,
+        end_pause: EndPause,
+        at_old_leader: impl FnOnce(&mut Client) -> A + Send,
+        at_new_leader: impl FnOnce(&mut Client) -> B,
+    ) -> (A, B) {
+        let results = self.pause(step, end_pause, at_old_leader, || {
+            // Safety must not depend on the election, so skip its failure timeout.
+            self.database.execute(&format!(
+                "UPDATE queen.cluster SET view_version = view_version + 1;
+                 UPDATE queen.leader SET broker = incarnation FROM queen.broker WHERE address = '{}'",
+                self.follower.broker.address()
+            ));
+            self.follower.wait_until_serving_as("leader");
+            at_new_leader(&mut self.follower.broker.plain_client())
+        });
+        std::mem::swap(&mut self.leader, &mut self.follower);
+        self.follower.wait_until_serving_as("follower");
+        results
+    }
+
+    /// Forces a new term, so that later requests see the stored state instead of its cache.
+    fn discard_cache(&self) {
+        self.leader.proxy.cut();
+        self.leader.wait_until_serving_as("leader");
     }
 }
 
-/// What was pushed: the answers by transaction id.
-type Pushed = BTreeMap<String, Value>;
+fn item(queue: &str, id: &str) -> Value {
+    json!({"queue": queue, "partition": "p", "payload": id, "transactionId": id})
+}
 
-/// Pushes messages to the partition `p` of a queue, in one request.
-fn push(client: &mut Client, queue: &str, ids: &[String]) -> Pushed {
-    let item =
-        |id: &String| json!({"queue": queue, "partition": "p", "payload": id, "transactionId": id});
-    let items: Vec<Value> = ids.iter().map(item).collect();
-    let answer = client
+/// Returns the array of results.
+#[track_caller]
+fn push(client: &mut Client, queue: &str, ids: &[&str]) -> Value {
+    let items = Vec::from_iter(ids.iter().map(|id| item(queue, id)));
+    client
         .post("/api/v1/push", &json!({"items": items}))
-        .expect(201);
-    let answers = answer.as_array().expect("answers").iter();
-    answers
-        .map(|one| (text(one, "transaction_id"), one.clone()))
-        .collect()
+        .expect(201)
 }
 
-/// What a group gets.
+fn try_pop(client: &mut Client, queue: &str, query: &str) -> Response {
+    client.get(&format!(
+        "/api/v1/pop/queue/{queue}?subscriptionMode=all&batch=100&{query}"
+    ))
+}
+
+#[track_caller]
 fn pop(client: &mut Client, queue: &str, query: &str) -> Vec<Value> {
-    let queue = encode(queue);
-    let path = format!("/api/v1/pop/queue/{queue}?subscriptionMode=all&{query}");
-    let answer = client.get(&path);
-    if answer.status == 204 {
-        return Vec::new();
+    messages(&try_pop(client, queue, query))
+}
+
+#[track_caller]
+fn messages(response: &Response) -> Vec<Value> {
+    match response.status {
+        204 => Vec::new(),
+        _ => response.expect(200)["messages"].as_array().unwrap().clone(),
     }
-    let popped = answer.expect(200);
-    popped["messages"].as_array().expect("messages").clone()
 }
 
-/// Acks messages of the group `workers` under their leases; whether each was done.
-fn ack(client: &mut Client, messages: &[Value], status: &str) -> Vec<bool> {
-    if messages.is_empty() {
-        return Vec::new();
-    }
-    let acks: Vec<Value> = messages
-        .iter()
-        .map(|message| ack_of(message, status))
-        .collect();
-    let body = json!({"acknowledgments": acks, "consumerGroup": "workers"});
-    let answer = client.post("/api/v1/ack/batch", &body).expect(200);
-    let outcomes = answer.as_array().expect("outcomes").iter();
-    outcomes.map(|one| one["success"] == true).collect()
-}
-
-/// Has a broker take over what the other one has stored: it refuses nothing before it has.
-fn catch_up(client: &mut Client, message: &Value) {
-    let mut foreign = message.clone();
-    foreign["leaseId"] = json!("00000000-0000-4000-8000-000000000000");
-    assert_eq!(ack(client, &[foreign], "completed"), [false]);
-}
-
-fn ack_of(message: &Value, status: &str) -> Value {
+fn ack_item(message: &Value, status: &str) -> Value {
     json!({
         "transactionId": message["transactionId"], "partitionId": message["partitionId"],
         "leaseId": message["leaseId"], "status": status, "consumerGroup": "workers",
     })
 }
 
-fn text(value: &Value, key: &str) -> String {
-    value[key].as_str().expect("text").to_owned()
+/// Returns whether the acks succeeded, or `None` if that is unknown. They must share one outcome.
+#[track_caller]
+fn ack(client: &mut Client, messages: &[Value], status: &str) -> Option<bool> {
+    let acks = Vec::from_iter(messages.iter().map(|message| ack_item(message, status)));
+    let body = json!({"acknowledgments": acks, "consumerGroup": "workers"});
+    outcome(&client.post("/api/v1/ack/batch", &body), |results| {
+        assert_eq!(results[0]["success"], results[acks.len() - 1]["success"]);
+        results[0]["success"] == true
+    })
 }
 
-fn offset_of(message: &Value) -> u64 {
-    message["offset"].as_u64().expect("an offset")
+/// Returns whether a request took effect, or `None` if that is unknown.
+#[track_caller]
+fn outcome(response: &Response, is_success: impl FnOnce(Value) -> bool) -> Option<bool> {
+    match response.status {
+        204 => Some(false),
+        503 => (response.json()["code"] != "outcome_unknown").then_some(false),
+        _ => Some(is_success(response.expect(200))),
+    }
 }
 
-fn ids_of(messages: &[Value]) -> Vec<String> {
+/// Pops and acks everything available to the group `workers`, and returns the transaction ids.
+#[track_caller]
+fn consume(client: &mut Client, queue: &str) -> Vec<String> {
+    let leased = pop(client, queue, WORKERS);
+    if !leased.is_empty() {
+        assert_eq!(ack(client, &leased, "completed"), Some(true));
+    }
+    ids(&leased)
+}
+
+fn ids(messages: &[Value]) -> Vec<String> {
     messages
         .iter()
-        .map(|message| text(message, "transactionId"))
+        .map(|message| message["transactionId"].as_str().unwrap().to_owned())
         .collect()
 }

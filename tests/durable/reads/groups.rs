@@ -1,18 +1,18 @@
-//! Consumer groups, and where they are behind.
+//! Consumer group listings, cursors and lag.
 
 use serde_json::{Value, json};
 
 use super::queues::find;
-use crate::rig::Queue;
+use crate::fixture::Queue;
 use crate::support::encode;
 
 #[test]
-fn a_group_is_listed_once_for_each_queue() {
+fn group_listing_reports_lag() {
     let queue = Queue::configured(json!({}));
     let group = format!("{}-group", queue.name);
     queue.push("a", &[1, 2]);
     queue.push("b", &[3]);
-    let taken = queue.pop(&group, "batch=1");
+    let leased = queue.pop(&group, "batch=1");
     let rows = queue.get("consumer-groups").expect(200);
     let row = find(&rows, "name", &group);
     assert_eq!(
@@ -29,8 +29,8 @@ fn a_group_is_listed_once_for_each_queue() {
         (&json!("all"), &json!(false))
     );
     assert!(row["subscriptionCreatedAt"].is_string() && row["maxTimeLag"].is_i64());
-    queue.ack(&group, &taken, "completed");
-    queue.settle_all(&group);
+    queue.ack(&group, &leased, "completed");
+    queue.ack_all(&group);
     let rows = queue.get("consumer-groups").expect(200);
     let row = find(&rows, "name", &group);
     assert_eq!((&row["members"], &row["totalLag"]), (&json!(0), &json!(0)));
@@ -38,38 +38,38 @@ fn a_group_is_listed_once_for_each_queue() {
 }
 
 #[test]
-fn a_group_tells_of_its_places() {
+fn group_detail_lists_cursors() {
     let queue = Queue::configured(json!({}));
     let group = format!("{}-group", queue.name);
     queue.push("Default", &[1, 2]);
-    queue.settle_all(&group);
+    queue.ack_all(&group);
     queue.push("Default", &[3]);
     let path = format!("consumer-groups/{}", encode(&group));
     let detail = queue.get(&path).expect(200);
-    let places = &detail[&queue.name]["partitions"];
-    assert_eq!(places.as_array().map(Vec::len), Some(1), "{detail}");
-    let place = find(places, "partition", "Default");
+    let cursors = &detail[&queue.name]["partitions"];
+    assert_eq!(cursors.as_array().map(Vec::len), Some(1), "{detail}");
+    let cursor = find(cursors, "partition", "Default");
     assert_eq!(
-        (&place["totalConsumed"], &place["offsetLag"]),
+        (&cursor["totalConsumed"], &cursor["offsetLag"]),
         (&json!(2), &json!(1))
     );
     assert_eq!(
-        (&place["workerId"], &place["leaseActive"]),
+        (&cursor["workerId"], &cursor["leaseActive"]),
         (&Value::Null, &json!(false))
     );
-    assert!(place["lastConsumedAt"].is_string() && place["timeLagSeconds"].is_i64());
+    assert!(cursor["lastConsumedAt"].is_string() && cursor["timeLagSeconds"].is_i64());
     queue.pop(&group, "batch=1");
-    let place = queue.get(&path).expect(200)[&queue.name]["partitions"][0].clone();
+    let cursor = queue.get(&path).expect(200)[&queue.name]["partitions"][0].clone();
     assert!(
-        place["workerId"].is_string() && place["leaseActive"] == true,
-        "{place}"
+        cursor["workerId"].is_string() && cursor["leaseActive"] == true,
+        "{cursor}"
     );
-    let nobody = queue.get("consumer-groups/nobody-of-that-name").expect(200);
-    assert_eq!(nobody, json!({}));
+    let unknown = queue.get("consumer-groups/unknown").expect(200);
+    assert_eq!(unknown, json!({}));
 }
 
 #[test]
-fn a_group_that_has_not_popped_anything_yet_has_no_places() {
+fn new_group_has_no_cursors() {
     let queue = Queue::configured(json!({}));
     let group = format!("{}-group", queue.name);
     assert!(queue.pop(&group, "batch=1").is_empty());
@@ -80,7 +80,7 @@ fn a_group_that_has_not_popped_anything_yet_has_no_places() {
 }
 
 #[test]
-fn a_group_that_is_behind_is_told_in_snake_case() {
+fn lagging_uses_snake_case_keys() {
     let queue = Queue::configured(json!({}));
     let group = format!("{}-group", queue.name);
     queue.push("p", &[1, 2]);
@@ -100,16 +100,16 @@ fn a_group_that_is_behind_is_told_in_snake_case() {
     assert!(row["time_lag_seconds"].is_i64() && row["lag_hours"].is_number());
     assert!(row["partition_id"].is_string() && row["oldest_unconsumed_at"].is_string());
     assert!(row["last_consumed_at"].is_string());
-    let late = queue.get("consumer-groups/lagging").expect(200);
-    let late = late.as_array().expect("a bare array");
+    let lagging = queue.get("consumer-groups/lagging").expect(200);
+    let lagging = lagging.as_array().expect("a bare array");
     assert!(
-        late.iter().all(|row| row["consumer_group"] != *group),
-        "an hour is the default"
+        lagging.iter().all(|row| row["consumer_group"] != *group),
+        "minLagSeconds defaults to one hour"
     );
 }
 
 #[test]
-fn whoever_is_behind_is_told_of_however_many_there_are() {
+fn lagging_exceeds_default_page_size() {
     const PARTITIONS: usize = 1_100;
     let queue = Queue::configured(json!({}));
     let item = |partition: usize| json!({"queue": queue.name, "partition": partition.to_string()});
@@ -121,6 +121,6 @@ fn whoever_is_behind_is_told_of_however_many_there_are() {
         .get("consumer-groups/lagging?minLagSeconds=0")
         .expect(200);
     let rows = rows.as_array().expect("a bare array").iter();
-    let own = rows.filter(|row| row["consumer_group"] == *group);
-    assert_eq!(own.count(), PARTITIONS);
+    let matching = rows.filter(|row| row["consumer_group"] == *group);
+    assert_eq!(matching.count(), PARTITIONS);
 }

@@ -1,20 +1,20 @@
-//! Messages and dead letters.
+//! Message lookup, message listings and dead-letter listings.
 
 use serde_json::{Value, json};
 
-use crate::rig::{Queue, address};
+use crate::fixture::{Queue, address};
 use crate::support::encode;
 
 #[test]
-fn a_message_tells_everything_of_itself() {
+fn message_detail_tracks_status() {
     let queue = Queue::configured(json!({"leaseTime": 60}));
     queue.push("p/1", &[7, 8]);
-    let taken = queue.pop("g", "batch=1");
-    let path = format!("messages/{}", address(&taken[0]));
+    let leased = queue.pop("g", "batch=1");
+    let path = format!("messages/{}", address(&leased[0]));
     let detail = queue.get(&path).expect(200);
     assert_eq!(
         (&detail["id"], &detail["transactionId"]),
-        (&taken[0]["id"], &json!("7"))
+        (&leased[0]["id"], &json!("7"))
     );
     assert_eq!(
         (&detail["queue"], &detail["partition"]),
@@ -40,19 +40,19 @@ fn a_message_tells_everything_of_itself() {
         (&detail["isEncrypted"], &detail["mode"]),
         (&json!(false), &json!({"type": "bus"}))
     );
-    assert_eq!(detail["createdAt"], taken[0]["createdAt"]);
+    assert_eq!(detail["createdAt"], leased[0]["createdAt"]);
 
-    queue.ack("g", &taken, "completed");
+    queue.ack("g", &leased, "completed");
     let settled = queue.get(&path).expect(200);
     assert_eq!(
         (&settled["status"], &settled["consumed"]),
         (&json!("completed"), &json!(true))
     );
     assert_eq!(settled["consumerGroups"][0]["leaseExpiresAt"], Value::Null);
-    let taken = queue.pop("g", "batch=1");
-    queue.ack("g", &taken, "dlq");
+    let leased = queue.pop("g", "batch=1");
+    queue.ack("g", &leased, "dlq");
     let dead = queue
-        .get(&format!("messages/{}", address(&taken[0])))
+        .get(&format!("messages/{}", address(&leased[0])))
         .expect(200);
     assert_eq!(
         (&dead["status"], &dead["errorMessage"]),
@@ -62,11 +62,11 @@ fn a_message_tells_everything_of_itself() {
 }
 
 #[test]
-fn what_is_no_message_is_not_found() {
+fn unknown_message_is_not_found() {
     let queue = Queue::configured(json!({}));
     queue.push("p", &[7]);
-    let taken = queue.pop("g", "batch=1");
-    let id = taken[0]["partitionId"].as_str().expect("an id");
+    let leased = queue.pop("g", "batch=1");
+    let id = leased[0]["partitionId"].as_str().expect("an id");
     for path in [
         format!("messages/{id}/8"),
         format!("messages/{id}/"),
@@ -75,14 +75,14 @@ fn what_is_no_message_is_not_found() {
         "messages/99999999999999999999999999/7".to_owned(),
         "messages/8a5e7c3e-0000-4000-8000-000000000000/7".to_owned(),
     ] {
-        let answer = queue.get(&path);
-        assert_eq!(answer.status, 404, "{path}: {}", answer.text());
-        assert_eq!(answer.json()["error"], "Message not found");
+        let response = queue.get(&path);
+        assert_eq!(response.status, 404, "{path}: {}", response.text());
+        assert_eq!(response.json()["error"], "Message not found");
     }
 }
 
 #[test]
-fn messages_are_listed_newest_first_and_by_how_they_stand() {
+fn messages_are_sorted_and_filtered() {
     let queue = Queue::configured(json!({}));
     queue.push("a", &[1, 2]);
     queue.push("b", &[3]);
@@ -111,7 +111,7 @@ fn messages_are_listed_newest_first_and_by_how_they_stand() {
     assert_eq!(numbers(&list("&to=2000-01-01")), [] as [u64; 0]);
     assert_eq!(numbers(&list("&from=2100-01-01")), [] as [u64; 0]);
     assert_eq!(numbers(&list("&to=2100-01-01&from=2000-01-01")), [3, 2, 1]);
-    queue.settle_all("g");
+    queue.ack_all("g");
     queue.push("a", &[4]);
     assert_eq!(numbers(&list("&status=completed")), [3, 2, 1]);
     let pending = list("&status=pending");
@@ -123,7 +123,7 @@ fn messages_are_listed_newest_first_and_by_how_they_stand() {
         pending["messages"][0]["busStatus"],
         json!({"consumedBy": 0, "totalGroups": 1})
     );
-    queue.give_up_all("g");
+    queue.dead_letter_all("g");
     assert_eq!(numbers(&list("&status=dead_letter")), [4]);
 }
 
@@ -132,16 +132,16 @@ fn dead_letters_are_filtered_and_counted() {
     let queue = Queue::configured(json!({}));
     queue.push("a", &[1, 2]);
     queue.push("b", &[3]);
-    queue.give_up_all("g");
-    queue.give_up_all("h");
+    queue.dead_letter_all("g");
+    queue.dead_letter_all("h");
     let path = format!("dlq?queue={}", encode(&queue.name));
     let list = |query: &str| queue.get(&format!("{path}{query}")).expect(200);
-    let of_group = list("&consumerGroup=g");
+    let by_group = list("&consumerGroup=g");
     assert_eq!(
-        (&of_group["total"], &of_group["pagination"]),
+        (&by_group["total"], &by_group["pagination"]),
         (&json!(3), &json!({"limit": 100, "offset": 0}))
     );
-    let row = &of_group["messages"][0];
+    let row = &by_group["messages"][0];
     for key in [
         "id",
         "transactionId",
@@ -162,7 +162,7 @@ fn dead_letters_are_filtered_and_counted() {
     assert!(row["data"].is_u64() && row["producerSub"].is_null());
     let page = list("&limit=2&offset=1");
     assert_eq!(page["messages"].as_array().map(Vec::len), Some(2));
-    assert_eq!(page["total"], 6, "all that match, not the page");
+    assert_eq!(page["total"], 6, "total covers all pages");
     let ids = |listed: &Value| {
         let rows = listed["messages"].as_array().expect("messages").iter();
         rows.map(|row| {
@@ -178,6 +178,9 @@ fn dead_letters_are_filtered_and_counted() {
     assert_eq!(list("&partition=b")["total"], 2);
     assert_eq!(list("&from=2100-01-01")["total"], 0);
     assert_eq!(list("&from=2000-01-01&to=2100-01-01")["total"], 6);
-    let past = list("&offset=10");
-    assert_eq!((&past["total"], &past["messages"]), (&json!(6), &json!([])));
+    let past_end = list("&offset=10");
+    assert_eq!(
+        (&past_end["total"], &past_end["messages"]),
+        (&json!(6), &json!([]))
+    );
 }

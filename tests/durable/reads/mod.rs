@@ -1,9 +1,10 @@
-//! What the durable class tells of itself.
+//! The read-only routes of the durable class.
 
-mod figures;
+mod fetch;
 mod groups;
 mod messages;
-mod offsets;
+mod metrics;
 mod outage;
+mod pool;
 mod queues;
-mod refusals;
+mod validation;

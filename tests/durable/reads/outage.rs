@@ -1,39 +1,37 @@
-//! Without the database nothing is told, and everything again when it is back.
+//! Read routes during a database outage, during shutdown and without a database.
 
 use serde_json::json;
 
-use crate::support::{Plan, Server, eventually};
+use crate::support::{BrokerBuilder, Server, eventually};
 
 #[test]
-fn reads_are_refused_while_the_database_is_away_and_heal_by_themselves() {
+fn reads_recover_after_outage() {
     let database = Server::start().database();
-    let plan = Plan::any().set("QUEEN_DURABLE", "on");
+    let plan = BrokerBuilder::any().set("QUEEN_DURABLE", "on");
     let broker = plan.set("DATABASE_URL", database.url()).start();
     let get = |path: &str| broker.plain_client().get(&format!("/api/v1/{path}"));
-    eventually("queues are told", || get("resources/queues").status == 200);
+    eventually("reads succeed", || get("resources/queues").status == 200);
     database.server().stop();
-    eventually("queues are not told", || {
-        get("resources/queues").status == 503
-    });
-    let refused = get("resources/overview");
-    refused.assert_refused(503, "durable_unavailable");
-    assert_eq!(refused.header("retry-after"), Some("1"));
-    eventually("the broker knows that its database is away", || {
+    eventually("reads fail", || get("resources/queues").status == 503);
+    let rejected = get("resources/overview");
+    rejected.assert_error(503, "durable_unavailable");
+    assert_eq!(rejected.header("retry-after"), Some("1"));
+    eventually("the broker detects the outage", || {
         get("status/buffers").expect(200)["dbHealthy"] == false
     });
-    database.server().start_again();
-    eventually("queues are told again", || {
+    database.server().restart();
+    eventually("reads succeed again", || {
         get("resources/queues").status == 200
     });
-    eventually("the broker has its database", || {
+    eventually("the broker reconnects", || {
         get("status/buffers").expect(200)["dbHealthy"] == true
     });
 }
 
 #[test]
-fn a_read_that_waits_is_answered_when_the_broker_stops() {
+fn waiting_fetch_ends_on_shutdown() {
     let database = Server::start().database();
-    let plan = Plan::any().set("QUEEN_DURABLE", "on");
+    let plan = BrokerBuilder::any().set("QUEEN_DURABLE", "on");
     let broker = plan.set("DATABASE_URL", database.url()).start();
     let push = json!({"items": [{"queue": "q", "partition": "p", "payload": 1}]});
     eventually("a push is stored", || {
@@ -43,22 +41,22 @@ fn a_read_that_waits_is_answered_when_the_broker_stops() {
         "maxWaitMs": 30_000});
     let mut client = broker.plain_client();
     client.send("POST", "/api/v1/fetch", Some(body.to_string().as_bytes()));
-    // Answered behind it: the read waits by now, or is about to.
+    // After this round trip the fetch is parked, or about to be.
     broker
         .plain_client()
         .get("/api/v1/resources/queues")
         .expect(200);
     broker.send_sigterm();
-    let answer = client.read();
-    assert!([200, 503].contains(&answer.status), "{}", answer.text());
+    let response = client.read();
+    assert!([200, 503].contains(&response.status), "{}", response.text());
     broker.wait_for_exit();
 }
 
 #[test]
-fn without_a_database_the_reason_is_told() {
-    let broker = Plan::any().set("QUEEN_DURABLE", "off").start();
-    let answer = broker.plain_client().get("/api/v1/resources/queues");
-    answer.assert_refused(503, "durable_unavailable");
+fn reads_are_unavailable_without_database() {
+    let broker = BrokerBuilder::any().set("QUEEN_DURABLE", "off").start();
+    let response = broker.plain_client().get("/api/v1/resources/queues");
+    response.assert_error(503, "durable_unavailable");
     let buffers = broker
         .plain_client()
         .get("/api/v1/status/buffers")

@@ -1,11 +1,11 @@
-//! Queues, partitions and sums.
+//! Queue and partition listings, queue depth and tenant-wide statistics.
 
 use serde_json::{Value, json};
 
-use crate::rig::Queue;
+use crate::fixture::Queue;
 use crate::support::encode;
 
-/// The element of an array whose key has this value.
+/// Returns the array element whose `key` equals `value`.
 #[track_caller]
 pub(crate) fn find<'a>(rows: &'a Value, key: &str, value: &str) -> &'a Value {
     let rows = rows.as_array().expect("an array");
@@ -13,49 +13,49 @@ pub(crate) fn find<'a>(rows: &'a Value, key: &str, value: &str) -> &'a Value {
     found.unwrap_or_else(|| panic!("no {key} {value:?} in {rows:?}"))
 }
 
-fn path_of(queue: &Queue) -> String {
+fn queue_path(queue: &Queue) -> String {
     format!("resources/queues/{}", encode(&queue.name))
 }
 
 #[test]
-fn a_queue_tells_how_its_messages_stand() {
+fn queue_detail_counts_messages_by_state() {
     let queue = Queue::configured(json!({"leaseTime": 60}));
     queue.push("a", &[1, 2, 3]);
     queue.push("b", &[4]);
-    let fresh = queue.get(&path_of(&queue)).expect(200);
+    let fresh = queue.get(&queue_path(&queue)).expect(200);
     assert_eq!(fresh["name"], queue.name);
     assert!(fresh["id"].is_string() && fresh["createdAt"].is_string());
     assert_eq!(fresh["options"]["leaseTime"], 60);
     assert_eq!(fresh["segments"]["messages"], 4);
     assert!(fresh["retainedBytes"].as_i64() > Some(0), "{fresh}");
-    let nobody = json!({"total": 4, "pending": 4, "processing": 0, "completed": 0,
+    let unconsumed = json!({"total": 4, "pending": 4, "processing": 0, "completed": 0,
         "deadLetter": 0, "failed": 0});
-    assert_eq!(fresh["totals"], nobody);
+    assert_eq!(fresh["totals"], unconsumed);
     let a = find(&fresh["partitions"], "name", "a");
     assert_eq!(a["stats"]["total"], 3);
     assert!(a["oldestMessage"].as_str() <= a["newestMessage"].as_str());
 
-    queue.settle_all("fast");
-    let taken = queue.pop("slow", "batch=1");
-    let partition = taken[0]["partition"].as_str().expect("a partition");
-    let both = queue.get(&path_of(&queue)).expect(200);
-    // The slowest group counts, and a lease of it is not settled.
+    queue.ack_all("fast");
+    let leased = queue.pop("slow", "batch=1");
+    let partition = leased[0]["partition"].as_str().expect("a partition");
+    let both = queue.get(&queue_path(&queue)).expect(200);
+    // The slowest group determines the counts, and its leased messages are still pending.
     assert_eq!(both["totals"]["pending"], 4);
     assert_eq!(both["totals"]["processing"], 1);
-    let held = find(&both["partitions"], "name", partition);
-    assert_eq!(held["stats"]["processing"], 1, "{both}");
-    queue.ack("slow", &taken, "completed");
-    let settled = queue.get(&path_of(&queue)).expect(200);
+    let leased_partition = find(&both["partitions"], "name", partition);
+    assert_eq!(leased_partition["stats"]["processing"], 1, "{both}");
+    queue.ack("slow", &leased, "completed");
+    let settled = queue.get(&queue_path(&queue)).expect(200);
     assert_eq!(settled["totals"]["pending"], 3);
     assert_eq!(settled["totals"]["completed"], 1);
     queue.ack("slow", &queue.pop("slow", "batch=1"), "dlq");
-    let given_up = queue.get(&path_of(&queue)).expect(200);
-    assert_eq!(given_up["totals"]["deadLetter"], 1);
-    assert_eq!(given_up["totals"]["pending"], 2);
+    let dead_lettered = queue.get(&queue_path(&queue)).expect(200);
+    assert_eq!(dead_lettered["totals"]["deadLetter"], 1);
+    assert_eq!(dead_lettered["totals"]["pending"], 2);
 }
 
 #[test]
-fn a_queue_is_in_the_listings_at_once_and_in_both_forms() {
+fn new_queue_is_listed_immediately() {
     let queue = Queue::configured(json!({"namespace": "ns-of-listing", "task": "task-of-listing"}));
     queue.push("a", &[1, 2]);
     let filtered = "resources/queues?namespace=ns-of-listing&limit=5";
@@ -67,9 +67,7 @@ fn a_queue_is_in_the_listings_at_once_and_in_both_forms() {
     assert_eq!(row["messages"]["pending"], 2);
     assert_eq!(row["segments"]["messages"], 2);
     assert_eq!(listed["kvRows"], 0);
-    let none = queue
-        .get("resources/queues?namespace=nobody-has-it")
-        .expect(200);
+    let none = queue.get("resources/queues?namespace=unknown").expect(200);
     assert_eq!(none["queues"], json!([]));
 
     let status = queue.get("status/queues?task=task-of-listing").expect(200);
@@ -120,26 +118,26 @@ fn listings_are_paged_by_name() {
         .expect(200);
     assert_eq!(skipped["queues"].as_array().map(Vec::len), Some(1));
 
-    let path = path_of(&queue);
+    let path = queue_path(&queue);
     let page = queue.get(&format!("{path}?limit=2")).expect(200);
     assert_eq!(page["partitions"].as_array().map(Vec::len), Some(2));
     assert_eq!(page["nextAfter"], "b");
-    assert_eq!(page["totals"]["total"], 3, "sums are of all partitions");
+    assert_eq!(page["totals"]["total"], 3, "totals cover all partitions");
     let rest = queue.get(&format!("{path}?limit=2&after=b")).expect(200);
     assert_eq!(rest["partitions"][0]["name"], "c");
     assert_eq!(rest.get("nextAfter"), None);
 }
 
 #[test]
-fn what_is_left_to_do_is_told_for_a_group_and_for_the_slowest() {
+fn depth_defaults_to_slowest_group() {
     let queue = Queue::configured(json!({}));
     queue.push("a", &[1, 2]);
     queue.push("b", &[3]);
-    queue.settle_all("done");
+    queue.ack_all("done");
     queue.pop("busy", "batch=1");
     let depth = |query: &str| {
         queue
-            .get(&format!("{}/depth{query}", path_of(&queue)))
+            .get(&format!("{}/depth{query}", queue_path(&queue)))
             .expect(200)
     };
     let slowest = depth("");
@@ -165,15 +163,15 @@ fn what_is_left_to_do_is_told_for_a_group_and_for_the_slowest() {
         (&done["pending"], &done["partitionsPending"]),
         (&json!(0), &json!(0))
     );
-    let unknown = depth("?group=nobody");
+    let unknown = depth("?group=unknown");
     assert_eq!(
         (&unknown["pending"], &unknown["group"]),
-        (&json!(3), &json!("nobody"))
+        (&json!(3), &json!("unknown"))
     );
 }
 
 #[test]
-fn partitions_are_ranked_by_what_is_left_to_do() {
+fn partitions_are_ranked_by_backlog() {
     let queue = Queue::configured(json!({}));
     queue.push("quiet", &[1]);
     queue.push("busy", &[1, 2, 3]);
@@ -189,7 +187,7 @@ fn partitions_are_ranked_by_what_is_left_to_do() {
         (&json!("quiet"), &json!(1))
     );
     assert!(rows[0]["lagSeconds"].is_number() && rows[0]["id"].is_string());
-    queue.settle_all("g");
+    queue.ack_all("g");
     let settled = queue.get(&path).expect(200);
     let row = find(&settled["partitions"], "partition", "busy");
     assert_eq!(
@@ -201,8 +199,8 @@ fn partitions_are_ranked_by_what_is_left_to_do() {
 }
 
 #[test]
-fn sums_have_all_their_keys() {
-    let queue = Queue::configured(json!({"namespace": "ns-of-sums"}));
+fn statistics_have_all_protocol_keys() {
+    let queue = Queue::configured(json!({"namespace": "ns-of-stats"}));
     queue.push("a", &[1]);
     let overview = queue.get("resources/overview").expect(200);
     for key in ["queues", "partitions", "namespaces", "tasks", "statsAge"] {

@@ -1,31 +1,76 @@
-//! The parsers of `queen::http`.
+//! Fuzz targets for the parsers in `queen::http`.
 
 use std::borrow::Cow;
 
 use bytes::BytesMut;
 use queen::http::{
-    ChunkedDecoder, Fault, FieldSlots, Framing, Head, HeadScan, Method, ParsedHead, Version,
+    ChunkedDecoder, FieldSlots, Framing, Head, HeadScan, Method, ParseError, ParsedHead, Version,
     decode_path_segment, form_pairs, parse_head,
 };
 use queen::limits;
 
-/// Splits two bytes off `data` and derives from them where to cut the rest.
+use crate::Check;
+
+/// Head and chunked-body entries start with the control bytes that their target documents.
+const HEADS: &[&[u8]] = &[
+    b"\0\x10GET / HTTP/1.1\r\nHost: a\r\n\r\n",
+    b"\0\x20POST /a%2Fb?c=d+e HTTP/1.1\r\nhost: a:1\r\ncontent-length: 10\r\n\r\n{\"a\":true}",
+    b"\0\x30POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n",
+    b"\0\x05GET http://a:80/b?c HTTP/1.0\r\nConnection: keep-alive, TE\r\nX: \t caf\xe9 \t\r\n\r\n",
+    b"\0\x08OPTIONS * HTTP/1.1\r\nHost: [::1]:80\r\nConnection: close\r\n\r\n",
+    b"\0\x09CONNECT a:443 HTTP/1.1\r\nHost: a:443\r\n\r\n",
+    b"\0\x0aPRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+];
+
+const CHUNKED_BODIES: &[&[u8]] = &[
+    b"\0\x05\xff5\r\nhello\r\n0\r\n\r\n",
+    b"\0\x07\x101;a=b;c=\"d\"\r\nx\r\n00A\r\n0123456789\r\n0;e\r\nX: y\r\nZ:\r\n\r\nGET",
+    b"\0\x02\xffffffffffffffffff\r\n",
+    b"\0\x09\x030\r\n\r\n",
+];
+
+const QUERIES: &[&[u8]] = &[
+    b"wait=true&timeout=30000&consumerGroup=a%20b+c&&=&x",
+    b"a=%F0%9F%98%80&b=%2B%25&c=%zz",
+    b"partition=Default&limit=10&after=%C3%A9",
+];
+
+const PATHS: &[&[u8]] = &[b"inbox", b"a%2Fb%20c%252F", b"%F0%9F%98%80", b"caf%c3%a9+"];
+
+pub(crate) fn checks() -> Vec<Check> {
+    vec![
+        Check::new(head, HEADS),
+        Check::new(chunked_body, CHUNKED_BODIES),
+        Check::new(query, QUERIES),
+        Check::new(path, PATHS),
+    ]
+}
+
+/// Calls `read` with the head at the start of `data`, if there is one, and the bytes after it.
+pub(crate) fn with_head<T>(data: &[u8], read: impl FnOnce(&Head<'_>, &[u8]) -> T) -> Option<T> {
+    match parse_head(data, &mut HeadScan::default(), &mut FieldSlots::new()) {
+        ParsedHead::Complete { head, length } => Some(read(&head, &data[length..])),
+        _ => None,
+    }
+}
+
+/// Interprets the first two bytes as a split offset into the remaining data.
 fn cut_point(data: &[u8]) -> Option<(usize, &[u8])> {
     let (&[high, low], rest) = data.split_first_chunk::<2>()?;
     let number = usize::from(u16::from_be_bytes([high, low]));
     Some((number % (rest.len() + 1), rest))
 }
 
-/// Everything a head says, owned.
+/// An owned, comparable [`ParsedHead`].
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
     Complete {
-        said: String,
+        summary: String,
         fields: Vec<(Vec<u8>, Vec<u8>)>,
         length: usize,
     },
     Partial,
-    Bad(Fault),
+    Bad(ParseError),
 }
 
 fn parse(input: &[u8], scan: &mut HeadScan) -> Outcome {
@@ -35,13 +80,13 @@ fn parse(input: &[u8], scan: &mut HeadScan) -> Outcome {
             check_complete(input, &head, length);
             let own = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
             Outcome::Complete {
-                said: format!("{head:?} {:?}", head.query),
+                summary: format!("{head:?} {:?}", head.query),
                 fields: head.all_fields().map(own).collect(),
                 length,
             }
         }
         ParsedHead::Partial => Outcome::Partial,
-        ParsedHead::Bad(fault) => Outcome::Bad(fault),
+        ParsedHead::Bad(err) => Outcome::Bad(err),
     }
 }
 
@@ -66,11 +111,11 @@ fn check_complete(input: &[u8], head: &Head<'_>, length: usize) {
                 .all(|byte| byte.is_ascii_graphic() && *byte != b'#')
         );
     }
-    assert_ne!(decode_path_segment(head.path), Err(Fault::BAD_ESCAPE));
+    assert_ne!(decode_path_segment(head.path), Err(ParseError::BAD_ESCAPE));
     for pair in form_pairs(head.query.unwrap_or_default()) {
         assert!(
-            pair.is_ok() || pair == Err(Fault::BAD_ENCODING),
-            "an escape got through"
+            pair.is_ok() || pair == Err(ParseError::BAD_ENCODING),
+            "the parser accepted an invalid escape"
         );
     }
     assert!(head.all_fields().count() <= limits::HEAD_FIELDS_MAX);
@@ -86,8 +131,8 @@ fn check_complete(input: &[u8], head: &Head<'_>, length: usize) {
     assert!(!head.expect_continue || head.field("expect").is_some());
 }
 
-/// A request head. The first two bytes say where it is cut; it must not matter.
-pub fn head(data: &[u8]) {
+/// Checks that a head parses the same way whole and split. The first two bytes select the split.
+fn head(data: &[u8]) {
     let Some((cut, input)) = cut_point(data) else {
         return;
     };
@@ -102,26 +147,26 @@ pub fn head(data: &[u8]) {
     let mut scan = HeadScan::default();
     let front = parse(&input[..cut], &mut scan);
     if front != Outcome::Partial {
-        assert_eq!(front, whole, "the front is judged differently");
+        assert_eq!(front, whole, "the prefix parses differently");
         return;
     }
     let resumed = parse(input, &mut scan);
     if resumed == Outcome::Partial && matches!(whole, Outcome::Bad(_)) {
-        // Noticed later, at the latest where the head ends, but never judged differently.
+        // The error may be delayed until the end of the head, but must be the same.
         let mut ended = input.to_vec();
         ended.extend_from_slice(b"\r\n\r\n");
         assert_eq!(
             parse(&ended, &mut scan),
             whole,
-            "the fault depends on the cut"
+            "the error depends on the split"
         );
         return;
     }
-    assert_eq!(resumed, whole, "the head depends on the cut");
+    assert_eq!(resumed, whole, "the head depends on the split");
 }
 
-/// What became of a chunked body: what it carries, and where it ends if it does.
-fn decode(limit_bytes: u64, pieces: &[&[u8]]) -> (Result<Option<usize>, Fault>, BytesMut) {
+/// Returns the bytes consumed, if the body is complete, and the decoded data.
+fn decode(limit_bytes: u64, pieces: &[&[u8]]) -> (Result<Option<usize>, ParseError>, BytesMut) {
     let mut decoder = ChunkedDecoder::new(limit_bytes);
     let mut body = BytesMut::new();
     let mut consumed = 0;
@@ -139,21 +184,22 @@ fn decode(limit_bytes: u64, pieces: &[&[u8]]) -> (Result<Option<usize>, Fault>, 
                     return (Ok(Some(consumed)), body);
                 }
             }
-            Err(fault) => {
+            Err(err) => {
                 assert_eq!(
                     decoder.decode(piece, &mut body),
-                    Err(fault),
-                    "a fault is final"
+                    Err(err),
+                    "errors must be sticky"
                 );
-                return (Err(fault), body);
+                return (Err(err), body);
             }
         }
     }
     (Ok(None), body)
 }
 
-/// A chunked body. The first two bytes say where it is cut, the next one how long it may be.
-pub fn chunked_body(data: &[u8]) {
+/// Checks that chunked decoding is independent of fragmentation. The first two bytes select the
+/// split and the third the size limit.
+fn chunked_body(data: &[u8]) {
     let Some((cut, rest)) = cut_point(data) else {
         return;
     };
@@ -173,13 +219,13 @@ pub fn chunked_body(data: &[u8]) {
     assert_eq!(
         decode(limit_bytes, &[front, back]),
         whole,
-        "the body depends on the cut"
+        "the body depends on the split"
     );
     let bytes: Vec<&[u8]> = input.chunks(1).collect();
     assert_eq!(
         decode(limit_bytes, &bytes),
         whole,
-        "the body depends on the pieces"
+        "byte-by-byte decoding differs"
     );
     if let Ok(Some(consumed)) = whole.0 {
         assert_eq!(decode(limit_bytes, &[&input[..consumed]]), whole);
@@ -199,8 +245,8 @@ fn encode(text: &str, is_form: bool) -> String {
     encoded
 }
 
-/// A query. What it decodes to, encoded again, must decode to the same.
-pub fn query(data: &[u8]) {
+/// Checks that a decoded query survives an encode and decode round trip.
+fn query(data: &[u8]) {
     let pieces = data
         .split(|&byte| byte == b'&')
         .filter(|piece| !piece.is_empty());
@@ -212,13 +258,13 @@ pub fn query(data: &[u8]) {
                 let again: Vec<_> = form_pairs(encoded.as_bytes()).collect();
                 assert_eq!(again, [Ok((key, value))]);
             }
-            Err(fault) => assert_eq!(fault.status, 400),
+            Err(err) => assert_eq!(err.status, 400),
         }
     }
 }
 
-/// A path segment. What it decodes to, encoded again, must decode to the same.
-pub fn path(data: &[u8]) {
+/// Checks that a decoded path segment survives an encode and decode round trip.
+fn path(data: &[u8]) {
     match decode_path_segment(data) {
         Ok(text) => {
             assert!(text.len() <= data.len());
@@ -226,10 +272,10 @@ pub fn path(data: &[u8]) {
             let encoded = encode(&text, false);
             assert_eq!(decode_path_segment(encoded.as_bytes()), Ok(text));
         }
-        Err(fault) => {
-            assert_eq!(fault.status, 400);
+        Err(err) => {
+            assert_eq!(err.status, 400);
             let is_plain = !data.contains(&b'%') && std::str::from_utf8(data).is_ok();
-            assert!(!is_plain, "plain text was refused");
+            assert!(!is_plain, "plain text was rejected");
         }
     }
 }

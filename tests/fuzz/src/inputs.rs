@@ -1,38 +1,11 @@
-//! Seeded inputs: random bytes, and texts of a corpus cut, joined and changed.
+//! Seeded input generator: random bytes and mutations of a small corpus.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-/// Inputs per function.
-const RUNS: u64 = 100_000;
+use crate::Target;
 
-/// Bytes that mean something to one of the parsers.
+/// Bytes that are significant in the HTTP grammar.
 const BYTES: &[u8] = b"\r\n\r\n\t :;,%?#/=&+0123456789aAfF\0\x7f\x80\xc3\xff*\"";
-
-/// The first bytes of each entry steer the function; see there.
-pub(crate) const HEADS: &[&[u8]] = &[
-    b"\0\x10GET / HTTP/1.1\r\nHost: a\r\n\r\n",
-    b"\0\x20POST /a%2Fb?c=d+e HTTP/1.1\r\nhost: a:1\r\ncontent-length: 10\r\n\r\n{\"a\":true}",
-    b"\0\x30POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n",
-    b"\0\x05GET http://a:80/b?c HTTP/1.0\r\nConnection: keep-alive, TE\r\nX: \t caf\xe9 \t\r\n\r\n",
-    b"\0\x08OPTIONS * HTTP/1.1\r\nHost: [::1]:80\r\nConnection: close\r\n\r\n",
-    b"\0\x09CONNECT a:443 HTTP/1.1\r\nHost: a:443\r\n\r\n",
-    b"\0\x0aPRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-];
-
-pub(crate) const CHUNKED_BODIES: &[&[u8]] = &[
-    b"\0\x05\xff5\r\nhello\r\n0\r\n\r\n",
-    b"\0\x07\x101;a=b;c=\"d\"\r\nx\r\n00A\r\n0123456789\r\n0;e\r\nX: y\r\nZ:\r\n\r\nGET",
-    b"\0\x02\xffffffffffffffffff\r\n",
-    b"\0\x09\x030\r\n\r\n",
-];
-
-pub(crate) const QUERIES: &[&[u8]] = &[
-    b"wait=true&timeout=30000&consumerGroup=a%20b+c&&=&x",
-    b"a=%F0%9F%98%80&b=%2B%25&c=%zz",
-    b"partition=Default&limit=10&after=%C3%A9",
-];
-
-pub(crate) const PATHS: &[&[u8]] = &[b"inbox", b"a%2Fb%20c%252F", b"%F0%9F%98%80", b"caf%c3%a9+"];
 
 /// SplitMix64.
 struct Random(u64);
@@ -67,7 +40,7 @@ fn input(random: &mut Random, corpus: &[&[u8]]) -> Vec<u8> {
     }
     let mut bytes = random.pick(corpus).to_vec();
     if random.below(2) == 0 {
-        // A new steering prefix: another cut, the same text.
+        // Choose a different split offset.
         bytes[0] = 0;
         bytes[1] = random.next() as u8;
     }
@@ -88,19 +61,29 @@ fn input(random: &mut Random, corpus: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-/// Feeds `function` with the corpus and with [`RUNS`] inputs made from it. A failure names the seed
-/// and shows the input, so that it can become an entry of the corpus.
-pub(crate) fn run(name: &str, function: fn(&[u8]), corpus: &[&[u8]]) {
-    let judge = |seed: Option<u64>, bytes: &[u8]| {
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| function(bytes))) {
-            eprintln!("{name}: seed {seed:?}, input b\"{}\"", bytes.escape_ascii());
+/// Runs each check of a target on its seeds and on `runs` generated inputs.
+pub(crate) fn run(name: &str, runs: u64) {
+    for check in Target::named(name).0 {
+        run_check(
+            check.run,
+            &Vec::from_iter(check.seeds.iter().map(Vec::as_slice)),
+            runs,
+        );
+    }
+}
+
+/// On failure, prints the input in a form that can be pasted into the seeds.
+fn run_check(target: fn(&[u8]), corpus: &[&[u8]], runs: u64) {
+    let check = |seed: Option<u64>, bytes: &[u8]| {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| target(bytes))) {
+            eprintln!("seed {seed:?}, input b\"{}\"", bytes.escape_ascii());
             resume_unwind(panic);
         }
     };
     for bytes in corpus {
-        judge(None, bytes);
+        check(None, bytes);
     }
-    for seed in 0..RUNS {
-        judge(Some(seed), &input(&mut Random(seed), corpus));
+    for seed in 0..runs {
+        check(Some(seed), &input(&mut Random(seed), corpus));
     }
 }

@@ -1,34 +1,89 @@
-//! One plain function per parser: it takes any bytes, and panics where an invariant is broken. The
-//! tests here feed each with a bounded number of seeded inputs; a coverage-guided fuzzer can call
-//! the same functions.
+//! Fuzz targets. Each check accepts arbitrary bytes and panics if a parser invariant is violated.
+//! `run.sh` drives them with libFuzzer, and the tests with mutations of their seeds.
+//!
+//! To keep a finding as a regression test, add its input to the seeds of its check.
 
+mod api;
+mod formats;
 mod http;
 #[cfg(test)]
 mod inputs;
+mod peer;
+#[path = "../../support/requests.rs"]
+#[expect(dead_code, reason = "seeds need no access levels")]
+mod requests;
 
-pub use http::{chunked_body, head, path, query};
+/// The invariants of one parser, with inputs to start from.
+struct Check {
+    run: fn(&[u8]),
+    seeds: Vec<Vec<u8>>,
+}
+
+impl Check {
+    fn new(run: fn(&[u8]), seeds: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Check {
+        Check {
+            run,
+            seeds: seeds
+                .into_iter()
+                .map(|seed| seed.as_ref().to_vec())
+                .collect(),
+        }
+    }
+}
+
+/// Related checks. The first byte of an input selects one.
+pub struct Target(Vec<Check>);
+
+impl Target {
+    /// # Panics
+    /// If there is no such target.
+    pub fn named(name: &str) -> Target {
+        Target(match name {
+            "http" => http::checks(),
+            "api" => api::checks(),
+            "peer" => peer::checks(),
+            "formats" => formats::checks(),
+            _ => panic!("unknown target {name}; use http, api, peer or formats"),
+        })
+    }
+
+    pub fn run(&self, data: &[u8]) {
+        if let Some((&index, input)) = data.split_first() {
+            (self.0[usize::from(index) % self.0.len()].run)(input);
+        }
+    }
+
+    pub fn seeds(&self) -> impl Iterator<Item = Vec<u8>> {
+        (0..).zip(&self.0).flat_map(|(index, check)| {
+            check
+                .seeds
+                .iter()
+                .map(move |seed| [&[index], &seed[..]].concat())
+        })
+    }
+}
 
 #[cfg(test)]
 mod tests {
     use super::inputs;
 
     #[test]
-    fn head() {
-        inputs::run("head", super::head, inputs::HEADS);
+    fn http() {
+        inputs::run("http", 100_000);
     }
 
     #[test]
-    fn chunked_body() {
-        inputs::run("chunked_body", super::chunked_body, inputs::CHUNKED_BODIES);
+    fn api() {
+        inputs::run("api", 50_000);
     }
 
     #[test]
-    fn query() {
-        inputs::run("query", super::query, inputs::QUERIES);
+    fn peer() {
+        inputs::run("peer", 10_000);
     }
 
     #[test]
-    fn path() {
-        inputs::run("path", super::path, inputs::PATHS);
+    fn formats() {
+        inputs::run("formats", 2_000);
     }
 }

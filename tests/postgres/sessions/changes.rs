@@ -1,23 +1,25 @@
-//! Following what others change: brokers, and operators with SQL.
+//! Polling the catalog for changes made by other brokers or directly in SQL.
 
-use queen::model::{Grant, Switch, TenantId};
-use queen::postgres::{Changes, Session, StoreItem, Target, TargetSettings};
+use queen::catalog::CatalogStore;
+use queen::catalog::{Changes, StoreItem};
+use queen::ephemeral::types::Grant;
+use queen::types::{PauseTarget, TenantId};
 
-use super::server::{CALM, RULES, Server};
+use super::server::{Server, TIMEOUT};
 use super::store::{TENANT, declare, declared, remove};
 
 const SQL_TENANT: &str = "00000000-0000-0000-0000-000000000001";
 
-fn everything(session: &mut Session) -> Changes {
-    let changes = session.changes(None, &mut || true).expect("an answer");
-    changes.expect("everything")
+fn load_all(session: &mut CatalogStore) -> Changes {
+    let changes = session.changes(None, &mut || true).expect("query result");
+    changes.expect("full snapshot")
 }
 
-/// What is new since the last changes; there must be something.
+/// Returns the changes after `last`; panics if there are none.
 #[track_caller]
-fn since(session: &mut Session, last: &Changes) -> Changes {
+fn changes_since(session: &mut CatalogStore, last: &Changes) -> Changes {
     let changes = session.changes(Some(last.revision), &mut || true);
-    let changes = changes.expect("an answer").expect("something is new");
+    let changes = changes.expect("query result").expect("new changes");
     assert!(changes.revision > last.revision);
     changes
 }
@@ -26,7 +28,7 @@ fn names(changes: &Changes) -> Vec<&str> {
     let mut names: Vec<&str> = changes
         .declared
         .iter()
-        .map(|one| one.queue.as_str())
+        .map(|entry| entry.queue.as_str())
         .collect();
     names.sort_unstable();
     names
@@ -43,46 +45,50 @@ fn removed(changes: &Changes) -> Vec<&str> {
 }
 
 #[test]
-fn another_broker_sees_what_one_stores() {
+fn writes_are_visible_to_other_sessions() {
     let database = Server::shared().database();
-    let (mut one, mut other) = (database.open(), database.open());
-    let start = everything(&mut other);
+    let (mut writer, mut other) = (database.open(), database.open());
+    let start = load_all(&mut other);
     assert!(start.complete && start.declared.is_empty() && start.paused.is_empty());
     assert_eq!(other.changes(Some(start.revision), &mut || true), Ok(None));
-    one.store(&[declare("a", "{}"), declare("b", "{}")], CALM)
+    writer
+        .store(&[declare("a", "{}"), declare("b", "{}")], TIMEOUT)
         .expect("stored");
-    let first = since(&mut other, &start);
+    let first = changes_since(&mut other, &start);
     assert!(!first.complete);
     assert_eq!((names(&first), removed(&first)), (vec!["a", "b"], vec![]));
-    one.store(
-        &[remove("a"), declare("b", "{ }"), declare("c", "{}")],
-        CALM,
-    )
-    .expect("stored");
-    let second = since(&mut other, &first);
+    writer
+        .store(
+            &[remove("a"), declare("b", "{ }"), declare("c", "{}")],
+            TIMEOUT,
+        )
+        .expect("stored");
+    let second = changes_since(&mut other, &first);
     assert_eq!(
         (names(&second), removed(&second)),
         (vec!["b", "c"], vec!["a"])
     );
-    // Removed and declared again in between: it is declared.
-    one.store(&[remove("b")], CALM).expect("stored");
-    one.store(&[declare("b", "{}")], CALM).expect("stored");
-    let third = since(&mut other, &second);
+    // A removal followed by a declaration is reported as a declaration.
+    writer.store(&[remove("b")], TIMEOUT).expect("stored");
+    writer
+        .store(&[declare("b", "{}")], TIMEOUT)
+        .expect("stored");
+    let third = changes_since(&mut other, &second);
     assert_eq!((names(&third), removed(&third)), (vec!["b"], vec![]));
-    // Who was away for both sees both.
-    let both = since(&mut other, &first);
+    // Polling from an older revision returns the combined changes.
+    let both = changes_since(&mut other, &first);
     assert_eq!((names(&both), removed(&both)), (vec!["b", "c"], vec!["a"]));
     assert_eq!(other.changes(Some(third.revision), &mut || true), Ok(None));
 }
 
 #[test]
-fn changes_by_sql_are_seen() {
+fn sql_changes_are_reported() {
     let database = Server::shared().database();
     let mut session = database.open();
-    let mut last = everything(&mut session);
+    let mut last = load_all(&mut session);
     let mut step = |sql: &str, declared: &[&str], gone: &[&str]| {
         database.run(sql);
-        let changes = since(&mut session, &last);
+        let changes = changes_since(&mut session, &last);
         assert_eq!(
             (names(&changes), removed(&changes)),
             (declared.to_vec(), gone.to_vec()),
@@ -113,7 +119,7 @@ fn changes_by_sql_are_seen() {
         &[],
         &["b"],
     );
-    // Several in one transaction, one of them taken back.
+    // A change rolled back to a savepoint is not reported.
     step(
         "BEGIN; DELETE FROM queen.ephemeral_queue; SAVEPOINT s;
          INSERT INTO queen.ephemeral_queue (tenant, queue, options)
@@ -125,29 +131,33 @@ fn changes_by_sql_are_seen() {
 }
 
 #[test]
-fn a_truncate_by_sql_is_everything_anew() {
+fn truncate_forces_full_reload() {
     let database = Server::shared().database();
     let mut session = database.open();
-    session.store(&[declare("a", "{}")], CALM).expect("stored");
-    let last = everything(&mut session);
+    session
+        .store(&[declare("a", "{}")], TIMEOUT)
+        .expect("stored");
+    let last = load_all(&mut session);
     database.run("TRUNCATE queen.ephemeral_queue");
-    let changes = since(&mut session, &last);
+    let changes = changes_since(&mut session, &last);
     assert!(changes.complete && changes.declared.is_empty());
-    session.store(&[declare("b", "{}")], CALM).expect("stored");
-    let changes = since(&mut session, &changes);
+    session
+        .store(&[declare("b", "{}")], TIMEOUT)
+        .expect("stored");
+    let changes = changes_since(&mut session, &changes);
     assert!(!changes.complete);
     assert_eq!(names(&changes), ["b"]);
 }
 
 #[test]
-fn grants_by_sql_are_seen_whole() {
+fn grant_changes_return_all_grants() {
     let database = Server::shared().database();
     let mut session = database.open();
-    let mut last = everything(&mut session);
+    let mut last = load_all(&mut session);
     assert_eq!(last.grants, []);
     let mut step = |sql: &str, grants: &[(TenantId, Grant)]| {
         database.run(sql);
-        last = since(&mut session, &last);
+        last = changes_since(&mut session, &last);
         assert_eq!(last.grants, grants, "{sql}");
     };
     let open = Grant {
@@ -183,27 +193,31 @@ fn grants_by_sql_are_seen_whole() {
 }
 
 #[test]
-fn the_switch_is_one_for_all_brokers() {
+fn pause_flag_is_shared() {
     let database = Server::shared().database();
-    let (mut one, mut other) = (database.open(), database.open());
-    let start = everything(&mut other);
-    one.set_switch(Switch::Ephemeral, false, CALM).expect("set");
-    let paused = since(&mut other, &start);
-    assert!(paused.paused == [Switch::Ephemeral] && !paused.complete);
+    let (mut writer, mut other) = (database.open(), database.open());
+    let start = load_all(&mut other);
+    writer
+        .set_switch(PauseTarget::Ephemeral, false, TIMEOUT)
+        .expect("set");
+    let paused = changes_since(&mut other, &start);
+    assert!(paused.paused == [PauseTarget::Ephemeral] && !paused.complete);
     database.run("UPDATE queen.switch SET enabled = true WHERE name = 'ephemeral'");
-    let resumed = since(&mut other, &paused);
+    let resumed = changes_since(&mut other, &paused);
     assert!(resumed.paused.is_empty());
     database.run("DELETE FROM queen.switch");
-    assert!(since(&mut other, &resumed).paused.is_empty());
-    one.set_switch(Switch::Ephemeral, false, CALM).expect("set");
-    assert_eq!(everything(&mut other).paused, [Switch::Ephemeral]);
+    assert!(changes_since(&mut other, &resumed).paused.is_empty());
+    writer
+        .set_switch(PauseTarget::Ephemeral, false, TIMEOUT)
+        .expect("set");
+    assert_eq!(load_all(&mut other).paused, [PauseTarget::Ephemeral]);
 }
 
 #[test]
-fn an_operator_needs_rights_on_the_one_table_only() {
+fn editing_grants_needs_only_table_privileges() {
     let database = Server::shared().database();
     let mut session = database.open();
-    let last = everything(&mut session);
+    let last = load_all(&mut session);
     let user = format!("operator_{}", uuid::Uuid::new_v4().simple());
     database.run(&format!(
         "CREATE ROLE {user}; GRANT USAGE ON SCHEMA queen TO {user};
@@ -211,108 +225,74 @@ fn an_operator_needs_rights_on_the_one_table_only() {
          SET ROLE {user};
          INSERT INTO queen.ephemeral_grant (tenant) VALUES ('{SQL_TENANT}')"
     ));
-    assert_eq!(since(&mut session, &last).grants.len(), 1);
+    assert_eq!(changes_since(&mut session, &last).grants.len(), 1);
 }
 
 #[test]
-fn a_broker_that_was_away_for_long_reads_everything() {
+fn purged_tombstones_force_full_reload() {
     let database = Server::shared().database();
     let mut session = database.open();
     session
-        .store(&[declare("a", "{}"), declare("b", "{}")], CALM)
+        .store(&[declare("a", "{}"), declare("b", "{}")], TIMEOUT)
         .expect("stored");
-    let before = everything(&mut session);
-    session.store(&[remove("a")], CALM).expect("stored");
-    let after = everything(&mut session);
-    session.store(&[remove("b")], CALM).expect("stored");
+    let before = load_all(&mut session);
+    session.store(&[remove("a")], TIMEOUT).expect("stored");
+    let after = load_all(&mut session);
+    session.store(&[remove("b")], TIMEOUT).expect("stored");
     let kept = "SELECT count(*) FROM queen.ephemeral_queue_removed";
-    session.beat("here:1", CALM).expect("a beat");
+    session.purge_tombstones(TIMEOUT).expect("purge");
     assert_eq!(database.value(kept), "2");
     database.run(
         "UPDATE queen.ephemeral_queue_removed SET removed_at = now() - interval '2 hours'
          WHERE queue = 'a'",
     );
-    session.beat("here:1", CALM).expect("a beat");
+    session.purge_tombstones(TIMEOUT).expect("purge");
     assert_eq!(database.value(kept), "1");
-    // Who has seen the removal that is forgotten needs nothing; who has not reads everything.
-    let changes = since(&mut session, &after);
+    // Only a reader that missed the purged tombstone needs a full reload.
+    let changes = changes_since(&mut session, &after);
     assert!(!changes.complete);
     assert_eq!(removed(&changes), ["b"]);
-    assert!(since(&mut session, &before).complete);
+    assert!(changes_since(&mut session, &before).complete);
 }
 
 #[test]
-fn a_database_that_was_put_back_is_read_anew() {
+fn revision_rollback_forces_full_reload() {
     let database = Server::shared().database();
     let mut session = database.open();
-    session.store(&[declare("a", "{}")], CALM).expect("stored");
+    session
+        .store(&[declare("a", "{}")], TIMEOUT)
+        .expect("stored");
     let changes = session
         .changes(Some(1_000_000), &mut || true)
-        .expect("an answer");
-    let changes = changes.expect("everything");
+        .expect("query result");
+    let changes = changes.expect("full snapshot");
     assert!(changes.complete);
     assert_eq!(names(&changes), ["a"]);
 }
 
 #[test]
-fn a_large_set_is_loaded_in_steps_while_others_store() {
+fn paged_load_reads_consistent_snapshot() {
     let database = Server::shared().database();
-    let (mut one, mut other) = (database.open(), database.open());
+    let (mut writer, mut other) = (database.open(), database.open());
     let many: Vec<StoreItem> = (0..3_001)
         .map(|number| declare(&format!("queue-{number:05}"), "{}"))
         .collect();
-    one.store(&many, CALM).expect("stored");
-    let before = everything(&mut other);
+    writer.store(&many, TIMEOUT).expect("stored");
+    let before = load_all(&mut other);
     assert_eq!(before.declared.len(), many.len());
     std::thread::scope(|scope| {
         let storing = scope.spawn(|| {
             for number in 0..50 {
                 let name = format!("queue-{number:05}");
                 let batch = [remove(&name), declare(&format!("new-{number}"), "{}")];
-                one.store(&batch, CALM).expect("stored");
+                writer.store(&batch, TIMEOUT).expect("stored");
             }
         });
-        // As many come as go in each commit: every snapshot has the same number.
+        // Each commit adds one queue and removes one, so every snapshot has the same size.
         while !storing.is_finished() {
             assert_eq!(declared(&mut other).len(), many.len());
         }
     });
-    let changes = since(&mut other, &before);
+    let changes = changes_since(&mut other, &before);
     assert_eq!((changes.declared.len(), changes.removed.len()), (50, 50));
-}
-
-#[test]
-fn brokers_see_each_other() {
-    let database = Server::shared().database();
-    let open = |incarnation: &str| {
-        let settings: TargetSettings = database.settings();
-        let target = Target::parse(&settings).expect("settings that are right");
-        Session::open(&target, &RULES, incarnation, &mut || true).expect("a session")
-    };
-    let (mut one, mut other) = (open("one"), open("other"));
-    assert_eq!(one.beat("host-1:6632", CALM), Ok(vec![]));
-    assert_eq!(
-        other.beat("host-2:6632", CALM),
-        Ok(vec!["host-1:6632".to_owned()])
-    );
-    assert_eq!(
-        one.beat("host-1:6633", CALM),
-        Ok(vec!["host-2:6632".to_owned()])
-    );
-    let age = |seconds: u32| {
-        let sql = format!(
-            "UPDATE queen.broker SET seen_at = now() - interval '{seconds} seconds'
-             WHERE incarnation = 'other'"
-        );
-        database.run(&sql);
-    };
-    age(16);
-    assert_eq!(one.beat("host-1:6633", CALM), Ok(vec![]));
-    assert_eq!(database.value("SELECT count(*) FROM queen.broker"), "2");
-    age(86_401);
-    assert_eq!(one.beat("host-1:6633", CALM), Ok(vec![]));
-    assert_eq!(
-        database.value("SELECT string_agg(name, ',') FROM queen.broker"),
-        "host-1:6633"
-    );
 }

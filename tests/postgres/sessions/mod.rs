@@ -1,11 +1,13 @@
-//! Sessions with a real server: opening, the schema, changes, the store, the durable class, TLS, and a server that hangs.
+//! Client sessions against a real server: connecting, TLS, timeouts, schema, catalog and durable
+//! storage.
 
 mod changes;
-mod durable;
-mod hanging;
-mod opening;
+mod connect;
 mod passwords;
+mod pooler;
 mod schema;
 mod server;
+mod storage;
 mod store;
+mod timeouts;
 mod tls;

@@ -1,51 +1,49 @@
-//! The password is nowhere but on its way to the server: not in what is shown, said or logged, and not
-//! in a command line.
+//! Passwords never appear in `Debug` output, errors, logs or command lines.
 
 use std::fs;
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
 
-use queen::postgres::{Session, Target, TargetSettings};
+use queen::postgres::{ConnectOptions, ConnectSettings, Session};
 use tracing_subscriber::fmt::MakeWriter;
 
-use super::server::{CALM, Database, PASSWORD, RULES, Server, away};
+use super::server::{Database, PASSWORD, RULES, Server, TIMEOUT, catalog, connection_error};
 use super::store::declare;
 
-/// Percent-encoded for a URL.
-fn encoded(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// The server in each form that it can be named in.
-fn forms(database: &Database, password: &str) -> [TargetSettings; 3] {
+/// Equivalent settings as a URL, a key/value string and separate variables.
+fn settings_variants(database: &Database, password: &str) -> [ConnectSettings; 3] {
     let (port, name) = (database.server.port, &database.name);
     let escaped = password.replace('\\', r"\\").replace('\'', r"\'");
-    let of_url = |text: String| TargetSettings {
+    let from_url = |text: String| ConnectSettings {
         database_url: Some(text),
-        ..TargetSettings::default()
+        ..ConnectSettings::default()
     };
     [
-        of_url(format!(
+        from_url(format!(
             "postgres://either:{}@127.0.0.1:{port}/{name}",
-            encoded(password)
+            percent_encode(password)
         )),
-        of_url(format!(
+        from_url(format!(
             "host=127.0.0.1 port={port} dbname={name} user=either password='{escaped}'"
         )),
-        TargetSettings {
+        ConnectSettings {
             password: Some(password.to_owned()),
             ..database.network_settings("either")
         },
     ]
 }
 
-/// Takes what is logged.
+/// Captures log output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.lock().expect("no panic").write(bytes)
+        self.0.lock().expect("lock log").write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -62,41 +60,42 @@ impl MakeWriter<'_> for Log {
 }
 
 #[test]
-fn every_form_logs_in_and_nothing_shows_the_password() {
+fn login_does_not_leak_password() {
     let database = Server::shared().database();
     let log = Log::default();
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::TRACE)
         .with_writer(log.clone())
         .finish();
-    let mut shown = Vec::new();
+    let mut outputs = Vec::new();
     tracing::subscriber::with_default(subscriber, || {
-        for settings in forms(&database, PASSWORD) {
-            let target = Target::parse(&settings).expect("settings that are right");
-            let mut session =
-                Session::open(&target, &RULES, "incarnation-a", &mut || true).expect("a session");
-            session.store(&[declare("a", "{}")], CALM).expect("stored");
-            shown.push(format!("{settings:?} {target:?} {target} {session:?}"));
-            shown.push(command_lines());
+        for settings in settings_variants(&database, PASSWORD) {
+            let target = ConnectOptions::parse(&settings).expect("valid settings");
+            let session = Session::open(&target, &RULES, &mut || true).expect("open session");
+            let mut session = catalog(session);
+            session
+                .store(&[declare("a", "{}")], TIMEOUT)
+                .expect("stored");
+            outputs.push(format!("{settings:?} {target:?} {target} {session:?}"));
+            outputs.push(command_lines());
         }
-        for settings in forms(&database, "wrong-s3cret-pass") {
-            let target = Target::parse(&settings).expect("settings that are right");
-            let opened = Session::open(&target, &RULES, "incarnation-a", &mut || true);
-            let reason = away(opened);
+        for settings in settings_variants(&database, "wrong-s3cret-pass") {
+            let target = ConnectOptions::parse(&settings).expect("valid settings");
+            let opened = Session::open(&target, &RULES, &mut || true);
+            let reason = connection_error(opened);
             assert!(
                 reason.contains("password authentication failed"),
                 "{reason}"
             );
-            shown.push(format!("{settings:?} {target:?} {target} {reason}"));
+            outputs.push(format!("{settings:?} {target:?} {target} {reason}"));
         }
     });
-    shown.push(String::from_utf8_lossy(&log.0.lock().expect("no panic")).into_owned());
-    for text in shown {
+    outputs.push(String::from_utf8_lossy(&log.0.lock().expect("lock log")).into_owned());
+    for text in outputs {
         assert!(!text.contains("s3cret-pass"), "{text}");
     }
 }
 
-/// The command lines of all processes, as `ps` shows them.
 fn command_lines() -> String {
     let entries = fs::read_dir("/proc").expect("/proc").flatten();
     let lines = entries.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
@@ -107,38 +106,41 @@ fn command_lines() -> String {
 }
 
 #[test]
-fn settings_that_are_wrong_are_named_without_their_values() {
-    let of_url = |text: &str| TargetSettings {
+fn parse_errors_omit_values() {
+    let from_url = |text: &str| ConnectSettings {
         database_url: Some(text.to_owned()),
-        ..TargetSettings::default()
+        ..ConnectSettings::default()
     };
     for (settings, text) in [
-        (of_url("postgres://u:a@s3cret@h/d"), "DATABASE_URL"),
-        (of_url("postgres://u:s3cret/x@h/d"), "DATABASE_URL"),
-        (of_url("postgres://u:s3cret@h/d?s3cret=1"), "DATABASE_URL"),
-        (of_url("postgres://u:s3cret@h/d?sslmode=s3cret"), "sslmode"),
-        (of_url("postgres://u:s3cret@h:70000/d"), "DATABASE_URL"),
-        (of_url("host=h password=my s3cret word"), "DATABASE_URL"),
-        (of_url("mongodb://u:s3cret@h/d"), "DATABASE_URL"),
+        (from_url("postgres://u:a@s3cret@h/d"), "DATABASE_URL"),
+        (from_url("postgres://u:s3cret/x@h/d"), "DATABASE_URL"),
+        (from_url("postgres://u:s3cret@h/d?s3cret=1"), "DATABASE_URL"),
         (
-            TargetSettings {
+            from_url("postgres://u:s3cret@h/d?sslmode=s3cret"),
+            "sslmode",
+        ),
+        (from_url("postgres://u:s3cret@h:70000/d"), "DATABASE_URL"),
+        (from_url("host=h password=my s3cret word"), "DATABASE_URL"),
+        (from_url("mongodb://u:s3cret@h/d"), "DATABASE_URL"),
+        (
+            ConnectSettings {
                 port: Some("s3cret".to_owned()),
-                ..TargetSettings::default()
+                ..ConnectSettings::default()
             },
             "PG_PORT",
         ),
         (
-            TargetSettings {
+            ConnectSettings {
                 ssl_mode: Some("s3cret".to_owned()),
-                ..TargetSettings::default()
+                ..ConnectSettings::default()
             },
             "PG_SSLMODE",
         ),
     ] {
-        let faults = Target::parse(&settings).expect_err("settings that are wrong");
-        let faults = faults.join("\n");
-        assert!(faults.contains(text), "{faults}");
-        assert!(!faults.contains("s3cret"), "{faults}");
+        let errors = ConnectOptions::parse(&settings).expect_err("settings should be invalid");
+        let errors = errors.join("\n");
+        assert!(errors.contains(text), "{errors}");
+        assert!(!errors.contains("s3cret"), "{errors}");
         assert!(!format!("{settings:?}").contains("s3cret"));
     }
 }

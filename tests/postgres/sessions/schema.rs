@@ -1,146 +1,171 @@
-//! Migrations: several brokers at once, an older schema, a newer one, one that is not the broker's.
+//! Schema creation and migration, and rejection of databases with a different schema.
 
 use std::thread;
 
-use super::server::{Database, Server, away, refused};
+use queen::postgres::{DbError, Schema, Session};
 
-const FIRST: &str = include_str!("../../../src/postgres/sql/0001_ephemeral.sql");
-const TABLE: &str = include_str!("../../../src/postgres/sql/migration_table.sql");
+use super::server::{Database, RULES, Server, connection_error, incompatible_error};
+use crate::poll::eventually;
 
-fn open_at_once(database: &Database, count: usize) {
+fn open_concurrently(database: &Database, count: usize) {
     thread::scope(|scope| {
         let opening: Vec<_> = (0..count)
             .map(|_| scope.spawn(|| database.open()))
             .collect();
-        for one in opening {
-            let mut session = one.join().expect("a session");
+        for handle in opening {
+            let mut session = handle.join().expect("open session");
             assert!(session.changes(None, &mut || true).is_ok());
         }
     });
 }
 
-/// The migrations, in order.
-const ALL: &str = "1 ephemeral, 2 broker, 3 durable, 4 administration, 5 followers, 6 outage, 7 retention, 8 idle, 9 commit, 10 sweep, 11 commit in parts, 12 epoch, 13 flow, 14 discovery";
-
-fn applied(database: &Database) -> String {
-    database.value(
-        "SELECT string_agg(number || ' ' || name, ', ' ORDER BY number) FROM queen.migration",
-    )
-}
-
 #[test]
-fn brokers_that_start_at_once_do_not_collide() {
+fn concurrent_brokers_create_schema_once() {
     let server = Server::shared();
     for count in [2, 8, 2, 8, 2] {
         let database = server.database();
-        open_at_once(&database, count);
-        assert_eq!(applied(&database), ALL);
+        open_concurrently(&database, count);
+        assert_eq!(
+            database.value("SELECT count(*) FROM queen.schema_version"),
+            "1"
+        );
     }
 }
 
-#[test]
-fn an_older_schema_is_upgraded_and_keeps_what_it_has() {
-    let database = Server::shared().database();
-    database.run(TABLE);
-    database.run(FIRST);
-    database.run(
-        "INSERT INTO queen.migration (number, name) VALUES (1, 'ephemeral');
-         INSERT INTO queen.ephemeral_queue (tenant, queue, options)
-         VALUES ('00000000-0000-0000-0000-000000000001', 'kept', '{}')",
-    );
-    open_at_once(&database, 4);
-    assert_eq!(applied(&database), ALL);
-    let changes = database.open().changes(None, &mut || true);
-    let changes = changes.expect("an answer").expect("everything");
-    assert_eq!(changes.declared.len(), 1);
-    assert_eq!(changes.declared[0].queue, "kept");
+/// Asserts that opening a session fails without touching any object, and returns the message.
+fn assert_rejected(database: &Database) -> String {
+    let objects = "SELECT string_agg(oid || ':' || xmin, ',' ORDER BY oid) FROM (
+        SELECT oid, xmin FROM pg_class WHERE relnamespace = 'queen'::regnamespace UNION ALL
+        SELECT oid, xmin FROM pg_proc WHERE pronamespace = 'queen'::regnamespace) AS objects";
+    let before = database.value(objects);
+    let reason = incompatible_error(database.try_open());
+    assert!(reason.contains("incompatible queen schema"), "{reason}");
+    assert_eq!(database.value(objects), before);
+    reason
 }
 
 #[test]
-fn functions_that_an_earlier_broker_has_made_are_replaced() {
+fn schema_from_numbered_migrations_is_rejected() {
     let database = Server::shared().database();
     drop(database.open());
-    // As a broker of step 10 has left it: a function of 45 parameters that knows of no epoch.
     database.run(
-        "DO $$
-         DECLARE
-           old text;
-           new regprocedure;
-         BEGIN
-           SELECT pg_get_functiondef(oid) INTO old FROM pg_proc
-           WHERE proname = 'commit_batch' AND pronargs = 45;
-           EXECUTE regexp_replace(old, 'AS .function.*', 'AS ''SELECT false''');
-           SELECT oid INTO new FROM pg_proc WHERE proname = 'commit_batch' AND pronargs = 47;
-           EXECUTE 'DROP FUNCTION ' || new;
-         END $$;
-         DELETE FROM queen.migration WHERE number > 8;
-         DROP FUNCTION queen.end_epoch CASCADE;
-         DROP FUNCTION queen.epoch_for_tails, queen.commit_appends, queen.commit_flow;
-         DROP TABLE queen.durable_epoch, queen.durable_discovery",
+        "DROP TABLE queen.schema_version; CREATE TABLE queen.migration AS SELECT 14 AS number",
     );
-    drop(database.open());
-    assert_eq!(applied(&database), ALL);
-    let old = "SELECT prosrc LIKE '%SELECT queen.commit_batch(%' FROM pg_proc
-               WHERE proname = 'commit_batch' AND pronargs = 45";
-    assert_eq!(database.value(old), "true");
+    assert!(assert_rejected(&database).contains("no fingerprint"));
 }
 
 #[test]
-fn a_newer_schema_is_refused_with_both_numbers() {
+fn different_fingerprint_is_rejected() {
     let database = Server::shared().database();
     drop(database.open());
-    database.run("INSERT INTO queen.migration (number, name) VALUES (99, 'of the future')");
-    let reason = refused(database.try_open());
+    let fingerprint = "SELECT fingerprint FROM queen.schema_version";
+    let expected = database.value(fingerprint);
+    database.run("UPDATE queen.schema_version SET fingerprint = 'other'");
+    let reason = assert_rejected(&database);
     assert!(
-        reason.contains("version 99") && reason.contains("up to 14"),
+        reason.contains(&format!("other, expected {expected}")),
         "{reason}"
     );
-    database.run("DELETE FROM queen.migration WHERE number = 99");
-    drop(database.open());
+    assert_eq!(database.value(fingerprint), "other");
 }
 
 #[test]
-fn what_is_not_the_brokers_is_not_touched() {
+fn foreign_tables_are_rejected() {
     let database = Server::shared().database();
     database.run("CREATE SCHEMA queen; CREATE TABLE queen.ephemeral_grant (mine text)");
-    let reason = refused(database.try_open());
+    let reason = assert_rejected(&database);
     assert!(reason.contains("ephemeral_grant"), "{reason}");
-    assert_eq!(
-        database.value("SELECT to_regclass('queen.ephemeral_queue')"),
-        ""
-    );
-    assert_eq!(database.value("SELECT to_regclass('queen.migration')"), "");
 }
 
 #[test]
-fn a_table_of_that_name_which_counts_no_migrations_is_refused() {
-    for columns in ["x text", "number text", "number uuid"] {
+fn malformed_version_table_is_rejected() {
+    for columns in ["x text", "fingerprint text", "fingerprint uuid"] {
         let database = Server::shared().database();
         database.run(&format!(
-            "CREATE SCHEMA queen; CREATE TABLE queen.migration ({columns});
-             INSERT INTO queen.migration VALUES ('a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11')"
+            "CREATE SCHEMA queen; CREATE TABLE queen.schema_version ({columns}, version integer);
+             INSERT INTO queen.schema_version VALUES ('a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11')"
         ));
-        let reason = refused(database.try_open());
-        assert!(reason.contains("not as a broker has left it"), "{reason}");
+        assert_rejected(&database);
     }
 }
 
 #[test]
-fn a_schema_that_vanishes_is_made_anew_by_the_next_session() {
+fn dropped_schema_is_recreated() {
     let database = Server::shared().database();
     let mut session = database.open();
     database.run("DROP SCHEMA queen CASCADE");
-    away(session.changes(None, &mut || true));
+    connection_error(session.changes(None, &mut || true));
     let mut session = database.open();
     assert!(session.changes(None, &mut || true).is_ok());
 }
 
 #[test]
-fn every_column_for_operators_is_explained() {
+fn operator_columns_are_documented() {
     let database = Server::shared().database();
     drop(database.open());
-    let silent = "SELECT string_agg(attrelid::regclass || '.' || attname, ', ') FROM pg_attribute
+    let undocumented = "SELECT string_agg(attrelid::regclass || '.' || attname, ', ') FROM pg_attribute
                   WHERE attrelid IN ('queen.ephemeral_grant'::regclass, 'queen.switch'::regclass)
                   AND attnum > 0 AND NOT attisdropped AND col_description(attrelid, attnum) IS NULL";
-    assert_eq!(database.value(silent), "");
+    assert_eq!(database.value(undocumented), "");
+}
+
+const ADD_COLUMN: &str = "ALTER TABLE queen.switch ADD runs integer DEFAULT 0 -- no final newline";
+const COUNT_RUN: &str = "UPDATE queen.switch SET runs = runs + 1;";
+
+/// Connects as a later release that has the given additional migrations.
+fn upgrade(database: &Database, migrations: &[&'static str]) -> Result<Session, DbError> {
+    let schema = Schema::extended_by(migrations);
+    Session::open_with_schema(&database.target(), &RULES, &schema, &mut || true)
+}
+
+#[test]
+fn migrations_run_once_and_keep_data() {
+    let database = Server::shared().database();
+    upgrade(&database, &[ADD_COLUMN]).expect("create schema");
+    database.run(
+        "INSERT INTO queen.switch (name, enabled) VALUES ('kv', false) ON CONFLICT DO NOTHING",
+    );
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                upgrade(&database, &[ADD_COLUMN, COUNT_RUN, COUNT_RUN]).expect("migrate")
+            });
+        }
+    });
+    assert_eq!(
+        database.value("SELECT runs FROM queen.switch WHERE name = 'kv'"),
+        "2"
+    );
+    assert!(assert_rejected(&database).contains("upgrade the broker"));
+    let edited = upgrade(&database, &[ADD_COLUMN, "SELECT 1", COUNT_RUN]);
+    assert!(incompatible_error(edited).contains("found fingerprint"));
+}
+
+#[test]
+fn failed_migration_changes_nothing() {
+    let database = Server::shared().database();
+    drop(database.open());
+    let reason = connection_error(upgrade(&database, &[ADD_COLUMN, "SELECT missing"]));
+    assert!(
+        reason.contains("missing") && !reason.contains("DROP SCHEMA"),
+        "{reason}"
+    );
+    drop(database.open());
+    upgrade(&database, &[ADD_COLUMN]).expect("migrate");
+}
+
+#[test]
+fn migration_waits_until_older_brokers_have_stopped() {
+    let database = Server::shared().database();
+    drop(database.open());
+    let mut heartbeat = database.client();
+    heartbeat
+        .batch_execute("INSERT INTO queen.broker (incarnation, address, version, number) VALUES ('a', 'old:6632', '0', 1)")
+        .expect("join");
+    assert!(connection_error(upgrade(&database, &[ADD_COLUMN])).contains("old:6632"));
+    // Like a killed broker, this leaves the row behind.
+    drop(heartbeat);
+    eventually("the migration runs", || {
+        upgrade(&database, &[ADD_COLUMN]).is_ok()
+    });
 }

@@ -1,5 +1,5 @@
-//! Servers for sessions: one that the tests share, with a database for each, and servers of a test's
-//! own where it disturbs them. All listen on a socket and on 127.0.0.1, the shared one with TLS.
+//! PostgreSQL fixtures for session tests: a shared server with TLS and one database per test, and
+//! dedicated servers for fault injection. All listen on a Unix socket and on 127.0.0.1.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -11,43 +11,43 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use postgres::{Client, NoTls};
-use queen::postgres::{ServerRules, Session, SessionFault, Target, TargetSettings};
+use queen::catalog::CatalogStore;
+use queen::postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
 use rustix::process::Signal;
 
 use super::tls::Certificates;
-use crate::home::{Home, programs, signal};
+use crate::data_dir::{DataDir, installations, signal};
 use crate::poll::{eventually_within, step};
 
-/// The clusters of the tests do not wait for the disk.
+/// Test clusters run with `fsync = off`.
 pub(crate) const RULES: ServerRules = ServerRules {
     allow_fsync_off: true,
+    detect_pooler: false,
 };
 
-/// What a statement of a session may take that nothing disturbs.
-pub(crate) const CALM: Duration = Duration::from_secs(10);
+/// Timeout for statements that are expected to succeed.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Who may log in over the network, and how; the socket is open to all.
-const LOGINS: &str = "local all all trust
+const PG_HBA: &str = "local all all trust
 hostssl all tls_only all scram-sha-256
 hostnossl all plain_only all scram-sha-256
 hostssl all by_certificate all cert
 host all either all scram-sha-256
 ";
 
-/// The password of all who have one.
+/// Used by all roles that authenticate with a password.
 pub(crate) const PASSWORD: &str = "s3cret-pass'word \\ %40";
 
-/// A running server.
 #[derive(Debug)]
 pub(crate) struct Server {
-    pub(crate) home: Home,
+    pub(crate) data_dir: DataDir,
     pub(crate) port: u16,
     pub(crate) certificates: Option<Certificates>,
     process: Child,
 }
 
 impl Server {
-    /// The server that tests share: it runs as long as one of them does.
+    /// Returns the shared server, which stops when its last user drops it.
     pub(crate) fn shared() -> Arc<Server> {
         static SHARED: Mutex<Weak<Server>> = Mutex::new(Weak::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -59,25 +59,25 @@ impl Server {
         server
     }
 
-    /// A server of the test's own, without TLS.
-    pub(crate) fn own() -> Arc<Server> {
+    /// Starts a dedicated server without TLS.
+    pub(crate) fn dedicated() -> Arc<Server> {
         Arc::new(Server::start(false))
     }
 
     fn start(with_tls: bool) -> Server {
-        let home = Home::with_cluster();
-        let cluster = home.cluster();
-        fs::write(cluster.join("pg_hba.conf"), LOGINS).expect("who may log in");
-        let certificates = with_tls.then(|| Certificates::make(home.top()));
+        let data_dir = DataDir::with_cluster();
+        let cluster = data_dir.cluster();
+        fs::write(cluster.join("pg_hba.conf"), PG_HBA).expect("write pg_hba.conf");
+        let certificates = with_tls.then(|| Certificates::make(data_dir.root()));
         if let Some(certificates) = &certificates {
-            certificates.give_to_server(&cluster);
+            certificates.install(&cluster);
         }
-        let sockets = home.top().join("sockets");
-        fs::create_dir(&sockets).expect("a folder");
-        own_as(&cluster, &sockets);
-        let (process, port) = spawn(&home, &sockets, with_tls);
+        let sockets = data_dir.root().join("sockets");
+        fs::create_dir(&sockets).expect("access directory");
+        chown_to_cluster_owner(&cluster, &sockets);
+        let (process, port) = spawn(&data_dir, &sockets, with_tls);
         let server = Server {
-            home,
+            data_dir,
             port,
             certificates,
             process,
@@ -86,7 +86,7 @@ impl Server {
         for user in ["tls_only", "plain_only", "by_certificate", "either"] {
             let quoted = PASSWORD.replace('\'', "''");
             let role = format!("CREATE ROLE {user} LOGIN SUPERUSER PASSWORD '{quoted}'");
-            client.batch_execute(&role).expect("a user");
+            client.batch_execute(&role).expect("create role");
         }
         server
     }
@@ -96,15 +96,15 @@ impl Server {
     }
 
     pub(crate) fn sockets(&self) -> PathBuf {
-        self.home.top().join("sockets")
+        self.data_dir.root().join("sockets")
     }
 
-    /// What the server has written so far.
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.home.data().join("postgres.log")).expect("its log")
+        fs::read_to_string(self.data_dir.data().join("postgres.log")).expect("access log")
     }
 
-    /// A session of a tool, such as psql.
+    /// Opens a plain superuser connection, distinguishable from broker sessions by
+    /// `application_name`.
     pub(crate) fn client(&self, database: &str) -> Client {
         let mut config = Client::configure();
         config
@@ -113,15 +113,15 @@ impl Server {
             .user("queen")
             .dbname(database)
             .application_name("tool");
-        config.connect(NoTls).expect("the server lets a client in")
+        config.connect(NoTls).expect("connect to PostgreSQL")
     }
 
-    /// A new database, with what stands behind `CREATE DATABASE` its name.
+    /// `options` is appended to `CREATE DATABASE <name>`.
     pub(crate) fn database_with(self: &Arc<Server>, options: &str) -> Database {
         let name = format!("test_{}", uuid::Uuid::new_v4().simple());
         let create = format!("CREATE DATABASE {name} {options}");
         let mut client = self.client("postgres");
-        client.batch_execute(&create).expect("a database");
+        client.batch_execute(&create).expect("create database");
         Database {
             server: Arc::clone(self),
             name,
@@ -142,27 +142,26 @@ impl Drop for Server {
         }
         signal(self.pid(), Signal::QUIT);
         signal(self.pid(), Signal::CONT);
-        self.process.wait().expect("a child of this process");
+        self.process.wait().expect("wait for child");
     }
 }
 
-/// Gives a path to the user that owns the cluster.
-pub(crate) fn own_as(cluster: &Path, path: &Path) {
-    let owner = fs::metadata(cluster).expect("the cluster");
-    chown(path, Some(owner.uid()), Some(owner.gid())).expect("its owner");
+pub(crate) fn chown_to_cluster_owner(cluster: &Path, path: &Path) {
+    let owner = fs::metadata(cluster).expect("stat cluster");
+    chown(path, Some(owner.uid()), Some(owner.gid())).expect("chown");
 }
 
-fn spawn(home: &Home, sockets: &Path, with_tls: bool) -> (Child, u16) {
-    let cluster = home.cluster();
-    let owner = fs::metadata(&cluster).expect("the cluster");
-    let log = home.data().join("postgres.log");
+fn spawn(data_dir: &DataDir, sockets: &Path, with_tls: bool) -> (Child, u16) {
+    let cluster = data_dir.cluster();
+    let owner = fs::metadata(&cluster).expect("stat cluster");
+    let log = data_dir.data().join("postgres.log");
     for _ in 0..5 {
-        // Free a moment ago; somebody else may be faster.
-        let probe = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let port = probe.local_addr().expect("its number").port();
+        // Another process may take the port first, hence the retries.
+        let probe = TcpListener::bind("127.0.0.1:0").expect("bind port");
+        let port = probe.local_addr().expect("local address").port();
         drop(probe);
-        let output = File::create(&log).expect("its log");
-        let mut command = Command::new(programs()[0].folder().join("postgres"));
+        let output = File::create(&log).expect("access log");
+        let mut command = Command::new(installations()[0].dir().join("postgres"));
         command
             .arg("-D")
             .arg(&cluster)
@@ -180,29 +179,29 @@ fn spawn(home: &Home, sockets: &Path, with_tls: bool) -> (Child, u16) {
         for setting in settings {
             command.arg("-c").arg(setting);
         }
-        if crate::home::is_root() {
+        if crate::data_dir::is_root() {
             command.uid(owner.uid()).gid(owner.gid());
         }
         command.stdin(Stdio::null()).process_group(0);
         command
-            .stdout(output.try_clone().expect("a log"))
+            .stdout(output.try_clone().expect("open log"))
             .stderr(output);
         let mut process = command.spawn().expect("the server starts");
-        let mut has_ended = false;
+        let mut has_exited = false;
         eventually_within(Duration::from_secs(30), "the server is ready", || {
-            has_ended = process.try_wait().expect("a child").is_some();
-            let text = fs::read_to_string(&log).expect("its log");
-            has_ended || text.contains("ready to accept connections")
+            has_exited = process.try_wait().expect("wait for child").is_some();
+            let text = fs::read_to_string(&log).expect("access log");
+            has_exited || text.contains("ready to accept connections")
         });
-        if !has_ended {
+        if !has_exited {
             return (process, port);
         }
         step();
     }
-    panic!("{}", fs::read_to_string(&log).expect("its log"));
+    panic!("{}", fs::read_to_string(&log).expect("access log"));
 }
 
-/// A database of one test.
+/// A database used by a single test.
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) server: Arc<Server>,
@@ -214,13 +213,12 @@ impl Database {
         self.server.client(&self.name)
     }
 
-    /// Runs SQL as a tool.
     #[track_caller]
     pub(crate) fn run(&self, sql: &str) {
-        self.client().batch_execute(sql).expect("SQL that is right");
+        self.client().batch_execute(sql).expect("execute SQL");
     }
 
-    /// One value that SQL gives, as text.
+    /// Evaluates a scalar query as text; NULL becomes the empty string.
     #[track_caller]
     pub(crate) fn value(&self, sql: &str) -> String {
         let sql = format!("SELECT ({sql})::text");
@@ -228,20 +226,20 @@ impl Database {
         row.get::<_, Option<String>>(0).unwrap_or_default()
     }
 
-    /// The settings for the socket.
-    pub(crate) fn settings(&self) -> TargetSettings {
-        TargetSettings {
+    /// Connection settings for the Unix socket.
+    pub(crate) fn settings(&self) -> ConnectSettings {
+        ConnectSettings {
             host: Some(self.server.sockets().display().to_string()),
             port: Some(self.server.port.to_string()),
             user: Some("queen".to_owned()),
             database: Some(self.name.clone()),
-            ..TargetSettings::default()
+            ..ConnectSettings::default()
         }
     }
 
-    /// The settings for the network.
-    pub(crate) fn network_settings(&self, user: &str) -> TargetSettings {
-        TargetSettings {
+    /// Connection settings for TCP.
+    pub(crate) fn network_settings(&self, user: &str) -> ConnectSettings {
+        ConnectSettings {
             host: Some("127.0.0.1".to_owned()),
             user: Some(user.to_owned()),
             password: Some(PASSWORD.to_owned()),
@@ -249,51 +247,55 @@ impl Database {
         }
     }
 
-    pub(crate) fn target(&self) -> Target {
-        Target::parse(&self.settings()).expect("settings that are right")
+    pub(crate) fn target(&self) -> ConnectOptions {
+        ConnectOptions::parse(&self.settings()).expect("valid settings")
     }
 
     #[track_caller]
-    pub(crate) fn open(&self) -> Session {
-        self.try_open().expect("a session")
+    pub(crate) fn open(&self) -> CatalogStore {
+        catalog(self.try_open().expect("open session"))
     }
 
-    pub(crate) fn try_open(&self) -> Result<Session, SessionFault> {
-        Session::open(&self.target(), &RULES, "incarnation-a", &mut || true)
+    pub(crate) fn try_open(&self) -> Result<Session, DbError> {
+        Session::open(&self.target(), &RULES, &mut || true)
     }
 }
 
-/// Makes a key unreadable for others, as servers want it.
-pub(crate) fn close_to_others(path: &Path) {
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).expect("its mode");
+/// PostgreSQL rejects key files that other users can read.
+pub(crate) fn restrict_to_owner(path: &Path) {
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).expect("set permissions");
 }
 
-/// The reason of `Away`.
+/// Unwraps the reason of a [`DbError::Connection`].
 #[track_caller]
-pub(crate) fn away<T: std::fmt::Debug>(outcome: Result<T, SessionFault>) -> String {
+pub(crate) fn connection_error<T: std::fmt::Debug>(outcome: Result<T, DbError>) -> String {
     match outcome {
-        Err(SessionFault::Away { reason }) => reason,
-        other => panic!("not away: {other:?}"),
+        Err(DbError::Connection { reason }) => reason,
+        other => panic!("expected a connection error: {other:?}"),
     }
 }
 
-/// The reason of `Refused`.
+/// Unwraps the reason of a [`DbError::Incompatible`].
 #[track_caller]
-pub(crate) fn refused<T: std::fmt::Debug>(outcome: Result<T, SessionFault>) -> String {
+pub(crate) fn incompatible_error<T: std::fmt::Debug>(outcome: Result<T, DbError>) -> String {
     match outcome {
-        Err(SessionFault::Refused { reason }) => reason,
-        other => panic!("not refused: {other:?}"),
+        Err(DbError::Incompatible { reason }) => reason,
+        other => panic!("expected an incompatibility error: {other:?}"),
     }
 }
 
-/// The reason of a statement that failed and may succeed later.
+/// Unwraps the reason of a retryable [`DbError::Statement`].
 #[track_caller]
-pub(crate) fn healing<T: std::fmt::Debug>(outcome: Result<T, SessionFault>) -> String {
+pub(crate) fn retryable_error<T: std::fmt::Debug>(outcome: Result<T, DbError>) -> String {
     match outcome {
-        Err(SessionFault::Write {
+        Err(DbError::Statement {
             reason,
-            heals: true,
+            retryable: true,
         }) => reason,
-        other => panic!("not a fault of the environment: {other:?}"),
+        other => panic!("expected a retryable error: {other:?}"),
     }
+}
+
+pub(crate) fn catalog(session: Session) -> CatalogStore {
+    CatalogStore::new(session, &mut || true).expect("prepare statements")
 }

@@ -1,11 +1,14 @@
-//! The store: batches, every name, and what fails without harm.
+//! Catalog writes: batching, escaping and error handling.
 
 use std::time::{Duration, Instant};
 
-use queen::model::{Declaration, Switch, TenantId};
-use queen::postgres::{Session, SessionFault, StoreItem};
+use queen::catalog::CatalogStore;
+use queen::catalog::StoreItem;
+use queen::ephemeral::types::Declaration;
+use queen::postgres::DbError;
+use queen::types::{PauseTarget, TenantId};
 
-use super::server::{CALM, Database, Server, away, healing};
+use super::server::{Database, Server, TIMEOUT, connection_error, retryable_error};
 
 pub(crate) const TENANT: TenantId = TenantId::DEFAULT;
 
@@ -24,16 +27,16 @@ pub(crate) fn remove(queue: &str) -> StoreItem {
     }
 }
 
-/// What is declared now, by name.
+/// All stored `(queue, options)` pairs, sorted by name.
 #[track_caller]
-pub(crate) fn declared(session: &mut Session) -> Vec<(String, String)> {
-    let changes = session.changes(None, &mut || true).expect("an answer");
-    let changes = changes.expect("everything");
+pub(crate) fn declared(session: &mut CatalogStore) -> Vec<(String, String)> {
+    let changes = session.changes(None, &mut || true).expect("query result");
+    let changes = changes.expect("full snapshot");
     assert!(changes.complete);
     let mut declared: Vec<(String, String)> = changes
         .declared
         .into_iter()
-        .map(|one| (one.queue, one.options))
+        .map(|declaration| (declaration.queue, declaration.options))
         .collect();
     declared.sort();
     declared
@@ -44,7 +47,7 @@ fn pair(queue: &str, options: &str) -> (String, String) {
 }
 
 #[test]
-fn a_batch_is_as_if_item_by_item() {
+fn batch_applies_items_in_order() {
     let database = Server::shared().database();
     let mut session = database.open();
     let stored = session.store(
@@ -57,7 +60,7 @@ fn a_batch_is_as_if_item_by_item() {
             declare("b", r#"{"maxLength":2}"#),
             declare("c", "{}"),
         ],
-        CALM,
+        TIMEOUT,
     );
     assert_eq!(stored, Ok(()));
     assert_eq!(
@@ -66,11 +69,11 @@ fn a_batch_is_as_if_item_by_item() {
     );
     let stored = session.store(
         &[remove("b"), remove("c"), declare("c", "{ }"), remove("d")],
-        CALM,
+        TIMEOUT,
     );
     assert_eq!(stored, Ok(()));
     assert_eq!(declared(&mut session), [pair("c", "{ }")]);
-    assert_eq!(session.store(&[], CALM), Ok(()));
+    assert_eq!(session.store(&[], TIMEOUT), Ok(()));
 }
 
 #[test]
@@ -84,31 +87,31 @@ fn tenants_do_not_share_names() {
         options: "{}".to_owned(),
     });
     session
-        .store(&[declare("a", "{}"), of_other], CALM)
+        .store(&[declare("a", "{}"), of_other], TIMEOUT)
         .expect("stored");
-    session.store(&[remove("a")], CALM).expect("removed");
-    let changes = session.changes(None, &mut || true).expect("an answer");
-    let left = changes.expect("everything").declared;
+    session.store(&[remove("a")], TIMEOUT).expect("removed");
+    let changes = session.changes(None, &mut || true).expect("query result");
+    let left = changes.expect("full snapshot").declared;
     assert_eq!(left.len(), 1);
     assert_eq!(left[0].tenant, other);
 }
 
 #[test]
-fn what_is_there_already_is_not_written_again() {
+fn unchanged_items_do_not_bump_revision() {
     let database = Server::shared().database();
     let mut session = database.open();
     session
-        .store(&[declare("a", "{}"), declare("b", "{}")], CALM)
+        .store(&[declare("a", "{}"), declare("b", "{}")], TIMEOUT)
         .expect("stored");
     let revision = "SELECT revision FROM queen.revision";
     let before = database.value(revision);
     let again = [declare("a", "{}"), declare("b", "{}"), remove("c")];
-    assert_eq!(session.store(&again, CALM), Ok(()));
+    assert_eq!(session.store(&again, TIMEOUT), Ok(()));
     assert_eq!(database.value(revision), before);
 }
 
 #[test]
-fn every_name_and_long_options_are_kept_exactly() {
+fn unusual_names_and_long_options_round_trip() {
     let database = Server::shared().database();
     let mut session = database.open();
     let long = format!("{{\"note\": \"{}\"}}", "x".repeat(64 * 1024));
@@ -130,7 +133,7 @@ fn every_name_and_long_options_are_kept_exactly() {
         "x".repeat(512),
     ];
     let items: Vec<StoreItem> = names.iter().map(|name| declare(name, &long)).collect();
-    session.store(&items, CALM).expect("stored");
+    session.store(&items, TIMEOUT).expect("stored");
     let found: Vec<String> = declared(&mut session)
         .into_iter()
         .map(|(name, options)| {
@@ -141,11 +144,11 @@ fn every_name_and_long_options_are_kept_exactly() {
     names.sort();
     assert_eq!(found, names);
     let items: Vec<StoreItem> = names.iter().map(|name| remove(name)).collect();
-    assert_eq!(session.store(&items, CALM), Ok(()));
+    assert_eq!(session.store(&items, TIMEOUT), Ok(()));
     assert_eq!(declared(&mut session), []);
 }
 
-/// The statements that the server has logged for a database.
+/// Counts the statements logged for `database`.
 fn statements(database: &Database) -> usize {
     let log = database.server.log();
     let of_database = format!("{}|LOG:  ", database.name);
@@ -157,7 +160,7 @@ fn statements(database: &Database) -> usize {
 }
 
 #[test]
-fn ten_thousand_items_are_as_many_statements_as_one() {
+fn statement_count_is_independent_of_batch_size() {
     let database = Server::shared().database();
     drop(database.open());
     database.run(&format!(
@@ -167,7 +170,7 @@ fn ten_thousand_items_are_as_many_statements_as_one() {
     let mut session = database.open();
     let mut count = |items: &[StoreItem]| {
         let before = statements(&database);
-        session.store(items, CALM).expect("stored");
+        session.store(items, TIMEOUT).expect("stored");
         statements(&database) - before
     };
     let few = count(&[declare("one", "{}"), remove("two")]);
@@ -179,35 +182,47 @@ fn ten_thousand_items_are_as_many_statements_as_one() {
         .map(|number| remove(&format!("queue-{number}")))
         .collect();
     mixed.extend((5_000..10_000).map(|number| declare(&format!("queue-{number}"), "[]")));
-    // One statement more: this one removes too.
+    // Removals take one extra statement.
     assert_eq!(count(&mixed), few + 1);
     assert!(few <= 8, "{few}");
 }
 
 #[test]
-fn a_row_that_the_schema_refuses_sinks_its_batch_only() {
+fn invalid_row_fails_only_its_batch() {
     let database = Server::shared().database();
     let mut session = database.open();
     let batch = [declare("good", "{}"), declare(&"x".repeat(513), "{}")];
-    let stored = session.store(&batch, CALM);
-    let fault = stored.expect_err("the name is too long");
+    let stored = session.store(&batch, TIMEOUT);
+    let err = stored.expect_err("the name is too long");
     assert!(
-        matches!(fault, SessionFault::Write { heals: false, .. }),
-        "{fault:?}"
+        matches!(
+            err,
+            DbError::Statement {
+                retryable: false,
+                ..
+            }
+        ),
+        "{err:?}"
     );
-    let stored = session.store(&[declare("\0", "{}")], CALM);
+    let stored = session.store(&[declare("\0", "{}")], TIMEOUT);
     assert!(
-        matches!(stored, Err(SessionFault::Write { heals: false, .. })),
+        matches!(
+            stored,
+            Err(DbError::Statement {
+                retryable: false,
+                ..
+            })
+        ),
         "{stored:?}"
     );
     assert_eq!(declared(&mut session), []);
     session
-        .store(&[declare("good", "{}")], CALM)
+        .store(&[declare("good", "{}")], TIMEOUT)
         .expect("stored");
 }
 
 #[test]
-fn a_lock_of_another_session_is_not_waited_for_beyond_the_bound() {
+fn lock_wait_times_out() {
     let database = Server::shared().database();
     let mut session = database.open();
     let mut other = database.client();
@@ -215,38 +230,38 @@ fn a_lock_of_another_session_is_not_waited_for_beyond_the_bound() {
         .batch_execute("BEGIN; UPDATE queen.ephemeral_grant SET enabled = true")
         .expect("the revision is locked");
     let timeout = Duration::from_secs(2);
-    let begin = Instant::now();
-    let reason = healing(session.store(&[declare("a", "{}")], timeout));
+    let started_at = Instant::now();
+    let reason = retryable_error(session.store(&[declare("a", "{}")], timeout));
     assert!(
-        begin.elapsed() < Duration::from_secs(4),
+        started_at.elapsed() < Duration::from_secs(4),
         "{:?}",
-        begin.elapsed()
+        started_at.elapsed()
     );
     assert!(reason.contains("lock timeout"), "{reason}");
-    healing(session.set_switch(Switch::Ephemeral, false, Duration::from_secs(1)));
-    // Reading and beating go on.
+    retryable_error(session.set_switch(PauseTarget::Ephemeral, false, Duration::from_secs(1)));
+    // Reads and tombstone purges do not wait for the revision lock.
     assert!(session.changes(None, &mut || true).is_ok());
-    assert!(session.beat("here:1", timeout).is_ok());
-    other.batch_execute("COMMIT").expect("the lock is free");
-    assert_eq!(session.store(&[declare("a", "{}")], CALM), Ok(()));
-    // One that keeps even readers out.
+    assert!(session.purge_tombstones(timeout).is_ok());
+    other.batch_execute("COMMIT").expect("release lock");
+    assert_eq!(session.store(&[declare("a", "{}")], TIMEOUT), Ok(()));
+    // An exclusive table lock blocks reads too.
     other
         .batch_execute("BEGIN; LOCK TABLE queen.ephemeral_queue")
         .expect("the table is locked");
-    let begin = Instant::now();
-    let reason = healing(session.changes(None, &mut || true));
+    let started_at = Instant::now();
+    let reason = retryable_error(session.changes(None, &mut || true));
     assert!(
-        begin.elapsed() < Duration::from_secs(3),
+        started_at.elapsed() < Duration::from_secs(3),
         "{:?}",
-        begin.elapsed()
+        started_at.elapsed()
     );
     assert!(reason.contains("lock timeout"), "{reason}");
-    other.batch_execute("COMMIT").expect("the lock is free");
+    other.batch_execute("COMMIT").expect("release lock");
     assert_eq!(declared(&mut session), [pair("a", "{}")]);
 }
 
 #[test]
-fn a_database_that_only_reads_is_read_and_heals() {
+fn read_only_database_errors_are_retryable() {
     let database = Server::shared().database();
     drop(database.open());
     let set = |value: &str| {
@@ -257,13 +272,13 @@ fn a_database_that_only_reads_is_read_and_heals() {
     };
     set("on");
     let mut session = database.open();
-    healing(session.store(&[declare("a", "{}")], CALM));
-    healing(session.beat("here:1", CALM));
+    retryable_error(session.store(&[declare("a", "{}")], TIMEOUT));
+    retryable_error(session.probe_write(TIMEOUT));
     assert_eq!(declared(&mut session), []);
 }
 
 #[test]
-fn sessions_that_store_at_once_do_not_deadlock() {
+fn concurrent_writers_do_not_deadlock() {
     let database = Server::shared().database();
     drop(database.open());
     std::thread::scope(|scope| {
@@ -272,7 +287,7 @@ fn sessions_that_store_at_once_do_not_deadlock() {
             scope.spawn(move || {
                 let mut session = database.open();
                 for round in 0..20 {
-                    // The same queues in another order each time.
+                    // Touch the same queues in a different order each time.
                     let batch: Vec<StoreItem> = (0..50)
                         .map(|number| (number * 7 + offset * 13 + round) % 50)
                         .map(|number| format!("queue-{number}"))
@@ -281,7 +296,7 @@ fn sessions_that_store_at_once_do_not_deadlock() {
                             _ => declare(&name, &format!("{{\"maxLength\":{round}}}")),
                         })
                         .collect();
-                    session.store(&batch, CALM).expect("stored");
+                    session.store(&batch, TIMEOUT).expect("stored");
                 }
             });
         }
@@ -289,17 +304,23 @@ fn sessions_that_store_at_once_do_not_deadlock() {
 }
 
 #[test]
-fn a_session_that_is_ended_says_so_and_the_next_one_works() {
+fn terminated_session_returns_connection_error() {
     let database = Server::shared().database();
     let mut session = database.open();
-    let ended = "SELECT bool_and(pg_terminate_backend(pid)) FROM pg_stat_activity \
+    let terminate = "SELECT bool_and(pg_terminate_backend(pid)) FROM pg_stat_activity \
                  WHERE application_name = 'queen' AND datname = current_database()";
-    assert_eq!(database.value(ended), "true");
-    // Which of the two is seen first, the server's last words or that it has hung up, is chance.
-    let reason = away(session.store(&[declare("a", "{}")], CALM));
-    let told = ["administrator command", "Broken pipe", "connection closed"];
-    assert!(told.iter().any(|text| reason.contains(text)), "{reason}");
-    assert_eq!(away(session.changes(None, &mut || true)), reason);
+    assert_eq!(database.value(terminate), "true");
+    // The client may see either the server's FATAL message or the closed socket first.
+    let reason = connection_error(session.store(&[declare("a", "{}")], TIMEOUT));
+    let expected = ["administrator command", "Broken pipe", "connection closed"];
+    assert!(
+        expected.iter().any(|text| reason.contains(text)),
+        "{reason}"
+    );
+    assert_eq!(
+        connection_error(session.changes(None, &mut || true)),
+        reason
+    );
     let mut session = database.open();
-    assert_eq!(session.store(&[declare("a", "{}")], CALM), Ok(()));
+    assert_eq!(session.store(&[declare("a", "{}")], TIMEOUT), Ok(()));
 }

@@ -1,59 +1,59 @@
-//! TLS: each `sslmode` against a server with a certificate of the tests' own.
+//! Each `sslmode` against a server with generated certificates.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use queen::postgres::{Session, SessionFault, Target, TargetSettings};
+use queen::postgres::{ConnectOptions, ConnectSettings, DbError, Session};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-use super::server::{Database, PASSWORD, RULES, Server, away, close_to_others, own_as};
+use super::server::{
+    Database, PASSWORD, RULES, Server, chown_to_cluster_owner, connection_error, restrict_to_owner,
+};
 
-/// Two authorities, and what the first one signed.
+/// A CA with server and client certificates, plus an unrelated CA.
 #[derive(Debug)]
 pub(crate) struct Certificates {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Certificates {
-    /// Makes all of them in a folder.
-    pub(crate) fn make(folder: &Path) -> Certificates {
-        let authority = authority(&folder.join("root.crt"), "the right one");
-        authority_of_nobody(&folder.join("other-root.crt"));
-        // The address is what the tests connect to; the name is nobody's.
+    pub(crate) fn make(dir: &Path) -> Certificates {
+        let authority = authority(&dir.join("root.crt"), "trusted CA");
+        unrelated_authority(&dir.join("other-root.crt"));
+        // Tests connect by address; `db.example` does not resolve.
         let names = vec!["127.0.0.1".to_owned(), "db.example".to_owned()];
         let server = CertificateParams::new(names).expect("names");
-        sign(&authority, server, &folder.join("server"));
-        let mut client = CertificateParams::new(Vec::new()).expect("no names");
+        sign(&authority, server, &dir.join("server"));
+        let mut client = CertificateParams::new(Vec::new()).expect("certificate parameters");
         client
             .distinguished_name
             .push(DnType::CommonName, "by_certificate");
-        sign(&authority, client, &folder.join("client"));
+        sign(&authority, client, &dir.join("client"));
         Certificates {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
         }
     }
 
-    /// Puts what the server needs into its cluster.
-    pub(crate) fn give_to_server(&self, cluster: &Path) {
+    pub(crate) fn install(&self, cluster: &Path) {
         for (from, to) in [
             ("server.crt", "server.crt"),
             ("server.key", "server.key"),
             ("root.crt", "root.crt"),
         ] {
             let to = cluster.join(to);
-            fs::copy(self.path(from), &to).expect("a copy");
-            close_to_others(&to);
-            own_as(cluster, &to);
+            fs::copy(self.path(from), &to).expect("copy file");
+            restrict_to_owner(&to);
+            chown_to_cluster_owner(cluster, &to);
         }
         let conf = cluster.join("postgresql.conf");
-        let text = fs::read_to_string(&conf).expect("its settings");
+        let text = fs::read_to_string(&conf).expect("access postgresql.conf");
         let more =
             "ssl_cert_file = 'server.crt'\nssl_key_file = 'server.key'\nssl_ca_file = 'root.crt'\n";
-        fs::write(&conf, text + more).expect("its settings");
+        fs::write(&conf, text + more).expect("access postgresql.conf");
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.dir.join(name)
     }
 
     fn text(&self, name: &str) -> String {
@@ -62,27 +62,26 @@ impl Certificates {
 }
 
 fn authority(path: &Path, name: &str) -> Issuer<'static, KeyPair> {
-    let mut params = CertificateParams::new(Vec::new()).expect("no names");
+    let mut params = CertificateParams::new(Vec::new()).expect("certificate parameters");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, name);
-    let key = KeyPair::generate().expect("a key");
-    let certificate = params.self_signed(&key).expect("a certificate");
-    fs::write(path, certificate.pem()).expect("a file");
+    let key = KeyPair::generate().expect("key");
+    let certificate = params.self_signed(&key).expect("certificate");
+    fs::write(path, certificate.pem()).expect("access file");
     Issuer::new(params, key)
 }
 
-fn authority_of_nobody(path: &Path) {
-    authority(path, "the wrong one");
+fn unrelated_authority(path: &Path) {
+    authority(path, "unrelated CA");
 }
 
 fn sign(authority: &Issuer<'static, KeyPair>, params: CertificateParams, path: &Path) {
-    let key = KeyPair::generate().expect("a key");
-    let signed = params.signed_by(&key, authority).expect("a certificate");
-    fs::write(path.with_extension("crt"), signed.pem()).expect("a file");
-    fs::write(path.with_extension("key"), key.serialize_pem()).expect("a file");
+    let key = KeyPair::generate().expect("key");
+    let signed = params.signed_by(&key, authority).expect("certificate");
+    fs::write(path.with_extension("crt"), signed.pem()).expect("access file");
+    fs::write(path.with_extension("key"), key.serialize_pem()).expect("access file");
 }
 
-/// How one connection is asked for.
 struct Case<'a> {
     user: &'a str,
     host: &'a str,
@@ -90,45 +89,45 @@ struct Case<'a> {
     roots: Option<&'a str>,
 }
 
-fn open(database: &Database, case: &Case<'_>) -> Result<Session, SessionFault> {
-    let certificates = database.server.certificates.as_ref().expect("it has TLS");
-    let settings = TargetSettings {
+fn open(database: &Database, case: &Case<'_>) -> Result<Session, DbError> {
+    let certificates = database.server.certificates.as_ref().expect("TLS server");
+    let settings = ConnectSettings {
         host: Some(case.host.to_owned()),
         ssl_mode: Some(case.mode.to_owned()),
         ssl_root_cert: case.roots.map(|name| certificates.text(name)),
         ..database.network_settings(case.user)
     };
-    let target = Target::parse(&settings).expect("settings that are right");
-    Session::open(&target, &RULES, "incarnation-a", &mut || true)
+    let target = ConnectOptions::parse(&settings).expect("valid settings");
+    Session::open(&target, &RULES, &mut || true)
 }
 
-/// Whether the broker's only session is encrypted, as the server sees it.
+/// Whether the server reports the broker's session as encrypted.
 fn is_encrypted(database: &Database) -> bool {
     let sql = "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) \
                WHERE application_name = 'queen' AND datname = current_database()";
     database.value(sql) == "true"
 }
 
-const RIGHT: Option<&str> = Some("root.crt");
-const WRONG: Option<&str> = Some("other-root.crt");
+const TRUSTED_CA: Option<&str> = Some("root.crt");
+const UNRELATED_CA: Option<&str> = Some("other-root.crt");
 
 #[test]
-fn each_mode_encrypts_as_libpq_does() {
+fn ssl_modes_match_libpq() {
     let database = Server::shared().database();
     for (user, mode, roots, encrypted) in [
         ("either", "disable", None, false),
         ("either", "allow", None, false),
         ("either", "prefer", None, true),
-        ("either", "prefer", RIGHT, true),
+        ("either", "prefer", TRUSTED_CA, true),
         ("either", "require", None, true),
-        ("either", "require", RIGHT, true),
-        ("either", "verify-ca", RIGHT, true),
-        ("either", "verify-full", RIGHT, true),
-        // The login is rejected on the first kind of connection.
+        ("either", "require", TRUSTED_CA, true),
+        ("either", "verify-ca", TRUSTED_CA, true),
+        ("either", "verify-full", TRUSTED_CA, true),
+        // `pg_hba.conf` rejects the first attempt, so the client falls back.
         ("tls_only", "allow", None, true),
         ("plain_only", "prefer", None, false),
-        // No chain to a root: the handshake fails, and the other kind is tried.
-        ("either", "prefer", WRONG, false),
+        // Verification fails, so the client falls back to plaintext.
+        ("either", "prefer", UNRELATED_CA, false),
     ] {
         let host = "127.0.0.1";
         let case = Case {
@@ -152,18 +151,36 @@ fn each_mode_encrypts_as_libpq_does() {
 }
 
 #[test]
-fn what_must_not_connect_does_not() {
+fn invalid_combinations_are_rejected() {
     let database = Server::shared().database();
     let (right_host, wrong_host) = ("127.0.0.1", "localhost");
     for (user, host, mode, roots, text) in [
-        ("either", right_host, "require", WRONG, "UnknownIssuer"),
-        ("either", right_host, "verify-ca", WRONG, "UnknownIssuer"),
-        ("either", right_host, "verify-full", WRONG, "UnknownIssuer"),
+        (
+            "either",
+            right_host,
+            "require",
+            UNRELATED_CA,
+            "UnknownIssuer",
+        ),
+        (
+            "either",
+            right_host,
+            "verify-ca",
+            UNRELATED_CA,
+            "UnknownIssuer",
+        ),
+        (
+            "either",
+            right_host,
+            "verify-full",
+            UNRELATED_CA,
+            "UnknownIssuer",
+        ),
         (
             "either",
             wrong_host,
             "verify-full",
-            RIGHT,
+            TRUSTED_CA,
             "not valid for name",
         ),
         (
@@ -184,7 +201,7 @@ fn what_must_not_connect_does_not() {
             "by_certificate",
             right_host,
             "verify-ca",
-            RIGHT,
+            TRUSTED_CA,
             "certificate",
         ),
     ] {
@@ -194,24 +211,28 @@ fn what_must_not_connect_does_not() {
             mode,
             roots,
         };
-        let reason = away(open(&database, &case));
+        let reason = connection_error(open(&database, &case));
         assert!(reason.contains(text), "{user} {host} {mode}: {reason}");
         assert!(!reason.contains(PASSWORD), "{reason}");
     }
-    // A chain is enough for this one, whatever the host is called.
-    let case = Case {
-        user: "either",
-        host: wrong_host,
-        mode: "verify-ca",
-        roots: RIGHT,
-    };
-    open(&database, &case).expect("the chain is right");
 }
 
 #[test]
-fn a_name_with_an_address_is_verified_by_the_name() {
+fn verify_ca_ignores_the_host_name() {
     let database = Server::shared().database();
-    let certificates = database.server.certificates.as_ref().expect("it has TLS");
+    let case = Case {
+        user: "either",
+        host: "localhost",
+        mode: "verify-ca",
+        roots: TRUSTED_CA,
+    };
+    open(&database, &case).expect("valid chain");
+}
+
+#[test]
+fn hostaddr_verifies_against_host_name() {
+    let database = Server::shared().database();
+    let certificates = database.server.certificates.as_ref().expect("TLS server");
     let url = |host: &str| {
         format!(
             "host={host} hostaddr=127.0.0.1 port={} user=either dbname={} sslmode=verify-full \
@@ -222,23 +243,23 @@ fn a_name_with_an_address_is_verified_by_the_name() {
         )
     };
     let open = |host: &str| {
-        let settings = TargetSettings {
+        let settings = ConnectSettings {
             database_url: Some(url(host)),
             password: Some(PASSWORD.to_owned()),
-            ..TargetSettings::default()
+            ..ConnectSettings::default()
         };
-        let target = Target::parse(&settings).expect("settings that are right");
-        Session::open(&target, &RULES, "incarnation-a", &mut || true)
+        let target = ConnectOptions::parse(&settings).expect("valid settings");
+        Session::open(&target, &RULES, &mut || true)
     };
     open("db.example").expect("the certificate has the name");
-    let reason = away(open("other.example"));
+    let reason = connection_error(open("other.example"));
     assert!(reason.contains("not valid for name"), "{reason}");
 }
 
 #[test]
-fn the_broker_can_show_a_certificate_of_its_own() {
+fn client_certificate_authenticates() {
     let database = Server::shared().database();
-    let certificates = database.server.certificates.as_ref().expect("it has TLS");
+    let certificates = database.server.certificates.as_ref().expect("TLS server");
     let url = format!(
         "postgres://by_certificate@127.0.0.1:{}/{}?sslmode=verify-full&sslrootcert={}&sslcert={}&sslkey={}",
         database.server.port,
@@ -247,19 +268,19 @@ fn the_broker_can_show_a_certificate_of_its_own() {
         certificates.text("client.crt"),
         certificates.text("client.key")
     );
-    let settings = TargetSettings {
+    let settings = ConnectSettings {
         database_url: Some(url),
-        ..TargetSettings::default()
+        ..ConnectSettings::default()
     };
-    let target = Target::parse(&settings).expect("settings that are right");
-    Session::open(&target, &RULES, "incarnation-a", &mut || true).expect("a session");
+    let target = ConnectOptions::parse(&settings).expect("valid settings");
+    Session::open(&target, &RULES, &mut || true).expect("open session");
 }
 
 #[test]
-fn a_self_signed_certificate_can_be_trusted_itself() {
+fn server_certificate_can_be_pinned() {
     let database = Server::shared().database();
-    let certificates = database.server.certificates.as_ref().expect("it has TLS");
-    // The server's own certificate as the root: nobody else's chain ends in it.
+    let certificates = database.server.certificates.as_ref().expect("TLS server");
+    // Trust the leaf certificate itself instead of its CA.
     let case = |host| Case {
         user: "either",
         host,
@@ -267,38 +288,38 @@ fn a_self_signed_certificate_can_be_trusted_itself() {
         roots: Some("server.crt"),
     };
     assert!(certificates.path("server.crt").exists());
-    open(&database, &case("127.0.0.1")).expect("it is this very certificate");
-    let reason = away(open(&database, &case("localhost")));
+    open(&database, &case("127.0.0.1")).expect("pinned certificate");
+    let reason = connection_error(open(&database, &case("localhost")));
     assert!(reason.contains("not valid for name"), "{reason}");
 }
 
 #[test]
-fn a_server_without_tls_is_used_only_where_the_mode_allows_it() {
-    let database = Server::own().database();
+fn plaintext_server_requires_permissive_mode() {
+    let database = Server::dedicated().database();
     let open = |mode: &str| {
-        let settings = TargetSettings {
+        let settings = ConnectSettings {
             ssl_mode: Some(mode.to_owned()),
             ..database.network_settings("either")
         };
-        let target = Target::parse(&settings).expect("settings that are right");
-        Session::open(&target, &RULES, "incarnation-a", &mut || true)
+        let target = ConnectOptions::parse(&settings).expect("valid settings");
+        Session::open(&target, &RULES, &mut || true)
     };
     for mode in ["disable", "allow", "prefer"] {
         open(mode).expect(mode);
     }
-    let reason = away(open("require"));
+    let reason = connection_error(open("require"));
     assert!(reason.contains("does not support TLS"), "{reason}");
 }
 
 #[test]
-fn a_socket_has_no_tls_whatever_the_mode() {
+fn unix_socket_ignores_ssl_mode() {
     let database = Server::shared().database();
     for mode in ["disable", "allow", "prefer", "require", "verify-full"] {
-        let settings = TargetSettings {
+        let settings = ConnectSettings {
             ssl_mode: Some(mode.to_owned()),
             ..database.settings()
         };
-        let target = Target::parse(&settings).expect("settings that are right");
-        Session::open(&target, &RULES, "incarnation-a", &mut || true).expect("a session");
+        let target = ConnectOptions::parse(&settings).expect("valid settings");
+        Session::open(&target, &RULES, &mut || true).expect("open session");
     }
 }

@@ -1,0 +1,133 @@
+//! Request/reply over several shard cores that all run on this thread. It counts their work, but
+//! cannot show cache-line contention.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use queen::channel::{MeshEndpoint, mesh};
+use queen::ephemeral::registry::QueueRegistry;
+use queen::ephemeral::shard::Shard;
+use queen::ephemeral::types::{Exchange, Exchanged, Pop, Push, Reply};
+use queen::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
+use queen::server::ShardCore;
+use queen::server::core::exchange::ExchangeOutcome;
+use queen::types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId, cores_of};
+
+use crate::harness::{PAYLOAD, registry_config, shard_settings};
+
+pub(crate) const SHARD_COUNTS: [u16; 4] = [1, 2, 8, 32];
+
+/// Pairs of a caller and a responder. They take turns, which averages over their placements.
+pub(crate) const PAIRS: usize = 256;
+
+pub(crate) struct ManyCores {
+    cores: Vec<ShardCore>,
+    /// The service queue and the inbox of each pair.
+    queues: Arc<[[String; 2]]>,
+    requests: u64,
+    round_trips: usize,
+    received: usize,
+    /// A core sleeps whenever it is idle, so this is the count without busy polling.
+    pub(crate) wakeups: u64,
+}
+
+impl ManyCores {
+    pub(crate) fn new(shards: u16) -> ManyCores {
+        let registry = Arc::new(QueueRegistry::new(registry_config(shards)));
+        let core = |endpoint: MeshEndpoint<_>| {
+            let shard = Shard::new(
+                shard_settings(endpoint.core(), shards),
+                Arc::clone(&registry),
+            );
+            let mut core = ShardCore::new(endpoint, shard, Arc::clone(&registry));
+            assert!(core.try_sleep());
+            core
+        };
+        let mut cores = ManyCores {
+            cores: mesh(shards, REQUEST_CHANNEL_SLOTS, REPLY_CHANNEL_SLOTS)
+                .into_iter()
+                .map(core)
+                .collect(),
+            queues: (0..PAIRS)
+                .map(|pair| [format!("service.{pair}"), format!("inbox.{pair}")])
+                .collect(),
+            requests: 0,
+            round_trips: 0,
+            received: 0,
+            wakeups: 0,
+        };
+        for (pair, [service, _]) in Arc::clone(&cores.queues).iter().enumerate() {
+            cores.exchange(pair / 8, None, service);
+        }
+        cores
+    }
+
+    pub(crate) fn frames(&self) -> u64 {
+        self.cores.iter().map(|core| core.mesh().sent()).sum()
+    }
+
+    pub(crate) fn round_trip(&mut self) {
+        let (pair, queues) = (self.round_trips % PAIRS, Arc::clone(&self.queues));
+        let [service, inbox] = &queues[pair];
+        self.exchange(pair, Some(service), inbox);
+        self.exchange(pair / 8, Some(inbox), service);
+        self.round_trips += 1;
+        assert_eq!(self.received, 2 * self.round_trips);
+    }
+
+    /// Submits an exchange, and runs the cores until all sleep.
+    fn exchange(&mut self, connection: usize, push_to: Option<&str>, pop_from: &str) {
+        let name = |queue| QueueName::new(queue).expect("a valid name");
+        let push = |queue| Push {
+            queue: name(queue),
+            partition: PartitionName::DEFAULT,
+            payloads: vec![Bytes::from_static(PAYLOAD)],
+            ttls_ms: Vec::new(),
+        };
+        let pop = Pop {
+            queue: name(pop_from),
+            partition: None,
+            group: GroupName::QUEUE_MODE,
+            batch: 1,
+            wait_ms: Some(30_000),
+            since: None,
+            auto_ack: true,
+        };
+        let exchange = Exchange {
+            acks: Vec::new(),
+            pushes: Vec::from_iter(push_to.map(push)),
+            pop: Some(pop),
+        };
+        self.requests += 1;
+        let (core, now) = (
+            connection % self.cores.len(),
+            MonoTime::from_us(self.requests),
+        );
+        let client = RequestId {
+            core: core as u16,
+            connection: 0,
+            request: self.requests,
+            generation: 0,
+        };
+        let outcome = self.cores[core].exchange(now, client, TenantId::DEFAULT, exchange, None);
+        assert!(!matches!(outcome, ExchangeOutcome::Ready(_)));
+        let mut awake = 1 << core;
+        while let Some(index) = cores_of(awake).next() {
+            let core = &mut self.cores[usize::from(index)];
+            while core.receive_next(now) {}
+            while let Some(completion) = core.next_completion() {
+                if let Reply::Exchanged(exchanged) = completion.reply
+                    && let Exchanged {
+                        pop: Some(Reply::Popped(popped)),
+                        ..
+                    } = *exchanged
+                {
+                    self.received += popped.messages.len();
+                }
+            }
+            let woken = core.flush();
+            self.wakeups += u64::from(woken.count_ones());
+            awake = (awake | woken) & !(u64::from(core.try_sleep()) << index);
+        }
+    }
+}

@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# Installs missing prerequisites, builds the broker and starts it. Arguments go to the broker.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")"
+source tuning/prerequisites.sh
+
+if ! require_rust; then
+  say "queen needs a C compiler, make and Rust 1.95 or later (https://rustup.rs)"
+  exit 1
+fi
+
+uses_embedded_postgresql() {
+  [ "${QUEEN_DURABLE:-}" != off ] && [ -z "${DATABASE_URL:-}${PG_HOST:-}" ]
+}
+
+if uses_embedded_postgresql && ! require_postgresql; then
+  say "PostgreSQL could not be installed, so only ephemeral queues will be available."
+  say "For durable queues, install its server package (Debian: postgresql, Fedora: postgresql-server),"
+  say "or set QUEEN_PG_BIN to the directory of initdb, or DATABASE_URL to a running server."
+fi
+
+say "building (the first build takes a few minutes)"
+cargo build --release --locked --bin queen
+say "starting the broker; press Ctrl-C to stop it"
+exec "${CARGO_TARGET_DIR:-target}/release/queen" "$@"

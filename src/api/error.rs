@@ -1,0 +1,493 @@
+//! Error responses: the only mapping from an error to its HTTP status, `code` and JSON body.
+
+use bytes::BytesMut;
+use schemars::JsonSchema;
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::JSON;
+use super::ttl::FieldError;
+use super::write_json::put_json;
+use crate::auth::{AuthError, OriginError};
+use crate::http::{ParseError, ResponseHead, ResponseStyle, write_response};
+use crate::types::RequestError;
+
+/// An error response, by default `{"error": message, "code": code}`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApiError {
+    pub kind: ErrorKind,
+    /// Describes the problem and, if there is one, the remedy.
+    pub message: String,
+    pub envelope: ErrorEnvelope,
+}
+
+/// Determines the status and `code` of an [`ApiError`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ErrorKind {
+    BadRequest,
+    NameTooLong,
+    /// The tenant header is missing or malformed.
+    BadTenant,
+    UnsupportedMediaType,
+    Operation(Box<OperationError>),
+    Field(Box<FieldError>),
+    NoSuchRoute,
+    /// The path exists, but only for the methods in `allow` (RFC 9110 section 15.5.6).
+    MethodNotAllowed {
+        allow: &'static str,
+    },
+    /// The method is not supported on any path (RFC 9110 section 15.6.2).
+    MethodNotImplemented,
+    /// The request is not valid HTTP.
+    Http {
+        status: u16,
+        code: &'static str,
+    },
+    Auth(AuthError),
+    Origin(OriginError),
+    /// A storage class rejected the request.
+    Rejected(Box<RequestError>),
+}
+
+/// An invalid KV, lock or timer operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OperationError {
+    pub status: u16,
+    pub code: &'static str,
+    /// A stable identifier that is more specific than `code`.
+    pub reason: Box<str>,
+}
+
+/// Extra fields that the SDKs expect in the error bodies of some routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorEnvelope {
+    Plain,
+    /// Durable pops add `"success": false` and `"messages": []`.
+    Pop,
+    /// Transactions add `transactionId`, `"success": false`, `reason` and `"results": []`.
+    Transaction,
+    /// `error` holds the code, on which SDKs branch, and `detail` holds the message.
+    Kv,
+    /// Like `Kv`.
+    Timers,
+    /// Stream routes add `"success": false` and `"rows": []`.
+    Stream,
+}
+
+#[derive(Default, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "Error")]
+pub(crate) struct ErrorBody<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    transaction_id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    success: Option<bool>,
+    /// A message for people; on KV, lock and timer routes, a code.
+    error: &'a str,
+    /// A stable identifier for programs.
+    code: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    field: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    detail: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    messages: Option<[(); 0]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    results: Option<[(); 0]>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rows: Option<[(); 0]>,
+}
+
+impl ApiError {
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> ApiError {
+        ApiError {
+            kind,
+            message: message.into(),
+            envelope: ErrorEnvelope::Plain,
+        }
+    }
+
+    /// Creates a 400 `bad_request` error.
+    pub fn bad_request(message: impl Into<String>) -> ApiError {
+        ApiError::new(ErrorKind::BadRequest, message)
+    }
+
+    pub fn with_envelope(self, envelope: ErrorEnvelope) -> ApiError {
+        ApiError { envelope, ..self }
+    }
+
+    pub fn status(&self) -> u16 {
+        self.kind.status_and_code().0
+    }
+
+    /// Appends the complete HTTP response to `out`.
+    pub fn write(&self, style: ResponseStyle, out: &mut BytesMut) {
+        let mut head = ResponseHead::new(self.status(), JSON, style);
+        head.retry_after_s = self.kind.retry_after_s();
+        match self.kind {
+            ErrorKind::MethodNotAllowed { allow } => head.allow = Some(allow),
+            ErrorKind::Auth(err) => head.challenge = Some(challenge(err)),
+            ErrorKind::Origin(_) => head.style.cors = false,
+            _ => {}
+        }
+        write_response(out, &head, |out| put_json(out, &self.body()));
+    }
+
+    /// Appends only the body, for embedding in another response. A `retryAfter` field replaces the
+    /// `Retry-After` header.
+    pub(crate) fn write_embedded(&self, out: &mut BytesMut) {
+        put_json(
+            out,
+            &ErrorBody {
+                retry_after: self.kind.retry_after_s(),
+                ..self.body()
+            },
+        );
+    }
+
+    fn body(&self) -> ErrorBody<'_> {
+        let (_, code) = self.kind.status_and_code();
+        let mut body = ErrorBody {
+            error: &self.message,
+            code,
+            ..ErrorBody::default()
+        };
+        let reason = match &self.kind {
+            ErrorKind::Operation(err) => &err.reason,
+            ErrorKind::Rejected(err)
+                if matches!(**err, RequestError::TimerEncryptedTwice { .. }) =>
+            {
+                "timers_encrypted_conflict"
+            }
+            _ => code,
+        };
+        if let ErrorKind::Rejected(err) = &self.kind
+            && let RequestError::BadRequest { reason, field, .. } = &**err
+        {
+            body.reason = *reason;
+            body.field = field.as_deref();
+        }
+        if let ErrorKind::Field(err) = &self.kind {
+            body.field = Some(&err.field);
+        }
+        match self.envelope {
+            ErrorEnvelope::Plain => body,
+            ErrorEnvelope::Kv | ErrorEnvelope::Timers => ErrorBody {
+                error: match (self.envelope, code) {
+                    (ErrorEnvelope::Kv, "durable_unavailable" | "outcome_unknown") => {
+                        "kv_unavailable"
+                    }
+                    (ErrorEnvelope::Kv, "durable_failed") => "kv_error",
+                    (_, "durable_unavailable" | "outcome_unknown") => "timers_unavailable",
+                    _ => code,
+                },
+                reason: Some(reason),
+                detail: Some(&self.message),
+                ..body
+            },
+            ErrorEnvelope::Stream => ErrorBody {
+                success: Some(false),
+                rows: Some([]),
+                ..body
+            },
+            ErrorEnvelope::Pop => ErrorBody {
+                success: Some(false),
+                messages: Some([]),
+                ..body
+            },
+            ErrorEnvelope::Transaction => ErrorBody {
+                transaction_id: Some(Uuid::now_v7().to_string()),
+                success: Some(false),
+                reason: Some(code),
+                results: Some([]),
+                ..body
+            },
+        }
+    }
+}
+
+impl From<RequestError> for ApiError {
+    #[cold]
+    fn from(err: RequestError) -> ApiError {
+        let message = err.to_string();
+        ApiError::new(ErrorKind::Rejected(Box::new(err)), message)
+    }
+}
+
+impl From<AuthError> for ApiError {
+    #[cold]
+    fn from(err: AuthError) -> ApiError {
+        ApiError::new(ErrorKind::Auth(err), err.to_string())
+    }
+}
+
+impl From<&ParseError> for ApiError {
+    fn from(err: &ParseError) -> ApiError {
+        ApiError::new(
+            ErrorKind::Http {
+                status: err.status,
+                code: err.code,
+            },
+            err.text,
+        )
+    }
+}
+
+impl ErrorKind {
+    fn status_and_code(&self) -> (u16, &'static str) {
+        match self {
+            ErrorKind::BadRequest => (400, "bad_request"),
+            ErrorKind::NameTooLong => (400, "name_too_long"),
+            ErrorKind::BadTenant => (400, "bad_tenant"),
+            ErrorKind::UnsupportedMediaType => (415, "unsupported_media_type"),
+            ErrorKind::Operation(err) => (err.status, err.code),
+            ErrorKind::Field(err) => (400, err.code),
+            ErrorKind::NoSuchRoute => (404, "no_such_route"),
+            ErrorKind::MethodNotAllowed { .. } => (405, "method_not_allowed"),
+            ErrorKind::MethodNotImplemented => (501, "method_not_implemented"),
+            ErrorKind::Http { status, code } => (*status, code),
+            ErrorKind::Origin(OriginError::CrossSite) => (403, "origin_not_allowed"),
+            ErrorKind::Origin(OriginError::UnknownHost) => (403, "host_not_allowed"),
+            ErrorKind::Auth(err) if err.is_forbidden() => (403, "forbidden"),
+            ErrorKind::Auth(_) => (401, "unauthorized"),
+            ErrorKind::Rejected(err) => match **err {
+                RequestError::BadRequest { .. } => (400, "ephemeral_bad_request"),
+                RequestError::QueueFull { .. } | RequestError::PushTooLarge { .. } => {
+                    (429, "queue_full")
+                }
+                RequestError::QuotaExceeded { .. } => (403, "ephemeral_quota_exceeded"),
+                RequestError::FeatureGated { .. } => (403, "feature_gated"),
+                RequestError::RateLimited { .. } | RequestError::StateRateLimited { .. } => {
+                    (429, "rate_limited")
+                }
+                RequestError::StateQuotaExceeded { code, .. }
+                | RequestError::StatePaused {
+                    code,
+                    in_transaction: true,
+                } => (403, code),
+                RequestError::StatePaused { code, .. } => (503, code),
+                RequestError::TimerEncryptedTwice { .. } => (400, "timers_bad_request"),
+                RequestError::TooManyLockHolders => (400, "locks_bad_request"),
+                RequestError::Unavailable { .. } | RequestError::CatalogUnavailable { .. } => {
+                    (503, "ephemeral_unavailable")
+                }
+                RequestError::StoreFailed { removal: true, .. } => (500, "ephemeral_delete_failed"),
+                RequestError::StoreFailed { .. } => (500, "ephemeral_configure_failed"),
+                RequestError::DurableUnavailable {
+                    outcome_unknown: true,
+                    ..
+                } => (503, "outcome_unknown"),
+                RequestError::DurableUnavailable { .. } | RequestError::NotLeader => {
+                    (503, "durable_unavailable")
+                }
+                RequestError::DurableFailed { .. } => (500, "durable_failed"),
+                RequestError::UnreadablePayload { cause, .. } => (500, cause.code()),
+                RequestError::Overloaded { .. } => (429, "overloaded"),
+                RequestError::OwnerMoved => (503, "owner_moved"),
+                RequestError::ForwardFailed { .. } => (503, "ephemeral_forward_failed"),
+                RequestError::Paused => (503, "ephemeral_disabled"),
+                RequestError::PopsPaused => (503, "pop_maintenance"),
+                RequestError::PolicyNotFound => (404, "policy_not_found"),
+                RequestError::TooManyPolicies => (403, "policy_quota_exceeded"),
+                RequestError::QueueNotFound { .. } => (404, "ephemeral_queue_not_found"),
+            },
+        }
+    }
+
+    fn retry_after_s(&self) -> Option<u64> {
+        match self {
+            ErrorKind::Rejected(err) => match **err {
+                RequestError::RateLimited { retry_after_s } => Some(retry_after_s.max(1)),
+                // The protocol puts the header on every ephemeral `queue_full`, even a permanent one.
+                RequestError::PushTooLarge { option, .. } => (option != "maxSize").then_some(1),
+                RequestError::QueueFull { .. }
+                | RequestError::DurableUnavailable { .. }
+                | RequestError::Overloaded { .. }
+                | RequestError::Paused
+                | RequestError::NotLeader
+                | RequestError::StateRateLimited { .. }
+                | RequestError::StatePaused {
+                    in_transaction: false,
+                    ..
+                }
+                | RequestError::PopsPaused => Some(1),
+                _ => None,
+            },
+            ErrorKind::Http { status: 429, .. } => Some(1),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the `WWW-Authenticate` value (RFC 6750 section 3). A malformed header gets 401 rather
+/// than the RFC's 400, like any other request without a token.
+fn challenge(err: AuthError) -> &'static str {
+    match err {
+        AuthError::Missing => r#"Bearer realm="queen""#,
+        AuthError::MalformedHeader => r#"Bearer realm="queen", error="invalid_request""#,
+        _ if err.is_forbidden() => r#"Bearer realm="queen", error="insufficient_scope""#,
+        _ => r#"Bearer realm="queen", error="invalid_token""#,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const STYLE: ResponseStyle = ResponseStyle {
+        http_1_0: false,
+        keep_alive: true,
+        head_only: false,
+        cors: false,
+    };
+
+    fn response(err: &RequestError) -> (String, Value) {
+        let mut out = BytesMut::new();
+        ApiError::from(err.clone()).write(STYLE, &mut out);
+        split(&out)
+    }
+
+    fn split(out: &[u8]) -> (String, Value) {
+        let text = std::str::from_utf8(out).unwrap();
+        let (head, body) = text.split_once("\r\n\r\n").unwrap();
+        (head.to_owned(), serde_json::from_str(body).unwrap())
+    }
+
+    /// Checks the status, code and `Retry-After`, and that the body has no extra fields.
+    fn assert_response(err: RequestError, status: u16, code: &str, retry_after: Option<&str>) {
+        let (head, body) = response(&err);
+        assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
+        assert_eq!(body["code"], code);
+        assert!(!body["error"].as_str().unwrap().is_empty());
+        assert_eq!(body.as_object().unwrap().len(), 2);
+        let line = head
+            .lines()
+            .find_map(|line| line.strip_prefix("retry-after: "));
+        assert_eq!(line, retry_after);
+    }
+
+    #[test]
+    fn client_errors_map_to_status_and_code() {
+        let queue: Arc<str> = Arc::from("in\"box");
+        let text = "x";
+        let full = RequestError::QueueFull {
+            queue: Arc::clone(&queue),
+            option: "maxLength",
+            limit: 2,
+        };
+        let too_large = RequestError::PushTooLarge {
+            queue: Arc::clone(&queue),
+            option: "maxBytes",
+            limit: 10,
+            requested: 11,
+        };
+        let bad = RequestError::bad_request("x");
+        assert_response(bad, 400, "ephemeral_bad_request", None);
+        assert_response(full, 429, "queue_full", Some("1"));
+        assert_response(too_large, 429, "queue_full", Some("1"));
+        let quota = RequestError::QuotaExceeded { text };
+        assert_response(quota, 403, "ephemeral_quota_exceeded", None);
+        let gated = RequestError::FeatureGated { text };
+        assert_response(gated, 403, "feature_gated", None);
+        for (retry_after_s, shown) in [(7, "7"), (0, "1")] {
+            let limited = RequestError::RateLimited { retry_after_s };
+            assert_response(limited, 429, "rate_limited", Some(shown));
+        }
+        let missing = RequestError::QueueNotFound { queue };
+        assert_response(missing, 404, "ephemeral_queue_not_found", None);
+    }
+
+    #[test]
+    fn broker_errors_map_to_status_and_code() {
+        let text = "x";
+        let unavailable = RequestError::Unavailable { text };
+        assert_response(unavailable, 503, "ephemeral_unavailable", None);
+        let overloaded = RequestError::Overloaded { text };
+        assert_response(overloaded, 429, "overloaded", Some("1"));
+        assert_response(RequestError::Paused, 503, "ephemeral_disabled", Some("1"));
+        let reason = || "x".to_owned();
+        let unavailable = RequestError::CatalogUnavailable { reason: reason() };
+        assert_response(unavailable, 503, "ephemeral_unavailable", None);
+        for (removal, code) in [
+            (false, "ephemeral_configure_failed"),
+            (true, "ephemeral_delete_failed"),
+        ] {
+            let reason = reason();
+            assert_response(
+                RequestError::StoreFailed { removal, reason },
+                500,
+                code,
+                None,
+            );
+        }
+    }
+
+    #[test]
+    fn oversized_push_says_not_to_retry() {
+        let (_, body) = response(&RequestError::PushTooLarge {
+            queue: Arc::from("q"),
+            option: "maxBytes",
+            limit: 10,
+            requested: 11,
+        });
+        let text = body["error"].as_str().unwrap();
+        assert!(text.contains("can never fit and must not be retried"));
+        assert!(text.contains("maxBytes 11") && text.contains("10"));
+    }
+
+    #[test]
+    fn includes_reason_and_field() {
+        let (_, body) = response(&RequestError::BadRequest {
+            text: "no".to_owned(),
+            reason: Some("ttl_negative"),
+            field: Some("options.ttlSeconds".to_owned()),
+        });
+        assert_eq!(
+            body,
+            json!({
+                "error": "no",
+                "code": "ephemeral_bad_request",
+                "reason": "ttl_negative",
+                "field": "options.ttlSeconds",
+            })
+        );
+    }
+
+    #[test]
+    fn routing_and_http_errors() {
+        let mut out = BytesMut::new();
+        ApiError::from(&ParseError::BODY_TOO_LARGE).write(STYLE, &mut out);
+        let (head, body) = split(&out);
+        assert!(head.starts_with("HTTP/1.1 413 "));
+        assert_eq!(body["code"], ParseError::BODY_TOO_LARGE.code);
+        for (kind, status, code) in [
+            (
+                ErrorKind::MethodNotImplemented,
+                501,
+                "method_not_implemented",
+            ),
+            (ErrorKind::NoSuchRoute, 404, "no_such_route"),
+            (
+                ErrorKind::MethodNotAllowed { allow: "GET" },
+                405,
+                "method_not_allowed",
+            ),
+            (ErrorKind::BadRequest, 400, "bad_request"),
+        ] {
+            out.clear();
+            ApiError::new(kind, "x").write(STYLE, &mut out);
+            let (head, body) = split(&out);
+            assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
+            assert_eq!(head.contains("\r\nallow: GET"), status == 405, "{head}");
+            assert_eq!(body["code"], code);
+        }
+    }
+}

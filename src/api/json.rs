@@ -1,0 +1,274 @@
+//! Serde visitors for the hand-written decoders of hot routes.
+//!
+//! Compared with serde derive, they borrow optional strings, stop reading an array at its length
+//! limit, and name the offending key without tracking a path.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::marker::PhantomData;
+
+use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::BodyBytes;
+use super::unknown::unknown_name;
+use crate::types::RequestError;
+
+/// Error messages are truncated to this length because they can quote client input.
+const ERROR_CHARS_MAX: usize = 200;
+const EXCERPT_CHARS_MAX: usize = 64;
+
+/// A JSON object with a fixed set of keys. Other keys are rejected.
+pub(crate) trait Fields<'a>: Default {
+    /// Describes the object in error messages.
+    const NAME: &'static str;
+    const KEYS: &'static [&'static str];
+    /// Keys that clients may send, although they have no effect.
+    const IGNORED: &'static [&'static str] = &[];
+
+    /// Reads the value of `KEYS[key]`.
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error>;
+}
+
+/// Like [`parse_body`], with the error type of the ephemeral routes.
+pub(crate) fn parse_object<'a, F: Fields<'a>>(body: BodyBytes<'a>) -> Result<F, RequestError> {
+    parse_body(body).map_err(RequestError::bad_request)
+}
+
+/// Parses a request body that consists of one object. The error is a message for the client.
+pub(crate) fn parse_body<'a, F: Fields<'a>>(body: BodyBytes<'a>) -> Result<F, String> {
+    let text = body.as_str()?;
+    parse_text(text).map_err(|error| format!("the body is not valid: {}", describe(&error)))
+}
+
+fn parse_text<'a, F: Fields<'a>>(text: &'a str) -> Result<F, serde_json::Error> {
+    let mut deserializer = serde_json::Deserializer::from_str(text);
+    let fields = Object(PhantomData).deserialize(&mut deserializer)?;
+    deserializer.end()?;
+    Ok(fields)
+}
+
+/// Truncates client input for quoting in an error message.
+pub(crate) fn excerpt(text: &str) -> String {
+    match text.char_indices().nth(EXCERPT_CHARS_MAX) {
+        None => text.to_owned(),
+        Some((end, _)) => format!("{}...", &text[..end]),
+    }
+}
+
+/// Formats an error, truncating long messages but keeping the line and column.
+pub(crate) fn describe(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    match text.char_indices().nth(ERROR_CHARS_MAX) {
+        None => text,
+        Some((end, _)) => format!(
+            "{}... at line {} column {}",
+            &text[..end],
+            error.line(),
+            error.column()
+        ),
+    }
+}
+
+/// Stores a field's value, rejecting a duplicate key.
+pub(crate) fn store<T, E: Error>(slot: &mut Option<T>, key: &str, value: T) -> Result<(), E> {
+    if slot.is_some() {
+        return Err(E::custom(format_args!("duplicate key {key:?}")));
+    }
+    *slot = Some(value);
+    Ok(())
+}
+
+pub(crate) fn required<T>(slot: Option<T>, key: &str) -> Result<T, RequestError> {
+    slot.ok_or_else(|| RequestError::bad_request(format!("{key} is required")))
+}
+
+/// Reads an object.
+pub(crate) struct Object<F>(pub(crate) PhantomData<F>);
+
+impl<'a, F: Fields<'a>> DeserializeSeed<'a> for Object<F> {
+    type Value = F;
+
+    fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<F, D::Error> {
+        deserializer.deserialize_map(self)
+    }
+}
+
+impl<'a, F: Fields<'a>> Visitor<'a> for Object<F> {
+    type Value = F;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "an object as {}", F::NAME)
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<F, A::Error> {
+        let mut fields = F::default();
+        while let Some(key) = map.next_key_seed(Key::<F>(PhantomData))? {
+            match key {
+                Some(key) => fields.read(key, &mut map)?,
+                None => {
+                    map.next_value::<IgnoredAny>()?;
+                }
+            }
+        }
+        Ok(fields)
+    }
+}
+
+/// Reads a key as its index in [`Fields::KEYS`], or as `None` if it is ignored.
+struct Key<F>(PhantomData<F>);
+
+impl<'a, F: Fields<'a>> DeserializeSeed<'a> for Key<F> {
+    type Value = Option<usize>;
+
+    fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Option<usize>, D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
+
+impl<'a, F: Fields<'a>> Visitor<'a> for Key<F> {
+    type Value = Option<usize>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a key")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Option<usize>, E> {
+        let index = F::KEYS.iter().position(|key| *key == text);
+        if index.is_none() && !F::IGNORED.contains(&text) {
+            return Err(E::custom(unknown_name("field", text, F::KEYS)));
+        }
+        Ok(index)
+    }
+}
+
+/// Reads a string, borrowing it unless it has escapes. The field is its key, for error messages.
+pub(crate) struct Text(pub(crate) &'static str);
+
+impl<'a> DeserializeSeed<'a> for Text {
+    type Value = Cow<'a, str>;
+
+    fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Cow<'a, str>, D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
+
+impl<'a> Visitor<'a> for Text {
+    type Value = Cow<'a, str>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "a string as {}", self.0)
+    }
+
+    fn visit_borrowed_str<E: Error>(self, text: &'a str) -> Result<Cow<'a, str>, E> {
+        Ok(Cow::Borrowed(text))
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Cow<'a, str>, E> {
+        Ok(Cow::Owned(text.to_owned()))
+    }
+}
+
+/// Reads a string or null.
+pub(crate) struct NullableText(pub(crate) &'static str);
+
+impl<'a> DeserializeSeed<'a> for NullableText {
+    type Value = Option<Cow<'a, str>>;
+
+    fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_option(self)
+    }
+}
+
+impl<'a> Visitor<'a> for NullableText {
+    type Value = Option<Cow<'a, str>>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "a string or null as {}", self.0)
+    }
+
+    fn visit_none<E: Error>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
+
+    fn visit_some<D: Deserializer<'a>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        Text(self.0).deserialize(deserializer).map(Some)
+    }
+}
+
+/// Like [`NullableText`], but replaces unpaired surrogates with U+FFFD. They appear when a client
+/// truncates diagnostic text in UTF-16.
+pub(crate) struct LossyText(pub(crate) &'static str);
+
+impl<'a> DeserializeSeed<'a> for LossyText {
+    type Value = Option<Cow<'a, str>>;
+
+    fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        // Reading the raw value checks the syntax, which reading bytes does not.
+        let raw: Option<&RawValue> = serde::Deserialize::deserialize(deserializer)?;
+        let key = self.0;
+        raw.map(|raw| raw.deserialize_bytes(self).map(Cow::Owned))
+            .transpose()
+            .map_err(|_| D::Error::custom(format_args!("expected a string or null as {key}")))
+    }
+}
+
+impl Visitor<'_> for LossyText {
+    type Value = String;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a string")
+    }
+
+    /// The input is WTF-8, in which a surrogate is three invalid bytes starting with 0xED.
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<String, E> {
+        let replacement = |invalid: &[u8]| if invalid == [0xED] { "\u{fffd}" } else { "" };
+        Ok(bytes
+            .utf8_chunks()
+            .flat_map(|chunk| [chunk.valid(), replacement(chunk.invalid())])
+            .collect())
+    }
+}
+
+/// Reads an array of at most `max` objects.
+pub(crate) struct Items<F, T> {
+    pub(crate) key: &'static str,
+    pub(crate) max: usize,
+    /// Converts each object. The error completes a message such as "acks[3] has no id".
+    pub(crate) finish: fn(F) -> Result<T, &'static str>,
+}
+
+impl<'a, F: Fields<'a>, T> DeserializeSeed<'a> for Items<F, T> {
+    type Value = Vec<T>;
+
+    fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Vec<T>, D::Error> {
+        deserializer.deserialize_seq(self)
+    }
+}
+
+impl<'a, F: Fields<'a>, T> Visitor<'a> for Items<F, T> {
+    type Value = Vec<T>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "an array as {}", self.key)
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(self, mut array: A) -> Result<Vec<T>, A::Error> {
+        let mut items = Vec::new();
+        while let Some(fields) = array.next_element_seed(Object::<F>(PhantomData))? {
+            if items.len() == self.max {
+                let text = format_args!("{} has more than {} items", self.key, self.max);
+                return Err(A::Error::custom(text));
+            }
+            let item = (self.finish)(fields).map_err(|problem| {
+                A::Error::custom(format_args!("{}[{}] {problem}", self.key, items.len()))
+            })?;
+            items.push(item);
+        }
+        Ok(items)
+    }
+}

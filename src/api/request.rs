@@ -1,0 +1,225 @@
+//! The input of every route handler: a request that has been routed and authorized.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use serde::Deserialize;
+
+use super::unknown::{field_names, unknown_name};
+use super::{ApiError, strict_json};
+use crate::auth::Principal;
+use crate::http::{Head, ParseError, decode_path_segment, form_pairs};
+use crate::types::TenantId;
+
+/// A routed and authorized request. It borrows from the connection's read buffer.
+#[derive(Debug)]
+pub struct Request<'a> {
+    pub tenant: TenantId,
+    pub principal: Principal,
+    /// The matched route's path pattern, such as `/api/v1/pop/queue/{queue}`.
+    pub pattern: &'static str,
+    /// The path, not percent-decoded.
+    pub raw_path: &'a [u8],
+    /// The query string without its `?`, not percent-decoded.
+    pub raw_query: &'a [u8],
+    pub body: BodyBytes<'a>,
+    /// The broker's timeout for long polls that do not specify one.
+    pub pop_default_timeout_ms: u64,
+    /// `None` if the request has no HTTP headers.
+    pub(crate) head: Option<&'a Head<'a>>,
+}
+
+impl<'a> Request<'a> {
+    /// Returns the percent-decoded path segment for `{name}`. It may be empty.
+    ///
+    /// # Errors
+    /// 400 if the decoded segment is not UTF-8.
+    ///
+    /// # Panics
+    /// If the route's pattern has no such parameter.
+    pub fn param(&self, name: &str) -> Result<Cow<'a, str>, ApiError> {
+        Ok(self
+            .optional_param(name)?
+            .expect("parameter is missing from the route pattern"))
+    }
+
+    /// Like [`Request::param`], for a handler shared by routes with and without the parameter.
+    pub fn optional_param(&self, name: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
+        let is_slash = |byte: &u8| *byte == b'/';
+        let pattern = self.pattern.as_bytes().split(is_slash);
+        // The last segment keeps its slashes, which only a `{*name}` can have matched.
+        let mut segments = pattern
+            .clone()
+            .zip(self.raw_path.splitn(pattern.count(), is_slash));
+        let found = segments.find(
+            |(pattern, _)| matches!(pattern, [b'{', inner @ .., b'}'] if inner == name.as_bytes()),
+        );
+        found
+            .map(|(_, segment)| decode_path_segment(segment))
+            .transpose()
+            .map_err(|err| ApiError::bad_request(malformed("path", err)))
+    }
+
+    /// Returns the values of all headers with the given lowercase name.
+    pub fn headers(&self, name: &'static str) -> impl Iterator<Item = &[u8]> {
+        self.head
+            .into_iter()
+            .flat_map(move |head| head.fields(name))
+    }
+
+    /// Deserializes the query string.
+    ///
+    /// # Errors
+    /// 400 if it is not UTF-8, has an unknown or repeated parameter, or does not match `T`.
+    pub fn query<T: Deserialize<'a>>(&self) -> Result<T, ApiError> {
+        self.query_allowing(&[])
+    }
+
+    /// Like [`Request::query`], but skips the parameters in `others`.
+    pub fn query_allowing<T: Deserialize<'a>>(&self, others: &[&str]) -> Result<T, ApiError> {
+        let known = [field_names::<T>(), others].concat();
+        for pair in form_pairs(self.raw_query) {
+            // serde_urlencoded would silently replace invalid UTF-8.
+            let (key, _) = pair.map_err(|err| ApiError::bad_request(malformed("query", err)))?;
+            if !known.contains(&&*key) {
+                return Err(ApiError::bad_request(unknown_name(
+                    "parameter",
+                    &key,
+                    &known,
+                )));
+            }
+        }
+        serde_urlencoded::from_bytes(self.raw_query)
+            .map_err(|err| ApiError::bad_request(format!("invalid query: {err}")))
+    }
+
+    /// Checks that the query string has no parameters.
+    pub fn reject_query(&self) -> Result<(), ApiError> {
+        query_values(self.raw_query, [])
+            .map(drop)
+            .map_err(ApiError::bad_request)
+    }
+
+    /// Deserializes the JSON body.
+    ///
+    /// # Errors
+    /// 400, naming the offending field, if the body is empty, malformed or nested too deeply, or
+    /// does not match `T`. Unlike in plain serde, unknown fields are errors, and an array never
+    /// matches a struct.
+    pub fn json<T: Deserialize<'a>>(&self) -> Result<T, ApiError> {
+        self.body
+            .as_str()
+            .and_then(|text| strict_json::parse("body", text))
+            .map_err(ApiError::bad_request)
+    }
+
+    /// Builds a request of the default tenant. `target` is a path with an optional query string.
+    #[doc(hidden)]
+    pub fn for_test(pattern: &'static str, target: &'a str, body: &'a str) -> Request<'a> {
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        Request {
+            tenant: TenantId::DEFAULT,
+            principal: Principal::UNCHECKED,
+            pattern,
+            raw_path: path.as_bytes(),
+            raw_query: query.as_bytes(),
+            body: BodyBytes::borrowed(body.as_bytes()),
+            pop_default_timeout_ms: 30_000,
+            head: None,
+        }
+    }
+}
+
+/// Returns the values of `keys` in a query string. Other keys are errors.
+///
+/// Hot routes use this instead of [`Request::query`]: it allocates only for values with escapes.
+pub(crate) fn query_values<'a, const COUNT: usize>(
+    query: &'a [u8],
+    keys: [&str; COUNT],
+) -> Result<[Option<Cow<'a, str>>; COUNT], String> {
+    let mut values = [const { None }; COUNT];
+    for pair in form_pairs(query) {
+        let (key, value) = pair.map_err(|err| malformed("query", err))?;
+        let Some(index) = keys.iter().position(|known| *known == key) else {
+            return Err(unknown_name("parameter", &key, &keys));
+        };
+        if values[index].replace(value).is_some() {
+            return Err(format!("the query has {} more than once", keys[index]));
+        }
+    }
+    Ok(values)
+}
+
+/// Parses a boolean parameter, which is false if it is absent.
+#[inline]
+pub(crate) fn query_flag(key: &str, text: Option<&str>) -> Result<bool, String> {
+    let Some(text) = text else {
+        return Ok(false);
+    };
+    let is_one_of = |words: [&str; 4]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
+    if is_one_of(["false", "0", "no", "off"]) {
+        Ok(false)
+    } else if is_one_of(["true", "1", "yes", "on"]) {
+        Ok(true)
+    } else {
+        Err(format!("{key} must be true or false"))
+    }
+}
+
+fn malformed(part: &str, err: ParseError) -> String {
+    format!("the {part} is malformed: {}", err.text)
+}
+
+/// A request body with its transfer framing removed.
+#[derive(Clone, Copy, Debug)]
+pub struct BodyBytes<'a> {
+    pub(crate) text: &'a [u8],
+    owned: Option<&'a Bytes>,
+}
+
+impl<'a> BodyBytes<'a> {
+    /// Wraps a body in the connection's read buffer, which is reused after the request.
+    pub fn borrowed(text: &'a [u8]) -> BodyBytes<'a> {
+        BodyBytes { text, owned: None }
+    }
+
+    /// Wraps a body that has its own allocation, which a large payload can share.
+    pub fn owned(body: &'a Bytes) -> BodyBytes<'a> {
+        BodyBytes {
+            text: body,
+            owned: Some(body),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.text.is_empty()
+    }
+
+    /// Returns the body as text, or an error message if it is empty or not UTF-8.
+    #[inline]
+    pub(crate) fn as_str(&self) -> Result<&'a str, String> {
+        if self.is_empty() {
+            return Err("a JSON body is required".to_owned());
+        }
+        std::str::from_utf8(self.text).map_err(|err| {
+            format!(
+                "the body is not UTF-8: bad byte at offset {}",
+                err.valid_up_to()
+            )
+        })
+    }
+
+    /// Converts `payload`, a slice of this body, to owned bytes.
+    ///
+    /// The allocation is shared only if the payload fills at least half of it, so that a small
+    /// message never keeps a large buffer alive.
+    pub(crate) fn share_or_copy(&self, payload: &str) -> Bytes {
+        const SHARED_BYTES_MIN: usize = 4 * 1024;
+        match self.owned {
+            Some(body) if payload.len() >= SHARED_BYTES_MIN && payload.len() >= body.len() / 2 => {
+                body.slice_ref(payload.as_bytes())
+            }
+            _ => Bytes::copy_from_slice(payload.as_bytes()),
+        }
+    }
+}

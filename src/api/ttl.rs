@@ -1,0 +1,152 @@
+//! Validation of TTL and expiry fields, which have one spelling in milliseconds and one in seconds.
+
+use serde_json::value::RawValue;
+
+use super::json::excerpt;
+use super::{ApiError, ErrorKind};
+use crate::limits::TTL_MS_MAX;
+use crate::types::RequestError;
+
+/// An invalid field. It converts to a 400 response of either storage class.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldError {
+    /// Such as `ttl_negative`. Ephemeral routes return it as `reason`.
+    pub code: &'static str,
+    /// The JSON path, such as `items[1].ttlMs`.
+    pub field: String,
+    /// Follows the path in the message, as in "must not be negative".
+    pub problem: String,
+}
+
+impl FieldError {
+    pub fn new(code: &'static str, field: impl Into<String>, problem: impl Into<String>) -> Self {
+        FieldError {
+            code,
+            field: field.into(),
+            problem: problem.into(),
+        }
+    }
+
+    /// Prepends the path of the enclosing object.
+    pub fn within(mut self, object: impl std::fmt::Display) -> FieldError {
+        self.field = format!("{object}.{}", self.field);
+        self
+    }
+
+    fn message(&self) -> String {
+        format!("{} {}", self.field, self.problem)
+    }
+}
+
+impl From<FieldError> for ApiError {
+    fn from(err: FieldError) -> ApiError {
+        let message = err.message();
+        ApiError::new(ErrorKind::Field(Box::new(err)), message)
+    }
+}
+
+impl From<FieldError> for RequestError {
+    fn from(err: FieldError) -> RequestError {
+        RequestError::BadRequest {
+            text: err.message(),
+            reason: Some(err.code),
+            field: Some(err.field),
+        }
+    }
+}
+
+/// The names and the lower bound of a duration field.
+#[derive(Clone, Copy, Debug)]
+pub struct DurationField {
+    pub ms: &'static str,
+    pub seconds: &'static str,
+    /// The error code for 0, if that is invalid.
+    pub zero_code: Option<&'static str>,
+}
+
+pub const TTL: DurationField = DurationField {
+    ms: "ttlMs",
+    seconds: "ttlSeconds",
+    zero_code: None,
+};
+
+pub const QUEUE_EXPIRES: DurationField = DurationField {
+    ms: "queueExpiresMs",
+    seconds: "queueExpiresSeconds",
+    zero_code: Some("queue_expires_too_small"),
+};
+
+impl DurationField {
+    /// Returns the duration in milliseconds, or `None` if both spellings are absent or null.
+    ///
+    /// # Errors
+    /// Both are set, or a value is not an integer between the lower bound and 3650 days.
+    pub fn read(
+        &self,
+        ms: Option<&RawValue>,
+        seconds: Option<&RawValue>,
+    ) -> Result<Option<u64>, FieldError> {
+        match (
+            self.read_one(self.ms, ms, 1)?,
+            self.read_one(self.seconds, seconds, 1_000)?,
+        ) {
+            (Some(_), Some(_)) => Err(FieldError::new(
+                "ttl_conflict",
+                self.ms,
+                format!("and {} are the same setting; send only one", self.seconds),
+            )),
+            (ms, seconds) => Ok(ms.or(seconds)),
+        }
+    }
+
+    /// Reads the value of `key`, which counts units of `unit_ms`.
+    pub fn read_one(
+        &self,
+        key: &str,
+        raw: Option<&RawValue>,
+        unit_ms: u64,
+    ) -> Result<Option<u64>, FieldError> {
+        let text = raw.map_or("null", RawValue::get);
+        let max = TTL_MS_MAX / unit_ms;
+        let (code, rule) = match (Unsigned::read(text), self.zero_code) {
+            (Unsigned::Absent, _) => return Ok(None),
+            (Unsigned::Value(0), Some(code)) => (code, "at least 1, or null for off".to_owned()),
+            (Unsigned::Value(value), _) if value <= max => return Ok(Some(value * unit_ms)),
+            (Unsigned::Value(_), _) => ("ttl_too_large", format!("at most {max} (3650 days)")),
+            (Unsigned::Negative, _) => ("ttl_negative", "non-negative".to_owned()),
+            (Unsigned::NotInteger, _) => ("ttl_not_integer", "an integer".to_owned()),
+        };
+        Err(FieldError::new(
+            code,
+            key,
+            format!("must be {rule}, not {}", excerpt(text)),
+        ))
+    }
+}
+
+/// A JSON value interpreted as an unsigned integer.
+pub(crate) enum Unsigned {
+    Absent,
+    Value(u64),
+    Negative,
+    NotInteger,
+}
+
+impl Unsigned {
+    /// `text` must be well-formed JSON without surrounding whitespace.
+    pub(crate) fn read(text: &str) -> Unsigned {
+        if text == "null" {
+            return Unsigned::Absent;
+        }
+        let digits = text.strip_prefix('-').unwrap_or(text);
+        if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+            Unsigned::NotInteger
+        } else if digits == "0" {
+            Unsigned::Value(0)
+        } else if digits.len() < text.len() {
+            Unsigned::Negative
+        } else {
+            Unsigned::Value(digits.parse().unwrap_or(u64::MAX))
+        }
+    }
+}

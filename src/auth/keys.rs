@@ -1,0 +1,245 @@
+//! The keys that verify tokens: one fixed key, or a JSON Web Key Set (RFC 7517) that a background
+//! thread reloads.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::{Algorithm, DecodingKey};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::tls;
+use crate::types::is_valid_jwt_key;
+
+const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits the reloads that tokens with made-up key ids can cause.
+const RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// The keys in use at one time, each with its optional id.
+#[derive(Debug)]
+pub struct Keys(Vec<(Option<String>, DecodingKey)>);
+
+impl Keys {
+    /// Parses a key set, skipping the keys that do not suit `algorithm`.
+    ///
+    /// # Errors
+    /// The document is not a JSON object with a `keys` array.
+    pub fn parse(document: &[u8], algorithm: Algorithm) -> serde_json::Result<Keys> {
+        #[derive(Deserialize)]
+        struct KeySet {
+            keys: Vec<Value>,
+        }
+
+        let decode = |key: &Value| {
+            let allows = |field: &str, value: Value| key[field].is_null() || key[field] == value;
+            if !allows("use", json!("sig")) || !allows("alg", json!(algorithm)) {
+                return None;
+            }
+            let jwk = Jwk::deserialize(key).ok()?;
+            let key = DecodingKey::from_jwk(&jwk)
+                .ok()
+                .filter(|key| is_valid_jwt_key(algorithm, key));
+            if key.is_none() {
+                tracing::warn!(kid = ?jwk.common.key_id, "skipping a JWKS key that is too short or not for {algorithm:?}");
+            }
+            Some((jwk.common.key_id, key?))
+        };
+        let KeySet { keys } = serde_json::from_slice(document)?;
+        Ok(Keys(keys.iter().filter_map(decode).collect()))
+    }
+
+    /// Selects one key, so that a forged token costs one verification. Ids are optional as long as
+    /// there is no choice.
+    pub(super) fn find(&self, id: Option<&str>) -> Option<&DecodingKey> {
+        match &self.0[..] {
+            [(only, key)] if only.is_none() || id.is_none() => Some(key),
+            keys => keys
+                .iter()
+                .find_map(|(other, key)| (other.as_deref() == id).then_some(key)),
+        }
+    }
+}
+
+/// The current keys, shared by all cores.
+#[derive(Debug)]
+pub struct KeyStore {
+    keys: ArcSwap<Keys>,
+    /// Incremented after `keys` changes.
+    version: AtomicU64,
+    reloads_requested: AtomicU64,
+    /// The value of `reloads_requested` at the start of the last finished reload.
+    reloads_served: AtomicU64,
+    reloader: OnceLock<Thread>,
+}
+
+impl KeyStore {
+    fn new(keys: Keys) -> Arc<KeyStore> {
+        Arc::new(KeyStore {
+            keys: ArcSwap::from_pointee(keys),
+            version: AtomicU64::new(0),
+            reloads_requested: AtomicU64::new(0),
+            reloads_served: AtomicU64::new(0),
+            reloader: OnceLock::new(),
+        })
+    }
+
+    pub fn fixed(key: DecodingKey) -> Arc<KeyStore> {
+        KeyStore::new(Keys(vec![(None, key)]))
+    }
+
+    /// Loads a key set from a URL or path, and starts a thread that reloads it every `interval`.
+    ///
+    /// # Errors
+    /// The set cannot be read, or has no key for `algorithm`.
+    pub fn watch(
+        location: String,
+        algorithm: Algorithm,
+        interval: Duration,
+    ) -> io::Result<Arc<KeyStore>> {
+        let mut document = fetch(&location)?;
+        let keys = Keys::parse(&document, algorithm)?;
+        if keys.0.is_empty() {
+            return Err(io::Error::other(format!(
+                "no signing key for JWT_ALGORITHM={algorithm:?} (RSA keys need at least 2048 bits)"
+            )));
+        }
+        let store = KeyStore::new(keys);
+        let shared = Arc::clone(&store);
+        let reloader = thread::Builder::new().name("jwks".into()).spawn(move || {
+            loop {
+                let requested = shared.wait_until_due(interval);
+                if let Err(err) = shared.reload(&location, algorithm, &mut document) {
+                    tracing::warn!(
+                        "failed to reload JWT_JWKS_URL, keeping the current keys: {err}"
+                    );
+                }
+                shared.reloads_served.store(requested, Ordering::SeqCst);
+            }
+        })?;
+        store.reloader.get_or_init(|| reloader.thread().clone());
+        Ok(store)
+    }
+
+    pub(super) fn current(&self) -> Arc<Keys> {
+        self.keys.load_full()
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.version.load(Ordering::SeqCst)
+    }
+
+    /// Asks for an early reload. The returned function tells whether it has finished.
+    pub(super) fn request_reload(self: Arc<Self>) -> impl Fn() -> bool {
+        let request = self.reloads_requested.fetch_add(1, Ordering::SeqCst) + 1;
+        if let Some(reloader) = self.reloader.get() {
+            reloader.unpark();
+        }
+        move || self.reloads_served.load(Ordering::SeqCst) >= request
+    }
+
+    /// Returns the number of reload requests so far.
+    fn wait_until_due(&self, interval: Duration) -> u64 {
+        let started = Instant::now();
+        loop {
+            let requested = self.reloads_requested.load(Ordering::SeqCst);
+            let is_requested = requested > self.reloads_served.load(Ordering::SeqCst);
+            let delay = if is_requested {
+                RELOAD_INTERVAL_MIN
+            } else {
+                interval
+            };
+            match delay.checked_sub(started.elapsed()) {
+                Some(remaining) => thread::park_timeout(remaining),
+                None => return requested,
+            }
+        }
+    }
+
+    /// Also adopts an empty set, which revokes all keys.
+    fn reload(
+        &self,
+        location: &str,
+        algorithm: Algorithm,
+        previous: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let document = fetch(location)?;
+        if document != *previous {
+            let keys = Keys::parse(&document, algorithm)?;
+            tracing::info!(keys = keys.0.len(), "reloaded JWT_JWKS_URL");
+            self.keys.store(Arc::new(keys));
+            self.version.fetch_add(1, Ordering::SeqCst);
+            *previous = document;
+        }
+        Ok(())
+    }
+}
+
+fn fetch(location: &str) -> io::Result<Vec<u8>> {
+    let reader: Box<dyn Read> = match location.split_once("://") {
+        None => Box::new(File::open(location)?),
+        Some(("file", path)) => Box::new(File::open(path)?),
+        Some(_) => {
+            let response = tls::http_client(location, FETCH_TIMEOUT)
+                .get(location)
+                .call()
+                .map_err(io::Error::other)?;
+            if response.status() != 200 {
+                return Err(io::Error::other(format!("status {}", response.status())));
+            }
+            Box::new(response.into_body().into_reader())
+        }
+    };
+    let mut document = Vec::new();
+    if reader
+        .take(DOCUMENT_BYTES_MAX + 1)
+        .read_to_end(&mut document)? as u64
+        > DOCUMENT_BYTES_MAX
+    {
+        return Err(io::Error::other("the key set is larger than 1 MiB"));
+    }
+    Ok(document)
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::Engine;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+    use super::*;
+
+    #[test]
+    fn unsuitable_keys_are_skipped() {
+        let rsa = |prefix: &[u8], field: &str, value: &str| {
+            let modulus = URL_SAFE_NO_PAD.encode([prefix, &[0xff; 255]].concat());
+            json!({"kty": "RSA", "n": modulus, "e": "AQAB", field: value})
+        };
+        for (algorithm, key, count) in [
+            (Algorithm::RS256, rsa(&[0x80], "alg", "RS256"), 1),
+            (Algorithm::RS256, rsa(&[0x80], "alg", "PS256"), 0),
+            (Algorithm::RS256, rsa(&[0x80], "use", "enc"), 0),
+            (Algorithm::RS256, rsa(&[0x7f], "kid", "2047 bits"), 0),
+            (Algorithm::RS256, rsa(&[0, 0, 0], "kid", "padded"), 0),
+            (Algorithm::RS256, json!({"kty": "oct", "k": "AQAB"}), 0),
+            (
+                Algorithm::EdDSA,
+                json!({"kty": "OKP", "crv": "Ed25519", "x": "AQAB"}),
+                0,
+            ),
+            (Algorithm::EdDSA, json!(7), 0),
+        ] {
+            let document = json!({"keys": [key]}).to_string();
+            assert_eq!(
+                Keys::parse(document.as_bytes(), algorithm).unwrap().0.len(),
+                count,
+                "{key}"
+            );
+        }
+    }
+}

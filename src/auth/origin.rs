@@ -1,0 +1,100 @@
+//! Keeps web pages from using a visitor's browser to reach the broker, by cross-site requests or by
+//! DNS rebinding. It relies on headers that pages cannot forge.
+
+use crate::http::Head;
+
+/// The web origins and `Host` names that may use the broker.
+#[derive(Clone, Debug, Default)]
+pub struct OriginPolicy {
+    /// Origins besides the broker's own, such as `https://app.example`, or `*`.
+    pub origins: Vec<String>,
+    /// Host names besides the local ones, or `*`. `None` disables the check.
+    pub hosts: Option<Vec<String>>,
+}
+
+/// What a page could achieve with a link to a route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkRisk {
+    /// Nothing: the route is public, like the dashboard.
+    Harmless,
+    Ordinary,
+    /// The route consumes messages on GET.
+    Consumes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OriginError {
+    #[error("cross-site requests are not allowed; add the page's origin to QUEEN_CORS_ORIGINS")]
+    CrossSite,
+    #[error("the name in the Host header is not allowed; add it to QUEEN_ALLOWED_HOSTS")]
+    UnknownHost,
+}
+
+impl OriginPolicy {
+    /// # Errors
+    /// The request names an unknown host, or comes from a page whose origin is not allowed.
+    #[inline]
+    pub fn check(&self, head: &Head<'_>, risk: LinkRisk) -> Result<(), OriginError> {
+        if let Some(hosts) = &self.hosts
+            && let Some(host) = head.field("host")
+            && !is_allowed_host(host, hosts)
+        {
+            return Err(OriginError::UnknownHost);
+        }
+        if head.has_browser_headers && !self.is_allowed_page(head, risk) {
+            return Err(OriginError::CrossSite);
+        }
+        Ok(())
+    }
+
+    fn is_allowed_page(&self, head: &Head<'_>, risk: LinkRisk) -> bool {
+        let origin = head.field("origin");
+        if origin.map_or(risk == LinkRisk::Harmless, |origin| {
+            is_listed(origin, &self.origins)
+        }) {
+            return true;
+        }
+        // Unlike a comparison with `Host`, this also works behind a proxy that rewrites it.
+        if let Some(site) = head.field("sec-fetch-site") {
+            return matches!(site, b"same-origin" | b"none");
+        }
+        if let Some(url) = origin.or_else(|| head.field("referer")) {
+            let authority = url.split(|&byte| byte == b'/').nth(2);
+            return authority
+                .zip(head.field("host"))
+                .is_some_and(|(authority, host)| authority.eq_ignore_ascii_case(host));
+        }
+        // Over plain HTTP, an image without a referrer has none of those headers. It cannot change
+        // the user agent or add a token.
+        risk != LinkRisk::Consumes
+            || head
+                .field("authorization")
+                .is_some_and(|value| value.starts_with(b"Bearer "))
+            || !head
+                .field("user-agent")
+                .is_some_and(|agent| agent.starts_with(b"Mozilla/"))
+    }
+}
+
+/// Rebinding needs a name that the attacker can register, which rules out addresses, names without
+/// a dot and `.localhost`.
+fn is_allowed_host(authority: &[u8], hosts: &[String]) -> bool {
+    let name = authority
+        .split(|&byte| byte == b':')
+        .next()
+        .unwrap_or_default();
+    let name = name.strip_suffix(b".").unwrap_or(name);
+    let Some(dot) = name.iter().rposition(|&byte| byte == b'.') else {
+        return true;
+    };
+    // Browsers parse any name that ends in a number as an IPv4 address.
+    let last_label = &name[dot + 1..];
+    (!last_label.is_empty() && last_label.iter().all(u8::is_ascii_digit))
+        || last_label.eq_ignore_ascii_case(b"localhost")
+        || is_listed(name, hosts)
+}
+
+fn is_listed(value: &[u8], list: &[String]) -> bool {
+    list.iter()
+        .any(|entry| entry == "*" || entry.as_bytes().eq_ignore_ascii_case(value))
+}

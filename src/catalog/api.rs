@@ -1,0 +1,162 @@
+//! `/api/v1/policies`: lists, reads, writes and deletes a tenant's policies.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::PolicyChange;
+use crate::api::json::excerpt;
+use crate::api::openapi::{Doc, Tag};
+use crate::api::ttl::{FieldError, QUEUE_EXPIRES, TTL};
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::types::{
+    NamePattern, PolicyClass, PolicyDefinition, QueueName, QueuePolicy, RequestError,
+};
+
+pub(crate) enum PolicyRequest {
+    /// Reads the policy with this name, or all.
+    Read(Option<String>),
+    Change(Box<PolicyChange>),
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct PolicyBody<'a> {
+    /// Accepted so that a policy can be written back as it was read.
+    name: Option<String>,
+    /// A regular expression for queue names.
+    pattern: String,
+    class: Option<PolicyClass>,
+    priority: Option<i32>,
+    #[serde(borrow)]
+    #[schemars(with = "PolicyDefinition")]
+    definition: BTreeMap<String, &'a RawValue>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct PolicyView<'a> {
+    name: &'a str,
+    pattern: &'a str,
+    class: PolicyClass,
+    priority: i32,
+    definition: PolicyDefinition,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct PolicyList<'a> {
+    policies: Vec<PolicyView<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct DeletedPolicy<'a> {
+    name: &'a str,
+    deleted: bool,
+}
+
+fn view(policy: &QueuePolicy) -> PolicyView<'_> {
+    PolicyView {
+        name: &policy.name,
+        pattern: policy.pattern.as_str(),
+        class: policy.class,
+        priority: policy.priority,
+        definition: policy.definition,
+    }
+}
+
+pub(crate) fn get(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
+    Ok(PolicyRequest::Read(
+        request.optional_param("name")?.map(String::from),
+    ))
+}
+
+pub(crate) fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
+    request.reject_query()?;
+    let (name, body): (_, PolicyBody<'_>) = (name_in_path(request)?, request.json()?);
+    if body.name.is_some_and(|sent| sent != name) {
+        return Err(ApiError::bad_request(
+            "name must equal the name in the path, or be omitted",
+        ));
+    }
+    let policy = QueuePolicy {
+        name,
+        pattern: NamePattern::new(&body.pattern).map_err(ApiError::bad_request)?,
+        class: body.class.unwrap_or_default(),
+        priority: body.priority.unwrap_or(0),
+        definition: read_definition(&body.definition).map_err(|err| err.within("definition"))?,
+    };
+    Ok(PolicyRequest::Change(Box::new(PolicyChange::Put(policy))))
+}
+
+pub(crate) fn delete(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
+    request.reject_query()?;
+    let name = name_in_path(request)?;
+    Ok(PolicyRequest::Change(Box::new(PolicyChange::Delete {
+        name,
+    })))
+}
+
+/// Policy names follow the rules of queue names.
+fn name_in_path(request: &Request<'_>) -> Result<String, ApiError> {
+    match QueueName::new(request.param("name")?) {
+        Ok(name) => Ok(name.as_str().to_owned()),
+        Err(err) => Err(ApiError::bad_request(format!("the policy name {err}"))),
+    }
+}
+
+fn read_definition(fields: &BTreeMap<String, &RawValue>) -> Result<PolicyDefinition, FieldError> {
+    let mut definition = PolicyDefinition::default();
+    for (key, &raw) in fields {
+        match key.as_str() {
+            "message-ttl" => definition.message_ttl_ms = TTL.read_one(key, Some(raw), 1)?,
+            "expires" => definition.expires_ms = QUEUE_EXPIRES.read_one(key, Some(raw), 1)?,
+            _ => {
+                return Err(FieldError::new(
+                    "unknown_option",
+                    excerpt(key),
+                    "is not an option; use message-ttl or expires",
+                ));
+            }
+        }
+    }
+    Ok(definition)
+}
+
+pub(crate) fn read_response(
+    policies: &[QueuePolicy],
+    name: Option<&str>,
+) -> Result<JsonResponse, RequestError> {
+    let mut policies = policies.iter().map(view);
+    let Some(name) = name else {
+        return Ok(JsonResponse::ok(&PolicyList {
+            policies: policies.collect(),
+        }));
+    };
+    let policy = policies.find(|policy| policy.name == name);
+    Ok(JsonResponse::ok(
+        &policy.ok_or(RequestError::PolicyNotFound)?,
+    ))
+}
+
+pub(crate) fn change_response(
+    change: &PolicyChange,
+    had_effect: bool,
+) -> Result<JsonResponse, RequestError> {
+    match change {
+        PolicyChange::Put(policy) if had_effect => Ok(JsonResponse::ok(&view(policy))),
+        PolicyChange::Put(_) => Err(RequestError::TooManyPolicies),
+        PolicyChange::Delete { name } => Ok(JsonResponse::ok(&DeletedPolicy {
+            name,
+            deleted: had_effect,
+        })),
+    }
+}
+
+pub(crate) const LIST: Doc = Doc::new(Tag::Policies, "List policies").returns::<PolicyList<'_>>();
+pub(crate) const GET: Doc = Doc::new(Tag::Policies, "Get a policy").returns::<PolicyView<'_>>();
+pub(crate) const PUT: Doc = Doc::new(Tag::Policies, "Set a policy")
+    .body::<PolicyBody<'_>>()
+    .returns::<PolicyView<'_>>();
+pub(crate) const DELETE: Doc =
+    Doc::new(Tag::Policies, "Delete a policy").returns::<DeletedPolicy<'_>>();

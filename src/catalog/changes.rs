@@ -1,0 +1,148 @@
+//! Reads the catalog, either in full or as the changes since a revision.
+
+use tokio_postgres::{Client, Error, Row, Statement};
+use uuid::Uuid;
+
+use super::PolicyRow;
+use crate::ephemeral::types::{Declaration, Grant};
+use crate::postgres::timeout::Timeout;
+use crate::postgres::{SnapshotReader, snapshot};
+use crate::types::{PauseTarget, TenantId};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Changes {
+    /// Pass this to the next read.
+    pub revision: u64,
+    /// Whether `declared` lists all declarations instead of only the changed ones.
+    pub complete: bool,
+    pub declared: Vec<Declaration>,
+    /// Deleted declarations. Empty if `complete`.
+    pub removed: Vec<(TenantId, String)>,
+    /// Always the full list.
+    pub grants: Vec<(TenantId, Grant)>,
+    /// Always the full list.
+    pub paused: Vec<PauseTarget>,
+    /// The JSON options of all grants that have some.
+    pub default_options: Vec<(TenantId, String)>,
+    /// Always the full list.
+    pub policies: Vec<PolicyRow>,
+}
+
+pub(crate) struct ReadStatements {
+    state: Statement,
+    all_queues: Statement,
+    changed_queues: Statement,
+    removed_queues: Statement,
+    grants: Statement,
+    policies: Statement,
+}
+
+impl ReadStatements {
+    pub(crate) async fn prepare(client: &Client) -> Result<ReadStatements, Error> {
+        Ok(ReadStatements {
+            state: client.prepare(include_str!("sql/state.sql")).await?,
+            all_queues: client.prepare(include_str!("sql/all_queues.sql")).await?,
+            changed_queues: client
+                .prepare(include_str!("sql/changed_queues.sql"))
+                .await?,
+            removed_queues: client
+                .prepare(include_str!("sql/removed_queues.sql"))
+                .await?,
+            grants: client.prepare(include_str!("sql/grants.sql")).await?,
+            policies: client.prepare(include_str!("sql/policies.sql")).await?,
+        })
+    }
+
+    pub(crate) async fn revision(&self, client: &Client) -> Result<u64, Error> {
+        let row = client.query_one(&self.state, &[]).await?;
+        Ok(unsigned(row.try_get("revision")?))
+    }
+
+    /// Reads the changes since revision `known` from one snapshot, or everything if they are
+    /// unavailable.
+    pub(crate) async fn load(
+        &self,
+        client: &mut Client,
+        known: Option<u64>,
+        timeout: &Timeout,
+    ) -> Result<Changes, Error> {
+        let snapshot = snapshot(client).await?;
+        let state = snapshot.query_one(&self.state, &[]).await?;
+        let revision = unsigned(state.try_get("revision")?);
+        let purged = unsigned(state.try_get("purged")?);
+        // Reload everything if tombstones were purged or the database was restored to an earlier
+        // revision.
+        let since = known.filter(|known| *known >= purged && *known <= revision);
+        let names: Vec<&str> = state.try_get("paused")?;
+        let is_paused = |switch: &PauseTarget| names.contains(&switch.name());
+        let mut changes = Changes {
+            revision,
+            complete: since.is_none(),
+            declared: Vec::new(),
+            removed: Vec::new(),
+            grants: Vec::new(),
+            default_options: Vec::new(),
+            policies: Vec::new(),
+            paused: PauseTarget::ALL.into_iter().filter(is_paused).collect(),
+        };
+        let mut declare = |row: &Row| {
+            changes.declared.push(Declaration {
+                tenant: tenant_of(row)?,
+                queue: row.try_get("queue")?,
+                options: row.try_get("options")?,
+            });
+            Ok(())
+        };
+        let reader = SnapshotReader::new(&snapshot, timeout);
+        match since {
+            None => reader.for_each(&self.all_queues, &[], &mut declare).await?,
+            Some(since) => {
+                let since = since.cast_signed();
+                let (changed, removed) = (&self.changed_queues, &self.removed_queues);
+                reader.for_each(changed, &[&since], &mut declare).await?;
+                let mut remove = |row: &Row| {
+                    changes
+                        .removed
+                        .push((tenant_of(row)?, row.try_get("queue")?));
+                    Ok(())
+                };
+                reader.for_each(removed, &[&since], &mut remove).await?;
+            }
+        }
+        let mut grant = |row: &Row| {
+            changes.grants.push((tenant_of(row)?, grant_of(row)?));
+            if let Some(options) = row.try_get("default_options")? {
+                changes.default_options.push((tenant_of(row)?, options));
+            }
+            Ok(())
+        };
+        reader.for_each(&self.grants, &[], &mut grant).await?;
+        let mut policy = |row: &Row| PolicyRow::read(row).map(|row| changes.policies.push(row));
+        reader.for_each(&self.policies, &[], &mut policy).await?;
+        snapshot.commit().await?;
+        Ok(changes)
+    }
+}
+
+pub(super) fn tenant_of(row: &Row) -> Result<TenantId, Error> {
+    let tenant: Uuid = row.try_get("tenant")?;
+    Ok(TenantId::from_u128(tenant.as_u128()))
+}
+
+pub(super) fn grant_of(row: &Row) -> Result<Grant, Error> {
+    let limit = |name: &str| {
+        row.try_get::<_, Option<i64>>(name)
+            .map(|limit| limit.map(unsigned))
+    };
+    Ok(Grant {
+        enabled: row.try_get("enabled")?,
+        max_bytes: limit("max_bytes")?,
+        max_queues: limit("max_queues")?,
+        messages_per_second: limit("max_messages_per_second")?,
+    })
+}
+
+/// Converts a column that the schema constrains to be non-negative.
+pub(super) fn unsigned(number: i64) -> u64 {
+    u64::try_from(number).unwrap_or(0)
+}

@@ -1,0 +1,148 @@
+//! The catalog's database connection.
+
+use std::time::Duration;
+
+use tokio_postgres::Statement;
+
+use super::changes::{Changes, ReadStatements};
+use super::store::{StoreItem, WriteStatements};
+use super::{GrantOp, GrantReply, PolicyChange};
+use crate::limits::{SESSION_LOAD_STALL_MS, SESSION_STATEMENT_MS};
+use crate::postgres::timeout::Timeout;
+use crate::postgres::{DbError, Session};
+use crate::types::{PauseTarget, TenantId};
+
+/// A broker that has not polled for this long must reload the whole catalog.
+const TOMBSTONE_RETENTION_S: u32 = 3_600;
+
+const PURGE_ROWS_MAX: i64 = 10_000;
+
+/// A connection with the catalog statements prepared.
+///
+/// After a statement error nothing was written. After a connection error the outcome is unknown;
+/// all writes are idempotent and can be repeated on a new connection.
+#[derive(Debug)]
+pub struct CatalogStore(Session<Statements>);
+
+struct Statements {
+    read: ReadStatements,
+    write: WriteStatements,
+    switch: Statement,
+    is_purge_due: Statement,
+    purge: Statement,
+}
+
+impl CatalogStore {
+    pub fn new(
+        session: Session,
+        keep_waiting: &mut dyn FnMut() -> bool,
+    ) -> Result<CatalogStore, DbError> {
+        let prepared = session.prepare(keep_waiting, async |client| {
+            Ok(Statements {
+                read: ReadStatements::prepare(client).await?,
+                write: WriteStatements::prepare(client).await?,
+                switch: client.prepare(include_str!("sql/switch.sql")).await?,
+                is_purge_due: client.prepare(include_str!("sql/is_purge_due.sql")).await?,
+                purge: client.prepare(include_str!("sql/purge.sql")).await?,
+            })
+        });
+        prepared.map(CatalogStore)
+    }
+
+    /// Returns the changes since revision `known`, if any, or the whole catalog if it is `None`.
+    pub fn changes(
+        &mut self,
+        known: Option<u64>,
+        keep_waiting: &mut dyn FnMut() -> bool,
+    ) -> Result<Option<Changes>, DbError> {
+        if known.is_some() {
+            let timeout = Timeout::from_ms(SESSION_STATEMENT_MS);
+            let current = self
+                .0
+                .run(&timeout, keep_waiting, async |connection, statements| {
+                    statements.read.revision(&connection.client).await
+                })?;
+            if Some(current) == known {
+                return Ok(None);
+            }
+        }
+        let timeout = Timeout::from_ms(SESSION_LOAD_STALL_MS);
+        let changes = self
+            .0
+            .run(&timeout, keep_waiting, async |connection, statements| {
+                statements
+                    .read
+                    .load(&mut connection.client, known, &timeout)
+                    .await
+            })?;
+        Ok(Some(changes))
+    }
+
+    /// Writes `items` in one transaction, with the same result as applying them in order.
+    pub fn store(&mut self, items: &[StoreItem], timeout: Duration) -> Result<(), DbError> {
+        if items.is_empty() {
+            return Ok(());
+        }
+        self.0.write(timeout, async |client, statements| {
+            statements.write.store(client, items).await
+        })
+    }
+
+    /// Returns whether the change had an effect.
+    pub fn change_policy(
+        &mut self,
+        tenant: TenantId,
+        change: &PolicyChange,
+        timeout: Duration,
+    ) -> Result<bool, DbError> {
+        self.0.write(timeout, async |client, _| {
+            change.store(tenant, client).await
+        })
+    }
+
+    pub fn grants(&mut self, op: &GrantOp, timeout: Duration) -> Result<GrantReply, DbError> {
+        self.0
+            .write(timeout, async |client, _| op.run(client).await)
+    }
+
+    /// Sets a pause switch for all brokers.
+    pub fn set_switch(
+        &mut self,
+        target: PauseTarget,
+        enabled: bool,
+        timeout: Duration,
+    ) -> Result<(), DbError> {
+        self.0.write(timeout, async |client, statements| {
+            client
+                .execute(&statements.switch, &[&target.name(), &enabled])
+                .await?;
+            Ok(())
+        })
+    }
+
+    /// Deletes a bounded number of old tombstones of removed declarations.
+    pub fn purge_tombstones(&mut self, timeout: Duration) -> Result<(), DbError> {
+        self.0.write(timeout, async |client, statements| {
+            let retained_s = f64::from(TOMBSTONE_RETENTION_S);
+            if let Some(oldest) = client
+                .query_opt(&statements.is_purge_due, &[&retained_s])
+                .await?
+                && oldest.try_get("is_due")?
+            {
+                client
+                    .execute(&statements.purge, &[&retained_s, &PURGE_ROWS_MAX])
+                    .await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Checks that the catalog is writable, with an update that changes nothing.
+    pub fn probe_write(&mut self, timeout: Duration) -> Result<(), DbError> {
+        self.0.write(timeout, async |client, _| {
+            client
+                .batch_execute("UPDATE queen.revision SET purged = purged")
+                .await
+        })
+    }
+}

@@ -1,0 +1,205 @@
+//! Declared ephemeral queues, tenant grants, policies and pause switches, stored in PostgreSQL.
+//!
+//! [`Catalog`] runs on its own thread and connection. It commits clients' changes before they take
+//! effect (`write`), and polls a revision counter for changes by other brokers or by SQL (`sync`).
+//! The statements are in `connection`, `changes` and `store`.
+
+pub(crate) mod api;
+mod changes;
+mod connection;
+mod grant;
+mod policy;
+mod queue;
+mod shards;
+mod status;
+mod store;
+mod sync;
+mod write;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::Receiver;
+
+pub use self::changes::Changes;
+pub use self::connection::CatalogStore;
+pub use self::grant::{DeletedGrant, GrantOp, GrantPage, GrantReply, StoredGrant};
+pub use self::policy::{PolicyChange, PolicyRow};
+use self::queue::CatalogQueue;
+pub use self::queue::{CatalogOp, CatalogRequest};
+pub use self::shards::Shards;
+pub use self::status::CatalogStatus;
+pub use self::store::StoreItem;
+use self::sync::Declared;
+use crate::limits::{POLL_MS, SESSION_STATEMENT_MS, WRITE_RETRY_MS};
+use crate::postgres::{
+    ActiveEndpoint, Backoff, ConnectOptions, DbError, EndpointState, ServerRules, Session,
+};
+use crate::types::{Policies, ShutdownToken};
+
+const WRITE_TIMEOUT: Duration = Duration::from_millis(SESSION_STATEMENT_MS);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often the active endpoint is checked while disconnected.
+const ENDPOINT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+pub struct CatalogConfig {
+    pub endpoint: Arc<ActiveEndpoint>,
+    pub rules: ServerRules,
+
+    pub status: Arc<CatalogStatus>,
+}
+
+pub struct Catalog<S> {
+    config: CatalogConfig,
+    shutdown: Arc<ShutdownToken>,
+    queue: CatalogQueue<S>,
+    /// `None` while disconnected.
+    store: Option<CatalogStore>,
+    /// The endpoint of the last connection attempt.
+    target: Option<Arc<ConnectOptions>>,
+    backoff: Backoff,
+    declared: Declared,
+    policies: Arc<Policies>,
+    /// The last revision applied, or `None` if a full load is needed.
+    revision: Option<u64>,
+    poll_at: Instant,
+    maintenance_at: Instant,
+}
+
+impl<S: Shards> Catalog<S> {
+    pub fn new(
+        config: CatalogConfig,
+        inbox: Receiver<CatalogRequest>,
+        shutdown: Arc<ShutdownToken>,
+        shards: S,
+    ) -> Self {
+        let now = Instant::now();
+        Catalog {
+            queue: CatalogQueue::new(inbox, shards, Arc::clone(&config.status)),
+            config,
+            shutdown,
+            store: None,
+            target: None,
+            backoff: Backoff::new(now),
+            declared: Declared::default(),
+            policies: Arc::default(),
+            revision: None,
+            poll_at: now,
+            maintenance_at: now,
+        }
+    }
+
+    /// Runs until `exit` is closed.
+    pub fn run(mut self, exit: &Receiver<()>) {
+        while self.queue.wait(self.idle_time(), exit) {
+            self.track_endpoint();
+            if self.store.is_none() {
+                self.queue.expire_queued();
+                continue;
+            }
+            self.serve_queued();
+            self.queue.flush();
+            if self.poll_at <= Instant::now() {
+                if let Err(err) = self.sync() {
+                    self.handle_error(err);
+                }
+                self.poll_at = Instant::now() + Duration::from_millis(POLL_MS);
+            }
+            if self.maintenance_at <= Instant::now() {
+                self.maintain();
+            }
+        }
+    }
+
+    fn idle_time(&self) -> Duration {
+        match self.store {
+            None => ENDPOINT_POLL_INTERVAL,
+            Some(_) if !self.queue.is_empty() => Duration::ZERO,
+            Some(_) => self.poll_at.saturating_duration_since(Instant::now()),
+        }
+    }
+
+    /// Keeps the catalog on the active endpoint. It reconnects whenever the engine has, so that it
+    /// cannot stay on an old primary after a failover.
+    fn track_endpoint(&mut self) {
+        let target = match self.config.endpoint.state() {
+            EndpointState::Available(target) => target,
+            EndpointState::Unavailable(reason) => return self.set_unavailable(reason),
+            EndpointState::Connecting => return,
+        };
+        let previous = self.target.replace(Arc::clone(&target));
+        if !previous.is_some_and(|previous| Arc::ptr_eq(&previous, &target)) {
+            self.store = None;
+            self.backoff = Backoff::new(Instant::now());
+        }
+        if self.store.is_none()
+            && self.backoff.is_over(Instant::now())
+            && !self.shutdown.is_cancelled()
+            && let Err(err) = self.connect(&target)
+        {
+            self.set_unavailable(err.to_string());
+            self.backoff.failed(Instant::now());
+        }
+    }
+
+    fn connect(&mut self, target: &ConnectOptions) -> Result<(), DbError> {
+        let keep_waiting = &mut || self.queue.keep_waiting(&self.shutdown);
+        let config = &self.config;
+        let session = Session::open(target, &config.rules, keep_waiting)?;
+        self.store = Some(CatalogStore::new(session, keep_waiting)?);
+        // Revisions are not comparable if this is a different server.
+        self.revision = None;
+        self.sync()?;
+        self.backoff = Backoff::new(Instant::now());
+        self.queue.unavailable = None;
+        self.queue.shards.on_loaded();
+        self.config.status.connection.set_connected();
+        self.save_switches();
+        Ok(())
+    }
+
+    /// Purges tombstones or, after a failed write, checks whether writes work again.
+    fn maintain(&mut self) {
+        let Some(store) = &mut self.store else {
+            return;
+        };
+        self.queue.expire_queued();
+        self.maintenance_at = Instant::now() + MAINTENANCE_INTERVAL;
+        let result = match self.config.status.connection.get().error {
+            Some(_) => store.probe_write(WRITE_TIMEOUT),
+            None => store.purge_tombstones(WRITE_TIMEOUT),
+        };
+        self.queue.expire_queued();
+        match result {
+            Ok(()) => {
+                self.config.status.connection.write_succeeded();
+                self.save_switches();
+            }
+            Err(err) => self.handle_error(err),
+        }
+    }
+
+    /// A statement error degrades health until a write succeeds. Other errors disconnect.
+    fn handle_error(&mut self, err: DbError) {
+        match err {
+            DbError::Statement { reason, .. } => {
+                self.config.status.connection.write_failed(&reason);
+                self.maintenance_at = Instant::now() + Duration::from_millis(WRITE_RETRY_MS);
+            }
+            err => self.disconnect(&err.to_string()),
+        }
+    }
+
+    fn set_unavailable(&mut self, reason: String) {
+        self.disconnect(&reason);
+        self.queue.unavailable = Some(reason);
+    }
+
+    fn disconnect(&mut self, reason: &str) {
+        self.store = None;
+        self.config.status.set_mirrored(false);
+        self.config.status.connection.set_disconnected(reason);
+    }
+}

@@ -1,0 +1,133 @@
+//! Stores policies, in PostgreSQL or, without a database, in memory.
+
+use tokio_postgres::{Client, Error, Row};
+
+use super::changes::{tenant_of, unsigned};
+use super::store::LOCK;
+use crate::limits::POLICIES_MAX;
+use crate::types::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueuePolicy, TenantId};
+
+#[derive(Clone, Debug)]
+pub enum PolicyChange {
+    /// Creates or replaces a policy. Has no effect if the tenant has reached [`POLICIES_MAX`].
+    Put(QueuePolicy),
+    Delete {
+        name: String,
+    },
+}
+
+impl PolicyChange {
+    /// Returns the changed policies, or `None` if the change has no effect.
+    pub fn apply(&self, tenant: TenantId, policies: &Policies) -> Option<Policies> {
+        let (name, added) = match self {
+            PolicyChange::Put(policy) => (&policy.name, Some((tenant, policy.clone()))),
+            PolicyChange::Delete { name } => (name, None),
+        };
+        let own = policies.of(tenant);
+        let has_effect = own.iter().any(|policy| policy.name == *name)
+            || (added.is_some() && own.len() < POLICIES_MAX);
+        let all = policies.tenants().flat_map(|owner| {
+            policies
+                .of(owner)
+                .iter()
+                .map(move |policy| (owner, policy.clone()))
+        });
+        let others = all.filter(|(owner, policy)| *owner != tenant || policy.name != *name);
+        has_effect.then(|| others.chain(added).collect())
+    }
+
+    /// Runs in the caller's transaction. Returns whether the change had an effect.
+    pub(super) async fn store(&self, tenant: TenantId, client: &Client) -> Result<bool, Error> {
+        let tenant = tenant.as_uuid();
+        client.batch_execute(LOCK).await?;
+        let rows = match self {
+            PolicyChange::Delete { name } => {
+                client
+                    .execute(include_str!("sql/delete_policy.sql"), &[&tenant, name])
+                    .await?
+            }
+            PolicyChange::Put(policy) => {
+                let ttl_ms = policy.definition.message_ttl_ms.map(u64::cast_signed);
+                let expires_ms = policy.definition.expires_ms.map(u64::cast_signed);
+                client
+                    .execute(
+                        include_str!("sql/put_policy.sql"),
+                        &[
+                            &tenant,
+                            &policy.name,
+                            &policy.pattern.as_str(),
+                            &policy.class.name(),
+                            &policy.priority,
+                            &ttl_ms,
+                            &expires_ms,
+                            &(POLICIES_MAX as i64),
+                        ],
+                    )
+                    .await?
+            }
+        };
+        Ok(rows > 0)
+    }
+}
+
+/// A row of `queen.policy`. Its pattern is not validated, because it may have been edited by hand.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PolicyRow {
+    tenant: TenantId,
+    name: String,
+    pattern: String,
+    class: PolicyClass,
+    priority: i32,
+    definition: PolicyDefinition,
+}
+
+impl PolicyRow {
+    pub(super) fn read(row: &Row) -> Result<PolicyRow, Error> {
+        let limit = |column| {
+            row.try_get::<_, Option<i64>>(column)
+                .map(|ms| ms.map(unsigned))
+        };
+        Ok(PolicyRow {
+            tenant: tenant_of(row)?,
+            name: row.try_get("name")?,
+            pattern: row.try_get("pattern")?,
+            class: match row.try_get("class")? {
+                "ephemeral" => PolicyClass::Ephemeral,
+                "durable" => PolicyClass::Durable,
+                _ => PolicyClass::All,
+            },
+            priority: row.try_get("priority")?,
+            definition: PolicyDefinition {
+                message_ttl_ms: limit("message_ttl_ms")?,
+                expires_ms: limit("expires_ms")?,
+            },
+        })
+    }
+
+    /// Compiles the pattern unless `current` already has it. Logs and skips an invalid one.
+    pub(super) fn compile(self, current: &Policies) -> Option<(TenantId, QueuePolicy)> {
+        let PolicyRow {
+            tenant,
+            name,
+            pattern,
+            class,
+            priority,
+            definition,
+        } = self;
+        let mut known = current.of(tenant).iter().map(|policy| &policy.pattern);
+        let known = known.find(|known| known.as_str() == pattern).cloned();
+        let pattern = known.map_or_else(|| NamePattern::new(&pattern), Ok);
+        let warn = |err: &String| tracing::warn!(%tenant, name, err, "ignoring an invalid policy");
+        let pattern = pattern.inspect_err(warn).ok()?;
+        Some((
+            tenant,
+            QueuePolicy {
+                name,
+                pattern,
+                class,
+                priority,
+                definition,
+            },
+        ))
+    }
+}

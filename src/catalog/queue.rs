@@ -1,0 +1,213 @@
+//! Queued catalog requests, and their handling when they cannot be committed in time.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, select};
+
+use super::{CatalogStatus, GrantOp, PolicyChange, Shards};
+use crate::ephemeral::types::Configure;
+use crate::limits::{ENGINE_FLUSH_MS, ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
+use crate::types::{PauseTarget, QueueName, RequestError, RequestId, ShutdownToken, TenantId};
+
+pub(super) const OUTCOME_UNKNOWN_SUFFIX: &str = "; the write may or may not have been committed";
+
+/// Older requests do not start a transaction, so that every reply is sent within 5 s.
+const START_DEADLINE_MS: u64 = 2_400;
+const _: () = assert!(
+    START_DEADLINE_MS + crate::limits::SESSION_STATEMENT_MS + crate::postgres::CANCEL_TIMEOUT_MS
+        < 5_000
+);
+const _: () = assert!(ENGINE_QUEUE_TIMEOUT_MS < START_DEADLINE_MS);
+
+#[derive(Clone, Debug)]
+pub enum CatalogOp {
+    Declare(Configure<'static>),
+    Remove(QueueName<'static>),
+    Policy(Box<PolicyChange>),
+    Grants(Box<GrantOp>),
+    /// Sets a pause switch for all tenants and brokers.
+    SetEnabled {
+        target: PauseTarget,
+        enabled: bool,
+    },
+}
+
+impl CatalogOp {
+    pub(super) fn is_write(&self) -> bool {
+        !matches!(self, CatalogOp::Grants(op) if matches!(**op, GrantOp::List { .. }))
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct CatalogRequest {
+    pub client: RequestId,
+    pub tenant: TenantId,
+    pub op: CatalogOp,
+    sent_at: Instant,
+    /// A first attempt lost its connection and may have been committed.
+    pub(super) is_retry: bool,
+}
+
+impl CatalogRequest {
+    pub fn new(client: RequestId, tenant: TenantId, op: CatalogOp) -> CatalogRequest {
+        CatalogRequest {
+            client,
+            tenant,
+            op,
+            sent_at: Instant::now(),
+            is_retry: false,
+        }
+    }
+}
+
+pub(super) struct CatalogQueue<S> {
+    inbox: Receiver<CatalogRequest>,
+    requests: VecDeque<CatalogRequest>,
+    status: Arc<CatalogStatus>,
+    has_unsent: bool,
+    pub(super) shards: S,
+    /// The error of the last connection attempt. While it is set, requests expire immediately.
+    pub(super) unavailable: Option<String>,
+    /// Switches in effect on this broker but not yet in the database; `true` means enabled.
+    pub(super) unsaved_switches: BTreeMap<PauseTarget, bool>,
+}
+
+impl<S: Shards> CatalogQueue<S> {
+    pub(super) fn new(
+        inbox: Receiver<CatalogRequest>,
+        shards: S,
+        status: Arc<CatalogStatus>,
+    ) -> Self {
+        CatalogQueue {
+            inbox,
+            requests: VecDeque::new(),
+            status,
+            has_unsent: false,
+            shards,
+            unavailable: None,
+            unsaved_switches: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    /// Waits up to `timeout` for a new request. Returns `false` if `exit` is closed.
+    pub(super) fn wait(&mut self, mut timeout: Duration, exit: &Receiver<()>) -> bool {
+        if self.has_unsent {
+            timeout = timeout.min(Duration::from_millis(ENGINE_FLUSH_MS));
+        }
+        let inbox = match self.requests.len() < ENGINE_REQUESTS_MAX {
+            true => &self.inbox,
+            false => &crossbeam_channel::never(),
+        };
+        select! {
+            recv(inbox) -> request => self.requests.extend(request),
+            recv(exit) -> _ => return false,
+            default(timeout) => {}
+        }
+        self.receive();
+        true
+    }
+
+    fn receive(&mut self) {
+        let capacity = ENGINE_REQUESTS_MAX.saturating_sub(self.requests.len());
+        self.requests.extend(self.inbox.try_iter().take(capacity));
+    }
+
+    pub(super) fn take_all(&mut self) -> VecDeque<CatalogRequest> {
+        std::mem::take(&mut self.requests)
+    }
+
+    /// Queues `batch` ahead of new requests, but behind earlier retries.
+    pub(super) fn retry(&mut self, batch: Vec<CatalogRequest>) {
+        let start = self.requests.partition_point(|request| request.is_retry);
+        for (index, mut request) in (start..).zip(batch) {
+            request.is_retry = true;
+            self.requests.insert(index, request);
+        }
+    }
+
+    /// Fails the requests that exceeded the queue timeout, or all if the database is unavailable.
+    pub(super) fn expire_queued(&mut self) {
+        self.receive();
+        let timeout = match self.unavailable {
+            Some(_) => Duration::ZERO,
+            None => Duration::from_millis(ENGINE_QUEUE_TIMEOUT_MS),
+        };
+        let is_overdue = |request: &CatalogRequest| request.sent_at.elapsed() >= timeout;
+        while self.requests.front().is_some_and(is_overdue)
+            && let Some(request) = self.requests.pop_front()
+        {
+            self.time_out(request);
+        }
+        self.flush();
+    }
+
+    /// The periodic callback of a blocking call: expires requests and returns `false` on shutdown.
+    pub(super) fn keep_waiting(&mut self, shutdown: &ShutdownToken) -> bool {
+        self.expire_queued();
+        !shutdown.is_cancelled()
+    }
+
+    /// Fails the requests past [`START_DEADLINE_MS`] and returns the rest.
+    pub(super) fn reject_overdue(&mut self, mut batch: Vec<CatalogRequest>) -> Vec<CatalogRequest> {
+        for request in batch.extract_if(.., |request| {
+            request.sent_at.elapsed() >= Duration::from_millis(START_DEADLINE_MS)
+        }) {
+            self.time_out(request);
+        }
+        batch
+    }
+
+    fn time_out(&mut self, request: CatalogRequest) {
+        let reason = self.unavailable.as_deref();
+        let mut reason = reason
+            .unwrap_or("timed out waiting for PostgreSQL")
+            .to_owned();
+        if request.is_retry && request.op.is_write() {
+            reason.push_str(OUTCOME_UNKNOWN_SUFFIX);
+        }
+        self.fail(request, reason);
+    }
+
+    /// Replies to a request that was not committed. A pause switch still takes effect locally.
+    pub(super) fn fail(&mut self, request: CatalogRequest, reason: String) {
+        if let CatalogOp::SetEnabled { target, enabled } = request.op {
+            self.set_enabled_locally(target, enabled);
+            self.shards.reply_enabled(request.client, target, enabled);
+        } else if let CatalogOp::Policy(_) | CatalogOp::Grants(_) = request.op {
+            let error = RequestError::DurableUnavailable {
+                outcome_unknown: reason.ends_with(OUTCOME_UNKNOWN_SUFFIX),
+                reason: format!("the database is unavailable: {reason}"),
+            };
+            self.shards.reject(request.client, error);
+        } else {
+            self.shards
+                .reject(request.client, RequestError::CatalogUnavailable { reason });
+        }
+    }
+
+    pub(super) fn set_enabled_locally(&mut self, target: PauseTarget, enabled: bool) {
+        self.unsaved_switches.insert(target, enabled);
+        self.status.set_mirrored(false);
+        self.shards.set_enabled(target, enabled);
+    }
+
+    /// Applies the database's switches. Unsaved local changes take precedence.
+    pub(super) fn apply_stored_pauses(&mut self, paused: &[PauseTarget]) {
+        for target in PauseTarget::ALL {
+            if !self.unsaved_switches.contains_key(&target) {
+                self.shards.set_enabled(target, !paused.contains(&target));
+            }
+        }
+        self.status.set_mirrored(self.unsaved_switches.is_empty());
+    }
+
+    pub(super) fn flush(&mut self) {
+        self.has_unsent = self.shards.flush();
+    }
+}

@@ -1,0 +1,63 @@
+//! The interface through which the catalog applies changes and replies to clients.
+
+use std::sync::Arc;
+
+use super::{GrantReply, PolicyChange};
+use crate::ephemeral::registry::QueueReservation;
+use crate::ephemeral::types::{Configure, Declaration, Grant};
+use crate::types::{PauseTarget, Policies, QueueName, RequestError, RequestId, TenantId};
+
+/// Implemented by the server on top of the shard channels and the queue registry. Never blocks.
+pub trait Shards {
+    /// Parses stored options with the same rules as a client's request.
+    fn read_declaration(
+        &self,
+        declaration: &Declaration,
+    ) -> Result<Configure<'static>, RequestError>;
+
+    /// Reserves capacity for a new queue. Returns `None` if it exists, and an error at a limit.
+    fn reserve(
+        &self,
+        tenant: TenantId,
+        queue: &str,
+    ) -> Result<Option<QueueReservation>, RequestError>;
+
+    /// Applies a committed declaration and replies to `client`.
+    fn declare(
+        &mut self,
+        client: RequestId,
+        tenant: TenantId,
+        configure: Configure<'static>,
+        reservation: Option<QueueReservation>,
+    );
+
+    /// Applies a declaration read from the database, even if it exceeds the tenant's allowance.
+    fn load(&mut self, declaration: Declaration, configure: Configure<'static>);
+
+    /// Deletes a queue whose declaration was removed and replies to `client`.
+    fn remove(&mut self, client: RequestId, tenant: TenantId, queue: QueueName<'static>);
+
+    /// Replaces the grants of all tenants.
+    fn set_grants(&mut self, grants: Vec<(TenantId, Grant)>);
+
+    /// Applies the policies, and the default options of grants, to existing and future queues.
+    fn set_rules(&mut self, policies: &Arc<Policies>, default_options: &[(TenantId, String)]);
+
+    fn reply_grants(&mut self, client: RequestId, reply: &GrantReply);
+
+    fn reply_policy(&mut self, client: RequestId, change: &PolicyChange, had_effect: bool);
+
+    /// Applies a pause switch on this broker.
+    fn set_enabled(&mut self, target: PauseTarget, enabled: bool);
+
+    /// Called when the whole catalog has been applied after connecting.
+    fn on_loaded(&mut self);
+
+    /// Replies to a request that set a pause switch.
+    fn reply_enabled(&mut self, client: RequestId, target: PauseTarget, enabled: bool);
+
+    fn reject(&mut self, client: RequestId, error: RequestError);
+
+    /// Wakes the shards. Returns `true` if a full channel left messages unsent.
+    fn flush(&mut self) -> bool;
+}

@@ -1,0 +1,1 @@
+DELETE FROM queen.ephemeral_grant WHERE tenant = $1

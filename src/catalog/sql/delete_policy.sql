@@ -1,0 +1,1 @@
+DELETE FROM queen.policy WHERE tenant = $1 AND name = $2

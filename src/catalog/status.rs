@@ -1,0 +1,44 @@
+//! The catalog's health and counters, readable from any thread.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use crate::postgres::ConnectionStatus;
+
+#[derive(Debug, Default)]
+pub struct CatalogStatus {
+    pub connection: ConnectionStatus,
+    mirrored: AtomicBool,
+    transactions: AtomicU64,
+    changes: AtomicU64,
+}
+
+impl CatalogStatus {
+    /// Whether the catalog has been loaded at least once.
+    pub fn is_loaded(&self) -> bool {
+        self.connection.connects() > 0
+    }
+
+    /// Whether this broker's pause switches are known to match the database.
+    pub fn is_mirrored(&self) -> bool {
+        self.mirrored.load(Relaxed)
+    }
+
+    pub(crate) fn set_mirrored(&self, mirrored: bool) {
+        self.mirrored.store(mirrored, Relaxed);
+    }
+
+    pub fn transactions(&self) -> u64 {
+        self.transactions.load(Relaxed)
+    }
+
+    /// Number of committed requests.
+    pub fn changes(&self) -> u64 {
+        self.changes.load(Relaxed)
+    }
+
+    pub(super) fn record_commit(&self, changes: usize) {
+        self.transactions.fetch_add(1, Relaxed);
+        self.changes.fetch_add(changes as u64, Relaxed);
+        self.connection.write_succeeded();
+    }
+}

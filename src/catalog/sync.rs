@@ -1,0 +1,153 @@
+//! Applies the stored catalog to this broker: in full after connecting, then incrementally.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::{Catalog, Changes, Shards};
+use crate::ephemeral::types::Declaration;
+use crate::postgres::DbError;
+use crate::types::{Policies, QueueName, RequestId, TenantId};
+use hashbrown::HashSet;
+
+/// The options of the declarations already applied, by tenant and queue.
+#[derive(Debug, Default)]
+pub(crate) struct Declared {
+    tenants: HashMap<TenantId, HashMap<String, String>>,
+}
+
+impl Declared {
+    /// Returns whether the declaration is new or changed.
+    pub(crate) fn put(&mut self, declaration: &Declaration) -> bool {
+        let queues = self.tenants.entry(declaration.tenant).or_default();
+        if queues.get(&declaration.queue) == Some(&declaration.options) {
+            return false;
+        }
+        queues.insert(declaration.queue.clone(), declaration.options.clone());
+        true
+    }
+
+    /// Returns whether the declaration existed.
+    pub(crate) fn remove(&mut self, tenant: TenantId, queue: &str) -> bool {
+        let Some(queues) = self.tenants.get_mut(&tenant) else {
+            return false;
+        };
+        let existed = queues.remove(queue).is_some();
+        if queues.is_empty() {
+            self.tenants.remove(&tenant);
+        }
+        existed
+    }
+
+    /// Returns the declarations that are absent from `all`.
+    fn missing_in(&self, all: &[Declaration]) -> Vec<(TenantId, String)> {
+        let mut stored: HashMap<TenantId, HashSet<&str>> = HashMap::new();
+        for declaration in all {
+            let queues = stored.entry(declaration.tenant).or_default();
+            queues.insert(&declaration.queue);
+        }
+        let is_stored = |tenant: TenantId, queue: &str| {
+            stored
+                .get(&tenant)
+                .is_some_and(|queues| queues.contains(queue))
+        };
+        let of_tenant = |(&tenant, queues): (&TenantId, &HashMap<String, String>)| {
+            let missing = queues.keys().filter(|queue| !is_stored(tenant, queue));
+            missing
+                .map(|queue| (tenant, queue.clone()))
+                .collect::<Vec<_>>()
+        };
+        self.tenants.iter().flat_map(of_tenant).collect()
+    }
+}
+
+impl<S: Shards> Catalog<S> {
+    pub(super) fn sync(&mut self) -> Result<(), DbError> {
+        let Some(store) = &mut self.store else {
+            return Ok(());
+        };
+        let mut keep_waiting = || self.queue.keep_waiting(&self.shutdown);
+        if let Some(changes) = store.changes(self.revision, &mut keep_waiting)? {
+            self.apply(changes);
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, changes: Changes) {
+        let rows = changes.policies.into_iter();
+        let policies: Policies = rows.filter_map(|row| row.compile(&self.policies)).collect();
+        if policies != *self.policies {
+            self.policies = Arc::new(policies);
+        }
+        self.queue
+            .shards
+            .set_rules(&self.policies, &changes.default_options);
+        let mut removed = changes.removed;
+        if changes.complete {
+            removed.extend(self.declared.missing_in(&changes.declared));
+        }
+        for (tenant, queue) in removed {
+            if self.declared.remove(tenant, &queue) {
+                tracing::debug!(%tenant, queue, "declaration was deleted from the database");
+                let queue = QueueName::new(queue).expect("name was validated when declared");
+                self.queue.shards.remove(RequestId::NONE, tenant, queue);
+            }
+        }
+        for declaration in changes.declared {
+            match self.queue.shards.read_declaration(&declaration) {
+                Ok(configure) => {
+                    if self.declared.put(&declaration) {
+                        self.queue.shards.load(declaration, configure);
+                    }
+                }
+                Err(err) => tracing::warn!(
+                    tenant = %declaration.tenant,
+                    queue = declaration.queue,
+                    ?err,
+                    "ignoring an invalid declaration in the database"
+                ),
+            }
+        }
+        self.queue.shards.set_grants(changes.grants);
+        self.queue.apply_stored_pauses(&changes.paused);
+        self.queue.flush();
+        self.revision = Some(changes.revision);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn declaration(tenant: u128, queue: &str, options: &str) -> Declaration {
+        Declaration {
+            tenant: TenantId::from_u128(tenant),
+            queue: queue.into(),
+            options: options.into(),
+        }
+    }
+
+    #[test]
+    fn detects_changes() {
+        let mut declared = Declared::default();
+        assert!(declared.put(&declaration(1, "q", "{}")));
+        assert!(!declared.put(&declaration(1, "q", "{}")));
+        assert!(declared.put(&declaration(1, "q", "{\"maxLength\":1}")));
+        assert!(declared.put(&declaration(2, "q", "{}")));
+        assert!(declared.remove(TenantId::from_u128(1), "q"));
+        assert!(!declared.remove(TenantId::from_u128(1), "q"));
+    }
+
+    #[test]
+    fn full_load_detects_removals() {
+        let mut declared = Declared::default();
+        for (tenant, queue) in [(1, "a"), (1, "b"), (2, "a")] {
+            declared.put(&declaration(tenant, queue, "{}"));
+        }
+        let all = [declaration(1, "b", "{}"), declaration(3, "a", "{}")];
+        let mut missing = declared.missing_in(&all);
+        missing.sort_unstable();
+        let tenant = TenantId::from_u128;
+        assert_eq!(missing, [(tenant(1), "a".into()), (tenant(2), "a".into())]);
+    }
+}

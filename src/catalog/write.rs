@@ -1,0 +1,252 @@
+//! Commits queued catalog requests. Consecutive declarations and removals share one transaction.
+
+use std::time::{Duration, Instant};
+
+use super::queue::OUTCOME_UNKNOWN_SUFFIX;
+use super::{Catalog, CatalogOp, CatalogRequest, Shards, StoreItem, WRITE_TIMEOUT};
+use crate::ephemeral::registry::QueueReservation;
+use crate::ephemeral::types::{Configure, Declaration};
+use crate::postgres::DbError;
+use crate::types::{QueueName, RequestError, TenantId};
+
+/// A write is retried on a new connection only if it failed this quickly, so that its client gets a
+/// reply within 5 s.
+const RETRY_WINDOW: Duration = Duration::from_millis(500);
+
+/// A request that passed the queue-count limits.
+struct Accepted {
+    request: CatalogRequest,
+    reservation: Option<QueueReservation>,
+}
+
+impl<S: Shards> Catalog<S> {
+    pub(super) fn serve_queued(&mut self) {
+        let mut batch = Vec::new();
+        for request in self.queue.take_all() {
+            if let CatalogOp::SetEnabled { .. } = request.op {
+                // Commit the earlier requests first, to preserve order.
+                self.commit(std::mem::take(&mut batch));
+                self.set_enabled(request);
+            } else if let CatalogOp::Policy(_) | CatalogOp::Grants(_) = request.op {
+                self.commit(std::mem::take(&mut batch));
+                self.serve_admin(request);
+            } else {
+                batch.push(request);
+            }
+        }
+        self.commit(batch);
+    }
+
+    fn commit(&mut self, batch: Vec<CatalogRequest>) {
+        if batch.is_empty() {
+            return;
+        }
+        // Bisection can run many slow transactions in a row, so check for timeouts before each.
+        self.queue.expire_queued();
+        let started = Instant::now();
+        let batch = self.queue.reject_overdue(batch);
+        let accepted = self.reserve(batch);
+        if accepted.is_empty() {
+            return;
+        }
+        let items: Vec<StoreItem> = accepted
+            .iter()
+            .map(|entry| item_of(&entry.request))
+            .collect();
+        let result = match &mut self.store {
+            Some(store) => store.store(&items, WRITE_TIMEOUT),
+            None => Err(DbError::Connection {
+                reason: "the connection was lost".to_owned(),
+            }),
+        };
+        let Err(err) = result else {
+            self.config.status.record_commit(accepted.len());
+            return accepted.into_iter().for_each(|entry| self.complete(entry));
+        };
+        let mut batch: Vec<_> = accepted.into_iter().map(|entry| entry.request).collect();
+        match err {
+            DbError::Statement {
+                retryable: false, ..
+            } if batch.len() > 1 => {
+                // Bisect to isolate the request that fails, so that the others succeed.
+                let second_half = batch.split_off(batch.len() / 2);
+                self.commit(batch);
+                self.commit(second_half);
+            }
+            DbError::Statement {
+                reason,
+                retryable: false,
+            } => {
+                let removal = matches!(batch[0].op, CatalogOp::Remove(_));
+                self.queue.shards.reject(
+                    batch[0].client,
+                    RequestError::StoreFailed { removal, reason },
+                );
+            }
+            err => self.retry_or_reject(batch, err, started),
+        }
+    }
+
+    /// Reserves capacity for new queues and rejects the declarations that exceed a
+    /// limit.
+    fn reserve(&mut self, batch: Vec<CatalogRequest>) -> Vec<Accepted> {
+        let shards = &mut self.queue.shards;
+        let mut accepted = Vec::with_capacity(batch.len());
+        for request in batch {
+            let reserved = match &request.op {
+                CatalogOp::Declare(configure) => {
+                    shards.reserve(request.tenant, configure.queue.as_str())
+                }
+                _ => Ok(None),
+            };
+            match reserved {
+                Ok(reservation) => accepted.push(Accepted {
+                    request,
+                    reservation,
+                }),
+                Err(err) => shards.reject(request.client, err),
+            }
+        }
+        accepted
+    }
+
+    /// Passes a committed change to the shards, which apply it and reply.
+    fn complete(&mut self, accepted: Accepted) {
+        let CatalogRequest {
+            client, tenant, op, ..
+        } = accepted.request;
+        match op {
+            CatalogOp::Declare(mut configure) => {
+                self.declared.put(&declaration_of(tenant, &configure));
+                configure.stored = true;
+                self.queue
+                    .shards
+                    .declare(client, tenant, configure, accepted.reservation);
+            }
+            CatalogOp::Remove(queue) => {
+                self.declared.remove(tenant, queue.as_str());
+                self.queue.shards.remove(client, tenant, queue);
+            }
+            CatalogOp::SetEnabled { .. } | CatalogOp::Policy(_) | CatalogOp::Grants(_) => {
+                unreachable!("not batched")
+            }
+        }
+    }
+
+    /// Handles a transient error. Catalog writes are idempotent, so a batch that lost
+    /// its connection is retried once.
+    fn retry_or_reject(&mut self, batch: Vec<CatalogRequest>, err: DbError, started: Instant) {
+        let mut reason = err.to_string();
+        let connection_lost = !matches!(err, DbError::Statement { .. });
+        self.handle_error(err);
+        if connection_lost {
+            if started.elapsed() < RETRY_WINDOW && batch.iter().all(|request| !request.is_retry) {
+                return self.queue.retry(batch);
+            }
+            if batch.iter().any(|request| request.op.is_write()) {
+                reason.push_str(OUTCOME_UNKNOWN_SUFFIX);
+            }
+        }
+        for request in batch {
+            self.queue.fail(request, reason.clone());
+        }
+    }
+
+    /// Serves a policy or grant request. Replies once a change is in effect on this broker.
+    fn serve_admin(&mut self, request: CatalogRequest) {
+        self.queue.expire_queued();
+        let Some(request) = self.queue.reject_overdue(vec![request]).pop() else {
+            return;
+        };
+        let Some(store) = &mut self.store else {
+            return self
+                .queue
+                .fail(request, "the connection was lost".to_owned());
+        };
+        let started = Instant::now();
+        let result = match &request.op {
+            CatalogOp::Policy(change) => store
+                .change_policy(request.tenant, change, WRITE_TIMEOUT)
+                .map(|had_effect| {
+                    self.apply_commit();
+                    self.queue
+                        .shards
+                        .reply_policy(request.client, change, had_effect);
+                }),
+            CatalogOp::Grants(op) => store.grants(op, WRITE_TIMEOUT).map(|reply| {
+                if request.op.is_write() {
+                    self.apply_commit();
+                }
+                self.queue.shards.reply_grants(request.client, &reply);
+            }),
+            _ => unreachable!("not a policy or grant request"),
+        };
+        if let Err(err) = result {
+            self.retry_or_reject(vec![request], err, started);
+        }
+    }
+
+    fn apply_commit(&mut self) {
+        self.config.status.record_commit(1);
+        if let Err(err) = self.sync() {
+            self.handle_error(err);
+        }
+    }
+
+    /// A pause switch takes effect on this broker even if it cannot be saved.
+    fn set_enabled(&mut self, request: CatalogRequest) {
+        self.queue.expire_queued();
+        for request in self.queue.reject_overdue(vec![request]) {
+            let CatalogOp::SetEnabled { target, enabled } = request.op else {
+                unreachable!("declarations are batched");
+            };
+            self.queue.set_enabled_locally(target, enabled);
+            self.save_switches();
+            self.queue
+                .shards
+                .reply_enabled(request.client, target, enabled);
+        }
+    }
+
+    /// Saves the locally changed pause switches, stopping at the first error.
+    pub(super) fn save_switches(&mut self) {
+        while let Some(store) = &mut self.store
+            && let Some((&target, &enabled)) = self.queue.unsaved_switches.first_key_value()
+        {
+            if let Err(err) = store.set_switch(target, enabled, WRITE_TIMEOUT) {
+                return self.handle_error(err);
+            }
+            self.queue.unsaved_switches.remove(&target);
+            self.config.status.record_commit(1);
+            self.config
+                .status
+                .set_mirrored(self.queue.unsaved_switches.is_empty());
+        }
+    }
+}
+
+fn item_of(request: &CatalogRequest) -> StoreItem {
+    let tenant = request.tenant;
+    match &request.op {
+        CatalogOp::Declare(configure) => StoreItem::Declare(declaration_of(tenant, configure)),
+        CatalogOp::Remove(queue) => StoreItem::Remove {
+            tenant,
+            queue: name_of(queue),
+        },
+        CatalogOp::SetEnabled { .. } | CatalogOp::Policy(_) | CatalogOp::Grants(_) => {
+            unreachable!("not batched")
+        }
+    }
+}
+
+fn name_of(queue: &QueueName<'_>) -> String {
+    queue.as_str().to_owned()
+}
+
+fn declaration_of(tenant: TenantId, configure: &Configure<'_>) -> Declaration {
+    Declaration {
+        tenant,
+        queue: name_of(&configure.queue),
+        options: configure.options_as_sent.clone().into_owned(),
+    }
+}

@@ -1,0 +1,361 @@
+//! Commands that inspect and change queues, groups, dead letters, keys, timers, policies and grants.
+
+use std::collections::HashMap;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::args::{
+    DlqCommand, GrantCommand, GroupCommand, KvCommand, PolicyCommand, QueueCommand, TimerCommand,
+};
+use super::client::{Client, escape};
+use super::output::{self, Column, confirm};
+use super::{CliError, CliResult};
+
+const PAGE_ROWS: usize = 1_000;
+
+impl Client {
+    fn show(&self, response: CliResult<Value>) -> CliResult {
+        output::object(&self.options, &response?)
+    }
+
+    /// The protocol reports a missing item with status 200 and a false `flag`.
+    fn remove(&self, path: &str, flag: &str, item: &str) -> CliResult {
+        match self.delete(path)? {
+            response if response[flag] == false => {
+                Err(CliError::NotFound(format!("no such {item}")))
+            }
+            response => self.show(Ok(response)),
+        }
+    }
+
+    /// Prints the array `key` of every page of a listing that is paged by `after`.
+    fn list(&self, path: &str, key: &str, columns: &[Column]) -> CliResult {
+        let page = |after: Option<&str>| {
+            self.get(&after.map_or(path.to_owned(), |after| {
+                format!("{path}&after={}", escape(after))
+            }))
+        };
+        self.list_pages(key, columns, page)
+    }
+
+    fn list_pages(
+        &self,
+        key: &str,
+        columns: &[Column],
+        fetch: impl Fn(Option<&str>) -> CliResult<Value>,
+    ) -> CliResult {
+        let mut page = Value::Null;
+        while page.is_null() || page["nextAfter"].is_string() {
+            page = fetch(page["nextAfter"].as_str())?;
+            output::rows(&self.options, elements(&page[key]), columns)?;
+        }
+        Ok(())
+    }
+
+    fn list_by_offset(&self, path: &str, pointer: &str, columns: &[Column]) -> CliResult {
+        for offset in (0..).step_by(PAGE_ROWS) {
+            let page: Value = self.get(&format!("{path}&limit={PAGE_ROWS}&offset={offset}"))?;
+            let rows = elements(page.pointer(pointer).unwrap_or_default());
+            output::rows(&self.options, rows, columns)?;
+            if rows.len() < PAGE_ROWS {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn queue_path(&self, queue: &str) -> String {
+        let base = if self.options.ephemeral {
+            "ephemeral/queue"
+        } else {
+            "resources/queues"
+        };
+        format!("{base}/{}", escape(queue))
+    }
+
+    pub(super) fn group_path(&self, queue: &str, group: &str) -> String {
+        let (queue, group) = (escape(queue), escape(group));
+        match self.options.ephemeral {
+            true => format!("ephemeral/queues/{queue}/groups/{group}"),
+            false => format!("consumer-groups/{group}/queues/{queue}"),
+        }
+    }
+}
+
+pub(super) fn elements(array: &Value) -> &[Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn filter(name: &str, value: Option<String>) -> String {
+    value
+        .map(|value| format!("{name}={}", escape(&value)))
+        .unwrap_or_default()
+}
+
+pub(super) fn status(client: &Client) -> CliResult {
+    let health: Value = client.get("/health")?;
+    output::object(&client.options, &health)?;
+    match health["status"] == "healthy" {
+        true => Ok(()),
+        false => Err(CliError::Failed("the broker is degraded".to_owned())),
+    }
+}
+
+pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {
+    let ephemeral = client.options.ephemeral;
+    match command {
+        QueueCommand::List { prefix } if ephemeral => client.list(
+            &format!(
+                "ephemeral/queues?limit={PAGE_ROWS}&{}",
+                filter("prefix", prefix)
+            ),
+            "queues",
+            &[
+                ("QUEUE", "/queue"),
+                ("TIER", "/tier"),
+                ("DEPTH", "/depth"),
+                ("BYTES", "/bytes"),
+                ("GROUPS", "/groups"),
+            ],
+        ),
+        QueueCommand::List { prefix } => client.list(
+            &format!("resources/queues?{}", filter("prefix", prefix)),
+            "queues",
+            &[
+                ("QUEUE", "/name"),
+                ("PARTITIONS", "/partitions"),
+                ("PENDING", "/messages/pending"),
+                ("LEASED", "/messages/processing"),
+                ("DEAD", "/messages/deadLetter"),
+            ],
+        ),
+        QueueCommand::Show { queue } if ephemeral => {
+            client.show(client.get(&format!("ephemeral/queues/{}/depth", escape(&queue))))
+        }
+        QueueCommand::Show { queue } => client.show(client.get(&client.queue_path(&queue))),
+        QueueCommand::Configure { queue, settings } => {
+            let path = if ephemeral {
+                "ephemeral/configure"
+            } else {
+                "configure"
+            };
+            client.show(client.post(
+                path,
+                json!({"queue": queue, "options": Value::from_iter(settings)}),
+            ))
+        }
+        QueueCommand::Delete { queue } => {
+            confirm(
+                &client.options,
+                &format!("delete {queue} with its messages"),
+            )?;
+            client.remove(&client.queue_path(&queue), "deleted", "queue")
+        }
+    }
+}
+
+pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
+    match command {
+        GroupCommand::List { queue } if client.options.ephemeral => {
+            let queue = queue.ok_or(CliError::Usage("name an ephemeral queue".to_owned()))?;
+            let depth: Value = client.get(&format!("ephemeral/queues/{}/depth", escape(&queue)))?;
+            output::rows(
+                &client.options,
+                elements(&depth["groups"]),
+                &[
+                    ("GROUP", "/group"),
+                    ("PENDING", "/pending"),
+                    ("SKIPPED", "/skipped"),
+                ],
+            )
+        }
+        GroupCommand::List { queue } => client.list_by_offset(
+            &format!("consumer-groups?{}", filter("queue", queue)),
+            "",
+            &[
+                ("QUEUE", "/queueName"),
+                ("GROUP", "/name"),
+                ("LAG", "/totalLag"),
+                ("LAG (S)", "/maxTimeLag"),
+                ("LEASES", "/members"),
+            ],
+        ),
+        GroupCommand::Seek {
+            queue,
+            group,
+            position,
+        } => {
+            confirm(&client.options, &format!("move {group} to {position}"))?;
+            let target = match position.as_str() {
+                "start" => json!({"offset": 0}),
+                "end" => json!({"toEnd": true}),
+                time => json!({"timestamp": time}),
+            };
+            client.show(client.post(
+                &format!("{}/seek", client.group_path(&queue, &group)),
+                target,
+            ))
+        }
+        GroupCommand::Delete { queue, group } => {
+            confirm(
+                &client.options,
+                &format!("delete {group} with its position"),
+            )?;
+            client.remove(&client.group_path(&queue, &group), "deleted", "group")
+        }
+    }
+}
+
+pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
+    let (method, path, counter, queue) = match command {
+        DlqCommand::List { queue } => {
+            let columns = [
+                ("ID", "/id"),
+                ("QUEUE", "/queue"),
+                ("GROUP", "/consumerGroup"),
+                ("FAILED", "/failedAt"),
+                ("ERROR", "/errorMessage"),
+                ("PAYLOAD", "/data"),
+            ];
+            return client.list_by_offset(
+                &format!("dlq?{}", filter("queue", queue)),
+                "/messages",
+                &columns,
+            );
+        }
+        DlqCommand::Replay { queue } => ("POST", "dlq/replay", "replayed", queue),
+        DlqCommand::Purge { queue } => {
+            confirm(
+                &client.options,
+                &format!("delete the dead letters of {queue}"),
+            )?;
+            ("DELETE", "dlq", "deleted", queue)
+        }
+    };
+    let progress = output::progress("{spinner} {human_pos} dead letters", 0);
+    // Without this bound, messages that fail again would be replayed forever.
+    let now = client.get::<Value>("resources/overview")?["timestamp"].take();
+    loop {
+        let step: Value = client.call(method, path, json!({"queue": queue, "to": now}))?;
+        progress.inc(step[counter].as_u64().unwrap_or(0));
+        if step["more"] != true || step[counter] == 0 {
+            let total = progress.position();
+            drop(progress);
+            return client.show(Ok(json!({counter: total})));
+        }
+    }
+}
+
+pub(super) fn kv(client: &Client, command: KvCommand) -> CliResult {
+    let path = |namespace: &str, key: &str| format!("kv/{}/{}", escape(namespace), escape(key));
+    match command {
+        KvCommand::List { namespace: None, .. } => client.list("resources/kv/namespaces?", "namespaces", &[("NAMESPACE", "/namespace"), ("KEYS", "/rows")]),
+        KvCommand::List { namespace, prefix } => client.list_pages(
+            "rows",
+            &[("KEY", "/key"), ("VERSION", "/version"), ("EXPIRES", "/expiresAt"), ("VALUE", "/value")],
+            |after| client.post("resources/kv/list", json!({"namespace": namespace, "prefix": prefix, "after": after, "limit": PAGE_ROWS})),
+        ),
+        KvCommand::Get { namespace, key } => {
+            let row: HashMap<String, Box<RawValue>> = client.get(&path(&namespace, &key))?;
+            output::json_line(row.get("value").ok_or(CliError::NotFound("no such key".to_owned()))?)
+        }
+        KvCommand::Put { namespace, key, value, ttl } => {
+            let lifetime = ttl.map_or(r#""forever":true"#.to_owned(), |ttl| format!(r#""ttlSeconds":{}"#, ttl.as_millis().div_ceil(1_000)));
+            client.show(client.call("PUT", &path(&namespace, &key), format!(r#"{{"value":{value},{lifetime}}}"#)))
+        }
+        KvCommand::Delete { namespace, key } => client.remove(&path(&namespace, &key), "applied", "key"),
+    }
+}
+
+pub(super) fn timer(client: &Client, command: TimerCommand) -> CliResult {
+    match command {
+        TimerCommand::List { queue } => client.list(
+            &format!("timers/{}?limit={PAGE_ROWS}", escape(&queue)),
+            "rows",
+            &[
+                ("KEY", "/timerKey"),
+                ("PARTITION", "/partition"),
+                ("DUE", "/deliverAt"),
+                ("ERROR", "/lastError"),
+            ],
+        ),
+        TimerCommand::Schedule {
+            queue,
+            key,
+            delay,
+            payload,
+        } => {
+            let timer = json!({
+                "op": "schedule", "queue": queue, "timerKey": key, "delayMs": delay.as_millis() as u64,
+                "txn": Uuid::now_v7().to_string(), "payload": BASE64_STANDARD.encode(payload.get()),
+            });
+            output::object(
+                &client.options,
+                &client.post("timers", json!([timer]))?["results"][0],
+            )
+        }
+        TimerCommand::Cancel { queue, key } => client.remove(
+            &format!("timers/{}/{}", escape(&queue), escape(&key)),
+            "ok",
+            "timer",
+        ),
+    }
+}
+
+pub(super) fn policy(client: &Client, command: PolicyCommand) -> CliResult {
+    match command {
+        PolicyCommand::List => client.list(
+            "policies?",
+            "policies",
+            &[
+                ("NAME", "/name"),
+                ("PATTERN", "/pattern"),
+                ("CLASS", "/class"),
+                ("PRIORITY", "/priority"),
+                ("TTL (MS)", "/definition/message-ttl"),
+                ("EXPIRES (MS)", "/definition/expires"),
+            ],
+        ),
+        PolicyCommand::Set {
+            name,
+            pattern,
+            message_ttl,
+            expires,
+            class,
+            priority,
+        } => {
+            let [ttl_ms, expires_ms] =
+                [message_ttl, expires].map(|time| time.map(|time| time.as_millis() as u64));
+            let definition = json!({"message-ttl": ttl_ms, "expires": expires_ms});
+            let policy = json!({"pattern": pattern, "class": class, "priority": priority, "definition": definition});
+            client.show(client.call("PUT", &format!("policies/{}", escape(&name)), policy))
+        }
+        PolicyCommand::Delete { name } => {
+            client.remove(&format!("policies/{}", escape(&name)), "deleted", "policy")
+        }
+    }
+}
+
+pub(super) fn grant(client: &Client, command: GrantCommand) -> CliResult {
+    let path = |tenant: &str| format!("system/grants/{}", escape(tenant));
+    match command {
+        GrantCommand::List => client.list(
+            "system/grants?",
+            "grants",
+            &[
+                ("TENANT", "/tenant"),
+                ("ENABLED", "/enabled"),
+                ("BYTES", "/maxBytes"),
+                ("QUEUES", "/maxQueues"),
+                ("RATE", "/maxMessagesPerSecond"),
+            ],
+        ),
+        GrantCommand::Set { tenant_id, limits } => {
+            client.show(client.call("PUT", &path(&tenant_id), Value::from_iter(limits)))
+        }
+        GrantCommand::Delete { tenant_id } => client.remove(&path(&tenant_id), "deleted", "grant"),
+    }
+}

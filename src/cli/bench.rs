@@ -1,0 +1,93 @@
+//! `bench`: a quick check of a deployment. `loadtest/` has the precise load generator.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+use indicatif::ProgressBar;
+use serde_json::json;
+use uuid::Uuid;
+
+use super::args::BenchArgs;
+use super::client::Client;
+use super::messages::catch_signals;
+use super::{CliResult, output};
+
+const OPERATIONS: [&str; 3] = ["push", "pop", "ack"];
+
+pub(super) fn run(client: &Client, args: &BenchArgs) -> CliResult {
+    let progress = output::progress(
+        "{wide_bar} {human_pos}/{human_len} messages, {eta} left",
+        args.messages,
+    );
+    let interrupted = catch_signals()?;
+    let connection = || {
+        let (client, queue) = (
+            Client::new(client.options.clone()),
+            format!("bench-{}", Uuid::new_v4()),
+        );
+        let latencies = cycle(&client, &queue, args, &progress, &interrupted);
+        let elapsed = progress.elapsed();
+        let deleted = client.delete(&client.queue_path(&queue));
+        latencies.and_then(|latencies| deleted.map(|_| (latencies, elapsed)))
+    };
+    let results = thread::scope(|scope| {
+        let threads = Vec::from_iter((0..args.connections).map(|_| scope.spawn(connection)));
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a panic aborts"))
+            .collect::<CliResult<Vec<_>>>()
+    })?;
+    let elapsed = results
+        .iter()
+        .map(|(_, elapsed)| *elapsed)
+        .max()
+        .unwrap_or_default();
+    let rate = (progress.position() as f64 / elapsed.as_secs_f64()) as u64;
+    drop(progress);
+    let rows = OPERATIONS.iter().enumerate().map(|(index, operation)| {
+        let total: Histogram<u64> = results
+            .iter()
+            .map(|(latencies, _)| latencies[index].clone())
+            .sum();
+        let [p50, p99] = [0.5, 0.99].map(|quantile| total.value_at_quantile(quantile));
+        json!({"operation": operation, "messagesPerSecond": rate, "p50Us": p50, "p99Us": p99})
+    });
+    let columns = [
+        ("OPERATION", "/operation"),
+        ("MESSAGES/S", "/messagesPerSecond"),
+        ("P50 (US)", "/p50Us"),
+        ("P99 (US)", "/p99Us"),
+    ];
+    output::rows(&client.options, &Vec::from_iter(rows), &columns)
+}
+
+/// Pushes, pops and acks batches. Returns the latencies of each, in microseconds.
+fn cycle(
+    client: &Client,
+    queue: &str,
+    args: &BenchArgs,
+    progress: &ProgressBar,
+    interrupted: impl Fn() -> bool,
+) -> CliResult<[Histogram<u64>; 3]> {
+    let payload =
+        serde_json::value::to_raw_value(&"x".repeat(args.payload_bytes.saturating_sub(2).into()))?;
+    let batch = vec![payload; args.batch as usize];
+    let mut latencies = OPERATIONS.map(|_| Histogram::new(2).expect("a valid precision"));
+    let mut started = Instant::now();
+    let mut record = |operation: usize| {
+        latencies[operation] += std::mem::replace(&mut started, Instant::now())
+            .elapsed()
+            .as_micros() as u64
+    };
+    while progress.position() < args.messages && !interrupted() {
+        client.push(queue, "Default", &batch)?;
+        record(0);
+        let messages = client.pop(queue, "bench", batch.len(), Duration::ZERO)?;
+        record(1);
+        client.ack(queue, "bench", &messages)?;
+        record(2);
+        progress.inc(messages.len() as u64);
+    }
+    Ok(latencies)
+}

@@ -1,0 +1,103 @@
+//! HTTP calls to the broker, with error responses mapped to exit codes.
+
+use std::time::Duration;
+
+use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::args::Options;
+use super::{CliError, CliResult};
+
+/// Longer than any long poll.
+const TIMEOUT: Duration = Duration::from_secs(330);
+
+pub(super) struct Client {
+    pub options: Options,
+    agent: ureq::Agent,
+}
+
+/// Escapes a path segment or query value.
+pub(super) fn escape(text: &str) -> PercentEncode<'_> {
+    utf8_percent_encode(text, NON_ALPHANUMERIC)
+}
+
+impl Client {
+    pub(super) fn new(options: Options) -> Client {
+        Client {
+            agent: crate::tls::http_client(&options.url, TIMEOUT),
+            options,
+        }
+    }
+
+    pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> CliResult<T> {
+        self.call("GET", path, "")
+    }
+
+    pub(super) fn post(&self, path: &str, body: impl ToString) -> CliResult<Value> {
+        self.call("POST", path, body)
+    }
+
+    pub(super) fn delete(&self, path: &str) -> CliResult<Value> {
+        self.call("DELETE", path, "")
+    }
+
+    /// A relative `path` is below `/api/v1/`. An empty response reads as `{}`.
+    pub(super) fn call<T: DeserializeOwned>(
+        &self,
+        method: &str,
+        path: &str,
+        body: impl ToString,
+    ) -> CliResult<T> {
+        Ok(serde_json::from_str(&self.send(
+            method,
+            path,
+            body.to_string(),
+        )?)?)
+    }
+
+    fn send(&self, method: &str, path: &str, body: String) -> CliResult<String> {
+        let url = self.options.url.trim_end_matches('/');
+        let prefix = if path.starts_with('/') {
+            ""
+        } else {
+            "/api/v1/"
+        };
+        let mut request = ureq::http::Request::builder()
+            .method(method)
+            .uri(format!("{url}{prefix}{path}"));
+        if let Some(token) = &self.options.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        if let Some(tenant) = &self.options.tenant {
+            request = request.header("x-queen-tenant", tenant);
+        }
+        let request = request
+            .body(body)
+            .map_err(|error| CliError::Usage(format!("invalid URL, token or tenant: {error}")))?;
+        let unreachable = |error| {
+            CliError::Unavailable(format!("no response from {url}: {error}; check QUEEN_URL"))
+        };
+        let mut response = self.agent.run(request).map_err(unreachable)?;
+        let text = response
+            .body_mut()
+            .with_config()
+            .read_to_string()
+            .map_err(unreachable)?;
+        let error = match response.status().as_u16() {
+            204 => return Ok("{}".to_owned()),
+            200..300 => return Ok(text),
+            400 => CliError::Usage,
+            401 | 403 => CliError::Denied,
+            404 => CliError::NotFound,
+            429 | 502..=504 => CliError::Unavailable,
+            _ => CliError::Failed,
+        };
+        let body: Value = serde_json::from_str(&text).unwrap_or_default();
+        let message = body["detail"]
+            .as_str()
+            .or(body["error"].as_str())
+            .unwrap_or(&text);
+        Err(error(format!("{message} ({})", response.status())))
+    }
+}

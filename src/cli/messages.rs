@@ -1,0 +1,270 @@
+//! `push`, `pop` and `tail`. Payloads pass through as text, so numbers and key order are preserved.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io::{self, BufRead, BufReader};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use uuid::Uuid;
+
+use super::admin::elements;
+use super::args::{self, PopArgs, PushArgs, TailArgs};
+use super::client::{Client, escape};
+use super::{CliError, CliResult, output};
+
+const BATCH_MESSAGES: usize = 1_000;
+const BATCH_BYTES: usize = 1 << 20;
+const TAIL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The fields of a message, as JSON text.
+pub(super) type Message = BTreeMap<String, Box<RawValue>>;
+
+#[derive(Deserialize)]
+pub(super) struct Popped {
+    #[serde(default, alias = "records")]
+    pub messages: Vec<Message>,
+}
+
+pub(super) fn field<'a>(message: &'a Message, name: &str) -> &'a RawValue {
+    message.get(name).map_or(RawValue::NULL, |value| value)
+}
+
+impl Client {
+    pub(super) fn push(
+        &self,
+        queue: &str,
+        partition: &str,
+        payloads: &[Box<RawValue>],
+    ) -> CliResult {
+        let target = format!(
+            r#""queue":{},"partition":{},"#,
+            json!(queue),
+            json!(partition)
+        );
+        let items = |prefix: &str| {
+            Vec::from_iter(
+                payloads
+                    .iter()
+                    .map(|payload| format!(r#"{{{prefix}"payload":{payload}}}"#)),
+            )
+            .join(",")
+        };
+        match self.options.ephemeral {
+            true => self.post(
+                "ephemeral/push",
+                format!(r#"{{{target}"messages":[{}]}}"#, items("")),
+            ),
+            false => self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target))),
+        }
+        .map(drop)
+    }
+
+    pub(super) fn pop(
+        &self,
+        queue: &str,
+        group: &str,
+        batch: usize,
+        wait: Duration,
+    ) -> CliResult<Vec<Message>> {
+        let (queue, group) = (escape(queue), escape(group));
+        let path = match self.options.ephemeral {
+            true => format!("ephemeral/pop?queue={queue}&group={group}"),
+            false => format!("pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all"),
+        };
+        let path = format!(
+            "{path}&batch={batch}&wait={}&timeout={}",
+            !wait.is_zero(),
+            wait.as_millis().max(1)
+        );
+        Ok(self.get::<Popped>(&path)?.messages)
+    }
+
+    pub(super) fn ack(&self, queue: &str, group: &str, messages: &[Message]) -> CliResult {
+        let select = |keys: &[&str]| {
+            Value::from_iter(messages.iter().map(|message| {
+                Value::from_iter(keys.iter().map(|key| (*key, json!(field(message, key)))))
+            }))
+        };
+        let accepted = if self.options.ephemeral {
+            let response = self.post(
+                "ephemeral/ack",
+                json!({"queue": queue, "group": group, "acks": select(&["id"])}),
+            )?;
+            elements(&response["results"])
+                .iter()
+                .all(|result| result["outcome"] == "acked")
+        } else {
+            let acks = select(&["transactionId", "partitionId", "leaseId"]);
+            let response = self.post(
+                "ack/batch",
+                json!({"consumerGroup": group, "acknowledgments": acks}),
+            )?;
+            elements(&response)
+                .iter()
+                .all(|result| result["success"] == true)
+        };
+        accepted.then_some(()).ok_or_else(|| {
+            CliError::Failed(
+                "the lease expired; the last messages will be delivered again".to_owned(),
+            )
+        })
+    }
+
+    fn print(&self, message: &Message) -> CliResult {
+        match self.options.json {
+            true => output::json_line(&serde_json::value::to_raw_value(message)?),
+            false => output::json_line(
+                message
+                    .get("data")
+                    .map_or(field(message, "payload"), |data| data),
+            ),
+        }
+    }
+
+    /// Prints one batch, and acknowledges it only once it is written. Returns its size.
+    fn consume(&self, queue: &str, group: &str, limit: usize, wait: Duration) -> CliResult<usize> {
+        let messages = self.pop(queue, group, limit.min(BATCH_MESSAGES), wait)?;
+        if !messages.is_empty() {
+            messages
+                .iter()
+                .try_for_each(|message| self.print(message))?;
+            self.ack(queue, group, &messages)?;
+        }
+        Ok(messages.len())
+    }
+}
+
+pub(super) fn push(client: &Client, args: &PushArgs) -> CliResult {
+    let progress = output::progress("{spinner} {human_pos} messages, {per_sec}", 0);
+    let send = |batch: &[Box<RawValue>]| {
+        client
+            .push(&args.queue, &args.partition, batch)
+            .map(|()| progress.inc(batch.len() as u64))
+    };
+    let result = match args.payload.as_slice() {
+        [] => read_batches(send),
+        payload => send(payload),
+    };
+    // After an error, the count shows where to resume.
+    let pushed = progress.position();
+    drop(progress);
+    result.and(output::object(&client.options, &json!({"pushed": pushed})))
+}
+
+/// Sends a batch when it is full or the input pauses.
+fn read_batches(send: impl Fn(&[Box<RawValue>]) -> CliResult) -> CliResult {
+    let mut input = BufReader::with_capacity(BATCH_BYTES, io::stdin());
+    let (mut batch, mut bytes, mut line, mut number) = (Vec::new(), 0, String::new(), 0_u64);
+    while input.read_line(&mut line)? > 0 {
+        number += 1;
+        if !line.trim().is_empty() {
+            batch.push(
+                args::json(&line)
+                    .map_err(|error| CliError::Usage(format!("line {number} is {error}")))?,
+            );
+        }
+        bytes += std::mem::take(&mut line).len();
+        if batch.len() == BATCH_MESSAGES || bytes >= BATCH_BYTES || input.buffer().is_empty() {
+            send(&std::mem::take(&mut batch))?;
+            bytes = 0;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn pop(client: &Client, args: &PopArgs) -> CliResult {
+    let mut left = args.count;
+    while left > 0 {
+        match client.consume(&args.queue, &args.group, left, args.wait)? {
+            0 if left == args.count => return Err(CliError::NotFound("no messages".to_owned())),
+            0 => break,
+            count => left -= count,
+        }
+    }
+    Ok(())
+}
+
+/// Returns a check for termination signals, which no longer end the process.
+pub(super) fn catch_signals() -> CliResult<impl Fn() -> bool> {
+    let caught = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM, SIGHUP] {
+        signal_hook::flag::register(signal, Arc::clone(&caught))?;
+    }
+    Ok(move || caught.load(Ordering::Relaxed))
+}
+
+pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
+    let mut left = args.count.unwrap_or(usize::MAX);
+    if !client.options.ephemeral {
+        return tail_durable(client, args, left);
+    }
+    let (group, interrupted) = (format!("tail-{}", Uuid::new_v4()), catch_signals()?);
+    let mut result = Ok(());
+    while left > 0 && result.is_ok() && !interrupted() {
+        result = client
+            .consume(&args.queue, &group, left, TAIL_INTERVAL)
+            .map(|count| left -= count);
+    }
+    client.delete(&client.group_path(&args.queue, &group))?;
+    if interrupted() { Ok(()) } else { result }
+}
+
+/// Reads by offset, so that it leaves no consumer group that would hold back retention.
+fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult {
+    #[derive(Deserialize)]
+    struct Fetched {
+        entries: [Popped; 1],
+    }
+
+    let (mut offsets, mut since) = (HashMap::new(), Value::Null);
+    while left > 0 {
+        let skips_stored = since.is_null() && !args.from_start;
+        for partition in changed_partitions(client, &args.queue, &mut since)? {
+            let [start, last] =
+                ["logStart", "lastOffset"].map(|key| partition[key].as_i64().unwrap_or(0));
+            let offset = offsets.entry(partition["id"].clone()).or_insert(0);
+            *offset = if skips_stored {
+                last + 1
+            } else {
+                start.max(*offset)
+            };
+            while *offset <= last && left > 0 {
+                let entry =
+                    json!({"queue": args.queue, "partition": partition["name"], "offset": offset});
+                let Fetched {
+                    entries: [Popped { messages }],
+                } = client.call("POST", "fetch", json!({"entries": [entry]}))?;
+                messages
+                    .iter()
+                    .take(left)
+                    .try_for_each(|message| client.print(message))?;
+                left = left.saturating_sub(messages.len());
+                // An empty result means that the message is unreadable or was just removed.
+                *offset += messages.len().max(1) as i64;
+            }
+        }
+        std::thread::sleep(TAIL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Lists the partitions written since `since`, and advances it.
+fn changed_partitions(client: &Client, queue: &str, since: &mut Value) -> CliResult<Vec<Value>> {
+    let (mut partitions, mut entry) = (Vec::new(), json!({"queue": queue, "since": since.take()}));
+    loop {
+        let page = client.post("partitions/changed", json!({"entries": [entry]}))?;
+        if since.is_null() {
+            *since = page["safeTime"].clone();
+        }
+        partitions.extend_from_slice(elements(&page["entries"][0]["partitions"]));
+        entry["after"] = page["entries"][0]["next"].clone();
+        if entry["after"].is_null() {
+            return Ok(partitions);
+        }
+    }
+}

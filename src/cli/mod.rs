@@ -1,0 +1,137 @@
+//! The entry point. Plain `queen` runs the broker, and `queen COMMAND` is a client for it.
+
+mod admin;
+mod args;
+mod backup;
+mod bench;
+mod client;
+mod messages;
+mod output;
+mod request_reply;
+mod token;
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::{env, process};
+
+use clap::{CommandFactory, Parser};
+
+use self::args::{Cli, Command};
+use self::client::Client;
+use crate::config::{self, Config, ConfigError, Host};
+use crate::server::fatal::{self, Fatal};
+use crate::server::{self, startup};
+
+/// Why a command failed. `docs/cli.md` lists the exit codes.
+#[derive(Debug, thiserror::Error)]
+enum CliError {
+    #[error("{0}")]
+    Failed(String),
+    #[error("{0}")]
+    Usage(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    Denied(String),
+    #[error("{0}")]
+    Unavailable(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("unexpected JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Broker(#[from] Fatal),
+}
+
+type CliResult<T = ()> = Result<T, CliError>;
+
+/// Returns on success. On failure, exits with the error's exit code.
+pub fn main() {
+    fatal::abort_on_panic();
+    let has_command = env::args_os().nth(1).is_some_and(|first| {
+        !first.as_encoded_bytes().starts_with(b"-") || Cli::try_parse().is_ok()
+    });
+    let Err(error) = (if has_command {
+        run(Cli::parse())
+    } else {
+        serve()
+    }) else {
+        return;
+    };
+    let code = match &error {
+        CliError::Broker(fatal) => fatal.exit(),
+        // As in `queen tail orders | head`.
+        CliError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
+        CliError::Failed(_) | CliError::Io(_) | CliError::Json(_) => 1,
+        CliError::Usage(_) => 2,
+        CliError::NotFound(_) => 3,
+        CliError::Denied(_) => 4,
+        CliError::Unavailable(_) => 5,
+    };
+    let _ = writeln!(
+        io::stderr(),
+        "queen: {}",
+        output::printable(&error.to_string())
+    );
+    process::exit(code);
+}
+
+fn serve() -> CliResult {
+    let mut config = load_config(env::args_os())?;
+    config.fit_open_files(config::raise_open_files_limit());
+    Ok(startup::serve(&config)?)
+}
+
+fn run(Cli { options, command }: Cli) -> CliResult {
+    let client = &Client::new(options);
+    // These commands read the broker's own environment variables.
+    let config = || load_config(env::args_os().take(1));
+    match command {
+        Command::Status => admin::status(client),
+        Command::Queue(command) => admin::queue(client, command),
+        Command::Group(command) => admin::group(client, command),
+        Command::Dlq(command) => admin::dlq(client, command),
+        Command::Kv(command) => admin::kv(client, command),
+        Command::Timer(command) => admin::timer(client, command),
+        Command::Policy(command) => admin::policy(client, command),
+        Command::Grant(command) => admin::grant(client, command),
+        Command::Push(args) => messages::push(client, &args),
+        Command::Pop(args) => messages::pop(client, &args),
+        Command::Tail(args) => messages::tail(client, &args),
+        Command::Request(args) => request_reply::request(client, &args),
+        Command::Reply(args) => request_reply::reply(client, &args),
+        Command::Bench(args) => bench::run(client, &args),
+        Command::Token(args) => token::issue(&args, client.options.tenant.as_deref()),
+        Command::Backup { file } => backup::backup(&config()?, &file),
+        Command::Restore { file } => backup::restore(&config()?, &file),
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "queen", &mut script);
+            Ok(io::stdout().write_all(&script)?)
+        }
+    }
+}
+
+/// Exits after `--help` or `--version`.
+fn load_config(arguments: impl Iterator<Item = OsString>) -> CliResult<Config> {
+    let usable_cpus = server::usable_cpus().map_err(|err| Fatal::System {
+        operation: "reading the CPU affinity mask",
+        err,
+    })?;
+    let host = Host {
+        cgroup: config::CgroupLimits::detect(),
+        usable_cpus: &usable_cpus,
+        has_postgres: &startup::has_postgres,
+    };
+    match Config::load(arguments, |name| env::var_os(name), &host) {
+        Ok(mut config) => {
+            config.warn_about_unknown_variables(env::vars_os().map(|(name, _)| name));
+            Ok(config)
+        }
+        Err(ConfigError::Help(text)) => {
+            io::stdout().write_all(text.as_bytes())?;
+            process::exit(0)
+        }
+        Err(ConfigError::Invalid(errors)) => Err(Fatal::Configuration { errors }.into()),
+    }
+}

@@ -1,0 +1,82 @@
+//! `request` and `reply`, with the envelope of `docs/request-reply.md`.
+
+use serde_json::json;
+use uuid::Uuid;
+
+use super::args::{ReplyArgs, RequestArgs};
+use super::client::{Client, escape};
+use super::messages::{Message, Popped, field};
+use super::{CliError, CliResult, output};
+
+const POLL_MS: u128 = 30_000;
+/// TTLs are truncated to 100 ms, and one of zero would need a waiting consumer.
+const TTL_MARGIN_MS: u128 = 100;
+
+pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
+    let (inbox, timeout_ms) = (
+        format!("_inbox.{}", Uuid::new_v4()),
+        args.timeout.as_millis(),
+    );
+    let request = format!(
+        r#"{{"id":1,"replyTo":"{inbox}","timeoutMs":{timeout_ms},"data":{}}}"#,
+        args.payload
+    );
+    send(client, &args.queue, &request, timeout_ms)?;
+    match receive(client, &inbox, timeout_ms)? {
+        None => Err(CliError::Unavailable(format!(
+            "no reply within {timeout_ms} ms"
+        ))),
+        Some(reply) if reply.contains_key("error") => Err(CliError::Failed(format!(
+            "the responder failed: {}",
+            reply["error"]
+        ))),
+        Some(reply) => output::json_line(field(&reply, "data")),
+    }
+}
+
+pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
+    let mut left = args.count.unwrap_or(usize::MAX);
+    while left > 0 {
+        let request = receive(client, &args.queue, POLL_MS)?.unwrap_or_default();
+        let Ok(inbox) = serde_json::from_str::<String>(field(&request, "replyTo").get()) else {
+            continue;
+        };
+        let data = field(&request, "data");
+        output::json_line(data)?;
+        let reply = format!(
+            r#"{{"id":{},"data":{}}}"#,
+            field(&request, "id"),
+            args.payload.as_deref().unwrap_or(data)
+        );
+        let timeout_ms = field(&request, "timeoutMs")
+            .get()
+            .parse::<u32>()
+            .map_or(POLL_MS, u128::from);
+        send(client, &inbox, &reply, timeout_ms)?;
+        left -= 1;
+    }
+    Ok(())
+}
+
+fn send(client: &Client, queue: &str, envelope: &str, timeout_ms: u128) -> CliResult {
+    let (queue, ttl_ms) = (json!(queue), timeout_ms + TTL_MARGIN_MS);
+    client
+        .post(
+            "ephemeral/push",
+            format!(
+                r#"{{"queue":{queue},"messages":[{{"payload":{envelope},"ttlMs":{ttl_ms}}}]}}"#
+            ),
+        )
+        .map(drop)
+}
+
+fn receive(client: &Client, queue: &str, timeout_ms: u128) -> CliResult<Option<Message>> {
+    let popped: Popped = client.get(&format!(
+        "ephemeral/pop?queue={}&autoAck=true&wait=true&timeout={timeout_ms}",
+        escape(queue)
+    ))?;
+    Ok(popped
+        .messages
+        .first()
+        .and_then(|message| serde_json::from_str(field(message, "payload").get()).ok()))
+}

@@ -1,0 +1,76 @@
+//! Blocking calls to other brokers, for background threads that have no async runtime.
+
+use std::io::{self, Read, Write};
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+
+use super::frame::{self, Decoder, Frame, PeerRequest};
+use super::handshake::Secret;
+use super::link::{CHUNK_BYTES, SILENCE_TIMEOUT};
+use super::view::{Member, View};
+use super::{CONNECT_TIMEOUT, Cluster, NO_LEADER, handshake};
+use crate::types::LogGroup;
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Cluster {
+    /// Sends one request to the leader on a new connection and returns the HTTP response.
+    ///
+    /// # Errors
+    /// No other broker leads, or it did not respond. The request may have been executed.
+    pub fn call_leader(&self, log_group: LogGroup, payload: Bytes) -> io::Result<Bytes> {
+        let state = self.state().clone();
+        let (leader, secret) = state
+            .remote_leader(log_group)
+            .ok_or_else(|| io::Error::other(NO_LEADER))?;
+        let mut stream = handshake::dial(leader, secret, CONNECT_TIMEOUT)?;
+        stream.socket.set_read_timeout(Some(SILENCE_TIMEOUT))?;
+        stream.socket.set_write_timeout(Some(SILENCE_TIMEOUT))?;
+        let request = PeerRequest {
+            payload,
+            waited_ms: 0,
+            connection: 0,
+        };
+        call(
+            &mut stream,
+            &Frame::Request { id: 0, request },
+            RESPONSE_TIMEOUT,
+        )
+    }
+}
+
+/// Returns the view that `peer` has adopted, without the secret.
+pub(super) fn fetch_view(peer: &Member, secret: &Secret, timeout: Duration) -> io::Result<View> {
+    let mut stream = handshake::dial(peer, secret, timeout)?;
+    stream.socket.set_read_timeout(Some(timeout))?;
+    let json = call(&mut stream, &Frame::GetView, timeout)?;
+    Ok(serde_json::from_slice(&json)?)
+}
+
+fn call(stream: &mut (impl Read + Write), request: &Frame, timeout: Duration) -> io::Result<Bytes> {
+    send(stream, request)?;
+    let deadline = Instant::now() + timeout;
+    let (mut decoder, mut input) = (Decoder::default(), BytesMut::new());
+    let mut chunk = vec![0; CHUNK_BYTES];
+    while Instant::now() < deadline {
+        match decoder.next(&mut input)? {
+            Some(Frame::Response { response, .. }) => return Ok(response.http),
+            Some(Frame::Rejected { .. }) => return Err(io::Error::other(NO_LEADER)),
+            Some(Frame::Ping) => send(stream, &Frame::Ping)?,
+            Some(Frame::GoAway) => {}
+            Some(_) => return Err(frame::protocol_error()),
+            None => match stream.read(&mut chunk)? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                count => input.extend_from_slice(&chunk[..count]),
+            },
+        }
+    }
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+fn send(stream: &mut impl Write, frame: &Frame) -> io::Result<()> {
+    let mut bytes = BytesMut::new();
+    frame.encode(&mut bytes);
+    stream.write_all(&bytes)
+}

@@ -1,0 +1,468 @@
+//! Routes one core's durable requests to the leader of one log group.
+//!
+//! A request is kept until its outcome is known. One that was certainly not executed is rerouted
+//! for a short time; after that a push is spooled and anything else fails. One that may have been
+//! executed is never sent again.
+//!
+//! Pipelined requests of a client connection execute in order, by three rules:
+//!
+//! 1. They leave the queue in order, and a link preserves that order.
+//! 2. They are never in flight to two destinations at once, and a rejected request waits for the
+//!    outcomes of those in flight.
+//! 3. A rejected request fails, instead of being rerouted, if a later one may have been executed.
+//!
+//! Long polls are exempt from rules 2 and 3, since later requests overtake them anyway.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hashbrown::HashSet;
+use uuid::Uuid;
+
+use super::link::CHUNK_BYTES;
+use super::outbound::{Outbound, Outcome};
+use super::view::State;
+use super::{Cluster, Decoded, ForwardError, Host, NO_LEADER, PeerRequest, Role, SpoolState};
+use crate::runtime::{self, Notify};
+use crate::types::{LogGroup, MonoTime, RequestId};
+
+/// How long a request waits for a usable leader. Covers the election after a shutdown or a crash.
+const REROUTE_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// How long a push waits for the spool to drain. If every push were appended to it at once,
+/// the spool of a busy follower would never become empty.
+const SPOOL_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// How often waiting requests are reconsidered.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Delay before a rejected request is sent again.
+const RESEND_DELAY_MS: u64 = 50;
+
+/// Minimum time between connection attempts.
+const RECONNECT_INTERVAL_MS: u64 = 100;
+
+/// Total size of pending requests above which large ones are rejected. Small ones may use twice this.
+const PENDING_BYTES_MAX: usize = 128 << 20;
+
+/// The properties of a request that affect its routing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestKind {
+    /// Can be spooled, and must not overtake the spool.
+    Push,
+    LongPoll,
+    Other,
+}
+
+pub struct Forwarder {
+    cluster: Arc<Cluster>,
+    log_group: LogGroup,
+    /// May call back into the forwarder, so nothing is borrowed while it runs.
+    host: Rc<dyn Host>,
+    requests: RefCell<Requests>,
+    connection: RefCell<Connection>,
+    wake: Notify,
+}
+
+/// The connection to the leader. It is kept open while idle, so that `/health` can report on it.
+#[derive(Default)]
+struct Connection {
+    link: Option<Rc<Outbound>>,
+    /// A connection attempt, or the pause after one, is in progress.
+    dialing: bool,
+    /// Why the latest attempt failed.
+    error: Option<String>,
+}
+
+#[derive(Default)]
+struct Requests {
+    pending: BTreeMap<RequestId, Pending>,
+    /// The pending requests that are not in flight, by sequence number.
+    queue: BTreeMap<u64, RequestId>,
+    next_sequence: u64,
+    bytes: usize,
+}
+
+struct Pending {
+    /// Arrival order, and the request's id on a link.
+    sequence: u64,
+    kind: RequestKind,
+    payload: Bytes,
+    decoded: Decoded,
+    received_at: MonoTime,
+    first_rejected_at: Option<MonoTime>,
+    resend_at: MonoTime,
+    sent_on: Option<Rc<Outbound>>,
+    /// A later request of the same connection may have been executed.
+    overtaken: bool,
+}
+
+enum Action {
+    Send(Rc<Outbound>),
+    /// Pass to this broker's engine, which spools a push unless it leads.
+    ExecuteLocally,
+    Fail,
+    Wait,
+}
+
+impl Forwarder {
+    pub fn new(cluster: Arc<Cluster>, log_group: LogGroup, host: Rc<dyn Host>) -> Rc<Forwarder> {
+        Rc::new(Forwarder {
+            cluster,
+            log_group,
+            host,
+            requests: RefCell::default(),
+            connection: RefCell::default(),
+            wake: Notify::new(),
+        })
+    }
+
+    /// Spawns the forwarder's tasks on this thread. They stay asleep while this broker leads.
+    pub fn start(self: &Rc<Self>) -> io::Result<()> {
+        let changes = self.cluster.subscribe()?;
+        let forwarder = Rc::clone(self);
+        runtime::spawn(async move {
+            while let Ok(1..) = changes.wait().await {
+                forwarder.wake.notify();
+            }
+        });
+        runtime::spawn(Rc::clone(self).run());
+        Ok(())
+    }
+
+    /// Whether durable requests must go through [`Self::submit`]. This remains true on a new leader
+    /// until the requests it accepted as a follower are complete.
+    pub fn is_active(&self) -> bool {
+        self.cluster.role(self.log_group) == Role::Follower
+            || !self.requests.borrow().pending.is_empty()
+    }
+
+    /// Accepts a request, to be completed through the [`Host`].
+    pub fn submit(
+        &self,
+        request_id: RequestId,
+        kind: RequestKind,
+        payload: Bytes,
+        decoded: Decoded,
+    ) {
+        let share = if payload.len() > CHUNK_BYTES { 1 } else { 2 };
+        if self.requests.borrow().bytes > share * PENDING_BYTES_MAX
+            || self
+                .link()
+                .is_some_and(|link| link.is_congested(payload.len()))
+        {
+            return self
+                .host
+                .fail(request_id, &payload, ForwardError::Overloaded);
+        }
+        self.requests
+            .borrow_mut()
+            .insert(request_id, kind, payload, decoded);
+        self.wake.notify();
+    }
+
+    /// Cancels a request here and at the leader. Returns `false` if it is not pending here.
+    pub fn cancel(&self, request_id: RequestId) -> bool {
+        let Some(pending) = self.requests.borrow_mut().remove(request_id) else {
+            return false;
+        };
+        if let Some(link) = pending.sent_on {
+            link.cancel(pending.sequence);
+        }
+        true
+    }
+
+    /// The pending long polls, which the server ends at shutdown.
+    pub fn long_polls(&self) -> Vec<RequestId> {
+        let requests = self.requests.borrow();
+        let polls = requests
+            .pending
+            .iter()
+            .filter(|(_, pending)| pending.kind == RequestKind::LongPoll);
+        polls.map(|(&request_id, _)| request_id).collect()
+    }
+
+    /// Asks the leader to release an undelivered lease. Returns `false` if there is no link.
+    pub fn release(&self, lease_id: Uuid) -> bool {
+        self.link().inspect(|link| link.release(lease_id)).is_some()
+    }
+
+    /// Why durable requests cannot be committed through another broker. `None` on the leader.
+    pub fn degraded_reason(&self) -> Option<String> {
+        let state = self.cluster.state();
+        if state.role(self.log_group) == Role::Leader {
+            return None;
+        }
+        if let Some(error) = &state.heartbeat_error {
+            return Some(format!("the cluster heartbeat failed: {error}"));
+        }
+        let Some((leader, _)) = state.remote_leader(self.log_group) else {
+            return Some(NO_LEADER.to_owned());
+        };
+        self.connection.borrow().error.clone().or_else(|| {
+            let error = state.leader_errors.get(&self.log_group)?;
+            Some(format!(
+                "the leader at {} cannot commit: {error}",
+                leader.address
+            ))
+        })
+    }
+
+    fn link(&self) -> Option<Rc<Outbound>> {
+        self.connection
+            .borrow()
+            .link
+            .clone()
+            .filter(|link| link.accepts_requests())
+    }
+
+    async fn run(self: Rc<Self>) {
+        loop {
+            self.follow_leader();
+            self.dispatch_queue();
+            if self.requests.borrow().queue.is_empty() {
+                self.wake.notified().await;
+            } else {
+                runtime::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Retires a link to a former leader and starts connecting to the current one.
+    fn follow_leader(self: &Rc<Self>) {
+        let state = self.cluster.state();
+        let leader = state.remote_leader(self.log_group);
+        let mut connection = self.connection.borrow_mut();
+        let is_current = |link: &Outbound| {
+            link.accepts_requests() && leader.is_some_and(|(leader, _)| *leader == link.peer)
+        };
+        if let Some(link) = connection.link.take_if(|link| !is_current(link)) {
+            link.retire();
+        }
+        if leader.is_some() && connection.link.is_none() && !connection.dialing {
+            connection.dialing = true;
+            runtime::spawn(Rc::clone(self).dial(Arc::clone(&state)));
+        }
+    }
+
+    async fn dial(self: Rc<Self>, state: Arc<State>) {
+        let (leader, secret) = state
+            .remote_leader(self.log_group)
+            .expect("checked by the caller");
+        let next_attempt = runtime::now().after_ms(RECONNECT_INTERVAL_MS);
+        let result =
+            Outbound::connect(leader.clone(), secret.clone(), self.host.response_budget()).await;
+        self.connection.borrow_mut().error = result.as_ref().err().map(|error| {
+            format!(
+                "the leader at {} is unreachable: {error}; check the network and the leader's \
+                 QUEEN_ADVERTISE_ADDR",
+                leader.address
+            )
+        });
+        if let Ok(link) = result {
+            self.connection.borrow_mut().link = Some(Rc::clone(&link));
+            self.wake.notify();
+            runtime::spawn(Rc::clone(&self).receive(link));
+        }
+        runtime::sleep_until(next_attempt).await;
+        self.connection.borrow_mut().dialing = false;
+        self.wake.notify();
+    }
+
+    async fn receive(self: Rc<Self>, link: Rc<Outbound>) {
+        link.run(|request_id, outcome| match outcome {
+            Outcome::Responded(response) => {
+                self.requests.borrow_mut().remove_executed(request_id);
+                self.host.relay(request_id, response);
+            }
+            Outcome::Unknown(reason) => {
+                let pending = self.requests.borrow_mut().remove_executed(request_id);
+                self.host.fail(
+                    request_id,
+                    &pending.payload,
+                    ForwardError::OutcomeUnknown(reason),
+                );
+            }
+            Outcome::Rejected => {
+                self.requests.borrow_mut().requeue(request_id);
+                self.wake.notify();
+            }
+        })
+        .await;
+        self.wake.notify();
+    }
+
+    fn dispatch_queue(&self) {
+        let (state, now) = (self.cluster.state(), runtime::now());
+        let mut waiting_connections = HashSet::new();
+        let queue: Vec<_> = self.requests.borrow().queue.values().copied().collect();
+        for request_id in queue {
+            if waiting_connections.contains(&request_id.connection) {
+                continue;
+            }
+            let mut requests = self.requests.borrow_mut();
+            let pending = &requests.pending[&request_id];
+            let request = PeerRequest {
+                payload: pending.payload.clone(),
+                connection: request_id.connection,
+                waited_ms: now
+                    .since(pending.received_at)
+                    .as_millis()
+                    .try_into()
+                    .unwrap_or(u32::MAX),
+            };
+            match self.choose_action(pending, &state, now) {
+                Action::Send(link) if requests.keeps_order(request_id, Some(&link)) => {
+                    let sequence = requests.mark_sent(request_id, &link);
+                    link.send(sequence, request_id, request);
+                }
+                Action::ExecuteLocally if requests.keeps_order(request_id, None) => {
+                    let decoded = requests
+                        .remove(request_id)
+                        .and_then(|pending| pending.decoded);
+                    drop(requests);
+                    self.host.execute(request_id, &request, decoded);
+                }
+                Action::Fail => {
+                    requests.remove(request_id);
+                    drop(requests);
+                    let reason = self
+                        .degraded_reason()
+                        .unwrap_or_else(|| NO_LEADER.to_owned());
+                    self.host.fail(
+                        request_id,
+                        &request.payload,
+                        ForwardError::Unavailable(reason),
+                    );
+                }
+                Action::Send(_) | Action::ExecuteLocally | Action::Wait => {
+                    waiting_connections.insert(request_id.connection);
+                }
+            }
+        }
+    }
+
+    fn choose_action(&self, pending: &Pending, state: &State, now: MonoTime) -> Action {
+        if pending.overtaken && pending.kind != RequestKind::LongPoll {
+            return Action::Fail;
+        }
+        if state.role(self.log_group) == Role::Leader {
+            return Action::ExecuteLocally;
+        }
+        let is_push = pending.kind == RequestKind::Push;
+        let waited = now.since(pending.first_rejected_at.unwrap_or(pending.received_at));
+        if is_push {
+            match self.host.spool_state(self.log_group) {
+                SpoolState::Empty => {}
+                SpoolState::Draining
+                    if waited < SPOOL_DRAIN_TIMEOUT && self.degraded_reason().is_none() =>
+                {
+                    return Action::Wait;
+                }
+                SpoolState::Draining | SpoolState::Paused => return Action::ExecuteLocally,
+            }
+        }
+        // Without the database there is no election to wait for.
+        let may_retry = waited < REROUTE_TIMEOUT && state.heartbeat_error.is_none();
+        match self.link() {
+            Some(link) if pending.first_rejected_at.is_none() => Action::Send(link),
+            Some(link) if may_retry && pending.resend_at <= now => Action::Send(link),
+            _ if may_retry => Action::Wait,
+            _ if is_push => Action::ExecuteLocally,
+            _ => Action::Fail,
+        }
+    }
+}
+
+impl Requests {
+    fn insert(
+        &mut self,
+        request_id: RequestId,
+        kind: RequestKind,
+        payload: Bytes,
+        decoded: Decoded,
+    ) {
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        self.bytes += size_of::<Pending>() + payload.len();
+        self.queue.insert(sequence, request_id);
+        let pending = Pending {
+            sequence,
+            kind,
+            payload,
+            decoded,
+            received_at: runtime::now(),
+            first_rejected_at: None,
+            resend_at: MonoTime::ZERO,
+            sent_on: None,
+            overtaken: false,
+        };
+        self.pending.insert(request_id, pending);
+    }
+
+    /// Takes a request off the queue and returns its sequence number.
+    fn mark_sent(&mut self, request_id: RequestId, link: &Rc<Outbound>) -> u64 {
+        let pending = self
+            .pending
+            .get_mut(&request_id)
+            .expect("queued requests are pending");
+        pending.sent_on = Some(Rc::clone(link));
+        self.queue.remove(&pending.sequence);
+        pending.sequence
+    }
+
+    /// Returns a rejected request to its original place in the queue.
+    fn requeue(&mut self, request_id: RequestId) {
+        let pending = self
+            .pending
+            .get_mut(&request_id)
+            .expect("sent requests are pending");
+        pending.sent_on = None;
+        pending.first_rejected_at.get_or_insert_with(runtime::now);
+        pending.resend_at = runtime::now().after_ms(RESEND_DELAY_MS);
+        self.queue.insert(pending.sequence, request_id);
+    }
+
+    fn remove(&mut self, request_id: RequestId) -> Option<Pending> {
+        let pending = self.pending.remove(&request_id)?;
+        self.queue.remove(&pending.sequence);
+        self.bytes -= size_of::<Pending>() + pending.payload.len();
+        Some(pending)
+    }
+
+    /// Removes a request that the leader may have executed (rule 3).
+    fn remove_executed(&mut self, request_id: RequestId) -> Pending {
+        for (_, earlier) in self
+            .pending
+            .range_mut(*same_connection(request_id).start()..request_id)
+        {
+            earlier.overtaken = true;
+        }
+        self.remove(request_id).expect("sent requests are pending")
+    }
+
+    /// Whether the request may go to `destination`, where `None` is this broker (rule 2).
+    fn keeps_order(&self, request_id: RequestId, destination: Option<&Rc<Outbound>>) -> bool {
+        let shared_link =
+            destination.filter(|_| self.pending[&request_id].first_rejected_at.is_none());
+        self.pending
+            .range(same_connection(request_id))
+            .filter(|(_, other)| other.kind != RequestKind::LongPoll)
+            .filter_map(|(_, other)| other.sent_on.as_ref())
+            .all(|link| shared_link.is_some_and(|shared| Rc::ptr_eq(link, shared)))
+    }
+}
+
+fn same_connection(request_id: RequestId) -> RangeInclusive<RequestId> {
+    let numbered = |request| RequestId {
+        request,
+        ..request_id
+    };
+    numbered(0)..=numbered(u64::MAX)
+}

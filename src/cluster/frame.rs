@@ -1,0 +1,323 @@
+//! The messages that brokers exchange after the handshake, and their encoding.
+//!
+//! A frame is a 32-bit length, a tag byte and the fields of its variant. Integers are big-endian.
+//! A large frame travels as a series of fragments, so that small frames can pass between them.
+
+use std::io;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use uuid::Uuid;
+
+/// Largest frame accepted.
+const FRAME_BYTES_MAX: usize = 1 << 31;
+
+/// Memory for a whole frame is reserved once this much of it has arrived.
+const RESERVE_AFTER_BYTES: usize = 1 << 20;
+const LENGTH_BYTES: usize = size_of::<u32>();
+
+const CREDIT: u8 = 0;
+const REQUEST: u8 = 1;
+const RESPONSE: u8 = 2;
+const REJECTED: u8 = 3;
+const CANCEL: u8 = 4;
+const RELEASE: u8 = 5;
+const GO_AWAY: u8 = 6;
+const PING: u8 = 7;
+const FRAGMENT: u8 = 8;
+const DELIVERED: u8 = 9;
+const GET_VIEW: u8 = 10;
+
+/// The broker that opened the connection sends the requests and chooses their ids.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Frame {
+    Request {
+        id: u64,
+        request: PeerRequest,
+    },
+    Response {
+        id: u64,
+        response: PeerResponse,
+    },
+    /// The request was not executed, because the receiver is stopping, or is not the leader or owner.
+    /// Also confirms a [`Frame::Cancel`] that arrived before the response was sent.
+    Rejected {
+        id: u64,
+    },
+    /// The receiver of this large response has room for another.
+    Credit {
+        id: u64,
+    },
+    /// The client has disconnected. A response may already be on its way.
+    Cancel {
+        id: u64,
+    },
+    /// The response that carried this lease did not reach the client.
+    Release {
+        lease_id: Uuid,
+    },
+    /// The ephemeral messages of this lease will not be released.
+    Delivered {
+        lease_id: Uuid,
+    },
+    /// The sender is stopping: send no more requests, and close after the last response.
+    GoAway,
+    /// Asks for the receiver's view, which is sent as JSON in a response with id 0.
+    GetView,
+    Ping,
+}
+
+/// A client request on its way to another broker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerRequest {
+    /// Route, caller and body, as encoded by the [`Host`](super::Host).
+    pub payload: Bytes,
+    /// Time to deduct from the timeout of a long poll, so that rerouting does not extend it.
+    pub waited_ms: u32,
+    /// The client's connection at the sender. Requests of one connection execute in order.
+    pub connection: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerResponse {
+    /// A complete HTTP/1.1 response without a `Connection` header.
+    pub http: Bytes,
+    /// The lease to release if the response cannot be delivered.
+    pub lease_id: Option<Uuid>,
+}
+
+impl Frame {
+    /// The field of variable size, which comes last in the encoding.
+    pub(super) fn body(&self) -> &Bytes {
+        static EMPTY: Bytes = Bytes::new();
+        match self {
+            Frame::Request { request, .. } => &request.payload,
+            Frame::Response { response, .. } => &response.http,
+            _ => &EMPTY,
+        }
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        self.encode_head(out);
+        out.put_slice(self.body());
+    }
+
+    /// Encodes everything before [`Self::body`].
+    pub(super) fn encode_head(&self, out: &mut BytesMut) {
+        length_prefixed(out, self.body().len(), |out| match self {
+            Frame::Request { id, request } => {
+                out.put_u8(REQUEST);
+                out.put_u64(*id);
+                out.put_u32(request.waited_ms);
+                out.put_u32(request.connection);
+            }
+            Frame::Response { id, response } => {
+                out.put_u8(RESPONSE);
+                out.put_u64(*id);
+                out.put_u128(response.lease_id.unwrap_or_default().as_u128());
+            }
+            Frame::Rejected { id } => {
+                out.put_u8(REJECTED);
+                out.put_u64(*id);
+            }
+            Frame::Credit { id } => {
+                out.put_u8(CREDIT);
+                out.put_u64(*id);
+            }
+            Frame::Cancel { id } => {
+                out.put_u8(CANCEL);
+                out.put_u64(*id);
+            }
+            Frame::Release { lease_id } => {
+                out.put_u8(RELEASE);
+                out.put_u128(lease_id.as_u128());
+            }
+            Frame::Delivered { lease_id } => {
+                out.put_u8(DELIVERED);
+                out.put_u128(lease_id.as_u128());
+            }
+            Frame::GoAway => out.put_u8(GO_AWAY),
+            Frame::GetView => out.put_u8(GET_VIEW),
+            Frame::Ping => out.put_u8(PING),
+        });
+    }
+
+    fn decode(mut bytes: Bytes) -> io::Result<Frame> {
+        Ok(match bytes.try_get_u8()? {
+            REQUEST => Frame::Request {
+                id: bytes.try_get_u64()?,
+                request: PeerRequest {
+                    waited_ms: bytes.try_get_u32()?,
+                    connection: bytes.try_get_u32()?,
+                    payload: bytes,
+                },
+            },
+            RESPONSE => Frame::Response {
+                id: bytes.try_get_u64()?,
+                response: PeerResponse {
+                    lease_id: Some(Uuid::from_u128(bytes.try_get_u128()?))
+                        .filter(|id| !id.is_nil()),
+                    http: bytes,
+                },
+            },
+            REJECTED => Frame::Rejected {
+                id: bytes.try_get_u64()?,
+            },
+            CREDIT => Frame::Credit {
+                id: bytes.try_get_u64()?,
+            },
+            CANCEL => Frame::Cancel {
+                id: bytes.try_get_u64()?,
+            },
+            RELEASE => Frame::Release {
+                lease_id: Uuid::from_u128(bytes.try_get_u128()?),
+            },
+            DELIVERED => Frame::Delivered {
+                lease_id: Uuid::from_u128(bytes.try_get_u128()?),
+            },
+            GO_AWAY => Frame::GoAway,
+            GET_VIEW => Frame::GetView,
+            PING => Frame::Ping,
+            _ => return Err(protocol_error()),
+        })
+    }
+}
+
+pub(super) fn protocol_error() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the peer sent an invalid frame")
+}
+
+/// Appends the next part of an encoded frame. Only one frame may be in fragments at a time.
+pub(super) fn encode_fragment(part: impl Buf, out: &mut BytesMut) {
+    length_prefixed(out, 0, |out| {
+        out.put_u8(FRAGMENT);
+        out.put(part);
+    });
+}
+
+/// The length includes `later_bytes` that the caller appends.
+fn length_prefixed(out: &mut BytesMut, later_bytes: usize, write: impl FnOnce(&mut BytesMut)) {
+    out.put_u32(0);
+    let start = out.len();
+    write(out);
+    // The receiver rejects a saturated length.
+    let length = u32::try_from(out.len() - start + later_bytes).unwrap_or(u32::MAX);
+    out[start - LENGTH_BYTES..start].copy_from_slice(&length.to_be_bytes());
+}
+
+/// Splits a byte stream into frames and reassembles fragments.
+#[derive(Debug, Default)]
+pub(super) struct Decoder {
+    fragments: BytesMut,
+}
+
+impl Decoder {
+    /// Consumes the next frame from `input`. Returns `None` if more input is needed.
+    pub(super) fn next(&mut self, input: &mut BytesMut) -> io::Result<Option<Frame>> {
+        while let Some(bytes) = split_frame(input)? {
+            let [FRAGMENT, part @ ..] = &bytes[..] else {
+                return Frame::decode(bytes).map(Some);
+            };
+            if self.fragments.len() > RESERVE_AFTER_BYTES {
+                // Growing in steps would copy the frame. `split_frame` has checked the length.
+                let length = LENGTH_BYTES + (&self.fragments[..]).get_u32() as usize;
+                self.fragments.reserve(length - self.fragments.len());
+            }
+            self.fragments.put_slice(part);
+            if let Some(bytes) = split_frame(&mut self.fragments)? {
+                // Let the large allocation be freed with the frame.
+                self.fragments = BytesMut::new();
+                return Frame::decode(bytes).map(Some);
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn split_frame(input: &mut BytesMut) -> io::Result<Option<Bytes>> {
+    let Some((length, rest)) = input.split_first_chunk() else {
+        return Ok(None);
+    };
+    let length = u32::from_be_bytes(*length) as usize;
+    if length > FRAME_BYTES_MAX {
+        return Err(protocol_error());
+    }
+    if rest.len() < length {
+        return Ok(None);
+    }
+    input.advance(LENGTH_BYTES);
+    Ok(Some(input.split_to(length).freeze()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::proptest;
+
+    use super::*;
+
+    #[test]
+    fn frames_round_trip_byte_by_byte() {
+        let lease_id = Uuid::from_u128(9);
+        let request = PeerRequest {
+            payload: "request".into(),
+            waited_ms: 7,
+            connection: 8,
+        };
+        let response = |lease_id| PeerResponse {
+            http: "response".into(),
+            lease_id,
+        };
+        let frames = [
+            Frame::Request { id: 1, request },
+            Frame::Response {
+                id: 2,
+                response: response(None),
+            },
+            Frame::Response {
+                id: 3,
+                response: response(Some(lease_id)),
+            },
+            Frame::Rejected { id: 4 },
+            Frame::Cancel { id: 5 },
+            Frame::Credit { id: 6 },
+            Frame::Release { lease_id },
+            Frame::GoAway,
+            Frame::Ping,
+        ];
+        let mut encoded = BytesMut::new();
+        frames.iter().for_each(|frame| frame.encode(&mut encoded));
+        let (mut decoder, mut input) = (Decoder::default(), BytesMut::new());
+        let decoded = encoded.iter().filter_map(|&byte| {
+            input.put_u8(byte);
+            decoder.next(&mut input).unwrap()
+        });
+        assert_eq!(decoded.collect::<Vec<_>>(), frames);
+    }
+
+    #[test]
+    fn malformed_frames_are_errors() {
+        for bytes in [
+            &[0, 0, 0, 0][..],
+            &[0, 0, 0, 1, 99],
+            &[0, 0, 0, 2, CANCEL, 1],
+            &[255; 4],
+        ] {
+            assert!(
+                Decoder::default().next(&mut bytes.into()).is_err(),
+                "{bytes:?}"
+            );
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_frames_never_panic(frames in vec(vec(0..10u8, 0..40), 0..8)) {
+            let mut decoder = Decoder::default();
+            for frame in frames {
+                let mut input = BytesMut::new();
+                length_prefixed(&mut input, 0, |out| out.put_slice(&frame));
+                let _ = decoder.next(&mut input);
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Upgrades an HTTP connection to a peer link, with mutual proof of the cluster secret.
+//!
+//! ```text
+//! dialer    GET /internal/v1/peer, x-queen-peer: hex(nonce A, MAC("hello", A))
+//! listener  101 Switching Protocols, then nonce B, MAC("accept", A, B)
+//! dialer    MAC("confirm", A, B)
+//! ```
+//!
+//! Every MAC is an HMAC-SHA256 that also covers the protocol version and the listener's
+//! incarnation, so another process at the same address fails the handshake. The first MAC can be
+//! replayed; it only keeps strangers from leaving the HTTP server and its limits.
+//!
+//! With TLS, the last two MACs also cover the session's channel binding. That rules out a man in the
+//! middle, so the dialer need not verify the certificate. Without TLS, later traffic is neither
+//! encrypted nor signed.
+
+use std::io::{self, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use ring::hmac;
+use ring::rand::{self, SystemRandom};
+
+use super::view::Member;
+use crate::http::Head;
+use crate::runtime::{BlockingStream, Stream};
+use crate::tls;
+
+/// The route on which a broker accepts peer links.
+pub const PEER_PATH: &str = "/internal/v1/peer";
+
+/// Precedes the advertised address of a broker that requires TLS.
+pub(super) const TLS_PREFIX: &str = "https://";
+
+const HEADER: &str = "x-queen-peer";
+const PROTOCOL: &str = "queen-peer/1";
+const SWITCHING_PROTOCOLS: &[u8] =
+    b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/1\r\n\r\n";
+
+const NONCE_BYTES: usize = 16;
+const MAC_BYTES: usize = 32;
+
+/// The key shared by all brokers of a database.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct Secret(pub(super) Vec<u8>);
+
+impl Secret {
+    pub(super) fn generate() -> Secret {
+        Secret(random::<32>().to_vec())
+    }
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    rand::generate(&SystemRandom::new())
+        .expect("the system provides random bytes")
+        .expose()
+}
+
+/// A handshake in progress.
+pub struct Handshake {
+    key: hmac::Key,
+    /// The protocol, the listener's incarnation and the nonces so far.
+    transcript: Vec<u8>,
+}
+
+impl Handshake {
+    fn new(secret: &Secret, listener: &str, nonce: &[u8]) -> Handshake {
+        Handshake {
+            key: hmac::Key::new(hmac::HMAC_SHA256, &secret.0),
+            transcript: [format!(" {PROTOCOL} {listener} ").as_bytes(), nonce].concat(),
+        }
+    }
+
+    fn sign(&self, step: &str) -> hmac::Tag {
+        hmac::sign(&self.key, &[step.as_bytes(), &self.transcript].concat())
+    }
+
+    fn verify(&self, step: &str, mac: &[u8]) -> io::Result<()> {
+        hmac::verify(
+            &self.key,
+            &[step.as_bytes(), &self.transcript].concat(),
+            mac,
+        )
+        .map_err(|_| io::Error::other("the peer does not know the cluster secret"))
+    }
+
+    /// Starts the listener's side, if `head` carries a valid hello for this incarnation.
+    pub(super) fn from_hello(
+        secret: &Secret,
+        incarnation: &str,
+        head: &Head<'_>,
+    ) -> Option<Handshake> {
+        let parse_hex = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
+        let hello: Vec<u8> = head
+            .field(HEADER)?
+            .chunks(2)
+            .map(parse_hex)
+            .collect::<Option<_>>()?;
+        let (nonce, mac) = hello.split_at_checked(NONCE_BYTES)?;
+        let handshake = Handshake::new(secret, incarnation, nonce);
+        handshake.verify("hello", mac).ok()?;
+        Some(handshake)
+    }
+
+    /// Completes the listener's side.
+    pub(super) async fn accept(mut self, stream: &Stream) -> io::Result<()> {
+        let nonce = random::<NONCE_BYTES>();
+        self.transcript.extend(nonce);
+        if let Some(tls) = stream.tls() {
+            self.transcript.extend(tls.channel_binding()?);
+        }
+        let response = [SWITCHING_PROTOCOLS, &nonce, self.sign("accept").as_ref()].concat();
+        stream.write_all(response[..].into()).await.0?;
+        let mut mac = BytesMut::with_capacity(MAC_BYTES);
+        while let missing @ 1.. = MAC_BYTES - mac.len() {
+            let result;
+            (result, mac) = stream.read(mac, missing).await;
+            match result {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+                _ => {}
+            }
+        }
+        self.verify("confirm", &mac)
+    }
+}
+
+/// Connects to `peer` and runs the dialer's side. Blocks for up to `timeout` per step.
+pub(super) fn dial(
+    peer: &Member,
+    secret: &Secret,
+    timeout: Duration,
+) -> io::Result<BlockingStream> {
+    let tls_address = peer.address.strip_prefix(TLS_PREFIX);
+    let address = tls_address.unwrap_or(&peer.address);
+    let socket = connect(address, timeout)?;
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(timeout))?;
+    let tls = tls_address
+        .map(|_| tls::unverified_session(socket.peer_addr()?.ip()))
+        .transpose()?;
+    let mut stream = BlockingStream { socket, tls };
+
+    let nonce = random::<NONCE_BYTES>();
+    let mut handshake = Handshake::new(secret, &peer.incarnation, &nonce);
+    let hello = [&nonce, handshake.sign("hello").as_ref()].concat();
+    let hello: String = hello.iter().map(|byte| format!("{byte:02x}")).collect();
+    let request = format!(
+        "GET {PEER_PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {PROTOCOL}\r\n\
+         {HEADER}: {hello}\r\n\r\n"
+    );
+    stream.write_all(request.as_bytes())?;
+
+    if read::<{ SWITCHING_PROTOCOLS.len() }>(&mut stream)? != SWITCHING_PROTOCOLS {
+        return Err(io::Error::other(
+            "the process at that address rejected the handshake",
+        ));
+    }
+    handshake
+        .transcript
+        .extend(read::<NONCE_BYTES>(&mut stream)?);
+    handshake
+        .transcript
+        .extend(stream.channel_binding()?.iter().flatten());
+    handshake.verify("accept", &read::<MAC_BYTES>(&mut stream)?)?;
+    stream.write_all(handshake.sign("confirm").as_ref())?;
+    stream.socket.set_read_timeout(None)?;
+    Ok(stream)
+}
+
+/// Whether the peer's host reports that nothing listens at its address.
+pub(super) fn refuses_connections(peer: &Member, timeout: Duration) -> bool {
+    connect(peer.address.trim_start_matches(TLS_PREFIX), timeout)
+        .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+    let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
+    for address in address.to_socket_addrs()? {
+        result = result.or_else(|_| TcpStream::connect_timeout(&address, timeout));
+    }
+    result
+}
+
+fn read<const N: usize>(stream: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    match stream.read_exact(&mut bytes) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(io::ErrorKind::TimedOut.into())
+        }
+        result => result.map(|()| bytes),
+    }
+}

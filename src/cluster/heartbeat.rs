@@ -1,0 +1,385 @@
+//! The heartbeat thread: joins the cluster, evicts failed members and takes over as leader.
+//!
+//! | The leader | Detected by | Replaced after |
+//! |---|---|---|
+//! | is stopping | `can_lead` in its heartbeat | one heartbeat interval |
+//! | has crashed | its database connection is gone and a handshake fails | one heartbeat interval |
+//! | has a stalled engine | `can_lead` in its heartbeat | the failure timeout |
+//! | is frozen or cut off | its heartbeat counter | the failure timeout |
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use super::detector::{FAILURE_TIMEOUT, FailureDetector};
+use super::store::{Commit, MembershipStore, Report, Snapshot};
+use super::view::{Member, State, View};
+use super::{Cluster, Role, blocking, handshake};
+use crate::postgres::{ActiveEndpoint, ConnectOptions, DbError, ServerRules};
+use crate::types::{LogGroup, Placement};
+
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// A healthy lone broker has no takeover to be ready for, so it saves work.
+const LONE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a member without a database connection gets to prove that it is running.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How often a broker without a database connection asks a peer for its view.
+const PEER_VIEW_INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct HeartbeatConfig {
+    pub cluster: Arc<Cluster>,
+    pub endpoint: Arc<ActiveEndpoint>,
+    pub rules: ServerRules,
+    pub listen_addr: SocketAddr,
+    /// The `host:port` for peers. By default it is derived from `listen_addr`.
+    pub advertise_addr: Option<String>,
+    pub uses_tls: bool,
+    pub engine_health: Box<dyn Fn() -> EngineHealth + Send>,
+    /// Called before the shard cores see the new role.
+    pub on_role_change: Box<dyn Fn(LogGroup, Role) + Send>,
+    /// Called before the shard cores see the new view.
+    pub on_placement: Box<dyn Fn(Placement) + Send>,
+}
+
+pub struct EngineHealth {
+    pub last_progress: Instant,
+    /// Why the engine cannot commit.
+    pub error: Option<String>,
+}
+
+/// Dropping the handle leaves the cluster and joins the thread.
+pub struct HeartbeatThread {
+    thread: Option<JoinHandle<()>>,
+    cluster: Arc<Cluster>,
+    resigning: Arc<AtomicBool>,
+    exiting: Arc<AtomicBool>,
+}
+
+impl HeartbeatThread {
+    /// Starts the thread, which first runs `set_up`.
+    pub fn start(
+        config: HeartbeatConfig,
+        set_up: impl FnOnce() + Send + 'static,
+    ) -> io::Result<HeartbeatThread> {
+        let heartbeat = Heartbeat {
+            config,
+            connection: None,
+            detector: FailureDetector::default(),
+            state: State::default(),
+            asked_peer_at: Instant::now(),
+            peers_asked: 0,
+            resigning: Arc::default(),
+            exiting: Arc::default(),
+        };
+        Ok(HeartbeatThread {
+            cluster: Arc::clone(&heartbeat.config.cluster),
+            resigning: Arc::clone(&heartbeat.resigning),
+            exiting: Arc::clone(&heartbeat.exiting),
+            thread: Some(thread::Builder::new().name("heartbeat".into()).spawn(|| {
+                set_up();
+                heartbeat.run();
+            })?),
+        })
+    }
+
+    /// Whether the first attempt to join is still in progress.
+    pub fn is_joining(&self) -> bool {
+        let state = self.cluster.state();
+        state.view.is_none() && state.heartbeat_error.is_none()
+    }
+
+    /// Invites the other brokers to take over. A lone broker keeps leading while it drains.
+    pub fn resign(&self) {
+        self.resigning.store(true, Ordering::Relaxed);
+        if let Some(thread) = &self.thread {
+            thread.thread().unpark();
+        }
+    }
+}
+
+impl Drop for HeartbeatThread {
+    fn drop(&mut self) {
+        self.exiting.store(true, Ordering::Relaxed);
+        self.resign();
+        if let Some(thread) = self.thread.take() {
+            thread.join().expect("the heartbeat thread does not panic");
+        }
+    }
+}
+
+struct Heartbeat {
+    config: HeartbeatConfig,
+    connection: Option<Connection>,
+    detector: FailureDetector,
+    state: State,
+    asked_peer_at: Instant,
+    peers_asked: usize,
+    resigning: Arc<AtomicBool>,
+    exiting: Arc<AtomicBool>,
+}
+
+struct Connection {
+    store: MembershipStore,
+    options: Arc<ConnectOptions>,
+}
+
+impl Heartbeat {
+    fn run(mut self) {
+        self.config
+            .cluster
+            .heartbeat_thread
+            .get_or_init(thread::current);
+        while !self.exiting.load(Ordering::Relaxed) {
+            let result = self.take_connection().and_then(|mut connection| {
+                self.beat(&mut connection)?;
+                self.connection = Some(connection);
+                Ok(())
+            });
+            if let Err(error) = &result {
+                tracing::debug!(%error, "heartbeat failed");
+                self.detector.reset();
+            }
+            self.state.heartbeat_error = result.err().map(|error| error.to_string());
+            self.config.cluster.publish(&self.state);
+            if self.state.heartbeat_error.is_some()
+                && let Some(view) = self.newer_view_from_peer()
+            {
+                self.adopt(view);
+            }
+            self.config
+                .cluster
+                .heartbeat_attempts
+                .fetch_add(1, Ordering::Release);
+            let state = &self.state;
+            let is_alone = state
+                .view
+                .as_ref()
+                .is_some_and(|view| view.members.len() == 1)
+                && state.heartbeat_error.is_none()
+                && state.leader_errors.is_empty();
+            thread::park_timeout(if is_alone { LONE_INTERVAL } else { INTERVAL });
+        }
+        if let Some(Err(error)) = self.connection.map(|connection| connection.store.leave()) {
+            tracing::debug!(%error, "could not leave the cluster");
+        }
+    }
+
+    /// Reconnects whenever the engine has, so that both use the same server after a failover.
+    fn take_connection(&mut self) -> Result<Connection, DbError> {
+        match (self.connection.take(), self.config.endpoint.get()) {
+            (Some(connection), None) => Ok(connection),
+            (Some(connection), Some(options)) if Arc::ptr_eq(&connection.options, &options) => {
+                Ok(connection)
+            }
+            (_, Some(options)) => {
+                let incarnation = self.config.cluster.incarnation.clone();
+                let exiting = Arc::clone(&self.exiting);
+                let store =
+                    MembershipStore::open(&options, &self.config.rules, incarnation, exiting)?;
+                Ok(Connection { store, options })
+            }
+            (None, None) => Err(DbError::connection("not connected to PostgreSQL")),
+        }
+    }
+
+    /// Sends heartbeats until the view needs no further change and is known to be replicated.
+    fn beat(&mut self, Connection { store, options }: &mut Connection) -> Result<(), DbError> {
+        let mut commit = Commit::Local;
+        loop {
+            let report = self.report();
+            let Some(snapshot) = store.heartbeat(&report, commit)? else {
+                store.join(&self.advertised_address(options))?;
+                continue;
+            };
+            let mut failed = self.detector.observe(&snapshot.counters, Instant::now());
+            failed.extend(crashed_members(&snapshot));
+            if !failed.is_empty() {
+                tracing::info!(?failed, "evicting brokers that stopped sending heartbeats");
+                store.evict(&snapshot.view, &failed)?;
+            } else if let Some(log_group) = self.group_to_lead(&report, &snapshot) {
+                store.elect_self(&snapshot.view, log_group)?;
+            } else if self.state.view.as_deref() == Some(&snapshot.view) {
+                self.state.leader_errors = snapshot
+                    .leaders
+                    .into_iter()
+                    .filter_map(|(log_group, status)| Some((log_group, status.error?)))
+                    .collect();
+                return Ok(());
+            } else if commit == Commit::Replicated {
+                self.state.heartbeat_error = None;
+                self.adopt(snapshot.view);
+                commit = Commit::Local;
+            } else {
+                commit = Commit::Replicated;
+            }
+        }
+    }
+
+    /// Asks the peers in turn. If only this broker has lost the database, they will evict it, and it
+    /// must then forward the requests for its former queues.
+    fn newer_view_from_peer(&mut self) -> Option<View> {
+        if self.asked_peer_at.elapsed() < PEER_VIEW_INTERVAL {
+            return None;
+        }
+        let current = self.state.view.as_ref()?;
+        let is_local = |member: &&Member| member.incarnation == self.config.cluster.incarnation;
+        let peers = Vec::from_iter(current.members.iter().filter(|member| !is_local(member)));
+        let peer = peers[self.peers_asked.checked_rem(peers.len())?];
+        let result = blocking::fetch_view(peer, &current.secret, PROBE_TIMEOUT);
+        self.asked_peer_at = Instant::now();
+        self.peers_asked += 1;
+
+        let mut view = result.ok().filter(|view| view.version > current.version)?;
+        let number = view
+            .members
+            .iter()
+            .find(is_local)
+            .map(|member| member.number);
+        view.placement.local = number.or(current.placement.local);
+        view.secret = current.secret.clone();
+        Some(view)
+    }
+
+    fn report(&self) -> Report {
+        let EngineHealth {
+            last_progress,
+            error,
+        } = (self.config.engine_health)();
+        let stalled = last_progress.elapsed() > FAILURE_TIMEOUT;
+        let is_stopping = self.resigning.load(Ordering::Relaxed);
+        Report {
+            can_lead: !stalled && !is_stopping,
+            is_stopping,
+            error,
+        }
+    }
+
+    /// Chooses a log group that has no working leader, or else one that evens out the load.
+    fn group_to_lead(&self, report: &Report, snapshot: &Snapshot) -> Option<LogGroup> {
+        if !report.can_lead {
+            return None;
+        }
+        let (cluster, leaders) = (&self.config.cluster, &snapshot.view.leaders);
+        let led_by = |incarnation: &str| {
+            leaders
+                .values()
+                .filter(|leader| leader.incarnation == incarnation)
+                .count()
+        };
+        cluster
+            .log_groups
+            .all()
+            .find(|&log_group| self.needs_new_leader(snapshot, log_group))
+            .or_else(|| {
+                let (&log_group, busiest) = leaders
+                    .iter()
+                    .max_by_key(|(_, leader)| led_by(&leader.incarnation))?;
+                let is_uneven = led_by(&busiest.incarnation) >= led_by(&cluster.incarnation) + 2;
+                (is_uneven && report.error.is_none()).then_some(log_group)
+            })
+    }
+
+    fn needs_new_leader(&self, snapshot: &Snapshot, log_group: LogGroup) -> bool {
+        match snapshot.view.leaders.get(&log_group) {
+            None => true,
+            Some(leader) if leader.incarnation == self.config.cluster.incarnation => false,
+            Some(_) if !snapshot.leaders[&log_group].can_lead => true,
+            // A restart of PostgreSQL also disconnects a live leader.
+            Some(leader) if snapshot.disconnected.contains(leader) => {
+                handshake::dial(leader, &snapshot.view.secret, PROBE_TIMEOUT).is_err()
+            }
+            Some(_) => false,
+        }
+    }
+
+    fn adopt(&mut self, view: View) {
+        let role = |log_group| match view.leaders.get(&log_group) {
+            Some(leader) if leader.incarnation == self.config.cluster.incarnation => Role::Leader,
+            _ => Role::Follower,
+        };
+        let roles = Vec::from_iter(self.config.cluster.log_groups.all().map(role));
+        tracing::info!(
+            version = view.version,
+            members = view.members.len(),
+            ?roles,
+            "cluster view changed"
+        );
+        (self.config.on_placement)(view.placement.clone());
+        for (log_group, &role) in roles.iter().enumerate() {
+            if role != self.state.role(log_group) {
+                (self.config.on_role_change)(log_group, role);
+            }
+        }
+        self.state = State {
+            view: Some(Arc::new(view)),
+            roles,
+            heartbeat_error: self.state.heartbeat_error.take(),
+            ..State::default()
+        };
+        self.config.cluster.publish(&self.state);
+    }
+
+    fn advertised_address(&self, database: &ConnectOptions) -> String {
+        let prefix = if self.config.uses_tls {
+            handshake::TLS_PREFIX
+        } else {
+            ""
+        };
+        let address = self.config.advertise_addr.clone().unwrap_or_else(|| {
+            let mut address = self.config.listen_addr;
+            if address.ip().is_unspecified() {
+                address.set_ip(
+                    source_ip(address.ip(), database).unwrap_or(Ipv4Addr::LOCALHOST.into()),
+                );
+            }
+            address.to_string()
+        });
+        format!("{prefix}{address}")
+    }
+}
+
+/// Returns the members that have lost their database connection and whose process is certainly gone.
+/// One that is merely slow keeps its ephemeral queues until the failure timeout.
+fn crashed_members(
+    Snapshot {
+        view, disconnected, ..
+    }: &Snapshot,
+) -> Vec<String> {
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    let is_replaced = |member: &Member| {
+        view.members
+            .iter()
+            .any(|other| other.address == member.address && other.number > member.number)
+    };
+    let is_refused = |member: &Member| {
+        Instant::now() < deadline && handshake::refuses_connections(member, PROBE_TIMEOUT)
+    };
+    disconnected
+        .iter()
+        .filter(|member| is_replaced(member) || is_refused(member))
+        .map(|member| member.incarnation.clone())
+        .collect()
+}
+
+/// Returns the local address, of those covered by `wildcard`, that routes to the database. `None`
+/// for a Unix socket. Connecting a UDP socket only looks up the route.
+fn source_ip(wildcard: IpAddr, database: &ConnectOptions) -> Option<IpAddr> {
+    let socket = UdpSocket::bind((wildcard, 0)).ok()?;
+    let mut endpoints = database
+        .endpoints
+        .iter()
+        .filter(|endpoint| !endpoint.is_socket());
+    endpoints.find_map(|endpoint| {
+        let host = endpoint
+            .address
+            .map_or_else(|| endpoint.host.clone(), |ip| ip.to_string());
+        socket.connect((host, endpoint.port)).ok()?;
+        Some(socket.local_addr().ok()?.ip().to_canonical())
+    })
+}

@@ -1,0 +1,332 @@
+//! Serves the requests that other brokers forward to this core.
+//!
+//! Each gets a [`RequestId`] for which `is_forwarded` is true, and then takes the same path as a
+//! local request. It is never forwarded again.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hashbrown::{HashMap, HashSet};
+use uuid::Uuid;
+
+use super::frame::{self, Frame, PeerRequest, PeerResponse};
+use super::link::Link;
+use super::{Cluster, ForwardError, Handshake, Host};
+use crate::runtime::{self, Stream};
+use crate::types::RequestId;
+
+/// How long shutdown waits for peers to collect their responses and disconnect.
+const DRAIN_TIMEOUT_MS: u64 = 3_000;
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The links that peers have opened to one core.
+pub struct Inbound {
+    core: u16,
+    cluster: Arc<Cluster>,
+    host: Rc<dyn Host>,
+    /// Keyed by the `generation` of their request ids.
+    peers: RefCell<HashMap<u64, Rc<Peer>>>,
+    next_generation: Cell<u64>,
+    stopping: Cell<bool>,
+}
+
+struct Peer {
+    link: Rc<Link>,
+    in_flight: RefCell<HashSet<u64>>,
+    /// By client connection: a request that another thread is decoding, and those that follow it.
+    backlogs: RefCell<HashMap<u32, VecDeque<(RequestId, PeerRequest)>>>,
+    /// Requeues ephemeral messages that the peer has not confirmed yet.
+    requeues: RefCell<HashMap<Uuid, Box<dyn FnOnce()>>>,
+}
+
+impl Peer {
+    fn new(link: Rc<Link>) -> Rc<Peer> {
+        Rc::new(Peer {
+            link,
+            in_flight: RefCell::default(),
+            backlogs: RefCell::default(),
+            requeues: RefCell::default(),
+        })
+    }
+
+    async fn execute_backlog(self: Rc<Self>, connection: u32, host: Rc<dyn Host>) {
+        let next = || self.backlogs.borrow_mut().get_mut(&connection)?.pop_front();
+        while let Some((request_id, request)) = next() {
+            let is_awaited = || self.in_flight.borrow().contains(&request_id.request);
+            let decoded = match host.prepare(&request) {
+                Some(preparation) if is_awaited() => preparation.await,
+                _ => None,
+            };
+            if is_awaited() {
+                host.execute(request_id, &request, decoded);
+            }
+        }
+        self.backlogs.borrow_mut().remove(&connection);
+    }
+}
+
+impl Inbound {
+    pub fn new(core: u16, cluster: Arc<Cluster>, host: Rc<dyn Host>) -> Rc<Inbound> {
+        Rc::new(Inbound {
+            core,
+            cluster,
+            host,
+            peers: RefCell::default(),
+            next_generation: Cell::new(0),
+            stopping: Cell::new(false),
+        })
+    }
+
+    /// Completes the handshake on `socket` and serves the peer in a new task.
+    pub fn accept(self: &Rc<Self>, socket: Stream, handshake: Handshake) {
+        let inbound = Rc::clone(self);
+        runtime::spawn(async move {
+            if let Err(error) = inbound.serve(socket, handshake).await {
+                tracing::debug!(%error, "peer handshake failed");
+            }
+        });
+    }
+
+    /// Sends the response to a forwarded request. Returns `false` if it is no longer awaited.
+    pub fn respond(&self, request_id: RequestId, response: PeerResponse) -> bool {
+        let id = request_id.request;
+        self.complete(request_id, &Frame::Response { id, response })
+    }
+
+    /// Sets the action for the release of a lease that [`Self::respond`] has just sent.
+    pub fn on_release(
+        &self,
+        request_id: RequestId,
+        lease_id: Uuid,
+        requeue: impl FnOnce() + 'static,
+    ) {
+        self.peers.borrow()[&request_id.generation]
+            .requeues
+            .borrow_mut()
+            .insert(lease_id, Box::new(requeue));
+    }
+
+    /// Returns a request to its sender for rerouting. It must not have been executed.
+    pub fn reject(&self, request_id: RequestId) {
+        let id = request_id.request;
+        self.complete(request_id, &Frame::Rejected { id });
+    }
+
+    /// Rejects further requests and asks the peers to disconnect. If this side closed the links, a
+    /// peer could not tell whether the requests it had just sent were executed.
+    pub fn stop(&self) {
+        self.stopping.set(true);
+        for peer in self.peers.borrow().values() {
+            peer.link.send(&Frame::GoAway);
+        }
+    }
+
+    /// Waits for the peers to disconnect after [`Self::stop`].
+    pub async fn drained(&self) {
+        let deadline = runtime::now().after_ms(DRAIN_TIMEOUT_MS);
+        while !self.peers.borrow().is_empty() && runtime::now() < deadline {
+            runtime::sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+
+    fn complete(&self, request_id: RequestId, frame: &Frame) -> bool {
+        if let Some(peer) = self.peers.borrow().get(&request_id.generation)
+            && peer.in_flight.borrow_mut().remove(&request_id.request)
+            && peer.link.is_open()
+        {
+            peer.link.send(frame);
+            return true;
+        }
+        false
+    }
+
+    async fn serve(&self, socket: Stream, handshake: Handshake) -> io::Result<()> {
+        let link = Link::new(socket, self.host.response_budget())?;
+        handshake.accept(link.stream()).await?;
+        let peer = Peer::new(link);
+        let generation = self.next_generation.replace(self.next_generation.get() + 1);
+        self.peers.borrow_mut().insert(generation, Rc::clone(&peer));
+        if self.stopping.get() {
+            peer.link.send(&Frame::GoAway);
+        }
+
+        let reason = peer
+            .link
+            .run(|frame| self.on_frame(&peer, generation, frame))
+            .await;
+        tracing::debug!(reason, "inbound peer link closed");
+
+        self.peers.borrow_mut().remove(&generation);
+        for id in peer.in_flight.take() {
+            self.host
+                .cancel(RequestId::forwarded(self.core, generation, id));
+        }
+        for lease_id in peer.link.take_unsent_leases() {
+            self.release(&peer, lease_id);
+        }
+        Ok(())
+    }
+
+    fn release(&self, peer: &Peer, lease_id: Uuid) {
+        let requeue = peer.requeues.borrow_mut().remove(&lease_id);
+        match requeue {
+            Some(requeue) => requeue(),
+            None => self.host.release(lease_id),
+        }
+    }
+
+    fn execute_in_order(&self, peer: &Rc<Peer>, request_id: RequestId, request: PeerRequest) {
+        let connection = request.connection;
+        if let Some(backlog) = peer.backlogs.borrow_mut().get_mut(&connection) {
+            return backlog.push_back((request_id, request));
+        }
+        if self.host.prepare(&request).is_none() {
+            return self.host.execute(request_id, &request, None);
+        }
+        peer.backlogs
+            .borrow_mut()
+            .insert(connection, [(request_id, request)].into());
+        runtime::spawn(Rc::clone(peer).execute_backlog(connection, Rc::clone(&self.host)));
+    }
+
+    fn on_frame(&self, peer: &Rc<Peer>, generation: u64, frame: Frame) -> io::Result<()> {
+        let request_id = |id| RequestId::forwarded(self.core, generation, id);
+        match frame {
+            Frame::Request { id, request } => {
+                if !peer.in_flight.borrow_mut().insert(id) {
+                    return Err(frame::protocol_error());
+                }
+                if self.stopping.get() {
+                    self.reject(request_id(id));
+                } else if peer.link.is_congested(0) {
+                    // Large responses are limited by the response budget instead.
+                    self.host
+                        .fail(request_id(id), &request.payload, ForwardError::Overloaded);
+                } else {
+                    self.execute_in_order(peer, request_id(id), request);
+                }
+            }
+            Frame::Cancel { id } => {
+                if peer.in_flight.borrow_mut().remove(&id) {
+                    self.host.cancel(request_id(id));
+                    peer.link.send(&Frame::Rejected { id });
+                }
+            }
+            Frame::GetView => {
+                let json = serde_json::to_vec(&self.cluster.state().view.as_deref())?;
+                let response = PeerResponse {
+                    http: json.into(),
+                    lease_id: None,
+                };
+                peer.link.send(&Frame::Response { id: 0, response });
+            }
+            Frame::Release { lease_id } => self.release(peer, lease_id),
+            Frame::Delivered { lease_id } => drop(peer.requeues.borrow_mut().remove(&lease_id)),
+            _ => return Err(frame::protocol_error()),
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::cluster::{Decoded, Preparation, SpoolState};
+    use crate::runtime::{IoChoice, Notify};
+    use crate::types::{BufferBudget, LogGroup, LogGroups};
+
+    /// Decodes a request that has a payload until its connection's entry in `decoded` is notified.
+    struct FakeHost {
+        decoded: Rc<[Notify; 3]>,
+        executed: RefCell<Vec<u64>>,
+    }
+
+    impl FakeHost {
+        /// Lets the other tasks run, and returns the requests executed since the last call.
+        async fn take_executed(&self) -> Vec<u64> {
+            for _ in 0..10 {
+                runtime::yield_now().await;
+            }
+            self.executed.take()
+        }
+    }
+
+    impl Host for FakeHost {
+        fn execute(&self, request_id: RequestId, request: &PeerRequest, decoded: Decoded) {
+            assert_eq!(decoded.is_none(), request.payload.is_empty());
+            self.executed.borrow_mut().push(request_id.request);
+        }
+
+        fn prepare(&self, request: &PeerRequest) -> Option<Preparation> {
+            request.payload.first()?;
+            let (decoded, connection) = (Rc::clone(&self.decoded), request.connection as usize);
+            Some(Box::pin(async move {
+                decoded[connection].notified().await;
+                Some(Box::new(()) as _)
+            }))
+        }
+
+        fn cancel(&self, _: RequestId) {}
+        fn release(&self, _: Uuid) {}
+        fn relay(&self, _: RequestId, _: PeerResponse) {}
+        fn fail(&self, _: RequestId, _: &[u8], _: ForwardError) {}
+
+        fn response_budget(&self) -> BufferBudget {
+            BufferBudget::default()
+        }
+
+        fn spool_state(&self, _: LogGroup) -> SpoolState {
+            SpoolState::Empty
+        }
+    }
+
+    #[test]
+    fn decoding_delays_only_its_own_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let test = async {
+            let host = Rc::new(FakeHost {
+                decoded: Rc::new([(); 3].map(|()| Notify::new())),
+                executed: RefCell::default(),
+            });
+            let cluster = Arc::new(Cluster::new(String::new(), LogGroups(1)));
+            let inbound = Inbound::new(0, cluster, Rc::clone(&host) as _);
+            let peer = Peer::new(
+                Link::new(Stream::from_std(socket).unwrap(), host.response_budget()).unwrap(),
+            );
+            let receive = |id, connection, payload: &'static str| {
+                let request = PeerRequest {
+                    payload: payload.into(),
+                    waited_ms: 0,
+                    connection,
+                };
+                inbound
+                    .on_frame(&peer, 0, Frame::Request { id, request })
+                    .unwrap();
+            };
+
+            receive(1, 0, "large");
+            receive(2, 1, "large");
+            assert!(host.take_executed().await.is_empty());
+            receive(3, 0, "");
+            receive(4, 1, "");
+            receive(5, 2, "");
+            assert_eq!(host.take_executed().await, [5]);
+
+            host.decoded[0].notify();
+            assert_eq!(host.take_executed().await, [1, 3]);
+
+            inbound.on_frame(&peer, 0, Frame::Cancel { id: 2 }).unwrap();
+            host.decoded[1].notify();
+            assert_eq!(host.take_executed().await, [4]);
+            assert!(peer.backlogs.borrow().is_empty());
+        };
+        runtime::run(IoChoice::Epoll, |_| test).unwrap();
+    }
+}

@@ -1,0 +1,333 @@
+//! One end of an authenticated peer connection, driven by the shard core that owns it.
+//!
+//! Frames queued during one event-loop iteration leave in a single write. Both ends send pings,
+//! so a frozen or unreachable peer is detected even if only long polls are in flight.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+use std::{io, mem};
+
+use bytes::buf::Chain;
+use bytes::{Buf, Bytes, BytesMut};
+use uuid::Uuid;
+
+use super::credits::Credits;
+use super::frame::{self, Decoder, Frame};
+use crate::runtime::{self, Notify, Stream};
+use crate::types::{BufferBudget, MonoTime};
+
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A link closes after this long without input.
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Size of reads and of fragments.
+pub(super) const CHUNK_BYTES: usize = 64 * 1024;
+
+/// Unsent bytes above which new requests for the same lane are rejected.
+const CONGESTED_BYTES: usize = 64 << 20;
+/// Unsent bytes above which small requests are rejected too, although they overtake large frames.
+const SATURATED_BYTES: usize = 320 << 20;
+
+/// Unsent bytes above which the link closes. Responses to admitted requests cannot be rejected.
+const UNSENT_BYTES_MAX: usize = 512 << 20;
+
+pub(super) struct Link {
+    /// A [`Stream`] runs one operation at a time, so each direction has its own descriptor.
+    reader: Stream,
+    writer: Stream,
+    queue: RefCell<SendQueue>,
+    credits: RefCell<Credits>,
+    wake_writer: Notify,
+    /// Advanced per ping rather than by the clock, so a pause of this process does not count.
+    silence: Cell<Duration>,
+    pub(super) last_input: Cell<MonoTime>,
+    closes_after_flush: Cell<bool>,
+    close_reason: RefCell<Option<String>>,
+}
+
+impl Link {
+    /// Starts the silence timeout.
+    pub(super) fn new(stream: Stream, responses: BufferBudget) -> io::Result<Rc<Link>> {
+        let link = Rc::new(Link {
+            reader: stream.try_clone()?,
+            writer: stream,
+            queue: RefCell::default(),
+            credits: RefCell::new(Credits::new(responses)),
+            wake_writer: Notify::new(),
+            silence: Cell::default(),
+            last_input: Cell::default(),
+            closes_after_flush: Cell::new(false),
+            close_reason: RefCell::default(),
+        });
+        let weak = Rc::downgrade(&link);
+        runtime::spawn(async move {
+            loop {
+                runtime::sleep(PING_INTERVAL).await;
+                let Some(link) = weak.upgrade() else { return };
+                link.ping();
+            }
+        });
+        Ok(link)
+    }
+
+    /// The raw socket, for completing the handshake before [`Self::run`].
+    pub(super) fn stream(&self) -> &Stream {
+        &self.reader
+    }
+
+    /// Queues a frame that may overtake larger ones.
+    pub(super) fn send(&self, frame: &Frame) {
+        self.enqueue(None, frame);
+    }
+
+    /// Queues a frame that leaves with the next other frame or ping.
+    pub(super) fn send_later(&self, frame: &Frame) {
+        self.queue.borrow_mut().push(None, frame);
+    }
+
+    /// Queues a frame behind all earlier frames for the same client connection.
+    pub(super) fn send_ordered(&self, connection: u32, frame: &Frame) {
+        self.enqueue(Some(connection), frame);
+    }
+
+    fn enqueue(&self, connection: Option<u32>, frame: &Frame) {
+        let mut queue = self.queue.borrow_mut();
+        if queue.bytes() > UNSENT_BYTES_MAX {
+            self.close("the peer reads too slowly");
+        }
+        queue.push(connection, frame);
+        self.credits.borrow_mut().on_send(frame);
+        self.wake_writer.notify();
+    }
+
+    /// Whether to reject a request that would add a frame of `bytes`.
+    pub(super) fn is_congested(&self, bytes: usize) -> bool {
+        self.queue.borrow().is_congested(bytes)
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.close_reason.borrow().is_none()
+    }
+
+    /// Closes the link without flushing it, which ends [`Self::run`].
+    pub(super) fn close(&self, reason: impl ToString) {
+        if self.is_open() {
+            self.close_reason.replace(Some(reason.to_string()));
+            self.reader.shutdown_both();
+            self.wake_writer.notify();
+        }
+    }
+
+    /// Closes the link once the queued frames have been written.
+    pub(super) fn close_after_flush(&self) {
+        self.closes_after_flush.set(true);
+        self.wake_writer.notify();
+    }
+
+    /// Empties the send queue of a closed link. Returns the leases the peer cannot have received.
+    pub(super) fn take_unsent_leases(&self) -> impl Iterator<Item = Uuid> + use<> {
+        let queue = self.queue.take();
+        let bulk = queue.bulk.into_iter().filter_map(|frame| frame.lease_id);
+        bulk.chain(queue.small_leases)
+    }
+
+    /// Exchanges frames until the link closes, and returns the reason.
+    pub(super) async fn run(
+        self: &Rc<Self>,
+        on_frame: impl FnMut(Frame) -> io::Result<()>,
+    ) -> String {
+        runtime::spawn(Rc::clone(self).write_frames());
+        if let Err(error) = self.read_frames(on_frame).await {
+            self.close(error);
+        }
+        self.close_reason.borrow().clone().unwrap_or_default()
+    }
+
+    async fn read_frames(
+        &self,
+        mut on_frame: impl FnMut(Frame) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (mut decoder, mut input) = (Decoder::default(), BytesMut::new());
+        let mut bytes_since_yield = 0;
+        while self.is_open() {
+            input.reserve(CHUNK_BYTES);
+            let result;
+            (result, input) = self.reader.read(input, CHUNK_BYTES).await;
+            match result {
+                Ok(0) => self.close("the peer closed the connection"),
+                Ok(count) => bytes_since_yield += count,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+            self.silence.take();
+            self.last_input.set(runtime::now());
+            while let Some(frame) = decoder.next(&mut input)? {
+                self.credits.borrow_mut().on_receive(&frame);
+                if !matches!(frame, Frame::Ping | Frame::Credit { .. }) {
+                    on_frame(frame)?;
+                }
+            }
+            let credits = self.credits.borrow_mut().take_due();
+            credits.iter().for_each(|credit| self.send(credit));
+            // On epoll, I/O on a ready socket never suspends the task.
+            if bytes_since_yield >= CHUNK_BYTES {
+                bytes_since_yield = 0;
+                runtime::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_frames(self: Rc<Self>) {
+        let mut output = BytesMut::new();
+        while self.is_open() {
+            self.queue.borrow_mut().next_write(&mut output);
+            if output.is_empty() {
+                if self.closes_after_flush.get() {
+                    return self.close("the link was retired");
+                }
+                self.wake_writer.notified().await;
+                continue;
+            }
+            let result;
+            (result, output) = self.writer.write_all(output).await;
+            if let Err(error) = result {
+                self.close(error);
+            }
+            if output.len() >= CHUNK_BYTES {
+                output = BytesMut::new();
+                runtime::yield_now().await;
+            }
+        }
+    }
+
+    fn ping(&self) {
+        self.silence.set(self.silence.get() + PING_INTERVAL);
+        if self.silence.get() >= SILENCE_TIMEOUT {
+            self.close("the peer stopped responding");
+        } else {
+            self.send(&Frame::Ping);
+        }
+    }
+}
+
+/// Encoded frames in two lanes. Each write takes all small frames and one chunk of the bulk lane.
+#[derive(Default)]
+struct SendQueue {
+    small: BytesMut,
+    small_leases: Vec<Uuid>,
+    /// Large frames, and small ones that must not overtake them.
+    bulk: VecDeque<BulkFrame>,
+    bulk_bytes: usize,
+}
+
+struct BulkFrame {
+    unsent: Chain<BytesMut, Bytes>,
+    connection: Option<u32>,
+    lease_id: Option<Uuid>,
+}
+
+impl SendQueue {
+    fn bytes(&self) -> usize {
+        self.small.len() + self.bulk_bytes
+    }
+
+    fn is_congested(&self, bytes: usize) -> bool {
+        let lane_bytes = if bytes > CHUNK_BYTES {
+            self.bulk_bytes
+        } else {
+            self.small.len()
+        };
+        lane_bytes > CONGESTED_BYTES || self.bytes() > SATURATED_BYTES
+    }
+
+    fn push(&mut self, connection: Option<u32>, frame: &Frame) {
+        let lease_id = match frame {
+            Frame::Response { response, .. } => response.lease_id,
+            _ => None,
+        };
+        let follows_bulk =
+            connection.is_some() && self.bulk.iter().any(|frame| frame.connection == connection);
+        if frame.body().len() > CHUNK_BYTES || follows_bulk {
+            let mut head = BytesMut::new();
+            frame.encode_head(&mut head);
+            let unsent = head.chain(frame.body().clone());
+            self.bulk_bytes += unsent.remaining();
+            self.bulk.push_back(BulkFrame {
+                unsent,
+                connection,
+                lease_id,
+            });
+        } else {
+            frame.encode(&mut self.small);
+            self.small_leases.extend(lease_id);
+        }
+    }
+
+    /// Replaces the contents of `output` with the bytes to write next.
+    fn next_write(&mut self, output: &mut BytesMut) {
+        output.clear();
+        mem::swap(output, &mut self.small);
+        self.small_leases.clear();
+        let mut budget = CHUNK_BYTES;
+        while budget > 0
+            && let Some(BulkFrame { unsent, .. }) = self.bulk.front_mut()
+        {
+            let count = unsent.remaining().min(budget);
+            frame::encode_fragment(unsent.take(count), output);
+            budget -= count;
+            self.bulk_bytes -= count;
+            if !unsent.has_remaining() {
+                self.bulk.pop_front();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::PeerRequest;
+
+    #[test]
+    fn large_frames_leave_room_for_small_ones() {
+        let request = PeerRequest {
+            payload: vec![0; CONGESTED_BYTES].into(),
+            waited_ms: 0,
+            connection: 1,
+        };
+        let (frame, mut queue) = (Frame::Request { id: 1, request }, SendQueue::default());
+        for rejects_small in [false, false, false, false, true] {
+            queue.push(Some(1), &frame);
+            assert!(queue.is_congested(CHUNK_BYTES + 1));
+            assert_eq!(queue.is_congested(CHUNK_BYTES), rejects_small);
+        }
+    }
+
+    #[test]
+    fn large_frame_delays_only_its_own_connection() {
+        let request = PeerRequest {
+            payload: vec![7; 20 * CHUNK_BYTES].into(),
+            waited_ms: 0,
+            connection: 1,
+        };
+        let large = Frame::Request { id: 1, request };
+        let (same, other) = (Frame::Cancel { id: 1 }, Frame::Cancel { id: 2 });
+        let mut queue = SendQueue::default();
+        let (mut input, mut output) = (BytesMut::new(), BytesMut::new());
+        queue.push(Some(1), &large);
+        queue.next_write(&mut input);
+        queue.push(Some(1), &same);
+        queue.push(Some(2), &other);
+        while queue.bytes() > 0 {
+            queue.next_write(&mut output);
+            input.extend_from_slice(&output);
+        }
+        let mut decoder = Decoder::default();
+        let received = std::iter::from_fn(|| decoder.next(&mut input).unwrap());
+        assert!(received.eq([other, large, same]));
+    }
+}

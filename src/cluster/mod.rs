@@ -1,0 +1,102 @@
+//! Brokers that share a database: membership, leader election and request forwarding.
+//!
+//! The `heartbeat` thread maintains this broker's row in PostgreSQL (`store`), watches the other
+//! rows (`detector`) and publishes a `view`. The election only decides where requests go. Safety
+//! comes from the durable engine, which checks its term in every transaction.
+//!
+//! Each shard core has its own peer connections, so forwarding adds no thread hop:
+//!
+//! ```text
+//! follower core                                 leader core
+//! client -> forwarder -> outbound == link ==>   inbound -> engine
+//! ```
+//!
+//! Ephemeral requests take the same path to the owner of their queue, through `peers`.
+//!
+//! A `link` starts with a `handshake` on the peer's HTTP port and then carries `frame`s. Requests
+//! and responses are opaque here; the [`Host`] encodes and executes them.
+
+mod blocking;
+mod credits;
+mod detector;
+mod forwarder;
+mod frame;
+mod handshake;
+mod heartbeat;
+mod inbound;
+mod link;
+mod outbound;
+mod peers;
+mod store;
+#[doc(hidden)]
+pub mod testing;
+mod view;
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use crate::types::{BufferBudget, LogGroup, RequestId};
+
+pub use forwarder::{Forwarder, RequestKind};
+pub use frame::{PeerRequest, PeerResponse};
+pub use handshake::{Handshake, PEER_PATH};
+pub use heartbeat::{EngineHealth, HeartbeatConfig, HeartbeatThread};
+pub use inbound::Inbound;
+pub use outbound::RemoteDelivery;
+pub use peers::{MemberStatus, OwnerHost, OwnerRequest, PeerError, Peers, Target};
+pub use view::{Cluster, Role};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+const NO_LEADER: &str = "no broker is currently serving as leader";
+
+/// The server's side of forwarding on one core.
+pub trait Host {
+    /// Executes a request on this broker and responds to it, now or later.
+    fn execute(&self, request_id: RequestId, request: &PeerRequest, decoded: Decoded);
+
+    /// Returns a future that decodes the request, if that is too expensive for this core.
+    fn prepare(&self, request: &PeerRequest) -> Option<Preparation>;
+
+    /// Cancels a request passed to [`Self::execute`].
+    fn cancel(&self, request_id: RequestId);
+
+    /// Releases, on this broker, a lease whose messages did not reach the client.
+    fn release(&self, lease_id: Uuid);
+
+    /// Passes a peer's response on to the client.
+    fn relay(&self, request_id: RequestId, response: PeerResponse);
+
+    /// Responds with an error.
+    fn fail(&self, request_id: RequestId, payload: &[u8], error: ForwardError);
+
+    fn response_budget(&self) -> BufferBudget;
+
+    fn spool_state(&self, log_group: LogGroup) -> SpoolState;
+}
+
+/// The [`Host`]'s decoded form of an expensive request. It travels with the request within one
+/// broker, so that the core never decodes it.
+pub type Decoded = Option<Box<dyn std::any::Any + Send>>;
+
+pub type Preparation = std::pin::Pin<Box<dyn Future<Output = Decoded>>>;
+
+/// The state of this broker's spool, including the pushes on their way into it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SpoolState {
+    Empty,
+    Draining,
+    /// An operator has diverted all pushes to the spool.
+    Paused,
+}
+
+#[derive(Debug)]
+pub enum ForwardError {
+    /// Not executed, because too many bytes are in transit.
+    Overloaded,
+    /// Not executed, for the given reason.
+    Unavailable(String),
+    /// Sent, but the link closed for the given reason before the response arrived.
+    OutcomeUnknown(String),
+}

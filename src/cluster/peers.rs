@@ -1,0 +1,447 @@
+//! One core's links to all other members, which carry requests to the owners of ephemeral queues.
+//!
+//! A request is sent at most once. While its owner has no link it waits briefly, and follows the queue
+//! if that moves meanwhile. Later requests of the same connection wait behind it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hashbrown::{HashMap, HashSet};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::handshake::Secret;
+use super::outbound::{Outbound, Outcome, RemoteDelivery};
+use super::view::Member;
+use super::{Cluster, Decoded, Host, PeerRequest};
+use crate::runtime::{self, Notify};
+use crate::types::{LogGroup, MemberNumber, MonoTime, PlacementKey, RequestId};
+
+/// How long a request waits for a link. Covers the view change after a shutdown or a crash.
+const WAIT_TIMEOUT_MS: u64 = 1_500;
+const WAITING_BYTES_MAX: usize = 64 << 20;
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
+/// An overdue long poll ends once its link has been silent for this long.
+const OVERDUE_GRACE_MS: u64 = 400;
+/// A core that has not run for this long may belong to an evicted broker.
+const PAUSE_MS: u64 = 3_000;
+/// How long such a core waits for a current view.
+const REFRESH_TIMEOUT_MS: u64 = 1_000;
+
+/// The server's side of [`Peers`]. Its methods may call back.
+pub trait OwnerHost: Host {
+    /// Returns `None` if this broker owns the queue.
+    fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber>;
+    /// Takes over a request whose target is this broker.
+    fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded);
+    fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>);
+    fn on_error(&self, id: u64, error: PeerError);
+    /// Frees some of the queues that have moved. Returns `false` if none is left.
+    fn discard_moved_queues(&self) -> bool;
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Target {
+    Owner(PlacementKey),
+    Member(MemberNumber),
+    Local,
+}
+
+#[derive(Debug)]
+pub enum PeerError {
+    /// Not executed, because too many bytes are in transit.
+    Overloaded,
+    /// Not executed, because there is no link.
+    Unreachable,
+    /// Not executed, because the receiver is stopping or has another view.
+    Rejected,
+    /// Sent, but the response is missing for the given reason.
+    OutcomeUnknown(String),
+}
+
+pub struct OwnerRequest {
+    /// Unique on this core.
+    pub id: u64,
+    pub client: RequestId,
+    pub target: Target,
+    pub payload: Bytes,
+    pub decoded: Decoded,
+    pub received_at: MonoTime,
+    /// The end of a long poll.
+    pub deadline: Option<MonoTime>,
+}
+
+/// A member as seen from this core.
+#[derive(Serialize, JsonSchema)]
+pub struct MemberStatus {
+    pub id: String,
+    pub address: String,
+    pub version: String,
+    #[serde(rename = "self")]
+    pub is_local: bool,
+    #[serde(rename = "stopping")]
+    pub is_stopping: bool,
+    #[serde(rename = "reachable")]
+    pub is_reachable: bool,
+    /// Why the latest connection attempt failed, with advice.
+    pub error: Option<String>,
+    /// The log groups of which it is the durable leader.
+    pub leads: Vec<LogGroup>,
+}
+
+pub struct Peers {
+    cluster: Arc<Cluster>,
+    host: Rc<dyn OwnerHost>,
+    connections: RefCell<HashMap<MemberNumber, Connection>>,
+    waiting: RefCell<Waiting>,
+    has_waiting: Cell<bool>,
+    in_flight: RefCell<HashMap<u64, InFlight>>,
+    deadlines: RefCell<BTreeSet<(MonoTime, u64)>>,
+    view_valid_until: Cell<MonoTime>,
+    start_ticking: Notify,
+}
+
+enum Connection {
+    Dialing,
+    Open(Rc<Outbound>),
+    Failed(String),
+}
+
+struct InFlight {
+    link: Rc<Outbound>,
+    deadline: Option<MonoTime>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    requests: Vec<OwnerRequest>,
+    client_connections: HashSet<u32>,
+    bytes: usize,
+}
+
+impl Peers {
+    pub fn new(cluster: Arc<Cluster>, host: Rc<dyn OwnerHost>) -> Rc<Peers> {
+        Rc::new(Peers {
+            cluster,
+            host,
+            connections: RefCell::default(),
+            waiting: RefCell::default(),
+            has_waiting: Cell::new(false),
+            in_flight: RefCell::default(),
+            deadlines: RefCell::default(),
+            view_valid_until: Cell::new(MonoTime::NEVER),
+            start_ticking: Notify::new(),
+        })
+    }
+
+    /// Spawns the tasks on this thread. They stay asleep while this broker is alone.
+    pub fn start(self: &Rc<Self>) -> io::Result<()> {
+        let (changes, peers) = (self.cluster.subscribe()?, Rc::clone(self));
+        runtime::spawn(async move {
+            loop {
+                peers.follow_view();
+                while peers.host.discard_moved_queues() {
+                    runtime::yield_now().await;
+                }
+                let Ok(1..) = changes.wait().await else {
+                    return;
+                };
+            }
+        });
+        runtime::spawn(Rc::clone(self).tick());
+        Ok(())
+    }
+
+    #[inline]
+    pub fn has_waiting(&self) -> bool {
+        self.has_waiting.get()
+    }
+
+    /// Whether even a request for a local queue must go through [`Self::submit`].
+    pub fn must_wait(&self, client: RequestId, now: MonoTime) -> bool {
+        now > self.view_valid_until.get()
+            || self
+                .waiting
+                .borrow()
+                .client_connections
+                .contains(&client.connection)
+    }
+
+    /// Accepts a request, to be completed through the [`OwnerHost`].
+    pub fn submit(&self, request: OwnerRequest, now: MonoTime) {
+        let OwnerRequest {
+            id,
+            client,
+            deadline,
+            ..
+        } = request;
+        if self.must_wait(client, now) {
+            return self.wait(request, now);
+        }
+        let member = match request.target {
+            Target::Owner(key) => self.host.remote_owner(key),
+            Target::Member(member) => Some(member),
+            Target::Local => None,
+        };
+        let waited_ms = now.since(request.received_at).as_millis() as u32;
+        let for_peer = |payload| PeerRequest {
+            payload,
+            waited_ms,
+            connection: client.connection,
+        };
+        match member.map(|member| self.link(member)) {
+            None => self
+                .host
+                .execute_part(id, &for_peer(request.payload), request.decoded),
+            Some(None) => self.wait(request, now),
+            Some(Some(link)) if link.is_congested(request.payload.len()) => {
+                self.host.on_error(id, PeerError::Overloaded)
+            }
+            Some(Some(link)) => {
+                link.send(
+                    id,
+                    RequestId {
+                        request: id,
+                        ..client
+                    },
+                    for_peer(request.payload),
+                );
+                self.in_flight
+                    .borrow_mut()
+                    .insert(id, InFlight { link, deadline });
+                self.deadlines
+                    .borrow_mut()
+                    .extend(deadline.map(|at| (at, id)));
+            }
+        }
+    }
+
+    /// Cancels a request here and at its owner, if it is pending.
+    pub fn cancel(&self, id: u64) {
+        match self.take_in_flight(id) {
+            Some(link) => link.cancel(id),
+            None => self
+                .waiting
+                .borrow_mut()
+                .requests
+                .retain(|request| request.id != id),
+        }
+    }
+
+    /// Closes the links for shutdown, after returning undelivered messages to their owners.
+    pub async fn close(&self) {
+        let links = Vec::from_iter(self.connections.take().into_values().filter_map(
+            |connection| match connection {
+                Connection::Open(link) => Some(link),
+                _ => None,
+            },
+        ));
+        links.iter().for_each(|link| link.retire());
+        while links.iter().any(|link| link.is_open()) {
+            runtime::sleep(CLOSE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// The members in the order in which they joined.
+    pub fn members(&self) -> Vec<MemberStatus> {
+        let Some(view) = self.cluster.state().view.clone() else {
+            return Vec::new();
+        };
+        let status = |member: &Member| {
+            let is_local = member.incarnation == self.cluster.incarnation;
+            MemberStatus {
+                id: member.incarnation.clone(),
+                address: member.address.clone(),
+                version: member.version.clone(),
+                is_local,
+                is_stopping: !view.placement.owners.contains(&member.number),
+                is_reachable: is_local || self.link(member.number).is_some(),
+                error: match self.connections.borrow().get(&member.number) {
+                    Some(Connection::Failed(error)) => Some(format!(
+                        "the broker at {} is unreachable: {error}; check the network and its \
+                         QUEEN_ADVERTISE_ADDR",
+                        member.address
+                    )),
+                    _ => None,
+                },
+                leads: view
+                    .leaders
+                    .iter()
+                    .filter(|(_, leader)| *leader == member)
+                    .map(|(&log_group, _)| log_group)
+                    .collect(),
+            }
+        };
+        view.members.iter().map(status).collect()
+    }
+
+    fn link(&self, member: MemberNumber) -> Option<Rc<Outbound>> {
+        match self.connections.borrow().get(&member)? {
+            Connection::Open(link) if link.accepts_requests() => Some(Rc::clone(link)),
+            _ => None,
+        }
+    }
+
+    fn wait(&self, request: OwnerRequest, now: MonoTime) {
+        if now
+            >= request
+                .received_at
+                .after_ms(WAIT_TIMEOUT_MS)
+                .min(request.deadline.unwrap_or(MonoTime::NEVER))
+        {
+            return self.host.on_error(request.id, PeerError::Unreachable);
+        }
+        if self.waiting.borrow().bytes > WAITING_BYTES_MAX {
+            return self.host.on_error(request.id, PeerError::Overloaded);
+        }
+        let mut waiting = self.waiting.borrow_mut();
+        waiting.bytes += size_of::<OwnerRequest>() + request.payload.len();
+        waiting.client_connections.insert(request.client.connection);
+        waiting.requests.push(request);
+        self.has_waiting.set(true);
+    }
+
+    fn retry_waiting(&self) {
+        self.has_waiting.set(false);
+        for request in self.waiting.take().requests {
+            self.submit(request, runtime::now());
+        }
+    }
+
+    fn take_in_flight(&self, id: u64) -> Option<Rc<Outbound>> {
+        let InFlight { link, deadline } = self.in_flight.borrow_mut().remove(&id)?;
+        if let Some(at) = deadline {
+            self.deadlines.borrow_mut().remove(&(at, id));
+        }
+        Some(link)
+    }
+
+    /// Retires the links to former owners and connects to new ones.
+    fn follow_view(self: &Rc<Self>) {
+        let Some(view) = self.cluster.state().view.clone() else {
+            return;
+        };
+        let peers: HashSet<_> = view.placement.peers().collect();
+        for (_, connection) in self
+            .connections
+            .borrow_mut()
+            .extract_if(|member, _| !peers.contains(member))
+        {
+            if let Connection::Open(link) = connection {
+                link.retire();
+            }
+        }
+        for member in view
+            .members
+            .iter()
+            .filter(|member| peers.contains(&member.number))
+        {
+            if self
+                .connections
+                .borrow_mut()
+                .try_insert(member.number, Connection::Dialing)
+                .is_ok()
+            {
+                runtime::spawn(Rc::clone(self).stay_connected(member.clone(), view.secret.clone()));
+                self.start_ticking.notify();
+            }
+        }
+        self.retry_waiting();
+    }
+
+    /// Runs until the member is no longer an owner.
+    async fn stay_connected(self: Rc<Self>, member: Member, secret: Secret) {
+        while self.connections.borrow().contains_key(&member.number) {
+            let result =
+                Outbound::connect(member.clone(), secret.clone(), self.host.response_budget())
+                    .await;
+            match (
+                self.connections.borrow_mut().get_mut(&member.number),
+                &result,
+            ) {
+                (None, _) => return,
+                (Some(connection), Ok(link)) => *connection = Connection::Open(Rc::clone(link)),
+                (Some(connection), Err(error)) => {
+                    *connection = Connection::Failed(error.to_string())
+                }
+            }
+            if let Ok(link) = result {
+                self.retry_waiting();
+                link.run(|sent, outcome| self.on_outcome(&link, sent.request, outcome))
+                    .await;
+                self.cluster.refresh();
+            }
+            runtime::sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    fn on_outcome(&self, link: &Outbound, id: u64, outcome: Outcome) {
+        self.take_in_flight(id);
+        match outcome {
+            Outcome::Responded(response) => self.host.on_response(
+                id,
+                response.http,
+                response.lease_id.map(|lease_id| link.delivery(lease_id)),
+            ),
+            Outcome::Unknown(reason) => self.host.on_error(id, PeerError::OutcomeUnknown(reason)),
+            Outcome::Rejected => {
+                self.cluster.refresh();
+                self.host.on_error(id, PeerError::Rejected);
+            }
+        }
+    }
+
+    async fn tick(self: Rc<Self>) {
+        loop {
+            if self.connections.borrow().is_empty()
+                && self.in_flight.borrow().is_empty()
+                && !self.has_waiting()
+            {
+                self.view_valid_until.set(MonoTime::NEVER);
+                self.start_ticking.notified().await;
+            }
+            if runtime::now() > self.view_valid_until.get() {
+                self.cluster
+                    .refreshed(runtime::now().after_ms(REFRESH_TIMEOUT_MS))
+                    .await;
+            }
+            self.view_valid_until.set(runtime::now().after_ms(PAUSE_MS));
+            self.retry_waiting();
+            self.end_overdue_long_polls(runtime::now());
+            runtime::sleep(TICK_INTERVAL).await;
+        }
+    }
+
+    /// A link with recent input is exempt, because a large response may still be arriving.
+    fn end_overdue_long_polls(&self, now: MonoTime) {
+        let is_silent = |&&(deadline, id): &&(MonoTime, u64)| {
+            self.in_flight.borrow()[&id]
+                .link
+                .last_input()
+                .max(deadline)
+                .after_ms(OVERDUE_GRACE_MS)
+                < now
+        };
+        let overdue = Vec::from_iter(
+            self.deadlines
+                .borrow()
+                .range(..(now, 0))
+                .filter(is_silent)
+                .copied(),
+        );
+        for (_, id) in overdue {
+            self.cancel(id);
+            self.host.on_error(
+                id,
+                PeerError::OutcomeUnknown("the long poll timed out".into()),
+            );
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The heartbeat thread's database connection.
+//!
+//! Every operation is a single autocommit statement, so a frozen broker holds no lock. View changes
+//! commit without waiting for the disk or the standbys, and so lock the shared rows only briefly.
+//! A crash may lose one, but no broker has acted on it before a [`Commit::Replicated`] heartbeat.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Row, Statement};
+
+use super::handshake::Secret;
+use super::view::{Member, View};
+use crate::postgres::timeout::Timeout;
+use crate::postgres::{ConnectOptions, DbError, ServerRules, Session};
+use crate::types::{LogGroup, Placement};
+
+/// Shorter than the failure timeout, so that a broker can replace a dead connection in time.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Commit {
+    Local,
+    /// Waits for the disk and the synchronous standbys.
+    Replicated,
+}
+
+/// The status that a broker publishes with each heartbeat.
+#[derive(Default)]
+pub(super) struct Report {
+    /// False if the broker is stopping or its engine has stalled.
+    pub(super) can_lead: bool,
+    pub(super) is_stopping: bool,
+    /// Why its engine cannot commit.
+    pub(super) error: Option<String>,
+}
+
+/// The membership tables as read by one heartbeat.
+pub(super) struct Snapshot {
+    pub(super) view: View,
+    /// The heartbeat counter of each other member.
+    pub(super) counters: Vec<(String, i64)>,
+    pub(super) leaders: BTreeMap<LogGroup, Report>,
+    /// The members whose last heartbeat came from a connection that no longer exists.
+    pub(super) disconnected: Vec<Member>,
+}
+
+pub(super) struct MembershipStore {
+    session: Session<Statements>,
+    incarnation: String,
+    /// Once set, operations that do not complete promptly are abandoned.
+    exiting: Arc<AtomicBool>,
+}
+
+struct Statements {
+    heartbeat: Statement,
+    join: Statement,
+    elect: Statement,
+    remove: Statement,
+}
+
+impl MembershipStore {
+    pub(super) fn open(
+        options: &ConnectOptions,
+        rules: &ServerRules,
+        incarnation: String,
+        exiting: Arc<AtomicBool>,
+    ) -> Result<MembershipStore, DbError> {
+        let keep_waiting = &mut || !exiting.load(Ordering::Relaxed);
+        let session = Session::open(options, rules, keep_waiting)?;
+        let session = session.prepare(keep_waiting, async |client| {
+            Ok(Statements {
+                heartbeat: client.prepare(include_str!("sql/heartbeat.sql")).await?,
+                join: client.prepare(include_str!("sql/join.sql")).await?,
+                elect: client.prepare(include_str!("sql/elect.sql")).await?,
+                remove: client.prepare(include_str!("sql/remove.sql")).await?,
+            })
+        })?;
+        Ok(MembershipStore {
+            session,
+            incarnation,
+            exiting,
+        })
+    }
+
+    /// Returns `None` if this broker is not a member.
+    pub(super) fn heartbeat(
+        &mut self,
+        report: &Report,
+        commit: Commit,
+    ) -> Result<Option<Snapshot>, DbError> {
+        let (me, replicated) = (self.incarnation.clone(), commit == Commit::Replicated);
+        let rows = self.query(
+            |all| &all.heartbeat,
+            &[
+                &me,
+                &report.can_lead,
+                &report.error,
+                &replicated,
+                &report.is_stopping,
+            ],
+        )?;
+        let Some(first) = rows.first() else {
+            return Ok(None);
+        };
+        let mut snapshot = Snapshot {
+            view: View {
+                version: first.try_get("view_version")?,
+                members: Vec::new(),
+                leaders: BTreeMap::new(),
+                placement: Placement {
+                    last_joined: first.try_get("joins")?,
+                    ..Placement::default()
+                },
+                secret: Secret(first.try_get("secret")?),
+            },
+            counters: Vec::new(),
+            disconnected: Vec::new(),
+            leaders: BTreeMap::new(),
+        };
+        for row in &rows {
+            let member = Member {
+                incarnation: row.try_get("incarnation")?,
+                address: row.try_get("address")?,
+                version: row.try_get("version")?,
+                number: row.try_get("number")?,
+            };
+            let is_stopping: bool = row.try_get("is_stopping")?;
+            if !is_stopping {
+                snapshot.view.placement.owners.push(member.number);
+            }
+            if row.try_get("is_disconnected")? {
+                snapshot.disconnected.push(member.clone());
+            }
+            if member.incarnation == me {
+                snapshot.view.placement.local = Some(member.number);
+            } else {
+                snapshot
+                    .counters
+                    .push((member.incarnation.clone(), row.try_get("heartbeats")?));
+            }
+            for log_group in row.try_get::<_, Vec<i32>>("log_groups")? {
+                let status = Report {
+                    can_lead: row.try_get("can_lead")?,
+                    is_stopping,
+                    error: row.try_get("error")?,
+                };
+                let log_group = log_group as LogGroup;
+                snapshot.view.leaders.insert(log_group, member.clone());
+                snapshot.leaders.insert(log_group, status);
+            }
+            snapshot.view.members.push(member);
+        }
+        Ok(Some(snapshot))
+    }
+
+    pub(super) fn join(&mut self, address: &str) -> Result<(), DbError> {
+        let (me, secret) = (self.incarnation.clone(), Secret::generate());
+        self.query(
+            |all| &all.join,
+            &[&me, &address, &secret.0, &env!("CARGO_PKG_VERSION")],
+        )
+        .map(drop)
+    }
+
+    /// Takes the leadership, unless `view` is out of date.
+    pub(super) fn elect_self(&mut self, view: &View, log_group: LogGroup) -> Result<(), DbError> {
+        let me = self.incarnation.clone();
+        self.query(|all| &all.elect, &[&me, &view.version, &(log_group as i32)])
+            .map(drop)
+    }
+
+    /// Removes members, unless `view` is out of date.
+    pub(super) fn evict(&mut self, view: &View, incarnations: &[String]) -> Result<(), DbError> {
+        self.query(|all| &all.remove, &[&incarnations, &view.version])
+            .map(drop)
+    }
+
+    pub(super) fn leave(mut self) -> Result<(), DbError> {
+        let me = vec![self.incarnation.clone()];
+        self.query(|all| &all.remove, &[&me, &None::<i64>])
+            .map(drop)
+    }
+
+    fn query(
+        &mut self,
+        statement: fn(&Statements) -> &Statement,
+        params: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, DbError> {
+        let keep_waiting = &mut || !self.exiting.load(Ordering::Relaxed);
+        let timeout = Timeout::new(STATEMENT_TIMEOUT);
+        self.session
+            .run(&timeout, keep_waiting, async |connection, statements| {
+                connection.client.query(statement(statements), params).await
+            })
+    }
+}

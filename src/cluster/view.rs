@@ -1,0 +1,163 @@
+//! The cluster state that the heartbeat thread publishes to the other threads.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::Thread;
+use std::time::Duration;
+
+use arc_swap::{ArcSwap, Guard};
+use serde::{Deserialize, Serialize};
+
+use super::handshake::{Handshake, Secret};
+use crate::http::Head;
+use crate::runtime;
+use crate::runtime::{Notifier, WakeReceiver};
+use crate::types::{LogGroup, LogGroups, MemberNumber, MonoTime, Placement};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Member {
+    /// Identifies one run of a broker process.
+    pub(super) incarnation: String,
+    /// Advertised `host:port`, after `https://` if the broker requires TLS.
+    pub(super) address: String,
+    pub(super) version: String,
+    pub(super) number: MemberNumber,
+}
+
+/// The members and the leaders at one point in time.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct View {
+    /// Incremented by every join, departure and election.
+    pub(super) version: i64,
+    pub(super) members: Vec<Member>,
+    pub(super) leaders: BTreeMap<LogGroup, Member>,
+    pub(super) placement: Placement,
+    #[serde(skip)]
+    pub(super) secret: Secret,
+}
+
+/// This broker's part in serving the durable requests of a log group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    Leader,
+    Follower,
+    /// The broker has not joined the cluster yet.
+    #[default]
+    Unknown,
+}
+
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct State {
+    /// The latest view known to be replicated. It stays in force while PostgreSQL is down.
+    pub(super) view: Option<Arc<View>>,
+    /// Indexed by log group. Empty until the broker has joined.
+    pub(super) roles: Vec<Role>,
+    /// Why this broker's latest heartbeat failed.
+    pub(super) heartbeat_error: Option<String>,
+    /// Why a leader cannot commit, according to its latest heartbeat.
+    pub(super) leader_errors: BTreeMap<LogGroup, String>,
+}
+
+impl State {
+    pub(super) fn role(&self, log_group: LogGroup) -> Role {
+        self.roles.get(log_group).copied().unwrap_or_default()
+    }
+
+    /// The leader, if it is another broker, and the secret for connecting to it.
+    pub(super) fn remote_leader(&self, log_group: LogGroup) -> Option<(&Member, &Secret)> {
+        let view = self
+            .view
+            .as_ref()
+            .filter(|_| self.role(log_group) == Role::Follower)?;
+        Some((view.leaders.get(&log_group)?, &view.secret))
+    }
+}
+
+/// This broker's knowledge of the cluster. Reading it takes no lock.
+pub struct Cluster {
+    /// Identifies this run of the broker in the database.
+    pub incarnation: String,
+    pub log_groups: LogGroups,
+    state: ArcSwap<State>,
+    subscribers: Mutex<Vec<Notifier>>,
+    pub(super) heartbeat_thread: OnceLock<Thread>,
+    pub(super) heartbeat_attempts: AtomicU64,
+}
+
+impl Cluster {
+    pub fn new(incarnation: String, log_groups: LogGroups) -> Cluster {
+        Cluster {
+            incarnation,
+            log_groups,
+            state: ArcSwap::default(),
+            subscribers: Mutex::default(),
+            heartbeat_thread: OnceLock::new(),
+            heartbeat_attempts: AtomicU64::new(0),
+        }
+    }
+
+    pub fn role(&self, log_group: LogGroup) -> Role {
+        self.state().role(log_group)
+    }
+
+    /// A broker counts as a leader if it leads any log group.
+    pub fn overall_role(&self) -> Role {
+        let state = self.state();
+        if state.roles.contains(&Role::Leader) {
+            Role::Leader
+        } else {
+            state.role(0)
+        }
+    }
+
+    /// Checks a request for [`PEER_PATH`](super::PEER_PATH). Returns `None` unless it was signed
+    /// with the cluster secret for this incarnation.
+    pub fn authenticate(&self, head: &Head<'_>) -> Option<Handshake> {
+        Handshake::from_hello(&self.state().view.as_ref()?.secret, &self.incarnation, head)
+    }
+
+    /// Brings the next heartbeat forward, because a peer seems to have another view.
+    pub fn refresh(&self) {
+        if let Some(thread) = self.heartbeat_thread.get() {
+            thread.unpark();
+        }
+    }
+
+    /// Waits until `deadline` for the end of a heartbeat that starts after this call.
+    pub(super) async fn refreshed(&self, deadline: MonoTime) {
+        let attempts = || self.heartbeat_attempts.load(Ordering::Acquire);
+        let awaited = attempts() + 2;
+        while attempts() < awaited && runtime::now() < deadline {
+            self.refresh();
+            runtime::sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    pub(super) fn state(&self) -> Guard<Arc<State>> {
+        self.state.load()
+    }
+
+    /// Returns a receiver, on the calling thread's runtime, that is woken by every state change.
+    pub(super) fn subscribe(&self) -> io::Result<WakeReceiver> {
+        let (notifier, socket) = Notifier::pair()?;
+        self.subscribers
+            .lock()
+            .expect("not poisoned")
+            .push(notifier);
+        WakeReceiver::new(socket)
+    }
+
+    pub(super) fn publish(&self, state: &State) {
+        if **self.state() != *state {
+            self.state.store(Arc::new(state.clone()));
+            self.subscribers
+                .lock()
+                .expect("not poisoned")
+                .iter()
+                .for_each(Notifier::wake);
+        }
+    }
+}

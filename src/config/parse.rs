@@ -1,0 +1,203 @@
+//! Merges flags and environment variables into typed [`Settings`].
+//!
+//! clap's own environment handling has no aliases, does not treat empty variables as unset and stops
+//! at the first error. Values are therefore collected as strings and validated one at a time.
+
+use std::collections::HashMap;
+use std::error::Error as _;
+use std::ffi::OsString;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
+
+use super::CgroupLimits;
+use super::settings::{ENV_ALIASES, Settings};
+
+/// Accumulates errors and warnings while the configuration is built.
+#[derive(Default)]
+pub(super) struct Loader {
+    /// Maps each explicitly set setting, by variable name, to the flag, variable or alias that set it.
+    sources: HashMap<String, String>,
+    pub(super) errors: Vec<String>,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Loader {
+    /// Parses all settings. An invalid value is recorded as an error and replaced by the default.
+    pub(super) fn parse(
+        &mut self,
+        flags: &ArgMatches,
+        env: &impl Fn(&str) -> Option<OsString>,
+        cgroup: &CgroupLimits,
+    ) -> Settings {
+        let mut lowered = Vec::new();
+        let mut valid_args = vec!["queen".to_owned()];
+        for arg in Settings::command().get_arguments() {
+            let Some((source, value)) = read_flag(arg, flags).or_else(|| self.read_env(arg, env))
+            else {
+                let name = env_names(arg)[0];
+                if let Some(bytes) =
+                    numeric_default(arg).and_then(|default| cgroup.lower_default(name, default))
+                {
+                    valid_args.push(format!("{}={bytes}", flag_name(arg)));
+                    lowered.push(format!("{name}={bytes}"));
+                }
+                continue;
+            };
+            let value = if is_secret(arg) { &value } else { value.trim() };
+            match validate(arg, value) {
+                Ok(()) => valid_args.push(format!("{}={value}", flag_name(arg))),
+                Err(expected) if is_secret(arg) => {
+                    self.errors.push(format!("{source} must be {expected}"))
+                }
+                Err(expected) => {
+                    let excerpt: String = value.chars().take(80).collect();
+                    self.errors
+                        .push(format!("{source} must be {expected}, not {excerpt:?}"));
+                }
+            }
+            self.sources.insert(env_names(arg)[0].to_owned(), source);
+        }
+        if !lowered.is_empty() {
+            self.warnings.push(format!(
+                "defaults are lowered to fit the cgroup memory limit: {}",
+                lowered.join(", ")
+            ));
+        }
+        let matches = Settings::command()
+            .mut_args(|arg| arg.env(None))
+            .try_get_matches_from(valid_args);
+        matches
+            .and_then(|matches| Settings::from_arg_matches(&matches))
+            .expect("every value was validated")
+    }
+
+    /// Returns the name and value of the setting's variable or, if that is unset, of its alias.
+    fn read_env(
+        &mut self,
+        arg: &Arg,
+        env: &impl Fn(&str) -> Option<OsString>,
+    ) -> Option<(String, String)> {
+        let mut found = None;
+        for name in env_names(arg) {
+            match (env(name).unwrap_or_default().into_string(), &found) {
+                (Err(_), _) => self.errors.push(format!("{name} must be UTF-8")),
+                (Ok(value), _) if value.trim().is_empty() => {}
+                (Ok(value), None) => found = Some((name.to_owned(), value)),
+                (Ok(value), Some((primary, used))) if value != *used => {
+                    self.warnings
+                        .push(format!("{name} is ignored because {primary} is set"));
+                }
+                (Ok(_), Some(_)) => {}
+            }
+        }
+        found
+    }
+
+    /// Whether the user supplied a value, valid or not.
+    pub(super) fn is_set(&self, name: &str) -> bool {
+        self.sources.contains_key(name)
+    }
+
+    /// The setting's name as the user wrote it, for error messages.
+    pub(super) fn source(&self, name: &'static str) -> &str {
+        self.sources.get(name).map_or(name, String::as_str)
+    }
+
+    /// Adds one warning that lists those of `names` that are set.
+    pub(super) fn warn_ignored(&mut self, reason: &str, names: &[&str]) {
+        let ignored: Vec<&str> = names
+            .iter()
+            .copied()
+            .filter(|name| self.is_set(name))
+            .collect();
+        if !ignored.is_empty() {
+            let verb = if ignored.len() == 1 { "is" } else { "are" };
+            self.warnings
+                .push(format!("{reason}: {} {verb} ignored", ignored.join(", ")));
+        }
+    }
+}
+
+fn numeric_default(arg: &Arg) -> Option<u64> {
+    arg.get_default_values().first()?.to_str()?.parse().ok()
+}
+
+fn read_flag(arg: &Arg, flags: &ArgMatches) -> Option<(String, String)> {
+    let id = arg.get_id().as_str();
+    if is_secret(arg) || flags.value_source(id) != Some(ValueSource::CommandLine) {
+        return None;
+    }
+    Some((flag_name(arg), flags.get_one::<String>(id)?.clone()))
+}
+
+/// Runs the setting's value parser. The error describes the accepted values.
+pub(super) fn validate(arg: &Arg, value: &str) -> Result<(), String> {
+    Command::new("queen")
+        .arg(arg.clone())
+        .try_get_matches_from(["queen", &format!("{}={value}", flag_name(arg))])
+        .map(drop)
+        .map_err(|err| {
+            err.source()
+                .map_or("non-empty".to_owned(), ToString::to_string)
+        })
+}
+
+pub(super) fn is_secret(arg: &Arg) -> bool {
+    arg.is_hide_set()
+}
+
+fn flag_name(arg: &Arg) -> String {
+    format!(
+        "--{}",
+        arg.get_long().expect("every setting declares `long`")
+    )
+}
+
+/// The setting's environment variable, followed by its aliases.
+pub(super) fn env_names(arg: &Arg) -> Vec<&str> {
+    let name = arg
+        .get_env()
+        .and_then(|name| name.to_str())
+        .expect("every setting declares `env`");
+    let aliases = ENV_ALIASES.iter().filter(|(primary, _)| *primary == name);
+    [name]
+        .into_iter()
+        .chain(aliases.map(|(_, alias)| *alias))
+        .collect()
+}
+
+/// Names of all environment variables that the broker reads, including aliases.
+pub(super) fn setting_names() -> Vec<String> {
+    Settings::command()
+        .get_arguments()
+        .flat_map(env_names)
+        .map(str::to_owned)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn flags_match_variable_names() {
+        for arg in Settings::command().get_arguments() {
+            let name = env_names(arg)[0].trim_start_matches("QUEEN_");
+            assert_eq!(
+                arg.get_long().unwrap(),
+                name.to_lowercase().replace('_', "-")
+            );
+        }
+    }
+
+    #[test]
+    fn names_are_unique() {
+        let names = setting_names();
+        let unique: HashSet<&str> = names.iter().map(String::as_str).collect();
+        assert_eq!(unique.len(), names.len());
+        assert!(ENV_ALIASES.iter().all(|(_, alias)| unique.contains(alias)));
+    }
+}

@@ -1,0 +1,81 @@
+//! Admin operations: infrequent writes that a database worker runs outside the engine's batches.
+//!
+//! To add one, write a handler that returns [`Command::admin`] and an [`AdminOp`] implementation in
+//! the feature's `api` module, put the statement in its `sql` directory, and add the handler to the
+//! route table. `groups/api/subscription.rs` is a short example.
+//!
+//! [`Command::admin`]: super::types::Command::admin
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use tokio_postgres::Row;
+use uuid::Uuid;
+
+use super::storage::{Params, Store};
+use crate::api::JsonResponse;
+use crate::postgres::DbError;
+use crate::types::TenantId;
+
+/// A validated admin request. It has no access to the engine's cache.
+pub trait AdminOp: Debug + Send + Sync {
+    /// The state that [`run`](AdminOp::run) may change. Requests that use it wait meanwhile, and
+    /// the engine invalidates it afterwards.
+    fn scope(&self) -> Scope;
+
+    /// The queue in which the operation can make consumed messages pending again.
+    fn rewound_queue(&self) -> Option<Box<str>> {
+        match self.scope() {
+            Scope::Group { queue, .. } => queue.map(|name| (*name).into()),
+            _ => None,
+        }
+    }
+
+    /// Executes the operation and builds its response, which may be a 404.
+    ///
+    /// # Errors
+    /// Nothing has changed unless [`DbError::outcome_unknown`].
+    fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError>;
+}
+
+/// A part of a tenant's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Only data that the engine does not use, such as traces.
+    None,
+    DeadLetters,
+    /// A queue, with its partitions, groups and cursors.
+    Queue(Arc<str>),
+    /// A group's registration and cursors, in one queue or in all of them.
+    Group {
+        name: Arc<str>,
+        queue: Option<Arc<str>>,
+    },
+}
+
+/// The resources available to an [`AdminOp`].
+pub struct AdminContext<'a> {
+    pub store: &'a mut dyn Store,
+    pub tenant: TenantId,
+    /// Engine time, in Unix microseconds.
+    pub now_us: i64,
+    /// An unused id for a new group or query. Set for operations with [`Scope::Queue`].
+    pub new_id: Option<i64>,
+}
+
+impl AdminContext<'_> {
+    /// The tenant as a SQL parameter.
+    pub(super) fn tenant_uuid(&self) -> Uuid {
+        self.tenant.as_uuid()
+    }
+
+    /// Runs a read-only statement.
+    pub(super) fn read(&mut self, sql: &str, params: Params<'_>) -> Result<Vec<Row>, DbError> {
+        self.store.read(sql, params)
+    }
+
+    /// Runs and commits one statement. Operations write only once, which makes them atomic.
+    pub(super) fn write(&mut self, sql: &str, params: Params<'_>) -> Result<Vec<Row>, DbError> {
+        self.store.write(sql, params)
+    }
+}

@@ -1,0 +1,129 @@
+//! Turns engine replies into HTTP responses by dispatching to each feature's encoder.
+
+use bytes::BytesMut;
+
+use super::queue::api::pop::Autopilot;
+use super::queue::api::{ack, configure, extend, pop, push};
+use super::types::{Command, Reply};
+use super::{dlq, kv, locks, streams, timers, transaction};
+use crate::api::write_json::put;
+use crate::api::{ApiError, ErrorEnvelope, write_json_response};
+use crate::http::ResponseStyle;
+use crate::types::RequestError;
+
+/// The parts of a request that the shard keeps for encoding the response, after the command itself
+/// has moved to the engine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DurableContext {
+    Plain,
+    Pop {
+        autopilot: Option<Autopilot>,
+        conflation: Option<bool>,
+    },
+    Kv {
+        is_single: bool,
+    },
+    Timers {
+        is_single: bool,
+    },
+    Stream,
+}
+
+impl DurableContext {
+    pub fn of(command: &Command) -> DurableContext {
+        match command {
+            Command::Pop(pop) => DurableContext::Pop {
+                autopilot: pop.autopilot.then_some(Autopilot {
+                    partitions: pop.partitions,
+                    batch: pop.batch,
+                }),
+                conflation: pop.conflation,
+            },
+            &Command::Kv { is_single, .. } => DurableContext::Kv { is_single },
+            Command::Cycle(_) | Command::Claim(_) => DurableContext::Stream,
+            Command::Locks(_) => DurableContext::Kv { is_single: false },
+            &Command::Timers { is_single, .. } => DurableContext::Timers { is_single },
+            _ => DurableContext::Plain,
+        }
+    }
+}
+
+/// Appends the HTTP response for `reply`.
+pub(crate) fn put_reply(
+    context: &DurableContext,
+    reply: &Reply,
+    style: ResponseStyle,
+    out: &mut BytesMut,
+) {
+    match reply {
+        Reply::Pushed(outcomes) => write_json_response(201, style, out, |out| {
+            put_objects(out, outcomes, push::put_pushed)
+        }),
+        Reply::Popped(popped) => {
+            let (autopilot, requested) = match *context {
+                DurableContext::Pop {
+                    autopilot,
+                    conflation,
+                } => (autopilot, conflation),
+                _ => (None, None),
+            };
+            pop::write_response(popped, autopilot, requested, style, out);
+        }
+        Reply::Acked(outcomes) => write_json_response(200, style, out, |out| {
+            put_objects(out, outcomes, ack::put_acked)
+        }),
+        Reply::Transaction(outcome) => write_json_response(200, style, out, |out| {
+            transaction::api::put_transaction(out, outcome)
+        }),
+        Reply::Kv(results) => {
+            let is_single = *context == DurableContext::Kv { is_single: true };
+            kv::api::response::put_response(results, is_single, style, out);
+        }
+        Reply::Timers(results) => {
+            let is_single = *context == DurableContext::Timers { is_single: true };
+            timers::api::schedule::response(results, is_single).write(style, out);
+        }
+        Reply::Locks(results) => locks::api::response(results).write(style, out),
+        Reply::Cycle(outcome) => streams::api::cycle::response(outcome).write(style, out),
+        Reply::Claimed(outcome) => streams::api::claim::response(outcome).write(style, out),
+        Reply::Configured(configured) => configure::response(configured).write(style, out),
+        Reply::Extended(extended) => extend::response(extended).write(style, out),
+        Reply::Replayed(outcome) => dlq::api::replay::response(outcome).write(style, out),
+        Reply::SpoolReplayed(result) => crate::api::JsonResponse::ok(result).write(style, out),
+        Reply::Admin(response) => response.write(style, out),
+    }
+}
+
+/// Appends the HTTP error response for a rejected command.
+pub(crate) fn put_error(
+    context: &DurableContext,
+    err: &RequestError,
+    style: ResponseStyle,
+    out: &mut BytesMut,
+) {
+    let envelope = match context {
+        DurableContext::Pop { .. } => ErrorEnvelope::Pop,
+        DurableContext::Kv { .. } => ErrorEnvelope::Kv,
+        DurableContext::Timers { .. } => ErrorEnvelope::Timers,
+        DurableContext::Stream => ErrorEnvelope::Stream,
+        DurableContext::Plain => ErrorEnvelope::Plain,
+    };
+    ApiError::from(err.clone())
+        .with_envelope(envelope)
+        .write(style, out);
+}
+
+/// Writes a JSON array with one object per item.
+fn put_objects<T>(out: &mut BytesMut, items: &[T], put_fields: fn(&mut BytesMut, usize, &T)) {
+    put(out, "[");
+    for (index, item) in items.iter().enumerate() {
+        put(out, if index > 0 { ",{" } else { "{" });
+        put_fields(out, index, item);
+        put(out, "}");
+    }
+    put(out, "]");
+}
+
+#[cfg(test)]
+#[path = "api_test.rs"]
+mod tests;

@@ -1,0 +1,90 @@
+//! When consumers last used the queues that can expire.
+//!
+//! This is not stored, so a new leader starts every timer again. It survives eviction.
+
+use hashbrown::HashMap;
+
+use super::{Cache, QueueKey};
+use crate::durable::status::PopSource;
+use crate::durable::storage::QueueRow;
+use crate::durable::types::PopTarget;
+use crate::types::TenantId;
+
+/// Clients choose the labels of a discovery pop, so their number must be bounded.
+const LABELS_MAX: usize = 4_096;
+
+#[derive(Debug, Default)]
+pub(crate) struct Activity {
+    /// No earlier use is known.
+    since_us: Option<i64>,
+    now_us: i64,
+    /// By queue id. An entry is removed by the last check of its queue.
+    pub(crate) queues: HashMap<i64, i64>,
+    labels: HashMap<PopSource, i64>,
+}
+
+impl Activity {
+    pub(crate) fn set_time(&mut self, now_us: i64) {
+        self.since_us.get_or_insert(now_us);
+        self.now_us = now_us;
+    }
+
+    fn record_discovery(&mut self, labels: PopSource) {
+        if self.labels.len() == LABELS_MAX {
+            self.labels.clear();
+            self.since_us = Some(self.now_us);
+        }
+        self.labels.insert(labels, self.now_us);
+    }
+
+    pub(crate) fn last_used_us(&self, queue: &QueueRow) -> i64 {
+        let discoveries = sources_of(queue)
+            .into_iter()
+            .filter_map(|source| self.labels.get(&source));
+        discoveries
+            .chain(self.queues.get(&queue.id))
+            .copied()
+            .fold(self.since_us.unwrap_or(0), i64::max)
+    }
+}
+
+/// The ways in which a pop can name a queue.
+pub(crate) fn sources_of(queue: &QueueRow) -> [PopSource; 4] {
+    let labels = |namespace: &str, task: &str| {
+        PopSource::Labels(queue.tenant, namespace.into(), task.into())
+    };
+    [
+        PopSource::Queue(queue.tenant, (*queue.name).into()),
+        labels(&queue.namespace, &queue.task),
+        labels(&queue.namespace, ""),
+        labels("", &queue.task),
+    ]
+}
+
+impl Cache {
+    pub(crate) fn record_pop(&mut self, tenant: TenantId, target: &PopTarget) {
+        match target {
+            PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } => {
+                if let Some(key) = self.find_queue(tenant, queue) {
+                    self.record_use(key);
+                }
+            }
+            PopTarget::Discovery { namespace, task } => {
+                let [namespace, task] =
+                    [namespace, task].map(|label| label.as_deref().unwrap_or("").into());
+                self.activity
+                    .record_discovery(PopSource::Labels(tenant, namespace, task));
+            }
+        }
+    }
+
+    pub(crate) fn record_use(&mut self, key: QueueKey) {
+        if let Some(row) = self.queues[&key]
+            .row
+            .as_ref()
+            .filter(|row| row.options.expires_ms().is_some())
+        {
+            self.activity.queues.insert(row.id, self.activity.now_us);
+        }
+    }
+}

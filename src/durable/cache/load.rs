@@ -1,0 +1,272 @@
+//! Cache misses: how they are grouped, fetched in bulk and installed.
+//!
+//! Loads start only between batches, so they see everything that was planned before. The engine
+//! writes only entries that are cached, and a load never replaces a cached entry. A load can
+//! therefore be stale only if its entry was evicted or invalidated while it ran. Both events remove
+//! it from `Cache::loads_in_flight`, and its result is then discarded.
+
+use std::mem::discriminant;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use uuid::Uuid;
+
+use super::{Cache, CacheEntry, CachedLease, CachedQueue, DiscoveryKey, QueueKey};
+use crate::durable::storage::{
+    BacklogPage, BacklogScan, DiscoveryLoad, HashRow, LeasedCursor, OffsetRange, PartitionLookup,
+    PartitionRow, QueueLoad, QueueName, READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector,
+    StateKey, StateRow, Store,
+};
+use crate::postgres::DbError;
+
+/// Keys per job.
+const JOB_LOADS_MAX: i64 = 1_024;
+
+/// Data to fetch into the cache.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Load {
+    Queue(QueueName),
+    Partition(QueueKey, PartitionLookup),
+    PartitionOwner(i64),
+    Segments(SegmentRead),
+    Hashes(OffsetRange),
+    Backlog(QueueKey, BacklogScan),
+    Discovery(DiscoveryKey, Selector),
+    Lease(Uuid),
+    State(StateKey),
+}
+
+/// The result of the [`Load`] of the same name.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "results are short-lived")]
+pub(crate) enum Loaded {
+    Queue(Result<QueueLoad, DbError>),
+    Partition(Option<PartitionRow>),
+    PartitionOwner(Option<QueueName>),
+    Segments(SegmentLoad),
+    Hashes(Vec<HashRow>),
+    Backlog(BacklogPage),
+    Discovery(DiscoveryLoad),
+    Lease(Vec<LeasedCursor>),
+    State(StateRow),
+}
+
+impl Load {
+    /// The key under which concurrent requests share this load.
+    pub(crate) fn key(&self) -> Load {
+        match *self {
+            Load::Segments(read) => Load::Segments(SegmentRead {
+                required_end: 0,
+                end: 0,
+                ..read
+            }),
+            _ => self.clone(),
+        }
+    }
+
+    /// The share of a job's capacity, [`READ_OFFSETS_MAX`], that this load takes.
+    fn weight(&self) -> i64 {
+        let offsets = match self {
+            Load::Segments(read) => read.end - read.start,
+            Load::Hashes(range) => range.end - range.start,
+            Load::Backlog(..) => READ_OFFSETS_MAX / 16,
+            Load::State(_) => READ_OFFSETS_MAX / 256,
+            Load::Discovery(..) | Load::Lease(_) => READ_OFFSETS_MAX,
+            Load::Queue(_) | Load::Partition(..) | Load::PartitionOwner(_) => 0,
+        };
+        offsets.max(READ_OFFSETS_MAX / JOB_LOADS_MAX)
+    }
+}
+
+/// Loads of one kind that a worker fetches in one round trip.
+#[derive(Debug)]
+pub(crate) struct LoadJob {
+    id: u64,
+    pub(crate) loads: Vec<Load>,
+}
+
+impl LoadJob {
+    /// Whether the job's duration depends on the amount of stored data.
+    pub(crate) fn is_unbounded(&self) -> bool {
+        matches!(self.loads[0], Load::Discovery(..) | Load::Lease(_))
+    }
+
+    /// Returns one result per load, in order.
+    pub(crate) fn fetch(&self, store: &mut dyn Store) -> Result<Vec<Loaded>, DbError> {
+        macro_rules! bulk {
+            ($kind:ident, $method:ident) => {{
+                let keys = self.loads.iter().map(|load| match load {
+                    Load::$kind(.., key) => key.clone(),
+                    _ => unreachable!("a job has one kind of load"),
+                });
+                let results = store.$method(&keys.collect::<Vec<_>>())?;
+                results.into_iter().map(Loaded::$kind).collect()
+            }};
+        }
+        Ok(match &self.loads[0] {
+            Load::Queue(_) => bulk!(Queue, load_queues),
+            Load::Partition(..) => bulk!(Partition, load_partitions),
+            Load::PartitionOwner(_) => bulk!(PartitionOwner, find_partition_owners),
+            Load::Segments(_) => bulk!(Segments, read_segments),
+            Load::State(_) => bulk!(State, load_state),
+            Load::Hashes(_) => bulk!(Hashes, read_hashes),
+            Load::Backlog(..) => bulk!(Backlog, scan_backlog),
+            Load::Discovery(_, selector) => {
+                vec![Loaded::Discovery(store.load_discovery(selector)?)]
+            }
+            Load::Lease(lease_id) => vec![Loaded::Lease(store.find_lease(*lease_id)?)],
+        })
+    }
+}
+
+impl Cache {
+    /// Groups the loads that are not already in flight into jobs of bounded size.
+    pub(crate) fn start_loads(&mut self, loads: Vec<Load>) -> Vec<LoadJob> {
+        let mut jobs: Vec<LoadJob> = Vec::new();
+        let mut open_jobs = HashMap::new();
+        for load in loads {
+            let key = load.key();
+            if self.loads_in_flight.contains_key(&key) {
+                continue;
+            }
+            let (index, capacity) = open_jobs.entry(discriminant(&load)).or_insert((0, 0));
+            if *capacity < load.weight() {
+                (*index, *capacity) = (jobs.len(), READ_OFFSETS_MAX);
+                jobs.push(LoadJob {
+                    id: self.next_key(),
+                    loads: Vec::new(),
+                });
+            }
+            *capacity -= load.weight();
+            self.loads_in_flight.insert(key, jobs[*index].id);
+            jobs[*index].loads.push(load);
+        }
+        jobs
+    }
+
+    /// Installs the results of a job that are still current. A failed job has no results.
+    pub(crate) fn finish_loads(&mut self, job: LoadJob, results: Vec<Loaded>) {
+        let mut results = results.into_iter();
+        for load in job.loads {
+            let (key, result) = (load.key(), results.next());
+            if self.loads_in_flight.get(&key) == Some(&job.id) {
+                self.loads_in_flight.remove(&key);
+                if let Some(result) = result {
+                    self.install(load, result);
+                }
+            }
+        }
+    }
+
+    fn install(&mut self, load: Load, result: Loaded) {
+        match (load, result) {
+            (Load::Queue(queue), Loaded::Queue(Ok(load))) => self.install_queue(queue, load),
+            (_, Loaded::Queue(Err(_))) => {}
+            (Load::Partition(queue, lookup), Loaded::Partition(row)) => {
+                self.install_partition(queue, lookup, row);
+            }
+            (Load::PartitionOwner(id), Loaded::PartitionOwner(owner)) => self.set_owner(id, owner),
+            (Load::Segments(read), Loaded::Segments(load)) => {
+                self.trim_partition(read.partition_id, load.first_offset);
+                for segment in load.segments {
+                    self.insert_segment(read.partition_id, segment);
+                }
+            }
+            (
+                Load::Hashes(OffsetRange {
+                    partition_id,
+                    start,
+                    end,
+                }),
+                Loaded::Hashes(rows),
+            ) => {
+                if let Some(index) = self.dedup.get_mut(&partition_id)
+                    && index.range.start == end
+                {
+                    index.prepend(start, &rows);
+                    self.usage
+                        .charge(CacheEntry::Dedup { partition_id }, index.memory_bytes());
+                }
+            }
+            (Load::Backlog(key, scan), Loaded::Backlog(page)) => {
+                // The scan may have restarted since this page was requested.
+                if let Some(queue) = self.queues.get_mut(&key)
+                    && queue.ready_set(scan.group_id).scan_after == Some(scan.after)
+                {
+                    let ready = queue.ready_set(scan.group_id);
+                    page.partition_ids
+                        .into_iter()
+                        .for_each(|id| ready.insert(id));
+                    ready.scan_after = page.continue_after;
+                    queue.measure_ready_sets();
+                }
+            }
+            (Load::Discovery(key, _), Loaded::Discovery(load)) => {
+                if let Some(discovery) = self.discoveries.entries.get_mut(&key) {
+                    discovery.is_loaded = true;
+                    discovery.row = load.row;
+                    discovery.unvisited = load.queues.into();
+                }
+            }
+            (Load::State(key), Loaded::State(row)) => self.install_state(key, row),
+            (Load::Lease(id), Loaded::Lease(cursors)) => self.insert_lease(id, cursors),
+            _ => unreachable!("a result has the kind of its load"),
+        }
+    }
+
+    fn install_queue(&mut self, QueueName { tenant, name }: QueueName, load: QueueLoad) {
+        if self.find_queue(tenant, &name).is_none() {
+            let key = QueueKey(self.next_key());
+            self.queue_keys
+                .entry(tenant)
+                .or_default()
+                .insert(Arc::clone(&name), key);
+            self.queues
+                .insert(key, Box::new(CachedQueue::new(tenant, name, load)));
+            self.charge_queue(key);
+            self.announce_queue(key);
+        }
+    }
+
+    fn install_partition(
+        &mut self,
+        key: QueueKey,
+        lookup: PartitionLookup,
+        row: Option<PartitionRow>,
+    ) {
+        let Some(queue) = self.queues.get(&key) else {
+            return;
+        };
+        match (row, lookup) {
+            (Some(row), _) if !queue.partition_ids.contains_key(&row.name) => {
+                self.insert_partition(key, row, true);
+            }
+            (None, PartitionLookup::Name { name, .. })
+                if !queue.partition_ids.contains_key(&name) =>
+            {
+                self.insert_absent_partition(key, name);
+            }
+            (None, PartitionLookup::Id(id)) => self.set_owner(id, None),
+            _ => {}
+        }
+    }
+
+    fn set_owner(&mut self, partition_id: i64, owner: Option<QueueName>) {
+        let bytes = owner.as_ref().map_or(0, |queue| queue.name.len());
+        self.usage
+            .charge(CacheEntry::PartitionOwner { partition_id }, bytes);
+        self.partition_owners.insert(partition_id, owner);
+    }
+
+    pub(crate) fn insert_lease(&mut self, lease_id: Uuid, cursors: Vec<LeasedCursor>) {
+        self.usage
+            .charge(CacheEntry::Lease(lease_id), size_of_val(&*cursors));
+        self.leases.insert(
+            lease_id,
+            CachedLease {
+                unreleased: cursors.len(),
+                cursors,
+            },
+        );
+    }
+}

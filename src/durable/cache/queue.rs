@@ -1,0 +1,286 @@
+//! A cached queue: its options, all its groups, and the partitions that were used recently.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, LazyLock};
+
+use hashbrown::{HashMap, HashSet};
+
+use super::DiscoveryKey;
+use super::ready::ReadySet;
+use crate::durable::storage::{CursorState, ExpiredOffsets, PartitionRow, QueueLoad, QueueRow};
+use crate::durable::types::QueueOptions;
+use crate::types::TenantId;
+
+/// Length at which the append log is merged into the ready sets of idle groups.
+const APPEND_LOG_MAX: usize = 4_096;
+/// Cached partitions that are inspected directly, instead of by a database scan.
+const INLINE_SCAN_MAX: usize = 32_768;
+
+#[derive(Debug)]
+pub(crate) struct CachedQueue {
+    pub(crate) tenant: TenantId,
+    pub(crate) name: Arc<str>,
+    /// `None` if the queue does not exist. Groups can register before it does.
+    pub(crate) row: Option<QueueRow>,
+    pub(crate) group_ids: HashMap<Arc<str>, i64>,
+    pub(crate) group_names: HashMap<i64, Arc<str>>,
+    pub(crate) conflated_groups: HashSet<i64>,
+    /// Ids and names of the stream queries that read this queue.
+    pub(crate) stream_queries: Vec<(i64, Box<str>)>,
+    pub(crate) partitions: HashMap<i64, CachedPartition>,
+    pub(crate) partition_ids: HashMap<Arc<str>, i64>,
+    /// Whether every partition is cached, so that an unknown name needs no lookup.
+    pub(crate) is_complete: bool,
+    /// Messages that some group has not consumed. Counted on demand, for `maxSize`.
+    pub(crate) backlog: Option<i64>,
+    /// For `dropOldest`: partition ids by the time of their oldest message, which may be outdated.
+    pub(crate) heads: BTreeSet<(i64, i64)>,
+    /// The namespace and task subscriptions to notify when the queue next has messages.
+    pub(crate) subscribers: HashSet<DiscoveryKey>,
+    /// When each leased or delayed cursor becomes ready, by group id and partition id.
+    pub(super) ready_at_us: HashMap<(i64, i64), i64>,
+    /// Whether some deadlines did not fit in `ready_at_us`.
+    pub(super) has_coarse_deadlines: bool,
+    /// By group id. A group has none until it pops without naming a partition.
+    pub(super) ready_sets: HashMap<i64, ReadySet>,
+    /// Size of `ready_sets` when it was last measured.
+    ready_bytes: usize,
+    /// Partitions appended to. Groups catch up when they pop, so idle groups cost a push nothing.
+    append_log: Vec<i64>,
+}
+
+/// A partition with the cursors of all groups.
+#[derive(Debug)]
+pub(crate) struct CachedPartition {
+    pub(crate) name: Arc<str>,
+    /// `false` if the entry only records that the queue has no partition of this name.
+    pub(crate) exists: bool,
+    /// Retention has removed the messages before this offset.
+    pub(crate) first_offset: i64,
+    pub(crate) next_offset: i64,
+    /// Creation time of the last message. The next message is never older.
+    pub(crate) written_us: i64,
+    /// `None` until a message has its own TTL or expires.
+    pub(crate) expired: Option<Box<ExpiredOffsets>>,
+    /// Whether a check for the queue's TTL is known to be scheduled.
+    pub(crate) has_head_check: bool,
+    /// Sorted by group id. A group without a cursor is at offset 0.
+    cursors: Vec<(i64, CursorState)>,
+}
+
+impl CachedQueue {
+    pub(super) fn new(tenant: TenantId, name: Arc<str>, load: QueueLoad) -> CachedQueue {
+        CachedQueue {
+            tenant,
+            name,
+            row: load.queue,
+            group_ids: load
+                .groups
+                .iter()
+                .map(|(id, name)| (name.clone(), *id))
+                .collect(),
+            group_names: load.groups.into_iter().collect(),
+            conflated_groups: load.conflated_groups.into_iter().collect(),
+            stream_queries: load.stream_queries,
+            partitions: HashMap::new(),
+            partition_ids: HashMap::new(),
+            is_complete: !load.has_partitions,
+            backlog: None,
+            heads: BTreeSet::new(),
+            subscribers: HashSet::new(),
+            ready_at_us: HashMap::new(),
+            has_coarse_deadlines: false,
+            ready_sets: HashMap::new(),
+            ready_bytes: 0,
+            append_log: Vec::new(),
+        }
+    }
+
+    /// The id of a queue that is known to exist, for example because it has partitions.
+    pub(crate) fn id(&self) -> i64 {
+        self.row.as_ref().expect("the queue exists").id
+    }
+
+    pub(crate) fn options(&self) -> &QueueOptions {
+        static IMPLICIT: LazyLock<QueueOptions> = LazyLock::new(QueueOptions::implicit);
+        self.row.as_ref().map_or(&IMPLICIT, |row| &row.options)
+    }
+
+    fn can_scan_inline(&self) -> bool {
+        self.is_complete && self.partitions.len() <= INLINE_SCAN_MAX
+    }
+
+    /// Returns [`CachedQueue::backlog`], counting it first if the cache has the data.
+    pub(crate) fn count_backlog(&mut self) -> Option<i64> {
+        if self.backlog.is_none() && self.can_scan_inline() {
+            let groups = self.group_ids.len();
+            self.backlog = Some(
+                self.partitions
+                    .values()
+                    .map(|one| one.backlog(groups))
+                    .sum(),
+            );
+        }
+        self.backlog
+    }
+
+    /// Changes a cached partition and keeps the backlog count exact.
+    pub(crate) fn update_partition(&mut self, id: i64, change: impl FnOnce(&mut CachedPartition)) {
+        let partition = self
+            .partitions
+            .get_mut(&id)
+            .expect("the partition is cached");
+        let Some(backlog) = &mut self.backlog else {
+            return change(partition);
+        };
+        *backlog -= partition.backlog(self.group_ids.len());
+        change(partition);
+        *backlog += partition.backlog(self.group_ids.len());
+    }
+
+    /// Marks a partition as ready for every group.
+    pub(crate) fn log_append(&mut self, partition_id: i64) {
+        if self.ready_sets.is_empty() {
+            return;
+        }
+        if self.append_log.len() == APPEND_LOG_MAX {
+            let all = self.append_log.iter().map(|&id| id as u64).collect();
+            for ready in self.ready_sets.values_mut() {
+                match std::mem::take(&mut ready.appends_seen) {
+                    0 => ready.insert_all(&all),
+                    seen => self.append_log[seen..]
+                        .iter()
+                        .for_each(|&id| ready.insert(id)),
+                }
+            }
+            self.append_log.clear();
+            self.measure_ready_sets();
+        }
+        self.append_log.push(partition_id);
+    }
+
+    /// Returns a group's ready set, creating it or bringing it up to date.
+    pub(crate) fn ready_set(&mut self, group_id: i64) -> &mut ReadySet {
+        let can_scan_inline = self.can_scan_inline();
+        let ready = self.ready_sets.entry(group_id).or_insert_with(|| {
+            let mut ready = ReadySet::new(self.append_log.len());
+            if can_scan_inline {
+                let partitions = self.partitions.iter();
+                let pending = partitions.filter(|(_, one)| !one.unconsumed(group_id).is_empty());
+                pending.for_each(|(&id, _)| ready.insert(id));
+            }
+            if can_scan_inline || self.row.is_none() {
+                ready.scan_after = None;
+            }
+            self.ready_bytes += ready.memory_bytes();
+            ready
+        });
+        for &id in &self.append_log[ready.appends_seen..] {
+            ready.insert(id);
+        }
+        ready.appends_seen = self.append_log.len();
+        ready
+    }
+
+    pub(super) fn measure_ready_sets(&mut self) {
+        self.ready_bytes = self.ready_sets.values().map(ReadySet::memory_bytes).sum();
+    }
+
+    /// Approximate size without the partitions, which are charged separately.
+    pub(super) fn memory_bytes(&self) -> usize {
+        2 * (size_of::<CachedQueue>() + self.name.len())
+            + 256 * self.group_ids.len()
+            + 96 * self.ready_at_us.len()
+            + size_of::<i64>() * self.append_log.capacity()
+            + 32 * self.heads.len()
+            + self.ready_bytes
+    }
+}
+
+impl CachedPartition {
+    pub(super) fn new(mut row: PartitionRow, exists: bool) -> CachedPartition {
+        row.cursors.sort_unstable_by_key(|(group_id, _)| *group_id);
+        row.cursors.shrink_to_fit();
+        CachedPartition {
+            name: row.name,
+            exists,
+            first_offset: row.first_offset,
+            next_offset: row.next_offset,
+            written_us: row.written_us,
+            cursors: row.cursors,
+            expired: row.expired,
+            has_head_check: false,
+        }
+    }
+
+    fn cursor_index(&self, group_id: i64) -> Result<usize, usize> {
+        self.cursors.binary_search_by_key(&group_id, |(id, _)| *id)
+    }
+
+    pub(crate) fn cursor(&self, group_id: i64) -> CursorState {
+        self.cursor_index(group_id)
+            .map(|index| self.cursors[index].1)
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn set_cursor(&mut self, group_id: i64, state: CursorState) {
+        match self.cursor_index(group_id) {
+            Ok(index) => self.cursors[index].1 = state,
+            Err(index) => {
+                self.cursors.reserve_exact(1);
+                self.cursors.insert(index, (group_id, state));
+            }
+        }
+    }
+
+    /// The stored offsets that a group has not settled.
+    pub(crate) fn unconsumed(&self, group_id: i64) -> std::ops::Range<i64> {
+        self.cursor(group_id).committed.max(self.first_offset)..self.next_offset
+    }
+
+    pub(crate) fn is_expired(&self, offset: i64) -> bool {
+        self.expired
+            .as_ref()
+            .is_some_and(|expired| expired.contains(offset))
+    }
+
+    pub(crate) fn positions(&self) -> impl Iterator<Item = i64> {
+        self.cursors.iter().map(|(_, state)| state.committed)
+    }
+
+    /// The position of the slowest of `groups` groups; the oldest message without groups.
+    pub(crate) fn slowest(&self, groups: usize) -> i64 {
+        self.positions()
+            .min()
+            .filter(|_| self.cursors.len() >= groups)
+            .unwrap_or(0)
+            .max(self.first_offset)
+    }
+
+    pub(super) fn backlog_start(&self, groups: usize) -> i64 {
+        let slowest = self.slowest(groups);
+        self.expired
+            .as_ref()
+            .map_or(slowest, |expired| expired.skip(slowest))
+    }
+
+    /// Live messages that at least one group has not settled.
+    fn backlog(&self, groups: usize) -> i64 {
+        let start = self.backlog_start(groups);
+        self.next_offset
+            - start
+            - self
+                .expired
+                .as_ref()
+                .map_or(0, |expired| expired.holes_from(start))
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        let expired = self.expired.as_ref().map_or(0, |expired| {
+            size_of::<ExpiredOffsets>()
+                + expired.holes.serialized_size()
+                + 32 * expired.leased.len()
+        });
+        2 * size_of::<CachedPartition>() + expired + self.name.len() + size_of_val(&*self.cursors)
+    }
+}

@@ -1,0 +1,149 @@
+//! Memory accounting and least-recently-used order for every kind of cache entry.
+
+use hashbrown::HashMap;
+use hashlink::LinkedHashMap;
+use uuid::Uuid;
+
+use super::{DiscoveryKey, PartitionRef, QueueKey};
+
+/// Approximate bytes that an entry occupies in this module's list and in its lookup tables.
+const ENTRY_OVERHEAD_BYTES: usize = 192;
+
+/// Memory budgets of the engine's cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CacheLimits {
+    /// Queues, partitions, cursors, leases, KV entries and timers.
+    pub metadata_bytes: usize,
+    /// Message segments.
+    pub segment_bytes: usize,
+    /// Indexes of transaction ids.
+    pub dedup_bytes: usize,
+}
+
+/// A unit of eviction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum CacheEntry {
+    Queue(QueueKey),
+    Partition(PartitionRef),
+    PartitionOwner { partition_id: i64 },
+    Discovery(DiscoveryKey),
+    Lease(Uuid),
+    State(u64),
+    Segment { partition_id: i64, base_offset: i64 },
+    Dedup { partition_id: i64 },
+}
+
+/// The entries that share one budget, least recently used first, with their sizes.
+#[derive(Debug, Default)]
+struct Pool {
+    entries: LinkedHashMap<CacheEntry, usize>,
+    bytes: usize,
+    limit_bytes: usize,
+}
+
+/// Decides which entries to evict.
+///
+/// A blocked request pins the entries it has used so far. It therefore makes progress with each
+/// load, even if it alone needs more than the budget.
+#[derive(Debug)]
+pub(crate) struct Usage {
+    pools: [Pool; 3],
+    pins: HashMap<CacheEntry, u32>,
+    /// Entries used by the request being planned.
+    touched: Vec<CacheEntry>,
+}
+
+impl Usage {
+    pub(super) fn new(limits: CacheLimits) -> Usage {
+        let limits = [
+            limits.metadata_bytes,
+            limits.segment_bytes,
+            limits.dedup_bytes,
+        ];
+        Usage {
+            pools: limits.map(|limit_bytes| Pool {
+                limit_bytes,
+                ..Pool::default()
+            }),
+            pins: HashMap::new(),
+            touched: Vec::new(),
+        }
+    }
+
+    fn pool(&mut self, entry: CacheEntry) -> &mut Pool {
+        match entry {
+            CacheEntry::Segment { .. } => &mut self.pools[1],
+            CacheEntry::Dedup { .. } => &mut self.pools[2],
+            _ => &mut self.pools[0],
+        }
+    }
+
+    /// Bytes charged to all budgets.
+    #[cfg(test)]
+    pub(crate) fn bytes(&self) -> usize {
+        self.pools.iter().map(|pool| pool.bytes).sum()
+    }
+
+    /// Marks an entry as most recently used.
+    pub(crate) fn touch(&mut self, entry: CacheEntry) {
+        // The items of one request usually repeat the same few entries.
+        if !self.touched.iter().rev().take(4).any(|last| *last == entry) {
+            self.pool(entry).entries.to_back(&entry);
+            self.touched.push(entry);
+        }
+    }
+
+    /// Adds an entry, or updates its size without changing its position.
+    pub(super) fn charge(&mut self, entry: CacheEntry, bytes: usize) {
+        let (pool, bytes) = (self.pool(entry), bytes + ENTRY_OVERHEAD_BYTES);
+        pool.bytes += bytes;
+        pool.bytes -= pool.entries.replace(entry, bytes).unwrap_or(0);
+    }
+
+    pub(super) fn remove(&mut self, entry: CacheEntry) {
+        let pool = self.pool(entry);
+        pool.bytes -= pool.entries.remove(&entry).unwrap_or(0);
+    }
+
+    /// Starts an attempt to plan a request, releasing the pins of its previous attempt.
+    pub(crate) fn unpin(&mut self, pins: Vec<CacheEntry>) {
+        self.touched.clear();
+        for entry in pins {
+            match self.pins.get_mut(&entry) {
+                Some(count @ 2..) => *count -= 1,
+                _ => drop(self.pins.remove(&entry)),
+            }
+        }
+    }
+
+    /// Pins the entries touched since [`Usage::unpin`] that pass `filter`, and returns them.
+    pub(crate) fn pin_touched(&mut self, filter: impl Fn(&CacheEntry) -> bool) -> Vec<CacheEntry> {
+        self.touched.retain(filter);
+        for entry in &self.touched {
+            *self.pins.entry(*entry).or_default() += 1;
+        }
+        self.touched.drain(..).collect()
+    }
+
+    pub(super) fn is_pinned(&self, entry: CacheEntry) -> bool {
+        self.pins.contains_key(&entry)
+    }
+
+    /// Returns the next entry to evict, if a pool is over its budget.
+    ///
+    /// Pins do not protect dedup indexes, because a request can search the database instead.
+    pub(super) fn next_victim(&mut self) -> Option<CacheEntry> {
+        let pools = self.pools.iter_mut().rev();
+        for pool in pools.filter(|pool| pool.bytes > pool.limit_bytes) {
+            // Skipping a bounded number of pinned entries keeps each call cheap.
+            for _ in 0..pool.entries.len().min(1_024) {
+                let entry = *pool.entries.front()?.0;
+                if matches!(entry, CacheEntry::Dedup { .. }) || !self.pins.contains_key(&entry) {
+                    return Some(entry);
+                }
+                pool.entries.to_back(&entry);
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,104 @@
+//! Routes that permanently delete dead letters.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::filter;
+use crate::api::openapi::{Doc, Tag};
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::admin::{AdminContext, AdminOp, Scope};
+use crate::durable::queue::api::{message_not_found, validate};
+use crate::durable::storage::filter_params;
+use crate::durable::storage::replace_nul;
+use crate::durable::types::{Command, DeadLetterFilter, MessageAddress};
+use crate::postgres::DbError;
+
+/// `DELETE /api/v1/dlq`: deletes the oldest matching dead letters, up to a per-request limit.
+pub fn purge(request: &Request<'_>) -> Result<Command, ApiError> {
+    Ok(Command::admin(Purge(filter::decode(request)?)))
+}
+
+#[derive(Debug)]
+struct Purge(DeadLetterFilter);
+
+#[derive(Serialize, JsonSchema)]
+struct PurgeResponse {
+    success: bool,
+    deleted: i64,
+    /// The client must repeat the request to delete the remaining matches.
+    more: bool,
+}
+
+impl AdminOp for Purge {
+    fn scope(&self) -> Scope {
+        Scope::DeadLetters
+    }
+
+    fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
+        let rows = context.write(
+            include_str!("../sql/purge.sql"),
+            &filter_params(&context.tenant_uuid(), &self.0),
+        )?;
+        let deleted = rows[0].try_get("deleted")?;
+        let matching: i64 = rows[0].try_get("matching")?;
+        Ok(JsonResponse::ok(&PurgeResponse {
+            success: true,
+            deleted,
+            more: matching > deleted,
+        }))
+    }
+}
+
+/// `DELETE /api/v1/messages/{partitionId}/{transactionId}`: deletes all dead letters of a message,
+/// or responds with 404 if it has none. The message's partition is not modified.
+pub fn delete_message(request: &Request<'_>) -> Result<Command, ApiError> {
+    request.reject_query()?;
+    let address = validate::message_address(request)?;
+    Ok(Command::admin(DeleteMessage(address)))
+}
+
+#[derive(Debug)]
+struct DeleteMessage(MessageAddress);
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct DeleteMessageResponse<'a> {
+    success: bool,
+    partition_id: &'a str,
+    transaction_id: &'a str,
+    message: &'static str,
+}
+
+impl AdminOp for DeleteMessage {
+    fn scope(&self) -> Scope {
+        Scope::DeadLetters
+    }
+
+    fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
+        let DeleteMessage(address) = self;
+        let deleted = context.write(
+            include_str!("../sql/delete_message.sql"),
+            &[
+                &context.tenant_uuid(),
+                &address.partition_id,
+                &replace_nul(&address.transaction_id),
+            ],
+        )?;
+        if deleted.is_empty() {
+            return Ok(message_not_found(address, "the message is not in the DLQ"));
+        }
+        Ok(JsonResponse::ok(&DeleteMessageResponse {
+            success: true,
+            partition_id: &address.raw_partition_id,
+            transaction_id: &address.transaction_id,
+            message: "Message deleted from the DLQ",
+        }))
+    }
+}
+
+pub(crate) const PURGE: Doc = Doc::new(Tag::DeadLetters, "Delete dead letters")
+    .note("Handles the oldest 1,000 matches. Repeat the request while `more` is true.")
+    .query::<filter::FilterParams<bool>>()
+    .returns::<PurgeResponse>();
+pub(crate) const MESSAGE: Doc = Doc::new(Tag::DeadLetters, "Delete the dead letters of a message")
+    .returns::<DeleteMessageResponse<'_>>();

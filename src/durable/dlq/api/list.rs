@@ -1,0 +1,160 @@
+//! The route that lists dead letters.
+
+use bytes::Bytes;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio_postgres::Row;
+
+use crate::api::openapi::{Doc, Tag};
+use crate::api::timestamp::Timestamp;
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::query::api::{AsString, Pagination, Param, RawJson};
+use crate::durable::query::{self, Query, QueryContext, QueryResult};
+use crate::durable::types::{Record, records};
+use crate::limits::READ_BYTES_MAX;
+
+const LIMIT_DEFAULT: i64 = 100;
+
+#[derive(Serialize, JsonSchema)]
+struct DeadLetterList<'a> {
+    messages: Vec<DeadLetterView<'a>>,
+    pagination: Pagination,
+    /// Matches on all pages.
+    total: i64,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct DeadLetterView<'a> {
+    id: AsString<i64>,
+    transaction_id: &'a str,
+    partition_id: AsString<i64>,
+    queue: &'a str,
+    partition: &'a str,
+    consumer_group: &'a str,
+    error_message: &'a str,
+    retry_count: i32,
+    /// `None` if the record is corrupt or cannot be decrypted.
+    data: Option<RawJson>,
+    payload_available: bool,
+    producer_sub: Option<String>,
+    created_at: Option<Timestamp>,
+    failed_at: Timestamp,
+    /// Equals `failedAt`.
+    dead_lettered_at: Timestamp,
+    /// `expired`, `rejected`, `delivery_limit` or `timer`.
+    reason: &'a str,
+    /// -1 if the message never reached its partition.
+    offset: i64,
+    attempts: i32,
+    expired_at: Option<Timestamp>,
+    /// `message`, `queue` or `overflow`.
+    ttl_source: Option<&'a str>,
+    original_ttl_ms: Option<u64>,
+    /// Includes this failure.
+    death_count: u32,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Params {
+    queue: Param,
+    consumer_group: Param,
+    partition: Param,
+    /// The earliest time of failure, in ISO 8601.
+    from: Param,
+    /// The exclusive end of the time range.
+    to: Param,
+    /// The page size.
+    #[schemars(with = "Option<u32>", range(min = 1))]
+    limit: Param,
+    /// Rows to skip.
+    #[schemars(with = "Option<u32>")]
+    offset: Param,
+}
+
+/// `GET /api/v1/dlq`: dead letters, newest first.
+///
+/// `from` (inclusive) and `to` (exclusive) filter on the failure time. A page ends early once it
+/// reaches [`READ_BYTES_MAX`].
+pub(crate) fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let params: Params = request.query()?;
+    let queue = params.queue.name("queue")?;
+    let group = params.consumer_group.name("consumerGroup")?;
+    let partition = params.partition.name("partition")?;
+    let from_us = params.from.time_us("from")?;
+    let to_us = params.to.time_us("to")?;
+    let limit = params.limit.limit(LIMIT_DEFAULT)?;
+    let offset = params.offset.offset()?;
+    Ok(query::boxed(move |context| {
+        let rows = context.query(
+            include_str!("../sql/list.sql"),
+            &[
+                &context.tenant_uuid(),
+                &queue,
+                &group,
+                &partition,
+                &from_us,
+                &to_us,
+                &limit,
+                &offset,
+                &READ_BYTES_MAX,
+            ],
+        )?;
+        let mut messages = Vec::new();
+        for row in &rows {
+            messages.extend(decode_row(context, row)?);
+        }
+        Ok(JsonResponse::ok(&DeadLetterList {
+            messages,
+            pagination: Pagination { limit, offset },
+            total: rows[0].try_get("total")?,
+        }))
+    }))
+}
+
+/// Returns `None` for the placeholder row of an empty page.
+fn decode_row<'a>(
+    context: &QueryContext<'_>,
+    row: &'a Row,
+) -> QueryResult<Option<DeadLetterView<'a>>> {
+    let Some(id) = row.try_get("id")? else {
+        return Ok(None);
+    };
+    let partition_id = row.try_get("partition_id")?;
+    let offset = row.try_get("message_offset")?;
+    let record = records(&Bytes::copy_from_slice(row.try_get("record")?)).next();
+    let plaintext = record
+        .clone()
+        .and_then(|record| context.decrypt(partition_id, offset, record).ok());
+    // An encrypted record's metadata is readable without the key; a corrupt one's is not trusted.
+    let record = record.filter(|record| record.encrypted || plaintext.is_some());
+    let producer = record.as_ref().and_then(|record| record.producer.as_ref());
+    Ok(Some(DeadLetterView {
+        id: AsString(id),
+        transaction_id: row.try_get("transaction_id")?,
+        partition_id: AsString(partition_id),
+        queue: row.try_get("queue")?,
+        partition: row.try_get("partition")?,
+        consumer_group: row.try_get("group_name")?,
+        error_message: row.try_get("error")?,
+        retry_count: row.try_get("retries")?,
+        payload_available: plaintext.is_some(),
+        data: plaintext.map(|record| RawJson(record.payload)),
+        producer_sub: producer.map(|name| String::from_utf8_lossy(name).into_owned()),
+        dead_lettered_at: Timestamp(row.try_get("failed_us")?),
+        reason: row.try_get("reason")?,
+        offset,
+        attempts: row.try_get("attempts")?,
+        expired_at: row.try_get::<_, Option<_>>("expired_us")?.map(Timestamp),
+        ttl_source: row.try_get("ttl_source")?,
+        original_ttl_ms: record.as_ref().and_then(Record::ttl_ms),
+        death_count: record.as_ref().map_or(1, Record::death_count),
+        created_at: record.map(|record| Timestamp(record.created_us)),
+        failed_at: Timestamp(row.try_get("failed_us")?),
+    }))
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::DeadLetters, "List dead letters")
+    .query::<Params>()
+    .returns::<DeadLetterList<'_>>();

@@ -1,0 +1,6 @@
+//! HTTP handlers that list, delete and replay dead letters.
+
+pub mod delete;
+mod filter;
+pub(crate) mod list;
+pub mod replay;

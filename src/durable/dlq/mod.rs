@@ -1,0 +1,4 @@
+//! The dead-letter queue.
+
+pub mod api;
+mod replay;

@@ -1,0 +1,137 @@
+//! Plans DLQ replays. A replay is an ordinary push that deletes the dead letter in the same commit.
+
+use crate::durable::admin::Scope;
+use crate::durable::queue::planner::{Plan, Planner};
+use crate::durable::queue::push::PushKey;
+use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::storage::StoredDeadLetter;
+use crate::durable::storage::cipher::AssociatedData;
+use crate::durable::types::{
+    BulkReplay, PayloadError, Record, Replay, ReplayOutcome, Replayed, is_intact, records,
+    replay_transaction_id,
+};
+use crate::types::RequestError;
+
+impl Planner<'_> {
+    /// Skips unreadable dead letters, unless all are unreadable. Replays nothing if any destination
+    /// would exceed its `maxSize`.
+    pub(crate) fn replay_dead_letters(
+        &mut self,
+        replay: &Replay,
+    ) -> Plan<Result<ReplayOutcome, RequestError>> {
+        let Some(page) = self.scratch.dead_letters.clone() else {
+            let (tenant, replay) = (self.tenant, replay.clone());
+            return self.spawn(Task::new(
+                TaskKind::Read,
+                Scope::DeadLetters,
+                move |store| {
+                    let page = store.find_dead_letters(tenant, &replay)?;
+                    Ok(Step::resume(|_, scratch| scratch.dead_letters = Some(page)))
+                },
+            ));
+        };
+        let (mut readable, mut errors) = (Vec::new(), Vec::new());
+        for mut entry in page.rows {
+            if let Replay::ById {
+                queue, partition, ..
+            } = replay
+            {
+                entry.queue = queue.clone().unwrap_or(entry.queue);
+                entry.partition = partition.clone().unwrap_or(entry.partition);
+            }
+            match self.decode_dead_letter(&entry) {
+                Ok(record) => readable.push((entry, record)),
+                Err(error) => errors.push(error),
+            }
+        }
+        if readable.is_empty() && !errors.is_empty() {
+            return Ok(Err(errors.swap_remove(0)));
+        }
+        Ok(self
+            .move_dead_letters(readable)?
+            .map(|mut moved| match replay {
+                Replay::Newest(address) => moved.pop().map_or(
+                    ReplayOutcome::MessageNotFound(address.clone()),
+                    ReplayOutcome::One,
+                ),
+                Replay::ById { raw_id, .. } => moved.pop().map_or(
+                    ReplayOutcome::IdNotFound(raw_id.clone()),
+                    ReplayOutcome::One,
+                ),
+                Replay::Matching(_) => {
+                    let duplicates = moved.iter().filter(|one| one.duplicate).count() as u64;
+                    ReplayOutcome::Bulk(BulkReplay {
+                        moved: moved.len() as u64 - duplicates,
+                        duplicates,
+                        unreadable: errors.len() as u64,
+                        more: page.more,
+                    })
+                }
+            }))
+    }
+
+    /// Returns the plaintext record. Its ciphertext is bound to the original partition and offset.
+    fn decode_dead_letter(&self, entry: &StoredDeadLetter) -> Result<Record, RequestError> {
+        let origin = AssociatedData::Stored {
+            partition_id: entry.partition_id,
+            offset: entry.offset,
+        };
+        records(&entry.record)
+            .next()
+            .filter(|_| is_intact(&entry.record, 1))
+            .ok_or(PayloadError::Corrupt)
+            .and_then(|record| self.settings.cipher.decrypt(origin, record))
+            .map_err(|cause| RequestError::UnreadablePayload {
+                message: format!("the dead letter {}", entry.id),
+                cause,
+            })
+    }
+
+    /// Appends the records with new ids and the current time, and deletes their dead letters.
+    fn move_dead_letters(
+        &mut self,
+        entries: Vec<(StoredDeadLetter, Record)>,
+    ) -> Plan<Result<Vec<Replayed>, RequestError>> {
+        let records = Vec::from_iter(entries.iter().map(|(entry, record)| Record {
+            message_id: self.ids.next(self.now_us),
+            transaction_id: replay_transaction_id(entry.id).into_string().into(),
+            created_us: self.now_us,
+            lifetime: Some(record.next_lifetime(bytes::Bytes::new())),
+            ..record.clone()
+        }));
+        let tenant = self.tenant;
+        let pushes =
+            self.validate_pushes(entries.iter().zip(&records).map(|((entry, _), record)| {
+                PushKey {
+                    tenant,
+                    queue: &entry.queue,
+                    partition: &entry.partition,
+                    transaction_id: &record.transaction_id,
+                }
+            }))?;
+        if let Some(error) = self.check_max_size(&pushes) {
+            return Ok(Err(error));
+        }
+        self.batch
+            .writes
+            .replayed_dead_letters
+            .extend(entries.iter().map(|(entry, _)| entry.id));
+        let results = self
+            .append_all(&pushes, records)
+            .into_iter()
+            .zip(pushes)
+            .zip(entries);
+        Ok(Ok(Vec::from_iter(results.map(
+            |((appended, push), (entry, original))| Replayed {
+                dead_letter_id: entry.id,
+                queue: entry.queue,
+                partition: entry.partition,
+                group: entry.group,
+                transaction_id: String::from_utf8_lossy(&original.transaction_id).into(),
+                message_id: appended.message_id,
+                offset: appended.offset,
+                duplicate: push.duplicate.is_some(),
+            },
+        ))))
+    }
+}

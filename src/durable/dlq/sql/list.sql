@@ -1,0 +1,44 @@
+-- Lists dead letters, newest first. The page ends with the row that reaches the byte limit. Every row
+-- carries the total number of matches; an empty page is one row that has only the total.
+-- $1 tenant, $2 queue, $3 group, $4 partition, $5 from (us), $6 to (us), $7 limit, $8 offset,
+-- $9 byte limit
+WITH queues AS MATERIALIZED (
+  SELECT queue.id, queue.name FROM queen.dead_letter_owner AS queue
+  WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
+), matching AS MATERIALIZED (
+  SELECT dead.id, dead.partition_id, queues.name AS queue, part.name AS partition
+  FROM queues
+  JOIN queen.dead_letter AS dead ON dead.queue_id = queues.id
+  LEFT JOIN LATERAL (
+    SELECT stored.name FROM queen.durable_partition AS stored
+    WHERE stored.id = dead.partition_id OFFSET 0
+  ) AS part ON true
+  WHERE ($3::text IS NULL OR dead.group_name = $3::text)
+    AND ($4::text IS NULL OR part.name = $4::text)
+    AND ($5::bigint IS NULL OR dead.failed_us >= $5::bigint)
+    AND ($6::bigint IS NULL OR dead.failed_us < $6::bigint)
+), page AS MATERIALIZED (
+  SELECT matching.* FROM matching ORDER BY matching.id DESC LIMIT $7::bigint OFFSET $8::bigint
+), sized AS (
+  SELECT page.*, sum(dead.bytes) OVER (ORDER BY page.id DESC) - dead.bytes AS preceding_total
+  FROM page
+  CROSS JOIN LATERAL (
+    SELECT octet_length(stored.record)::bigint + octet_length(stored.error) AS bytes
+    FROM queen.dead_letter AS stored WHERE stored.id = page.id OFFSET 0
+  ) AS dead
+)
+SELECT total.total, dead.*
+FROM (SELECT count(*) AS total FROM matching) AS total
+LEFT JOIN LATERAL (
+  SELECT sized.id, sized.partition_id, sized.queue, coalesce(sized.partition, '') AS partition,
+         stored.group_name, stored.error, stored.retries, stored.failed_us, stored.transaction_id,
+         stored.message_offset, stored.record,
+         stored.attempts, stored.reason, stored.expired_us, stored.ttl_source
+  FROM sized
+  CROSS JOIN LATERAL (
+    SELECT cur.* FROM queen.dead_letter AS cur WHERE cur.id = sized.id OFFSET 0
+  ) AS stored
+  WHERE sized.preceding_total < $9::bigint
+  ORDER BY sized.id DESC
+) AS dead ON true
+ORDER BY dead.id DESC

@@ -1,0 +1,215 @@
+//! Connects the engine to PostgreSQL, starts terms, and manages the embedded server.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::leader::Leader;
+use super::{DatabaseMode, Engine, Role, StartupEvent};
+use crate::durable::storage::{Storage, Term};
+use crate::limits::SHUTDOWN_MS_MAX;
+use crate::postgres::{
+    Backoff, ConnectOptions, DbError, EmbeddedConfig, EmbeddedError, EmbeddedPostgres,
+    EndpointState, Progress, ServerRules, Session,
+};
+
+/// Part of the shutdown deadline reserved for exiting after the embedded server has stopped.
+const EXIT_MARGIN_MS: u64 = 500;
+const _: () = assert!(EXIT_MARGIN_MS < SHUTDOWN_MS_MAX);
+
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error(transparent)]
+    Embedded(#[from] EmbeddedError),
+    #[error(transparent)]
+    Database(#[from] DbError),
+}
+
+impl Engine {
+    /// Connects, and starts or ends the term to match the election.
+    pub(super) fn follow_role(&mut self) {
+        let role = self.config.leadership.role();
+        if std::mem::replace(&mut self.role, role) != role {
+            self.end_term(&DbError::Fenced);
+            if self.connects_only_to_lead() {
+                self.storage = None;
+            }
+            if self.storage.is_some() || self.connects_only_to_lead() {
+                self.mark_available();
+            }
+        }
+        if self.has_attempt_pending() && self.backoff.is_over(Instant::now()) {
+            if self.storage.is_none() {
+                self.reconnect();
+            }
+            if role == Role::Leader {
+                self.begin_term();
+            }
+        }
+    }
+
+    /// Whether a connection or a term should be attempted when the backoff ends.
+    pub(super) fn has_attempt_pending(&self) -> bool {
+        let lacks_term = self.role == Role::Leader && self.leader.is_none();
+        let lacks_connection = self.storage.is_none() && !self.connects_only_to_lead();
+        (lacks_connection || lacks_term) && !self.shutdown.is_cancelled()
+    }
+
+    pub(super) fn connects_only_to_lead(&self) -> bool {
+        matches!(self.config.database, DatabaseMode::Shared(_))
+    }
+
+    pub(super) fn mark_available(&mut self) {
+        self.backoff = Backoff::new(Instant::now());
+        self.queue.unavailable = (self.role == Role::Follower)
+            .then(|| "the leader is not reachable; retry shortly".to_owned());
+        let connection = &self.config.status.connection;
+        match connection.get().connected {
+            true => connection.write_succeeded(),
+            false => connection.set_connected(),
+        }
+    }
+
+    fn reconnect(&mut self) {
+        let server = match self.connect() {
+            Ok(options) => self.server.insert(Arc::new(options)).clone(),
+            Err(err) => return self.connect_failed(err),
+        };
+        if self.connects_only_to_lead() {
+            return;
+        }
+        self.config.status.set_pauses_loaded(false);
+        // A leader is healthy only after its barrier, which may wait for a stopped standby.
+        if self.role != Role::Leader {
+            self.mark_available();
+        }
+        self.config.endpoint.set(EndpointState::Available(server));
+    }
+
+    fn begin_term(&mut self) {
+        let (Some(storage), Some(options)) = (&mut self.storage, self.server.clone()) else {
+            return;
+        };
+        let keep_waiting = &mut || self.queue.keep_waiting(&mut self.responder, &self.shutdown);
+        match storage.begin_term(&self.config.incarnation, keep_waiting) {
+            Ok(Some(start)) => {
+                let log_group = self.config.log_group;
+                tracing::info!(log_group, term = start.number, "leading the durable class");
+                let term = Term {
+                    log_group,
+                    number: start.number,
+                    options,
+                    rules: self.config.rules,
+                };
+                self.leader = Some(Leader::new(&self.config, term, start));
+                self.config.status.set_term(Some(start.number));
+                return self.mark_available();
+            }
+            // Another broker has been elected, and the role is about to change.
+            Ok(None) => {}
+            Err(error) => {
+                self.queue.unavailable = Some(error.to_string());
+                if matches!(error, DbError::Statement { .. })
+                    && !self.config.status.connection.get().connected
+                {
+                    self.config.status.connection.set_connected();
+                }
+                self.handle_error(error);
+            }
+        }
+        self.backoff.failed(Instant::now());
+    }
+
+    fn connect_failed(&mut self, err: ConnectError) {
+        let reason = err.to_string();
+        self.disconnect(&reason);
+        self.config
+            .endpoint
+            .set(EndpointState::Unavailable(reason.clone()));
+        self.queue.unavailable = Some(reason);
+        self.queue.expire_queued(&mut self.responder);
+        self.backoff.failed(Instant::now());
+        match err {
+            // Of the errors in opening the data directory, only a full disk is worth retrying.
+            ConnectError::Embedded(err)
+                if self.embedded.is_none() && !matches!(err, EmbeddedError::DiskFull { .. }) =>
+            {
+                self.report(StartupEvent::DataDirUnusable(err));
+            }
+            ConnectError::Embedded(_) => self.report(StartupEvent::EmbeddedFailed),
+            ConnectError::Database(DbError::Incompatible { reason }) => {
+                self.report(StartupEvent::Incompatible(reason))
+            }
+            ConnectError::Database(_) => {}
+        }
+    }
+
+    fn report(&self, event: StartupEvent) {
+        // The channel is read only during startup; later events are dropped.
+        let _ = self.startup_events.try_send(event);
+    }
+
+    fn connect(&mut self) -> Result<ConnectOptions, ConnectError> {
+        let target = match self.config.database.clone() {
+            DatabaseMode::External(target) => *target,
+            DatabaseMode::Embedded(config) => self.start_embedded(config)?,
+            DatabaseMode::Shared(endpoint) => endpoint
+                .get()
+                .map(Arc::unwrap_or_clone)
+                .ok_or_else(|| DbError::connection("not connected to PostgreSQL"))?,
+        };
+        let keep_waiting = &mut || self.queue.keep_waiting(&mut self.responder, &self.shutdown);
+        let rules = ServerRules {
+            detect_pooler: matches!(self.config.database, DatabaseMode::External(_)),
+            ..self.config.rules
+        };
+        let session = Session::open(&target, &rules, keep_waiting)?;
+        let mut storage = Storage::new(session, self.config.log_group)?;
+        storage.init_log_groups(self.config.log_groups)?;
+        self.storage = Some(storage);
+        Ok(target)
+    }
+
+    /// Starts the embedded server unless it is already running.
+    fn start_embedded(&mut self, config: EmbeddedConfig) -> Result<ConnectOptions, EmbeddedError> {
+        if self.embedded.is_none() {
+            self.embedded = Some(EmbeddedPostgres::open(config)?);
+            self.responder.spooler.recover();
+        }
+        let server = self.embedded.as_mut().expect("opened above");
+        if !server.is_running() || server.address().is_none() {
+            let started = server.start(&mut |progress| {
+                match progress {
+                    Progress::Step(step) => tracing::info!("{step}"),
+                    Progress::Initdb(line) => tracing::debug!("initdb: {line}"),
+                    Progress::Waiting => {}
+                }
+                match self.queue.keep_waiting(&mut self.responder, &self.shutdown) {
+                    true => ControlFlow::Continue(()),
+                    false => ControlFlow::Break(()),
+                }
+            })?;
+            tracing::debug!(?started, "embedded PostgreSQL is ready");
+        }
+        let address = server.address().expect("a started server has an address");
+        self.report(StartupEvent::EmbeddedReady);
+        Ok(ConnectOptions::for_embedded(&address))
+    }
+
+    pub(super) fn disconnect(&mut self, reason: &str) {
+        self.storage = None;
+        self.config.status.connection.set_disconnected(reason);
+        self.config.endpoint.set(EndpointState::Connecting);
+    }
+
+    /// Closes the connection and stops the embedded server within the shutdown deadline.
+    pub(super) fn close(mut self) {
+        self.leader = None;
+        self.storage = None;
+        if let Some(mut server) = self.embedded.take() {
+            let limit = Duration::from_millis(SHUTDOWN_MS_MAX - EXIT_MARGIN_MS);
+            let stopped = server.stop(self.shutdown.remaining(limit));
+            tracing::info!(?stopped, "embedded PostgreSQL stopped");
+        }
+    }
+}

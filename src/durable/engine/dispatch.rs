@@ -1,0 +1,170 @@
+//! Maps each command to its planner, and to the keys that order it with other commands.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::ops::Range;
+
+use crate::durable::admin::{AdminContext, Scope};
+use crate::durable::queue::planner::{Plan, Planner};
+use crate::durable::queue::pop::PopOutcome;
+use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::types::{
+    Ack, Command, DueKind, DueStep, LOCKS_NAMESPACE, Pop, PopTarget, PushItem, Reply,
+    SpoolReplayResult, TransactionOp,
+};
+use crate::types::{RequestError, TenantId};
+
+pub(super) enum Planned {
+    /// The reply to send after the commit, if the command has one.
+    Done(Option<Result<Reply, RequestError>>),
+    /// A long poll waits for a signal, at most until this time.
+    Parked { until_us: i64, left_messages: bool },
+}
+
+pub(super) fn plan(
+    planner: &mut Planner<'_>,
+    command: &mut Command,
+    wait_us: Range<i64>,
+) -> Plan<Planned> {
+    let reply = match command {
+        Command::Push(items) => planner.push(items)?,
+        Command::Pop(pop) => match planner.pop(pop, wait_us.clone())? {
+            PopOutcome::Done(popped) => popped.map(|popped| Reply::Popped(Box::new(popped))),
+            PopOutcome::Empty => {
+                return Ok(Planned::Parked {
+                    until_us: wait_us.end,
+                    left_messages: false,
+                });
+            }
+            PopOutcome::Filling { until_us } => {
+                return Ok(Planned::Parked {
+                    until_us,
+                    left_messages: true,
+                });
+            }
+        },
+        Command::Ack(acks) => Ok(Reply::Acked(planner.ack(acks)?)),
+        Command::Transaction(transaction) => planner.transaction(transaction)?,
+        Command::Kv { ops, .. } => planner.kv(ops)?,
+        Command::Timers { ops, .. } => planner.timers(ops)?,
+        Command::Locks(ops) => planner.locks(ops)?,
+        Command::Cycle(cycle) => planner.cycle(cycle)?,
+        Command::Claim(claim) => Ok(Reply::Claimed(planner.claim_partitions(claim)?)),
+        Command::Extend(extend) => Ok(Reply::Extended(planner.extend(extend)?)),
+        Command::Configure(configure) => {
+            Ok(Reply::Configured(Box::new(planner.configure(configure)?)))
+        }
+        Command::Replay(replay) => planner
+            .replay_dead_letters(replay)?
+            .map(|outcome| Reply::Replayed(Box::new(outcome))),
+        Command::ReplaySpool(replay) => Ok(Reply::SpoolReplayed(SpoolReplayResult::Position(
+            planner.replay_spool(replay)?,
+        ))),
+        Command::Admin(op) => {
+            if let Some(queue) = op.rewound_queue() {
+                planner.recheck_backlog(&queue)?;
+            }
+            let (op, tenant, now_us) = (op.clone(), planner.tenant, planner.now_us);
+            let new_id = matches!(op.scope(), Scope::Queue(_)).then(|| planner.cache.allocate_id());
+            return planner.spawn(Task::new(TaskKind::Write, op.scope(), move |store| {
+                let response = op.run(&mut AdminContext {
+                    store,
+                    tenant,
+                    now_us,
+                    new_id,
+                })?;
+                Ok(Step::Reply(Reply::Admin(response)))
+            }));
+        }
+        Command::Release { lease_id } => {
+            return planner.release(*lease_id).map(|()| Planned::Done(None));
+        }
+        Command::Retention(step) => {
+            return planner.apply_retention(step).map(|()| Planned::Done(None));
+        }
+        Command::Due(step) => return plan_due(planner, step).map(|()| Planned::Done(None)),
+        Command::Cancel { .. } => unreachable!("a cancellation takes effect on arrival"),
+    };
+    Ok(Planned::Done(Some(reply)))
+}
+
+fn plan_due(planner: &mut Planner<'_>, step: &DueStep) -> Plan<()> {
+    match step.kind {
+        DueKind::Timers => planner.fire_due_timers(step),
+        DueKind::ExpiredKeys => planner.delete_expired_keys(step.rows_max),
+        DueKind::ExpiredMessages | DueKind::UnusedQueues => planner.run_checks(step),
+        DueKind::Policies => planner.apply_policies(step.rows_max),
+    }
+}
+
+/// Commands that share a key run in arrival order, even if the earlier one is blocked. Keys are
+/// hashes; a collision only makes a command wait needlessly.
+pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
+    let of_push = |item: &PushItem| key((tenant, &item.queue, &item.partition));
+    let of_ack = |ack: &Ack| key((tenant, ack.partition_id, &ack.group));
+    let of_operation = |operation: &TransactionOp| match operation {
+        TransactionOp::Push(item) => of_push(item),
+        TransactionOp::Ack(ack) => of_ack(ack),
+    };
+    let dead_letters = || vec![key((tenant, "dead letters"))];
+    let mut keys = match command {
+        Command::Push(items) => items.iter().map(of_push).collect(),
+        Command::Ack(acks) => acks.iter().map(of_ack).collect(),
+        Command::Transaction(transaction) => {
+            transaction.operations.iter().map(of_operation).collect()
+        }
+        Command::Cycle(cycle) => {
+            let state = key((tenant, cycle.query_id, cycle.partition_id));
+            cycle
+                .transaction
+                .operations
+                .iter()
+                .map(of_operation)
+                .chain([state])
+                .collect()
+        }
+        Command::Pop(Pop {
+            target: PopTarget::Partition { queue, partition },
+            ..
+        }) => vec![key((tenant, queue, partition))],
+        Command::ReplaySpool(replay) => {
+            let partitions = replay
+                .entries
+                .iter()
+                .map(|one| key((one.tenant, &one.queue, &one.partition)));
+            partitions.chain([key(replay.spool_id)]).collect()
+        }
+        Command::Replay(_) => dead_letters(),
+        Command::Admin(op) if op.scope() == Scope::DeadLetters => dead_letters(),
+        _ => Vec::new(),
+    };
+    let (kv, locks, timers) = command.state_ops();
+    keys.extend(kv.iter().flat_map(|op| {
+        op.keys()
+            .iter()
+            .map(|name| kv_key(tenant, &op.namespace, name))
+    }));
+    keys.extend(
+        locks
+            .iter()
+            .map(|op| kv_key(tenant, LOCKS_NAMESPACE, &op.name)),
+    );
+    keys.extend(
+        timers
+            .iter()
+            .map(|op| key((tenant, "timer", &op.queue, &op.key))),
+    );
+    keys.dedup();
+    keys
+}
+
+/// The permits of a lock share its key, so that a release cannot overtake a guarded write.
+fn kv_key(tenant: TenantId, namespace: &str, name: &str) -> u64 {
+    let lock = name
+        .split_once('#')
+        .filter(|_| namespace == LOCKS_NAMESPACE);
+    key((tenant, "kv", namespace, lock.map_or(name, |(lock, _)| lock)))
+}
+
+fn key(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
+}

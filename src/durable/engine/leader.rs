@@ -1,0 +1,149 @@
+//! Drives the scheduler for one term: supplies its clock, runs its jobs and commits its batches.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::Select;
+
+use super::scheduler::Scheduler;
+use super::ticker::Ticker;
+use super::workers::Workers;
+use super::{EngineConfig, EngineRequest};
+use crate::durable::retention::worker::RetentionWorker;
+use crate::durable::state::admission::Admission;
+use crate::durable::status::{EngineStatus, Pauses};
+use crate::durable::storage::{CLOCK_CHECKPOINT_US, Storage, Term, TermStart};
+use crate::durable::types::Command;
+use crate::metrics::{lock, unix_now_us};
+use crate::postgres::DbError;
+use crate::types::{RequestError, RequestId, TenantId};
+
+/// An idle leader commits this often, so that it notices a new term or a stopped standby.
+const IDLE_COMMIT_US: i64 = 1_000_000;
+
+/// Dropping this discards the cache and ends the term's threads.
+pub(super) struct Leader {
+    pub(super) scheduler: Scheduler,
+    workers: Workers,
+    retention: RetentionWorker,
+    tickers: [Ticker; 5],
+    admission: Admission,
+    start: TermStart,
+    /// Engine time as stored in the database.
+    checkpoint_us: i64,
+    idle_commit_us: i64,
+}
+
+impl Leader {
+    pub(super) fn new(config: &EngineConfig, term: Term, start: TermStart) -> Leader {
+        let term = Arc::new(term);
+        Leader {
+            scheduler: Scheduler::new(config.settings.clone(), start.next_id),
+            retention: RetentionWorker::spawn(config.retention, term.clone()),
+            workers: Workers::new(term),
+            tickers: Ticker::all(&config.settings),
+            admission: Admission::new(config.settings.state),
+            start,
+            checkpoint_us: 0,
+            idle_commit_us: start.time_us + IDLE_COMMIT_US,
+        }
+    }
+
+    /// Engine time. It follows the monotonic clock, so steps of a wall clock do not affect it.
+    fn now_us(&self) -> i64 {
+        self.start.time_us + self.start.instant.elapsed().as_micros() as i64
+    }
+
+    /// Adds the channels whose messages need [`Leader::poll_workers`], and returns the time at
+    /// which [`Leader::run_batch`] is due without them.
+    pub(super) fn register_wakeups<'a>(&'a self, select: &mut Select<'a>) -> Instant {
+        select.recv(self.workers.readiness());
+        select.recv(&self.retention.results);
+        let ticks_us = self
+            .tickers
+            .iter()
+            .map(|ticker| ticker.deadline_us(&self.scheduler));
+        let due_us = ticks_us
+            .chain(self.scheduler.next_deadline_us())
+            .fold(self.idle_commit_us, i64::min);
+        self.start.instant + Duration::from_micros((due_us - self.start.time_us).max(0) as u64)
+    }
+
+    pub(super) fn admit(
+        &mut self,
+        request: &EngineRequest,
+        pauses: Pauses,
+    ) -> Result<(), RequestError> {
+        self.admission
+            .admit(request.tenant, &request.command, pauses, self.now_us())
+    }
+
+    pub(super) fn submit(&mut self, request: EngineRequest) {
+        self.scheduler.submit(request, self.now_us());
+    }
+
+    /// Submits a command that the broker itself issues.
+    pub(super) fn submit_internal(&mut self, command: Command) {
+        self.submit(EngineRequest::new(
+            RequestId::NONE,
+            TenantId::DEFAULT,
+            command,
+        ));
+    }
+
+    /// Takes the results of the workers. After an error the term must end.
+    pub(super) fn poll_workers(&mut self) -> Result<(), DbError> {
+        if let Ok(step) = self.retention.results.try_recv() {
+            self.submit_internal(Command::Retention(step));
+        }
+        while let Some(job) = self.workers.next_finished() {
+            self.scheduler.finish_job(job)?;
+        }
+        Ok(())
+    }
+
+    /// Plans and commits one batch, then starts the loads for its cache misses. Returns whether
+    /// it stored a checkpoint, which shows that the database accepts writes.
+    pub(super) fn run_batch(
+        &mut self,
+        storage: &mut Storage,
+        status: &EngineStatus,
+    ) -> Result<bool, DbError> {
+        let now_us = self.now_us();
+        for ticker in &mut self.tickers {
+            ticker.start(&mut self.scheduler, now_us);
+        }
+        let mut batch = self.scheduler.plan(now_us);
+        let mut committed = Ok(());
+        if batch.needs_commit() || now_us >= self.idle_commit_us {
+            let writes = &mut batch.pending.writes;
+            writes.clock_us =
+                (now_us - self.checkpoint_us >= CLOCK_CHECKPOINT_US).then(|| self.now_us());
+            self.idle_commit_us = now_us + IDLE_COMMIT_US;
+            let started = Instant::now();
+            committed = storage.commit(writes);
+            if let (Ok(()), Some(clock_us)) = (&committed, writes.clock_us) {
+                self.checkpoint_us = clock_us;
+            }
+            if committed.is_ok() && batch.needs_commit() {
+                status
+                    .commit_us
+                    .record(started.elapsed().as_micros() as u64, 1);
+                status.batch_requests.record(batch.requests() as u64, 1);
+            }
+        }
+        for (tenant, added) in batch.pending.traffic.drain().filter(|_| committed.is_ok()) {
+            lock(&status.meter).record(tenant, added, unix_now_us());
+        }
+        self.scheduler
+            .finish(batch, committed.as_ref().copied(), now_us);
+        for ticker in &mut self.tickers {
+            ticker.finish(&mut self.scheduler, now_us);
+        }
+        self.scheduler
+            .jobs
+            .drain(..)
+            .for_each(|job| self.workers.submit(job));
+        committed.map(|()| self.checkpoint_us >= now_us)
+    }
+}

@@ -1,0 +1,114 @@
+//! The engine's request queue: receives requests, forms batches and enforces the queue timeout.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Select};
+
+use super::batch_policy::BatchPolicy;
+use super::responder::Responder;
+use super::{EngineRequest, Leadership};
+use crate::durable::types::Reply;
+use crate::limits::{ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
+use crate::types::ShutdownToken;
+
+pub(super) struct RequestQueue {
+    inbox: Receiver<EngineRequest>,
+    leadership: Arc<Leadership>,
+    requests: VecDeque<EngineRequest>,
+    policy: BatchPolicy,
+    /// Why no term is expected soon. While it is set, requests expire immediately.
+    pub(super) unavailable: Option<String>,
+}
+
+impl RequestQueue {
+    pub(super) fn new(inbox: Receiver<EngineRequest>, leadership: Arc<Leadership>) -> RequestQueue {
+        RequestQueue {
+            inbox,
+            leadership,
+            requests: VecDeque::new(),
+            policy: BatchPolicy::default(),
+            unavailable: None,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    pub(super) fn register_wakeup<'a>(&'a self, select: &mut Select<'a>) {
+        if self.requests.len() < ENGINE_REQUESTS_MAX {
+            select.recv(&self.inbox);
+        }
+    }
+
+    pub(super) fn requeue(&mut self, request: EngineRequest) {
+        self.requests.push_front(request);
+    }
+
+    pub(super) fn receive(&mut self) {
+        let capacity = ENGINE_REQUESTS_MAX.saturating_sub(self.requests.len());
+        self.requests.extend(self.inbox.try_iter().take(capacity));
+    }
+
+    /// Applies the commit delay, if the policy asks for one.
+    pub(super) fn wait_for_batch(&mut self) {
+        let Some(delay) = self.policy.delay(&self.requests, Instant::now()) else {
+            return;
+        };
+        while self.requests.len() < delay.requests
+            && let Ok(request) = self.inbox.recv_deadline(delay.until)
+        {
+            self.requests.push_back(request);
+        }
+        self.policy
+            .record_delay(self.requests.len() >= delay.requests);
+    }
+
+    pub(super) fn take_batch(&mut self, is_replaying: bool) -> Vec<EngineRequest> {
+        match is_replaying {
+            true => BatchPolicy::take_during_replay(&mut self.requests),
+            false => self.policy.take(&mut self.requests),
+        }
+    }
+
+    pub(super) fn record_reply(&mut self, reply: &Reply) {
+        self.policy
+            .record_reply(reply, self.requests.len() + self.inbox.len());
+    }
+
+    pub(super) fn finish_batch(&mut self, started: Instant) {
+        self.policy.finish_batch(started, Instant::now());
+    }
+
+    /// Spools overdue pushes and rejects other overdue requests. Called while they cannot be served.
+    pub(super) fn expire_queued(&mut self, responder: &mut Responder) {
+        self.receive();
+        let (timeout, reason) = match &self.unavailable {
+            Some(reason) => (Duration::ZERO, reason.as_str()),
+            None => (
+                Duration::from_millis(ENGINE_QUEUE_TIMEOUT_MS),
+                "timed out waiting for PostgreSQL",
+            ),
+        };
+        let is_overdue = |request: &EngineRequest| request.sent_at.elapsed() >= timeout;
+        while self.requests.front().is_some_and(is_overdue)
+            && let Some(request) = self.requests.pop_front()
+        {
+            responder.reject_or_spool(request, reason);
+        }
+        responder.flush();
+    }
+
+    /// The periodic callback of a blocking call: expires requests and returns `false` on shutdown.
+    pub(super) fn keep_waiting(
+        &mut self,
+        responder: &mut Responder,
+        shutdown: &ShutdownToken,
+    ) -> bool {
+        self.leadership.record_progress();
+        self.expire_queued(responder);
+        !shutdown.is_cancelled()
+    }
+}

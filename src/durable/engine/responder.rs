@@ -1,0 +1,114 @@
+//! Sends the engine's replies, and spools the pushes that cannot be committed.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{EngineConfig, EngineRequest, Leadership, Role};
+use crate::durable::spool::spooler::{PushToSpool, Spooler};
+use crate::durable::status::EngineStatus;
+use crate::durable::types::{Command, Reply};
+use crate::limits::ENGINE_FLUSH_MS;
+use crate::postgres::DbError;
+use crate::types::{ReplySink, RequestError, RequestId};
+
+pub(super) struct Responder {
+    replies: Box<dyn ReplySink<Reply>>,
+    has_unsent: bool,
+    status: Arc<EngineStatus>,
+    leadership: Arc<Leadership>,
+    pub(super) spooler: Spooler,
+    /// Pushes that will share the next spool fsync.
+    buffered: Vec<(RequestId, PushToSpool)>,
+}
+
+impl Responder {
+    pub(super) fn new(
+        replies: Box<dyn ReplySink<Reply>>,
+        spooler: Spooler,
+        config: &EngineConfig,
+    ) -> Responder {
+        Responder {
+            replies,
+            has_unsent: false,
+            status: config.status.clone(),
+            leadership: config.leadership.clone(),
+            spooler,
+            buffered: Vec::new(),
+        }
+    }
+
+    pub(super) fn send(&mut self, client: RequestId, result: Result<Reply, RequestError>) {
+        if client != RequestId::NONE {
+            self.replies.send(client, result);
+        }
+    }
+
+    /// Handles a request that was not executed: spools a push and rejects anything else. A
+    /// forwarded push is returned to its sender, whose spool keeps it in order.
+    pub(super) fn reject_or_spool(&mut self, request: EngineRequest, reason: &str) {
+        let is_push = matches!(*request.command, Command::Push(_));
+        if request.client.is_forwarded() && (is_push || self.leadership.role() != Role::Leader) {
+            return self.send(request.client, Err(RequestError::NotLeader));
+        }
+        self.fail(request, reason.to_owned(), false);
+    }
+
+    /// Handles a request that may have been committed. Replay stores a spooled push at most once.
+    pub(super) fn report_unknown(&mut self, request: EngineRequest, error: &DbError) {
+        self.fail(
+            request,
+            format!("{error}; the write may or may not have been committed"),
+            true,
+        );
+    }
+
+    fn fail(&mut self, request: EngineRequest, reason: String, outcome_unknown: bool) {
+        match *request.command {
+            Command::Push(items) => self.buffered.push((
+                request.client,
+                PushToSpool {
+                    tenant: request.tenant,
+                    items,
+                },
+            )),
+            _ => self.send(
+                request.client,
+                Err(RequestError::DurableUnavailable {
+                    reason,
+                    outcome_unknown,
+                }),
+            ),
+        }
+    }
+
+    /// Writes the buffered pushes to the spool and replies to them.
+    fn spool_buffered(&mut self) {
+        if self.buffered.is_empty() {
+            return;
+        }
+        let (clients, pushes): (Vec<_>, Vec<_>) = self.buffered.drain(..).unzip();
+        let results = self.spooler.accept(&pushes);
+        self.status.set_spooled(self.spooler.size());
+        for ((client, result), push) in clients.into_iter().zip(results).zip(pushes) {
+            let result = result.map_err(|reason| RequestError::DurableUnavailable {
+                reason: format!("pushes cannot be committed now, and {reason}"),
+                outcome_unknown: push.items.iter().any(|item| item.planned_offset.is_some()),
+            });
+            self.send(client, result);
+        }
+    }
+
+    pub(super) fn flush(&mut self) {
+        self.spool_buffered();
+        self.status.set_spooled(self.spooler.size());
+        self.has_unsent = self.replies.flush();
+    }
+
+    /// Brings `deadline` forward if unsent replies need another flush.
+    pub(super) fn next_flush(&self, deadline: Instant) -> Instant {
+        match self.has_unsent {
+            true => deadline.min(Instant::now() + Duration::from_millis(ENGINE_FLUSH_MS)),
+            false => deadline,
+        }
+    }
+}

@@ -1,0 +1,628 @@
+//! The leader's state machine: decides which requests are planned, blocked or parked.
+//!
+//! The scheduler performs no I/O and reads no clock. Its driver repeats four steps: deliver
+//! finished jobs and new requests, [`Scheduler::plan`] a batch, commit it, and report the outcome
+//! with [`Scheduler::finish`]. A request with a cache miss stays here while workers fetch the data;
+//! it delays only later requests with the same order key.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use hashbrown::HashMap;
+use hashlink::LinkedHashSet;
+
+use super::EngineRequest;
+use super::dispatch::{self, Planned, order_keys};
+use super::waiters::Waiters;
+use super::workers::{FinishedJob, Job, TaskJob};
+use crate::durable::admin::Scope;
+use crate::durable::cache::{Cache, CacheEntry, Load, LoadJob, Loaded};
+use crate::durable::queue::batch::{IdGenerator, PendingBatch};
+use crate::durable::queue::planner::{Blocked, DurableSettings, Needs, Planner};
+use crate::durable::queue::task::{Locks, Scratch, Step, TaskKind, Ticket};
+use crate::durable::storage::QueueName;
+use crate::durable::types::{Command, DueKind, PopTarget, Reply};
+use crate::limits::DURABLE_WAIT_MS_MAX;
+use crate::postgres::DbError;
+use crate::types::{RequestError, RequestId};
+
+/// Requests other than long polls that may be in progress before those with a miss are rejected.
+const BLOCKED_REQUESTS_MAX: usize = 16_384;
+/// How long a request may be blocked, not counting a task of its own.
+const BLOCKED_TIMEOUT_US: i64 = 60_000_000;
+
+/// How a request ended.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    /// The command's reply, if it has one.
+    Done(Option<Result<Reply, RequestError>>),
+    /// The request had no effect.
+    Failed(DbError),
+    /// The request may have been committed.
+    Unknown(DbError),
+}
+
+/// A planned batch.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) pending: PendingBatch,
+    done: Vec<(Box<Entry>, Outcome)>,
+    /// Unfinished requests that depend on the commit, because they added writes or start a task.
+    contributors: LinkedHashSet<Ticket>,
+    loads: Vec<Load>,
+    prefetch: Vec<Load>,
+    tasks: Vec<TaskJob>,
+    yielded: Vec<Ticket>,
+}
+
+impl Batch {
+    /// Even a reply without writes needs a commit, which proves that the cache is authoritative.
+    pub(super) fn needs_commit(&self) -> bool {
+        !self.done.is_empty() || self.pending.writes.rows() > 0
+    }
+
+    pub(super) fn requests(&self) -> usize {
+        self.done.len() + self.contributors.len()
+    }
+}
+
+/// A request in progress.
+struct Entry {
+    ticket: Ticket,
+    request: EngineRequest,
+    /// From arrival until a long poll times out. Empty for other requests.
+    wait_us: Range<i64>,
+    scratch: Scratch,
+    pins: Vec<CacheEntry>,
+    /// The keys in [`Scheduler::order`].
+    order_keys: Vec<u64>,
+    /// The time in [`Scheduler::timers`].
+    timer_us: Option<i64>,
+    running_task: Option<TaskKind>,
+    /// The largest batch that the request may join. Halved to isolate a request that fails.
+    batch_requests_max: usize,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+enum Event {
+    Loaded(Load),
+    /// A request, or its task, has ended.
+    Released(Ticket),
+}
+
+pub(super) struct Scheduler {
+    settings: DurableSettings,
+    pub(super) cache: Cache,
+    pub(super) fires_timers: bool,
+    ids: IdGenerator,
+    locks: Locks,
+    /// [`Cache::next_id`] as stored in the database.
+    stored_next_id: i64,
+    last_ticket: Ticket,
+    entries: HashMap<Ticket, Box<Entry>>,
+    /// Requests to plan, first in first out. Spurious entries are harmless.
+    runnable: LinkedHashSet<Ticket>,
+    blocked: HashMap<Event, BTreeSet<Ticket>>,
+    /// The order keys of blocked requests.
+    order: BTreeSet<(u64, Ticket)>,
+    timers: BTreeSet<(i64, Ticket)>,
+    waiters: Waiters,
+    long_polls: HashMap<RequestId, Ticket>,
+    /// Output: requests that have ended.
+    pub(super) completed: Vec<(EngineRequest, Outcome)>,
+    /// Output: work for the database workers.
+    pub(super) jobs: Vec<Job>,
+}
+
+impl Scheduler {
+    pub(super) fn new(settings: DurableSettings, next_id: i64) -> Scheduler {
+        Scheduler {
+            cache: Cache::new(settings.cache, next_id),
+            waiters: Waiters::new(settings.waiting.clone()),
+            settings,
+            fires_timers: true,
+            ids: IdGenerator::default(),
+            locks: Locks::default(),
+            stored_next_id: next_id,
+            last_ticket: 0,
+            entries: HashMap::new(),
+            runnable: LinkedHashSet::new(),
+            blocked: HashMap::new(),
+            order: BTreeSet::new(),
+            timers: BTreeSet::new(),
+
+            long_polls: HashMap::new(),
+            completed: Vec::new(),
+            jobs: Vec::new(),
+        }
+    }
+
+    pub(super) fn waiting_pops(&self) -> usize {
+        self.waiters.len()
+    }
+
+    pub(super) fn runnable(&self) -> usize {
+        self.runnable.len()
+    }
+
+    /// When [`Scheduler::plan`] has work, unless a request or job arrives first.
+    pub(super) fn next_deadline_us(&self) -> Option<i64> {
+        if !self.runnable.is_empty() || !self.cache.signals.is_empty() {
+            return Some(0);
+        }
+        let timer_us = self.timers.first().map(|(time_us, _)| *time_us);
+        timer_us
+            .into_iter()
+            .chain(self.cache.next_deadline_us())
+            .min()
+    }
+
+    pub(super) fn submit(&mut self, request: EngineRequest, now_us: i64) {
+        self.cache.activity.set_time(now_us);
+        let wait_ms = match &*request.command {
+            Command::Cancel { client } => {
+                return drop(
+                    self.long_polls
+                        .get(client)
+                        .copied()
+                        .and_then(|ticket| self.remove(ticket)),
+                );
+            }
+            Command::Pop(pop) => pop.wait_ms.unwrap_or(0).min(DURABLE_WAIT_MS_MAX),
+            _ => 0,
+        };
+        self.last_ticket += 1;
+        self.insert(Box::new(Entry {
+            ticket: self.last_ticket,
+            request,
+            wait_us: now_us..now_us + wait_ms as i64 * 1_000,
+            scratch: Scratch::default(),
+            pins: Vec::new(),
+            order_keys: Vec::new(),
+            timer_us: None,
+            running_task: None,
+            batch_requests_max: usize::MAX,
+        }));
+    }
+
+    fn insert(&mut self, entry: Box<Entry>) {
+        if matches!(&*entry.request.command, Command::Pop(pop) if pop.wait_ms.is_some()) {
+            self.long_polls.insert(entry.request.client, entry.ticket);
+        }
+        self.runnable.replace(entry.ticket);
+        self.entries.insert(entry.ticket, entry);
+    }
+
+    /// Removes a request from every index, and wakes the requests that waited for it.
+    fn remove(&mut self, ticket: Ticket) -> Option<Box<Entry>> {
+        self.set_timer(ticket, None);
+        let mut entry = self.entries.remove(&ticket)?;
+        self.cache.usage.unpin(std::mem::take(&mut entry.pins));
+        for key in entry.order_keys.drain(..) {
+            self.order.remove(&(key, ticket));
+        }
+        self.long_polls.remove(&entry.request.client);
+        if let Command::Pop(pop) = &*entry.request.command {
+            self.cache.record_pop(entry.request.tenant, &pop.target);
+        }
+        self.wake(self.waiters.successor(ticket));
+        self.waiters.remove(ticket);
+        self.notify(&Event::Released(ticket));
+        Some(entry)
+    }
+
+    fn complete(&mut self, ticket: Ticket, outcome: Outcome) {
+        let entry = self.remove(ticket);
+        self.completed
+            .extend(entry.map(|entry| (entry.request, outcome)));
+    }
+
+    fn wake(&mut self, tickets: impl IntoIterator<Item = Ticket>) {
+        for ticket in tickets {
+            self.runnable.replace(ticket);
+        }
+    }
+
+    fn notify(&mut self, event: &Event) {
+        if let Some(tickets) = self.blocked.remove(event) {
+            self.wake(tickets);
+        }
+    }
+
+    fn set_timer(&mut self, ticket: Ticket, time_us: Option<i64>) {
+        if let Some(entry) = self.entries.get_mut(&ticket) {
+            if let Some(previous_us) = std::mem::replace(&mut entry.timer_us, time_us) {
+                self.timers.remove(&(previous_us, ticket));
+            }
+            self.timers.extend(time_us.map(|time_us| (time_us, ticket)));
+        }
+    }
+
+    /// Plans runnable requests, and the long polls that they wake, until the batch is full.
+    pub(super) fn plan(&mut self, now_us: i64) -> Batch {
+        self.cache.advance_to(now_us);
+        while let Some(&(_, ticket)) = self
+            .timers
+            .first()
+            .filter(|(time_us, _)| *time_us <= now_us)
+        {
+            self.set_timer(ticket, None);
+            self.wake([ticket]);
+        }
+        let mut batch = Batch::default();
+        let mut requests_max = usize::MAX;
+        while let Some(ticket) = self.next_runnable() {
+            requests_max = requests_max.min(self.entries[&ticket].batch_requests_max);
+            if batch.pending.is_full() || batch.requests() >= requests_max {
+                break;
+            }
+            self.runnable.pop_front();
+            self.attempt(ticket, &mut batch, now_us);
+        }
+        self.wake(std::mem::take(&mut batch.yielded));
+        batch
+            .pending
+            .seal(&mut self.cache, &self.settings.cipher, now_us);
+        if self.cache.next_id != self.stored_next_id
+            && (batch.needs_commit() || !batch.tasks.is_empty())
+        {
+            batch.pending.writes.next_id = Some(self.cache.next_id);
+        }
+        batch
+    }
+
+    fn next_runnable(&mut self) -> Option<Ticket> {
+        while let Some(signal) = self.cache.signals.pop() {
+            self.wake(self.waiters.matching(signal));
+        }
+        loop {
+            let ticket = *self.runnable.front()?;
+            if self
+                .entries
+                .get(&ticket)
+                .is_some_and(|entry| entry.running_task.is_none())
+            {
+                return Some(ticket);
+            }
+            self.runnable.pop_front();
+        }
+    }
+
+    /// The latest earlier request that is blocked and shares an order key with this one.
+    fn predecessor(&self, ticket: Ticket) -> Option<Ticket> {
+        if self.order.is_empty() {
+            return None;
+        }
+        let request = &self.entries[&ticket].request;
+        let keys = order_keys(request.tenant, &request.command).into_iter();
+        keys.filter_map(|key| Some(self.order.range((key, 0)..(key, ticket)).next_back()?.1))
+            .max()
+    }
+
+    fn attempt(&mut self, ticket: Ticket, batch: &mut Batch, now_us: i64) {
+        let needs = Needs {
+            predecessor: self.predecessor(ticket),
+            ..Needs::default()
+        };
+        let entry = self.entries.get_mut(&ticket).expect("it is runnable");
+        self.cache.usage.unpin(std::mem::take(&mut entry.pins));
+        let rows_before = batch.pending.writes.rows();
+        batch.pending.work += 1;
+        let mut planner = Planner {
+            settings: &self.settings,
+            cache: &mut self.cache,
+            batch: &mut batch.pending,
+            ids: &mut self.ids,
+            locks: &self.locks,
+            scratch: &mut entry.scratch,
+            needs,
+            fires_timers: self.fires_timers,
+            tenant: entry.request.tenant,
+            now_us,
+        };
+        let planned = dispatch::plan(
+            &mut planner,
+            &mut entry.request.command,
+            entry.wait_us.clone(),
+        );
+        planner.trim_overflowed();
+        let mut needs = planner.needs;
+        batch.loads.extend_from_slice(&needs.loads);
+        batch.prefetch.append(&mut needs.prefetch);
+        match planned {
+            Ok(Planned::Done(reply)) => {
+                batch.contributors.remove(&ticket);
+                return batch.done.extend(
+                    self.remove(ticket)
+                        .map(|entry| (entry, Outcome::Done(reply))),
+                );
+            }
+            Ok(Planned::Parked {
+                until_us,
+                left_messages,
+            }) => {
+                if let Command::Pop(pop) = &*entry.request.command {
+                    // These entries hold the deadlines and subscriptions that will wake the pop.
+                    entry.pins = self.cache.usage.pin_touched(|one| match one {
+                        CacheEntry::Partition(_) => {
+                            matches!(pop.target, PopTarget::Partition { .. })
+                        }
+                        _ => matches!(one, CacheEntry::Queue(_) | CacheEntry::Discovery(_)),
+                    });
+                    self.waiters.insert(ticket, entry.request.tenant, pop);
+                }
+                self.set_timer(ticket, Some(until_us));
+                self.wake(self.waiters.successor(ticket).filter(|_| left_messages));
+            }
+            Err(Blocked) => self.block(ticket, needs, batch, now_us),
+        }
+        if batch.pending.writes.rows() > rows_before {
+            batch.contributors.replace(ticket);
+        }
+    }
+
+    fn block(&mut self, ticket: Ticket, mut needs: Needs, batch: &mut Batch, now_us: i64) {
+        // Requests that queue behind a slow one must leave capacity for other queues.
+        let limit = BLOCKED_REQUESTS_MAX / if needs.predecessor.is_some() { 2 } else { 1 };
+        let is_overloaded = self.entries.len() - self.long_polls.len() > limit;
+        let entry = self.entries.get_mut(&ticket).expect("it was just planned");
+        let deadline_us = entry.wait_us.end + BLOCKED_TIMEOUT_US;
+        let is_tick = matches!(*entry.request.command, Command::Due(_));
+        if (is_overloaded && !is_tick) || now_us >= deadline_us {
+            let error = RequestError::Overloaded {
+                text: "too many requests are waiting for PostgreSQL; retry shortly",
+            };
+            return self.complete(ticket, Outcome::Done(Some(Err(error))));
+        }
+        entry.pins = self.cache.usage.pin_touched(|_| true);
+        let request = &entry.request;
+        // A pop waits for earlier pushes to its partition, but does not delay later ones.
+        if entry.order_keys.is_empty() && !matches!(*request.command, Command::Pop(_)) {
+            entry.order_keys = order_keys(request.tenant, &request.command);
+            self.order
+                .extend(entry.order_keys.iter().map(|&key| (key, ticket)));
+        }
+        let search = entry
+            .scratch
+            .searches
+            .take_task()
+            .filter(|_| needs.loads.is_empty() && needs.predecessor.is_none());
+        if let Some((tenant, task)) = needs
+            .task
+            .take()
+            .or(search.map(|task| (request.tenant, task)))
+        {
+            entry.running_task = Some(task.kind);
+            batch.contributors.replace(ticket);
+            self.locks.set(tenant, &task.scope, Some(ticket));
+            batch.tasks.push(TaskJob {
+                ticket,
+                tenant,
+                task,
+            });
+        } else if let Some(predecessor) = needs.predecessor {
+            self.blocked
+                .entry(Event::Released(predecessor))
+                .or_default()
+                .insert(ticket);
+        } else if needs.loads.is_empty() {
+            batch.yielded.push(ticket);
+        } else {
+            for load in needs.loads {
+                self.blocked
+                    .entry(Event::Loaded(load.key()))
+                    .or_default()
+                    .insert(ticket);
+            }
+        }
+        self.set_timer(ticket, Some(deadline_us));
+    }
+
+    /// Reports the outcome of a batch's commit. After an unknown outcome the term must end.
+    pub(super) fn finish(
+        &mut self,
+        mut batch: Batch,
+        committed: Result<(), &DbError>,
+        now_us: i64,
+    ) {
+        if let Err(error) = committed {
+            return self.roll_back(batch, error, now_us);
+        }
+        self.stored_next_id = batch.pending.writes.next_id.unwrap_or(self.stored_next_id);
+        self.completed.extend(
+            batch
+                .done
+                .into_iter()
+                .map(|(entry, outcome)| (entry.request, outcome)),
+        );
+        self.cache.enforce_limits(now_us);
+        batch.loads.append(&mut batch.prefetch);
+        self.jobs.extend(
+            self.cache
+                .start_loads(batch.loads)
+                .into_iter()
+                .map(Job::Load),
+        );
+        self.jobs.extend(batch.tasks.into_iter().map(Job::Task));
+    }
+
+    /// Discards the cache, which contains the failed writes, and plans every request again.
+    fn roll_back(&mut self, batch: Batch, error: &DbError, now_us: i64) {
+        // If one request caused the error, bisection finds it and lets the others succeed.
+        let is_permanent = matches!(
+            error,
+            DbError::Statement {
+                retryable: false,
+                ..
+            }
+        );
+        let retry_requests_max = if is_permanent {
+            batch.requests() / 2
+        } else {
+            0
+        };
+        for job in batch.tasks {
+            self.end_task(&job);
+        }
+        let mut members = Vec::from_iter(batch.contributors);
+        if matches!(
+            error,
+            DbError::Statement {
+                retryable: true,
+                ..
+            }
+        ) {
+            // Loads start only after a successful commit, so these would wait for as long as the error lasts.
+            let is_due =
+                |entry: &Entry| entry.running_task.is_none() && entry.wait_us.end <= now_us;
+            members.extend(
+                self.blocked
+                    .values()
+                    .flatten()
+                    .copied()
+                    .filter(|ticket| self.entries.get(ticket).is_some_and(|entry| is_due(entry))),
+            );
+        }
+        for (mut entry, _) in batch.done {
+            if error.outcome_unknown() {
+                self.completed
+                    .push((entry.request, Outcome::Unknown(error.clone())));
+                continue;
+            }
+            if let Command::Push(items) = &mut *entry.request.command {
+                items.iter_mut().for_each(|item| item.planned_offset = None);
+            }
+            entry.scratch = Scratch::default();
+            members.push(entry.ticket);
+            self.insert(entry);
+        }
+        // Failed pushes are spooled, which must happen in arrival order.
+        members.sort_unstable();
+        for ticket in members
+            .into_iter()
+            .filter(|_| matches!(error, DbError::Statement { .. }))
+        {
+            match self.entries.get_mut(&ticket) {
+                Some(entry) if retry_requests_max > 0 => {
+                    entry.batch_requests_max = retry_requests_max
+                }
+                _ => self.complete(ticket, Outcome::Failed(error.clone())),
+            }
+        }
+        self.cache.clear(self.settings.cache);
+        self.blocked.clear();
+        self.entries
+            .values_mut()
+            .for_each(|entry| entry.pins.clear());
+        self.runnable = self.tickets().into_iter().collect();
+    }
+
+    fn tickets(&self) -> BTreeSet<Ticket> {
+        self.entries.keys().copied().collect()
+    }
+
+    /// Takes a worker's result.
+    ///
+    /// # Errors
+    /// The term must end, because a write was fenced or its outcome is unknown.
+    pub(super) fn finish_job(&mut self, finished: FinishedJob) -> Result<(), DbError> {
+        let (job, result) = match finished {
+            FinishedJob::Task(job, result) => (job, result),
+            FinishedJob::Load(_, Err(DbError::Fenced)) => return Err(DbError::Fenced),
+            FinishedJob::Load(job, result) => {
+                self.finish_load(job, result);
+                return Ok(());
+            }
+        };
+        self.end_task(&job);
+        let TaskJob {
+            ticket,
+            tenant,
+            task,
+        } = job;
+        let is_write = task.kind == TaskKind::Write;
+        match task.scope {
+            Scope::Queue(name) if is_write => {
+                // A seek stores expiry checks.
+                self.cache.note_due(DueKind::ExpiredMessages, 0);
+                self.cache.invalidate_queue(QueueName { tenant, name })
+            }
+            Scope::Group { name, queue } if is_write => {
+                self.cache.invalidate_group(tenant, &name, queue.as_deref())
+            }
+            _ => {}
+        }
+        match result {
+            Ok(Step::Continue) => unreachable!("workers run a task to its end"),
+            Ok(Step::Reply(reply)) => self.complete(ticket, Outcome::Done(Some(Ok(reply)))),
+            Ok(Step::Resume(resume)) => {
+                if let Some(entry) = self.entries.get_mut(&ticket) {
+                    resume(&mut self.cache, &mut entry.scratch);
+                }
+            }
+            Err(DbError::Fenced) => return Err(DbError::Fenced),
+            Err(error) if is_write && error.outcome_unknown() => {
+                self.complete(ticket, Outcome::Unknown(error.clone()));
+                return Err(error);
+            }
+            Err(error) => self.complete(ticket, Outcome::Failed(error)),
+        }
+        Ok(())
+    }
+
+    fn finish_load(&mut self, job: LoadJob, result: Result<Vec<Loaded>, DbError>) {
+        let mut woken = BTreeSet::new();
+        for (index, load) in job.loads.iter().enumerate() {
+            let tickets = self
+                .blocked
+                .remove(&Event::Loaded(load.key()))
+                .unwrap_or_default();
+            match result.as_ref().map(|results| &results[index]) {
+                Err(error) | Ok(Loaded::Queue(Err(error))) => {
+                    for ticket in tickets {
+                        if self
+                            .entries
+                            .get(&ticket)
+                            .is_some_and(|entry| entry.running_task.is_none())
+                        {
+                            self.complete(ticket, Outcome::Failed(error.clone()));
+                        }
+                    }
+                }
+                Ok(_) => woken.extend(tickets),
+            }
+        }
+        self.wake(woken);
+        self.cache.finish_loads(job, result.unwrap_or_default());
+    }
+
+    fn end_task(&mut self, job: &TaskJob) {
+        self.locks.set(job.tenant, &job.task.scope, None);
+        if let Some(entry) = self.entries.get_mut(&job.ticket) {
+            entry.running_task = None;
+        }
+        self.wake([job.ticket]);
+        self.notify(&Event::Released(job.ticket));
+    }
+
+    /// Removes all long polls.
+    pub(super) fn take_long_polls(&mut self) -> Vec<EngineRequest> {
+        let tickets = Vec::from_iter(self.long_polls.values().copied());
+        tickets
+            .into_iter()
+            .filter_map(|ticket| Some(self.remove(ticket)?.request))
+            .collect()
+    }
+
+    /// Ends the term. Returns the requests that had no effect, in arrival order.
+    pub(super) fn abort(&mut self, error: &DbError) -> Vec<EngineRequest> {
+        let mut unexecuted = Vec::new();
+        for ticket in self.tickets() {
+            match self.entries[&ticket].running_task {
+                Some(TaskKind::Write) => self.complete(ticket, Outcome::Unknown(error.clone())),
+                _ => unexecuted.extend(self.remove(ticket).map(|entry| entry.request)),
+            }
+        }
+        unexecuted
+    }
+}

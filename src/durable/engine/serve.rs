@@ -1,0 +1,164 @@
+//! Passes queued requests to the leader's scheduler, and turns their outcomes into replies.
+
+use std::time::Instant;
+
+use super::scheduler::Outcome;
+use super::{Engine, EngineRequest};
+use crate::durable::types::{Command, Popped, Reply, SpoolReplayResult};
+use crate::postgres::DbError;
+use crate::types::{RequestError, RequestId};
+
+/// With this many requests runnable, new ones stay in the inbox, which gives backpressure.
+const RUNNABLE_MAX: usize = 1_024;
+
+impl Engine {
+    /// Runs one batch, if this broker has a term.
+    pub(super) fn serve(&mut self) -> Result<(), DbError> {
+        let (Some(leader), Some(storage)) = (&mut self.leader, &mut self.storage) else {
+            return Ok(());
+        };
+        let started = Instant::now();
+        leader.poll_workers()?;
+        let pauses_loaded = self.config.status.pauses_loaded();
+        let pauses = self.config.status.pauses();
+        leader.scheduler.fires_timers = pauses_loaded && !pauses.timer_firing && !pauses.pushes;
+        if pauses_loaded {
+            leader
+                .scheduler
+                .cache
+                .set_policies(self.config.status.policies());
+        }
+        if pauses.pops {
+            for request in leader.scheduler.take_long_polls() {
+                self.responder
+                    .send(request.client, Err(RequestError::PopsPaused));
+            }
+        }
+        let has_spool = self.responder.spooler.has_pending();
+        if pauses_loaded && leader.scheduler.runnable() < RUNNABLE_MAX {
+            let is_replaying = has_spool && !pauses.pushes && self.replay.retry_at.is_none();
+            for request in self.queue.take_batch(is_replaying) {
+                if pauses.pushes && request.command.pushes() {
+                    self.responder.reject_or_spool(
+                        request,
+                        "durable pushes are paused by the operator; retry later",
+                    );
+                } else if has_spool && request.command.pushes() && !request.client.is_forwarded() {
+                    self.responder.reject_or_spool(
+                        request,
+                        "earlier pushes are still spooled; retry shortly",
+                    );
+                } else if pauses.pops && matches!(*request.command, Command::Pop(_)) {
+                    self.responder
+                        .send(request.client, Err(RequestError::PopsPaused));
+                } else if let Err(error) = leader.admit(&request, pauses) {
+                    self.responder.send(request.client, Err(error));
+                } else {
+                    leader.submit(request);
+                }
+            }
+        }
+        let committed = match leader.run_batch(storage, &self.config.status) {
+            // The replay isolates the rejected entry, and reports it if that does not help.
+            Err(DbError::Statement {
+                retryable: false, ..
+            }) if self.replay.in_flight.is_some() => Ok(false),
+            result => result,
+        };
+        if self.shutdown.is_cancelled() {
+            for request in leader.scheduler.take_long_polls() {
+                self.responder
+                    .send(request.client, reply_at_shutdown(&request));
+            }
+        }
+        let completed = std::mem::take(&mut leader.scheduler.completed);
+        if !completed.is_empty() {
+            completed
+                .into_iter()
+                .for_each(|(request, outcome)| self.reply(request, outcome));
+            self.queue.finish_batch(started);
+        }
+        if committed? && !self.replay.is_stuck {
+            self.config.status.connection.write_succeeded();
+        }
+        Ok(())
+    }
+
+    /// Discards the cache. Requests that had no effect wait for the next term, except long polls.
+    pub(super) fn end_term(&mut self, cause: &DbError) {
+        let Some(mut leader) = self.leader.take() else {
+            return;
+        };
+        tracing::info!("leader term ended: {cause}");
+        self.config.status.set_term(None);
+        let unexecuted = leader.scheduler.abort(cause);
+        for (request, outcome) in std::mem::take(&mut leader.scheduler.completed) {
+            self.reply(request, outcome);
+        }
+        for request in unexecuted.into_iter().rev() {
+            match &*request.command {
+                Command::Pop(pop) if pop.wait_ms.is_some() => {
+                    self.responder.reject_or_spool(request, &cause.to_string())
+                }
+                Command::ReplaySpool(_) | Command::Retention(_) | Command::Due(_) => {
+                    self.reply(request, Outcome::Failed(cause.clone()))
+                }
+                _ => self.queue.requeue(request),
+            }
+        }
+    }
+
+    fn reply(&mut self, request: EngineRequest, outcome: Outcome) {
+        let is_replay = matches!(*request.command, Command::ReplaySpool(_));
+        let is_own_replay = is_replay && request.client == RequestId::NONE;
+        let result = match outcome {
+            Outcome::Done(None) => return,
+            Outcome::Done(Some(result)) => result,
+            Outcome::Failed(DbError::Statement {
+                reason,
+                retryable: false,
+            }) => match is_replay {
+                true => Ok(Reply::SpoolReplayed(SpoolReplayResult::Rejected(reason))),
+                false => Err(RequestError::DurableFailed { reason }),
+            },
+            Outcome::Failed(error) | Outcome::Unknown(error) if is_own_replay => {
+                return self.finish_replay_step(Err(error.to_string()));
+            }
+            Outcome::Failed(error) => {
+                return self.responder.reject_or_spool(request, &error.to_string());
+            }
+            Outcome::Unknown(error) => return self.responder.report_unknown(request, &error),
+        };
+        match result {
+            Ok(Reply::SpoolReplayed(result)) if is_own_replay => {
+                self.finish_replay_step(Ok(result))
+            }
+            Err(_) if is_own_replay => {
+                self.finish_replay_step(Err("the engine is overloaded".into()))
+            }
+            result => {
+                if let Ok(reply) = &result {
+                    self.queue.record_reply(reply);
+                }
+                self.responder.send(request.client, result);
+            }
+        }
+    }
+}
+
+/// A local long poll ends empty. A forwarded one can continue at the next leader.
+fn reply_at_shutdown(request: &EngineRequest) -> Result<Reply, RequestError> {
+    match &*request.command {
+        Command::Pop(pop) if !request.client.is_forwarded() => {
+            Ok(Reply::Popped(Box::new(Popped {
+                charge: Default::default(),
+                queue: None,
+                group: (*pop.group).into(),
+                lease_id: None,
+                claims: Vec::new(),
+                conflation: None,
+            })))
+        }
+        _ => Err(RequestError::NotLeader),
+    }
+}

@@ -1,0 +1,134 @@
+//! Replays this broker's spool through the leader, one step at a time.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use crossbeam_channel::{Receiver, Sender, bounded};
+
+use super::{Engine, Role};
+use crate::durable::spool::SpoolError;
+use crate::durable::spool::api::{decode_result, encode_replay};
+use crate::durable::types::{Command, SpoolReplay, SpoolReplayResult};
+use crate::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+type Response = Result<Bytes, String>;
+
+pub(super) struct ReplayProgress {
+    /// The number of entries in the step that awaits its result.
+    pub(super) in_flight: Option<usize>,
+    /// Set while the last step has failed.
+    pub(super) retry_at: Option<Instant>,
+    /// Entries per step. Halved to isolate an entry that PostgreSQL rejects.
+    step_entries: usize,
+    /// Why the next entry was rejected. It is dead-lettered instead of appended.
+    rejection: Option<String>,
+    consecutive_rejections: u32,
+    /// PostgreSQL rejects every entry, which degrades health until the operator intervenes.
+    pub(super) is_stuck: bool,
+    /// Responses from a remote leader.
+    pub(super) responses: (Sender<Response>, Receiver<Response>),
+}
+
+impl Default for ReplayProgress {
+    fn default() -> ReplayProgress {
+        ReplayProgress {
+            in_flight: None,
+            retry_at: None,
+            step_entries: SPOOL_READ_ENTRIES,
+            rejection: None,
+            is_stuck: false,
+            consecutive_rejections: 0,
+            responses: bounded(1),
+        }
+    }
+}
+
+impl Engine {
+    /// Takes a remote leader's response, and starts the next step if one is due.
+    pub(super) fn advance_replay(&mut self) {
+        if let Ok(response) = self.replay.responses.1.try_recv() {
+            self.finish_replay_step(response.and_then(|body| decode_result(&body)));
+        }
+        let is_due = self.responder.spooler.has_pending()
+            && self.replay.in_flight.is_none()
+            && self.replay.retry_at.is_none_or(|at| at <= Instant::now())
+            && (self.leader.is_some() || self.config.leadership.role() == Role::Follower)
+            && self.config.status.pauses_loaded()
+            && !self.config.status.pauses().pushes;
+        if is_due && let Err(error) = self.start_replay_step() {
+            self.finish_replay_step(Err(error.to_string()));
+        }
+    }
+
+    fn start_replay_step(&mut self) -> Result<(), SpoolError> {
+        let step = SpoolReplay {
+            rejection: self.replay.rejection.clone(),
+            ..self.responder.spooler.next_step(self.replay.step_entries)?
+        };
+        self.replay.in_flight = Some(step.entries.len());
+        if let Some(leader) = &mut self.leader {
+            leader.submit_internal(Command::ReplaySpool(step));
+        } else {
+            let (send, responses) = (
+                self.config.send_to_leader.clone(),
+                self.replay.responses.0.clone(),
+            );
+            let thread = std::thread::Builder::new().name("spool-replay".into());
+            thread.spawn(move || drop(responses.send(send(encode_replay(&step)))))?;
+        }
+        Ok(())
+    }
+
+    /// A step whose outcome is unknown can be repeated, because the leader checks its position.
+    pub(super) fn finish_replay_step(&mut self, result: Result<SpoolReplayResult, String>) {
+        let (replay, spooler) = (&mut self.replay, &mut self.responder.spooler);
+        let (entries, rejection) = (
+            replay.in_flight.take().unwrap_or(0),
+            replay.rejection.take(),
+        );
+        let handled = result.and_then(|result| match result {
+            SpoolReplayResult::Position(position) => {
+                if std::mem::take(&mut replay.is_stuck) {
+                    self.config.status.connection.write_succeeded();
+                }
+                replay.step_entries = SPOOL_READ_ENTRIES.min(2 * replay.step_entries);
+                if let Some(reason) = rejection {
+                    tracing::warn!(
+                        "PostgreSQL rejected a spooled message; it was dead-lettered: {reason}"
+                    );
+                    self.config.status.count_spool_failure();
+                    replay.consecutive_rejections += 1;
+                } else {
+                    replay.consecutive_rejections = 0;
+                }
+                spooler
+                    .set_position(position)
+                    .map_err(|error| error.to_string())
+            }
+            SpoolReplayResult::Rejected(_) if entries > 1 => {
+                replay.step_entries = entries / 2;
+                Ok(())
+            }
+            // Many rejections in a row point to the database, and are left to the operator.
+            SpoolReplayResult::Rejected(reason)
+                if entries == 0
+                    || rejection.is_some()
+                    || replay.consecutive_rejections >= SPOOL_DEAD_LETTERS_MAX =>
+            {
+                replay.is_stuck = true;
+                self.config.status.connection.write_failed(&reason);
+                Err(reason)
+            }
+            SpoolReplayResult::Rejected(reason) => {
+                (replay.step_entries, replay.rejection) = (1, Some(reason));
+                Ok(())
+            }
+        });
+        replay.retry_at = handled.is_err().then(|| Instant::now() + RETRY_INTERVAL);
+        if let Err(reason) = handled {
+            spooler.log_replay_error(reason);
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Large and cold data: the work is counted, and a bystander is served meanwhile.
+
+use super::*;
+
+const LARGE: usize = 100_000;
+
+/// Runs a command while a client of another queue is served in every batch or the next.
+fn beside_bystander(engine: &mut Harness, command: Command) -> Reply {
+    engine.push("bystander/p/warm");
+    let request = engine.submit(command);
+    let mut served = 0;
+    while !engine.is_done(request) {
+        served += 1;
+        let bystander = engine.submit(push(&format!("bystander/p/{served}")));
+        engine.step();
+        engine.run_batch();
+        assert!(engine.is_done(bystander));
+    }
+    assert!(served > 1, "the command should have needed several steps");
+    engine.reply(request).unwrap()
+}
+
+#[test]
+fn unknown_acks_scan_the_partition_once() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.fill(LARGE, |n| n.to_string());
+    let delivered = engine.pop(pop("q")).remove(0);
+    engine.restart();
+    let ack = |n| Ack {
+        transaction_id: format!("unknown-{n}").into(),
+        ..delivered.ack()
+    };
+    let Reply::Acked(outcomes) =
+        beside_bystander(&mut engine, Command::Ack((0..10_000).map(ack).collect()))
+    else {
+        panic!("expected ack outcomes")
+    };
+    assert!(
+        outcomes
+            .iter()
+            .all(|outcome| outcome.error == Some(AckError::Unresolved))
+    );
+    assert!(
+        engine.store.bytes_read < 10 * LARGE,
+        "{}",
+        engine.store.bytes_read
+    );
+}
+
+#[test]
+fn cold_dedup_is_exact_within_any_budget() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.fill(LARGE, |n| n.to_string());
+    engine.restart();
+    beside_bystander(&mut engine, push("0"));
+    let reads = engine.store.reads;
+    engine.push("first");
+    assert_eq!(engine.store.reads, reads, "the index rules out a new id");
+    for (dedup_bytes, offset) in [1 << 20, 64 << 10, 0].into_iter().zip(LARGE as i64 + 1..) {
+        engine.settings.cache.dedup_bytes = dedup_bytes;
+        engine.restart();
+        let statuses = engine.push(&format!("0 50000 99999 new-{offset}"));
+        assert_eq!(
+            statuses,
+            [
+                duplicate(0),
+                duplicate(50_000),
+                duplicate(99_999),
+                queued(offset)
+            ]
+        );
+        assert!(engine.scheduler.cache.usage.bytes() < dedup_bytes + 4_096);
+    }
+}
+
+#[test]
+fn spool_replay_cost_is_independent_of_the_partition() {
+    for dedup_window_s in [0, 3_600] {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        engine.configure(|options| options.dedup_window_s = Set(dedup_window_s));
+        engine.fill(LARGE, |n| n.to_string());
+        engine.commit_hook = |_| Err(DbError::connection("lost"));
+        let request = engine.start(Command::Push(
+            (0..1_000).map(|n| item(&format!("s{n}"))).collect(),
+        ));
+        let (request, Outcome::Unknown(_)) = engine.outcomes.remove(&request).unwrap() else {
+            panic!("expected an unknown outcome")
+        };
+        let Command::Push(items) = *request.command else {
+            unreachable!()
+        };
+        engine.commit_hook = |_| Ok(());
+        engine.restart();
+        engine.call(spool_replay(&items)).unwrap();
+        assert!(
+            engine.store.bytes_read < 200 * items.len(),
+            "{}",
+            engine.store.bytes_read
+        );
+        assert_eq!(engine.push("next"), [queued(LARGE as i64 + 1_000)]);
+    }
+}
+
+#[test]
+fn replay_of_a_lost_commit_reads_only_the_end_of_the_partition() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.fill(LARGE, |n| n.to_string());
+    engine.push("retried");
+    engine.restart();
+    let end = LARGE as i64;
+    let items = [("lost", end + 5), ("retried", end + 6)].map(|(id, offset)| PushItem {
+        planned_offset: Some(offset),
+        ..item(id)
+    });
+    engine.call(spool_replay(&items)).unwrap();
+    assert!(engine.store.bytes_read < LARGE * size_of::<u64>() / 2);
+    assert_eq!(
+        engine.push("lost retried next"),
+        [duplicate(end + 1), duplicate(end), queued(end + 2)]
+    );
+}
+
+#[test]
+fn spool_step_is_stored_once() {
+    warm_and_cold(|engine| {
+        engine.configure(|options| (options.dedup_window_s, options.max_size) = (Set(0), Set(1)));
+        engine.push("other");
+        let items = [
+            PushItem {
+                planned_offset: Some(0),
+                ..item("1")
+            },
+            item("2"),
+        ];
+        engine.submit(spool_replay(&items));
+        engine.start(spool_replay(&items));
+        assert_eq!(engine.pop(pop("q")), ["other", "1", "2"]);
+    });
+}
+
+#[test]
+fn pops_are_capped_in_bytes() {
+    for partitions in [1, 20] {
+        let mut engine = Harness::new(0);
+        let payload = bytes::Bytes::from(vec![b'1'; 4_000_000]);
+        let items = (0..20).map(|n| PushItem {
+            payload: payload.clone(),
+            ..item(&format!("{}/{n}", n % partitions))
+        });
+        engine.start(Command::Push(items.collect()));
+        for (pop_max_bytes, expected) in [(16 << 20, 4), (1, 1)] {
+            engine.settings.pop_max_bytes = pop_max_bytes;
+            engine.restart();
+            assert_eq!(
+                engine
+                    .pop(Pop {
+                        auto_ack: true,
+                        ..pop("q")
+                    })
+                    .len(),
+                expected
+            );
+            assert!(
+                engine.store.bytes_read < 24 << 20,
+                "{}",
+                engine.store.bytes_read
+            );
+        }
+    }
+}
+
+#[test]
+fn round_trips_do_not_grow_with_cold_partitions() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.fill(1_000, |n| format!("{n}/old"));
+    for partitions in [1, 1_000] {
+        engine.restart();
+        let commits = engine.commits;
+        for n in 0..partitions {
+            engine.submit(push(&format!("{n}/new-{partitions}")));
+        }
+        engine.run();
+        assert_eq!((engine.store.reads, engine.commits - commits), (3, 1));
+    }
+}
+
+#[test]
+fn wide_queue_works_within_the_cache_budget() {
+    const BUDGET_BYTES: usize = 512 << 10;
+    let mut engine = Harness::new(BUDGET_BYTES);
+    engine.fill(20_000, |n| format!("{n}/x"));
+    let mut partitions = std::collections::BTreeSet::new();
+    while let batch @ [_, ..] = &engine.pop(Pop {
+        auto_ack: true,
+        ..pop("q")
+    })[..]
+    {
+        assert!(batch.iter().all(|one| partitions.insert(one.partition_id)));
+        assert!(engine.scheduler.cache.usage.bytes() <= 3 * BUDGET_BYTES);
+    }
+    assert_eq!(partitions.len(), 20_000);
+}
+
+#[test]
+fn idle_state_adds_no_work() {
+    let work_beside = |idle: usize| {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        engine.fill(idle, |n| format!("ns.{n}/p/x ns.q/{n}/x"));
+        while !engine.pop(pop("ns.*")).is_empty() {}
+        for n in 0..idle {
+            engine.park(Pop {
+                group: n.to_string().into(),
+                ..pop("ns.q/unused")
+            });
+            for target in [
+                format!("ns.{n}"),
+                format!("ns.q/{n}"),
+                format!("other{n}.*"),
+                "ns.*".into(),
+            ] {
+                engine.park(pop(&target));
+            }
+        }
+        let before = (engine.work, engine.store.reads);
+        engine.push("ns.q/active/1");
+        assert_eq!(engine.scheduler.waiting_pops(), 5 * idle - 1);
+        (engine.work - before.0, engine.store.reads - before.1)
+    };
+    assert_eq!(work_beside(2), work_beside(500));
+}
+
+#[test]
+fn pop_expires_messages_in_bounded_steps() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.configure(|options| options.max_wait_s = Set(1));
+    engine.fill(20_000, |n| n.to_string());
+    engine.advance(2_000);
+    engine.push("fresh");
+    assert_eq!(
+        messages(beside_bystander(&mut engine, Command::Pop(pop("q")))),
+        ["fresh"]
+    );
+    assert_eq!(engine.store.dead_letters.len(), 20_000);
+    assert!(engine.batch_work_max < 16_384);
+}
+
+#[test]
+fn segments_fit_in_a_database_page() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.fill(1_000, |n| n.to_string());
+    let mut sizes = engine
+        .store
+        .segments
+        .values()
+        .map(|row| row.payload.len() + row.hashes.len());
+    assert!(sizes.len() < 10 && sizes.all(|bytes| bytes <= 8_080));
+}
+
+#[test]
+fn delayed_partitions_beyond_the_exact_deadlines_are_delivered() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.configure(|options| options.delay_s = Set(10));
+    engine.fill(3_000, |index| format!("{index}/m"));
+    let before = engine.scheduler.cache.usage.bytes();
+    assert_eq!(engine.pop(pop("q")), NOTHING);
+    assert!(engine.scheduler.cache.usage.bytes() - before < 150_000);
+    engine.advance(10_250);
+    let delivered: usize = (0..31).map(|_| engine.pop(pop("q")).len()).sum();
+    assert_eq!(delivered, 3_000);
+}

@@ -1,0 +1,273 @@
+//! Message expiry, overflow and the delivery limit. The clock starts on a 100 ms boundary.
+
+use super::*;
+
+/// Parses paths as [`item`] does, each with an optional TTL: `a:300 b`.
+fn push_with_ttls(paths: &str) -> Command {
+    let items = paths.split(' ').map(|text| {
+        let (path, ttl_ms) = text.split_once(':').unwrap_or((text, ""));
+        PushItem {
+            ttl_ms: ttl_ms.parse().ok(),
+            ..item(path)
+        }
+    });
+    Command::Push(items.collect())
+}
+
+fn auto_ack(pop: Pop) -> Pop {
+    Pop {
+        auto_ack: true,
+        ..pop
+    }
+}
+
+fn nack(engine: &mut Harness, message: &Message, status: AckStatus) {
+    let ack = Ack {
+        status,
+        ..message.ack()
+    };
+    assert_eq!(engine.ack(ack).error, None);
+}
+
+/// Interprets one step of a scenario. `leased` has the messages of the last pop.
+fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, step: &str) {
+    let (action, expected) = step.split_once(" =").unwrap_or((step, ""));
+    let expected = Vec::from_iter(expected.split_whitespace());
+    let (verb, argument) = action.split_once(' ').unwrap_or((action, ""));
+    let number = || argument.parse::<u64>().unwrap();
+    let of_group = |group: &str| Pop {
+        group: group.into(),
+        lease_s: Some(1),
+        ..pop("q")
+    };
+    match verb {
+        "ttl" => engine.configure(|options| {
+            options.message_ttl_ms = argument.parse().map_or(OptionChange::Reset, Set)
+        }),
+        "delay" => engine.configure(|options| options.delay_s = Set(number() as u32)),
+        "retries" => engine.configure(|options| options.retry_limit = Set(number() as u32)),
+        "deliveries" => engine.configure(|options| options.max_deliveries = Set(number() as u32)),
+        "keep" | "limit" => engine.configure(|options| {
+            (options.max_size, options.drop_oldest) = (Set(number()), Set(verb == "keep"))
+        }),
+        "forward" => {
+            engine.configure(|options| options.on_expired = Set(OnExpired::Forward("r".into())))
+        }
+        "drop" => engine.configure(|options| options.on_expired = Set(OnExpired::Drop)),
+        "push" => assert_eq!(
+            engine.call(push_with_ttls(argument)).is_err(),
+            expected == ["full"]
+        ),
+        "wait" => engine.advance(number() as i64),
+        // The next step runs before any check.
+        "jump" => engine.now_us += number() as i64 * 1_000,
+        "restart" => engine.restart(),
+        "park" => *parked = engine.park(of_group("g")),
+        "pop" | "woken" => {
+            *leased = match verb {
+                "pop" => engine.pop(Pop {
+                    batch: argument.parse().unwrap_or(100),
+                    ..of_group("g")
+                }),
+                _ => engine.received(*parked),
+            };
+            assert_eq!(*leased, expected);
+        }
+        "other" => assert_eq!(engine.pop(auto_ack(of_group("h"))), expected),
+        "target" => assert_eq!(engine.pop(auto_ack(pop("r"))), expected),
+        "ack" => assert_eq!(engine.ack(leased.last().unwrap().ack()).error, None),
+        "fail" => nack(engine, &leased[0], AckStatus::Failed),
+        "reject" => nack(engine, &leased[0], AckStatus::DeadLetter),
+        "dlq" => {
+            let rows = engine.store.dead_letters.values().map(|row| {
+                format!("{}@{}:{}", row.transaction_id, row.group, row.reason.name())
+                    .replace("@__QUEUE_MODE__", "")
+                    .replace(":expired", "")
+            });
+            assert_eq!(Vec::from_iter(rows), expected);
+        }
+        _ => panic!("unknown step"),
+    }
+}
+
+/// Steps are separated by commas, and `=` introduces the expected result.
+fn run(scenarios: &[&str]) {
+    for scenario in scenarios {
+        warm_and_cold(|engine| {
+            let (mut leased, mut parked) = (Vec::new(), 0);
+            engine.start_tickers();
+            for step in scenario.split(", ") {
+                eprintln!("{scenario}: {step}");
+                run_step(engine, &mut leased, &mut parked, step);
+            }
+        });
+    }
+}
+
+#[test]
+fn deadlines() {
+    run(&[
+        "wait 49, push a:250, wait 150, pop = a",
+        "wait 49, push a:250, jump 151, pop =, dlq = a@g",
+        "ttl 60000, push a:300 b, wait 300, dlq = a, pop = b",
+        "ttl 300, push a:60000, wait 300, dlq = a, push b, wait 300, dlq = a b",
+        "push a:4294967296 b, wait 4294967100, pop = a b",
+        "delay 1, push a:500, wait 1499, dlq =, pop = a",
+        "delay 1, ttl 500, push a, wait 1500, dlq = a",
+        "ttl 2000, push a b:500, wait 400, restart, wait 80, dlq = b, restart, wait 1480, dlq = b a",
+    ]);
+}
+
+#[test]
+fn messages_expire_anywhere_in_a_partition() {
+    run(&[
+        "push a b:300 c:600 d, wait 300, dlq = b, wait 300, dlq = b c, pop 2 = a d",
+        "push a:300 b:300 c d:300 e f g, jump 300, pop 3 = c e f, ack, pop = g, dlq = a@g b@g d@g",
+        "push a b:600, pop 1 = a, ack, wait 600, dlq = b@g",
+        "push a b:300, wait 300, pop = a, ack, push c, pop = c, dlq = b",
+    ]);
+}
+
+#[test]
+fn changes_are_retroactive() {
+    run(&[
+        "push a x/b, wait 250, ttl 200, wait 100, dlq = a b",
+        "ttl 600, push a, ttl 60000, wait 600, dlq =, wait 59400, dlq = a",
+        "ttl 600, push a, ttl off, wait 600, pop = a",
+        "ttl 200, push a, wait 200, ttl off, restart, pop =",
+    ]);
+}
+
+#[test]
+fn zero_ttl_needs_a_waiting_pop() {
+    run(&[
+        "push a:0 b, pop = b, dlq = a@g",
+        "push a:0, wait 100, dlq = a",
+        "other =, park, push a:0, woken = a, wait 100, ack, wait 2000, dlq = a@h",
+        "wait 30, park, push a:40, woken = a, fail, pop =, dlq = a@g",
+        "ttl 0, park, push a, woken = a, wait 500, dlq =, wait 500, dlq = a@g",
+    ]);
+}
+
+#[test]
+fn lease_defers_expiry_for_its_group() {
+    run(&[
+        "push a:300, pop = a, wait 300, ack, wait 2000, dlq =",
+        "retries 0, push a:300, pop = a, wait 300, fail, wait 100, dlq = a@g, pop =",
+        "push a:300, pop = a, wait 300, reject, wait 2000, dlq = a@g:rejected",
+        "push a:600, pop = a, fail, pop = a",
+        "push a:300 b c:300, pop = a b c, wait 300, restart, jump 700, pop = b, dlq = a@g c@g",
+        "other =, ttl 300, push a, pop = a, wait 300, dlq = a@h, other =, wait 700, dlq = a@h a@g",
+    ]);
+}
+
+#[test]
+fn each_group_that_is_behind_gets_one_dead_letter() {
+    run(&[
+        "pop =, push a:300, other = a, wait 300, dlq = a@g",
+        "push a:300, wait 300, pop =, other =, dlq = a",
+        "push a:500, other = a, push b:0, wait 200, pop = a, wait 1100, pop =, dlq = b@h a@g",
+        "push a, other = a, ttl 300, push b:9000, wait 300, ttl off, push c:0, wait 200, pop =",
+        "push a:300 b, other = a b, wait 300, pop = b, dlq =",
+        "ttl 300, push a, other = a, wait 300, pop =, dlq =",
+        "drop, pop =, push a:300, wait 300, pop =, dlq =",
+    ]);
+}
+
+#[test]
+fn forwarding_makes_one_new_message() {
+    run(&[
+        "forward, pop =, other =, push a:200, wait 200, wait 900, target = a, push b:200, wait 200, target = b, dlq =",
+        "forward, other =, push a:200, pop = a, wait 200, wait 2000, target = a",
+        "forward, push a:200, pop = a, wait 200, target =, wait 800, target = a",
+    ]);
+}
+
+#[test]
+fn forwarding_stops_at_a_cycle_or_a_full_queue() {
+    for (queues, is_cycle) in [(2, true), (200, true), (2, false)] {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        engine.start_tickers();
+        for number in 0..queues {
+            let changes = OptionChanges {
+                message_ttl_ms: Set(if is_cycle || number == 0 {
+                    100
+                } else {
+                    1 << 30
+                }),
+                on_expired: Set(OnExpired::Forward(
+                    ((number + 1) % queues).to_string().into(),
+                )),
+                max_size: Set(1),
+                ..OptionChanges::default()
+            };
+            engine.start(Command::Configure(Configure {
+                queue: number.to_string().into(),
+                replace: false,
+                changes,
+            }));
+        }
+        engine.push(if is_cycle { "0/p/a" } else { "0/p/a 1/p/b" });
+        (0..queues + 2).for_each(|_| engine.advance(100));
+        let stopped_at = engine
+            .store
+            .dead_letters
+            .values()
+            .map(|row| engine.store.queues[&row.queue_id].name.parse());
+        assert!(stopped_at.eq([Ok(if is_cycle { queues - 1 } else { 0 })]));
+        assert_eq!(engine.store.checks.len(), usize::from(!is_cycle));
+    }
+}
+
+#[test]
+fn size_limits() {
+    run(&[
+        "limit 2, push a:300 b:300, push c = full, jump 300, push c d",
+        "limit 2, push a b:300, wait 300, restart, push c, push d = full",
+        "keep 2, push a b, push c, pop = b c, push d e f = full",
+        "keep 2, push y/a, wait 1, push x/b, wait 1, push y/c, wait 100, push z/d, wait 100, dlq = a b",
+        "keep 2, push a b, other = a b, push c, other = c, pop = b c, dlq = a@g",
+        "push a b c, keep 1, wait 100, dlq = a b",
+        "keep 1, push a, pop = a, push b, wait 100, ack, pop = b, dlq =",
+    ]);
+}
+
+#[test]
+fn delivery_limit_spares_the_rest_of_a_batch() {
+    run(&[
+        "deliveries 2, push a b c, pop = a b c, wait 1000, pop = a, ack, pop = b, restart, wait 1000, \
+         pop = c, ack, push d e, pop = d e, dlq = b@g:delivery_limit",
+        "deliveries 1, push a x/b, pop = a b, wait 1000, pop = a, ack, pop = b, wait 1000, pop =, dlq = b@g:delivery_limit",
+        "deliveries 1, push a, pop = a, wait 1000, pop =, dlq = a@g:delivery_limit",
+        "deliveries 1, push a:300, pop = a, jump 1000, pop =, dlq = a@g",
+    ]);
+}
+
+#[test]
+fn million_messages_cost_nothing_until_due_and_then_expire_in_steps() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.configure(|options| {
+        (options.message_ttl_ms, options.on_expired) = (Set(60_000), Set(OnExpired::Drop));
+        options.dedup_window_s = Set(0);
+    });
+    for batch in 0..200 {
+        let item = PushItem {
+            ttl_ms: (batch % 2 == 0).then_some(50_000),
+            ..item("a")
+        };
+        engine.call(Command::Push(vec![item; 5_000])).unwrap();
+    }
+    engine.restart();
+    engine.start_tickers();
+    let cost = |engine: &Harness| (engine.work, engine.commits, engine.store.reads);
+    let before = cost(&engine);
+    (0..400).for_each(|_| engine.advance(100));
+    assert_eq!((cost(&engine), engine.store.bytes_read), (before, 0));
+    engine.now_us += 20_000_000;
+    while engine.step() {}
+    assert_eq!(
+        engine.store.queues.values().next().unwrap().expired.dropped,
+        1_000_000
+    );
+    assert!(engine.batch_work_max < 2_048 && engine.store.checks.is_empty());
+}

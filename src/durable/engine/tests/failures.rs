@@ -1,0 +1,250 @@
+//! Failed commits, unreadable data, and admin writes that overlap other requests.
+
+use super::*;
+use crate::api::JsonResponse;
+use crate::durable::admin::{AdminContext, AdminOp, Scope};
+
+pub(super) fn statement_error(retryable: bool) -> Result<(), DbError> {
+    Err(DbError::Statement {
+        reason: "injected".into(),
+        retryable,
+    })
+}
+
+#[test]
+fn failed_commit_leaves_no_trace() {
+    warm_and_cold(|engine| {
+        let waiting = engine.park(pop("q/other"));
+        engine.commit_hook = |_| statement_error(true);
+        let failed = engine.start(push("1"));
+        assert!(matches!(engine.outcomes[&failed].1, Outcome::Failed(_)));
+        engine.commit_hook = |_| Ok(());
+        assert_eq!(engine.push("1 other/2"), [queued(0), queued(0)]);
+        assert_eq!(engine.received(waiting), ["2"]);
+    });
+}
+
+#[test]
+fn rejected_request_fails_alone() {
+    warm_and_cold(|engine| {
+        engine.commit_hook = |writes| match writes.partitions.iter().any(|row| &*row.name == "bad")
+        {
+            true => statement_error(false),
+            false => Ok(()),
+        };
+        let requests = ["1", "2", "bad/x", "3", "4"].map(|path| engine.submit(push(path)));
+        engine.run();
+        assert!(matches!(
+            engine.outcomes[&requests[2]].1,
+            Outcome::Failed(_)
+        ));
+        assert_eq!(engine.pop(pop("q")), ["1", "2", "3", "4"]);
+    });
+}
+
+#[test]
+fn replies_without_writes_check_the_term() {
+    let extend = Command::Extend(Extend {
+        lease_id: "".into(),
+        seconds: 1,
+    });
+    for command in [push("1"), Command::Pop(pop("q")), extend] {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        engine.push("1");
+        engine.pop(pop("q"));
+        engine.commit_hook = |_| Err(DbError::Fenced);
+        let request = engine.submit(command);
+        engine.run_batch();
+        assert!(!engine.is_done(request));
+        assert_eq!(
+            engine.scheduler.abort(&DbError::Fenced).len(),
+            1,
+            "it can be rerouted"
+        );
+    }
+}
+
+#[test]
+fn unreadable_messages_are_reported_and_not_claimed() {
+    type Damage = fn(&mut Harness, &mut Vec<u8>);
+    let cases: [Damage; 3] = [
+        |engine, _| engine.settings.cipher = PayloadCipher::new(&[2; 32]),
+        |_, segment| segment.truncate(20),
+        // Clears the flag that marks the payload as encrypted.
+        |_, segment| segment[4] = 0,
+    ];
+    for damage in cases {
+        warm_and_cold(|engine| {
+            engine.configure(|options| options.encryption = Set(true));
+            engine.push("a/secret");
+            engine.configure(|options| options.encryption = Set(false));
+            engine.push("b/plain");
+            let intact = (engine.store.segments.clone(), engine.settings.clone());
+            let mut payload = intact.0.values().next().unwrap().payload.to_vec();
+            damage(engine, &mut payload);
+            engine.store.segments.values_mut().next().unwrap().payload = payload.into();
+            engine.restart();
+
+            let long_poll = Pop {
+                auto_ack: true,
+                wait_ms: Some(1_000),
+                ..pop("q")
+            };
+            assert_eq!(engine.pop(long_poll.clone()), ["plain"]);
+            assert!(matches!(
+                engine.call(Command::Pop(long_poll)),
+                Err(RequestError::UnreadablePayload { .. })
+            ));
+            (engine.store.segments, engine.settings) = intact;
+            engine.restart();
+            assert_eq!(engine.pop(pop("q")), ["secret"]);
+        });
+    }
+}
+
+#[test]
+fn missing_segment_is_not_skipped() {
+    warm_and_cold(|engine| {
+        for id in ["1", "2", "3"] {
+            engine.push(id);
+        }
+        engine.store.segments.retain(|(_, offset), _| *offset != 1);
+        engine.restart();
+        assert_eq!(
+            engine.pop(Pop {
+                auto_ack: true,
+                ..pop("q")
+            }),
+            ["1"]
+        );
+        assert!(engine.call(Command::Pop(pop("q"))).is_err());
+    });
+}
+
+#[test]
+fn pop_skips_a_bounded_number_of_unreadable_partitions() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.fill(20, |n| format!("{n}/x"));
+    engine
+        .store
+        .segments
+        .values_mut()
+        .for_each(|row| row.payload.truncate(9));
+    engine.push("last/ok");
+    engine.restart();
+    assert!(engine.call(Command::Pop(pop("q"))).is_err());
+    assert_eq!(engine.pop(pop("q")), ["ok"]);
+}
+
+#[test]
+fn replay_skips_unreadable_dead_letters() {
+    warm_and_cold(|engine| {
+        engine.dead_letter("1 2");
+        engine
+            .store
+            .dead_letters
+            .get_mut(&1)
+            .unwrap()
+            .record
+            .truncate(9);
+        let replay = || Command::Replay(Box::new(Replay::Matching(DeadLetterFilter::default())));
+        assert!(engine.call(replay()).is_ok());
+        assert_eq!(engine.pop(pop("q")), ["2"]);
+        assert!(engine.call(replay()).is_err());
+        assert_eq!(engine.store.dead_letters.len(), 1);
+    });
+}
+
+/// An admin operation whose effect the test applies to the store itself.
+#[derive(Debug)]
+pub(super) struct Lock(pub(super) Scope);
+
+impl AdminOp for Lock {
+    fn scope(&self) -> Scope {
+        self.0.clone()
+    }
+
+    fn run(&self, _: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
+        Ok(JsonResponse::ok(&()))
+    }
+}
+
+#[test]
+fn admin_write_blocks_only_its_scope() {
+    for scope in [
+        Scope::Queue("q".into()),
+        Scope::Group {
+            name: "g".into(),
+            queue: None,
+        },
+    ] {
+        warm_and_cold(|engine| {
+            engine.push("1");
+            engine.pop(Pop {
+                auto_ack: true,
+                ..pop("q")
+            });
+            let waiting = engine.park(pop("q"));
+            engine.submit(Command::admin(Lock(scope.clone())));
+            engine.run_batch();
+            let admin = std::mem::take(&mut engine.jobs);
+            let blocked = engine.start(Command::Pop(pop("q/none")));
+            engine.push("bystander/p/1");
+            assert!(!engine.is_done(blocked));
+
+            engine.store.groups.clear();
+            engine.jobs = admin;
+            engine.run();
+            assert!(engine.is_done(blocked));
+            assert_eq!(
+                engine.received(waiting),
+                ["1"],
+                "the deleted group registers again"
+            );
+        });
+    }
+}
+
+#[test]
+fn load_that_overlaps_an_admin_write_is_repeated() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.push("old");
+    engine.restart();
+    engine.submit(push("new"));
+    engine.run_batch();
+    let stale = engine.jobs.pop_front().unwrap().run(Ok(&mut engine.store));
+    engine.store.queues.clear();
+    engine.start(Command::admin(Lock(Scope::Queue("q".into()))));
+    engine.deliver(stale);
+    engine.run();
+    assert_eq!(engine.pop(pop("q")), ["new"]);
+}
+
+#[test]
+fn admin_write_fails_with_the_commit_that_reserves_its_id() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.commit_hook = |_| statement_error(true);
+    let request = engine.start(Command::admin(Lock(Scope::Queue("q".into()))));
+    assert!(matches!(engine.outcomes[&request].1, Outcome::Failed(_)));
+    assert_eq!(engine.commits, 1);
+}
+
+#[test]
+fn locked_queue_does_not_block_its_namespace() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.pop(pop("ns.*"));
+    engine.push("ns.a/p/1 ns.b/p/2");
+    engine.submit(Command::admin(Lock(Scope::Queue("ns.a".into()))));
+    engine.run_batch();
+    engine.jobs.clear();
+    assert_eq!(engine.pop(pop("ns.*")), ["2"]);
+}
+
+#[test]
+fn missing_queue_survives_pops_of_many_partition_names() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    for index in 0..33_000 {
+        engine.pop(pop(&format!("q/{index}")));
+    }
+    assert_eq!(engine.pop(pop("q")), NOTHING);
+}

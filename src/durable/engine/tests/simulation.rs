@@ -1,0 +1,144 @@
+//! Random interleavings of requests, delayed loads, evictions, admin writes and failed commits.
+
+use proptest::prelude::*;
+
+use super::failures::{Lock, statement_error};
+use super::*;
+use crate::durable::admin::Scope;
+
+#[derive(Default)]
+struct Model {
+    /// The offset of each message and the request that stored it, by path.
+    stored: BTreeMap<String, (i64, u64)>,
+    /// By partition id: the next offset to deliver, and whether the partition is leased.
+    cursors: BTreeMap<i64, (i64, bool)>,
+}
+
+impl Model {
+    /// Checks the replies in commit order, and acks what was delivered.
+    fn observe(&mut self, engine: &mut Harness) {
+        let mut outcomes = Vec::from_iter(std::mem::take(&mut engine.outcomes));
+        // An ack can wake an older pop in the same batch.
+        outcomes.sort_by_key(|(_, (request, _))| !matches!(*request.command, Command::Ack(_)));
+        for (number, (request, outcome)) in outcomes {
+            match (*request.command, outcome) {
+                (ack @ Command::Ack(_), Outcome::Failed(_)) => _ = engine.submit(ack),
+                (Command::Ack(acks), Outcome::Done(Some(Ok(Reply::Acked(outcomes))))) => {
+                    assert!(outcomes.iter().all(|outcome| outcome.error.is_none()));
+                    for ack in acks {
+                        self.cursors.entry(ack.partition_id.unwrap()).or_default().1 = false;
+                    }
+                }
+                (Command::Push(items), Outcome::Done(Some(Ok(Reply::Pushed(outcomes))))) => {
+                    items
+                        .iter()
+                        .zip(outcomes)
+                        .for_each(|(item, outcome)| self.pushed(number, item, outcome.status));
+                }
+                (Command::Pop(_), Outcome::Done(Some(Ok(reply)))) => {
+                    for claim in messages(reply).chunk_by(|a, b| a.partition_id == b.partition_id) {
+                        let cursor = self.cursors.entry(claim[0].partition_id).or_default();
+                        assert_eq!(*cursor, (claim[0].offset, false));
+                        *cursor = (cursor.0 + claim.len() as i64, true);
+                        engine.submit(Command::Ack(claim.iter().map(Message::ack).collect()));
+                    }
+                }
+                (_, Outcome::Failed(_) | Outcome::Done(Some(Ok(_)))) => {}
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    fn pushed(&mut self, request: u64, item: &PushItem, status: PushStatus) {
+        let prefix = format!("{}/{}/", item.queue, item.partition);
+        let path = format!("{prefix}{}", item.transaction_id);
+        if let Some((offset, _)) = self.stored.get(&path) {
+            return assert_eq!(status, duplicate(*offset));
+        }
+        let earlier = Vec::from_iter(
+            self.stored
+                .iter()
+                .filter(|(other, _)| other.starts_with(&prefix)),
+        );
+        assert!(
+            earlier.iter().all(|(_, (_, other))| *other <= request),
+            "a push was overtaken"
+        );
+        let offset = earlier.len() as i64;
+        assert_eq!(status, queued(offset));
+        self.stored.insert(path, (offset, request));
+    }
+}
+
+fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
+    let (mut engine, mut model, mut delayed) =
+        (Harness::new(cache_bytes), Model::default(), Vec::new());
+    let path = |n: usize| format!("ns.{}/{}/{}", n % 2, n / 2 % 3, n / 6 % 12);
+    let long_poll = |target| {
+        Command::Pop(Pop {
+            batch: 3,
+            partitions: 2,
+            wait_ms: Some(1),
+            ..pop(target)
+        })
+    };
+    for &(action, n) in actions {
+        match action {
+            0..3 => _ = engine.submit(push(&format!("{} {}", path(n), path(n / 72)))),
+            3..5 => drop(engine.submit(long_poll(["ns.0", "ns.1", "ns.0/1", "ns.*"][n % 4]))),
+            5 if n % 4 == 0 => {
+                engine.submit(Command::admin(Lock(Scope::Queue("ns.0".into()))));
+            }
+            6..12 => delayed.extend(
+                engine
+                    .jobs
+                    .remove(n % 2)
+                    .map(|job| job.run(Ok(&mut engine.store))),
+            ),
+            12..18 if !delayed.is_empty() => engine.deliver(delayed.remove(n % delayed.len())),
+            _ => {
+                engine.commit_hook = if n % 16 == 0 {
+                    |_| statement_error(false)
+                } else {
+                    |_| Ok(())
+                };
+                engine.run_batch();
+                model.observe(&mut engine);
+            }
+        }
+    }
+    // The clock stands still, so only signals can wake these pops.
+    engine.commit_hook = |_| Ok(());
+    delayed
+        .into_iter()
+        .for_each(|finished| engine.deliver(finished));
+    for _ in 0..72 {
+        engine.submit(long_poll("ns.*"));
+    }
+    let became_idle = (0..5_000).any(|_| {
+        let is_busy = engine.step() || !engine.outcomes.is_empty();
+        model.observe(&mut engine);
+        !is_busy
+    });
+    assert!(became_idle);
+    assert_eq!(
+        model.cursors.values().map(|(next, _)| next).sum::<i64>(),
+        model.stored.len() as i64
+    );
+    let waiting = engine.scheduler.waiting_pops();
+    assert_eq!(
+        engine.scheduler.abort(&DbError::Fenced).len(),
+        waiting,
+        "a request is stuck"
+    );
+}
+
+proptest! {
+    #[test]
+    fn every_interleaving_is_lossless_and_ordered(
+        cache_bytes in prop::sample::select(&[0, 2_500, 5_000, AMPLE_BYTES][..]),
+        actions in prop::collection::vec((0..22_u8, 0..5_184_usize), 0..500),
+    ) {
+        simulate(cache_bytes, &actions);
+    }
+}

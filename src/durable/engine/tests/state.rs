@@ -1,0 +1,221 @@
+//! Timers and key expiry: races with the scans, failures, and the cost of rows that are not due.
+
+use super::failures::{Lock, statement_error};
+use super::*;
+use crate::durable::admin::Scope;
+
+const DAY_MS: i64 = 86_400_000;
+
+fn schedule(path: &str, delay_ms: i64) -> TimerOp {
+    let item = item(path);
+    TimerOp {
+        queue: item.queue.into(),
+        key: item.transaction_id.clone().into(),
+        action: TimerAction::Schedule(Schedule {
+            ttl_ms: None,
+            partition: item.partition,
+            delay_us: delay_ms * 1_000,
+            transaction_id: item.transaction_id.into(),
+            payload: item.payload,
+            format: PayloadFormat::default(),
+            producer: None,
+        }),
+    }
+}
+
+fn put(key: &str, ttl_ms: i64) -> KvOp {
+    let action = KvAction::Put {
+        value: "1".into(),
+        ttl_us: Some(ttl_ms * 1_000),
+    };
+    KvOp {
+        name: "put",
+        namespace: "n".into(),
+        key: key.into(),
+        action,
+        expect: None,
+        required: false,
+    }
+}
+
+impl Harness {
+    fn write(&mut self, kv: Vec<KvOp>, timers: Vec<TimerOp>) {
+        self.call(Command::Transaction(Transaction {
+            kv,
+            timers,
+            ..Transaction::default()
+        }))
+        .unwrap();
+    }
+
+    pub(super) fn start_tickers(&mut self) {
+        self.tickers = Ticker::all(&self.settings).into();
+        self.run();
+    }
+}
+
+#[test]
+fn timers_fire_in_due_order_and_never_early() {
+    warm_and_cold(|engine| {
+        engine.start_tickers();
+        engine.configure(|options| options.encryption = Set(true));
+        let waiting = engine.park(pop("q"));
+        engine.write(vec![], vec![schedule("a", 1_001), schedule("b", 1_000)]);
+        engine.advance(999);
+        assert!(!engine.is_done(waiting));
+        engine.advance(2);
+        assert_eq!(engine.received(waiting), ["b", "a"]);
+        assert!(engine.store.timers.is_empty());
+    });
+}
+
+#[test]
+fn writes_during_a_scan_take_precedence() {
+    warm_and_cold(|engine| {
+        engine.start_tickers();
+        engine.write(
+            vec![put("kept", 10), put("expired", 10)],
+            ["cancelled", "moved", "due"]
+                .map(|id| schedule(id, 10))
+                .into(),
+        );
+        engine.now_us += 1_000_000;
+        engine.run_batch();
+        let scans = Vec::from_iter(
+            engine
+                .jobs
+                .drain(..)
+                .map(|job| job.run(Ok(&mut engine.store))),
+        );
+        assert_eq!(scans.len(), 2);
+        let cancel = TimerOp {
+            action: TimerAction::Cancel {
+                transaction_id: None,
+            },
+            ..schedule("cancelled", 0)
+        };
+        engine.write(
+            vec![put("kept", DAY_MS)],
+            vec![cancel, schedule("moved", DAY_MS)],
+        );
+        scans.into_iter().for_each(|scan| engine.deliver(scan));
+        engine.run();
+        assert_eq!(
+            engine.pop(Pop {
+                auto_ack: true,
+                ..pop("q")
+            }),
+            ["due"]
+        );
+        assert_eq!(engine.store.kv.len(), 1);
+        engine.advance(DAY_MS);
+        assert_eq!(engine.pop(pop("q")), ["moved"]);
+        assert_eq!(engine.store.usage[&engine.tenant], Default::default());
+    });
+}
+
+#[test]
+fn rejected_timer_backs_off_alone_and_is_dead_lettered() {
+    warm_and_cold(|engine| {
+        engine.start_tickers();
+        engine.commit_hook = |writes| match writes
+            .segments
+            .iter()
+            .any(|row| row.payload.ends_with(b"bad\""))
+        {
+            true => statement_error(false),
+            false => Ok(()),
+        };
+        engine.write(vec![], vec![schedule("x/bad", 1), schedule("good", 2)]);
+        (0..10).for_each(|_| engine.advance(50));
+        assert_eq!(engine.pop(pop("q")), ["good"]);
+        (0..290).for_each(|_| engine.advance(50));
+        assert_eq!(engine.store.timers.values().next().unwrap().attempts, 4);
+        (0..40).for_each(|_| engine.advance(50));
+        assert_eq!(&*engine.store.dead_letters[&1].group, "__timer__");
+        assert!(engine.store.timers.is_empty());
+    });
+}
+
+#[test]
+fn locked_queue_delays_only_its_own_timers() {
+    warm_and_cold(|engine| {
+        engine.start_tickers();
+        engine.write(vec![], vec![schedule("1", 1), schedule("other/p/2", 2)]);
+        engine.submit(Command::admin(Lock(Scope::Queue("q".into()))));
+        engine.run_batch();
+        let admin = std::mem::take(&mut engine.jobs);
+        engine.advance(50);
+        assert_eq!(engine.pop(pop("other")), ["2"]);
+        engine.jobs = admin;
+        engine.advance(50);
+        assert_eq!(engine.pop(pop("q")), ["1"]);
+    });
+}
+
+#[test]
+fn cost_depends_only_on_what_is_due() {
+    let [few, many] = [1, 100].map(|thousands| {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        for thousand in 0..thousands {
+            let names = (0..1_000).map(|index| format!("{thousand}-{index}"));
+            let delay_ms = if thousand == 0 { 5_000 } else { DAY_MS };
+            let (kv, timers) = names
+                .map(|name| (put(&name, delay_ms), schedule(&name, delay_ms)))
+                .unzip();
+            engine.write(kv, timers);
+        }
+        engine.restart();
+        engine.work = 0;
+        engine.start_tickers();
+        (0..99).for_each(|_| engine.advance(50));
+        assert_eq!(
+            engine.store.reads, 4,
+            "each ticker reads only once while idle"
+        );
+        engine.advance(50);
+        let left = (thousands - 1) * 1_000;
+        assert_eq!(
+            (engine.store.kv.len(), engine.store.timers.len()),
+            (left, left)
+        );
+        (
+            engine.work,
+            engine.store.reads,
+            engine.scheduler.cache.usage.bytes(),
+        )
+    });
+    assert_eq!(few, many);
+}
+
+#[test]
+fn release_does_not_overtake_a_guarded_write() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    let lock = |action| {
+        Command::Locks(vec![LockOp {
+            name: "l".into(),
+            owner: None,
+            action,
+        }])
+    };
+    engine
+        .call(lock(LockAction::Acquire {
+            ttl_us: 1,
+            limit: 1,
+        }))
+        .unwrap();
+    let token = engine.store.kv.values().next().unwrap().version;
+    let guard = KvOp {
+        namespace: LOCKS_NAMESPACE.into(),
+        action: KvAction::Check,
+        expect: Some(token),
+        required: true,
+        ..put("l#0", 0)
+    };
+    let write = engine.submit(Command::Kv {
+        ops: vec![guard, put("uncached", 1)],
+        is_single: false,
+    });
+    engine.start(lock(LockAction::Release { slot: 0, token }));
+    assert!(matches!(engine.reply(write), Ok(Reply::Kv(Ok(_)))));
+}

@@ -1,0 +1,464 @@
+//! An in-memory [`Store`] that counts the work it is asked to do.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio_postgres::Row;
+use uuid::Uuid;
+
+use crate::durable::storage::*;
+use crate::durable::types::{DueKind, KvRow, Replay, StartPosition};
+use crate::postgres::DbError;
+use crate::types::TenantId;
+
+type DbResult<T> = Result<T, DbError>;
+
+const READ_BYTES_MAX: usize = 16 << 20;
+const PAGE_PARTITIONS: usize = 512;
+
+#[derive(Default)]
+pub(super) struct MemoryStore {
+    pub(super) queues: BTreeMap<i64, QueueRow>,
+    pub(super) groups: BTreeMap<i64, NewGroup>,
+    pub(super) segments: BTreeMap<(i64, i64), NewSegment>,
+    pub(super) dead_letters: BTreeMap<i64, NewDeadLetter>,
+    pub(super) partitions: BTreeMap<i64, NewPartition>,
+    partition_ids: BTreeMap<(i64, Arc<str>), i64>,
+    /// By partition id and group id.
+    cursors: BTreeMap<(i64, i64), CursorState>,
+    discoveries: BTreeMap<Selector, i64>,
+    spool_positions: BTreeMap<Uuid, u64>,
+    last_dead_letter_id: i64,
+    pub(super) kv: BTreeMap<StateKey, KvRow>,
+    pub(super) timers: BTreeMap<StateKey, Timer>,
+    pub(super) usage: BTreeMap<TenantId, TenantUsage>,
+    expired: BTreeMap<i64, ExpiredOffsets>,
+    pub(super) checks: std::collections::BTreeSet<ExpiryCheck>,
+    pub(super) next_id: Option<i64>,
+    pub(super) reads: usize,
+    pub(super) bytes_read: usize,
+}
+
+impl MemoryStore {
+    /// Applies a batch, asserting the constraints of the schema and that partitions have no gaps.
+    pub(super) fn commit(&mut self, writes: &WriteSet) {
+        self.next_id = writes.next_id.or(self.next_id);
+        self.queues.extend(writes.queues.clone());
+        for row in &writes.partitions {
+            assert!(
+                self.partition_ids
+                    .insert((row.queue_id, row.name.clone()), row.id)
+                    .is_none()
+            );
+            assert!(self.partitions.insert(row.id, row.clone()).is_none());
+        }
+        for row in &writes.groups {
+            assert!(
+                self.groups_of(&row.queue)
+                    .all(|other| other.name != row.name)
+            );
+            assert!(self.groups.insert(row.id, row.clone()).is_none());
+        }
+        for row in &writes.segments {
+            assert_eq!(
+                self.partition(row.partition_id).unwrap().next_offset,
+                row.base_offset
+            );
+            self.segments
+                .insert((row.partition_id, row.base_offset), row.clone());
+        }
+        self.cursors.extend(
+            writes
+                .cursors
+                .iter()
+                .map(|(&(group, partition), state)| ((partition, group), *state)),
+        );
+        for row in &writes.dead_letters {
+            self.last_dead_letter_id += 1;
+            self.dead_letters
+                .insert(self.last_dead_letter_id, row.clone());
+        }
+        for id in &writes.replayed_dead_letters {
+            self.dead_letters
+                .remove(id)
+                .expect("a dead letter is replayed once");
+        }
+        for id in &writes.removed_partitions {
+            let row = self.partitions.remove(id).unwrap();
+            self.partition_ids.remove(&(row.queue_id, row.name));
+        }
+        self.discoveries.extend(writes.discoveries.clone());
+        self.spool_positions.extend(&writes.spool_positions);
+        self.expired.extend(
+            writes
+                .expired_offsets
+                .iter()
+                .map(|(&id, row)| (id, row.expired.clone())),
+        );
+        for (check, is_added) in &writes.checks {
+            self.checks.remove(check);
+            self.checks.extend(is_added.then(|| check.clone()));
+        }
+        self.usage.extend(&writes.usage);
+        apply(&mut self.kv, &writes.kv);
+        apply(&mut self.timers, &writes.timers);
+    }
+
+    fn each<K, T>(&mut self, keys: &[K], mut find: impl FnMut(&Self, &K) -> T) -> DbResult<Vec<T>> {
+        self.reads += 1;
+        Ok(keys.iter().map(|key| find(self, key)).collect())
+    }
+
+    fn queue(&self, key: &QueueName) -> Option<&QueueRow> {
+        self.queues
+            .values()
+            .find(|row| row.tenant == key.tenant && *row.name == *key.name)
+    }
+
+    fn name_of(&self, queue_id: i64) -> Option<QueueName> {
+        self.queues.get(&queue_id).map(|row| QueueName {
+            tenant: row.tenant,
+            name: (*row.name).into(),
+        })
+    }
+
+    fn groups_of(&self, queue: &QueueName) -> impl Iterator<Item = &NewGroup> {
+        self.groups
+            .values()
+            .filter(move |group| group.queue == *queue)
+    }
+
+    fn partitions_after(&self, queue_id: i64, after: &str) -> impl Iterator<Item = PartitionRow> {
+        let range = (queue_id, format!("{after}\0").into())..(queue_id + 1, "".into());
+        self.partition_ids
+            .range(range)
+            .filter_map(|(_, id)| self.partition(*id))
+    }
+
+    fn partition(&self, id: i64) -> Option<PartitionRow> {
+        let segments = || {
+            self.segments
+                .range((id, 0)..(id + 1, 0))
+                .map(|(_, row)| row)
+        };
+        Some(PartitionRow {
+            id,
+            expired: self.expired.get(&id).cloned().map(Box::new),
+            name: self.partitions.get(&id)?.name.clone(),
+            first_offset: segments().next().map_or(0, |row| row.base_offset),
+            next_offset: segments().next_back().map_or(0, end_of),
+            written_us: segments().next_back().map_or(0, |row| row.created_us),
+            cursors: self
+                .cursors
+                .range((id, 0)..(id + 1, 0))
+                .map(|(key, state)| (key.1, *state))
+                .collect(),
+        })
+    }
+
+    fn committed(&self, partition_id: i64, group_id: i64) -> i64 {
+        self.cursors
+            .get(&(partition_id, group_id))
+            .map_or(0, |state| state.committed)
+    }
+
+    fn overlapping(&self, id: i64, start: i64, end: i64) -> impl Iterator<Item = &NewSegment> {
+        let first = self
+            .segments
+            .range((id, 0)..=(id, start))
+            .next_back()
+            .map_or(0, |(key, _)| key.1);
+        self.segments
+            .range((id, first.min(end))..(id, end))
+            .map(|(_, row)| row)
+            .filter(move |row| end_of(row) > start)
+    }
+}
+
+fn end_of(row: &NewSegment) -> i64 {
+    row.base_offset + i64::from(row.count)
+}
+
+fn apply<T: Clone>(table: &mut BTreeMap<StateKey, T>, changes: &BTreeMap<StateKey, Option<T>>) {
+    for (key, row) in changes.clone() {
+        match row {
+            Some(row) => table.insert(key, row),
+            None => table.remove(&key),
+        };
+    }
+}
+
+fn due_page<T: Clone>(mut rows: Vec<(i64, &T)>, now_us: i64, rows_max: usize) -> DuePage<T> {
+    rows.sort_by_key(|row| row.0);
+    let (due, rest) = rows.split_at(rows.partition_point(|row| row.0 <= now_us).min(rows_max));
+    DuePage {
+        rows: due.iter().map(|row| row.1.clone()).collect(),
+        next_due_us: rest.first().map_or(i64::MAX, |row| row.0),
+    }
+}
+
+impl Store for MemoryStore {
+    fn load_state(&mut self, keys: &[StateKey]) -> Result<Vec<StateRow>, DbError> {
+        self.each(keys, |store, key| {
+            let row = match key.kind {
+                StateKind::Kv => store.kv.get(key).cloned().map(StateRow::Kv),
+                StateKind::Timer => store.timers.get(key).map(Timer::summary),
+                StateKind::Usage => store.usage.get(&key.tenant).copied().map(StateRow::Usage),
+            };
+            row.unwrap_or(StateRow::Absent)
+        })
+    }
+
+    fn find_due_timers(
+        &mut self,
+        now_us: i64,
+        rows_max: usize,
+        skipped: &[QueueName],
+    ) -> Result<DuePage<Timer>, DbError> {
+        self.reads += 1;
+        let timers = self
+            .timers
+            .values()
+            .filter(|timer| skipped.iter().all(|queue| queue.name != timer.key.scope));
+        Ok(due_page(
+            timers.map(|timer| (timer.due_us, timer)).collect(),
+            now_us,
+            rows_max,
+        ))
+    }
+
+    fn find_expired_keys(
+        &mut self,
+        now_us: i64,
+        rows_max: usize,
+    ) -> Result<DuePage<StateKey>, DbError> {
+        self.reads += 1;
+        let keys = self
+            .kv
+            .iter()
+            .filter_map(|(key, row)| Some((row.expires_us?, key)));
+        Ok(due_page(keys.collect(), now_us, rows_max))
+    }
+
+    fn find_due_checks(
+        &mut self,
+        kind: DueKind,
+        now_us: i64,
+        rows_max: usize,
+    ) -> DbResult<DuePage<ExpiryCheck>> {
+        self.reads += 1;
+        let checks = self
+            .checks
+            .iter()
+            .filter(|check| check.kind() == kind)
+            .take(rows_max + 1);
+        Ok(due_page(
+            checks.map(|check| (check.due_us, check)).collect(),
+            now_us,
+            rows_max,
+        ))
+    }
+
+    fn load_queues(&mut self, keys: &[QueueName]) -> DbResult<Vec<DbResult<QueueLoad>>> {
+        self.each(keys, |store, key| {
+            let queue = store.queue(key).cloned();
+            let has_partitions = queue
+                .as_ref()
+                .is_some_and(|row| store.partitions_after(row.id, "").next().is_some());
+            let groups = store
+                .groups_of(key)
+                .map(|group| (group.id, group.name.clone()))
+                .collect();
+            Ok(QueueLoad {
+                conflated_groups: Vec::new(),
+                stream_queries: Vec::new(),
+                queue,
+                groups,
+                has_partitions,
+            })
+        })
+    }
+
+    fn load_partitions(&mut self, keys: &[PartitionLookup]) -> DbResult<Vec<Option<PartitionRow>>> {
+        self.each(keys, |store, key| match key.clone() {
+            PartitionLookup::Id(id) => store.partition(id),
+            PartitionLookup::Name { queue_id, name } => {
+                store.partition(*store.partition_ids.get(&(queue_id, name))?)
+            }
+        })
+    }
+
+    fn find_partition_owners(&mut self, ids: &[i64]) -> DbResult<Vec<Option<QueueName>>> {
+        self.each(ids, |store, id| {
+            store.name_of(store.partitions.get(id)?.queue_id)
+        })
+    }
+
+    fn read_segments(&mut self, reads: &[SegmentRead]) -> DbResult<Vec<SegmentLoad>> {
+        let mut bytes = 0;
+        let loads = self.each(reads, |store, read| {
+            let rows = store
+                .overlapping(read.partition_id, read.start, read.end)
+                .map(|row| {
+                    let is_wanted =
+                        row.base_offset < read.required_end || row.payload.len() < 8_192;
+                    let payload =
+                        (is_wanted && bytes < READ_BYTES_MAX).then(|| row.payload.clone());
+                    bytes += payload.as_ref().map_or(0, |payload| payload.len());
+                    (row.base_offset..end_of(row), payload)
+                });
+            SegmentLoad::new(
+                read,
+                store.partition(read.partition_id).unwrap().first_offset,
+                rows.collect(),
+            )
+        });
+        self.bytes_read += bytes;
+        loads
+    }
+
+    fn read_hashes(&mut self, ranges: &[OffsetRange]) -> DbResult<Vec<Vec<HashRow>>> {
+        assert!(
+            ranges
+                .iter()
+                .map(|range| range.end - range.start)
+                .sum::<i64>()
+                <= READ_OFFSETS_MAX
+        );
+        let rows = self.each(ranges, |store, range| {
+            let rows = store.overlapping(range.partition_id, range.start, range.end);
+            Vec::from_iter(rows.map(|row| HashRow {
+                base_offset: row.base_offset,
+                created_us: row.created_us,
+                hashes: row.hashes.clone(),
+            }))
+        })?;
+        self.bytes_read += rows
+            .iter()
+            .flatten()
+            .map(|row| row.hashes.len())
+            .sum::<usize>();
+        Ok(rows)
+    }
+
+    fn scan_backlog(&mut self, scans: &[BacklogScan]) -> DbResult<Vec<BacklogPage>> {
+        self.each(scans, |store, scan| {
+            let page = Vec::from_iter(
+                store
+                    .partitions_after(scan.queue_id, &scan.after)
+                    .take(PAGE_PARTITIONS),
+            );
+            let pending = page
+                .iter()
+                .filter(|row| row.next_offset > store.committed(row.id, scan.group_id));
+            BacklogPage {
+                partition_ids: pending.map(|row| row.id).collect(),
+                continue_after: page.get(PAGE_PARTITIONS - 1).map(|row| (*row.name).into()),
+            }
+        })
+    }
+
+    fn count_backlog(&mut self, queue_id: i64) -> DbResult<i64> {
+        let queue = self.name_of(queue_id).unwrap();
+        let slowest = |id| {
+            self.groups_of(&queue)
+                .map(|group| self.committed(id, group.id))
+                .min()
+                .unwrap_or(0)
+        };
+        Ok(self
+            .partitions_after(queue_id, "")
+            .map(|row| {
+                let expired = row.expired.unwrap_or_default();
+                let start = expired.skip(slowest(row.id).max(row.first_offset));
+                row.next_offset - start - expired.holes_from(start)
+            })
+            .sum())
+    }
+
+    fn load_discovery(&mut self, selector: &Selector) -> DbResult<DiscoveryLoad> {
+        Ok(DiscoveryLoad {
+            row: self
+                .discoveries
+                .get(selector)
+                .map(|&since_us| DiscoveryRow {
+                    since_us,
+                    excepted: Vec::new(),
+                }),
+            queues: self
+                .queues
+                .values()
+                .filter(|row| selector.matches(row))
+                .map(|row| (*row.name).into())
+                .collect(),
+        })
+    }
+
+    fn find_lease(&mut self, lease_id: Uuid) -> DbResult<Vec<LeasedCursor>> {
+        let leased = self
+            .cursors
+            .iter()
+            .filter(|(_, state)| state.lease_id == Some(lease_id));
+        Ok(leased
+            .map(|(&(partition_id, group_id), _)| LeasedCursor {
+                partition_id,
+                group_id,
+            })
+            .collect())
+    }
+
+    fn find_dead_letters(&mut self, _: TenantId, replay: &Replay) -> DbResult<DeadLetterPage> {
+        let selected = self
+            .dead_letters
+            .iter()
+            .filter(|(own, _)| !matches!(replay, Replay::ById { id, .. } if *id != Some(**own)));
+        let rows = selected.map(|(&id, row)| StoredDeadLetter {
+            id,
+            queue: self.queues[&row.queue_id].name.clone(),
+            partition: (*self.partitions[&row.partition_id].name).into(),
+            partition_id: row.partition_id,
+            offset: row.offset,
+            group: row.group.clone(),
+            record: row.record.clone(),
+        });
+        Ok(DeadLetterPage {
+            rows: rows.collect(),
+            more: false,
+        })
+    }
+
+    fn spool_position(&mut self, spool_id: Uuid) -> DbResult<u64> {
+        Ok(self.spool_positions.get(&spool_id).copied().unwrap_or(0))
+    }
+
+    fn register_group(&mut self, group: &NewGroup) -> DbResult<()> {
+        assert_eq!(group.start, StartPosition::New);
+        assert!(
+            Some(group.id) < self.next_id,
+            "the id must be reserved first"
+        );
+        let partitions = self.partitions_after(self.queue(&group.queue).unwrap().id, "");
+        let at_end = |end| CursorState {
+            committed: end,
+            batch_end: end,
+            ..CursorState::default()
+        };
+        let cursors = partitions
+            .map(|row| ((group.id, row.id), at_end(row.next_offset)))
+            .collect();
+        self.commit(&WriteSet {
+            groups: vec![group.clone()],
+            cursors,
+            ..WriteSet::default()
+        });
+        Ok(())
+    }
+
+    fn read(&mut self, _: &str, _: Params<'_>) -> DbResult<Vec<Row>> {
+        unreachable!("SQL is tested against PostgreSQL")
+    }
+
+    fn write(&mut self, _: &str, _: Params<'_>) -> DbResult<Vec<Row>> {
+        unreachable!("SQL is tested against PostgreSQL")
+    }
+}

@@ -1,0 +1,177 @@
+//! Runs the checks that are due. Each is deleted or rescheduled in the commit of its effects.
+
+use crate::durable::admin::Scope;
+use crate::durable::cache::{NO_GROUP_ID, QueueKey};
+use crate::durable::queue::planner::{Blocked, Plan, Planner};
+use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::storage::{BacklogPage, BacklogScan, CheckSubject, ExpiryCheck, Store};
+use crate::durable::types::DueStep;
+use crate::postgres::DbError;
+use crate::types::lower_limit;
+
+/// Delay of a check that PostgreSQL rejects.
+const REJECTED_RETRY_US: i64 = 60_000_000;
+/// Partitions for which one step schedules a check, give or take a page.
+const STEP_PARTITIONS: usize = 2_048;
+
+impl Planner<'_> {
+    pub(crate) fn run_checks(&mut self, step: &DueStep) -> Plan<()> {
+        let Some(mut checks) = self.scratch.checks.take() else {
+            let (step, now_us) = (step.clone(), self.now_us);
+            return self.spawn(Task::new(
+                TaskKind::BoundedRead,
+                Scope::None,
+                move |store| read_checks(store, &step, now_us),
+            ));
+        };
+        self.traffic().queues_expired += std::mem::take(&mut self.scratch.queues_expired);
+        checks.retain(|(check, partitions)| {
+            self.tenant = check.queue.tenant;
+            if self.batch.has_spent_expiry() || self.needs.task.is_some() {
+                return true;
+            }
+            let next_us = match (step.rejection.is_some(), self.now_us) {
+                (true, now_us) => Some(now_us + REJECTED_RETRY_US),
+                (false, now_us) => match self.run_check(check, partitions) {
+                    Ok(next_us) => next_us,
+                    // A locked queue must not delay the others.
+                    Err(Blocked) if self.needs.predecessor.take().is_some() => {
+                        Some(now_us + self.settings.ttl_tick_us)
+                    }
+                    // Nor must a long backlog, so its check moves behind those that are due.
+                    Err(Blocked)
+                        if matches!(check.subject, CheckSubject::Head(_))
+                            && self.batch.has_spent_expiry() =>
+                    {
+                        Some(now_us)
+                    }
+                    Err(Blocked) => return true,
+                },
+            };
+            self.batch
+                .writes
+                .checks
+                .entry(check.clone())
+                .or_insert(false);
+            if let Some(due_us) = next_us {
+                self.cache
+                    .note_due(step.kind, if due_us <= self.now_us { 0 } else { due_us });
+                self.batch.writes.checks.insert(
+                    ExpiryCheck {
+                        due_us,
+                        ..check.clone()
+                    },
+                    true,
+                );
+            }
+            false
+        });
+        self.scratch
+            .checks
+            .insert(checks)
+            .is_empty()
+            .then_some(())
+            .ok_or(Blocked)
+    }
+
+    /// Returns when the check must run again.
+    fn run_check(&mut self, check: &ExpiryCheck, partitions: &BacklogPage) -> Plan<Option<i64>> {
+        let queue = self.queue(&check.queue.name)?;
+        let Some(row) = self
+            .cache
+            .queue(queue)
+            .row
+            .as_ref()
+            .filter(|row| row.id == check.queue_id)
+        else {
+            self.cache.activity.queues.remove(&check.queue_id);
+            return Ok(None);
+        };
+        match check.subject {
+            CheckSubject::Unused => self.delete_if_unused(&row.clone()),
+            CheckSubject::Overflow => self.trim_overflow(queue).map(|()| None),
+            CheckSubject::Head(id) => self.check_head(queue, id),
+            CheckSubject::Segment {
+                partition_id,
+                start,
+                end,
+            } => {
+                let Some(partition) = self.partition_in(queue, partition_id)? else {
+                    return Ok(None);
+                };
+                self.record_consumed(partition, end);
+                self.expire_range(partition, start..end)
+            }
+            CheckSubject::Rewound {
+                partition_id,
+                start,
+            } => {
+                if let Some(partition) = self.partition_in(queue, partition_id)? {
+                    self.expire_rewound(partition, start)?;
+                }
+                Ok(None)
+            }
+            CheckSubject::Partitions { .. } => {
+                let heads = partitions
+                    .partition_ids
+                    .iter()
+                    .copied()
+                    .map(CheckSubject::Head);
+                for subject in heads.chain(
+                    partitions
+                        .continue_after
+                        .clone()
+                        .map(|after| CheckSubject::Partitions { after }),
+                ) {
+                    self.schedule_check(queue, subject, self.now_us);
+                }
+                self.cache.note_due(check.kind(), 0);
+                Ok(None)
+            }
+        }
+    }
+
+    fn check_head(&mut self, queue: QueueKey, id: i64) -> Plan<Option<i64>> {
+        let Some(partition) = self.partition_in(queue, id)? else {
+            return Ok(None);
+        };
+        let next_due_us = self
+            .expire_head(partition)?
+            .filter(|_| self.options(queue).ttl().ttl_ms.is_some());
+        let lease_end_us = self.expire_released(partition)?;
+        self.record_consumed(partition, i64::MAX);
+        self.cache.partition_mut(partition).has_head_check = next_due_us.is_some();
+        Ok(lower_limit(next_due_us, lease_end_us))
+    }
+}
+
+/// Reads a page of checks, and the partitions that each [`CheckSubject::Partitions`] covers.
+fn read_checks(
+    store: &mut dyn Store,
+    &DueStep { kind, rows_max, .. }: &DueStep,
+    now_us: i64,
+) -> Result<Step, DbError> {
+    let page = store.find_due_checks(kind, now_us, rows_max)?;
+    let (mut checks, mut partitions, mut next_due_us) = (Vec::new(), 0, page.next_due_us);
+    for check in page.rows {
+        if partitions >= STEP_PARTITIONS {
+            next_due_us = check.due_us;
+            break;
+        }
+        let mut found = BacklogPage::default();
+        if let CheckSubject::Partitions { after } = &check.subject {
+            let scan = BacklogScan {
+                queue_id: check.queue_id,
+                group_id: NO_GROUP_ID,
+                after: after.clone(),
+            };
+            found = store.scan_backlog(&[scan])?.remove(0);
+        }
+        partitions += found.partition_ids.len();
+        checks.push((check, found));
+    }
+    Ok(Step::resume(move |cache, scratch| {
+        cache.note_due(kind, next_due_us);
+        scratch.checks = Some(checks);
+    }))
+}

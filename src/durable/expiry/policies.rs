@@ -1,0 +1,77 @@
+//! Copies the limits of the matching policy into the options of existing queues.
+//!
+//! The leader walks over its queues when the policies change, and at the start of a term in case
+//! they changed before it. A worker does the matching, and only the queues that differ are loaded.
+
+use std::sync::Arc;
+
+use crate::durable::admin::Scope;
+use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::storage::{QueueName, Store};
+use crate::durable::types::DueKind;
+use crate::postgres::DbError;
+use crate::types::{Policies, QueueClass};
+
+impl Planner<'_> {
+    pub(crate) fn apply_policies(&mut self, rows_max: usize) -> Plan<()> {
+        let Some(queues) = self.scratch.outdated_queues.clone() else {
+            let (policies, after_id) = (
+                self.cache.policies.clone(),
+                self.cache.policies_applied_to_id,
+            );
+            return self.spawn(Task::new(
+                TaskKind::BoundedRead,
+                Scope::None,
+                move |store| find_outdated(store, policies.clone(), after_id, rows_max),
+            ));
+        };
+        let keys = collect_all(queues.iter().map(|queue| {
+            self.tenant = queue.tenant;
+            self.queue(&queue.name)
+        }))?;
+        for key in keys {
+            if let Some(row) = self.cache.queue(key).row.clone() {
+                self.save_queue(key, row);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The walk advances only past a page that needs no change, so a failed step is repeated.
+fn find_outdated(
+    store: &mut dyn Store,
+    policies: Arc<Policies>,
+    after_id: i64,
+    rows_max: usize,
+) -> Result<Step, DbError> {
+    let rows = store.read(
+        include_str!("sql/policy_page.sql"),
+        &[&after_id, &(rows_max as i64)],
+    )?;
+    let (mut outdated, mut last_id) = (Vec::new(), after_id);
+    for row in &rows {
+        let queue = QueueName::from_row(row)?;
+        let wanted = policies.definition(queue.tenant, QueueClass::Durable, &queue.name);
+        let stored = |column| {
+            row.try_get::<_, Option<&str>>(column)
+                .map(|text| text.and_then(|text| text.parse().ok()))
+        };
+        if (stored("ttl_ms")?, stored("expires_ms")?) != (wanted.message_ttl_ms, wanted.expires_ms)
+        {
+            outdated.push(queue);
+        }
+        last_id = row.try_get("id")?;
+    }
+    let has_more = rows.len() == rows_max;
+    Ok(Step::resume(move |cache, scratch| {
+        if outdated.is_empty() && Arc::ptr_eq(&cache.policies, &policies) {
+            cache.policies_applied_to_id = last_id;
+        }
+        if has_more {
+            cache.note_due(DueKind::Policies, 0);
+        }
+        scratch.outdated_queues = Some(outdated);
+    }))
+}

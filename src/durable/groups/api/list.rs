@@ -1,0 +1,230 @@
+//! Routes that list consumer groups, their cursors and their lag.
+//!
+//! Offset lag is the number of stored messages that a group has not consumed. Time lag is the age of
+//! the oldest of them. The protocol's `workerId` is the id of the live lease.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio_postgres::Row;
+use uuid::Uuid;
+
+use crate::api::openapi::{Doc, Tag};
+use crate::api::timestamp::Timestamp;
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::query::api::{AsString, OffsetQuery, Pagination, Param, parse_name};
+use crate::durable::query::{self, Query, QueryResult};
+use crate::durable::types::QUEUE_MODE_GROUP;
+use crate::limits::READ_GROUPS_MAX;
+
+/// A group with more time lag than this has the state `Lagging`.
+const LAGGING_STATE_S: i64 = 300;
+const MIN_LAG_DEFAULT_S: i64 = 3_600;
+/// A thousand years, which keeps the value in microseconds from overflowing.
+const MIN_LAG_MAX_S: i64 = 31_536_000_000;
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct GroupSummary<'a> {
+    name: &'a str,
+    topics: [&'a str; 1],
+    queue_name: &'a str,
+    /// Live leases.
+    members: i64,
+    partition_cursors: i64,
+    partitions_with_lag: i64,
+    total_lag: i64,
+    /// In seconds.
+    max_time_lag: i64,
+    /// `Lagging` beyond 300 s of lag, otherwise `Stable`.
+    state: &'static str,
+    storage: &'static str,
+    /// `None` for the implicit queue-mode group, which always starts at the oldest message.
+    subscription_mode: Option<&'a str>,
+    subscription_timestamp: Option<Timestamp>,
+    subscription_created_at: Timestamp,
+    conflation: bool,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct GroupParams {
+    queue: Param,
+}
+
+/// `GET /api/v1/consumer-groups`: an array with one entry per group and queue.
+pub(crate) fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let (page, params) = Pagination::with_filter::<GroupParams>(request, READ_GROUPS_MAX)?;
+    let queue = params.queue.name("queue")?;
+    Ok(query::boxed(move |context| {
+        let rows = context.query_cached(
+            include_str!("../sql/list.sql"),
+            &[&context.tenant_uuid(), &page.limit, &page.offset, &queue],
+        )?;
+        let mut groups = Vec::new();
+        for row in rows.iter() {
+            let (name, queue_name) = (row.try_get("name")?, row.try_get("queue")?);
+            let max_time_lag = time_lag_s(row)?;
+            let mode = match row.try_get("mode")? {
+                "from" => "timestamp",
+                mode => mode,
+            };
+            groups.push(GroupSummary {
+                name,
+                topics: [queue_name],
+                queue_name,
+                members: row.try_get("members")?,
+                partition_cursors: row.try_get("cursors")?,
+                partitions_with_lag: row.try_get("lagging_partitions")?,
+                total_lag: row.try_get("lag")?,
+                max_time_lag,
+                state: if max_time_lag > LAGGING_STATE_S {
+                    "Lagging"
+                } else {
+                    "Stable"
+                },
+                storage: "segments",
+                subscription_mode: (name != QUEUE_MODE_GROUP).then_some(mode),
+                subscription_timestamp: row.try_get::<_, Option<_>>("from_us")?.map(Timestamp),
+                subscription_created_at: Timestamp(row.try_get("created_us")?),
+                conflation: row.try_get("conflation")?,
+            });
+        }
+        Ok(JsonResponse::ok(&groups))
+    }))
+}
+
+/// The protocol uses snake_case keys for this response.
+#[derive(Serialize, JsonSchema)]
+struct PartitionLag<'a> {
+    consumer_group: &'a str,
+    queue_name: &'a str,
+    partition_name: &'a str,
+    partition_id: AsString<i64>,
+    worker_id: Option<AsString<Uuid>>,
+    offset_lag: i64,
+    time_lag_seconds: i64,
+    /// Truncated to two decimals.
+    lag_hours: f64,
+    oldest_unconsumed_at: Timestamp,
+    last_consumed_at: Option<Timestamp>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct LagParams {
+    /// Defaults to 3,600.
+    #[schemars(with = "Option<u32>")]
+    min_lag_seconds: Param,
+}
+
+/// `GET /api/v1/consumer-groups/lagging`: an array of the (group, partition) pairs whose time lag
+/// exceeds `minLagSeconds`, largest first.
+pub(crate) fn lagging(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let (page, params) = Pagination::with_filter::<LagParams>(request, READ_GROUPS_MAX)?;
+    let min_lag_s = params
+        .min_lag_seconds
+        .integer("minLagSeconds", 0..=MIN_LAG_MAX_S)?;
+    let min_lag_us = min_lag_s.unwrap_or(MIN_LAG_DEFAULT_S) * 1_000_000;
+    Ok(query::boxed(move |context| {
+        let rows = context.query_cached(
+            include_str!("../sql/list_lagging.sql"),
+            &[
+                &context.tenant_uuid(),
+                &min_lag_us,
+                &page.limit,
+                &page.offset,
+            ],
+        )?;
+        let mut partitions = Vec::new();
+        for row in rows.iter() {
+            let time_lag_seconds = time_lag_s(row)?;
+            partitions.push(PartitionLag {
+                consumer_group: row.try_get("group_name")?,
+                queue_name: row.try_get("queue")?,
+                partition_name: row.try_get("partition")?,
+                partition_id: AsString(row.try_get("partition_id")?),
+                worker_id: row.try_get::<_, Option<_>>("lease_id")?.map(AsString),
+                offset_lag: row.try_get("lag")?,
+                time_lag_seconds,
+                lag_hours: (time_lag_seconds / 36) as f64 / 100.0,
+                oldest_unconsumed_at: Timestamp(row.try_get("oldest_us")?),
+                last_consumed_at: last_consumed_at(row)?,
+            });
+        }
+        Ok(JsonResponse::ok(&partitions))
+    }))
+}
+
+#[derive(Default, Serialize, JsonSchema)]
+struct QueueCursors<'a> {
+    conflation: bool,
+    partitions: Vec<CursorView<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct CursorView<'a> {
+    partition: &'a str,
+    worker_id: Option<AsString<Uuid>>,
+    last_consumed_at: Option<Timestamp>,
+    total_consumed: i64,
+    offset_lag: i64,
+    time_lag_seconds: i64,
+    lease_active: bool,
+}
+
+/// `GET /api/v1/consumer-groups/{group}`: the group's cursors, in an object keyed by queue name. An
+/// unknown group yields `{}`.
+pub(crate) fn cursors(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let group = parse_name("consumerGroup", &request.param("group")?)?;
+    let page = request.query::<OffsetQuery>()?.resolve(READ_GROUPS_MAX)?;
+    Ok(query::boxed(move |context| {
+        let rows = context.query(
+            include_str!("../sql/list_cursors.sql"),
+            &[&context.tenant_uuid(), &group, &page.limit, &page.offset],
+        )?;
+        let mut queues: BTreeMap<&str, QueueCursors<'_>> = BTreeMap::new();
+        for row in &rows {
+            let queue = queues.entry(row.try_get("queue")?).or_default();
+            queue.conflation = row.try_get("conflation")?;
+            let Some(partition) = row.try_get("partition")? else {
+                continue;
+            };
+            let lease_id: Option<Uuid> = row.try_get("lease_id")?;
+            queue.partitions.push(CursorView {
+                partition,
+                worker_id: lease_id.map(AsString),
+                last_consumed_at: last_consumed_at(row)?,
+                total_consumed: row.try_get("settled_count")?,
+                offset_lag: row.try_get("lag")?,
+                time_lag_seconds: time_lag_s(row)?,
+                lease_active: lease_id.is_some(),
+            });
+        }
+        Ok(JsonResponse::ok(&queues))
+    }))
+}
+
+fn time_lag_s(row: &Row) -> QueryResult<i64> {
+    let lag_us: Option<i64> = row.try_get("lag_us")?;
+    Ok(lag_us.unwrap_or(0) / 1_000_000)
+}
+
+/// `settled_us` is NULL without a cursor, and 0 until the first ack.
+fn last_consumed_at(row: &Row) -> QueryResult<Option<Timestamp>> {
+    let settled_us: Option<i64> = row.try_get("settled_us")?;
+    Ok(settled_us.filter(|&time_us| time_us > 0).map(Timestamp))
+}
+
+pub(crate) const GROUPS: Doc = Doc::new(Tag::Groups, "List consumer groups")
+    .query::<GroupParams>()
+    .query::<OffsetQuery>()
+    .returns::<Vec<GroupSummary<'_>>>();
+pub(crate) const LAGGING: Doc = Doc::new(Tag::Groups, "List lagging cursors")
+    .query::<LagParams>()
+    .query::<OffsetQuery>()
+    .returns::<Vec<PartitionLag<'_>>>();
+pub(crate) const CURSORS: Doc = Doc::new(Tag::Groups, "List the cursors of a group")
+    .query::<OffsetQuery>()
+    .returns::<BTreeMap<&str, QueueCursors<'_>>>();

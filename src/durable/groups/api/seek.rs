@@ -1,0 +1,228 @@
+//! `POST /api/v1/consumer-groups/{group}/queues/{queue}[/partitions/{partition}]/seek`: moves a
+//! group's cursors to the end, a timestamp or an offset. Active leases are revoked.
+
+use std::collections::HashMap;
+
+use schemars::JsonSchema;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use crate::api::openapi::{Doc, Tag};
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::admin::{AdminContext, AdminOp, Scope};
+use crate::durable::queue::api::validate;
+use crate::durable::types::{Command, DueKind};
+use crate::postgres::DbError;
+
+/// Seeks in all partitions of the queue.
+pub fn seek_queue(request: &Request<'_>) -> Result<Command, ApiError> {
+    decode(request, None).map(Command::admin)
+}
+
+/// Seeks in one partition. An empty body or `{}` seeks to the end.
+pub fn seek_partition(request: &Request<'_>) -> Result<Command, ApiError> {
+    decode(request, Some(validate::path_name(request, "partition")?)).map(Command::admin)
+}
+
+fn decode(request: &Request<'_>, partition: Option<Box<str>>) -> Result<Seek, ApiError> {
+    let group = validate::path_name(request, "group")?;
+    let queue = validate::path_name(request, "queue")?;
+    // A body with only unknown keys is rejected: a typo must not skip the whole backlog.
+    let keys: HashMap<String, IgnoredAny> = validate::optional_json(request)?;
+    let target = if partition.is_some() && keys.is_empty() {
+        SeekTarget::End
+    } else {
+        request.json::<SeekBody>()?.validate()?
+    };
+    Ok(Seek {
+        group,
+        queue,
+        partition,
+        target,
+    })
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct SeekBody {
+    to_end: Option<bool>,
+    timestamp: Option<String>,
+    offset: Option<i64>,
+}
+
+impl SeekBody {
+    fn validate(self) -> Result<SeekTarget, ApiError> {
+        match (self.to_end.unwrap_or(false), self.timestamp, self.offset) {
+            (true, None, None) => Ok(SeekTarget::End),
+            (false, Some(raw), None) => {
+                let time_us = validate::timestamp("timestamp", &raw)?;
+                Ok(SeekTarget::Time { raw, time_us })
+            }
+            (false, None, Some(offset @ 0..)) => Ok(SeekTarget::Offset(offset)),
+            (false, None, Some(_)) => Err(ApiError::bad_request("offset must not be negative")),
+            _ => Err(ApiError::bad_request(
+                "exactly one of toEnd (true), timestamp and offset is required",
+            )),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Seek {
+    group: Box<str>,
+    queue: Box<str>,
+    /// `None` means all partitions.
+    partition: Option<Box<str>>,
+    target: SeekTarget,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum SeekTarget {
+    /// After the newest message.
+    End,
+    /// The first message accepted at or after `time_us`. The response echoes `raw`.
+    Time { raw: String, time_us: i64 },
+    /// Clamped to the range of retained messages.
+    Offset(i64),
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct SeekResponse<'a> {
+    success: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<&'static str>,
+    consumer_group: &'a str,
+    queue_name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_name: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    updated: Option<bool>,
+    seek_to_end: bool,
+    target_timestamp: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    target_offset: Option<i64>,
+    partitions_updated: i64,
+}
+
+impl AdminOp for Seek {
+    fn rewound_queue(&self) -> Option<Box<str>> {
+        Some((*self.queue).into())
+    }
+
+    fn scope(&self) -> Scope {
+        Scope::Queue((*self.queue).into())
+    }
+
+    fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
+        let (target_timestamp, time_us, offset) = match &self.target {
+            SeekTarget::End => (None, None, None),
+            SeekTarget::Time { raw, time_us } => (Some(raw.as_str()), Some(*time_us), None),
+            SeekTarget::Offset(offset) => (None, None, Some(*offset)),
+        };
+        let (new_id, now_us) = (context.new_id, context.now_us);
+        let rows = context.write(
+            include_str!("../sql/seek.sql"),
+            &[
+                &context.tenant_uuid(),
+                &self.group,
+                &self.queue,
+                &self.partition,
+                &time_us,
+                &offset,
+                &new_id,
+                &(DueKind::ExpiredMessages as i32),
+                &now_us,
+            ],
+        )?;
+        let partitions_updated: i64 = rows[0].try_get("partitions")?;
+        let found = partitions_updated > 0;
+        let response = SeekResponse {
+            success: found,
+            error: (!found).then_some("Queue not found or has no partitions"),
+            code: (!found).then_some("not_found"),
+            consumer_group: &self.group,
+            queue_name: &self.queue,
+            partition_name: self.partition.as_deref(),
+            updated: self.partition.is_some().then_some(found),
+            seek_to_end: self.target == SeekTarget::End,
+            target_timestamp,
+            target_offset: offset,
+            partitions_updated,
+        };
+        Ok(JsonResponse::new(if found { 200 } else { 404 }, &response))
+    }
+}
+
+pub(crate) const QUEUE: Doc = Doc::new(Tag::Groups, "Seek in a queue")
+    .note("Moves the cursors, ends leases and clears failure counts. Send exactly one field.")
+    .body::<SeekBody>()
+    .returns::<SeekResponse<'_>>();
+pub(crate) const PARTITION: Doc = Doc::new(Tag::Groups, "Seek in a partition")
+    .note("Without a body, seeks to the end.")
+    .optional_body::<SeekBody>()
+    .returns::<SeekResponse<'_>>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::durable::queue::api::testing::{assert_rejected, with_request};
+
+    fn target(partition: Option<&str>, body: &str) -> Result<SeekTarget, ApiError> {
+        let partition = partition.map(Into::into);
+        with_request("", body, |request| Ok(decode(request, partition)?.target))
+    }
+
+    #[test]
+    fn decodes_targets() {
+        let time = SeekTarget::Time {
+            raw: "1970-01-01T00:00:01+00:00".into(),
+            time_us: 1_000_000,
+        };
+        for (body, expected) in [
+            (r#"{"toEnd":true}"#, SeekTarget::End),
+            (
+                r#"{"toEnd":true,"timestamp":null,"offset":null}"#,
+                SeekTarget::End,
+            ),
+            (r#"{"offset":17}"#, SeekTarget::Offset(17)),
+            (r#"{"offset":0,"toEnd":false}"#, SeekTarget::Offset(0)),
+            (r#"{"timestamp":"1970-01-01T00:00:01+00:00"}"#, time),
+        ] {
+            assert_eq!(target(None, body).unwrap(), expected);
+            assert_eq!(target(Some("p"), body).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn only_partition_seek_defaults_to_end() {
+        for body in ["", "{}", " { } "] {
+            assert_eq!(target(Some("p"), body).unwrap(), SeekTarget::End);
+            target(None, body).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn rejects_malformed_seeks() {
+        for (body, expected) in [
+            ("[]", "expected a map"),
+            (r#"{"position":"earliest"}"#, "unknown field"),
+            (r#"{"toEnd":false}"#, "one of toEnd"),
+            (r#"{"toEnd":null}"#, "one of toEnd"),
+            (r#"{"toEnd":1}"#, "toEnd"),
+            (r#"{"toEnd":true,"offset":1}"#, "one of toEnd"),
+            (r#"{"timestamp":"1970-01-01","offset":1}"#, "one of toEnd"),
+            (r#"{"timestamp":"yesterday"}"#, "ISO 8601"),
+            (r#"{"timestamp":17}"#, "timestamp"),
+            (r#"{"offset":-1}"#, "offset must not be negative"),
+            (r#"{"offset":1.5}"#, "offset"),
+            (r#"{"offset":"1"}"#, "offset"),
+            (r#"{"offset":9223372036854775808}"#, "offset"),
+        ] {
+            assert_rejected(target(None, body), expected);
+            assert_rejected(target(Some("p"), body), expected);
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! Consumer group administration.
+
+pub mod api;

@@ -1,0 +1,70 @@
+-- Lists consumer groups with their total lag, one row per group and queue. A partition's offset range
+-- is read once for all of its groups. See stats/sql/queue_stats.sql for the access pattern.
+-- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all)
+WITH clock AS MATERIALIZED (
+  SELECT queen.now_us() AS now_us
+), page AS MATERIALIZED (
+  SELECT grp.* FROM queen.durable_group AS grp
+  WHERE grp.tenant = $1::uuid AND ($4::text IS NULL OR grp.queue = $4::text)
+  ORDER BY grp.queue, grp.name LIMIT $2::bigint OFFSET $3::bigint
+), queues AS MATERIALIZED (
+  SELECT queue.id, names.queue AS name
+  FROM (SELECT DISTINCT page.queue FROM page) AS names
+  CROSS JOIN LATERAL (
+    SELECT stored.id FROM queen.durable_queue AS stored
+    WHERE stored.tenant = $1::uuid AND stored.name = names.queue OFFSET 0
+  ) AS queue
+), extents AS MATERIALIZED (
+  SELECT queues.name AS queue, part.id, newest.next_offset, newest.base_offset AS newest_base,
+         newest.created_us AS newest_us, oldest.base_offset AS first_offset, part.expired_before, part.positions, part.holes
+  FROM queues
+  CROSS JOIN LATERAL (
+    SELECT stored.id, stored.expired_before, stored.positions, stored.holes
+    FROM queen.durable_partition AS stored WHERE stored.queue_id = queues.id OFFSET 0
+  ) AS part
+  LEFT JOIN LATERAL (
+    SELECT segment.base_offset + segment.count AS next_offset, segment.base_offset, segment.created_us
+    FROM queen.durable_segment AS segment WHERE segment.partition_id = part.id
+    ORDER BY segment.base_offset DESC LIMIT 1
+  ) AS newest ON true
+  LEFT JOIN LATERAL (
+    SELECT segment.base_offset FROM queen.durable_segment AS segment
+    WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
+  ) AS oldest ON true
+), cursors AS MATERIALIZED (
+  SELECT page.id AS group_id, cur.*
+  FROM page CROSS JOIN clock
+  CROSS JOIN LATERAL (
+    SELECT stored.partition_id, stored.committed,
+           stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us AS is_leased
+    FROM queen.durable_cursor AS stored WHERE stored.group_id = page.id OFFSET 0
+  ) AS cur
+), positions AS (
+  SELECT page.id AS group_id, extents.*,
+         cursors.partition_id IS NOT NULL AS is_stored, coalesce(cursors.is_leased, false) AS is_leased,
+         least(extents.next_offset, greatest(extents.first_offset, extents.expired_before, coalesce(cursors.committed, 0))) AS pending_from
+  FROM extents
+  JOIN page ON page.queue = extents.queue
+  LEFT JOIN cursors ON cursors.group_id = page.id AND cursors.partition_id = extents.id
+), totals AS MATERIALIZED (
+  SELECT positions.group_id, count(*) FILTER (WHERE positions.is_leased) AS members,
+         count(*) FILTER (WHERE positions.is_stored) AS cursors,
+         count(*) FILTER (WHERE positions.next_offset > positions.pending_from) AS lagging_partitions,
+         coalesce(sum(queen.count_live(positions.positions, positions.holes, positions.pending_from, positions.next_offset)), 0)::bigint AS lag,
+         coalesce(max(clock.now_us - coalesce(first_pending.created_us, positions.newest_us))
+                  FILTER (WHERE positions.next_offset > positions.pending_from), 0)::bigint AS lag_us
+  FROM positions CROSS JOIN clock
+  LEFT JOIN LATERAL (
+    SELECT segment.created_us FROM queen.durable_segment AS segment
+    WHERE positions.pending_from < positions.newest_base
+      AND segment.partition_id = positions.id AND segment.base_offset <= positions.pending_from
+    ORDER BY segment.base_offset DESC LIMIT 1
+  ) AS first_pending ON true
+  GROUP BY positions.group_id
+)
+SELECT page.name, page.queue, page.mode, page.from_us, page.created_us, page.conflation,
+       coalesce(totals.members, 0) AS members, coalesce(totals.cursors, 0) AS cursors,
+       coalesce(totals.lagging_partitions, 0) AS lagging_partitions,
+       coalesce(totals.lag, 0) AS lag, greatest(coalesce(totals.lag_us, 0), 0) AS lag_us
+FROM page LEFT JOIN totals ON totals.group_id = page.id
+ORDER BY page.queue, page.name

@@ -1,0 +1,44 @@
+-- Lists a consumer group's cursors with their lag. A queue in which the group has no cursor yields one
+-- row with a NULL partition.
+-- $1 tenant, $2 group, $3 limit, $4 offset
+SELECT page.queue, page.conflation, page.partition, page.lease_id, page.settled_us, page.settled_count,
+       queen.count_live(page.positions, page.holes, backlog.pending_from, newest.next_offset) AS lag,
+       greatest(page.now_us - first_pending.created_us, 0) AS lag_us
+FROM (
+  SELECT grp.queue, grp.conflation, part.name AS partition, part.id, cursor.committed, cursor.settled_us,
+         part.expired_before, part.positions, part.holes, cursor.settled_count, clock.now_us,
+         CASE WHEN cursor.lease_until_us > clock.now_us THEN cursor.lease_id END AS lease_id
+  FROM (
+    SELECT queen.now_us() AS now_us
+  ) AS clock
+  CROSS JOIN queen.durable_group AS grp
+  LEFT JOIN LATERAL (
+    SELECT cur.* FROM queen.durable_cursor AS cur WHERE cur.group_id = grp.id OFFSET 0
+  ) AS cursor ON true
+  LEFT JOIN LATERAL (
+    SELECT stored.id, stored.name, stored.expired_before, stored.positions, stored.holes
+    FROM queen.durable_partition AS stored
+    WHERE stored.id = cursor.partition_id OFFSET 0
+  ) AS part ON true
+  WHERE grp.tenant = $1::uuid AND grp.name = $2::text
+  ORDER BY grp.queue, part.name LIMIT $3::bigint OFFSET $4::bigint
+) AS page
+LEFT JOIN LATERAL (
+  SELECT segment.base_offset + segment.count AS next_offset
+  FROM queen.durable_segment AS segment WHERE segment.partition_id = page.id
+  ORDER BY segment.base_offset DESC LIMIT 1
+) AS newest ON true
+LEFT JOIN LATERAL (
+  SELECT segment.base_offset FROM queen.durable_segment AS segment
+  WHERE segment.partition_id = page.id ORDER BY segment.base_offset LIMIT 1
+) AS oldest ON true
+CROSS JOIN LATERAL (
+  SELECT greatest(page.committed, page.expired_before, oldest.base_offset) AS pending_from
+) AS backlog
+LEFT JOIN LATERAL (
+  SELECT segment.created_us FROM queen.durable_segment AS segment
+  WHERE backlog.pending_from < newest.next_offset
+    AND segment.partition_id = page.id AND segment.base_offset <= backlog.pending_from
+  ORDER BY segment.base_offset DESC LIMIT 1
+) AS first_pending ON true
+ORDER BY page.queue, page.partition

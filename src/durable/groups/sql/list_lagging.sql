@@ -1,0 +1,66 @@
+-- Lists the (group, partition) pairs that lag, oldest pending message first. See
+-- stats/sql/queue_stats.sql for the access pattern.
+-- $1 tenant, $2 minimum lag (us), $3 limit, $4 offset
+WITH clock AS MATERIALIZED (
+  SELECT queen.now_us() AS now_us
+), grp AS MATERIALIZED (
+  SELECT stored.id, stored.name, stored.queue FROM queen.durable_group AS stored
+  WHERE stored.tenant = $1::uuid
+), queues AS MATERIALIZED (
+  SELECT queue.id, names.queue AS name
+  FROM (SELECT DISTINCT grp.queue FROM grp) AS names
+  CROSS JOIN LATERAL (
+    SELECT stored.id FROM queen.durable_queue AS stored
+    WHERE stored.tenant = $1::uuid AND stored.name = names.queue OFFSET 0
+  ) AS queue
+), extents AS MATERIALIZED (
+  SELECT queues.name AS queue, part.id, part.name, newest.next_offset, newest.base_offset AS newest_base,
+         newest.created_us AS newest_us, oldest.base_offset AS first_offset, part.expired_before, part.positions, part.holes
+  FROM queues
+  CROSS JOIN LATERAL (
+    SELECT stored.id, stored.name, stored.expired_before, stored.positions, stored.holes
+    FROM queen.durable_partition AS stored
+    WHERE stored.queue_id = queues.id OFFSET 0
+  ) AS part
+  CROSS JOIN LATERAL (
+    SELECT segment.base_offset + segment.count AS next_offset, segment.base_offset, segment.created_us
+    FROM queen.durable_segment AS segment WHERE segment.partition_id = part.id
+    ORDER BY segment.base_offset DESC LIMIT 1
+  ) AS newest
+  CROSS JOIN LATERAL (
+    SELECT segment.base_offset FROM queen.durable_segment AS segment
+    WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
+  ) AS oldest
+), cursors AS MATERIALIZED (
+  SELECT grp.id AS group_id, cur.*
+  FROM grp CROSS JOIN clock
+  CROSS JOIN LATERAL (
+    SELECT stored.partition_id, stored.committed, stored.settled_us,
+           CASE WHEN stored.lease_until_us > clock.now_us THEN stored.lease_id END AS lease_id
+    FROM queen.durable_cursor AS stored WHERE stored.group_id = grp.id OFFSET 0
+  ) AS cur
+), positions AS (
+  SELECT grp.name AS group_name, extents.*, cursors.lease_id, cursors.settled_us,
+         greatest(extents.first_offset, extents.expired_before, coalesce(cursors.committed, 0)) AS pending_from
+  FROM extents
+  JOIN grp ON grp.queue = extents.queue
+  LEFT JOIN cursors ON cursors.group_id = grp.id AND cursors.partition_id = extents.id
+  WHERE greatest(cursors.committed, extents.expired_before, 0) < extents.next_offset
+), ages AS (
+  SELECT positions.*, coalesce(first_pending.created_us, positions.newest_us) AS oldest_us, clock.now_us
+  FROM positions CROSS JOIN clock
+  LEFT JOIN LATERAL (
+    SELECT segment.created_us FROM queen.durable_segment AS segment
+    WHERE positions.pending_from < positions.newest_base
+      AND segment.partition_id = positions.id AND segment.base_offset <= positions.pending_from
+    ORDER BY segment.base_offset DESC LIMIT 1
+  ) AS first_pending ON true
+)
+SELECT ages.group_name, ages.queue, ages.name AS partition, ages.id AS partition_id, ages.lease_id,
+       queen.count_live(ages.positions, ages.holes, ages.pending_from, ages.next_offset) AS lag,
+       ages.now_us - ages.oldest_us AS lag_us, ages.oldest_us,
+       ages.settled_us
+FROM ages
+WHERE ages.now_us - ages.oldest_us > $2::bigint
+ORDER BY ages.oldest_us, ages.queue, ages.id, ages.group_name
+LIMIT $3::bigint OFFSET $4::bigint

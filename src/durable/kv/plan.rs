@@ -1,0 +1,302 @@
+//! Plans KV operations. They are evaluated against a private set of changes, which is applied only
+//! if the whole request succeeds.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use rust_decimal::Decimal;
+
+use super::scan::PrefixScan;
+use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::storage::{StateKey, StateKind, StateRow};
+use crate::durable::types::{
+    FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
+    KvWrite, PageRequest, Reply, parse_counter,
+};
+use crate::limits::KV_READ_BYTES_MAX;
+use crate::types::{Charge, RESPONSE_BUDGET_FULL, RequestError};
+
+/// The rows that a request writes; `None` deletes the key.
+pub(crate) type KvChanges = BTreeMap<StateKey, Option<KvRow>>;
+
+pub(crate) struct ValidatedKv {
+    pub(crate) changes: KvChanges,
+    /// In request order.
+    pub(crate) results: Vec<KvResult>,
+    fits_response_budget: bool,
+}
+
+impl Planner<'_> {
+    pub(crate) fn kv(&mut self, ops: &[KvOp]) -> Plan<Result<Reply, RequestError>> {
+        let validated = self.validate_kv(ops)?;
+        self.finish_validation()?;
+        Ok(match validated {
+            Ok(kv) => self.admit_kv(&kv).map(|()| {
+                self.apply_kv(kv.changes);
+                Reply::Kv(Ok(kv.results))
+            }),
+            Err(failure) => Ok(Reply::Kv(Err(failure))),
+        })
+    }
+
+    pub(crate) fn admit_kv(&mut self, kv: &ValidatedKv) -> Result<(), RequestError> {
+        if !kv.fits_response_budget {
+            return Err(RESPONSE_BUDGET_FULL);
+        }
+        self.check_kv_quotas(&kv.changes)
+    }
+
+    pub(crate) fn check_kv_quotas(&mut self, changes: &KvChanges) -> Result<(), RequestError> {
+        self.check_quotas(
+            changes
+                .iter()
+                .map(|(key, row)| (key, row.clone().map_or(StateRow::Absent, StateRow::Kv))),
+        )
+    }
+
+    pub(crate) fn apply_kv(&mut self, changes: KvChanges) {
+        for (key, row) in changes {
+            self.write_value(key, row);
+        }
+    }
+
+    /// Evaluates the single-key operations in key order, and then the multi-key reads.
+    pub(crate) fn validate_kv(
+        &mut self,
+        ops: &[KvOp],
+    ) -> Plan<Result<ValidatedKv, Box<FailedPrecondition>>> {
+        let tenant = self.tenant;
+        let keys = ops.iter().flat_map(|op| {
+            op.keys()
+                .iter()
+                .map(|key| StateKind::Kv.key(tenant, &op.namespace, key))
+        });
+        collect_all(keys.map(|key| self.state(&key).map(drop)))?;
+        let mut pages = self.scan_prefixes(prefix_scans(ops))?.into_iter();
+
+        let mut order = Vec::from_iter(ops.iter().enumerate());
+        order.sort_by_key(|(_, op)| match op.action {
+            KvAction::GetMany(_) | KvAction::GetPrefix(_) => (true, "", ""),
+            _ => (false, &*op.namespace, &*op.key),
+        });
+        let (mut changes, mut bytes_left) = (KvChanges::new(), KV_READ_BYTES_MAX);
+        let mut results = Vec::from_iter(ops.iter().map(|_| None));
+        for (index, op) in order {
+            let outcome = match &op.action {
+                KvAction::Get => {
+                    let row = self.current_value(&changes, op, &op.key)?;
+                    bytes_left =
+                        bytes_left.saturating_sub(row.as_ref().map_or(0, |row| row.value.len()));
+                    KvOutcome::Read(row)
+                }
+                KvAction::GetMany(_) => self.get_many(&changes, op, &mut bytes_left)?,
+                KvAction::GetPrefix(request) => {
+                    let mut page = pages.next().expect("one page per scan");
+                    merge_changes(&mut page, &changes, op, request);
+                    KvOutcome::Page(truncate(page, request.limit, &mut bytes_left))
+                }
+                _ => KvOutcome::Conditional(self.evaluate_write(&mut changes, op)?),
+            };
+            let has_conflict =
+                matches!(&outcome, KvOutcome::Conditional(write) if write.conflict.is_some());
+            let result = KvResult {
+                name: op.name,
+                key: op.key.clone(),
+                outcome,
+                charge: Charge::NONE,
+            };
+            if op.required && has_conflict {
+                return Ok(Err(Box::new(FailedPrecondition { index, result })));
+            }
+            results[index] = Some(result);
+        }
+        let mut results: Vec<KvResult> = results.into_iter().flatten().collect();
+        let charge = self
+            .settings
+            .responses
+            .try_charge(results.iter().map(KvResult::read_bytes).sum());
+        let fits_response_budget = charge.is_some();
+        if let Some(first) = results.first_mut() {
+            first.charge = charge.unwrap_or_default();
+        }
+        Ok(Ok(ValidatedKv {
+            changes,
+            results,
+            fits_response_budget,
+        }))
+    }
+
+    /// Creates a row with a new version.
+    pub(crate) fn new_value(&mut self, value: Arc<str>, ttl_us: Option<i64>) -> KvRow {
+        KvRow {
+            value,
+            version: self.cache.allocate_id(),
+            expires_us: ttl_us.map(|ttl_us| self.now_us + ttl_us),
+            updated_us: self.now_us,
+        }
+    }
+
+    fn current_value(
+        &mut self,
+        changes: &KvChanges,
+        op: &KvOp,
+        key: &Arc<str>,
+    ) -> Plan<Option<KvRow>> {
+        let key = StateKind::Kv.key(self.tenant, &op.namespace, key);
+        changes
+            .get(&key)
+            .map_or_else(|| self.live_value(&key), |row| Ok(row.clone()))
+    }
+
+    fn get_many(
+        &mut self,
+        changes: &KvChanges,
+        op: &KvOp,
+        bytes_left: &mut usize,
+    ) -> Plan<KvOutcome> {
+        let (mut page, mut missing) = (KvPage::default(), Vec::new());
+        for key in op.keys() {
+            match self.current_value(changes, op, key)? {
+                Some(row) => page.rows.push((key.clone(), row)),
+                None => missing.push(key.clone()),
+            }
+        }
+        page.rows.sort_by(|left, right| left.0.cmp(&right.0));
+        Ok(KvOutcome::Many {
+            page: truncate(page, usize::MAX, bytes_left),
+            missing,
+        })
+    }
+
+    fn evaluate_write(&mut self, changes: &mut KvChanges, op: &KvOp) -> Plan<KvWrite> {
+        let current = self.current_value(changes, op, &op.key)?;
+        let report = |conflict, row: Option<&KvRow>| {
+            let absent = if matches!(op.action, KvAction::Incr(_)) {
+                "0"
+            } else {
+                "null"
+            };
+            KvWrite {
+                conflict,
+                value: Some(row.map_or_else(|| absent.into(), |row| row.value.clone())),
+                version: row.map_or(0, |row| row.version),
+            }
+        };
+        let current = current.as_ref();
+        if let Some(conflict) = op
+            .expect
+            .and_then(|expect| version_conflict(expect, current))
+        {
+            return Ok(report(Some(conflict), current));
+        }
+        let new = match &op.action {
+            KvAction::Put { value, ttl_us } => Some(self.new_value(value.clone(), *ttl_us)),
+            KvAction::Incr(increment) => match add(current, increment) {
+                Ok(sum) => {
+                    let row = self.new_value(sum.normalize().to_string().into(), increment.ttl_us);
+                    Some(KvRow {
+                        expires_us: current.unwrap_or(&row).expires_us,
+                        ..row
+                    })
+                }
+                Err(conflict) => return Ok(report(Some(conflict), current)),
+            },
+            KvAction::Delete => None,
+            _ => {
+                return Ok(KvWrite {
+                    value: None,
+                    ..report(None, current)
+                });
+            }
+        };
+        let reported = new.as_ref().or(current);
+        let deletes_nothing = reported.is_none() && op.expect.is_none();
+        let write = report(deletes_nothing.then_some(KvConflict::Absent), reported);
+        changes.insert(StateKind::Kv.key(self.tenant, &op.namespace, &op.key), new);
+        Ok(write)
+    }
+}
+
+fn version_conflict(expect: i64, current: Option<&KvRow>) -> Option<KvConflict> {
+    match (expect, current) {
+        (0, None) => None,
+        (0, Some(_)) => Some(KvConflict::Exists),
+        (_, None) => Some(KvConflict::Absent),
+        (_, Some(row)) => (row.version != expect).then_some(KvConflict::Version),
+    }
+}
+
+/// A sum that cannot be represented exactly is over the limit; it is never rounded.
+fn add(
+    current: Option<&KvRow>,
+    Increment { delta, range, .. }: &Increment,
+) -> Result<Decimal, KvConflict> {
+    let json = current.map_or("0", |row| &row.value);
+    if !json.starts_with(|first: char| first == '-' || first.is_ascii_digit()) {
+        return Err(KvConflict::Type);
+    }
+    let counter = parse_counter(json).ok_or(KvConflict::Limit)?;
+    let is_exact = |sum: &Decimal| {
+        sum.checked_sub(counter) == Some(*delta) && sum.checked_sub(*delta) == Some(counter)
+    };
+    counter
+        .checked_add(*delta)
+        .filter(|sum| is_exact(sum) && range.contains(sum))
+        .ok_or(KvConflict::Limit)
+}
+
+fn prefix_scans(ops: &[KvOp]) -> Vec<PrefixScan> {
+    // Extra rows take the place of those that the request itself deletes.
+    let deletes = ops
+        .iter()
+        .filter(|op| matches!(op.action, KvAction::Delete))
+        .count();
+    let scans = ops.iter().filter_map(|op| match &op.action {
+        KvAction::GetPrefix(page) => Some(PrefixScan {
+            namespace: op.namespace.clone(),
+            prefix: op.key.clone(),
+            page: PageRequest {
+                limit: page.limit + deletes,
+                ..page.clone()
+            },
+        }),
+        _ => None,
+    });
+    scans.collect()
+}
+
+/// Applies the request's own changes to the key range that a page covers.
+fn merge_changes(page: &mut KvPage, changes: &KvChanges, op: &KvOp, request: &PageRequest) {
+    for (StateKey { scope, name, .. }, row) in changes {
+        let is_covered = *scope == op.namespace
+            && name.starts_with(&*op.key)
+            && *name > request.after
+            && page.next_after.as_ref().is_none_or(|last| name <= last);
+        if is_covered {
+            let start = page.rows.partition_point(|(key, _)| key < name);
+            let end = page.rows.partition_point(|(key, _)| key <= name);
+            let row = row.clone().map(|row| match request.keys_only {
+                true => KvRow {
+                    value: Arc::default(),
+                    ..row
+                },
+                false => row,
+            });
+            page.rows
+                .splice(start..end, row.map(|row| (name.clone(), row)));
+        }
+    }
+}
+
+/// Ends a page at `limit` rows, or after the row that exhausts `bytes_left`.
+fn truncate(mut page: KvPage, limit: usize, bytes_left: &mut usize) -> KvPage {
+    let last = page.rows.iter().enumerate().position(|(index, (_, row))| {
+        *bytes_left = bytes_left.saturating_sub(row.value.len());
+        index + 1 == limit || (*bytes_left == 0 && !row.value.is_empty())
+    });
+    if let Some(last) = last.filter(|last| last + 1 < page.rows.len()) {
+        page.rows.truncate(last + 1);
+        page.next_after = Some(page.rows[last].0.clone());
+    }
+    page
+}

@@ -1,0 +1,34 @@
+//! Deletes expired keys. They are already invisible, so this only frees space and quota.
+
+use crate::durable::admin::Scope;
+use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::types::DueKind;
+
+impl Planner<'_> {
+    pub(crate) fn delete_expired_keys(&mut self, rows_max: usize) -> Plan<()> {
+        let Some(page) = self.scratch.expired_keys.clone() else {
+            let now_us = self.now_us;
+            return self.spawn(Task::new(
+                TaskKind::BoundedRead,
+                Scope::None,
+                move |store| {
+                    let page = store.find_expired_keys(now_us, rows_max)?;
+                    Ok(Step::resume(|_, scratch| scratch.expired_keys = Some(page)))
+                },
+            ));
+        };
+        // A key may have been written again since the scan.
+        let current = collect_all(page.rows.iter().map(|key| self.live_value(key)))?;
+        for (key, _) in page
+            .rows
+            .into_iter()
+            .zip(current)
+            .filter(|(_, row)| row.is_none())
+        {
+            self.write_value(key, None);
+        }
+        self.cache.note_due(DueKind::ExpiredKeys, page.next_due_us);
+        Ok(())
+    }
+}

@@ -1,0 +1,161 @@
+//! Plans lock operations. The engine serializes them, so an acquire never loses a race.
+
+use serde::{Deserialize, Serialize};
+
+use crate::durable::kv::plan::KvChanges;
+use crate::durable::kv::scan::PrefixScan;
+use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::storage::{StateKey, StateKind};
+use crate::durable::types::{
+    KvRow, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, Reply,
+};
+use crate::limits::LOCK_SLOTS_MAX;
+use crate::types::RequestError;
+
+/// The KV value of a permit.
+#[derive(Default, Serialize, Deserialize)]
+struct PermitValue {
+    owner: Option<Box<str>>,
+    /// The time of the acquire. It is stored once a renewal has changed the row's own time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    since: Option<String>,
+}
+
+/// A row that a client wrote through the KV routes may be a permit without an owner.
+fn permit_of(slot: u32, row: KvRow) -> Permit {
+    let PermitValue { owner, since } = serde_json::from_str(&row.value).unwrap_or_default();
+    let since = since.and_then(|text| text.parse::<jiff::Timestamp>().ok());
+    Permit {
+        slot,
+        owner,
+        since_us: since.map_or(row.updated_us, jiff::Timestamp::as_microsecond),
+        row,
+    }
+}
+
+impl Planner<'_> {
+    pub(crate) fn locks(&mut self, ops: &[LockOp]) -> Plan<Result<Reply, RequestError>> {
+        let held = collect_all(ops.iter().map(|op| self.held_permits(op)))?;
+        let scans = ops
+            .iter()
+            .filter(|op| op.action == LockAction::Get)
+            .map(|op| PrefixScan {
+                namespace: LOCKS_NAMESPACE.into(),
+                prefix: format!("{}#", op.name).into(),
+                page: PageRequest {
+                    after: "".into(),
+                    limit: LOCK_SLOTS_MAX,
+                    keys_only: false,
+                },
+            });
+        let mut pages = self.scan_prefixes(scans.collect())?.into_iter();
+        self.finish_validation()?;
+        // The protocol cannot mark a result as partial, and an omitted holder looks like a free slot.
+        if pages
+            .as_slice()
+            .iter()
+            .any(|page| page.next_after.is_some())
+        {
+            return Ok(Err(RequestError::TooManyLockHolders));
+        }
+
+        let (mut changes, mut results) = (KvChanges::new(), Vec::new());
+        for (op, mut held) in ops.iter().zip(held) {
+            if op.action == LockAction::Get {
+                let rows = pages.next().expect("one page per scan").rows.into_iter();
+                held.extend(rows.filter_map(|(key, row)| {
+                    Some(permit_of(key.split_once('#')?.1.parse().ok()?, row))
+                }));
+                held.sort_by_key(|permit| permit.slot);
+            }
+            let outcome = self.change_lock(op, &held, &mut changes);
+            results.push((op.clone(), outcome.unwrap_or(LockOutcome::Holders(held))));
+        }
+        Ok(self.check_kv_quotas(&changes).map(|()| {
+            self.apply_kv(changes);
+            Reply::Locks(results)
+        }))
+    }
+
+    fn permit_key(&self, op: &LockOp, slot: u32) -> StateKey {
+        StateKind::Kv.key(self.tenant, &LOCKS_NAMESPACE.into(), &op.key(slot))
+    }
+
+    /// The permits in the slots that an operation may change, in slot order.
+    fn held_permits(&mut self, op: &LockOp) -> Plan<Vec<Permit>> {
+        let rows = collect_all(
+            op.slots()
+                .map(|slot| self.live_value(&self.permit_key(op, slot))),
+        )?;
+        Ok(op
+            .slots()
+            .zip(rows)
+            .filter_map(|(slot, row)| Some(permit_of(slot, row?)))
+            .collect())
+    }
+
+    /// Returns `None` if the operation is denied, or only reads.
+    fn change_lock(
+        &mut self,
+        op: &LockOp,
+        held: &[Permit],
+        changes: &mut KvChanges,
+    ) -> Option<LockOutcome> {
+        let own = held
+            .iter()
+            .find(|permit| op.owner.is_some() && permit.owner == op.owner);
+        let with_token = |token| held.iter().find(|permit| permit.row.version == token);
+        let (slot, ttl_us, value) = match op.action {
+            LockAction::Get => return None,
+            LockAction::Release { slot, token } => {
+                with_token(token)?;
+                changes.insert(self.permit_key(op, slot), None);
+                return Some(LockOutcome::Released);
+            }
+            LockAction::Acquire { ttl_us, .. } => {
+                if let Some(permit) = own {
+                    return Some(LockOutcome::Granted {
+                        permit: permit.clone(),
+                        already: true,
+                    });
+                }
+                let is_free = |slot: &u32| {
+                    held.get(*slot as usize)
+                        .is_none_or(|permit| permit.slot != *slot)
+                };
+                (
+                    op.slots().find(is_free)?,
+                    ttl_us,
+                    PermitValue {
+                        owner: op.owner.clone(),
+                        since: None,
+                    },
+                )
+            }
+            LockAction::Renew {
+                slot,
+                token,
+                ttl_us,
+            } => {
+                // The owner's token is stale if the response to its last renewal was lost.
+                let permit = with_token(token).or(own)?;
+                let since = jiff::Timestamp::from_microsecond(permit.since_us).ok();
+                (
+                    slot,
+                    ttl_us,
+                    PermitValue {
+                        owner: permit.owner.clone(),
+                        since: since.map(|time| format!("{time:.6}")),
+                    },
+                )
+            }
+        };
+        let json = serde_json::to_string(&value).expect("a permit is serializable");
+        let row = self.new_value(json.into(), Some(ttl_us));
+        changes.insert(self.permit_key(op, slot), Some(row.clone()));
+        Some(LockOutcome::Granted {
+            permit: permit_of(slot, row),
+            already: false,
+        })
+    }
+}

@@ -1,0 +1,628 @@
+//! Routes that list messages and show a single message.
+//!
+//! Messages have no stored status. It is derived from the cursors of the queue's consumer groups
+//! and from the dead-letter table.
+
+use std::cmp::Reverse;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::api::openapi::{Doc, Tag};
+use crate::api::timestamp::Timestamp;
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::messages::store::{
+    LocatedMessage, Segment, SegmentKey, find_message, read_segments,
+};
+use crate::durable::query::api::{AsString, Param, RawJson, error_response};
+use crate::durable::query::{self, Query, QueryContext, QueryResult, queue_options};
+use crate::durable::queue::api::OptionsView;
+use crate::durable::storage::hash_of;
+use crate::durable::types::{PayloadError, QUEUE_MODE_GROUP, QueueOptions};
+use crate::limits::{MESSAGES_SCAN_MAX, READ_BYTES_MAX};
+
+const LIMIT_DEFAULT: i64 = 200;
+/// Without `from`, a listing covers the last hour.
+const RANGE_DEFAULT_US: i64 = 3_600_000_000;
+
+struct MessageFilter {
+    queue: Option<String>,
+    partition: Option<String>,
+    namespace: Option<String>,
+    task: Option<String>,
+    status: Option<MessageStatus>,
+    from_us: Option<i64>,
+    to_us: Option<i64>,
+    limit: i64,
+    offset: i64,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct MessageList<'a> {
+    messages: Vec<MessageView<'a>>,
+    mode: ConsumptionMode,
+    /// The number of messages on this page.
+    total: usize,
+}
+
+/// `GET /api/v1/messages`: messages created from `from` until just before `to`, newest first.
+///
+/// At most [`MESSAGES_SCAN_MAX`] messages and about [`READ_BYTES_MAX`] bytes are scanned, so a
+/// `status` filter can miss older matches.
+pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let filter = MessageFilter::parse(request)?;
+    Ok(query::boxed(move |context| {
+        let scanned = filter.scan(context)?;
+        let ids: BTreeSet<i64> = scanned
+            .iter()
+            .map(|message| message.segment.partition_id)
+            .collect();
+        let ids = Vec::from_iter(ids);
+        let partitions = load_partitions(context, &ids)?;
+
+        let mut dead_letters = BTreeSet::<(i64, i64)>::new();
+        if let Some(min_offset) = scanned.iter().map(|message| message.offset).min() {
+            let sql = include_str!("../sql/dead_letter_offsets.sql");
+            for row in context.query(sql, &[&ids, &min_offset, &MESSAGES_SCAN_MAX])? {
+                dead_letters.insert((row.try_get("partition_id")?, row.try_get("message_offset")?));
+            }
+        }
+
+        let messages: Vec<_> = scanned
+            .into_iter()
+            .filter_map(|message| {
+                let id = message.segment.partition_id;
+                let is_dead_letter = dead_letters.contains(&(id, message.offset));
+                Some(MessageView::new(
+                    context,
+                    message,
+                    partitions.get(&id)?,
+                    is_dead_letter,
+                ))
+            })
+            .filter(|view| filter.status.is_none_or(|status| view.status == status))
+            .skip(filter.offset as usize)
+            .take(filter.limit as usize)
+            .collect();
+        let cursors = partitions.values().flat_map(|partition| &partition.cursors);
+        Ok(JsonResponse::ok(&MessageList {
+            total: messages.len(),
+            messages,
+            mode: ConsumptionMode::from_cursors(cursors),
+        }))
+    }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Params {
+    queue: Param,
+    partition: Param,
+    namespace: Param,
+    /// An alias of `namespace`.
+    ns: Param,
+    task: Param,
+    /// `pending`, `processing`, `completed` or `dead_letter`.
+    status: Param,
+    /// The earliest time, in ISO 8601. Defaults to an hour ago.
+    from: Param,
+    /// The exclusive end of the time range.
+    to: Param,
+    /// The page size. Defaults to 200.
+    #[schemars(with = "Option<u32>", range(min = 1))]
+    limit: Param,
+    /// Rows to skip.
+    #[schemars(with = "Option<u32>")]
+    offset: Param,
+}
+
+impl MessageFilter {
+    fn parse(request: &Request<'_>) -> Result<MessageFilter, ApiError> {
+        let params: Params = request.query()?;
+        let filter = MessageFilter {
+            queue: params.queue.name("queue")?,
+            partition: params.partition.name("partition")?,
+            namespace: match params.namespace.name("namespace")? {
+                None => params.ns.name("ns")?,
+                namespace => namespace,
+            },
+            task: params.task.name("task")?,
+            status: MessageStatus::parse_filter(params.status.text())?,
+            from_us: params.from.time_us("from")?,
+            to_us: params.to.time_us("to")?,
+            limit: params.limit.limit(LIMIT_DEFAULT)?,
+            offset: params.offset.offset()?,
+        };
+        if filter.limit + filter.offset > MESSAGES_SCAN_MAX {
+            return Err(ApiError::bad_request(format!(
+                "limit + offset must not exceed {MESSAGES_SCAN_MAX}; use `to` to list older messages"
+            )));
+        }
+        Ok(filter)
+    }
+
+    /// Returns the newest messages that match every filter except `status`, newest first.
+    fn scan(&self, context: &mut QueryContext<'_>) -> QueryResult<Vec<LocatedMessage>> {
+        let from_us = match self.from_us {
+            Some(from_us) => from_us,
+            None => context.now_us()? - RANGE_DEFAULT_US,
+        };
+        let count = match self.status {
+            Some(_) => MESSAGES_SCAN_MAX,
+            None => self.limit + self.offset,
+        };
+        let rows = context.query(
+            include_str!("../sql/newest_segments.sql"),
+            &[
+                &context.tenant_uuid(),
+                &self.queue,
+                &self.partition,
+                &self.namespace,
+                &self.task,
+                &from_us,
+                &self.to_us,
+                &count,
+            ],
+        )?;
+        let mut keys = Vec::new();
+        let mut bytes = 0;
+        for row in &rows {
+            keys.push(SegmentKey {
+                partition_id: row.try_get("partition_id")?,
+                base_offset: row.try_get("base_offset")?,
+            });
+            bytes += row.try_get::<_, i64>("bytes")?;
+            if bytes >= READ_BYTES_MAX {
+                break;
+            }
+        }
+        let range_us = from_us..self.to_us.unwrap_or(i64::MAX);
+        let mut messages: Vec<_> = read_segments(context, &keys)?
+            .iter()
+            .flatten()
+            .flat_map(Segment::messages)
+            .filter(|message| range_us.contains(&message.record.created_us))
+            .collect();
+        messages.sort_by_key(|message| {
+            Reverse((
+                message.record.created_us,
+                message.segment.partition_id,
+                message.offset,
+            ))
+        });
+        messages.truncate(count as usize);
+        Ok(messages)
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct MessageDetail<'a> {
+    #[serde(flatten)]
+    message: &'a MessageView<'a>,
+    offset: i64,
+    retry_count: i32,
+    queue_config: OptionsView,
+    consumer_groups: &'a [GroupProgress<'a>],
+    /// The group that dead-lettered the message, else one that leases it, else the first by name.
+    group: Option<&'a str>,
+    consumed: bool,
+    is_encrypted: bool,
+    error_message: Option<&'a str>,
+    mode: ConsumptionMode,
+}
+
+struct DeadLetter {
+    group: String,
+    error: String,
+    retries: i32,
+    /// A copy of the message, which outlives the original segment.
+    segment: Segment,
+}
+
+/// `GET /api/v1/messages/{partitionId}/{transactionId}`: the newest message with that id.
+///
+/// Responds with 404 if it is neither stored nor dead-lettered, and 500 if its payload is unreadable.
+pub(crate) fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let partition_id: Option<i64> = request.param("partitionId")?.parse().ok();
+    let transaction_id = request.param("transactionId")?.to_string();
+    Ok(query::boxed(move |context| {
+        let response = match partition_id {
+            // PostgreSQL rejects text parameters that contain NUL.
+            Some(id) if !transaction_id.contains('\0') => {
+                load_detail(context, id, &transaction_id)?
+            }
+            _ => None,
+        };
+        Ok(response.unwrap_or_else(|| error_response(404, "not_found", "Message not found")))
+    }))
+}
+
+fn load_detail(
+    context: &mut QueryContext<'_>,
+    partition_id: i64,
+    transaction_id: &str,
+) -> QueryResult<Option<JsonResponse>> {
+    // This is also the tenant check for the statements below.
+    let Some(partition) = load_partitions(context, &[partition_id])?.remove(&partition_id) else {
+        return Ok(None);
+    };
+    let dead_letter = find_dead_letter(context, partition_id, transaction_id)?;
+    let stored = find_message(context, partition_id, transaction_id)?;
+    let Some(message) = stored.or_else(|| dead_letter.as_ref()?.segment.messages().next()) else {
+        return Ok(None);
+    };
+    let (offset, is_encrypted) = (message.offset, message.record.encrypted);
+    // The dead letter may belong to an earlier message with the same transaction id.
+    let dead_letter = dead_letter
+        .as_ref()
+        .filter(|dead| dead.segment.key.base_offset == offset);
+
+    let view = MessageView::new(context, message, &partition, dead_letter.is_some());
+    if let Some(err) = view.payload_error {
+        let text = format!("the message {}", err.text());
+        return Ok(Some(error_response(500, err.code(), &text)));
+    }
+    let groups = &view.groups;
+    let leasing = groups.iter().find(|group| group.lease_expires_at.is_some());
+    let retries = groups.iter().map(|group| group.retry_count).max();
+    Ok(Some(JsonResponse::ok(&MessageDetail {
+        message: &view,
+        offset,
+        retry_count: dead_letter.map_or(retries.unwrap_or(0), |dead| dead.retries),
+        queue_config: OptionsView::from(&partition.options),
+        consumer_groups: groups,
+        group: match dead_letter {
+            Some(dead) => Some(&dead.group),
+            None => leasing.or(groups.first()).map(|group| group.name),
+        },
+        consumed: is_consumed(groups),
+        is_encrypted,
+        error_message: dead_letter.map(|dead| dead.error.as_str()),
+        mode: ConsumptionMode::from_cursors(partition.cursors.iter()),
+    })))
+}
+
+fn find_dead_letter(
+    context: &mut QueryContext<'_>,
+    partition_id: i64,
+    transaction_id: &str,
+) -> QueryResult<Option<DeadLetter>> {
+    let sql = include_str!("../sql/find_dead_letter.sql");
+    let Some(row) = context.query(sql, &[&partition_id, &transaction_id])?.pop() else {
+        return Ok(None);
+    };
+    Ok(Some(DeadLetter {
+        group: row.try_get("group_name")?,
+        error: row.try_get("error")?,
+        retries: row.try_get("retries")?,
+        segment: Segment {
+            key: SegmentKey {
+                partition_id,
+                base_offset: row.try_get("message_offset")?,
+            },
+            count: 1,
+            payload: Bytes::copy_from_slice(row.try_get("record")?),
+        },
+    }))
+}
+
+/// A partition with its queue's metadata and one cursor per consumer group.
+struct PartitionInfo {
+    name: String,
+    queue: String,
+    namespace: String,
+    task: String,
+    options: QueueOptions,
+    /// The database time, against which leases expire.
+    now_us: i64,
+    cursors: Vec<GroupCursor>,
+}
+
+struct GroupCursor {
+    group: String,
+    /// The first offset that is not consumed.
+    committed: i64,
+    /// The exclusive end of the most recent lease.
+    batch_end: i64,
+    /// Failures of the message at `committed`.
+    retries: i32,
+    /// 0 until the first ack.
+    settled_us: i64,
+    /// 0 without a lease.
+    lease_until_us: i64,
+}
+
+/// Loads partitions by id, omitting those that do not exist or belong to another tenant.
+fn load_partitions(
+    context: &mut QueryContext<'_>,
+    ids: &[i64],
+) -> QueryResult<BTreeMap<i64, PartitionInfo>> {
+    let sql = include_str!("../sql/partition_cursors.sql");
+    let mut partitions = BTreeMap::new();
+    for row in context.query(sql, &[&context.tenant_uuid(), &ids])? {
+        let partition = match partitions.entry(row.try_get("partition_id")?) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(PartitionInfo {
+                name: row.try_get("partition")?,
+                queue: row.try_get("name")?,
+                namespace: row.try_get("namespace")?,
+                task: row.try_get("task")?,
+                options: queue_options(&row)?,
+                now_us: row.try_get("now_us")?,
+                cursors: Vec::new(),
+            }),
+        };
+        if let Some(group) = row.try_get("group_name")? {
+            partition.cursors.push(GroupCursor {
+                group,
+                committed: row.try_get("committed")?,
+                batch_end: row.try_get("batch_end")?,
+                retries: row.try_get("retries")?,
+                settled_us: row.try_get("settled_us")?,
+                lease_until_us: row.try_get("lease_until_us")?,
+            });
+        }
+    }
+    Ok(partitions)
+}
+
+/// The state of one message for one consumer group.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct GroupProgress<'a> {
+    name: &'a str,
+    consumed: bool,
+    status: MessageStatus,
+    lease_expires_at: Option<Timestamp>,
+    retry_count: i32,
+    last_consumed_at: Option<Timestamp>,
+}
+
+impl GroupCursor {
+    fn progress(&self, offset: i64, now_us: i64) -> GroupProgress<'_> {
+        let consumed = offset < self.committed;
+        let is_leased = !consumed && offset < self.batch_end && now_us < self.lease_until_us;
+        GroupProgress {
+            name: &self.group,
+            consumed,
+            status: match (consumed, is_leased) {
+                (true, _) => MessageStatus::Completed,
+                (false, true) => MessageStatus::Processing,
+                (false, false) => MessageStatus::Pending,
+            },
+            lease_expires_at: is_leased.then_some(Timestamp(self.lease_until_us)),
+            retry_count: if offset == self.committed {
+                self.retries
+            } else {
+                0
+            },
+            last_consumed_at: (self.settled_us > 0).then_some(Timestamp(self.settled_us)),
+        }
+    }
+}
+
+fn is_consumed(groups: &[GroupProgress<'_>]) -> bool {
+    !groups.is_empty() && groups.iter().all(|group| group.consumed)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum MessageStatus {
+    Pending,
+    Processing,
+    Completed,
+    DeadLetter,
+}
+
+impl MessageStatus {
+    fn parse_filter(text: Option<&str>) -> Result<Option<Self>, ApiError> {
+        match text {
+            None | Some("all") => Ok(None),
+            Some("pending") => Ok(Some(Self::Pending)),
+            Some("processing") => Ok(Some(Self::Processing)),
+            Some("completed") => Ok(Some(Self::Completed)),
+            Some("dead_letter" | "dlq" | "failed") => Ok(Some(Self::DeadLetter)),
+            Some(_) => Err(ApiError::bad_request(
+                "status must be pending, processing, completed or dead_letter",
+            )),
+        }
+    }
+
+    fn across_groups(groups: &[GroupProgress<'_>], is_dead_letter: bool) -> Self {
+        if is_dead_letter {
+            Self::DeadLetter
+        } else if groups.iter().any(|group| group.status == Self::Processing) {
+            Self::Processing
+        } else if is_consumed(groups) {
+            Self::Completed
+        } else {
+            Self::Pending
+        }
+    }
+}
+
+/// Whether consumers pop without a group (`Queue`), with named groups (`Bus`), or both.
+#[derive(Serialize, JsonSchema)]
+#[serde(tag = "type", rename_all = "lowercase")]
+enum ConsumptionMode {
+    None,
+    Queue,
+    Bus,
+    Hybrid,
+}
+
+impl ConsumptionMode {
+    fn from_cursors<'a>(cursors: impl Iterator<Item = &'a GroupCursor>) -> Self {
+        cursors.fold(Self::None, |mode, cursor| {
+            match (mode, cursor.group == QUEUE_MODE_GROUP) {
+                (Self::None | Self::Queue, true) => Self::Queue,
+                (Self::None | Self::Bus, false) => Self::Bus,
+                _ => Self::Hybrid,
+            }
+        })
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct MessageView<'a> {
+    id: AsString<Uuid>,
+    transaction_id: String,
+    txn_hash: String,
+    partition_id: AsString<i64>,
+    queue: &'a str,
+    partition: &'a str,
+    status: MessageStatus,
+    segment: SegmentPosition,
+    queue_path: String,
+    namespace: &'a str,
+    task: &'a str,
+    /// The status for consumers that pop without a group.
+    queue_status: Option<MessageStatus>,
+    bus_status: BusStatus,
+    trace_id: Option<AsString<Uuid>>,
+    producer_sub: Option<String>,
+    queue_priority: i32,
+    payload_available: bool,
+    created_at: Timestamp,
+    /// The latest expiry among the leases on the message.
+    lease_expires_at: Option<Timestamp>,
+    /// The protocol has the payload under both `data` and `payload`.
+    data: Option<RawJson>,
+    payload: Option<RawJson>,
+    #[serde(skip)]
+    payload_error: Option<PayloadError>,
+    #[serde(skip)]
+    groups: Vec<GroupProgress<'a>>,
+}
+
+/// The segment's base offset, and the message's index within the segment.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct SegmentPosition {
+    seq: i64,
+    frame_idx: i64,
+}
+
+/// How many of the named groups have consumed the message.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct BusStatus {
+    consumed_by: usize,
+    total_groups: usize,
+}
+
+impl<'a> MessageView<'a> {
+    fn new(
+        context: &QueryContext<'_>,
+        message: LocatedMessage,
+        partition: &'a PartitionInfo,
+        is_dead_letter: bool,
+    ) -> Self {
+        let LocatedMessage {
+            segment,
+            offset,
+            record,
+        } = message;
+        let groups: Vec<_> = partition
+            .cursors
+            .iter()
+            .map(|cursor| cursor.progress(offset, partition.now_us))
+            .collect();
+        let named_groups = || groups.iter().filter(|group| group.name != QUEUE_MODE_GROUP);
+        let queue_mode = groups.iter().find(|group| group.name == QUEUE_MODE_GROUP);
+        let lease_expiries = groups.iter().filter_map(|group| group.lease_expires_at);
+        let payload = context
+            .decrypt(segment.partition_id, offset, record.clone())
+            .map(|record| RawJson(record.payload));
+        let to_text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
+        MessageView {
+            id: AsString(record.message_id),
+            transaction_id: to_text(&record.transaction_id),
+            txn_hash: format!("{:016x}", hash_of(&record.transaction_id)),
+            partition_id: AsString(segment.partition_id),
+            queue: &partition.queue,
+            partition: &partition.name,
+            status: MessageStatus::across_groups(&groups, is_dead_letter),
+            segment: SegmentPosition {
+                seq: segment.base_offset,
+                frame_idx: offset - segment.base_offset,
+            },
+            queue_path: format!("{}/{}", partition.queue, partition.name),
+            namespace: &partition.namespace,
+            task: &partition.task,
+            queue_status: queue_mode.map(|group| group.status),
+            bus_status: BusStatus {
+                consumed_by: named_groups().filter(|group| group.consumed).count(),
+                total_groups: named_groups().count(),
+            },
+            trace_id: record.trace_id.map(AsString),
+            producer_sub: record.producer.as_ref().map(to_text),
+            queue_priority: partition.options.priority,
+            payload_available: payload.is_ok(),
+            created_at: Timestamp(record.created_us),
+            lease_expires_at: lease_expiries.max_by_key(|time| time.0),
+            data: payload.clone().ok(),
+            payload: payload.clone().ok(),
+            payload_error: payload.err(),
+            groups,
+        }
+    }
+}
+
+pub(crate) const LIST: Doc = Doc::new(Tag::Messages, "List messages")
+    .note("Searches the newest 2,000 messages in the range, newest first.")
+    .query::<Params>()
+    .returns::<MessageList<'_>>();
+pub(crate) const GET: Doc = Doc::new(Tag::Messages, "Get a message").returns::<MessageDetail<'_>>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_US: i64 = 100;
+
+    fn cursor(committed: i64, lease_until_us: i64) -> GroupCursor {
+        GroupCursor {
+            group: "g".into(),
+            committed,
+            batch_end: 5,
+            retries: 2,
+            settled_us: 0,
+            lease_until_us,
+        }
+    }
+
+    fn status(cursors: &[&GroupCursor], offset: i64) -> MessageStatus {
+        let groups = cursors.iter().map(|cursor| cursor.progress(offset, NOW_US));
+        MessageStatus::across_groups(&Vec::from_iter(groups), false)
+    }
+
+    #[test]
+    fn status_follows_group_cursors() {
+        let (done, leased, expired) = (&cursor(5, 0), &cursor(2, NOW_US + 1), &cursor(2, NOW_US));
+        assert_eq!(status(&[], 0), MessageStatus::Pending);
+        assert_eq!(status(&[done], 4), MessageStatus::Completed);
+        assert_eq!(status(&[done], 5), MessageStatus::Pending);
+        assert_eq!(status(&[done, leased], 4), MessageStatus::Processing);
+        assert_eq!(status(&[done, leased], 1), MessageStatus::Completed);
+        assert_eq!(status(&[leased], 5), MessageStatus::Pending);
+        assert_eq!(status(&[done, expired], 4), MessageStatus::Pending);
+        assert_eq!(
+            MessageStatus::across_groups(&[], true),
+            MessageStatus::DeadLetter
+        );
+    }
+
+    #[test]
+    fn retries_apply_only_at_the_cursor() {
+        let cursor = cursor(2, 0);
+        assert_eq!(cursor.progress(2, NOW_US).retry_count, 2);
+        assert_eq!(cursor.progress(3, NOW_US).retry_count, 0);
+        assert!(cursor.progress(2, NOW_US).last_consumed_at.is_none());
+    }
+}

@@ -1,0 +1,7 @@
+-- Finds the newest segments whose packed hashes contain the bytes of a transaction id hash.
+-- $1 partition id, $2 before offset, $3 hash, $4 limit
+SELECT segment.base_offset, segment.hashes
+FROM queen.durable_segment AS segment
+WHERE segment.partition_id = $1::bigint AND segment.base_offset < $2::bigint
+  AND position($3::bytea IN segment.hashes) > 0
+ORDER BY segment.base_offset DESC LIMIT $4::bigint

@@ -1,0 +1,224 @@
+//! Read-only queries against durable storage, and the worker pool that runs them.
+//!
+//! A route handler validates its request on the shard core and returns a [`Query`]. A worker runs
+//! the query on its own PostgreSQL connection and encodes the response, so a slow listing delays
+//! neither the engine nor a shard. Queries take no leases and move no cursors.
+
+pub(crate) mod api;
+mod cache;
+mod pool;
+mod session;
+mod worker;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio_postgres::Row;
+use tokio_postgres::types::ToSql;
+use uuid::Uuid;
+
+pub use pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
+pub(crate) use worker::Worker;
+
+use self::cache::{CacheKey, ResultCache};
+use self::session::ReadSession;
+use crate::api::JsonResponse;
+use crate::durable::status::EngineStatus;
+use crate::durable::status::PopSource;
+use crate::durable::storage::cipher::{AssociatedData, PayloadCipher};
+use crate::durable::types::{PayloadError, QueueOptions, Record};
+use crate::metrics::{MessageRates, Window, lock, unix_now_us};
+use crate::postgres::DbError;
+use crate::types::{LogGroup, TenantId};
+
+/// Results that take less time than this to compute are not cached.
+const SLOW_QUERY: Duration = Duration::from_millis(250);
+
+/// Results of tenants with fewer partitions are not cached. Such a query is slow only when the
+/// server is busy, which must not cost a small deployment its read-your-writes listings.
+const CACHED_PARTITIONS_MIN: i64 = 2_000;
+
+/// A transient database error becomes a 503 response, any other a 500.
+pub type QueryResult<T = JsonResponse> = Result<T, DbError>;
+
+/// A validated read request. Most routes build one from a closure with [`boxed`].
+pub trait Query: Send {
+    /// Runs the query inside a read-only transaction, blocking the worker thread.
+    fn run(&self, context: &mut QueryContext<'_>) -> QueryResult<QueryOutcome>;
+
+    /// Whether the query may wait for data.
+    fn is_long_poll(&self) -> bool {
+        false
+    }
+}
+
+impl fmt::Debug for dyn Query {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Query")
+    }
+}
+
+/// The result of one run of a [`Query`].
+#[derive(Debug)]
+pub struct QueryOutcome {
+    pub response: JsonResponse,
+    /// Set by a long poll that needs more data. The pool discards the response and reruns the query
+    /// periodically until this much time has passed since the request arrived.
+    pub max_wait: Option<Duration>,
+}
+
+impl<F: Fn(&mut QueryContext<'_>) -> QueryResult + Send> Query for F {
+    fn run(&self, context: &mut QueryContext<'_>) -> QueryResult<QueryOutcome> {
+        Ok(QueryOutcome {
+            response: self(context)?,
+            max_wait: None,
+        })
+    }
+}
+
+/// Creates a query that runs `run` once and sends its response.
+pub fn boxed(
+    run: impl Fn(&mut QueryContext<'_>) -> QueryResult + Send + 'static,
+) -> Box<dyn Query> {
+    Box::new(run)
+}
+
+/// Gives a running query access to the database, its tenant and the payload cipher.
+pub struct QueryContext<'a> {
+    tenant: TenantId,
+    session: &'a mut ReadSession,
+    config: &'a QueryConfig,
+    cache: &'a ResultCache<Arc<[Row]>>,
+    cache_age: Duration,
+    /// Statistics may be stale, so they are sent without checking the term.
+    is_statistics: bool,
+}
+
+impl QueryContext<'_> {
+    /// The requesting tenant as an SQL parameter. Every query must restrict its rows to this tenant.
+    pub fn tenant_uuid(&self) -> Uuid {
+        Uuid::from_u128(self.tenant.as_u128())
+    }
+
+    /// Runs a statement, preparing it on first use. Each statement sees its own snapshot.
+    pub fn query(
+        &mut self,
+        sql: &'static str,
+        params: &[&(dyn ToSql + Sync)],
+    ) -> QueryResult<Vec<Row>> {
+        self.session.query(sql, params)
+    }
+
+    /// Like [`query`](Self::query), for statistics that visit every partition. If the statement is
+    /// slow and the tenant is large, its rows are reused for up to 5 s.
+    pub fn query_cached(
+        &mut self,
+        sql: &'static str,
+        params: &[&(dyn ToSql + Sync)],
+    ) -> QueryResult<Arc<[Row]>> {
+        self.is_statistics = true;
+        let key = CacheKey {
+            tenant: self.tenant,
+            sql,
+            params: format!("{params:?}"),
+        };
+        let started = Instant::now();
+        if let Some((rows, age)) = self.cache.get(&key, started) {
+            self.cache_age = self.cache_age.max(age);
+            return Ok(rows);
+        }
+        let generation = self.cache.generation();
+        let rows: Arc<[Row]> = self.query(sql, params)?.into();
+        let finished = Instant::now();
+        if finished - started >= SLOW_QUERY && self.has_many_partitions()? {
+            let bytes = rows.iter().map(row_bytes).sum();
+            self.cache
+                .insert(key, Arc::clone(&rows), bytes, generation, finished);
+        }
+        Ok(rows)
+    }
+
+    /// The age of the oldest cached result that this query has used, or zero.
+    pub fn cache_age(&self) -> Duration {
+        self.cache_age
+    }
+
+    /// Discards the tenant's cached results.
+    pub fn invalidate_cache(&self) {
+        self.cache.invalidate(self.tenant);
+    }
+
+    /// Engine time, in microseconds since the Unix epoch.
+    pub fn now_us(&mut self) -> QueryResult<i64> {
+        let sql = "SELECT queen.now_us()";
+        Ok(self.query(sql, &[])?[0].try_get(0)?)
+    }
+
+    /// Returns the record stored at `offset` with a plaintext payload.
+    ///
+    /// # Errors
+    /// The encryption key is missing or wrong, or the payload is corrupt.
+    pub fn decrypt(
+        &self,
+        partition_id: i64,
+        offset: i64,
+        record: Record,
+    ) -> Result<Record, PayloadError> {
+        self.config.cipher.decrypt(
+            AssociatedData::Stored {
+                partition_id,
+                offset,
+            },
+            record,
+        )
+    }
+
+    pub fn cipher(&self) -> &PayloadCipher {
+        &self.config.cipher
+    }
+
+    /// The tenant's log group and its engine on this broker.
+    pub fn engine(&self) -> (LogGroup, &EngineStatus) {
+        let log_group = self.config.log_group(self.tenant);
+        (log_group, &self.config.engines[log_group])
+    }
+
+    /// The start and the tenant's message rates for each bucket in the window.
+    pub fn message_rates(&mut self, window: Window) -> Vec<(i64, MessageRates)> {
+        self.is_statistics = true;
+        lock(&self.engine().1.meter).series(self.tenant, window, unix_now_us())
+    }
+
+    pub fn waiting_pops(&self, queue: &str) -> usize {
+        let engine = &self.config.engines[self.config.log_group(self.tenant)];
+        engine
+            .waiting_pops
+            .count(&PopSource::Queue(self.tenant, queue.into()))
+    }
+
+    fn has_many_partitions(&mut self) -> QueryResult<bool> {
+        let sql = include_str!("sql/has_many_partitions.sql");
+        let rows = self.query(sql, &[&self.tenant_uuid(), &CACHED_PARTITIONS_MIN])?;
+        Ok(!rows.is_empty())
+    }
+}
+
+/// The memory that a row occupies: its wire data and the driver's byte range for each column.
+fn row_bytes(row: &Row) -> usize {
+    size_of::<Row>()
+        + row.raw_size_bytes()
+        + row.len() * size_of::<Option<std::ops::Range<usize>>>()
+}
+
+/// Parses the `options` column of a queue's row.
+///
+/// # Errors
+/// The stored JSON is invalid. Reporting defaults instead would hide the corruption.
+pub(crate) fn queue_options(row: &Row) -> QueryResult<QueueOptions> {
+    let name: &str = row.try_get("name")?;
+    serde_json::from_str(row.try_get("options")?).map_err(|err| DbError::Statement {
+        reason: format!("the stored options of queue {name} are invalid: {err}"),
+        retryable: false,
+    })
+}

@@ -1,0 +1,240 @@
+//! Plans acks: resolves transaction ids to offsets and applies the rules in `settle`.
+
+use std::collections::BTreeMap;
+
+use hashbrown::HashMap;
+
+use super::planner::{Plan, Planner, collect_all};
+use super::search::SearchExtent;
+use super::settle::{AckItem, FailedMessage, Fence, Settled, settle};
+use crate::durable::cache::{CursorRef, PartitionRef};
+use crate::durable::storage::cipher::AssociatedData;
+use crate::durable::storage::{CursorState, NewDeadLetter};
+use crate::durable::types::{
+    Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter, transaction_ids,
+};
+
+/// The effects of a request's acks, not yet applied.
+pub(crate) struct ValidatedAcks {
+    /// One per ack, in request order.
+    pub(crate) outcomes: Vec<AckOutcome>,
+    pub(crate) updates: Vec<CursorUpdate>,
+}
+
+pub(crate) struct CursorUpdate {
+    pub(crate) cursor: CursorRef,
+    pub(crate) state: CursorState,
+    dead_letters: Vec<(FailedMessage, Record)>,
+}
+
+impl Planner<'_> {
+    pub(crate) fn ack(&mut self, acks: &[Ack]) -> Plan<Vec<AckOutcome>> {
+        let validated = self.validate_acks(&Vec::from_iter(acks), None)?;
+        self.finish_validation()?;
+        self.apply_acks(validated.updates);
+        Ok(validated.outcomes)
+    }
+
+    /// Validates acks. `default_lease` applies to those that name no lease.
+    pub(crate) fn validate_acks(
+        &mut self,
+        acks: &[&Ack],
+        default_lease: Option<&str>,
+    ) -> Plan<ValidatedAcks> {
+        self.batch.work += acks.len();
+        let mut by_cursor: BTreeMap<(i64, &str), Vec<usize>> = BTreeMap::new();
+        let mut outcomes = Vec::with_capacity(acks.len());
+        for (index, ack) in acks.iter().enumerate() {
+            if let Some(partition_id) = ack.partition_id {
+                by_cursor
+                    .entry((partition_id, &ack.group))
+                    .or_default()
+                    .push(index);
+            }
+            outcomes.push(AckOutcome {
+                transaction_id: ack.transaction_id.clone(),
+                error: Some(AckError::NoConsumer),
+                lease_released: false,
+                dead_lettered: false,
+                noop: false,
+                conflated: None,
+            });
+        }
+        let updates = collect_all(by_cursor.into_iter().map(
+            |((partition_id, group), indexes)| {
+                let Some(cursor) = self.cursor_of_group(partition_id, group)? else {
+                    return Ok(None);
+                };
+                let own: Vec<&Ack> = indexes.iter().map(|&index| acks[index]).collect();
+                let settled = self.settle_cursor(cursor, &own, default_lease)?;
+                let conflated = self.count_conflated(cursor, &settled);
+                for (index, result) in indexes.into_iter().zip(settled.outcomes) {
+                    let outcome = &mut outcomes[index];
+                    outcome.error = result.error;
+                    outcome.conflated =
+                        conflated.filter(|_| result.error.is_none() && !result.noop);
+                    outcome.lease_released = settled.released && result.error.is_none();
+                    (outcome.dead_lettered, outcome.noop) = (result.dead_lettered, result.noop);
+                }
+                let mut dead_letters = Vec::new();
+                for failure in settled.failed {
+                    let record = self.read_one(cursor.partition, failure.offset)?;
+                    dead_letters.extend(record.map(|record| (failure, record)));
+                }
+                Ok(Some(CursorUpdate {
+                    cursor,
+                    state: settled.state,
+                    dead_letters,
+                }))
+            },
+        ))?;
+        Ok(ValidatedAcks {
+            outcomes,
+            updates: updates.into_iter().flatten().collect(),
+        })
+    }
+
+    fn cursor_of_group(&mut self, partition_id: i64, group: &str) -> Plan<Option<CursorRef>> {
+        let Some(partition) = self.partition_by_id(partition_id)? else {
+            return Ok(None);
+        };
+        Ok(self
+            .group(partition.queue, group)?
+            .map(|group_id| CursorRef {
+                partition,
+                group_id,
+            }))
+    }
+
+    fn settle_cursor(
+        &mut self,
+        cursor: CursorRef,
+        acks: &[&Ack],
+        default_lease: Option<&str>,
+    ) -> Plan<Settled> {
+        let state = self.cache.cursor(cursor);
+        let delivered = self.find_delivered(cursor, acks.iter().map(|ack| &*ack.transaction_id))?;
+        let items = collect_all(acks.iter().map(|ack| {
+            let lease = Fence::of(ack.lease_id.as_deref().or(default_lease));
+            let id = ack.transaction_id.as_bytes();
+            let mut offset = delivered[id];
+            // Only the kind of error or no-op depends on this search.
+            if offset.is_none() && lease.admits(&state, self.now_us) {
+                let found =
+                    self.find_message(cursor.partition, id, SearchExtent::WholePartition)?;
+                offset = found.map(|found| found.offset);
+            }
+            // A message that fails after its deadline expires, whatever its retry count.
+            let status = match (ack.status, offset) {
+                (AckStatus::Failed, Some(offset))
+                    if self.has_expired(cursor.partition, offset)? =>
+                {
+                    AckStatus::Retry
+                }
+                (status, _) => status,
+            };
+            Ok(AckItem {
+                offset,
+                status,
+                lease,
+                error: ack.error.as_deref(),
+            })
+        }))?;
+        Ok(settle(
+            &state,
+            self.options(cursor.partition.queue),
+            self.now_us,
+            &items,
+        ))
+    }
+
+    /// Finds transaction ids among the messages that were delivered to a group and not settled.
+    fn find_delivered<'i>(
+        &mut self,
+        cursor: CursorRef,
+        ids: impl Iterator<Item = &'i str>,
+    ) -> Plan<HashMap<&'i [u8], Option<i64>>> {
+        let mut offsets: HashMap<_, _> = ids.map(|id| (id.as_bytes(), None)).collect();
+        let mut unresolved = offsets.len();
+        for slice in self
+            .read(cursor.partition, self.delivered_range(cursor), usize::MAX)?
+            .slices
+        {
+            let stored = (slice.base_offset..slice.to).zip(transaction_ids(&slice.segment));
+            for (offset, id) in stored.filter(|(offset, _)| *offset >= slice.from) {
+                if let Some(slot @ None) = offsets.get_mut(id) {
+                    *slot = Some(offset);
+                    unresolved -= 1;
+                }
+            }
+            if unresolved == 0 {
+                break;
+            }
+        }
+        Ok(offsets)
+    }
+
+    pub(crate) fn apply_acks(&mut self, updates: Vec<CursorUpdate>) {
+        for CursorUpdate {
+            cursor,
+            state,
+            dead_letters,
+        } in updates
+        {
+            for (failure, record) in dead_letters {
+                let group =
+                    self.cache.queue(cursor.partition.queue).group_names[&cursor.group_id].clone();
+                self.dead_letter(cursor.partition, &group, failure, record);
+            }
+            self.move_cursor(cursor, state);
+        }
+    }
+
+    /// Adds a message to the DLQ. The group need not be registered.
+    pub(crate) fn dead_letter(
+        &mut self,
+        partition: PartitionRef,
+        group: &str,
+        failure: FailedMessage,
+        mut record: Record,
+    ) {
+        let FailedMessage {
+            offset,
+            error,
+            retries,
+            reason,
+        } = failure;
+        let queue = self.cache.queue(partition.queue);
+        // The message may have been stored before encryption was enabled.
+        if queue.options().encryption && !record.encrypted {
+            record = self.settings.cipher.encrypt(
+                AssociatedData::Stored {
+                    partition_id: partition.id,
+                    offset,
+                },
+                record,
+            );
+        }
+        self.batch.bytes += record.packed_bytes();
+        self.batch.work += 4;
+        let cursor = queue
+            .group_ids
+            .get(group)
+            .map(|&group_id| self.cache.partition(partition).cursor(group_id));
+        self.batch.writes.dead_letters.push(NewDeadLetter {
+            queue_id: queue.id(),
+            partition_id: partition.id,
+            group: group.into(),
+            offset,
+            error: error.into(),
+            retries,
+            attempts: cursor
+                .filter(|state| offset < state.batch_end)
+                .map_or(0, |state| state.attempts.max(1)),
+            reason,
+            failed_us: self.now_us,
+            transaction_id: String::from_utf8_lossy(&record.transaction_id).into(),
+            record: SegmentWriter::pack(&[record]),
+        });
+    }
+}

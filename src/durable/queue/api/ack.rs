@@ -1,0 +1,403 @@
+//! Ack: `POST /api/v1/ack` and `POST /api/v1/ack/batch`. Transactions reuse the ack decoder.
+
+use std::borrow::Cow;
+
+use bytes::BytesMut;
+use schemars::JsonSchema;
+use serde::de::MapAccess;
+use serde_json::value::RawValue;
+
+use super::validate::{group, partition_id, required};
+use super::{put_index, schema};
+use crate::api::json::{Fields, Items, LossyText, NullableText, parse_body, store};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::write_json::{put, put_flag, put_member, put_text};
+use crate::api::{ApiError, BodyBytes, ErrorKind, Request};
+use crate::durable::types::{Ack, AckError, AckOutcome, AckStatus, Command};
+use crate::limits;
+use crate::types::NameError;
+
+/// Responds with 200 and a one-element array, even if the ack is rejected.
+pub fn ack(request: &Request<'_>) -> Result<Command, ApiError> {
+    decode(request.body).map(Command::Ack)
+}
+
+/// Responds with 200 and one result per ack. Acks succeed or fail individually.
+pub fn ack_batch(request: &Request<'_>) -> Result<Command, ApiError> {
+    decode_batch(request.body).map(Command::Ack)
+}
+
+/// An ack before validation. The outer `Option`s detect duplicate keys; the inner ones are JSON
+/// null.
+#[derive(Default, JsonSchema)]
+#[schemars(rename = "Ack", rename_all = "camelCase")]
+pub(in crate::durable) struct AckFields<'a> {
+    #[schemars(with = "String")]
+    pub(in crate::durable) transaction_id: Option<Option<Cow<'a, str>>>,
+    #[schemars(with = "String")]
+    partition_id: Option<&'a RawValue>,
+    /// `completed` (the default), `failed`, `retry` or `dlq`.
+    status: Option<Option<Cow<'a, str>>>,
+    /// The consumer group. Defaults to `__QUEUE_MODE__`.
+    #[schemars(rename = "consumerGroup")]
+    group: Option<Option<Cow<'a, str>>>,
+    lease_id: Option<Option<Cow<'a, str>>>,
+    error: Option<Option<Cow<'a, str>>>,
+}
+
+impl<'a> Fields<'a> for AckFields<'a> {
+    const NAME: &'static str = "an ack";
+    const KEYS: &'static [&'static str] = &[
+        "transactionId",
+        "partitionId",
+        "status",
+        "consumerGroup",
+        "leaseId",
+        "error",
+    ];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let name = Self::KEYS[key];
+        let slot = match key {
+            0 => &mut self.transaction_id,
+            1 => return store(&mut self.partition_id, name, map.next_value()?),
+            2 => &mut self.status,
+            3 => &mut self.group,
+            4 => &mut self.lease_id,
+            _ => return store(&mut self.error, name, map.next_value_seed(LossyText(name))?),
+        };
+        store(slot, name, map.next_value_seed(NullableText(name))?)
+    }
+}
+
+#[derive(Default, JsonSchema)]
+#[schemars(rename = "AckBatch")]
+struct BatchBody<'a> {
+    #[schemars(with = "Vec<AckFields<'a>>")]
+    acknowledgments: Option<Vec<AckFields<'a>>>,
+    /// The consumer group. Defaults to `__QUEUE_MODE__`.
+    #[schemars(rename = "consumerGroup")]
+    group: Option<Option<Cow<'a, str>>>,
+}
+
+impl<'a> Fields<'a> for BatchBody<'a> {
+    const NAME: &'static str = "the body of a batch ack";
+    const KEYS: &'static [&'static str] = &["acknowledgments", "consumerGroup"];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let name = Self::KEYS[key];
+        match key {
+            0 => {
+                let items = Items {
+                    key: name,
+                    max: limits::BATCH_ITEMS_MAX,
+                    finish: Ok,
+                };
+                let items = map.next_value_seed(items)?;
+                store(&mut self.acknowledgments, name, items)
+            }
+            _ => {
+                let group = map.next_value_seed(NullableText(name))?;
+                store(&mut self.group, name, group)
+            }
+        }
+    }
+}
+
+fn decode(body: BodyBytes<'_>) -> Result<Vec<Ack>, ApiError> {
+    let fields: AckFields<'_> = parse_body(body).map_err(ApiError::bad_request)?;
+    Ok(vec![fields.validate(None, str::to_owned)?])
+}
+
+/// Decodes a batch. An ack's own `consumerGroup` overrides the top-level one.
+fn decode_batch(body: BodyBytes<'_>) -> Result<Vec<Ack>, ApiError> {
+    let fields: BatchBody<'_> = parse_body(body).map_err(ApiError::bad_request)?;
+    let acks = required(fields.acknowledgments, || "acknowledgments".to_owned())?;
+    let group = fields.group.flatten();
+    let acks = acks.into_iter().enumerate();
+    let validated = acks.map(|(position, ack)| {
+        let field_path = |field: &str| format!("acknowledgments[{position}].{field}");
+        ack.validate(group.as_deref(), field_path)
+    });
+    validated.collect()
+}
+
+impl AckFields<'_> {
+    /// Validates the ack. `field_path` expands a key to its full path for error messages.
+    pub(in crate::durable) fn validate(
+        self,
+        default_group: Option<&str>,
+        field_path: impl Fn(&str) -> String,
+    ) -> Result<Ack, ApiError> {
+        let transaction_id = self.transaction_id.flatten();
+        let transaction_id = required(transaction_id, || field_path("transactionId"))?;
+        check_length(&transaction_id, || field_path("transactionId"))?;
+        let own_group = self.group.flatten();
+        let group_text = own_group.or(default_group.map(Cow::Borrowed));
+        let lease_id = self.lease_id.flatten().filter(|text| !text.is_empty());
+        Ok(Ack {
+            partition_id: partition_id(self.partition_id, || field_path("partitionId"))?,
+            transaction_id: transaction_id.into(),
+            status: parse_status(self.status.flatten().as_deref(), || field_path("status"))?,
+            group: group(group_text, || field_path("consumerGroup"))?,
+            lease_id: lease_id.map(Into::into),
+            error: self.error.flatten().map(|text| sanitize_error(&text)),
+        })
+    }
+}
+
+/// Checks only the length: an id that is invalid in other ways simply matches no message.
+fn check_length(transaction_id: &str, field: impl Fn() -> String) -> Result<(), ApiError> {
+    if transaction_id.len() <= limits::NAME_BYTES_MAX {
+        return Ok(());
+    }
+    let text = format!("{} {}", field(), NameError::TooLong);
+    Err(ApiError::new(ErrorKind::NameTooLong, text))
+}
+
+pub(in crate::durable) fn parse_status(
+    status: Option<&str>,
+    field: impl FnOnce() -> String,
+) -> Result<AckStatus, ApiError> {
+    match status {
+        None | Some("completed" | "success" | "acked" | "ok") => Ok(AckStatus::Completed),
+        Some("failed") => Ok(AckStatus::Failed),
+        Some("retry") => Ok(AckStatus::Retry),
+        Some("dlq") => Ok(AckStatus::DeadLetter),
+        Some(_) => Err(ApiError::bad_request(format!(
+            "{} must be completed, failed, retry or dlq",
+            field()
+        ))),
+    }
+}
+
+/// Truncates the consumer's error message and replaces NUL, which PostgreSQL cannot store. The
+/// message is informational, so it never causes the ack to be rejected.
+fn sanitize_error(text: &str) -> Box<str> {
+    let text = &text[..text.floor_char_boundary(limits::FAILURE_TEXT_BYTES_MAX)];
+    if text.contains('\0') {
+        return text.replace('\0', "\u{fffd}").into();
+    }
+    text.into()
+}
+
+/// Writes the fields of one element of the response array.
+pub(in crate::durable) fn put_acked(out: &mut BytesMut, index: usize, outcome: &AckOutcome) {
+    put_index(out, index);
+    put(out, ",\"transactionId\":");
+    put_text(out, &outcome.transaction_id);
+    put(out, ",\"success\":");
+    put_flag(out, outcome.error.is_none());
+    put(out, ",\"error\":");
+    match outcome.error {
+        None => put(out, "null"),
+        Some(err) => put_text(out, ack_error_message(err)),
+    }
+    put(out, ",\"leaseReleased\":");
+    put_flag(out, outcome.lease_released);
+    put(out, ",\"dlq\":");
+    put_flag(out, outcome.dead_lettered);
+    put(out, ",\"noop\":");
+    put_flag(out, outcome.noop);
+    if let Some(skipped) = outcome.conflated {
+        put_member(out, "conflated", skipped);
+    }
+}
+
+/// SDKs match parts of these messages: "lease", "committed", "unresolv" and "consumer not found".
+pub(in crate::durable) fn ack_error_message(err: AckError) -> &'static str {
+    match err {
+        AckError::Lease => "invalid or expired lease",
+        AckError::Committed => "the message is already committed",
+        AckError::Unresolved => "unresolvable transactionId: no such message in the partition",
+        AckError::NotDelivered => "the message has not been delivered to this consumer group",
+        AckError::NoConsumer => {
+            "consumer not found: the partition does not exist or the group has never popped from it"
+        }
+    }
+}
+
+pub(crate) const ONE: Doc = Doc::new(Tag::Durable, "Acknowledge a message")
+    .body::<AckFields<'_>>()
+    .returns::<Vec<schema::AckResult>>();
+pub(crate) const BATCH: Doc = Doc::new(Tag::Durable, "Acknowledge messages")
+    .body::<BatchBody<'_>>()
+    .returns::<Vec<schema::AckResult>>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decode_ack(body: &str) -> Result<Ack, ApiError> {
+        let mut acks = decode(BodyBytes::borrowed(body.as_bytes()))?;
+        assert_eq!(acks.len(), 1);
+        Ok(acks.remove(0))
+    }
+
+    #[test]
+    fn checks_only_transaction_id_length() {
+        let with = |id: &str| {
+            decode_ack(&format!(
+                "{{\"transactionId\":\"{id}\",\"partitionId\":\"1\"}}"
+            ))
+        };
+        assert!(with(&"x".repeat(512)).is_ok());
+        assert!(with("\\u0001").is_ok() && with("").is_ok());
+        let err = with(&"x".repeat(513)).unwrap_err();
+        assert_eq!(err.kind, ErrorKind::NameTooLong);
+    }
+
+    fn batch(body: &str) -> Result<Vec<Ack>, ApiError> {
+        decode_batch(BodyBytes::borrowed(body.as_bytes()))
+    }
+
+    #[test]
+    fn decodes_full_and_minimal_acks() {
+        let ack = decode_ack(
+            "{\"transactionId\":\"t\",\"partitionId\":\"17\",\"status\":\"failed\",\
+             \"consumerGroup\":\"g\",\"leaseId\":\"l\",\"error\":\"boom\"}",
+        );
+        let ack = ack.unwrap();
+        assert_eq!((&*ack.transaction_id, ack.partition_id), ("t", Some(17)));
+        assert_eq!((ack.status, &*ack.group), (AckStatus::Failed, "g"));
+        assert_eq!(
+            (ack.lease_id, ack.error),
+            (Some("l".into()), Some("boom".into()))
+        );
+        for rest in [
+            "",
+            ",\"status\":null,\"consumerGroup\":null,\"leaseId\":null,\"error\":null",
+            ",\"status\":\"ok\",\"consumerGroup\":\"\",\"leaseId\":\"\"",
+        ] {
+            let ack = format!("{{\"transactionId\":\"t\",\"partitionId\":\"1\"{rest}}}");
+            let ack = decode_ack(&ack).unwrap();
+            assert_eq!(
+                (ack.status, &*ack.group),
+                (AckStatus::Completed, "__QUEUE_MODE__")
+            );
+            assert_eq!((ack.lease_id, ack.error), (None, None));
+        }
+    }
+
+    #[test]
+    fn maps_status_values() {
+        for (word, status) in [
+            ("completed", AckStatus::Completed),
+            ("success", AckStatus::Completed),
+            ("acked", AckStatus::Completed),
+            ("ok", AckStatus::Completed),
+            ("retry", AckStatus::Retry),
+            ("dlq", AckStatus::DeadLetter),
+            ("failed", AckStatus::Failed),
+        ] {
+            let ack =
+                format!("{{\"transactionId\":\"t\",\"partitionId\":\"1\",\"status\":\"{word}\"}}");
+            assert_eq!(decode_ack(&ack).unwrap().status, status, "{word}");
+        }
+    }
+
+    #[test]
+    fn non_numeric_partition_id_is_unknown() {
+        for (id, expected) in [
+            ("\"5\"", Some(5)),
+            ("5", Some(5)),
+            ("\"9223372036854775807\"", Some(i64::MAX)),
+            ("\"9223372036854775808\"", None),
+            ("\"00000000-0000-0000-0000-000000000000\"", None),
+            ("\"-5\"", None),
+            ("-5", None),
+            ("\"+5\"", None),
+            ("1.5", None),
+            ("\"\"", None),
+        ] {
+            let ack = format!("{{\"transactionId\":\"t\",\"partitionId\":{id}}}");
+            assert_eq!(decode_ack(&ack).unwrap().partition_id, expected, "{id}");
+        }
+    }
+
+    #[test]
+    fn ack_group_overrides_batch_group() {
+        let acks = batch(
+            "{\"consumerGroup\":\"g\",\"acknowledgments\":[\
+             {\"transactionId\":\"a\",\"partitionId\":\"1\"},\
+             {\"transactionId\":\"b\",\"partitionId\":\"2\",\"consumerGroup\":\"h\"}]}",
+        );
+        let groups: Vec<_> = acks.unwrap().into_iter().map(|ack| ack.group).collect();
+        assert_eq!(groups, ["g".into(), "h".into()] as [Box<str>; 2]);
+        let none = batch("{\"acknowledgments\":[],\"consumerGroup\":null}");
+        assert!(none.unwrap().is_empty());
+    }
+
+    #[test]
+    fn sanitizes_error_message() {
+        let ack = |error: &str| {
+            let ack =
+                format!("{{\"transactionId\":\"t\",\"partitionId\":\"1\",\"error\":\"{error}\"}}");
+            decode_ack(&ack).unwrap().error.unwrap()
+        };
+        assert_eq!(&*ack("a\\u0000b"), "a\u{fffd}b");
+        let long = ack(&format!("a{}", "\u{e9}".repeat(10_000)));
+        assert_eq!(long.len(), limits::FAILURE_TEXT_BYTES_MAX - 1);
+    }
+
+    #[test]
+    fn rejects_malformed_acks() {
+        for (body, expected) in [
+            ("", "a JSON body is required"),
+            ("{\"partitionId\":\"1\"}", "transactionId is required"),
+            (
+                "{\"transactionId\":null,\"partitionId\":\"1\"}",
+                "transactionId is required",
+            ),
+            (
+                "{\"transactionId\":1,\"partitionId\":\"1\"}",
+                "as transactionId",
+            ),
+            ("{\"transactionId\":\"t\"}", "partitionId is required"),
+            (
+                "{\"transactionId\":\"t\",\"partitionId\":null}",
+                "partitionId is required",
+            ),
+            (
+                "{\"transactionId\":\"t\",\"partitionId\":{}}",
+                "partitionId must be a string",
+            ),
+            (
+                "{\"transactionId\":\"t\",\"partitionId\":\"\\ud800\"}",
+                "partitionId is not valid Unicode",
+            ),
+            (
+                "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"status\":1}",
+                "as status",
+            ),
+            (
+                "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"error\":{}}",
+                "as error",
+            ),
+            (
+                "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"leaseId\":1}",
+                "as leaseId",
+            ),
+            (
+                "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"consumerGroup\":\"\\n\"}",
+                "consumerGroup must not",
+            ),
+        ] {
+            let err = decode_ack(body).unwrap_err();
+            assert_eq!(err.kind, ErrorKind::BadRequest, "{body}");
+            assert!(err.message.contains(expected), "{body}: {}", err.message);
+        }
+        for (body, expected) in [
+            ("{}", "acknowledgments is required"),
+            ("{\"acknowledgments\":{}}", "an array as acknowledgments"),
+            ("{\"acknowledgments\":[1]}", "an object as an ack"),
+            (
+                "{\"acknowledgments\":[{}]}",
+                "acknowledgments[0].transactionId is required",
+            ),
+        ] {
+            let err = batch(body).unwrap_err();
+            assert!(err.message.contains(expected), "{body}: {}", err.message);
+        }
+    }
+}

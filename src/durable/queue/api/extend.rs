@@ -1,0 +1,108 @@
+//! `POST /api/v1/lease/{leaseId}/extend`: extends a lease.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::validate;
+use crate::api::openapi::{Doc, Tag};
+use crate::api::timestamp::Timestamp;
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::types::{Command, Extend, Extended};
+use crate::limits::DURABLE_SECONDS_MAX;
+
+const DEFAULT_EXTENSION_S: u32 = 60;
+
+#[derive(Default, Deserialize, JsonSchema)]
+struct ExtendBody {
+    /// The new duration from now. Defaults to 60.
+    #[schemars(with = "Option<u32>")]
+    seconds: Option<Value>,
+}
+
+/// An unknown or malformed lease id gives 200 with `success: false`.
+pub fn extend(request: &Request<'_>) -> Result<Command, ApiError> {
+    let lease_id = request.param("leaseId")?.into();
+    let body: ExtendBody = validate::optional_json(request)?;
+    let seconds = match &body.seconds {
+        None => DEFAULT_EXTENSION_S,
+        Some(value) => validate::integer("seconds", value, 1..=DURABLE_SECONDS_MAX)?,
+    };
+    Ok(Command::Extend(Extend { lease_id, seconds }))
+}
+
+/// The deadline appears three times because each SDK reads a different key.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct ExtendResponse<'a> {
+    lease_id: &'a str,
+    success: bool,
+    renewed: u32,
+    new_expires_at: Option<Timestamp>,
+    expires_at: Option<Timestamp>,
+    #[serde(rename = "lease_expires_at")]
+    lease_expires_at: Option<Timestamp>,
+}
+
+pub(in crate::durable) fn response(extended: &Extended) -> JsonResponse {
+    let deadline = extended.expires_us.map(Timestamp);
+    JsonResponse::ok(&ExtendResponse {
+        lease_id: &extended.lease_id,
+        success: extended.renewed > 0,
+        renewed: extended.renewed,
+        new_expires_at: deadline,
+        expires_at: deadline,
+        lease_expires_at: deadline,
+    })
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Extend a lease")
+    .optional_body::<ExtendBody>()
+    .returns::<ExtendResponse<'_>>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn extend(lease_id: &str, body: &str) -> Result<Extend, ApiError> {
+        let path = format!("/{lease_id}");
+        match super::extend(&Request::for_test("/{leaseId}", &path, body))? {
+            Command::Extend(extend) => Ok(extend),
+            other => panic!("unexpected command: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn defaults_to_one_minute() {
+        for (body, seconds) in [
+            ("", 60),
+            ("{}", 60),
+            ("{\"seconds\":null}", 60),
+            ("{\"seconds\":1}", 1),
+            ("{\"seconds\":120}", 120),
+        ] {
+            let extend = extend("a%20b", body).unwrap();
+            assert_eq!((&*extend.lease_id, extend.seconds), ("a b", seconds));
+        }
+    }
+
+    #[test]
+    fn rejects_malformed_requests() {
+        for (lease_id, body, expected) in [
+            ("%ff", "", "the path is malformed"),
+            ("l", "[]", "object"),
+            (
+                "l",
+                "{\"seconds\":0}",
+                "seconds must be a whole number from 1",
+            ),
+            ("l", "{\"seconds\":-1}", "seconds must be"),
+            ("l", "{\"seconds\":1.5}", "seconds must be"),
+            ("l", "{\"seconds\":\"60\"}", "seconds must be"),
+            ("l", "{\"seconds\":315360001}", "to 315360000"),
+        ] {
+            let err = extend(lease_id, body).unwrap_err();
+            assert!(err.message.contains(expected), "{body}: {}", err.message);
+        }
+    }
+}

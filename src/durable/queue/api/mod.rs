@@ -1,0 +1,67 @@
+//! HTTP handlers for durable queues. Each verb's file has its request decoder and response encoder.
+//!
+//! Push, pop and ack are hot paths and use hand-written codecs; the other routes use serde derive.
+
+pub mod ack;
+pub mod configure;
+pub mod delete;
+pub mod extend;
+mod options;
+pub mod pop;
+pub mod push;
+pub(crate) mod schema;
+#[cfg(test)]
+pub(in crate::durable) mod testing;
+pub(in crate::durable) mod validate;
+
+use bytes::BytesMut;
+use serde_json::json;
+use uuid::{ContextV7, Timestamp, Uuid};
+
+pub(crate) use self::options::OptionsView;
+use crate::api::JsonResponse;
+use crate::api::timestamp::put_timestamp;
+use crate::api::write_json::{put, put_signed};
+use crate::durable::types::MessageAddress;
+
+/// The 404 response of the admin routes that address a single message.
+pub(in crate::durable) fn message_not_found(
+    address: &MessageAddress,
+    detail: &str,
+) -> JsonResponse {
+    let body = json!({
+        "success": false,
+        "partitionId": address.raw_partition_id,
+        "transactionId": address.transaction_id,
+        "error": "Message not found",
+        "code": "not_found",
+        "message": detail,
+    });
+    JsonResponse::new(404, &body)
+}
+
+/// Generates a UUIDv7. The ids of one thread ascend, so spooled messages sort in their order.
+fn new_id() -> Uuid {
+    thread_local!(static CONTEXT: ContextV7 = const { ContextV7::new() });
+    CONTEXT.with(|context| Uuid::new_v7(Timestamp::now(context)))
+}
+
+pub(in crate::durable) fn put_index(out: &mut BytesMut, index: usize) {
+    put(out, "\"index\":");
+    put_signed(out, index as i64);
+}
+
+pub(in crate::durable) fn put_expiry(out: &mut BytesMut, expires_us: Option<i64>) {
+    put(out, ",\"expiresAt\":");
+    match expires_us {
+        Some(time_us) => put_timestamp(out, time_us),
+        None => put(out, "null"),
+    }
+}
+
+pub(in crate::durable) fn put_uuid(out: &mut BytesMut, id: &Uuid) {
+    let mut text = Uuid::encode_buffer();
+    put(out, "\"");
+    put(out, id.hyphenated().encode_lower(&mut text));
+    put(out, "\"");
+}

@@ -1,0 +1,392 @@
+//! Push: `POST /api/v1/push`. Transactions reuse the item decoder.
+
+use std::borrow::Cow;
+
+use bytes::BytesMut;
+use schemars::JsonSchema;
+use serde::de::MapAccess;
+use serde_json::value::RawValue;
+use uuid::Uuid;
+
+use super::validate::{check_nesting, name, partition, required};
+use super::{new_id, put_expiry, put_index, put_uuid, schema};
+use crate::api::json::{Fields, Items, NullableText, parse_body, store};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::ttl::{FieldError, TTL};
+use crate::api::unknown::unknown_name;
+use crate::api::write_json::{put, put_signed, put_text};
+use crate::api::{ApiError, BodyBytes, ErrorKind, Request};
+use crate::durable::types::{Command, PushItem, PushOutcome, PushStatus};
+use crate::limits;
+
+/// Content type of the SDKs' opt-in binary push format, which this broker does not support.
+const BINARY_PUSH: &str = "application/x-queen-push";
+
+/// Responds with 201 and one result per item.
+pub fn push(request: &Request<'_>) -> Result<Command, ApiError> {
+    reject_binary(request)?;
+    let mut items = decode(request.body)?;
+    if let Some(subject) = request.principal.subject() {
+        for item in &mut items {
+            item.producer = Some(subject.clone());
+        }
+    }
+    Ok(Command::Push(items))
+}
+
+/// Rejects the binary push format with 415 instead of a confusing JSON syntax error.
+pub(in crate::durable) fn reject_binary(request: &Request<'_>) -> Result<(), ApiError> {
+    let is_binary = |value: &[u8]| {
+        let end = memchr::memchr(b';', value).unwrap_or(value.len());
+        let media_type = value[..end].trim_ascii();
+        media_type.eq_ignore_ascii_case(BINARY_PUSH.as_bytes())
+    };
+    if request.headers("content-type").any(is_binary) {
+        let text = "only JSON bodies are supported; disable binary push in the client";
+        return Err(ApiError::new(ErrorKind::UnsupportedMediaType, text));
+    }
+    Ok(())
+}
+
+#[derive(Default, JsonSchema)]
+struct PushBody<'a> {
+    #[schemars(with = "Vec<Item<'a>>")]
+    items: Option<Vec<Item<'a>>>,
+}
+
+impl<'a> Fields<'a> for PushBody<'a> {
+    const NAME: &'static str = "the body of a push";
+    const KEYS: &'static [&'static str] = &["items"];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let name = Self::KEYS[key];
+        store(&mut self.items, name, map.next_value_seed(items(name))?)
+    }
+}
+
+/// Deserializes an array of at most [`limits::BATCH_ITEMS_MAX`] items.
+pub(in crate::durable) fn items<'a>(key: &'static str) -> Items<Item<'a>, Item<'a>> {
+    Items {
+        key,
+        max: limits::BATCH_ITEMS_MAX,
+        finish: Ok,
+    }
+}
+
+/// A push item before validation. The outer `Option`s detect duplicate keys; the inner ones are
+/// JSON null.
+#[derive(Default, JsonSchema)]
+#[schemars(rename = "PushItem", rename_all = "camelCase")]
+pub(in crate::durable) struct Item<'a> {
+    #[schemars(with = "String", length(min = 1))]
+    queue: Option<Option<Cow<'a, str>>>,
+    /// Defaults to `Default`.
+    partition: Option<Option<Cow<'a, str>>>,
+    /// The deduplication key. Generated if absent.
+    transaction_id: Option<Option<Cow<'a, str>>>,
+    payload: Option<&'a RawValue>,
+    /// Alias of `payload`, accepted only in transactions.
+    #[schemars(skip)]
+    data: Option<&'a RawValue>,
+    /// A UUID. Stored only by transactions and stream cycles.
+    #[schemars(with = "Option<String>")]
+    trace_id: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    ttl_ms: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    ttl_seconds: Option<&'a RawValue>,
+}
+
+impl<'a> Fields<'a> for Item<'a> {
+    const NAME: &'static str = "an item";
+    /// Only the broker sets these.
+    const IGNORED: &'static [&'static str] = &["producerSub", "createdAt", "timestamp"];
+    const KEYS: &'static [&'static str] = &[
+        "queue",
+        "partition",
+        "transactionId",
+        "payload",
+        "data",
+        "traceId",
+        "ttlMs",
+        "ttlSeconds",
+    ];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let name = Self::KEYS[key];
+        match key {
+            0 => store(
+                &mut self.queue,
+                name,
+                map.next_value_seed(NullableText(name))?,
+            ),
+            1 => store(
+                &mut self.partition,
+                name,
+                map.next_value_seed(NullableText(name))?,
+            ),
+            2 => store(
+                &mut self.transaction_id,
+                name,
+                map.next_value_seed(NullableText(name))?,
+            ),
+            3 => store(&mut self.payload, name, map.next_value()?),
+            4 => store(&mut self.data, name, map.next_value()?),
+            5 => store(&mut self.trace_id, name, map.next_value()?),
+            6 => store(&mut self.ttl_ms, name, map.next_value()?),
+            _ => store(&mut self.ttl_seconds, name, map.next_value()?),
+        }
+    }
+}
+
+/// Decodes a push body, preserving each payload byte for byte.
+fn decode(body: BodyBytes<'_>) -> Result<Vec<PushItem>, ApiError> {
+    let fields: PushBody<'_> = parse_body(body).map_err(ApiError::bad_request)?;
+    let items = required(fields.items, || "items".to_owned())?;
+    let mut validated = Vec::with_capacity(items.len());
+    for (position, item) in items.into_iter().enumerate() {
+        if item.data.is_some() {
+            let problem = unknown_name("field", "data", Item::KEYS);
+            return Err(ApiError::bad_request(format!(
+                "items[{position}]: {problem}"
+            )));
+        }
+        let item = Item {
+            trace_id: None,
+            ..item
+        };
+        let field_path = |field: &str| format!("items[{position}].{field}");
+        validated.push(item.validate(body, "null", field_path)?);
+    }
+    Ok(validated)
+}
+
+impl<'a> Item<'a> {
+    /// Sets the transaction id, for callers that parse that key themselves.
+    pub(in crate::durable) fn with_transaction_id(
+        self,
+        text: Option<Option<Cow<'a, str>>>,
+    ) -> Item<'a> {
+        Item {
+            transaction_id: text,
+            ..self
+        }
+    }
+
+    /// In a stream cycle an empty queue skips the item, and an empty partition is the default one.
+    pub(in crate::durable) fn for_stream(mut self) -> Option<Item<'a>> {
+        self.partition.take_if(|name| name.as_deref() == Some(""));
+        (self.queue != Some(Some("".into()))).then_some(self)
+    }
+
+    /// Validates the item and assigns its ids. `field_path` expands a key to its full path for
+    /// error messages.
+    pub(in crate::durable) fn validate(
+        self,
+        body: BodyBytes<'a>,
+        default_payload: &'static str,
+        field_path: impl Fn(&str) -> String,
+    ) -> Result<PushItem, ApiError> {
+        let queue = required(self.queue.flatten(), || field_path("queue"))?;
+        let transaction_id = self.transaction_id.flatten();
+        if self.payload.is_some() && self.data.is_some() {
+            return Err(ApiError::bad_request(format!(
+                "{} is an alias of payload; send only one",
+                field_path("data")
+            )));
+        }
+        let payload = match self.payload.or(self.data) {
+            None => default_payload.into(),
+            Some(payload) => body.share_or_copy(check_nesting(payload, || field_path("payload"))?),
+        };
+        Ok(PushItem {
+            planned_offset: None,
+            queue: name(queue, || field_path("queue"))?,
+            partition: partition(self.partition.flatten(), || field_path("partition"))?,
+            message_id: new_id(),
+            transaction_id: match transaction_id.filter(|text| !text.is_empty()) {
+                None => new_id().to_string().into(),
+                Some(text) => name(text, || field_path("transactionId"))?,
+            },
+            payload,
+            ttl_ms: TTL
+                .read(self.ttl_ms, self.ttl_seconds)
+                .map_err(|err| FieldError {
+                    field: field_path(&err.field),
+                    ..err
+                })?,
+            // An invalid trace id is ignored.
+            trace_id: self.trace_id.and_then(|trace_id| {
+                let text: String = serde_json::from_str(trace_id.get()).ok()?;
+                Uuid::try_parse(&text).ok()
+            }),
+            producer: None,
+        })
+    }
+}
+
+/// Writes the fields of one element of the response array.
+pub(in crate::durable) fn put_pushed(out: &mut BytesMut, index: usize, outcome: &PushOutcome) {
+    put_index(out, index);
+    put(out, ",\"message_id\":");
+    put_uuid(out, &outcome.message_id);
+    put(out, ",\"transaction_id\":");
+    put_text(out, &outcome.transaction_id);
+    put(out, ",\"queueName\":");
+    put_text(out, &outcome.queue);
+    put_expiry(out, outcome.expires_us);
+    let (status, offset) = match outcome.status {
+        PushStatus::Queued { offset } => (",\"status\":\"queued\"", Some(offset)),
+        PushStatus::Duplicate { offset } => (",\"status\":\"duplicate\"", Some(offset)),
+        PushStatus::Buffered => (",\"status\":\"buffered\"", None),
+        PushStatus::BufferedDuplicate => (",\"status\":\"duplicate\"", None),
+    };
+    put(out, status);
+    if let Some(offset) = offset {
+        put(out, ",\"offset\":");
+        put_signed(out, offset);
+    }
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Push messages")
+    .body::<PushBody<'_>>()
+    .creates::<Vec<schema::PushedMessage>>();
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    fn push(body: &str) -> Result<Vec<PushItem>, ApiError> {
+        decode(BodyBytes::borrowed(body.as_bytes()))
+    }
+
+    fn decode_item(item: &str) -> Result<PushItem, ApiError> {
+        let mut items = push(&format!("{{\"items\":[{item}]}}"))?;
+        assert_eq!(items.len(), 1);
+        Ok(items.remove(0))
+    }
+
+    #[test]
+    fn decodes_full_and_minimal_items() {
+        let item = decode_item(
+            "{\"queue\":\"a/b\",\"partition\":\"p\\u00e9\",\"transactionId\":\"t 1\",\
+             \"payload\": {\"n\" : [1.0] } ,\"traceId\":[7],\"producerSub\":5}",
+        );
+        let item = item.unwrap();
+        assert_eq!((&*item.queue, &*item.partition), ("a/b", "p\u{e9}"));
+        assert_eq!(&*item.transaction_id, "t 1");
+        assert_eq!(item.payload, "{\"n\" : [1.0] }");
+        assert_eq!((item.trace_id, item.producer), (None, None));
+        let trace = "018f4d3e-2b7c-7e0f-9d6e-0a1b2c3d4e5f";
+        for text in [
+            "",
+            ",\"partition\":null,\"transactionId\":null",
+            ",\"transactionId\":\"\"",
+        ] {
+            let item = format!("{{\"queue\":\"q\"{text},\"traceId\":\"{trace}\"}}");
+            let item = decode_item(&item).unwrap();
+            assert_eq!(&*item.partition, "Default");
+            assert_eq!(item.payload, "null");
+            assert_eq!(
+                item.trace_id, None,
+                "`traceId` is only read in transactions"
+            );
+            let generated = Uuid::try_parse(&item.transaction_id).unwrap();
+            assert_eq!(generated.get_version_num(), 7);
+        }
+        assert_eq!(push("{\"items\":[]}").unwrap().len(), 0);
+    }
+
+    #[test]
+    fn preserves_payload_bytes() {
+        for payload in [
+            "null",
+            "1e400",
+            "\"\\ud800\"",
+            "{ \"b\":1,\"b\":2 }",
+            "[[],{}]",
+            "true",
+        ] {
+            let item =
+                decode_item(&format!("{{\"queue\":\"q\",\"payload\":\t{payload}\n}}")).unwrap();
+            assert_eq!(item.payload, payload);
+        }
+    }
+
+    #[test]
+    fn rejects_malformed_pushes() {
+        let long = "x".repeat(513);
+        let deep = format!("{}{}", "[".repeat(121), "]".repeat(121));
+        for (body, expected) in [
+            ("", "a JSON body is required"),
+            ("{}", "items is required"),
+            ("[]", "an object as the body of a push"),
+            ("{\"items\":{}}", "an array as items"),
+            ("{\"items\":[],\"items\":[]}", "duplicate key"),
+            ("{\"items\":[1]}", "an object as an item"),
+            ("{\"items\":[{}]}", "items[0].queue is required"),
+            (
+                "{\"items\":[{\"queue\":null}]}",
+                "items[0].queue is required",
+            ),
+            ("{\"items\":[{\"queue\":1}]}", "as queue"),
+            (
+                "{\"items\":[{\"queue\":\"\"}]}",
+                "items[0].queue must not be empty",
+            ),
+            (
+                "{\"items\":[{\"queue\":\"a\\u0000\"}]}",
+                "control characters",
+            ),
+            (
+                "{\"items\":[{\"queue\":\"q\",\"partition\":\"\"}]}",
+                "items[0].partition",
+            ),
+            (
+                "{\"items\":[{\"queue\":\"q\",\"partition\":1}]}",
+                "as partition",
+            ),
+            (
+                "{\"items\":[{\"queue\":\"q\",\"transactionId\":1}]}",
+                "as transactionId",
+            ),
+            (
+                "{\"items\":[{\"queue\":\"q\",\"transactionId\":\"\\n\"}]}",
+                "transactionId must not",
+            ),
+            (
+                &format!("{{\"items\":[{{\"queue\":\"q\",\"payload\":{deep}}}]}}"),
+                "120 levels",
+            ),
+        ] {
+            let err = push(body).unwrap_err();
+            assert_eq!(err.kind, ErrorKind::BadRequest, "{body}");
+            assert!(err.message.contains(expected), "{body}: {}", err.message);
+        }
+        for key in ["queue", "partition", "transactionId"] {
+            let rest = if key == "queue" {
+                ""
+            } else {
+                "\"queue\":\"q\","
+            };
+            let err = decode_item(&format!("{{{rest}\"{key}\":\"{long}\"}}")).unwrap_err();
+            assert_eq!(err.kind, ErrorKind::NameTooLong);
+            assert!(err.message.starts_with(&format!("items[0].{key} ")));
+        }
+    }
+
+    #[test]
+    fn limits_items_and_shares_large_payloads() {
+        let items = vec!["{\"queue\":\"q\"}"; limits::BATCH_ITEMS_MAX + 1].join(",");
+        let err = push(&format!("{{\"items\":[{items}]}}")).unwrap_err();
+        assert!(err.message.contains("more than 10000"), "{}", err.message);
+        let payload = format!("\"{}\"", "x".repeat(100_000));
+        let body = Bytes::from(format!(
+            "{{\"items\":[{{\"queue\":\"q\",\"payload\":{payload}}}]}}"
+        ));
+        let items = decode(BodyBytes::owned(&body)).unwrap();
+        assert!(body.as_ptr_range().contains(&items[0].payload.as_ptr()));
+    }
+}

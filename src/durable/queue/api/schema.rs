@@ -1,0 +1,115 @@
+//! OpenAPI schemas of the durable messages that are read or written without serde types.
+
+#![expect(dead_code, reason = "only the schemas are used")]
+
+use schemars::JsonSchema;
+use serde_json::Value;
+
+use crate::api::timestamp::Timestamp;
+
+#[derive(JsonSchema)]
+#[schemars(rename_all = "camelCase")]
+pub(crate) struct PushedMessage {
+    index: u32,
+    #[schemars(rename = "message_id")]
+    message_id: String,
+    #[schemars(rename = "transaction_id")]
+    transaction_id: String,
+    queue_name: String,
+    #[schemars(extend("enum" = ["queued", "duplicate", "buffered"]))]
+    status: String,
+    /// Absent while the message is in the spool.
+    offset: Option<i64>,
+    expires_at: Option<Timestamp>,
+}
+
+#[derive(JsonSchema)]
+#[schemars(rename_all = "camelCase")]
+pub(crate) struct PopParams {
+    /// The consumer group. Defaults to `__QUEUE_MODE__`.
+    consumer_group: Option<String>,
+    /// The maximum number of messages over all partitions. Defaults to 200.
+    batch: Option<u32>,
+    /// The maximum number of partitions to lease. Defaults to 1.
+    partitions: Option<u32>,
+    /// Makes `partitions` default to 64, and reports the values used.
+    autopilot: Option<bool>,
+    /// Long-polls if there is no message.
+    wait: Option<bool>,
+    /// The long-poll timeout in milliseconds. Defaults to 30,000.
+    timeout: Option<u32>,
+    /// Acknowledges on delivery.
+    auto_ack: Option<bool>,
+    /// Defaults to the queue's `leaseTime`.
+    lease_seconds: Option<u32>,
+    /// The start of a new group: `new` (the default) or `all`.
+    subscription_mode: Option<String>,
+    /// The start of a new group: `now` or a time. Overrides the mode.
+    subscription_from: Option<String>,
+    /// Delivers only the newest message of each partition.
+    conflation: Option<bool>,
+}
+
+#[derive(JsonSchema)]
+pub(crate) struct DiscoveryParams {
+    namespace: Option<String>,
+    task: Option<String>,
+}
+
+#[derive(JsonSchema)]
+#[schemars(rename_all = "camelCase")]
+pub(crate) struct PopResponse {
+    success: bool,
+    queue: Option<String>,
+    partition: Option<String>,
+    partition_id: Option<String>,
+    /// Empty with `autoAck`.
+    lease_id: Option<String>,
+    consumer_group: Option<String>,
+    messages: Vec<DeliveredMessage>,
+    partitions_claimed: Option<u32>,
+    autopilot: Option<AutopilotValues>,
+    conflation: Option<bool>,
+    conflation_conflict: Option<bool>,
+}
+
+#[derive(JsonSchema)]
+pub(crate) struct AutopilotValues {
+    partitions: u32,
+    batch: u32,
+}
+
+#[derive(JsonSchema)]
+#[schemars(rename_all = "camelCase")]
+pub(crate) struct DeliveredMessage {
+    id: String,
+    transaction_id: String,
+    trace_id: Option<String>,
+    /// The payload.
+    data: Value,
+    producer_sub: Option<String>,
+    created_at: Timestamp,
+    expires_at: Option<Timestamp>,
+    offset: i64,
+    partition_id: String,
+    partition: String,
+    /// Only in a pop by namespace or task.
+    queue: Option<String>,
+    lease_id: String,
+    consumer_group: String,
+    delivery_attempt: u32,
+}
+
+#[derive(JsonSchema)]
+#[schemars(rename_all = "camelCase")]
+pub(crate) struct AckResult {
+    index: u32,
+    transaction_id: String,
+    success: bool,
+    error: Option<String>,
+    lease_released: bool,
+    dlq: bool,
+    noop: bool,
+    /// Messages that a conflating group skipped.
+    conflated: Option<u64>,
+}

@@ -1,0 +1,62 @@
+//! Plans `configure`: creates a queue or changes its options.
+
+use super::planner::{Plan, Planner, split_queue_name};
+use crate::durable::storage::QueueRow;
+use crate::durable::types::{Configure, Configured, OptionChange, QueueOptions};
+
+impl Planner<'_> {
+    pub(crate) fn configure(&mut self, configure: &Configure) -> Plan<Configured> {
+        let queue = self.queue(&configure.queue)?;
+        let before = match self.cache.queue(queue).row.clone() {
+            Some(row) => row,
+            None => QueueRow {
+                options: QueueOptions::default(),
+                ..self.new_queue_row(queue)
+            },
+        };
+        // Messages pushed earlier in this batch are stored under the old options.
+        self.batch.pack_all(self.cache, &self.settings.cipher);
+        let delays = |row: &QueueRow| (row.options.delay_s, row.options.window_s);
+        let row = apply_changes(before.clone(), configure);
+        self.save_queue(queue, row.clone());
+        if delays(&row) != delays(&before) {
+            self.cache.reset_readiness(queue);
+        }
+        let unencrypted = row.options.encryption && !self.settings.cipher.has_key();
+        if unencrypted {
+            tracing::warn!(
+                queue = &*row.name,
+                "encryptionEnabled is set but QUEEN_ENCRYPTION_KEY is not; messages are stored as plain text"
+            );
+        }
+        Ok(Configured {
+            queue_id: row.id,
+            queue: row.name,
+            namespace: row.namespace,
+            task: row.task,
+            options: self.options(queue).clone(),
+            unencrypted,
+        })
+    }
+}
+
+fn apply_changes(
+    row: QueueRow,
+    Configure {
+        changes, replace, ..
+    }: &Configure,
+) -> QueueRow {
+    let (namespace, task) = split_queue_name(&row.name);
+    let resolve = |change: &OptionChange<Box<str>>, stored: &str, default: &str| match change {
+        OptionChange::Keep if !replace => stored.into(),
+        OptionChange::Keep | OptionChange::Reset => default.into(),
+        OptionChange::Set(value) => value.clone(),
+    };
+    let defaults = QueueOptions::default();
+    QueueRow {
+        namespace: resolve(&changes.namespace, &row.namespace, namespace),
+        task: resolve(&changes.task, &row.task, task),
+        options: changes.applied_to(if *replace { &defaults } else { &row.options }),
+        ..row
+    }
+}

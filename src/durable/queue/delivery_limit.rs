@@ -1,0 +1,56 @@
+//! `maxDeliveries`: dead-letters a message that is delivered repeatedly and never settled.
+//!
+//! An expired lease does not show which of its messages stopped the worker. They are therefore
+//! delivered again one at a time, and only a message that was leased alone is dead-lettered.
+
+use super::planner::{Plan, Planner};
+use super::settle::{self, FailedMessage};
+use crate::durable::cache::CursorRef;
+use crate::durable::types::DeadLetterReason;
+
+impl Planner<'_> {
+    /// Prepares a cursor that has no live lease for a pop. Returns whether that pop may take only
+    /// one message.
+    pub(super) fn apply_delivery_limit(&mut self, cursor: CursorRef) -> Plan<bool> {
+        let limit = self.options(cursor.partition.queue).max_deliveries as i32;
+        if limit == 0 {
+            return Ok(false);
+        }
+        let (mut state, unsettled) = (self.cache.cursor(cursor), self.delivered_range(cursor));
+        let offset = unsettled.start;
+        if state.attempts >= limit
+            && unsettled.end == offset + 1
+            && state.isolated_end > offset
+            && !self.has_expired(cursor.partition, offset)?
+            && let Some(record) = self.read_one(cursor.partition, offset)?
+        {
+            let failure = FailedMessage {
+                offset,
+                error: format!("not acknowledged after {} deliveries", state.attempts),
+                retries: state.retries,
+                reason: DeadLetterReason::DeliveryLimit,
+            };
+            let group =
+                self.cache.queue(cursor.partition.queue).group_names[&cursor.group_id].clone();
+            self.dead_letter(cursor.partition, &group, failure, record);
+            state = settle::expire(&state, offset + 1, self.now_us);
+            self.move_cursor(cursor, state);
+        }
+        Ok(state.committed < self.isolated_end(cursor))
+    }
+
+    /// The value of [`CursorState::isolated_end`] for the next delivery.
+    ///
+    /// [`CursorState::isolated_end`]: crate::durable::storage::CursorState::isolated_end
+    pub(super) fn isolated_end(&self, cursor: CursorRef) -> i64 {
+        let limit = self.options(cursor.partition.queue).max_deliveries as i32;
+        let state = self.cache.cursor(cursor);
+        match limit {
+            0 => 0,
+            _ if state.lease_id.is_some() || state.attempts >= (limit - 1).max(1) => {
+                state.isolated_end.max(state.batch_end)
+            }
+            _ => state.isolated_end,
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Applies `onExpired` to a message, in the commit that marks it as expired.
+
+use super::planner::{Plan, Planner};
+use super::push::PushKey;
+use super::settle::FailedMessage;
+use crate::durable::cache::PartitionRef;
+use crate::durable::storage::cipher::AssociatedData;
+use crate::durable::storage::hash_of;
+use crate::durable::types::{DeadLetterReason, ExpiredCounts, OnExpired, QUEUE_MODE_GROUP, Record};
+
+/// A longer chain of forwards is treated as a cycle.
+const FORWARDS_MAX: usize = 1_024;
+
+impl Planner<'_> {
+    /// `groups` is empty if the queue has none. Returns `true` if the message was forwarded or
+    /// dropped, which covers all other groups too.
+    pub(super) fn dispose(
+        &mut self,
+        partition: PartitionRef,
+        offset: i64,
+        record: &Record,
+        groups: &[i64],
+    ) -> Plan<bool> {
+        let mut counts = ExpiredCounts::default();
+        match self.options(partition.queue).on_expired.clone() {
+            OnExpired::Drop => counts.dropped = 1,
+            OnExpired::Forward(target) if self.forward(partition, offset, record, &target)? => {
+                counts.forwarded = 1
+            }
+            OnExpired::Forward(_) | OnExpired::Dlq => {
+                let reason = self.expiry_reason(partition, record);
+                for &group_id in if groups.is_empty() { &[0] } else { groups } {
+                    let name = self
+                        .cache
+                        .queue(partition.queue)
+                        .group_names
+                        .get(&group_id)
+                        .cloned();
+                    let state = self.cache.partition(partition).cursor(group_id);
+                    let retries = if offset == state.committed {
+                        state.retries
+                    } else {
+                        0
+                    };
+                    let failure = FailedMessage {
+                        offset,
+                        error: "expired".to_owned(),
+                        retries,
+                        reason,
+                    };
+                    self.dead_letter(
+                        partition,
+                        name.as_deref().unwrap_or(QUEUE_MODE_GROUP),
+                        failure,
+                        record.clone(),
+                    );
+                    counts.dlq += 1;
+                }
+            }
+        }
+        self.traffic().expired += counts;
+        let row = self
+            .cache
+            .queue_mut(partition.queue)
+            .row
+            .as_mut()
+            .expect("it has messages");
+        row.expired += counts;
+        self.batch
+            .writes
+            .queues
+            .entry(row.id)
+            .or_insert_with(|| row.clone())
+            .expired = row.expired;
+        Ok(counts.dlq == 0)
+    }
+
+    fn expiry_reason(&self, partition: PartitionRef, record: &Record) -> DeadLetterReason {
+        let ttl = self.options(partition.queue).ttl();
+        let is_own = record
+            .ttl_ms()
+            .is_some_and(|own_ms| ttl.ttl_ms.is_none_or(|queue_ms| own_ms <= queue_ms));
+        match ttl
+            .deadline_us(record.created_us, record.ttl_ms())
+            .filter(|&at_us| at_us <= self.now_us)
+        {
+            Some(at_us) => DeadLetterReason::Expired {
+                at_us,
+                source: if is_own { "message" } else { "queue" },
+            },
+            None => DeadLetterReason::Expired {
+                at_us: self.now_us,
+                source: "overflow",
+            },
+        }
+    }
+
+    /// Appends a new message to the partition of the same name in `target`. Returns `false` if that
+    /// queue is full or has already forwarded the message, or if the payload is unreadable.
+    fn forward(
+        &mut self,
+        source: PartitionRef,
+        offset: i64,
+        record: &Record,
+        target: &str,
+    ) -> Plan<bool> {
+        let step = |queue: &str| hash_of(queue.as_bytes()).to_le_bytes();
+        let path = record
+            .lifetime
+            .as_ref()
+            .map_or(&[][..], |lifetime| &lifetime.path);
+        let visited = path.as_chunks().0;
+        let location = AssociatedData::Stored {
+            partition_id: source.id,
+            offset,
+        };
+        let plaintext = self.settings.cipher.decrypt(location, record.clone()).ok();
+        let Some(plaintext) =
+            plaintext.filter(|_| visited.len() < FORWARDS_MAX && !visited.contains(&step(target)))
+        else {
+            return Ok(false);
+        };
+        // The original transaction id could be a duplicate in the target.
+        let transaction_id = format!("expired:{}:{offset}", source.id);
+        let partition = self.cache.partition(source).name.clone();
+        let key = PushKey {
+            tenant: self.tenant,
+            queue: target,
+            partition: &partition,
+            transaction_id: transaction_id.as_bytes(),
+        };
+        let push = self.validate_unique_push(key)?;
+        if self.check_max_size(&[push]).is_some() {
+            return Ok(false);
+        }
+        let path = [path, &step(&self.cache.queue(source.queue).name)].concat();
+        let record = Record {
+            message_id: self.ids.next(self.now_us),
+            transaction_id: transaction_id.into(),
+            created_us: self.now_us,
+            lifetime: Some(record.next_lifetime(path.into())),
+            ..plaintext
+        };
+        self.append_all(&[push], vec![record]);
+        Ok(true)
+    }
+}

@@ -1,0 +1,22 @@
+//! The core queue operations: push, pop, ack, lease extension and configure.
+//!
+//! `api` has the HTTP codecs. Start with `planner`; most other modules add methods to its type.
+
+pub(super) mod ack;
+pub mod api;
+pub(super) mod batch;
+mod configure;
+mod conflation;
+mod delivery_limit;
+mod dispose;
+mod expire;
+mod lease;
+mod overflow;
+pub(super) mod planner;
+pub(super) mod pop;
+pub(super) mod push;
+mod read;
+pub(super) mod search;
+pub(super) mod settle;
+pub(super) mod subscribe;
+pub(super) mod task;

@@ -1,0 +1,323 @@
+//! Plans one request against the cache, without I/O.
+//!
+//! Every operation first *validates*, which may find data missing, and then *applies*, which
+//! cannot fail. A request that is [`Blocked`] in the first phase has changed nothing that its
+//! client can observe, and is planned again from the start when the data has arrived. Validation
+//! continues past the first miss (see [`collect_all`]), so that all misses are fetched together.
+
+use std::sync::Arc;
+
+use super::batch::{IdGenerator, PendingBatch};
+use super::task::{Locks, Scratch, Task, Ticket};
+use crate::durable::admin::Scope;
+use crate::durable::cache::{
+    Cache, CacheEntry, CacheLimits, CursorRef, Load, PartitionRef, QueueKey,
+};
+use crate::durable::meter::Traffic;
+use crate::durable::status::WaitingPops;
+use crate::durable::storage::cipher::PayloadCipher;
+use crate::durable::storage::{
+    CheckSubject, CursorState, NewPartition, PartitionLookup, QueueName, QueueRow,
+};
+use crate::durable::types::{ExpiredCounts, QueueOptions, StartPosition};
+use crate::types::{BufferBudget, QueueClass, StateLimits, TenantId, log_group_of_id};
+
+/// Broker settings that apply to all durable queues.
+#[derive(Clone, Debug)]
+pub struct DurableSettings {
+    pub cipher: PayloadCipher,
+    /// Where a new group starts unless its pop says otherwise.
+    pub default_start: StartPosition,
+    /// A pop delivers at most this many stored bytes, but always at least one message.
+    pub pop_max_bytes: usize,
+    /// Checked before a request changes anything, because a commit cannot be undone.
+    pub responses: BufferBudget,
+    pub cache: CacheLimits,
+    pub state: StateLimits,
+    pub timer_tick_us: i64,
+    pub ttl_tick_us: i64,
+    pub waiting: Arc<WaitingPops>,
+}
+
+/// The request cannot be planned yet; [`Planner::needs`] says why.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Blocked;
+
+pub(crate) type Plan<T> = Result<T, Blocked>;
+
+/// What a blocked request waits for. If nothing, it has yielded and continues in the next batch.
+#[derive(Default)]
+pub(crate) struct Needs {
+    pub(crate) loads: Vec<Load>,
+    /// Loads that later requests will probably need. The request does not wait for them.
+    pub(crate) prefetch: Vec<Load>,
+    /// A task, and the tenant that its scope belongs to.
+    pub(crate) task: Option<(TenantId, Task)>,
+    /// An earlier request that must go first.
+    pub(crate) predecessor: Option<Ticket>,
+}
+
+/// The context of one attempt to plan one request. Each feature adds its operations to this type.
+pub(crate) struct Planner<'a> {
+    pub(crate) settings: &'a DurableSettings,
+    pub(crate) cache: &'a mut Cache,
+    pub(crate) batch: &'a mut PendingBatch,
+    pub(crate) ids: &'a mut IdGenerator,
+    pub(crate) locks: &'a Locks,
+    pub(crate) scratch: &'a mut Scratch,
+    pub(crate) needs: Needs,
+    pub(crate) tenant: TenantId,
+    /// Engine time of the batch, in Unix microseconds.
+    pub(crate) now_us: i64,
+    /// `false` while the operator has paused timer firing or pushes.
+    pub(crate) fires_timers: bool,
+}
+
+/// Like `collect`, but evaluates every item even if one is blocked.
+pub(crate) fn collect_all<T>(items: impl Iterator<Item = Plan<T>>) -> Plan<Vec<T>> {
+    items.collect::<Vec<_>>().into_iter().collect()
+}
+
+impl Planner<'_> {
+    pub(crate) fn load<T>(&mut self, load: Load) -> Plan<T> {
+        match (self.needs.loads.last_mut(), load) {
+            (Some(Load::Segments(last)), Load::Segments(next))
+                if last.partition_id == next.partition_id && last.required_end == next.start =>
+            {
+                (last.required_end, last.end) = (next.required_end, next.end);
+            }
+            (Some(last), load) if *last == load => {}
+            (_, load) => self.needs.loads.push(load),
+        }
+        Err(Blocked)
+    }
+
+    /// Runs a task on a worker and plans the request again afterwards.
+    pub(crate) fn spawn<T>(&mut self, task: Task) -> Plan<T> {
+        self.wait_for(self.locks.conflict(self.tenant, &task.scope))?;
+        self.finish_validation()?;
+        self.needs.task.get_or_insert((self.tenant, task));
+        Err(Blocked)
+    }
+
+    pub(super) fn wait_for(&mut self, predecessor: Option<Ticket>) -> Plan<()> {
+        self.needs.predecessor = self.needs.predecessor.or(predecessor);
+        predecessor.map_or(Ok(()), |_| Err(Blocked))
+    }
+
+    /// Must succeed before a request changes anything or is rejected.
+    pub(crate) fn finish_validation(&self) -> Plan<()> {
+        self.needs.predecessor.map_or(Ok(()), |_| Err(Blocked))
+    }
+
+    pub(crate) fn queue(&mut self, name: &str) -> Plan<QueueKey> {
+        self.wait_for(self.locks.queue_holder(self.tenant, name))?;
+        let Some(key) = self.cache.find_queue(self.tenant, name) else {
+            return self.load(Load::Queue(QueueName {
+                tenant: self.tenant,
+                name: name.into(),
+            }));
+        };
+        self.cache.usage.touch(CacheEntry::Queue(key));
+        Ok(key)
+    }
+
+    pub(crate) fn options(&self, queue: QueueKey) -> &QueueOptions {
+        self.cache.queue(queue).options()
+    }
+
+    /// The id of a group, if it is registered on the queue.
+    pub(crate) fn group(&mut self, queue: QueueKey, name: &str) -> Plan<Option<i64>> {
+        self.wait_for(self.locks.group_holder(self.tenant, name))?;
+        Ok(self.cache.queue(queue).group_ids.get(name).copied())
+    }
+
+    /// Looks up a partition by name. One that does not exist is returned as an empty placeholder.
+    pub(crate) fn partition(&mut self, queue: QueueKey, name: &str) -> Plan<PartitionRef> {
+        self.batch.work += 1;
+        let cached = self.cache.queue(queue);
+        let partition = match cached.partition_ids.get(name) {
+            Some(&id) => PartitionRef { queue, id },
+            None if cached.is_complete => self.cache.insert_absent_partition(queue, name.into()),
+            None => {
+                let lookup = PartitionLookup::Name {
+                    queue_id: cached.id(),
+                    name: name.into(),
+                };
+                return self.load(Load::Partition(queue, lookup));
+            }
+        };
+        self.cache.usage.touch(CacheEntry::Partition(partition));
+        Ok(partition)
+    }
+
+    /// Looks up a partition whose queue is known. Returns `None` if it was deleted.
+    pub(crate) fn partition_in(&mut self, queue: QueueKey, id: i64) -> Plan<Option<PartitionRef>> {
+        self.batch.work += 1;
+        let partition = PartitionRef { queue, id };
+        let cached = self.cache.queue(queue);
+        if let Some(exists) = cached.partitions.get(&id).map(|cached| cached.exists) {
+            self.cache.usage.touch(CacheEntry::Partition(partition));
+            return Ok(exists.then_some(partition));
+        }
+        if cached.is_complete || self.cache.partition_owners.get(&id) == Some(&None) {
+            return Ok(None);
+        }
+        self.load(Load::Partition(queue, PartitionLookup::Id(id)))
+    }
+
+    /// The queue that a partition belongs to, in any tenant of this log group.
+    pub(super) fn partition_owner(&mut self, id: i64) -> Plan<Option<QueueName>> {
+        if let Some(partition) = self.cache.find_partition(id) {
+            let queue = self.cache.queue(partition.queue);
+            return Ok(Some(QueueName {
+                tenant: queue.tenant,
+                name: queue.name.clone(),
+            }));
+        }
+        // The id may be allocated later, so its absence must not be cached.
+        if id >= self.cache.next_id || log_group_of_id(id) != log_group_of_id(self.cache.next_id) {
+            return Ok(None);
+        }
+        self.cache
+            .usage
+            .touch(CacheEntry::PartitionOwner { partition_id: id });
+        match self.cache.partition_owners.get(&id) {
+            Some(owner) => Ok(owner.clone()),
+            None => self.load(Load::PartitionOwner(id)),
+        }
+    }
+
+    /// Looks up a partition id that a client sent. Other tenants' partitions are not found.
+    pub(crate) fn partition_by_id(&mut self, id: i64) -> Plan<Option<PartitionRef>> {
+        let Some(owner) = self
+            .partition_owner(id)?
+            .filter(|owner| owner.tenant == self.tenant)
+        else {
+            return Ok(None);
+        };
+        let queue = self.queue(&owner.name)?;
+        self.partition_in(queue, id)
+    }
+
+    /// Looks up a cursor by ids. Returns `None` if its group or partition was deleted.
+    pub(crate) fn cursor_by_id(
+        &mut self,
+        partition_id: i64,
+        group_id: i64,
+    ) -> Plan<Option<CursorRef>> {
+        let Some(partition) = self.partition_by_id(partition_id)? else {
+            return Ok(None);
+        };
+        let Some(name) = self.cache.queue(partition.queue).group_names.get(&group_id) else {
+            return Ok(None);
+        };
+        self.wait_for(self.locks.group_holder(self.tenant, name))?;
+        Ok(Some(CursorRef {
+            partition,
+            group_id,
+        }))
+    }
+
+    pub(crate) fn queue_scope(&self, queue: QueueKey) -> Scope {
+        Scope::Queue(Arc::clone(&self.cache.queue(queue).name))
+    }
+
+    /// The row of a queue that is created implicitly.
+    pub(super) fn new_queue_row(&mut self, queue: QueueKey) -> QueueRow {
+        let id = self.cache.allocate_id();
+        let cached = self.cache.queue(queue);
+        let (namespace, task) = split_queue_name(&cached.name);
+        QueueRow {
+            id,
+            tenant: cached.tenant,
+            name: (*cached.name).into(),
+            namespace: namespace.into(),
+            task: task.into(),
+            options: QueueOptions::implicit(),
+            expired: ExpiredCounts::default(),
+            created_us: self.now_us,
+        }
+    }
+
+    /// Stores a queue under the policy that matches it, and schedules the checks for changed limits.
+    pub(crate) fn save_queue(&mut self, queue: QueueKey, mut row: QueueRow) {
+        let policy = self
+            .cache
+            .policies
+            .definition(row.tenant, QueueClass::Durable, &row.name);
+        (row.options.policy_ttl_ms, row.options.policy_expires_ms) =
+            (policy.message_ttl_ms, policy.expires_ms);
+        let (old, new) = (self.options(queue).clone(), row.options.clone());
+        self.batch.writes.queues.insert(row.id, row.clone());
+        let existed = self.cache.queue_mut(queue).row.replace(row).is_some();
+        self.cache.announce_queue(queue);
+        self.cache.record_use(queue);
+        if existed && new.ttl().ttl_ms.is_some() && new.ttl() != old.ttl() {
+            self.schedule_check(
+                queue,
+                CheckSubject::Partitions { after: "".into() },
+                self.now_us,
+            );
+        }
+        if let Some(expires_ms) = new
+            .expires_ms()
+            .filter(|_| new.expires_ms() != old.expires_ms())
+        {
+            self.schedule_check(
+                queue,
+                CheckSubject::Unused,
+                self.now_us + expires_ms as i64 * 1_000,
+            );
+        }
+        self.batch
+            .overflowed
+            .extend(new.overflow_size().map(|_| queue));
+    }
+
+    /// Creates a partition and its queue unless they exist.
+    pub(crate) fn create_partition(&mut self, partition: PartitionRef) {
+        if std::mem::replace(&mut self.cache.partition_mut(partition).exists, true) {
+            return;
+        }
+        if self.cache.queue(partition.queue).row.is_none() {
+            let row = self.new_queue_row(partition.queue);
+            self.save_queue(partition.queue, row);
+        }
+        self.batch.writes.partitions.push(NewPartition {
+            id: partition.id,
+            queue_id: self.cache.queue(partition.queue).id(),
+            name: self.cache.partition(partition).name.clone(),
+            created_us: self.now_us,
+        });
+    }
+
+    pub(crate) fn move_cursor(&mut self, cursor: CursorRef, state: CursorState) {
+        let before = self.cache.cursor(cursor);
+        if before != state {
+            self.traffic().settled += state.settled_count.abs_diff(before.settled_count);
+            self.cache.set_cursor(cursor, state);
+            self.batch
+                .writes
+                .cursors
+                .insert((cursor.group_id, cursor.partition.id), state);
+            let lease_ended = before.is_leased(self.now_us) && state.lease_id.is_none();
+            if lease_ended {
+                self.cache.record_use(cursor.partition.queue);
+            }
+            self.expiry_follows_cursor(cursor, before.committed, lease_ended);
+        }
+    }
+
+    pub(crate) fn traffic(&mut self) -> &mut Traffic {
+        self.batch.traffic.entry(self.tenant).or_default()
+    }
+}
+
+/// The default namespace and task of a queue: the first two components of a dotted name.
+pub(super) fn split_queue_name(name: &str) -> (&str, &str) {
+    let Some((namespace, rest)) = name.split_once('.') else {
+        return ("", "");
+    };
+    (namespace, rest.split('.').next().unwrap_or_default())
+}

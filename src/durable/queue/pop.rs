@@ -1,0 +1,459 @@
+//! Plans pops: selects messages from the partitions that are ready for a group, then leases them.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use super::planner::{Blocked, Plan, Planner};
+use super::read::Messages;
+use crate::durable::cache::{CursorRef, Load, QueueKey};
+use crate::durable::storage::lease_id::{LeaseScope, new_lease_id};
+use crate::durable::storage::{
+    BacklogScan, CursorState, LeasedCursor, PartitionLookup, SegmentRead,
+};
+use crate::durable::types::{PartitionClaim, Pop, PopTarget, Popped, STREAM_GROUP_PREFIX};
+use crate::types::{RESPONSE_BUDGET_FULL, RequestError};
+
+/// Unreadable partitions after which a pop leaves the rest to later pops.
+const UNREADABLE_PARTITIONS_MAX: usize = 16;
+/// Ready partitions, and messages in them, that a pop with a cache miss loads for its successors.
+const PREFETCH_PARTITIONS: usize = 256;
+const PREFETCH_OFFSETS: i64 = 4_096;
+
+/// Estimate of what a pop response adds to the stored size of each message.
+const MESSAGE_OVERHEAD_BYTES: usize = 320;
+
+/// The result of planning a pop.
+pub(crate) enum PopOutcome {
+    Done(Result<Popped, RequestError>),
+    /// Nothing is available, and the pop may wait.
+    Empty,
+    /// The pop waits for a full batch until this time (`minPopWaitTime`).
+    Filling {
+        until_us: i64,
+    },
+}
+
+/// The messages that a pop will take once all of them are cached.
+pub(super) struct Selection {
+    pub(super) picks: Vec<(CursorRef, Messages)>,
+    unreadable: Vec<(CursorRef, RequestError)>,
+    messages_left: i64,
+    bytes_left: usize,
+    partitions_left: usize,
+    /// Data for the selection is still loading.
+    pub(super) is_blocked: bool,
+    /// The search stopped early, so an empty selection does not show that nothing is available.
+    pub(super) is_partial: bool,
+    /// Whether the group conflates in the queue that was last examined.
+    conflation: Option<bool>,
+    /// When a long poll arrived.
+    waiting_since_us: Option<i64>,
+}
+
+impl Selection {
+    pub(super) fn is_empty(&self) -> bool {
+        self.picks.is_empty() && self.unreadable.is_empty()
+    }
+
+    fn response_bytes(&self) -> usize {
+        let sizes = self.picks.iter().map(|(_, Messages { range, bytes, .. })| {
+            bytes + (range.end - range.start) as usize * MESSAGE_OVERHEAD_BYTES
+        });
+        sizes.sum()
+    }
+
+    fn has_full_batch(&self) -> bool {
+        self.messages_left <= 0 || self.bytes_left == 0
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.has_full_batch()
+            || self.partitions_left == 0
+            || self.unreadable.len() >= UNREADABLE_PARTITIONS_MAX
+    }
+}
+
+impl Planner<'_> {
+    /// Plans a pop that may wait for messages during `wait_us`, which is empty if it may not.
+    pub(crate) fn pop(&mut self, pop: &Pop, wait_us: Range<i64>) -> Plan<PopOutcome> {
+        // Half of the allowed size is for the stored messages, and half for their overhead.
+        let allowed_bytes = self.settings.responses.allowed_bytes();
+        let mut selection = Selection {
+            picks: Vec::new(),
+            unreadable: Vec::new(),
+            messages_left: i64::from(pop.batch)
+                .min((allowed_bytes / 2 / MESSAGE_OVERHEAD_BYTES) as i64),
+            bytes_left: self.settings.pop_max_bytes.min(allowed_bytes / 2),
+            partitions_left: pop.partitions as usize,
+            is_blocked: false,
+            is_partial: false,
+            conflation: None,
+            waiting_since_us: pop.wait_ms.map(|_| wait_us.start),
+        };
+        let queue = self.select(pop, &mut selection)?;
+        self.finish_validation()?;
+        let is_empty = selection.is_empty();
+        if selection.is_blocked || (is_empty && selection.is_partial) {
+            return Err(Blocked);
+        }
+        if is_empty && self.now_us < wait_us.end {
+            return Ok(PopOutcome::Empty);
+        }
+        if selection.response_bytes() > allowed_bytes {
+            return Ok(PopOutcome::Done(Err(RESPONSE_BUDGET_FULL)));
+        }
+        let min_wait_ms = queue.map_or(0, |queue| self.options(queue).min_pop_wait_ms);
+        let until_us = wait_us
+            .end
+            .min(wait_us.start + i64::from(min_wait_ms) * 1_000);
+        if self.now_us < until_us && !selection.has_full_batch() {
+            return Ok(PopOutcome::Filling { until_us });
+        }
+        let queue = queue.map(|queue| self.cache.queue(queue).name.clone());
+        Ok(PopOutcome::Done(self.take(pop, queue, selection)))
+    }
+
+    /// Returns the queue, unless the pop is a discovery.
+    fn select(&mut self, pop: &Pop, selection: &mut Selection) -> Plan<Option<QueueKey>> {
+        let (name, partition) = match &pop.target {
+            PopTarget::Queue(queue) => (queue, None),
+            PopTarget::Partition { queue, partition } => (queue, Some(partition)),
+            PopTarget::Discovery { .. } => {
+                return self.select_by_discovery(pop, selection).map(|()| None);
+            }
+        };
+        let queue = self.queue(name)?;
+        let group_id = self.register_group(queue, pop, self.start_position(pop))?;
+        selection.conflation = Some(self.cache.queue(queue).conflated_groups.contains(&group_id));
+        if let Some(name) = partition {
+            let partition = self.partition(queue, name)?;
+            self.select_from_partition(
+                CursorRef {
+                    partition,
+                    group_id,
+                },
+                selection,
+            )?;
+        } else {
+            self.select_from_queue(queue, group_id, selection);
+        }
+        Ok(Some(queue))
+    }
+
+    /// Selects from a group's ready partitions. Returns whether any partition may remain ready.
+    pub(super) fn select_from_queue(
+        &mut self,
+        queue: QueueKey,
+        group_id: i64,
+        selection: &mut Selection,
+    ) -> bool {
+        if let Some(after) = self
+            .cache
+            .queue_mut(queue)
+            .ready_set(group_id)
+            .scan_after
+            .clone()
+        {
+            selection.is_partial = true;
+            selection.is_blocked |= after.is_empty();
+            let scan = BacklogScan {
+                queue_id: self.cache.queue(queue).id(),
+                group_id,
+                after,
+            };
+            self.needs.loads.push(Load::Backlog(queue, scan));
+        }
+        let mut kept = 0;
+        'search: while !selection.is_complete() {
+            let ready = self.cache.queue_mut(queue).ready_set(group_id);
+            let candidates: Vec<i64> = ready
+                .iter()
+                .skip(kept)
+                .take(selection.partitions_left)
+                .collect();
+            if candidates.is_empty() {
+                break;
+            }
+            for id in candidates {
+                let is_ready = self
+                    .partition_in(queue, id)
+                    .and_then(|partition| match partition {
+                        Some(partition) => self.select_from_partition(
+                            CursorRef {
+                                partition,
+                                group_id,
+                            },
+                            selection,
+                        ),
+                        None => Ok(false),
+                    });
+                match is_ready {
+                    Ok(true) => kept += 1,
+                    Ok(false) => self.cache.queue_mut(queue).ready_set(group_id).remove(id),
+                    Err(Blocked) => {
+                        kept += 1;
+                        selection.is_blocked = true;
+                        selection.partitions_left -= 1;
+                    }
+                }
+                let must_yield = matches!(is_ready, Ok(false)) && self.batch.is_full();
+                selection.is_partial |= must_yield;
+                if must_yield || selection.is_complete() {
+                    break 'search;
+                }
+            }
+        }
+        if selection.is_blocked {
+            self.prefetch(queue, group_id, kept);
+        }
+        let ready = self.cache.queue_mut(queue).ready_set(group_id);
+        ready.scan_after.is_some() || ready.iter().next().is_some()
+    }
+
+    /// Concurrent pops would otherwise all wait for the same partition, one load at a time.
+    fn prefetch(&mut self, queue: QueueKey, group_id: i64, skip: usize) {
+        let ready = self.cache.queue_mut(queue).ready_set(group_id);
+        let mut offsets_left = PREFETCH_OFFSETS;
+        for id in ready
+            .iter()
+            .skip(skip)
+            .take(PREFETCH_PARTITIONS)
+            .collect::<Vec<_>>()
+        {
+            let Some(partition) = self.cache.queue(queue).partitions.get(&id) else {
+                self.needs
+                    .prefetch
+                    .push(Load::Partition(queue, PartitionLookup::Id(id)));
+                continue;
+            };
+            let Range { start, end } = partition.unconsumed(group_id);
+            let end = end.min(start + offsets_left.min(PREFETCH_OFFSETS / 16));
+            offsets_left -= end - start;
+            if let Some(start) = self.cache.first_uncached(id, start..end) {
+                let read = SegmentRead {
+                    partition_id: id,
+                    start,
+                    required_end: start,
+                    end,
+                };
+                self.needs.prefetch.push(Load::Segments(read));
+            }
+        }
+    }
+
+    /// Adds a partition's deliverable messages to the selection. Returns whether it has any; if it
+    /// will have later, the cursor gets a deadline.
+    fn select_from_partition(
+        &mut self,
+        cursor: CursorRef,
+        selection: &mut Selection,
+    ) -> Plan<bool> {
+        let partition = cursor.partition;
+        if self.is_withheld(cursor) {
+            return Ok(false);
+        }
+        self.trim_overflow(partition.queue)?;
+        let is_conflated = self.is_conflated(cursor);
+        let is_isolated = self.apply_delivery_limit(cursor)?;
+        if is_isolated && !selection.picks.is_empty() {
+            return Ok(true);
+        }
+        let count = if is_isolated || is_conflated {
+            1
+        } else {
+            selection.messages_left
+        };
+        let Range { start, end } = self.live_range(cursor, count, selection.waiting_since_us)?;
+        if start >= end {
+            return Ok(false);
+        }
+        let read = self.read(partition, start..end, selection.bytes_left);
+        let mut messages = read.inspect_err(|Blocked| selection.messages_left -= end - start)?;
+        if let Some(due_us) = self.apply_delays(partition.queue, &mut messages) {
+            self.cache.set_deadline(cursor, Some(due_us));
+            return Ok(false);
+        }
+        if is_conflated {
+            messages = self.read_newest(cursor, selection.waiting_since_us)?;
+        } else if self.may_be_stream_group(cursor) {
+            messages.keep_stream_order(|offset| self.cache.partition(partition).is_expired(offset));
+        }
+        if messages.bytes > selection.bytes_left && !selection.picks.is_empty() {
+            selection.bytes_left = 0;
+        } else if let Err(error) = self.decrypt(partition, &mut messages) {
+            selection.unreadable.push((cursor, error));
+        } else {
+            selection.conflation = Some(is_conflated);
+            if let Some(expired) = &self.cache.partition(partition).expired {
+                messages.omit(expired);
+            }
+            selection.messages_left = if is_isolated {
+                0
+            } else {
+                selection.messages_left - messages.count()
+            };
+            selection.bytes_left = selection.bytes_left.saturating_sub(messages.bytes);
+            selection.partitions_left -= 1;
+            selection.picks.push((cursor, messages));
+        }
+        Ok(true)
+    }
+
+    /// Whether a lease or a retry delay is in force. If so, the cursor gets a deadline.
+    fn is_withheld(&mut self, cursor: CursorRef) -> bool {
+        let state = self.cache.cursor(cursor);
+        let available_us = state
+            .held_until_us
+            .max(state.lease_id.map_or(0, |_| state.lease_until_us));
+        if available_us > self.now_us {
+            self.cache.set_deadline(cursor, Some(available_us));
+        }
+        available_us > self.now_us
+    }
+
+    /// A runner may choose any name for its group.
+    fn may_be_stream_group(&self, cursor: CursorRef) -> bool {
+        let queue = self.cache.queue(cursor.partition.queue);
+        !queue.stream_queries.is_empty()
+            || queue.group_names[&cursor.group_id].starts_with(STREAM_GROUP_PREFIX)
+    }
+
+    /// Drops the messages that `delayedProcessing` and `windowBuffer` still withhold. If that is
+    /// all of them, returns when the first is due.
+    fn apply_delays(&self, queue: QueueKey, messages: &mut Messages) -> Option<i64> {
+        let options = self.options(queue);
+        let delay_us = i64::from(options.delay_s) * 1_000_000;
+        let first_delay_us = delay_us.max(i64::from(options.window_s) * 1_000_000);
+        if first_delay_us == 0 {
+            return None;
+        }
+        let due_us = messages.records().next()?.1.created_us + first_delay_us;
+        if due_us > self.now_us {
+            return Some(due_us);
+        }
+        let (end, _) = messages
+            .records()
+            .find(|(_, record)| record.created_us + delay_us > self.now_us)?;
+        messages.truncate(end);
+        None
+    }
+
+    /// Leases or, with `autoAck`, settles the selected messages.
+    fn take(
+        &mut self,
+        pop: &Pop,
+        queue: Option<Arc<str>>,
+        selection: Selection,
+    ) -> Result<Popped, RequestError> {
+        let charge = self.settings.responses.charge(selection.response_bytes());
+        let Selection {
+            picks,
+            unreadable,
+            conflation,
+            ..
+        } = selection;
+        let cursors = picks.iter().map(|(cursor, _)| cursor);
+        for &cursor in cursors.chain(unreadable.iter().map(|(cursor, _)| cursor)) {
+            self.cache.unmark_ready(cursor);
+            self.rotate_discovery(pop, cursor.partition.queue);
+        }
+        let mut first_error = None;
+        for (cursor, error) in unreadable {
+            // It stays ready, so that the error is reported instead of an empty queue.
+            self.cache.mark_ready(cursor);
+            first_error.get_or_insert(error);
+        }
+        if let Some(error) = first_error.filter(|_| picks.is_empty()) {
+            return Err(error);
+        }
+        let lease_id = picks.first().filter(|_| !pop.auto_ack).map(|(first, _)| {
+            let lease_id = new_lease_id(LeaseScope {
+                group_id: first.group_id,
+                is_multi_queue: queue.is_none(),
+            });
+            let leased = picks.iter().map(|(one, _)| LeasedCursor {
+                partition_id: one.partition.id,
+                group_id: one.group_id,
+            });
+            self.cache.insert_lease(lease_id, leased.collect());
+            lease_id
+        });
+        let is_alone = matches!(&picks[..], [(_, messages)] if messages.count() == 1);
+        let claims = picks
+            .into_iter()
+            .map(|(cursor, messages)| self.claim(pop, lease_id, cursor, messages, is_alone));
+        Ok(Popped {
+            queue,
+            group: (*pop.group).into(),
+            lease_id,
+            claims: claims.collect(),
+            charge,
+            conflation,
+        })
+    }
+
+    fn claim(
+        &mut self,
+        pop: &Pop,
+        lease_id: Option<Uuid>,
+        cursor: CursorRef,
+        messages: Messages,
+        is_alone: bool,
+    ) -> PartitionClaim {
+        let Range { mut start, end } = messages.range;
+        let mut before = self.cache.cursor(cursor);
+        if self.is_conflated(cursor) {
+            start = self
+                .cache
+                .partition(cursor.partition)
+                .unconsumed(cursor.group_id)
+                .start;
+            // The failures of a superseded message do not count against its successor.
+            if before.batch_end != end {
+                (before.retries, before.attempts) = (0, 0);
+            }
+        }
+        before.isolated_end = self.isolated_end(cursor);
+        // An isolated message was already delivered with its batch.
+        let attempts = before
+            .attempts
+            .max(i32::from(end <= before.isolated_end))
+            .saturating_add(1);
+        let lease_s = pop
+            .lease_s
+            .unwrap_or(self.options(cursor.partition.queue).lease_s);
+        let state = match lease_id {
+            Some(_) => CursorState {
+                committed: start,
+                batch_end: end,
+                lease_id,
+                lease_until_us: self.now_us + i64::from(lease_s) * 1_000_000,
+                attempts,
+                held_until_us: 0,
+                isolated_end: before.isolated_end.max(if is_alone { end } else { 0 }),
+                ..before
+            },
+            None => CursorState {
+                committed: end,
+                batch_end: end,
+                settled_us: self.now_us,
+                settled_count: before.settled_count + end - start,
+                isolated_end: before.isolated_end,
+                ..CursorState::default()
+            },
+        };
+        self.move_cursor(cursor, state);
+        self.traffic().popped += messages.count() as u64;
+        self.batch.bytes += messages.bytes;
+        PartitionClaim {
+            queue: self.cache.queue(cursor.partition.queue).name.clone(),
+            partition: self.cache.partition(cursor.partition).name.clone(),
+            partition_id: cursor.partition.id,
+            attempt: attempts.unsigned_abs(),
+            ttl: self.options(cursor.partition.queue).ttl(),
+            slices: messages.slices,
+        }
+    }
+}

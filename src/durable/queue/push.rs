@@ -1,0 +1,295 @@
+//! Plans pushes: deduplication, the `maxSize` limit and appends.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use uuid::Uuid;
+
+use super::planner::{Plan, Planner, collect_all};
+use super::search::{FoundMessage, SearchExtent};
+use super::task::{Step, Task, TaskKind};
+use crate::durable::cache::{PartitionRef, QueueKey};
+use crate::durable::storage::hash_of;
+use crate::durable::types::{Lifetime, PushItem, PushOutcome, PushStatus, Record, Reply};
+use crate::types::{RequestError, TenantId};
+
+/// The destination and deduplication key of a message.
+#[derive(Clone, Copy)]
+pub(crate) struct PushKey<'a> {
+    pub(crate) tenant: TenantId,
+    pub(crate) queue: &'a str,
+    pub(crate) partition: &'a str,
+    pub(crate) transaction_id: &'a [u8],
+}
+
+/// A message whose partition is cached and whose transaction id has been looked up.
+#[derive(Clone, Copy)]
+pub(crate) struct ValidatedPush {
+    pub(crate) partition: PartitionRef,
+    pub(crate) duplicate: Option<Duplicate>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Duplicate {
+    OfStored(FoundMessage),
+    /// Repeats the message at this index of the same request.
+    InRequest(usize),
+}
+
+/// Where a pushed message, or the original that it duplicates, is stored.
+#[derive(Clone, Copy)]
+pub(crate) struct Appended {
+    pub(crate) offset: i64,
+    pub(crate) message_id: Uuid,
+}
+
+impl<'a> PushKey<'a> {
+    pub(crate) fn of(tenant: TenantId, item: &'a PushItem) -> PushKey<'a> {
+        PushKey {
+            tenant,
+            queue: &item.queue,
+            partition: &item.partition,
+            transaction_id: item.transaction_id.as_bytes(),
+        }
+    }
+}
+
+impl Planner<'_> {
+    pub(crate) fn push(&mut self, items: &mut [PushItem]) -> Plan<Result<Reply, RequestError>> {
+        let tenant = self.tenant;
+        let pushes = self.validate_pushes(items.iter().map(|item| PushKey::of(tenant, item)))?;
+        self.finish_validation()?;
+        self.free_space(&pushes)?;
+        if let Some(error) = self.check_max_size(&pushes) {
+            return Ok(Err(error));
+        }
+        let outcomes = self.apply_pushes(&pushes, items.iter());
+        // If the commit's outcome is unknown, the spool needs these to recognise the messages.
+        for (item, outcome) in items.iter_mut().zip(&outcomes) {
+            if let PushStatus::Queued { offset } = outcome.status {
+                (item.message_id, item.planned_offset) = (outcome.message_id, Some(offset));
+            }
+        }
+        Ok(Ok(Reply::Pushed(outcomes)))
+    }
+
+    pub(crate) fn validate_pushes<'k>(
+        &mut self,
+        keys: impl Iterator<Item = PushKey<'k>>,
+    ) -> Plan<Vec<ValidatedPush>> {
+        let mut first_index = HashMap::with_capacity(keys.size_hint().0);
+        collect_all(keys.enumerate().map(|(index, key)| {
+            self.tenant = key.tenant;
+            let queue = self.queue(key.queue)?;
+            let partition = self.partition(queue, key.partition)?;
+            let stored =
+                self.find_message(partition, key.transaction_id, SearchExtent::DedupWindow)?;
+            let mut duplicate = stored.map(Duplicate::OfStored);
+            let options = self.options(queue);
+            if duplicate.is_none() && options.dedup_window_s > 0 {
+                let first = *first_index
+                    .entry((partition.id, key.transaction_id))
+                    .or_insert(index);
+                duplicate = (first != index).then_some(Duplicate::InRequest(first));
+            }
+            if options.max_size > 0 {
+                self.require_backlog(queue)?;
+            }
+            Ok(ValidatedPush {
+                partition,
+                duplicate,
+            })
+        }))
+    }
+
+    /// Like [`Self::validate_pushes`], for a transaction id that cannot be a duplicate.
+    pub(super) fn validate_unique_push(&mut self, key: PushKey<'_>) -> Plan<ValidatedPush> {
+        let queue = self.queue(key.queue)?;
+        if self.options(queue).max_size > 0 {
+            self.require_backlog(queue)?;
+        }
+        Ok(ValidatedPush {
+            partition: self.partition(queue, key.partition)?,
+            duplicate: None,
+        })
+    }
+
+    /// Before a push is rejected, expires what is due in its partitions and not yet checked.
+    fn free_space(&mut self, pushes: &[ValidatedPush]) -> Plan<()> {
+        if self.check_max_size(pushes).is_some() {
+            for push in pushes {
+                if self.uses_expiry(push.partition) {
+                    self.expire_head(push.partition)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes sure that the queue's backlog is counted. The queue is locked while a worker counts.
+    pub(super) fn require_backlog(&mut self, key: QueueKey) -> Plan<()> {
+        let queue = self.cache.queue_mut(key);
+        if queue.count_backlog().is_some() {
+            return Ok(());
+        }
+        let (queue_id, tenant, name) = (queue.id(), queue.tenant, queue.name.clone());
+        self.spawn(Task::new(
+            TaskKind::Read,
+            self.queue_scope(key),
+            move |store| {
+                let (backlog, name) = (store.count_backlog(queue_id)?, name.clone());
+                Ok(Step::resume(move |cache, _| {
+                    if cache.find_queue(tenant, &name) == Some(key) {
+                        cache.queue_mut(key).backlog = Some(backlog);
+                    }
+                }))
+            },
+        ))
+    }
+
+    /// Returns the error for a queue that the new messages would take over its `maxSize`.
+    pub(crate) fn check_max_size(&self, pushes: &[ValidatedPush]) -> Option<RequestError> {
+        let mut added: BTreeMap<QueueKey, u64> = BTreeMap::new();
+        for push in pushes.iter().filter(|push| push.duplicate.is_none()) {
+            if self.options(push.partition.queue).max_size > 0 {
+                *added.entry(push.partition.queue).or_default() += 1;
+            }
+        }
+        added.into_iter().find_map(|(key, requested)| {
+            let cached = self.cache.queue(key);
+            let backlog = cached.backlog.expect("validation counted it").max(0) as u64;
+            let (queue, option, limit) =
+                (cached.name.clone(), "maxSize", cached.options().max_size);
+            if requested > limit {
+                return Some(RequestError::PushTooLarge {
+                    queue,
+                    option,
+                    limit,
+                    requested,
+                });
+            }
+            (backlog + requested > limit && !cached.options().drop_oldest).then_some(
+                RequestError::QueueFull {
+                    queue,
+                    option,
+                    limit,
+                },
+            )
+        })
+    }
+
+    pub(crate) fn apply_pushes<'i>(
+        &mut self,
+        pushes: &[ValidatedPush],
+        items: impl Iterator<Item = &'i PushItem> + Clone,
+    ) -> Vec<PushOutcome> {
+        let records = items.clone().map(|item| Record {
+            message_id: self.ids.next(self.now_us),
+            transaction_id: Bytes::copy_from_slice(item.transaction_id.as_bytes()),
+            created_us: self.now_us,
+            trace_id: item.trace_id,
+            producer: item
+                .producer
+                .as_ref()
+                .map(|name| Bytes::copy_from_slice(name.as_bytes())),
+            lifetime: Lifetime::of_ttl(item.ttl_ms),
+            encrypted: false,
+            payload: item.payload.clone(),
+        });
+        let records = records.collect();
+        let results = self
+            .append_all(pushes, records)
+            .into_iter()
+            .zip(pushes)
+            .zip(items);
+        let outcomes = results.map(
+            |((Appended { offset, message_id }, push), item)| PushOutcome {
+                queue: self.cache.queue(push.partition.queue).name.clone(),
+                message_id,
+                transaction_id: item.transaction_id.clone(),
+                expires_us: self.options(push.partition.queue).ttl().deadline_us(
+                    match push.duplicate {
+                        Some(Duplicate::OfStored(found)) => found.created_us,
+                        _ => self.now_us,
+                    },
+                    item.ttl_ms,
+                ),
+                status: match push.duplicate {
+                    Some(_) => PushStatus::Duplicate { offset },
+                    None => PushStatus::Queued { offset },
+                },
+            },
+        );
+        outcomes.collect()
+    }
+
+    /// Appends the records that are not duplicates.
+    pub(crate) fn append_all(
+        &mut self,
+        pushes: &[ValidatedPush],
+        records: Vec<Record>,
+    ) -> Vec<Appended> {
+        let mut results: Vec<Appended> = Vec::with_capacity(pushes.len());
+        let mut previous = None;
+        for (
+            &ValidatedPush {
+                partition,
+                duplicate,
+            },
+            record,
+        ) in pushes.iter().zip(records)
+        {
+            results.push(match duplicate {
+                Some(Duplicate::OfStored(FoundMessage {
+                    offset, message_id, ..
+                })) => Appended { offset, message_id },
+                Some(Duplicate::InRequest(index)) => results[index],
+                None => {
+                    if previous.replace(partition) != Some(partition) {
+                        self.create_partition(partition);
+                        if self.options(partition.queue).drop_oldest {
+                            self.batch.overflowed.insert(partition.queue);
+                        }
+                        self.cache
+                            .queue_mut(partition.queue)
+                            .log_append(partition.id);
+                        self.cache.signal(partition.queue, Some(partition.id), None);
+                    }
+                    self.append(partition, record)
+                }
+            });
+        }
+        results
+    }
+
+    fn append(&mut self, partition: PartitionRef, mut record: Record) -> Appended {
+        let queue = self.cache.queue_mut(partition.queue);
+        let cached = queue
+            .partitions
+            .get_mut(&partition.id)
+            .expect("validation loaded it");
+        let appended = Appended {
+            offset: cached.next_offset,
+            message_id: record.message_id,
+        };
+        record.created_us = record.created_us.max(cached.written_us);
+        cached.written_us = record.created_us;
+        cached.next_offset += 1;
+        queue.backlog = queue.backlog.map(|backlog| backlog + 1);
+        self.batch.traffic.entry(queue.tenant).or_default().pushed += 1;
+        if queue.options().dedup_window_s > 0 {
+            let hash = hash_of(&record.transaction_id);
+            self.cache
+                .index_message(partition.id, appended.offset, hash, record.created_us);
+        }
+        self.watch_message(partition, &record);
+        self.batch.bytes += record.packed_bytes();
+        self.batch
+            .unpacked
+            .entry(partition)
+            .or_insert_with(Vec::new)
+            .push(record);
+        appended
+    }
+}

@@ -1,0 +1,367 @@
+//! Finds a message by transaction id, for deduplication and for late acks.
+//!
+//! The dedup index narrows the search to a few short offset ranges, usually none. Cached ranges are
+//! checked at once. A worker searches the others, and the part of the partition that is not
+//! indexed, by their stored hashes. The result is exact however small the cache is.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use hashbrown::HashMap;
+use uuid::Uuid;
+
+use super::planner::{Blocked, Plan, Planner};
+use super::task::{Step, Task, TaskKind};
+use crate::durable::admin::Scope;
+use crate::durable::cache::{Load, PartitionRef};
+use crate::durable::storage::{
+    OffsetRange, READ_OFFSETS_MAX, Segment, SegmentRead, Store, hash_of,
+};
+use crate::durable::types::{Record, records_from, transaction_ids};
+use crate::postgres::DbError;
+
+/// Longer ranges are left to a worker even if they are cached.
+const INLINE_SEARCH_OFFSETS_MAX: i64 = 256;
+
+/// The messages that a search covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub(crate) enum SearchExtent {
+    DedupWindow,
+    WholePartition,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FoundMessage {
+    pub(crate) offset: i64,
+    pub(crate) message_id: Uuid,
+    pub(super) created_us: i64,
+}
+
+impl FoundMessage {
+    pub(crate) fn new(offset: i64, record: &Record) -> FoundMessage {
+        FoundMessage {
+            offset,
+            message_id: record.message_id,
+            created_us: record.created_us,
+        }
+    }
+
+    /// Finds the newest message with this id in a segment.
+    fn in_segment(segment: &Segment, transaction_id: &[u8]) -> Option<FoundMessage> {
+        let ids = transaction_ids(&segment.payload).enumerate();
+        let (index, _) = ids.filter(|(_, id)| *id == transaction_id).last()?;
+        let record = records_from(&segment.payload, index).next()?;
+        Some(FoundMessage::new(
+            segment.range.start + index as i64,
+            &record,
+        ))
+    }
+}
+
+/// The database searches of one request.
+#[derive(Debug, Default)]
+pub(crate) struct Searches {
+    requested: BTreeMap<(i64, SearchExtent), PartitionSearch>,
+    results: HashMap<(i64, SearchExtent, Box<[u8]>), SearchResult>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SearchResult {
+    /// The end of the partition when the search was requested.
+    searched_to: i64,
+    found: Option<FoundMessage>,
+}
+
+#[derive(Debug, Default)]
+struct PartitionSearch {
+    since_us: i64,
+    /// The ids not found yet, by hash.
+    ids: HashMap<u64, Vec<Box<[u8]>>>,
+    /// The ranges whose hashes are still to be read. They are read from the end.
+    ranges: Vec<Range<i64>>,
+    /// Offsets with a matching hash, newest first, whose messages are still to be compared.
+    matches: Vec<(i64, u64)>,
+    searched_to: i64,
+    found: Vec<(Box<[u8]>, FoundMessage)>,
+}
+
+impl Planner<'_> {
+    pub(crate) fn find_message(
+        &mut self,
+        partition: PartitionRef,
+        transaction_id: &[u8],
+        extent: SearchExtent,
+    ) -> Plan<Option<FoundMessage>> {
+        let window_us = i64::from(self.options(partition.queue).dedup_window_s) * 1_000_000;
+        let since_us = match extent {
+            SearchExtent::DedupWindow if window_us == 0 => return Ok(None),
+            SearchExtent::DedupWindow => self.now_us - window_us,
+            SearchExtent::WholePartition => i64::MIN,
+        };
+        let cached = self.cache.partition(partition);
+        let (mut start, end) = (cached.first_offset, cached.next_offset);
+        let results = &self.scratch.searches.results;
+        if !results.is_empty()
+            && let Some(result) = results.get(&(partition.id, extent, transaction_id.into()))
+        {
+            let found = result.found.filter(|found| found.created_us >= since_us);
+            if found.is_some() || extent == SearchExtent::WholePartition {
+                return Ok(found);
+            }
+            start = start.max(result.searched_to);
+        }
+
+        let hash = hash_of(transaction_id);
+        let index = self.cache.dedup_index(partition, self.now_us - window_us);
+        let mut ranges = index.candidates(hash);
+        if start < index.range.start && index.unindexed_us >= since_us {
+            let indexed = index.range.clone();
+            if extent == SearchExtent::DedupWindow && index.frozen_until_us <= self.now_us {
+                // Pages grow, because the start of the window is not known in advance.
+                let page = (7 * (indexed.end - indexed.start)).clamp(512, READ_OFFSETS_MAX);
+                let (start, end) = (start.max(indexed.start - page), indexed.start);
+                return self.load(Load::Hashes(OffsetRange {
+                    partition_id: partition.id,
+                    start,
+                    end,
+                }));
+            }
+            ranges.push(start..indexed.start);
+        }
+
+        let mut uncached = Vec::new();
+        for range in ranges {
+            let range = range.start.max(start)..range.end.min(end);
+            match self.search_cache(partition, range.clone(), transaction_id) {
+                Ok(Some(found)) if found.created_us >= since_us => return Ok(Some(found)),
+                Ok(_) => {}
+                Err(Blocked) => uncached.push(range),
+            }
+        }
+        if uncached.is_empty() {
+            return Ok(None);
+        }
+        let search = self
+            .scratch
+            .searches
+            .requested
+            .entry((partition.id, extent))
+            .or_default();
+        (search.since_us, search.searched_to) = (since_us, end);
+        search.ranges.append(&mut uncached);
+        let ids = search.ids.entry(hash).or_default();
+        if !ids.iter().any(|id| **id == *transaction_id) {
+            ids.push(transaction_id.into());
+        }
+        Err(Blocked)
+    }
+
+    /// Finds the newest message with this id in or near `range`, if the range is short and cached.
+    fn search_cache(
+        &mut self,
+        partition: PartitionRef,
+        mut range: Range<i64>,
+        transaction_id: &[u8],
+    ) -> Plan<Option<FoundMessage>> {
+        if range.end - range.start > INLINE_SEARCH_OFFSETS_MAX {
+            return Err(Blocked);
+        }
+        if let Some(records) = self.batch.unpacked.get(&partition) {
+            let base_offset = self.cache.partition(partition).next_offset - records.len() as i64;
+            for offset in (range.start.max(base_offset)..range.end).rev() {
+                let record = &records[(offset - base_offset) as usize];
+                if record.transaction_id == transaction_id {
+                    return Ok(Some(FoundMessage::new(offset, record)));
+                }
+            }
+            range.end = range.end.min(base_offset);
+        }
+        while !range.is_empty() {
+            let segment = self
+                .cache
+                .segment(partition.id, range.end - 1)
+                .ok_or(Blocked)?;
+            if let Some(found) = FoundMessage::in_segment(segment, transaction_id) {
+                return Ok(Some(found));
+            }
+            range.end = segment.range.start;
+        }
+        Ok(None)
+    }
+}
+
+impl Searches {
+    /// Records that an id is not a duplicate of any message before `offset`.
+    pub(crate) fn assume_absent(&mut self, partition_id: i64, transaction_id: &[u8], offset: i64) {
+        let key = (
+            partition_id,
+            SearchExtent::DedupWindow,
+            transaction_id.into(),
+        );
+        self.results.entry(key).or_insert(SearchResult {
+            searched_to: offset,
+            found: None,
+        });
+    }
+
+    /// Turns the searches requested by the last attempt into one task.
+    pub(crate) fn take_task(&mut self) -> Option<Task> {
+        if self.requested.is_empty() {
+            return None;
+        }
+        let mut searches = Vec::from_iter(std::mem::take(&mut self.requested));
+        for (_, search) in &mut searches {
+            search.ranges.sort_unstable_by_key(|range| range.start);
+            search.ranges.dedup_by(|next, kept| {
+                let overlaps = next.start <= kept.end;
+                kept.end = if overlaps {
+                    kept.end.max(next.end)
+                } else {
+                    kept.end
+                };
+                overlaps
+            });
+        }
+        Some(Task::new(
+            TaskKind::BoundedRead,
+            Scope::None,
+            move |store| {
+                if compare_matches(store, &mut searches)? || scan_hashes(store, &mut searches)? {
+                    return Ok(Step::Continue);
+                }
+                let searches = std::mem::take(&mut searches);
+                Ok(Step::resume(|_, scratch| {
+                    scratch.searches.store_results(searches)
+                }))
+            },
+        ))
+    }
+
+    fn store_results(&mut self, searches: Vec<KeyedSearch>) {
+        for ((partition_id, extent), search) in searches {
+            let found = search
+                .found
+                .into_iter()
+                .map(|(id, found)| (id, Some(found)));
+            let missing = search.ids.into_values().flatten().map(|id| (id, None));
+            for (id, found) in found.chain(missing) {
+                let result = SearchResult {
+                    searched_to: search.searched_to,
+                    found,
+                };
+                self.results.insert((partition_id, extent, id), result);
+            }
+        }
+    }
+}
+
+type KeyedSearch = ((i64, SearchExtent), PartitionSearch);
+
+/// Reads the next page of hashes. Returns `false` if none were left.
+fn scan_hashes(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Result<bool, DbError> {
+    let (mut reads, mut owners, mut capacity) = (Vec::new(), Vec::new(), READ_OFFSETS_MAX);
+    for (index, &((partition_id, _), ref search)) in searches.iter().enumerate() {
+        for range in search.ranges.iter().rev() {
+            if capacity <= 0 || search.ids.is_empty() {
+                break;
+            }
+            let start = range.start.max(range.end - capacity);
+            capacity -= (range.end - start).max(32);
+            reads.push(OffsetRange {
+                partition_id,
+                start,
+                end: range.end,
+            });
+            owners.push(index);
+        }
+    }
+    if reads.is_empty() {
+        return Ok(false);
+    }
+    for ((rows, read), index) in store
+        .read_hashes(&reads)?
+        .into_iter()
+        .zip(reads)
+        .zip(owners)
+    {
+        let PartitionSearch {
+            ids,
+            ranges,
+            matches,
+            since_us,
+            ..
+        } = &mut searches[index].1;
+        let entries = rows.iter().flat_map(|row| row.entries()).rev();
+        matches.extend(entries.filter(|(_, hash)| ids.contains_key(hash)));
+        let rest = ranges.pop().map(|range| range.start..read.start);
+        ranges.extend(rest.filter(|rest| !rest.is_empty()));
+        if rows
+            .first()
+            .is_some_and(|oldest| oldest.created_us < *since_us)
+        {
+            ranges.clear();
+        }
+    }
+    Ok(true)
+}
+
+/// Reads the next messages whose hash matched. Returns `false` if none were left.
+fn compare_matches(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Result<bool, DbError> {
+    let (mut reads, mut owners) = (Vec::new(), Vec::new());
+    for (index, &((partition_id, _), ref search)) in searches.iter().enumerate() {
+        // A repeated request matches a run of consecutive offsets.
+        let runs = search
+            .matches
+            .chunk_by(|newer, older| newer.0 == older.0 + 1);
+        for run in runs.take(1_024 - reads.len()) {
+            reads.push(SegmentRead::exact(
+                partition_id,
+                run[run.len() - 1].0..run[0].0 + 1,
+            ));
+            owners.push(index);
+        }
+    }
+    if reads.is_empty() {
+        return Ok(false);
+    }
+    for (load, index) in store.read_segments(&reads)?.into_iter().zip(owners) {
+        let PartitionSearch {
+            ids,
+            matches,
+            found,
+            ..
+        } = &mut searches[index].1;
+        matches.retain(|&(offset, hash)| {
+            let position = load.segments.partition_point(|one| one.range.end <= offset);
+            let Some(segment) = load
+                .segments
+                .get(position)
+                .filter(|one| one.range.start <= offset)
+            else {
+                return offset >= load.first_offset;
+            };
+            for id in ids.get(&hash).into_iter().flatten() {
+                found.extend(
+                    FoundMessage::in_segment(segment, id).map(|message| (id.clone(), message)),
+                );
+            }
+            false
+        });
+    }
+    // Segments may arrive in any order, so an id is settled only once its page is compared.
+    for (_, search) in searches
+        .iter_mut()
+        .filter(|(_, search)| search.matches.is_empty())
+    {
+        search.found.sort_by_key(|(_, message)| message.offset);
+        for (id, _) in &search.found {
+            let hash = hash_of(id);
+            let mut colliding = search.ids.remove(&hash).unwrap_or_default();
+            colliding.retain(|other| other != id);
+            search
+                .ids
+                .extend((!colliding.is_empty()).then_some((hash, colliding)));
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,513 @@
+//! The ack rules, as pure functions on a cursor (see `docs/durable-queues.md`).
+//!
+//! A cursor is a single offset, so acks are cumulative: completing a message settles all earlier
+//! ones. A failure ends the lease, and delivery resumes after the last message completed before it.
+//! Dead-lettering settles a message and also ends the lease.
+
+use std::collections::BTreeSet;
+
+use uuid::Uuid;
+
+use crate::durable::storage::CursorState;
+use crate::durable::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
+
+#[derive(Clone, Debug)]
+pub(crate) struct AckItem<'a> {
+    /// `None` if no message has the ack's transaction id.
+    pub(crate) offset: Option<i64>,
+    pub(crate) status: AckStatus,
+    pub(crate) lease: Fence,
+    /// The consumer's error message.
+    pub(crate) error: Option<&'a str>,
+}
+
+/// The lease check that an ack requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fence {
+    /// No lease id was sent, so the lease is not checked.
+    Unchecked,
+    /// This lease must be current.
+    Lease(Uuid),
+    /// The lease id is not a UUID.
+    Malformed,
+}
+
+impl Fence {
+    pub(crate) fn admits(self, cursor: &CursorState, now_us: i64) -> bool {
+        match self {
+            Fence::Unchecked => true,
+            Fence::Lease(id) => cursor.lease_id == Some(id) && cursor.lease_until_us > now_us,
+            Fence::Malformed => false,
+        }
+    }
+
+    pub(crate) fn of(lease_id: Option<&str>) -> Fence {
+        match lease_id.map(Uuid::try_parse) {
+            None => Fence::Unchecked,
+            Some(Ok(lease_id)) => Fence::Lease(lease_id),
+            Some(Err(_)) => Fence::Malformed,
+        }
+    }
+}
+
+/// The result of one ack.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Outcome {
+    pub(crate) error: Option<AckError>,
+    pub(crate) noop: bool,
+    pub(crate) dead_lettered: bool,
+}
+
+/// A message to copy to the dead-letter queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct FailedMessage {
+    pub(crate) offset: i64,
+    pub(crate) error: String,
+    pub(crate) retries: i32,
+    pub(crate) reason: DeadLetterReason,
+}
+
+/// The combined effect of a request's acks on one cursor.
+#[derive(Clone, Debug)]
+pub(crate) struct Settled {
+    pub(crate) state: CursorState,
+    /// One per ack, in request order.
+    pub(crate) outcomes: Vec<Outcome>,
+    /// In offset order.
+    pub(crate) failed: Vec<FailedMessage>,
+    /// Whether the lease ends.
+    pub(crate) released: bool,
+}
+
+/// Applies all of one request's acks for a cursor. The cursor does not depend on their order.
+pub(crate) fn settle(
+    before: &CursorState,
+    options: &QueueOptions,
+    now_us: i64,
+    items: &[AckItem<'_>],
+) -> Settled {
+    let outcomes: Vec<Outcome> = items
+        .iter()
+        .map(|item| validate(before, now_us, item))
+        .collect();
+    let mut settled = Settled {
+        state: *before,
+        outcomes,
+        failed: Vec::new(),
+        released: false,
+    };
+    let is_effective = |outcome: &Outcome| outcome.error.is_none() && !outcome.noop;
+    let effective: Vec<(i64, AckStatus)> = items
+        .iter()
+        .zip(&settled.outcomes)
+        .filter(|(_, outcome)| is_effective(outcome))
+        .map(|(item, _)| (item.offset.expect("valid acks have an offset"), item.status))
+        .collect();
+    let mut failed: BTreeSet<i64> = effective
+        .iter()
+        .filter(|(_, status)| *status == AckStatus::DeadLetter)
+        .map(|&(offset, _)| offset)
+        .collect();
+    // The failure with the lowest offset takes effect. For the same message, `DeadLetter` overrides
+    // `Failed`, which overrides `Retry`.
+    let failures = effective.iter().copied().filter(|(offset, status)| {
+        matches!(status, AckStatus::Failed | AckStatus::Retry) && !failed.contains(offset)
+    });
+    let failure = failures.min_by_key(|&(offset, status)| (offset, status == AckStatus::Retry));
+    let failure_offset = failure.map_or(i64::MAX, |(offset, _)| offset);
+    failed.retain(|offset| *offset < failure_offset);
+    let completed = effective
+        .iter()
+        .filter(|(offset, status)| *status == AckStatus::Completed && *offset < failure_offset)
+        .map(|(offset, _)| offset);
+    let last_settled = completed.max().max(failed.last());
+    let state = &mut settled.state;
+    if let Some(last_settled) = last_settled {
+        advance(state, last_settled + 1, now_us);
+        if state.committed == state.batch_end {
+            state.retries = 0;
+            release(state);
+        }
+    }
+    if !failed.is_empty() {
+        release(&mut settled.state);
+        dead_letter(
+            &mut settled,
+            &failed,
+            before.retries,
+            DeadLetterReason::Rejected,
+            options,
+            items,
+        );
+    }
+    if let Some(failure) = failure {
+        fail(&mut settled, failure, options, now_us, items);
+    }
+    settled.released = before.lease_id.is_some() && settled.state.lease_id.is_none();
+    settled
+}
+
+/// Resets the retry count and dead-letters `offsets`, if the queue keeps dead letters.
+fn dead_letter(
+    settled: &mut Settled,
+    offsets: &BTreeSet<i64>,
+    retries: i32,
+    reason: DeadLetterReason,
+    options: &QueueOptions,
+    items: &[AckItem<'_>],
+) {
+    settled.state.retries = 0;
+    if !options.keeps_dead_letters() {
+        return;
+    }
+    // A dead letter stores its own error, or else the first in the request.
+    let errors = items
+        .iter()
+        .filter_map(|item| Some((item.offset, item.error?)));
+    let fallback = errors
+        .clone()
+        .next()
+        .map_or("Retries exhausted", |(_, error)| error);
+    let errors: hashbrown::HashMap<_, _> = errors.rev().collect();
+    settled.failed.extend(offsets.iter().map(|&offset| {
+        FailedMessage {
+            offset,
+            error: errors
+                .get(&Some(offset))
+                .copied()
+                .unwrap_or(fallback)
+                .to_owned(),
+            retries,
+            reason,
+        }
+    }));
+    for (item, outcome) in items.iter().zip(&mut settled.outcomes) {
+        let is_listed = item.offset.is_some_and(|offset| offsets.contains(&offset));
+        outcome.dead_lettered |= is_listed && outcome.error.is_none();
+    }
+}
+
+/// Ends the lease. `Failed` also charges a retry, or dead-letters the message if none is left.
+fn fail(
+    settled: &mut Settled,
+    (offset, status): (i64, AckStatus),
+    options: &QueueOptions,
+    now_us: i64,
+    items: &[AckItem<'_>],
+) {
+    let state = &mut settled.state;
+    release(state);
+    if status == AckStatus::Retry {
+        return;
+    }
+    if i64::from(state.retries) < i64::from(options.retry_limit) {
+        state.retries += 1;
+        if let Some(delay_ms) = options.retry_delay_ms {
+            state.held_until_us = now_us + i64::from(delay_ms) * 1_000;
+        }
+        return;
+    }
+    advance(state, offset + 1, now_us);
+    let retries = state.retries;
+    dead_letter(
+        settled,
+        &BTreeSet::from([offset]),
+        retries,
+        DeadLetterReason::DeliveryLimit,
+        options,
+        items,
+    );
+}
+
+fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> Outcome {
+    let rejected = |reason| Outcome {
+        error: Some(reason),
+        ..Outcome::default()
+    };
+    if !item.lease.admits(before, now_us) {
+        return rejected(AckError::Lease);
+    }
+    let Some(offset) = item.offset else {
+        return rejected(AckError::Unresolved);
+    };
+    if offset < before.committed {
+        return match item.status {
+            AckStatus::Completed => Outcome {
+                noop: true,
+                ..Outcome::default()
+            },
+            _ => rejected(AckError::Committed),
+        };
+    }
+    if offset >= before.batch_end {
+        // Settling an undelivered message would skip messages that the group has not seen.
+        return rejected(AckError::NotDelivered);
+    }
+    Outcome::default()
+}
+
+/// Settles everything before `committed`.
+fn advance(state: &mut CursorState, committed: i64, now_us: i64) {
+    state.settled_count += committed - state.committed;
+    state.settled_us = now_us;
+    state.committed = committed;
+    state.attempts = 0;
+}
+
+/// Ends the lease. Its messages can still be acked without a lease id.
+pub(crate) fn release(state: &mut CursorState) {
+    state.lease_id = None;
+    state.lease_until_us = 0;
+}
+
+/// Skips the expired messages before `offset`, ending any lease or retry delay.
+pub(crate) fn expire(before: &CursorState, offset: i64, now_us: i64) -> CursorState {
+    let mut state = *before;
+    advance(&mut state, offset, now_us);
+    release(&mut state);
+    state.batch_end = state.batch_end.max(offset);
+    state.held_until_us = 0;
+    state.retries = 0;
+    state
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEASE: Uuid = Uuid::from_u128(7);
+    const NOW: i64 = 1_000_000;
+
+    /// Offsets 10 to 14 are leased.
+    fn leased() -> CursorState {
+        CursorState {
+            committed: 10,
+            batch_end: 15,
+            lease_id: Some(LEASE),
+            lease_until_us: NOW + 1,
+            attempts: 1,
+            ..CursorState::default()
+        }
+    }
+
+    fn item(offset: i64, status: AckStatus) -> AckItem<'static> {
+        AckItem {
+            offset: Some(offset),
+            status,
+            lease: Fence::Lease(LEASE),
+            error: None,
+        }
+    }
+
+    fn options(retry_limit: u32) -> QueueOptions {
+        QueueOptions {
+            retry_limit,
+            ..QueueOptions::default()
+        }
+    }
+
+    fn apply(state: &CursorState, items: &[AckItem<'_>]) -> Settled {
+        settle(state, &options(1), NOW, items)
+    }
+
+    #[test]
+    fn acks_are_cumulative() {
+        let settled = apply(&leased(), &[item(12, AckStatus::Completed)]);
+        assert_eq!(settled.state.committed, 13);
+        assert_eq!(settled.state.lease_id, Some(LEASE));
+        assert!(!settled.released);
+        assert_eq!(settled.state.settled_count, 3);
+    }
+
+    #[test]
+    fn last_ack_releases_lease_and_resets_retries() {
+        let before = CursorState {
+            retries: 1,
+            ..leased()
+        };
+        let settled = apply(&before, &[item(14, AckStatus::Completed)]);
+        assert!(settled.released);
+        assert_eq!((settled.state.lease_id, settled.state.retries), (None, 0));
+    }
+
+    #[test]
+    fn failure_releases_lease_and_overrides_later_acks() {
+        let items = [
+            item(10, AckStatus::Completed),
+            item(11, AckStatus::Failed),
+            item(14, AckStatus::Completed),
+        ];
+        let settled = apply(&leased(), &items);
+        assert_eq!((settled.state.committed, settled.state.retries), (11, 1));
+        assert!(settled.released && settled.outcomes.iter().all(|one| one.error.is_none()));
+    }
+
+    #[test]
+    fn retry_status_is_not_charged() {
+        let mut state = leased();
+        for _ in 0..6 {
+            state = apply(&state, &[item(10, AckStatus::Retry)]).state;
+            assert_eq!(
+                (state.committed, state.retries, state.lease_id),
+                (10, 0, None)
+            );
+            state = CursorState {
+                lease_id: Some(LEASE),
+                lease_until_us: NOW + 1,
+                ..state
+            };
+        }
+    }
+
+    #[test]
+    fn exhausted_retries_dead_letter() {
+        let first = apply(&leased(), &[item(10, AckStatus::Failed)]);
+        assert_eq!((first.state.retries, first.failed), (1, vec![]));
+        let before = CursorState {
+            retries: 1,
+            ..leased()
+        };
+        let error = Some("broken");
+        let failed = AckItem {
+            error,
+            ..item(10, AckStatus::Failed)
+        };
+        let second = apply(&before, &[failed]);
+        let failed = &second.failed[0];
+        assert_eq!(
+            (failed.offset, &*failed.error, failed.retries),
+            (10, "broken", 1)
+        );
+        assert_eq!((second.state.committed, second.state.retries), (11, 0));
+        assert!(second.outcomes[0].dead_lettered);
+        let no_retries = settle(&leased(), &options(0), NOW, &[item(10, AckStatus::Failed)]);
+        assert_eq!(no_retries.failed.len(), 1);
+    }
+
+    #[test]
+    fn failed_message_is_dropped_without_dlq() {
+        let options = QueueOptions {
+            dead_letter_queue: false,
+            dead_letter_after_retries: false,
+            ..options(0)
+        };
+        let settled = settle(&leased(), &options, NOW, &[item(10, AckStatus::Failed)]);
+        assert_eq!((settled.failed, settled.state.committed), (vec![], 11));
+        assert!(!settled.outcomes[0].dead_lettered);
+    }
+
+    #[test]
+    fn lowest_and_most_severe_failure_wins() {
+        let items = [item(12, AckStatus::DeadLetter), item(11, AckStatus::Retry)];
+        assert_eq!(apply(&leased(), &items).state.committed, 10);
+        let items = [item(10, AckStatus::Retry), item(10, AckStatus::DeadLetter)];
+        let settled = apply(&leased(), &items);
+        assert_eq!((settled.state.committed, settled.failed.len()), (11, 1));
+        for items in [
+            [item(10, AckStatus::Retry), item(10, AckStatus::Failed)],
+            [item(10, AckStatus::Failed), item(10, AckStatus::Retry)],
+        ] {
+            assert_eq!(apply(&leased(), &items).state.retries, 1);
+        }
+    }
+
+    #[test]
+    fn dead_letters_several_messages() {
+        let items = [
+            item(13, AckStatus::DeadLetter),
+            item(10, AckStatus::DeadLetter),
+            item(12, AckStatus::Completed),
+        ];
+        let settled = apply(&leased(), &items);
+        let offsets: Vec<i64> = settled.failed.iter().map(|one| one.offset).collect();
+        assert_eq!(offsets, [10, 13]);
+        assert_eq!(
+            (settled.state.committed, settled.state.lease_id),
+            (14, None)
+        );
+        let dead = settled.outcomes.iter().map(|one| one.dead_lettered);
+        assert_eq!(dead.collect::<Vec<_>>(), [true, true, false]);
+    }
+
+    #[test]
+    fn dead_letter_after_failure_is_redelivered() {
+        let items = [
+            item(10, AckStatus::DeadLetter),
+            item(12, AckStatus::Failed),
+            item(13, AckStatus::DeadLetter),
+        ];
+        let settled = apply(&leased(), &items);
+        assert_eq!(settled.failed.len(), 1);
+        assert_eq!((settled.state.committed, settled.state.retries), (11, 1));
+        let dead = settled.outcomes.iter().map(|one| one.dead_lettered);
+        assert_eq!(dead.collect::<Vec<_>>(), [true, false, false]);
+        // With no retries left, the failed message is dead-lettered too.
+        let settled = settle(&leased(), &options(0), NOW, &items);
+        let offsets: Vec<i64> = settled.failed.iter().map(|one| one.offset).collect();
+        assert_eq!((offsets, settled.state.committed), (vec![10, 12], 13));
+    }
+
+    #[test]
+    fn settled_message_accepts_only_completed() {
+        let settled = apply(
+            &leased(),
+            &[item(9, AckStatus::Completed), item(9, AckStatus::Failed)],
+        );
+        assert!(settled.outcomes[0].noop);
+        assert_eq!(settled.outcomes[1].error, Some(AckError::Committed));
+        assert_eq!(settled.state, leased());
+    }
+
+    #[test]
+    fn lease_is_checked_only_if_sent() {
+        let expired = CursorState {
+            lease_until_us: NOW,
+            ..leased()
+        };
+        for (state, lease) in [
+            (&expired, Fence::Lease(LEASE)),
+            (&leased(), Fence::Lease(Uuid::from_u128(8))),
+            (&leased(), Fence::Malformed),
+        ] {
+            let item = AckItem {
+                lease,
+                ..item(9, AckStatus::Completed)
+            };
+            let settled = apply(state, &[item]);
+            assert_eq!(settled.outcomes[0].error, Some(AckError::Lease));
+        }
+        let unchecked = AckItem {
+            lease: Fence::Unchecked,
+            ..item(11, AckStatus::Completed)
+        };
+        assert_eq!(apply(&expired, &[unchecked]).state.committed, 12);
+    }
+
+    #[test]
+    fn rejects_unknown_and_undelivered_messages() {
+        let unknown = AckItem {
+            offset: None,
+            ..item(0, AckStatus::Completed)
+        };
+        let settled = apply(&leased(), &[unknown, item(15, AckStatus::Completed)]);
+        assert_eq!(settled.outcomes[0].error, Some(AckError::Unresolved));
+        assert_eq!(settled.outcomes[1].error, Some(AckError::NotDelivered));
+        assert_eq!(settled.state, leased());
+    }
+
+    #[test]
+    fn retry_delay_applies_only_to_failed() {
+        let options = QueueOptions {
+            retry_delay_ms: Some(5),
+            ..options(3)
+        };
+        let held = |status| {
+            let settled = settle(&leased(), &options, NOW, &[item(10, status)]);
+            settled.state.held_until_us
+        };
+        assert_eq!(
+            (held(AckStatus::Failed), held(AckStatus::Retry)),
+            (NOW + 5_000, 0)
+        );
+    }
+}

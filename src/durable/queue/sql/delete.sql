@@ -1,0 +1,31 @@
+-- Deletes queue $2 of tenant $1 with its partitions and consumer groups. Groups can be registered
+-- before their queue exists, so they are deleted either way. Segments, cursors, dead letters and
+-- traces may number in the millions and are left to the background sweep.
+--
+-- With $3 the queue has expired. Its dead letters then stay, with the names that they refer to.
+WITH deleted_queue AS (
+  DELETE FROM queen.durable_queue WHERE tenant = $1 AND name = $2 RETURNING id
+), kept AS (
+  INSERT INTO queen.expired_queue (id, tenant, name)
+  SELECT id, $1, $2 FROM deleted_queue
+  WHERE $3 AND EXISTS (SELECT FROM queen.dead_letter WHERE queue_id = deleted_queue.id OFFSET 0)
+  RETURNING id
+), predecessors AS (
+  DELETE FROM queen.expired_queue AS earlier WHERE tenant = $1 AND name = $2
+    AND NOT ($3 AND EXISTS (SELECT FROM queen.dead_letter WHERE queue_id = earlier.id OFFSET 0))
+  RETURNING id
+), deleted_partitions AS (
+  DELETE FROM queen.durable_partition AS part
+  WHERE queue_id = ANY (ARRAY(TABLE deleted_queue UNION ALL TABLE predecessors))
+    AND NOT ($3 AND EXISTS (SELECT FROM queen.dead_letter WHERE partition_id = part.id OFFSET 0))
+), deleted_groups AS (
+  DELETE FROM queen.durable_group WHERE tenant = $1 AND queue = $2 RETURNING id
+), to_sweep AS (
+  INSERT INTO queen.durable_leftover (kind, id)
+  SELECT kind, id FROM deleted_queue CROSS JOIN unnest(ARRAY['trace', 'trace_name']) AS kind
+  UNION ALL SELECT 'queue', id FROM deleted_queue WHERE NOT $3
+  UNION ALL SELECT 'queue', id FROM predecessors
+  UNION ALL SELECT 'partition', id FROM queen.durable_partition WHERE queue_id = (TABLE deleted_queue)
+  UNION ALL SELECT 'group', id FROM deleted_groups
+)
+SELECT EXISTS (SELECT FROM deleted_queue) AS existed

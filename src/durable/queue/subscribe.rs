@@ -1,0 +1,203 @@
+//! Registers a consumer group on its first pop, and finds the queues of a discovery pop.
+
+use std::sync::Arc;
+
+use super::planner::{Blocked, Plan, Planner, collect_all};
+use super::pop::Selection;
+use super::task::{Step, Task, TaskKind};
+use crate::durable::cache::{CursorRef, DiscoveryKey, Load, PartitionRef, QueueKey};
+use crate::durable::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
+use crate::durable::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
+use crate::types::TenantId;
+
+/// Cursors that a registration writes as part of a batch. A worker handles larger queues.
+const INLINE_CURSORS_MAX: usize = 256;
+/// Queues that a discovery pop examines per attempt.
+const DISCOVERY_STEP_QUEUES: usize = 256;
+
+/// The selector of a discovery pop.
+pub(crate) fn selector_of(tenant: TenantId, pop: &Pop) -> Option<Selector> {
+    let PopTarget::Discovery { namespace, task } = &pop.target else {
+        return None;
+    };
+    let [namespace, task] = [namespace, task].map(|name| name.as_deref().unwrap_or(""));
+    Some(Selector::new(tenant, namespace, task, &pop.group))
+}
+
+impl Planner<'_> {
+    pub(super) fn start_position(&self, pop: &Pop) -> StartPosition {
+        match &*pop.group {
+            QUEUE_MODE_GROUP => StartPosition::All,
+            _ => pop.start.unwrap_or(self.settings.default_start),
+        }
+    }
+
+    /// Returns a group's id, registering the group at `start` if it is new to the queue.
+    pub(super) fn register_group(
+        &mut self,
+        key: QueueKey,
+        pop: &Pop,
+        start: StartPosition,
+    ) -> Plan<i64> {
+        let name = &*pop.group;
+        if let Some(id) = self.group(key, name)? {
+            return Ok(id);
+        }
+        let id = self.cache.allocate_id();
+        let queue = self.cache.queue(key);
+        let group = NewGroup {
+            id,
+            queue: QueueName {
+                tenant: self.tenant,
+                name: queue.name.clone(),
+            },
+            name: name.into(),
+            start,
+            conflation: pop.conflation == Some(true),
+            created_us: self.now_us,
+        };
+        let is_small = queue.is_complete && queue.partitions.len() <= INLINE_CURSORS_MAX;
+        let ends: Vec<(i64, i64)> = match start {
+            // A group without cursors starts at the oldest message.
+            StartPosition::All => Vec::new(),
+            StartPosition::New if is_small => queue
+                .partitions
+                .iter()
+                .map(|(&id, one)| (id, one.next_offset))
+                .collect(),
+            StartPosition::New | StartPosition::At(_) => {
+                return self.spawn(Task::new(
+                    TaskKind::Write,
+                    self.queue_scope(key),
+                    move |store| {
+                        store
+                            .register_group(&group)
+                            .map(|()| Step::resume(|_, _| {}))
+                    },
+                ));
+            }
+        };
+        self.cache.insert_group(key, &group);
+        self.batch.writes.groups.push(group);
+        self.batch.work += 1 + ends.len();
+        for (partition_id, end) in ends {
+            let cursor = CursorRef {
+                partition: PartitionRef {
+                    queue: key,
+                    id: partition_id,
+                },
+                group_id: id,
+            };
+            self.move_cursor(
+                cursor,
+                CursorState {
+                    committed: end,
+                    batch_end: end,
+                    ..CursorState::default()
+                },
+            );
+        }
+        Ok(id)
+    }
+
+    /// Selects from the matching queues in rotation. Queues found empty are not examined again
+    /// until they signal a change.
+    pub(super) fn select_by_discovery(&mut self, pop: &Pop, selection: &mut Selection) -> Plan<()> {
+        let key = self.open_discovery(pop)?;
+        let (mut kept, mut examined, mut lock_holder) = (0, 0, None);
+        while !selection.is_complete()
+            && let Some(name) = self.cache.discovery(key).ready.iter().nth(kept).cloned()
+        {
+            examined += 1;
+            if examined > DISCOVERY_STEP_QUEUES {
+                selection.is_partial = true;
+                break;
+            }
+            if let Some(holder) = self.locks.queue_holder(self.tenant, &name) {
+                lock_holder = Some(holder);
+                kept += 1;
+                continue;
+            }
+            let is_ready = match self.join_queue(key, &name, pop) {
+                Ok(Some((queue, group_id))) => {
+                    self.cache.queue_mut(queue).subscribers.insert(key);
+                    self.select_from_queue(queue, group_id, selection)
+                }
+                Ok(None) => false,
+                Err(Blocked) => {
+                    selection.is_blocked = true;
+                    true
+                }
+            };
+            match is_ready {
+                true => kept += 1,
+                false => drop(self.cache.discovery(key).ready.remove(&name)),
+            }
+        }
+        self.wait_for(lock_holder.filter(|_| selection.is_empty() && !selection.is_blocked))
+    }
+
+    /// Loads a discovery and registers its group on every matching queue.
+    fn open_discovery(&mut self, pop: &Pop) -> Plan<DiscoveryKey> {
+        let selector = selector_of(self.tenant, pop).expect("the pop is a discovery");
+        self.wait_for(self.locks.group_holder(self.tenant, &pop.group))?;
+        let starts_at_new = self.start_position(pop) == StartPosition::New;
+        let key = self.cache.discovery_key(&selector);
+        let discovery = self.cache.discovery(key);
+        if !discovery.is_loaded {
+            return self.load(Load::Discovery(key, selector));
+        }
+        if starts_at_new && discovery.row.is_none() {
+            discovery.row = Some(DiscoveryRow {
+                since_us: self.now_us,
+                excepted: Vec::new(),
+            });
+            self.batch.writes.discoveries.push((selector, self.now_us));
+        }
+        let names: Vec<Arc<str>> = discovery
+            .unvisited
+            .iter()
+            .take(DISCOVERY_STEP_QUEUES)
+            .cloned()
+            .collect();
+        collect_all(names.iter().map(|name| match self.batch.is_full() {
+            true => Err(Blocked),
+            false => self.join_queue(key, name, pop),
+        }))?;
+        let discovery = self.cache.discovery(key);
+        discovery
+            .ready
+            .extend(discovery.unvisited.drain(..names.len()));
+        discovery.unvisited.is_empty().then_some(key).ok_or(Blocked)
+    }
+
+    /// Returns a queue and the group's id in it, or `None` if the queue no longer matches.
+    fn join_queue(
+        &mut self,
+        key: DiscoveryKey,
+        name: &str,
+        pop: &Pop,
+    ) -> Plan<Option<(QueueKey, i64)>> {
+        let queue = self.queue(name)?;
+        let Some(is_newer) = self.cache.match_discovery(key, queue) else {
+            return Ok(None);
+        };
+        let start = match self.start_position(pop) {
+            // Every message of a queue created after the group's first pop is new to the group.
+            StartPosition::New if is_newer => StartPosition::All,
+            start => start,
+        };
+        Ok(Some((queue, self.register_group(queue, pop, start)?)))
+    }
+
+    /// Moves a queue that a discovery pop has served to the end of the rotation.
+    pub(super) fn rotate_discovery(&mut self, pop: &Pop, queue: QueueKey) {
+        if let Some(selector) = selector_of(self.tenant, pop) {
+            let (key, name) = (
+                self.cache.discovery_key(&selector),
+                self.cache.queue(queue).name.clone(),
+            );
+            self.cache.discovery(key).ready.to_back(&name);
+        }
+    }
+}

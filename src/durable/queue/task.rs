@@ -1,0 +1,160 @@
+//! Database work that a worker performs for one request, and the locks that order it with batches.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::search::Searches;
+use crate::durable::admin::Scope;
+use crate::durable::cache::Cache;
+use crate::durable::storage::{
+    BacklogPage, DeadLetterPage, DuePage, ExpiryCheck, QueueName, StateKey, Store, Timer,
+};
+use crate::durable::types::{KvPage, Reply};
+use crate::postgres::DbError;
+use crate::types::TenantId;
+
+/// Numbers requests in arrival order.
+pub(crate) type Ticket = u64;
+
+/// State that a request keeps between attempts.
+#[derive(Debug, Default)]
+pub(crate) struct Scratch {
+    pub(crate) searches: Searches,
+    pub(crate) dead_letters: Option<DeadLetterPage>,
+    pub(crate) spool_position: Option<u64>,
+    pub(crate) kv_pages: Vec<KvPage>,
+    pub(crate) expired_keys: Option<DuePage<StateKey>>,
+    pub(crate) checks: Option<Vec<(ExpiryCheck, BacklogPage)>>,
+    pub(crate) queues_expired: u64,
+    pub(crate) outdated_queues: Option<Vec<QueueName>>,
+    pub(crate) due_timers: Option<DuePage<Timer>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TaskKind {
+    /// Reads in short steps, on the workers that load the cache.
+    BoundedRead,
+    /// Reads for as long as it takes, on the workers for slow tasks.
+    Read,
+    /// Writes on the workers for slow tasks. The task's scope is invalidated afterwards.
+    Write,
+}
+
+/// The outcome of one step of a task.
+pub(crate) enum Step {
+    /// Run another step after the jobs that are queued.
+    Continue,
+    /// Call this on the engine thread, then plan the request again.
+    Resume(Box<Continuation>),
+    /// The request is complete.
+    Reply(Reply),
+}
+
+type Continuation = dyn FnOnce(&mut Cache, &mut Scratch) + Send;
+type StepFn = dyn FnMut(&mut dyn Store) -> Result<Step, DbError> + Send;
+
+/// Starts after the current batch has committed. Requests within its scope wait until it ends.
+pub(crate) struct Task {
+    pub(crate) kind: TaskKind,
+    pub(crate) scope: Scope,
+    pub(crate) step: Box<StepFn>,
+}
+
+impl Task {
+    pub(crate) fn new(
+        kind: TaskKind,
+        scope: Scope,
+        step: impl FnMut(&mut dyn Store) -> Result<Step, DbError> + Send + 'static,
+    ) -> Task {
+        Task {
+            kind,
+            scope,
+            step: Box::new(step),
+        }
+    }
+}
+
+impl Step {
+    pub(crate) fn resume(then: impl FnOnce(&mut Cache, &mut Scratch) + Send + 'static) -> Step {
+        Step::Resume(Box::new(then))
+    }
+}
+
+/// The scopes of running tasks, and the requests that own them.
+#[derive(Debug, Default)]
+pub(crate) struct Locks {
+    tenants: HashMap<TenantId, TenantLocks>,
+}
+
+#[derive(Debug, Default)]
+struct TenantLocks {
+    queues: HashMap<Arc<str>, Ticket>,
+    /// A lock on a group in all queues. It excludes every other task that takes a lock.
+    group: Option<(Arc<str>, Ticket)>,
+}
+
+impl Locks {
+    pub(crate) fn queue_holder(&self, tenant: TenantId, name: &str) -> Option<Ticket> {
+        self.tenants.get(&tenant)?.queues.get(name).copied()
+    }
+
+    pub(crate) fn locked_queues(&self) -> Vec<QueueName> {
+        let names = self.tenants.iter().flat_map(|(&tenant, locks)| {
+            locks
+                .queues
+                .keys()
+                .cloned()
+                .map(move |name| QueueName { tenant, name })
+        });
+        names.collect()
+    }
+
+    pub(crate) fn group_holder(&self, tenant: TenantId, name: &str) -> Option<Ticket> {
+        let (locked, ticket) = self.tenants.get(&tenant)?.group.as_ref()?;
+        (**locked == *name).then_some(*ticket)
+    }
+
+    pub(super) fn any_group_holder(&self, tenant: TenantId) -> Option<Ticket> {
+        Some(self.tenants.get(&tenant)?.group.as_ref()?.1)
+    }
+
+    /// A request whose task must end before `scope` can be locked.
+    pub(crate) fn conflict(&self, tenant: TenantId, scope: &Scope) -> Option<Ticket> {
+        let locks = self.tenants.get(&tenant)?;
+        let queue_holder = match scope {
+            Scope::None | Scope::DeadLetters => return None,
+            Scope::Queue(queue)
+            | Scope::Group {
+                queue: Some(queue), ..
+            } => locks.queues.get(queue),
+            Scope::Group { queue: None, .. } => locks.queues.values().next(),
+        };
+        queue_holder
+            .copied()
+            .or(locks.group.as_ref().map(|(_, ticket)| *ticket))
+    }
+
+    /// Locks a scope for `holder`, or unlocks it.
+    pub(crate) fn set(&mut self, tenant: TenantId, scope: &Scope, holder: Option<Ticket>) {
+        let locks = self.tenants.entry(tenant).or_default();
+        match scope {
+            Scope::None | Scope::DeadLetters => {}
+            Scope::Queue(queue)
+            | Scope::Group {
+                queue: Some(queue), ..
+            } => {
+                locks.queues.remove(queue);
+                locks
+                    .queues
+                    .extend(holder.map(|ticket| (queue.clone(), ticket)));
+            }
+            Scope::Group { name, queue: None } => {
+                locks.group = holder.map(|ticket| (name.clone(), ticket))
+            }
+        }
+        if locks.queues.is_empty() && locks.group.is_none() {
+            self.tenants.remove(&tenant);
+        }
+    }
+}

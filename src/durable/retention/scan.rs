@@ -1,0 +1,112 @@
+//! The resumable scans of the retention worker. Their rules are in `postgres/schema/functions/`.
+
+use std::time::Duration;
+
+use tokio_postgres::Row;
+use uuid::Uuid;
+
+use crate::durable::storage::Store;
+use crate::durable::types::{RetentionStep, RetentionTarget};
+use crate::postgres::DbError;
+use crate::types::TenantId;
+
+/// Partitions that one step examines.
+pub const STEP_PARTITIONS: i32 = 256;
+
+#[derive(Clone, Copy, Debug)]
+pub enum ScanKind {
+    /// Deletes the rows of deleted queues, groups and partitions.
+    Leftovers,
+    /// Deletes segments that every group has consumed and that are past their retention.
+    Consumed,
+
+    /// Finds consumed partitions that have been unused for this long.
+    Idle(Duration),
+}
+
+#[derive(Debug)]
+pub struct Scan {
+    pub kind: ScanKind,
+    /// The last step finished a round. The next one starts another.
+    pub is_complete: bool,
+    queue_id: i64,
+    partition: String,
+}
+
+impl Scan {
+    pub fn new(kind: ScanKind) -> Scan {
+        Scan {
+            kind,
+            is_complete: false,
+            queue_id: 0,
+            partition: String::new(),
+        }
+    }
+
+    /// Deletes or reports at most `rows_max` rows.
+    pub fn step(
+        &mut self,
+        store: &mut dyn Store,
+        rows_max: i32,
+    ) -> Result<Option<RetentionStep>, DbError> {
+        let sql = |call: &str| include_str!("sql/targets.sql").replace("{call}", call);
+        let Scan {
+            queue_id,
+            partition,
+            ..
+        } = &*self;
+        let mut rows = match self.kind {
+            ScanKind::Leftovers => {
+                let swept = store.write("SELECT queen.sweep_leftovers($1)", &[&rows_max])?;
+                self.is_complete = swept[0].try_get::<_, i32>(0)? < rows_max;
+                return Ok(None);
+            }
+            ScanKind::Consumed => store.write(
+                &sql("apply_retention($1, $2, $3, $4)"),
+                &[queue_id, partition, &rows_max, &STEP_PARTITIONS],
+            )?,
+
+            ScanKind::Idle(idle) => store.read(
+                &sql("find_idle_partitions($1, $2, $3, $4, $5)"),
+                &[
+                    queue_id,
+                    partition,
+                    &(idle.as_micros() as i64),
+                    &rows_max,
+                    &STEP_PARTITIONS,
+                ],
+            )?,
+        };
+        let row = rows.remove(0);
+        self.is_complete = row.try_get("is_over")?;
+        (self.queue_id, self.partition) = (row.try_get("at_queue")?, row.try_get("at_partition")?);
+        let targets = targets_of(&row)?;
+        Ok(match self.kind {
+            _ if targets.is_empty() => None,
+
+            ScanKind::Idle(_) => Some(RetentionStep::Idle(targets)),
+            _ => Some(RetentionStep::Trimmed(targets)),
+        })
+    }
+}
+
+fn targets_of(row: &Row) -> Result<Vec<RetentionTarget>, DbError> {
+    let (tenants, queues): (Vec<Uuid>, Vec<Box<str>>) =
+        (row.try_get("tenants")?, row.try_get("queues")?);
+    let (ids, offsets): (Vec<i64>, Vec<i64>) =
+        (row.try_get("partition_ids")?, row.try_get("offsets")?);
+    // A partition was created during the step. The next round finds it again.
+    if queues.len() != ids.len() {
+        return Ok(Vec::new());
+    }
+    let targets = queues
+        .into_iter()
+        .enumerate()
+        .map(|(index, queue)| RetentionTarget {
+            tenant: TenantId::from_u128(tenants[index].as_u128()),
+            queue,
+            partition_id: ids[index],
+            offset: offsets[index],
+        });
+    Ok(targets.collect())
+}

@@ -1,0 +1,62 @@
+//! `POST /internal/v1/spool`: a follower replays its spool through the leader. Peers only.
+//!
+//! The body is the spool id and two positions, followed by length-prefixed fields: the rejection
+//! reason (empty if none) and each entry. The response is a [`SpoolReplayResult`] as JSON.
+
+use bytes::{Buf, BufMut, Bytes};
+use uuid::Uuid;
+
+use crate::api::{ApiError, Request};
+use crate::durable::types::{Command, SpoolEntry, SpoolReplay, SpoolReplayResult};
+
+pub fn replay(request: &Request<'_>) -> Result<Command, ApiError> {
+    let replay = decode_replay(request.body.text);
+    replay
+        .map(Command::ReplaySpool)
+        .ok_or_else(|| ApiError::bad_request("malformed spool replay"))
+}
+
+pub(crate) fn encode_replay(replay: &SpoolReplay) -> Bytes {
+    let mut body = replay.spool_id.as_bytes().to_vec();
+    body.put_u64(replay.from);
+    body.put_u64(replay.to);
+    let entries = replay.entries.iter().map(|entry| {
+        let mut field = Vec::new();
+        entry.write(&mut field);
+        field
+    });
+    for field in [replay.rejection.clone().unwrap_or_default().into_bytes()]
+        .into_iter()
+        .chain(entries)
+    {
+        body.put_u32(field.len() as u32);
+        body.extend(field);
+    }
+    body.into()
+}
+
+fn decode_replay(mut body: &[u8]) -> Option<SpoolReplay> {
+    let spool_id = Uuid::from_u128(body.try_get_u128().ok()?);
+    let (from, to) = (body.try_get_u64().ok()?, body.try_get_u64().ok()?);
+    let mut fields = Vec::new();
+    while !body.is_empty() {
+        let length = body.try_get_u32().ok()? as usize;
+        fields.push(body.split_off(..length)?);
+    }
+    let (rejection, entries) = fields.split_first()?;
+    Some(SpoolReplay {
+        spool_id,
+        from,
+        to,
+        entries: entries
+            .iter()
+            .map(|field| SpoolEntry::read(field))
+            .collect::<Option<_>>()?,
+        rejection: (!rejection.is_empty()).then(|| String::from_utf8_lossy(rejection).into()),
+    })
+}
+
+pub(crate) fn decode_result(body: &[u8]) -> Result<SpoolReplayResult, String> {
+    serde_json::from_slice(body)
+        .map_err(|error| format!("invalid response from the leader: {error}"))
+}

@@ -1,0 +1,96 @@
+//! Plans one step of a spool replay. The spool's position commits with the messages, so each entry
+//! is stored once however often a step is sent.
+
+use crate::durable::admin::Scope;
+use crate::durable::queue::batch::BATCH_APPENDS_MAX;
+use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::queue::push::PushKey;
+use crate::durable::queue::settle::FailedMessage;
+use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::types::{DeadLetterReason, Record, SpoolEntry, SpoolReplay};
+
+/// The consumer group recorded for spooled messages that PostgreSQL rejects.
+const SPOOL_GROUP: &str = "__SPOOL__";
+
+impl Planner<'_> {
+    /// Stores the entries if they start at the stored position. Returns the position afterwards.
+    pub(crate) fn replay_spool(&mut self, replay: &SpoolReplay) -> Plan<u64> {
+        let SpoolReplay {
+            spool_id, entries, ..
+        } = replay;
+        let Some(position) = self.scratch.spool_position else {
+            let spool_id = *spool_id;
+            return self.spawn(Task::new(
+                TaskKind::BoundedRead,
+                Scope::None,
+                move |store| {
+                    let position = store.spool_position(spool_id)?;
+                    Ok(Step::resume(move |_, scratch| {
+                        scratch.spool_position = Some(position)
+                    }))
+                },
+            ));
+        };
+        if position != replay.from || entries.is_empty() {
+            return Ok(position);
+        }
+        let committed = collect_all(entries.iter().map(|entry| self.was_committed(entry)))?;
+        let entries = Vec::from_iter(
+            entries
+                .iter()
+                .zip(committed)
+                .filter_map(|(entry, committed)| (!committed).then_some(entry)),
+        );
+        let pushes = self.validate_pushes(entries.iter().map(|entry| PushKey {
+            tenant: entry.tenant,
+            queue: &entry.queue,
+            partition: &entry.partition,
+            transaction_id: &entry.record.transaction_id,
+        }))?;
+
+        // The spooling broker's clock may be ahead.
+        let now_us = self.now_us;
+        let records = entries.iter().map(|entry| Record {
+            created_us: entry.record.created_us.min(now_us),
+            ..entry.record.clone()
+        });
+        if let Some(reason) = &replay.rejection {
+            for (push, record) in pushes.iter().zip(records) {
+                self.create_partition(push.partition);
+                let failure = FailedMessage {
+                    offset: -1,
+                    error: reason.clone(),
+                    retries: 0,
+                    reason: DeadLetterReason::Rejected,
+                };
+                self.dead_letter(push.partition, SPOOL_GROUP, failure, record);
+            }
+        } else {
+            self.append_all(&pushes, records.collect());
+        }
+        self.batch
+            .writes
+            .spool_positions
+            .insert(*spool_id, replay.to);
+        Ok(replay.to)
+    }
+
+    /// If a commit with an unknown outcome did succeed, the message is at its planned offset.
+    fn was_committed(&mut self, entry: &SpoolEntry) -> Plan<bool> {
+        let Some(offset) = entry.planned_offset else {
+            return Ok(false);
+        };
+        self.tenant = entry.tenant;
+        let queue = self.queue(&entry.queue)?;
+        let partition = self.partition(queue, &entry.partition)?;
+        // The message was checked for duplicates when it was planned. That check still holds for
+        // the messages before its batch, so the dedup window need not be loaded again.
+        self.scratch.searches.assume_absent(
+            partition.id,
+            &entry.record.transaction_id,
+            offset - BATCH_APPENDS_MAX,
+        );
+        let stored = self.read_one(partition, offset)?;
+        Ok(stored.is_some_and(|stored| stored.message_id == entry.record.message_id))
+    }
+}

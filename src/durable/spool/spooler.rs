@@ -1,0 +1,518 @@
+//! Accepts pushes into the spool, deduplicates and encrypts them, and tracks the replay position.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use hashbrown::HashMap;
+use uuid::Uuid;
+
+use super::{LOCK_TIMEOUT_MS, Spool, SpoolEntry, SpoolError};
+use crate::durable::storage::cipher::{AssociatedData, PayloadCipher};
+use crate::durable::types::{Lifetime, QueueTtl, SpoolReplay};
+use crate::durable::types::{PushItem, PushOutcome, PushStatus, Record, Reply};
+use crate::limits::SPOOL_READ_ENTRIES;
+use crate::types::{LogGroups, TenantId};
+
+const REPLAY_BATCH_BYTES: usize = 8 * 1024 * 1024;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SpoolConfig {
+    /// Must not be shared with another broker.
+    pub dir: PathBuf,
+    /// Limit on the total size of the spool files.
+    pub bytes_max: u64,
+}
+
+impl SpoolConfig {
+    /// Gives each log group its own directory and an equal share of the size limit.
+    ///
+    /// # Errors
+    /// There is a spool for a different number of groups, which would never be replayed.
+    pub fn split(&self, LogGroups(count): LogGroups) -> Result<Vec<SpoolConfig>, String> {
+        let configs = Vec::from_iter((0..count).map(|group| SpoolConfig {
+            dir: match count {
+                1 => self.dir.clone(),
+                _ => self.dir.join(format!("group-{group}-of-{count}")),
+            },
+            bytes_max: self.bytes_max / count as u64,
+        }));
+        let list = |dir: &PathBuf| {
+            std::fs::read_dir(dir)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .map(|entry| entry.path())
+        };
+        let other = list(&self.dir).chain([self.dir.clone()]).find(|dir| {
+            configs.iter().all(|config| config.dir != *dir)
+                && list(dir).any(|file| file.extension() == Some("spool".as_ref()))
+        });
+        match other {
+            None => Ok(configs),
+            Some(dir) => Err(format!(
+                "the spool in {} was written with a different QUEEN_LOG_GROUPS; restore that setting, or move the spool away if it belongs to another database",
+                dir.display()
+            )),
+        }
+    }
+}
+
+/// The messages of one push request.
+#[derive(Debug)]
+pub(crate) struct PushToSpool {
+    pub(crate) tenant: TenantId,
+    pub(crate) items: Vec<PushItem>,
+}
+
+/// Tenant, queue, partition and transaction id.
+type DedupKey = (TenantId, Box<str>, Box<str>, Box<str>);
+
+#[derive(Debug)]
+pub(crate) struct Spooler {
+    config: SpoolConfig,
+    /// Applied to all queues, because their options cannot be read during an outage.
+    cipher: PayloadCipher,
+    spool: Option<Spool>,
+    /// Number of the first entry not yet replayed, or `None` if it must be read from the database.
+    position: Option<u64>,
+    /// Message ids of the entries not yet replayed, for deduplication.
+    pending: HashMap<DedupKey, Uuid>,
+    /// Suppresses repeated log lines.
+    last_error: Option<String>,
+}
+
+impl Spooler {
+    /// Does no I/O. The spool is opened by the first push or by [`Self::recover`].
+    pub(crate) fn new(config: SpoolConfig, cipher: PayloadCipher) -> Spooler {
+        Spooler {
+            config,
+            cipher,
+            spool: None,
+            position: None,
+            pending: HashMap::new(),
+            last_error: None,
+        }
+    }
+
+    /// Opens the spool left by a previous run, if there is one.
+    pub(crate) fn recover(&mut self) {
+        self.recover_within(Duration::from_millis(LOCK_TIMEOUT_MS));
+    }
+
+    /// Retries a failed [`Self::recover`] without waiting for the lock.
+    pub(crate) fn retry_recovery(&mut self) {
+        if self.spool.is_none() {
+            self.recover_within(Duration::ZERO);
+        }
+    }
+
+    fn recover_within(&mut self, lock_timeout: Duration) {
+        if !self.config.dir.is_dir() {
+            return;
+        }
+        if let Err(err) = self.open_within(lock_timeout) {
+            let text = err.to_string();
+            if self.last_error.as_ref() != Some(&text) {
+                tracing::error!(dir = %self.config.dir.display(), "{text}");
+                self.last_error = Some(text);
+            }
+        }
+    }
+
+    fn open(&mut self) -> Result<&mut Spool, SpoolError> {
+        self.open_within(Duration::from_millis(LOCK_TIMEOUT_MS))
+    }
+
+    fn open_within(&mut self, lock_timeout: Duration) -> Result<&mut Spool, SpoolError> {
+        if self.spool.is_none() {
+            let spool = Spool::open(&self.config.dir, self.config.bytes_max, lock_timeout)?;
+            let mut next = 0;
+            loop {
+                let chunk = spool.read(next, SPOOL_READ_ENTRIES, REPLAY_BATCH_BYTES)?;
+                let Some(&(last, _)) = chunk.last() else {
+                    break;
+                };
+                next = last + 1;
+                for (_, entry) in chunk {
+                    self.pending.insert(key_of(&entry), entry.record.message_id);
+                }
+            }
+            self.spool = Some(spool);
+        }
+        Ok(self.spool.as_mut().expect("opened above"))
+    }
+
+    /// Whether there may be entries to replay. Also true while the position is unknown.
+    pub(crate) fn has_pending(&self) -> bool {
+        let Some(spool) = &self.spool else {
+            return false;
+        };
+        match self.position {
+            None => spool.next() > 0,
+            // A position before the first entry means that the deleted entries were replayed into
+            // another database. A position past the end counts as pending, because the spool is
+            // outdated.
+            Some(position) => position.max(spool.first()) != spool.next(),
+        }
+    }
+
+    /// Returns the number of pending messages and the size of the files in bytes.
+    pub(crate) fn size(&self) -> (u64, u64) {
+        let bytes = self.spool.as_ref().map_or(0, Spool::bytes);
+        (self.pending.len() as u64, bytes)
+    }
+
+    /// Sets the replay position read from the database, and drops earlier entries that a crash left
+    /// behind.
+    pub(crate) fn set_position(&mut self, position: u64) -> Result<(), SpoolError> {
+        self.last_error = None;
+        if self.position.replace(position) == Some(position) {
+            return Ok(());
+        }
+        let Some(spool) = &mut self.spool else {
+            return Ok(());
+        };
+        if position > spool.next() {
+            return Ok(());
+        }
+        let mut next = spool.first();
+        while next < position {
+            let chunk = spool.read(next, SPOOL_READ_ENTRIES, REPLAY_BATCH_BYTES)?;
+            let Some(&(last, _)) = chunk.last() else {
+                break;
+            };
+            next = last + 1;
+            for (_, entry) in chunk.iter().filter(|(number, _)| *number < position) {
+                let key = key_of(entry);
+                // A later entry with the same key may still be pending.
+                if self.pending.get(&key) == Some(&entry.record.message_id) {
+                    self.pending.remove(&key);
+                }
+            }
+        }
+        Ok(spool.remove_before(position)?)
+    }
+
+    /// Spools the requests with a single fsync and returns one result for each.
+    pub(crate) fn accept(&mut self, pushes: &[PushToSpool]) -> Vec<Result<Reply, String>> {
+        // Opening loads the keys needed for deduplication.
+        if let Err(err) = self.open() {
+            return pushes.iter().map(|_| Err(err.to_string())).collect();
+        }
+        let now_us = wall_us();
+        let mut unwritten = HashMap::new();
+        let prepared: Vec<(Vec<SpoolEntry>, Reply)> = pushes
+            .iter()
+            .map(|push| self.entries_of(push, now_us, &mut unwritten))
+            .collect();
+        let all: Vec<SpoolEntry> = prepared
+            .iter()
+            .flat_map(|(entries, _)| entries.clone())
+            .collect();
+        match self.append(&all) {
+            Ok(()) => prepared.into_iter().map(|(_, reply)| Ok(reply)).collect(),
+            // Retry one by one: some may fit, and a duplicate of a rejected push is no longer a
+            // duplicate.
+            Err(_) if pushes.len() > 1 => pushes
+                .chunks(1)
+                .flat_map(|push| self.accept(push))
+                .collect(),
+            Err(err) => pushes.iter().map(|_| Err(err.to_string())).collect(),
+        }
+    }
+
+    fn append(&mut self, entries: &[SpoolEntry]) -> Result<(), SpoolError> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let cipher = self.cipher.clone();
+        let position = self.position;
+        let spool = self.open()?;
+        // Entries numbered below the database's position would never be replayed.
+        if let Some(position) = position.filter(|position| *position > spool.next()) {
+            return Err(SpoolError::Outdated { position });
+        }
+        let numbered = (spool.next()..).zip(entries);
+        let encrypted: Vec<SpoolEntry> = numbered
+            .map(|(number, entry)| SpoolEntry {
+                record: cipher.encrypt(
+                    location_of(spool.identity(), number, entry),
+                    entry.record.clone(),
+                ),
+                ..entry.clone()
+            })
+            .collect();
+        spool.append(&encrypted)?;
+        for entry in entries {
+            self.pending.insert(key_of(entry), entry.record.message_id);
+        }
+        Ok(())
+    }
+
+    /// Returns a request's new entries and its reply. `unwritten` has the keys of earlier messages
+    /// in the same write.
+    fn entries_of(
+        &self,
+        push: &PushToSpool,
+        now_us: i64,
+        unwritten: &mut HashMap<DedupKey, Uuid>,
+    ) -> (Vec<SpoolEntry>, Reply) {
+        let mut entries = Vec::new();
+        let mut outcomes = Vec::with_capacity(push.items.len());
+        for item in &push.items {
+            let entry = entry_of(push, item, now_us);
+            let key = key_of(&entry);
+            let pending = self
+                .pending
+                .get(&key)
+                .or_else(|| unwritten.get(&key))
+                .copied();
+            outcomes.push(PushOutcome {
+                queue: Arc::from(&*item.queue),
+                message_id: pending.unwrap_or(item.message_id),
+                transaction_id: item.transaction_id.clone(),
+                expires_us: QueueTtl::default().deadline_us(now_us, item.ttl_ms),
+                status: match pending {
+                    Some(_) => PushStatus::BufferedDuplicate,
+                    None => PushStatus::Buffered,
+                },
+            });
+            if pending.is_none() {
+                unwritten.insert(key, item.message_id);
+                entries.push(entry);
+            }
+        }
+        (entries, Reply::Pushed(outcomes))
+    }
+
+    /// Reads up to `count` entries and the position change to commit with them. An entry that
+    /// cannot be decrypted blocks the replay, to preserve order.
+    pub(crate) fn next_step(&self, count: usize) -> Result<SpoolReplay, SpoolError> {
+        let spool = self
+            .spool
+            .as_ref()
+            .expect("a spool with pending entries is open");
+        let empty = SpoolReplay {
+            spool_id: spool.identity(),
+            from: 0,
+            to: 0,
+            entries: Vec::new(),
+            rejection: None,
+        };
+        let Some(position) = self.position else {
+            return Ok(empty);
+        };
+        let mut entries = Vec::new();
+        let mut next = position;
+        for (number, entry) in spool.read(position, count, REPLAY_BATCH_BYTES)? {
+            let location = location_of(spool.identity(), number, &entry);
+            match self.cipher.decrypt(location, entry.record.clone()) {
+                Ok(record) => entries.push(SpoolEntry { record, ..entry }),
+                Err(_) if !entries.is_empty() => break,
+                Err(err) => {
+                    let text = err.text();
+                    return Err(SpoolError::Undecryptable { number, text });
+                }
+            }
+            next = number + 1;
+        }
+        if entries.is_empty() {
+            return Err(SpoolError::Outdated { position });
+        }
+        Ok(SpoolReplay {
+            from: position,
+            to: next,
+            entries,
+            ..empty
+        })
+    }
+
+    /// Logs a replay error unless it repeats the previous one.
+    pub(crate) fn log_replay_error(&mut self, reason: String) {
+        if self.last_error.as_ref() != Some(&reason) {
+            tracing::warn!("spool replay failed, will retry: {reason}");
+            self.last_error = Some(reason);
+        }
+    }
+}
+
+fn location_of(identity: Uuid, number: u64, entry: &SpoolEntry) -> AssociatedData<'_> {
+    AssociatedData::Spooled {
+        identity,
+        number,
+        tenant: entry.tenant,
+        names: [&entry.queue, &entry.partition],
+    }
+}
+
+fn key_of(entry: &SpoolEntry) -> DedupKey {
+    let transaction_id = String::from_utf8_lossy(&entry.record.transaction_id);
+    (
+        entry.tenant,
+        entry.queue.clone(),
+        entry.partition.clone(),
+        transaction_id.into(),
+    )
+}
+
+fn entry_of(push: &PushToSpool, item: &PushItem, now_us: i64) -> SpoolEntry {
+    let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+    SpoolEntry {
+        tenant: push.tenant,
+        queue: item.queue.clone(),
+        partition: item.partition.clone(),
+        planned_offset: item.planned_offset,
+        record: Record {
+            message_id: item.message_id,
+            transaction_id: bytes(&item.transaction_id),
+            created_us: now_us,
+            trace_id: item.trace_id,
+            lifetime: Lifetime::of_ttl(item.ttl_ms),
+            producer: item.producer.as_deref().map(bytes),
+            encrypted: false,
+            payload: item.payload.clone(),
+        },
+    }
+}
+
+/// Local time in microseconds since the Unix epoch, used because the database clock is unavailable.
+fn wall_us() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |since| {
+        i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::durable::spool::test::TempDir;
+
+    fn spooler(dir: &TempDir) -> Spooler {
+        let config = SpoolConfig {
+            dir: dir.to_path_buf(),
+            bytes_max: 1 << 20,
+        };
+        let mut spooler = Spooler::new(config, PayloadCipher::default());
+        spooler.recover();
+        spooler
+    }
+
+    fn push(payload_bytes: usize) -> PushToSpool {
+        PushToSpool {
+            tenant: TenantId::DEFAULT,
+            items: vec![PushItem {
+                ttl_ms: None,
+                queue: "orders".into(),
+                partition: "p".into(),
+                transaction_id: "t".into(),
+                message_id: Uuid::from_u128(payload_bytes as u128),
+                payload: vec![b'1'; payload_bytes].into(),
+                planned_offset: None,
+                trace_id: None,
+                producer: None,
+            }],
+        }
+    }
+
+    #[test]
+    fn duplicate_of_rejected_push_is_spooled() {
+        let dir = TempDir::new();
+        let mut spooler = spooler(&dir);
+        let accepted = spooler.accept(&[push(2 << 20), push(10)]);
+        assert!(accepted[0].is_err(), "{accepted:?}");
+        let Ok(Reply::Pushed(outcomes)) = &accepted[1] else {
+            panic!("{accepted:?}");
+        };
+        assert_eq!(outcomes[0].status, PushStatus::Buffered);
+        assert_eq!(outcomes[0].message_id, Uuid::from_u128(10));
+        assert_eq!(spooler.size().0, 1);
+    }
+
+    /// Asserts that the next entries have these message ids, and marks them replayed.
+    #[track_caller]
+    fn replay(spooler: &mut Spooler, ids: &[u128], from: u64, to: u64) {
+        let step = spooler.next_step(SPOOL_READ_ENTRIES).unwrap();
+        let found: Vec<u128> = step
+            .entries
+            .iter()
+            .map(|entry| entry.record.message_id.as_u128())
+            .collect();
+        assert_eq!((&*found, step.from, step.to), (ids, from, to));
+        spooler.set_position(step.to).expect("write");
+        assert!(!spooler.has_pending());
+    }
+
+    #[test]
+    fn entries_replayed_into_another_database_are_not_pending() {
+        let dir = TempDir::new();
+        let mut first = spooler(&dir);
+        assert!(first.accept(&[push(10)])[0].is_ok());
+        first.set_position(0).expect("read");
+        assert!(first.has_pending());
+        replay(&mut first, &[10], 0, 1);
+        drop(first);
+        let mut other = spooler(&dir);
+        assert!(other.has_pending(), "position is still unknown");
+        other.set_position(0).expect("read");
+        assert!(!other.has_pending());
+        // The next replay advances from this database's position.
+        assert!(other.accept(&[push(11)])[0].is_ok());
+        assert!(other.has_pending());
+        replay(&mut other, &[11], 0, 2);
+    }
+
+    #[test]
+    fn outdated_spool_rejects_pushes() {
+        let dir = TempDir::new();
+        let mut spooler = spooler(&dir);
+        assert!(spooler.accept(&[push(10)])[0].is_ok());
+        spooler.set_position(3).expect("read");
+        assert!(spooler.has_pending());
+        // More entries would eventually reach the position and look replayed.
+        for number in 11..14 {
+            let mut other = push(number);
+            other.items[0].transaction_id = number.to_string().into();
+            assert!(spooler.accept(&[other])[0].is_err());
+        }
+        assert!(spooler.has_pending());
+    }
+
+    #[test]
+    fn recovers_after_lock_is_released() {
+        let dir = TempDir::new();
+        let mut before = spooler(&dir);
+        assert!(before.accept(&[push(10)])[0].is_ok());
+        let mut successor = Spooler::new(before.config.clone(), before.cipher.clone());
+        successor.retry_recovery();
+        assert!(!successor.has_pending());
+        drop(before);
+        successor.retry_recovery();
+        assert!(successor.has_pending());
+        assert_eq!(successor.size().0, 1);
+    }
+
+    #[test]
+    fn drops_entries_replayed_before_a_crash() {
+        let dir = TempDir::new();
+        let mut broker = spooler(&dir);
+        assert!(broker.accept(&[push(10)])[0].is_ok());
+        let mut second = push(11);
+        second.items[0].transaction_id = "u".into();
+        assert!(broker.accept(&[second])[0].is_ok());
+        drop(broker);
+        let mut broker = spooler(&dir);
+        assert_eq!(broker.size().0, 2);
+        broker.set_position(1).expect("read");
+        assert_eq!(broker.size().0, 1);
+        drop(broker);
+        let mut broker = spooler(&dir);
+        broker.set_position(2).expect("read");
+        assert!(!broker.has_pending());
+        assert_eq!(broker.size().0, 0);
+        let bytes = broker.size().1;
+        assert!(bytes < 50, "{bytes} bytes are left");
+    }
+}

@@ -1,0 +1,83 @@
+//! Applies the pause switches and rate limits to KV, lock and timer requests as they arrive.
+
+use hashlink::LruCache;
+
+use crate::durable::status::Pauses;
+use crate::durable::types::{Command, KvOp, LockAction};
+use crate::types::{Bucket, MonoTime, RateLimit, RequestError, StateLimits, TenantId};
+
+/// Beyond this many buckets, the least recently used one is reset.
+const BUCKETS_MAX: usize = 65_536;
+
+pub(crate) struct Admission {
+    limits: StateLimits,
+    /// By tenant, and by whether the bucket is for writes.
+    buckets: LruCache<(TenantId, bool), Bucket>,
+}
+
+impl Admission {
+    pub(crate) fn new(limits: StateLimits) -> Admission {
+        Admission {
+            limits,
+            buckets: LruCache::new(BUCKETS_MAX),
+        }
+    }
+
+    /// A request costs one token, however many operations it has.
+    pub(crate) fn admit(
+        &mut self,
+        tenant: TenantId,
+        command: &Command,
+        pauses: Pauses,
+        now_us: i64,
+    ) -> Result<(), RequestError> {
+        let (kv, locks, timers) = command.state_ops();
+        let uses_kv = !kv.is_empty() || !locks.is_empty();
+        // The DELETE route always works, so that an unwanted timer can be stopped.
+        if (!uses_kv && timers.is_empty())
+            || matches!(
+                command,
+                Command::Timers {
+                    is_single: true,
+                    ..
+                }
+            )
+        {
+            return Ok(());
+        }
+        let in_transaction = matches!(command, Command::Transaction(_));
+        if pauses.kv && uses_kv {
+            return Err(RequestError::StatePaused {
+                code: "kv_disabled",
+                in_transaction,
+            });
+        }
+        if pauses.timer_scheduling && timers.iter().any(|op| op.schedule().is_some()) {
+            return Err(RequestError::StatePaused {
+                code: "timers_disabled",
+                in_transaction,
+            });
+        }
+        let is_write = !timers.is_empty()
+            || kv.iter().any(KvOp::is_write)
+            || locks.iter().any(|op| op.action != LockAction::Get);
+        let (per_second, setting) = match is_write {
+            true => (self.limits.writes_per_s, "QUEEN_KV_WRITE_RATE"),
+            false => (self.limits.reads_per_s, "QUEEN_KV_READ_RATE"),
+        };
+        if per_second == 0 {
+            return Ok(());
+        }
+        let limit = RateLimit {
+            per_second,
+            burst: 2 * per_second,
+        };
+        let bucket = self
+            .buckets
+            .entry((tenant, is_write))
+            .or_insert_with(Bucket::default);
+        bucket
+            .charge(limit, 1, MonoTime::from_us(now_us as u64))
+            .map_err(|_| RequestError::StateRateLimited { setting })
+    }
+}

@@ -1,0 +1,5 @@
+//! What KV, locks and timers share: row access with quotas, admission, and request parsing.
+
+pub(super) mod admission;
+pub(super) mod api;
+mod plan;

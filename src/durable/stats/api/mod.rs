@@ -1,0 +1,9 @@
+//! Handlers of the `resources`, `status` and `analytics` routes.
+
+pub(crate) mod overview;
+pub(crate) mod queues;
+
+/// Converts microseconds to seconds, rounded to milliseconds.
+fn seconds(duration_us: i64) -> f64 {
+    (duration_us as f64 / 1_000.0).round() / 1_000.0
+}

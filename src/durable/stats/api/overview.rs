@@ -1,0 +1,445 @@
+//! Routes that aggregate all queues of a tenant.
+//!
+//! Time series come from the memory of the leader, and count the messages that it has committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::seconds;
+use crate::api::openapi::{Doc, Tag};
+use crate::api::series::{Point, SeriesHeader, SeriesParams, parse_window};
+use crate::api::timestamp::Timestamp;
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::query::api::{Page, PageQuery};
+use crate::durable::query::{self, Query, QueryContext, QueryResult};
+use crate::durable::stats::store::{Lag, MessageCounts, QueueSelector, QueueStats};
+use crate::metrics::{Interval, MessageRates, Window, unix_now_us};
+
+/// Totals over a set of queues.
+#[derive(Default, Serialize, JsonSchema)]
+struct Totals {
+    queues: usize,
+    partitions: i64,
+    messages: MessageCounts,
+    #[serde(skip)]
+    leases: i64,
+}
+
+impl Totals {
+    fn add(&mut self, queue: &QueueStats) {
+        self.queues += 1;
+        self.partitions += queue.partitions;
+        self.messages += queue.messages;
+        self.leases += queue.leases;
+    }
+}
+
+struct TenantStats {
+    queues: Vec<QueueStats>,
+    totals: Totals,
+    computed_us: i64,
+}
+
+impl TenantStats {
+    fn load(context: &mut QueryContext<'_>) -> QueryResult<TenantStats> {
+        let selector = QueueSelector {
+            with_time_lag: true,
+            ..QueueSelector::default()
+        };
+        let queues = selector.load(context)?;
+        let mut totals = Totals::default();
+        queues.iter().for_each(|queue| totals.add(queue));
+        let computed_us = match queues.first() {
+            Some(queue) => queue.computed_us,
+            None => context.now_us()?,
+        };
+        Ok(TenantStats {
+            queues,
+            totals,
+            computed_us,
+        })
+    }
+
+    /// Counts the distinct non-empty values of a queue attribute.
+    fn count_distinct(&self, attribute: fn(&QueueStats) -> &str) -> usize {
+        let values = self.queues.iter().map(attribute);
+        BTreeSet::from_iter(values.filter(|value| !value.is_empty())).len()
+    }
+
+    /// Combines the lag of all queues. `convert` maps a stored value to the response's unit.
+    fn lag_distribution(
+        &self,
+        lag: fn(&QueueStats) -> Lag,
+        convert: fn(i64) -> f64,
+    ) -> Distribution {
+        let lagging = || {
+            self.queues
+                .iter()
+                .filter(|queue| queue.partitions_pending > 0)
+        };
+        let partitions: i64 = lagging().map(|queue| queue.partitions_pending).sum();
+        let sum: f64 = lagging().map(|queue| convert(lag(queue).sum)).sum();
+        let mut averages: Vec<f64> = lagging()
+            .map(|queue| convert(lag(queue).sum) / queue.partitions_pending as f64)
+            .collect();
+        averages.sort_by(f64::total_cmp);
+        let round = |value: f64| (value * 1_000.0).round() / 1_000.0;
+        Distribution {
+            avg: round(sum / partitions.max(1) as f64),
+            median: round(averages.get(averages.len() / 2).copied().unwrap_or(0.0)),
+            min: convert(lagging().map(|queue| lag(queue).min).min().unwrap_or(0)),
+            max: convert(lagging().map(|queue| lag(queue).max).max().unwrap_or(0)),
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Overview {
+    queues: usize,
+    partitions: i64,
+    namespaces: usize,
+    tasks: usize,
+    messages: MessageCounts,
+    lag: LagSummary,
+    throughput: Throughput,
+    timestamp: Timestamp,
+    /// Whole seconds for which the statistics have been cached.
+    stats_age: u64,
+}
+
+/// Lag of the slowest group per lagging partition, in seconds (`time`) and messages (`offset`).
+#[derive(Serialize, JsonSchema)]
+struct LagSummary {
+    time: Distribution,
+    offset: Distribution,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct Distribution {
+    avg: f64,
+    /// The median of the per-queue averages.
+    median: f64,
+    min: f64,
+    max: f64,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Throughput {
+    ingested_per_second: f64,
+    processed_per_second: f64,
+}
+
+/// `GET /api/v1/resources/overview`: totals, lag and current throughput.
+pub(crate) fn get(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    Ok(query::boxed(|context| {
+        let stats = TenantStats::load(context)?;
+        let seconds_window = Window::new(Interval::Second, None, None, unix_now_us());
+        let (_, rates) = context
+            .message_rates(seconds_window)
+            .pop()
+            .unwrap_or_default();
+        Ok(JsonResponse::ok(&Overview {
+            queues: stats.totals.queues,
+            partitions: stats.totals.partitions,
+            namespaces: stats.count_distinct(|queue| &queue.namespace),
+            tasks: stats.count_distinct(|queue| &queue.task),
+            messages: stats.totals.messages,
+            lag: LagSummary {
+                time: stats.lag_distribution(|queue| queue.time_lag_us, seconds),
+                offset: stats.lag_distribution(|queue| queue.offset_lag, |count| count as f64),
+            },
+            throughput: Throughput {
+                ingested_per_second: rates.pushed_per_second,
+                processed_per_second: rates.acked_per_second,
+            },
+            timestamp: Timestamp(stats.computed_us),
+            stats_age: context.cache_age().as_secs(),
+        }))
+    }))
+}
+
+type Series = Vec<Point<MessageRates>>;
+
+fn series(context: &mut QueryContext<'_>, window: Window) -> Series {
+    let point = |(start_us, values)| Point {
+        timestamp: Timestamp(start_us),
+        values,
+    };
+    context
+        .message_rates(window)
+        .into_iter()
+        .map(point)
+        .collect()
+}
+
+/// The engine that serves the tenant.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct EngineSummary {
+    log_group: usize,
+    /// Null during a change of leader.
+    term: Option<i64>,
+}
+
+fn workers(context: &QueryContext<'_>) -> [EngineSummary; 1] {
+    let (log_group, engine) = context.engine();
+    [EngineSummary {
+        log_group,
+        term: engine.term(),
+    }]
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Status {
+    #[serde(flatten)]
+    header: SeriesHeader,
+    stats_age: u64,
+    throughput: Series,
+    workers: [EngineSummary; 1],
+    queues: QueueCounts,
+    messages: MessageCounts,
+    leases: LeaseCounts,
+    dead_letter_queue: DeadLetterCounts,
+    errors: ErrorCounts,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct QueueCounts {
+    total: usize,
+    partitions: i64,
+    namespaces: usize,
+    tasks: usize,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct LeaseCounts {
+    active: i64,
+    messages: i64,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct DeadLetterCounts {
+    total: i64,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ErrorCounts {
+    failing: i64,
+}
+
+/// `GET /api/v1/status`: queue, message, lease and failure counts.
+pub(crate) fn status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let window = parse_window(request)?;
+    Ok(query::boxed(move |context| {
+        let stats = TenantStats::load(context)?;
+        let messages = stats.totals.messages;
+        let throughput = series(context, window);
+        Ok(JsonResponse::ok(&Status {
+            header: SeriesHeader::new(window, throughput.len()),
+            stats_age: context.cache_age().as_secs(),
+            throughput,
+            workers: workers(context),
+            queues: QueueCounts {
+                total: stats.totals.queues,
+                partitions: stats.totals.partitions,
+                namespaces: stats.count_distinct(|queue| &queue.namespace),
+                tasks: stats.count_distinct(|queue| &queue.task),
+            },
+            messages,
+            leases: LeaseCounts {
+                active: stats.totals.leases,
+                messages: messages.processing,
+            },
+            dead_letter_queue: DeadLetterCounts {
+                total: messages.dead_letter,
+            },
+            errors: ErrorCounts {
+                failing: messages.failed,
+            },
+        }))
+    }))
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Analytics {
+    interval: Interval,
+    from: Timestamp,
+    to: Timestamp,
+    data_points: Series,
+}
+
+/// `GET /api/v1/status/analytics`: the tenant's message rates.
+pub(crate) fn analytics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let window = parse_window(request)?;
+    Ok(query::boxed(move |context| {
+        Ok(JsonResponse::ok(&Analytics {
+            interval: window.interval,
+            from: Timestamp(window.from_us),
+            to: Timestamp(window.to_us),
+            data_points: series(context, window),
+        }))
+    }))
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct WorkerMetrics<'a> {
+    #[serde(flatten)]
+    header: SeriesHeader,
+    summary: WorkerSummary,
+    time_series: Series,
+    workers: [EngineSummary; 1],
+    queues: Vec<QueueActivity<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct WorkerSummary {
+    queues: usize,
+    partitions: i64,
+    active_leases: i64,
+    messages: MessageCounts,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct QueueActivity<'a> {
+    queue: &'a str,
+    active_leases: i64,
+    messages: MessageCounts,
+    max_lag_seconds: f64,
+}
+
+/// `GET /api/v1/analytics/worker-metrics`: leases and lag per queue.
+pub(crate) fn worker_metrics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let window = parse_window(request)?;
+    Ok(query::boxed(move |context| {
+        let stats = TenantStats::load(context)?;
+        let queues = stats.queues.iter().map(|queue| QueueActivity {
+            queue: &queue.name,
+            active_leases: queue.leases,
+            messages: queue.messages,
+            max_lag_seconds: seconds(queue.time_lag_us.max),
+        });
+        let time_series = series(context, window);
+        Ok(JsonResponse::ok(&WorkerMetrics {
+            header: SeriesHeader::new(window, time_series.len()),
+            summary: WorkerSummary {
+                queues: stats.totals.queues,
+                partitions: stats.totals.partitions,
+                active_leases: stats.totals.leases,
+                messages: stats.totals.messages,
+            },
+            time_series,
+            workers: workers(context),
+            queues: queues.collect(),
+        }))
+    }))
+}
+
+#[derive(Serialize, JsonSchema)]
+struct NamespaceList {
+    namespaces: Vec<NamespaceTotals>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct NamespaceTotals {
+    namespace: String,
+    #[serde(flatten)]
+    totals: Totals,
+}
+
+/// `GET /api/v1/resources/namespaces`: totals per namespace.
+pub(crate) fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let page = Page::parse(request, i64::MAX)?;
+    Ok(query::boxed(move |context| {
+        let namespaces = totals_by(context, &page, |queue| &queue.namespace)?
+            .map(|(namespace, totals)| NamespaceTotals { namespace, totals })
+            .collect();
+        Ok(JsonResponse::ok(&NamespaceList { namespaces }))
+    }))
+}
+
+#[derive(Serialize, JsonSchema)]
+struct TaskList {
+    tasks: Vec<TaskTotals>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct TaskTotals {
+    task: String,
+    #[serde(flatten)]
+    totals: Totals,
+}
+
+/// `GET /api/v1/resources/tasks`: totals per task.
+pub(crate) fn tasks(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let page = Page::parse(request, i64::MAX)?;
+    Ok(query::boxed(move |context| {
+        let tasks = totals_by(context, &page, |queue| &queue.task)?
+            .map(|(task, totals)| TaskTotals { task, totals })
+            .collect();
+        Ok(JsonResponse::ok(&TaskList { tasks }))
+    }))
+}
+
+/// Groups the queues by an attribute and returns one page of totals. Empty values are skipped.
+fn totals_by(
+    context: &mut QueryContext<'_>,
+    page: &Page,
+    attribute: fn(&QueueStats) -> &str,
+) -> QueryResult<impl Iterator<Item = (String, Totals)>> {
+    let mut totals: BTreeMap<String, Totals> = BTreeMap::new();
+    for queue in QueueSelector::default().load(context)? {
+        let value = attribute(&queue);
+        if value > page.after.as_deref().unwrap_or("") {
+            totals.entry(value.to_owned()).or_default().add(&queue);
+        }
+    }
+    Ok(totals
+        .into_iter()
+        .skip(page.offset as usize)
+        .take(page.limit as usize))
+}
+
+#[derive(Serialize, JsonSchema)]
+struct Refreshed {
+    success: bool,
+    refreshed: bool,
+}
+
+/// `POST /api/v1/stats/refresh`: discards the tenant's cached statistics on this broker.
+pub(crate) fn refresh(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    Ok(query::boxed(|context| {
+        context.invalidate_cache();
+        Ok(JsonResponse::ok(&Refreshed {
+            success: true,
+            refreshed: true,
+        }))
+    }))
+}
+
+pub(crate) const GET: Doc = Doc::new(Tag::Statistics, "Get totals and lag").returns::<Overview>();
+pub(crate) const NAMESPACES: Doc = Doc::new(Tag::Statistics, "List namespaces")
+    .query::<PageQuery>()
+    .returns::<NamespaceList>();
+pub(crate) const TASKS: Doc = Doc::new(Tag::Statistics, "List tasks")
+    .query::<PageQuery>()
+    .returns::<TaskList>();
+pub(crate) const STATUS: Doc = Doc::new(Tag::Statistics, "Get totals and throughput")
+    .query::<SeriesParams>()
+    .returns::<Status>();
+pub(crate) const ANALYTICS: Doc = Doc::new(Tag::Statistics, "Get message rates")
+    .query::<SeriesParams>()
+    .returns::<Analytics>();
+pub(crate) const WORKER_METRICS: Doc = Doc::new(Tag::Statistics, "Get queue activity")
+    .query::<SeriesParams>()
+    .returns::<WorkerMetrics<'_>>();
+pub(crate) const REFRESH: Doc =
+    Doc::new(Tag::Statistics, "Clear cached statistics").returns::<Refreshed>();

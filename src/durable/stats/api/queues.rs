@@ -1,0 +1,447 @@
+//! Routes that list queues and partitions with their message counts.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::seconds;
+use crate::api::openapi::{Doc, Tag};
+use crate::api::timestamp::Timestamp;
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::query::api::{
+    AsString, NextPage, Page, PageQuery, Pagination, Param, error_response, parse_name,
+};
+use crate::durable::query::{self, Query, QueryContext, QueryResult};
+use crate::durable::queue::api::OptionsView;
+use crate::durable::stats::store::{MessageCounts, QueueSelector, QueueStats};
+use crate::durable::storage::TenantUsage;
+use crate::durable::types::ExpiredCounts;
+use crate::limits::{READ_ROWS_MAX, TOP_PARTITIONS_OFFSET_MAX};
+
+const TOP_PARTITIONS_LIMIT_DEFAULT: i64 = 610;
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct QueueSummary<'a> {
+    id: AsString<i64>,
+    name: &'a str,
+    namespace: &'a str,
+    task: &'a str,
+    created_at: Timestamp,
+    partitions: i64,
+    /// An estimate, like the number of segments.
+    retained_bytes: i64,
+    segments: SegmentCounts,
+    messages: MessageCounts,
+    expired: ExpiredCounts,
+    waiting: usize,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct SegmentCounts {
+    segments: i64,
+    messages: i64,
+}
+
+impl<'a> From<&'a QueueStats> for QueueSummary<'a> {
+    fn from(stats: &'a QueueStats) -> Self {
+        QueueSummary {
+            id: AsString(stats.id),
+            name: &stats.name,
+            namespace: &stats.namespace,
+            task: &stats.task,
+            created_at: Timestamp(stats.created_us),
+            partitions: stats.partitions,
+            retained_bytes: stats.bytes,
+            segments: SegmentCounts {
+                segments: stats.segments,
+                messages: stats.messages.total,
+            },
+            messages: stats.messages,
+            expired: stats.expired,
+            waiting: stats.waiting,
+        }
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+struct QueueList<'a> {
+    queues: Vec<QueueSummary<'a>>,
+    pagination: Pagination,
+    #[serde(flatten)]
+    next_page: Option<NextPage>,
+    #[serde(flatten)]
+    usage: Option<TenantUsage>,
+}
+
+/// `GET /api/v1/resources/queues`: queues by name, filtered by `prefix`, `namespace` and `task`.
+pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    list_queues(request, true)
+}
+
+/// `GET /api/v1/status/queues`: like [`list`], without KV and timer usage.
+pub(crate) fn list_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    list_queues(request, false)
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct ListParams {
+    namespace: Param,
+    task: Param,
+    /// Only names that start with this.
+    prefix: Param,
+}
+
+fn list_queues(request: &Request<'_>, with_usage: bool) -> Result<Box<dyn Query>, ApiError> {
+    let (page, params) = Page::with_filter::<ListParams>(request, READ_ROWS_MAX)?;
+    let namespace = params.namespace.name("namespace")?;
+    let prefix = params.prefix.name("prefix")?;
+    let task = params.task.name("task")?;
+    Ok(query::boxed(move |context| {
+        let selector = QueueSelector {
+            namespace: namespace.as_deref(),
+            task: task.as_deref(),
+            prefix: prefix.as_deref(),
+            after: page.after.as_deref(),
+            limit: Some(page.limit + 1),
+            offset: page.offset,
+            ..QueueSelector::default()
+        };
+        let mut queues = selector.load(context)?;
+        let next_page = page.truncate(&mut queues, |queue| &queue.name);
+        let mut usage = None;
+        if with_usage {
+            let sql = "SELECT * FROM queen.tenant_usage WHERE tenant = $1";
+            let rows = context.query(sql, &[&context.tenant_uuid()])?;
+            usage = Some(
+                rows.first()
+                    .map(TenantUsage::from_row)
+                    .transpose()?
+                    .unwrap_or_default(),
+            );
+        }
+        Ok(JsonResponse::ok(&QueueList {
+            queues: queues.iter().map(QueueSummary::from).collect(),
+            pagination: Pagination {
+                limit: page.limit,
+                offset: page.offset,
+            },
+            next_page,
+            usage,
+        }))
+    }))
+}
+
+/// One page of a queue's partitions. `totals` covers all partitions.
+#[derive(Serialize, JsonSchema)]
+struct PartitionPage {
+    partitions: Vec<Partition>,
+    totals: MessageCounts,
+    #[serde(flatten)]
+    next_page: Option<NextPage>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct Partition {
+    id: AsString<i64>,
+    name: String,
+    created_at: Timestamp,
+    stats: MessageCounts,
+    oldest_message: Option<Timestamp>,
+    newest_message: Option<Timestamp>,
+}
+
+/// Builds the query of a single-queue route: loads the queue named in the path and a page of its
+/// partitions, and passes both to `respond`. An unknown queue is 404.
+fn query_queue(
+    request: &Request<'_>,
+    page: Page,
+    group: Option<String>,
+    respond: impl Fn(&QueueStats, PartitionPage) -> JsonResponse + Send + 'static,
+) -> Result<Box<dyn Query>, ApiError> {
+    let name = parse_name("queue", &request.param("queue")?)?;
+    Ok(query::boxed(move |context| {
+        let selector = QueueSelector {
+            name: Some(&name),
+            group: group.as_deref(),
+            ..QueueSelector::default()
+        };
+        let Some(mut queue) = selector.load(context)?.pop() else {
+            return Ok(error_response(404, "not_found", "Queue not found"));
+        };
+        queue.is_conflated = group.is_some()
+            && !context
+                .query(
+                    include_str!("../sql/is_conflated.sql"),
+                    &[&context.tenant_uuid(), &name, &group],
+                )?
+                .is_empty();
+        let partitions = load_partitions(context, &queue, selector.group, &page)?;
+        Ok(respond(&queue, partitions))
+    }))
+}
+
+fn load_partitions(
+    context: &mut QueryContext<'_>,
+    queue: &QueueStats,
+    group: Option<&str>,
+    page: &Page,
+) -> QueryResult<PartitionPage> {
+    let rows = context.query(
+        include_str!("../sql/partition_stats.sql"),
+        &[
+            &context.tenant_uuid(),
+            &queue.name,
+            &group,
+            &queue.id,
+            &page.after,
+            &(page.limit + 1),
+            &page.offset,
+        ],
+    )?;
+    let mut partitions = Vec::new();
+    for row in &rows {
+        let oldest: Option<&[u8]> = row.try_get("oldest_us_le")?;
+        let oldest_us = oldest
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(i64::from_le_bytes);
+        partitions.push(Partition {
+            id: AsString(row.try_get("id")?),
+            name: row.try_get("name")?,
+            created_at: Timestamp(row.try_get("created_us")?),
+            stats: MessageCounts::from_row(row)?,
+            oldest_message: oldest_us.map(Timestamp),
+            newest_message: row.try_get::<_, Option<_>>("newest_us")?.map(Timestamp),
+        });
+    }
+    let next_page = page.truncate(&mut partitions, |partition| &partition.name);
+    Ok(PartitionPage {
+        partitions,
+        totals: queue.messages,
+        next_page,
+    })
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct QueueDetail<'a> {
+    id: AsString<i64>,
+    #[serde(flatten)]
+    page: PartitionPage,
+    name: &'a str,
+    namespace: &'a str,
+    task: &'a str,
+    created_at: Timestamp,
+    options: OptionsView,
+    retained_bytes: i64,
+    segments: SegmentCounts,
+    expired: ExpiredCounts,
+    waiting: usize,
+}
+
+/// `GET /api/v1/resources/queues/{queue}`: a queue with its options and partitions.
+pub(crate) fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    query_queue(
+        request,
+        Page::parse(request, READ_ROWS_MAX)?,
+        None,
+        |stats, page| {
+            let queue = QueueSummary::from(stats);
+            JsonResponse::ok(&QueueDetail {
+                id: queue.id,
+                page,
+                name: queue.name,
+                namespace: queue.namespace,
+                task: queue.task,
+                created_at: queue.created_at,
+                options: OptionsView::from(&stats.options),
+                retained_bytes: queue.retained_bytes,
+                segments: queue.segments,
+                expired: queue.expired,
+                waiting: queue.waiting,
+            })
+        },
+    )
+}
+
+#[derive(Serialize, JsonSchema)]
+struct QueueStatus<'a> {
+    queue: QueueWithConfig<'a>,
+    #[serde(flatten)]
+    page: PartitionPage,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct QueueWithConfig<'a> {
+    #[serde(flatten)]
+    summary: QueueSummary<'a>,
+    config: OptionsView,
+}
+
+/// `GET /api/v1/status/queues/{queue}`: like [`get`], with the queue in a nested object.
+pub(crate) fn get_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    query_queue(
+        request,
+        Page::parse(request, READ_ROWS_MAX)?,
+        None,
+        |stats, page| {
+            let queue = QueueWithConfig {
+                summary: QueueSummary::from(stats),
+                config: OptionsView::from(&stats.options),
+            };
+            JsonResponse::ok(&QueueStatus { queue, page })
+        },
+    )
+}
+
+/// The `effective_*` counts are deliveries: one per partition if the group conflates.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct QueueDepth<'a> {
+    queue: &'a str,
+    group: Option<&'a str>,
+    pending: i64,
+    processing: i64,
+    ready: i64,
+    partitions_pending: i64,
+    partitions_ready: i64,
+    conflation: bool,
+    effective_pending: i64,
+    effective_ready: i64,
+    expired: ExpiredCounts,
+    waiting: usize,
+    partitions: Vec<PartitionDepth>,
+    #[serde(flatten)]
+    next_page: Option<NextPage>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct PartitionDepth {
+    partition: String,
+    pending: i64,
+    processing: i64,
+    ready: i64,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct DepthParams {
+    /// Defaults to the slowest group.
+    group: Param,
+}
+
+/// `GET /api/v1/resources/queues/{queue}/depth`: the backlog of `group`, or of the slowest group.
+pub(crate) fn depth(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let (page, params) = Page::with_filter::<DepthParams>(request, READ_ROWS_MAX)?;
+    let group = params.group.name("group")?;
+    query_queue(request, page, group.clone(), move |queue, page| {
+        let partitions = page.partitions.into_iter().map(|partition| PartitionDepth {
+            partition: partition.name,
+            pending: partition.stats.pending,
+            processing: partition.stats.processing,
+            ready: partition.stats.ready(),
+        });
+        JsonResponse::ok(&QueueDepth {
+            queue: &queue.name,
+            group: group.as_deref(),
+            pending: queue.messages.pending,
+            processing: queue.messages.processing,
+            ready: queue.messages.ready(),
+            expired: queue.expired,
+            waiting: queue.waiting,
+            partitions_pending: queue.partitions_pending,
+            partitions_ready: queue.partitions_ready,
+            conflation: queue.is_conflated,
+            effective_pending: if queue.is_conflated {
+                queue.partitions_pending
+            } else {
+                queue.messages.pending
+            },
+            effective_ready: if queue.is_conflated {
+                queue.partitions_ready
+            } else {
+                queue.messages.ready()
+            },
+            partitions: partitions.collect(),
+            next_page: page.next_page,
+        })
+    })
+}
+
+#[derive(Serialize, JsonSchema)]
+struct TopPartitions<'a> {
+    partitions: Vec<PartitionBacklog<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct PartitionBacklog<'a> {
+    queue: &'a str,
+    partition: &'a str,
+    id: AsString<i64>,
+    pending: i64,
+    processing: i64,
+    /// Age of the oldest pending message.
+    lag_seconds: Option<f64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct TopParams {
+    queue: Param,
+    /// The page size.
+    #[schemars(with = "Option<u32>", range(min = 1))]
+    limit: Param,
+    /// Rows to skip.
+    #[schemars(with = "Option<u32>")]
+    offset: Param,
+}
+
+/// `GET /api/v1/resources/partitions`: partitions by backlog, largest first.
+pub(crate) fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let params: TopParams = request.query()?;
+    let queue = params.queue.name("queue")?;
+    let limit = params.limit.limit(TOP_PARTITIONS_LIMIT_DEFAULT)?;
+    let offset = params
+        .offset
+        .integer("offset", 0..=TOP_PARTITIONS_OFFSET_MAX)?
+        .unwrap_or(0);
+    Ok(query::boxed(move |context| {
+        let rows = context.query_cached(
+            include_str!("../sql/top_partitions.sql"),
+            &[&context.tenant_uuid(), &queue, &(limit + offset)],
+        )?;
+        let mut partitions = Vec::new();
+        for row in rows.iter().skip(offset as usize) {
+            partitions.push(PartitionBacklog {
+                queue: row.try_get("queue")?,
+                partition: row.try_get("name")?,
+                id: AsString(row.try_get("id")?),
+                pending: row.try_get("pending")?,
+                processing: row.try_get("processing")?,
+                lag_seconds: row.try_get::<_, Option<_>>("lag_us")?.map(seconds),
+            });
+        }
+        Ok(JsonResponse::ok(&TopPartitions { partitions }))
+    }))
+}
+
+pub(crate) const LIST: Doc = Doc::new(Tag::Statistics, "List queues")
+    .query::<ListParams>()
+    .query::<PageQuery>()
+    .returns::<QueueList<'_>>();
+pub(crate) const LIST_STATUS: Doc = Doc::new(Tag::Statistics, "List queues without usage")
+    .query::<ListParams>()
+    .query::<PageQuery>()
+    .returns::<QueueList<'_>>();
+pub(crate) const GET: Doc = Doc::new(Tag::Statistics, "Get a queue")
+    .query::<PageQuery>()
+    .returns::<QueueDetail<'_>>();
+pub(crate) const GET_STATUS: Doc = Doc::new(Tag::Statistics, "Get the status of a queue")
+    .query::<PageQuery>()
+    .returns::<QueueStatus<'_>>();
+pub(crate) const DEPTH: Doc = Doc::new(Tag::Statistics, "Get a backlog")
+    .query::<DepthParams>()
+    .query::<PageQuery>()
+    .returns::<QueueDepth<'_>>();
+pub(crate) const TOP_PARTITIONS: Doc = Doc::new(Tag::Statistics, "List partitions by backlog")
+    .query::<TopParams>()
+    .returns::<TopPartitions<'_>>();

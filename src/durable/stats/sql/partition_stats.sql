@@ -1,0 +1,48 @@
+-- Lists a queue's partitions by name with their message counts. oldest_us_le is the little-endian
+-- timestamp of the oldest record, which follows its length (4 bytes) and flags (1 byte).
+-- $1 tenant, $2 queue name, $3 group (NULL: the slowest), $4 queue id, $5 after name, $6 limit,
+-- $7 offset
+SELECT page.id, page.name, page.created_us,
+       coalesce(newest.next_offset - oldest.base_offset, 0) AS stored,
+       queen.count_live(page.positions, page.holes, backlog.pending_from, newest.next_offset) AS pending,
+       coalesce(least(progress.processing, newest.next_offset - backlog.pending_from), 0) AS processing,
+       progress.failed, oldest.oldest_us_le, newest.created_us AS newest_us,
+       (SELECT count(*) FROM queen.dead_letter AS dead WHERE dead.partition_id = page.id) AS dead_letters
+FROM (
+  SELECT queen.now_us() AS now_us, ARRAY(
+    SELECT grp.id FROM queen.durable_group AS grp
+    WHERE grp.tenant = $1::uuid AND grp.queue = $2::text
+      AND ($3::text IS NULL OR grp.name = $3::text)
+  ) AS groups
+) AS clock
+CROSS JOIN (
+  SELECT stored.id, stored.name, stored.created_us, stored.expired_before, stored.positions, stored.holes
+  FROM queen.durable_partition AS stored
+  WHERE stored.queue_id = $4::bigint AND ($5::text IS NULL OR stored.name > $5::text)
+  ORDER BY stored.name LIMIT $6::bigint OFFSET $7::bigint
+) AS page
+LEFT JOIN LATERAL (
+  SELECT segment.base_offset + segment.count AS next_offset, segment.created_us
+  FROM queen.durable_segment AS segment WHERE segment.partition_id = page.id
+  ORDER BY segment.base_offset DESC LIMIT 1
+) AS newest ON true
+LEFT JOIN LATERAL (
+  SELECT segment.base_offset, substring(segment.payload FROM 6 FOR 8) AS oldest_us_le
+  FROM queen.durable_segment AS segment
+  WHERE segment.partition_id = page.id ORDER BY segment.base_offset LIMIT 1
+) AS oldest ON true
+CROSS JOIN LATERAL (
+  SELECT coalesce(min(coalesce(cursor.committed, 0)), 0) AS committed,
+         coalesce(max(CASE WHEN cursor.lease_id IS NOT NULL AND cursor.lease_until_us > clock.now_us
+                      THEN cursor.batch_end - cursor.committed END), 0) AS processing,
+         count(*) FILTER (WHERE cursor.retries > 0) AS failed
+  FROM unnest(clock.groups) AS grp (id)
+  LEFT JOIN LATERAL (
+    SELECT cur.* FROM queen.durable_cursor AS cur
+    WHERE cur.group_id = grp.id AND cur.partition_id = page.id OFFSET 0
+  ) AS cursor ON true
+) AS progress
+CROSS JOIN LATERAL (
+  SELECT least(greatest(progress.committed, page.expired_before, oldest.base_offset), newest.next_offset) AS pending_from
+) AS backlog
+ORDER BY page.name

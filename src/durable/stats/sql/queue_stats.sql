@@ -1,0 +1,119 @@
+-- Lists queues by name with statistics aggregated over their partitions.
+--
+-- The cost depends on the number of partitions and cursors, not of messages. A partition's offset
+-- range takes two index lookups, one for its oldest segment and one for its newest. Cursors are read
+-- per group and hash-joined. Segment and byte counts are extrapolated from the newest segment. Time
+-- lag takes a third lookup unless the first pending message is in the newest segment. OFFSET 0 keeps
+-- the planner from turning an index lookup into a join.
+--
+-- $1 tenant, $2 queue, $3 namespace, $4 task, $5 group (NULL: the slowest), $6 after name, $7 limit,
+-- $8 offset, $9 compute time lag, $10 name prefix
+WITH clock AS MATERIALIZED (
+  SELECT queen.now_us() AS now_us
+), page AS MATERIALIZED (
+  SELECT queue.* FROM queen.durable_queue AS queue
+  WHERE queue.tenant = $1::uuid
+    AND ($2::text IS NULL OR queue.name = $2::text)
+    AND ($3::text IS NULL OR queue.namespace = $3::text)
+    AND ($4::text IS NULL OR queue.task = $4::text)
+    AND ($6::text IS NULL OR queue.name > $6::text)
+    -- Unlike starts_with, LIKE uses the index in all supported versions.
+    AND ($10::text IS NULL OR queue.name LIKE regexp_replace($10::text, '[!%_]', E'!\\&', 'g') || '%' ESCAPE '!')
+  ORDER BY queue.name LIMIT $7::bigint OFFSET $8::bigint
+), groups AS MATERIALIZED (
+  SELECT page.id AS queue_id, grp.id
+  FROM page
+  CROSS JOIN LATERAL (
+    SELECT stored.id FROM queen.durable_group AS stored
+    WHERE stored.tenant = $1::uuid AND stored.queue = page.name
+      AND ($5::text IS NULL OR stored.name = $5::text) OFFSET 0
+  ) AS grp
+), group_counts AS MATERIALIZED (
+  SELECT groups.queue_id, count(*) AS groups FROM groups GROUP BY groups.queue_id
+), positions AS MATERIALIZED (
+  SELECT cur.partition_id, count(*) AS groups, min(cur.committed) AS committed,
+         max(CASE WHEN cur.is_leased THEN cur.batch_end - cur.committed ELSE 0 END) AS processing,
+         count(*) FILTER (WHERE cur.is_leased) AS leases,
+         count(*) FILTER (WHERE cur.retries > 0) AS failed
+  FROM groups CROSS JOIN clock
+  CROSS JOIN LATERAL (
+    SELECT stored.partition_id, stored.committed, stored.batch_end, stored.retries,
+           stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us AS is_leased
+    FROM queen.durable_cursor AS stored WHERE stored.group_id = groups.id OFFSET 0
+  ) AS cur
+  GROUP BY cur.partition_id
+), extents AS MATERIALIZED (
+  SELECT page.id AS queue_id, part.id, newest.next_offset, newest.base_offset AS newest_base,
+         newest.created_us AS newest_us, newest.count AS newest_count, newest.bytes AS newest_bytes,
+         oldest.base_offset AS first_offset, part.expired_before, part.positions, part.holes
+  FROM page
+  CROSS JOIN LATERAL (
+    SELECT stored.id, stored.expired_before, stored.positions, stored.holes
+    FROM queen.durable_partition AS stored WHERE stored.queue_id = page.id OFFSET 0
+  ) AS part
+  LEFT JOIN LATERAL (
+    SELECT segment.base_offset + segment.count AS next_offset, segment.base_offset, segment.created_us,
+           segment.count::bigint AS count,
+           octet_length(segment.payload)::bigint + octet_length(segment.hashes) AS bytes
+    FROM queen.durable_segment AS segment WHERE segment.partition_id = part.id
+    ORDER BY segment.base_offset DESC LIMIT 1
+  ) AS newest ON true
+  LEFT JOIN LATERAL (
+    SELECT segment.base_offset FROM queen.durable_segment AS segment
+    WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
+  ) AS oldest ON true
+), parts AS (
+  SELECT extents.*, coalesce(positions.processing, 0) AS processing, coalesce(positions.leases, 0) AS leases,
+         coalesce(positions.failed, 0) AS failed,
+         -- A group without a cursor starts at the oldest message.
+         least(extents.next_offset, greatest(extents.first_offset, extents.expired_before, CASE
+           WHEN positions.groups = group_counts.groups THEN positions.committed ELSE 0 END)) AS pending_from
+  FROM extents
+  LEFT JOIN group_counts ON group_counts.queue_id = extents.queue_id
+  LEFT JOIN positions ON positions.partition_id = extents.id
+), totals AS MATERIALIZED (
+  SELECT parts.queue_id, count(*) AS partitions,
+         coalesce(sum(parts.next_offset - parts.first_offset), 0)::bigint AS stored,
+         coalesce(sum(queen.count_live(parts.positions, parts.holes, parts.pending_from, parts.next_offset)), 0)::bigint AS pending,
+         coalesce(sum(least(parts.processing, parts.next_offset - parts.pending_from)), 0)::bigint AS processing,
+         sum(parts.failed)::bigint AS failed, sum(parts.leases)::bigint AS leases,
+         coalesce(sum((parts.next_offset - parts.first_offset + parts.newest_count - 1)
+                      / parts.newest_count), 0)::bigint AS segments,
+         coalesce(sum((parts.next_offset - parts.first_offset) * parts.newest_bytes
+                      / parts.newest_count), 0)::bigint AS bytes,
+         count(*) FILTER (WHERE parts.next_offset > parts.pending_from) AS partitions_pending,
+         count(*) FILTER (WHERE parts.next_offset > parts.pending_from AND parts.processing = 0) AS partitions_ready,
+         coalesce(min(parts.next_offset - parts.pending_from) FILTER (WHERE parts.next_offset > parts.pending_from),
+                  0)::bigint AS pending_min,
+         coalesce(max(parts.next_offset - parts.pending_from), 0)::bigint AS pending_max,
+         coalesce(sum(age.us), 0)::bigint AS lag_sum_us,
+         coalesce(min(age.us), 0)::bigint AS lag_min_us,
+         coalesce(max(age.us), 0)::bigint AS lag_max_us
+  FROM parts CROSS JOIN clock
+  LEFT JOIN LATERAL (
+    SELECT segment.created_us FROM queen.durable_segment AS segment
+    WHERE $9::boolean AND parts.pending_from < parts.newest_base
+      AND segment.partition_id = parts.id AND segment.base_offset <= parts.pending_from
+    ORDER BY segment.base_offset DESC LIMIT 1
+  ) AS first_pending ON true
+  CROSS JOIN LATERAL (
+    SELECT CASE WHEN $9::boolean AND parts.pending_from < parts.next_offset
+           THEN greatest(clock.now_us - coalesce(first_pending.created_us, parts.newest_us), 0) END AS us
+  ) AS age
+  GROUP BY parts.queue_id
+)
+SELECT page.id, page.name, page.namespace, page.task, page.options::text AS options, page.created_us,
+       page.expired_dlq, page.expired_forwarded, page.expired_dropped,
+       clock.now_us,
+       coalesce(totals.partitions, 0) AS partitions, coalesce(totals.stored, 0) AS stored,
+       coalesce(totals.pending, 0) AS pending, coalesce(totals.processing, 0) AS processing,
+       coalesce(totals.failed, 0) AS failed, coalesce(totals.leases, 0) AS leases,
+       coalesce(totals.segments, 0) AS segments, coalesce(totals.bytes, 0) AS bytes,
+       coalesce(totals.partitions_pending, 0) AS partitions_pending,
+       coalesce(totals.partitions_ready, 0) AS partitions_ready,
+       coalesce(totals.pending_min, 0) AS pending_min, coalesce(totals.pending_max, 0) AS pending_max,
+       coalesce(totals.lag_sum_us, 0) AS lag_sum_us, coalesce(totals.lag_min_us, 0) AS lag_min_us,
+       coalesce(totals.lag_max_us, 0) AS lag_max_us,
+       (SELECT count(*) FROM queen.dead_letter AS dead WHERE dead.queue_id = page.id) AS dead_letters
+FROM page CROSS JOIN clock LEFT JOIN totals ON totals.queue_id = page.id
+ORDER BY page.name

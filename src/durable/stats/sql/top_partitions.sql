@@ -1,0 +1,68 @@
+-- Lists the partitions with the most messages pending for their slowest group. See queue_stats.sql for
+-- the access pattern.
+-- $1 tenant, $2 queue (NULL: all), $3 limit
+WITH clock AS MATERIALIZED (
+  SELECT queen.now_us() AS now_us
+), page AS MATERIALIZED (
+  SELECT queue.id, queue.name FROM queen.durable_queue AS queue
+  WHERE queue.tenant = $1::uuid AND ($2::text IS NULL OR queue.name = $2::text)
+), groups AS MATERIALIZED (
+  SELECT page.id AS queue_id, grp.id
+  FROM page
+  CROSS JOIN LATERAL (
+    SELECT stored.id FROM queen.durable_group AS stored
+    WHERE stored.tenant = $1::uuid AND stored.queue = page.name OFFSET 0
+  ) AS grp
+), group_counts AS MATERIALIZED (
+  SELECT groups.queue_id, count(*) AS groups FROM groups GROUP BY groups.queue_id
+), positions AS MATERIALIZED (
+  SELECT cur.partition_id, count(*) AS groups, min(cur.committed) AS committed,
+         max(cur.processing) AS processing
+  FROM groups CROSS JOIN clock
+  CROSS JOIN LATERAL (
+    SELECT stored.partition_id, stored.committed,
+           CASE WHEN stored.lease_id IS NOT NULL AND stored.lease_until_us > clock.now_us
+           THEN stored.batch_end - stored.committed ELSE 0 END AS processing
+    FROM queen.durable_cursor AS stored WHERE stored.group_id = groups.id OFFSET 0
+  ) AS cur
+  GROUP BY cur.partition_id
+), extents AS MATERIALIZED (
+  SELECT page.id AS queue_id, page.name AS queue, part.id, part.name, newest.next_offset,
+         oldest.base_offset AS first_offset, part.expired_before, part.positions, part.holes
+  FROM page
+  CROSS JOIN LATERAL (
+    SELECT stored.id, stored.name, stored.expired_before, stored.positions, stored.holes
+    FROM queen.durable_partition AS stored
+    WHERE stored.queue_id = page.id OFFSET 0
+  ) AS part
+  LEFT JOIN LATERAL (
+    SELECT segment.base_offset + segment.count AS next_offset
+    FROM queen.durable_segment AS segment WHERE segment.partition_id = part.id
+    ORDER BY segment.base_offset DESC LIMIT 1
+  ) AS newest ON true
+  LEFT JOIN LATERAL (
+    SELECT segment.base_offset FROM queen.durable_segment AS segment
+    WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
+  ) AS oldest ON true
+), parts AS (
+  SELECT extents.*, coalesce(positions.processing, 0) AS processing,
+         least(extents.next_offset, greatest(extents.first_offset, extents.expired_before, CASE
+           WHEN positions.groups = group_counts.groups THEN positions.committed ELSE 0 END)) AS pending_from
+  FROM extents
+  LEFT JOIN group_counts ON group_counts.queue_id = extents.queue_id
+  LEFT JOIN positions ON positions.partition_id = extents.id
+), ranked AS MATERIALIZED (
+  SELECT parts.queue, parts.id, parts.name, parts.pending_from, 
+         queen.count_live(parts.positions, parts.holes, parts.pending_from, parts.next_offset) AS pending,
+         coalesce(least(parts.processing, parts.next_offset - parts.pending_from), 0) AS processing
+  FROM parts ORDER BY pending DESC, parts.queue, parts.id LIMIT $3::bigint
+)
+SELECT ranked.queue, ranked.id, ranked.name, ranked.pending, ranked.processing,
+       CASE WHEN first_pending.created_us IS NOT NULL THEN greatest(clock.now_us - first_pending.created_us, 0) END AS lag_us
+FROM ranked CROSS JOIN clock
+LEFT JOIN LATERAL (
+  SELECT segment.created_us FROM queen.durable_segment AS segment
+  WHERE ranked.pending > 0 AND segment.partition_id = ranked.id AND segment.base_offset <= ranked.pending_from
+  ORDER BY segment.base_offset DESC LIMIT 1
+) AS first_pending ON true
+ORDER BY ranked.pending DESC, ranked.queue, ranked.id

@@ -1,0 +1,171 @@
+//! Loads the per-queue aggregates that most statistics routes are built from.
+
+use std::ops::AddAssign;
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use tokio_postgres::Row;
+
+use crate::durable::query::{QueryContext, QueryResult, queue_options};
+use crate::durable::storage::expired_counts_of;
+use crate::durable::types::{ExpiredCounts, QueueOptions};
+
+/// Message counts by state.
+#[derive(Clone, Copy, Default, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct MessageCounts {
+    /// Currently stored.
+    pub(super) total: i64,
+    /// Not yet consumed by the slowest group, including leased messages. Without groups, all.
+    pub(super) pending: i64,
+    /// Under a live lease. If several groups lease from a partition, the largest lease counts.
+    pub(super) processing: i64,
+    /// Consumed by every group but still stored.
+    pub(super) completed: i64,
+    pub(super) dead_letter: i64,
+    /// Next to be delivered to a group, after at least one failure.
+    pub(super) failed: i64,
+}
+
+impl MessageCounts {
+    pub(super) fn from_row(row: &Row) -> QueryResult<MessageCounts> {
+        let (total, pending) = (row.try_get("stored")?, row.try_get("pending")?);
+        Ok(MessageCounts {
+            total,
+            pending,
+            processing: row.try_get("processing")?,
+            completed: total - pending,
+            dead_letter: row.try_get("dead_letters")?,
+            failed: row.try_get("failed")?,
+        })
+    }
+
+    /// Pending messages that are not leased.
+    pub(super) fn ready(&self) -> i64 {
+        (self.pending - self.processing).max(0)
+    }
+}
+
+impl AddAssign for MessageCounts {
+    fn add_assign(&mut self, other: MessageCounts) {
+        self.total += other.total;
+        self.pending += other.pending;
+        self.processing += other.processing;
+        self.completed += other.completed;
+        self.dead_letter += other.dead_letter;
+        self.failed += other.failed;
+    }
+}
+
+/// Lag aggregated over the partitions of a queue that have pending messages.
+#[derive(Clone, Copy)]
+pub(super) struct Lag {
+    pub(super) sum: i64,
+    pub(super) min: i64,
+    pub(super) max: i64,
+}
+
+/// A queue and its statistics.
+pub(super) struct QueueStats {
+    pub(super) id: i64,
+    pub(super) name: String,
+    /// Empty if the queue has no namespace; likewise `task`.
+    pub(super) namespace: String,
+    pub(super) task: String,
+    pub(super) options: QueueOptions,
+    pub(super) created_us: i64,
+    /// The database time at which the statistics were computed.
+    pub(super) computed_us: i64,
+    pub(super) partitions: i64,
+    /// Partitions with pending messages.
+    pub(super) partitions_pending: i64,
+    /// Partitions with pending messages and no live lease.
+    pub(super) partitions_ready: i64,
+    /// Whether the selected group conflates. Set only for a single queue.
+    pub(super) is_conflated: bool,
+    pub(super) messages: MessageCounts,
+    /// Extrapolated from each partition's newest segment; likewise `bytes`.
+    pub(super) segments: i64,
+    pub(super) bytes: i64,
+    pub(super) leases: i64,
+    pub(super) expired: ExpiredCounts,
+    /// Long polls that name the queue.
+    pub(super) waiting: usize,
+    /// Age of the oldest pending message. Zero unless [`QueueSelector::with_time_lag`] is set.
+    pub(super) time_lag_us: Lag,
+    pub(super) offset_lag: Lag,
+}
+
+/// Selects queues of the requesting tenant. The default selects all of them.
+#[derive(Default)]
+pub(super) struct QueueSelector<'a> {
+    pub(super) name: Option<&'a str>,
+    pub(super) namespace: Option<&'a str>,
+    pub(super) task: Option<&'a str>,
+    /// Counts messages for this group instead of each partition's slowest group.
+    pub(super) group: Option<&'a str>,
+    pub(super) prefix: Option<&'a str>,
+    pub(super) after: Option<&'a str>,
+    pub(super) limit: Option<i64>,
+    pub(super) offset: i64,
+    /// Costs one more index lookup per lagging partition.
+    pub(super) with_time_lag: bool,
+}
+
+impl QueueSelector<'_> {
+    /// Returns the selected queues, sorted by name.
+    pub(super) fn load(&self, context: &mut QueryContext<'_>) -> QueryResult<Vec<QueueStats>> {
+        let rows = context.query_cached(
+            include_str!("sql/queue_stats.sql"),
+            &[
+                &context.tenant_uuid(),
+                &self.name,
+                &self.namespace,
+                &self.task,
+                &self.group,
+                &self.after,
+                &self.limit,
+                &self.offset,
+                &self.with_time_lag,
+                &self.prefix,
+            ],
+        )?;
+        rows.iter()
+            .map(|row| QueueStats::from_row(row, context))
+            .collect()
+    }
+}
+
+impl QueueStats {
+    fn from_row(row: &Row, context: &QueryContext<'_>) -> QueryResult<QueueStats> {
+        Ok(QueueStats {
+            id: row.try_get("id")?,
+            name: row.try_get("name")?,
+            namespace: row.try_get("namespace")?,
+            task: row.try_get("task")?,
+            options: queue_options(row)?,
+            created_us: row.try_get("created_us")?,
+            computed_us: row.try_get("now_us")?,
+            partitions: row.try_get("partitions")?,
+            partitions_pending: row.try_get("partitions_pending")?,
+            is_conflated: false,
+            partitions_ready: row.try_get("partitions_ready")?,
+            messages: MessageCounts::from_row(row)?,
+            segments: row.try_get("segments")?,
+            bytes: row.try_get("bytes")?,
+            expired: expired_counts_of(row)?,
+            waiting: context.waiting_pops(row.try_get("name")?),
+            leases: row.try_get("leases")?,
+            time_lag_us: Lag {
+                sum: row.try_get("lag_sum_us")?,
+                min: row.try_get("lag_min_us")?,
+                max: row.try_get("lag_max_us")?,
+            },
+            offset_lag: Lag {
+                sum: row.try_get("pending")?,
+                min: row.try_get("pending_min")?,
+                max: row.try_get("pending_max")?,
+            },
+        })
+    }
+}

@@ -1,0 +1,176 @@
+//! State shared between the engine and other threads: health, gauges and pause switches.
+
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+use std::sync::{Arc, Mutex};
+
+use arc_swap::ArcSwap;
+use hashbrown::HashMap;
+
+use super::meter::{Meter, Traffic};
+use crate::metrics::{LocalCounter, LocalHistogram, lock};
+use crate::postgres::ConnectionStatus;
+use crate::types::{LogGroups, Policies, TenantId};
+
+/// The operator's pause switches for durable queues.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pauses {
+    /// Pushes go to the spool.
+    pub pushes: bool,
+    /// Pops are rejected.
+    pub pops: bool,
+    pub kv: bool,
+    pub timer_scheduling: bool,
+    pub timer_firing: bool,
+}
+
+/// How a pop selects its queues.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum PopSource {
+    Queue(TenantId, Arc<str>),
+    /// A namespace and a task, of which an empty one matches all.
+    Labels(TenantId, Arc<str>, Arc<str>),
+}
+
+/// The number of parked long polls of each source.
+#[derive(Debug, Default)]
+pub struct WaitingPops(Mutex<HashMap<PopSource, usize>>);
+
+impl WaitingPops {
+    pub(crate) fn count(&self, source: &PopSource) -> usize {
+        self.0
+            .lock()
+            .expect("a panic aborts")
+            .get(source)
+            .copied()
+            .unwrap_or(0)
+    }
+
+    pub(crate) fn add(&self, source: PopSource, change: isize) {
+        let mut counts = self.0.lock().expect("a panic aborts");
+        let count = counts
+            .remove(&source)
+            .unwrap_or(0)
+            .saturating_add_signed(change);
+        counts.extend((count > 0).then_some((source, count)));
+    }
+}
+
+/// Written by the engine, except for the pause switches and policies, which it only reads.
+#[derive(Debug, Default)]
+pub struct EngineStatus {
+    pub connection: ConnectionStatus,
+    pub(crate) meter: Mutex<Meter>,
+    /// Covers committed batches but not idle commits; likewise `batch_requests`.
+    pub(crate) commit_us: LocalHistogram,
+    pub(crate) batch_requests: LocalHistogram,
+    pub(crate) terms_started: LocalCounter,
+    pub waiting_pops: Arc<WaitingPops>,
+    /// Shared by the engines of all log groups, as are `pauses_loaded` and `policies`.
+    pauses: Arc<ArcSwap<Pauses>>,
+    pauses_loaded: Arc<AtomicBool>,
+    policies: Arc<ArcSwap<Policies>>,
+    needs_ping: AtomicBool,
+    term: AtomicI64,
+    spool_failures: AtomicU64,
+    spooled: AtomicU64,
+    spooled_bytes: AtomicU64,
+    waiting: AtomicU64,
+}
+
+impl EngineStatus {
+    /// Creates the status of each log group's engine.
+    pub fn per_group(log_groups: LogGroups) -> Vec<Arc<EngineStatus>> {
+        let shared = EngineStatus::default();
+        let status = |_| EngineStatus {
+            pauses: shared.pauses.clone(),
+            pauses_loaded: shared.pauses_loaded.clone(),
+            policies: shared.policies.clone(),
+            ..EngineStatus::default()
+        };
+        log_groups.all().map(status).map(Arc::new).collect()
+    }
+
+    /// The current term, if this broker leads and has committed its barrier.
+    pub fn term(&self) -> Option<i64> {
+        Some(self.term.load(Acquire)).filter(|&term| term != 0)
+    }
+
+    pub(crate) fn set_term(&self, term: Option<i64>) {
+        self.terms_started.add(term.is_some().into());
+        self.term.store(term.unwrap_or(0), Release);
+    }
+
+    pub fn pauses(&self) -> Pauses {
+        **self.pauses.load()
+    }
+
+    pub fn set_pauses(&self, pauses: Pauses) {
+        if *self.pauses.swap(Arc::new(pauses)) != pauses {
+            tracing::warn!(?pauses, "pause switches changed");
+        }
+    }
+
+    /// The current policies, which are loaded together with the pause switches. The pointer changes
+    /// only if the policies do.
+    pub fn policies(&self) -> Arc<Policies> {
+        self.policies.load_full()
+    }
+
+    pub fn set_policies(&self, policies: Arc<Policies>) {
+        self.policies.store(policies);
+    }
+
+    /// Whether the stored switches were read since the engine last connected. Until then it serves
+    /// nothing, so that it cannot replay the spool or deliver messages during a pause.
+    pub(crate) fn pauses_loaded(&self) -> bool {
+        self.pauses_loaded.load(Acquire)
+    }
+
+    pub(crate) fn set_pauses_loaded(&self, loaded: bool) {
+        self.pauses_loaded.store(loaded, Release);
+    }
+
+    /// Whether the catalog has reconnected while the engine has not. PostgreSQL may then have
+    /// restarted, so the engine must test its connection before it commits again.
+    pub(crate) fn needs_ping(&self) -> bool {
+        self.needs_ping.load(Acquire)
+    }
+
+    pub(crate) fn set_needs_ping(&self, needed: bool) {
+        self.needs_ping.store(needed, Release);
+    }
+
+    /// Number of spooled messages, and the size of the spool in bytes.
+    pub fn spooled(&self) -> (u64, u64) {
+        (self.spooled.load(Relaxed), self.spooled_bytes.load(Relaxed))
+    }
+
+    pub(crate) fn set_spooled(&self, (messages, bytes): (u64, u64)) {
+        self.spooled.store(messages, Relaxed);
+        self.spooled_bytes.store(bytes, Relaxed);
+    }
+
+    /// Number of spooled messages that the database rejected and that were dead-lettered.
+    pub fn spool_failures(&self) -> u64 {
+        self.spool_failures.load(Relaxed)
+    }
+
+    pub(crate) fn count_spool_failure(&self) {
+        self.spool_failures.fetch_add(1, Relaxed);
+    }
+
+    /// Number of parked long polls.
+    pub fn waiting(&self) -> u64 {
+        self.waiting.load(Relaxed)
+    }
+
+    pub(crate) fn set_waiting(&self, pops: usize) {
+        self.waiting.store(pops as u64, Relaxed);
+    }
+
+    /// Message counts since startup.
+    pub fn traffic(&self) -> Traffic {
+        lock(&self.meter).total
+    }
+}

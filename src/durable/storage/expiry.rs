@@ -1,0 +1,194 @@
+//! The stored state of expiry: which messages have expired, and when to look for more.
+
+use std::collections::BTreeSet;
+
+use bytes::{Buf, BufMut};
+use roaring::RoaringTreemap;
+use tokio_postgres::Row;
+use uuid::Uuid;
+
+use super::{NewPartition, QueueName};
+use crate::durable::types::{DueKind, ExpiredCounts};
+use crate::postgres::DbError;
+use crate::types::TenantId;
+
+/// The expired messages of a partition. Segments are immutable, so they stay until retention.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ExpiredOffsets {
+    /// Every message before this offset has expired.
+    pub before: i64,
+    /// Later messages that have expired. Those that all groups have passed are removed.
+    pub holes: RoaringTreemap,
+    /// All groups have passed this offset, so earlier messages expire without a dead letter, even
+    /// for a group that is created or rewound later.
+    pub consumed_before: i64,
+    /// Offsets that expired under a lease, with the group that may still complete them.
+    pub leased: BTreeSet<(i64, i64)>,
+}
+
+impl ExpiredOffsets {
+    pub fn contains(&self, offset: i64) -> bool {
+        offset < self.before || self.holes.contains(offset as u64)
+    }
+
+    pub fn holes_from(&self, offset: i64) -> i64 {
+        let earlier = (offset as u64)
+            .checked_sub(1)
+            .map_or(0, |last| self.holes.rank(last));
+        (self.holes.len() - earlier) as i64
+    }
+
+    /// The first offset at or after `offset` that has not expired.
+    pub fn skip(&self, offset: i64) -> i64 {
+        let start = offset.max(self.before);
+        if !self.contains(start) {
+            return start;
+        }
+        // A binary search for the end of the run of holes.
+        let holes = self.holes_from(start);
+        (0..=holes.ilog2()).rev().fold(start, |end, bit| {
+            let probe = end + (1 << bit);
+            if holes - self.holes_from(probe) == probe - start {
+                probe
+            } else {
+                end
+            }
+        })
+    }
+
+    /// Drops the holes that no longer matter, given the position of the slowest group.
+    pub fn compact(&mut self, first_offset: i64, slowest: i64) {
+        self.before = self.skip(first_offset);
+        self.consumed_before = self.consumed_before.max(slowest);
+        self.holes.remove_range(..self.before.max(slowest) as u64);
+    }
+
+    /// Encodes everything but `before`, which has its own column.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        bytes.put_i64_le(self.consumed_before);
+        self.holes
+            .serialize_into(&mut bytes)
+            .expect("writing to memory");
+        for &(offset, group_id) in &self.leased {
+            bytes.put_i64_le(offset);
+            bytes.put_i64_le(group_id);
+        }
+        bytes
+    }
+
+    pub(super) fn from_row(row: &Row) -> Result<Option<Box<ExpiredOffsets>>, DbError> {
+        let before = row
+            .try_get::<_, Option<i64>>("expired_before")?
+            .unwrap_or(0);
+        let decode = |mut bytes: &[u8]| {
+            Box::new(ExpiredOffsets {
+                before,
+                // Corrupt bytes can only make a message expire a second time.
+                consumed_before: bytes.try_get_i64_le().unwrap_or(0),
+                holes: RoaringTreemap::deserialize_from(&mut bytes).unwrap_or_default(),
+                leased: std::iter::from_fn(|| {
+                    bytes.try_get_i64_le().ok().zip(bytes.try_get_i64_le().ok())
+                })
+                .collect(),
+            })
+        };
+        Ok(row.try_get::<_, Option<&[u8]>>("expired")?.map(decode))
+    }
+}
+
+/// A partition row whose expired offsets have changed.
+#[derive(Debug)]
+pub struct PartitionExpiry {
+    pub partition: NewPartition,
+    pub expired: ExpiredOffsets,
+    /// Zero and the position of each cursor. Statistics need the number of holes after them.
+    pub positions: BTreeSet<i64>,
+}
+
+impl PartitionExpiry {
+    /// Maps the positions to an array literal, because parameters cannot be arrays of arrays.
+    pub(super) fn array(&self, value: impl Fn(i64) -> i64) -> String {
+        let values = Vec::from_iter(
+            self.positions
+                .iter()
+                .map(|&offset| value(offset).to_string()),
+        );
+        format!("{{{}}}", values.join(","))
+    }
+}
+
+pub(crate) fn expired_counts_of(row: &Row) -> Result<ExpiredCounts, DbError> {
+    Ok(ExpiredCounts {
+        dlq: row.try_get("expired_dlq")?,
+        forwarded: row.try_get("expired_forwarded")?,
+        dropped: row.try_get("expired_dropped")?,
+    })
+}
+
+/// A stored reminder. Running it consults the cache, so an early or repeated one is harmless.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ExpiryCheck {
+    pub due_us: i64,
+    pub queue_id: i64,
+    pub subject: CheckSubject,
+    pub queue: QueueName,
+}
+
+/// The serde form is stored.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CheckSubject {
+    /// The oldest messages of a partition, and those that expired under a lease.
+    Head(i64),
+    /// A segment in which some messages have their own TTL.
+    Segment {
+        partition_id: i64,
+        start: i64,
+        end: i64,
+    },
+    /// The consumed messages from `start` on, which a seek has made pending again.
+    Rewound { partition_id: i64, start: i64 },
+    /// The partitions after this name, because the queue's TTL has changed.
+    Partitions { after: Box<str> },
+    /// The backlog over `maxSize`.
+    Overflow,
+    /// Whether the queue itself has expired.
+    Unused,
+}
+
+impl ExpiryCheck {
+    pub fn kind(&self) -> DueKind {
+        match self.subject {
+            CheckSubject::Unused => DueKind::UnusedQueues,
+            _ => DueKind::ExpiredMessages,
+        }
+    }
+
+    pub(super) fn subject_json(&self) -> String {
+        serde_json::to_string(&self.subject).expect("subjects are serializable")
+    }
+
+    pub(super) fn from_row(row: &Row) -> Result<ExpiryCheck, DbError> {
+        Ok(ExpiryCheck {
+            due_us: row.try_get("due_us")?,
+            queue_id: row.try_get("queue_id")?,
+            subject: serde_json::from_str(row.try_get("subject")?).map_err(|error| {
+                DbError::Statement {
+                    reason: format!("invalid row in queen.expiry_check: {error}"),
+                    retryable: false,
+                }
+            })?,
+            queue: QueueName::from_row(row)?,
+        })
+    }
+}
+
+impl QueueName {
+    pub(crate) fn from_row(row: &Row) -> Result<QueueName, DbError> {
+        Ok(QueueName {
+            tenant: TenantId::from_u128(row.try_get::<_, Uuid>("tenant")?.as_u128()),
+            name: row.try_get::<_, &str>("name")?.into(),
+        })
+    }
+}

@@ -1,0 +1,369 @@
+//! The PostgreSQL implementation of [`Store`].
+//!
+//! Bulk statements take their keys as arrays and number each result row with its key, `n`. They
+//! look every key up by index: `OFFSET 0` keeps the planner from turning that into a join.
+
+use bytes::Bytes;
+use tokio_postgres::Row;
+use tokio_postgres::types::ToSql;
+use uuid::Uuid;
+
+use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
+use super::lease_id::lease_scope;
+use super::*;
+use crate::durable::types::DueKind;
+use crate::postgres::DbError;
+use crate::types::TenantId;
+
+/// Payload bytes after which a segment read stops.
+const READ_BYTES_MAX: i64 = 16 << 20;
+/// Bytes of each range that are read with priority, and the limit for read-ahead.
+const READ_SMALL_BYTES: i64 = 128 << 10;
+const DUE_TIMER_BYTES_MAX: i64 = 4 << 20;
+const BACKLOG_PAGE_PARTITIONS: i64 = 2_048;
+
+fn column<'a, K, V>(keys: &'a [K], value: impl Fn(&'a K) -> V) -> Vec<V> {
+    keys.iter().map(value).collect()
+}
+
+impl Storage {
+    /// Runs a bulk statement, and converts the rows of each key.
+    fn bulk<K, T>(
+        &mut self,
+        sql: &str,
+        keys: &[K],
+        params: &[&(dyn ToSql + Sync)],
+        convert: impl Fn(&K, Vec<Row>) -> Result<T, DbError>,
+    ) -> Result<Vec<T>, DbError> {
+        let mut by_key = column(keys, |_| Vec::new());
+        for row in self.query(sql, params, LOAD_TIMEOUT_MS)? {
+            by_key[row.try_get::<_, i64>(0)? as usize - 1].push(row);
+        }
+        keys.iter()
+            .zip(by_key)
+            .map(|(key, rows)| convert(key, rows))
+            .collect()
+    }
+}
+
+impl Store for Storage {
+    fn load_queues(
+        &mut self,
+        keys: &[QueueName],
+    ) -> Result<Vec<Result<QueueLoad, DbError>>, DbError> {
+        let (tenants, names) = (
+            column(keys, |key| key.tenant.as_uuid()),
+            column(keys, |key| &*key.name),
+        );
+        self.bulk(
+            include_str!("sql/load/queues.sql"),
+            keys,
+            &[&tenants, &names],
+            |key, rows| Ok(queue_of(key, &rows[0])),
+        )
+    }
+
+    fn load_partitions(
+        &mut self,
+        keys: &[PartitionLookup],
+    ) -> Result<Vec<Option<PartitionRow>>, DbError> {
+        let columns = keys.iter().map(|key| match key {
+            PartitionLookup::Id(id) => (*id, None),
+            PartitionLookup::Name { queue_id, name } => (*queue_id, Some(&**name)),
+        });
+        let (ids, names): (Vec<_>, Vec<_>) = columns.unzip();
+        self.bulk(
+            include_str!("sql/load/partitions.sql"),
+            keys,
+            &[&ids, &names],
+            |_, rows| partition_of(&rows),
+        )
+    }
+
+    fn load_state(&mut self, keys: &[StateKey]) -> Result<Vec<StateRow>, DbError> {
+        let params: Params<'_> = &[
+            &column(keys, |key| key.kind as i32),
+            &column(keys, |key| key.tenant.as_uuid()),
+            &column(keys, |key| &*key.scope),
+            &column(keys, |key| &*key.name),
+        ];
+        self.bulk(
+            include_str!("sql/load/state.sql"),
+            keys,
+            params,
+            |key, rows| {
+                rows.first().map_or(Ok(StateRow::Absent), |row| {
+                    StateRow::from_row(key.kind, row)
+                })
+            },
+        )
+    }
+
+    fn find_due_timers(
+        &mut self,
+        now_us: i64,
+        rows_max: usize,
+        skipped: &[QueueName],
+    ) -> Result<DuePage<Timer>, DbError> {
+        let params: Params<'_> = &[
+            &now_us,
+            &(rows_max as i64),
+            &DUE_TIMER_BYTES_MAX,
+            &column(skipped, |queue| queue.tenant.as_uuid()),
+            &column(skipped, |queue| &*queue.name),
+        ];
+        DuePage::from_rows(
+            &self.read(include_str!("sql/load/due_timers.sql"), params)?,
+            Timer::from_row,
+        )
+    }
+
+    fn find_expired_keys(
+        &mut self,
+        now_us: i64,
+        rows_max: usize,
+    ) -> Result<DuePage<StateKey>, DbError> {
+        let rows = self.read(
+            include_str!("sql/load/expired_keys.sql"),
+            &[&now_us, &(rows_max as i64)],
+        )?;
+        DuePage::from_rows(&rows, |row| StateKind::Kv.key_of(row, "namespace"))
+    }
+
+    fn find_due_checks(
+        &mut self,
+        kind: DueKind,
+        now_us: i64,
+        rows_max: usize,
+    ) -> Result<DuePage<ExpiryCheck>, DbError> {
+        let rows = self.read(
+            include_str!("sql/load/due_checks.sql"),
+            &[&(kind as i32), &now_us, &(rows_max as i64)],
+        )?;
+        DuePage::from_rows(&rows, ExpiryCheck::from_row)
+    }
+
+    fn find_partition_owners(&mut self, ids: &[i64]) -> Result<Vec<Option<QueueName>>, DbError> {
+        self.bulk(
+            include_str!("sql/load/partition_owners.sql"),
+            ids,
+            &[&ids],
+            |_, rows| rows.first().map(QueueName::from_row).transpose(),
+        )
+    }
+
+    fn read_segments(&mut self, reads: &[SegmentRead]) -> Result<Vec<SegmentLoad>, DbError> {
+        let params: [&(dyn ToSql + Sync); 6] = [
+            &column(reads, |read| read.partition_id),
+            &column(reads, |read| read.start),
+            &column(reads, |read| read.required_end),
+            &column(reads, |read| read.end),
+            &READ_BYTES_MAX,
+            &READ_SMALL_BYTES,
+        ];
+        self.bulk(
+            include_str!("sql/load/segments.sql"),
+            reads,
+            &params,
+            |read, rows| {
+                let first_offset: Option<i64> = rows[0].try_get("first_offset")?;
+                let mut segments = Vec::with_capacity(rows.len());
+                for row in rows {
+                    if let Some(start) = row.try_get::<_, Option<i64>>("base_offset")? {
+                        let end = start.saturating_add(row.try_get::<_, i32>("count")?.into());
+                        let payload: Option<&[u8]> = row.try_get("payload")?;
+                        segments.push((start..end, payload.map(Bytes::copy_from_slice)));
+                    }
+                }
+                segments.sort_by_key(|(range, _)| range.start);
+                Ok(SegmentLoad::new(read, first_offset.unwrap_or(0), segments))
+            },
+        )
+    }
+
+    fn read_hashes(&mut self, ranges: &[OffsetRange]) -> Result<Vec<Vec<HashRow>>, DbError> {
+        let ids = column(ranges, |range| range.partition_id);
+        let (starts, ends) = (
+            column(ranges, |range| range.start),
+            column(ranges, |range| range.end),
+        );
+        let hashes_of = |row: Row| {
+            Ok(HashRow {
+                base_offset: row.try_get("base_offset")?,
+                created_us: row.try_get("created_us")?,
+                hashes: Bytes::copy_from_slice(row.try_get("hashes")?),
+            })
+        };
+        self.bulk(
+            include_str!("sql/load/hashes.sql"),
+            ranges,
+            &[&ids, &starts, &ends],
+            |_, rows| rows.into_iter().map(hashes_of).collect(),
+        )
+    }
+
+    fn scan_backlog(&mut self, scans: &[BacklogScan]) -> Result<Vec<BacklogPage>, DbError> {
+        let params: [&(dyn ToSql + Sync); 4] = [
+            &column(scans, |scan| scan.queue_id),
+            &column(scans, |scan| scan.group_id),
+            &column(scans, |scan| &*scan.after),
+            &BACKLOG_PAGE_PARTITIONS,
+        ];
+        self.bulk(
+            include_str!("sql/load/backlog_page.sql"),
+            scans,
+            &params,
+            |_, rows| {
+                Ok(BacklogPage {
+                    partition_ids: rows[0].try_get("partition_ids")?,
+                    continue_after: rows[0].try_get("continue_after")?,
+                })
+            },
+        )
+    }
+
+    fn count_backlog(&mut self, queue_id: i64) -> Result<i64, DbError> {
+        let rows = self.query(
+            include_str!("sql/load/backlog_count.sql"),
+            &[&queue_id],
+            TASK_TIMEOUT_MS,
+        )?;
+        Ok(rows[0].try_get(0)?)
+    }
+
+    fn load_discovery(&mut self, selector: &Selector) -> Result<DiscoveryLoad, DbError> {
+        let params: [&(dyn ToSql + Sync); 4] = [
+            &selector.tenant.as_uuid(),
+            &&*selector.namespace,
+            &&*selector.task,
+            &&*selector.group,
+        ];
+        let row = &self.query(
+            include_str!("sql/load/discovery.sql"),
+            &params,
+            LOAD_TIMEOUT_MS,
+        )?[0];
+        let first_pop = Option::zip(row.try_get("since_us")?, row.try_get("excepted")?);
+        Ok(DiscoveryLoad {
+            row: first_pop.map(|(since_us, excepted)| DiscoveryRow { since_us, excepted }),
+            queues: row
+                .try_get::<_, Vec<&str>>("queues")?
+                .into_iter()
+                .map(Into::into)
+                .collect(),
+        })
+    }
+
+    fn find_lease(&mut self, lease_id: Uuid) -> Result<Vec<LeasedCursor>, DbError> {
+        let Some(origin) = lease_scope(lease_id) else {
+            return Ok(Vec::new());
+        };
+        let params: [&(dyn ToSql + Sync); 3] =
+            [&lease_id, &origin.group_id, &origin.is_multi_queue];
+        let rows = self.query(include_str!("sql/load/lease.sql"), &params, LOAD_TIMEOUT_MS)?;
+        rows.iter()
+            .map(|row| {
+                Ok(LeasedCursor {
+                    partition_id: row.try_get(0)?,
+                    group_id: row.try_get(1)?,
+                })
+            })
+            .collect()
+    }
+
+    fn find_dead_letters(
+        &mut self,
+        tenant: TenantId,
+        replay: &Replay,
+    ) -> Result<DeadLetterPage, DbError> {
+        dead_letters::find(self, tenant.as_uuid(), replay)
+    }
+
+    fn spool_position(&mut self, spool_id: Uuid) -> Result<u64, DbError> {
+        let sql = "SELECT coalesce(max(stored), 0) FROM queen.durable_spool WHERE identity = $1";
+        Ok(self.read(sql, &[&spool_id])?[0].try_get::<_, i64>(0)? as u64)
+    }
+
+    fn read(&mut self, sql: &str, params: Params<'_>) -> Result<Vec<Row>, DbError> {
+        self.query(sql, params, LOAD_TIMEOUT_MS)
+    }
+
+    fn write(&mut self, sql: &str, params: Params<'_>) -> Result<Vec<Row>, DbError> {
+        self.fenced_query(sql, params)
+    }
+
+    fn register_group(&mut self, group: &NewGroup) -> Result<(), DbError> {
+        self.commit_group(group)
+    }
+}
+
+fn queue_of(key: &QueueName, row: &Row) -> Result<QueueLoad, DbError> {
+    let (ids, names): (Vec<i64>, Vec<&str>) =
+        (row.try_get("group_ids")?, row.try_get("group_names")?);
+    let mut load = QueueLoad {
+        queue: None,
+        groups: ids
+            .into_iter()
+            .zip(names.into_iter().map(Into::into))
+            .collect(),
+        conflated_groups: row.try_get("conflated_groups")?,
+        stream_queries: std::iter::zip(
+            row.try_get::<_, Vec<i64>>("query_ids")?,
+            row.try_get::<_, Vec<Box<str>>>("query_names")?,
+        )
+        .collect(),
+        has_partitions: row.try_get("has_partitions")?,
+    };
+    if let Some(id) = row.try_get("id")? {
+        let options =
+            serde_json::from_str(row.try_get("options")?).map_err(|error| DbError::Statement {
+                reason: format!("invalid stored options of queue {}: {error}", key.name),
+                retryable: false,
+            })?;
+        load.queue = Some(QueueRow {
+            id,
+            tenant: key.tenant,
+            name: (*key.name).into(),
+            namespace: row.try_get("namespace")?,
+            task: row.try_get("task")?,
+            options,
+            expired: expired_counts_of(row)?,
+            created_us: row.try_get("created_us")?,
+        });
+    }
+    Ok(load)
+}
+
+fn partition_of(rows: &[Row]) -> Result<Option<PartitionRow>, DbError> {
+    let Some(first) = rows.first() else {
+        return Ok(None);
+    };
+    let mut cursors = Vec::new();
+    for row in rows {
+        let Some(group_id) = row.try_get("group_id")? else {
+            break;
+        };
+        let state = CursorState {
+            committed: row.try_get("committed")?,
+            batch_end: row.try_get("batch_end")?,
+            lease_id: row.try_get("lease_id")?,
+            lease_until_us: row.try_get("lease_until_us")?,
+            retries: row.try_get("retries")?,
+            attempts: row.try_get("attempts")?,
+            held_until_us: row.try_get("held_until_us")?,
+            settled_us: row.try_get("settled_us")?,
+            isolated_end: row.try_get("isolated_end")?,
+            settled_count: row.try_get("settled_count")?,
+        };
+        cursors.push((group_id, state));
+    }
+    Ok(Some(PartitionRow {
+        id: first.try_get("id")?,
+        name: first.try_get::<_, &str>("name")?.into(),
+        first_offset: first.try_get("first_offset")?,
+        next_offset: first.try_get("next_offset")?,
+        written_us: first.try_get("written_us")?,
+        cursors,
+        expired: ExpiredOffsets::from_row(first)?,
+    }))
+}

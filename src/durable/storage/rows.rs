@@ -1,0 +1,384 @@
+//! The values that the engine reads from and writes to PostgreSQL. Times are Unix microseconds.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::{ExpiredOffsets, ExpiryCheck, PartitionExpiry, StateKey, TenantUsage, Timer};
+use crate::durable::types::{
+    DeadLetterReason, ExpiredCounts, KvRow, QueueOptions, StartPosition, StreamValue, is_intact,
+    is_intact_plaintext,
+};
+use crate::types::TenantId;
+
+/// The stored hash of a transaction id. The function must never change.
+pub fn hash_of(transaction_id: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(transaction_id)
+}
+
+/// The rows of one commit.
+#[derive(Debug, Default)]
+pub struct WriteSet {
+    /// Queues to create or update, by id.
+    pub queues: BTreeMap<i64, QueueRow>,
+    pub partitions: Vec<NewPartition>,
+    pub groups: Vec<NewGroup>,
+    /// First discovery pops, with their time.
+    pub discoveries: Vec<(Selector, i64)>,
+    pub segments: Vec<NewSegment>,
+    /// By group id and partition id.
+    pub cursors: BTreeMap<(i64, i64), CursorState>,
+    pub dead_letters: Vec<NewDeadLetter>,
+    /// Ids of dead letters to delete because they were replayed.
+    pub replayed_dead_letters: Vec<i64>,
+    pub removed_partitions: Vec<i64>,
+    /// The cursors of removed partitions, by group id and partition id.
+    pub removed_cursors: Vec<(i64, i64)>,
+    /// The number of the first entry of each spool that is not stored.
+    pub spool_positions: BTreeMap<Uuid, u64>,
+    /// `None` deletes the key.
+    pub kv: BTreeMap<StateKey, Option<KvRow>>,
+    /// `None` deletes the timer.
+    pub timers: BTreeMap<StateKey, Option<Timer>>,
+    /// Values with the time of the write. `None` deletes the key.
+    pub stream_state: BTreeMap<StreamKey, Option<(StreamValue, i64)>>,
+    /// By partition id.
+    pub expired_offsets: BTreeMap<i64, PartitionExpiry>,
+    /// `false` deletes the check.
+    pub checks: BTreeMap<ExpiryCheck, bool>,
+    pub usage: BTreeMap<TenantId, TenantUsage>,
+    /// The next unused id, if it has changed.
+    pub next_id: Option<i64>,
+    /// Engine time, if a checkpoint is due.
+    pub clock_us: Option<i64>,
+}
+
+impl WriteSet {
+    pub fn rows(&self) -> usize {
+        self.queues.len()
+            + self.partitions.len()
+            + self.removed_partitions.len()
+            + self.groups.len()
+            + self.discoveries.len()
+            + self.segments.len()
+            + self.cursors.len()
+            + self.dead_letters.len()
+            + self.replayed_dead_letters.len()
+            + self.spool_positions.len()
+            + self.expired_offsets.len()
+            + self.checks.len()
+            + self.kv.len()
+            + self.timers.len()
+            + self.stream_state.len()
+            + usize::from(self.next_id.or(self.clock_us).is_some())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct QueueName {
+    pub tenant: TenantId,
+    pub name: Arc<str>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StreamKey {
+    pub query_id: i64,
+    pub partition_id: i64,
+    pub name: Box<str>,
+}
+
+#[derive(Clone, Debug)]
+pub struct QueueRow {
+    pub id: i64,
+    pub tenant: TenantId,
+    pub name: Box<str>,
+    /// Empty if the queue has none; likewise `task`.
+    pub namespace: Box<str>,
+    pub task: Box<str>,
+    pub options: QueueOptions,
+    pub expired: ExpiredCounts,
+    pub created_us: i64,
+}
+
+#[derive(Debug, Default)]
+pub struct QueueLoad {
+    /// `None` if the queue does not exist. It can have groups nevertheless.
+    pub queue: Option<QueueRow>,
+    /// Ids and names.
+    pub groups: Vec<(i64, Arc<str>)>,
+    pub conflated_groups: Vec<i64>,
+    /// Ids and names of the stream queries that read the queue.
+    pub stream_queries: Vec<(i64, Box<str>)>,
+    pub has_partitions: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct NewPartition {
+    pub id: i64,
+    pub queue_id: i64,
+    pub name: Arc<str>,
+    pub created_us: i64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum PartitionLookup {
+    Id(i64),
+    Name { queue_id: i64, name: Arc<str> },
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct PartitionRow {
+    pub id: i64,
+    pub name: Arc<str>,
+    /// The oldest retained offset.
+    pub first_offset: i64,
+    pub next_offset: i64,
+    /// Creation time of the last message, or 0.
+    pub written_us: i64,
+    /// The stored cursors, with their group ids.
+    pub cursors: Vec<(i64, CursorState)>,
+    pub expired: Option<Box<ExpiredOffsets>>,
+}
+
+#[derive(Clone, Debug)]
+pub struct NewGroup {
+    pub id: i64,
+    pub queue: QueueName,
+    pub name: Arc<str>,
+    pub start: StartPosition,
+    pub conflation: bool,
+    pub created_us: i64,
+}
+
+/// A group's position in a partition. A cursor without a row has the default value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CursorState {
+    /// The first offset that is not settled.
+    pub committed: i64,
+    /// The end of the last delivery, exclusive.
+    pub batch_end: i64,
+    /// The lease on `committed..batch_end`.
+    pub lease_id: Option<Uuid>,
+    pub lease_until_us: i64,
+    /// Failures charged to the message at `committed`.
+    pub retries: i32,
+    /// Deliveries since `committed` last moved.
+    pub attempts: i32,
+    /// Nothing is delivered before this time (`retryDelay`).
+    pub held_until_us: i64,
+    /// When a message was last settled, or 0.
+    pub settled_us: i64,
+    pub settled_count: i64,
+    /// Messages before this offset are delivered one at a time (`maxDeliveries`).
+    pub isolated_end: i64,
+}
+
+impl CursorState {
+    pub fn is_leased(&self, now_us: i64) -> bool {
+        self.lease_id.is_some() && self.lease_until_us > now_us
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeasedCursor {
+    pub partition_id: i64,
+    pub group_id: i64,
+}
+
+/// One page of the search for partitions in which a group has unconsumed messages.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct BacklogScan {
+    pub queue_id: i64,
+    pub group_id: i64,
+    /// The page starts after this partition name.
+    pub after: Box<str>,
+}
+
+#[derive(Debug, Default)]
+pub struct BacklogPage {
+    pub partition_ids: Vec<i64>,
+    /// `None` on the last page.
+    pub continue_after: Option<Box<str>>,
+}
+
+/// The parameters of a discovery pop. An empty namespace or task matches every queue.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Selector {
+    pub tenant: TenantId,
+    pub namespace: Arc<str>,
+    pub task: Arc<str>,
+    pub group: Arc<str>,
+}
+
+impl Selector {
+    pub fn new(tenant: TenantId, namespace: &str, task: &str, group: &str) -> Selector {
+        Selector {
+            tenant,
+            namespace: namespace.into(),
+            task: task.into(),
+            group: group.into(),
+        }
+    }
+
+    pub fn matches(&self, queue: &QueueRow) -> bool {
+        self.tenant == queue.tenant
+            && (self.namespace.is_empty() || *self.namespace == *queue.namespace)
+            && (self.task.is_empty() || *self.task == *queue.task)
+    }
+}
+
+/// Records a group's first discovery pop. It reads queues created since then from the beginning.
+#[derive(Clone, Debug)]
+pub struct DiscoveryRow {
+    pub since_us: i64,
+    /// Queues to which that does not apply, because the group was deleted from them.
+    pub excepted: Vec<i64>,
+}
+
+#[derive(Debug)]
+pub struct DiscoveryLoad {
+    pub row: Option<DiscoveryRow>,
+    /// The matching queues, sorted by name.
+    pub queues: Vec<Arc<str>>,
+}
+
+#[derive(Clone, Debug)]
+pub struct NewSegment {
+    pub partition_id: i64,
+    pub base_offset: i64,
+    pub count: i32,
+    /// Creation time of the last message.
+    pub created_us: i64,
+    /// [`hash_of`] each transaction id, little-endian.
+    pub hashes: Bytes,
+    pub payload: Bytes,
+}
+
+#[derive(Clone, Debug)]
+pub struct NewDeadLetter {
+    pub queue_id: i64,
+    pub partition_id: i64,
+    pub group: Box<str>,
+    pub offset: i64,
+    pub error: Box<str>,
+    pub retries: i32,
+    pub attempts: i32,
+    pub reason: DeadLetterReason,
+    pub failed_us: i64,
+    pub transaction_id: Box<str>,
+    /// The message, packed as a segment of one.
+    pub record: Bytes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct OffsetRange {
+    pub partition_id: i64,
+    pub start: i64,
+    pub end: i64,
+}
+
+/// The transaction id hashes of one segment.
+#[derive(Clone, Debug)]
+pub struct HashRow {
+    pub base_offset: i64,
+    pub created_us: i64,
+    pub hashes: Bytes,
+}
+
+impl HashRow {
+    /// Offsets and hashes.
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = (i64, u64)> {
+        let hashes = self.hashes.as_chunks().0.iter().enumerate();
+        hashes.map(|(index, hash)| (self.base_offset + index as i64, u64::from_le_bytes(*hash)))
+    }
+}
+
+/// Reads the segments of `start..required_end`, and those up to `end` if they are small.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct SegmentRead {
+    pub partition_id: i64,
+    pub start: i64,
+    pub required_end: i64,
+    pub end: i64,
+}
+
+impl SegmentRead {
+    pub fn exact(partition_id: i64, Range { start, end }: Range<i64>) -> SegmentRead {
+        SegmentRead {
+            partition_id,
+            start,
+            required_end: end,
+            end,
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Segment {
+    pub range: Range<i64>,
+    pub payload: Bytes,
+    pub content: SegmentContent,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SegmentContent {
+    Plaintext,
+    /// At least one message is not plain JSON.
+    Encrypted,
+    /// The row is malformed or missing. The payload is empty.
+    Corrupt,
+}
+
+/// The result of a [`SegmentRead`].
+#[derive(Debug, Default)]
+pub struct SegmentLoad {
+    /// Retention has removed at least the messages before this offset.
+    pub first_offset: i64,
+    /// Consecutive segments. They end early if the read reached its byte limit.
+    pub segments: Vec<Segment>,
+}
+
+impl SegmentLoad {
+    /// Validates the rows that overlap a read, in offset order. A row without a payload was over
+    /// the byte limit. Gaps become corrupt segments.
+    pub fn new(
+        read: &SegmentRead,
+        first_offset: i64,
+        rows: Vec<(Range<i64>, Option<Bytes>)>,
+    ) -> SegmentLoad {
+        let corrupt = |range| Segment {
+            range,
+            payload: Bytes::new(),
+            content: SegmentContent::Corrupt,
+        };
+        let (mut segments, mut next) = (Vec::new(), read.start.max(first_offset));
+        for (range, payload) in rows.into_iter().chain([(read.end..read.end, None)]) {
+            segments.extend((next < range.start).then(|| corrupt(next..range.start)));
+            let Some(payload) = payload else { break };
+            let count = (range.end - range.start) as i32;
+            next = range.end;
+            segments.push(if is_intact_plaintext(&payload, count) {
+                Segment {
+                    range,
+                    payload,
+                    content: SegmentContent::Plaintext,
+                }
+            } else if is_intact(&payload, count) {
+                Segment {
+                    range,
+                    payload,
+                    content: SegmentContent::Encrypted,
+                }
+            } else {
+                corrupt(range)
+            });
+        }
+        SegmentLoad {
+            first_offset,
+            segments,
+        }
+    }
+}

@@ -1,0 +1,4 @@
+DELETE FROM queen.kv WHERE ctid = ANY (ARRAY(
+  SELECT (SELECT ctid FROM queen.kv WHERE tenant = id.t AND namespace = id.s AND key = id.k)
+  FROM unnest($1::uuid[], $2::text[], $3::text[]) AS id (t, s, k)
+))

@@ -1,0 +1,4 @@
+DELETE FROM queen.timer WHERE ctid = ANY (ARRAY(
+  SELECT (SELECT ctid FROM queen.timer WHERE tenant = id.t AND queue = id.s AND key = id.k)
+  FROM unnest($1::uuid[], $2::text[], $3::text[]) AS id (t, s, k)
+))

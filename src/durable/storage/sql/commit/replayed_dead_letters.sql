@@ -1,0 +1,1 @@
+DELETE FROM queen.dead_letter WHERE id = ANY ($1::bigint[])

@@ -1,0 +1,17 @@
+-- The live messages of a queue that some group has not consumed; all of them if it has no group.
+SELECT coalesce(sum(queen.count_live(p.positions, p.holes, backlog.start, (
+  SELECT base_offset + count FROM queen.durable_segment
+  WHERE partition_id = p.id ORDER BY base_offset DESC LIMIT 1
+))), 0)::bigint
+FROM queen.durable_queue AS q, queen.durable_partition AS p
+CROSS JOIN LATERAL (
+  SELECT greatest(p.expired_before, (
+    SELECT base_offset FROM queen.durable_segment WHERE partition_id = p.id ORDER BY base_offset LIMIT 1
+  ), (
+    SELECT min(coalesce((
+      SELECT committed FROM queen.durable_cursor WHERE group_id = g.id AND partition_id = p.id
+    ), 0))
+    FROM queen.durable_group AS g WHERE g.tenant = q.tenant AND g.queue = q.name
+  )) AS start OFFSET 0
+) AS backlog
+WHERE q.id = $1 AND p.queue_id = $1

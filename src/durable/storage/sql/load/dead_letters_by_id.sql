@@ -1,0 +1,9 @@
+-- Dead letter $2, if it belongs to tenant $1.
+SELECT letter.id, letter.partition_id, letter.message_offset, letter.group_name, letter.record, owner.name AS queue, (
+  SELECT part.name FROM queen.durable_partition AS part WHERE part.id = letter.partition_id
+) AS partition
+FROM queen.dead_letter AS letter
+JOIN LATERAL (
+  SELECT * FROM queen.dead_letter_owner WHERE id = letter.queue_id OFFSET 0
+) AS owner ON owner.tenant = $1
+WHERE letter.id = $2

@@ -1,0 +1,233 @@
+//! Rows that are addressed by a key: KV entries, timers and each tenant's totals of both.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use schemars::JsonSchema;
+use serde::Serialize;
+use tokio_postgres::Row;
+use uuid::Uuid;
+
+use super::cipher::AssociatedData;
+use crate::durable::types::{KvRow, Lifetime, PayloadFormat, Record};
+use crate::postgres::DbError;
+use crate::types::TenantId;
+
+/// `sql/load/state.sql` depends on the numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum StateKind {
+    Kv = 0,
+    Timer = 1,
+    Usage = 2,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct StateKey {
+    pub kind: StateKind,
+    pub tenant: TenantId,
+    /// A KV namespace, or a timer's queue.
+    pub scope: Arc<str>,
+    pub name: Arc<str>,
+}
+
+impl StateKind {
+    pub fn key(self, tenant: TenantId, scope: &Arc<str>, name: &Arc<str>) -> StateKey {
+        StateKey {
+            kind: self,
+            tenant,
+            scope: scope.clone(),
+            name: name.clone(),
+        }
+    }
+
+    pub(crate) fn key_of(self, row: &Row, scope_column: &str) -> Result<StateKey, DbError> {
+        Ok(StateKey {
+            kind: self,
+            tenant: TenantId::from_u128(row.try_get::<_, Uuid>("tenant")?.as_u128()),
+            scope: row.try_get::<_, &str>(scope_column)?.into(),
+            name: row.try_get::<_, &str>("key")?.into(),
+        })
+    }
+}
+
+impl StateKey {
+    pub fn usage(tenant: TenantId) -> StateKey {
+        StateKind::Usage.key(tenant, &Arc::default(), &Arc::default())
+    }
+}
+
+/// What the cache holds for a [`StateKey`].
+#[derive(Clone, Debug)]
+pub enum StateRow {
+    Absent,
+    Kv(KvRow),
+    Timer(TimerSummary),
+    Usage(TenantUsage),
+}
+
+impl StateRow {
+    pub(super) fn from_row(kind: StateKind, row: &Row) -> Result<StateRow, DbError> {
+        Ok(match kind {
+            StateKind::Kv => StateRow::Kv(kv_row_of(row)?),
+            StateKind::Timer => StateRow::Timer(TimerSummary {
+                message_id: row.try_get("message_id")?,
+                transaction_id: String::from_utf8_lossy(row.try_get("transaction_id")?).into(),
+                created_us: row.try_get("created_us")?,
+                payload_bytes: row.try_get("payload_bytes")?,
+            }),
+            StateKind::Usage => StateRow::Usage(TenantUsage::from_row(row)?),
+        })
+    }
+}
+
+pub(crate) fn kv_row_of(row: &Row) -> Result<KvRow, DbError> {
+    Ok(KvRow {
+        value: row.try_get::<_, &str>("value")?.into(),
+        version: row.try_get("version")?,
+        expires_us: row.try_get("expires_us")?,
+        updated_us: row.try_get("updated_us")?,
+    })
+}
+
+/// A tenant's stored rows, and the bytes of their values and payloads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct TenantUsage {
+    pub kv_rows: i64,
+    pub kv_bytes: i64,
+    pub timer_rows: i64,
+    pub timer_bytes: i64,
+}
+
+impl TenantUsage {
+    pub(crate) fn from_row(row: &Row) -> Result<TenantUsage, DbError> {
+        Ok(TenantUsage {
+            kv_rows: row.try_get("kv_rows")?,
+            kv_bytes: row.try_get("kv_bytes")?,
+            timer_rows: row.try_get("timer_rows")?,
+            timer_bytes: row.try_get("timer_bytes")?,
+        })
+    }
+
+    /// Accounts for the replacement of one row with another.
+    pub(crate) fn replace(&mut self, old: &StateRow, new: &StateRow) {
+        for (sign, row) in [(-1, old), (1, new)] {
+            match row {
+                StateRow::Kv(row) => {
+                    self.kv_rows += sign;
+                    self.kv_bytes += sign * row.value.len() as i64;
+                }
+                StateRow::Timer(timer) => {
+                    self.timer_rows += sign;
+                    self.timer_bytes += sign * i64::from(timer.payload_bytes);
+                }
+                StateRow::Absent | StateRow::Usage(_) => {}
+            }
+        }
+    }
+}
+
+/// The part of a timer that is needed to replace or cancel it.
+#[derive(Clone, Debug)]
+pub struct TimerSummary {
+    /// Changes whenever the timer is rescheduled.
+    pub message_id: Uuid,
+    pub transaction_id: Arc<str>,
+    pub created_us: i64,
+    pub payload_bytes: i32,
+}
+
+#[derive(Clone, Debug)]
+pub struct Timer {
+    pub key: StateKey,
+    pub partition: Box<str>,
+    /// The future message, with the timer's creation time and its payload in `format`.
+    pub record: Record,
+    pub format: PayloadFormat,
+    pub deliver_us: i64,
+    /// The time of the next attempt.
+    pub due_us: i64,
+    pub updated_us: i64,
+    /// Failed attempts to fire.
+    pub attempts: i32,
+    pub last_error: Option<String>,
+}
+
+impl Timer {
+    pub(crate) fn from_row(row: &Row) -> Result<Timer, DbError> {
+        Ok(Timer {
+            key: StateKind::Timer.key_of(row, "queue")?,
+            partition: row.try_get("partition")?,
+            record: Record {
+                message_id: row.try_get("message_id")?,
+                transaction_id: Bytes::copy_from_slice(row.try_get("transaction_id")?),
+                created_us: row.try_get("created_us")?,
+                trace_id: None,
+                lifetime: Lifetime::of_ttl(
+                    row.try_get::<_, Option<i64>>("ttl_ms")?
+                        .map(i64::cast_unsigned),
+                ),
+                producer: row
+                    .try_get::<_, Option<&[u8]>>("producer")?
+                    .map(Bytes::copy_from_slice),
+                encrypted: row.try_get("encrypted")?,
+                payload: Bytes::copy_from_slice(row.try_get("payload")?),
+            },
+            format: PayloadFormat {
+                zstd: row.try_get("zstd")?,
+                client_encrypted: row.try_get("client_encrypted")?,
+                bytes: row.try_get("payload_bytes")?,
+            },
+            deliver_us: row.try_get("deliver_us")?,
+            due_us: row.try_get("due_us")?,
+            updated_us: row.try_get("updated_us")?,
+            attempts: row.try_get("attempts")?,
+            last_error: row.try_get("last_error")?,
+        })
+    }
+
+    pub(crate) fn summary(&self) -> StateRow {
+        StateRow::Timer(TimerSummary {
+            message_id: self.record.message_id,
+            transaction_id: String::from_utf8_lossy(&self.record.transaction_id).into(),
+            created_us: self.record.created_us,
+            payload_bytes: self.format.bytes,
+        })
+    }
+
+    /// The location to which an encrypted payload is bound.
+    pub(crate) fn location(&self) -> AssociatedData<'_> {
+        AssociatedData::Timer {
+            tenant: self.key.tenant,
+            queue: &self.key.scope,
+        }
+    }
+}
+
+/// The earliest rows that are due.
+#[derive(Clone, Debug)]
+pub struct DuePage<T> {
+    pub rows: Vec<T>,
+    /// When the first row that is not in the page is due, or `i64::MAX`.
+    pub next_due_us: i64,
+}
+
+impl<T> DuePage<T> {
+    pub(super) fn from_rows(
+        rows: &[Row],
+        convert: impl Fn(&Row) -> Result<T, DbError>,
+    ) -> Result<DuePage<T>, DbError> {
+        let mut page = DuePage {
+            rows: Vec::new(),
+            next_due_us: i64::MAX,
+        };
+        for row in rows {
+            if !row.try_get::<_, bool>("is_taken")? {
+                page.next_due_us = row.try_get("due_us")?;
+                break;
+            }
+            page.rows.push(convert(row)?);
+        }
+        Ok(page)
+    }
+}

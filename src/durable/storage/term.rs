@@ -1,0 +1,102 @@
+//! Starts a leader's term, and connects workers to it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{COMMIT_TIMEOUT_MS, Storage};
+use crate::postgres::timeout::Timeout;
+use crate::postgres::{ConnectOptions, DbError, ServerRules, Session};
+use crate::types::LogGroup;
+
+/// A commit stores engine time if the stored value is older than this. The next term starts at
+/// least this much later than the stored value, so engine time never runs backwards.
+pub const CLOCK_CHECKPOINT_US: i64 = 20_000;
+
+/// A worker's connection is tested before use if it has been idle for this long.
+const IDLE_CHECK: Duration = Duration::from_millis(500);
+
+/// The state that a new leader takes over.
+#[derive(Clone, Copy, Debug)]
+pub struct TermStart {
+    pub number: i64,
+    /// The next id for a queue, partition or group.
+    pub next_id: i64,
+    /// Engine time at `instant`, in Unix microseconds.
+    pub time_us: i64,
+    pub instant: Instant,
+}
+
+/// What a worker needs to connect on behalf of a term.
+#[derive(Debug)]
+pub struct Term {
+    pub log_group: LogGroup,
+    pub number: i64,
+    pub options: Arc<ConnectOptions>,
+    pub rules: ServerRules,
+}
+
+impl Storage {
+    /// Commits the barrier, which fences all earlier terms. Returns `None` if the broker with this
+    /// incarnation is not the elected leader.
+    pub fn begin_term(
+        &mut self,
+        incarnation: &str,
+        keep_waiting: &mut dyn FnMut() -> bool,
+    ) -> Result<Option<TermStart>, DbError> {
+        let standbys: String =
+            self.query("SHOW synchronous_standby_names", &[], COMMIT_TIMEOUT_MS)?[0].try_get(0)?;
+        let row = self.session.run(
+            &Timeout::from_ms(COMMIT_TIMEOUT_MS),
+            keep_waiting,
+            async |connection, ()| {
+                connection
+                    .client
+                    .query_opt(
+                        "SELECT * FROM queen.begin_term($1, $2)",
+                        &[&incarnation, &CLOCK_CHECKPOINT_US],
+                    )
+                    .await
+            },
+        );
+        // The server has just responded to a read, so the likely cause is the wait for a standby.
+        let row = row.map_err(|error| match error {
+            DbError::Connection { reason } if !standbys.is_empty() => DbError::connection(format!(
+                "{reason}; check that its synchronous standbys ({standbys}) are running"
+            )),
+            other => other,
+        })?;
+        let Some(row) = row else { return Ok(None) };
+        self.term = row.try_get("term")?;
+        // Read separately, because the barrier may have waited for the standbys.
+        let time_us = self.query("SELECT queen.now_us()", &[], COMMIT_TIMEOUT_MS)?[0].try_get(0)?;
+        Ok(Some(TermStart {
+            number: self.term,
+            next_id: row.try_get("first_id")?,
+            time_us,
+            instant: Instant::now(),
+        }))
+    }
+}
+
+impl Term {
+    /// Returns the connection in `slot`, replacing it first if it is missing or broken.
+    pub fn connect<'a>(&self, slot: &'a mut Option<Storage>) -> Result<&'a mut Storage, DbError> {
+        slot.take_if(|storage| {
+            storage.session.is_closed()
+                || (storage.used_at.elapsed() > IDLE_CHECK && storage.ping().is_err())
+        });
+        if let Some(storage) = slot {
+            return Ok(storage);
+        }
+        let session = Session::open(&self.options, &self.rules, &mut || true)?;
+        let mut storage = Storage::new(session, self.log_group)?;
+        storage.term = self.number;
+        // After a failover the same address may lead to a different server.
+        storage.query(
+            "SELECT queen.check_term($1)",
+            &[&self.number],
+            COMMIT_TIMEOUT_MS,
+        )?;
+        Ok(slot.insert(storage))
+    }
+}

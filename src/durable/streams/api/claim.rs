@@ -1,0 +1,91 @@
+//! `POST /streams/v1/claim`: leases idle partitions of a query's source queue.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{bounded, id, nonempty_name};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::timestamp::Timestamp;
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::types::{ClaimOutcome, ClaimStatus, Command, StreamClaim};
+
+const LEASE_DEFAULT_S: u32 = 30;
+const LEASE_MAX_S: u32 = 600;
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct ClaimRequest {
+    query_id: String,
+    partition_ids: Vec<String>,
+    /// Defaults to `streams.` followed by the query's name.
+    consumer_group: Option<String>,
+    /// Defaults to 30. Values over 600 are lowered to that.
+    lease_seconds: Option<std::num::NonZeroU32>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct ClaimResponse<'a> {
+    success: bool,
+    /// Covers all claimed partitions. Empty if there are none.
+    lease_id: String,
+    lease_seconds: u32,
+    /// From the clock that sets `createdAt`.
+    now_ms: i64,
+    partitions: Vec<ClaimedPartition<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ClaimedPartition<'a> {
+    partition_id: &'a str,
+    partition: &'a str,
+    /// `claimed`, `busy`, `backlog` or `missing`.
+    status: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease_expires_at: Option<Timestamp>,
+}
+
+/// The partitions of an unknown query are `missing`; a 404 would make runners stop using claims.
+pub fn claim(request: &Request<'_>) -> Result<Command, ApiError> {
+    let body: ClaimRequest = request.json()?;
+    let partitions = bounded("partition_ids", Some(body.partition_ids))?
+        .into_iter()
+        .map(|text| id("partition_ids", &text).map(|id| (text.into(), id)));
+    Ok(Command::Claim(StreamClaim {
+        query_id: id("query_id", &body.query_id)?,
+        partitions: partitions.collect::<Result<_, _>>()?,
+        group: nonempty_name("consumer_group", body.consumer_group)?,
+        lease_s: body
+            .lease_seconds
+            .map_or(LEASE_DEFAULT_S, |seconds| seconds.get().min(LEASE_MAX_S)),
+    }))
+}
+
+pub(in crate::durable) fn response(outcome: &ClaimOutcome) -> JsonResponse {
+    let partitions = outcome.partitions.iter().map(|result| {
+        let (status, until_us) = match result.status {
+            ClaimStatus::Claimed { until_us } => ("claimed", Some(until_us)),
+            ClaimStatus::Busy { until_us } => ("busy", Some(until_us)),
+            ClaimStatus::Backlog => ("backlog", None),
+            ClaimStatus::Missing => ("missing", None),
+        };
+        ClaimedPartition {
+            partition_id: &result.partition_id,
+            partition: &result.partition,
+            status,
+            lease_expires_at: until_us.map(Timestamp),
+        }
+    });
+    JsonResponse::ok(&ClaimResponse {
+        success: true,
+        lease_id: outcome
+            .lease_id
+            .map(|id| id.to_string())
+            .unwrap_or_default(),
+        lease_seconds: outcome.lease_s,
+        now_ms: outcome.now_us / 1_000,
+        partitions: partitions.collect(),
+    })
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Streams, "Lease idle partitions")
+    .body::<ClaimRequest>()
+    .returns::<ClaimResponse<'_>>();

@@ -1,0 +1,284 @@
+//! `POST /streams/v1/cycle`: commits state changes, pushes and an ack together.
+
+use hashlink::LinkedHashMap;
+use schemars::JsonSchema;
+use serde::de::MapAccess;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::{bounded, id, nonempty_name};
+use crate::api::json::{Fields, parse_body};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::{ApiError, BodyBytes, JsonResponse, Request};
+use crate::durable::queue::api::ack::{ack_error_message, parse_status};
+use crate::durable::queue::api::push::Item;
+use crate::durable::queue::api::validate::{check_nesting, name};
+use crate::durable::transaction::api::describe_rollback;
+use crate::durable::types::{
+    Ack, AckError, AckStatus, Command, Cycle, CycleError, CycleLease, CycleOutcome, PushItem,
+    StreamValue, Transaction, TransactionOp,
+};
+use crate::limits::STREAM_KEY_BYTES_MAX;
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct CycleRequest<'a> {
+    query_id: String,
+    partition_id: String,
+    /// Defaults to `streams.` followed by the query's name.
+    consumer_group: Option<String>,
+    /// Applied in order.
+    #[serde(borrow)]
+    state_ops: Option<Vec<StateOp<'a>>>,
+    /// Items as in a push. One with an empty `queue` is skipped.
+    #[serde(borrow)]
+    #[schemars(with = "Option<Vec<Item<'a>>>")]
+    push_items: Option<Vec<&'a RawValue>>,
+    /// Without it the cycle is not fenced, so a repeat is applied again.
+    ack: Option<CycleAck>,
+    /// With `false`, unsettled messages stay leased until the lease expires.
+    release_lease: Option<bool>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct StateOp<'a> {
+    /// `upsert` or `delete`.
+    #[serde(rename = "type")]
+    kind: String,
+    key: String,
+    #[serde(borrow)]
+    value: Option<&'a RawValue>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct CycleAck {
+    /// Of the last message to settle.
+    transaction_id: Option<String>,
+    lease_id: Option<String>,
+    status: Option<String>,
+    /// Messages to settle; 0 under a claim.
+    count: Option<u32>,
+}
+
+/// A negative ack discards the state changes and pushes, because the messages are delivered again.
+pub fn cycle(request: &Request<'_>) -> Result<Command, ApiError> {
+    let body: CycleRequest<'_> = request.json()?;
+    let mut cycle = Cycle {
+        query_id: id("query_id", &body.query_id)?,
+        partition_id: id("partition_id", &body.partition_id)?,
+        group: nonempty_name("consumer_group", body.consumer_group)?,
+        state: Vec::new(),
+        transaction: Transaction::default(),
+        lease: None,
+    };
+    for (index, op) in bounded("state_ops", body.state_ops)?
+        .into_iter()
+        .enumerate()
+    {
+        let value = op.value(index, request.body)?;
+        cycle.state.push((op.key.into(), value));
+    }
+    let operations = &mut cycle.transaction.operations;
+    for (index, item) in bounded("push_items", body.push_items)?
+        .into_iter()
+        .enumerate()
+    {
+        operations.extend(push_item(index, item, request)?.map(TransactionOp::Push));
+    }
+    if let Some(ack) = body.ack {
+        let lease = cycle.lease.insert(CycleLease {
+            id: ack.lease_id.unwrap_or_default().into(),
+            count: ack.count.unwrap_or(0),
+            release: body.release_lease.unwrap_or(true),
+        });
+        let status = parse_status(ack.status.as_deref(), || "ack.status".into())?;
+        if status != AckStatus::Completed {
+            cycle.state.clear();
+            operations.clear();
+        }
+        let transaction_id = ack.transaction_id.unwrap_or_default();
+        if lease.count > 0 || !transaction_id.is_empty() {
+            operations.push(TransactionOp::Ack(Ack {
+                partition_id: cycle.partition_id,
+                transaction_id: name(transaction_id.into(), || "ack.transactionId".to_owned())?,
+                status,
+                group: cycle.group.clone().unwrap_or_default(),
+                lease_id: Some(lease.id.clone()),
+                error: None,
+            }));
+        } else if !lease.release {
+            let text = "a cycle that settles no message must release its lease, or a retry would be applied twice";
+            return Err(ApiError::bad_request(text));
+        }
+    }
+    Ok(Command::Cycle(Box::new(cycle)))
+}
+
+impl StateOp<'_> {
+    /// Validates the operation. Returns `None` for a delete.
+    fn value(&self, index: usize, body: BodyBytes<'_>) -> Result<Option<StreamValue>, ApiError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Window {
+            window_end: f64,
+        }
+
+        let invalid = |problem: &str| {
+            Err(ApiError::bad_request(format!(
+                "state_ops[{index}].{problem}"
+            )))
+        };
+        if self.key.len() > STREAM_KEY_BYTES_MAX {
+            return invalid(&format!("key is longer than {STREAM_KEY_BYTES_MAX} bytes"));
+        }
+        let json = match self.kind.as_str() {
+            "upsert" => check_nesting(self.value.unwrap_or(RawValue::NULL), || {
+                format!("state_ops[{index}].value")
+            })?,
+            "delete" => return Ok(None),
+            _ => return invalid(r#"type must be "upsert" or "delete""#),
+        };
+        let window = serde_json::from_str::<Window>(json)
+            .ok()
+            .filter(|_| json.starts_with('{'));
+        Ok(Some(StreamValue {
+            json: body.share_or_copy(json),
+            window_end_ms: window.map(|window| window.window_end),
+        }))
+    }
+}
+
+#[derive(Default)]
+struct SinkItem<'a>(Item<'a>);
+
+impl<'a> Fields<'a> for SinkItem<'a> {
+    const NAME: &'static str = Item::NAME;
+    const KEYS: &'static [&'static str] = Item::KEYS;
+    /// Only the broker sets these.
+    const IGNORED: &'static [&'static str] = &["messageId", "producerSub"];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        self.0.read(key, map)
+    }
+}
+
+fn push_item<'a>(
+    index: usize,
+    item: &'a RawValue,
+    request: &Request<'a>,
+) -> Result<Option<PushItem>, ApiError> {
+    let path = |field: &str| format!("push_items[{index}].{field}");
+    let SinkItem(item) = parse_body(BodyBytes::borrowed(item.get().as_bytes()))
+        .map_err(|error| ApiError::bad_request(format!("push_items[{index}]: {error}")))?;
+    let Some(item) = item.for_stream() else {
+        return Ok(None);
+    };
+    Ok(Some(PushItem {
+        producer: request.principal.subject().cloned(),
+        ..item.validate(request.body, "{}", path)?
+    }))
+}
+
+/// A rollback also has status 200.
+#[derive(Default, Serialize, JsonSchema)]
+pub(crate) struct CycleResponse<'a> {
+    success: bool,
+    query_id: String,
+    partition_id: String,
+    #[serde(rename = "queueName")]
+    source_queue: Option<&'a str>,
+    state_ops_applied: usize,
+    push_results: Vec<SinkResult<'a>>,
+    ack_result: Option<CycleAckResult>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<&'static str>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct SinkResult<'a> {
+    queue: &'a str,
+    partition: &'a str,
+    ok: bool,
+    count: usize,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct CycleAckResult {
+    success: bool,
+    count: u32,
+    lease_released: bool,
+    dlq: bool,
+}
+
+pub(in crate::durable) fn response(CycleOutcome { cycle, result }: &CycleOutcome) -> JsonResponse {
+    let [query_id, partition_id] = [cycle.query_id, cycle.partition_id]
+        .map(|id| id.map(|id| id.to_string()).unwrap_or_default());
+    let response = CycleResponse {
+        query_id,
+        partition_id,
+        ..CycleResponse::default()
+    };
+    JsonResponse::ok(&match result {
+        Ok(committed) => CycleResponse {
+            success: true,
+            source_queue: Some(&committed.source_queue),
+            state_ops_applied: cycle.state.len(),
+            push_results: sink_results(&cycle.transaction),
+            ack_result: cycle.lease.as_ref().map(|lease| CycleAckResult {
+                success: true,
+                count: lease.count,
+                lease_released: committed.lease_released,
+                dlq: committed.dead_lettered,
+            }),
+            ..response
+        },
+        Err(error) => {
+            let (code, text) = describe(error);
+            CycleResponse {
+                error: Some(format!("{text}; the cycle was rolled back")),
+                code: Some(code),
+                ..response
+            }
+        }
+    })
+}
+
+fn sink_results(transaction: &Transaction) -> Vec<SinkResult<'_>> {
+    let mut counts = LinkedHashMap::new();
+    for operation in &transaction.operations {
+        if let TransactionOp::Push(item) = operation {
+            *counts.entry((&*item.queue, &*item.partition)).or_insert(0) += 1;
+        }
+    }
+    counts
+        .into_iter()
+        .map(|((queue, partition), count)| SinkResult {
+            queue,
+            partition,
+            ok: true,
+            count,
+        })
+        .collect()
+}
+
+fn describe(error: &CycleError) -> (&'static str, String) {
+    let (code, text) = match error {
+        CycleError::Transaction(reason) => return describe_rollback(reason),
+        CycleError::UnknownSource => (
+            "not_found",
+            "the query is not registered, or its source has no such partition",
+        ),
+        CycleError::Lease => ("rejected_ack", ack_error_message(AckError::Lease)),
+        CycleError::CountMismatch => (
+            "rejected_ack",
+            "ack.count does not end at ack.transactionId, so it may be settled already",
+        ),
+    };
+    (code, text.to_owned())
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Streams, "Commit a stream cycle")
+    .body::<CycleRequest<'_>>()
+    .returns::<CycleResponse<'_>>();

@@ -1,0 +1,96 @@
+//! `POST /streams/v1/queries`: registers a query, or finds it again by name.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::nonempty_name;
+use crate::api::openapi::{Doc, Tag};
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::admin::{AdminContext, AdminOp, Scope};
+use crate::durable::queue::api::validate::name;
+use crate::durable::types::Command;
+use crate::postgres::DbError;
+
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(crate) struct RegisterQuery {
+    name: String,
+    source_queue: String,
+    sink_queue: Option<String>,
+    /// Identifies the chain of operators that wrote the state.
+    config_hash: String,
+    /// If the source or hash differs, accepts it and deletes the state. Cursors do not move.
+    reset: Option<bool>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct RegisteredQuery<'a> {
+    success: bool,
+    query_id: String,
+    name: &'a str,
+    config_hash: &'a str,
+    fresh: bool,
+    reset: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<&'static str>,
+}
+
+/// Responds with 409 if the name has a different source or hash and `reset` is not set.
+pub fn register(request: &Request<'_>) -> Result<Command, ApiError> {
+    let mut query: RegisterQuery = request.json()?;
+    for (field, text) in [
+        ("name", &query.name),
+        ("source_queue", &query.source_queue),
+        ("config_hash", &query.config_hash),
+    ] {
+        name(text.into(), || field.to_owned())?;
+    }
+    query.sink_queue = nonempty_name("sink_queue", query.sink_queue)?.map(Into::into);
+    Ok(Command::admin(query))
+}
+
+impl AdminOp for RegisterQuery {
+    /// Queries are cached with their source queue.
+    fn scope(&self) -> Scope {
+        Scope::Queue(self.source_queue.as_str().into())
+    }
+
+    fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
+        let (new_id, reset) = (context.new_id, self.reset.unwrap_or(false));
+        let rows = context.write(
+            include_str!("../sql/register.sql"),
+            &[
+                &new_id,
+                &context.tenant_uuid(),
+                &self.name,
+                &self.source_queue,
+                &self.sink_queue,
+                &self.config_hash,
+                &reset,
+            ],
+        )?;
+        let (id, success): (i64, bool) = (rows[0].try_get("id")?, rows[0].try_get("matches")?);
+        let fresh = Some(id) == new_id;
+        let conflict = "config_hash mismatch: the query is registered with other operators or another \
+            source; use a new name, or set reset to discard its state";
+        let response = RegisteredQuery {
+            success,
+            query_id: id.to_string(),
+            name: &self.name,
+            config_hash: rows[0].try_get("config_hash")?,
+            fresh,
+            reset: rows[0].try_get("was_reset")?,
+            error: (!success).then_some(conflict),
+            code: (!success).then_some("query_conflict"),
+        };
+        Ok(JsonResponse::new(
+            if success { 200 } else { 409 },
+            &response,
+        ))
+    }
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Streams, "Register a stream query")
+    .body::<RegisterQuery>()
+    .returns::<RegisteredQuery<'_>>();

@@ -1,0 +1,197 @@
+//! Reads of stream state. They show every cycle that has been acknowledged.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use super::{bounded, id};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::timestamp::Timestamp;
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::query::{self, Query, QueryContext, QueryResult};
+use crate::durable::queue::api::validate::parse_id;
+use crate::limits::STREAM_STATE_READ_BYTES_MAX;
+use crate::postgres::DbError;
+
+const PARTITIONS_PER_PAGE: i64 = 1_000;
+
+/// The filters combine.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct StreamStateFilter {
+    query_id: String,
+    partition_id: String,
+    /// Absent or empty selects all keys.
+    keys: Option<Vec<String>>,
+    key_prefix: Option<String>,
+    /// Selects values whose `windowEnd` is at most this many Unix milliseconds.
+    ripe_at_or_before: Option<f64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct StreamState<'a> {
+    success: bool,
+    rows: Vec<StreamStateRow<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct StreamStateRow<'a> {
+    key: String,
+    value: &'a RawValue,
+    updated_at: Timestamp,
+}
+
+/// `POST /streams/v1/state/get`: rows in key order. The protocol has no paging, so a result over
+/// [`STREAM_STATE_READ_BYTES_MAX`] is a 413 rather than truncated.
+pub(crate) fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let filter: StreamStateFilter = request.json()?;
+    let (query_id, partition_id) = (
+        id("query_id", &filter.query_id)?,
+        id("partition_id", &filter.partition_id)?,
+    );
+    let keys = Vec::from_iter(
+        bounded("keys", filter.keys)?
+            .into_iter()
+            .map(String::into_bytes),
+    );
+    let prefix = filter.key_prefix.unwrap_or_default().into_bytes();
+    let ripe_ms = filter.ripe_at_or_before;
+    Ok(query::boxed(move |context| {
+        let query_id = source_queue(context, query_id)?.and(query_id);
+        let stored = context.query(
+            include_str!("../sql/state.sql"),
+            &[
+                &query_id,
+                &partition_id,
+                &keys,
+                &prefix,
+                &ripe_ms,
+                &STREAM_STATE_READ_BYTES_MAX,
+            ],
+        )?;
+        let mut rows = Vec::new();
+        for row in &stored {
+            if row.try_get("is_over_limit")? {
+                let error = format!(
+                    "the state exceeds {STREAM_STATE_READ_BYTES_MAX} bytes; filter by key, or spread the source over more partitions"
+                );
+                return Ok(JsonResponse::new(
+                    413,
+                    &json!({"success": false, "error": error, "code": "state_too_large", "rows": []}),
+                ));
+            }
+            rows.push(StreamStateRow {
+                key: String::from_utf8_lossy(row.try_get("key")?).into(),
+                value: serde_json::from_slice(row.try_get("value")?).map_err(|error| {
+                    DbError::Statement {
+                        reason: format!("invalid stored stream state: {error}"),
+                        retryable: false,
+                    }
+                })?,
+                updated_at: Timestamp(row.try_get("updated_us")?),
+            });
+        }
+        Ok(JsonResponse::ok(&StreamState {
+            success: true,
+            rows,
+        }))
+    }))
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct StreamPartitionFilter {
+    query_id: String,
+    /// Selects partitions whose newest row is at least this old.
+    untouched_for_ms: Option<u64>,
+    /// The `next` of the previous page.
+    after: Option<String>,
+    /// At most 1,000, which is the default.
+    limit: Option<std::num::NonZeroU32>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct StreamPartitions<'a> {
+    success: bool,
+    partitions: Vec<StreamPartition<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct StreamPartition<'a> {
+    partition_id: String,
+    partition: &'a str,
+    queue: &'a str,
+    updated_at: Timestamp,
+}
+
+/// `POST /streams/v1/state/partitions`: the partitions that have state, by id. An unknown query has
+/// none; a 404 would make runners stop using claims.
+pub(crate) fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let filter: StreamPartitionFilter = request.json()?;
+    let query_id = id("query_id", &filter.query_id)?;
+    let after = filter
+        .after
+        .filter(|text| !text.is_empty())
+        .map_or(Some(0), |text| parse_id(&text));
+    let after = after.ok_or_else(|| ApiError::bad_request("after must be a partition id"))?;
+    let limit = filter
+        .limit
+        .map_or(i64::MAX, |limit| limit.get().into())
+        .min(PARTITIONS_PER_PAGE);
+    Ok(query::boxed(move |context| {
+        let queue = source_queue(context, query_id)?;
+        let written_by_us = match filter.untouched_for_ms {
+            None | Some(0) => i64::MAX,
+            Some(age_ms) => context
+                .now_us()?
+                .saturating_sub_unsigned(age_ms.saturating_mul(1_000)),
+        };
+        let rows = context.query(
+            include_str!("../sql/partitions.sql"),
+            &[
+                &queue.as_ref().and(query_id),
+                &after,
+                &written_by_us,
+                &(limit + 1),
+            ],
+        )?;
+        let mut page = StreamPartitions {
+            success: true,
+            partitions: Vec::new(),
+            next: None,
+        };
+        for row in rows.iter().take(limit as usize) {
+            let partition_id = row.try_get::<_, i64>("partition_id")?.to_string();
+            page.next = (rows.len() > limit as usize).then(|| partition_id.clone());
+            if let (Some(partition), Some(queue)) = (row.try_get("name")?, &queue) {
+                page.partitions.push(StreamPartition {
+                    partition_id,
+                    partition,
+                    queue,
+                    updated_at: Timestamp(row.try_get("updated_us")?),
+                });
+            }
+        }
+        Ok(JsonResponse::ok(&page))
+    }))
+}
+
+/// Returns `None` unless the query belongs to the requesting tenant.
+fn source_queue(
+    context: &mut QueryContext<'_>,
+    query_id: Option<i64>,
+) -> QueryResult<Option<String>> {
+    let rows = context.query(
+        include_str!("../sql/query.sql"),
+        &[&context.tenant_uuid(), &query_id],
+    )?;
+    Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+}
+
+pub(crate) const GET: Doc = Doc::new(Tag::Streams, "Get stream state")
+    .body::<StreamStateFilter>()
+    .returns::<StreamState<'_>>();
+pub(crate) const PARTITIONS: Doc = Doc::new(Tag::Streams, "List partitions with state")
+    .body::<StreamPartitionFilter>()
+    .returns::<StreamPartitions<'_>>();

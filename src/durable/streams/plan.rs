@@ -1,0 +1,220 @@
+//! Plans cycles and claims.
+
+use crate::durable::cache::{CursorRef, PartitionRef};
+use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::queue::settle::{Fence, release};
+use crate::durable::storage::lease_id::{LeaseScope, new_lease_id};
+use crate::durable::storage::{CursorState, LeasedCursor, StreamKey};
+use crate::durable::types::{
+    Ack, ClaimOutcome, ClaimResult, ClaimStatus, CommittedCycle, Cycle, CycleError, CycleLease,
+    CycleOutcome, Reply, STREAM_GROUP_PREFIX, StreamClaim, TransactionOp, TransactionOpResult,
+};
+use crate::types::RequestError;
+
+/// A partition of a query's source queue.
+struct Source {
+    query_id: i64,
+    partition: PartitionRef,
+    group: Box<str>,
+    /// `None` if the group has never popped from the queue.
+    cursor: Option<CursorRef>,
+}
+
+impl Planner<'_> {
+    pub(crate) fn cycle(&mut self, cycle: &mut Cycle) -> Plan<Result<Reply, RequestError>> {
+        let source = self.validate_cycle(cycle)?;
+        self.finish_validation()?;
+        let result = match source {
+            Err(error) => Err(error),
+            Ok(source) => match self.execute_transaction(&cycle.transaction)? {
+                Err(error) => return Ok(Err(error)),
+                Ok(Err(reason)) => Err(CycleError::Transaction(reason)),
+                Ok(Ok(results)) => Ok(self.apply_cycle(cycle, &source, &results)),
+            },
+        };
+        Ok(Ok(Reply::Cycle(Box::new(CycleOutcome {
+            cycle: cycle.clone(),
+            result,
+        }))))
+    }
+
+    fn validate_cycle(&mut self, cycle: &mut Cycle) -> Plan<Result<Source, CycleError>> {
+        let Some(source) =
+            self.source(cycle.query_id, cycle.partition_id, cycle.group.as_deref())?
+        else {
+            return Ok(Err(CycleError::UnknownSource));
+        };
+        let Some(lease) = &cycle.lease else {
+            return Ok(Ok(source));
+        };
+        let fence = Fence::of(Some(&lease.id));
+        let Some(cursor) = source
+            .cursor
+            .filter(|&cursor| fence.admits(&self.cache.cursor(cursor), self.now_us))
+        else {
+            return Ok(Err(CycleError::Lease));
+        };
+        if let Some(TransactionOp::Ack(ack)) = cycle.transaction.operations.last_mut() {
+            ack.group = source.group.clone();
+            if !self.count_matches(cursor, lease, ack)? {
+                return Ok(Err(CycleError::CountMismatch));
+            }
+        }
+        Ok(Ok(source))
+    }
+
+    /// A cycle that settles part of a batch leaves its lease valid, so only this detects a repeat.
+    fn count_matches(&mut self, cursor: CursorRef, lease: &CycleLease, ack: &Ack) -> Plan<bool> {
+        let delivered = self.delivered_range(cursor);
+        let offset = delivered.start + i64::from(lease.count) - 1;
+        Ok(delivered.contains(&offset)
+            && self
+                .read_one(cursor.partition, offset)?
+                .is_some_and(|record| record.transaction_id == ack.transaction_id.as_bytes()))
+    }
+
+    /// Applies the parts of a cycle that its transaction does not cover.
+    fn apply_cycle(
+        &mut self,
+        cycle: &Cycle,
+        source: &Source,
+        results: &[TransactionOpResult],
+    ) -> CommittedCycle {
+        self.batch.work += cycle.state.len();
+        for (key, value) in &cycle.state {
+            self.batch.bytes += key.len() + value.as_ref().map_or(0, |value| value.json.len());
+            let key = StreamKey {
+                partition_id: source.partition.id,
+                query_id: source.query_id,
+                name: key.clone(),
+            };
+            self.batch
+                .writes
+                .stream_state
+                .insert(key, value.clone().map(|value| (value, self.now_us)));
+        }
+        let leased = source.cursor.zip(cycle.lease.as_ref());
+        if let Some((cursor, CycleLease { release: true, .. })) = leased {
+            let mut state = self.cache.cursor(cursor);
+            release(&mut state);
+            self.move_cursor(cursor, state);
+        }
+        CommittedCycle {
+            source_queue: self.cache.queue(source.partition.queue).name.clone(),
+            lease_released: leased
+                .is_some_and(|(cursor, _)| self.cache.cursor(cursor).lease_id.is_none()),
+            dead_lettered: matches!(
+                results.last(),
+                Some(TransactionOpResult::Acked {
+                    dead_lettered: true,
+                    ..
+                })
+            ),
+        }
+    }
+
+    pub(crate) fn claim_partitions(&mut self, claim: &StreamClaim) -> Plan<ClaimOutcome> {
+        let sources = collect_all(
+            claim
+                .partitions
+                .iter()
+                .map(|(_, id)| self.source(claim.query_id, *id, claim.group.as_deref())),
+        )?;
+        self.finish_validation()?;
+        let until_us = self.now_us + i64::from(claim.lease_s) * 1_000_000;
+        let (mut lease_id, mut leased, mut partitions) = (None, Vec::new(), Vec::new());
+        for ((partition_id, _), source) in claim.partitions.iter().zip(sources) {
+            let status = self.claimable(source.as_ref()).map(|cursor| {
+                let group_id = cursor.group_id;
+                lease_id.get_or_insert_with(|| {
+                    new_lease_id(LeaseScope {
+                        group_id,
+                        is_multi_queue: false,
+                    })
+                });
+                leased.push(LeasedCursor {
+                    partition_id: cursor.partition.id,
+                    group_id,
+                });
+                self.move_cursor(
+                    cursor,
+                    CursorState {
+                        lease_id,
+                        lease_until_us: until_us,
+                        ..self.cache.cursor(cursor)
+                    },
+                );
+            });
+            partitions.push(ClaimResult {
+                partition_id: partition_id.clone(),
+                partition: source
+                    .map(|source| self.cache.partition(source.partition).name.clone())
+                    .unwrap_or_default(),
+                status: status.err().unwrap_or(ClaimStatus::Claimed { until_us }),
+            });
+        }
+        if let Some(lease_id) = lease_id {
+            self.cache.insert_lease(lease_id, leased);
+        }
+        Ok(ClaimOutcome {
+            lease_id,
+            lease_s: claim.lease_s,
+            now_us: self.now_us,
+            partitions,
+        })
+    }
+
+    fn claimable(&self, source: Option<&Source>) -> Result<CursorRef, ClaimStatus> {
+        let cursor = source
+            .ok_or(ClaimStatus::Missing)?
+            .cursor
+            .ok_or(ClaimStatus::Backlog)?;
+        let state = self.cache.cursor(cursor);
+        if state.is_leased(self.now_us) {
+            return Err(ClaimStatus::Busy {
+                until_us: state.lease_until_us,
+            });
+        }
+        let unread = self
+            .cache
+            .partition(cursor.partition)
+            .unconsumed(cursor.group_id);
+        unread
+            .is_empty()
+            .then_some(cursor)
+            .ok_or(ClaimStatus::Backlog)
+    }
+
+    /// Returns `None` unless the partition belongs to the source queue of the query.
+    fn source(
+        &mut self,
+        query_id: Option<i64>,
+        partition_id: Option<i64>,
+        group: Option<&str>,
+    ) -> Plan<Option<Source>> {
+        let Some((query_id, partition_id)) = query_id.zip(partition_id) else {
+            return Ok(None);
+        };
+        let Some(partition) = self.partition_by_id(partition_id)? else {
+            return Ok(None);
+        };
+        let queries = &self.cache.queue(partition.queue).stream_queries;
+        let Some((_, name)) = queries.iter().find(|(id, _)| *id == query_id) else {
+            return Ok(None);
+        };
+        let group: Box<str> =
+            group.map_or_else(|| format!("{STREAM_GROUP_PREFIX}{name}").into(), Into::into);
+        let cursor = self
+            .group(partition.queue, &group)?
+            .map(|group_id| CursorRef {
+                partition,
+                group_id,
+            });
+        Ok(Some(Source {
+            query_id,
+            partition,
+            group,
+            cursor,
+        }))
+    }
+}

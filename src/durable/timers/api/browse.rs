@@ -1,0 +1,161 @@
+//! Reads pending timers on the query workers. No quota or pause switch applies.
+
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use super::{key_param, queue_param, schema, timer_key};
+use crate::api::openapi::{Doc, Or, Tag};
+use crate::api::{ApiError, ObjectWriter, Request, query_values};
+use crate::durable::query::api::{AsString, MicroTimestamp, error_response};
+use crate::durable::query::{self, Query};
+use crate::durable::state::api::{TIMERS, page_limit};
+use crate::durable::storage::Timer;
+
+const COUNT_PREFIX_BYTES_MAX: usize = 128;
+
+/// `GET /api/v1/timers/{queue}/{timerKey}`: one timer, with its payload as it was scheduled.
+pub(crate) fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let (queue, key) = (queue_param(request)?, key_param(request)?);
+    Ok(query::boxed(move |context| {
+        let sql = "SELECT * FROM queen.timer WHERE tenant = $1 AND queue = $2 AND key = $3";
+        let Some(row) = context
+            .query(sql, &[&context.tenant_uuid(), &&*queue, &&*key])?
+            .pop()
+        else {
+            return Ok(ObjectWriter::response(|body| {
+                body.field("found", false);
+                body.field("queue", &*queue);
+                body.field("timerKey", &*key);
+            }));
+        };
+        let timer = Timer::from_row(&row)?;
+        Ok(
+            match context
+                .cipher()
+                .decrypt_bytes(timer.location(), timer.record.clone())
+            {
+                Ok(record) => ObjectWriter::response(|body| {
+                    body.field("found", true);
+                    put_timer(body, &timer);
+                    body.field("payload", BASE64_STANDARD.encode(record.payload));
+                }),
+                Err(cause) => {
+                    error_response(500, cause.code(), &format!("the timer {}", cause.text()))
+                }
+            },
+        )
+    }))
+}
+
+/// `GET /api/v1/timers/{queue}`: a page of timers by key, or with `mode=count` their number.
+pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let queue = queue_param(request)?;
+    let [mode, prefix, after, limit] =
+        query_values(request.raw_query, ["mode", "prefix", "after", "limit"])
+            .map_err(|message| TIMERS.invalid("bad_request", message))?;
+    match mode.as_deref() {
+        None | Some("list") => {}
+        Some("count") if after.is_none() && limit.is_none() => {
+            return count(queue, prefix.unwrap_or_default().into());
+        }
+        Some("count") => {
+            return Err(TIMERS.invalid(
+                "count_not_paged",
+                "mode=count takes neither after nor limit",
+            ));
+        }
+        Some(_) => return Err(TIMERS.invalid("read_mode_unknown", "mode must be list or count")),
+    }
+    let after = after
+        .filter(|after| !after.is_empty())
+        .map_or(Ok(Arc::default()), |after| timer_key(after.into(), "after"))?;
+    let prefix = prefix
+        .filter(|prefix| !prefix.is_empty())
+        .map_or(Ok(Arc::default()), |prefix| {
+            timer_key(prefix.into(), "prefix")
+        })?;
+    let limit = limit
+        .filter(|limit| !limit.is_empty())
+        .map(|limit| limit.parse())
+        .transpose()
+        .map_err(|_| TIMERS.invalid("bad_request", "limit must be a 64-bit integer"))?;
+    let limit = page_limit(limit) as i64;
+    Ok(query::boxed(move |context| {
+        let rows = context.query(
+            include_str!("../sql/list.sql"),
+            &[
+                &context.tenant_uuid(),
+                &&*queue,
+                &&*after,
+                &limit,
+                &&*prefix,
+            ],
+        )?;
+        let timers: Vec<Timer> = rows.iter().map(Timer::from_row).collect::<Result<_, _>>()?;
+        let truncated = rows
+            .last()
+            .map_or(Ok(false), |row| row.try_get("has_more"))?;
+        Ok(ObjectWriter::response(|body| {
+            body.objects("rows", &timers, put_timer);
+            body.field("truncated", truncated);
+            body.field(
+                "nextAfter",
+                timers
+                    .last()
+                    .filter(|_| truncated)
+                    .map(|timer| &*timer.key.name),
+            );
+        }))
+    }))
+}
+
+fn count(queue: Arc<str>, prefix: String) -> Result<Box<dyn Query>, ApiError> {
+    if !(1..=COUNT_PREFIX_BYTES_MAX).contains(&prefix.len()) || prefix.contains('\0') {
+        return Err(TIMERS.invalid(
+            "count_prefix_required",
+            format_args!("prefix must have 1 to {COUNT_PREFIX_BYTES_MAX} bytes and no NUL"),
+        ));
+    }
+    Ok(query::boxed(move |context| {
+        let rows = context.query(
+            include_str!("../sql/count.sql"),
+            &[&context.tenant_uuid(), &&*queue, &prefix],
+        )?;
+        let count: i64 = rows[0].try_get(0)?;
+        Ok(ObjectWriter::response(|body| body.field("count", count)))
+    }))
+}
+
+fn put_timer(object: &mut ObjectWriter<'_>, timer: &Timer) {
+    let Timer {
+        key,
+        record,
+        format,
+        ..
+    } = timer;
+    object.field("queue", &*key.scope);
+    object.field("timerKey", &*key.name);
+    object.field("partition", &timer.partition);
+    object.field("deliverAt", MicroTimestamp(timer.deliver_us));
+    object.field("txn", String::from_utf8_lossy(&record.transaction_id));
+    object.field("messageId", AsString(record.message_id));
+    object.field("payloadZstd", format.zstd);
+    object.field("encrypted", format.client_encrypted);
+    object.field(
+        "producerSub",
+        record.producer.as_deref().map(String::from_utf8_lossy),
+    );
+    object.field("attempts", timer.attempts);
+    object.field("lastError", &timer.last_error);
+    // Firing is a single commit, so there is no state between pending and fired.
+    object.field("claimed", false);
+    object.field("createdAt", MicroTimestamp(record.created_us));
+    object.field("updatedAt", MicroTimestamp(timer.updated_us));
+}
+
+pub(crate) const LIST: Doc = Doc::new(Tag::State, "List or count timers")
+    .query::<schema::ListParams>()
+    .returns::<Or<schema::TimerList, schema::TimerCount>>();
+pub(crate) const PEEK: Doc =
+    Doc::new(Tag::State, "Get a timer").returns::<Or<schema::FoundTimer, schema::AbsentTimer>>();

@@ -1,0 +1,255 @@
+//! Decodes the requests that schedule and cancel timers, and encodes their results.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use hashbrown::HashSet;
+use serde_json::value::RawValue;
+
+use super::{key_param, name, queue_param, schema, timer_key};
+use crate::api::openapi::{Batch, Doc, Tag};
+use crate::api::ttl::TTL;
+use crate::api::{ApiError, JsonResponse, ObjectWriter, Request, query_values};
+use crate::auth::{Access, Principal};
+use crate::durable::query::api::{AsString, MicroTimestamp};
+use crate::durable::queue::api::validate::check_nesting;
+use crate::durable::state::api::{Operation, TIMERS};
+use crate::durable::types::{
+    Command, DEFAULT_PARTITION, DecompressError, PayloadFormat, Schedule, TimerAction, TimerOp,
+    TimerResult,
+};
+use crate::limits::{TIMER_HORIZON_DAYS, TIMER_PAYLOAD_BYTES_MAX};
+
+const OPS_MAX: usize = 256;
+/// Limits what a small request with compressed payloads can expand to.
+const REQUEST_PAYLOAD_BYTES_MAX: usize = 64 << 20;
+const FIELDS: &[&str] = &[
+    "op",
+    "queue",
+    "timerKey",
+    "partition",
+    "delayMs",
+    "ttlMs",
+    "txn",
+    "payload",
+    "payloadZstd",
+    "encrypted",
+];
+/// Fields that only the broker sets. So are all fields that start with an underscore.
+const RESERVED_FIELDS: [&str; 15] = [
+    "producerSub",
+    "producer_sub",
+    "messageId",
+    "message_id",
+    "tenant",
+    "tenantId",
+    "tenant_id",
+    "deliverAt",
+    "deliver_at",
+    "delaySeconds",
+    "delay_seconds",
+    "attempts",
+    "claimToken",
+    "claim_token",
+    "claimedUntil",
+];
+
+/// `POST /api/v1/timers`. Cancellations need read-write access.
+pub fn batch(request: &Request<'_>) -> Result<Command, ApiError> {
+    let ops = decode_all(&TIMERS.batch(request, OPS_MAX)?, &request.principal)?;
+    Ok(Command::Timers {
+        ops,
+        is_single: false,
+    })
+}
+
+/// `DELETE /api/v1/timers/{queue}/{timerKey}`.
+pub fn cancel(request: &Request<'_>) -> Result<Command, ApiError> {
+    let [txn] = query_values(request.raw_query, ["txn"])
+        .map_err(|message| TIMERS.invalid("bad_request", message))?;
+    let op = TimerOp {
+        queue: queue_param(request)?,
+        key: key_param(request)?,
+        action: TimerAction::Cancel {
+            transaction_id: txn.map(Into::into),
+        },
+    };
+    Ok(Command::Timers {
+        ops: vec![op],
+        is_single: true,
+    })
+}
+
+pub(in crate::durable) fn in_transaction(
+    array: &RawValue,
+    principal: &Principal,
+) -> Result<Vec<TimerOp>, ApiError> {
+    decode_all(&TIMERS.operations(array, "timers", OPS_MAX)?, principal)
+}
+
+fn decode_all(
+    operations: &[Operation<'_>],
+    principal: &Principal,
+) -> Result<Vec<TimerOp>, ApiError> {
+    let (mut keys, mut bytes) = (HashSet::new(), 0);
+    let ops = operations.iter().map(|operation| {
+        let op = decode(operation, principal)?;
+        if !keys.insert((op.queue.clone(), op.key.clone())) {
+            return Err(operation.invalid(
+                "timerKey",
+                "duplicate_in_call",
+                "is used twice; send one operation per timer",
+            ));
+        }
+        bytes += op
+            .schedule()
+            .map_or(0, |schedule| schedule.format.bytes as usize);
+        if bytes > REQUEST_PAYLOAD_BYTES_MAX {
+            return Err(TIMERS.too_large(
+                "payload_too_large",
+                "all payloads together",
+                REQUEST_PAYLOAD_BYTES_MAX,
+            ));
+        }
+        Ok(op)
+    });
+    ops.collect()
+}
+
+fn decode(op: &Operation<'_>, principal: &Principal) -> Result<TimerOp, ApiError> {
+    let verb = op.required_text("op", "bad_op")?;
+    if !matches!(&*verb, "schedule" | "reschedule" | "cancel") {
+        return Err(op.invalid("op", "bad_op", "must be schedule, reschedule or cancel"));
+    }
+    op.reject_fields("server_owned_field", |field| {
+        field.starts_with('_') || RESERVED_FIELDS.contains(&field)
+    })?;
+    op.reject_unknown(FIELDS)?;
+    let queue = name(
+        op.required_text("queue", "queue_required")?,
+        op.path("queue"),
+    )?
+    .into();
+    let key = timer_key(
+        op.required_text("timerKey", "key_required")?,
+        &op.path("timerKey"),
+    )?;
+    let action = if verb == "cancel" {
+        principal.require(Access::ReadWrite)?;
+        TimerAction::Cancel {
+            transaction_id: op.text("txn", "bad_txn")?.map(Into::into),
+        }
+    } else {
+        TimerAction::Schedule(decode_schedule(op, principal)?)
+    };
+    Ok(TimerOp { queue, key, action })
+}
+
+fn decode_schedule(op: &Operation<'_>, principal: &Principal) -> Result<Schedule, ApiError> {
+    let delay_ms = op.convert("delayMs", "delay_required", "a number", |json| {
+        json.parse::<f64>().ok()
+    })?;
+    let delay_ms =
+        delay_ms.ok_or_else(|| op.invalid("delayMs", "delay_required", "is required"))?;
+    if delay_ms > f64::from(TIMER_HORIZON_DAYS) * 86_400_000.0 {
+        let message = format!(
+            "{} must be at most {TIMER_HORIZON_DAYS} days",
+            op.path("delayMs")
+        );
+        return Err(TIMERS.error(403, "timer_horizon_exceeded", "horizon", message));
+    }
+    // The same rule as for a push. A message with a longer id could never be acked.
+    let transaction_id = name(op.required_text("txn", "txn_required")?, op.path("txn"))?;
+    let partition = op
+        .text("partition", "bad_name")?
+        .unwrap_or_else(|| DEFAULT_PARTITION.into());
+    let (payload, format) = decode_payload(op)?;
+    Ok(Schedule {
+        partition: name(partition, op.path("partition"))?,
+        delay_us: (delay_ms * 1_000.0).round() as i64,
+        ttl_ms: TTL.read_one(&op.path("ttlMs"), op.raw("ttlMs"), 1)?,
+        transaction_id: transaction_id.into(),
+        payload,
+        format,
+        producer: principal.subject().cloned(),
+    })
+}
+
+/// Checks that the payload will make a valid message, so that the client learns of a mistake now.
+fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError> {
+    let invalid = |reason, problem| op.invalid("payload", reason, problem);
+    let text = op
+        .text("payload", "payload_required")?
+        .ok_or_else(|| invalid("payload_required", "is required"))?;
+    let payload: Bytes = BASE64_STANDARD
+        .decode(text)
+        .map_err(|_| invalid("payload_not_base64", "must be standard base64 with padding"))?
+        .into();
+    let format = PayloadFormat {
+        zstd: op.flag("payloadZstd")?,
+        client_encrypted: op.flag("encrypted")?,
+        bytes: 0,
+    };
+    let too_large = || {
+        TIMERS.too_large(
+            "payload_too_large",
+            &op.path("payload"),
+            TIMER_PAYLOAD_BYTES_MAX,
+        )
+    };
+    let message = format.decode(&payload).map_err(|err| match err {
+        DecompressError::Invalid => invalid(
+            "payload_not_zstd",
+            "must be one zstd frame if payloadZstd is set",
+        ),
+        DecompressError::TooLarge => too_large(),
+    })?;
+    let bytes = payload.len().max(message.len());
+    if bytes > TIMER_PAYLOAD_BYTES_MAX {
+        return Err(too_large());
+    }
+    let json = serde_json::from_slice(&message)
+        .map_err(|_| invalid("payload_not_json", "must decode to JSON text"))?;
+    check_nesting(json, || op.path("payload"))
+        .map_err(|err| TIMERS.invalid("payload_not_json", err.message))?;
+    Ok((
+        payload,
+        PayloadFormat {
+            bytes: bytes as i32,
+            ..format
+        },
+    ))
+}
+
+/// The DELETE route returns its result without the `results` array.
+pub(in crate::durable) fn response(results: &[TimerResult], is_single: bool) -> JsonResponse {
+    ObjectWriter::response(|body| match is_single {
+        true => put_result(body, &results[0]),
+        false => body.objects("results", results, put_result),
+    })
+}
+
+pub(in crate::durable) fn put_result(object: &mut ObjectWriter<'_>, result: &TimerResult) {
+    let status = match (result.scheduled, result.was_pending) {
+        (Some(_), false) => "scheduled",
+        (Some(_), true) => "rescheduled",
+        (None, true) => "cancelled",
+        (None, false) => "absent",
+    };
+    object.field("ok", status != "absent");
+    object.field("status", status);
+    object.field("queue", &*result.queue);
+    object.field("timerKey", &*result.key);
+    object.field("txn", result.transaction_id.as_deref());
+    if let Some((message_id, deliver_us)) = result.scheduled {
+        object.field("messageId", AsString(message_id));
+        object.field("deliverAt", MicroTimestamp(deliver_us));
+    }
+}
+
+pub(crate) const BATCH: Doc = Doc::new(Tag::State, "Run timer operations")
+    .note("Cancellations need read-write access.")
+    .body::<Batch<schema::TimerOperation>>()
+    .returns::<schema::TimerResults>();
+pub(crate) const CANCEL: Doc = Doc::new(Tag::State, "Cancel a timer")
+    .query::<schema::CancelParams>()
+    .returns::<schema::TimerResult>();

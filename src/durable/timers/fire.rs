@@ -1,0 +1,157 @@
+//! Fires timers. A message is appended in the commit that deletes its timer, so a timer fires at
+//! most once, and a cancellation is ordered either before or after it.
+
+use hashbrown::HashSet;
+
+use crate::durable::admin::Scope;
+use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::queue::push::{Duplicate, PushKey, ValidatedPush};
+use crate::durable::queue::settle::FailedMessage;
+use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::storage::{StateRow, Timer};
+use crate::durable::types::{DeadLetterReason, DueKind, DueStep, PayloadError, Record};
+
+/// The consumer group recorded for dead-lettered timers.
+const TIMER_GROUP: &str = "__timer__";
+const ATTEMPTS_MAX: i32 = 5;
+const BACKOFF_MIN_US: i64 = 1_000_000;
+const BACKOFF_MAX_US: i64 = 60_000_000;
+
+pub(super) fn push_key(timer: &Timer) -> PushKey<'_> {
+    PushKey {
+        tenant: timer.key.tenant,
+        queue: &timer.key.scope,
+        partition: &timer.partition,
+        transaction_id: &timer.record.transaction_id,
+    }
+}
+
+impl Planner<'_> {
+    /// Fires the earliest due timers. Those of a locked queue wait, without delaying the others.
+    pub(crate) fn fire_due_timers(&mut self, step: &DueStep) -> Plan<()> {
+        let (now_us, locked) = (self.now_us, self.locks.locked_queues());
+        if !locked.is_empty() || !self.fires_timers {
+            self.cache.note_due(DueKind::Timers, now_us + 1);
+        }
+        let Some(page) = self.scratch.due_timers.clone() else {
+            let rows_max = step.rows_max;
+            return self.spawn(Task::new(
+                TaskKind::BoundedRead,
+                Scope::None,
+                move |store| {
+                    let page = store.find_due_timers(now_us, rows_max, &locked)?;
+                    Ok(Step::resume(|_, scratch| scratch.due_timers = Some(page)))
+                },
+            ));
+        };
+        // A timer may have been cancelled or rescheduled since the scan.
+        let mut timers = page.rows;
+        let mut current =
+            collect_all(timers.iter().map(|timer| self.state(&timer.key)))?.into_iter();
+        timers.retain(|Timer { key, record, .. }| {
+            matches!(current.next(), Some(StateRow::Timer(row)) if row.message_id == record.message_id)
+                && self.fires_timers
+                && self.locks.queue_holder(key.tenant, &key.scope).is_none()
+        });
+        if let Some(error) = &step.rejection {
+            timers
+                .into_iter()
+                .for_each(|timer| self.record_failure(timer, error.clone()));
+        } else {
+            let pushes = self.validate_pushes(timers.iter().map(push_key))?;
+            self.fire_all(timers, &pushes);
+        }
+        self.cache.note_due(DueKind::Timers, page.next_due_us);
+        Ok(())
+    }
+
+    /// `pushes` ends with one entry per timer. The entries before those have been appended.
+    pub(super) fn fire_all(&mut self, timers: Vec<Timer>, pushes: &[ValidatedPush]) {
+        let first = pushes.len() - timers.len();
+        // For each transaction id that a timer has appended, the index of its first occurrence.
+        let mut appended = HashSet::new();
+        for (index, timer) in (first..).zip(timers) {
+            let original = match pushes[index].duplicate {
+                Some(Duplicate::OfStored(_)) => None,
+                Some(Duplicate::InRequest(original)) => Some(original),
+                None => Some(index),
+            };
+            match original.filter(|original| *original >= first && !appended.contains(original)) {
+                Some(original) => {
+                    appended.extend(self.fire(timer, pushes[original]).then_some(original))
+                }
+                None => self.delete_timer(timer.key),
+            }
+        }
+    }
+
+    /// Returns whether the message was appended.
+    fn fire(&mut self, timer: Timer, push: ValidatedPush) -> bool {
+        match (self.message_of(&timer), self.check_max_size(&[push])) {
+            // Without its key the payload cannot move to the DLQ either, so the timer stays.
+            (Err(cause), _) => self.postpone(timer, format!("the payload {}", cause.text())),
+            (Ok(record), _) if timer.attempts >= ATTEMPTS_MAX => {
+                let failure = FailedMessage {
+                    offset: -1,
+                    error: timer.last_error.unwrap_or_default(),
+                    retries: timer.attempts,
+                    reason: DeadLetterReason::Timer,
+                };
+                self.create_partition(push.partition);
+                self.dead_letter(push.partition, TIMER_GROUP, failure, record);
+                self.delete_timer(timer.key);
+            }
+            (Ok(_), Some(error)) => self.record_failure(timer, error.to_string()),
+            (Ok(record), None) => {
+                self.append_all(&[push], vec![record]);
+                self.delete_timer(timer.key);
+                return true;
+            }
+        }
+        false
+    }
+
+    fn message_of(&self, timer: &Timer) -> Result<Record, PayloadError> {
+        let record = self
+            .settings
+            .cipher
+            .decrypt_bytes(timer.location(), timer.record.clone())?;
+        let payload = timer
+            .format
+            .decode(&record.payload)
+            .map_err(|_| PayloadError::Corrupt)?;
+        Ok(Record {
+            created_us: self.now_us,
+            payload,
+            ..record
+        })
+    }
+
+    /// Retries later without counting an attempt. Waiting for as long as the timer is overdue
+    /// doubles the interval each time.
+    fn postpone(&mut self, timer: Timer, error: String) {
+        let backoff_us = (self.now_us - timer.deliver_us).clamp(BACKOFF_MIN_US, BACKOFF_MAX_US);
+        self.write_timer(Timer {
+            last_error: Some(error),
+            due_us: self.now_us + backoff_us,
+            updated_us: self.now_us,
+            ..timer
+        });
+    }
+
+    /// After its last attempt a timer is due at once, and the next step dead-letters it.
+    fn record_failure(&mut self, timer: Timer, error: String) {
+        let attempts = timer.attempts.saturating_add(1);
+        let backoff_us = match attempts {
+            ATTEMPTS_MAX => 0,
+            _ => BACKOFF_MAX_US.min(BACKOFF_MIN_US << timer.attempts.clamp(0, 6)),
+        };
+        self.write_timer(Timer {
+            attempts,
+            last_error: Some(error),
+            due_us: self.now_us + backoff_us,
+            updated_us: self.now_us,
+            ..timer
+        });
+    }
+}

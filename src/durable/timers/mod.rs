@@ -1,0 +1,5 @@
+//! Timers: messages that are appended later unless they are cancelled. See `docs/timers.md`.
+
+pub mod api;
+mod fire;
+pub(super) mod plan;

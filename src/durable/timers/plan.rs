@@ -1,0 +1,150 @@
+//! Plans the scheduling and cancellation of timers.
+
+use bytes::Bytes;
+
+use super::fire::push_key;
+use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::queue::push::{PushKey, ValidatedPush};
+use crate::durable::storage::{StateKey, StateKind, StateRow, Timer};
+use crate::durable::types::{Lifetime, Record, Reply, Schedule, TimerAction, TimerOp, TimerResult};
+use crate::types::RequestError;
+
+#[derive(Default)]
+pub(crate) struct ValidatedTimers {
+    results: Vec<TimerResult>,
+    cancelled: Vec<StateKey>,
+    pending: Vec<Timer>,
+    /// Timers that fire in this commit, earliest first.
+    due: Vec<Timer>,
+}
+
+impl ValidatedTimers {
+    /// The messages that the caller must validate, after any pushes of its own.
+    pub(crate) fn push_keys(&self) -> impl Iterator<Item = PushKey<'_>> {
+        self.due.iter().map(push_key)
+    }
+}
+
+impl Planner<'_> {
+    pub(crate) fn timers(&mut self, ops: &[TimerOp]) -> Plan<Result<Reply, RequestError>> {
+        let timers = self.validate_timers(ops)?;
+        let pushes = self.validate_pushes(timers.push_keys())?;
+        self.finish_validation()?;
+        Ok(self
+            .check_timers(&timers)
+            .map(|()| Reply::Timers(self.apply_timers(timers, &pushes))))
+    }
+
+    pub(crate) fn validate_timers(&mut self, ops: &[TimerOp]) -> Plan<ValidatedTimers> {
+        let mut timers = ValidatedTimers::default();
+        timers.results = collect_all(ops.iter().map(|op| self.validate_timer(op, &mut timers)))?;
+        timers.due.sort_by_key(|timer| timer.due_us);
+        Ok(timers)
+    }
+
+    fn validate_timer(&mut self, op: &TimerOp, timers: &mut ValidatedTimers) -> Plan<TimerResult> {
+        let key = StateKind::Timer.key(self.tenant, &op.queue, &op.key);
+        let previous = match self.state(&key)? {
+            StateRow::Timer(previous) => Some(previous),
+            _ => None,
+        };
+        let was_pending = previous.is_some();
+        let (transaction_id, scheduled) = match &op.action {
+            TimerAction::Cancel { transaction_id } => {
+                timers.cancelled.push(key);
+                (
+                    previous
+                        .map(|timer| timer.transaction_id)
+                        .or(transaction_id.clone()),
+                    None,
+                )
+            }
+            TimerAction::Schedule(schedule) => {
+                let created_us = previous.map_or(self.now_us, |timer| timer.created_us);
+                let timer = self.new_timer(key, schedule, created_us)?;
+                let scheduled = (timer.record.message_id, timer.deliver_us);
+                match self.fires_timers && timer.due_us <= self.now_us {
+                    true => timers.due.push(timer),
+                    false => timers.pending.push(timer),
+                }
+                (Some(schedule.transaction_id.clone()), Some(scheduled))
+            }
+        };
+        Ok(TimerResult {
+            queue: op.queue.clone(),
+            key: op.key.clone(),
+            was_pending,
+            transaction_id,
+            scheduled,
+        })
+    }
+
+    fn new_timer(&mut self, key: StateKey, schedule: &Schedule, created_us: i64) -> Plan<Timer> {
+        let deliver_us = (self.now_us + schedule.delay_us).max(0);
+        let mut timer = Timer {
+            key,
+            partition: schedule.partition.clone(),
+            record: Record {
+                message_id: self.ids.next(self.now_us),
+                transaction_id: Bytes::copy_from_slice(schedule.transaction_id.as_bytes()),
+                created_us,
+                trace_id: None,
+                producer: schedule
+                    .producer
+                    .as_ref()
+                    .map(|name| Bytes::copy_from_slice(name.as_bytes())),
+                lifetime: Lifetime::of_ttl(schedule.ttl_ms),
+                encrypted: false,
+                payload: schedule.payload.clone(),
+            },
+            format: schedule.format,
+            deliver_us,
+            due_us: deliver_us,
+            updated_us: self.now_us,
+            attempts: 0,
+            last_error: None,
+        };
+        if self.settings.cipher.has_key() {
+            let queue = self.queue(&timer.key.scope)?;
+            if self.options(queue).encryption {
+                timer.record = self
+                    .settings
+                    .cipher
+                    .encrypt(timer.location(), timer.record.clone());
+            }
+        }
+        Ok(timer)
+    }
+
+    /// Due timers count toward the quota, because they are stored if they fail to fire.
+    pub(crate) fn check_timers(&mut self, timers: &ValidatedTimers) -> Result<(), RequestError> {
+        let scheduled = timers.pending.iter().chain(&timers.due);
+        if let Some(timer) = scheduled
+            .clone()
+            .find(|timer| timer.record.encrypted && timer.format.client_encrypted)
+        {
+            return Err(RequestError::TimerEncryptedTwice {
+                queue: timer.key.scope.clone(),
+            });
+        }
+        self.check_quotas(scheduled.map(|timer| (&timer.key, timer.summary())))
+    }
+
+    /// `pushes` ends with the validated [`ValidatedTimers::push_keys`].
+    pub(crate) fn apply_timers(
+        &mut self,
+        timers: ValidatedTimers,
+        pushes: &[ValidatedPush],
+    ) -> Vec<TimerResult> {
+        timers
+            .cancelled
+            .into_iter()
+            .for_each(|key| self.delete_timer(key));
+        timers
+            .pending
+            .into_iter()
+            .for_each(|timer| self.write_timer(timer));
+        self.fire_all(timers.due, pushes);
+        timers.results
+    }
+}

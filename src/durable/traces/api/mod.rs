@@ -1,0 +1,4 @@
+//! HTTP handlers for `/api/v1/traces`.
+
+pub mod record;
+pub mod search;

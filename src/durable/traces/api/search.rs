@@ -1,0 +1,245 @@
+//! Read-only trace routes. Unlike most of the API, their responses use snake_case keys.
+
+use bytes::Bytes;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio_postgres::Row;
+
+use crate::api::openapi::{Doc, Tag};
+use crate::api::timestamp::Timestamp;
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::durable::query::api::{AsString, RawJson};
+use crate::durable::query::{self, Query, QueryContext, QueryResult};
+use crate::durable::queue::api::validate;
+use crate::durable::storage::replace_nul;
+use crate::durable::types::records_from;
+use crate::limits::{TRACE_ROWS_DEFAULT, TRACE_ROWS_MAX, TRACE_SEGMENT_BYTES};
+
+/// `GET /api/v1/traces/names`: one page of trace names, most recently used first.
+pub fn trace_names(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let page = Page::decode(request)?;
+    Ok(query::boxed(move |context| {
+        let tenant = context.tenant_uuid();
+        let count = context.query(include_str!("../sql/count_names.sql"), &[&tenant])?;
+        let rows = context.query(
+            include_str!("../sql/names.sql"),
+            &[&tenant, &page.limit, &page.offset],
+        )?;
+        Ok(JsonResponse::ok(&NamesResponse {
+            trace_names: rows
+                .iter()
+                .map(TraceName::from_row)
+                .collect::<Result<_, _>>()?,
+            total: count[0].try_get("total")?,
+            pagination: page,
+        }))
+    }))
+}
+
+/// `GET /api/v1/traces/by-name/{name}`: one page of traces with message payloads, newest first.
+pub fn traces_by_name(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let name = validate::path_name(request, "name")?;
+    let page = Page::decode(request)?;
+    Ok(query::boxed(move |context| {
+        let tenant = context.tenant_uuid();
+        let count = context.query(include_str!("../sql/count_by_name.sql"), &[&tenant, &name])?;
+        let rows = context.query(
+            include_str!("../sql/by_name.sql"),
+            &[
+                &tenant,
+                &name,
+                &page.limit,
+                &page.offset,
+                &TRACE_SEGMENT_BYTES,
+            ],
+        )?;
+        let mut traces = Vec::with_capacity(rows.len());
+        for row in &rows {
+            let mut trace = Trace::from_row(row)?;
+            trace.message_payload = message_payload(context, row, &trace)?;
+            traces.push(trace);
+        }
+        Ok(JsonResponse::ok(&ByNameResponse {
+            traces,
+            total: count[0].try_get("total")?,
+            pagination: page,
+        }))
+    }))
+}
+
+/// `GET /api/v1/traces/{partitionId}/{transactionId}`: the traces of one message, oldest first.
+pub fn traces_by_message(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+    let address = validate::message_address(request)?;
+    Ok(query::boxed(move |context| {
+        let rows = context.query(
+            include_str!("../sql/by_message.sql"),
+            &[
+                &context.tenant_uuid(),
+                &address.partition_id,
+                &replace_nul(&address.transaction_id),
+                &i64::from(TRACE_ROWS_MAX),
+            ],
+        )?;
+        let traces = rows.iter().map(Trace::from_row).collect::<Result<_, _>>()?;
+        Ok(JsonResponse::ok(&ByMessageResponse { traces }))
+    }))
+}
+
+/// Strings, because empty values count as absent and oversized numbers are clamped.
+#[derive(Deserialize, JsonSchema)]
+struct PageParams {
+    /// The page size.
+    #[schemars(with = "Option<u32>", range(min = 1))]
+    limit: Option<String>,
+    /// Rows to skip.
+    #[schemars(with = "Option<u32>")]
+    offset: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
+struct Page {
+    limit: i64,
+    offset: i64,
+}
+
+impl Page {
+    fn decode(request: &Request<'_>) -> Result<Page, ApiError> {
+        let params: PageParams = request.query()?;
+        let number = |key, text: Option<String>, range| {
+            let text = text.filter(|text| !text.is_empty());
+            validate::clamped_param(key, text.map(Into::into), range)
+        };
+        let limit = number("limit", params.limit, 1..=TRACE_ROWS_MAX.into())?;
+        let offset = number("offset", params.offset, 0..=i64::MAX as u64)?;
+        Ok(Page {
+            limit: limit.unwrap_or(TRACE_ROWS_DEFAULT.into()) as i64,
+            offset: offset.unwrap_or(0) as i64,
+        })
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+struct NamesResponse<'a> {
+    trace_names: Vec<TraceName<'a>>,
+    total: i64,
+    pagination: Page,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ByNameResponse<'a> {
+    traces: Vec<Trace<'a>>,
+    total: i64,
+    pagination: Page,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct ByMessageResponse<'a> {
+    traces: Vec<Trace<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct TraceName<'a> {
+    trace_name: &'a str,
+    trace_count: i64,
+    message_count: i64,
+    last_seen: Timestamp,
+}
+
+impl TraceName<'_> {
+    fn from_row(row: &Row) -> QueryResult<TraceName<'_>> {
+        Ok(TraceName {
+            trace_name: row.try_get("name")?,
+            trace_count: row.try_get("traces")?,
+            message_count: row.try_get("messages")?,
+            last_seen: Timestamp(row.try_get("last_seen_us")?),
+        })
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+struct Trace<'a> {
+    id: AsString<i64>,
+    transaction_id: &'a str,
+    partition_id: AsString<i64>,
+    queue_name: &'a str,
+    /// Empty if the partition has been removed.
+    partition_name: &'a str,
+    event_type: &'a str,
+    data: RawJson,
+    consumer_group: &'a str,
+    worker_id: Option<&'a str>,
+    created_at: Timestamp,
+    trace_names: Vec<&'a str>,
+    message_payload: Option<RawJson>,
+}
+
+impl Trace<'_> {
+    fn from_row(row: &Row) -> QueryResult<Trace<'_>> {
+        Ok(Trace {
+            id: AsString(row.try_get("id")?),
+            transaction_id: row.try_get("transaction_id")?,
+            partition_id: AsString(row.try_get("partition_id")?),
+            queue_name: row.try_get("queue")?,
+            partition_name: row.try_get::<_, Option<_>>("partition")?.unwrap_or(""),
+            event_type: row.try_get("event")?,
+            data: RawJson(row.try_get::<_, String>("data")?.into()),
+            consumer_group: row.try_get("group_name")?,
+            worker_id: row.try_get("worker")?,
+            created_at: Timestamp(row.try_get("created_us")?),
+            trace_names: row.try_get("names")?,
+            message_payload: None,
+        })
+    }
+}
+
+/// Extracts the traced message's payload from the segment in `row`. Returns `None` if the row has no
+/// segment, the offset holds a different message, or decryption fails.
+fn message_payload(
+    context: &QueryContext<'_>,
+    row: &Row,
+    trace: &Trace<'_>,
+) -> QueryResult<Option<RawJson>> {
+    let offset: Option<i64> = row.try_get("message_offset")?;
+    let base_offset: Option<i64> = row.try_get("base_offset")?;
+    let segment: Option<&[u8]> = row.try_get("payload")?;
+    let (Some(offset), Some(base_offset), Some(segment)) = (offset, base_offset, segment) else {
+        return Ok(None);
+    };
+    let segment = Bytes::copy_from_slice(segment);
+    Ok(records_from(&segment, (offset - base_offset) as usize)
+        .next()
+        .filter(|record| record.transaction_id == trace.transaction_id)
+        .and_then(|record| context.decrypt(trace.partition_id.0, offset, record).ok())
+        .map(|record| RawJson(record.payload)))
+}
+
+pub(crate) const NAMES: Doc = Doc::new(Tag::Traces, "List trace names")
+    .query::<PageParams>()
+    .returns::<NamesResponse<'_>>();
+pub(crate) const BY_NAME: Doc = Doc::new(Tag::Traces, "List traces by name")
+    .query::<PageParams>()
+    .returns::<ByNameResponse<'_>>();
+pub(crate) const BY_MESSAGE: Doc =
+    Doc::new(Tag::Traces, "List the traces of a message").returns::<ByMessageResponse<'_>>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::durable::queue::api::testing::{assert_rejected, with_request};
+
+    #[test]
+    fn decodes_pagination() {
+        for (query, limit, offset) in [
+            ("", TRACE_ROWS_DEFAULT, 0),
+            ("limit=&offset=", TRACE_ROWS_DEFAULT, 0),
+            ("limit=7&offset=9", 7, 9),
+            ("limit=99999999999999999999", TRACE_ROWS_MAX, 0),
+        ] {
+            let page = with_request(query, "", Page::decode).unwrap();
+            assert_eq!((page.limit, page.offset), (limit.into(), offset), "{query}");
+        }
+        for query in ["limit=0", "limit=-1", "limit=x", "offset=-1", "offset=1.5"] {
+            assert_rejected(with_request(query, "", Page::decode), "whole number");
+        }
+    }
+}

@@ -1,0 +1,519 @@
+//! `POST /api/v1/transaction`: request decoding and response encoding.
+
+mod schema;
+
+use std::borrow::Cow;
+
+use bytes::BytesMut;
+use schemars::JsonSchema;
+use serde::de::{Error, MapAccess};
+use serde_json::value::RawValue;
+
+use crate::api::json::{Fields, Items, NullableText, parse_body, store};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::write_json::{put, put_flag, put_text};
+use crate::api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, Request};
+use crate::auth::{Access, Principal};
+use crate::durable::queue::api::ack::{AckFields, ack_error_message};
+use crate::durable::queue::api::push::{Item, items, reject_binary};
+use crate::durable::queue::api::validate::required;
+use crate::durable::queue::api::{put_expiry, put_index, put_uuid};
+use crate::durable::types::{
+    AckError, Command, PushStatus, RollbackReason, Transaction, TransactionOp, TransactionOpResult,
+    TransactionOutcome,
+};
+use crate::durable::{kv, timers};
+use crate::limits;
+
+/// SDKs look for these words in the `error` of a rollback.
+const ROLLED_BACK: &str = "the transaction was rolled back";
+
+/// Applies acks, pushes, KV operations and timer operations atomically.
+///
+/// Needs read-write access, unless it schedules timers and otherwise only pushes.
+pub fn transaction(request: &Request<'_>) -> Result<Command, ApiError> {
+    reject_binary(request)?;
+    let mut transaction = decode(request.body, &request.principal)?;
+    let is_ack = |operation| matches!(operation, &TransactionOp::Ack(_));
+    if transaction.timers.is_empty()
+        || !transaction.kv.is_empty()
+        || !transaction.required_leases.is_empty()
+        || transaction.operations.iter().any(is_ack)
+    {
+        request.principal.require(Access::ReadWrite)?;
+    }
+    if let Some(subject) = request.principal.subject() {
+        for operation in &mut transaction.operations {
+            if let TransactionOp::Push(item) = operation {
+                item.producer = Some(subject.clone());
+            }
+        }
+    }
+    Ok(Command::Transaction(transaction))
+}
+
+#[derive(Default, JsonSchema)]
+#[schemars(rename_all = "camelCase")]
+struct TransactionBody<'a> {
+    #[schemars(with = "Vec<schema::TransactionOperation<'a>>")]
+    operations: Option<Vec<Operation<'a>>>,
+    required_leases: Option<Option<Vec<Box<str>>>>,
+    #[schemars(with = "Option<Vec<kv::api::schema::KvOperation>>")]
+    kv: Option<&'a RawValue>,
+    #[schemars(with = "Option<Vec<timers::api::schema::TimerOperation>>")]
+    timers: Option<&'a RawValue>,
+}
+
+impl<'a> Fields<'a> for TransactionBody<'a> {
+    const NAME: &'static str = "the body of a transaction";
+    const KEYS: &'static [&'static str] = &["operations", "requiredLeases", "kv", "timers"];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let name = Self::KEYS[key];
+        match key {
+            0 => {
+                let items = Items {
+                    key: name,
+                    max: limits::BATCH_ITEMS_MAX,
+                    finish: Ok,
+                };
+                store(&mut self.operations, name, map.next_value_seed(items)?)
+            }
+            1 => {
+                let type_error = |_| A::Error::custom("requiredLeases must be an array of strings");
+                store(
+                    &mut self.required_leases,
+                    name,
+                    map.next_value().map_err(type_error)?,
+                )
+            }
+            2 => store(&mut self.kv, name, map.next_value()?),
+            _ => store(&mut self.timers, name, map.next_value()?),
+        }
+    }
+}
+
+/// An operation before validation. A push has either `items` or the fields of one item inline.
+#[derive(Default)]
+struct Operation<'a> {
+    kind: Option<Option<Cow<'a, str>>>,
+    items: Option<Vec<Item<'a>>>,
+    item: Item<'a>,
+    ack: AckFields<'a>,
+    /// The keys that were present, one bit per index in `KEYS`.
+    present: u32,
+}
+
+impl<'a> Fields<'a> for Operation<'a> {
+    const NAME: &'static str = "an operation";
+    const IGNORED: &'static [&'static str] = Item::IGNORED;
+    const KEYS: &'static [&'static str] = &[
+        "type",
+        "items",
+        "transactionId",
+        "queue",
+        "partition",
+        "payload",
+        "data",
+        "traceId",
+        "ttlMs",
+        "ttlSeconds",
+        "partitionId",
+        "status",
+        "consumerGroup",
+        "leaseId",
+        "error",
+    ];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let name = Self::KEYS[key];
+        self.present |= 1 << key;
+        let position = |keys: &[&str]| keys.iter().position(|known| *known == name);
+        match name {
+            "type" => store(
+                &mut self.kind,
+                name,
+                map.next_value_seed(NullableText(name))?,
+            ),
+            "items" => store(&mut self.items, name, map.next_value_seed(items(name))?),
+            // Pushes and acks share `transactionId`; it is stored with the ack fields.
+            _ => match (position(AckFields::KEYS), position(Item::KEYS)) {
+                (Some(key), _) => self.ack.read(key, map),
+                (None, Some(key)) => self.item.read(key, map),
+                (None, None) => unreachable!("{name} is neither an ack key nor an item key"),
+            },
+        }
+    }
+}
+
+fn decode(body: BodyBytes<'_>, principal: &Principal) -> Result<Transaction, ApiError> {
+    let fields: TransactionBody<'_> = parse_body(body).map_err(ApiError::bad_request)?;
+    let operations = required(fields.operations, || "operations".to_owned())?;
+    let kv = decode_array(fields.kv, kv::api::request::in_transaction)?;
+    let timers = decode_array(fields.timers, |array| {
+        timers::api::schedule::in_transaction(array, principal)
+    })?;
+    let mut validated = Vec::with_capacity(operations.len());
+    for (position, operation) in operations.into_iter().enumerate() {
+        operation.validate(position, body, &mut validated)?;
+    }
+    if validated.is_empty() && kv.is_empty() && timers.is_empty() {
+        let text = "operations must have at least one push or ack, unless kv or timers is set";
+        return Err(ApiError::bad_request(text));
+    }
+    if validated.len() > limits::BATCH_ITEMS_MAX {
+        let max = limits::BATCH_ITEMS_MAX;
+        let text = format!("operations has more than {max} messages and acks");
+        return Err(ApiError::bad_request(text));
+    }
+    let mut required_leases = fields.required_leases.flatten().unwrap_or_default();
+    required_leases.retain(|lease_id| !lease_id.is_empty());
+    if required_leases.len() > limits::BATCH_ITEMS_MAX {
+        let max = limits::BATCH_ITEMS_MAX;
+        let text = format!("requiredLeases has more than {max} leases");
+        return Err(ApiError::bad_request(text));
+    }
+    Ok(Transaction {
+        operations: validated,
+        required_leases,
+        kv,
+        timers,
+    })
+}
+
+/// Decodes `kv` or `timers`. The protocol reports an exceeded limit as a rollback, with status 200.
+fn decode_array<T>(
+    array: Option<&RawValue>,
+    decode: impl FnOnce(&RawValue) -> Result<Vec<T>, ApiError>,
+) -> Result<Vec<T>, ApiError> {
+    let ops = array
+        .filter(|array| array.get() != "null")
+        .map_or(Ok(Vec::new()), decode);
+    ops.map_err(|err| match err.kind {
+        ErrorKind::Operation(mut cause) => {
+            let message = format!("{}: {}; {ROLLED_BACK}", cause.reason, err.message);
+            match std::mem::replace(&mut cause.status, 200) {
+                400 => ApiError::bad_request(message),
+                _ => ApiError::new(ErrorKind::Operation(cause), message),
+            }
+        }
+        _ => err,
+    })
+}
+
+impl<'a> Operation<'a> {
+    /// Returns a key that belongs to another form of operation.
+    fn misplaced_key(&self) -> Option<&'static str> {
+        let allowed = match self.kind.as_ref()?.as_deref()? {
+            "push" if self.items.is_some() => &["items"],
+            "push" => Item::KEYS,
+            "ack" => AckFields::KEYS,
+            _ => return None,
+        };
+        let present = Self::KEYS
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| self.present & (1 << index) != 0);
+        present
+            .map(|(_, key)| *key)
+            .find(|key| *key != "type" && !allowed.contains(key))
+    }
+
+    /// Validates the operation and appends it to `validated`, one entry per pushed item or ack.
+    fn validate(
+        self,
+        position: usize,
+        body: BodyBytes<'a>,
+        validated: &mut Vec<TransactionOp>,
+    ) -> Result<(), ApiError> {
+        const PAYLOAD_DEFAULT: &str = "{}";
+        let field_path = |field: &str| format!("operations[{position}].{field}");
+        if let Some(key) = self.misplaced_key() {
+            return Err(ApiError::bad_request(format!(
+                "{} does not apply to this operation; remove it",
+                field_path(key)
+            )));
+        }
+        match (self.kind.flatten().as_deref(), self.items) {
+            (Some("push"), Some(items)) => {
+                for (index, item) in items.into_iter().enumerate() {
+                    let field_path = |field: &str| field_path(&format!("items[{index}].{field}"));
+                    let item = item.validate(body, PAYLOAD_DEFAULT, field_path)?;
+                    validated.push(TransactionOp::Push(item));
+                }
+            }
+            (Some("push"), None) => {
+                let item = self.item.with_transaction_id(self.ack.transaction_id);
+                let item = item.validate(body, PAYLOAD_DEFAULT, field_path)?;
+                validated.push(TransactionOp::Push(item));
+            }
+            (Some("ack"), _) => {
+                validated.push(TransactionOp::Ack(self.ack.validate(None, field_path)?))
+            }
+            _ => {
+                let text = format!("{} must be \"push\" or \"ack\"", field_path("type"));
+                return Err(ApiError::bad_request(text));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes the response body. A rollback also has status 200; clients check `success`.
+pub(in crate::durable) fn put_transaction(out: &mut BytesMut, outcome: &TransactionOutcome) {
+    put(out, "{\"transactionId\":");
+    put_uuid(out, &outcome.id);
+    match &outcome.result {
+        Ok(results) => {
+            put(out, ",\"success\":true,\"results\":[");
+            for (index, result) in results.iter().enumerate() {
+                put(out, if index > 0 { ",{" } else { "{" });
+                put_result(out, index, result);
+                put(out, "}");
+            }
+            put(out, "]}");
+        }
+        Err(err) => {
+            let (reason, error) = describe_rollback(err);
+            put(out, ",\"success\":false,\"reason\":");
+            put_text(out, reason);
+            put(out, ",\"error\":");
+            put_text(out, &format!("{error}; {ROLLED_BACK}"));
+            if let RollbackReason::Precondition(failure) = err {
+                kv::api::response::put_failure(&mut ObjectWriter(out), failure);
+            }
+            put(out, ",\"results\":[]}");
+        }
+    }
+}
+
+fn put_result(out: &mut BytesMut, index: usize, result: &TransactionOpResult) {
+    put_index(out, index);
+    match result {
+        TransactionOpResult::Pushed { outcome } => {
+            put(
+                out,
+                ",\"type\":\"push\",\"success\":true,\"transactionId\":",
+            );
+            put_text(out, &outcome.transaction_id);
+            put(out, ",\"messageId\":");
+            put_uuid(out, &outcome.message_id);
+            put(out, ",\"queueName\":");
+            put_text(out, &outcome.queue);
+            put_expiry(out, outcome.expires_us);
+            if matches!(outcome.status, PushStatus::Duplicate { .. }) {
+                put(out, ",\"duplicate\":true");
+            }
+        }
+        TransactionOpResult::Acked {
+            transaction_id,
+            dead_lettered,
+        } => {
+            put(out, ",\"type\":\"ack\",\"success\":true,\"transactionId\":");
+            put_text(out, transaction_id);
+            put(out, ",\"error\":null,\"dlq\":");
+            put_flag(out, *dead_lettered);
+        }
+        TransactionOpResult::Kv(position, result) => {
+            let object = &mut ObjectWriter(out);
+            object.field("opIndex", position);
+            object.field("type", "kv");
+            kv::api::response::put_result(object, result);
+        }
+        TransactionOpResult::Timer(position, result) => {
+            let object = &mut ObjectWriter(out);
+            object.field("opIndex", position);
+            object.field("type", "timer");
+            timers::api::schedule::put_result(object, result);
+        }
+    }
+}
+
+/// Returns the `reason` and `error` of a rollback. Clients match the `QTXN` and `QDUP` prefixes.
+pub(in crate::durable) fn describe_rollback(err: &RollbackReason) -> (&'static str, String) {
+    match err {
+        RollbackReason::Ack {
+            index,
+            reason,
+            transaction_id,
+        } => {
+            let cause = ack_error_message(*reason);
+            let text =
+                format!("QTXN ack of {transaction_id:?} (result {index}) has no lease: {cause}");
+            ("rejected_ack", text)
+        }
+        RollbackReason::Precondition(failure) => {
+            let (name, key) = (failure.result.name, &failure.result.key);
+            let text = format!("kv_precondition_failed: the required {name} of {key:?} failed");
+            ("kv_precondition", text)
+        }
+        RollbackReason::Lease { lease_id } => {
+            let cause = ack_error_message(AckError::Lease);
+            let text = format!("QTXN required lease {lease_id:?}: {cause}");
+            ("rejected_ack", text)
+        }
+        RollbackReason::Duplicate {
+            index,
+            transaction_id,
+        } => {
+            let text = format!(
+                "QDUP push of {transaction_id:?} (result {index}): a message with this \
+                  transactionId already exists"
+            );
+            ("duplicate", text)
+        }
+    }
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Run a transaction")
+    .note("Needs read-write access, unless it schedules timers and otherwise only pushes.")
+    .body::<TransactionBody<'_>>()
+    .returns::<schema::TransactionResponse>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::durable::types::{Ack, AckStatus, PushItem};
+
+    fn transaction(body: &str) -> Result<Transaction, ApiError> {
+        decode(BodyBytes::borrowed(body.as_bytes()), &Principal::UNCHECKED)
+    }
+
+    fn pushes(transaction: Transaction) -> Vec<PushItem> {
+        let operations = transaction.operations.into_iter();
+        let pushes = operations.map(|operation| match operation {
+            TransactionOp::Push(item) => item,
+            TransactionOp::Ack(ack) => panic!("{ack:?}"),
+        });
+        pushes.collect()
+    }
+
+    fn acks(transaction: Transaction) -> Vec<Ack> {
+        let operations = transaction.operations.into_iter();
+        let acks = operations.map(|operation| match operation {
+            TransactionOp::Ack(ack) => ack,
+            TransactionOp::Push(item) => panic!("{item:?}"),
+        });
+        acks.collect()
+    }
+
+    #[test]
+    fn preserves_operation_order() {
+        let body = "{\"operations\":[\
+            {\"type\":\"push\",\"items\":[{\"queue\":\"a\"},{\"queue\":\"b\"}]},\
+            {\"type\":\"ack\",\"transactionId\":\"t\",\"partitionId\":\"1\"},\
+            {\"type\":\"push\",\"queue\":\"c\",\"transactionId\":\"u\"}],\
+            \"requiredLeases\":[\"l\",\"\",\"m\"],\"kv\":[],\"timers\":null}";
+        let transaction = transaction(body).unwrap();
+        let kinds = transaction
+            .operations
+            .iter()
+            .map(|operation| match operation {
+                TransactionOp::Push(item) => item.queue.clone(),
+                TransactionOp::Ack(ack) => ack.transaction_id.clone(),
+            });
+        assert_eq!(kinds.collect::<Vec<_>>().join(" "), "a b t c");
+        assert_eq!(
+            transaction.required_leases,
+            ["l".into(), "m".into()] as [Box<str>; 2]
+        );
+    }
+
+    #[test]
+    fn push_accepts_trace_id_and_data_alias() {
+        let trace = "018f4d3e-2b7c-7e0f-9d6e-0a1b2c3d4e5f";
+        for (rest, payload, has_trace) in [
+            ("", "{}", false),
+            (",\"payload\":null", "null", false),
+            (",\"data\":[1]", "[1]", false),
+            (&*format!(",\"traceId\":\"{trace}\""), "{}", true),
+            (",\"traceId\":\"no uuid\"", "{}", false),
+            (",\"traceId\":null", "{}", false),
+            (",\"traceId\":5", "{}", false),
+        ] {
+            for operation in [
+                format!("{{\"type\":\"push\",\"queue\":\"q\"{rest}}}"),
+                format!("{{\"type\":\"push\",\"items\":[{{\"queue\":\"q\"{rest}}}]}}"),
+            ] {
+                let body = format!("{{\"operations\":[{operation}]}}");
+                let item = pushes(transaction(&body).unwrap()).remove(0);
+                assert_eq!(item.payload, payload, "{rest}");
+                assert_eq!(item.trace_id.is_some(), has_trace, "{rest}");
+                assert_eq!(&*item.partition, "Default");
+                assert_eq!(item.transaction_id.len(), 36, "expected a generated UUID");
+            }
+        }
+    }
+
+    #[test]
+    fn decodes_acks() {
+        let body = "{\"operations\":[{\"type\":\"ack\",\"transactionId\":\"t\",\
+            \"partitionId\":\"x\",\"status\":\"failed\",\"consumerGroup\":\"\",\
+            \"leaseId\":\"l\",\"error\":\"e\"}]}";
+        let ack = acks(transaction(body).unwrap()).remove(0);
+        assert_eq!((ack.partition_id, ack.status), (None, AckStatus::Failed));
+        assert_eq!(&*ack.group, "__QUEUE_MODE__");
+        assert_eq!(
+            (ack.lease_id, ack.error),
+            (Some("l".into()), Some("e".into()))
+        );
+    }
+
+    #[test]
+    fn rejects_malformed_transactions() {
+        let ack = "{\"type\":\"ack\",\"transactionId\":\"t\",\"partitionId\":\"1\"}";
+        for (body, expected) in [
+            ("", "a JSON body is required"),
+            ("{}", "operations is required"),
+            ("{\"operations\":null}", "an array as operations"),
+            ("{\"operations\":[]}", "at least one push or ack"),
+            (
+                "{\"operations\":[{\"type\":\"push\",\"items\":[]}]}",
+                "at least one",
+            ),
+            ("{\"operations\":[5]}", "an object as an operation"),
+            ("{\"operations\":[{}]}", "operations[0].type must be"),
+            (
+                "{\"operations\":[{\"type\":\"kv\"}]}",
+                "operations[0].type must be",
+            ),
+            (
+                "{\"operations\":[{\"type\":\"push\"}]}",
+                "operations[0].queue is required",
+            ),
+            (
+                "{\"operations\":[{\"type\":\"push\",\"items\":[{\"queue\":\"q\"},{}]}]}",
+                "operations[0].items[1].queue is required",
+            ),
+            (
+                "{\"operations\":[{\"type\":\"ack\"}]}",
+                "operations[0].transactionId is required",
+            ),
+            (
+                &format!("{{\"operations\":[{ack}],\"requiredLeases\":\"l\"}}"),
+                "requiredLeases must be an array of strings",
+            ),
+            (
+                &format!("{{\"operations\":[{ack}],\"requiredLeases\":[5]}}"),
+                "requiredLeases must be an array of strings",
+            ),
+            (
+                &format!("{{\"operations\":[{ack}],\"kv\":{{}}}}"),
+                "kv must be an array",
+            ),
+        ] {
+            let err = transaction(body).unwrap_err();
+            assert_eq!(err.kind, ErrorKind::BadRequest, "{body}");
+            assert!(err.message.contains(expected), "{body}: {}", err.message);
+        }
+    }
+
+    #[test]
+    fn limits_operation_count() {
+        let items = vec!["{\"queue\":\"q\"}"; limits::BATCH_ITEMS_MAX].join(",");
+        let push = format!("{{\"type\":\"push\",\"items\":[{items}]}}");
+        assert!(transaction(&format!("{{\"operations\":[{push}]}}")).is_ok());
+        let err = transaction(&format!("{{\"operations\":[{push},{push}]}}")).unwrap_err();
+        assert!(err.message.contains("more than 10000 messages and acks"));
+    }
+}

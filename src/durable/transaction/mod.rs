@@ -1,0 +1,4 @@
+//! Transactions: acks and pushes that commit together.
+
+pub mod api;
+mod plan;

@@ -1,0 +1,223 @@
+//! KV and lock operations, and their results.
+
+use std::sync::Arc;
+
+use rust_decimal::Decimal;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::types::Charge;
+
+/// The KV namespace that holds lock permits, under the keys `<name>#<slot>`.
+pub const LOCKS_NAMESPACE: &str = "queen-locks";
+
+/// A stored value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KvRow {
+    /// JSON text.
+    pub value: Arc<str>,
+    /// Unique across keys, and higher than every earlier version of this key.
+    pub version: i64,
+    pub expires_us: Option<i64>,
+    pub updated_us: i64,
+}
+
+impl KvRow {
+    /// An expired row is absent for every operation, even before it is deleted.
+    pub fn is_live(&self, now_us: i64) -> bool {
+        self.expires_us.is_none_or(|expires_us| expires_us > now_us)
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct KvOp {
+    /// The `op` field, which the result repeats.
+    pub name: &'static str,
+    pub namespace: Arc<str>,
+    /// The prefix for [`KvAction::GetPrefix`], and empty for [`KvAction::GetMany`].
+    pub key: Arc<str>,
+    pub action: KvAction,
+    /// The version that the key must have; 0 requires it to be absent.
+    pub expect: Option<i64>,
+    /// If the operation is not applied, neither is the rest of the request.
+    pub required: bool,
+}
+
+/// A `ttl_us` of `None` means forever.
+#[derive(Clone, Debug)]
+pub enum KvAction {
+    Get,
+    GetMany(Vec<Arc<str>>),
+    GetPrefix(PageRequest),
+    Check,
+    Put {
+        value: Arc<str>,
+        ttl_us: Option<i64>,
+    },
+    Delete,
+    Incr(Increment),
+}
+
+#[derive(Clone, Debug)]
+pub struct PageRequest {
+    /// The page starts after this key.
+    pub after: Arc<str>,
+    pub limit: usize,
+    pub keys_only: bool,
+}
+
+#[derive(Clone, Debug)]
+pub struct Increment {
+    pub delta: Decimal,
+    pub range: std::ops::RangeInclusive<Decimal>,
+    /// Applies only if the increment creates the key.
+    pub ttl_us: Option<i64>,
+}
+
+impl KvOp {
+    pub fn is_write(&self) -> bool {
+        matches!(
+            self.action,
+            KvAction::Put { .. } | KvAction::Delete | KvAction::Incr(_)
+        )
+    }
+
+    /// The keys that the operation names individually.
+    pub fn keys(&self) -> &[Arc<str>] {
+        match &self.action {
+            KvAction::GetMany(keys) => keys,
+            KvAction::GetPrefix(_) => &[],
+            _ => std::slice::from_ref(&self.key),
+        }
+    }
+}
+
+/// Parses a JSON number of up to 28 significant digits.
+pub fn parse_counter(json: &str) -> Option<Decimal> {
+    match json.contains(['e', 'E']) {
+        true => Decimal::from_scientific(json).ok(),
+        false => Decimal::from_str_exact(json).ok(),
+    }
+}
+
+#[derive(Debug)]
+pub struct KvResult {
+    pub name: &'static str,
+    pub key: Arc<str>,
+    pub outcome: KvOutcome,
+    /// The first result of a request counts all of them against the response budget.
+    pub charge: Charge,
+}
+
+impl KvResult {
+    /// Size of the keys and values that were read.
+    pub(crate) fn read_bytes(&self) -> usize {
+        match &self.outcome {
+            KvOutcome::Read(row) => row.as_ref().map_or(0, |row| row.value.len()),
+            KvOutcome::Many { page, .. } | KvOutcome::Page(page) => page
+                .rows
+                .iter()
+                .map(|(key, row)| key.len() + row.value.len())
+                .sum(),
+            KvOutcome::Conditional(write) => write.value.as_deref().map_or(0, str::len),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KvOutcome {
+    Read(Option<KvRow>),
+    Many {
+        page: KvPage,
+        missing: Vec<Arc<str>>,
+    },
+    Page(KvPage),
+    /// The outcome of a write or a check.
+    Conditional(KvWrite),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KvWrite {
+    /// `None` if the operation was applied.
+    pub conflict: Option<KvConflict>,
+    /// The written value, or else the one that was found. A successful check has none.
+    pub value: Option<Arc<str>>,
+    pub version: i64,
+}
+
+/// Rows in key order. Their values are empty if only keys were requested.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KvPage {
+    pub rows: Vec<(Arc<str>, KvRow)>,
+    /// The key after which more rows follow, if the page is truncated.
+    pub next_after: Option<Arc<str>>,
+}
+
+/// Why a write was not applied. SDKs fail on values that they do not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum KvConflict {
+    Exists,
+    Absent,
+    Version,
+    Limit,
+    Type,
+}
+
+/// A `required` operation that was not applied.
+#[derive(Debug)]
+pub struct FailedPrecondition {
+    pub index: usize,
+    pub result: KvResult,
+}
+
+#[derive(Clone, Debug)]
+pub struct LockOp {
+    pub name: Arc<str>,
+    pub owner: Option<Box<str>>,
+    pub action: LockAction,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockAction {
+    Acquire { ttl_us: i64, limit: u32 },
+    Renew { slot: u32, token: i64, ttl_us: i64 },
+    Release { slot: u32, token: i64 },
+    Get,
+}
+
+impl LockOp {
+    /// The slots that the operation may change.
+    pub fn slots(&self) -> std::ops::Range<u32> {
+        match self.action {
+            LockAction::Acquire { limit, .. } => 0..limit,
+            LockAction::Renew { slot, .. } | LockAction::Release { slot, .. } => slot..slot + 1,
+            LockAction::Get => 0..0,
+        }
+    }
+
+    pub fn key(&self, slot: u32) -> Arc<str> {
+        format!("{}#{slot}", self.name).into()
+    }
+}
+
+/// A held slot of a lock. The row's version is the fencing token.
+#[derive(Clone, Debug)]
+pub struct Permit {
+    pub slot: u32,
+    pub owner: Option<Box<str>>,
+    pub since_us: i64,
+    pub row: KvRow,
+}
+
+#[derive(Clone, Debug)]
+pub enum LockOutcome {
+    /// `already` is set if the owner held the permit before this acquire.
+    Granted {
+        permit: Permit,
+        already: bool,
+    },
+    Released,
+    /// The operation changed nothing and found these permits.
+    Holders(Vec<Permit>),
+}

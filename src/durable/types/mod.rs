@@ -1,0 +1,54 @@
+//! Commands, replies, queue options and the segment format of the durable class.
+//!
+//! These types own their data, because every request is sent to the engine thread.
+
+mod command;
+mod internal;
+mod kv;
+mod options;
+mod replay;
+mod reply;
+mod segment;
+mod stream;
+mod timer;
+mod ttl;
+
+pub use crate::types::PayloadError;
+pub use command::{
+    Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, StartPosition,
+    Transaction, TransactionOp,
+};
+pub use internal::{
+    DueKind, DueStep, RetentionStep, RetentionTarget, SpoolEntry, SpoolReplay, SpoolReplayResult,
+};
+pub use kv::{
+    FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
+    KvWrite, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, parse_counter,
+};
+pub use options::{OptionChange, OptionChanges, QueueOptions};
+pub use replay::{
+    BulkReplay, DeadLetterFilter, MessageAddress, Replay, ReplayOutcome, Replayed,
+    replay_transaction_id,
+};
+pub use reply::{
+    AckError, AckOutcome, Configured, Extended, PartitionClaim, Popped, PushOutcome, PushStatus,
+    Reply, RollbackReason, SegmentSlice, TransactionOpResult, TransactionOutcome,
+};
+pub use segment::{
+    Record, SegmentWriter, is_intact, is_intact_plaintext, records, records_from, transaction_ids,
+};
+pub use stream::{
+    ClaimOutcome, ClaimResult, ClaimStatus, CommittedCycle, Cycle, CycleError, CycleLease,
+    CycleOutcome, StreamClaim, StreamValue,
+};
+pub use timer::{DecompressError, PayloadFormat, Schedule, TimerAction, TimerOp, TimerResult};
+pub use ttl::{DeadLetterReason, ExpiredCounts, Lifetime, OnExpired, QueueTtl};
+
+/// The partition used when a push does not specify one.
+pub const DEFAULT_PARTITION: &str = "Default";
+
+/// The consumer group used when a pop or ack does not specify one.
+pub const QUEUE_MODE_GROUP: &str = "__QUEUE_MODE__";
+
+/// With the name of a query, forms its default consumer group.
+pub const STREAM_GROUP_PREFIX: &str = "streams.";

@@ -1,0 +1,237 @@
+//! Durable queue options, and the partial updates that `configure` applies to them.
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::{OnExpired, QueueTtl};
+use crate::types::lower_limit;
+
+/// The effective options of a durable queue (see `docs/durable-queues.md`).
+///
+/// The serde form is stored in the database, so fields may be added but never renamed or
+/// reinterpreted. Each field's comment gives its name in the HTTP API.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(default)]
+pub struct QueueOptions {
+    /// `leaseTime`: lease duration for pops that do not specify one.
+    pub lease_s: u32,
+    /// `retryLimit`: failed deliveries allowed before a message is dead-lettered or dropped.
+    pub retry_limit: u32,
+    /// `retryDelay`: how long a failure pauses the group on that partition. If unset there is no
+    /// pause, although the API reports 1,000.
+    pub retry_delay_ms: Option<u32>,
+    /// `deadLetterQueue`.
+    pub dead_letter_queue: bool,
+    /// `dlqAfterMaxRetries`.
+    pub dead_letter_after_retries: bool,
+    /// `delayedProcessing`: minimum age of a message before it is delivered.
+    pub delay_s: u32,
+    /// `windowBuffer`: how long a partition accumulates messages, counted from the oldest
+    /// undelivered one.
+    pub window_s: u32,
+    /// `retentionEnabled`: enables `retention_s` and `completed_retention_s`.
+    pub retention_enabled: bool,
+    /// `retentionSeconds`: age at which messages consumed by all groups are deleted (0 = never).
+    pub retention_s: u32,
+    /// `completedRetentionSeconds`: has the same effect as `retention_s`.
+    pub completed_retention_s: u32,
+    /// `maxWaitTimeSeconds`: age at which a message expires even if unconsumed (0 = never).
+    pub max_wait_s: u32,
+    /// `encryptionEnabled`.
+    pub encryption: bool,
+
+    /// `dedupWindowSeconds`: how long a transaction id is deduplicated (0 = off).
+    pub dedup_window_s: u32,
+    /// `minPopWaitTime`: how long a long poll waits to fill its batch, at most 60,000.
+    pub min_pop_wait_ms: u32,
+    /// `maxSize`: limit on messages not yet consumed by all groups (0 = unlimited).
+    pub max_size: u64,
+    /// `overflow`: whether a queue over `max_size` expires its oldest messages, or rejects pushes.
+    pub drop_oldest: bool,
+    /// `maxDeliveries`: deliveries after which a message is dead-lettered (0 = unlimited).
+    pub max_deliveries: u32,
+    /// `ttlMs` or `ttlSeconds`.
+    pub message_ttl_ms: Option<u64>,
+    pub on_expired: OnExpired,
+    /// `queueExpiresMs` or `queueExpiresSeconds`.
+    pub queue_expires_ms: Option<u64>,
+    /// Copied from the matching policy, as is `policy_expires_ms`.
+    pub policy_ttl_ms: Option<u64>,
+    pub policy_expires_ms: Option<u64>,
+    /// `ttl`: stored and reported, but has no effect.
+    pub ttl_s: u32,
+    /// `priority`: stored and reported, but has no effect.
+    pub priority: i32,
+    /// `retentionSinkHold`: stored and reported, but has no effect.
+    pub sink_hold: Box<str>,
+    /// `retentionSinkHoldMaxSeconds`: stored and reported, but has no effect.
+    pub sink_hold_max_s: u32,
+}
+
+/// Default lease duration of a queue created by `configure`.
+const DEFAULT_LEASE_S: u32 = 300;
+/// Default lease duration of a queue created on first use.
+const IMPLICIT_LEASE_S: u32 = 60;
+
+impl Default for QueueOptions {
+    fn default() -> QueueOptions {
+        QueueOptions {
+            lease_s: DEFAULT_LEASE_S,
+            retry_limit: 3,
+            retry_delay_ms: None,
+            dead_letter_queue: true,
+            dead_letter_after_retries: true,
+            delay_s: 0,
+            window_s: 0,
+            retention_enabled: false,
+            retention_s: 0,
+            completed_retention_s: 0,
+            max_wait_s: 0,
+            encryption: false,
+
+            dedup_window_s: 3_600,
+            min_pop_wait_ms: 0,
+            max_size: 0,
+            drop_oldest: false,
+            max_deliveries: 0,
+            message_ttl_ms: None,
+            on_expired: OnExpired::Dlq,
+            queue_expires_ms: None,
+            policy_ttl_ms: None,
+            policy_expires_ms: None,
+            ttl_s: 3_600,
+            priority: 0,
+            sink_hold: "".into(),
+            sink_hold_max_s: 604_800,
+        }
+    }
+}
+
+impl QueueOptions {
+    /// The options of a queue created on first use rather than by `configure`.
+    pub fn implicit() -> QueueOptions {
+        QueueOptions {
+            lease_s: IMPLICIT_LEASE_S,
+            ..QueueOptions::default()
+        }
+    }
+
+    /// The lowest of the three limits on the age of a message applies.
+    pub fn ttl(&self) -> QueueTtl {
+        let max_wait_ms = (self.max_wait_s > 0).then(|| u64::from(self.max_wait_s) * 1_000);
+        QueueTtl {
+            ttl_ms: lower_limit(
+                lower_limit(self.message_ttl_ms, self.policy_ttl_ms),
+                max_wait_ms,
+            ),
+            delay_us: i64::from(self.delay_s) * 1_000_000,
+        }
+    }
+
+    pub fn expires_ms(&self) -> Option<u64> {
+        lower_limit(self.queue_expires_ms, self.policy_expires_ms)
+    }
+
+    /// The backlog above which the oldest messages expire.
+    pub fn overflow_size(&self) -> Option<u64> {
+        (self.drop_oldest && self.max_size > 0).then_some(self.max_size)
+    }
+
+    /// Whether messages that exhaust their retries go to the DLQ instead of being dropped.
+    pub fn keeps_dead_letters(&self) -> bool {
+        self.dead_letter_queue || self.dead_letter_after_retries
+    }
+}
+
+/// The requested change to one option.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum OptionChange<T> {
+    /// The key was absent: keep the stored value.
+    #[default]
+    Keep,
+    /// The value was `null`: restore the default.
+    Reset,
+    Set(T),
+}
+
+impl<T> OptionChange<T> {
+    /// Returns `fallback` if this option was absent.
+    pub fn or(self, fallback: OptionChange<T>) -> OptionChange<T> {
+        match self {
+            OptionChange::Keep => fallback,
+            change => change,
+        }
+    }
+
+    /// Converts the value, if there is one.
+    pub fn try_map<U, E>(
+        self,
+        convert: impl FnOnce(T) -> Result<U, E>,
+    ) -> Result<OptionChange<U>, E> {
+        Ok(match self {
+            OptionChange::Keep => OptionChange::Keep,
+            OptionChange::Reset => OptionChange::Reset,
+            OptionChange::Set(value) => OptionChange::Set(convert(value)?),
+        })
+    }
+}
+
+/// Use with `#[serde(default)]`, so that an absent key becomes `Keep` rather than `Reset`.
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for OptionChange<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Option::deserialize(deserializer)?.map_or(OptionChange::Reset, OptionChange::Set))
+    }
+}
+
+/// The changes in a `configure` request. See [`QueueOptions`] for the meaning of each field.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OptionChanges {
+    pub lease_s: OptionChange<u32>,
+    pub retry_limit: OptionChange<u32>,
+    pub retry_delay_ms: OptionChange<u32>,
+    pub dead_letter_queue: OptionChange<bool>,
+    pub dead_letter_after_retries: OptionChange<bool>,
+    pub delay_s: OptionChange<u32>,
+    pub window_s: OptionChange<u32>,
+    pub retention_enabled: OptionChange<bool>,
+    pub retention_s: OptionChange<u32>,
+    pub completed_retention_s: OptionChange<u32>,
+    pub max_wait_s: OptionChange<u32>,
+    pub encryption: OptionChange<bool>,
+    pub dedup_window_s: OptionChange<u32>,
+    pub min_pop_wait_ms: OptionChange<u32>,
+    pub max_size: OptionChange<u64>,
+    pub drop_oldest: OptionChange<bool>,
+    pub max_deliveries: OptionChange<u32>,
+    pub message_ttl_ms: OptionChange<u64>,
+    pub on_expired: OptionChange<OnExpired>,
+    pub queue_expires_ms: OptionChange<u64>,
+    pub ttl_s: OptionChange<u32>,
+    pub priority: OptionChange<i32>,
+    pub sink_hold: OptionChange<Box<str>>,
+    pub sink_hold_max_s: OptionChange<u32>,
+    /// Defaults to the first dot-separated part of the queue name.
+    pub namespace: OptionChange<Box<str>>,
+    /// Defaults to the second dot-separated part of the queue name.
+    pub task: OptionChange<Box<str>>,
+}
+
+impl OptionChanges {
+    /// Returns a copy of `stored` with these changes applied.
+    pub fn applied_to(&self, stored: &QueueOptions) -> QueueOptions {
+        let (mut options, default) = (stored.clone(), QueueOptions::default());
+        macro_rules! apply {
+            ($($field:ident)+) => {$(
+                match &self.$field {
+                    OptionChange::Keep => {}
+                    OptionChange::Reset => options.$field = default.$field,
+                    OptionChange::Set(value) => options.$field = value.clone().into(),
+                }
+            )+};
+        }
+        apply!(lease_s retry_limit retry_delay_ms dead_letter_queue dead_letter_after_retries);
+        apply!(delay_s window_s retention_enabled retention_s completed_retention_s max_wait_s);
+        apply!(encryption dedup_window_s min_pop_wait_ms max_size drop_oldest max_deliveries);
+        apply!(message_ttl_ms on_expired queue_expires_ms ttl_s priority sink_hold sink_hold_max_s);
+        options
+    }
+}

@@ -1,0 +1,202 @@
+//! The engine's replies to durable commands. The shard that owns the connection encodes them as
+//! JSON.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::{
+    ClaimOutcome, CycleOutcome, FailedPrecondition, KvResult, LockOp, LockOutcome, QueueOptions,
+    QueueTtl, ReplayOutcome, SpoolReplayResult, TimerResult,
+};
+use crate::api::JsonResponse;
+use crate::types::Charge;
+
+/// The result of a [`Command`](super::Command).
+#[derive(Debug)]
+pub enum Reply {
+    Configured(Box<Configured>),
+    /// One outcome per pushed message, in request order.
+    Pushed(Vec<PushOutcome>),
+    Popped(Box<Popped>),
+    /// One outcome per ack, in request order.
+    Acked(Vec<AckOutcome>),
+    Extended(Extended),
+    Transaction(Box<TransactionOutcome>),
+    Kv(Result<Vec<KvResult>, Box<FailedPrecondition>>),
+    Timers(Vec<TimerResult>),
+    Locks(Vec<(LockOp, LockOutcome)>),
+    Cycle(Box<CycleOutcome>),
+    Claimed(ClaimOutcome),
+    Replayed(Box<ReplayOutcome>),
+    SpoolReplayed(SpoolReplayResult),
+    /// Admin operations encode their own response.
+    Admin(JsonResponse),
+}
+
+/// A queue's settings after `configure`.
+#[derive(Clone, Debug)]
+pub struct Configured {
+    pub queue_id: i64,
+    pub queue: Box<str>,
+    /// Empty if the queue has no namespace.
+    pub namespace: Box<str>,
+    /// Empty if the queue has no task.
+    pub task: Box<str>,
+    pub options: QueueOptions,
+    /// Encryption is enabled, but the broker has no key and stores plain text.
+    pub unencrypted: bool,
+}
+
+/// The result for one pushed message.
+#[derive(Clone, Debug)]
+pub struct PushOutcome {
+    pub queue: Arc<str>,
+    /// For a duplicate, the id of the original message.
+    pub message_id: Uuid,
+    pub transaction_id: Box<str>,
+    pub status: PushStatus,
+    /// For a spooled message this reflects only its own TTL.
+    pub expires_us: Option<i64>,
+}
+
+/// Where a pushed message was stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PushStatus {
+    /// Committed at `offset` in its partition.
+    Queued { offset: i64 },
+    /// Dropped as a duplicate of the message at `offset`.
+    Duplicate { offset: i64 },
+    /// Written to the disk spool, to be committed later.
+    Buffered,
+    /// Dropped as a duplicate of a message in the spool.
+    BufferedDuplicate,
+}
+
+/// The messages delivered by one pop.
+#[derive(Debug)]
+pub struct Popped {
+    /// `None` for a pop by namespace or task.
+    pub queue: Option<Arc<str>>,
+    pub group: Arc<str>,
+    /// The lease that covers all claims; `None` with auto-ack.
+    pub lease_id: Option<Uuid>,
+    /// Empty if no message was available.
+    pub claims: Vec<PartitionClaim>,
+    /// Whether the group conflates; `None` if no queue was examined.
+    pub conflation: Option<bool>,
+    /// Counts the messages against the response budget until they are encoded.
+    pub charge: Charge,
+}
+
+/// The messages that a pop delivers from one partition.
+#[derive(Debug)]
+pub struct PartitionClaim {
+    pub queue: Arc<str>,
+    pub partition: Arc<str>,
+    pub partition_id: i64,
+    /// Delivery attempt for this group, starting at 1.
+    pub attempt: u32,
+    pub ttl: QueueTtl,
+    /// In offset order.
+    pub slices: Vec<SegmentSlice>,
+}
+
+/// The messages with offsets `from..to` in one segment.
+#[derive(Clone, Debug)]
+pub struct SegmentSlice {
+    /// The entire encoded segment.
+    pub segment: Bytes,
+    /// Offset of the segment's first message.
+    pub base_offset: i64,
+    pub from: i64,
+    pub to: i64,
+}
+
+/// The result for one ack.
+#[derive(Clone, Debug)]
+pub struct AckOutcome {
+    pub transaction_id: Box<str>,
+    /// `None` if the ack was accepted.
+    pub error: Option<AckError>,
+    /// This ack ended the lease on the partition.
+    pub lease_released: bool,
+    /// This ack moved the message to the DLQ.
+    pub dead_lettered: bool,
+    /// The message had already been acknowledged.
+    pub noop: bool,
+    /// Older messages that a conflating group skipped with this ack.
+    pub conflated: Option<u64>,
+}
+
+/// Why an ack was rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AckError {
+    /// The lease is unknown, has expired or belongs to another consumer.
+    Lease,
+    /// A negative ack for a message that is already committed.
+    Committed,
+    /// The partition has no message with this transaction id.
+    Unresolved,
+    /// The message has not been delivered to this group.
+    NotDelivered,
+    /// The partition does not exist, or the group has never popped from it.
+    NoConsumer,
+}
+
+/// The result of a lease extension.
+#[derive(Clone, Debug)]
+pub struct Extended {
+    /// Echoed from the request.
+    pub lease_id: Box<str>,
+    /// Number of partitions whose lease was extended; 0 if the lease is unknown or expired.
+    pub renewed: u32,
+    /// The earliest new deadline, in Unix microseconds.
+    pub expires_us: Option<i64>,
+}
+
+/// The result of a transaction.
+#[derive(Debug)]
+pub struct TransactionOutcome {
+    pub id: Uuid,
+    /// One result per operation, or the reason for the rollback.
+    pub result: Result<Vec<TransactionOpResult>, RollbackReason>,
+}
+
+/// The result of one operation in a committed transaction.
+#[derive(Debug)]
+pub enum TransactionOpResult {
+    Pushed {
+        /// A duplicate here repeats an earlier push in the same transaction.
+        outcome: PushOutcome,
+    },
+    Acked {
+        transaction_id: Box<str>,
+        dead_lettered: bool,
+    },
+    /// With the position in the `kv` array.
+    Kv(usize, KvResult),
+    /// With the position in the `timers` array.
+    Timer(usize, TimerResult),
+}
+
+/// Why a transaction was rolled back. `index` is the position of the failing operation.
+#[derive(Debug)]
+pub enum RollbackReason {
+    Ack {
+        index: usize,
+        reason: AckError,
+        transaction_id: Box<str>,
+    },
+    /// One of the required leases is unknown or has expired.
+    Lease {
+        lease_id: Box<str>,
+    },
+    Precondition(Box<FailedPrecondition>),
+    /// A push duplicates a stored message.
+    Duplicate {
+        index: usize,
+        transaction_id: Box<str>,
+    },
+}

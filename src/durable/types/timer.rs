@@ -1,0 +1,98 @@
+//! Timer operations and their results.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
+use uuid::Uuid;
+
+use crate::limits::TIMER_PAYLOAD_BYTES_MAX;
+
+#[derive(Clone, Debug)]
+pub struct TimerOp {
+    pub queue: Arc<str>,
+    pub key: Arc<str>,
+    pub action: TimerAction,
+}
+
+#[derive(Clone, Debug)]
+pub enum TimerAction {
+    /// Creates the timer or replaces it.
+    Schedule(Schedule),
+    /// The transaction id is only repeated in the result.
+    Cancel { transaction_id: Option<Arc<str>> },
+}
+
+#[derive(Clone, Debug)]
+pub struct Schedule {
+    pub partition: Box<str>,
+    /// Zero or less fires the timer in the commit that schedules it.
+    pub delay_us: i64,
+    /// Of the message, counted from when the timer fires.
+    pub ttl_ms: Option<u64>,
+    pub transaction_id: Arc<str>,
+    pub payload: Bytes,
+    pub format: PayloadFormat,
+    pub producer: Option<Arc<str>>,
+}
+
+/// Describes a timer's payload as the client sent it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PayloadFormat {
+    pub zstd: bool,
+    /// The client encrypted the payload itself. The broker delivers it unchanged.
+    pub client_encrypted: bool,
+    /// The larger of the stored and the decompressed size.
+    pub bytes: i32,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum DecompressError {
+    Invalid,
+    TooLarge,
+}
+
+impl PayloadFormat {
+    /// Returns the payload of the timer's message. Decompression stops with the block that exceeds
+    /// the size limit; a streaming decoder would first fill a window whose size the client chooses.
+    pub fn decode(self, payload: &Bytes) -> Result<Bytes, DecompressError> {
+        let mut payload = payload.clone();
+        if self.zstd {
+            let (mut decoder, mut input) = (FrameDecoder::new(), &*payload);
+            let limit = BlockDecodingStrategy::UptoBytes(TIMER_PAYLOAD_BYTES_MAX + 1);
+            let is_finished = decoder
+                .init(&mut input)
+                .and_then(|()| decoder.decode_blocks(&mut input, limit));
+            payload = match is_finished {
+                Ok(true) if input.is_empty() => decoder.collect().unwrap_or_default().into(),
+                Ok(false) => return Err(DecompressError::TooLarge),
+                _ => return Err(DecompressError::Invalid),
+            };
+        }
+        Ok(if payload.is_empty() {
+            "null".into()
+        } else {
+            payload
+        })
+    }
+}
+
+impl TimerOp {
+    pub fn schedule(&self) -> Option<&Schedule> {
+        match &self.action {
+            TimerAction::Schedule(schedule) => Some(schedule),
+            TimerAction::Cancel { .. } => None,
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct TimerResult {
+    pub queue: Arc<str>,
+    pub key: Arc<str>,
+    /// Whether a timer was pending under the key before the operation.
+    pub was_pending: bool,
+    pub transaction_id: Option<Arc<str>>,
+    /// The message id and delivery time of a scheduled timer; `None` for a cancellation.
+    pub scheduled: Option<(Uuid, i64)>,
+}

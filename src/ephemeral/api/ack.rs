@@ -1,0 +1,230 @@
+//! `POST /api/v1/ephemeral/ack`: completes leased messages or returns them for redelivery.
+
+use std::borrow::Cow;
+
+use bytes::BytesMut;
+use schemars::JsonSchema;
+use serde::de::MapAccess;
+
+use super::{group_name, queue_name, schema};
+use crate::api::Request;
+use crate::api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::write_json::{put, put_text};
+use crate::ephemeral::types::{Ack, AckItem, AckOutcome, AckStatus, Command};
+use crate::limits;
+use crate::types::{GroupName, RequestError};
+
+/// A parsed body, before validation.
+#[derive(Default, JsonSchema)]
+#[schemars(rename = "EphemeralAck")]
+pub(crate) struct AckBody<'a> {
+    #[schemars(with = "String", length(min = 1))]
+    queue: Option<Cow<'a, str>>,
+    /// The consumer group. Defaults to `__QUEUE_MODE__`.
+    group: Option<Option<Cow<'a, str>>>,
+    #[schemars(with = "Vec<Item<'a>>")]
+    acks: Option<Vec<AckItem<'a>>>,
+}
+
+impl<'a> Fields<'a> for AckBody<'a> {
+    const NAME: &'static str = "the body of an ack";
+    const KEYS: &'static [&'static str] = &["queue", "group", "acks"];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let name = Self::KEYS[key];
+        match key {
+            0 => store(&mut self.queue, name, map.next_value_seed(Text(name))?),
+            1 => {
+                let group = map.next_value_seed(NullableText(name))?;
+                store(&mut self.group, name, group)
+            }
+            _ => {
+                let items = map.next_value_seed(Items {
+                    key: name,
+                    max: limits::BATCH_ITEMS_MAX,
+                    finish: Item::<'a>::finish,
+                })?;
+                store(&mut self.acks, name, items)
+            }
+        }
+    }
+}
+
+#[derive(Default, JsonSchema)]
+#[schemars(inline)]
+struct Item<'a> {
+    #[schemars(with = "String")]
+    id: Option<Cow<'a, str>>,
+    /// `completed` (the default), `failed` or `retry`.
+    status: Option<Option<Cow<'a, str>>>,
+    /// Restricts the ack to the delivery with this number.
+    attempts: Option<Option<u32>>,
+}
+
+impl<'a> Item<'a> {
+    fn finish(self) -> Result<AckItem<'a>, &'static str> {
+        let id = self.id.ok_or("has no id")?;
+        // Ids are copied between cores and echoed. A valid one is little more than a partition name.
+        if id.len() > 2 * limits::NAME_BYTES_MAX {
+            return Err("has an id that is too long; send the id of a popped message");
+        }
+        Ok(AckItem {
+            id,
+            status: parse_status(self.status.flatten().as_deref())?,
+            attempts: self.attempts.flatten(),
+        })
+    }
+}
+
+impl<'a> Fields<'a> for Item<'a> {
+    const NAME: &'static str = "an item of acks";
+    const KEYS: &'static [&'static str] = &["id", "attempts", "status"];
+    /// There are no dead letters to record it in.
+    const IGNORED: &'static [&'static str] = &["error"];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let name = Self::KEYS[key];
+        match key {
+            0 => store(&mut self.id, name, map.next_value_seed(Text(name))?),
+            1 => store(&mut self.attempts, name, map.next_value()?),
+            _ => {
+                let status = map.next_value_seed(NullableText(name))?;
+                store(&mut self.status, name, status)
+            }
+        }
+    }
+}
+
+fn parse_status(status: Option<&str>) -> Result<AckStatus, &'static str> {
+    match status {
+        None | Some("completed" | "success" | "acked" | "ok") => Ok(AckStatus::Completed),
+        Some("failed" | "retry" | "dlq") => Ok(AckStatus::Retry),
+        Some(_) => Err("has an unknown status; use completed, failed or retry"),
+    }
+}
+
+pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+    validate(parse_object(request.body)?).map(Command::Ack)
+}
+
+pub(super) fn validate(fields: AckBody<'_>) -> Result<Ack<'_>, RequestError> {
+    let queue = queue_name(required(fields.queue, "queue")?)?;
+    let group = group_name(fields.group.flatten())?.unwrap_or(GroupName::QUEUE_MODE);
+    let acks = required(fields.acks, "acks")?;
+    Ok(Ack { queue, group, acks })
+}
+
+pub(super) fn write_body(acks: &[AckItem<'_>], outcomes: &[AckOutcome], out: &mut BytesMut) {
+    // Clients match results to their acks by position.
+    assert_eq!(acks.len(), outcomes.len());
+    put(out, "{\"results\":[");
+    for (index, (ack, outcome)) in acks.iter().zip(outcomes).enumerate() {
+        put(out, if index > 0 { ",{\"id\":" } else { "{\"id\":" });
+        put_text(out, &ack.id);
+        let outcome = match outcome {
+            AckOutcome::Acked => ",\"outcome\":\"acked\"}",
+            AckOutcome::Redelivered => ",\"outcome\":\"redelivered\"}",
+            AckOutcome::Stale => ",\"outcome\":\"stale\"}",
+            AckOutcome::Unknown => ",\"outcome\":\"unknown\"}",
+        };
+        put(out, outcome);
+    }
+    put(out, "]}");
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Acknowledge ephemeral messages")
+    .body::<AckBody<'_>>()
+    .returns::<schema::EphemeralAcked>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::BodyBytes;
+    use crate::ephemeral::api::tests::bad_request_text;
+
+    fn ack(body: &str) -> Result<Ack<'_>, RequestError> {
+        validate(parse_object(BodyBytes::borrowed(body.as_bytes()))?)
+    }
+
+    #[test]
+    fn decodes_ack() {
+        let body = "{\"queue\":\"q\",\"group\":\"g\",\"acks\":[\
+                {\"id\":\"e:1:p:0\",\"status\":\"retry\",\"error\":{\"any\":[1]}},\
+                {\"id\":\"a\\\"b\"},{\"id\":\"\",\"status\":null,\"error\":5}]}";
+        let ack = ack(body).unwrap();
+        assert_eq!(ack.group.as_str(), "g");
+        let ids: Vec<&str> = ack.acks.iter().map(|ack| &*ack.id).collect();
+        assert_eq!(ids, ["e:1:p:0", "a\"b", ""]);
+        let statuses: Vec<AckStatus> = ack.acks.iter().map(|ack| ack.status).collect();
+        assert_eq!(
+            statuses,
+            [AckStatus::Retry, AckStatus::Completed, AckStatus::Completed]
+        );
+    }
+
+    #[test]
+    fn maps_status_values() {
+        for (status, expected) in [
+            ("completed", AckStatus::Completed),
+            ("success", AckStatus::Completed),
+            ("acked", AckStatus::Completed),
+            ("ok", AckStatus::Completed),
+            ("retry", AckStatus::Retry),
+            ("failed", AckStatus::Retry),
+            ("dlq", AckStatus::Retry),
+        ] {
+            let body =
+                format!("{{\"queue\":\"q\",\"acks\":[{{\"id\":\"i\",\"status\":\"{status}\"}}]}}");
+            assert_eq!(ack(&body).unwrap().acks[0].status, expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn group_defaults_to_queue_mode() {
+        for group in ["", "\"group\":null,", "\"group\":\"\","] {
+            let body = format!("{{{group}\"queue\":\"q\",\"acks\":[]}}");
+            let ack = ack(&body).unwrap();
+            assert_eq!(ack.group.as_str(), "__QUEUE_MODE__");
+            assert!(ack.acks.is_empty());
+        }
+    }
+
+    #[test]
+    fn malformed_acks() {
+        for (body, part) in [
+            ("", "a JSON body is required"),
+            ("{\"queue\":\"q\"}", "acks is required"),
+            ("{\"acks\":[]}", "queue is required"),
+            (
+                "{\"queue\":\"q\",\"acks\":[{\"status\":\"ok\"}]}",
+                "acks[0] has no id",
+            ),
+            ("{\"queue\":\"q\",\"acks\":[{\"id\":5}]}", "a string as id"),
+            (
+                "{\"queue\":\"q\",\"acks\":[{\"id\":null}]}",
+                "a string as id",
+            ),
+            (
+                "{\"queue\":\"q\",\"acks\":[{\"id\":\"i\",\"status\":1}]}",
+                "as status",
+            ),
+            (
+                "{\"queue\":\"q\",\"acks\":[{\"id\":\"i\",\"id\":\"i\"}]}",
+                "duplicate key \"id\"",
+            ),
+            ("{\"queue\":\"q\",\"acks\":[\"i\"]}", "an item of acks"),
+            (
+                &format!(r#"{{"queue":"q","acks":[{{"id":"{:1025}"}}]}}"#, ""),
+                "too long",
+            ),
+            ("{\"queue\":\"q\",\"group\":1,\"acks\":[]}", "as group"),
+        ] {
+            let text = bad_request_text(ack(body).map(|ack| panic!("{ack:?}")).unwrap_err());
+            assert!(text.contains(part), "{body}: {text}");
+        }
+        let items = vec!["{\"id\":\"i\"}"; limits::BATCH_ITEMS_MAX + 1].join(",");
+        let body = format!("{{\"queue\":\"q\",\"acks\":[{items}]}}");
+        assert!(bad_request_text(ack(&body).unwrap_err()).contains("more than 10000"));
+    }
+}

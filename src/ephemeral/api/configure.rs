@@ -1,0 +1,402 @@
+//! `POST /api/v1/ephemeral/configure`: declares a queue and sets its options.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+use super::options::OptionsView;
+use super::{bad_request, queue_name, read_ttl};
+use crate::api::json::{excerpt, required};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, Unsigned};
+use crate::api::{JsonResponse, Request, strict_json};
+use crate::ephemeral::types::{
+    Command, Configure, EffectiveOptions, Policy, QueueOptions, WindowBuffer,
+};
+use crate::limits;
+use crate::types::RequestError;
+
+const GROUP_EXPIRES: DurationField = DurationField {
+    ms: "groupExpiresMs",
+    seconds: "groupExpiresSeconds",
+    zero_code: Some("group_expires_too_small"),
+};
+
+#[derive(Deserialize, JsonSchema)]
+#[schemars(rename = "EphemeralConfigure")]
+struct ConfigureBody<'a> {
+    #[schemars(with = "String", length(min = 1))]
+    queue: Option<String>,
+    // Kept as text, because it is stored and echoed exactly as sent.
+    #[serde(borrow)]
+    #[schemars(with = "Option<RawOptions<'a>>")]
+    options: Option<&'a RawValue>,
+}
+
+/// Values stay raw so that oversized integers saturate and errors can quote the input.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", expecting = "an object")]
+#[schemars(rename = "EphemeralOptions")]
+struct RawOptions<'a> {
+    #[serde(borrow)]
+    #[schemars(with = "Option<u64>")]
+    max_bytes: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    max_length: Option<&'a RawValue>,
+    /// `reject` (the default) or `dropOldest`.
+    #[serde(default, deserialize_with = "keep_null")]
+    #[schemars(with = "String", skip_serializing_if = "Option::is_none")]
+    policy: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    ttl_ms: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    ttl_seconds: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    queue_expires_ms: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    queue_expires_seconds: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    group_expires_ms: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    group_expires_seconds: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    lease_seconds: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    retry_limit: Option<&'a RawValue>,
+    #[schemars(with = "Option<RawWindow<'a>>")]
+    window_buffer: Option<&'a RawValue>,
+    #[serde(flatten)]
+    #[schemars(skip)]
+    unknown: BTreeMap<String, IgnoredAny>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(expecting = "an object")]
+#[schemars(inline)]
+struct RawWindow<'a> {
+    #[serde(borrow)]
+    #[schemars(with = "Option<u64>")]
+    ms: Option<&'a RawValue>,
+    #[schemars(with = "Option<u64>")]
+    count: Option<&'a RawValue>,
+    #[serde(flatten)]
+    #[schemars(skip)]
+    unknown: BTreeMap<String, IgnoredAny>,
+}
+
+/// Distinguishes `null` from an absent key.
+fn keep_null<'a, D: Deserializer<'a>>(value: D) -> Result<Option<&'a RawValue>, D::Error> {
+    Deserialize::deserialize(value).map(Some)
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "EphemeralConfigured")]
+struct ConfigureResponse<'a> {
+    queue: &'a str,
+    options: &'a RawValue,
+    declared: bool,
+    durable: bool,
+    effective: OptionsView,
+}
+
+/// Decodes the requested options. The registry later clamps them to the broker's limits.
+pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+    let body: ConfigureBody<'_> = request.json().map_err(bad_request)?;
+    let queue = queue_name(required(body.queue, "queue")?)?;
+    let text = body.options.map_or("{}", RawValue::get);
+    if text.len() > limits::OPTIONS_BYTES_MAX {
+        return Err(RequestError::bad_request(format!(
+            "options must be at most {} bytes of JSON",
+            limits::OPTIONS_BYTES_MAX
+        )));
+    }
+    Ok(Command::Configure(Configure {
+        queue,
+        options: read_options(text)?,
+        options_as_sent: Cow::Borrowed(text),
+        stored: false,
+    }))
+}
+
+/// Parses a declaration from the catalog, which stores the options as the client sent them.
+///
+/// # Errors
+/// The row is invalid, because it was edited by hand or written by a newer version.
+pub fn read_declaration(queue: &str, options: &str) -> Result<Configure<'static>, RequestError> {
+    Ok(Configure {
+        queue: queue_name(queue.to_owned())?,
+        options: read_options(options)?,
+        options_as_sent: Cow::Owned(options.to_owned()),
+        stored: true,
+    })
+}
+
+pub(super) fn response(
+    configure: &Configure<'_>,
+    effective: &EffectiveOptions,
+    durable: bool,
+) -> JsonResponse {
+    let body = ConfigureResponse {
+        queue: configure.queue.as_str(),
+        options: serde_json::from_str(&configure.options_as_sent).expect("validated by decode"),
+        declared: true,
+        durable,
+        effective: OptionsView::exact(effective),
+    };
+    JsonResponse::new(201, &body)
+}
+
+/// Parses a JSON object of queue options.
+///
+/// # Errors
+/// An option is unknown or has an invalid value.
+pub fn read_options(text: &str) -> Result<QueueOptions, RequestError> {
+    let raw: RawOptions<'_> =
+        strict_json::parse("options", text).map_err(RequestError::bad_request)?;
+    if let Some(key) = raw.unknown.keys().next() {
+        return Err(unknown_option("options", &excerpt(key)));
+    }
+    let in_options = |err: FieldError| err.within("options");
+    let unless_zero = |value: Option<u64>| value.filter(|value| *value > 0);
+    Ok(QueueOptions {
+        max_bytes: unless_zero(read_unsigned("options.maxBytes", raw.max_bytes)?),
+        max_length: unless_zero(read_unsigned("options.maxLength", raw.max_length)?),
+        policy: read_policy(raw.policy)?,
+        ttl_ms: read_ttl(raw.ttl_ms, raw.ttl_seconds, None).map_err(in_options)?,
+        queue_expires_ms: QUEUE_EXPIRES
+            .read(raw.queue_expires_ms, raw.queue_expires_seconds)
+            .map_err(in_options)?,
+        group_expires_ms: GROUP_EXPIRES
+            .read(raw.group_expires_ms, raw.group_expires_seconds)
+            .map_err(in_options)?,
+        lease_ms: unless_zero(read_unsigned("options.leaseSeconds", raw.lease_seconds)?)
+            .map(|seconds| seconds.saturating_mul(1_000)),
+        retry_limit: read_unsigned("options.retryLimit", raw.retry_limit)?,
+        window_buffer: read_window(raw.window_buffer)?,
+    })
+}
+
+fn read_policy(raw: Option<&RawValue>) -> Result<Policy, RequestError> {
+    let Some(raw) = raw else {
+        return Ok(Policy::default());
+    };
+    match serde_json::from_str::<String>(raw.get()).as_deref() {
+        Ok("reject") => Ok(Policy::Reject),
+        Ok("dropOldest") => Ok(Policy::DropOldest),
+        _ => Err(RequestError::bad_request(format!(
+            "options.policy must be \"reject\" or \"dropOldest\", not {}",
+            excerpt(raw.get())
+        ))),
+    }
+}
+
+fn read_window(raw: Option<&RawValue>) -> Result<WindowBuffer, RequestError> {
+    const FIELD: &str = "options.windowBuffer";
+    let text = raw.map_or("{}", RawValue::get);
+    let RawWindow { ms, count, unknown } =
+        strict_json::parse(FIELD, text).map_err(RequestError::bad_request)?;
+    if let Some(key) = unknown.keys().next() {
+        return Err(unknown_option(FIELD, &excerpt(key)));
+    }
+    Ok(WindowBuffer {
+        ms: read_unsigned("options.windowBuffer.ms", ms)?.unwrap_or(0),
+        count: read_unsigned("options.windowBuffer.count", count)?.unwrap_or(0),
+    })
+}
+
+/// Reads a non-negative integer, saturating at `u64::MAX`.
+fn read_unsigned(field: &str, raw: Option<&RawValue>) -> Result<Option<u64>, RequestError> {
+    let text = raw.map_or("null", RawValue::get);
+    match Unsigned::read(text) {
+        Unsigned::Absent => Ok(None),
+        Unsigned::Value(value) => Ok(Some(value)),
+        Unsigned::Negative | Unsigned::NotInteger => Err(RequestError::bad_request(format!(
+            "{field} must be an integer of at least 0, not {}",
+            excerpt(text)
+        ))),
+    }
+}
+
+/// Unknown options are rejected, so that a client never relies on one that has no effect.
+fn unknown_option(object: &str, key: &str) -> RequestError {
+    let durable_only = object == "options" && matches!(key, "onExpired" | "expiredQueue");
+    let (reason, rule) = if durable_only {
+        ("option_not_on_class", "does not exist on ephemeral queues")
+    } else {
+        ("unknown_option", "is not an option")
+    };
+    RequestError::BadRequest {
+        text: format!("{object}.{key} {rule}"),
+        reason: Some(reason),
+        field: Some(format!("{object}.{key}")),
+    }
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Configure an ephemeral queue")
+    .body::<ConfigureBody<'_>>()
+    .creates::<ConfigureResponse<'_>>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ephemeral::api::tests::bad_request_text;
+
+    fn configure(body: &str) -> Result<Configure<'_>, RequestError> {
+        match decode(&Request::for_test("", "", body))? {
+            Command::Configure(configure) => Ok(configure),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn options(text: &str) -> Result<QueueOptions, RequestError> {
+        let body = format!("{{\"queue\":\"q\",\"options\":{text}}}");
+        configure(&body).map(|configure| configure.options)
+    }
+
+    #[test]
+    fn options_have_defaults() {
+        for body in [
+            "{\"queue\":\"q\"}",
+            "{\"queue\":\"q\",\"options\": null }",
+            "{\"queue\":\"q\",\"options\":{}}",
+        ] {
+            let configure = configure(body).unwrap();
+            assert_eq!(configure.options, QueueOptions::default());
+            assert_eq!(configure.options_as_sent, "{}");
+        }
+    }
+
+    #[test]
+    fn decodes_all_options() {
+        let sent = "{ \"maxLength\":7, \"maxBytes\":99999999999999999999999, \
+                \"policy\":\"drop\\u004fldest\",\"ttlSeconds\":300,\"leaseSeconds\":2,\
+                \"retryLimit\":0,\"windowBuffer\":{\"count\":5} }";
+        let body = format!("{{\"options\": {sent} ,\"queue\":\"q\"}}");
+        let configure = configure(&body).unwrap();
+        assert_eq!(configure.options_as_sent, sent);
+        assert_eq!(
+            configure.options,
+            QueueOptions {
+                max_bytes: Some(u64::MAX),
+                max_length: Some(7),
+                policy: Policy::DropOldest,
+                ttl_ms: Some(300_000),
+                lease_ms: Some(2_000),
+                retry_limit: Some(0),
+                window_buffer: WindowBuffer { ms: 0, count: 5 },
+                group_expires_ms: None,
+                queue_expires_ms: None,
+            }
+        );
+    }
+
+    #[test]
+    fn null_and_zero_options() {
+        let nulls = "{\"maxBytes\":null,\"maxLength\":null,\"ttlSeconds\":null,\
+                 \"leaseSeconds\":null,\"retryLimit\":null,\"windowBuffer\":null}";
+        assert_eq!(options(nulls), Ok(QueueOptions::default()));
+        let zeros = "{\"maxBytes\":0,\"maxLength\":0,\"ttlSeconds\":0,\"leaseSeconds\":0,\
+                 \"windowBuffer\":{\"ms\":null,\"count\":0}}";
+        assert_eq!(options(zeros), Ok(QueueOptions::default()));
+    }
+
+    #[test]
+    fn unknown_options_are_named() {
+        let named = |text: &str| match options(text).unwrap_err() {
+            RequestError::BadRequest {
+                text,
+                reason: Some(reason),
+                field: Some(field),
+            } => {
+                assert!(text.contains(&field), "{text}");
+                (reason, field)
+            }
+            other => panic!("{other:?}"),
+        };
+        let unknown = |field: &str| ("unknown_option", field.to_owned());
+        assert_eq!(named("{\"ttlSecond\":1}"), unknown("options.ttlSecond"));
+        assert_eq!(named("{\"ttl\":1}"), unknown("options.ttl"));
+        assert_eq!(named("{\"MaxBytes\":1}"), unknown("options.MaxBytes"));
+        assert_eq!(
+            named("{\"windowBuffer\":{\"ms\":1,\"size\":{\"a\":1}}}"),
+            unknown("options.windowBuffer.size")
+        );
+        for key in ["onExpired", "expiredQueue"] {
+            let (reason, field) = named(&format!("{{\"{key}\":\"dlq\"}}"));
+            assert_eq!(reason, "option_not_on_class");
+            assert_eq!(field, format!("options.{key}"));
+        }
+        let (_, field) = named(&format!("{{\"{}\":1}}", "k".repeat(10_000)));
+        assert!(field.len() < 100);
+    }
+
+    #[test]
+    fn malformed_options() {
+        for key in ["maxBytes", "maxLength", "leaseSeconds", "retryLimit"] {
+            for value in ["-1", "1.5", "5.0", "1e3", "\"5\"", "true", "[]", "{}"] {
+                let err = options(&format!("{{\"{key}\":{value}}}")).unwrap_err();
+                let text = bad_request_text(err);
+                assert!(text.contains(&format!("options.{key} must be")), "{text}");
+            }
+        }
+        for value in ["null", "\"REJECT\"", "\"\"", "1", "true"] {
+            let err = options(&format!("{{\"policy\":{value}}}")).unwrap_err();
+            assert!(bad_request_text(err).contains("options.policy must be"));
+        }
+        for (text, part) in [
+            ("[]", "options is not valid"),
+            ("\"x\"", "options is not valid"),
+            (
+                "{\"policy\":\"reject\",\"policy\":\"reject\"}",
+                "duplicate field `policy`",
+            ),
+            ("{\"windowBuffer\":5}", "options.windowBuffer is not valid"),
+            (
+                "{\"windowBuffer\":[1,2]}",
+                "options.windowBuffer is not valid",
+            ),
+            (
+                "{\"windowBuffer\":{\"ms\":-1}}",
+                "options.windowBuffer.ms must be",
+            ),
+            (
+                "{\"windowBuffer\":{\"ms\":1,\"ms\":1}}",
+                "duplicate field `ms`",
+            ),
+        ] {
+            let text = bad_request_text(options(text).unwrap_err());
+            assert!(text.contains(part), "{text}");
+        }
+        let err = configure("{\"options\":{}}").unwrap_err();
+        assert_eq!(bad_request_text(err), "queue is required");
+    }
+
+    #[test]
+    fn ttl_errors_have_reason() {
+        for (value, expected) in [
+            ("\"60\"", "ttl_not_integer"),
+            ("5.0", "ttl_not_integer"),
+            ("1e3", "ttl_not_integer"),
+            ("-1.5", "ttl_not_integer"),
+            ("true", "ttl_not_integer"),
+            ("[]", "ttl_not_integer"),
+            ("-1", "ttl_negative"),
+            ("315360001", "ttl_too_large"),
+            ("99999999999999999999999999999999", "ttl_too_large"),
+        ] {
+            match options(&format!("{{\"ttlSeconds\":{value}}}")).unwrap_err() {
+                RequestError::BadRequest { reason, field, .. } => {
+                    assert_eq!(reason, Some(expected), "{value}");
+                    assert_eq!(field.as_deref(), Some("options.ttlSeconds"));
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+        let longest = options("{\"ttlSeconds\":315360000}").unwrap();
+        assert_eq!(longest.ttl_ms, Some(limits::TTL_MS_MAX));
+    }
+}

@@ -1,0 +1,40 @@
+//! `DELETE /api/v1/ephemeral/queues/{queue}/groups/{group}`: removes a consumer group, if it exists.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::{bad_request, group_name, queue_in_path};
+use crate::api::json::required;
+use crate::api::openapi::{Doc, Tag};
+use crate::api::{JsonResponse, Request};
+use crate::ephemeral::types::Command;
+use crate::types::RequestError;
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "DeletedEphemeralGroup")]
+struct DeleteGroupResponse<'a> {
+    queue: &'a str,
+    group: &'a str,
+    deleted: bool,
+}
+
+pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+    request.reject_query().map_err(bad_request)?;
+    let queue = queue_in_path(request)?;
+    let group = group_name(Some(request.param("group").map_err(bad_request)?))?;
+    Ok(Command::DeleteGroup {
+        queue,
+        group: required(group, "group")?,
+    })
+}
+
+pub(super) fn response(queue: &str, group: &str, deleted: bool) -> JsonResponse {
+    JsonResponse::ok(&DeleteGroupResponse {
+        queue,
+        group,
+        deleted,
+    })
+}
+
+pub(crate) const DOC: Doc =
+    Doc::new(Tag::Ephemeral, "Delete an ephemeral group").returns::<DeleteGroupResponse<'_>>();

@@ -1,0 +1,189 @@
+//! `GET /api/v1/ephemeral/queues`: lists a tenant's queues by name.
+//!
+//! The response is streamed one page at a time, so a large listing neither blocks the core nor has
+//! to fit in memory.
+
+use std::borrow::Cow;
+
+use bytes::BytesMut;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::options::OptionsView;
+use super::pop::clamped_param;
+use super::{bad_request, schema};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::write_json::{put, put_member, put_text};
+use crate::api::{JSON, Request};
+use crate::ephemeral::types::{Command, DropCounts, ListQueues, QueuePage, QueueRow, Tier};
+use crate::http::{
+    ResponseHead, ResponseStyle, end_streamed_response, start_streamed_response, write_chunk,
+};
+use crate::types::{RequestError, RequestId, TenantId};
+
+const PAGE_ROWS: u64 = 256;
+
+/// Selects the queues to list.
+#[derive(Debug)]
+pub(crate) struct ListRequest {
+    /// Exclusive lower bound on the name.
+    pub(crate) after: Option<String>,
+    pub(crate) prefix: String,
+    /// `None` lists all matching queues.
+    pub(crate) limit: Option<u64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Params {
+    /// The `nextAfter` of the previous page.
+    after: Option<String>,
+    /// Only names that start with this.
+    prefix: Option<String>,
+    /// The page size.
+    #[schemars(with = "Option<u32>", range(min = 1))]
+    limit: Option<String>,
+}
+
+pub(crate) fn decode(request: &Request<'_>) -> Result<ListRequest, RequestError> {
+    let params: Params = request.query().map_err(bad_request)?;
+    Ok(ListRequest {
+        after: params.after.filter(|text| !text.is_empty()),
+        prefix: params.prefix.unwrap_or_default(),
+        limit: clamped_param("limit", params.limit.as_deref(), 1..=u64::MAX)?,
+    })
+}
+
+/// The state of a listing between pages.
+#[derive(Debug)]
+pub struct Listing {
+    pub(crate) request_id: RequestId,
+    pub(crate) tenant: TenantId,
+    remaining: ListRequest,
+    writer: ListWriter,
+}
+
+impl Listing {
+    /// Writes the response head and the start of the body.
+    pub(crate) fn begin(
+        request_id: RequestId,
+        tenant: TenantId,
+        request: ListRequest,
+        style: ResponseStyle,
+        out: &mut BytesMut,
+    ) -> Listing {
+        Listing {
+            request_id,
+            tenant,
+            remaining: request,
+            writer: ListWriter::begin(style, out),
+        }
+    }
+
+    /// Returns the command that fetches the next page.
+    pub(crate) fn next_command(&self) -> Command<'_> {
+        let limit = self.remaining.limit.unwrap_or(u64::MAX);
+        Command::Queues(ListQueues {
+            after: self.remaining.after.as_deref().map(Cow::Borrowed),
+            prefix: Cow::Borrowed(&self.remaining.prefix),
+            limit: limit.min(PAGE_ROWS) as u32,
+        })
+    }
+
+    /// Writes a page. Returns `false` once the response is complete.
+    pub(crate) fn write_page(&mut self, page: &QueuePage, out: &mut BytesMut) -> bool {
+        self.writer.rows(&page.rows, out);
+        if let Some(limit) = &mut self.remaining.limit {
+            *limit -= page.rows.len() as u64;
+        }
+        if let Some(last) = page.rows.last() {
+            self.remaining.after = Some(last.queue.to_string());
+        }
+        if page.more && self.remaining.limit != Some(0) {
+            return true;
+        }
+        let next_after = self.remaining.after.as_deref().filter(|_| page.more);
+        self.writer.end(page.broker_bytes, next_after, out);
+        false
+    }
+}
+
+/// See [`QueueRow`] for the meaning of the fields.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "EphemeralQueue")]
+pub(super) struct QueueView<'a> {
+    queue: &'a str,
+    tier: Tier,
+    /// Includes leased messages.
+    depth: u64,
+    bytes: u64,
+    partitions: u64,
+    groups: u64,
+    drops: DropCounts,
+    options: OptionsView,
+}
+
+impl<'a> From<&'a QueueRow> for QueueView<'a> {
+    fn from(row: &'a QueueRow) -> QueueView<'a> {
+        QueueView {
+            queue: &row.queue,
+            tier: row.tier,
+            depth: row.depth,
+            bytes: row.bytes,
+            partitions: row.partitions,
+            groups: row.groups,
+            drops: row.drops,
+            options: OptionsView::rounded(&row.options),
+        }
+    }
+}
+
+/// Encodes the listing as one JSON object spread over several HTTP chunks.
+#[derive(Debug)]
+pub(super) struct ListWriter {
+    style: ResponseStyle,
+    rows_written: u64,
+}
+
+impl ListWriter {
+    pub(super) fn begin(style: ResponseStyle, out: &mut BytesMut) -> ListWriter {
+        start_streamed_response(out, &ResponseHead::new(200, JSON, style));
+        write_chunk(out, style, |out| put(out, "{\"queues\":["));
+        ListWriter {
+            style,
+            rows_written: 0,
+        }
+    }
+
+    pub(super) fn rows(&mut self, rows: &[QueueRow], out: &mut BytesMut) {
+        let mut json = Vec::new();
+        for row in rows {
+            if self.rows_written > 0 {
+                json.push(b',');
+            }
+
+            serde_json::to_writer(&mut json, &QueueView::from(row))
+                .expect("rows serialize to JSON");
+            self.rows_written += 1;
+        }
+        write_chunk(out, self.style, |out| out.extend_from_slice(&json));
+    }
+
+    /// `next_after` is the last name written, if the request's limit truncated the listing.
+    pub(super) fn end(&self, broker_bytes: u64, next_after: Option<&str>, out: &mut BytesMut) {
+        write_chunk(out, self.style, |out| {
+            put(out, "]");
+            put_member(out, "count", self.rows_written);
+            put_member(out, "cellBytes", broker_bytes);
+            if let Some(name) = next_after {
+                put(out, ",\"truncated\":true,\"nextAfter\":");
+                put_text(out, name);
+            }
+            put(out, "}");
+        });
+        end_streamed_response(out, self.style);
+    }
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "List ephemeral queues")
+    .query::<Params>()
+    .returns::<schema::EphemeralQueueList<'_>>();

@@ -1,0 +1,277 @@
+//! `GET /api/v1/ephemeral/pop`: leases messages, optionally waiting for them (long poll).
+
+use std::borrow::Cow;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+
+use super::exchange::PopBody;
+use super::{group_name, partition_name, put_expires_at, queue_name, schema};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::timestamp::put_timestamp;
+use crate::api::write_json::{put, put_escaped, put_hex, put_member, put_number, put_text};
+use crate::api::{Request, query_flag, query_values};
+use crate::ephemeral::types::{Command, Delivered, Pop, Popped};
+use crate::limits;
+use crate::types::{GroupName, RequestError};
+
+/// Decodes the query string. Numbers are clamped.
+pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+    parse_query(request.raw_query, request.pop_default_timeout_ms).map(Command::Pop)
+}
+
+fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, RequestError> {
+    let [
+        queue,
+        partition,
+        batch,
+        wait,
+        timeout,
+        group,
+        auto_ack,
+        commit_on_delivery,
+    ] = query_values(
+        query,
+        [
+            "queue",
+            "partition",
+            "batch",
+            "wait",
+            "timeout",
+            "group",
+            "autoAck",
+            "commitOnDelivery",
+        ],
+    )
+    .map_err(RequestError::bad_request)?;
+    let queue = queue.ok_or_else(|| RequestError::bad_request("queue is required"))?;
+    let batch = clamped_param(
+        "batch",
+        batch.as_deref(),
+        1..=limits::BATCH_ITEMS_MAX as u64,
+    )?;
+    let timeout = clamped_param("timeout", timeout.as_deref(), 0..=limits::POP_WAIT_MS_MAX)?;
+    let flag = |key, text: Option<Cow<'_, str>>| {
+        query_flag(key, text.as_deref().filter(|text| !text.is_empty()))
+            .map_err(RequestError::bad_request)
+    };
+    let timeout_ms = timeout.unwrap_or(default_timeout_ms);
+    Ok(Pop {
+        queue: queue_name(queue)?,
+        partition: partition_name(partition)?,
+        group: group_name(group)?.unwrap_or(GroupName::QUEUE_MODE),
+        batch: batch.unwrap_or(1) as u32,
+        wait_ms: (flag("wait", wait)? && timeout_ms > 0).then_some(timeout_ms),
+        since: None,
+        auto_ack: flag("autoAck", auto_ack)? | flag("commitOnDelivery", commit_on_delivery)?,
+    })
+}
+
+pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
+    // Growing the buffer in steps would copy a large response several times.
+    out.reserve(
+        popped
+            .messages
+            .iter()
+            .map(|message| Delivered::response_bytes(&message.partition, &message.payload))
+            .sum(),
+    );
+    put(out, "{\"queue\":");
+    put_text(out, &popped.queue);
+    put(out, ",\"messages\":[");
+    let mut shared = BytesMut::new();
+    for (index, run) in popped.messages.chunk_by(has_same_metadata).enumerate() {
+        if index > 0 {
+            put(out, ",");
+        }
+        let start = out.len();
+        // The id is `e:<incarnation>:<partition>:<sequence>`; see `MessageId`.
+        put(out, "{\"id\":\"e:");
+        put_hex(out, popped.incarnation.0);
+        put(out, ":");
+        put_escaped(out, &run[0].partition);
+        put(out, ":");
+        let id_prefix = start..out.len();
+        put_number(out, run[0].sequence);
+        let start = out.len();
+        put_metadata(&run[0], out);
+        if run.len() > 1 {
+            shared.clear();
+            for part in [&out[start..], b"},", &out[id_prefix]] {
+                shared.put_slice(part);
+            }
+        }
+        let metadata_bytes = out.len() - start;
+        out.put_slice(&run[0].payload);
+        // Copying the first message's text is much cheaper than formatting it again.
+        for message in &run[1..] {
+            let (metadata, separator) = shared.split_at(metadata_bytes);
+            out.put_slice(separator);
+            put_number(out, message.sequence);
+            out.put_slice(metadata);
+            out.put_slice(&message.payload);
+        }
+        put(out, "}");
+    }
+    put(out, "]}");
+}
+
+fn has_same_metadata(left: &Delivered, right: &Delivered) -> bool {
+    let key = |message: &Delivered| {
+        (
+            message.pushed.to_unix_us() / 1_000,
+            message.expires_at,
+            message.attempts,
+        )
+    };
+    key(left) == key(right) && Arc::ptr_eq(&left.partition, &right.partition)
+}
+
+/// Appends everything between a message's sequence number and its payload.
+fn put_metadata(message: &Delivered, out: &mut BytesMut) {
+    put(out, "\",\"partition\":");
+    put_text(out, &message.partition);
+    put(out, ",\"createdAt\":");
+    put_timestamp(out, message.pushed.to_unix_us());
+    put_expires_at(out, message.expires_at);
+    put_member(out, "attempts", u64::from(message.attempts));
+    put(out, ",\"payload\":");
+}
+
+/// Parses and clamps a decimal integer of any size. An empty value counts as absent.
+pub(super) fn clamped_param(
+    key: &str,
+    text: Option<&str>,
+    range: RangeInclusive<u64>,
+) -> Result<Option<u64>, RequestError> {
+    let Some(text) = text.filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
+    if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err(RequestError::bad_request(format!(
+            "{key} must be a whole number"
+        )));
+    }
+    let number = if text.starts_with('-') {
+        0
+    } else {
+        digits.parse().unwrap_or(u64::MAX)
+    };
+    Ok(Some(number.clamp(*range.start(), *range.end())))
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Pop ephemeral messages")
+    .query::<PopBody<'_>>()
+    .returns::<schema::EphemeralPopped>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ephemeral::api::tests::bad_request_text;
+
+    #[test]
+    fn integers_are_clamped() {
+        for (text, expected) in [
+            ("5", Some(5)),
+            ("005", Some(5)),
+            ("+5", Some(5)),
+            ("0", Some(1)),
+            ("-5", Some(1)),
+            ("-99999999999999999999999999", Some(1)),
+            ("11", Some(10)),
+            ("99999999999999999999999999", Some(10)),
+            ("", None),
+            ("-", None),
+            (" 5", None),
+            ("5.0", None),
+            ("1e1", None),
+            ("five", None),
+        ] {
+            assert_eq!(
+                clamped_param("batch", Some(text), 1..=10).ok().flatten(),
+                expected,
+                "{text}"
+            );
+        }
+    }
+
+    fn pop(query: &str) -> Result<Pop<'_>, RequestError> {
+        parse_query(query.as_bytes(), 30_000)
+    }
+
+    #[test]
+    fn parameters_have_defaults() {
+        let pop = pop("queue=inbox").unwrap();
+        assert_eq!(pop.queue.as_str(), "inbox");
+        assert_eq!(pop.partition, None);
+        assert_eq!(pop.group.as_str(), "__QUEUE_MODE__");
+        assert_eq!((pop.batch, pop.wait_ms, pop.auto_ack), (1, None, false));
+    }
+
+    #[test]
+    fn decodes_all_parameters() {
+        for query in [
+            "queue=a%20b&partition=p%2F1&batch=10&wait=true&timeout=2000&group=g%26h&autoAck=true",
+            "autoAck=1&group=g%26h&timeout=2000&wait=1&batch=10&partition=p/1&queue=a+b",
+            "queue=a+b&partition=p/1&batch=10&wait=true&timeout=2000&group=g%26h&commitOnDelivery=true",
+        ] {
+            let pop = pop(query).unwrap();
+            assert_eq!(pop.queue.as_str(), "a b");
+            assert_eq!(pop.partition.unwrap().as_str(), "p/1");
+            assert_eq!(pop.group.as_str(), "g&h");
+            assert_eq!(
+                (pop.batch, pop.wait_ms, pop.auto_ack),
+                (10, Some(2_000), true)
+            );
+        }
+    }
+
+    #[test]
+    fn pop_values_are_clamped() {
+        let batch = |value: &str| pop(&format!("queue=q&batch={value}")).map(|pop| pop.batch);
+        assert_eq!(batch("0"), Ok(1));
+        assert_eq!(batch("-7"), Ok(1));
+        assert_eq!(batch("10001"), Ok(10_000));
+        assert_eq!(batch("99999999999999999999999"), Ok(10_000));
+        assert!(batch("many").is_err());
+        assert_eq!(batch(""), Ok(1));
+        let wait = |value: &str| pop(&format!("queue=q&wait=true{value}")).map(|pop| pop.wait_ms);
+        assert_eq!(wait(""), Ok(Some(30_000)));
+        assert!(wait("&timeout=soon").is_err());
+        assert_eq!(wait("&timeout=300001"), Ok(Some(300_000)));
+        assert_eq!(wait("&timeout=99999999999999999999999"), Ok(Some(300_000)));
+        assert_eq!(wait("&timeout=0"), Ok(None));
+        assert_eq!(wait("&timeout=-1"), Ok(None));
+        for value in ["false", "FALSE", "no", "", "0"] {
+            let query = format!("queue=q&wait={value}&autoAck={value}&commitOnDelivery={value}");
+            let pop = pop(&query).unwrap();
+            assert_eq!((pop.wait_ms, pop.auto_ack), (None, false), "{value}");
+        }
+        let empty = pop("queue=q&partition=&group=").unwrap();
+        assert_eq!(empty.partition, None);
+        assert_eq!(empty.group.as_str(), "__QUEUE_MODE__");
+    }
+
+    #[test]
+    fn malformed_pops() {
+        for (query, part) in [
+            ("", "queue is required"),
+            ("queue=", "queue must not be empty"),
+            ("queue=a%01", "queue must not contain control"),
+            ("queue=q&partition=%0a", "partition must not"),
+            ("queue=q&group=%0a", "group must not"),
+            ("queue=q&batch=%zz", "the query is malformed"),
+            ("queue=%ff", "the query is malformed"),
+            ("queue=q&queue=q", "the query has queue more than once"),
+            (
+                "queue=q&timeout=1&timeout=2",
+                "the query has timeout more than once",
+            ),
+        ] {
+            let text = bad_request_text(pop(query).map(|pop| panic!("{pop:?}")).unwrap_err());
+            assert!(text.contains(part), "{query}: {text}");
+        }
+    }
+}

@@ -1,0 +1,427 @@
+//! `POST /api/v1/ephemeral/push`: appends messages to one partition of a queue.
+
+use std::borrow::Cow;
+
+use bytes::BytesMut;
+use schemars::JsonSchema;
+use serde::de::MapAccess;
+use serde_json::value::RawValue;
+
+use super::{put_expires_at, queue_name, read_ttl, schema};
+use crate::api::BodyBytes;
+use crate::api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
+use crate::api::nesting::is_deeper_than;
+use crate::api::openapi::{Doc, Tag};
+use crate::api::ttl::FieldError;
+use crate::api::write_json::{put, put_member, put_number};
+use crate::ephemeral::types::{Push, Pushed};
+use crate::limits;
+use crate::types::{PartitionName, RequestError};
+
+/// A parsed body, before validation.
+#[derive(Default, JsonSchema)]
+#[schemars(rename = "EphemeralPush")]
+pub(crate) struct PushBody<'a> {
+    #[schemars(with = "String", length(min = 1))]
+    queue: Option<Cow<'a, str>>,
+    /// Defaults to `Default`.
+    partition: Option<Option<Cow<'a, str>>>,
+    #[schemars(with = "Vec<Message<'a>>")]
+    messages: Option<Vec<(&'a RawValue, RawTtl<'a>)>>,
+    #[schemars(flatten)]
+    ttl: RawTtl<'a>,
+}
+
+impl<'a> Fields<'a> for PushBody<'a> {
+    const NAME: &'static str = "the body of a push";
+    const KEYS: &'static [&'static str] =
+        &["queue", "partition", "messages", "ttlMs", "ttlSeconds"];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let name = Self::KEYS[key];
+        match key {
+            0 => store(&mut self.queue, name, map.next_value_seed(Text(name))?),
+            1 => {
+                let partition = map.next_value_seed(NullableText(name))?;
+                store(&mut self.partition, name, partition)
+            }
+            3 => store(&mut self.ttl.ms, name, map.next_value()?),
+            4 => store(&mut self.ttl.seconds, name, map.next_value()?),
+            _ => {
+                let items = map.next_value_seed(Items {
+                    key: name,
+                    max: limits::BATCH_ITEMS_MAX,
+                    finish: |message: Message<'a>| {
+                        Ok((message.payload.ok_or("has no payload")?, message.ttl))
+                    },
+                })?;
+                store(&mut self.messages, name, items)
+            }
+        }
+    }
+}
+
+#[derive(Default, JsonSchema)]
+#[schemars(inline)]
+struct Message<'a> {
+    #[schemars(with = "serde_json::Value")]
+    payload: Option<&'a RawValue>,
+    #[schemars(flatten)]
+    ttl: RawTtl<'a>,
+}
+
+#[derive(Default, JsonSchema)]
+struct RawTtl<'a> {
+    /// The time to live. With 0, only a waiting pop receives the message.
+    #[schemars(with = "Option<u64>", rename = "ttlMs")]
+    ms: Option<&'a RawValue>,
+    /// An alternative to `ttlMs`, in which 0 means no TTL.
+    #[schemars(with = "Option<u64>", rename = "ttlSeconds")]
+    seconds: Option<&'a RawValue>,
+}
+
+impl RawTtl<'_> {
+    #[inline]
+    fn read_or(&self, default_ms: Option<u64>) -> Result<Option<u64>, FieldError> {
+        match (self.ms, self.seconds) {
+            (None, None) => Ok(default_ms),
+            (ms, seconds) => read_ttl(ms, seconds, default_ms),
+        }
+    }
+}
+
+impl<'a> Fields<'a> for Message<'a> {
+    const NAME: &'static str = "an item of messages";
+    /// Only the broker's clock counts.
+    const IGNORED: &'static [&'static str] = &["createdAt", "timestamp"];
+    const KEYS: &'static [&'static str] = &["payload", "ttlMs", "ttlSeconds"];
+
+    fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
+        let field = match key {
+            0 => &mut self.payload,
+            1 => &mut self.ttl.ms,
+            _ => &mut self.ttl.seconds,
+        };
+        store(field, Self::KEYS[key], map.next_value()?)
+    }
+}
+
+/// Decodes a push. Payloads are kept byte for byte as the client sent them.
+pub(crate) fn decode(body: BodyBytes<'_>) -> Result<Push<'_>, RequestError> {
+    validate(parse_object(body)?, body)
+}
+
+/// `fields` must have been parsed from `body`.
+pub(super) fn validate<'a>(
+    fields: PushBody<'a>,
+    body: BodyBytes<'a>,
+) -> Result<Push<'a>, RequestError> {
+    let queue = queue_name(required(fields.queue, "queue")?)?;
+    let partition = match fields.partition.flatten() {
+        None => PartitionName::DEFAULT,
+        Some(text) => PartitionName::new(text)
+            .map_err(|err| RequestError::bad_request(format!("partition {err}")))?,
+    };
+    let messages = required(fields.messages, "messages")?;
+    let mut payloads = Vec::with_capacity(messages.len());
+    let (default_ttl_ms, mut ttls_ms) = (fields.ttl.read_or(None)?, Vec::new());
+    for (position, (raw, ttl)) in messages.into_iter().enumerate() {
+        let ttl_ms = ttl
+            .read_or(default_ttl_ms)
+            .map_err(|err| err.within(format_args!("messages[{position}]")))?;
+        if ttl_ms.is_some() {
+            ttls_ms.resize(position, None);
+            ttls_ms.push(ttl_ms);
+        }
+        if is_deeper_than(raw.get(), limits::NESTING_MAX) {
+            return Err(RequestError::bad_request(format!(
+                "messages[{position}].payload is nested deeper than {} levels",
+                limits::NESTING_MAX
+            )));
+        }
+        payloads.push(body.share_or_copy(raw.get()));
+    }
+    Ok(Push {
+        queue,
+        partition,
+        payloads,
+        ttls_ms,
+    })
+}
+
+pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {
+    put(out, "{\"pushed\":");
+    put_number(out, u64::from(pushed.count));
+    if pushed.expired > 0 {
+        put_member(out, "expired", u64::from(pushed.expired));
+    }
+    put_expires_at(out, pushed.expires_at);
+    put(out, "}");
+}
+
+pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Push ephemeral messages")
+    .body::<PushBody<'_>>()
+    .creates::<schema::EphemeralPushed>();
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use proptest::prelude::*;
+    use serde_json::Value;
+
+    use super::*;
+    use crate::ephemeral::api::tests::bad_request_text;
+
+    fn push(body: &str) -> Result<Push<'_>, RequestError> {
+        decode(BodyBytes::borrowed(body.as_bytes()))
+    }
+
+    fn push_error(body: &str) -> String {
+        bad_request_text(push(body).map(|push| panic!("{push:?}")).unwrap_err())
+    }
+
+    #[test]
+    fn decodes_push() {
+        let body = " {\"queue\":\"a b\",\"partition\":\"p\\u00e9\",\
+                \"messages\":[{\"payload\":{\"n\":1}},{\"payload\":null}]}\n";
+        let push = push(body).unwrap();
+        assert_eq!(push.queue.as_str(), "a b");
+        assert_eq!(push.partition.as_str(), "p\u{e9}");
+        assert_eq!(push.payloads, ["{\"n\":1}", "null"]);
+    }
+
+    #[test]
+    fn partition_has_default() {
+        for body in [
+            "{\"queue\":\"q\",\"messages\":[]}",
+            "{\"queue\":\"q\",\"partition\":null,\"messages\":[]}",
+        ] {
+            let push = push(body).unwrap();
+            assert_eq!(push.partition.as_str(), "Default");
+            assert!(push.payloads.is_empty());
+        }
+        let text = push_error("{\"queue\":\"q\",\"partition\":\"\",\"messages\":[]}");
+        assert_eq!(text, "partition must not be empty");
+    }
+
+    #[test]
+    fn preserves_payload_bytes() {
+        for payload in [
+            "null",
+            "1.0",
+            "-0",
+            "1e400",
+            "123456789012345678901234567890",
+            "\"\\ud800\"",
+            "\"\\ud800\\ud800 \\u00e9 \u{e9} \\/\"",
+            "{\"b\":1,\"a\":2,\"b\":3}",
+            "{ \"a\" :\t[ 1 , 2 ],\r\n \"b\" : { } }",
+            "\"\u{1f600}\u{7f}\"",
+            "[[],{}]",
+        ] {
+            let body =
+                format!("{{\"queue\":\"q\",\"messages\":[{{\"payload\": \n{payload}\t }}]}}");
+            assert_eq!(push(&body).unwrap().payloads, [payload], "{payload}");
+        }
+    }
+
+    #[test]
+    fn syntax_errors_include_position() {
+        for (body, part) in [
+            ("", "a JSON body is required"),
+            (" ", "line 1 column 1"),
+            (
+                "\u{feff}{\"queue\":\"q\",\"messages\":[]}",
+                "line 1 column 1",
+            ),
+            (
+                "{\"queue\":\"q\",\"messages\":[]} x",
+                "trailing characters at line 1",
+            ),
+            ("{\"queue\":\"q\",\"messages\":[]}{}", "trailing characters"),
+            ("{\"queue\":\"q\",\n\"messages\":[}", "line 2 column 13"),
+            (
+                "{\"queue\":\"q\",\"messages\":[{\"payload\":NaN}]}",
+                "line 1 column",
+            ),
+            (
+                "{\"queue\":\"q\",\"messages\":[{\"payload\":01}]}",
+                "line 1 column",
+            ),
+            (
+                "{\"queue\":\"q\",\"messages\":[{\"payload\":\"\n\"}]}",
+                "control character",
+            ),
+            (
+                "{\"queue\":\"q\",\"messages\":[{}]}",
+                "messages[0] has no payload",
+            ),
+            (
+                "{\"queue\":\"q\",\"messages\":[{\"payload\":1,\"payload\":1}]}",
+                "\"payload\"",
+            ),
+            (
+                "{\"queue\":\"q\",\"queue\":\"q\",\"messages\":[]}",
+                "duplicate key \"queue\"",
+            ),
+            (
+                "{\"queue\":\"q\",\"messages\":[],\"messages\":[]}",
+                "duplicate key \"messages\"",
+            ),
+            (
+                "{\"queue\":\"q\",\"qu\\u0065ue\":\"q\",\"messages\":[]}",
+                "duplicate key \"queue\"",
+            ),
+            (
+                "{\"partition\":null,\"partition\":null}",
+                "duplicate key \"partition\"",
+            ),
+        ] {
+            let text = push_error(body);
+            assert!(text.contains(part), "{body}: {text}");
+        }
+        let body = b"{\"queue\":\"q\",\"ignored\":\"\xff\",\"messages\":[]}";
+        let err = decode(BodyBytes::borrowed(body)).unwrap_err();
+        let text = bad_request_text(err);
+        assert_eq!(text, "the body is not UTF-8: bad byte at offset 24");
+    }
+
+    #[test]
+    fn type_errors_name_the_key() {
+        for (body, part) in [
+            ("{\"messages\":[]}", "queue is required"),
+            ("{\"queue\":\"q\"}", "messages is required"),
+            (
+                "{\"queue\":null,\"messages\":[]}",
+                "a string as queue at line 1 column 13",
+            ),
+            ("{\"queue\":5,\"messages\":[]}", "a string as queue"),
+            ("{\"queue\":\"\\ud800\",\"messages\":[]}", "line 1 column"),
+            (
+                "{\"queue\":\"q\",\"partition\":1,\"messages\":[]}",
+                "as partition",
+            ),
+            ("{\"queue\":\"q\",\"messages\":{}}", "an array as messages"),
+            (
+                "{\"queue\":\"q\",\"messages\":null}",
+                "an array as messages",
+            ),
+            (
+                "{\"queue\":\"q\",\"messages\":[[1]]}",
+                "an item of messages",
+            ),
+            ("{\"queue\":\"q\",\"messages\":[1]}", "an item of messages"),
+            ("[\"q\",null,[]]", "the body of a push"),
+            ("null", "the body of a push"),
+            (
+                "{\"queue\":\"\",\"messages\":[]}",
+                "queue must not be empty",
+            ),
+            (
+                "{\"queue\":\"a\\nb\",\"messages\":[]}",
+                "queue must not contain control",
+            ),
+        ] {
+            let text = push_error(body);
+            assert!(text.contains(part), "{body}: {text}");
+        }
+    }
+
+    #[test]
+    fn errors_truncate_quoted_input() {
+        let body = format!(
+            "{{\"queue\":\"q\",\"messages\":\"{}\"}}",
+            "\u{e9}".repeat(100_000)
+        );
+        let text = push_error(&body);
+        assert!(text.len() < 600, "{}", text.len());
+        assert!(text.contains("... at line 1 column"), "{text}");
+    }
+
+    #[test]
+    fn limits_batch_size() {
+        let body = |count: usize| {
+            let items = vec!["{\"payload\":1}"; count].join(",");
+            format!("{{\"queue\":\"q\",\"messages\":[{items}]}}")
+        };
+        let max = limits::BATCH_ITEMS_MAX;
+        assert_eq!(push(&body(max)).unwrap().payloads.len(), max);
+        assert!(push_error(&body(max + 1)).contains("messages has more than 10000 items"));
+    }
+
+    #[test]
+    fn nesting_is_bounded() {
+        let body = |payload: &str| {
+            format!(
+                "{{\"queue\":\"q\",\"messages\":[{{\"payload\":1}},{{\"payload\":{payload}}}]}}"
+            )
+        };
+        let nested = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
+        assert!(push(&body(&nested(120))).is_ok());
+        let text = push_error(&body(&nested(121)));
+        assert_eq!(text, "messages[1].payload is nested deeper than 120 levels");
+        assert!(push_error(&body(&nested(100_000))).contains("nested deeper"));
+        assert!(push(&body(&format!("\"{}\"", "[{".repeat(500)))).is_ok());
+        // Ignored keys are skipped without recursion, so their depth is not limited.
+        let deep = nested(100_000);
+        assert!(push(&body(&format!("1,\"createdAt\":{deep}"))).is_ok());
+    }
+
+    #[test]
+    fn only_large_payloads_share_the_body() {
+        let body_of = |large: usize, small: usize| {
+            let (large, small) = ("a".repeat(large), "b".repeat(small));
+            let text = format!(
+                "{{\"queue\":\"q\",\"messages\":[{{\"payload\":\"{large}\"}},{{\"payload\":\"{small}\"}}]}}"
+            );
+            Bytes::from(text)
+        };
+        let is_inside =
+            |body: &Bytes, payload: &Bytes| body.as_ptr_range().contains(&payload.as_ptr());
+        let is_shared = |large: usize, small: usize| {
+            let body = body_of(large, small);
+            let push = decode(BodyBytes::owned(&body)).unwrap();
+            assert_eq!(push.payloads[0].len(), large + 2);
+            assert!(!is_inside(&body, &push.payloads[1]));
+            is_inside(&body, &push.payloads[0])
+        };
+        assert!(is_shared(100_000, 10));
+        assert!(!is_shared(100_000, 99_999));
+        assert!(!is_shared(4_000, 10));
+        let body = body_of(100_000, 10);
+        let push = decode(BodyBytes::borrowed(&body)).unwrap();
+        assert!(!is_inside(&body, &push.payloads[0]));
+    }
+
+    fn any_json() -> impl Strategy<Value = Value> {
+        let leaf = prop_oneof![
+            Just(Value::Null),
+            any::<bool>().prop_map(Value::from),
+            any::<i64>().prop_map(Value::from),
+            any::<f64>().prop_map(Value::from),
+            any::<String>().prop_map(Value::from),
+        ];
+        leaf.prop_recursive(6, 64, 8, |inner| {
+            prop_oneof![
+                prop::collection::vec(inner.clone(), 0..8).prop_map(Value::from),
+                prop::collection::hash_map(any::<String>(), inner, 0..8)
+                    .prop_map(|map| Value::Object(map.into_iter().collect())),
+            ]
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn preserves_arbitrary_json(values in prop::collection::vec(any_json(), 0..4), pretty: bool) {
+            let texts: Vec<String> = values
+                .iter()
+                .map(|value| if pretty { serde_json::to_string_pretty(value) } else { serde_json::to_string(value) })
+                .collect::<Result<_, _>>()
+                .unwrap();
+            let items: Vec<String> = texts.iter().map(|text| format!("{{\"payload\":{text}}}")).collect();
+            let body = Bytes::from(format!("{{\"queue\":\"q\",\"messages\":[{}]}}", items.join(",")));
+            let push = decode(BodyBytes::owned(&body)).unwrap();
+            prop_assert_eq!(push.payloads, texts);
+        }
+    }
+}

@@ -1,0 +1,726 @@
+//! The broker-wide registry of ephemeral queues and tenants.
+//!
+//! Messages live in the shards. The registry has the state they must agree on: which queues exist,
+//! their options and consumer groups, and the quotas of each queue, each tenant and the broker.
+//!
+//! A shard resolves a name once and caches the [`SharedQueue`]. From then on push, pop and ack use
+//! only atomics. Locks are taken on first use and to configure, remove or list queues. A stripe
+//! lock is always acquired before the `declared` lock.
+//!
+//! A queue is *implicit* if a push or pop created it, and *declared* once it has been configured.
+//! Only implicit queues are garbage-collected when idle.
+
+mod admission;
+mod budget;
+mod groups;
+mod key;
+mod overhead;
+
+mod ownership;
+mod reservation;
+mod rules;
+mod shared;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Bound;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use arc_swap::ArcSwap;
+
+pub use crate::types::RateLimit;
+pub use budget::Budget;
+pub use groups::SharedGroup;
+pub use overhead::Overhead;
+pub use reservation::QueueReservation;
+pub use rules::OptionRules;
+pub use shared::{Configuration, DropCause, QueueRemoved, SharedQueue, SharedTenant};
+
+use self::admission::AdmissionControl;
+use self::key::{Key, QueueByName, QueueKey};
+use crate::ephemeral::types::{EffectiveOptions, Grant, Policy, QueueOptions, Tier};
+use crate::limits;
+use crate::types::{RequestError, TenantId};
+
+/// Limits and defaults of the ephemeral class, fixed at startup.
+#[derive(Clone, Copy, Debug)]
+pub struct RegistryConfig {
+    /// Maximum payload bytes across all queues. Also limits their [`Overhead`].
+    pub broker_bytes: u64,
+    /// Default and maximum of a queue's `maxBytes`.
+    pub queue_bytes: u64,
+    /// Default and maximum of a queue's `maxLength`.
+    pub queue_length: u64,
+    /// Default lease duration.
+    pub lease_ms: u64,
+    /// Default number of delivery attempts.
+    pub retry_limit: u32,
+    /// Upper bound on TTLs. It does not give a TTL to messages that have none.
+    pub max_ttl_ms: Option<u64>,
+    /// Default of a queue's `groupExpiresMs`.
+    pub group_expires_ms: Option<u64>,
+    /// Default push rate limit per tenant; `None` means unlimited.
+    pub rate: Option<RateLimit>,
+    /// Whether tenants without a grant are rejected.
+    pub require_grant: bool,
+    /// Maximum number of tenants.
+    pub tenants: usize,
+    /// Number of shards.
+    pub shards: u16,
+}
+
+impl RegistryConfig {
+    pub fn clamp_ttl(&self, ttl_ms: Option<u64>) -> Option<u64> {
+        ttl_ms.map(|ms| ms.min(self.max_ttl_ms.unwrap_or(limits::TTL_MS_MAX)))
+    }
+
+    /// Fills in defaults and clamps the options to their limits. See `docs/ephemeral-queues.md`.
+    pub fn effective(&self, requested: &QueueOptions) -> EffectiveOptions {
+        let clamp = |requested: Option<u64>, default: u64, ceiling: u64| match requested {
+            None | Some(0) => default,
+            Some(value) => value.clamp(1, ceiling),
+        };
+        let mut window_buffer = requested.window_buffer;
+        window_buffer.ms = window_buffer.ms.min(limits::WINDOW_MS_MAX);
+        window_buffer.count = window_buffer.count.min(limits::WINDOW_COUNT_MAX);
+        EffectiveOptions {
+            max_bytes: clamp(requested.max_bytes, self.queue_bytes, self.queue_bytes),
+            max_length: clamp(requested.max_length, self.queue_length, self.queue_length),
+            policy: requested.policy,
+            ttl_ms: self.clamp_ttl(requested.ttl_ms),
+            queue_expires_ms: requested.queue_expires_ms,
+            group_expires_ms: requested.group_expires_ms.or(self.group_expires_ms),
+            lease_ms: clamp(requested.lease_ms, self.lease_ms, limits::LEASE_MS_MAX),
+            retry_limit: requested.retry_limit.map_or(self.retry_limit, |limit| {
+                limit.min(limits::RETRY_LIMIT_MAX) as u32
+            }),
+            window_buffer,
+        }
+    }
+}
+
+/// All queues and tenants of one broker.
+#[derive(Debug)]
+pub struct QueueRegistry {
+    config: RegistryConfig,
+    /// Shared by the implicit queues to which no rule applies, to save an allocation per queue.
+    implicit: Arc<Configuration>,
+    rules: ArcSwap<OptionRules>,
+    broker: Budget,
+    overhead: Arc<Overhead>,
+    tenants: Mutex<BTreeMap<TenantId, Arc<SharedTenant>>>,
+    /// Striped by key hash, so that cores creating queues rarely contend. Each stripe is sorted, so
+    /// that listings can be paged.
+    stripes: Vec<Mutex<Stripe>>,
+    hasher: RandomState,
+    /// Secondary index of the declared queues.
+    declared: Mutex<BTreeMap<QueueKey, Arc<SharedQueue>>>,
+    queues: Budget,
+    cursors: AtomicUsize,
+    generation: AtomicU64,
+    admission: AdmissionControl,
+    ownership: ownership::Ownership,
+}
+
+const STRIPES: usize = 32;
+
+/// One lock stripe. A name counts once towards the tenant and broker queue limits while it is in
+/// either collection.
+#[derive(Debug, Default)]
+struct Stripe {
+    queues: BTreeSet<QueueByName>,
+    /// Number of outstanding [`QueueReservation`]s per name.
+    reserved: BTreeMap<QueueKey, u32>,
+}
+
+impl Stripe {
+    fn is_counted(&self, key: (TenantId, &str)) -> bool {
+        let key = &key as &dyn Key;
+        self.queues.contains(key) || self.reserved.contains_key(key)
+    }
+}
+
+/// Whether to enforce the tenant's `maxQueues`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum QuotaCheck {
+    Enforce,
+    /// For persisted declarations, which must be restored even if the quota has since been lowered.
+    Bypass,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A panic aborts the process, so a poisoned lock is never observed.
+    mutex.lock().expect("a lock holder panicked")
+}
+
+impl QueueRegistry {
+    pub fn new(config: RegistryConfig) -> QueueRegistry {
+        let requested = QueueOptions {
+            policy: Policy::Reject,
+            ..QueueOptions::default()
+        };
+        let effective = config.effective(&requested);
+        QueueRegistry {
+            config,
+            implicit: Arc::new(Configuration {
+                tier: Tier::Implicit,
+                declared: None,
+                effective,
+            }),
+            rules: ArcSwap::default(),
+            broker: Budget::new(Some(config.broker_bytes)),
+            overhead: Arc::new(Overhead::new(config.broker_bytes)),
+            tenants: Mutex::default(),
+            stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
+            hasher: RandomState::new(),
+            declared: Mutex::default(),
+            queues: Budget::new(Some(limits::QUEUES_MAX as u64)),
+            cursors: AtomicUsize::new(0),
+            generation: AtomicU64::new(0),
+            admission: AdmissionControl::new(config.require_grant),
+            ownership: ownership::Ownership::new(config.shards),
+        }
+    }
+
+    pub fn config(&self) -> &RegistryConfig {
+        &self.config
+    }
+
+    pub fn implicit_options(&self) -> &EffectiveOptions {
+        &self.implicit.effective
+    }
+
+    /// The broker-wide quota of payload bytes.
+    pub fn broker(&self) -> &Budget {
+        &self.broker
+    }
+
+    pub fn overhead(&self) -> &Overhead {
+        &self.overhead
+    }
+
+    /// Number of queues, including reserved names.
+    pub fn queue_count(&self) -> usize {
+        self.queues.used() as usize
+    }
+
+    /// Whether the operator has paused the class.
+    pub fn paused(&self) -> bool {
+        self.admission.paused()
+    }
+
+    pub fn set_paused(&self, paused: bool) {
+        self.admission.set_paused(paused);
+    }
+
+    /// Replaces all grants. Tenants that are not listed revert to the defaults.
+    pub fn set_grants(&self, grants: Vec<(TenantId, Grant)>) {
+        // Tenants are created under this lock, so a new tenant cannot miss the update.
+        let tenants = lock(&self.tenants);
+        self.admission.set_grants(grants);
+        for (id, shared) in tenants.iter() {
+            shared.set_grant(self.admission.grant_of(*id).as_ref());
+        }
+    }
+
+    /// Checks the pause switch and the tenant's grant, without locking or allocating.
+    ///
+    /// Called once per request, on arrival. Revoking a grant does not affect pops already parked.
+    ///
+    /// # Errors
+    /// [`RequestError::Paused`]; [`RequestError::FeatureGated`] if the grant is disabled, or
+    /// required and missing; [`RequestError::Unavailable`] if required grants have not been loaded
+    /// yet.
+    pub fn admits(&self, tenant: TenantId) -> Result<(), RequestError> {
+        self.admission.admits(tenant)
+    }
+
+    /// Returns the tenant's state, creating it on first use.
+    ///
+    /// # Errors
+    /// [`RequestError::Unavailable`] if [`RegistryConfig::tenants`] would be exceeded.
+    pub fn tenant(&self, tenant: TenantId) -> Result<Arc<SharedTenant>, RequestError> {
+        let mut tenants = lock(&self.tenants);
+        if let Some(shared) = tenants.get(&tenant) {
+            return Ok(Arc::clone(shared));
+        }
+        if tenants.len() >= self.config.tenants {
+            return Err(RequestError::Unavailable {
+                text: "tenant limit reached; raise QUEEN_KV_MAX_TENANTS",
+            });
+        }
+        let shared = Arc::new(SharedTenant::new(
+            tenant,
+            self.config.rate,
+            Arc::clone(&self.overhead),
+        ));
+        shared.set_grant(self.admission.grant_of(tenant).as_ref());
+        tenants.insert(tenant, Arc::clone(&shared));
+        Ok(shared)
+    }
+
+    pub fn tenant_ids(&self) -> Vec<TenantId> {
+        lock(&self.tenants).keys().copied().collect()
+    }
+
+    fn stripe(&self, key: (TenantId, &str)) -> &Mutex<Stripe> {
+        &self.stripes[self.hasher.hash_one(key) as usize % STRIPES]
+    }
+
+    /// Looks up a queue and records that `shard` uses it.
+    pub fn find(&self, shard: u16, tenant: TenantId, name: &str) -> Option<Arc<SharedQueue>> {
+        let stripe = lock(self.stripe((tenant, name)));
+        let QueueByName(queue) = stripe.queues.get(&(tenant, name) as &dyn Key)?;
+        queue.add_shard(shard);
+        Some(Arc::clone(queue))
+    }
+
+    /// Looks up a queue without attaching a shard to it.
+    pub fn peek(&self, tenant: TenantId, name: &str) -> Option<Arc<SharedQueue>> {
+        let stripe = lock(self.stripe((tenant, name)));
+        let queue = stripe.queues.get(&(tenant, name) as &dyn Key);
+        queue.map(|QueueByName(queue)| Arc::clone(queue))
+    }
+
+    /// Like [`Self::find`], but creates an implicit queue if none exists.
+    ///
+    /// # Errors
+    /// Fails if the tenant or the broker has reached its queue limit.
+    pub fn find_or_create(
+        &self,
+        shard: u16,
+        tenant: &Arc<SharedTenant>,
+        name: &str,
+    ) -> Result<Arc<SharedQueue>, RequestError> {
+        let key = (tenant.id(), name);
+        let mut stripe = lock(self.stripe(key));
+        let (queue, _) = self.get_or_insert(&mut stripe, tenant, name, QuotaCheck::Enforce)?;
+        queue.add_shard(shard);
+        Ok(queue)
+    }
+
+    /// Returns the queue and whether it was newly created.
+    fn get_or_insert(
+        &self,
+        stripe: &mut Stripe,
+        tenant: &Arc<SharedTenant>,
+        name: &str,
+        quota_check: QuotaCheck,
+    ) -> Result<(Arc<SharedQueue>, bool), RequestError> {
+        let key = (tenant.id(), name);
+        if let Some(QueueByName(queue)) = stripe.queues.get(&key as &dyn Key) {
+            return Ok((Arc::clone(queue), false));
+        }
+        if !stripe.is_counted(key) {
+            self.charge_queue(tenant, quota_check)?;
+        }
+        Ok((self.insert(stripe, tenant, name), true))
+    }
+
+    /// The generation that the next queue will have.
+    pub fn next_generation(&self) -> u64 {
+        self.generation.load(Ordering::Relaxed)
+    }
+
+    fn insert(
+        &self,
+        stripe: &mut Stripe,
+        tenant: &Arc<SharedTenant>,
+        name: &str,
+    ) -> Arc<SharedQueue> {
+        let generation = self.generation.fetch_add(1, Ordering::Relaxed);
+        let queue = Arc::new(SharedQueue::new(
+            Arc::clone(tenant),
+            Arc::from(name),
+            generation,
+            self.configuration_for(tenant.id(), name, None),
+            self.config.shards,
+        ));
+        stripe.queues.insert(QueueByName(Arc::clone(&queue)));
+        queue
+    }
+
+    /// Charges one queue to both the tenant and the broker, or to neither.
+    fn charge_queue(
+        &self,
+        tenant: &SharedTenant,
+        quota_check: QuotaCheck,
+    ) -> Result<(), RequestError> {
+        if quota_check == QuotaCheck::Enforce {
+            self.overhead.check_storage(0)?;
+        }
+        match quota_check {
+            QuotaCheck::Bypass => tenant.queues().force_reserve(1),
+            QuotaCheck::Enforce if tenant.queues().reserve(1) => {}
+            QuotaCheck::Enforce => {
+                return Err(RequestError::QuotaExceeded {
+                    text: "the tenant has reached its limit of ephemeral queues (declared and \
+                        implicit); delete unused queues or ask the operator to raise the grant",
+                });
+            }
+        }
+        if self.queues.reserve(1) {
+            return Ok(());
+        }
+        tenant.queues().release(1);
+        Err(RequestError::Unavailable {
+            text: "the broker has reached its queue limit; delete unused queues, or remove \
+                   them automatically with an expires policy or a message TTL",
+        })
+    }
+
+    fn release_queue(&self, tenant: &SharedTenant) {
+        tenant.queues().release(1);
+        self.queues.release(1);
+    }
+
+    /// Removes a queue if it has no messages and no waiters, and returns whether it did. No shard
+    /// can attach afterwards, so [`SharedQueue::shards`] is the complete set to notify.
+    #[must_use = "the shards that use a removed queue must be notified"]
+    pub fn collect(&self, queue: &Arc<SharedQueue>) -> bool {
+        self.remove(queue, SharedQueue::mark_dead_if_unused)
+    }
+
+    /// Removes a queue regardless of its contents. Returns `false` if it was already removed. The
+    /// caller must notify [`SharedQueue::shards`] so that they free its messages.
+    #[must_use = "the shards that use a removed queue must be notified"]
+    pub fn delete(&self, queue: &Arc<SharedQueue>) -> bool {
+        self.remove(queue, SharedQueue::mark_dead)
+    }
+
+    fn remove(&self, queue: &Arc<SharedQueue>, mark_dead: impl Fn(&SharedQueue) -> bool) -> bool {
+        let key = (queue.tenant().id(), queue.name().as_ref());
+        let mut stripe = lock(self.stripe(key));
+        if !mark_dead(queue) {
+            return false;
+        }
+        let removed = stripe.queues.take(&key as &dyn Key);
+        assert!(
+            removed.is_some_and(|QueueByName(removed)| Arc::ptr_eq(&removed, queue)),
+            "the removed queue was not the registered one"
+        );
+        if queue.configuration().tier == Tier::Declared {
+            lock(&self.declared).remove(&key as &dyn Key);
+        }
+        if !stripe.is_counted(key) {
+            self.release_queue(queue.tenant());
+        }
+        true
+    }
+
+    pub fn add_cursors(&self, count: usize) {
+        self.cursors.fetch_add(count, Ordering::Relaxed);
+    }
+
+    pub fn release_cursors(&self, count: usize) {
+        let before = self.cursors.fetch_sub(count, Ordering::Relaxed);
+        assert!(before >= count, "released {count} of {before} cursors");
+    }
+
+    /// Total number of cursors. There is one per consumer group and partition.
+    pub fn cursors(&self) -> usize {
+        self.cursors.load(Ordering::Relaxed)
+    }
+
+    /// Declares a queue, replacing all of its options. Returns `None` if the queue has been
+    /// removed.
+    pub fn declare(
+        &self,
+        queue: &Arc<SharedQueue>,
+        requested: &QueueOptions,
+    ) -> Option<EffectiveOptions> {
+        // Excludes a concurrent removal.
+        let _stripe = lock(self.stripe((queue.tenant().id(), queue.name())));
+        if queue.is_dead() {
+            return None;
+        }
+        Some(self.declare_locked(queue, requested))
+    }
+
+    /// The caller must hold the queue's stripe lock.
+    fn declare_locked(
+        &self,
+        queue: &Arc<SharedQueue>,
+        requested: &QueueOptions,
+    ) -> EffectiveOptions {
+        let key = QueueKey(queue.tenant().id(), Arc::clone(queue.name()));
+        lock(&self.declared).insert(key, Arc::clone(queue));
+        let configuration =
+            self.configuration_for(queue.tenant().id(), queue.name(), Some(requested));
+        let effective = configuration.effective;
+        queue.configure(configuration, self.config.shards);
+        effective
+    }
+
+    /// Returns up to `limit` of a tenant's declared queues.
+    pub fn declared(&self, tenant: TenantId, limit: usize) -> Vec<Arc<SharedQueue>> {
+        let declared = lock(&self.declared);
+        let matching = declared
+            .values()
+            .filter(|queue| queue.tenant().id() == tenant);
+        matching.take(limit).map(Arc::clone).collect()
+    }
+
+    /// Returns up to `limit` queues that match `prefix` and sort after `after`, in name order, and
+    /// whether more follow.
+    ///
+    /// Each stripe contributes a limited number of rows, which bounds lock hold times and keeps the
+    /// cost proportional to `limit`. If a stripe has more, the page ends at its last contributed
+    /// name. A page may therefore be short, but is empty only if nothing matches.
+    pub fn page(
+        &self,
+        tenant: TenantId,
+        after: Option<&str>,
+        prefix: &str,
+        limit: usize,
+    ) -> (Vec<Arc<SharedQueue>>, bool) {
+        let after_key = after.map(|after| (tenant, after));
+        let prefix_key = (tenant, prefix);
+        let start: Bound<&dyn Key> = match &after_key {
+            Some(key) if key.1 >= prefix => Bound::Excluded(key),
+            _ => Bound::Included(&prefix_key),
+        };
+        let stripe_limit = rows_per_stripe(limit);
+        let mut found = Vec::new();
+        // `found` is complete only up to this name.
+        let mut complete_through: Option<Arc<str>> = None;
+        for stripe in &self.stripes {
+            let stripe = lock(stripe);
+            let mut matching = stripe
+                .queues
+                .range::<dyn Key, _>((start, Bound::Unbounded))
+                .map(|QueueByName(queue)| queue)
+                .take_while(|queue| {
+                    queue.tenant().id() == tenant && queue.name().starts_with(prefix)
+                })
+                .map(Arc::clone);
+            found.extend(matching.by_ref().take(stripe_limit));
+            if matching.next().is_some() {
+                let last = found.last().map(|queue: &Arc<SharedQueue>| queue.name());
+                let earlier =
+                    last.filter(|last| complete_through.as_ref().is_none_or(|at| *last < at));
+                complete_through = earlier.map(Arc::clone).or(complete_through);
+            }
+        }
+        found.sort_unstable_by(|left, right| left.name().cmp(right.name()));
+        let complete = match &complete_through {
+            None => found.len(),
+            Some(last) => found.partition_point(|queue| queue.name() <= last),
+        };
+        let more = complete_through.is_some() || complete > limit;
+        found.truncate(complete.min(limit));
+        (found, more)
+    }
+}
+
+/// Maximum rows per stripe in one page. Names hash evenly, so twice the average plus a margin
+/// rarely truncates a page.
+fn rows_per_stripe(limit: usize) -> usize {
+    (2 * limit / STRIPES + 8).min(limit.max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::MonoTime;
+
+    pub(super) fn config() -> RegistryConfig {
+        RegistryConfig {
+            broker_bytes: 1_000,
+            queue_bytes: 100,
+            queue_length: 10,
+            lease_ms: 30_000,
+            retry_limit: 5,
+            rate: None,
+            require_grant: false,
+            tenants: 2,
+            shards: 1,
+            group_expires_ms: None,
+            max_ttl_ms: None,
+        }
+    }
+
+    fn registry() -> QueueRegistry {
+        QueueRegistry::new(config())
+    }
+
+    pub(super) fn grant_with_max_queues(max_queues: u64) -> Grant {
+        Grant {
+            enabled: true,
+            max_bytes: None,
+            max_queues: Some(max_queues),
+            messages_per_second: None,
+        }
+    }
+
+    #[test]
+    fn grant_limits_one_tenant_and_never_evicts() {
+        let registry = registry();
+        let other = registry.tenant(TenantId::from_u128(2)).expect("a tenant");
+        let grant = |bytes: u64, queues: u64, rate: u64| {
+            let config = Grant {
+                enabled: true,
+                max_bytes: Some(bytes),
+                max_queues: Some(queues),
+                messages_per_second: Some(rate),
+            };
+            registry.set_grants(vec![(TenantId::DEFAULT, config)]);
+        };
+        grant(200, 2, 10);
+        // The tenant is created after its grant was set.
+        let tenant = registry.tenant(TenantId::DEFAULT).expect("a tenant");
+        assert!(tenant.budget().reserve(200) && !tenant.budget().reserve(1));
+        for name in ["a", "b"] {
+            assert!(registry.find_or_create(0, &tenant, name).is_ok());
+        }
+        let third = registry.find_or_create(0, &tenant, "c");
+        assert!(matches!(third, Err(RequestError::QuotaExceeded { .. })));
+        assert!(
+            registry.find_or_create(0, &tenant, "a").is_ok(),
+            "an existing queue needs no quota"
+        );
+        assert_eq!(tenant.charge(10, MonoTime::ZERO), Ok(()));
+        let wait = Err(RequestError::RateLimited { retry_after_s: 1 });
+        assert_eq!(tenant.charge(1, MonoTime::ZERO), wait);
+        assert!(other.budget().fits(1_000_000) && other.charge(1_000, MonoTime::ZERO).is_ok());
+        grant(100, 1, 20);
+        assert_eq!((tenant.budget().used(), tenant.queues().used()), (200, 2));
+        assert!(!tenant.budget().fits(1));
+        assert_eq!(tenant.charge(20, MonoTime::ZERO), Ok(()), "a full bucket");
+        assert_eq!(tenant.charge(1, MonoTime::ZERO), wait);
+        grant(100, 1, 0);
+        let none = tenant.charge(1, MonoTime::ZERO);
+        assert!(matches!(none, Err(RequestError::QuotaExceeded { .. })));
+        registry.set_grants(Vec::new());
+        assert!(tenant.budget().fits(1_000_000), "back at the defaults");
+        assert!(tenant.charge(1_000, MonoTime::ZERO).is_ok());
+        assert!(registry.find_or_create(0, &tenant, "c").is_ok());
+    }
+
+    #[test]
+    fn required_grant_is_enforced() {
+        let registry = QueueRegistry::new(RegistryConfig {
+            require_grant: true,
+            ..config()
+        });
+        let rejected = registry.admits(TenantId::DEFAULT);
+        assert!(matches!(rejected, Err(RequestError::Unavailable { .. })));
+        registry.set_grants(vec![(TenantId::DEFAULT, grant_with_max_queues(1))]);
+        assert_eq!(registry.admits(TenantId::DEFAULT), Ok(()));
+        let rejected = registry.admits(TenantId::from_u128(2));
+        assert!(matches!(rejected, Err(RequestError::FeatureGated { .. })));
+    }
+
+    #[test]
+    fn default_rate_applies_without_granted_rate() {
+        let registry = QueueRegistry::new(RegistryConfig {
+            rate: Some(RateLimit {
+                per_second: 1,
+                burst: 2,
+            }),
+            ..config()
+        });
+        let tenant = registry.tenant(TenantId::DEFAULT).expect("a tenant");
+        registry.set_grants(vec![(TenantId::DEFAULT, grant_with_max_queues(1))]);
+        assert_eq!(tenant.charge(2, MonoTime::ZERO), Ok(()));
+        assert!(tenant.charge(1, MonoTime::ZERO).is_err());
+    }
+
+    #[test]
+    fn pages_are_sorted_bounded_and_exclusive() {
+        let registry = registry();
+        let tenant = registry.tenant(TenantId::DEFAULT).expect("within quota");
+        for number in 0..100 {
+            registry
+                .find_or_create(0, &tenant, &format!("q{number:03}"))
+                .expect("within quota");
+        }
+        registry
+            .find_or_create(0, &tenant, "zebra")
+            .expect("within quota");
+        let (page, more) = registry.page(TenantId::DEFAULT, None, "q", 40);
+        assert_eq!((page.len(), more), (40, true));
+        assert_eq!(page[0].name().as_ref(), "q000");
+        let (page, more) = registry.page(TenantId::DEFAULT, Some("q089"), "q", 40);
+        assert_eq!((page.len(), more), (10, false));
+        assert_eq!(page[0].name().as_ref(), "q090");
+        let (page, _) = registry.page(TenantId::DEFAULT, Some("a"), "z", 40);
+        assert_eq!(page.len(), 1);
+    }
+
+    #[test]
+    fn pages_cover_all_queues_at_bounded_cost() {
+        let registry = registry();
+        let tenant = registry.tenant(TenantId::DEFAULT).expect("a tenant");
+        let names: Vec<String> = (0..1_000).map(|number| format!("q{number:04}")).collect();
+        for name in &names {
+            registry.find_or_create(0, &tenant, name).expect("a queue");
+        }
+        for limit in [1, 7, 256, 5_000] {
+            assert!(rows_per_stripe(limit) * STRIPES <= 2 * limit + 8 * STRIPES);
+            let mut listed: Vec<String> = Vec::new();
+            loop {
+                let after = listed.last().map(String::as_str);
+                let (page, more) = registry.page(TenantId::DEFAULT, after, "", limit);
+                assert!(page.len() <= limit && (!page.is_empty() || !more));
+                listed.extend(page.iter().map(|queue| queue.name().to_string()));
+                if !more {
+                    break;
+                }
+            }
+            assert_eq!(listed, names, "{limit}");
+        }
+    }
+
+    #[test]
+    fn queue_with_waiter_is_not_collected() {
+        let registry = registry();
+        let tenant = registry.tenant(TenantId::DEFAULT).expect("within quota");
+        let queue = registry
+            .find_or_create(0, &tenant, "q")
+            .expect("within quota");
+        assert!(queue.add_waiter());
+        assert!(!registry.collect(&queue));
+        queue.remove_waiter();
+        assert!(registry.collect(&queue));
+        assert!(!queue.add_waiter(), "a dead queue accepts no waiters");
+        let next = registry
+            .find_or_create(0, &tenant, "q")
+            .expect("within quota");
+        assert!(next.generation() > queue.generation());
+    }
+
+    #[test]
+    fn options_are_clamped_and_zero_means_default() {
+        let config = *registry().config();
+        let requested = QueueOptions {
+            max_bytes: Some(1_000_000),
+            max_length: Some(0),
+            retry_limit: Some(0),
+            ttl_ms: Some(0),
+            lease_ms: Some(u64::MAX),
+            ..QueueOptions::default()
+        };
+        let effective = config.effective(&requested);
+        assert_eq!((effective.max_bytes, effective.max_length), (100, 10));
+        assert_eq!((effective.retry_limit, effective.ttl_ms), (0, Some(0)));
+        assert_eq!(effective.lease_ms, limits::LEASE_MS_MAX);
+    }
+
+    #[test]
+    fn tenants_are_bounded() {
+        let registry = registry();
+        for text in [
+            "00000000-0000-0000-0000-000000000002",
+            "00000000-0000-0000-0000-000000000003",
+        ] {
+            assert!(
+                registry
+                    .tenant(TenantId::parse(text).expect("a UUID"))
+                    .is_ok()
+            );
+        }
+        assert!(registry.tenant(TenantId::DEFAULT).is_err());
+    }
+}

@@ -1,0 +1,74 @@
+//! The broker-wide limit on memory other than payloads.
+//!
+//! `QUEEN_EPHEMERAL_MAX_BYTES` limits the payloads, and separately this overhead. The overhead is
+//! an estimate that shards publish in batches, so its limit is approximate.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use crate::types::RequestError;
+
+/// Keeps a broker with a very small payload limit usable.
+const LIMIT_BYTES_MIN: u64 = 8 << 20;
+
+const FULL: RequestError = RequestError::Unavailable {
+    text: "the broker has too many messages, partitions, groups or queues for its memory limit; \
+           consume messages, delete unused queues, or raise QUEEN_EPHEMERAL_MAX_BYTES",
+};
+
+const TOO_MANY_LEASES: RequestError = RequestError::Overloaded {
+    text: "the broker has too many unacknowledged messages for its memory limit; acknowledge \
+           them, use autoAck, or raise QUEEN_EPHEMERAL_MAX_BYTES",
+};
+
+/// Read by every push and rarely written, so it has its own cache lines.
+#[derive(Debug)]
+#[repr(align(128))]
+pub struct Overhead {
+    /// Message slots, partitions, groups and queues.
+    storage: AtomicI64,
+    /// Leases and redeliveries. They have their own limit, so that a full broker can be drained.
+    leases: AtomicI64,
+    limit: i64,
+}
+
+impl Overhead {
+    pub(super) fn new(broker_bytes: u64) -> Overhead {
+        Overhead {
+            storage: AtomicI64::new(0),
+            leases: AtomicI64::new(0),
+            limit: i64::try_from(broker_bytes.max(LIMIT_BYTES_MIN)).unwrap_or(i64::MAX),
+        }
+    }
+
+    pub fn used_bytes(&self) -> u64 {
+        (self.storage.load(Ordering::Relaxed) + self.leases.load(Ordering::Relaxed)).max(0) as u64
+    }
+
+    pub(crate) fn add_storage(&self, bytes: i64) {
+        self.storage.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add_leases(&self, bytes: i64) {
+        self.leases.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Fails unless `bytes` more fit.
+    pub(crate) fn check_storage(&self, bytes: i64) -> Result<(), RequestError> {
+        match self.storage.load(Ordering::Relaxed) + bytes <= self.limit {
+            true => Ok(()),
+            false => Err(FULL),
+        }
+    }
+
+    /// Pushes leave an eighth of the limit for the consumer groups that will drain them.
+    pub(crate) fn check_push(&self) -> Result<(), RequestError> {
+        self.check_storage(self.limit / 8)
+    }
+
+    pub(crate) fn check_leases(&self) -> Result<(), RequestError> {
+        match self.leases.load(Ordering::Relaxed) <= self.limit / 2 {
+            true => Ok(()),
+            false => Err(TOO_MANY_LEASES),
+        }
+    }
+}

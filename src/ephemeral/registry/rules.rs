@@ -1,0 +1,99 @@
+//! Derives a queue's configuration from its declaration, its tenant's defaults and the policies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{Configuration, QueueRegistry, SharedQueue, lock};
+use crate::ephemeral::types::{QueueOptions, Tier};
+use crate::types::{Policies, QueueClass, TenantId, lower_limit};
+
+const REMATCH_PAGE_QUEUES: usize = 256;
+
+/// The sources of options that apply to many queues.
+#[derive(Clone, Debug, Default)]
+pub struct OptionRules {
+    pub policies: Arc<Policies>,
+    /// The options of each tenant's implicit queues, from its grant.
+    pub defaults: BTreeMap<TenantId, QueueOptions>,
+}
+
+impl QueueRegistry {
+    pub fn policies(&self) -> Arc<Policies> {
+        Arc::clone(&self.rules.load().policies)
+    }
+
+    /// Replaces the rules for new queues. Returns the tenants whose existing queues need
+    /// [`Self::rematch_page`]. `update` runs again if another thread changed the rules meanwhile.
+    pub fn update_rules(
+        &self,
+        mut update: impl FnMut(&OptionRules) -> OptionRules,
+    ) -> BTreeSet<TenantId> {
+        let old = self.rules.rcu(|rules| update(rules));
+        let new = self.rules.load_full();
+        let tenants = [&old, &new].into_iter().flat_map(|rules| {
+            rules
+                .policies
+                .tenants()
+                .chain(rules.defaults.keys().copied())
+        });
+        tenants
+            .filter(|&tenant| {
+                old.policies.of(tenant) != new.policies.of(tenant)
+                    || old.defaults.get(&tenant) != new.defaults.get(&tenant)
+            })
+            .collect()
+    }
+
+    /// Applies the rules to one page of queues. Returns those whose options changed, and the name
+    /// after which to continue, if any.
+    pub fn rematch_page(
+        &self,
+        tenant: TenantId,
+        after: Option<&str>,
+    ) -> (Vec<Arc<SharedQueue>>, Option<Arc<str>>) {
+        let (mut queues, more) = self.page(tenant, after, "", REMATCH_PAGE_QUEUES);
+        let last = queues
+            .last()
+            .filter(|_| more)
+            .map(|queue| Arc::clone(queue.name()));
+        queues.retain(|queue| {
+            // Excludes a concurrent declaration.
+            let _stripe = lock(self.stripe((tenant, queue.name())));
+            let old = queue.configuration();
+            let new = self.configuration_for(tenant, queue.name(), old.declared.as_deref());
+            let is_changed = new.effective != old.effective;
+            if is_changed {
+                queue.configure(new, self.config.shards);
+            }
+            is_changed
+        });
+        (queues, last)
+    }
+
+    /// The caller must hold the name's stripe lock, so that a rematch cannot miss the queue.
+    pub(super) fn configuration_for(
+        &self,
+        tenant: TenantId,
+        name: &str,
+        declared: Option<&QueueOptions>,
+    ) -> Arc<Configuration> {
+        let rules = self.rules.load();
+        let policy = rules
+            .policies
+            .definition(tenant, QueueClass::Ephemeral, name);
+        let mut options = declared
+            .or(rules.defaults.get(&tenant))
+            .copied()
+            .unwrap_or_default();
+        options.ttl_ms = lower_limit(options.ttl_ms, policy.message_ttl_ms);
+        options.queue_expires_ms = lower_limit(options.queue_expires_ms, policy.expires_ms);
+        if declared.is_none() && options == QueueOptions::default() {
+            return Arc::clone(&self.implicit);
+        }
+        Arc::new(Configuration {
+            tier: declared.map_or(Tier::Implicit, |_| Tier::Declared),
+            declared: declared.copied().map(Box::new),
+            effective: self.config.effective(&options),
+        })
+    }
+}

@@ -1,0 +1,526 @@
+//! Per-queue and per-tenant state shared by all cores. The data path accesses it through atomics.
+
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use arc_swap::{ArcSwap, Guard};
+
+use super::budget::Budget;
+use super::groups::{GroupList, SharedGroup};
+use super::overhead::Overhead;
+use crate::ephemeral::types::{DropCounts, EffectiveOptions, Grant, Policy, QueueOptions, Tier};
+use crate::types::{Bucket, RateLimit};
+use crate::types::{MonoTime, RequestError, TenantId};
+
+/// Why a message was dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DropCause {
+    /// A length or byte limit was reached.
+    Bounds,
+    Ttl,
+    /// One consumer group exhausted the retry limit.
+    Retry,
+}
+
+/// An immutable snapshot of a queue's configuration, replaced atomically.
+#[derive(Debug)]
+pub struct Configuration {
+    pub tier: Tier,
+    /// The options of the declaration, to which changed policies are applied.
+    pub(super) declared: Option<Box<QueueOptions>>,
+    pub effective: EffectiveOptions,
+}
+
+/// A tenant's quotas: payload bytes, queue count and push rate.
+#[derive(Debug)]
+pub struct SharedTenant {
+    id: TenantId,
+    budget: Budget,
+    queues: Budget,
+    /// Applies if the grant sets no rate.
+    default_rate: Option<RateLimit>,
+    /// The grant's messages per second, also used as the burst size, or [`NOT_GRANTED`].
+    granted_rate: AtomicU64,
+    bucket: Bucket,
+    /// The broker's. Queues reach it through their tenant, which saves a pointer in each.
+    overhead: Arc<Overhead>,
+}
+
+const NOT_GRANTED: u64 = u64::MAX;
+
+impl SharedTenant {
+    pub(super) fn new(
+        id: TenantId,
+        default_rate: Option<RateLimit>,
+        overhead: Arc<Overhead>,
+    ) -> SharedTenant {
+        SharedTenant {
+            id,
+            budget: Budget::new(None),
+            queues: Budget::new(None),
+            default_rate,
+            granted_rate: AtomicU64::new(NOT_GRANTED),
+            bucket: Bucket::default(),
+            overhead,
+        }
+    }
+
+    /// Applies the limits of a grant, or the defaults for `None`. Lowering a limit evicts nothing.
+    /// Changing the rate refills the token bucket.
+    pub(super) fn set_grant(&self, grant: Option<&Grant>) {
+        self.budget.set_cap(grant.and_then(|grant| grant.max_bytes));
+        self.queues
+            .set_cap(grant.and_then(|grant| grant.max_queues));
+        let rate = grant.and_then(|grant| grant.messages_per_second);
+        let rate = rate.unwrap_or(NOT_GRANTED);
+        if self.granted_rate.swap(rate, Ordering::Relaxed) != rate {
+            self.bucket.fill();
+        }
+    }
+
+    pub fn id(&self) -> TenantId {
+        self.id
+    }
+
+    /// The quota of payload bytes.
+    pub fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    /// The quota of queues. Counts declared queues, implicit queues and reservations.
+    pub fn queues(&self) -> &Budget {
+        &self.queues
+    }
+
+    /// Charges a push of at least one message to the rate limit.
+    ///
+    /// # Errors
+    /// [`RequestError::RateLimited`] if too few tokens remain, or [`RequestError::QuotaExceeded`]
+    /// if the granted rate is 0.
+    pub fn charge(&self, messages: u64, now: MonoTime) -> Result<(), RequestError> {
+        let limit = match self.granted_rate.load(Ordering::Relaxed) {
+            NOT_GRANTED => self.default_rate,
+            0 => {
+                return Err(RequestError::QuotaExceeded {
+                    text: "the tenant's grant allows 0 messages per second; ask the operator to \
+                        raise it",
+                });
+            }
+            rate => Some(RateLimit {
+                per_second: rate,
+                burst: rate,
+            }),
+        };
+        let Some(limit) = limit else {
+            return Ok(());
+        };
+        self.bucket
+            .charge(limit, messages, now)
+            .map_err(|retry_after_s| RequestError::RateLimited { retry_after_s })
+    }
+}
+
+/// The cross-core state of one generation of a queue.
+///
+/// The message count, the waiter count and the dead flag share one atomic word. Idle collection is
+/// therefore a single compare-and-swap from zero, and cannot lose a concurrent push or long poll.
+/// Deletion sets the flag unconditionally. A dead queue accepts neither messages nor waiters.
+#[derive(Debug)]
+pub struct SharedQueue {
+    tenant: Arc<SharedTenant>,
+    name: Arc<str>,
+    generation: u64,
+    /// Bit 0: dead flag. Bits 1 to 31: parked pops. Bits 32 to 63: live messages.
+    state: AtomicU64,
+    bytes: AtomicU64,
+    partitions: AtomicU32,
+    touched_us: AtomicU64,
+    groups: GroupList,
+    configuration: ArcSwap<Configuration>,
+    config_version: AtomicU32,
+    /// Bitmask of the shards with local state for the queue. They are notified of its removal.
+    shards: AtomicU64,
+    /// Allocated on first use; a typical reply queue never needs these fields.
+    cold: OnceLock<Box<ColdFields>>,
+}
+
+/// Memory budget per queue, including the two `Arc` counters.
+const _: () = assert!(size_of::<SharedQueue>() + 16 <= 160);
+
+#[derive(Debug, Default)]
+struct ColdFields {
+    dropped_bounds: AtomicU64,
+    dropped_ttl: AtomicU64,
+    dropped_retry: AtomicU64,
+    /// Push time of each shard's oldest message, in microseconds. Tracked only with several shards
+    /// and `dropOldest`. A value may be earlier than the true one, but never later.
+    oldest: OnceLock<Box<[AtomicU64]>>,
+    /// Like `oldest`, for the time at which each shard can next expire a message.
+    next_expiry: OnceLock<Box<[AtomicU64]>>,
+    renewed_us: AtomicU64,
+}
+
+fn times_per_shard(shards: u16) -> Box<[AtomicU64]> {
+    (0..shards).map(|_| AtomicU64::new(NONE_US)).collect()
+}
+
+/// Returns the shard other than `shard` that has the earliest time, and that time.
+fn earliest_elsewhere(times: &[AtomicU64], shard: u16) -> Option<(u16, MonoTime)> {
+    (0..)
+        .zip(times)
+        .map(|(other, us)| (other, us.load(Ordering::Acquire)))
+        .filter(|&(other, us)| other != shard && us != NONE_US)
+        .min_by_key(|&(_, us)| us)
+        .map(|(other, us)| (other, MonoTime::from_us(us)))
+}
+
+const NONE_US: u64 = u64::MAX;
+
+const DEAD: u64 = 1;
+const WAITER: u64 = 1 << 1;
+const WAITERS: u64 = ((1 << 31) - 1) << 1;
+const MESSAGE: u64 = 1 << 32;
+
+/// A queue's shared state and configuration, its index entries and its hibernated form.
+const QUEUE_BYTES: i64 = 512;
+
+impl Drop for SharedQueue {
+    fn drop(&mut self) {
+        self.tenant.overhead.add_storage(-self.overhead_bytes());
+    }
+}
+
+impl SharedQueue {
+    pub(super) fn new(
+        tenant: Arc<SharedTenant>,
+        name: Arc<str>,
+        generation: u64,
+        configuration: Arc<Configuration>,
+        shards: u16,
+    ) -> SharedQueue {
+        let policy = configuration.effective.policy;
+        let queue = SharedQueue {
+            tenant,
+            name,
+            generation,
+            state: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
+            partitions: AtomicU32::new(0),
+            touched_us: AtomicU64::new(0),
+            groups: GroupList::default(),
+            configuration: ArcSwap::new(configuration),
+            config_version: AtomicU32::new(0),
+            shards: AtomicU64::new(0),
+            cold: OnceLock::new(),
+        };
+        queue.track_oldest(policy, shards);
+        queue.tenant.overhead.add_storage(queue.overhead_bytes());
+        queue
+    }
+
+    fn overhead_bytes(&self) -> i64 {
+        QUEUE_BYTES + self.name.len() as i64 + self.groups.overhead_bytes()
+    }
+
+    fn track_oldest(&self, policy: Policy, shards: u16) {
+        if shards > 1 && policy == Policy::DropOldest {
+            self.cold().oldest.get_or_init(|| times_per_shard(shards));
+        }
+    }
+
+    fn cold(&self) -> &ColdFields {
+        self.cold.get_or_init(Box::default)
+    }
+
+    fn oldest_per_shard(&self) -> Option<&[AtomicU64]> {
+        self.cold
+            .get()?
+            .oldest
+            .get()
+            .map(|oldest_per_shard| &**oldest_per_shard)
+    }
+
+    pub fn tenant(&self) -> &Arc<SharedTenant> {
+        &self.tenant
+    }
+
+    pub fn name(&self) -> &Arc<str> {
+        &self.name
+    }
+
+    /// Distinguishes this queue from earlier and later queues with the same name.
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    pub fn configuration(&self) -> Guard<Arc<Configuration>> {
+        self.configuration.load()
+    }
+
+    pub(super) fn configure(&self, configuration: Arc<Configuration>, shards: u16) {
+        self.track_oldest(configuration.effective.policy, shards);
+        self.configuration.store(configuration);
+        self.config_version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Incremented on every configuration change, so that shards can validate their cached options.
+    pub fn configuration_version(&self) -> u32 {
+        self.config_version.load(Ordering::Acquire)
+    }
+
+    /// Records that `shard` uses the queue. The caller must hold the queue's stripe lock.
+    pub(super) fn add_shard(&self, shard: u16) {
+        self.shards.fetch_or(1 << shard, Ordering::SeqCst);
+    }
+
+    /// Bitmask of the shards with local state for the queue.
+    pub fn shards(&self) -> u64 {
+        self.shards.load(Ordering::Relaxed)
+    }
+
+    /// Whether shards must publish their oldest message with [`Self::set_oldest`].
+    pub fn tracks_oldest(&self) -> bool {
+        self.oldest_per_shard().is_some()
+    }
+
+    /// Publishes the push time of the oldest message on `shard`.
+    pub fn set_oldest(&self, shard: u16, pushed: Option<MonoTime>) {
+        if let Some(oldest) = self.oldest_per_shard() {
+            let us = pushed.map_or(NONE_US, MonoTime::as_us);
+            oldest[usize::from(shard)].store(us, Ordering::Release);
+        }
+    }
+
+    /// Returns the shard and push time of the oldest message outside `shard`.
+    pub fn oldest_elsewhere(&self, shard: u16) -> Option<(u16, MonoTime)> {
+        earliest_elsewhere(self.oldest_per_shard()?, shard)
+    }
+
+    /// Publishes a lower bound on the time at which `shard` can next expire a message.
+    pub fn set_next_expiry(&self, shard: u16, shards: u16, at: MonoTime) {
+        let times = self
+            .cold()
+            .next_expiry
+            .get_or_init(|| times_per_shard(shards));
+        times[usize::from(shard)].store(at.as_us(), Ordering::Release);
+    }
+
+    /// Returns another shard that may have expired messages.
+    pub fn expired_elsewhere(&self, shard: u16, now: MonoTime) -> Option<u16> {
+        let (other, at) = earliest_elsewhere(self.cold.get()?.next_expiry.get()?, shard)?;
+        (at <= now).then_some(other)
+    }
+
+    /// Restarts the period of `queueExpiresMs`, if the queue has that option.
+    pub fn renew(&self, now: MonoTime) {
+        if self.configuration().effective.queue_expires_ms.is_some() {
+            self.cold()
+                .renewed_us
+                .fetch_max(now.as_us(), Ordering::Relaxed);
+        }
+    }
+
+    /// Time of the last [`Self::renew`].
+    pub fn renewed(&self) -> MonoTime {
+        MonoTime::from_us(
+            self.cold
+                .get()
+                .map_or(0, |cold| cold.renewed_us.load(Ordering::Relaxed)),
+        )
+    }
+
+    /// Reserves queue capacity. Returns `Ok(false)` and changes nothing if a limit would be
+    /// exceeded.
+    ///
+    /// The length is checked before bytes are reserved, because even a brief reservation that is
+    /// rolled back could cause a concurrent push to be rejected.
+    ///
+    /// # Errors
+    /// [`QueueRemoved`] if the queue is dead.
+    pub fn reserve(
+        &self,
+        messages: u64,
+        bytes: u64,
+        options: &EffectiveOptions,
+    ) -> Result<bool, QueueRemoved> {
+        let bytes_fit = |used: u64| {
+            let next = used.checked_add(bytes)?;
+            (next <= options.max_bytes).then_some(next)
+        };
+        let fits = |state: u64| {
+            let length = (state / MESSAGE).checked_add(messages)?;
+            let alive = state & DEAD == 0;
+            (alive && length <= options.max_length.min(u64::from(u32::MAX)))
+                .then(|| state + messages * MESSAGE)
+        };
+        let length_fits = fits(self.state.load(Ordering::Acquire)).is_some();
+        if !length_fits
+            || self
+                .bytes
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, bytes_fit)
+                .is_err()
+        {
+            return if self.is_dead() {
+                Err(QueueRemoved)
+            } else {
+                Ok(false)
+            };
+        }
+        match self
+            .state
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, fits)
+        {
+            Ok(_) => Ok(true),
+            Err(state) => {
+                self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+                if state & DEAD == 0 {
+                    Ok(false)
+                } else {
+                    Err(QueueRemoved)
+                }
+            }
+        }
+    }
+
+    /// Releases capacity obtained from [`Self::reserve`].
+    pub fn release(&self, messages: u64, bytes: u64) {
+        let state = self.state.fetch_sub(messages * MESSAGE, Ordering::AcqRel);
+        assert!(
+            state / MESSAGE >= messages,
+            "released {messages} messages in state {state:#x}"
+        );
+        let used = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        assert!(used >= bytes, "released {bytes} of {used} bytes");
+    }
+
+    /// Counts a parked pop. Returns `false` if the queue is dead.
+    pub fn add_waiter(&self) -> bool {
+        let add = |state: u64| (state & DEAD == 0).then_some(state + WAITER);
+        self.state
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, add)
+            .is_ok()
+    }
+
+    pub fn remove_waiter(&self) {
+        let state = self.state.fetch_sub(WAITER, Ordering::AcqRel);
+        assert!(state & WAITERS != 0, "no waiter to remove");
+    }
+
+    /// Marks the queue dead if it has no messages and no waiters. Returns whether it did.
+    pub(super) fn mark_dead_if_unused(&self) -> bool {
+        self.state
+            .compare_exchange(0, DEAD, Ordering::AcqRel, Ordering::Acquire)
+            .is_ok()
+    }
+
+    /// Marks the queue dead regardless of its contents, which the shards free once they notice.
+    /// Returns `false` if it was already dead.
+    pub(super) fn mark_dead(&self) -> bool {
+        self.state.fetch_or(DEAD, Ordering::AcqRel) & DEAD == 0
+    }
+
+    /// Whether the queue has been deleted or collected.
+    pub fn is_dead(&self) -> bool {
+        self.state.load(Ordering::Acquire) & DEAD != 0
+    }
+
+    /// Live messages across all shards.
+    pub fn length(&self) -> u64 {
+        self.state.load(Ordering::Acquire) / MESSAGE
+    }
+
+    /// Parked pops across all shards.
+    pub fn waiters(&self) -> u64 {
+        (self.state.load(Ordering::Acquire) & WAITERS) / WAITER
+    }
+
+    /// Live payload bytes across all shards.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Live partitions over all shards.
+    pub fn partitions(&self) -> u64 {
+        u64::from(self.partitions.load(Ordering::Relaxed))
+    }
+
+    pub fn add_partition(&self) {
+        self.partitions.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn remove_partition(&self) {
+        let before = self.partitions.fetch_sub(1, Ordering::Relaxed);
+        assert!(before > 0, "no partition to remove");
+    }
+
+    pub fn count_drops(&self, cause: DropCause, messages: u64) {
+        let cold = self.cold();
+        let counter = match cause {
+            DropCause::Bounds => &cold.dropped_bounds,
+            DropCause::Ttl => &cold.dropped_ttl,
+            DropCause::Retry => &cold.dropped_retry,
+        };
+        counter.fetch_add(messages, Ordering::Relaxed);
+    }
+
+    /// Messages dropped since the queue was created.
+    pub fn drops(&self) -> DropCounts {
+        let Some(cold) = self.cold.get() else {
+            return DropCounts::default();
+        };
+        DropCounts {
+            bounds: cold.dropped_bounds.load(Ordering::Relaxed),
+            ttl: cold.dropped_ttl.load(Ordering::Relaxed),
+            retry: cold.dropped_retry.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Records a push, pop, ack or reset, which postpones idle collection.
+    pub fn touch(&self, now: MonoTime) {
+        self.touched_us.store(now.as_us(), Ordering::Relaxed);
+    }
+
+    /// Time of the last [`Self::touch`].
+    pub fn touched(&self) -> MonoTime {
+        MonoTime::from_us(self.touched_us.load(Ordering::Relaxed))
+    }
+
+    /// The number of consumer groups.
+    pub fn group_count(&self) -> usize {
+        self.groups.count()
+    }
+
+    /// Changes whenever a group is deleted or its index is reused.
+    pub fn group_replacements(&self) -> u32 {
+        self.groups.replacements()
+    }
+
+    /// Deletes the groups for which `should_delete` is true, and returns their number. The caller must
+    /// notify [`Self::shards`].
+    pub fn delete_groups(&self, should_delete: impl FnMut(&SharedGroup) -> bool) -> u64 {
+        self.groups.delete(should_delete)
+    }
+
+    /// The length of the group list, including deleted groups. It never decreases.
+    pub fn group_version(&self) -> u32 {
+        self.groups.version()
+    }
+
+    /// Returns the groups with index `from` or higher.
+    pub fn groups_since(&self, from: u32) -> Vec<Arc<SharedGroup>> {
+        self.groups.since(from)
+    }
+
+    /// Returns the index of a consumer group, registering it if necessary.
+    ///
+    /// # Errors
+    /// [`RequestError::QuotaExceeded`] if the queue has reached its group limit.
+    pub fn register_group(&self, name: &str) -> Result<u32, RequestError> {
+        self.groups
+            .register(name, &self.shards, &self.tenant.overhead)
+    }
+}
+
+/// The queue was removed concurrently. The caller should look up the name again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QueueRemoved;

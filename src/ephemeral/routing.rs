@@ -1,0 +1,195 @@
+//! Maps commands to shards.
+//!
+//! A partition's owner is a pure function of tenant, queue and partition name, so every core
+//! computes the same result without coordination. The owner of the `Default` partition is the
+//! queue's *home shard*. It serves wildcard pops and coordinates whole-queue commands.
+
+use crate::ephemeral::types::{Ack, Command, MessageId};
+use crate::types::{DEFAULT_PARTITION, TenantId};
+
+/// Where a command must run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShardTarget {
+    Shard(u16),
+    /// An ack that spans several shards. The caller splits it using [`owner_of_id`].
+    Split,
+    /// The command only reads the registry and can run on any core.
+    Any,
+}
+
+/// Routes `command` to the owner of its partition, or to the home shard if it has no partition.
+pub fn route(tenant: TenantId, command: &Command<'_>, shards: u16) -> ShardTarget {
+    let (queue, partition) = match command {
+        Command::Push(push) => (push.queue.as_str(), push.partition.as_str()),
+        Command::Pop(pop) => {
+            let partition = pop.partition.as_ref().map(|partition| partition.as_str());
+            (pop.queue.as_str(), partition.unwrap_or(DEFAULT_PARTITION))
+        }
+        Command::Ack(ack) => return route_acks(tenant, ack, shards),
+        Command::Configure(configure) => (configure.queue.as_str(), DEFAULT_PARTITION),
+        Command::Reset(queue)
+        | Command::Delete(queue)
+        | Command::DeleteGroup { queue, .. }
+        | Command::Depth { queue, .. } => (queue.as_str(), DEFAULT_PARTITION),
+        Command::Queues(_) => return ShardTarget::Any,
+    };
+    ShardTarget::Shard(owner(tenant, queue, partition, shards))
+}
+
+/// Returns the queue name if `command` fans out to every shard that uses the queue.
+pub fn whole_queue<'a>(command: &'a Command<'_>) -> Option<&'a str> {
+    match command {
+        Command::Configure(configure) => Some(configure.queue.as_str()),
+        Command::Reset(queue)
+        | Command::Delete(queue)
+        | Command::DeleteGroup { queue, .. }
+        | Command::Depth { queue, .. } => Some(queue.as_str()),
+        Command::Push(_) | Command::Pop(_) | Command::Ack(_) | Command::Queues(_) => None,
+    }
+}
+
+/// Returns the shard that owns a message id, or the home shard if the id is malformed.
+pub fn owner_of_id(tenant: TenantId, queue: &str, id: &str, shards: u16) -> u16 {
+    let partition = MessageId::parse(id).map_or(DEFAULT_PARTITION, |id| id.partition);
+    owner(tenant, queue, partition, shards)
+}
+
+/// Like [`route`], for an ack request.
+pub fn route_acks(tenant: TenantId, ack: &Ack<'_>, shards: u16) -> ShardTarget {
+    if shards == 1 {
+        return ShardTarget::Shard(0);
+    }
+    let queue = ack.queue.as_str();
+    let id_owner = |id: &str| owner_of_id(tenant, queue, id, shards);
+    let mut items = ack.acks.iter();
+    let first = items.next().map_or_else(
+        || owner(tenant, queue, DEFAULT_PARTITION, shards),
+        |item| id_owner(&item.id),
+    );
+    if items.all(|item| id_owner(&item.id) == first) {
+        ShardTarget::Shard(first)
+    } else {
+        ShardTarget::Split
+    }
+}
+
+/// Returns the shard that owns a partition, in `0..shards`.
+///
+/// The key is hashed with FNV-1a. The queue name is length-prefixed to distinguish `("ab", "c")`
+/// from `("a", "bc")`, and a multiply-shift reduces the hash without a division.
+pub fn owner(tenant: TenantId, queue: &str, partition: &str, shards: u16) -> u16 {
+    assert!(shards > 0);
+    if shards == 1 {
+        return 0;
+    }
+    let mut hash = Fnv::default();
+    hash.write(&tenant.as_u128().to_le_bytes());
+    hash.write(&(queue.len() as u64).to_le_bytes());
+    hash.write(queue.as_bytes());
+    hash.write(partition.as_bytes());
+    let mixed = (hash.0 ^ (hash.0 >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    ((u128::from(mixed) * u128::from(shards)) >> 64) as u16
+}
+
+struct Fnv(u64);
+
+impl Default for Fnv {
+    fn default() -> Fnv {
+        Fnv(0xcbf2_9ce4_8422_2325)
+    }
+}
+
+impl Fnv {
+    fn write(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            self.0 = (self.0 ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::borrow::Cow;
+
+    use super::*;
+    use crate::ephemeral::types::{AckItem, AckStatus, Pop, Push};
+    use crate::types::{GroupName, PartitionName, QueueName};
+
+    fn queue() -> QueueName<'static> {
+        QueueName::new("q").expect("a name")
+    }
+
+    #[test]
+    fn wildcard_pop_routes_to_home_shard() {
+        let push = Command::Push(Push {
+            queue: queue(),
+            partition: PartitionName::DEFAULT,
+            payloads: Vec::new(),
+            ttls_ms: Vec::new(),
+        });
+        let pop = Command::Pop(Pop {
+            queue: queue(),
+            partition: None,
+            group: GroupName::QUEUE_MODE,
+            batch: 1,
+            wait_ms: None,
+            since: None,
+            auto_ack: false,
+        });
+        let route = |command| route(TenantId::DEFAULT, command, 64);
+        assert_eq!(route(&push), route(&pop));
+        assert_eq!(route(&pop), route(&Command::Reset(queue())));
+    }
+
+    #[test]
+    fn acks_route_to_partition_owners() {
+        let ack = |partitions: &[&str]| {
+            let item = |partition: &&str| AckItem {
+                id: Cow::Owned(format!("e:1:{partition}:7")),
+                status: AckStatus::Completed,
+                attempts: None,
+            };
+            Command::Ack(Ack {
+                queue: queue(),
+                group: GroupName::QUEUE_MODE,
+                acks: partitions.iter().map(item).collect(),
+            })
+        };
+        let owner = |partition| owner(TenantId::DEFAULT, "q", partition, 64);
+        assert_ne!(owner("a"), owner("b"));
+        let route = |command| route(TenantId::DEFAULT, &command, 64);
+        assert_eq!(route(ack(&["a", "a"])), ShardTarget::Shard(owner("a")));
+        assert_eq!(route(ack(&["a", "b"])), ShardTarget::Split);
+        assert_eq!(route(ack(&[])), ShardTarget::Shard(owner("Default")));
+    }
+
+    #[test]
+    fn one_shard_owns_everything() {
+        assert_eq!(owner(TenantId::DEFAULT, "q", "p", 1), 0);
+    }
+
+    #[test]
+    fn owners_are_spread_and_stable() {
+        let mut counts = [0_u32; 4];
+        for number in 0..4_000 {
+            let queue = format!("reply/{number}");
+            let shard = owner(TenantId::DEFAULT, &queue, "Default", 4);
+            assert_eq!(shard, owner(TenantId::DEFAULT, &queue, "Default", 4));
+            counts[usize::from(shard)] += 1;
+        }
+        assert!(
+            counts.iter().all(|&count| (800..1_200).contains(&count)),
+            "{counts:?}"
+        );
+    }
+
+    #[test]
+    fn name_boundary_affects_hash() {
+        let shards = 1_024;
+        let pairs = (0..64).filter(|number| {
+            let left = owner(TenantId::DEFAULT, "ab", &format!("c{number}"), shards);
+            left == owner(TenantId::DEFAULT, "a", &format!("bc{number}"), shards)
+        });
+        assert!(pairs.count() < 8);
+    }
+}

@@ -1,0 +1,384 @@
+//! Administrative commands: configure, reset, delete, list and depth.
+//!
+//! All but list start on the queue's home shard, and return `None` if the reply has to wait for
+//! other shards (see `scatter_gather`).
+
+use std::sync::Arc;
+
+use super::depth::DepthScan;
+use super::queue::options_of;
+use super::waiters::{RingSelector, Waiter, WaiterId};
+use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::ephemeral::registry::SharedQueue;
+use crate::ephemeral::types::{
+    Configure, Depth, ListQueues, QueuePage, QueueRow, Reply, ShardOp, Tier,
+};
+use crate::limits;
+use crate::types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId};
+
+impl Shard {
+    /// Declares a queue or replaces its options, keeping its messages.
+    pub(super) fn configure(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        configure: &Configure<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Option<Reply>, RequestError> {
+        let name = configure.queue.as_str();
+        // A persisted declaration must be applied even if the tenant is now over its queue quota.
+        let reservation = configure
+            .stored
+            .then(|| self.registry.reserve_stored_queue(tenant, name));
+        let _reservation = reservation.transpose()?;
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
+            let queue = self.find_or_create_queue(now, tenant, name, effects)?;
+            let shared = Arc::clone(&self.queues[queue].shared);
+            let declared = self.registry.declare(&shared, &configure.options);
+            let Some(effective) = declared else {
+                continue;
+            };
+            shared.renew(now);
+            self.reload_options(now, queue, effects);
+            let reply = Reply::Configured {
+                effective,
+                durable: configure.stored,
+            };
+            return Ok(self.scatter(client, &shared, &ShardOp::Configure, reply, effects));
+        }
+        Err(Shard::REMOVED_REPEATEDLY)
+    }
+
+    /// Applies the registry's current options to the local rings, deadlines and open windows.
+    pub(super) fn reload_options(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
+        let local = &self.queues[queue];
+        let before = local.options;
+        let (version, after) = options_of(&local.shared);
+        if let Some(ttl_ms) = before.ttl_ms
+            && after.ttl_ms != before.ttl_ms
+        {
+            // Expire under the old TTL first, so that a longer TTL cannot revive messages.
+            let next_step_us = now.ttl_deadline(DEADLINE_STEP_MS).as_us();
+            let cutoff = MonoTime::from_us(next_step_us.saturating_sub(ttl_ms * 1_000)).min(now);
+            let mut steps = limits::EXPIRE_STEP_MAX;
+            for ring in self.rings_or_sweep(queue) {
+                if !self.refresh_ring_within(now, ring, &mut steps, effects) {
+                    self.rings[ring].keep_expired(cutoff);
+                }
+            }
+            let local = &mut self.queues[queue];
+            if local.is_sweeping {
+                local.expired_before = local.expired_before.max(cutoff);
+            }
+        }
+        let local = &mut self.queues[queue];
+        local.config_version = version;
+        local.options = after;
+        local.version += 1;
+        if after.policy != before.policy {
+            local.by_age_version = local.version;
+        }
+        if after.ttl_ms != before.ttl_ms {
+            self.refresh_rings(now, queue, effects);
+        }
+        for ring in self.rings_or_sweep(queue) {
+            self.sync_ring(ring);
+            self.publish_ring_use(now, ring);
+            self.arm_ring(now, ring);
+        }
+        self.update_unused_timer(now, queue);
+        self.publish_oldest(queue);
+        // Always republish: pops may have parked under intermediate options that this shard never
+        // saw.
+        self.republish_ready_bits(queue);
+        if after.window_buffer != before.window_buffer {
+            self.reopen_windows(now, queue, effects);
+        }
+    }
+
+    /// Drops all messages, leases and redeliveries, and moves every cursor to the tail.
+    pub(super) fn reset(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        name: &str,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Reply> {
+        let Some(queue) = self.find_queue(now, tenant, name, effects) else {
+            return Some(Reply::Reset { dropped: 0 });
+        };
+        let shared = Arc::clone(&self.queues[queue].shared);
+        shared.touch(now);
+        let dropped = self.reset_rings(now, queue);
+        let reply = Reply::Reset { dropped };
+        self.scatter(client, &shared, &ShardOp::Reset, reply, effects)
+    }
+
+    /// Resets the queue's local rings and returns the number of messages dropped, or 0 if a sweep
+    /// will report it.
+    pub(super) fn reset_rings(&mut self, now: MonoTime, queue: u32) -> u64 {
+        let local = &mut self.queues[queue];
+        local.version += 1;
+        local.reset_version = local.version;
+        local.by_age_version = local.version;
+        for ring in self.rings_or_sweep(queue) {
+            self.sync_ring(ring);
+            self.publish_ring_use(now, ring);
+            self.arm_ring(now, ring);
+        }
+        self.publish_oldest(queue);
+        self.mark_window_dirty(queue);
+        let local = &mut self.queues[queue];
+        if local.is_sweeping {
+            0
+        } else {
+            std::mem::take(&mut local.reset_dropped)
+        }
+    }
+
+    /// Deletes a queue. Its parked pops move to a new implicit queue with the same name.
+    pub(super) fn delete(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        name: &str,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Reply> {
+        let not_found = Reply::Deleted {
+            deleted: false,
+            declared: false,
+        };
+        let Some(queue) = self.find_queue(now, tenant, name, effects) else {
+            return Some(not_found);
+        };
+        let shared = Arc::clone(&self.queues[queue].shared);
+        let declared = shared.configuration().tier == Tier::Declared;
+        let deleted = self.registry.delete(&shared);
+        self.discard_dead_queue(now, queue, effects);
+        if !deleted {
+            // Another thread collected the queue, or replaced it because it moved.
+            return self.delete(now, client, tenant, name, effects);
+        }
+        let reply = Reply::Deleted {
+            deleted: true,
+            declared,
+        };
+        self.scatter(client, &shared, &ShardOp::Delete, reply, effects)
+    }
+
+    /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.
+    pub(super) fn refresh_rings(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
+        let mut steps = limits::EXPIRE_STEP_MAX;
+        for ring in self.rings_or_sweep(queue) {
+            self.refresh_ring_within(now, ring, &mut steps, effects);
+            self.arm_ring(now, ring);
+        }
+    }
+
+    /// Returns all pops parked on a queue, oldest first.
+    pub(super) fn waiters_of(&self, queue: u32) -> Vec<WaiterId> {
+        let local = &self.queues[queue];
+        if self.waiters.len() < local.partitions.len() * local.groups.len().max(1) {
+            return self.waiters.on_queue(queue);
+        }
+        let mut waiter_ids: Vec<WaiterId> = local
+            .groups
+            .iter()
+            .flat_map(|group| group.waiters.iter().copied())
+            .collect();
+        for ring in local.partitions.rings() {
+            let groups = &self.rings[ring].groups;
+            waiter_ids.extend(
+                groups
+                    .iter()
+                    .flat_map(|group| group.waiters.iter().copied()),
+            );
+        }
+        waiter_ids.sort_unstable();
+        waiter_ids
+    }
+
+    fn reopen_windows(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
+        for waiter_id in self.waiters_of(queue) {
+            self.reset_window(waiter_id);
+        }
+        for ring in self.rings_or_sweep(queue) {
+            for group in 0..self.rings[ring].groups.len() as u32 {
+                self.serve(now, ring, group, effects);
+            }
+        }
+        // Messages on other shards may satisfy the new window.
+        for group in 0..self.queues[queue].groups.len() as u32 {
+            self.serve_all_rings(now, queue, group, effects);
+        }
+    }
+
+    pub(super) fn unpark_all(&mut self, now: MonoTime, queue: u32) -> Vec<DetachedWaiter> {
+        let waiter_ids = self.waiters_of(queue);
+        let mut parked = Vec::with_capacity(waiter_ids.len());
+        for waiter_id in waiter_ids {
+            let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+            let group =
+                Arc::clone(self.queues[queue].groups[waiter.selector.group as usize].name());
+            let partition = waiter
+                .selector
+                .ring
+                .map(|ring| Arc::clone(&self.rings[ring].partition));
+            parked.push(DetachedWaiter {
+                waiter_id,
+                waiter,
+                group,
+                partition,
+            });
+        }
+        parked
+    }
+
+    /// Parks a pop on the next generation of its deleted queue, keeping its position and deadline.
+    /// If the queue has moved to another broker, the pop returns empty.
+    pub(super) fn repark(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        name: &str,
+        parked: DetachedWaiter,
+        effects: &mut Vec<Effect>,
+    ) {
+        let DetachedWaiter {
+            waiter_id,
+            waiter,
+            group,
+            partition,
+        } = parked;
+        if !self.registry.owns(tenant, name) {
+            let reply = Reply::Popped(self.no_messages(tenant, name));
+            return effects.push(Effect::Reply {
+                client: waiter.client,
+                reply,
+            });
+        }
+        let mut failure = Shard::REMOVED_REPEATEDLY;
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
+            let selector =
+                match self.resolve(now, tenant, name, &group, partition.as_deref(), effects) {
+                    Ok(selector) => selector,
+                    Err(err) => {
+                        failure = err;
+                        break;
+                    }
+                };
+            let waiter = Waiter {
+                selector,
+                window_closes: None,
+                ..waiter
+            };
+            if self.park(now, waiter_id, waiter) {
+                self.serve_reparked(now, selector, waiter_id, effects);
+                return;
+            }
+        }
+        let reply = Reply::Rejected(failure);
+        effects.push(Effect::Reply {
+            client: waiter.client,
+            reply,
+        });
+    }
+
+    /// Serves a pop that was just re-parked: other cores may already have pushed to the new queue.
+    fn serve_reparked(
+        &mut self,
+        now: MonoTime,
+        selector: RingSelector,
+        waiter_id: WaiterId,
+        effects: &mut Vec<Effect>,
+    ) {
+        let windowed = self.queues[selector.queue].has_window();
+        let ready_mask = self.ready_remote_shards(selector);
+        if !windowed && ready_mask != 0 {
+            self.forward_waiter(now, waiter_id, ready_mask, None, effects);
+        } else {
+            self.serve_parked(now, selector, effects);
+        }
+    }
+
+    /// Returns one page of the queue listing.
+    pub fn page(&self, tenant: TenantId, list: &ListQueues<'_>) -> QueuePage {
+        let after = list.after.as_deref();
+        let (queues, more) = self
+            .registry
+            .page(tenant, after, &list.prefix, list.limit as usize);
+        let row = |shared: &Arc<SharedQueue>| {
+            let configuration = shared.configuration();
+            QueueRow {
+                queue: Arc::clone(shared.name()),
+                tier: configuration.tier,
+                depth: shared.length(),
+                bytes: shared.bytes(),
+                partitions: shared.partitions(),
+                groups: shared.group_count() as u64,
+                drops: shared.drops(),
+                options: configuration.effective,
+            }
+        };
+        let rows = queues.iter().map(row).collect();
+        QueuePage {
+            rows,
+            more,
+            broker_bytes: self.registry.broker().used(),
+        }
+    }
+
+    /// Reports a queue's backlog. Does not count as activity for idle collection.
+    pub(super) fn depth(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        name: &str,
+        group_filter: Option<&str>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Option<Reply>, RequestError> {
+        let Some(queue) = self.find_queue(now, tenant, name, effects) else {
+            return Err(RequestError::QueueNotFound { queue: name.into() });
+        };
+        let depth = self.local_depth(now, queue, group_filter, effects);
+        let shared = Arc::clone(&self.queues[queue].shared);
+        let op = ShardOp::Depth {
+            group: group_filter.map(Arc::from),
+        };
+        let reply = Reply::Depth(Box::new(depth));
+        Ok(self.scatter(client, &shared, &op, reply, effects))
+    }
+
+    /// Returns the backlog of the local partitions together with the queue-wide counters. It is
+    /// empty if a sweep will measure it.
+    pub(super) fn local_depth(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        group_filter: Option<&str>,
+        effects: &mut Vec<Effect>,
+    ) -> Depth {
+        let (mut scan, mut steps) = (DepthScan::new(group_filter), limits::EXPIRE_STEP_MAX);
+        for ring in self.rings_or_sweep(queue) {
+            self.refresh_ring_within(now, ring, &mut steps, effects);
+        }
+        if !self.queues[queue].is_sweeping {
+            for ring in self.queues[queue].partitions.rings() {
+                scan.add(&self.queues[queue], &self.rings[ring]);
+            }
+        }
+        scan.finish(&self.queues[queue])
+    }
+}
+
+/// A waiter removed from a deleted queue, with the names needed to park it again.
+pub(super) struct DetachedWaiter {
+    waiter_id: WaiterId,
+    waiter: Waiter,
+    group: Arc<str>,
+    partition: Option<Arc<str>>,
+}

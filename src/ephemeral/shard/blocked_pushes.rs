@@ -1,0 +1,232 @@
+//! Pushes that are blocked until queue capacity has been freed.
+//!
+//! A push blocks when its queue is full and the messages to evict or expire are on another shard,
+//! or are too many for one event. Later pushes to that queue on this shard wait behind it, which
+//! preserves their order. The number of pushes is limited, and so are the time and the attempts
+//! without progress.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::capacity::CapacityRequest;
+use super::deadlines::DeadlineKind;
+use super::expiry::SLICE_INTERVAL_MS;
+use super::name_index::{NameRef, QueueName};
+use super::{Effect, Shard};
+use crate::ephemeral::types::{Push, Reply};
+use crate::limits;
+use crate::types::{MonoTime, RequestError, RequestId, TenantId};
+
+/// Competing pushes can take the freed capacity, so retrying does not guarantee progress.
+const ATTEMPTS_MAX: u32 = 64;
+const RETRY_INTERVAL_MS: u64 = 20;
+/// Outlasts a scheduling stall: a push that times out may already have had messages evicted for it.
+const TIMEOUT_MS: u64 = 1_250;
+
+const _: () = assert!(RETRY_INTERVAL_MS < TIMEOUT_MS);
+
+#[derive(Debug)]
+struct BlockedPush {
+    client: RequestId,
+    push: Push<'static>,
+    needed: CapacityRequest,
+    /// The push is rejected after this time.
+    deadline: MonoTime,
+    attempts: u32,
+}
+
+/// The blocked pushes of one queue, in arrival order. Only the first has requested eviction.
+#[derive(Debug)]
+struct BlockedQueue {
+    tenant: TenantId,
+    name: Arc<str>,
+    pushes: VecDeque<BlockedPush>,
+    /// When to retry the first push if no reply arrives.
+    retry_at: MonoTime,
+}
+
+/// All blocked pushes of a shard, by token and by queue name.
+#[derive(Debug, Default)]
+pub(super) struct BlockedPushes {
+    queues: BTreeMap<u64, BlockedQueue>,
+    by_name: HashMap<QueueName, u64>,
+    last_token: u64,
+}
+
+impl BlockedPushes {
+    /// Number of queues with blocked pushes.
+    pub(super) fn len(&self) -> usize {
+        self.queues.len()
+    }
+
+    /// Returns the queue's token if it has blocked pushes.
+    pub(super) fn token(&self, tenant: TenantId, name: &str) -> Option<u64> {
+        if self.queues.is_empty() {
+            return None;
+        }
+        self.by_name.get(&NameRef(tenant, name)).copied()
+    }
+
+    pub(super) fn retry_at(&self, token: u64) -> Option<MonoTime> {
+        self.queues.get(&token).map(|blocked| blocked.retry_at)
+    }
+
+    pub(super) fn next_token(&mut self) -> u64 {
+        self.last_token += 1;
+        self.last_token
+    }
+}
+
+impl Shard {
+    /// Payload bytes that blocked pushes have reserved from their tenants. Used by the simulation.
+    pub fn waiting_bytes(&self) -> impl Iterator<Item = (TenantId, u64)> {
+        self.blocked.queues.values().flat_map(|blocked| {
+            let reserved = blocked.pushes.iter().map(|push| push.needed);
+            let reserved = reserved.filter(|needed| needed.budgets_reserved);
+            reserved.map(|needed| (blocked.tenant, needed.bytes))
+        })
+    }
+
+    /// Blocks a push to a queue that has no blocked pushes yet.
+    pub(super) fn block_push(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        client: RequestId,
+        push: &mut Push<'_>,
+        needed: CapacityRequest,
+    ) {
+        let blocked = BlockedQueue {
+            tenant,
+            name: push.queue.as_str().into(),
+            pushes: VecDeque::from([blocked_push(now, client, push, needed)]),
+            retry_at: MonoTime::NEVER,
+        };
+        self.schedule_retry(retry_time(now, &needed), needed.token, blocked);
+    }
+
+    /// Appends a push to those already blocked. Fails at [`limits::BLOCKED_PUSHES_MAX`].
+    pub(super) fn block_behind(
+        &mut self,
+        now: MonoTime,
+        token: u64,
+        client: RequestId,
+        push: &mut Push<'_>,
+    ) -> Result<(), RequestError> {
+        let blocked = self
+            .blocked
+            .queues
+            .get_mut(&token)
+            .expect("a request is waiting");
+        if blocked.pushes.len() >= limits::BLOCKED_PUSHES_MAX {
+            return Err(EVICTION_TIMEOUT);
+        }
+        let needed = CapacityRequest::new(push, token);
+        blocked
+            .pushes
+            .push_back(blocked_push(now, client, push, needed));
+        Ok(())
+    }
+
+    /// Stores the blocked pushes and arms their retry deadline. The deadline is needed when
+    /// concurrent pushes have reserved the capacity but not stored their messages: there is then no
+    /// shard to ask, so no reply will come.
+    fn schedule_retry(&mut self, retry_at: MonoTime, token: u64, mut blocked: BlockedQueue) {
+        blocked.retry_at = retry_at;
+        self.deadlines
+            .insert(blocked.retry_at, DeadlineKind::BlockedPush(token));
+        let name = QueueName(blocked.tenant, Arc::clone(&blocked.name));
+        self.blocked.by_name.insert(name, token);
+        self.blocked.queues.insert(token, blocked);
+    }
+
+    /// Retries a queue's blocked pushes in order until one blocks again. Returns `false` if the
+    /// step limit was reached and the rest were rescheduled.
+    pub(super) fn retry_blocked(
+        &mut self,
+        now: MonoTime,
+        token: u64,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let Some(mut blocked) = self.blocked.queues.remove(&token) else {
+            return true;
+        };
+        let name = NameRef(blocked.tenant, &blocked.name);
+        self.blocked.by_name.remove(&name);
+        for _ in 0..limits::BLOCKED_STEP_MAX {
+            let Some(mut first) = blocked.pushes.pop_front() else {
+                return true;
+            };
+            let queue_length = first.needed.queue_length;
+            let result = if first.attempts >= ATTEMPTS_MAX || first.deadline <= now {
+                Err(EVICTION_TIMEOUT)
+            } else {
+                let needed = &mut first.needed;
+                self.try_push(now, blocked.tenant, &mut first.push, needed, effects)
+            };
+            let reply = match result {
+                Ok(Some(pushed)) => Reply::Pushed(pushed),
+                Err(err) => {
+                    self.release_budgets(blocked.tenant, first.needed);
+                    Reply::Rejected(err)
+                }
+                Ok(None) => {
+                    let (needed, is_retry) = (first.needed, queue_length < u64::MAX);
+                    first.attempts += 1;
+                    blocked.pushes.push_front(first);
+                    if is_retry && needed.queue_length < queue_length {
+                        for push in &mut blocked.pushes {
+                            (push.deadline, push.attempts) = (now.after_ms(TIMEOUT_MS), 0);
+                        }
+                    }
+                    self.schedule_retry(retry_time(now, &needed), token, blocked);
+                    return true;
+                }
+            };
+            effects.push(Effect::Reply {
+                client: first.client,
+                reply,
+            });
+        }
+        let finished = blocked.pushes.is_empty();
+        if !finished {
+            self.schedule_retry(now, token, blocked);
+        }
+        finished
+    }
+}
+
+const EVICTION_TIMEOUT: RequestError = RequestError::Overloaded {
+    text: "timed out evicting the queue's oldest messages; retry shortly",
+};
+
+fn retry_time(now: MonoTime, needed: &CapacityRequest) -> MonoTime {
+    now.after_ms(if needed.steps == 0 {
+        SLICE_INTERVAL_MS
+    } else {
+        RETRY_INTERVAL_MS
+    })
+}
+
+fn blocked_push(
+    now: MonoTime,
+    client: RequestId,
+    push: &mut Push<'_>,
+    needed: CapacityRequest,
+) -> BlockedPush {
+    let detached = Push {
+        queue: push.queue.clone(),
+        partition: push.partition.clone(),
+        payloads: std::mem::take(&mut push.payloads),
+        ttls_ms: std::mem::take(&mut push.ttls_ms),
+    };
+    BlockedPush {
+        client,
+        push: detached.into_owned(),
+        needed,
+        deadline: now.after_ms(TIMEOUT_MS),
+        attempts: 0,
+    }
+}

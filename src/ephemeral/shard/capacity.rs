@@ -1,0 +1,453 @@
+//! Capacity reservation and eviction for pushes.
+//!
+//! A push must fit the queue's `maxLength` and `maxBytes`, and the byte *budgets* of the tenant and
+//! the broker. A full queue first removes expired messages, then applies its overflow policy.
+//!
+//! `dropOldest` evicts in push order across all partitions. Each shard publishes the push time of
+//! its oldest message. If the oldest is on another shard, the push sends that shard an eviction
+//! request and blocks (see `blocked_pushes`).
+
+use super::{Effect, Shard};
+use crate::ephemeral::registry::QueueRemoved;
+use crate::ephemeral::types::{EffectiveOptions, EvictRequest, Policy, Push, ShardMessage};
+use crate::limits::EXPIRE_STEP_MAX;
+use crate::types::{MonoTime, RequestError, TenantId};
+
+const TENANT_FULL: RequestError = RequestError::QuotaExceeded {
+    text: "the tenant's payload byte quota is exhausted; consume messages, or reset or delete \
+           queues",
+};
+
+const BROKER_FULL: RequestError = RequestError::Unavailable {
+    text: "the broker's payload byte limit is reached; consume messages, raise \
+           QUEEN_EPHEMERAL_MAX_BYTES, or free abandoned queues with an expires policy \
+           (/api/v1/policies) or a message TTL (ttlMs)",
+};
+
+/// The capacity that a push needs.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CapacityRequest {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+    /// Correlates eviction replies with the push if it blocks.
+    pub(super) token: u64,
+    /// Whether the tenant and broker budgets have been charged. This precedes any eviction, and the
+    /// charge is kept while the push is blocked.
+    pub(super) budgets_reserved: bool,
+    /// Messages that the current attempt may still expire or evict.
+    pub(super) steps: usize,
+    /// The lowest length of the queue while the push was blocked.
+    pub(super) queue_length: u64,
+}
+
+impl CapacityRequest {
+    pub(super) fn new(push: &Push<'_>, token: u64) -> CapacityRequest {
+        CapacityRequest {
+            messages: push.payloads.len() as u64,
+            bytes: push
+                .payloads
+                .iter()
+                .map(|payload| payload.len() as u64)
+                .sum(),
+            token,
+            budgets_reserved: false,
+            steps: 0,
+            queue_length: u64::MAX,
+        }
+    }
+}
+
+/// A push may displace as many messages as it has, and a fixed number more.
+fn steps_per_attempt(messages: u64) -> usize {
+    messages as usize + EXPIRE_STEP_MAX / 2
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReserveOutcome {
+    Reserved,
+    /// Another shard must first evict messages or finish storing a push, or the steps ran out.
+    Blocked,
+    QueueRemoved,
+}
+
+impl Shard {
+    /// Returned when a queue is removed concurrently on every lookup attempt.
+    pub(super) const REMOVED_REPEATEDLY: RequestError = RequestError::Overloaded {
+        text: "the queue was deleted repeatedly during the request; retry shortly",
+    };
+
+    /// Rejects a push that would not fit even if the queue were empty.
+    pub(super) fn check_fits_empty(
+        &self,
+        queue: Option<u32>,
+        name: &str,
+        count: u64,
+        bytes: u64,
+    ) -> Result<(), RequestError> {
+        let options = match queue {
+            Some(queue) => self.options(queue),
+            None => self.registry.implicit_options(),
+        };
+        let never_fits = |bound, limit, wanted| {
+            Err(RequestError::PushTooLarge {
+                queue: name.into(),
+                option: bound,
+                limit,
+                requested: wanted,
+            })
+        };
+        if bytes > options.max_bytes {
+            return never_fits("maxBytes", options.max_bytes, bytes);
+        }
+        if count > options.max_length {
+            return never_fits("maxLength", options.max_length, count);
+        }
+        Ok(())
+    }
+
+    pub(super) fn options(&self, queue: u32) -> &EffectiveOptions {
+        &self.queues[queue].options
+    }
+
+    /// Reserves capacity in the queue, then in the tenant and broker budgets. Eviction starts only
+    /// after both budgets are reserved, so a push that they reject evicts nothing.
+    pub(super) fn reserve(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        needed: &mut CapacityRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<ReserveOutcome, RequestError> {
+        needed.steps = steps_per_attempt(needed.messages);
+        let options = *self.options(queue);
+        if !needed.budgets_reserved && self.check_budgets(queue, needed.bytes).is_err() {
+            if self.reclaim_expired(now, queue, needed, effects) {
+                return Ok(ReserveOutcome::Blocked);
+            }
+            self.reject_early(queue, needed, &options)?;
+        }
+        let Ok(mut queue_reserved) = self.reserve_in_queue(queue, needed) else {
+            return Ok(ReserveOutcome::QueueRemoved);
+        };
+        if !queue_reserved {
+            if self.reclaim_expired(now, queue, needed, effects) {
+                return Ok(ReserveOutcome::Blocked);
+            }
+            let Ok(reserved) = self.reserve_in_queue(queue, needed) else {
+                return Ok(ReserveOutcome::QueueRemoved);
+            };
+            queue_reserved = reserved;
+        }
+        if !queue_reserved && options.policy == Policy::Reject {
+            return Err(self.queue_full(queue, needed.bytes));
+        }
+        if !needed.budgets_reserved
+            && let Err(err) = self.reserve_budgets(queue, needed.bytes)
+        {
+            if queue_reserved {
+                let shared = &self.queues[queue].shared;
+                shared.release(needed.messages, needed.bytes);
+            }
+            return Err(err);
+        }
+        needed.budgets_reserved = true;
+        if queue_reserved {
+            return Ok(ReserveOutcome::Reserved);
+        }
+        Ok(self.evict_until_fits(now, queue, needed, effects))
+    }
+
+    /// Removes expired messages, which must not cause a rejection or an eviction. Returns `true` if
+    /// the push has to wait for another shard to do the same, or for more steps.
+    fn reclaim_expired(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        needed: &mut CapacityRequest,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let fits = self.expire_until_fits(
+            now,
+            queue,
+            needed.messages,
+            needed.bytes,
+            &mut needed.steps,
+            effects,
+        );
+        if !fits && needed.steps == 0 {
+            return true;
+        }
+        let remote = self.queues[queue]
+            .shared
+            .expired_elsewhere(self.settings.shard, now);
+        let Some(shard) = remote.filter(|_| !fits) else {
+            return false;
+        };
+        self.request_eviction(queue, shard, needed, effects);
+        true
+    }
+
+    /// Rejects a push that exceeds a budget before it reserves queue capacity. Even a brief
+    /// reservation could cause a concurrent push to be rejected.
+    fn reject_early(
+        &self,
+        queue: u32,
+        needed: &CapacityRequest,
+        options: &EffectiveOptions,
+    ) -> Result<(), RequestError> {
+        let Err(err) = self.check_budgets(queue, needed.bytes) else {
+            return Ok(());
+        };
+        let fits_queue = self.fits_queue(queue, needed.messages, needed.bytes);
+        if !fits_queue && options.policy == Policy::Reject {
+            return Err(self.queue_full(queue, needed.bytes));
+        }
+        Err(err)
+    }
+
+    /// Releases any tenant and broker bytes reserved for a rejected push.
+    pub(super) fn release_budgets(&mut self, tenant: TenantId, needed: CapacityRequest) {
+        if needed.budgets_reserved {
+            let tenant = self.tenant(tenant).expect("tenant is cached");
+            tenant.budget().release(needed.bytes);
+            self.registry.broker().release(needed.bytes);
+        }
+    }
+
+    /// Evicts local messages until the push fits or the oldest message is on another shard.
+    fn evict_until_fits(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        needed: &mut CapacityRequest,
+        effects: &mut Vec<Effect>,
+    ) -> ReserveOutcome {
+        if !self.queues[queue].is_indexed_by_age() {
+            // The sweep may yet find older messages, or free those that a reset has dropped.
+            return ReserveOutcome::Blocked;
+        }
+        while needed.steps > 0 {
+            let local = self.oldest_local(queue);
+            let remote = self.oldest_elsewhere(queue);
+            match (local, remote) {
+                (local, Some((shard, pushed_at)))
+                    if local.is_none_or(|(oldest, _)| pushed_at < oldest) =>
+                {
+                    self.publish_oldest(queue);
+                    self.request_eviction(queue, shard, needed, effects);
+                    return ReserveOutcome::Blocked;
+                }
+                (Some((_, ring)), _) => self.evict_oldest(now, ring, &mut needed.steps),
+                (None, _) => {
+                    // Concurrent pushes have reserved the capacity but not stored their messages
+                    // yet.
+                    assert!(
+                        self.settings.shards > 1,
+                        "queue is full but has nothing to evict"
+                    );
+                    return ReserveOutcome::Blocked;
+                }
+            }
+            match self.reserve_in_queue(queue, needed) {
+                Ok(true) => return ReserveOutcome::Reserved,
+                Ok(false) => {}
+                Err(QueueRemoved) => return ReserveOutcome::QueueRemoved,
+            }
+        }
+        self.publish_oldest(queue);
+        ReserveOutcome::Blocked
+    }
+
+    /// Evicts one message, and schedules shrinking if that empties the ring.
+    fn evict_oldest(&mut self, now: MonoTime, ring: u32, steps: &mut usize) {
+        *steps = steps.saturating_sub(self.rings[ring].removal_steps());
+        self.with_ring(ring, |ring, changes| ring.evict_oldest(changes));
+        if self.rings[ring].slots.live() == 0 {
+            self.arm_shrinking(now, ring);
+        }
+    }
+
+    fn oldest_elsewhere(&self, queue: u32) -> Option<(u16, MonoTime)> {
+        let shared = &self.queues[queue].shared;
+        shared.oldest_elsewhere(self.settings.shard)
+    }
+
+    fn request_eviction(
+        &self,
+        queue: u32,
+        shard: u16,
+        needed: &CapacityRequest,
+        effects: &mut Vec<Effect>,
+    ) {
+        let message = ShardMessage::Evict(EvictRequest {
+            queue: self.queues[queue].queue_ref(),
+            token: needed.token,
+            messages: needed.messages,
+            bytes: needed.bytes,
+            may_evict: needed.budgets_reserved,
+        });
+        effects.push(Effect::Send { shard, message });
+    }
+
+    /// Expires overdue messages, then evicts while the push does not fit and the oldest message is
+    /// local.
+    pub(super) fn on_evict_request(
+        &mut self,
+        now: MonoTime,
+        from: u16,
+        request: &EvictRequest,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(queue) = self.find_generation(now, &request.queue, effects) {
+            let options = *self.options(queue);
+            let mut steps = steps_per_attempt(request.messages);
+            self.expire_until_fits(
+                now,
+                queue,
+                request.messages,
+                request.bytes,
+                &mut steps,
+                effects,
+            );
+            while steps > 0
+                && request.may_evict
+                && options.policy == Policy::DropOldest
+                && !self.fits_queue(queue, request.messages, request.bytes)
+                && let Some((oldest, ring)) = self.oldest_local(queue)
+                && self
+                    .oldest_elsewhere(queue)
+                    .is_none_or(|(_, pushed_at)| oldest <= pushed_at)
+            {
+                self.evict_oldest(now, ring, &mut steps);
+            }
+            self.publish_oldest(queue);
+        }
+        let message = ShardMessage::EvictDone {
+            token: request.token,
+        };
+        effects.push(Effect::Send {
+            shard: from,
+            message,
+        });
+    }
+
+    fn fits_queue(&self, queue: u32, messages: u64, bytes: u64) -> bool {
+        let shared = &self.queues[queue].shared;
+        let options = self.options(queue);
+        shared.length() + messages <= options.max_length
+            && shared.bytes() + bytes <= options.max_bytes
+    }
+
+    fn reserve_in_queue(&self, queue: u32, needed: &CapacityRequest) -> Result<bool, QueueRemoved> {
+        let queue = &self.queues[queue];
+        queue
+            .shared
+            .reserve(needed.messages, needed.bytes, &queue.options)
+    }
+
+    fn queue_full(&self, queue: u32, bytes: u64) -> RequestError {
+        let shared = &self.queues[queue].shared;
+        let options = self.options(queue);
+        let (bound, limit) = if shared.bytes() + bytes > options.max_bytes {
+            ("maxBytes", options.max_bytes)
+        } else {
+            ("maxLength", options.max_length)
+        };
+        RequestError::QueueFull {
+            queue: shared.name().clone(),
+            option: bound,
+            limit,
+        }
+    }
+
+    pub(super) fn reserve_budgets(&self, queue: u32, bytes: u64) -> Result<(), RequestError> {
+        self.check_budgets(queue, bytes)?;
+        let tenant = self.queues[queue].shared.tenant();
+        if !tenant.budget().reserve(bytes) {
+            return Err(TENANT_FULL);
+        }
+        if !self.registry.broker().reserve(bytes) {
+            tenant.budget().release(bytes);
+            return Err(BROKER_FULL);
+        }
+        Ok(())
+    }
+
+    fn check_budgets(&self, queue: u32, bytes: u64) -> Result<(), RequestError> {
+        if !self.queues[queue].shared.tenant().budget().fits(bytes) {
+            return Err(TENANT_FULL);
+        }
+        if !self.registry.broker().fits(bytes) {
+            return Err(BROKER_FULL);
+        }
+        Ok(())
+    }
+
+    /// Expires local messages until a push fits, and returns whether it does. Visits only the rings
+    /// that may have some.
+    fn expire_until_fits(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        messages: u64,
+        bytes: u64,
+        steps: &mut usize,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        while !self.fits_queue(queue, messages, bytes) || self.check_budgets(queue, bytes).is_err()
+        {
+            let Some(&(_, ring)) = self.queues[queue]
+                .by_expiry
+                .first()
+                .filter(|&&(at, _)| at <= now && *steps > 0)
+            else {
+                return false;
+            };
+            let is_finished = self.refresh_ring_within(now, ring, steps, effects);
+            *steps = if is_finished {
+                steps.saturating_sub(1)
+            } else {
+                0
+            };
+            self.arm_ring(now, ring);
+        }
+        true
+    }
+
+    /// Publishes the push time of the oldest local message, if the queue tracks it.
+    pub(super) fn publish_oldest(&mut self, queue: u32) {
+        if self.queues[queue].shared.tracks_oldest() {
+            let oldest = self.oldest_local(queue).map(|(pushed_at, _)| pushed_at);
+            let shared = &self.queues[queue].shared;
+            shared.set_oldest(self.settings.shard, oldest);
+        }
+    }
+
+    /// Updates the ring's entry in `by_age`.
+    #[inline]
+    pub(super) fn index_by_age(&mut self, key: u32) {
+        let ring = &mut self.rings[key];
+        let queue = &mut self.queues[ring.queue];
+        let oldest = match queue.options.policy {
+            Policy::DropOldest => ring.oldest_live_pushed().unwrap_or(MonoTime::NEVER),
+            Policy::Reject => MonoTime::NEVER,
+        };
+        let before = std::mem::replace(&mut ring.indexed_age, oldest);
+        if before != oldest {
+            queue.by_age.remove(&(before, key));
+            if oldest < MonoTime::NEVER {
+                queue.by_age.insert((oldest, key));
+            }
+        }
+    }
+
+    /// Returns the push time and ring of the queue's oldest local message, if it is known.
+    fn oldest_local(&self, queue: u32) -> Option<(MonoTime, u32)> {
+        let local = &self.queues[queue];
+        local
+            .by_age
+            .first()
+            .copied()
+            .filter(|_| local.is_indexed_by_age())
+    }
+}

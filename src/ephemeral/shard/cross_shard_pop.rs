@@ -1,0 +1,427 @@
+//! Wildcard pops on queues whose partitions span several shards.
+//!
+//! Each shard publishes a *ready bit* per consumer group in `SharedGroup`. A wildcard pop starts on
+//! the queue's home shard and is forwarded from one ready shard to the next until its batch is
+//! full. The last shard replies. The first shard rotates between pops, so that none is starved.
+//!
+//! If no shard is ready, a long poll parks on the home shard until a local push or a `Ready`
+//! message wakes it. Ready bits are hints: a forwarded long poll that finds nothing returns
+//! `Reply::Missed` to the client's core, which resubmits it with its original arrival time. A pop
+//! is thus either parked or in transit, never both, and cannot be completed twice.
+//!
+//! For queues with a window buffer, shards also publish message counts, so that the home shard can
+//! tell when a window is full.
+
+use super::ring::TakeParams;
+use super::waiters::{Requester, RingSelector, WaiterId};
+use super::{Effect, Shard};
+use crate::ephemeral::types::{CrossShardPop, Delivered, Popped, QueueRef, Reply, ShardMessage};
+use crate::limits;
+use crate::types::{MonoTime, RESPONSE_BUDGET_FULL, cores_of};
+
+/// Returns the first shard in the bitmask at or after `from`, wrapping around.
+fn next_shard_in(shards: u64, from: u16) -> Option<u16> {
+    let later = shards & (u64::MAX << from);
+    let candidates = if later != 0 { later } else { shards };
+    (candidates != 0).then(|| candidates.trailing_zeros() as u16)
+}
+
+impl Shard {
+    /// Bitmask of the other shards that may have messages for a wildcard pop. It changes
+    /// concurrently, so callers must base each decision on a single read.
+    pub(super) fn ready_remote_shards(&self, selector: RingSelector) -> u64 {
+        if self.settings.shards == 1 || selector.ring.is_some() {
+            return 0;
+        }
+        let group = &self.queues[selector.queue].groups[selector.group as usize];
+        group.shared.ready() & !(1 << self.settings.shard)
+    }
+
+    /// Sets this shard's ready bit and schedules a notification to the home shard.
+    pub(super) fn set_ready_bit(&mut self, queue: u32, group: u32) {
+        let state = &self.queues[queue].groups[group as usize];
+        if state.ready.len() == 1 {
+            state.shared.set_ready(self.settings.shard, true);
+        }
+        self.schedule_ready_notification(queue, group);
+    }
+
+    fn schedule_ready_notification(&mut self, queue: u32, group: u32) {
+        let local = &self.queues[queue];
+        if local.home != self.settings.shard {
+            self.ready_notifications
+                .push((queue, local.shared.generation(), group));
+        }
+    }
+
+    /// With a window buffer, `publish_window_counts` maintains the bit instead.
+    pub(super) fn clear_ready_bit(&mut self, queue: u32, group: u32) {
+        let local = &self.queues[queue];
+        if self.settings.shards > 1 && !local.has_window() && !local.is_joining(group) {
+            let state = &local.groups[group as usize];
+            state.shared.set_ready(self.settings.shard, false);
+        }
+    }
+
+    /// Starts a pop at the next ready shard in round-robin order. `ready_mask` must contain another
+    /// shard. Returns the reply if local messages filled the batch, or `None` if the pop was
+    /// forwarded.
+    pub(super) fn start_cross_shard_pop(
+        &mut self,
+        now: MonoTime,
+        selector: RingSelector,
+        take: TakeParams,
+        ready_mask: u64,
+        requester: Requester,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Reply> {
+        let this_shard = self.settings.shard;
+        let mut shards = ready_mask;
+        let group = &mut self.queues[selector.queue].groups[selector.group as usize];
+        if !group.ready.is_empty() {
+            shards |= 1 << this_shard;
+        }
+        let first = next_shard_in(shards, requester.first.unwrap_or(group.next_shard));
+        let first = first.expect("a shard is ready");
+        group.next_shard = (first + 1) % self.settings.shards;
+        let mut messages = Vec::new();
+        if first == this_shard {
+            messages = self.take(now, selector, take, None);
+            shards &= !(1 << this_shard);
+            if messages.len() >= take.batch {
+                return Some(Reply::Popped(self.popped(selector, take, messages)));
+            }
+        }
+        let next = next_shard_in(shards, first).expect("another shard is ready");
+        if self.is_interrupted(selector) {
+            shards |= 1 << this_shard;
+        }
+        let popped = self.popped(selector, take, messages);
+        self.forward_pop(next, shards, popped, take.batch, requester, effects);
+        None
+    }
+
+    fn forward_pop(
+        &self,
+        next: u16,
+        owners: u64,
+        popped: Popped,
+        batch: usize,
+        requester: Requester,
+        effects: &mut Vec<Effect>,
+    ) {
+        let message = ShardMessage::Pop(CrossShardPop {
+            client: requester.client,
+            popped,
+            batch: batch as u32,
+            owners,
+            waits: requester.waits,
+        });
+        effects.push(Effect::Send {
+            shard: next,
+            message,
+        });
+    }
+
+    /// Unparks a waiter and starts a cross-shard pop for it.
+    pub(super) fn forward_waiter(
+        &mut self,
+        now: MonoTime,
+        waiter_id: WaiterId,
+        ready_mask: u64,
+        first: Option<u16>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+        let (selector, take) = (waiter.selector, waiter.take_params());
+        let requester = Requester {
+            client: waiter.client,
+            waits: waiter.waits,
+            first,
+        };
+        if let Some(reply) =
+            self.start_cross_shard_pop(now, selector, take, ready_mask, requester, effects)
+        {
+            effects.push(Effect::Reply {
+                client: waiter.client,
+                reply,
+            });
+        }
+    }
+
+    /// Replies with `messages`, or forwards the pop to the shards in `owners` if the batch is not
+    /// full.
+    pub(super) fn reply_or_forward(
+        &mut self,
+        selector: RingSelector,
+        take: TakeParams,
+        messages: Vec<Delivered>,
+        owners: u64,
+        requester: Requester,
+        effects: &mut Vec<Effect>,
+    ) {
+        if messages.is_empty() && self.response_size.is_full {
+            return effects.push(Effect::Reply {
+                client: requester.client,
+                reply: Reply::Rejected(RESPONSE_BUDGET_FULL),
+            });
+        }
+        if messages.len() < take.batch
+            && let Some(next) = next_shard_in(owners, self.settings.shard)
+        {
+            let group = &self.queues[selector.queue].groups[selector.group as usize];
+            group.shared.clear_available(owners);
+            let popped = self.popped(selector, take, messages);
+            self.forward_pop(next, owners, popped, take.batch, requester, effects);
+            return;
+        }
+        effects.push(Effect::Reply {
+            client: requester.client,
+            reply: Reply::Popped(self.popped(selector, take, messages)),
+        });
+    }
+
+    /// Adds local messages to a forwarded pop, then forwards it again or replies.
+    pub(super) fn on_cross_shard_pop(
+        &mut self,
+        now: MonoTime,
+        mut pop: CrossShardPop,
+        effects: &mut Vec<Effect>,
+    ) {
+        pop.owners &= !(1 << self.settings.shard);
+        let queue_ref = pop.popped.queue_ref();
+        let (mut windowed, mut is_over_budget) = (false, false);
+        if let Some(queue) = self.find_group_of(now, &pop.popped, effects) {
+            self.queues[queue].shared.touch(now);
+            self.mark_window_dirty(queue);
+            self.begin_take(&pop.popped.messages);
+            self.take_local(now, queue, &mut pop);
+            is_over_budget = self.response_size.is_full;
+            pop.popped.charge = self.charge_response(&pop.popped.messages);
+            windowed = self.queues[queue].has_window();
+            let selector = RingSelector {
+                queue,
+                ring: None,
+                group: pop.popped.group,
+            };
+            if self.is_interrupted(selector) && pop.popped.messages.is_empty() {
+                // An interrupted pop returns by way of another shard, which lets this one yield.
+                pop.owners |= 1 << self.settings.shard;
+                let shard = (self.settings.shard + 1) % self.settings.shards;
+                return effects.push(Effect::Send {
+                    shard,
+                    message: ShardMessage::Pop(pop),
+                });
+            }
+        } else {
+            // The queue or group was removed, so the remaining ready bits are obsolete.
+            pop.owners = 0;
+        }
+        let full = is_over_budget || pop.popped.messages.len() >= pop.batch as usize;
+        if !full && let Some(shard) = next_shard_in(pop.owners, self.settings.shard) {
+            let message = ShardMessage::Pop(pop);
+            effects.push(Effect::Send { shard, message });
+            return;
+        }
+        if windowed {
+            // `reply_or_forward` zeroed the counts of the unvisited shards; have them republish.
+            self.send_refresh(&queue_ref, pop.owners, effects);
+        }
+        let missed = pop.popped.messages.is_empty() && pop.waits;
+        effects.push(Effect::Reply {
+            client: pop.client,
+            reply: if pop.popped.messages.is_empty() && is_over_budget {
+                Reply::Rejected(RESPONSE_BUDGET_FULL)
+            } else if missed {
+                Reply::Missed
+            } else {
+                Reply::Popped(pop.popped)
+            },
+        });
+    }
+
+    fn take_local(&mut self, now: MonoTime, queue: u32, pop: &mut CrossShardPop) {
+        let Popped {
+            group,
+            auto_ack,
+            messages,
+            ..
+        } = &mut pop.popped;
+        let take = TakeParams {
+            group: *group,
+            auto_ack: *auto_ack,
+            batch: pop.batch as usize,
+        };
+        let before = messages.len();
+        let youngest = Some(WaiterId::YOUNGEST);
+        self.take_round_robin(now, queue, take, youngest, messages);
+        self.statistics.popped += (messages.len() - before) as u64;
+        let local = &self.queues[queue];
+        let more = !local.groups[*group as usize].ready.is_empty();
+        if more && !local.has_window() {
+            self.schedule_ready_notification(queue, *group);
+        }
+    }
+
+    /// Sends [`ShardMessage::Refresh`] to every other shard in the bitmask.
+    pub(super) fn send_refresh(&self, queue: &QueueRef, shards: u64, effects: &mut Vec<Effect>) {
+        for shard in cores_of(shards & !(1 << self.settings.shard)) {
+            let message = ShardMessage::Refresh(queue.clone());
+            effects.push(Effect::Send { shard, message });
+        }
+    }
+
+    /// Sends the scheduled `Ready` notifications for groups that still have messages.
+    pub(super) fn send_ready_notifications(&mut self, effects: &mut Vec<Effect>) {
+        for (queue, generation, group) in std::mem::take(&mut self.ready_notifications) {
+            let Some(local) = self.queues.get(queue) else {
+                continue;
+            };
+            if local.shared.generation() == generation && self.prune_ready_list(queue, group) {
+                self.notify_home(queue, group, effects);
+            }
+        }
+    }
+
+    /// Removes drained and collected rings from the front of the ready list. Returns whether a ring
+    /// with messages may remain; if not, clears the ready bit.
+    pub(super) fn prune_ready_list(&mut self, queue: u32, group: u32) -> bool {
+        for _ in 0..limits::EXPIRE_STEP_MAX {
+            let state = &mut self.queues[queue].groups[group as usize];
+            let Some(&entry) = state.ready.front() else {
+                self.clear_ready_bit(queue, group);
+                return false;
+            };
+            match self.resolve_ring(entry) {
+                Some(ring) if self.rings[ring].has_available(group) => return true,
+                Some(ring) => self.rings[ring].groups[group as usize].ready = false,
+                None => {
+                    let state = &mut self.queues[queue].groups[group as usize];
+                    state.stale = state.stale.saturating_sub(1);
+                }
+            }
+            let state = &mut self.queues[queue].groups[group as usize];
+            state.ready.pop_front();
+        }
+        true
+    }
+
+    /// Sends `Ready` if the group has waiters and no earlier notification is in flight.
+    fn notify_home(&self, queue: u32, group: u32, effects: &mut Vec<Effect>) {
+        let local = &self.queues[queue];
+        let shared = &local.groups[group as usize].shared;
+        if shared.has_waiters() && shared.begin_notification(self.settings.shard) {
+            let message = ShardMessage::Ready {
+                queue: local.queue_ref(),
+                group,
+            };
+            effects.push(Effect::Send {
+                shard: local.home,
+                message,
+            });
+        }
+    }
+
+    /// Handles `Ready` on the home shard by forwarding the oldest waiter to the sender.
+    pub(super) fn on_ready(
+        &mut self,
+        now: MonoTime,
+        from: u16,
+        queue: QueueRef,
+        group: u32,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(queue) = self.find_generation(now, &queue, effects) else {
+            return;
+        };
+        // Re-enable notifications before reading the ready bits, so that none is missed.
+        self.queues[queue].groups[group as usize]
+            .shared
+            .end_notification(from);
+        if self.queues[queue].has_window() {
+            self.serve_all_rings(now, queue, group, effects);
+            return;
+        }
+        let state = &self.queues[queue].groups[group as usize];
+        let ready_mask = state.shared.ready() & !(1 << self.settings.shard);
+        if let Some(&oldest) = state.waiters.first()
+            && ready_mask & (1 << from) != 0
+        {
+            self.forward_waiter(now, oldest, ready_mask, Some(from), effects);
+        }
+    }
+
+    /// Schedules `publish_window_counts` for a windowed queue whose home is another shard.
+    pub(super) fn mark_window_dirty(&mut self, queue: u32) {
+        let local = &mut self.queues[queue];
+        let must_publish = self.settings.shards > 1
+            && local.home != self.settings.shard
+            && !local.window_dirty
+            && local.has_window();
+        if must_publish {
+            local.window_dirty = true;
+            self.dirty_windows.push((queue, local.shared.generation()));
+        }
+    }
+
+    /// Publishes the available message counts of dirty queues and notifies their home shards.
+    pub(super) fn publish_window_counts(&mut self, effects: &mut Vec<Effect>) {
+        for (queue, generation) in std::mem::take(&mut self.dirty_windows) {
+            let known = self.queues.get_mut(queue);
+            let Some(local) = known.filter(|local| local.shared.generation() == generation) else {
+                continue;
+            };
+            local.window_dirty = false;
+            if !local.has_window() {
+                continue;
+            }
+            for group in 0..self.queues[queue].groups.len() as u32 {
+                let count = self.available_to_wildcard(
+                    queue,
+                    group,
+                    WaiterId::YOUNGEST,
+                    limits::BATCH_ITEMS_MAX,
+                ) as u32;
+                let shared = &self.queues[queue].groups[group as usize].shared;
+                let (shard, shards) = (self.settings.shard, self.settings.shards);
+                let before = shared.set_available(shard, shards, count);
+                if count > 0 && count != before {
+                    self.notify_home(queue, group, effects);
+                }
+            }
+        }
+    }
+
+    /// Recomputes the ready bits, for example after the window buffer was enabled or disabled.
+    pub(super) fn republish_ready_bits(&mut self, queue: u32) {
+        if self.settings.shards == 1 {
+            return;
+        }
+        self.mark_window_dirty(queue);
+        if self.queues[queue].has_window() {
+            return;
+        }
+        for group in 0..self.queues[queue].groups.len() as u32 {
+            let state = &self.queues[queue].groups[group as usize];
+            let ready = !state.ready.is_empty() || self.queues[queue].is_joining(group);
+            state.shared.set_ready(self.settings.shard, ready);
+            if ready {
+                self.schedule_ready_notification(queue, group);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn next_shard_wraps_around() {
+        assert_eq!(next_shard_in(0b1010, 0), Some(1));
+        assert_eq!(next_shard_in(0b1010, 2), Some(3));
+        assert_eq!(next_shard_in(0b0010, 3), Some(1));
+        assert_eq!(next_shard_in(1 << 63, 63), Some(63));
+        assert_eq!(next_shard_in(0, 5), None);
+    }
+}

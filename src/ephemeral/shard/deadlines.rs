@@ -1,0 +1,181 @@
+//! A priority queue of a shard's deadlines.
+//!
+//! Cancellation is lazy: a rescheduled deadline leaves a stale entry behind, which `expiry` skips.
+//! Entries are grouped into time buckets and only the nearest are kept in a heap, so insertion cost
+//! does not depend on the number of rings. With a million entries, a single heap was nearly twice
+//! as slow.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use crate::types::MonoTime;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DeadlineKind {
+    /// Lease expiry, TTL, shrinking or collection of a ring: (key, serial).
+    Ring(u32, u32),
+    /// Collection of a queue, or hibernation of one without a ring: (key, generation).
+    Queue(u32, u64),
+    /// Collection of a hibernated queue: (key, generation).
+    Hibernated(u32, u64),
+    /// Expiry of an unused queue or of its groups, by generation.
+    Unused(u64),
+    /// End of a window buffer or retry of an interrupted pop, by waiter serial.
+    Window(u64),
+    /// Long-poll timeout, by waiter serial.
+    Waiter(u64),
+    /// Retry of blocked pushes, by token.
+    BlockedPush(u64),
+}
+
+pub(super) type Entry = (MonoTime, DeadlineKind);
+
+const _: () = assert!(size_of::<Entry>() <= 24);
+
+/// A bucket spans 2^16 µs (65 ms): quick to heapify, while an hour needs few buckets.
+const BUCKET_BITS: u32 = 16;
+
+/// Number of stale entries that is always tolerated before compacting.
+const STALE_SLACK: usize = 1_024;
+
+#[derive(Debug, Default)]
+pub(super) struct Deadlines {
+    /// Min-heap of the entries in buckets before `later_from`.
+    near: BinaryHeap<Reverse<Entry>>,
+    later_from: u64,
+    later: BTreeMap<u64, Vec<Entry>>,
+    count: usize,
+}
+
+fn bucket_of(at: MonoTime) -> u64 {
+    at.as_us() >> BUCKET_BITS
+}
+
+impl Deadlines {
+    pub(super) fn insert(&mut self, at: MonoTime, kind: DeadlineKind) {
+        if at == MonoTime::NEVER {
+            return;
+        }
+        self.count += 1;
+        let bucket = bucket_of(at);
+        if bucket < self.later_from {
+            self.near.push(Reverse((at, kind)));
+        } else {
+            self.later.entry(bucket).or_default().push((at, kind));
+        }
+    }
+
+    /// Returns the earliest entry, refilling the heap from the next bucket if necessary.
+    pub(super) fn first(&mut self) -> Option<Entry> {
+        if self.near.is_empty() {
+            let (bucket, entries) = self.later.pop_first()?;
+            self.later_from = bucket + 1;
+            self.near = entries.into_iter().map(Reverse).collect();
+        }
+        self.near.peek().map(|&Reverse(entry)| entry)
+    }
+
+    pub(super) fn pop_due(&mut self, now: MonoTime) -> Option<Entry> {
+        self.first().filter(|&(at, _)| at <= now)?;
+        self.count -= 1;
+        self.near.pop().map(|Reverse(entry)| entry)
+    }
+
+    /// The time of the earliest entry. Valid only after [`Deadlines::first`] has refilled the heap.
+    pub(super) fn next(&self) -> Option<MonoTime> {
+        self.near.peek().map(|Reverse((at, _))| *at)
+    }
+
+    /// Whether most entries are stale, given that at most `current` are valid.
+    pub(super) fn is_mostly_stale(&self, current: usize) -> bool {
+        self.count > 2 * current + STALE_SLACK
+    }
+
+    /// Removes stale entries, and the duplicates left by re-arming for the same time.
+    pub(super) fn retain(&mut self, is_current: impl Fn(&Entry) -> bool) {
+        let compact = |entries: &mut Vec<Entry>| {
+            entries.retain(&is_current);
+            entries.sort_unstable();
+            entries.dedup();
+            entries.shrink_to(2 * entries.len());
+        };
+        let mut near = self.near.drain().map(|Reverse(entry)| entry).collect();
+        compact(&mut near);
+        self.near = near.into_iter().map(Reverse).collect();
+        self.later.retain(|_, entries| {
+            compact(entries);
+            !entries.is_empty()
+        });
+        self.count = self.near.len() + self.later.values().map(Vec::len).sum::<usize>();
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Entry> {
+        let near = self.near.iter().map(|Reverse(entry)| entry);
+        near.chain(self.later.values().flatten())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(at_us: u64, number: u64) -> Entry {
+        (MonoTime::from_us(at_us), DeadlineKind::BlockedPush(number))
+    }
+
+    #[test]
+    fn entries_pop_in_time_order() {
+        let mut deadlines = Deadlines::default();
+        let mut expected = Vec::new();
+        for number in 0..1_000 {
+            let (at, kind) = entry(number * 7_919_777 % 10_000_019, number);
+            deadlines.insert(at, kind);
+            expected.push((at, kind));
+            if number % 3 == 0 {
+                // Peek between inserts, so that later inserts land both in the heap and in buckets.
+                expected.sort_unstable();
+                assert_eq!(deadlines.first(), expected.first().copied());
+            }
+        }
+        deadlines.insert(MonoTime::NEVER, DeadlineKind::BlockedPush(0));
+        let taken: Vec<Entry> = std::iter::from_fn(|| deadlines.pop_due(MonoTime::NEVER)).collect();
+        expected.sort_unstable();
+        assert_eq!(taken, expected);
+        assert_eq!((deadlines.next(), deadlines.count), (None, 0));
+    }
+
+    #[test]
+    fn retain_drops_stale_entries() {
+        let mut deadlines = Deadlines::default();
+        for number in 0..10_000 {
+            let (at, kind) = entry(number * 1_000, number);
+            deadlines.insert(at, kind);
+        }
+        assert!(deadlines.is_mostly_stale(4_000) && !deadlines.is_mostly_stale(5_000));
+        deadlines.first();
+        deadlines.retain(
+            |(_, kind)| matches!(kind, DeadlineKind::BlockedPush(number) if number % 100 == 0),
+        );
+        assert_eq!((deadlines.count, deadlines.iter().count()), (100, 100));
+        assert_eq!(deadlines.pop_due(MonoTime::NEVER), Some(entry(0, 0)));
+        assert_eq!(
+            deadlines.pop_due(MonoTime::NEVER),
+            Some(entry(100_000, 100))
+        );
+    }
+
+    #[test]
+    fn retain_drops_duplicates() {
+        let mut deadlines = Deadlines::default();
+        for (at, kind) in [entry(0, 0), entry(3_600_000_000, 1)] {
+            for _ in 0..1_000 {
+                deadlines.insert(at, kind);
+            }
+        }
+        deadlines.first();
+        deadlines.retain(|_| true);
+        assert!(!deadlines.is_mostly_stale(0));
+        let left: Vec<Entry> = std::iter::from_fn(|| deadlines.pop_due(MonoTime::NEVER)).collect();
+        assert_eq!(left, [entry(0, 0), entry(3_600_000_000, 1)]);
+    }
+}

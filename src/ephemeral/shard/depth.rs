@@ -1,0 +1,97 @@
+//! Sums the backlog of a queue's local rings.
+
+use std::sync::Arc;
+
+use super::queue::LocalQueue;
+use super::ring::Ring;
+use crate::ephemeral::types::{Depth, GroupDepth, PartitionDepth};
+use crate::types::QUEUE_MODE_GROUP;
+
+#[derive(Debug)]
+pub(super) struct DepthScan {
+    group_filter: Option<Box<str>>,
+    partitions: Vec<PartitionDepth>,
+    /// By group index.
+    groups: Vec<GroupDepth>,
+}
+
+impl DepthScan {
+    pub(super) fn new(group_filter: Option<&str>) -> DepthScan {
+        DepthScan {
+            group_filter: group_filter.map(Box::from),
+            partitions: Vec::new(),
+            groups: Vec::new(),
+        }
+    }
+
+    /// `ring` must be in sync with `queue`.
+    pub(super) fn add(&mut self, queue: &LocalQueue, ring: &Ring) {
+        for (index, (group, state)) in queue.groups.iter().zip(&ring.groups).enumerate() {
+            let empty = || GroupDepth {
+                group: Arc::clone(group.name()),
+                pending: 0,
+                skipped: 0,
+            };
+            match self.groups.get_mut(index) {
+                None => self.groups.push(empty()),
+                // The index was reused during the scan.
+                Some(sum) if !Arc::ptr_eq(&sum.group, group.name()) => *sum = empty(),
+                Some(_) => {}
+            }
+            self.groups[index].pending += ring.pending(index as u32);
+            self.groups[index].skipped += state.skipped;
+        }
+        let group_filter = self.group_filter.as_deref().map(|name| queue.group(name));
+        self.partitions.push(PartitionDepth {
+            partition: Arc::clone(&ring.partition),
+            pending: pending_for(ring, group_filter, |index| {
+                &**queue.groups[index as usize].name() == QUEUE_MODE_GROUP
+            }),
+            bytes: ring.slots.live_bytes(),
+        });
+    }
+
+    /// Adds the queue-wide counters.
+    pub(super) fn finish(self, queue: &LocalQueue) -> Depth {
+        let (shared, partitions) = (&queue.shared, self.partitions);
+        let sums = self.groups.into_iter().zip(&queue.groups);
+        let mut groups: Vec<_> = sums
+            .filter_map(|(sum, group)| (!group.is_deleted).then_some(sum))
+            .collect();
+        groups.sort_unstable_by(|left, right| left.group.cmp(&right.group));
+        Depth {
+            tier: shared.configuration().tier,
+            pending: partitions.iter().map(|partition| partition.pending).sum(),
+            partitions_pending: partitions.iter().filter(|depth| depth.pending > 0).count() as u64,
+            bytes: shared.bytes(),
+            drops: shared.drops(),
+            waiting: shared.waiters(),
+            groups,
+            partitions,
+        }
+    }
+}
+
+/// Returns a ring's backlog for the requested group.
+///
+/// An unknown group (`Some(None)`) has every live message ahead of it. If no group was requested,
+/// returns the largest backlog of any named group, or the default group's if there is no other.
+fn pending_for(
+    ring: &Ring,
+    group_filter: Option<Option<u32>>,
+    is_queue_mode: impl Fn(u32) -> bool,
+) -> u64 {
+    match group_filter {
+        Some(Some(group)) => ring.pending(group),
+        Some(None) => ring.slots.live(),
+        None => {
+            let groups = (0..)
+                .zip(&ring.groups)
+                .filter(|(_, group)| !group.is_vacant());
+            let largest = groups
+                .map(|(group, _)| (!is_queue_mode(group), ring.pending(group)))
+                .max();
+            largest.map_or(ring.slots.live(), |(_, pending)| pending)
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Time-driven work: lease and TTL expiry, long-poll timeouts, and cleanup of idle rings and
+//! queues.
+//!
+//! A ring has a single deadline, the earliest of its pending events. An idle ring first frees its
+//! buffers, then hibernates if it can, and is finally collected.
+
+use std::sync::Arc;
+
+use super::deadlines::{DeadlineKind, Entry};
+use super::{Effect, Shard};
+use crate::ephemeral::types::Tier;
+use crate::limits;
+use crate::types::MonoTime;
+
+/// Without a pause between slices of expiry, every request would have to wait for one.
+pub(super) const SLICE_INTERVAL_MS: u64 = 1;
+
+impl Shard {
+    /// Processes a bounded amount of due work. If more remains, [`Shard::next_deadline`] says when
+    /// to continue.
+    pub fn run_due(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        self.continue_rematch(now, effects);
+        self.continue_sweep(now, effects);
+        self.garbage.free(limits::EXPIRE_STEP_MAX);
+        self.drop_stale_deadlines();
+        self.run_due_steps(now, effects);
+        self.finish_event(effects);
+    }
+
+    pub(super) fn run_due_steps(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        if self.is_pause_pending && now >= self.paused_until {
+            self.is_pause_pending = false;
+            self.paused_until = now.after_ms(SLICE_INTERVAL_MS);
+        }
+        if now < self.paused_until {
+            return;
+        }
+        let mut steps = limits::EXPIRE_STEP_MAX;
+        for _ in 0..limits::DUE_STEP_MAX {
+            // The first entry is never stale: `drop_stale_deadlines` runs after each event and
+            // iteration.
+            let Some((_, kind)) = self.deadlines.pop_due(now) else {
+                return;
+            };
+            match kind {
+                DeadlineKind::Window(serial) => {
+                    if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
+                        self.close_window(now, waiter_id, effects);
+                    }
+                }
+                DeadlineKind::Waiter(serial) => {
+                    if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
+                        self.time_out(now, waiter_id, effects);
+                    }
+                }
+                DeadlineKind::BlockedPush(token) => {
+                    if !self.retry_blocked(now, token, effects) {
+                        return;
+                    }
+                }
+                DeadlineKind::Unused(generation) => {
+                    self.on_unused_deadline(now, generation, effects)
+                }
+                DeadlineKind::Queue(key, _) => self.on_queue_deadline(now, key, effects),
+                DeadlineKind::Hibernated(key, _) => {
+                    self.wake(now, key);
+                }
+                DeadlineKind::Ring(key, _) => {
+                    self.rings[key].armed = None;
+                    if !self.on_ring_deadline(now, key, &mut steps, effects) {
+                        self.pause(now);
+                        self.set_ring_deadline(key, now.after_ms(SLICE_INTERVAL_MS));
+                        return;
+                    }
+                }
+            }
+            self.drop_stale_deadlines();
+            if self.pop_steps == 0 {
+                // The command that follows in this event must not be interrupted as well.
+                self.pop_steps = limits::EXPIRE_STEP_MAX;
+                return self.pause(now);
+            }
+        }
+    }
+
+    fn pause(&mut self, now: MonoTime) {
+        (self.paused_until, self.is_pause_pending) = (now.next_us(), true);
+    }
+
+    /// Each expired message or lease consumes one of `steps`. Returns `false` if they ran out.
+    fn on_ring_deadline(
+        &mut self,
+        now: MonoTime,
+        key: u32,
+        steps: &mut usize,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let before = *steps;
+        let finished = self.refresh_ring_within(now, key, steps, effects);
+        self.expiry_steps += (before - *steps) as u64;
+        self.publish_ring_use(now, key);
+        if !finished {
+            return false;
+        }
+        let ring = &self.rings[key];
+        let (queue, idle_since) = (ring.queue, ring.touched);
+        if self.collection_at(idle_since) <= now && ring.is_idle() {
+            self.collect_ring(now, key);
+            return true;
+        }
+        if self.shrink_at(idle_since) <= now
+            && self.can_shrink(key)
+            && !self.with_ring(key, |ring, _| ring.shrink(steps)).0
+        {
+            return false;
+        }
+        if !self.hibernate(now, queue) {
+            self.arm_ring(now, key);
+        }
+        true
+    }
+
+    pub(super) fn collection_at(&self, touched: MonoTime) -> MonoTime {
+        match self.settings.implicit_idle_ms {
+            0 => MonoTime::NEVER,
+            idle_ms => touched.after_ms(idle_ms),
+        }
+    }
+
+    /// When an idle ring frees its lingering messages and spare slots. Applies even if lingering is
+    /// off.
+    pub(super) fn shrink_at(&self, touched: MonoTime) -> MonoTime {
+        touched.after_ms(self.settings.linger_ms.max(1_000))
+    }
+
+    fn can_shrink(&self, key: u32) -> bool {
+        let ring = &self.rings[key];
+        ring.lingering().messages > 0 || (ring.slots.live() == 0 && ring.slots.capacity() > 0)
+    }
+
+    /// Ensures that the ring's deadline is no later than its shrink time.
+    pub(super) fn arm_shrinking(&mut self, now: MonoTime, key: u32) {
+        let armed = self.rings[key].armed;
+        if armed.is_none_or(|at| at > self.shrink_at(now)) {
+            self.arm_ring(now, key);
+        }
+    }
+
+    /// Schedules the ring's next deadline. An earlier deadline is kept, because one spurious
+    /// wake-up is cheaper than rescheduling on every lease.
+    pub(super) fn arm_ring(&mut self, now: MonoTime, key: u32) {
+        let queue = self.rings[key].queue;
+        let ring_options = self.ring_options(queue);
+        let ring = &mut self.rings[key];
+        let (mut at, touched) = (ring.next_lease_end(), ring.touched);
+        let expiry = ring.next_expiry(ring_options);
+        if expiry != ring.indexed_expiry {
+            self.index_by_expiry(key, expiry);
+        }
+        if expiry < at {
+            let rounded_us = expiry
+                .as_us()
+                .next_multiple_of(self.settings.ttl_tick_ms * 1_000);
+            at = at.min(MonoTime::from_us(rounded_us).max(now));
+        }
+        if self.can_shrink(key) {
+            at = at.min(self.shrink_at(touched));
+        } else if self.can_hibernate(queue) {
+            at = at.min(self.hibernates_at(queue));
+        }
+        // If the ring was still in use at its collection time, check again after another idle
+        // period.
+        let collection = self.collection_at(touched);
+        at = at.min(if collection > now {
+            collection
+        } else {
+            self.collection_at(now)
+        });
+        let horizon = now.after_ms(86_400_000);
+        let at = at.min(horizon);
+        let armed = self.rings[key].armed;
+        if armed.is_none_or(|armed| at < armed) {
+            self.set_ring_deadline(key, at);
+        }
+    }
+
+    /// Moves the ring's entry in `by_expiry`, and publishes the queue's earliest one.
+    pub(super) fn index_by_expiry(&mut self, key: u32, expiry: MonoTime) {
+        let ring = &mut self.rings[key];
+        let before = std::mem::replace(&mut ring.indexed_expiry, expiry);
+        if before == expiry {
+            return;
+        }
+        let queue = &mut self.queues[ring.queue];
+        queue.by_expiry.remove(&(before, key));
+        if expiry < MonoTime::NEVER {
+            queue.by_expiry.insert((expiry, key));
+        }
+        if self.settings.shards > 1 {
+            let earliest = queue
+                .by_expiry
+                .first()
+                .map_or(MonoTime::NEVER, |&(at, _)| at);
+            queue
+                .shared
+                .set_next_expiry(self.settings.shard, self.settings.shards, earliest);
+        }
+    }
+
+    /// Replaces the ring's deadline. The previous entry becomes stale.
+    fn set_ring_deadline(&mut self, key: u32, at: MonoTime) {
+        let ring = &mut self.rings[key];
+        ring.armed = Some(at);
+        self.deadlines
+            .insert(at, DeadlineKind::Ring(key, ring.serial));
+    }
+
+    /// Whether the entry's target still exists and is armed for exactly this time.
+    pub(super) fn is_current(&self, &(at, kind): &Entry) -> bool {
+        let armed = match kind {
+            DeadlineKind::Ring(key, serial) => {
+                let ring = self.rings.get(key);
+                ring.filter(|ring| ring.serial == serial)
+                    .and_then(|ring| ring.armed)
+            }
+            DeadlineKind::Queue(key, generation) => {
+                let queue = self.queues.get(key);
+                queue
+                    .filter(|queue| queue.shared.generation() == generation)
+                    .and_then(|queue| queue.armed)
+            }
+            DeadlineKind::Hibernated(key, generation) => {
+                let hibernated = self.hibernated.get(key);
+                hibernated
+                    .filter(|hibernated| hibernated.shared.generation() == generation)
+                    .map(|hibernated| self.wakes_at(hibernated))
+            }
+            DeadlineKind::Window(serial) => {
+                let waiter = self.waiters.find_by_serial(serial);
+                waiter.and_then(|(_, waiter)| waiter.window_closes)
+            }
+            DeadlineKind::Waiter(serial) => {
+                let waiter = self.waiters.find_by_serial(serial);
+                waiter.map(|(_, waiter)| waiter.deadline)
+            }
+            DeadlineKind::Unused(generation) => {
+                self.unused.timers.get(&generation).map(|timer| timer.armed)
+            }
+            DeadlineKind::BlockedPush(token) => self.blocked.retry_at(token),
+        };
+        armed == Some(at)
+    }
+
+    /// Removes stale entries from the front, and compacts the queue if they dominate it.
+    pub(super) fn drop_stale_deadlines(&mut self) {
+        if self.has_stale_deadlines() {
+            let mut deadlines = std::mem::take(&mut self.deadlines);
+            deadlines.retain(|entry| self.is_current(entry));
+            self.deadlines = deadlines;
+        }
+        while let Some(first) = self.deadlines.first()
+            && !self.is_current(&first)
+        {
+            self.deadlines.pop_due(first.0);
+        }
+    }
+
+    /// Whether stale and duplicate entries are certain to be the majority.
+    pub(super) fn has_stale_deadlines(&self) -> bool {
+        let tables = self.rings.len() + self.queues.len() + self.hibernated.len();
+        let max_current =
+            tables + 2 * self.waiters.len() + self.blocked.len() + self.unused.timers.len();
+        self.deadlines.is_mostly_stale(max_current)
+    }
+
+    /// Collects an idle implicit queue, or hibernates a queue that has no local ring.
+    fn on_queue_deadline(&mut self, now: MonoTime, key: u32, effects: &mut Vec<Effect>) {
+        let queue = &mut self.queues[key];
+        queue.armed = None;
+        if queue.shared.is_dead() {
+            // The removal notification is in flight and will clean up.
+            return;
+        }
+        // Declared queues are never collected.
+        queue.collects &= queue.shared.configuration().tier != Tier::Declared;
+        let (collects, touched) = (queue.collects, queue.shared.touched());
+        let is_due = collects && self.collection_at(touched) <= now;
+        if is_due && self.remove_queue(key, effects) {
+            return;
+        }
+        if self.queues[key].partitions.len() > 0 || !self.hibernate(now, key) {
+            self.arm_queue(if is_due { now } else { touched }, key);
+        }
+    }
+
+    /// Removes a queue from all shards if it has no messages and no waiters. Returns whether it
+    /// did.
+    pub(super) fn remove_queue(&mut self, key: u32, effects: &mut Vec<Effect>) -> bool {
+        let local = &self.queues[key];
+        let (shared, queue_ref) = (Arc::clone(&local.shared), local.queue_ref());
+        if !self.registry.collect(&shared) {
+            return false;
+        }
+        self.drop_queue(key);
+        self.send_refresh(&queue_ref, shared.shards(), effects);
+        true
+    }
+}

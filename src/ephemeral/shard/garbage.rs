@@ -1,0 +1,40 @@
+//! Frees large collections in slices. Dropping millions of messages at once would stall the shard.
+
+use std::fmt;
+
+use crate::limits::EXPIRE_STEP_MAX;
+
+#[derive(Default)]
+pub(super) struct Garbage(Vec<Box<dyn Iterator<Item = ()> + Send>>);
+
+impl Garbage {
+    /// Takes over `count` entries. A small number is freed at once.
+    pub(super) fn add(&mut self, count: usize, entries: impl Iterator + Send + 'static) {
+        if count > EXPIRE_STEP_MAX {
+            self.0.push(Box::new(entries.map(drop)));
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Frees up to `count` entries.
+    #[inline]
+    pub(super) fn free(&mut self, count: usize) {
+        if let Some(entries) = self.0.last_mut()
+            && entries.take(count).count() < count
+        {
+            self.0.pop();
+        }
+    }
+}
+
+impl fmt::Debug for Garbage {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_tuple("Garbage")
+            .field(&self.0.len())
+            .finish()
+    }
+}

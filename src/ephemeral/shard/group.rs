@@ -1,0 +1,133 @@
+//! A consumer group's state in one ring: cursor, leases and pending redeliveries.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::garbage::Garbage;
+use super::leases::{Lease, Leases};
+use super::waiters::WaiterId;
+use crate::types::MonoTime;
+
+// Estimates that include spare capacity.
+const LEASE_BYTES: usize = 96;
+const REDELIVERY_BYTES: usize = 24;
+const TABLE_BYTES: usize = 240;
+
+#[derive(Debug)]
+pub(super) struct Group {
+    /// Every message below this sequence number has been delivered at least once, or removed.
+    pub(super) cursor: u64,
+    /// Live messages at or above the cursor.
+    pub(super) unread: u64,
+    /// Messages dropped before this group consumed them.
+    pub(super) skipped: u64,
+    /// Allocated on first use; `autoAck` consumers never need it.
+    leases: Option<Box<Leases>>,
+    /// Messages awaiting redelivery: sequence number to attempts so far.
+    pub(super) redeliveries: BTreeMap<u64, u32>,
+    /// Pops parked on this partition, oldest first.
+    pub(super) waiters: BTreeSet<WaiterId>,
+    /// Whether the ring is on this group's ready list (`QueueGroup::ready`).
+    pub(super) ready: bool,
+    /// Whether the ring is counted by `SharedGroup::begin_use`.
+    pub(super) in_use: bool,
+    /// The last [`Group::lease_bytes`] that was charged.
+    pub(super) charged_bytes: u32,
+}
+
+impl Group {
+    pub(super) fn new(cursor: u64, unread: u64) -> Group {
+        Group {
+            cursor,
+            unread,
+            skipped: 0,
+            leases: None,
+            redeliveries: BTreeMap::new(),
+            waiters: BTreeSet::new(),
+            ready: false,
+            in_use: false,
+            charged_bytes: 0,
+        }
+    }
+
+    /// Takes the place of a deleted group. Its cursor is past every message.
+    pub(super) fn vacant() -> Group {
+        Group::new(u64::MAX, 0)
+    }
+
+    pub(super) fn is_vacant(&self) -> bool {
+        self.cursor == u64::MAX
+    }
+
+    pub(super) fn lease(&self, sequence: u64) -> Option<Lease> {
+        self.leases.as_ref()?.get(sequence)
+    }
+
+    pub(super) fn lease_count(&self) -> usize {
+        let leases = self.leases.as_ref();
+        leases.map_or(0, |leases| leases.len())
+    }
+
+    /// Estimates the memory that acknowledging all deliveries would make available again.
+    pub(super) fn lease_bytes(&self) -> usize {
+        let table = |entries: usize, entry_bytes: usize| {
+            entries.min(1) * TABLE_BYTES + entries * entry_bytes
+        };
+        table(self.lease_count(), LEASE_BYTES) + table(self.redeliveries.len(), REDELIVERY_BYTES)
+    }
+
+    pub(super) fn add_lease(&mut self, sequence: u64, lease: Lease) {
+        self.leases.get_or_insert_default().insert(sequence, lease);
+    }
+
+    pub(super) fn remove_lease(&mut self, sequence: u64) -> Option<Lease> {
+        self.leases.as_mut()?.remove(sequence)
+    }
+
+    /// Returns the deadline and sequence number of the lease that expires first.
+    pub(super) fn next_lease_end(&mut self) -> Option<(MonoTime, u64)> {
+        self.leases.as_mut()?.next_end()
+    }
+
+    /// Whether the message is unread, leased or awaiting redelivery.
+    pub(super) fn needs(&self, sequence: u64) -> bool {
+        self.cursor <= sequence
+            || self.lease(sequence).is_some()
+            || self.redeliveries.contains_key(&sequence)
+    }
+
+    /// Discards leases and redeliveries and moves the cursor to `tail`. Keeps `skipped` and
+    /// waiters.
+    pub(super) fn reset(&mut self, tail: u64, garbage: &mut Garbage) {
+        self.cursor = self.cursor.max(tail);
+        self.unread = 0;
+        if let Some(leases) = self.leases.take() {
+            leases.discard(garbage);
+        }
+        garbage.add(
+            self.redeliveries.len(),
+            std::mem::take(&mut self.redeliveries).into_iter(),
+        );
+    }
+
+    pub(super) fn shrink(&mut self) {
+        if self.lease_count() == 0 {
+            self.leases = None;
+        } else if let Some(leases) = &mut self.leases {
+            leases.shrink();
+        }
+    }
+
+    /// Whether the state is equivalent to `Group::new(tail, 0)`, so that hibernation can discard
+    /// it.
+    pub(super) fn is_drained_at(&self, tail: u64) -> bool {
+        // A cursor below the tail matters even in an empty ring: it would see a message that
+        // another group requeues.
+        self.cursor >= tail
+            && !self.in_use
+            && self.unread == 0
+            && self.skipped == 0
+            && self.lease_count() == 0
+            && self.redeliveries.is_empty()
+            && self.waiters.is_empty()
+    }
+}

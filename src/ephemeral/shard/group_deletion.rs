@@ -1,0 +1,99 @@
+//! Deletion of consumer groups. The registry marks a group as deleted, and may give its index to a
+//! new group. Each shard applies both changes at its next lookup of the queue.
+
+use std::sync::Arc;
+
+use super::queue::QueueGroup;
+use super::{Effect, Shard};
+use crate::ephemeral::types::{Popped, Reply, ShardOp};
+use crate::types::{MonoTime, RequestId, TenantId};
+
+impl Shard {
+    /// Deletes a group with its cursors and leases. Its parked pops return empty.
+    pub(super) fn delete_group(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        queue: &str,
+        group: &str,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Reply> {
+        let Some(queue) = self.find_queue(now, tenant, queue, effects) else {
+            return Some(Reply::GroupDeleted { deleted: false });
+        };
+        let shared = Arc::clone(&self.queues[queue].shared);
+        let deleted = shared.delete_groups(|known| {
+            let matches = &**known.name() == group;
+            if matches {
+                shared.renew(known.last_use(now));
+            }
+            matches
+        }) > 0;
+        self.sync_replaced_groups(now, queue, effects);
+        self.scatter(
+            client,
+            &shared,
+            &ShardOp::Configure,
+            Reply::GroupDeleted { deleted },
+            effects,
+        )
+    }
+
+    /// Returns the queue of a pop, unless the queue or the group has been deleted since.
+    pub(super) fn find_group_of(
+        &mut self,
+        now: MonoTime,
+        popped: &Popped,
+        effects: &mut Vec<Effect>,
+    ) -> Option<u32> {
+        let queue = self.find_generation(now, &popped.queue_ref(), effects)?;
+        let group = &self.queues[queue].groups[popped.group as usize];
+        (!group.is_deleted && group.shared.serial() == popped.group_serial).then_some(queue)
+    }
+
+    /// Applies group deletions and the reuse of their indexes.
+    pub(super) fn sync_replaced_groups(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        effects: &mut Vec<Effect>,
+    ) {
+        let local = &mut self.queues[queue];
+        let replacements = local.shared.group_replacements();
+        if std::mem::replace(&mut local.group_replacements, replacements) == replacements {
+            return;
+        }
+        let (version, current) = (local.version, local.shared.groups_since(0));
+        let waiter_ids = self.waiters_of(queue);
+        for (index, shared) in (0..self.queues[queue].groups.len() as u32).zip(current) {
+            let (old, new) = (
+                &self.queues[queue].groups[index as usize],
+                QueueGroup::new(shared),
+            );
+            if Arc::ptr_eq(&old.shared, &new.shared) && old.is_deleted == new.is_deleted {
+                continue;
+            }
+            for &waiter_id in &waiter_ids {
+                if self
+                    .waiters
+                    .get(waiter_id)
+                    .is_some_and(|waiter| waiter.selector.group == index)
+                {
+                    self.reply_empty(now, waiter_id, effects);
+                }
+            }
+            self.queues[queue].replace_group(index, new);
+        }
+        for ring in self.rings_or_sweep(queue) {
+            self.sync_ring(ring);
+        }
+        for index in 0..self.queues[queue].groups.len() {
+            if self.queues[queue].groups[index].version > version {
+                self.prune_ready_list(queue, index as u32);
+            }
+        }
+        self.mark_window_dirty(queue);
+        self.refresh_rings(now, queue, effects);
+    }
+}

@@ -1,0 +1,145 @@
+//! Delivery of messages whose TTL is below the deadline resolution, including a TTL of zero.
+//!
+//! Such a message goes to the pops that are already parked, and expires in the same event if it is
+//! due. Wildcard pops may be parked on another shard. The message is then leased on their behalf
+//! and *offered* to that shard, which reports what it did with the lease.
+
+use std::sync::Arc;
+
+use super::ring::TakeParams;
+use super::waiters::RingSelector;
+use super::{Effect, Shard};
+use crate::ephemeral::types::{AckStatus, Delivered, Popped, Reply, ShardMessage};
+use crate::limits;
+use crate::types::MonoTime;
+
+impl Shard {
+    /// Completes a push of `count` messages to [`Shard::arriving`], whose local waiters have been
+    /// served. Returns the number that expired with nobody waiting.
+    pub(super) fn finish_arrival(
+        &mut self,
+        now: MonoTime,
+        ring: u32,
+        count: u64,
+        effects: &mut Vec<Effect>,
+    ) -> u32 {
+        let queue = self.rings[ring].queue;
+        let home = self.queues[queue].home;
+        for group in 0..self.rings[ring].groups.len() as u32 {
+            let shared = &self.queues[queue].groups[group as usize].shared;
+            if home == self.settings.shard || !shared.has_waiters() {
+                continue;
+            }
+            let take = TakeParams {
+                group,
+                auto_ack: false,
+                batch: limits::BATCH_ITEMS_MAX,
+            };
+            let mut messages = Vec::new();
+            self.begin_take(&messages);
+            self.take_from_ring(now, ring, take, &mut messages);
+            if !messages.is_empty() {
+                let selector = RingSelector {
+                    queue,
+                    ring: None,
+                    group,
+                };
+                let message = ShardMessage::Offer(self.popped(selector, take, messages));
+                effects.push(Effect::Send {
+                    shard: home,
+                    message,
+                });
+            }
+        }
+        self.arriving = None;
+        let options = self.ring_options(queue);
+        self.with_ring(ring, |ring, changes| {
+            ring.expire_arrivals(count, options, changes)
+        })
+        .0
+    }
+
+    /// Gives offered messages to the wildcard pops that were parked before they were pushed.
+    pub(super) fn on_offer(
+        &mut self,
+        now: MonoTime,
+        from: u16,
+        mut offer: Popped,
+        effects: &mut Vec<Effect>,
+    ) {
+        let mut consumed = Vec::new();
+        let queue = self.find_group_of(now, &offer, effects);
+        let mut messages = std::mem::take(&mut offer.messages).into_iter();
+        while let Some(queue) = queue
+            && let Some(newest) = messages.as_slice().last()
+            && let Some(&oldest) = self.queues[queue].groups[offer.group as usize]
+                .waiters
+                .first()
+            && oldest.since() <= newest.pushed
+        {
+            let waiter = self.unpark(now, oldest).expect("waiter is parked");
+            let batch: Vec<Delivered> = messages.by_ref().take(waiter.batch as usize).collect();
+            if waiter.auto_ack {
+                consumed.extend(
+                    batch
+                        .iter()
+                        .map(|message| (Arc::clone(&message.partition), message.sequence)),
+                );
+            }
+            self.statistics.popped += batch.len() as u64;
+            let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), batch));
+            effects.push(Effect::Reply {
+                client: waiter.client,
+                reply,
+            });
+        }
+        if let Some(queue) = queue {
+            // An open window of a served pop may have blocked younger ones.
+            self.serve_if_windowed(
+                now,
+                RingSelector {
+                    queue,
+                    ring: None,
+                    group: offer.group,
+                },
+                effects,
+            );
+        }
+        offer.messages = messages.collect();
+        if !consumed.is_empty() || !offer.messages.is_empty() {
+            let message = ShardMessage::OfferDone {
+                consumed,
+                unused: offer,
+            };
+            effects.push(Effect::Send {
+                shard: from,
+                message,
+            });
+        }
+    }
+
+    pub(super) fn on_offer_done(
+        &mut self,
+        now: MonoTime,
+        consumed: &[(Arc<str>, u64)],
+        unused: Popped,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(queue) = self.find_group_of(now, &unused, effects) else {
+            return;
+        };
+        for (partition, sequence) in consumed {
+            if let Some(ring) = self.find_ring(queue, partition) {
+                self.settle_lease(
+                    now,
+                    ring,
+                    unused.group,
+                    *sequence,
+                    AckStatus::Completed,
+                    effects,
+                );
+            }
+        }
+        self.requeue(now, unused, effects);
+    }
+}

@@ -1,0 +1,118 @@
+//! Exhaustive consistency checks, run by tests between events.
+
+use std::collections::BTreeSet;
+
+use super::Shard;
+use super::deadlines::Entry;
+use super::name_index::QueueKey;
+use super::slots::LingerTotal;
+use crate::types::MonoTime;
+
+impl Shard {
+    /// Verifies the shard's invariants by scanning all of its state.
+    ///
+    /// # Panics
+    /// If an invariant is violated.
+    pub fn check(&self) {
+        let mut lingering = LingerTotal::default();
+        for (_, ring) in self.rings.iter() {
+            ring.check();
+            lingering.messages += ring.lingering().messages;
+            lingering.bytes += ring.lingering().bytes;
+            let queue = &self.queues[ring.queue];
+            assert!(ring.groups.len() <= queue.groups.len());
+            assert!(ring.armed.is_some(), "ring has no deadline");
+            for (number, group) in ring.groups.iter().enumerate() {
+                let available = ring.has_available(number as u32);
+                assert!(
+                    !available || group.ready,
+                    "ring with messages is not on the ready list"
+                );
+            }
+        }
+        assert_eq!(lingering, self.linger.total());
+        if self.settings.shards == 1 {
+            let active = self.rings.iter().map(|(_, ring)| ring.groups.len());
+            let hibernated = self.hibernated.iter();
+            let hibernated = hibernated.map(|(_, hibernated)| hibernated.cursors as usize);
+            let cursors: usize = active.chain(hibernated).sum();
+            assert_eq!(cursors, self.registry.cursors());
+        }
+        self.check_queues();
+        self.check_deadlines();
+    }
+
+    fn check_queues(&self) {
+        let single_shard = self.settings.shards == 1;
+        let active = || self.queues.iter().filter(|(_, queue)| !queue.is_dropped);
+        for (key, queue) in active() {
+            assert!(self.names.has(&queue.shared, QueueKey::Active(key)));
+            self.check_hibernation(key);
+            let rings = || queue.partitions.rings().map(|ring| &self.rings[ring]);
+            assert!(rings().all(|ring| ring.queue == key));
+            let indexed = rings().filter(|ring| ring.indexed_expiry < MonoTime::NEVER);
+            assert_eq!(indexed.count(), queue.by_expiry.len());
+            let indexed = rings().filter(|ring| ring.indexed_age < MonoTime::NEVER);
+            assert_eq!(indexed.count(), queue.by_age.len());
+            if single_shard {
+                let length: u64 = rings().map(|ring| ring.slots.live()).sum();
+                let bytes: u64 = rings().map(|ring| ring.slots.live_bytes()).sum();
+                assert_eq!(
+                    (length, bytes),
+                    (queue.shared.length(), queue.shared.bytes())
+                );
+                assert!(!queue.shared.is_dead(), "dead queue is still cached");
+            }
+        }
+        for (key, hibernated) in self.hibernated.iter() {
+            let shared = &hibernated.shared;
+            assert!(self.names.has(shared, QueueKey::Hibernated(key)));
+            if single_shard {
+                assert_eq!(
+                    (shared.length(), shared.waiters(), shared.bytes()),
+                    (0, 0, 0)
+                );
+                assert!(!shared.is_dead(), "dead queue is still cached");
+            }
+        }
+        assert_eq!(self.names.len(), active().count() + self.hibernated.len());
+    }
+
+    /// A queue that can hibernate must have a deadline that triggers hibernation on time.
+    fn check_hibernation(&self, key: u32) {
+        let queue = &self.queues[key];
+        if !self.can_hibernate(key) || queue.shared.is_dead() {
+            return;
+        }
+        let armed = match queue.partitions.only() {
+            Some(ring) => self.rings[ring].armed,
+            None => queue.armed,
+        };
+        // Allow for clock skew: other cores also update the queue's last-use time.
+        let latest = self.hibernates_at(key).after_ms(1_000);
+        assert!(
+            armed.is_some_and(|at| at <= latest),
+            "hibernation is scheduled for {armed:?}, after {latest:?}"
+        );
+    }
+
+    /// Every armed deadline must have an entry in the deadline queue.
+    fn check_deadlines(&self) {
+        let mut armed = self.rings.len() + self.blocked.len() + self.unused.timers.len();
+        let queues = self.queues.iter();
+        armed += queues.filter(|(_, queue)| queue.armed.is_some()).count();
+        let hibernated = self.hibernated.iter();
+        armed += hibernated
+            .filter(|(_, queue)| self.wakes_at(queue) < MonoTime::NEVER)
+            .count();
+        for number in self.waiters.waiter_ids() {
+            self.check_waiter(number);
+            let waiter = self.waiters.get(number).expect("waiter is parked");
+            armed += 1 + usize::from(waiter.window_closes.is_some());
+        }
+        let current = self.deadlines.iter().filter(|entry| self.is_current(entry));
+        let current: BTreeSet<&Entry> = current.collect();
+        assert_eq!(armed, current.len(), "armed deadline has no entry");
+        assert!(!self.has_stale_deadlines(), "too many stale deadlines");
+    }
+}

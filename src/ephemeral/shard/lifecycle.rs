@@ -1,0 +1,441 @@
+//! Lookup, creation and removal of a shard's queues and rings.
+//!
+//! Local state is synchronised with the registry lazily: each lookup wakes a hibernated queue and
+//! applies deletions, new options and new groups. [`Shard::with_ring`] works in the other
+//! direction, propagating a ring's changes to the shared quotas and counters.
+
+use std::sync::Arc;
+
+use super::deadlines::DeadlineKind;
+use super::linger::LingerEntry;
+use super::name_index::QueueKey;
+use super::overhead::CURSOR_BYTES;
+use super::queue::{LocalQueue, RingRef};
+use super::ring::{Changes, Ring, RingOptions};
+use super::slots::SlotState;
+use super::{Effect, Shard};
+use crate::ephemeral::registry::{DropCause, SharedQueue};
+use crate::ephemeral::routing;
+use crate::ephemeral::types::QueueRef;
+use crate::limits;
+use crate::types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId};
+
+impl Shard {
+    /// Returns the key of an existing queue, creating local state for it on first use.
+    pub(super) fn find_queue(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        name: &str,
+        effects: &mut Vec<Effect>,
+    ) -> Option<u32> {
+        if let Some(known) = self.find_local_queue(now, tenant, name, effects) {
+            return Some(known);
+        }
+        let shared = self.registry.find(self.settings.shard, tenant, name)?;
+        Some(self.add_queue(shared, false))
+    }
+
+    /// Returns the key of a queue that has local state, after applying changes made on other cores.
+    pub(super) fn find_local_queue(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        name: &str,
+        effects: &mut Vec<Effect>,
+    ) -> Option<u32> {
+        let key = self.find_and_wake(now, tenant, name)?;
+        let queue = &mut self.queues[key];
+        if queue.shared.is_dead() {
+            self.discard_dead_queue(now, key, effects);
+            // Re-parking its waiters may have created the next generation.
+            return self.find_and_wake(now, tenant, name);
+        }
+        if queue.group_replacements != queue.shared.group_replacements() {
+            self.sync_replaced_groups(now, key, effects);
+        }
+        self.sync_queue_groups(key);
+        let queue = &self.queues[key];
+        if queue.config_version != queue.shared.configuration_version() {
+            self.reload_options(now, key, effects);
+        }
+        Some(key)
+    }
+
+    fn find_and_wake(&mut self, now: MonoTime, tenant: TenantId, name: &str) -> Option<u32> {
+        let known = self.names.find(tenant, name, |known| match known {
+            QueueKey::Active(key) => &self.queues[key].shared,
+            QueueKey::Hibernated(key) => &self.hibernated[key].shared,
+        })?;
+        Some(match known {
+            QueueKey::Active(key) => key,
+            QueueKey::Hibernated(key) => self.wake(now, key),
+        })
+    }
+
+    /// Like `find_queue`, but only if the generation matches.
+    pub(super) fn find_generation(
+        &mut self,
+        now: MonoTime,
+        queue: &QueueRef,
+        effects: &mut Vec<Effect>,
+    ) -> Option<u32> {
+        let key = self.find_queue(now, queue.tenant, &queue.name, effects)?;
+        (self.queues[key].shared.generation() == queue.generation).then_some(key)
+    }
+
+    pub(super) fn find_or_create_queue(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        name: &str,
+        effects: &mut Vec<Effect>,
+    ) -> Result<u32, RequestError> {
+        if let Some(key) = self.find_queue(now, tenant, name, effects) {
+            return Ok(key);
+        }
+        let shared_tenant = self.tenant(tenant)?;
+        let shard = self.settings.shard;
+        let shared = self.registry.find_or_create(shard, &shared_tenant, name)?;
+        shared.touch(now);
+        let key = self.add_queue(shared, true);
+        self.watch_new_queue(now, key, effects);
+        Ok(key)
+    }
+
+    fn add_queue(&mut self, shared: Arc<SharedQueue>, collects: bool) -> u32 {
+        let (home, touched) = (self.home_of(&shared), shared.touched());
+        let mut queue = LocalQueue::new(shared, home);
+        queue.collects = collects;
+        queue.sync_groups();
+        self.overhead.storage += queue.overhead_bytes();
+        let key = self.queues.insert(queue);
+        self.arm_queue(touched, key);
+        self.names
+            .insert(&self.queues[key].shared, QueueKey::Active(key));
+        key
+    }
+
+    pub(super) fn home_of(&self, shared: &SharedQueue) -> u16 {
+        let tenant = shared.tenant().id();
+        routing::owner(
+            tenant,
+            shared.name(),
+            DEFAULT_PARTITION,
+            self.settings.shards,
+        )
+    }
+
+    /// Frees the local state of a removed queue and moves its waiters to the next generation.
+    pub(super) fn discard_dead_queue(
+        &mut self,
+        now: MonoTime,
+        key: u32,
+        effects: &mut Vec<Effect>,
+    ) {
+        let shared = Arc::clone(&self.queues[key].shared);
+        assert!(shared.is_dead());
+        let parked = self.unpark_all(now, key);
+
+        self.drop_queue(key);
+        for parked in parked {
+            self.repark(now, shared.tenant().id(), shared.name(), parked, effects);
+        }
+    }
+
+    /// Schedules the queue's next deadline: collection one idle period after `from`, or hibernation
+    /// if it has no ring.
+    pub(super) fn arm_queue(&mut self, from: MonoTime, key: u32) {
+        let queue = &self.queues[key];
+        let mut at = MonoTime::NEVER;
+        if queue.collects {
+            at = self.collection_at(from);
+        }
+        if queue.partitions.len() == 0 && self.can_hibernate(key) {
+            at = at.min(self.hibernates_at(key));
+        }
+        let queue = &mut self.queues[key];
+        if at < queue.armed.unwrap_or(MonoTime::NEVER) {
+            queue.armed = Some(at);
+            self.deadlines
+                .insert(at, DeadlineKind::Queue(key, queue.shared.generation()));
+        }
+    }
+
+    /// Drops a queue and its messages from this shard. It must have no waiters.
+    pub(super) fn drop_queue(&mut self, key: u32) {
+        let queue = &mut self.queues[key];
+        queue.is_dropped = true;
+        queue.version += 1;
+        queue.reset_version = queue.version;
+        self.names.remove(&queue.shared, QueueKey::Active(key));
+        self.stop_unused_timer(self.queues[key].shared.generation());
+        for ring in self.rings_or_sweep(key) {
+            self.free_ring(ring);
+        }
+        if !self.queues[key].is_sweeping {
+            self.free_queue(key);
+        }
+    }
+
+    pub(super) fn free_queue(&mut self, key: u32) {
+        let queue = self.queues.remove(key);
+        assert_eq!(queue.partitions.len(), 0, "freed a queue that has rings");
+        self.overhead.storage -= queue.overhead_bytes();
+    }
+
+    /// Frees a ring of a dropped queue, with its messages.
+    pub(super) fn free_ring(&mut self, key: u32) {
+        // Dropping a queue counts as a reset.
+        self.sync_ring(key);
+        self.drop_ring(key);
+    }
+
+    fn drop_ring(&mut self, key: u32) {
+        self.index_by_expiry(key, MonoTime::NEVER);
+        let ring = self.rings.remove(key);
+        let queue = &mut self.queues[ring.queue];
+        queue.partitions.remove(&ring.partition);
+        queue.shared.remove_partition();
+        self.overhead.remove_ring(&ring);
+        assert_eq!(ring.slots.live(), 0, "dropped a ring with live messages");
+        self.registry.release_cursors(ring.groups.len());
+        self.linger.account(ring.lingering(), Default::default());
+    }
+
+    /// Removes one empty, idle ring of a live queue.
+    pub(super) fn collect_ring(&mut self, now: MonoTime, key: u32) {
+        let ring = &self.rings[key];
+        assert!(ring.is_idle());
+        let queue = &mut self.queues[ring.queue];
+        for (group, state) in queue.groups.iter_mut().zip(&ring.groups) {
+            group.stale += u32::from(state.ready);
+        }
+        let queue = ring.queue;
+        self.drop_ring(key);
+        self.drop_stale_entries(queue);
+        self.arm_hibernation(now, queue);
+    }
+
+    /// Compacts ready lists in which most entries refer to collected rings.
+    fn drop_stale_entries(&mut self, queue: u32) {
+        let rings = &self.rings;
+        let exists = |entry: &RingRef| {
+            rings
+                .get(entry.key)
+                .is_some_and(|ring| ring.serial == entry.serial)
+        };
+        let queue = &mut self.queues[queue];
+        for group in &mut queue.groups {
+            if group.stale as usize * 2 > group.ready.len() {
+                group.ready.retain(exists);
+                group.stale = 0;
+            }
+        }
+    }
+
+    /// Returns a partition's ring, with its groups brought up to date.
+    pub(super) fn find_ring(&mut self, queue: u32, partition: &str) -> Option<u32> {
+        let local = &self.queues[queue];
+        let key = local.partitions.get(partition)?;
+        self.sync_ring(key);
+        Some(key)
+    }
+
+    pub(super) fn check_partition_fits(&self, queue: u32) -> Result<(), RequestError> {
+        let local = &self.queues[queue];
+        if local.partitions.len() >= limits::PARTITIONS_MAX {
+            return Err(RequestError::QuotaExceeded {
+                text: "the queue has reached its partition limit; use fewer partitions",
+            });
+        }
+        self.registry
+            .overhead()
+            .check_storage(local.groups.len() as i64 * CURSOR_BYTES)?;
+        self.check_cursors_fit(local, local.groups.len())
+    }
+
+    /// Fails if `added` more cursors would exceed the queue's or the broker's limit.
+    pub(super) fn check_cursors_fit(
+        &self,
+        queue: &LocalQueue,
+        added: usize,
+    ) -> Result<(), RequestError> {
+        let in_queue = queue.shared.partitions() as usize * queue.groups.len();
+        if in_queue + added > limits::QUEUE_CURSORS_MAX {
+            return Err(RequestError::QuotaExceeded {
+                text: "the queue has reached its cursor limit (partitions times consumer \
+                       groups); use fewer partitions or groups",
+            });
+        }
+        if self.registry.cursors() + added > limits::CURSORS_MAX {
+            return Err(RequestError::Unavailable {
+                text: "the broker has reached its cursor limit (partitions times consumer \
+                       groups); delete unused queues",
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn next_serial(&mut self) -> u32 {
+        self.ring_serial = self.ring_serial.wrapping_add(1);
+        self.ring_serial
+    }
+
+    /// Creates a partition's ring. The caller must have called `check_partition_fits`.
+    pub(super) fn create_ring(&mut self, now: MonoTime, queue: u32, partition: &str) -> u32 {
+        let serial = self.next_serial();
+        let local = &mut self.queues[queue];
+        assert!(local.partitions.len() < limits::PARTITIONS_MAX);
+        let partition = match partition {
+            DEFAULT_PARTITION => Arc::clone(&self.default_partition),
+            other => Arc::from(other),
+        };
+        let base = self.highest_sequence + 1;
+        let mut ring = Ring::new(Arc::clone(&partition), queue, serial, base);
+        ring.sync_groups(&local.groups);
+        self.registry.add_cursors(ring.groups.len());
+        ring.touched = now;
+        ring.version = local.version;
+        self.overhead.update_ring(&mut ring);
+        let key = self.rings.insert(ring);
+        local.partitions.insert(partition, key);
+        local.shared.add_partition();
+        self.arm_ring(now, key);
+        key
+    }
+
+    /// Adds the ring to the group's ready list if it has messages and is not listed yet.
+    pub(super) fn mark_ready(&mut self, key: u32, group: u32) {
+        let ring = &mut self.rings[key];
+        if ring.groups[group as usize].ready || !ring.has_available(group) {
+            return;
+        }
+        ring.groups[group as usize].ready = true;
+        let entry = RingRef {
+            key,
+            serial: ring.serial,
+        };
+        let key = ring.queue;
+        let queue = &mut self.queues[key];
+        queue.groups[group as usize].ready.push_back(entry);
+        if self.settings.shards > 1 && !queue.has_window() {
+            self.set_ready_bit(key, group);
+        }
+    }
+
+    /// Returns the ring's key unless the reference is stale.
+    pub(super) fn resolve_ring(&self, entry: RingRef) -> Option<u32> {
+        let ring = self.rings.get(entry.key)?;
+        (ring.serial == entry.serial).then_some(entry.key)
+    }
+
+    pub(super) fn ring_options(&self, queue: u32) -> RingOptions {
+        let arriving = self.arriving.map_or(MonoTime::NEVER, |_| self.last_push);
+        RingOptions::new(self.options(queue), self.settings.linger_ms > 0, arriving)
+    }
+
+    /// Runs `operation` on a ring and applies its [`Changes`] to quotas, counters, ready lists and
+    /// the linger limit. Returns its result and the groups whose waiters the caller should serve.
+    pub(super) fn with_ring<R>(
+        &mut self,
+        key: u32,
+        operation: impl FnOnce(&mut Ring, &mut Changes) -> R,
+    ) -> (R, Vec<u32>) {
+        self.sync_queue_groups(self.rings[key].queue);
+        self.sync_ring(key);
+        self.ring_visits += 1;
+        let mut changes = std::mem::take(&mut self.changes);
+        let ring = &mut self.rings[key];
+        let lingering = ring.lingering();
+        let result = operation(ring, &mut changes);
+        self.linger.account(lingering, ring.lingering());
+        self.overhead.update_ring(ring);
+        let (queue, serial) = (ring.queue, ring.serial);
+        for &sequence in &changes.lingered {
+            let ring = RingRef { key, serial };
+            self.linger.push(LingerEntry { ring, sequence });
+        }
+        self.apply_changes(queue, &changes);
+        self.index_by_age(key);
+        let redelivered = std::mem::take(&mut changes.redelivered);
+        let lingered = !changes.lingered.is_empty();
+        changes.lingered.clear();
+        self.changes = Changes {
+            lingered: changes.lingered,
+            ..Changes::default()
+        };
+        for &group in &redelivered {
+            self.mark_ready(key, group);
+        }
+        if lingered {
+            self.enforce_linger_limit();
+        }
+        self.mark_window_dirty(queue);
+        (result, redelivered)
+    }
+
+    /// Adds cursors for newly registered groups. Must precede every ring operation, which could
+    /// otherwise retire a message that a new group has not consumed.
+    pub(super) fn sync_queue_groups(&mut self, key: u32) {
+        let queue = &mut self.queues[key];
+        let known = queue.groups.len();
+        if queue.shared.group_version() as usize == known {
+            return;
+        }
+        let bytes = queue.overhead_bytes();
+        queue.version += 1;
+        queue.sync_groups();
+        self.overhead.storage += queue.overhead_bytes() - bytes;
+        for ring in self.rings_or_sweep(key) {
+            self.sync_ring(ring);
+        }
+        for group in known..self.queues[key].groups.len() {
+            if self.queues[key].groups[group].ready.is_empty() {
+                self.clear_ready_bit(key, group as u32);
+            }
+        }
+        self.mark_window_dirty(key);
+    }
+
+    pub(super) fn apply_changes(&mut self, queue: u32, changes: &Changes) {
+        let shared = &self.queues[queue].shared;
+        if changes.released > 0 {
+            shared.release(changes.released, changes.released_bytes);
+            shared.tenant().budget().release(changes.released_bytes);
+            self.registry.broker().release(changes.released_bytes);
+        }
+        for (cause, count) in [
+            (DropCause::Bounds, changes.dropped_bounds),
+            (DropCause::Ttl, changes.dropped_ttl),
+            (DropCause::Retry, changes.dropped_retry),
+        ] {
+            if count > 0 {
+                shared.count_drops(cause, count);
+            }
+        }
+        self.statistics.dropped.bounds += changes.dropped_bounds;
+        self.statistics.dropped.ttl += changes.dropped_ttl;
+        self.statistics.dropped.retry += changes.dropped_retry;
+    }
+
+    /// Evicts lingering messages, oldest first, until they fit the shard's limit.
+    fn enforce_linger_limit(&mut self) {
+        while let Some(entry) = self.linger.pop_excess() {
+            let ring = self.rings.get_mut(entry.ring.key);
+            if let Some(ring) = ring.filter(|ring| ring.serial == entry.ring.serial) {
+                let before = ring.lingering();
+                ring.slots.free_lingering_through(entry.sequence);
+                self.linger.account(before, ring.lingering());
+                self.overhead.update_ring(ring);
+            }
+        }
+        let rings = &self.rings;
+        self.linger.compact(|entry| {
+            let ring = rings.get(entry.ring.key);
+            let ring = ring.filter(|ring| ring.serial == entry.ring.serial);
+            let slot = ring.and_then(|ring| ring.slots.get(entry.sequence));
+            slot.is_some_and(|slot| slot.state == SlotState::Lingering)
+        });
+    }
+}

@@ -1,0 +1,509 @@
+//! Long polling: parking, waking, timing out and cancelling pops.
+//!
+//! A pop for one partition parks on its ring; a wildcard pop parks on the queue's home shard. New
+//! messages go to the oldest eligible waiter of either kind, and only as many waiters are woken as
+//! there are messages for. With a window buffer a waiter stays parked while its batch fills, and
+//! younger waiters cannot overtake it.
+
+use super::deadlines::DeadlineKind;
+use super::waiters::{Requester, RingSelector, Waiter, WaiterId};
+use super::{Effect, Shard};
+use crate::ephemeral::types::Reply;
+use crate::types::{MonoTime, RequestError, RequestId};
+
+/// Scanning this many entries of a ready list is cheaper than avoiding it.
+const SHORT_READY_LIST: usize = 64;
+
+/// The cost of responding to a waiter, in `Shard::pop_steps`.
+const RESPONSE_STEPS: usize = 4;
+/// This many messages in the response cost one more step.
+const DELIVERIES_PER_STEP: usize = 4;
+
+impl Shard {
+    /// Parks a pop. Returns `false` if the queue was removed concurrently.
+    pub(super) fn park(&mut self, now: MonoTime, waiter_id: WaiterId, waiter: Waiter) -> bool {
+        let queue = &mut self.queues[waiter.selector.queue];
+        if !queue.shared.add_waiter() {
+            return false;
+        }
+        let first = match waiter.selector.ring {
+            Some(ring) => self.rings[ring].groups[waiter.selector.group as usize]
+                .waiters
+                .insert(waiter_id),
+            None => {
+                assert_eq!(queue.home, self.settings.shard, "not the home shard");
+                let group = &mut queue.groups[waiter.selector.group as usize];
+                group.shared.add_waiter();
+                group.waiters.insert(waiter_id)
+            }
+        };
+        assert!(first);
+        if let Some(ring) = waiter.selector.ring {
+            self.publish_use(now, ring, waiter.selector.group);
+        }
+        self.mark_window_dirty(waiter.selector.queue);
+        self.deadlines
+            .insert(waiter.deadline, DeadlineKind::Waiter(waiter_id.serial()));
+        self.waiters.insert(waiter_id, waiter);
+        true
+    }
+
+    /// Removes a waiter, if it is still parked. Waiting counts as use, so this restarts the idle
+    /// period.
+    pub(super) fn unpark(&mut self, now: MonoTime, waiter_id: WaiterId) -> Option<Waiter> {
+        let waiter = self.waiters.remove(waiter_id)?;
+        self.touch_group(now, waiter.selector.queue, waiter.selector.group);
+        let queue = &mut self.queues[waiter.selector.queue];
+        queue.shared.touch(now);
+        queue.shared.remove_waiter();
+        let was_listed = match waiter.selector.ring {
+            Some(ring) => {
+                let ring = &mut self.rings[ring];
+                ring.touched = now;
+                ring.groups[waiter.selector.group as usize]
+                    .waiters
+                    .remove(&waiter_id)
+            }
+            None => {
+                let group = &mut queue.groups[waiter.selector.group as usize];
+                group.shared.remove_waiter();
+                group.waiters.remove(&waiter_id)
+            }
+        };
+        assert!(was_listed);
+        if let Some(ring) = waiter.selector.ring {
+            self.publish_use(now, ring, waiter.selector.group);
+        }
+        self.mark_window_dirty(waiter.selector.queue);
+        self.arm_hibernation(now, waiter.selector.queue);
+        Some(waiter)
+    }
+
+    /// Delivers a ring's available messages to a group's waiters, oldest first.
+    pub(super) fn serve(
+        &mut self,
+        now: MonoTime,
+        ring: u32,
+        group: u32,
+        effects: &mut Vec<Effect>,
+    ) {
+        let queue = self.rings[ring].queue;
+        if self.serve_ring(now, ring, group, effects) && self.queues[queue].has_window() {
+            self.serve_all_rings(now, queue, group, effects);
+        }
+    }
+
+    /// Re-evaluates waiters after one arrives or leaves. Only needed with a window buffer, since
+    /// otherwise no pop stays parked while messages are available.
+    pub(super) fn serve_if_windowed(
+        &mut self,
+        now: MonoTime,
+        selector: RingSelector,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.queues[selector.queue].has_window() {
+            self.serve_parked(now, selector, effects);
+        }
+    }
+
+    pub(super) fn serve_parked(
+        &mut self,
+        now: MonoTime,
+        selector: RingSelector,
+        effects: &mut Vec<Effect>,
+    ) {
+        match selector.ring {
+            Some(ring) => self.serve(now, ring, selector.group, effects),
+            None => self.serve_all_rings(now, selector.queue, selector.group, effects),
+        }
+    }
+
+    /// Serves a group's waiters on all ready rings. A wildcard pop with an open window may have
+    /// blocked younger waiters on any of them.
+    pub(super) fn serve_all_rings(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        group: u32,
+        effects: &mut Vec<Effect>,
+    ) {
+        while self.queues[queue].shared.waiters() > 0 {
+            let ready = &self.queues[queue].groups[group as usize].ready;
+            let mut served_wildcard = false;
+            if ready.len() > self.waiters.len().max(SHORT_READY_LIST) {
+                served_wildcard = self.serve_each_waiter(now, queue, group, effects);
+            } else {
+                for ring in
+                    Vec::from_iter(ready.iter().filter_map(|&entry| self.resolve_ring(entry)))
+                {
+                    served_wildcard |= self.serve_ring(now, ring, group, effects);
+                }
+            }
+            if !served_wildcard {
+                break;
+            }
+        }
+        if self.settings.shards > 1 {
+            // Messages on other shards may fill a window even if there are none here.
+            while let Some(&first) = self.queues[queue].groups[group as usize].waiters.first()
+                && self.serve_one(now, first, effects)
+            {}
+        }
+    }
+
+    /// Like calling `serve_ring` for every ready ring, but cheaper if there are fewer waiters.
+    fn serve_each_waiter(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        group: u32,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let mut served_wildcard = false;
+        for waiter_id in self.waiters.on_queue(queue) {
+            let Some(waiter) = self
+                .waiters
+                .get(waiter_id)
+                .filter(|waiter| waiter.selector.group == group)
+            else {
+                continue;
+            };
+            let ring = waiter.selector.ring;
+            match ring {
+                Some(ring) => served_wildcard |= self.serve_ring(now, ring, group, effects),
+                None if self.serve_one(now, waiter_id, effects) => served_wildcard = true,
+                // It blocks all younger waiters.
+                None => break,
+            }
+        }
+        served_wildcard
+    }
+
+    /// Serves waiters from one ring, oldest first. Returns whether any of them was a wildcard pop.
+    fn serve_ring(
+        &mut self,
+        now: MonoTime,
+        ring: u32,
+        group: u32,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let mut served_wildcard = false;
+        self.ring_visits += 1;
+        loop {
+            let Some(ring) = self.rings.get(ring) else {
+                return served_wildcard;
+            };
+            let on_partition = ring.groups[group as usize].waiters.first();
+            let wildcard = self.queues[ring.queue].groups[group as usize]
+                .waiters
+                .first();
+            let (oldest, is_wildcard) = match (on_partition, wildcard) {
+                (Some(on_partition), Some(wildcard)) => {
+                    (on_partition.min(wildcard), wildcard < on_partition)
+                }
+                (Some(on_partition), None) => (on_partition, false),
+                (None, Some(wildcard)) => (wildcard, true),
+                (None, None) => return served_wildcard,
+            };
+            if !ring.has_available(group) || !self.serve_one(now, *oldest, effects) {
+                return served_wildcard;
+            }
+            served_wildcard |= is_wildcard;
+        }
+    }
+
+    /// Completes a parked pop or forwards it to other shards. Returns `false` if it stays parked.
+    fn serve_one(&mut self, now: MonoTime, waiter_id: WaiterId, effects: &mut Vec<Effect>) -> bool {
+        let waiter = self
+            .waiters
+            .get(waiter_id)
+            .expect("a listed waiter is parked");
+        let (selector, take) = (waiter.selector, waiter.take_params());
+        if self.window_delays(now, waiter_id) {
+            return false;
+        }
+        let messages = self.take(now, selector, take, Some(waiter_id));
+        let windowed = self.queues[selector.queue].has_window();
+        let owners = if windowed {
+            self.ready_remote_shards(selector)
+        } else {
+            0
+        };
+        if messages.is_empty() && owners == 0 && !self.response_size.is_full {
+            self.retry_if_interrupted(now, waiter_id);
+            return false;
+        }
+        // One push can fill the batches of thousands of groups. Messages that expire on arrival
+        // cannot wait for a later event.
+        if self.arriving.is_none() {
+            self.pop_steps = self
+                .pop_steps
+                .saturating_sub(RESPONSE_STEPS + messages.len() / DELIVERIES_PER_STEP);
+        }
+        let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+        let requester = Requester {
+            client: waiter.client,
+            waits: waiter.waits && waiter.deadline > now,
+            first: None,
+        };
+        self.reply_or_forward(selector, take, messages, owners, requester, effects);
+        true
+    }
+
+    /// Schedules another attempt for a parked pop that ran out of steps.
+    pub(super) fn retry_if_interrupted(&mut self, now: MonoTime, waiter_id: WaiterId) {
+        if self.pop_steps == 0 {
+            let waiter = self.waiters.get_mut(waiter_id).expect("waiter is parked");
+            waiter.window_closes = Some(now.next_us());
+            self.deadlines
+                .insert(now.next_us(), DeadlineKind::Window(waiter_id.serial()));
+        }
+    }
+
+    /// Whether the window buffer delays this pop. Opens the window on the first available message.
+    /// The window closes on its count, on its timeout or when the batch is full.
+    fn window_delays(&mut self, now: MonoTime, waiter_id: WaiterId) -> bool {
+        let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
+        if !self.queues[waiter.selector.queue].has_window() {
+            return false;
+        }
+        let window = self.options(waiter.selector.queue).window_buffer;
+        if waiter.window_closes.is_some_and(|at| at <= now) || waiter.deadline <= now {
+            return false;
+        }
+        if let Some(ring) = self.arriving
+            && waiter.selector.ring.is_none_or(|own| own == ring)
+            && self.rings[ring].has_available(waiter.selector.group)
+        {
+            // The new messages would expire in the window.
+            return false;
+        }
+        let batch = u64::from(waiter.batch);
+        let threshold = if window.count > 0 {
+            window.count.min(batch)
+        } else {
+            batch
+        };
+        let opened = waiter.window_closes.is_some();
+        let available = self.available(waiter.selector, waiter_id, threshold as usize);
+        if available >= threshold as usize {
+            return false;
+        }
+        if available > 0 && !opened && window.ms > 0 {
+            let at = now.after_ms(window.ms);
+            self.deadlines
+                .insert(at, DeadlineKind::Window(waiter_id.serial()));
+            self.waiters
+                .get_mut(waiter_id)
+                .expect("waiter is parked")
+                .window_closes = Some(at);
+        }
+        true
+    }
+
+    /// Counts the messages available to a waiter, stopping once `limit` is reached.
+    fn available(&mut self, selector: RingSelector, waiter_id: WaiterId, limit: usize) -> usize {
+        if let Some(ring) = selector.ring {
+            return self.rings[ring].available(selector.group, limit);
+        }
+        let group = &self.queues[selector.queue].groups[selector.group as usize];
+        let elsewhere = group.shared.available_elsewhere(self.settings.shard);
+        elsewhere
+            + self.available_to_wildcard(
+                selector.queue,
+                selector.group,
+                waiter_id,
+                limit.saturating_sub(elsewhere),
+            )
+    }
+
+    /// Counts local messages up to `limit`, except in rings that have an older waiter.
+    pub(super) fn available_to_wildcard(
+        &mut self,
+        queue: u32,
+        group: u32,
+        waiter_id: WaiterId,
+        limit: usize,
+    ) -> usize {
+        let (mut count, mut drained, mut scanned) = (0, 0, 0);
+        let ready = &self.queues[queue].groups[group as usize].ready;
+        while count < limit
+            && let Some(&entry) = ready.get(scanned)
+        {
+            scanned += 1;
+            match self
+                .resolve_ring(entry)
+                .filter(|&ring| self.rings[ring].has_available(group))
+            {
+                None => drained += 1,
+                Some(ring) if self.has_older_waiter(ring, group, Some(waiter_id)) => {}
+                Some(ring) => count += self.rings[ring].available(group, limit - count),
+            }
+        }
+        if drained > SHORT_READY_LIST {
+            self.unlist_drained(queue, group, scanned);
+        }
+        count
+    }
+
+    /// Removes the drained and collected rings among the first `count` of a ready list.
+    fn unlist_drained(&mut self, queue: u32, group: u32, count: usize) {
+        let entries = Vec::from_iter(
+            self.queues[queue].groups[group as usize]
+                .ready
+                .drain(..count),
+        );
+        for entry in entries.into_iter().rev() {
+            let ring = self.resolve_ring(entry).map(|ring| &mut self.rings[ring]);
+            let state = &mut self.queues[queue].groups[group as usize];
+            match ring {
+                Some(ring) if ring.has_available(group) => state.ready.push_front(entry),
+                Some(ring) => ring.groups[group as usize].ready = false,
+                None => state.stale = state.stale.saturating_sub(1),
+            }
+        }
+    }
+
+    /// Whether an older pop is parked on this ring. Its open window has priority for the messages.
+    pub(super) fn has_older_waiter(
+        &self,
+        ring: u32,
+        group: u32,
+        waiter_id: Option<WaiterId>,
+    ) -> bool {
+        let waiters = &self.rings[ring].groups[group as usize].waiters;
+        waiter_id.is_some_and(|waiter_id| waiters.first().is_some_and(|first| *first < waiter_id))
+    }
+
+    /// Cancels a waiter's window deadline. The next available message opens a new window.
+    pub(super) fn reset_window(&mut self, waiter_id: WaiterId) {
+        let waiter = self.waiters.get_mut(waiter_id).expect("waiter is parked");
+        waiter.window_closes = None;
+    }
+
+    /// Handles a window deadline. If the messages are gone, the pop stays parked and its window
+    /// resets.
+    pub(super) fn close_window(
+        &mut self,
+        now: MonoTime,
+        waiter_id: WaiterId,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(waiter) = self.waiters.get(waiter_id) else {
+            return;
+        };
+        let selector = waiter.selector;
+        if !self.serve_one(now, waiter_id, effects) {
+            if self.pop_steps == 0 {
+                return;
+            }
+            self.reset_window(waiter_id);
+        }
+        self.serve_parked(now, selector, effects);
+    }
+
+    /// Completes a pop at its deadline with the available messages, usually none.
+    pub(super) fn time_out(
+        &mut self,
+        now: MonoTime,
+        waiter_id: WaiterId,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(waiter) = self.unpark(now, waiter_id) else {
+            return;
+        };
+        let (selector, take) = (waiter.selector, waiter.take_params());
+        let messages = self.take(now, selector, take, None);
+        let retry = Waiter {
+            waits: false,
+            deadline: now.next_us(),
+            window_closes: None,
+            ..waiter
+        };
+        if messages.is_empty() && self.is_interrupted(selector) && self.park(now, waiter_id, retry)
+        {
+            return self.retry_if_interrupted(now, waiter_id);
+        }
+        let requester = Requester {
+            client: waiter.client,
+            waits: false,
+            first: None,
+        };
+        let owners = self.ready_remote_shards(selector);
+        self.reply_or_forward(selector, take, messages, owners, requester, effects);
+        self.serve_after(now, &waiter, effects);
+    }
+
+    /// Serves the waiters that `left` may have blocked with its open window or pending retry.
+    fn serve_after(&mut self, now: MonoTime, left: &Waiter, effects: &mut Vec<Effect>) {
+        match left.window_closes {
+            Some(_) => self.serve_parked(now, left.selector, effects),
+            None => self.serve_if_windowed(now, left.selector, effects),
+        }
+    }
+
+    /// Removes a parked pop without replying, because its client disconnected.
+    pub fn cancel(&mut self, now: MonoTime, client: RequestId, effects: &mut Vec<Effect>) {
+        let Some(waiter_id) = self.waiters.find_by_client(client) else {
+            return;
+        };
+        let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+        self.serve_after(now, &waiter, effects);
+        self.finish_event(effects);
+    }
+
+    /// Ends a parked pop with [`Reply::Gone`] after its client half-closed the connection.
+    pub fn on_half_close(&mut self, now: MonoTime, client: RequestId, effects: &mut Vec<Effect>) {
+        if self.is_parked(client) {
+            self.cancel(now, client, effects);
+            let reply = Reply::Gone;
+            effects.push(Effect::Reply { client, reply });
+        }
+    }
+
+    /// Completes all parked pops with empty replies. Used at shutdown.
+    pub fn drain_waiters(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        for waiter_id in self.waiters.waiter_ids() {
+            self.reply_empty(now, waiter_id, effects);
+        }
+        self.finish_event(effects);
+    }
+
+    pub(super) fn reply_empty(
+        &mut self,
+        now: MonoTime,
+        waiter_id: WaiterId,
+        effects: &mut Vec<Effect>,
+    ) {
+        let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+        let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), Vec::new()));
+        effects.push(Effect::Reply {
+            client: waiter.client,
+            reply,
+        });
+    }
+
+    /// Fails all parked pops with [`RequestError::Paused`].
+    pub fn reject_all_waiters(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        for waiter_id in self.waiters.waiter_ids() {
+            let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+            let reply = Reply::Rejected(RequestError::Paused);
+            effects.push(Effect::Reply {
+                client: waiter.client,
+                reply,
+            });
+        }
+        self.finish_event(effects);
+    }
+
+    pub(super) fn check_waiter(&self, waiter_id: WaiterId) {
+        let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
+        let queue = &self.queues[waiter.selector.queue];
+        let group = waiter.selector.group as usize;
+        let listed = match waiter.selector.ring {
+            Some(ring) => self.rings[ring].groups[group].waiters.contains(&waiter_id),
+            None => queue.groups[group].waiters.contains(&waiter_id),
+        };
+        assert!(listed, "waiter is missing from its wait list");
+    }
+}

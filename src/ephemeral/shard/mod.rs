@@ -1,0 +1,412 @@
+//! The per-core state machine that stores and delivers ephemeral messages.
+//!
+//! A [`Shard`] owns the partitions that hash to its core. Each entry point takes the current time
+//! and one event, and appends [`Effect`]s for the event loop to execute. A shard performs no I/O
+//! and reads no clock, so `tests/simulation` can run the production code deterministically.
+//!
+//! # Data model
+//!
+//! Each partition is a *ring*: a sequence of messages, plus a cursor, leases and pending
+//! redeliveries for each consumer group. A message is *live*, and counts towards quotas, until
+//! every group has consumed it. It may then *linger* briefly for groups that register late.
+//!
+//! A queue's partitions can span shards. Queue-wide state is in the [`QueueRegistry`]; a shard
+//! caches it and checks for changes on every lookup. The queue's *home shard* coordinates
+//! whole-queue commands and parks *wildcard pops*, which name no partition. Queues, rings and
+//! groups are referred to by `u32` slab keys or indexes.
+//!
+//! # Invariants
+//!
+//! - A push is atomic, and reserves queue, tenant and broker capacity before it stores anything.
+//!   Limits are therefore exact across cores.
+//! - A message has at most one lease per group, and is never delivered after its TTL.
+//! - A partition never reuses a sequence number within a process, even after deletion.
+//! - A ring with messages for a group is on that group's ready list, or a sweep will add it.
+//! - Parked pops are served in arrival order, and survive reset and deletion of their queue.
+//! - A reply that cannot be delivered is requeued without consuming a delivery attempt.
+//!
+//! # Modules
+//!
+//! | Concern | Modules |
+//! |---|---|
+//! | One partition | `ring`, `slots`, `segmented`, `group`, `leases`, `dropped`, `ttl_index` |
+//! | Queue state | `queue`, `partitions`, `lifecycle`, `hibernate`, `name_index`, `chunked_slab` |
+//! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
+//! | Pop and ack | `pop`, `long_poll`, `waiters`, `cross_shard_pop`, `settle` |
+//! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
+//! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger`, `garbage` |
+//! | Test support | `invariants` |
+
+mod admin;
+mod blocked_pushes;
+mod capacity;
+mod chunked_slab;
+mod cross_shard_pop;
+mod deadlines;
+mod depth;
+mod dropped;
+mod expiry;
+mod garbage;
+mod group;
+mod group_deletion;
+mod hibernate;
+mod immediate;
+mod invariants;
+mod leases;
+mod lifecycle;
+mod linger;
+mod long_poll;
+mod name_index;
+mod overhead;
+mod partitions;
+mod pop;
+mod push;
+mod queue;
+mod response_size;
+mod ring;
+mod scatter_gather;
+mod segmented;
+mod settle;
+mod slots;
+mod sweep;
+mod ttl_index;
+mod unused;
+mod waiters;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use self::blocked_pushes::BlockedPushes;
+use self::chunked_slab::ChunkedSlab;
+use self::deadlines::Deadlines;
+use self::garbage::Garbage;
+use self::hibernate::HibernatedQueue;
+use self::linger::Linger;
+use self::name_index::NameIndex;
+use self::overhead::UnpublishedOverhead;
+use self::queue::LocalQueue;
+use self::response_size::ResponseSize;
+use self::ring::{Changes, Ring};
+use self::scatter_gather::ScatterGathers;
+use self::sweep::Sweeps;
+use self::unused::Unused;
+pub use self::unused::reloads;
+use self::waiters::Waiters;
+use crate::ephemeral::registry::{QueueRegistry, SharedTenant};
+use crate::ephemeral::types::{Command, DropCounts, Incarnation, Reply, ShardMessage};
+use crate::limits;
+use crate::types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
+
+/// Lingering messages may use `QUEEN_EPHEMERAL_MAX_BYTES` divided by this, split across shards.
+const LINGER_DIVISOR: u64 = 16;
+
+/// Maximum lookups by one command of a queue that other cores keep removing.
+const LOOKUP_ATTEMPTS_MAX: usize = 4;
+
+/// Startup parameters of a shard.
+#[derive(Clone, Copy, Debug)]
+pub struct ShardSettings {
+    /// Identifies this process in message ids.
+    pub incarnation: Incarnation,
+    /// Index of this shard, in `0..shards`.
+    pub shard: u16,
+    pub shards: u16,
+    /// Granularity of background TTL expiry.
+    pub ttl_tick_ms: u64,
+    /// Idle time after which a ring frees its lingering messages; 0 disables lingering.
+    pub linger_ms: u64,
+    /// Idle time after which empty rings and implicit queues are collected; 0 disables collection.
+    pub implicit_idle_ms: u64,
+}
+
+/// An action for the event loop to perform on behalf of the shard.
+#[derive(Debug)]
+pub enum Effect {
+    /// Reply to a request. Pass a pop reply that cannot be delivered to [`Shard::requeue`].
+    Reply { client: RequestId, reply: Reply },
+    /// Send a message to another shard.
+    Send { shard: u16, message: ShardMessage },
+}
+
+/// Cumulative message counts of one shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Statistics {
+    pub pushed: u64,
+    pub popped: u64,
+    /// Counts only acks with status `completed`.
+    pub acked: u64,
+    pub dropped: DropCounts,
+    pub queues_expired: u64,
+    pub groups_expired: u64,
+}
+
+/// The partitions, parked pops and deadlines of one core.
+#[derive(Debug)]
+pub struct Shard {
+    settings: ShardSettings,
+    registry: Arc<QueueRegistry>,
+    tenants: HashMap<TenantId, Arc<SharedTenant>>,
+    queues: ChunkedSlab<LocalQueue>,
+    /// Idle queues in compact form. They have no entry in `queues` or `rings`.
+    hibernated: ChunkedSlab<HibernatedQueue>,
+    /// Non-zero `next_shard` positions of hibernated queues, by (generation, group).
+    hibernated_next_shard: BTreeMap<(u64, u32), u16>,
+    names: NameIndex,
+    rings: ChunkedSlab<Ring>,
+    ring_serial: u32,
+    /// Interned, because most rings have this name.
+    default_partition: Arc<str>,
+    waiters: Waiters,
+    deadlines: Deadlines,
+    linger: Linger,
+    blocked: BlockedPushes,
+    gathers: ScatterGathers,
+    sweeps: Sweeps,
+    garbage: Garbage,
+    overhead: UnpublishedOverhead,
+    ring_visits: u64,
+    unused: Unused,
+    /// The ring to which messages that need immediate delivery are being pushed.
+    arriving: Option<u32>,
+    /// Work that pops may still do in this event, removing expired messages or serving waiters. At 0
+    /// a pop is *interrupted*: if it has found nothing yet, it continues in a later event.
+    pop_steps: usize,
+    /// The time of the latest push, and the work on cursors that all pushes at that time have done.
+    cursor_steps: (MonoTime, usize),
+    responses: BufferBudget,
+    response_size: ResponseSize,
+    expiry_steps: u64,
+    /// No deadline is processed before this time, which follows a full slice of expiry.
+    paused_until: MonoTime,
+    /// The pause starts at the next clock reading, so that it excludes the time the slice took.
+    is_pause_pending: bool,
+    /// (queue, generation, group) entries to announce to their home shards in `finish_event`.
+    ready_notifications: Vec<(u32, u64, u32)>,
+    /// (queue, generation) entries whose window counts are republished in `finish_event`.
+    dirty_windows: Vec<(u32, u64)>,
+    /// New rings start above this value, so that message ids are never reused.
+    highest_sequence: u64,
+    /// Push timestamps increase strictly, which gives eviction a total order across partitions.
+    last_push: MonoTime,
+    statistics: Statistics,
+    /// Scratch buffer reused by `with_ring`.
+    changes: Changes,
+}
+
+impl Shard {
+    pub fn new(settings: ShardSettings, registry: Arc<QueueRegistry>) -> Shard {
+        assert!(settings.shard < settings.shards && settings.ttl_tick_ms > 0);
+        assert_eq!(settings.shards, registry.config().shards);
+        let cap_bytes =
+            registry.config().broker_bytes / LINGER_DIVISOR / u64::from(settings.shards);
+        Shard {
+            settings,
+            registry,
+            tenants: HashMap::new(),
+            queues: ChunkedSlab::new(),
+            hibernated: ChunkedSlab::new(),
+            hibernated_next_shard: BTreeMap::new(),
+            names: NameIndex::default(),
+            rings: ChunkedSlab::new(),
+            ring_serial: 0,
+            default_partition: Arc::from(DEFAULT_PARTITION),
+            waiters: Waiters::default(),
+            deadlines: Deadlines::default(),
+            linger: Linger::new(cap_bytes),
+            blocked: BlockedPushes::default(),
+            gathers: ScatterGathers::default(),
+            sweeps: Sweeps::default(),
+            garbage: Garbage::default(),
+            overhead: UnpublishedOverhead::default(),
+            ring_visits: 0,
+            unused: Unused::default(),
+            arriving: None,
+            cursor_steps: (MonoTime::ZERO, 0),
+            expiry_steps: 0,
+            paused_until: MonoTime::ZERO,
+            is_pause_pending: false,
+            pop_steps: limits::EXPIRE_STEP_MAX,
+            responses: BufferBudget::default(),
+            response_size: ResponseSize::UNLIMITED,
+            ready_notifications: Vec::new(),
+            dirty_windows: Vec::new(),
+            highest_sequence: 0,
+            last_push: MonoTime::ZERO,
+            statistics: Statistics::default(),
+            changes: Changes::default(),
+        }
+    }
+
+    /// Executes a command. The payloads of a push are moved out of `command`.
+    ///
+    /// The reply is appended to `effects` unless it is deferred, which happens for parked pops,
+    /// blocked pushes and commands that involve other shards. `effects` may also receive replies to
+    /// earlier requests, such as long polls woken by a push.
+    pub fn apply(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        command: &mut Command<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.run_due_steps(now, effects);
+        let result = match command {
+            _ if self.has_too_many_commands(tenant, command) => {
+                Err(scatter_gather::TOO_MANY_COMMANDS)
+            }
+            Command::Push(push) => self.push(now, client, tenant, push, effects),
+            Command::Pop(pop) => self.pop(now, client, tenant, pop, effects),
+            Command::Ack(ack) => self.ack(now, tenant, ack, effects).map(Some),
+            Command::Configure(configure) => {
+                self.configure(now, client, tenant, configure, effects)
+            }
+            Command::Reset(queue) => Ok(self.reset(now, client, tenant, queue.as_str(), effects)),
+            Command::Delete(queue) => Ok(self.delete(now, client, tenant, queue.as_str(), effects)),
+            Command::DeleteGroup { queue, group } => {
+                Ok(self.delete_group(now, client, tenant, queue.as_str(), group.as_str(), effects))
+            }
+            Command::Queues(list) => Ok(Some(Reply::Queues(self.page(tenant, list)))),
+            Command::Depth { queue, group } => {
+                let group = group.as_ref().map(|group| group.as_str());
+                self.depth(now, client, tenant, queue.as_str(), group, effects)
+            }
+        };
+        match result {
+            Ok(None) => {}
+            Ok(Some(reply)) => effects.push(Effect::Reply { client, reply }),
+            Err(err) => {
+                effects.push(Effect::Reply {
+                    client,
+                    reply: Reply::Rejected(err),
+                });
+            }
+        }
+        self.finish_event(effects);
+    }
+
+    /// Handles a message from shard `from`.
+    pub fn on_message(
+        &mut self,
+        now: MonoTime,
+        from: u16,
+        message: ShardMessage,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.run_due_steps(now, effects);
+        match message {
+            ShardMessage::Pop(take) => self.on_cross_shard_pop(now, take, effects),
+            ShardMessage::Ready { queue, group } => self.on_ready(now, from, queue, group, effects),
+            ShardMessage::Evict(request) => self.on_evict_request(now, from, &request, effects),
+            ShardMessage::EvictDone { token } => {
+                self.retry_blocked(now, token, effects);
+            }
+            ShardMessage::Op { queue, token, op } => {
+                let result = self.run_op(now, &queue, &op, effects);
+                if !self.sweeps.defer(queue.generation, &op, from, token) {
+                    self.report_op(from, token, result, effects);
+                }
+            }
+            ShardMessage::OpDone { token, result } => self.on_op_done(token, result, effects),
+            ShardMessage::Reload(queue) => self.on_reload(now, &queue, effects),
+            ShardMessage::Offer(offer) => self.on_offer(now, from, offer, effects),
+            ShardMessage::OfferDone { consumed, unused } => {
+                self.on_offer_done(now, &consumed, unused, effects)
+            }
+            ShardMessage::Refresh(queue) => {
+                if let Some(key) = self.find_local_queue(now, queue.tenant, &queue.name, effects) {
+                    self.mark_window_dirty(key);
+                }
+            }
+        }
+        self.finish_event(effects);
+    }
+
+    /// Discards stale deadlines and notifies other shards. Must run at the end of every event.
+    fn finish_event(&mut self, effects: &mut Vec<Effect>) {
+        self.pop_steps = limits::EXPIRE_STEP_MAX;
+        self.publish_overhead();
+        self.drop_stale_deadlines();
+        if self.settings.shards > 1 {
+            self.publish_window_counts(effects);
+            self.send_ready_notifications(effects);
+        }
+    }
+
+    /// The time at which [`Shard::run_due`] should next be called.
+    pub fn next_deadline(&self) -> Option<MonoTime> {
+        if !self.unused.rematches.is_empty() || !self.sweeps.is_empty() || !self.garbage.is_empty()
+        {
+            return Some(MonoTime::ZERO);
+        }
+        self.deadlines.next().map(|at| at.max(self.paused_until))
+    }
+
+    pub fn statistics(&self) -> Statistics {
+        self.statistics
+    }
+
+    /// Number of slots and leases that background expiry has examined.
+    pub fn expiry_steps(&self) -> u64 {
+        self.expiry_steps
+    }
+
+    /// Number of operations on rings so far. Tests use it to measure the work of an event.
+    pub fn ring_visits(&self) -> u64 {
+        self.ring_visits
+    }
+
+    /// Number of parked pops.
+    pub fn parked(&self) -> usize {
+        self.waiters.len()
+    }
+
+    /// Returns the tenant's shared state, cached to avoid the registry lock.
+    fn tenant(&mut self, tenant: TenantId) -> Result<Arc<SharedTenant>, RequestError> {
+        if let Some(shared) = self.tenants.get(&tenant) {
+            return Ok(Arc::clone(shared));
+        }
+        let shared = self.registry.tenant(tenant)?;
+        self.tenants.insert(tenant, Arc::clone(&shared));
+        Ok(shared)
+    }
+
+    /// Charges a push to the tenant's rate limit. Called on the receiving core, before routing.
+    ///
+    /// # Errors
+    /// See [`QueueRegistry::tenant`] and [`SharedTenant::charge`].
+    pub fn charge(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        messages: u64,
+    ) -> Result<(), RequestError> {
+        // Cloning the `Arc` would write to a cache line that all shards share.
+        match self.tenants.get(&tenant) {
+            Some(shared) => shared.charge(messages, now),
+            None => self.tenant(tenant)?.charge(messages, now),
+        }
+    }
+
+    /// Whether local state remains for a removed queue. True only while the notification is in
+    /// flight.
+    pub fn has_dead_queue(&self) -> bool {
+        let hibernated = self
+            .hibernated
+            .iter()
+            .map(|(_, hibernated)| &hibernated.shared);
+        let mut queues = self
+            .queues
+            .iter()
+            .map(|(_, queue)| &queue.shared)
+            .chain(hibernated);
+        queues.any(|shared| shared.is_dead())
+    }
+
+    /// Whether the request is a pop parked on this shard.
+    pub fn is_parked(&self, client: RequestId) -> bool {
+        self.waiters.find_by_client(client).is_some()
+    }
+}

@@ -1,0 +1,159 @@
+//! A compact hash index from (tenant, queue name) to a shard's slab keys.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use hashbrown::{DefaultHashBuilder, Equivalent, HashTable};
+
+use crate::ephemeral::registry::SharedQueue;
+use crate::types::TenantId;
+
+/// An owned map key that can be looked up by [`NameRef`] without allocating.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct QueueName(pub(super) TenantId, pub(super) Arc<str>);
+
+#[derive(Hash)]
+pub(super) struct NameRef<'a>(pub(super) TenantId, pub(super) &'a str);
+
+impl Equivalent<QueueName> for NameRef<'_> {
+    fn equivalent(&self, key: &QueueName) -> bool {
+        self.0 == key.0 && self.1 == key.1.as_ref()
+    }
+}
+
+/// A key into `Shard::queues` or `Shard::hibernated`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum QueueKey {
+    Active(u32),
+    Hibernated(u32),
+}
+
+/// A [`QueueKey`] with the variant stored in the top bit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PackedKey(u32);
+
+const HIBERNATED_BIT: u32 = 1 << 31;
+
+impl QueueKey {
+    fn pack(self) -> PackedKey {
+        let (key, tag) = match self {
+            QueueKey::Active(key) => (key, 0),
+            QueueKey::Hibernated(key) => (key, HIBERNATED_BIT),
+        };
+        assert!(key < HIBERNATED_BIT);
+        PackedKey(key | tag)
+    }
+}
+
+impl PackedKey {
+    fn unpack(self) -> QueueKey {
+        if self.0 < HIBERNATED_BIT {
+            QueueKey::Active(self.0)
+        } else {
+            QueueKey::Hibernated(self.0 & !HIBERNATED_BIT)
+        }
+    }
+}
+
+/// Entries take 8 bytes because they omit the name; lookups read it from the [`SharedQueue`].
+#[derive(Debug, Default)]
+pub(super) struct NameIndex {
+    entries: HashTable<NameEntry>,
+    hasher: DefaultHashBuilder,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct NameEntry {
+    /// Upper half of the name's hash, so that resizing does not need the names.
+    hash: u32,
+    key: PackedKey,
+}
+
+const _: () = assert!(size_of::<NameEntry>() == 8);
+
+/// Tables up to this capacity are never shrunk.
+const SHRINK_THRESHOLD: usize = 1_024;
+
+/// Expands a stored hash to the 64 bits that the table needs (Fibonacci hashing).
+fn spread(hash: u32) -> u64 {
+    u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+impl NameEntry {
+    fn spread_hash(&self) -> u64 {
+        spread(self.hash)
+    }
+}
+
+impl NameIndex {
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    fn hash(&self, name: NameRef<'_>) -> u32 {
+        (self.hasher.hash_one(name) >> 32) as u32
+    }
+
+    fn entry(&self, shared: &SharedQueue, key: QueueKey) -> NameEntry {
+        NameEntry {
+            hash: self.hash(NameRef(shared.tenant().id(), shared.name())),
+            key: key.pack(),
+        }
+    }
+
+    /// Looks up a name. `resolve` maps a candidate key to its queue for comparison.
+    pub(super) fn find<'a>(
+        &self,
+        tenant: TenantId,
+        name: &str,
+        resolve: impl Fn(QueueKey) -> &'a SharedQueue,
+    ) -> Option<QueueKey> {
+        let hash = self.hash(NameRef(tenant, name));
+        let matches = |entry: &NameEntry| {
+            entry.hash == hash && {
+                let shared = resolve(entry.key.unpack());
+                **shared.name() == *name && shared.tenant().id() == tenant
+            }
+        };
+        let entry = self.entries.find(spread(hash), matches)?;
+        Some(entry.key.unpack())
+    }
+
+    pub(super) fn has(&self, shared: &SharedQueue, key: QueueKey) -> bool {
+        let entry = self.entry(shared, key);
+        let found = self
+            .entries
+            .find(entry.spread_hash(), |candidate| *candidate == entry);
+        found.is_some()
+    }
+
+    /// Adds a queue. Its name must not be in the index.
+    pub(super) fn insert(&mut self, shared: &SharedQueue, key: QueueKey) {
+        let entry = self.entry(shared, key);
+        self.entries
+            .insert_unique(entry.spread_hash(), entry, NameEntry::spread_hash);
+    }
+
+    pub(super) fn remove(&mut self, shared: &SharedQueue, key: QueueKey) {
+        let entry = self.entry(shared, key);
+        let found = self
+            .entries
+            .find_entry(entry.spread_hash(), |candidate| *candidate == entry);
+        found.expect("queue is indexed").remove();
+        if self.entries.len() * 8 < self.entries.capacity()
+            && self.entries.capacity() > SHRINK_THRESHOLD
+        {
+            let capacity = self.entries.len() * 2;
+            self.entries.shrink_to(capacity, NameEntry::spread_hash);
+        }
+    }
+
+    /// Updates a queue's key when it hibernates or wakes.
+    pub(super) fn replace(&mut self, shared: &SharedQueue, before: QueueKey, after: QueueKey) {
+        let entry = self.entry(shared, before);
+        let found = self
+            .entries
+            .find_mut(entry.spread_hash(), |candidate| *candidate == entry);
+        found.expect("queue is indexed").key = after.pack();
+    }
+}

@@ -1,0 +1,143 @@
+//! Maps a queue's local partitions to ring keys. The common single-partition case needs no hash
+//! table.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+#[derive(Debug, Default)]
+pub(super) enum Partitions {
+    #[default]
+    None,
+    One(Arc<str>, u32),
+    /// Used from the second partition on, until the map is empty again.
+    Many(Box<Maps>),
+}
+
+#[derive(Debug)]
+pub(super) struct Maps {
+    hashed: HashMap<Arc<str>, u32>,
+    /// Lets a sweep resume while partitions are added and removed.
+    sorted: BTreeMap<Arc<str>, u32>,
+}
+
+impl Partitions {
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Partitions::None => 0,
+            Partitions::One(..) => 1,
+            Partitions::Many(rings) => rings.hashed.len(),
+        }
+    }
+
+    pub(super) fn get(&self, partition: &str) -> Option<u32> {
+        match self {
+            Partitions::None => None,
+            Partitions::One(name, ring) => (&**name == partition).then_some(*ring),
+            Partitions::Many(rings) => rings.hashed.get(partition).copied(),
+        }
+    }
+
+    /// Returns the ring if there is exactly one.
+    pub(super) fn only(&self) -> Option<u32> {
+        match self {
+            Partitions::One(_, ring) => Some(*ring),
+            Partitions::Many(rings) if rings.sorted.len() == 1 => {
+                rings.sorted.values().next().copied()
+            }
+            Partitions::None | Partitions::Many(_) => None,
+        }
+    }
+
+    /// Panics if the partition already has a ring.
+    pub(super) fn insert(&mut self, partition: Arc<str>, ring: u32) {
+        *self = match std::mem::take(self) {
+            Partitions::None => Partitions::One(partition, ring),
+            Partitions::One(first, first_ring) => {
+                assert!(first != partition, "duplicate partition");
+                let entries = [(first, first_ring), (partition, ring)];
+                Partitions::Many(Box::new(Maps {
+                    hashed: entries.clone().into(),
+                    sorted: entries.into(),
+                }))
+            }
+            Partitions::Many(mut rings) => {
+                rings.sorted.insert(Arc::clone(&partition), ring);
+                let before = rings.hashed.insert(partition, ring);
+                assert!(before.is_none(), "duplicate partition");
+                Partitions::Many(rings)
+            }
+        };
+    }
+
+    pub(super) fn remove(&mut self, partition: &str) {
+        match self {
+            Partitions::Many(rings) => {
+                rings.sorted.remove(partition);
+                let rings = &mut rings.hashed;
+                rings.remove(partition);
+                if rings.is_empty() {
+                    *self = Partitions::None;
+                } else if rings.len() * 8 < rings.capacity() {
+                    rings.shrink_to(rings.len() * 2);
+                }
+            }
+            Partitions::One(name, _) if &**name == partition => *self = Partitions::None,
+            Partitions::One(..) | Partitions::None => {}
+        }
+    }
+
+    /// Returns the first partition whose name sorts after `after`, and its ring.
+    pub(super) fn next_after(&self, after: Option<&str>) -> Option<(Arc<str>, u32)> {
+        let (name, ring) = match self {
+            Partitions::One(name, ring) if after < Some(name) => (name, ring),
+            Partitions::One(..) | Partitions::None => return None,
+            Partitions::Many(rings) => {
+                let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+                rings
+                    .sorted
+                    .range::<str, _>((start, Bound::Unbounded))
+                    .next()?
+            }
+        };
+        Some((Arc::clone(name), *ring))
+    }
+
+    /// Iterates in name order.
+    pub(super) fn rings(&self) -> impl Iterator<Item = u32> {
+        let (one, many) = match self {
+            Partitions::None => (None, None),
+            Partitions::One(_, ring) => (Some(*ring), None),
+            Partitions::Many(rings) => (None, Some(rings.sorted.values().copied())),
+        };
+        one.into_iter().chain(many.into_iter().flatten())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn insert_get_remove() {
+        let mut partitions = Partitions::default();
+        for ring in 0..5 {
+            partitions.insert(ring.to_string().into(), ring);
+            assert_eq!(partitions.len(), ring as usize + 1);
+            assert_eq!(partitions.only(), (ring == 0).then_some(0));
+        }
+        let mut rings: Vec<u32> = partitions.rings().collect();
+        rings.sort_unstable();
+        assert_eq!(rings, [0, 1, 2, 3, 4]);
+        partitions.remove("other");
+        for ring in (0..5).rev() {
+            assert_eq!(partitions.get(&ring.to_string()), Some(ring));
+            partitions.remove(&ring.to_string());
+            assert_eq!(partitions.get(&ring.to_string()), None);
+            assert_eq!(partitions.only(), (ring == 1).then_some(0));
+        }
+        assert!(matches!(partitions, Partitions::None));
+    }
+}

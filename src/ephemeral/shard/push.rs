@@ -1,0 +1,202 @@
+//! The push command: reserves capacity, appends to the ring and wakes waiters.
+
+use super::capacity::{CapacityRequest, ReserveOutcome};
+use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
+use crate::ephemeral::types::{MessageTtl, Push, Pushed, Reply};
+use crate::limits::EXPIRE_STEP_MAX;
+use crate::types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit};
+
+/// A push updates the cursor of every group, at one step each. An exchange has up to 1,000 pushes,
+/// so those beyond this limit wait for a later event.
+const CURSOR_STEPS_MAX: usize = 128 * 1024;
+const NEW_CURSOR_STEPS: usize = 8;
+/// Queues with up to this many groups are exempt.
+const FEW_GROUPS: usize = 32;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PushOutcome {
+    Stored(Pushed),
+    /// Another shard must first free capacity, or the work is too much for this event.
+    Blocked,
+    /// The queue was removed concurrently; look up the name again.
+    QueueRemoved,
+}
+
+impl Shard {
+    /// Stores all messages of a push or none. Returns `None` if the push is blocked.
+    pub(super) fn push(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        push: &mut Push<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Option<Reply>, RequestError> {
+        if push.payloads.is_empty() {
+            return Ok(Some(Reply::Pushed(Pushed::without_ttl(0))));
+        }
+        // Do not overtake earlier pushes that are blocked.
+        if let Some(token) = self.blocked.token(tenant, push.queue.as_str()) {
+            self.block_behind(now, token, client, push)?;
+            return Ok(None);
+        }
+        let mut needed = CapacityRequest::new(push, self.blocked.next_token());
+        match self.try_push(now, tenant, push, &mut needed, effects) {
+            Ok(Some(pushed)) => Ok(Some(Reply::Pushed(pushed))),
+            Ok(None) => {
+                self.block_push(now, tenant, client, push, needed);
+                Ok(None)
+            }
+            Err(err) => {
+                self.release_budgets(tenant, needed);
+                Err(err)
+            }
+        }
+    }
+
+    /// Returns `None` if the push must block. After an error or a
+    /// timeout the caller must call [`Shard::release_budgets`].
+    pub(super) fn try_push(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        push: &mut Push<'_>,
+        needed: &mut CapacityRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Option<Pushed>, RequestError> {
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
+            match self.push_once(now, tenant, push, needed, effects)? {
+                PushOutcome::Stored(pushed) => return Ok(Some(pushed)),
+                PushOutcome::Blocked => return Ok(None),
+                PushOutcome::QueueRemoved => {}
+            }
+        }
+        Err(Shard::REMOVED_REPEATEDLY)
+    }
+
+    fn push_once(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        push: &mut Push<'_>,
+        needed: &mut CapacityRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<PushOutcome, RequestError> {
+        let name = push.queue.as_str();
+        let known = self.find_queue(now, tenant, name, effects);
+        self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
+        if !needed.budgets_reserved {
+            self.registry.overhead().check_push()?;
+        }
+        let queue = match known {
+            Some(queue) => queue,
+            None => self.find_or_create_queue(now, tenant, name, effects)?,
+        };
+        let ring = self.find_ring(queue, push.partition.as_str());
+        if !self.take_cursor_steps(now, queue, ring.is_none()) {
+            needed.steps = 0;
+            return Ok(PushOutcome::Blocked);
+        }
+        let fits = match ring {
+            Some(_) => Ok(()),
+            // The tenant's defaults may have given a new queue lower limits.
+            None => self
+                .check_fits_empty(Some(queue), name, needed.messages, needed.bytes)
+                .and_then(|()| self.check_partition_fits(queue)),
+        };
+        let reserved = fits.and_then(|()| self.reserve(now, queue, needed, effects));
+        match reserved {
+            Ok(ReserveOutcome::Reserved) => needed.budgets_reserved = false,
+            Ok(ReserveOutcome::Blocked) => {
+                needed.queue_length = needed.queue_length.min(self.queues[queue].shared.length());
+                return Ok(PushOutcome::Blocked);
+            }
+            Ok(ReserveOutcome::QueueRemoved) => return Ok(PushOutcome::QueueRemoved),
+            Err(err) => {
+                if known.is_none() {
+                    // A rejected push must not leave a new queue behind.
+                    self.remove_queue(queue, effects);
+                }
+                return Err(err);
+            }
+        }
+        let ring = ring.unwrap_or_else(|| self.create_ring(now, queue, push.partition.as_str()));
+        self.queues[queue].shared.touch(now);
+        Ok(PushOutcome::Stored(self.store(now, ring, push, effects)))
+    }
+
+    /// Returns `false` if earlier pushes of this event have used up the steps.
+    fn take_cursor_steps(&mut self, now: MonoTime, queue: u32, is_new_ring: bool) -> bool {
+        let groups = self.queues[queue].groups.len();
+        if groups <= FEW_GROUPS {
+            return true;
+        }
+        let used = if self.cursor_steps.0 == now {
+            self.cursor_steps.1
+        } else {
+            0
+        };
+        self.cursor_steps = (
+            now,
+            used + groups * if is_new_ring { NEW_CURSOR_STEPS } else { 1 },
+        );
+        used < CURSOR_STEPS_MAX
+    }
+
+    fn store(
+        &mut self,
+        now: MonoTime,
+        key: u32,
+        push: &mut Push<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> Pushed {
+        let payloads = std::mem::take(&mut push.payloads);
+        let mut result = Pushed::without_ttl(payloads.len() as u32);
+        let pushed = now.max(self.last_push.next_us());
+        self.last_push = pushed;
+        // Keeps producers from outpacing the cleanup.
+        self.garbage.free(2 * payloads.len());
+        self.statistics.pushed += payloads.len() as u64;
+        self.with_ring(key, |ring, _| {
+            ring.touched = now;
+            ring.push(payloads, pushed);
+        });
+        let ring = &mut self.rings[key];
+        let queue = ring.queue;
+        let mut lowest_ttl_ms = self.queues[queue].options.ttl_ms;
+        for (&ttl_ms, sequence) in push
+            .ttls_ms
+            .iter()
+            .zip(ring.slots.tail() - u64::from(result.count)..)
+        {
+            let ttl_ms = self.registry.config().clamp_ttl(ttl_ms);
+            ring.slots
+                .set_ttl(sequence, MessageTtl::new(pushed, ttl_ms));
+            lowest_ttl_ms = lower_limit(lowest_ttl_ms, ttl_ms);
+        }
+        if let Some(ttl_ms) = lowest_ttl_ms {
+            result.expires_at = pushed.ttl_deadline(ttl_ms);
+            self.arriving = (ttl_ms < DEADLINE_STEP_MS).then_some(key);
+            self.overhead.update_ring(ring);
+        }
+        self.highest_sequence = self.highest_sequence.max(ring.slots.tail());
+        let groups = ring.groups.len() as u32;
+        if self.arriving.is_some() {
+            // An interrupted pop would miss these messages.
+            self.pop_steps = EXPIRE_STEP_MAX;
+        }
+        let has_waiters = self.queues[queue].shared.waiters() > 0;
+        for group in 0..groups {
+            self.mark_ready(key, group);
+            if has_waiters {
+                self.serve(now, key, group, effects);
+            }
+        }
+        if self.arriving.is_some() {
+            result.expired = self.finish_arrival(now, key, u64::from(result.count), effects);
+        }
+        self.publish_oldest(queue);
+        self.arm_ring(now, key);
+        result
+    }
+}

@@ -1,0 +1,221 @@
+//! A shard's local state for one queue: its rings, consumer groups and cached options.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use smallvec::SmallVec;
+
+use super::partitions::Partitions;
+use super::waiters::WaiterId;
+use crate::ephemeral::registry::{SharedGroup, SharedQueue};
+use crate::ephemeral::types::{EffectiveOptions, QueueRef, WindowBuffer};
+use crate::types::MonoTime;
+
+/// A weak reference to a ring. Slab keys are reused, so `serial` detects stale references.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RingRef {
+    pub(super) key: u32,
+    pub(super) serial: u32,
+}
+
+/// A consumer group's state across the local partitions, used by wildcard pops.
+#[derive(Debug)]
+pub(super) struct QueueGroup {
+    pub(super) shared: Arc<SharedGroup>,
+    /// Whether this shard has applied the group's deletion.
+    pub(super) is_deleted: bool,
+    /// The `LocalQueue::version` at which the group was added or deleted.
+    pub(super) version: u64,
+    /// Rings that may have messages for the group, served round-robin. A ring is listed exactly
+    /// when its `Group::ready` flag is set. Entries of collected rings are removed lazily.
+    pub(super) ready: VecDeque<RingRef>,
+    /// Number of entries in `ready` that refer to collected rings.
+    pub(super) stale: u32,
+    /// Parked wildcard pops, oldest first. Empty except on the home shard.
+    pub(super) waiters: BTreeSet<WaiterId>,
+    /// The shard at which the next wildcard pop starts.
+    pub(super) next_shard: u16,
+}
+
+impl QueueGroup {
+    pub(super) fn new(shared: Arc<SharedGroup>) -> QueueGroup {
+        QueueGroup {
+            is_deleted: shared.is_deleted(),
+            version: 0,
+            shared,
+            ready: VecDeque::new(),
+            stale: 0,
+            waiters: BTreeSet::new(),
+            next_shard: 0,
+        }
+    }
+
+    pub(super) fn name(&self) -> &Arc<str> {
+        self.shared.name()
+    }
+}
+
+/// Up to this many groups, lookup by name is a linear scan.
+const GROUP_INDEX_THRESHOLD: usize = 16;
+
+#[derive(Debug)]
+pub(super) struct LocalQueue {
+    pub(super) shared: Arc<SharedQueue>,
+    /// The shard on which wildcard pops park.
+    pub(super) home: u16,
+    /// Cached copy of the shared options, as of `config_version`.
+    pub(super) options: EffectiveOptions,
+    pub(super) config_version: u32,
+    pub(super) partitions: Partitions,
+    pub(super) groups: SmallVec<[QueueGroup; 1]>,
+    group_index: Option<Box<HashMap<Arc<str>, u32>>>,
+    /// The last value of `SharedQueue::group_replacements` that was applied.
+    pub(super) group_replacements: u32,
+    /// The rings that have messages with a deadline, by a lower bound on the earliest one.
+    pub(super) by_expiry: BTreeSet<(MonoTime, u32)>,
+    /// With `dropOldest`, the rings that have live messages, by the push time of the oldest one.
+    pub(super) by_age: BTreeSet<(MonoTime, u32)>,
+    /// The version of the last reset or policy change. `by_age` is complete once it has been swept.
+    pub(super) by_age_version: u64,
+    /// The time of the queue's current entry in the deadline queue.
+    pub(super) armed: Option<MonoTime>,
+    /// Whether this shard is responsible for collecting the queue when it is idle.
+    pub(super) collects: bool,
+    /// Whether the queue is listed in `Shard::dirty_windows`.
+    pub(super) window_dirty: bool,
+    /// Incremented by each change that applies to all rings; see `sweep`.
+    pub(super) version: u64,
+    /// All rings have reached this version.
+    pub(super) swept_version: u64,
+    /// The version of the last reset.
+    pub(super) reset_version: u64,
+    /// Messages that resets have removed but not reported yet.
+    pub(super) reset_dropped: u64,
+    /// Messages pushed before this time have expired under an earlier TTL.
+    pub(super) expired_before: MonoTime,
+    pub(super) is_sweeping: bool,
+    /// The queue has been removed, and remains only until a sweep has freed its rings.
+    pub(super) is_dropped: bool,
+}
+
+/// Returns a configuration version and options that are at least that recent.
+pub(super) fn options_of(shared: &SharedQueue) -> (u32, EffectiveOptions) {
+    // Read the version first: a stale version causes a reload, whereas stale options would go
+    // unnoticed.
+    let version = shared.configuration_version();
+    (version, shared.configuration().effective)
+}
+
+pub(super) fn queue_ref(shared: &SharedQueue) -> QueueRef {
+    QueueRef {
+        tenant: shared.tenant().id(),
+        name: Arc::clone(shared.name()),
+        generation: shared.generation(),
+    }
+}
+
+impl LocalQueue {
+    pub(super) fn new(shared: Arc<SharedQueue>, home: u16) -> LocalQueue {
+        let (config_version, options) = options_of(&shared);
+        LocalQueue {
+            group_replacements: shared.group_replacements(),
+            by_expiry: BTreeSet::new(),
+            shared,
+            home,
+            options,
+            config_version,
+            partitions: Partitions::None,
+            groups: SmallVec::new(),
+            group_index: None,
+            by_age: BTreeSet::new(),
+            by_age_version: 0,
+            armed: None,
+            collects: false,
+            window_dirty: false,
+            version: 0,
+            swept_version: 0,
+            reset_version: 0,
+            reset_dropped: 0,
+            expired_before: MonoTime::ZERO,
+            is_sweeping: false,
+            is_dropped: false,
+        }
+    }
+
+    pub(super) fn queue_ref(&self) -> QueueRef {
+        queue_ref(&self.shared)
+    }
+
+    /// Whether the window buffer is enabled.
+    pub(super) fn has_window(&self) -> bool {
+        self.options.window_buffer != WindowBuffer::default()
+    }
+
+    /// Whether some rings may not be on the ready list of a new group yet.
+    pub(super) fn is_joining(&self, group: u32) -> bool {
+        self.groups[group as usize].version > self.swept_version
+    }
+
+    /// Whether `by_age` covers all rings.
+    pub(super) fn is_indexed_by_age(&self) -> bool {
+        self.by_age_version <= self.swept_version
+    }
+
+    /// Returns the ring keys in ascending order, which is also their order in memory.
+    pub(super) fn rings(&self) -> Vec<u32> {
+        let mut rings: Vec<u32> = self.partitions.rings().collect();
+        rings.sort_unstable();
+        rings
+    }
+
+    /// Returns the index of a group, if this shard has seen it.
+    pub(super) fn group(&self, name: &str) -> Option<u32> {
+        if let Some(index) = &self.group_index {
+            return index.get(name).copied();
+        }
+        self.groups
+            .iter()
+            .position(|group| &**group.name() == name && !group.is_deleted)
+            .map(|at| at as u32)
+    }
+
+    pub(super) fn replace_group(&mut self, position: u32, group: QueueGroup) {
+        let old = &mut self.groups[position as usize];
+        if let Some(index) = &mut self.group_index {
+            // The old name may already have been registered again at another position.
+            if index.get(old.name()) == Some(&position) {
+                index.remove(old.name());
+            }
+            if !group.is_deleted {
+                index.insert(Arc::clone(group.name()), position);
+            }
+        }
+        self.version += 1;
+        *old = QueueGroup {
+            version: self.version,
+            ..group
+        };
+    }
+
+    /// Appends the groups registered since the last call.
+    pub(super) fn sync_groups(&mut self) {
+        if self.shared.group_version() as usize == self.groups.len() {
+            return;
+        }
+        let indexed = self.group_index.as_ref().map_or(0, |_| self.groups.len());
+        for shared in self.shared.groups_since(self.groups.len() as u32) {
+            self.groups.push(QueueGroup {
+                version: self.version,
+                ..QueueGroup::new(shared)
+            });
+        }
+        if self.groups.len() > GROUP_INDEX_THRESHOLD {
+            let index = self.group_index.get_or_insert_default();
+            let added = self.groups.iter().enumerate().skip(indexed);
+            for (position, group) in added.filter(|(_, group)| !group.is_deleted) {
+                index.insert(Arc::clone(group.name()), position as u32);
+            }
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Applies the response budget to pops before they take messages. Undoing a pop afterwards could lose
+//! `autoAck` messages, because their space in the queue may have been reused.
+
+use super::Shard;
+use crate::ephemeral::types::Delivered;
+use crate::types::{BufferBudget, Charge};
+
+/// The limits of the pop that is taking messages.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ResponseSize {
+    bytes_left: usize,
+    /// A message was left in the queue because it did not fit.
+    pub(super) is_full: bool,
+}
+
+impl ResponseSize {
+    pub(super) const UNLIMITED: ResponseSize = ResponseSize {
+        bytes_left: usize::MAX,
+        is_full: false,
+    };
+
+    pub(super) fn try_add(&mut self, bytes: usize) -> bool {
+        self.is_full |= bytes > self.bytes_left;
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        !self.is_full
+    }
+}
+
+impl Shard {
+    pub fn with_response_budget(self, responses: BufferBudget) -> Shard {
+        Shard { responses, ..self }
+    }
+
+    /// Sets [`Shard::response_size`] for a pop that already has the messages in `taken`.
+    pub(super) fn begin_take(&mut self, taken: &[Delivered]) {
+        let bytes_left = self
+            .responses
+            .allowed_bytes()
+            .saturating_sub(response_bytes(taken));
+        self.response_size = ResponseSize {
+            bytes_left,
+            is_full: false,
+        };
+    }
+
+    pub(super) fn charge_response(&self, messages: &[Delivered]) -> Charge {
+        self.responses.charge(response_bytes(messages))
+    }
+}
+
+fn response_bytes(messages: &[Delivered]) -> usize {
+    messages
+        .iter()
+        .map(|message| Delivered::response_bytes(&message.partition, &message.payload))
+        .sum()
+}

@@ -1,0 +1,107 @@
+//! Adds consumer groups to a ring and removes them.
+//!
+//! Removing a group takes no pass over the messages, so their `consumed_by` counts may still
+//! include it. They are recounted in bounded steps, or earlier if a count would retire a message.
+
+use super::{Changes, Garbage, Ring, RingOptions};
+use crate::ephemeral::shard::group::Group;
+use crate::ephemeral::shard::queue::QueueGroup;
+use crate::types::lower_limit;
+
+/// Checking a group is much cheaper than freeing a message, which counts as one step.
+const GROUPS_PER_STEP: usize = 16;
+
+impl Ring {
+    /// Appends the queue's groups that the ring does not have yet.
+    pub(crate) fn sync_groups(&mut self, groups: &[QueueGroup]) {
+        self.groups.reserve(groups.len() - self.groups.len());
+        for (index, group) in (0..).zip(groups).skip(self.groups.len()) {
+            self.groups.push(Group::vacant());
+            if !group.is_deleted {
+                self.add_group(index);
+            }
+        }
+    }
+
+    /// Starts a group at a vacant index, from the oldest stored message.
+    pub(crate) fn add_group(&mut self, group: u32) {
+        let cursor = self.slots.oldest_stored().unwrap_or(self.slots.tail());
+        *self.group(group) = Group::new(cursor, self.slots.live());
+        self.members += 1;
+    }
+
+    /// Discards a group's cursor and leases. It must have no waiters.
+    pub(crate) fn remove_group(&mut self, group: u32, garbage: &mut Garbage) {
+        let mut removed = std::mem::replace(self.group(group), Group::vacant());
+        assert!(!removed.is_vacant() && removed.waiters.is_empty());
+        self.members -= 1;
+        removed.reset(0, garbage);
+        let expiring = self.expiring.keys().next().copied();
+        if let Some(oldest) = lower_limit(self.slots.oldest_live(), expiring) {
+            self.recount = oldest..self.slots.tail();
+        }
+    }
+
+    /// Returns `false` if `steps` ran out.
+    pub(super) fn recount_messages(
+        &mut self,
+        options: RingOptions,
+        steps: &mut usize,
+        changes: &mut Changes,
+    ) -> bool {
+        while !self.recount.is_empty() {
+            if *steps == 0 {
+                return false;
+            }
+            *steps = steps.saturating_sub(self.groups.len().div_ceil(GROUPS_PER_STEP));
+            let from = self.recount.start;
+            let expiring = self
+                .expiring
+                .range(from..)
+                .next()
+                .map(|(&sequence, _)| sequence);
+            let end = expiring.unwrap_or(self.recount.end);
+            let sequence = self.slots.first_stored_in(from..end).unwrap_or(end);
+            self.recount.start = sequence + 1;
+            self.recount_leases(sequence, changes);
+            self.recount_message(sequence, options, changes);
+        }
+        true
+    }
+
+    fn recount_leases(&mut self, sequence: u64, changes: &mut Changes) {
+        if let Some(expiring) = self.expiring.get_mut(&sequence) {
+            expiring.leases = self
+                .groups
+                .iter()
+                .filter_map(|group| group.lease(sequence))
+                .count() as u32;
+            if expiring.leases == 0 {
+                self.finish_expiring(sequence, changes);
+            }
+        }
+    }
+
+    /// A ring without groups keeps its messages for the next one.
+    pub(super) fn recount_message(
+        &mut self,
+        sequence: u64,
+        options: RingOptions,
+        changes: &mut Changes,
+    ) {
+        let consumed_by = self.count_consumed(sequence);
+        let is_live = self.slots.set_consumed(sequence, consumed_by);
+        if is_live && consumed_by == self.members && self.members > 0 {
+            self.retire(sequence, options, changes);
+        }
+    }
+
+    pub(super) fn count_consumed(&self, sequence: u64) -> u16 {
+        self.members
+            - self
+                .groups
+                .iter()
+                .filter(|group| group.needs(sequence))
+                .count() as u16
+    }
+}

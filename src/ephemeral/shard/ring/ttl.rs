@@ -1,0 +1,135 @@
+//! Finds a ring's expired messages. The queue's TTL expires them in order, so it needs only the
+//! oldest one. Messages with their own TTL are found through the `ttl_index`.
+
+use super::{Changes, Ring, RingOptions};
+use crate::ephemeral::shard::slots::{Slot, SlotState};
+use crate::ephemeral::shard::ttl_index::BLOCK_SLOTS;
+use crate::ephemeral::types::MessageTtl;
+use crate::types::MonoTime;
+
+impl Ring {
+    #[inline]
+    pub(crate) fn deadline(
+        &self,
+        options: RingOptions,
+        pushed: MonoTime,
+        ttl: MessageTtl,
+    ) -> MonoTime {
+        if pushed < self.expired_before {
+            return MonoTime::ZERO;
+        }
+        ttl.deadline(pushed, options.ttl_ms)
+    }
+
+    #[inline]
+    pub(super) fn is_expired(&self, now: MonoTime, options: RingOptions, slot: &Slot) -> bool {
+        self.deadline(options, slot.pushed, slot.ttl) <= now && slot.pushed != options.arriving
+    }
+
+    /// A lower bound on the time at which [`Ring::refresh`] can next free a message.
+    #[inline]
+    pub(crate) fn next_expiry(&mut self, options: RingOptions) -> MonoTime {
+        if !self.recount.is_empty() {
+            return MonoTime::ZERO;
+        }
+        let own = self
+            .slots
+            .earliest_ttl()
+            .map_or(MonoTime::NEVER, |(at, _)| at);
+        self.oldest_deadline(options)
+            .map_or(own, |(at, _)| at.min(own))
+    }
+
+    /// Returns the deadline and sequence number of the oldest message, if the queue has a TTL.
+    #[inline]
+    fn oldest_deadline(&mut self, options: RingOptions) -> Option<(MonoTime, u64)> {
+        if options.ttl_ms.is_none() && self.expired_before == MonoTime::ZERO {
+            return None;
+        }
+        let sequence = self.slots.oldest_stored()?;
+        let slot = self.slots.get(sequence)?;
+        Some((self.deadline(options, slot.pushed, slot.ttl), sequence))
+    }
+
+    /// Each slot examined consumes at least one of `steps`. Returns `false` if they ran out.
+    pub(super) fn expire_messages(
+        &mut self,
+        now: MonoTime,
+        options: RingOptions,
+        steps: &mut usize,
+        changes: &mut Changes,
+    ) -> bool {
+        while let Some((deadline, sequence)) = self.oldest_deadline(options)
+            && deadline <= now
+        {
+            if *steps == 0 {
+                return false;
+            }
+            *steps = steps.saturating_sub(self.removal_steps());
+            self.expire(sequence, changes);
+        }
+        while let Some((earliest, start)) = self.slots.earliest_ttl()
+            && earliest <= now
+        {
+            if *steps < BLOCK_SLOTS as usize {
+                return false;
+            }
+            *steps = steps.saturating_sub(BLOCK_SLOTS as usize * self.removal_steps());
+            let mut next = MonoTime::NEVER;
+            for sequence in start..start + BLOCK_SLOTS {
+                match self
+                    .slots
+                    .get(sequence)
+                    .map(|slot| slot.ttl.deadline(slot.pushed, None))
+                {
+                    Some(deadline) if deadline <= now => self.expire(sequence, changes),
+                    Some(deadline) => next = next.min(deadline),
+                    None => {}
+                }
+            }
+            self.slots.set_earliest_ttl(start, next);
+        }
+        true
+    }
+
+    /// Keeps the messages pushed before `cutoff` expired when the queue TTL is replaced.
+    pub(crate) fn keep_expired(&mut self, cutoff: MonoTime) {
+        self.expired_before = self.expired_before.max(cutoff);
+    }
+
+    /// Expires those of the newest `count` messages that were due on arrival. Returns how many of
+    /// them no group has received.
+    pub(crate) fn expire_arrivals(
+        &mut self,
+        count: u64,
+        options: RingOptions,
+        changes: &mut Changes,
+    ) -> u32 {
+        let members = self.groups.iter().filter(|group| !group.is_vacant());
+        let unread_from = members.map(|group| group.cursor).max().unwrap_or(0);
+        let (mut undelivered, mut unread) = (0, 0);
+        for sequence in self.slots.tail() - count..self.slots.tail() {
+            if let Some(slot) = self.slots.get(sequence)
+                && self.is_expired(slot.pushed, options, slot)
+            {
+                if sequence >= unread_from {
+                    // Unlike `expire`, this visits the groups once for all such messages.
+                    changes.released_bytes += self.slots.free_live(sequence);
+                    self.record_drop(sequence);
+                    unread += 1;
+                    continue;
+                }
+                let is_unconsumed = slot.state == SlotState::Live { consumed_by: 0 };
+                self.expire(sequence, changes);
+                undelivered += u32::from(is_unconsumed && !self.expiring.contains_key(&sequence));
+            }
+        }
+        for group in self.groups.iter_mut().filter(|group| !group.is_vacant()) {
+            group.unread -= unread;
+            group.skipped += unread;
+        }
+        changes.released += unread;
+        changes.dropped_ttl += unread;
+        undelivered + unread as u32
+    }
+}

@@ -1,0 +1,200 @@
+//! Scatter-gather for whole-queue commands.
+//!
+//! The home shard runs the command locally, sends it to every other shard that uses the queue,
+//! merges their results and replies after the last one.
+
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+
+use super::queue::queue_ref;
+use super::{Effect, Shard};
+use crate::ephemeral::registry::SharedQueue;
+use crate::ephemeral::routing;
+use crate::ephemeral::types::{
+    Command, Configure, Depth, GroupDepth, QueueRef, Reply, ShardMessage, ShardOp, ShardOpResult,
+};
+use crate::types::{MonoTime, RequestError, RequestId, TenantId, cores_of};
+
+const PENDING_COMMANDS_MAX: usize = 4_096;
+
+pub(super) const TOO_MANY_COMMANDS: RequestError = RequestError::Overloaded {
+    text: "too many commands are waiting for all partitions of this queue; retry shortly",
+};
+
+/// A command awaiting results from other shards.
+#[derive(Debug)]
+struct ScatterGather {
+    client: RequestId,
+    shared: Arc<SharedQueue>,
+    /// Number of shards that have not replied yet.
+    remaining: u32,
+    /// The results merged so far.
+    reply: Reply,
+}
+
+/// In-flight commands by token.
+#[derive(Debug, Default)]
+pub(super) struct ScatterGathers {
+    waiting: HashMap<u64, ScatterGather>,
+    last_token: u64,
+}
+
+impl Shard {
+    /// Sends `op` to the queue's other shards. Returns `reply` immediately if there are none, and
+    /// the local share needs no sweep.
+    pub(super) fn scatter(
+        &mut self,
+        client: RequestId,
+        shared: &Arc<SharedQueue>,
+        op: &ShardOp,
+        reply: Reply,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Reply> {
+        let others = shared.shards() & !(1 << self.settings.shard);
+        self.gathers.last_token += 1;
+        let token = self.gathers.last_token;
+        let is_deferred = self
+            .sweeps
+            .defer(shared.generation(), op, self.settings.shard, token);
+        if others == 0 && !is_deferred {
+            return Some(reply);
+        }
+        let queue = queue_ref(shared);
+        let gather = ScatterGather {
+            client,
+            shared: Arc::clone(shared),
+            remaining: others.count_ones() + u32::from(is_deferred),
+            reply,
+        };
+        self.gathers.waiting.insert(token, gather);
+        for shard in cores_of(others) {
+            let message = ShardMessage::Op {
+                queue: queue.clone(),
+                token,
+                op: op.clone(),
+            };
+            effects.push(Effect::Send { shard, message });
+        }
+        None
+    }
+
+    /// Runs this shard's share of a whole-queue command.
+    pub(super) fn run_op(
+        &mut self,
+        now: MonoTime,
+        queue: &QueueRef,
+        op: &ShardOp,
+        effects: &mut Vec<Effect>,
+    ) -> ShardOpResult {
+        // The lookup itself applies new options or a deletion.
+        let known = self.find_local_queue(now, queue.tenant, &queue.name, effects);
+        let same_generation =
+            known.filter(|&key| self.queues[key].shared.generation() == queue.generation);
+        let Some(key) = same_generation else {
+            return ShardOpResult::Done;
+        };
+        match op {
+            ShardOp::Configure | ShardOp::Delete => ShardOpResult::Done,
+            ShardOp::Reset => ShardOpResult::Dropped(self.reset_rings(now, key)),
+            ShardOp::Depth { group } => ShardOpResult::Depth(Box::new(self.local_depth(
+                now,
+                key,
+                group.as_deref(),
+                effects,
+            ))),
+        }
+    }
+
+    /// Passes this shard's result to the `shard` that coordinates the command.
+    pub(super) fn report_op(
+        &mut self,
+        shard: u16,
+        token: u64,
+        result: ShardOpResult,
+        effects: &mut Vec<Effect>,
+    ) {
+        if shard == self.settings.shard {
+            return self.on_op_done(token, result, effects);
+        }
+        let message = ShardMessage::OpDone { token, result };
+        effects.push(Effect::Send { shard, message });
+    }
+
+    /// Once many commands are pending, a partitioned queue that has one gets no more. A stored
+    /// declaration and a deletion are exempt, because the catalog may have committed them.
+    #[inline]
+    pub(super) fn has_too_many_commands(&self, tenant: TenantId, command: &Command<'_>) -> bool {
+        self.gathers.waiting.len() >= PENDING_COMMANDS_MAX
+            && !matches!(
+                command,
+                Command::Delete(_) | Command::Configure(Configure { stored: true, .. })
+            )
+            && routing::whole_queue(command).is_some_and(|name| {
+                self.registry
+                    .peek(tenant, name)
+                    .is_some_and(|queue| queue.partitions() > 1)
+                    && self.gathers.waiting.values().any(|gather| {
+                        gather.shared.tenant().id() == tenant && &**gather.shared.name() == name
+                    })
+            })
+    }
+
+    /// Merges one shard's result, and replies if it was the last.
+    pub(super) fn on_op_done(
+        &mut self,
+        token: u64,
+        result: ShardOpResult,
+        effects: &mut Vec<Effect>,
+    ) {
+        let gather = self.gathers.waiting.get_mut(&token);
+        let gather = gather.expect("token belongs to a pending command");
+        match (&mut gather.reply, result) {
+            (Reply::Reset { dropped }, ShardOpResult::Dropped(more)) => *dropped += more,
+            (Reply::Depth(depth), ShardOpResult::Depth(other)) => depth.merge(*other),
+            (_, ShardOpResult::Done) => {}
+            (reply, result) => panic!("cannot merge {result:?} into {reply:?}"),
+        }
+        gather.remaining -= 1;
+        if gather.remaining == 0 {
+            let mut gather = self.gathers.waiting.remove(&token).expect("checked above");
+            if let Reply::Depth(depth) = &mut gather.reply {
+                // Other shards may have expired messages while measuring their depth.
+                depth.refresh_counters(&gather.shared);
+            }
+            effects.push(Effect::Reply {
+                client: gather.client,
+                reply: gather.reply,
+            });
+        }
+    }
+}
+
+impl Depth {
+    fn refresh_counters(&mut self, shared: &SharedQueue) {
+        self.bytes = shared.bytes();
+        self.drops = shared.drops();
+        self.waiting = shared.waiters();
+    }
+
+    /// Adds another shard's backlog, keeping the groups sorted by name.
+    fn merge(&mut self, other: Depth) {
+        self.pending += other.pending;
+        self.partitions_pending += other.partitions_pending;
+        self.partitions.extend(other.partitions);
+
+        for group in other.groups {
+            match self
+                .groups
+                .binary_search_by(|known| known.group.cmp(&group.group))
+            {
+                Ok(at) => {
+                    let known: &mut GroupDepth = &mut self.groups[at];
+                    known.pending += group.pending;
+                    known.skipped += group.skipped;
+                }
+                Err(at) => self.groups.insert(at, group),
+            }
+        }
+    }
+}

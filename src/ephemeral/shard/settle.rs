@@ -1,0 +1,172 @@
+//! Acknowledgements, and requeueing of messages whose response could not be sent.
+
+use super::{Effect, Shard};
+use crate::ephemeral::types::{
+    Ack, AckItem, AckOutcome, AckStatus, Delivered, MessageId, Popped, Reply,
+};
+use crate::types::{MonoTime, RequestError, TenantId};
+
+impl Shard {
+    /// Returns one outcome per ack, in order. Never creates a queue, group or partition.
+    pub(super) fn ack(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        ack: &Ack<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Reply, RequestError> {
+        let queue = self.find_queue(now, tenant, ack.queue.as_str(), effects);
+        if let Some(queue) = queue {
+            self.queues[queue].shared.touch(now);
+        }
+        let group = queue.and_then(|queue| self.queues[queue].group(ack.group.as_str()));
+        let generation = queue.map_or_else(
+            || self.registry.next_generation(),
+            |queue| self.queues[queue].shared.generation(),
+        );
+        let incarnation = self.settings.incarnation.for_generation(generation);
+        let mut outcomes = Vec::with_capacity(ack.acks.len());
+        for item in &ack.acks {
+            let outcome = match MessageId::parse(&item.id) {
+                None => AckOutcome::Unknown,
+                Some(id) if id.incarnation != incarnation => AckOutcome::Stale,
+                Some(id) => match (queue, group) {
+                    (Some(queue), Some(group)) => self.settle(now, queue, group, id, item, effects),
+                    _ => AckOutcome::Unknown,
+                },
+            };
+            outcomes.push(outcome);
+        }
+        Ok(Reply::Acked(outcomes))
+    }
+
+    fn settle(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        group: u32,
+        id: MessageId<'_>,
+        item: &AckItem<'_>,
+        effects: &mut Vec<Effect>,
+    ) -> AckOutcome {
+        let Some(ring) = self.find_ring(queue, id.partition) else {
+            return AckOutcome::Unknown;
+        };
+        if let Some(attempts) = item.attempts
+            && let Some(lease) = self.rings[ring].groups[group as usize].lease(id.sequence)
+            && lease.attempts != attempts
+        {
+            return AckOutcome::Unknown;
+        }
+        let outcome = self.settle_lease(now, ring, group, id.sequence, item.status, effects);
+        self.statistics.acked +=
+            u64::from(outcome == AckOutcome::Acked && item.status == AckStatus::Completed);
+        outcome
+    }
+
+    pub(super) fn settle_lease(
+        &mut self,
+        now: MonoTime,
+        ring: u32,
+        group: u32,
+        sequence: u64,
+        status: AckStatus,
+        effects: &mut Vec<Effect>,
+    ) -> AckOutcome {
+        let ring_options = self.ring_options(self.rings[ring].queue);
+        let (outcome, redelivered) = self.with_ring(ring, |ring, changes| {
+            ring.touched = now;
+            ring.settle(now, ring_options, group, sequence, status, changes)
+        });
+        self.publish_use(now, ring, group);
+        for group in redelivered {
+            self.serve(now, ring, group, effects);
+        }
+        self.arm_shrinking(now, ring);
+        outcome
+    }
+
+    /// Requeues the messages of an undelivered pop reply and offers them to waiters.
+    ///
+    /// No delivery attempt is consumed. A message is skipped if its lease has already ended or its
+    /// queue has been deleted or reset.
+    pub fn requeue(&mut self, now: MonoTime, popped: Popped, effects: &mut Vec<Effect>) {
+        let Some(queue) = self.find_group_of(now, &popped, effects) else {
+            return self.finish_event(effects);
+        };
+        for message in popped.messages {
+            let Some(ring) = self.find_ring(queue, &message.partition) else {
+                // The ring has been collected, so it had no live messages or waiters.
+                continue;
+            };
+            let redelivered = if popped.auto_ack {
+                self.requeue_auto_acked(now, ring, popped.group, message)
+            } else {
+                let requeue = |ring: &mut super::ring::Ring, changes: &mut _| {
+                    ring.requeue_leased(popped.group, &message, changes);
+                };
+                self.with_ring(ring, requeue).1
+            };
+            for group in redelivered {
+                self.serve(now, ring, group, effects);
+            }
+            self.publish_use(now, ring, popped.group);
+            self.publish_oldest(queue);
+            self.arm_ring(now, ring);
+        }
+        self.finish_event(effects);
+    }
+
+    /// Requeues an `autoAck` message. If its quota was already released it must be reserved again,
+    /// and the message is dropped if that fails. Returns the groups to wake.
+    fn requeue_auto_acked(
+        &mut self,
+        now: MonoTime,
+        key: u32,
+        group: u32,
+        message: Delivered,
+    ) -> Vec<u32> {
+        let ring = &self.rings[key];
+        if ring.is_stale_requeue(group, message.sequence) {
+            return Vec::new();
+        }
+        let queue = ring.queue;
+        let (live, redelivered) = self.with_ring(key, |ring, changes| {
+            ring.requeue_live(group, &message, changes)
+        });
+        if live {
+            return redelivered;
+        }
+        if self.rings[key].skip_if_dropped(group, message.sequence) {
+            return Vec::new();
+        }
+        let options = self.ring_options(queue);
+        let expired = self.rings[key].deadline(options, message.pushed, message.ttl) <= now;
+        let bytes = message.payload.len() as u64;
+        if expired || !self.reserve_for_requeue(queue, bytes) {
+            self.with_ring(key, |ring, changes| {
+                ring.count_lost(group, message.sequence);
+                changes.dropped_ttl += u64::from(expired);
+                changes.dropped_bounds += u64::from(!expired);
+            });
+            return Vec::new();
+        }
+        let (_, redelivered) =
+            self.with_ring(key, |ring, changes| ring.revive(group, message, changes));
+        redelivered
+    }
+
+    fn reserve_for_requeue(&self, queue: u32, bytes: u64) -> bool {
+        let local = &self.queues[queue];
+        // A removed queue is treated as full.
+        let in_queue = local.shared.reserve(1, bytes, &local.options);
+        if in_queue != Ok(true) {
+            return false;
+        }
+        let reserved = self.reserve_budgets(queue, bytes).is_ok();
+        if !reserved {
+            local.shared.release(1, bytes);
+        }
+        reserved
+    }
+}

@@ -1,0 +1,649 @@
+//! Message storage for one ring, indexed by sequence number.
+//!
+//! Messages are kept in a circular array whose capacity is a power of two. When the array is full
+//! it doubles if more than half of it is occupied. Otherwise the front slot is reused, and a live
+//! message in it moves to `overflow`, so that one unacknowledged message cannot force unbounded
+//! growth.
+//!
+//! A *stored* message is live or lingering. Lingering messages are freed oldest first, so a late
+//! consumer group sees no gaps.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::garbage::Garbage;
+use super::overhead::TTL_INDEX_BYTES;
+use super::segmented::SegmentedDeque;
+use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
+use crate::ephemeral::types::MessageTtl;
+use crate::types::MonoTime;
+
+/// Memory per message in addition to the payload: the slot and allocator overhead.
+pub(super) const OVERHEAD_BYTES: u64 = size_of::<Slot>() as u64 + 16;
+
+/// Rounding of a payload's allocation, and the reference count that its first delivery adds.
+const ALLOCATION_BYTES: usize = 40;
+
+/// Arrays up to this capacity are kept until the ring is idle.
+const SLOTS_RETAINED: usize = 16;
+
+const CAPACITY_MIN: usize = 4;
+
+/// Lingering messages alone grow the array only to this size: enough for a late group, and small
+/// enough that a busy ring stays in the CPU cache.
+const LINGER_SLOTS_MAX: usize = 1_024;
+
+const _: () = assert!(LINGER_SLOTS_MAX.is_power_of_two());
+const _: () = assert!(CAPACITY_MIN.is_power_of_two() && CAPACITY_MIN <= LINGER_SLOTS_MAX);
+const _: () = assert!(size_of::<Slot>() <= 48);
+const _: () = assert!(crate::limits::GROUPS_MAX < u16::MAX as usize);
+
+#[derive(Debug)]
+pub(super) struct Slot {
+    pub(super) payload: Bytes,
+    pub(super) pushed: MonoTime,
+    pub(super) ttl: MessageTtl,
+    pub(super) state: SlotState,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SlotState {
+    Empty,
+    /// Counts towards the queue's length and bytes.
+    Live {
+        /// Number of groups that have consumed the message.
+        consumed_by: u16,
+    },
+    /// Consumed by all groups and kept for late ones. Counts towards no quota.
+    Lingering,
+}
+
+impl Slot {
+    fn linger_cost(&self) -> u64 {
+        self.payload.len() as u64 + OVERHEAD_BYTES
+    }
+
+    fn stored(&self) -> bool {
+        self.state != SlotState::Empty
+    }
+
+    fn live(&self) -> bool {
+        matches!(self.state, SlotState::Live { .. })
+    }
+}
+
+/// Memory used by lingering messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct LingerTotal {
+    pub(super) messages: u64,
+    /// Includes [`OVERHEAD_BYTES`] per message.
+    pub(super) bytes: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Slots {
+    /// Sequence number of the first slot of the array.
+    head: u64,
+    array: SegmentedDeque<Slot>,
+    capacity: usize,
+    /// Live messages with sequence numbers below `head`.
+    overflow: BTreeMap<u64, Slot>,
+    live: u64,
+    live_bytes: u64,
+    lingering: LingerTotal,
+    /// Messages below this must not linger: a newer one was already freed, which would leave a gap.
+    linger_floor: u64,
+    /// Scan hint: the array has no stored message below this.
+    stored_from: u64,
+    /// Scan hint: the array has no live message below this.
+    live_from: u64,
+    /// Allocated for the first message that has its own TTL.
+    ttl_index: Option<Box<TtlIndex>>,
+}
+
+impl Slots {
+    pub(super) fn new(base: u64) -> Slots {
+        Slots {
+            head: base,
+            array: SegmentedDeque::new(),
+            capacity: 0,
+            overflow: BTreeMap::new(),
+            live: 0,
+            live_bytes: 0,
+            lingering: LingerTotal::default(),
+            linger_floor: base,
+            stored_from: base,
+            live_from: base,
+            ttl_index: None,
+        }
+    }
+
+    /// The next sequence number.
+    pub(super) fn tail(&self) -> u64 {
+        self.head + self.array.len() as u64
+    }
+
+    pub(super) fn live(&self) -> u64 {
+        self.live
+    }
+
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.live_bytes
+    }
+
+    pub(super) fn lingering(&self) -> LingerTotal {
+        self.lingering
+    }
+
+    /// Estimates the memory other than payloads. Half of the spare slots are left out, so that the
+    /// estimate does not jump when the array doubles.
+    #[inline]
+    pub(super) fn overhead_bytes(&self) -> usize {
+        let slots = self.array.len().max(self.array.capacity() / 2) + 2 * self.overflow.len();
+        slots * size_of::<Slot>()
+            + self.live as usize * ALLOCATION_BYTES
+            + self.ttl_index.as_ref().map_or(0, |_| TTL_INDEX_BYTES)
+    }
+
+    pub(super) fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    pub(super) fn get(&self, sequence: u64) -> Option<&Slot> {
+        let slot = match sequence.checked_sub(self.head) {
+            Some(index) => self.array.get(usize::try_from(index).ok()?),
+            None => self.overflow.get(&sequence),
+        };
+        slot.filter(|slot| slot.stored())
+    }
+
+    pub(super) fn is_live(&self, sequence: u64) -> bool {
+        self.get(sequence).is_some_and(Slot::live)
+    }
+
+    fn get_mut(&mut self, sequence: u64) -> Option<&mut Slot> {
+        let slot = match sequence.checked_sub(self.head) {
+            Some(index) => self.array.get_mut(usize::try_from(index).ok()?),
+            None => self.overflow.get_mut(&sequence),
+        };
+        slot.filter(|slot| slot.stored())
+    }
+
+    /// Appends a live message and returns its sequence number.
+    pub(super) fn push(&mut self, payload: Bytes, pushed: MonoTime) -> u64 {
+        self.ensure_free_slot();
+        let sequence = self.tail();
+        self.live += 1;
+        self.live_bytes += payload.len() as u64;
+        self.array.push_back(Slot {
+            payload,
+            pushed,
+            ttl: MessageTtl::NONE,
+            state: SlotState::Live { consumed_by: 0 },
+        });
+        sequence
+    }
+
+    /// Gives a stored message its own TTL.
+    pub(super) fn set_ttl(&mut self, sequence: u64, ttl: MessageTtl) {
+        if ttl != MessageTtl::NONE {
+            let slot = self.get_mut(sequence).expect("a stored message");
+            slot.ttl = ttl;
+            let deadline = ttl.deadline(slot.pushed, None);
+            self.ttl_index
+                .get_or_insert_default()
+                .insert(sequence, deadline);
+        }
+    }
+
+    /// See [`TtlIndex::first`].
+    pub(super) fn earliest_ttl(&self) -> Option<(MonoTime, u64)> {
+        self.ttl_index.as_ref()?.first()
+    }
+
+    pub(super) fn set_earliest_ttl(&mut self, block: u64, earliest: MonoTime) {
+        if let Some(index) = &mut self.ttl_index {
+            index.set_earliest(block, earliest);
+        }
+    }
+
+    /// Removes a message that has just been freed from the TTL index.
+    #[inline]
+    fn unindex(&mut self, sequence: u64, ttl: MessageTtl) {
+        let start = block_start(sequence);
+        if ttl != MessageTtl::NONE
+            && let Some(index) = &mut self.ttl_index
+            && index.remove(sequence)
+            && start > self.head
+        {
+            let block = self
+                .array
+                .iter_from((start - self.head) as usize)
+                .take(BLOCK_SLOTS as usize);
+            if block.filter(|slot| !slot.stored()).count() == BLOCK_SLOTS as usize {
+                index.add_gap(start, self.head);
+            }
+        }
+    }
+
+    /// Grows the array once for a batch of `count` messages.
+    pub(super) fn reserve(&mut self, count: usize) {
+        let needed = self.live_in_array() + count;
+        if needed > self.capacity {
+            self.grow(needed.next_power_of_two().max(CAPACITY_MIN));
+        }
+    }
+
+    fn grow(&mut self, capacity: usize) {
+        self.capacity = capacity;
+        self.array.grow_to(capacity);
+    }
+
+    fn live_in_array(&self) -> usize {
+        self.live as usize - self.overflow.len()
+    }
+
+    fn ensure_free_slot(&mut self) {
+        while self.array.len() >= self.capacity {
+            let mut occupied = self.live_in_array();
+            if self.capacity < LINGER_SLOTS_MAX {
+                occupied += self.lingering.messages as usize;
+            }
+            if occupied * 2 > self.capacity || self.capacity < CAPACITY_MIN {
+                self.grow((self.capacity * 2).max(CAPACITY_MIN));
+                return;
+            }
+            let mut slot = self.array.pop_front().expect("a full array has a front");
+            let sequence = self.head;
+            self.head += 1;
+            match slot.state {
+                SlotState::Empty => {}
+                SlotState::Live { .. } => {
+                    self.overflow.insert(sequence, slot);
+                }
+                SlotState::Lingering => self.release_lingering(sequence, &mut slot),
+            }
+        }
+    }
+
+    fn release_lingering(&mut self, sequence: u64, slot: &mut Slot) {
+        assert!(slot.state == SlotState::Lingering);
+        self.lingering.messages -= 1;
+        self.lingering.bytes -= slot.linger_cost();
+        self.linger_floor = self.linger_floor.max(sequence + 1);
+        slot.state = SlotState::Empty;
+        slot.payload = Bytes::new();
+        self.unindex(sequence, slot.ttl);
+    }
+
+    /// Increments and returns a message's `consumed_by` count, or returns `None` if it is not live.
+    pub(super) fn add_consumed(&mut self, sequence: u64) -> Option<u16> {
+        match &mut self.get_mut(sequence)?.state {
+            SlotState::Live { consumed_by } => {
+                *consumed_by += 1;
+                Some(*consumed_by)
+            }
+            SlotState::Lingering | SlotState::Empty => None,
+        }
+    }
+
+    /// Returns `false` if the message is not live.
+    pub(super) fn set_consumed(&mut self, sequence: u64, consumed_by: u16) -> bool {
+        let Some(slot) = self.get_mut(sequence).filter(|slot| slot.live()) else {
+            return false;
+        };
+        slot.state = SlotState::Live { consumed_by };
+        true
+    }
+
+    pub(super) fn undo_consumed(&mut self, sequence: u64) {
+        if let Some(Slot {
+            state: SlotState::Live { consumed_by },
+            ..
+        }) = self.get_mut(sequence)
+        {
+            assert!(*consumed_by > 0, "no group has consumed {sequence}");
+            *consumed_by -= 1;
+        }
+    }
+
+    /// Turns a live message into a lingering one if possible, and otherwise frees it. Returns its
+    /// payload size and whether it lingers.
+    pub(super) fn retire(&mut self, sequence: u64, may_linger: bool) -> (u64, bool) {
+        // An overflow message is older than all lingering messages, so freeing it leaves no gap.
+        if !may_linger || sequence < self.linger_floor || sequence < self.head {
+            return (self.free_live(sequence), false);
+        }
+        let slot = self.get_mut(sequence).expect("a live message");
+        assert!(slot.live());
+        slot.state = SlotState::Lingering;
+        let (bytes, cost) = (slot.payload.len() as u64, slot.linger_cost());
+        self.live -= 1;
+        self.live_bytes -= bytes;
+        self.lingering.messages += 1;
+        self.lingering.bytes += cost;
+        (bytes, true)
+    }
+
+    /// Frees a live message and returns its payload size.
+    pub(super) fn free_live(&mut self, sequence: u64) -> u64 {
+        let slot = self.get_mut(sequence).expect("a live message");
+        assert!(slot.live());
+        slot.state = SlotState::Empty;
+        let (bytes, ttl) = (std::mem::take(&mut slot.payload).len() as u64, slot.ttl);
+        self.unindex(sequence, ttl);
+        self.live -= 1;
+        self.live_bytes -= bytes;
+        if sequence < self.head {
+            self.overflow.remove(&sequence);
+        }
+        self.trim();
+        bytes
+    }
+
+    /// Does nothing unless the message is lingering.
+    pub(super) fn free_lingering(&mut self, sequence: u64) {
+        let Some(index) = sequence.checked_sub(self.head) else {
+            return;
+        };
+        let Some(entry) = self.array.get_mut(index as usize) else {
+            return;
+        };
+        if entry.state != SlotState::Lingering {
+            return;
+        }
+        let empty = Slot {
+            payload: Bytes::new(),
+            pushed: entry.pushed,
+            ttl: MessageTtl::NONE,
+            state: SlotState::Empty,
+        };
+        let mut slot = std::mem::replace(entry, empty);
+        self.release_lingering(sequence, &mut slot);
+        self.trim();
+    }
+
+    /// Frees all lingering messages up to and including `sequence`.
+    pub(super) fn free_lingering_through(&mut self, sequence: u64) {
+        let last = sequence.min(self.tail().saturating_sub(1));
+        for older in self.linger_floor.max(self.head)..=last {
+            self.free_lingering(older);
+        }
+    }
+
+    /// Makes a lingering or freed message live again. The caller must then restore its TTL.
+    pub(super) fn revive(
+        &mut self,
+        sequence: u64,
+        payload: Bytes,
+        pushed: MonoTime,
+        consumed_by: u16,
+    ) {
+        if let Some(index) = &mut self.ttl_index {
+            index.split_gap(sequence);
+        }
+        let bytes = payload.len() as u64;
+        let slot = Slot {
+            payload,
+            pushed,
+            ttl: MessageTtl::NONE,
+            state: SlotState::Live { consumed_by },
+        };
+        match sequence.checked_sub(self.head) {
+            Some(index) => {
+                let before = std::mem::replace(
+                    self.array.get_mut(index as usize).expect("below the tail"),
+                    slot,
+                );
+                assert!(!before.live(), "{sequence} is live already");
+                // No gap arises, so `linger_floor` is unchanged.
+                if before.state == SlotState::Lingering {
+                    self.lingering.messages -= 1;
+                    self.lingering.bytes -= before.linger_cost();
+                }
+                self.stored_from = self.stored_from.min(sequence);
+                self.live_from = self.live_from.min(sequence);
+            }
+            None => {
+                let before = self.overflow.insert(sequence, slot);
+                assert!(before.is_none(), "{sequence} is live already");
+            }
+        }
+        self.live += 1;
+        self.live_bytes += bytes;
+    }
+
+    fn trim(&mut self) {
+        while self.array.get(0).is_some_and(|slot| !slot.stored()) {
+            self.array.pop_front();
+            self.head += 1;
+        }
+        if self.array.capacity() > SLOTS_RETAINED && self.array.len() * 8 < self.array.capacity() {
+            self.array
+                .shrink_to(2 * self.array.len().next_power_of_two());
+        }
+    }
+
+    /// Returns the first stored sequence number at or after `from`.
+    pub(super) fn next_stored(&self, from: u64) -> Option<u64> {
+        self.first_stored_in(from..u64::MAX)
+    }
+
+    #[inline]
+    pub(super) fn first_stored_in(&self, Range { start: from, end }: Range<u64>) -> Option<u64> {
+        if from < self.head
+            && let Some((&sequence, _)) = self.overflow.range(from..end).next()
+        {
+            return Some(sequence);
+        }
+        let start = from.max(self.head).max(self.stored_from);
+        self.find(start, end, Slot::stored)
+    }
+
+    /// Scans the array from sequence number `from` to just before `end`.
+    #[inline]
+    fn find(&self, mut from: u64, end: u64, matches: impl Fn(&Slot) -> bool) -> Option<u64> {
+        while from < end && !matches(self.array.get(usize::try_from(from - self.head).ok()?)?) {
+            from += 1;
+            if let Some(index) = &self.ttl_index
+                && from == block_start(from)
+            {
+                from = index.skip_gap(from);
+            }
+        }
+        (from < end).then_some(from)
+    }
+
+    pub(super) fn oldest_stored(&mut self) -> Option<u64> {
+        let found = self.next_stored(0)?;
+        if found >= self.head {
+            self.stored_from = found;
+        }
+        Some(found)
+    }
+
+    pub(super) fn oldest_live(&mut self) -> Option<u64> {
+        if let Some((&sequence, _)) = self.overflow.first_key_value() {
+            return Some(sequence);
+        }
+        if self.live == 0 {
+            return None;
+        }
+        let found = self.find(self.head.max(self.live_from), u64::MAX, Slot::live)?;
+        self.live_from = found;
+        Some(found)
+    }
+
+    /// Removes all messages. Returns the count and payload bytes of the live ones.
+    pub(super) fn clear(&mut self, garbage: &mut Garbage) -> (u64, u64) {
+        let cleared = (self.live, self.live_bytes);
+        let tail = self.tail();
+        let Slots {
+            mut array,
+            overflow,
+            ..
+        } = std::mem::replace(self, Slots::new(tail));
+        garbage.add(overflow.len(), overflow.into_iter());
+        garbage.add(array.len(), std::iter::from_fn(move || array.pop_front()));
+        cleared
+    }
+
+    /// Frees lingering messages, one per step. Returns `false` if `steps` ran out.
+    pub(super) fn free_all_lingering(&mut self, steps: &mut usize) -> bool {
+        let is_lingering = |slot: &Slot| slot.state == SlotState::Lingering;
+        // Only expiry out of order leaves lingering messages below the floor.
+        for mut from in [self.linger_floor, self.head] {
+            while self.lingering.messages > 0
+                && let Some(sequence) = self.find(from.max(self.head), u64::MAX, is_lingering)
+            {
+                if *steps == 0 {
+                    return false;
+                }
+                *steps -= 1;
+                self.free_lingering(sequence);
+                from = sequence + 1;
+            }
+        }
+        true
+    }
+
+    /// Frees spare capacity.
+    pub(super) fn shrink(&mut self) {
+        if self.array.is_empty() {
+            self.capacity = 0;
+            self.array = SegmentedDeque::new();
+            self.ttl_index.take_if(|index| index.first().is_none());
+            return;
+        }
+        let target = self.array.len().next_power_of_two().max(CAPACITY_MIN);
+        if target < self.capacity {
+            self.capacity = target;
+            self.array.shrink_to(target);
+        }
+    }
+
+    /// Verifies the counters against a full scan. Used by tests.
+    pub(super) fn check(&self) {
+        let slots = || self.array.iter_from(0).chain(self.overflow.values());
+        let live: u64 = slots().filter(|slot| slot.live()).count() as u64;
+        let bytes: u64 = slots()
+            .filter(|slot| slot.live())
+            .map(|slot| slot.payload.len() as u64)
+            .sum();
+        let lingering = slots().filter(|slot| slot.state == SlotState::Lingering);
+        let total = lingering.fold(LingerTotal::default(), |total, slot| LingerTotal {
+            messages: total.messages + 1,
+            bytes: total.bytes + slot.linger_cost(),
+        });
+        assert_eq!(
+            (live, bytes, total),
+            (self.live, self.live_bytes, self.lingering)
+        );
+        assert!(
+            self.overflow.values().all(Slot::live),
+            "overflow contains a message that is not live"
+        );
+        let with_ttl = slots().filter(|slot| slot.stored() && slot.ttl != MessageTtl::NONE);
+        assert_eq!(
+            with_ttl.count(),
+            self.ttl_index.as_deref().map_or(0, TtlIndex::count)
+        );
+        assert!(self.overflow.keys().all(|&sequence| sequence < self.head));
+        assert!(self.array.len() <= self.capacity.max(CAPACITY_MIN));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn payload() -> Bytes {
+        Bytes::from_static(b"0123456789")
+    }
+
+    fn filled(count: u64) -> Slots {
+        let mut slots = Slots::new(100);
+        for number in 0..count {
+            assert_eq!(
+                slots.push(payload(), MonoTime::from_us(number)),
+                100 + number
+            );
+        }
+        slots
+    }
+
+    #[test]
+    fn stuck_message_does_not_grow_array() {
+        let mut slots = filled(1);
+        for _ in 0..100_000 {
+            let sequence = slots.push(payload(), MonoTime::ZERO);
+            slots.free_live(sequence);
+        }
+        assert!(slots.capacity() <= 8, "{}", slots.capacity());
+        assert_eq!(slots.oldest_live(), Some(100));
+        assert_eq!(slots.next_stored(0), Some(100));
+        slots.check();
+        assert_eq!(slots.free_live(100), 10);
+        assert_eq!((slots.live(), slots.oldest_stored()), (0, None));
+    }
+
+    #[test]
+    fn lingering_is_bounded_and_freed_oldest_first() {
+        let mut slots = filled(0);
+        for number in 0..5_000 {
+            let sequence = slots.push(payload(), MonoTime::from_us(number));
+            assert_eq!(slots.retire(sequence, true), (10, true));
+        }
+        assert_eq!(slots.capacity(), LINGER_SLOTS_MAX);
+        let oldest = slots.oldest_stored().expect("stored");
+        let stored = (oldest..slots.tail()).filter(|&sequence| slots.get(sequence).is_some());
+        assert_eq!(stored.count() as u64, slots.lingering().messages);
+        slots.check();
+        assert!(!slots.free_all_lingering(&mut 10));
+        assert_eq!(slots.oldest_stored(), Some(oldest + 10));
+        assert!(slots.free_all_lingering(&mut 5_000));
+        slots.shrink();
+        assert_eq!(
+            (slots.capacity(), slots.lingering()),
+            (0, LingerTotal::default())
+        );
+    }
+
+    #[test]
+    fn message_below_floor_does_not_linger() {
+        let mut slots = filled(4);
+        slots.retire(102, true);
+        slots.free_lingering_through(102);
+        assert_eq!(slots.retire(101, true), (10, false));
+        assert_eq!(slots.retire(103, true), (10, true));
+        slots.check();
+    }
+
+    #[test]
+    fn retiring_overflow_message_keeps_newer_ones() {
+        let mut slots = filled(1);
+        for _ in 0..64 {
+            let sequence = slots.push(payload(), MonoTime::ZERO);
+            slots.free_live(sequence);
+        }
+        let newest = slots.push(payload(), MonoTime::ZERO);
+        slots.retire(newest, true);
+        assert_eq!(slots.retire(100, true).0, 10);
+        assert_eq!(slots.next_stored(0), Some(newest));
+        slots.check();
+    }
+
+    #[test]
+    fn revive_into_array_and_overflow() {
+        let mut slots = filled(3);
+        slots.free_live(100);
+        slots.retire(101, true);
+        slots.revive(100, payload(), MonoTime::ZERO, 0);
+        slots.revive(101, payload(), MonoTime::ZERO, 0);
+        assert_eq!(slots.live(), 3);
+        assert_eq!(slots.oldest_live(), Some(100));
+        slots.check();
+    }
+}

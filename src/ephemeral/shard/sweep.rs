@@ -1,0 +1,277 @@
+//! Visits all rings of a queue in slices, so that other requests run in between.
+//!
+//! A reset, a new TTL, or a new or deleted group takes effect at once, by incrementing
+//! `LocalQueue::version`. [`Shard::sync_ring`] applies it to a ring before that ring is next used,
+//! and a *sweep* visits the remaining ones. Sweeps also measure depth and free deleted queues. A
+//! whole-queue command replies after its sweep. Small queues need none.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use super::depth::DepthScan;
+use super::ring::Changes;
+use super::{Effect, Shard};
+use crate::ephemeral::types::{ShardOp, ShardOpResult};
+use crate::limits;
+use crate::types::MonoTime;
+
+/// The cost of visiting a ring, in the unit of [`limits::EXPIRE_STEP_MAX`].
+pub(super) const RING_STEPS: usize = 8;
+
+/// Messages that can be freed in bulk for the cost of one step.
+const MESSAGES_PER_STEP: usize = 16;
+
+#[derive(Debug)]
+enum Task {
+    /// Brings every ring to at least this version, or frees it if the queue has been dropped.
+    Update(u64),
+    /// Like `Report`, for the depth.
+    Measure {
+        scan: DepthScan,
+        shard: u16,
+        token: u64,
+    },
+    /// Reports the result of the preceding tasks to the shard that coordinates a command.
+    Report {
+        shard: u16,
+        token: u64,
+        is_reset: bool,
+    },
+}
+
+#[derive(Debug, Default)]
+struct Sweep {
+    queue: u32,
+    tasks: VecDeque<Task>,
+    current: Option<Task>,
+    /// The last partition that `current` has visited.
+    after: Option<Arc<str>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Sweeps {
+    by_generation: BTreeMap<u64, Sweep>,
+    /// Queues take turns, one slice each.
+    turns: VecDeque<u64>,
+}
+
+impl Sweeps {
+    pub(super) fn is_empty(&self) -> bool {
+        self.turns.is_empty()
+    }
+
+    /// Postpones this shard's result of `op` if the queue has a sweep, and returns whether it did.
+    pub(super) fn defer(&mut self, generation: u64, op: &ShardOp, shard: u16, token: u64) -> bool {
+        let Some(sweep) = self.by_generation.get_mut(&generation) else {
+            return false;
+        };
+        sweep.tasks.push_back(match op {
+            ShardOp::Depth { group } => Task::Measure {
+                scan: DepthScan::new(group.as_deref()),
+                shard,
+                token,
+            },
+            _ => Task::Report {
+                shard,
+                token,
+                is_reset: matches!(op, ShardOp::Reset),
+            },
+        });
+        true
+    }
+
+    fn get(&mut self, generation: u64) -> &mut Sweep {
+        self.by_generation
+            .get_mut(&generation)
+            .expect("the queue has a sweep")
+    }
+}
+
+impl Shard {
+    /// Whether all local rings of the queue can be visited in the current event.
+    pub(super) fn fits_one_slice(&self, queue: u32) -> bool {
+        let local = &self.queues[queue];
+        let rings = local.partitions.len();
+        let steps = rings * (RING_STEPS + local.groups.len())
+            + local.shared.length() as usize / MESSAGES_PER_STEP;
+        !local.is_sweeping && (rings <= 1 || steps <= limits::EXPIRE_STEP_MAX)
+    }
+
+    /// Returns the rings for the caller to update now. If there are too many, returns none and
+    /// leaves them to a sweep.
+    pub(super) fn rings_or_sweep(&mut self, queue: u32) -> Vec<u32> {
+        if self.fits_one_slice(queue) {
+            let local = &mut self.queues[queue];
+            local.swept_version = local.version;
+            return local.rings();
+        }
+        let local = &mut self.queues[queue];
+        let generation = local.shared.generation();
+        if !std::mem::replace(&mut local.is_sweeping, true) {
+            self.sweeps.turns.push_back(generation);
+            self.sweeps.by_generation.insert(
+                generation,
+                Sweep {
+                    queue,
+                    ..Sweep::default()
+                },
+            );
+        }
+        let sweep = self.sweeps.get(generation);
+        match sweep.tasks.back_mut() {
+            Some(Task::Update(version)) => *version = local.version,
+            _ if local.version > local.swept_version => {
+                sweep.tasks.push_back(Task::Update(local.version))
+            }
+            _ => {}
+        }
+        Vec::new()
+    }
+
+    /// Applies the changes to the queue that the ring has missed.
+    #[inline]
+    pub(super) fn sync_ring(&mut self, key: u32) {
+        let ring = &self.rings[key];
+        if ring.version != self.queues[ring.queue].version {
+            self.apply_queue_changes(key);
+        }
+    }
+
+    #[cold]
+    fn apply_queue_changes(&mut self, key: u32) {
+        self.ring_visits += 1;
+        let ring = &mut self.rings[key];
+        let (queue, mut changes) = (ring.queue, Changes::default());
+        let local = &mut self.queues[queue];
+        let seen = std::mem::replace(&mut ring.version, local.version);
+        ring.keep_expired(local.expired_before);
+        if seen < local.reset_version {
+            local.reset_dropped += ring.slots.live();
+            self.linger.account(ring.lingering(), Default::default());
+            ring.reset(&mut changes, &mut self.garbage);
+        }
+        let known = ring.groups.len();
+        for (index, group) in local.groups[..known]
+            .iter()
+            .enumerate()
+            .filter(|(_, group)| seen < group.version)
+        {
+            if !ring.groups[index].is_vacant() {
+                self.overhead.leases -= i64::from(ring.groups[index].charged_bytes);
+                ring.remove_group(index as u32, &mut self.garbage);
+            }
+            if !group.is_deleted {
+                ring.add_group(index as u32);
+            }
+        }
+        ring.sync_groups(&local.groups);
+        self.overhead.update_ring(ring);
+        let groups = ring.groups.len();
+        self.registry.add_cursors(groups - known);
+        self.apply_changes(queue, &changes);
+        self.index_by_age(key);
+        for group in 0..groups as u32 {
+            if seen < self.queues[queue].groups[group as usize].version {
+                self.mark_ready(key, group);
+            }
+        }
+    }
+
+    /// Runs one slice of one sweep.
+    pub(super) fn continue_sweep(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        let Some(generation) = self.sweeps.turns.pop_front() else {
+            return;
+        };
+        let sweep = self.sweeps.get(generation);
+        let (queue, after) = (sweep.queue, sweep.after.take());
+        let Some(mut task) = sweep.current.take().or_else(|| sweep.tasks.pop_front()) else {
+            self.sweeps.by_generation.remove(&generation);
+            self.queues[queue].is_sweeping = false;
+            return match self.queues[queue].is_dropped {
+                true => self.free_queue(queue),
+                false => self.arm_hibernation(now, queue),
+            };
+        };
+        self.sweeps.turns.push_back(generation);
+        match self.run_slice(now, queue, &mut task, after, effects) {
+            Some(last) => {
+                let sweep = self.sweeps.get(generation);
+                (sweep.current, sweep.after) = (Some(task), Some(last));
+            }
+            None => self.finish_task(queue, task, effects),
+        }
+    }
+
+    /// Returns the partition after which to continue, or `None` if the task has visited all.
+    fn run_slice(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        task: &mut Task,
+        mut after: Option<Arc<str>>,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Arc<str>> {
+        let mut steps = limits::EXPIRE_STEP_MAX;
+        while steps > 0 {
+            let local = &self.queues[queue];
+            let (partition, ring) = local.partitions.next_after(after.as_deref())?;
+            let cost = RING_STEPS
+                + local.groups.len()
+                + self.rings[ring].slots.capacity() / MESSAGES_PER_STEP;
+            match task {
+                Task::Update(_) if local.is_dropped => self.free_ring(ring),
+                Task::Update(_) => self.update_ring(now, ring, &mut steps, effects),
+                Task::Measure { scan, .. } => {
+                    self.refresh_ring_within(now, ring, &mut steps, effects);
+                    // Serving a waiter may have added a group.
+                    self.sync_ring(ring);
+                    scan.add(&self.queues[queue], &self.rings[ring]);
+                }
+                Task::Report { .. } => return None,
+            }
+            (steps, after) = (steps.saturating_sub(cost), Some(partition));
+        }
+        after
+    }
+
+    fn update_ring(
+        &mut self,
+        now: MonoTime,
+        ring: u32,
+        steps: &mut usize,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.refresh_ring_within(now, ring, steps, effects);
+        for group in 0..self.rings[ring].groups.len() as u32 {
+            self.serve(now, ring, group, effects);
+        }
+        self.publish_ring_use(now, ring);
+        self.arm_ring(now, ring);
+    }
+
+    fn finish_task(&mut self, queue: u32, task: Task, effects: &mut Vec<Effect>) {
+        let local = &mut self.queues[queue];
+        match task {
+            Task::Update(version) => {
+                local.swept_version = version;
+                self.republish_ready_bits(queue);
+                self.publish_oldest(queue);
+            }
+            Task::Measure { scan, shard, token } => {
+                let result = ShardOpResult::Depth(Box::new(scan.finish(local)));
+                self.report_op(shard, token, result, effects);
+            }
+            Task::Report {
+                shard,
+                token,
+                is_reset,
+            } => {
+                let result = match is_reset {
+                    true => ShardOpResult::Dropped(std::mem::take(&mut local.reset_dropped)),
+                    false => ShardOpResult::Done,
+                };
+                self.report_op(shard, token, result, effects);
+            }
+        }
+    }
+}

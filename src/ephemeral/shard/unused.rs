@@ -1,0 +1,254 @@
+//! Expiry of unused queues (`queueExpiresMs`) and consumer groups (`groupExpiresMs`).
+//!
+//! A group is in use while it has a parked pop or a lease, and a queue while any of its groups is.
+//! Shards publish this in `SharedGroup`, but only for queues with one of the two options. The home
+//! shard keeps one timer per such queue. It reads only shared state, so the queue can hibernate.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use super::deadlines::DeadlineKind;
+use super::queue::queue_ref;
+use super::{Effect, Shard};
+use crate::ephemeral::registry::SharedQueue;
+use crate::ephemeral::routing;
+use crate::ephemeral::types::{QueueRef, ShardMessage, Tier};
+use crate::types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
+
+/// Longer than any catalog request takes, so that a queue never has two removals pending.
+const REMOVAL_RETRY_MS: u64 = 5_000;
+
+/// An expiry period, and the time before which idleness does not count.
+#[derive(Clone, Copy, Debug, Default)]
+struct Period {
+    ms: Option<u64>,
+    since: MonoTime,
+}
+
+impl Period {
+    fn update(&mut self, now: MonoTime, ms: Option<u64>) {
+        if self.ms != ms {
+            *self = Period { ms, since: now };
+        }
+    }
+
+    fn end(self, last_use: MonoTime) -> MonoTime {
+        self.ms
+            .map_or(MonoTime::NEVER, |ms| last_use.max(self.since).after_ms(ms))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct UnusedTimer {
+    shared: Arc<SharedQueue>,
+    queue: Period,
+    groups: Period,
+    /// The time of its current entry in the deadline queue.
+    pub(super) armed: MonoTime,
+    /// The queue has expired and is being removed.
+    is_expired: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Unused {
+    /// By queue generation.
+    pub(super) timers: BTreeMap<u64, UnusedTimer>,
+    /// Expired queues whose declarations the catalog must remove. `None` without a catalog.
+    declarations: Option<VecDeque<QueueRef>>,
+    /// Tenants whose queues are being matched with new policies, and the last name matched.
+    pub(super) rematches: BTreeMap<TenantId, Option<Arc<str>>>,
+}
+
+impl Shard {
+    /// Leaves the removal of expired declared queues to the caller; see [`Shard::next_expired`].
+    pub fn use_catalog(&mut self) {
+        self.unused.declarations = Some(VecDeque::new());
+    }
+
+    /// Takes an expired queue that must be deleted through the catalog. If it is not, and stays
+    /// unused, it is reported again.
+    pub fn next_expired(&mut self) -> Option<QueueRef> {
+        self.unused.declarations.as_mut()?.pop_front()
+    }
+
+    /// Records a pop, or the end of one, on behalf of a group.
+    #[inline]
+    pub(super) fn touch_group(&self, now: MonoTime, queue: u32, group: u32) {
+        let local = &self.queues[queue];
+        if local.options.expires_unused() {
+            local.groups[group as usize].shared.touch(now);
+        }
+    }
+
+    /// Publishes whether a group has leases or parked pops on a ring, and charges the leases.
+    #[inline]
+    pub(super) fn publish_use(&mut self, now: MonoTime, ring: u32, group: u32) {
+        let ring = &mut self.rings[ring];
+        let (local, state) = (&self.queues[ring.queue], &mut ring.groups[group as usize]);
+        self.overhead.update_leases(state);
+        let in_use = local.options.expires_unused()
+            && (state.lease_count() > 0 || !state.waiters.is_empty());
+        if std::mem::replace(&mut state.in_use, in_use) != in_use {
+            let shared = &local.groups[group as usize].shared;
+            match in_use {
+                true => shared.begin_use(),
+                false => shared.end_use(now),
+            }
+        }
+    }
+
+    pub(super) fn publish_ring_use(&mut self, now: MonoTime, ring: u32) {
+        for group in 0..self.rings[ring].groups.len() as u32 {
+            self.publish_use(now, ring, group);
+        }
+    }
+
+    /// Has the home shard start the timer of a new queue, if it needs one.
+    pub(super) fn watch_new_queue(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
+        let local = &self.queues[queue];
+        if local.home != self.settings.shard && local.options.expires_unused() {
+            let message = ShardMessage::Reload(local.queue_ref());
+            effects.push(Effect::Send {
+                shard: local.home,
+                message,
+            });
+        }
+        self.update_unused_timer(now, queue);
+    }
+
+    /// Starts, changes or stops a queue's timer according to its options.
+    pub(super) fn update_unused_timer(&mut self, now: MonoTime, queue: u32) {
+        let local = &self.queues[queue];
+        let generation = local.shared.generation();
+        if local.home != self.settings.shard || !local.options.expires_unused() {
+            self.unused.timers.remove(&generation);
+            return;
+        }
+        let timer = self
+            .unused
+            .timers
+            .entry(generation)
+            .or_insert_with(|| UnusedTimer {
+                shared: Arc::clone(&local.shared),
+                queue: Period::default(),
+                groups: Period::default(),
+                armed: MonoTime::NEVER,
+                is_expired: false,
+            });
+        timer.queue.update(now, local.options.queue_expires_ms);
+        timer.groups.update(now, local.options.group_expires_ms);
+        let at = timer.queue.end(now).min(timer.groups.end(now));
+        if at < timer.armed {
+            timer.armed = at;
+            self.deadlines.insert(at, DeadlineKind::Unused(generation));
+        }
+    }
+
+    pub(super) fn stop_unused_timer(&mut self, generation: u64) {
+        let timer = self.unused.timers.remove(&generation);
+        self.statistics.queues_expired += u64::from(timer.is_some_and(|timer| timer.is_expired));
+    }
+
+    pub(super) fn on_unused_deadline(
+        &mut self,
+        now: MonoTime,
+        generation: u64,
+        effects: &mut Vec<Effect>,
+    ) {
+        let timer = self
+            .unused
+            .timers
+            .get_mut(&generation)
+            .expect("timer is armed");
+        let shared = Arc::clone(&timer.shared);
+        let configuration = shared.configuration();
+        if self.registry.paused()
+            || shared.is_dead()
+            || !self.registry.owns(shared.tenant().id(), shared.name())
+        {
+            // Consumers cannot reach the queue, so it may not be unused.
+            (timer.queue.since, timer.groups.since) = (now, now);
+        }
+        let (mut last_use, mut next) = (shared.renewed(), timer.groups.end(now));
+        let expired_groups = shared.delete_groups(|group| {
+            let used = group.last_use(now);
+            last_use = last_use.max(used);
+            let end = timer.groups.end(used);
+            if end > now {
+                next = next.min(end);
+            }
+            end <= now
+        });
+        timer.queue.since = timer.queue.since.max(last_use);
+        let end = timer
+            .queue
+            .end(if shared.waiters() > 0 { now } else { last_use });
+        timer.is_expired = end <= now;
+        timer.armed = match timer.is_expired {
+            true => now.after_ms(REMOVAL_RETRY_MS),
+            false => next.min(end).max(now.after_ms(self.settings.ttl_tick_ms)),
+        };
+        self.deadlines
+            .insert(timer.armed, DeadlineKind::Unused(generation));
+        let (is_expired, queue) = (timer.is_expired, queue_ref(&shared));
+        if expired_groups > 0 {
+            self.statistics.groups_expired += expired_groups;
+            self.send_refresh(&queue, shared.shards(), effects);
+            self.find_generation(now, &queue, effects);
+        }
+        if is_expired {
+            match &mut self.unused.declarations {
+                Some(declarations) if configuration.tier == Tier::Declared => {
+                    declarations.push_back(queue)
+                }
+                _ => drop(self.delete(now, RequestId::NONE, queue.tenant, &queue.name, effects)),
+            }
+        }
+    }
+
+    /// Handles [`ShardMessage::Reload`].
+    pub(super) fn on_reload(&mut self, now: MonoTime, queue: &QueueRef, effects: &mut Vec<Effect>) {
+        if let Some(key) = self.find_generation(now, queue, effects) {
+            self.update_unused_timer(now, key);
+        }
+    }
+
+    /// Applies changed policies to a tenant's queues: one page now, and the rest in
+    /// [`Shard::run_due`]. With a database the catalog thread does this instead.
+    pub fn rematch(&mut self, now: MonoTime, tenant: TenantId, effects: &mut Vec<Effect>) {
+        self.unused.rematches.insert(tenant, None);
+        self.run_due(now, effects);
+    }
+
+    pub(super) fn continue_rematch(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        let Some((tenant, after)) = self.unused.rematches.pop_first() else {
+            return;
+        };
+        let (changed, last) = self.registry.rematch_page(tenant, after.as_deref());
+        if last.is_some() {
+            self.unused.rematches.insert(tenant, last);
+        }
+        for (shard, queue) in changed
+            .iter()
+            .flat_map(|queue| reloads(queue, self.settings.shards))
+            .collect::<Vec<_>>()
+        {
+            if shard == self.settings.shard {
+                self.on_reload(now, &queue, effects);
+            } else {
+                effects.push(Effect::Send {
+                    shard,
+                    message: ShardMessage::Reload(queue),
+                });
+            }
+        }
+    }
+}
+
+/// Returns the [`ShardMessage::Reload`]s to send, by shard, after the registry has changed a
+/// queue's options.
+pub fn reloads(shared: &SharedQueue, shards: u16) -> impl Iterator<Item = (u16, QueueRef)> {
+    let queue = queue_ref(shared);
+    let home = routing::owner(queue.tenant, &queue.name, DEFAULT_PARTITION, shards);
+    cores_of(shared.shards() | (1 << home)).map(move |shard| (shard, queue.clone()))
+}

@@ -1,0 +1,184 @@
+//! The table of a shard's parked pops. `long_poll` decides when to wake them.
+
+use hashbrown::HashMap;
+
+use super::ring::TakeParams;
+use crate::types::{MonoTime, RequestId};
+
+/// Identifies a parked pop and orders it by (arrival time, serial). A pop that is resubmitted after
+/// an empty cross-shard attempt keeps its arrival time, and therefore its position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct WaiterId(MonoTime, u64);
+
+/// A parked pop.
+#[derive(Debug)]
+pub(super) struct Waiter {
+    pub(super) client: RequestId,
+    pub(super) selector: RingSelector,
+    pub(super) batch: u32,
+    pub(super) auto_ack: bool,
+    /// `false` for a pop that is parked only because it was interrupted; see `Shard::pop_steps`.
+    pub(super) waits: bool,
+    /// When the long poll times out.
+    pub(super) deadline: MonoTime,
+    /// When the window buffer closes. Set once the first message is available.
+    pub(super) window_closes: Option<MonoTime>,
+}
+
+impl WaiterId {
+    pub(super) fn since(self) -> MonoTime {
+        self.0
+    }
+
+    /// Unique within the shard.
+    pub(super) fn serial(self) -> u64 {
+        self.1
+    }
+
+    /// Sorts after every parked pop.
+    pub(super) const YOUNGEST: WaiterId = WaiterId(MonoTime::NEVER, u64::MAX);
+}
+
+/// The rings that a pop reads, and its consumer group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RingSelector {
+    pub(super) queue: u32,
+    /// `None` selects all rings of the queue (a wildcard pop).
+    pub(super) ring: Option<u32>,
+    pub(super) group: u32,
+}
+
+/// The request details needed to forward a pop to other shards.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Requester {
+    pub(super) client: RequestId,
+    /// Whether the pop resumes long polling if it finds nothing.
+    pub(super) waits: bool,
+    /// The shard to visit first; `None` uses round-robin order.
+    pub(super) first: Option<u16>,
+}
+
+impl Waiter {
+    pub(super) fn take_params(&self) -> TakeParams {
+        TakeParams {
+            group: self.selector.group,
+            auto_ack: self.auto_ack,
+            batch: self.batch as usize,
+        }
+    }
+}
+
+/// Tables up to this capacity are never shrunk.
+const SHRINK_THRESHOLD: usize = 1_024;
+
+#[derive(Debug, Default)]
+pub(super) struct Waiters {
+    by_serial: HashMap<u64, (WaiterId, Waiter)>,
+    by_client: HashMap<RequestId, WaiterId>,
+    next: u64,
+}
+
+impl Waiters {
+    pub(super) fn next_id(&mut self, since: MonoTime) -> WaiterId {
+        self.next += 1;
+        WaiterId(since, self.next)
+    }
+
+    pub(super) fn insert(&mut self, waiter_id: WaiterId, waiter: Waiter) {
+        let before = self.by_client.insert(waiter.client, waiter_id);
+        assert!(before.is_none(), "a request was parked twice");
+        self.by_serial.insert(waiter_id.1, (waiter_id, waiter));
+    }
+
+    pub(super) fn remove(&mut self, waiter_id: WaiterId) -> Option<Waiter> {
+        let (_, waiter) = self.by_serial.remove(&waiter_id.1)?;
+        self.by_client.remove(&waiter.client);
+        let capacity = self.by_serial.capacity();
+        if capacity > SHRINK_THRESHOLD && self.by_serial.len() * 8 < capacity {
+            self.by_serial.shrink_to(capacity / 4);
+            self.by_client.shrink_to(capacity / 4);
+        }
+        Some(waiter)
+    }
+
+    pub(super) fn get(&self, waiter_id: WaiterId) -> Option<&Waiter> {
+        self.by_serial.get(&waiter_id.1).map(|(_, waiter)| waiter)
+    }
+
+    pub(super) fn get_mut(&mut self, waiter_id: WaiterId) -> Option<&mut Waiter> {
+        self.by_serial
+            .get_mut(&waiter_id.1)
+            .map(|(_, waiter)| waiter)
+    }
+
+    pub(super) fn find_by_serial(&self, serial: u64) -> Option<&(WaiterId, Waiter)> {
+        self.by_serial.get(&serial)
+    }
+
+    pub(super) fn find_by_client(&self, client: RequestId) -> Option<WaiterId> {
+        self.by_client.get(&client).copied()
+    }
+
+    /// Returns all waiter ids, oldest first.
+    pub(super) fn waiter_ids(&self) -> Vec<WaiterId> {
+        let waiter_ids = self.by_serial.values().map(|&(waiter_id, _)| waiter_id);
+        let mut waiter_ids: Vec<WaiterId> = waiter_ids.collect();
+        waiter_ids.sort_unstable();
+        waiter_ids
+    }
+
+    /// Like `waiter_ids`, for one queue.
+    pub(super) fn on_queue(&self, queue: u32) -> Vec<WaiterId> {
+        let matching = self
+            .by_serial
+            .values()
+            .filter(|(_, waiter)| waiter.selector.queue == queue);
+        let mut waiter_ids: Vec<WaiterId> = matching.map(|&(waiter_id, _)| waiter_id).collect();
+        waiter_ids.sort_unstable();
+        waiter_ids
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.by_serial.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tables_shrink_after_burst() {
+        let mut waiters = Waiters::default();
+        let selector = RingSelector {
+            queue: 0,
+            ring: None,
+            group: 0,
+        };
+        let park = |connection| {
+            let waiter_id = waiters.next_id(MonoTime::ZERO);
+            let client = RequestId {
+                connection,
+                ..RequestId::NONE
+            };
+            let waiter = Waiter {
+                client,
+                selector,
+                batch: 1,
+                auto_ack: false,
+                waits: true,
+                deadline: MonoTime::NEVER,
+                window_closes: None,
+            };
+            waiters.insert(waiter_id, waiter);
+            waiter_id
+        };
+        let waiter_ids: Vec<WaiterId> = (0..100_000).map(park).collect();
+        for &waiter_id in &waiter_ids[10..] {
+            assert!(waiters.remove(waiter_id).is_some());
+        }
+        let kept = (waiters.by_serial.capacity(), waiters.by_client.capacity());
+        assert!(kept.0.max(kept.1) <= 2 * SHRINK_THRESHOLD, "{kept:?}");
+        assert_eq!(waiters.waiter_ids(), waiter_ids[..10]);
+    }
+}

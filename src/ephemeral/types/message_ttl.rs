@@ -1,0 +1,34 @@
+//! The compact form in which a message stores its own TTL.
+
+use crate::limits::TTL_MS_MAX;
+use crate::types::{DEADLINE_STEP_MS, MonoTime};
+
+/// A message's own TTL, as the number of deadline steps after the one in which it was pushed. At
+/// that resolution it fits into the padding of a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessageTtl(u32);
+
+const _: () = assert!(TTL_MS_MAX / DEADLINE_STEP_MS + 1 < u32::MAX as u64);
+
+impl MessageTtl {
+    pub const NONE: MessageTtl = MessageTtl(u32::MAX);
+
+    pub fn new(pushed: MonoTime, ttl_ms: Option<u64>) -> MessageTtl {
+        ttl_ms.map_or(MessageTtl::NONE, |ttl_ms| {
+            let offset_ms = pushed.as_us() / 1_000 % DEADLINE_STEP_MS;
+            MessageTtl(((offset_ms + ttl_ms.min(TTL_MS_MAX)) / DEADLINE_STEP_MS) as u32)
+        })
+    }
+
+    /// Returns the earlier of the message's deadline and the one that the queue's TTL gives it.
+    #[inline]
+    pub fn deadline(self, pushed: MonoTime, queue_ttl_ms: Option<u64>) -> MonoTime {
+        let by_queue = queue_ttl_ms.map_or(MonoTime::NEVER, |ttl_ms| pushed.ttl_deadline(ttl_ms));
+        match self {
+            MessageTtl::NONE => by_queue,
+            MessageTtl(steps) => {
+                by_queue.min(pushed.ttl_deadline(u64::from(steps) * DEADLINE_STEP_MS))
+            }
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! Commands, replies and options of the ephemeral class.
+
+mod declaration;
+mod message_id;
+mod message_ttl;
+mod options;
+mod reply;
+mod request;
+mod shard_message;
+
+pub use declaration::{Declaration, Grant};
+pub use message_id::{GENERATIONS_PER_OWNERSHIP, Incarnation, MessageId};
+pub use message_ttl::MessageTtl;
+pub use options::{EffectiveOptions, Policy, QueueOptions, WindowBuffer};
+pub use reply::{
+    AckOutcome, Delivered, Depth, DropCounts, Exchanged, GroupDepth, PartitionDepth, Popped,
+    Pushed, QueuePage, QueueRow, Reply, Tier,
+};
+pub use request::{Ack, AckItem, AckStatus, Command, Configure, Exchange, ListQueues, Pop, Push};
+pub use shard_message::{
+    CrossShardPop, EvictRequest, QueueRef, ShardMessage, ShardOp, ShardOpResult,
+};

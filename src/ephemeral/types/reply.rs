@@ -1,0 +1,228 @@
+//! Replies to ephemeral commands. `ephemeral::api` encodes them as JSON.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::{Command, EffectiveOptions, Incarnation, MessageTtl, QueueRef};
+use crate::types::{Charge, MonoTime, RequestError, TenantId};
+
+/// The result of a [`Command`].
+#[derive(Debug)]
+pub enum Reply {
+    Pushed(Pushed),
+    /// May contain no messages.
+    Popped(Popped),
+    /// One outcome per ack, in request order.
+    Acked(Vec<AckOutcome>),
+    Configured {
+        effective: EffectiveOptions,
+        /// Whether the declaration is stored in PostgreSQL and survives a restart.
+        durable: bool,
+    },
+    Reset {
+        dropped: u64,
+    },
+    Deleted {
+        /// Whether the queue existed.
+        deleted: bool,
+        /// Whether it was declared rather than implicit.
+        declared: bool,
+    },
+    GroupDeleted {
+        /// Whether the group existed.
+        deleted: bool,
+    },
+    Queues(QueuePage),
+    Depth(Box<Depth>),
+    Exchanged(Box<Exchanged<'static>>),
+    Rejected(RequestError),
+    /// Internal: a long poll found the other shards empty and must be parked again.
+    Missed,
+    /// Internal: a long poll ended empty because its client half-closed. No response is sent.
+    Gone,
+}
+
+/// The result of an accepted push.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pushed {
+    pub count: u32,
+    /// How many of the messages were due on arrival, with no pop waiting for them.
+    pub expired: u32,
+    /// The earliest deadline of the messages, or [`MonoTime::NEVER`].
+    pub expires_at: MonoTime,
+}
+
+impl Pushed {
+    /// A push of `count` messages that never expire.
+    pub const fn without_ttl(count: u32) -> Pushed {
+        Pushed {
+            count,
+            expired: 0,
+            expires_at: MonoTime::NEVER,
+        }
+    }
+}
+
+/// The replies to the sub-requests of an exchange, in request order.
+#[derive(Debug)]
+pub struct Exchanged<'a> {
+    /// Each command is kept because the response echoes its message ids.
+    pub acks: Vec<(Command<'a>, Reply)>,
+    pub pushes: Vec<Reply>,
+    pub pop: Option<Reply>,
+}
+
+/// The messages of one pop, with the state needed to requeue them if the response is not delivered.
+#[derive(Debug)]
+pub struct Popped {
+    pub queue: Arc<str>,
+    pub tenant: TenantId,
+    /// A requeue is ignored if the queue has since been deleted and created again.
+    pub generation: u64,
+    /// Index into the queue's list of consumer groups.
+    pub group: u32,
+    /// Distinguishes groups that reuse the index.
+    pub group_serial: u32,
+    /// Identifies this broker process in message ids.
+    pub incarnation: Incarnation,
+    /// Whether the messages were acknowledged on delivery instead of leased.
+    pub auto_ack: bool,
+    /// In delivery order.
+    pub messages: Vec<Delivered>,
+    /// Counts the messages against the response budget until they are encoded.
+    pub charge: Charge,
+}
+
+impl Popped {
+    pub fn queue_ref(&self) -> QueueRef {
+        QueueRef {
+            tenant: self.tenant,
+            name: Arc::clone(&self.queue),
+            generation: self.generation,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Delivered {
+    pub partition: Arc<str>,
+    /// Sequence number within the partition.
+    pub sequence: u64,
+    /// Deliveries to this group, including this one.
+    pub attempts: u32,
+    /// Identifies the lease, so that a requeue or expiry of an earlier lease is ignored.
+    pub delivery: u64,
+    pub pushed: MonoTime,
+    pub ttl: MessageTtl,
+    /// The deadline under the current options, or [`MonoTime::NEVER`].
+    pub expires_at: MonoTime,
+    pub payload: Bytes,
+}
+
+impl Delivered {
+    /// Estimates a message's share of a pop response, which names its partition twice.
+    pub fn response_bytes(partition: &str, payload: &[u8]) -> usize {
+        const FIXED_BYTES: usize = 160;
+        FIXED_BYTES + 2 * partition.len() + payload.len()
+    }
+}
+
+/// The result of acknowledging one message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AckOutcome {
+    /// Completed, or dropped because it reached the retry limit or its TTL.
+    Acked,
+    /// Queued for another delivery.
+    Redelivered,
+    /// The id was issued by another broker process, or before the queue moved.
+    Stale,
+    /// The group has no active lease on the message.
+    Unknown,
+}
+
+/// How a queue was created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Tier {
+    /// Created by `configure` and kept until it is deleted or expires.
+    Declared,
+    /// Created on first use and removed when idle.
+    Implicit,
+}
+
+/// Messages dropped since the queue was created.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct DropCounts {
+    /// Evicted by the `dropOldest` policy.
+    pub bounds: u64,
+    /// Expired.
+    pub ttl: u64,
+    /// Reached the retry limit. Counted once per group.
+    pub retry: u64,
+}
+
+/// One page of the queue listing.
+#[derive(Debug)]
+pub struct QueuePage {
+    /// Sorted by name.
+    pub rows: Vec<QueueRow>,
+    /// Whether another page follows.
+    pub more: bool,
+    /// Payload bytes in all queues of all tenants.
+    pub broker_bytes: u64,
+}
+
+/// One queue in a listing.
+#[derive(Debug)]
+pub struct QueueRow {
+    pub queue: Arc<str>,
+    pub tier: Tier,
+    /// Stored messages, including leased ones and those that only some groups have consumed.
+    pub depth: u64,
+    /// Stored payload bytes.
+    pub bytes: u64,
+    pub partitions: u64,
+    pub groups: u64,
+    pub drops: DropCounts,
+    pub options: EffectiveOptions,
+}
+
+/// A queue's backlog.
+#[derive(Debug)]
+pub struct Depth {
+    pub tier: Tier,
+    /// Sum over partitions.
+    pub pending: u64,
+    /// Partitions with pending messages.
+    pub partitions_pending: u64,
+    /// Stored payload bytes.
+    pub bytes: u64,
+    pub drops: DropCounts,
+    /// Parked long polls.
+    pub waiting: u64,
+    /// In no particular order.
+    pub partitions: Vec<PartitionDepth>,
+    /// Sorted by name.
+    pub groups: Vec<GroupDepth>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct PartitionDepth {
+    pub partition: Arc<str>,
+    /// Messages not yet delivered to the requested group, or by default to the slowest one.
+    pub pending: u64,
+    /// Stored payload bytes.
+    pub bytes: u64,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct GroupDepth {
+    pub group: Arc<str>,
+    /// Messages awaiting delivery, excluding leased ones.
+    pub pending: u64,
+    /// Messages that were dropped before the group received them.
+    pub skipped: u64,
+}

@@ -1,0 +1,108 @@
+//! Messages exchanged between shards about a queue whose partitions span several cores.
+
+use std::sync::Arc;
+
+use super::{Depth, Popped};
+use crate::types::{RequestId, TenantId};
+
+/// Identifies one generation of a queue across shards.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueRef {
+    pub tenant: TenantId,
+    pub name: Arc<str>,
+    /// Changes when the queue is removed and created again.
+    pub generation: u64,
+}
+
+/// A message between shards. The transport must deliver it even under overload.
+#[derive(Debug)]
+pub enum ShardMessage {
+    /// Continues a wildcard pop on the receiving shard.
+    Pop(CrossShardPop),
+    /// Notifies the queue's home shard that the sender has messages for a group with parked pops.
+    Ready {
+        queue: QueueRef,
+        /// Index into the queue's group list.
+        group: u32,
+    },
+    /// Asks the receiver to expire or evict messages so that a blocked push can proceed.
+    Evict(EvictRequest),
+    /// Reply to [`ShardMessage::Evict`]: the blocked push should be retried.
+    EvictDone {
+        /// Copied from [`EvictRequest::token`].
+        token: u64,
+    },
+    /// Sent by the home shard to run the receiver's share of a whole-queue command.
+    Op {
+        queue: QueueRef,
+        /// Correlates the reply with the pending command.
+        token: u64,
+        op: ShardOp,
+    },
+    /// Reply to [`ShardMessage::Op`].
+    OpDone { token: u64, result: ShardOpResult },
+    /// Makes the receiver re-read the queue's shared state, either to notice its removal or to
+    /// republish the message counts used by the window buffer.
+    Refresh(QueueRef),
+    /// Makes the receiver apply options that did not come from a `configure` command. Unlike
+    /// `Refresh`, it attaches the receiver to the queue, because the home shard runs its expiry.
+    Reload(QueueRef),
+    /// Leased messages for the home shard's wildcard pops, which would expire before one arrived.
+    Offer(Popped),
+    /// Ends the leases of an `Offer` that no client holds.
+    OfferDone {
+        /// The partition and sequence number of each message delivered with `autoAck`.
+        consumed: Vec<(Arc<str>, u64)>,
+        unused: Popped,
+    },
+}
+
+/// A wildcard pop (one without a partition) that is collecting messages from several shards.
+#[derive(Debug)]
+pub struct CrossShardPop {
+    pub client: RequestId,
+    /// The reply under construction, with the messages collected so far.
+    pub popped: Popped,
+    /// Maximum number of messages in the reply.
+    pub batch: u32,
+    /// Bitmask of the shards still to visit.
+    pub owners: u64,
+    /// Whether the pop resumes long polling if it finds nothing.
+    pub waits: bool,
+}
+
+/// A request to free queue capacity that is occupied by another shard's messages.
+#[derive(Debug)]
+pub struct EvictRequest {
+    pub queue: QueueRef,
+    /// Identifies the blocked pushes on the sending shard.
+    pub token: u64,
+    /// Number of messages in the blocked push.
+    pub messages: u64,
+    /// Payload bytes in the blocked push.
+    pub bytes: u64,
+    /// Whether the overflow policy applies. Otherwise only expired messages are removed.
+    pub may_evict: bool,
+}
+
+/// One shard's share of a whole-queue command.
+#[derive(Clone, Debug)]
+pub enum ShardOp {
+    /// Reload the queue's options and groups from the registry.
+    Configure,
+    /// Drop all messages.
+    Reset,
+    /// Discard the local state of the deleted queue.
+    Delete,
+    /// Report the local backlog, optionally for one consumer group.
+    Depth { group: Option<Arc<str>> },
+}
+
+#[derive(Debug)]
+pub enum ShardOpResult {
+    Done,
+    /// Number of messages dropped by a reset.
+    Dropped(u64),
+    /// Local partition and group backlogs. The home shard fills in the queue-wide counters.
+    Depth(Box<Depth>),
+}

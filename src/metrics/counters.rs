@@ -1,0 +1,281 @@
+//! Per-core counters and their process-wide totals.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use super::RequestStats;
+use super::process::thread_cpu_time;
+use crate::limits;
+
+const CORES_MAX: usize = limits::CORES_MAX as usize;
+
+/// A single-writer counter or gauge. Updates use a plain load and store, which avoids locked
+/// instructions on the data path. Any thread may read it.
+#[derive(Debug, Default)]
+pub struct LocalCounter(AtomicU64);
+
+impl LocalCounter {
+    /// Must only be called by the owning core.
+    pub fn add(&self, count: u64) {
+        self.set(self.get().wrapping_add(count));
+    }
+
+    /// Must only be called by the owning core.
+    pub fn set(&self, value: u64) {
+        self.0.store(value, Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// The counters of one core, aligned to prevent false sharing.
+#[derive(Debug)]
+#[repr(align(128))]
+pub struct CoreCounters {
+    core: usize,
+    cores: usize,
+    /// Requests received.
+    pub requests: LocalCounter,
+    /// Responses with a 4xx or 5xx status.
+    pub rejected: LocalCounter,
+    pub responses: RequestStats,
+    /// Connections accepted.
+    pub accepted: LocalCounter,
+    /// Currently open connections.
+    pub connections: LocalCounter,
+    /// Currently waiting long polls.
+    pub parked: LocalCounter,
+    /// Messages stored.
+    pub pushed: LocalCounter,
+    /// Messages delivered, redeliveries included.
+    pub popped: LocalCounter,
+    /// `completed` acks that matched a lease.
+    pub acked: LocalCounter,
+    /// Messages evicted by a queue's size limits.
+    pub dropped_bounds: LocalCounter,
+    /// Messages dropped at their TTL.
+    pub dropped_ttl: LocalCounter,
+    /// Queues deleted by `queueExpiresMs`.
+    pub queues_expired: LocalCounter,
+    /// Consumer groups deleted by `groupExpiresMs`.
+    pub groups_expired: LocalCounter,
+    pub forwarded: LocalCounter,
+    /// Messages dropped at their retry limit, once per group.
+    pub dropped_retry: LocalCounter,
+    /// Event-loop iterations.
+    pub iterations: LocalCounter,
+    /// Kernel id of the core's thread, or 0 before it starts.
+    thread: AtomicU64,
+    /// Frames sent to other cores.
+    pub frames_sent: LocalCounter,
+    /// Outgoing frames waiting because a channel is full.
+    pub overflow_frames: LocalCounter,
+    /// Frame counts per core. Stored inline so that they share no cache line with another core's
+    /// counters.
+    sent_to: [LocalCounter; CORES_MAX],
+    received_from: [LocalCounter; CORES_MAX],
+}
+
+impl CoreCounters {
+    fn new(core: usize, cores: usize) -> CoreCounters {
+        assert!(core < cores);
+        CoreCounters {
+            core,
+            cores,
+            requests: LocalCounter::default(),
+            rejected: LocalCounter::default(),
+            responses: RequestStats::default(),
+            accepted: LocalCounter::default(),
+            connections: LocalCounter::default(),
+            parked: LocalCounter::default(),
+            pushed: LocalCounter::default(),
+            popped: LocalCounter::default(),
+            acked: LocalCounter::default(),
+            dropped_bounds: LocalCounter::default(),
+            dropped_ttl: LocalCounter::default(),
+            queues_expired: LocalCounter::default(),
+            groups_expired: LocalCounter::default(),
+            forwarded: LocalCounter::default(),
+            dropped_retry: LocalCounter::default(),
+            iterations: LocalCounter::default(),
+            thread: AtomicU64::new(0),
+            frames_sent: LocalCounter::default(),
+            overflow_frames: LocalCounter::default(),
+            sent_to: std::array::from_fn(|_| LocalCounter::default()),
+            received_from: std::array::from_fn(|_| LocalCounter::default()),
+        }
+    }
+
+    /// Attributes the calling thread's CPU time to this core.
+    pub fn register_current_thread(&self) {
+        let thread = rustix::thread::gettid().as_raw_pid();
+        self.thread.store(thread as u64, Ordering::Relaxed);
+    }
+
+    pub fn cpu_time(&self) -> Duration {
+        match self.thread.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            thread => thread_cpu_time(thread),
+        }
+    }
+
+    /// Total frames, requests and replies, sent to core `to`.
+    pub fn sent_to(&self, to: usize) -> &LocalCounter {
+        self.check_other(to);
+        &self.sent_to[to]
+    }
+
+    /// Total frames received from core `from`.
+    pub fn received_from(&self, from: usize) -> &LocalCounter {
+        self.check_other(from);
+        &self.received_from[from]
+    }
+
+    fn check_other(&self, other: usize) {
+        assert!(other < self.cores, "core {other} of {}", self.cores);
+        assert_ne!(other, self.core, "a core has no channel to itself");
+    }
+
+    /// Frames sent to `to` that it has not received. Each side counts separately, so the backlog of a
+    /// stalled core remains visible.
+    pub fn queued_for(&self, to: &CoreCounters) -> u64 {
+        // Read the receive count first, so that it does not run ahead of the send count.
+        let received = to.received_from(self.core).get();
+        self.sent_to(to.core).get().saturating_sub(received)
+    }
+}
+
+/// A snapshot of [`CoreCounters`], summed over all cores.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Totals {
+    pub requests: u64,
+    pub rejected: u64,
+    pub accepted: u64,
+    pub connections: u64,
+    pub parked: u64,
+    pub pushed: u64,
+    pub popped: u64,
+    pub acked: u64,
+    pub dropped_bounds: u64,
+    pub dropped_ttl: u64,
+    pub queues_expired: u64,
+    pub groups_expired: u64,
+    pub forwarded: u64,
+    pub dropped_retry: u64,
+}
+
+/// The counters of all cores and the process start time.
+#[derive(Clone, Debug)]
+pub struct MetricsRegistry {
+    cores: Vec<Arc<CoreCounters>>,
+    started: Instant,
+}
+
+impl MetricsRegistry {
+    /// Creates counters for 1 to [`limits::CORES_MAX`] cores and starts the uptime clock.
+    pub fn new(cores: usize) -> MetricsRegistry {
+        assert!(cores > 0, "a broker has at least one core");
+        assert!(cores <= CORES_MAX, "{cores} cores");
+        let counters = |core| Arc::new(CoreCounters::new(core, cores));
+        MetricsRegistry {
+            cores: (0..cores).map(counters).collect(),
+            started: Instant::now(),
+        }
+    }
+
+    pub fn core(&self, core: usize) -> &Arc<CoreCounters> {
+        &self.cores[core]
+    }
+
+    /// All counters, indexed by core.
+    pub fn cores(&self) -> &[Arc<CoreCounters>] {
+        &self.cores
+    }
+
+    pub fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    pub fn totals(&self) -> Totals {
+        let mut totals = Totals::default();
+        for core in &self.cores {
+            totals.requests += core.requests.get();
+            totals.rejected += core.rejected.get();
+            totals.accepted += core.accepted.get();
+            totals.connections += core.connections.get();
+            totals.parked += core.parked.get();
+            totals.pushed += core.pushed.get();
+            totals.popped += core.popped.get();
+            totals.acked += core.acked.get();
+            totals.dropped_bounds += core.dropped_bounds.get();
+            totals.dropped_ttl += core.dropped_ttl.get();
+            totals.queues_expired += core.queues_expired.get();
+            totals.groups_expired += core.groups_expired.get();
+            totals.forwarded += core.forwarded.get();
+            totals.dropped_retry += core.dropped_retry.get();
+        }
+        totals
+    }
+
+    /// Mean requests per second since startup.
+    pub fn request_rate(&self) -> f64 {
+        let seconds = self.uptime().as_secs_f64();
+        if seconds > 0.0 {
+            self.totals().requests as f64 / seconds
+        } else {
+            0.0
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn totals_are_summed_over_cores() {
+        let metrics = MetricsRegistry::new(2);
+        metrics.core(0).pushed.add(3);
+        metrics.core(1).pushed.add(4);
+        metrics.core(0).connections.set(5);
+        metrics.core(0).connections.set(1);
+        metrics.core(1).dropped_retry.add(3);
+        let totals = metrics.totals();
+        assert_eq!(totals.pushed, 7);
+        assert_eq!(totals.connections, 1);
+        assert_eq!(totals.dropped_retry, 3);
+    }
+
+    #[test]
+    fn backlog_is_sent_minus_received() {
+        let metrics = MetricsRegistry::new(3);
+        let (sender, receiver) = (metrics.core(0), metrics.core(2));
+        sender.sent_to(2).set(7);
+        assert_eq!(sender.queued_for(receiver), 7);
+        receiver.received_from(0).set(5);
+        assert_eq!(sender.queued_for(receiver), 2);
+        assert_eq!(receiver.queued_for(sender), 0);
+    }
+
+    #[test]
+    fn cpu_time_follows_the_registered_thread() {
+        let metrics = MetricsRegistry::new(2);
+        assert_eq!(metrics.core(0).cpu_time(), Duration::ZERO);
+        metrics.core(0).register_current_thread();
+        let before = metrics.core(0).cpu_time();
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while metrics.core(0).cpu_time() == before {
+            assert!(Instant::now() < deadline, "CPU time did not advance");
+        }
+        assert_eq!(metrics.core(1).cpu_time(), Duration::ZERO);
+    }
+
+    #[test]
+    #[should_panic(expected = "no channel to itself")]
+    fn channel_to_self_panics() {
+        MetricsRegistry::new(2).core(1).sent_to(1);
+    }
+}

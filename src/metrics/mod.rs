@@ -1,0 +1,26 @@
+//! Building blocks for monitoring: counters, histograms, time series, the Prometheus format and logs.
+//!
+//! Each thread writes only its own counters. `server::monitoring` sums and reports them.
+
+mod counters;
+mod exposition;
+mod histogram;
+mod history;
+mod logs;
+mod process;
+mod requests;
+
+pub use counters::{CoreCounters, LocalCounter, MetricsRegistry, Totals};
+pub use exposition::{Exposition, Family, Labels};
+pub use histogram::{Distribution, LocalHistogram};
+pub use history::{History, Interval, MessageRates, Window, per_second, unix_now_us};
+pub use logs::init_logging;
+pub use process::ProcessStats;
+pub use requests::{Latencies, RequestRecorder, RequestStats};
+
+/// Locks a mutex that protects statistics, which stay usable after a panic.
+pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex
+        .lock()
+        .unwrap_or_else(std::sync::PoisonError::into_inner)
+}

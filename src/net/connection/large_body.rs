@@ -1,0 +1,124 @@
+//! Admits, completes and dispatches the bodies that are received outside the read buffer.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::{ConnectionTask, Disconnected, Step, parse_again};
+use crate::http::{FieldSlots, Head, ParseError, ResponseStyle};
+use crate::net::body::PendingBody;
+use crate::net::pace::Pace;
+use crate::net::{Body, Decoded, Service};
+use crate::runtime;
+use crate::types::Charge;
+
+/// Longest interval between checks of the request budget, which other cores release.
+const BUDGET_POLL_MS_MAX: u64 = 64;
+
+const REQUEST_BUDGET_FULL: ParseError = ParseError {
+    status: 429,
+    code: "overloaded",
+    text: "too many large transfers are in progress (QUEEN_REQUEST_BUFFER_BYTES); retry shortly",
+};
+
+impl<S: Service> ConnectionTask<S> {
+    pub(super) fn bytes_to_admit(&self) -> Option<usize> {
+        self.body.as_ref()?.bytes_to_admit()
+    }
+
+    /// Charges `bytes` for the pending body, or rejects its request. The socket is not read meanwhile,
+    /// so the client is slowed down by TCP.
+    pub(super) async fn admit_body(&mut self, bytes: usize) -> Result<(), Disconnected> {
+        let core = Rc::clone(&self.core);
+        let mut body = self.body.take().expect("a body is pending");
+        let style = {
+            let mut slots = core.slots.borrow_mut();
+            let head = parse_again(&body.head, &mut slots);
+            if self.handle.outbox.borrow().is_sealed() || self.rejected_before_body(&head, true) {
+                return Ok(());
+            }
+            ResponseStyle::of(&head)
+        };
+        let (budgets, grace_ms) = (&core.budgets, core.settings.head_timeout_ms);
+        let (deadline, mut interval_ms) = (runtime::now().after_ms(grace_ms), 1);
+        while !self.handle.outbox.borrow().is_sealed() {
+            let now = runtime::now();
+            // The response to a write grows with its body, and cannot be refused afterwards.
+            if !budgets.responses.is_overdrawn()
+                && let Some(charge) = budgets.requests.try_charge(bytes)
+            {
+                body.admit(
+                    bytes,
+                    charge,
+                    Pace::start(now, grace_ms, core.settings.min_transfer_bytes_per_s),
+                );
+                self.body = Some(body);
+                break;
+            }
+            if now >= deadline || core.is_stopping() {
+                self.reject(&REQUEST_BUDGET_FULL, style);
+                break;
+            }
+            self.wait_for(runtime::sleep_until(now.after_ms(interval_ms)))
+                .await;
+            interval_ms = BUDGET_POLL_MS_MAX.min(interval_ms * 2);
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Feeds input to the pending body and dispatches the request once the body is complete.
+    pub(super) fn continue_body(&mut self, slots: &mut FieldSlots) -> Step {
+        let Some(mut pending) = self.body.take() else {
+            return Step::Incomplete;
+        };
+        match pending.feed(&mut self.input) {
+            Err(err) => return self.reject(&err, ResponseStyle::CLOSING),
+            Ok(false) => {
+                self.body = Some(pending);
+                return Step::Incomplete;
+            }
+            Ok(true) => self.continue_due = false,
+        }
+        if self
+            .core
+            .service()
+            .is_expensive(&parse_again(&pending.head, slots), pending.bytes())
+        {
+            self.undecoded = Some(pending);
+            return Step::Incomplete;
+        }
+        let (head, body, charge) = pending.into_parts();
+        self.call_charged(&parse_again(&head, slots), body, charge, None);
+        Step::Progress
+    }
+
+    pub(super) async fn decode_and_call(&mut self, pending: Box<PendingBody>) {
+        let (head, body, charge) = pending.into_parts();
+        let decoded = self
+            .wait_for(self.core.service().decode(head.clone(), body.clone()))
+            .await;
+        self.head_started_at = None;
+        if !self.handle.outbox.borrow().is_sealed() {
+            self.call_charged(
+                &parse_again(&head, &mut self.core.slots.borrow_mut()),
+                body,
+                charge,
+                decoded,
+            );
+        }
+    }
+
+    fn call_charged(&self, head: &Head<'_>, body: Bytes, charge: Charge, decoded: Decoded) {
+        let request = self.handle.outbox.borrow().request_count();
+        let request_id = self.handle.request_id(request);
+        self.core
+            .body_charges
+            .borrow_mut()
+            .insert(request_id, charge);
+        self.call(head, Body::Owned(body), decoded, self.input.is_empty());
+        if !self.handle.outbox.borrow().is_forwarded(request) {
+            self.core.release_body(request_id);
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Connection state shared between its task, the registry and the timer task.
+
+use std::cell::{Cell, RefCell};
+
+use super::deadline::{ConnectionKey, Deadline, TimeoutKind};
+use super::outbox::Outbox;
+use crate::runtime::{Notify, Stream};
+use crate::types::{BufferBudget, MonoTime, RequestId};
+
+/// The event a connection task is suspended on, which determines how to interrupt it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WaitReason {
+    /// A read or write of the TLS handshake.
+    Handshake,
+    /// A read with no request pending. Also the state of a running task.
+    Reading,
+    /// The response to a pending request, or more input.
+    Response,
+    /// A write.
+    Writing,
+    /// The peer's FIN, during a lingering close.
+    Lingering,
+}
+
+/// A registry entry. `D` and `S` are the service's delivery and stream state types.
+#[derive(Debug)]
+pub(super) struct ConnectionHandle<D, S> {
+    pub(super) key: ConnectionKey,
+    pub(super) core: u16,
+    pub(super) accepted_at: MonoTime,
+    pub(super) stream: Stream,
+    /// Must not be borrowed across a call into the service, which may respond re-entrantly.
+    pub(super) outbox: RefCell<Outbox<D, S>>,
+    /// Wakes the task from [`WaitReason::Response`].
+    pub(super) wake: Notify,
+    pub(super) waiting: Cell<WaitReason>,
+    /// An incomplete request is buffered.
+    pub(super) partial: Cell<bool>,
+    pub(super) deadline: Deadline,
+    /// The timeout that fired, for the task to handle.
+    pub(super) expired: Cell<Option<TimeoutKind>>,
+}
+
+impl<D, S> ConnectionHandle<D, S> {
+    pub(super) fn new(
+        core: u16,
+        key: ConnectionKey,
+        accepted_at: MonoTime,
+        stream: Stream,
+        responses: BufferBudget,
+    ) -> ConnectionHandle<D, S> {
+        ConnectionHandle {
+            key,
+            core,
+            accepted_at,
+            stream,
+            outbox: RefCell::new(Outbox::new(responses)),
+            wake: Notify::new(),
+            waiting: Cell::new(WaitReason::Reading),
+            partial: Cell::new(false),
+            deadline: Deadline::new(),
+            expired: Cell::new(None),
+        }
+    }
+
+    /// Returns the process-wide id of this connection's request number `request`.
+    pub(super) fn request_id(&self, request: u64) -> RequestId {
+        RequestId {
+            core: self.core,
+            connection: self.key.slot,
+            request,
+            generation: self.key.generation,
+        }
+    }
+
+    /// Interrupts the task after a timeout. In-flight I/O is not cancel-safe, so it is forced to
+    /// complete by shutting the socket down.
+    pub(super) fn expire(&self, kind: TimeoutKind) {
+        self.expired.set(Some(kind));
+        match self.waiting.get() {
+            WaitReason::Reading | WaitReason::Lingering => self.stream.shutdown_read(),
+            WaitReason::Handshake => self.stream.shutdown_both(),
+            WaitReason::Response => self.wake.notify(),
+            WaitReason::Writing => {
+                self.stream.reset_on_close();
+                self.stream.shutdown_both();
+            }
+        }
+    }
+}

@@ -1,0 +1,456 @@
+//! Per-core connection registry: routes deferred responses, enforces timeouts and drains
+//! connections at shutdown.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use hashbrown::HashMap;
+use slab::Slab;
+
+use super::connection;
+use super::deadline::{ConnectionKey, Deadlines, TimeoutKind};
+use super::handle::{ConnectionHandle, WaitReason};
+use super::input::BufferPool;
+use super::listener::Permit;
+use super::{Service, Settings};
+use crate::http::{FieldSlots, ResponseStyle};
+use crate::limits;
+use crate::runtime::{self, Notify, Stream, TurnQueue};
+use crate::types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag};
+
+/// How long shutdown waits for the first request of a new connection.
+const DRAIN_FIRST_REQUEST_MS: u64 = 250;
+
+const CANCELLED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) type HandleOf<S> =
+    ConnectionHandle<<S as Service>::Delivery, <S as Service>::StreamState>;
+
+/// The connections of one core and their service. Clones share the same registry.
+pub struct Connections<S: Service> {
+    pub(super) core: Rc<Shared<S>>,
+}
+
+/// State shared by all connection tasks of a core.
+pub(super) struct Shared<S: Service> {
+    core_id: u16,
+    service: OnceCell<S>,
+    pub(super) settings: Settings,
+    pub(super) budgets: BufferBudgets,
+    /// The large bodies of forwarded requests, which stay in memory until they have been executed.
+    pub(super) body_charges: RefCell<HashMap<RequestId, Charge>>,
+    handles: RefCell<Slab<Rc<HandleOf<S>>>>,
+    next_generation: Cell<u64>,
+    pub(super) deadlines: Deadlines,
+    timer_running: Cell<bool>,
+    /// Header scratch space. One per core is enough because dispatch never awaits.
+    pub(super) slots: RefCell<FieldSlots>,
+    pub(super) pool: BufferPool,
+    pub(super) handshakes: TurnQueue,
+    stopped_at: Cell<Option<MonoTime>>,
+    /// Wakes the acceptor when shutdown begins.
+    pub(super) stop_signal: Notify,
+    /// Running tasks that have no registered connection: the acceptor and 503 rejections.
+    pub(super) aux_tasks: Cell<usize>,
+    /// Notified when the last connection or auxiliary task ends.
+    drained: Notify,
+}
+
+impl<S: Service> Clone for Connections<S> {
+    fn clone(&self) -> Connections<S> {
+        Connections {
+            core: Rc::clone(&self.core),
+        }
+    }
+}
+
+impl<S: Service> Connections<S> {
+    /// Creates the registry for core `core_id`, calling `build` to construct its service.
+    ///
+    /// The service may keep a clone of the registry to send deferred responses. That forms an `Rc`
+    /// cycle, so neither is ever dropped.
+    pub fn new(
+        core_id: u16,
+        settings: Settings,
+        budgets: BufferBudgets,
+        build: impl FnOnce(&Connections<S>) -> S,
+    ) -> Connections<S> {
+        let core = Shared {
+            core_id,
+            service: OnceCell::new(),
+            settings,
+            budgets,
+            body_charges: RefCell::default(),
+            handles: RefCell::new(Slab::new()),
+            next_generation: Cell::new(0),
+            deadlines: Deadlines::default(),
+            timer_running: Cell::new(false),
+            slots: RefCell::new(FieldSlots::new()),
+            pool: BufferPool::default(),
+            handshakes: TurnQueue::default(),
+            stopped_at: Cell::new(None),
+            stop_signal: Notify::new(),
+            aux_tasks: Cell::new(0),
+            drained: Notify::new(),
+        };
+        let connections = Connections {
+            core: Rc::new(core),
+        };
+        let service = build(&connections);
+        assert!(connections.core.service.set(service).is_ok());
+        connections
+    }
+
+    pub fn service(&self) -> &S {
+        self.core.service()
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.core.settings
+    }
+
+    pub fn budgets(&self) -> &BufferBudgets {
+        &self.core.budgets
+    }
+
+    /// Returns a request's body to the budget, which otherwise happens with its response.
+    pub fn release_body(&self, request_id: RequestId) {
+        self.core.release_body(request_id);
+    }
+
+    /// Registers a socket and spawns its task, which holds `permit` until the connection closes.
+    pub fn serve(&self, stream: Stream, permit: Permit) {
+        let handle = self.core.register(stream);
+        runtime::spawn(connection::run(Rc::clone(&self.core), handle, permit));
+    }
+
+    /// Completes a parked or forwarded request.
+    ///
+    /// `write` appends the whole response and returns the delivery to requeue if sending fails.
+    /// Returns `false`, without calling `write`, if the request is no longer pending.
+    pub fn respond(
+        &self,
+        request_id: RequestId,
+        write: impl FnOnce(ResponseStyle, &mut BytesMut) -> Option<S::Delivery>,
+    ) -> bool {
+        self.respond_shared(request_id, None, write)
+    }
+
+    /// Like [`Self::respond`], but `write` appends only what precedes `body`. The body is sent in
+    /// pieces, so that a large one does not delay other connections.
+    pub fn respond_shared(
+        &self,
+        request_id: RequestId,
+        body: Option<Bytes>,
+        write: impl FnOnce(ResponseStyle, &mut BytesMut) -> Option<S::Delivery>,
+    ) -> bool {
+        self.release_body(request_id);
+        let Some(handle) = self.handle_for(request_id) else {
+            return false;
+        };
+        let buffer = handle
+            .outbox
+            .borrow_mut()
+            .begin_response(request_id.request);
+        let Some(mut buffer) = buffer else {
+            return false;
+        };
+        buffer.shared_body = body.filter(|_| !buffer.style.head_only);
+        let start = buffer.bytes.len();
+        let delivery = write(buffer.style, &mut buffer.bytes);
+        if let Some(tag) = handle.outbox.borrow_mut().tag(request_id.request) {
+            self.service()
+                .on_deferred_response(*tag, &buffer.bytes[start..]);
+        }
+        handle.outbox.borrow_mut().end_response(buffer, delivery);
+        handle.wake.notify();
+        true
+    }
+
+    /// Stores a tag with a pending request, for [`Service::on_deferred_response`].
+    pub fn set_tag(&self, request_id: RequestId, tag: RequestTag) {
+        if let Some(handle) = self.handle_for(request_id)
+            && let Some(slot) = handle.outbox.borrow_mut().tag(request_id.request)
+        {
+            *slot = tag;
+        }
+    }
+
+    /// Ends a forwarded request without a response, following [`Service::on_half_close`].
+    ///
+    /// The connection closes once all earlier responses are written. Later responses are requeued
+    /// and later pending requests cancelled; [`Service::cancel`] is not called for this one. Does
+    /// nothing if the request is no longer pending.
+    pub fn drop_request(&self, request_id: RequestId) {
+        self.release_body(request_id);
+        if let Some(handle) = self.handle_for(request_id) {
+            handle.outbox.borrow_mut().drop_request(request_id.request);
+            handle.wake.notify();
+        }
+    }
+
+    /// Takes over the socket of a pending request for another protocol. The HTTP connection ends
+    /// without a response, and any further input it has read is discarded.
+    ///
+    /// # Errors
+    /// The connection has closed, or its descriptor cannot be duplicated.
+    pub fn upgrade(&self, request_id: RequestId) -> io::Result<Stream> {
+        let handle = self
+            .handle_for(request_id)
+            .ok_or(io::ErrorKind::NotConnected)?;
+        self.drop_request(request_id);
+        handle.stream.try_clone()
+    }
+
+    fn handle_for(&self, request_id: RequestId) -> Option<Rc<HandleOf<S>>> {
+        assert!(
+            request_id.core == self.core.core_id,
+            "response routed to the wrong core"
+        );
+        self.core.handle(ConnectionKey {
+            slot: request_id.connection,
+            generation: request_id.generation,
+        })
+    }
+
+    /// Starts graceful shutdown. The listener empties its accept queue and closes. Idle connections
+    /// close at once; the others first serve the requests they have received, with `Connection:
+    /// close` on the last response where possible.
+    pub fn stop(&self) {
+        if self.core.stopped_at.get().is_some() {
+            return;
+        }
+        let now = runtime::now();
+        self.core.stopped_at.set(Some(now));
+        self.core.stop_signal.notify();
+        let handles: Vec<_> = self
+            .core
+            .handles
+            .borrow()
+            .iter()
+            .map(|(_, handle)| handle.clone())
+            .collect();
+        for handle in handles {
+            self.core.drain_connection(&handle, now);
+        }
+        self.core.notify_if_drained();
+    }
+
+    /// Whether [`Connections::stop`] was called.
+    pub fn is_stopping(&self) -> bool {
+        self.core.stopped_at.get().is_some()
+    }
+
+    /// Number of open connections.
+    pub fn count(&self) -> usize {
+        self.core.handles.borrow().len()
+    }
+
+    /// Number of connections accepted since startup.
+    pub fn accepted(&self) -> u64 {
+        self.core.next_generation.get()
+    }
+
+    /// Whether all connections and the acceptor have finished.
+    pub fn is_empty(&self) -> bool {
+        self.count() == 0 && self.core.aux_tasks.get() == 0
+    }
+
+    /// Waits until [`Self::is_empty`]. Supports a single waiter.
+    pub async fn drained(&self) {
+        while !self.is_empty() {
+            self.core.drained.notified().await;
+        }
+    }
+}
+
+impl<S: Service> Shared<S> {
+    pub(super) fn service(&self) -> &S {
+        self.service.get().expect("set when the registry is built")
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopped_at.get().is_some()
+    }
+
+    pub(super) fn release_body(&self, request_id: RequestId) {
+        let mut charges = self.body_charges.borrow_mut();
+        if !charges.is_empty() {
+            charges.remove(&request_id);
+        }
+    }
+
+    /// Cancels a request whose connection has closed. Its body may still be queued on another thread,
+    /// so it stays charged until the response, or until a timeout if none comes.
+    pub(super) fn cancel(self: &Rc<Self>, request_id: RequestId) {
+        self.service().cancel(request_id);
+        if self.body_charges.borrow().contains_key(&request_id) {
+            let core = Rc::clone(self);
+            runtime::spawn(async move {
+                runtime::sleep(CANCELLED_BODY_TIMEOUT).await;
+                core.release_body(request_id);
+            });
+        }
+    }
+
+    fn register(&self, stream: Stream) -> Rc<HandleOf<S>> {
+        let mut handles = self.handles.borrow_mut();
+        let entry = handles.vacant_entry();
+        let generation = self.next_generation.get();
+        self.next_generation.set(generation + 1);
+        let slot = u32::try_from(entry.key()).expect("connection count fits in u32");
+        let key = ConnectionKey { slot, generation };
+        let handle = Rc::new(ConnectionHandle::new(
+            self.core_id,
+            key,
+            runtime::now(),
+            stream,
+            self.budgets.responses.clone(),
+        ));
+        entry.insert(Rc::clone(&handle));
+        let open = handles.len();
+        drop(handles);
+        self.service()
+            .connections_changed(open, self.next_generation.get());
+        handle
+    }
+
+    /// Removes a connection, after which [`Connections::respond`] returns `false` for its requests.
+    pub(super) fn unregister(&self, key: ConnectionKey) {
+        let handle = self.handles.borrow_mut().remove(key.slot as usize);
+        assert!(handle.key == key);
+        let handles = self.handles.borrow();
+        self.deadlines.compact(handles.len(), |key| {
+            let handle = handles.get(key.slot as usize)?;
+            (handle.key == key).then(|| handle.deadline.armed())
+        });
+        let open = handles.len();
+        drop(handles);
+        self.service()
+            .connections_changed(open, self.next_generation.get());
+        self.notify_if_drained();
+    }
+
+    pub(super) fn add_aux_tasks(&self, change: isize) {
+        self.aux_tasks.set(
+            self.aux_tasks
+                .get()
+                .checked_add_signed(change)
+                .expect("auxiliary task count underflow"),
+        );
+        self.notify_if_drained();
+    }
+
+    fn notify_if_drained(&self) {
+        if self.handles.borrow().is_empty() && self.aux_tasks.get() == 0 {
+            self.drained.notify();
+        }
+    }
+
+    fn handle(&self, key: ConnectionKey) -> Option<Rc<HandleOf<S>>> {
+        let handles = self.handles.borrow();
+        let handle = handles.get(key.slot as usize)?;
+        (handle.key.generation == key.generation).then(|| Rc::clone(handle))
+    }
+
+    fn drain_connection(self: &Rc<Self>, handle: &HandleOf<S>, now: MonoTime) {
+        let partial = handle.partial.get();
+        let fresh = handle.outbox.borrow().request_count() == 0;
+        match handle.waiting.get() {
+            WaitReason::Reading if partial || fresh => {
+                self.set_deadline(
+                    handle,
+                    TimeoutKind::Drain,
+                    self.drain_deadline(handle).max(now),
+                );
+            }
+            // The in-flight read still returns data that has already arrived, which is served.
+            WaitReason::Reading => handle.stream.shutdown_read(),
+            waiting @ (WaitReason::Response | WaitReason::Writing) => {
+                if !partial {
+                    handle.outbox.borrow_mut().seal();
+                }
+                if waiting == WaitReason::Writing {
+                    self.set_deadline(handle, TimeoutKind::Write, self.write_deadline(now));
+                }
+                handle.wake.notify();
+            }
+            WaitReason::Handshake => {
+                self.set_deadline(handle, TimeoutKind::Drain, self.drain_deadline(handle))
+            }
+            WaitReason::Lingering => {}
+        }
+    }
+
+    /// The time at which shutdown stops waiting for this connection's request.
+    pub(super) fn drain_deadline(&self, handle: &HandleOf<S>) -> MonoTime {
+        let Some(stopped_at) = self.stopped_at.get() else {
+            return MonoTime::NEVER;
+        };
+        let grace_ms = if handle.partial.get() {
+            limits::DRAIN_PARTIAL_MS
+        } else {
+            DRAIN_FIRST_REQUEST_MS
+        };
+        stopped_at.max(handle.accepted_at).after_ms(grace_ms)
+    }
+
+    /// The time at which a write fails if it makes no progress after `now`.
+    pub(super) fn write_deadline(&self, now: MonoTime) -> MonoTime {
+        let stalled = now.after_ms(limits::WRITE_STALL_MS);
+        match self.stopped_at.get() {
+            None => stalled,
+            Some(stopped_at) => stalled.min(stopped_at.after_ms(limits::DRAIN_WRITE_MS)),
+        }
+    }
+
+    /// Replaces the connection's deadline, starting the timer task if necessary.
+    pub(super) fn set_deadline(
+        self: &Rc<Self>,
+        handle: &HandleOf<S>,
+        kind: TimeoutKind,
+        at: MonoTime,
+    ) {
+        self.deadlines.set(handle.key, &handle.deadline, kind, at);
+        if !self.timer_running.replace(true) {
+            runtime::spawn(run_timer(Rc::clone(self)));
+        }
+    }
+
+    fn expire_due(&self, now: MonoTime) {
+        while let Some((at, key)) = self.deadlines.pop(now) {
+            let Some(handle) = self.handle(key) else {
+                continue;
+            };
+            if let Some(kind) = self.deadlines.check_expired(key, &handle.deadline, at, now) {
+                handle.expire(kind);
+            }
+        }
+    }
+}
+
+/// Expires connection deadlines, and exits when none are left.
+async fn run_timer<S: Service>(core: Rc<Shared<S>>) {
+    loop {
+        core.expire_due(runtime::now());
+        let next = core.deadlines.next();
+        if next == MonoTime::NEVER {
+            core.timer_running.set(false);
+            return;
+        }
+        let mut sleep = pin!(runtime::sleep_until(next));
+        poll_fn(|context| {
+            if core.deadlines.earlier().poll_notified(context).is_ready() {
+                return Poll::Ready(());
+            }
+            sleep.as_mut().poll(context)
+        })
+        .await;
+    }
+}

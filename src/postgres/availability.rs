@@ -1,0 +1,150 @@
+//! State for threads that keep a connection open: the server to use, connection health and
+//! reconnect backoff.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+
+use super::ConnectOptions;
+
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// The server that the engine is connected to. Other threads connect only while it is available,
+/// because the engine starts the embedded server and creates the schema.
+#[derive(Debug, Default)]
+pub struct ActiveEndpoint(ArcSwap<EndpointState>);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) enum EndpointState {
+    /// The first attempt since startup or a lost connection is in progress.
+    #[default]
+    Connecting,
+    /// Every reconnect publishes a new `Arc`, since it may have reached a different server.
+    Available(Arc<ConnectOptions>),
+    /// The last attempt failed with this error.
+    Unavailable(String),
+}
+
+impl ActiveEndpoint {
+    pub(crate) fn state(&self) -> EndpointState {
+        EndpointState::clone(&self.0.load())
+    }
+
+    pub(crate) fn get(&self) -> Option<Arc<ConnectOptions>> {
+        match self.state() {
+            EndpointState::Available(target) => Some(target),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn set(&self, state: EndpointState) {
+        self.0.store(Arc::new(state));
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConnectionHealth {
+    pub connected: bool,
+    /// The reason for being disconnected, or else the error of the last write if it failed.
+    pub error: Option<String>,
+}
+
+/// The health of one thread's connection. Only that thread writes it; changes are logged.
+#[derive(Debug)]
+pub struct ConnectionStatus {
+    health: ArcSwap<ConnectionHealth>,
+    connects: AtomicU64,
+}
+
+const NOT_CONNECTED_YET: &str = "not connected to PostgreSQL yet";
+
+impl Default for ConnectionStatus {
+    fn default() -> Self {
+        let error = Some(NOT_CONNECTED_YET.to_owned());
+        ConnectionStatus {
+            health: ArcSwap::from_pointee(ConnectionHealth {
+                connected: false,
+                error,
+            }),
+            connects: AtomicU64::new(0),
+        }
+    }
+}
+
+impl ConnectionStatus {
+    pub fn get(&self) -> Arc<ConnectionHealth> {
+        self.health.load_full()
+    }
+
+    /// Number of connections opened since startup.
+    pub fn connects(&self) -> u64 {
+        self.connects.load(Ordering::Acquire)
+    }
+
+    pub fn set_connected(&self) {
+        self.set(true, None);
+        self.connects.fetch_add(1, Ordering::Release);
+    }
+
+    pub(crate) fn set_disconnected(&self, reason: &str) {
+        self.set(false, Some(reason));
+    }
+
+    pub(crate) fn write_failed(&self, reason: &str) {
+        self.set(self.get().connected, Some(reason));
+    }
+
+    pub(crate) fn write_succeeded(&self) {
+        if self.get().connected {
+            self.set(true, None);
+        }
+    }
+
+    fn set(&self, connected: bool, error: Option<&str>) {
+        let previous = self.get();
+        if previous.error.as_deref() != error {
+            let thread = std::thread::current();
+            let connection = thread.name();
+            match error {
+                None if previous.error.as_deref() == Some(NOT_CONNECTED_YET) => {}
+                None => tracing::info!(connection, "the database is connected"),
+                Some(reason) => tracing::warn!(connection, reason, "the broker is degraded"),
+            }
+        }
+        let error = error.map(str::to_owned);
+        self.health
+            .store(Arc::new(ConnectionHealth { connected, error }));
+    }
+}
+
+/// Exponential backoff between connection attempts. The first attempt is immediate.
+#[derive(Debug)]
+pub(crate) struct Backoff {
+    until: Instant,
+    delay: Duration,
+}
+
+impl Backoff {
+    pub(crate) fn new(now: Instant) -> Backoff {
+        Backoff {
+            until: now,
+            delay: BACKOFF_MIN,
+        }
+    }
+
+    pub(crate) fn until(&self) -> Instant {
+        self.until
+    }
+
+    pub(crate) fn is_over(&self, now: Instant) -> bool {
+        self.until <= now
+    }
+
+    pub(crate) fn failed(&mut self, now: Instant) {
+        self.until = now + self.delay;
+        self.delay = (self.delay * 2).min(BACKOFF_MAX);
+    }
+}

@@ -1,0 +1,213 @@
+//! Establishes a connection by trying each endpoint in order, with or without TLS according to
+//! `sslmode`.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinHandle;
+use tokio_postgres::config::SslMode as Encryption;
+use tokio_postgres::{AsyncMessage, CancelToken, Client, Error, NoTls};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+use super::DbError;
+use super::error::error_text;
+use super::options::{ConnectOptions, Endpoint};
+use super::tls::SslMode;
+
+/// Time limit for one connection attempt, including TLS and authentication.
+pub(super) const CONNECT_TIMEOUT_MS: u64 = 2_000;
+
+/// Time limit for sending a cancel request, or for reading a closed connection's final error.
+pub(crate) const CANCEL_TIMEOUT_MS: u64 = 300;
+
+/// An authenticated connection.
+pub(crate) struct Connection {
+    pub(crate) client: Client,
+    /// Drives the socket; its result is the reason the connection closed.
+    pub(crate) io_task: JoinHandle<Result<(), Error>>,
+    standby_wait_cancelled: Arc<AtomicBool>,
+    /// Reused for cancel requests.
+    connector: Option<MakeRustlsConnect>,
+}
+
+impl Connection {
+    /// Sends a best-effort cancel request over a separate connection.
+    pub(crate) async fn cancel(token: CancelToken, connector: Option<MakeRustlsConnect>) {
+        let result = match connector {
+            Some(connector) => token.cancel_query(connector).await,
+            None => token.cancel_query(NoTls).await,
+        };
+        if let Err(err) = result {
+            tracing::debug!(
+                err = error_text(&err),
+                "failed to send cancel request to PostgreSQL"
+            );
+        }
+    }
+
+    /// Classifies a client-side error. For a closed connection it reports the I/O task's error,
+    /// which is more specific.
+    pub(crate) async fn classify_error(&mut self, error: &Error) -> DbError {
+        if error.is_closed() || self.client.is_closed() {
+            let limit = Duration::from_millis(CANCEL_TIMEOUT_MS);
+            let ended = tokio::time::timeout(limit, &mut self.io_task).await;
+            let reason = match ended {
+                Ok(Ok(Err(last))) => error_text(&last),
+                _ => error_text(error),
+            };
+            return DbError::connection(format!(
+                "the connection to PostgreSQL was closed: {reason}"
+            ));
+        }
+        DbError::from_driver(error)
+    }
+
+    /// Whether any commit's wait for a synchronous standby was cancelled. The flag is set before
+    /// that commit returns.
+    pub(crate) fn standby_wait_cancelled(&self) -> bool {
+        self.standby_wait_cancelled.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn connector(&self) -> Option<MakeRustlsConnect> {
+        self.connector.clone()
+    }
+}
+
+/// The server function that warns of a cancelled standby wait; the commit still reports success.
+/// Unlike the warning's text, this name does not depend on the locale.
+const STANDBY_WAIT_ROUTINE: &str = "SyncRepWaitForLSN";
+
+/// Drives the connection until it closes, watching for cancelled standby waits.
+async fn drive<S, T>(
+    mut connection: tokio_postgres::Connection<S, T>,
+    standby_wait_cancelled: Arc<AtomicBool>,
+) -> Result<(), Error>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+    T: AsyncRead + AsyncWrite + Unpin,
+{
+    while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
+        if let AsyncMessage::Notice(notice) = message?
+            && notice.routine() == Some(STANDBY_WAIT_ROUTINE)
+        {
+            standby_wait_cancelled.store(true, Ordering::Relaxed);
+        }
+    }
+    Ok(())
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Transport {
+    Plain,
+    /// Falls back to plaintext on the same socket if the server does not support TLS.
+    TlsOrPlain,
+    Tls,
+}
+
+fn transports(mode: SslMode, endpoint: &Endpoint) -> &'static [Transport] {
+    // As in libpq, Unix sockets never use TLS.
+    if endpoint.is_socket() {
+        return &[Transport::Plain];
+    }
+    match mode {
+        SslMode::Disable => &[Transport::Plain],
+        SslMode::Allow => &[Transport::Plain, Transport::Tls],
+        SslMode::Prefer => &[Transport::TlsOrPlain, Transport::Plain],
+        SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => &[Transport::Tls],
+    }
+}
+
+struct AttemptError {
+    message: String,
+    /// The server or the TLS handshake rejected the attempt, so another transport may work.
+    is_rejection: bool,
+}
+
+/// Connects to the first endpoint that works. The error lists the failure at each endpoint.
+pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, String> {
+    let mut errors = Vec::new();
+    for endpoint in &options.endpoints {
+        let mut endpoint_errors = Vec::new();
+        for transport in transports(options.tls.mode, endpoint) {
+            match try_connect(options, endpoint, *transport).await {
+                Ok(connection) => return Ok(connection),
+                Err(failure) => {
+                    if !endpoint_errors.contains(&failure.message) {
+                        endpoint_errors.push(failure.message);
+                    }
+                    if !failure.is_rejection {
+                        break;
+                    }
+                }
+            }
+        }
+        errors.push(format!(
+            "{endpoint}: {}",
+            endpoint_errors.join("; with the fallback TLS mode: ")
+        ));
+    }
+    Err(format!(
+        "cannot connect to PostgreSQL at {}",
+        errors.join("; at ")
+    ))
+}
+
+async fn try_connect(
+    options: &ConnectOptions,
+    endpoint: &Endpoint,
+    transport: Transport,
+) -> Result<Connection, AttemptError> {
+    let mut config = options.driver_config(endpoint);
+    let connector = match transport {
+        Transport::Plain => None,
+        Transport::Tls | Transport::TlsOrPlain => {
+            Some(options.tls.connector().map_err(|message| AttemptError {
+                message,
+                is_rejection: false,
+            })?)
+        }
+    };
+    config.ssl_mode(match transport {
+        Transport::Plain => Encryption::Disable,
+        Transport::TlsOrPlain => Encryption::Prefer,
+        Transport::Tls => Encryption::Require,
+    });
+    let limit = Duration::from_millis(CONNECT_TIMEOUT_MS);
+    let standby_wait_cancelled = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&standby_wait_cancelled);
+    let connected = tokio::time::timeout(limit, async {
+        match &connector {
+            None => {
+                let (client, connection) = config.connect(NoTls).await?;
+                Ok((client, tokio::spawn(drive(connection, flag))))
+            }
+            Some(connector) => {
+                let (client, connection) = config.connect(connector.clone()).await?;
+                Ok((client, tokio::spawn(drive(connection, flag))))
+            }
+        }
+    });
+    match connected.await {
+        Ok(Ok((client, io_task))) => Ok(Connection {
+            client,
+            io_task,
+            standby_wait_cancelled,
+            connector,
+        }),
+        Ok(Err(err)) => Err(AttemptError {
+            is_rejection: is_rejection(&err),
+            message: error_text(&err),
+        }),
+        Err(_) => Err(AttemptError {
+            message: format!("no response within {CONNECT_TIMEOUT_MS} ms"),
+            is_rejection: false,
+        }),
+    }
+}
+
+fn is_rejection(err: &Error) -> bool {
+    err.as_db_error().is_some() || err.to_string().contains("TLS")
+}

@@ -1,0 +1,250 @@
+//! Creates and locks the broker's data directory, and manages the cluster directory inside it.
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{FlockOperation, OFlags, flock};
+
+use super::account::Account;
+use super::deadline::{Deadline, wait_until};
+use super::error::EmbeddedError;
+
+const LOCK_NAME: &str = "broker.lock";
+const CLUSTER_NAME: &str = "cluster";
+const VERSION_NAME: &str = "PG_VERSION";
+
+/// A child process shares the lock between `fork` and `exec`, even if its parent has exited.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+const STAGING_PREFIX: &str = "cluster-unfinished-";
+
+/// The disk counts as full if it cannot fit one more WAL segment.
+const FREE_BYTES_MIN: u64 = 16 * 1024 * 1024;
+
+/// The default for `QUEEN_DATA_DIR`.
+pub fn default_data_dir() -> PathBuf {
+    if rustix::process::geteuid().is_root() {
+        PathBuf::from("/var/lib/queen")
+    } else {
+        PathBuf::from("./queen-data")
+    }
+}
+
+/// A data directory, locked exclusively until this value is dropped or the process exits.
+#[derive(Debug)]
+pub(super) struct DataDir {
+    path: PathBuf,
+    /// The user that PostgreSQL runs as.
+    pub(super) account: Account,
+    _lock: File,
+}
+
+impl DataDir {
+    /// Creates the directory if needed and locks it.
+    pub(super) fn open(path: &Path) -> Result<DataDir, EmbeddedError> {
+        let path = create(path)?;
+        let account = Account::choose(cluster_owner(&path))?;
+        let lock = lock(&path, &account)?;
+        let dir = DataDir {
+            path,
+            account,
+            _lock: lock,
+        };
+        dir.check_owner()?;
+        Ok(dir)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Path of the cluster (`PGDATA`), which may not exist yet.
+    pub(super) fn cluster(&self) -> PathBuf {
+        self.path.join(CLUSTER_NAME)
+    }
+
+    /// The cluster's major version, or `None` if it has not been created.
+    pub(super) fn cluster_version(&self) -> Result<Option<String>, EmbeddedError> {
+        let cluster = self.cluster();
+        match fs::read_to_string(cluster.join(VERSION_NAME)) {
+            Ok(version) => Ok(Some(version.trim().to_owned())),
+            Err(err) if err.kind() != io::ErrorKind::NotFound => {
+                Err(EmbeddedError::from_io("reading", &cluster, err))
+            }
+            Err(_) if fs::symlink_metadata(&cluster).is_ok() => {
+                Err(EmbeddedError::NotACluster { cluster })
+            }
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Creates an empty directory for `initdb`.
+    pub(super) fn create_staging_dir(&self) -> Result<PathBuf, EmbeddedError> {
+        let name = format!("{STAGING_PREFIX}{}", uuid::Uuid::new_v4().simple());
+        let path = self.path.join(name);
+        let created = DirBuilder::new().mode(0o700).create(&path);
+        let owned = created.and_then(|()| self.account.chown(&path));
+        // Report the parent, because the staging name is random.
+        owned.map_err(|err| self.io_error("creating a directory in", &self.path, err))?;
+        Ok(path)
+    }
+
+    /// Lists the staging directories left by interrupted creations.
+    pub(super) fn staging_dirs(&self) -> Vec<PathBuf> {
+        let Ok(entries) = fs::read_dir(&self.path) else {
+            return Vec::new();
+        };
+        let name = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+        entries
+            .flatten()
+            .filter(|entry| name(entry).starts_with(STAGING_PREFIX))
+            .map(|entry| entry.path())
+            .collect()
+    }
+
+    /// Durably renames a completed staging directory to the cluster path.
+    pub(super) fn install_cluster(&self, staging: &Path) -> Result<(), EmbeddedError> {
+        let cluster = self.cluster();
+        let renamed = fs::rename(staging, &cluster);
+        let synced = renamed.and_then(|()| File::open(&self.path)?.sync_all());
+        synced.map_err(|err| self.io_error("creating", &cluster, err))
+    }
+
+    /// Rejects a cluster owned by another user, and tightens permissions that PostgreSQL would
+    /// reject.
+    fn check_owner(&self) -> Result<(), EmbeddedError> {
+        let cluster = self.cluster();
+        let Ok(metadata) = fs::symlink_metadata(&cluster) else {
+            return Ok(());
+        };
+        if metadata.uid() != self.account.uid {
+            return Err(EmbeddedError::WrongOwner {
+                cluster,
+                owner: metadata.uid(),
+                account: self.account.name.clone(),
+            });
+        }
+        if metadata.is_dir() && metadata.mode() & 0o027 != 0 {
+            fs::set_permissions(&cluster, Permissions::from_mode(0o700))
+                .map_err(|err| self.io_error("setting the mode of", &cluster, err))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        rustix::fs::statvfs(&self.path).is_ok_and(|disk| {
+            let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+            free_bytes < FREE_BYTES_MIN
+        })
+    }
+
+    /// Like [`EmbeddedError::from_io`], but attributes a full disk to the data directory.
+    pub(super) fn io_error(
+        &self,
+        operation: &'static str,
+        path: &Path,
+        err: io::Error,
+    ) -> EmbeddedError {
+        match EmbeddedError::from_io(operation, path, err) {
+            EmbeddedError::DiskFull { .. } => EmbeddedError::DiskFull {
+                dir: self.path.clone(),
+            },
+            other => other,
+        }
+    }
+}
+
+/// Opens a regular file without following symlinks, so that another user with write access to the
+/// directory cannot redirect root's writes.
+pub(super) fn open_nofollow(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    let flags = OFlags::NOFOLLOW.bits().cast_signed();
+    let file = options.mode(0o600).custom_flags(flags).open(path)?;
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "not a regular file",
+        ));
+    }
+    Ok(file)
+}
+
+/// Creates `path` and any missing ancestors, and returns the canonical path.
+fn create(path: &Path) -> Result<PathBuf, EmbeddedError> {
+    let root = rustix::process::geteuid().is_root();
+    // Under root, the PostgreSQL user needs to traverse the directory but not to list it.
+    let mode = if root { 0o711 } else { 0o700 };
+    let absolute =
+        std::path::absolute(path).map_err(|err| EmbeddedError::from_io("resolving", path, err))?;
+    let mut missing: Vec<&Path> = absolute
+        .ancestors()
+        .take_while(|dir| fs::metadata(dir).is_err())
+        .collect();
+    while let Some(dir) = missing.pop() {
+        let mode = if missing.is_empty() { mode } else { 0o755 };
+        let created = match DirBuilder::new().mode(mode).create(dir) {
+            // Override the umask.
+            Ok(()) => fs::set_permissions(dir, Permissions::from_mode(mode)),
+            // Another broker may start at the same time.
+            Err(err) if err.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            Err(err) => Err(err),
+        };
+        created.map_err(|err| EmbeddedError::from_io("creating", dir, err))?;
+    }
+    fs::canonicalize(&absolute).map_err(|err| EmbeddedError::from_io("resolving", &absolute, err))
+}
+
+fn cluster_owner(path: &Path) -> Option<(u32, u32)> {
+    let metadata = fs::symlink_metadata(path.join(CLUSTER_NAME)).ok()?;
+    Some((metadata.uid(), metadata.gid()))
+}
+
+/// Acquires the lock file and writes our PID to it.
+fn lock(dir: &Path, account: &Account) -> Result<File, EmbeddedError> {
+    let path = dir.join(LOCK_NAME);
+    let io_error = |err| match EmbeddedError::from_io("locking", &path, err) {
+        EmbeddedError::DiskFull { .. } => EmbeddedError::DiskFull {
+            dir: dir.to_owned(),
+        },
+        other => other,
+    };
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false);
+    let mut file = open_nofollow(&mut options, &path).map_err(io_error)?;
+    let mut result = Ok(());
+    wait_until(Deadline::after(LOCK_TIMEOUT), || {
+        result = flock(&file, FlockOperation::NonBlockingLockExclusive);
+        result != Err(rustix::io::Errno::WOULDBLOCK)
+    });
+    match result {
+        Ok(()) => {}
+        Err(rustix::io::Errno::WOULDBLOCK) => {
+            return Err(EmbeddedError::Locked {
+                dir: dir.to_owned(),
+                holder: lock_holder(&mut file),
+            });
+        }
+        Err(err) => return Err(io_error(err.into())),
+    }
+    account.chown_file(&file).map_err(io_error)?;
+    let written = file.set_len(0).and_then(|()| {
+        file.rewind()?;
+        writeln!(file, "{}", std::process::id())
+    });
+    if let Err(err) = written {
+        // The PID is only used in error messages; the lock works without it.
+        tracing::warn!(file = %path.display(), %err, "failed to write PID to lock file");
+    }
+    Ok(file)
+}
+
+/// Returns the PID in the lock file if that process is alive.
+fn lock_holder(file: &mut File) -> Option<u32> {
+    let mut text = String::new();
+    file.take(32).read_to_string(&mut text).ok()?;
+    let pid: u32 = text.trim().parse().ok()?;
+    let process = super::process::ProcessId::new(pid)?;
+    process.is_alive().then_some(pid)
+}

@@ -1,0 +1,608 @@
+//! Validates `DATABASE_URL` and the `PG_*` settings into [`ConnectOptions`], with libpq's defaults.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio_postgres::Config;
+use tokio_postgres::config::{ChannelBinding, TargetSessionAttrs};
+
+use super::connection::CONNECT_TIMEOUT_MS;
+use super::connection_string;
+use super::embedded::Address;
+use super::tls::{Roots, SslMode, TlsOptions};
+
+const HOSTS_MAX: usize = 8;
+const KEEPALIVE_S: u64 = 5;
+
+/// Timeout per resolved address, short enough to try two within [`CONNECT_TIMEOUT_MS`].
+const ADDRESS_TIMEOUT_MS: u64 = 900;
+const _: () = assert!(2 * ADDRESS_TIMEOUT_MS < CONNECT_TIMEOUT_MS);
+
+/// Used, if it exists, when a connection string has no host.
+const DEFAULT_SOCKET_DIR: &str = "/var/run/postgresql";
+
+// libpq's default files, relative to the home directory.
+const ROOT_CERTIFICATE: &str = ".postgresql/root.crt";
+const CLIENT_CERTIFICATE: &str = ".postgresql/postgresql.crt";
+const CLIENT_KEY: &str = ".postgresql/postgresql.key";
+
+/// Accepted but ignored, because the broker sets its own timeouts and application name.
+const IGNORED_PARAMETERS: [&str; 10] = [
+    "application_name",
+    "client_encoding",
+    "connect_timeout",
+    "fallback_application_name",
+    "keepalives",
+    "keepalives_count",
+    "keepalives_idle",
+    "keepalives_interval",
+    "sslcompression",
+    "tcp_user_timeout",
+];
+
+/// Unsupported features, accepted only with values that match the broker's behavior.
+const FIXED_PARAMETERS: [(&str, &[&str]); 4] = [
+    ("gssencmode", &["disable", "prefer"]),
+    ("load_balance_hosts", &["disable"]),
+    ("sslnegotiation", &["postgres"]),
+    ("sslsni", &["1"]),
+];
+
+/// Raw connection settings. Empty strings count as unset.
+#[derive(Clone, Default)]
+pub struct ConnectSettings {
+    /// A URL or `keyword=value` pairs. The other fields supply parameters that it omits.
+    pub database_url: Option<String>,
+    /// Comma-separated host names, IP addresses or Unix socket directories.
+    pub host: Option<String>,
+    pub port: Option<String>,
+    pub user: Option<String>,
+    pub password: Option<String>,
+    pub database: Option<String>,
+    pub ssl_mode: Option<String>,
+    /// A file path, or `system`.
+    pub ssl_root_cert: Option<String>,
+}
+
+impl fmt::Debug for ConnectSettings {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Omit all fields, as any of them might contain a misplaced password.
+        formatter
+            .debug_struct("ConnectSettings")
+            .finish_non_exhaustive()
+    }
+}
+
+/// One entry of the host list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Endpoint {
+    /// A host name, IP address or Unix socket directory.
+    pub(crate) host: String,
+    /// libpq's `hostaddr`, which bypasses name resolution.
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) port: u16,
+}
+
+impl Endpoint {
+    pub(crate) fn is_socket(&self) -> bool {
+        self.host.starts_with('/') && self.address.is_none()
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let brackets = self.host.contains(':');
+        let (open, close) = if brackets { ("[", "]") } else { ("", "") };
+        write!(formatter, "{open}{}{close}:{}", self.host, self.port)
+    }
+}
+
+/// Endpoints in failover order, credentials and TLS options. `Display` and `Debug` show only the
+/// endpoints.
+#[derive(Clone)]
+pub struct ConnectOptions {
+    pub(crate) endpoints: Vec<Endpoint>,
+    pub(crate) tls: TlsOptions,
+    config: Config,
+}
+
+impl ConnectOptions {
+    /// Validates the settings and checks that any TLS files can be loaded.
+    ///
+    /// # Errors
+    /// One message per problem. Messages never quote a value that might contain a password.
+    pub fn parse(settings: &ConnectSettings) -> Result<ConnectOptions, Vec<String>> {
+        let mut parser = OptionsParser::new(settings);
+        let endpoints = parser.endpoints();
+        let over_network = endpoints.iter().any(|endpoint| !endpoint.is_socket());
+        let tls = parser.tls(over_network);
+        let config = parser.config();
+        parser.reject_unsupported();
+        if !parser.errors.is_empty() {
+            return Err(parser.errors);
+        }
+        if over_network && tls.mode != SslMode::Disable {
+            tls.connector()
+                .map_err(|err| vec![format!("TLS to PostgreSQL: {err}")])?;
+        }
+        Ok(ConnectOptions {
+            endpoints,
+            tls,
+            config,
+        })
+    }
+
+    /// Options for the Unix socket of the embedded server.
+    pub fn for_embedded(address: &Address) -> ConnectOptions {
+        let mut config = base_config();
+        config.user(address.user).dbname(address.database);
+        ConnectOptions {
+            endpoints: vec![Endpoint {
+                host: address.socket_dir.display().to_string(),
+                address: None,
+                port: address.port,
+            }],
+            tls: TlsOptions {
+                mode: SslMode::Disable,
+                roots: Roots::Any,
+                client_cert: None,
+            },
+            config,
+        }
+    }
+
+    /// The same options as variables for PostgreSQL's own tools. Unlike arguments, they keep the
+    /// password from other users.
+    pub(crate) fn libpq_environment(&self) -> Vec<(&'static str, String)> {
+        let list = |part: fn(&Endpoint) -> String| {
+            Some(Vec::from_iter(self.endpoints.iter().map(part)).join(","))
+        };
+        let (certificate, key) = self.tls.client_cert.clone().unzip();
+        let text = |path: PathBuf| path.display().to_string();
+        let roots = match &self.tls.roots {
+            Roots::Any => None,
+            Roots::File(path) => Some(text(path.clone())),
+            Roots::System => Some("system".to_owned()),
+        };
+        let variables = [
+            ("PGHOST", list(|endpoint| endpoint.host.clone())),
+            (
+                "PGHOSTADDR",
+                list(|endpoint| {
+                    endpoint
+                        .address
+                        .map(|ip| ip.to_string())
+                        .unwrap_or_default()
+                }),
+            ),
+            ("PGPORT", list(|endpoint| endpoint.port.to_string())),
+            ("PGUSER", self.config.get_user().map(Into::into)),
+            (
+                "PGPASSWORD",
+                self.config
+                    .get_password()
+                    .map(|bytes| String::from_utf8_lossy(bytes).into()),
+            ),
+            ("PGDATABASE", self.config.get_dbname().map(Into::into)),
+            ("PGTARGETSESSIONATTRS", Some("read-write".to_owned())),
+            (
+                "PGSSLMODE",
+                Some(SslMode::NAMES[self.tls.mode as usize].to_owned()),
+            ),
+            ("PGSSLROOTCERT", roots),
+            ("PGSSLCERT", certificate.map(text)),
+            ("PGSSLKEY", key.map(text)),
+        ];
+        variables
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
+            .collect()
+    }
+
+    /// The driver configuration for one endpoint.
+    pub(crate) fn driver_config(&self, endpoint: &Endpoint) -> Config {
+        let mut config = self.config.clone();
+        config.host(&endpoint.host).port(endpoint.port);
+        if let Some(address) = endpoint.address {
+            config.hostaddr(address);
+        }
+        config
+    }
+}
+
+impl fmt::Display for ConnectOptions {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, endpoint) in self.endpoints.iter().enumerate() {
+            let comma = if index == 0 { "" } else { ", " };
+            write!(formatter, "{comma}{endpoint}")?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for ConnectOptions {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "ConnectOptions({self})")
+    }
+}
+
+fn base_config() -> Config {
+    let mut config = Config::new();
+    config
+        .application_name("queen")
+        .connect_timeout(Duration::from_millis(ADDRESS_TIMEOUT_MS))
+        .tcp_user_timeout(Duration::from_millis(CONNECT_TIMEOUT_MS))
+        .keepalives(true)
+        .keepalives_idle(Duration::from_secs(KEEPALIVE_S))
+        .keepalives_interval(Duration::from_secs(KEEPALIVE_S))
+        .keepalives_retries(3);
+    config
+}
+
+/// A value and the name of the setting it came from, for error messages.
+struct SettingValue {
+    setting: &'static str,
+    value: String,
+}
+
+/// Consumes parameters one by one, collecting all errors.
+struct OptionsParser<'a> {
+    settings: &'a ConnectSettings,
+    /// Parameters of `DATABASE_URL` not consumed yet.
+    parameters: Vec<connection_string::Parameter>,
+    has_url: bool,
+    errors: Vec<String>,
+}
+
+impl<'a> OptionsParser<'a> {
+    fn new(settings: &'a ConnectSettings) -> OptionsParser<'a> {
+        let mut errors = Vec::new();
+        let url = settings.database_url.as_deref();
+        let url = url.filter(|text| !text.trim().is_empty());
+        let parameters = match url.map(connection_string::parse) {
+            None => Vec::new(),
+            Some(Ok(parameters)) => parameters,
+            Some(Err(err)) => {
+                errors.push(format!("DATABASE_URL {err}"));
+                Vec::new()
+            }
+        };
+        OptionsParser {
+            settings,
+            parameters,
+            has_url: url.is_some(),
+            errors,
+        }
+    }
+
+    /// Removes all occurrences of a parameter and returns the last value.
+    fn take(&mut self, keyword: &str) -> Option<String> {
+        let matching = self
+            .parameters
+            .extract_if(.., |param| param.keyword == keyword);
+        matching.last().map(|param| param.value)
+    }
+
+    /// Takes `keyword` from `DATABASE_URL`, or else uses `fallback`, the value of `setting`.
+    fn resolve(
+        &mut self,
+        keyword: &str,
+        setting: &'static str,
+        fallback: &Option<String>,
+    ) -> Option<SettingValue> {
+        if let Some(value) = self.take(keyword) {
+            let setting = "DATABASE_URL";
+            return Some(SettingValue { setting, value });
+        }
+        let value = fallback.clone().filter(|value| !value.is_empty())?;
+        if value.contains('\0') {
+            self.errors.push(format!("{setting} has a NUL character"));
+            return None;
+        }
+        Some(SettingValue { setting, value })
+    }
+
+    fn endpoints(&mut self) -> Vec<Endpoint> {
+        let settings = self.settings;
+        let hosts = self.resolve("host", "PG_HOST", &settings.host);
+        let addresses = self.take("hostaddr");
+        let ports = self.resolve("port", "PG_PORT", &settings.port);
+        let split = |text: &str| text.split(',').map(str::trim).map(str::to_owned).collect();
+        let mut addresses: Vec<String> = addresses.as_deref().map(split).unwrap_or_default();
+        let hosts: Vec<String> = match &hosts {
+            Some(input) => split(&input.value),
+            None if addresses.is_empty() => vec![String::new()],
+            None => addresses.clone(),
+        };
+        if addresses.is_empty() {
+            addresses.resize(hosts.len(), String::new());
+        }
+        let ports: Vec<u16> = ports.map(|input| self.ports(&input)).unwrap_or_default();
+        if hosts.len() > HOSTS_MAX {
+            let text = format!("the PostgreSQL host list has more than {HOSTS_MAX} hosts");
+            self.errors.push(text);
+        }
+        if addresses.len() != hosts.len() || (ports.len() > 1 && ports.len() != hosts.len()) {
+            let text = "the PostgreSQL host, hostaddr and port lists have different lengths";
+            self.errors.push(text.to_owned());
+            return Vec::new();
+        }
+        let port_of = |index: usize| ports.get(index).or(ports.first()).copied().unwrap_or(5432);
+        let mut endpoints = Vec::new();
+        for (index, (host, address)) in hosts.into_iter().zip(addresses).enumerate() {
+            let address = match address.as_str() {
+                "" => None,
+                text => match text.parse() {
+                    Ok(address) => Some(address),
+                    Err(_) => {
+                        let text = "DATABASE_URL has a hostaddr that is not an IP address";
+                        self.errors.push(text.to_owned());
+                        None
+                    }
+                },
+            };
+            let host = if host.is_empty() {
+                self.default_host()
+            } else {
+                host
+            };
+            endpoints.push(Endpoint {
+                host,
+                address,
+                port: port_of(index),
+            });
+        }
+        endpoints
+    }
+
+    fn default_host(&self) -> String {
+        let local = self.has_url && Path::new(DEFAULT_SOCKET_DIR).is_dir();
+        if local {
+            DEFAULT_SOCKET_DIR
+        } else {
+            "localhost"
+        }
+        .to_owned()
+    }
+
+    fn ports(&mut self, input: &SettingValue) -> Vec<u16> {
+        let parse = |text: &str| match text.trim() {
+            "" => Some(5432),
+            text => text.parse().ok().filter(|port| *port > 0),
+        };
+        let ports: Option<Vec<u16>> = input.value.split(',').map(parse).collect();
+        if ports.is_none() {
+            let text = format!("{}: port must be from 1 to 65535", input.setting);
+            self.errors.push(text);
+        }
+        ports.unwrap_or_default()
+    }
+
+    fn tls(&mut self, over_network: bool) -> TlsOptions {
+        let settings = self.settings;
+        let roots = self.resolve("sslrootcert", "PG_SSLROOTCERT", &settings.ssl_root_cert);
+        let is_system = roots.as_ref().is_some_and(|input| input.value == "system");
+        let mode = match self.resolve("sslmode", "PG_SSLMODE", &settings.ssl_mode) {
+            None if is_system => SslMode::VerifyFull,
+            None => SslMode::Prefer,
+            Some(input) => SslMode::parse(&input.value).unwrap_or_else(|| {
+                self.errors.push(format!(
+                    "{}: sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
+                    input.setting
+                ));
+                SslMode::VerifyFull
+            }),
+        };
+        if is_system && mode != SslMode::VerifyFull {
+            let text = "sslrootcert=system requires sslmode=verify-full, because anyone can obtain \
+                        a publicly trusted certificate";
+            self.errors.push(text.to_owned());
+        }
+        let roots = match roots {
+            Some(_) if is_system => Roots::System,
+            Some(input) => Roots::File(PathBuf::from(input.value)),
+            None => home_file(ROOT_CERTIFICATE).map_or(Roots::Any, Roots::File),
+        };
+        if over_network && mode >= SslMode::VerifyCa && roots == Roots::Any {
+            let text = "this sslmode needs root certificates; set PG_SSLROOTCERT (or sslrootcert) \
+                        to a file or to `system`";
+            self.errors.push(text.to_owned());
+        }
+        let client_cert = self.client_certificate();
+        TlsOptions {
+            mode,
+            roots,
+            client_cert,
+        }
+    }
+
+    fn client_certificate(&mut self) -> Option<(PathBuf, PathBuf)> {
+        let certificate = self.take("sslcert").map(PathBuf::from);
+        let key = self.take("sslkey").map(PathBuf::from);
+        let is_explicit = certificate.is_some();
+        let certificate = certificate.or_else(|| home_file(CLIENT_CERTIFICATE));
+        let client_cert = certificate.zip(key.or_else(|| home_file(CLIENT_KEY)));
+        if is_explicit && client_cert.is_none() {
+            let text = "DATABASE_URL sets sslcert without sslkey";
+            self.errors.push(text.to_owned());
+        }
+        client_cert
+    }
+
+    fn config(&mut self) -> Config {
+        let settings = self.settings;
+        let mut config = base_config();
+        let user = self.resolve("user", "PG_USER", &settings.user);
+        let password = self.resolve("password", "PG_PASSWORD", &settings.password);
+        let database = self.resolve("dbname", "PG_DATABASE", &settings.database);
+        // With a connection string, use libpq's defaults: the OS user, and a database of the same
+        // name.
+        let default_name = (!self.has_url).then(|| "postgres".to_owned());
+        if let Some(user) = user.map(|input| input.value).or(default_name.clone()) {
+            config.user(user);
+        }
+        if let Some(database) = database.map(|input| input.value).or(default_name) {
+            config.dbname(database);
+        }
+        if let Some(input) = password {
+            config.password(input.value);
+        }
+        if let Some(options) = self.take("options") {
+            config.options(options);
+        }
+        if let Some(value) = self.choice(
+            "target_session_attrs",
+            &[
+                ("any", TargetSessionAttrs::Any),
+                ("read-write", TargetSessionAttrs::ReadWrite),
+                ("read-only", TargetSessionAttrs::ReadOnly),
+            ],
+        ) {
+            config.target_session_attrs(value);
+        }
+        if let Some(value) = self.choice(
+            "channel_binding",
+            &[
+                ("disable", ChannelBinding::Disable),
+                ("prefer", ChannelBinding::Prefer),
+                ("require", ChannelBinding::Require),
+            ],
+        ) {
+            config.channel_binding(value);
+        }
+        config
+    }
+
+    /// Takes a parameter that must have one of the listed values.
+    fn choice<T: Copy>(&mut self, keyword: &str, values: &[(&str, T)]) -> Option<T> {
+        let value = self.take(keyword)?;
+        let found = values.iter().find(|(text, _)| *text == value);
+        if found.is_none() {
+            let texts: Vec<&str> = values.iter().map(|(text, _)| *text).collect();
+            let texts = texts.join(", ");
+            let text = format!("DATABASE_URL: {keyword} must be one of {texts}");
+            self.errors.push(text);
+        }
+        found.map(|(_, value)| *value)
+    }
+
+    /// Rejects unknown parameters, because ignoring one could weaken security.
+    fn reject_unsupported(&mut self) {
+        for keyword in IGNORED_PARAMETERS {
+            self.take(keyword);
+        }
+        for (keyword, values) in FIXED_PARAMETERS {
+            let values: Vec<(&str, ())> = values.iter().map(|value| (*value, ())).collect();
+            self.choice(keyword, &values);
+        }
+        if !self.parameters.is_empty() {
+            // Do not print the keyword, which might be part of a badly quoted password.
+            let text = "DATABASE_URL has an unsupported parameter; the supported ones are host, \
+                        hostaddr, port, dbname, user, password, options, sslmode, sslrootcert, sslcert, \
+                        sslkey, channel_binding and target_session_attrs";
+            self.errors.push(text.to_owned());
+        }
+    }
+}
+
+/// Returns the path of `name` in the home directory if that file exists.
+fn home_file(name: &str) -> Option<PathBuf> {
+    let path = std::env::home_dir()?.join(name);
+    path.is_file().then_some(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn from_url(text: &str) -> ConnectSettings {
+        ConnectSettings {
+            database_url: Some(text.to_owned()),
+            ..ConnectSettings::default()
+        }
+    }
+
+    fn parse(settings: &ConnectSettings) -> ConnectOptions {
+        ConnectOptions::parse(settings).unwrap_or_else(|errors| panic!("{errors:?}"))
+    }
+
+    #[test]
+    fn defaults_without_url() {
+        let options = parse(&ConnectSettings::default());
+        assert_eq!(options.to_string(), "localhost:5432");
+        assert_eq!(options.config.get_user(), Some("postgres"));
+        assert_eq!(options.config.get_dbname(), Some("postgres"));
+        assert_eq!(options.tls.mode, SslMode::Prefer);
+    }
+
+    #[test]
+    fn settings_complete_the_url() {
+        let settings = ConnectSettings {
+            host: Some("elsewhere".to_owned()),
+            port: Some("7".to_owned()),
+            password: Some("secret".to_owned()),
+            database: Some("d".to_owned()),
+            ..from_url("postgres://ada@db.example")
+        };
+        let options = parse(&settings);
+        assert_eq!(options.to_string(), "db.example:7");
+        assert_eq!(options.config.get_user(), Some("ada"));
+        assert_eq!(options.config.get_password(), Some(&b"secret"[..]));
+        assert_eq!(options.config.get_dbname(), Some("d"));
+    }
+
+    #[test]
+    fn pairs_hosts_with_ports() {
+        let options = parse(&from_url("postgres://a,b:2,[::1]:3/d?sslmode=disable"));
+        assert_eq!(options.to_string(), "a:5432, b:2, [::1]:3");
+        let options = parse(&from_url(
+            "host=a,/tmp port=9 hostaddr=127.0.0.1, sslmode=disable",
+        ));
+        assert_eq!(options.to_string(), "a:9, /tmp:9");
+        assert!(!options.endpoints[0].is_socket() && options.endpoints[1].is_socket());
+        assert_eq!(options.endpoints[0].address, "127.0.0.1".parse().ok());
+    }
+
+    #[test]
+    fn reports_all_errors() {
+        for (text, part) in [
+            ("host=a,b port=1,2,3", "different lengths"),
+            ("host=a,b,c,d,e,f,g,h,i", "more than 8 hosts"),
+            ("hostaddr=nowhere", "not an IP address"),
+            ("port=0", "1 to 65535"),
+            ("sslmode=maybe", "verify-full"),
+            (
+                "sslmode=require sslrootcert=system",
+                "requires sslmode=verify-full",
+            ),
+            ("host=h sslrootcert=/nowhere/root.crt", "/nowhere/root.crt"),
+            (
+                "host=h sslcert=/nowhere/a.crt sslkey=/nowhere/a.key",
+                "/nowhere/a.",
+            ),
+            ("target_session_attrs=primary", "read-write"),
+            ("gssencmode=require", "gssencmode"),
+            ("sslcrl=/etc/crl", "unsupported parameter"),
+            ("passfile=/etc/pass", "unsupported parameter"),
+        ] {
+            let errors = ConnectOptions::parse(&from_url(text))
+                .expect_err(text)
+                .join("\n");
+            assert!(errors.contains(part), "{text}: {errors}");
+        }
+        let settings = ConnectSettings {
+            ssl_mode: Some("maybe".to_owned()),
+            ..from_url("port=0")
+        };
+        assert_eq!(ConnectOptions::parse(&settings).unwrap_err().len(), 2);
+    }
+
+    #[test]
+    fn accepts_ignored_parameters() {
+        parse(&from_url(
+            "postgres://h/d?connect_timeout=10&application_name=x&keepalives=1&gssencmode=disable&sslsni=1",
+        ));
+    }
+}

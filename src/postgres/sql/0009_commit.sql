@@ -1,1 +1,0 @@
--- What this step made is made by 0011 and 0012.

@@ -1,1 +1,0 @@
-SELECT * FROM queen.durable_cursor WHERE group_id = $1

@@ -1,1 +1,0 @@
-SELECT tenant, queue AS name FROM queen.durable_group WHERE id = $1

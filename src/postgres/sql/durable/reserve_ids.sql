@@ -1,1 +1,0 @@
-SELECT nextval('queen.durable_id') AS first

@@ -1,1 +1,0 @@
-SELECT queen.sweep_leftovers($1) AS removed

@@ -1,0 +1,274 @@
+//! TLS on top of a plain [`Stream`]. rustls does no I/O itself, so this works on every driver.
+
+use std::cell::RefCell;
+use std::io::{self, BufRead, ErrorKind, Read, Write};
+use std::mem;
+use std::net::TcpStream;
+use std::rc::Rc;
+
+use bytes::{BufMut, BytesMut};
+use rustls::{ClientConnection, Connection};
+use socket2::SockRef;
+
+use super::{Stream, TurnQueue};
+
+/// Size of a read, and therefore the input buffer of an idle connection.
+const READ_BYTES: usize = 4 * 1024;
+
+/// Size of a write, and of reads during a large transfer.
+const BULK_BYTES: usize = 64 * 1024;
+
+/// The first byte of a TLS connection (RFC 8446 section 5.1).
+const HANDSHAKE_RECORD: u8 = 22;
+
+/// Identifies a TLS session. It differs between the two sides of a man in the middle (RFC 9266).
+pub type ChannelBinding = [u8; 32];
+
+const BINDING_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
+
+/// Why [`TlsStream::accept`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum AcceptError {
+    #[error("the client does not use TLS")]
+    Plaintext,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// The TLS layer of a [`Stream`]. After the handshake, reads never write to the socket, so one clone
+/// can read while another writes.
+#[derive(Debug)]
+pub struct TlsStream {
+    plain: Stream,
+    session: Rc<RefCell<Session>>,
+}
+
+#[derive(Debug)]
+struct Session {
+    connection: Connection,
+    /// Ciphertext, of which rustls has taken the first `consumed` bytes.
+    input: BytesMut,
+    consumed: usize,
+}
+
+impl TlsStream {
+    pub(super) fn new(plain: Stream, connection: Connection) -> TlsStream {
+        let session = Session {
+            connection,
+            input: BytesMut::new(),
+            consumed: 0,
+        };
+        TlsStream {
+            plain,
+            session: Rc::new(RefCell::new(session)),
+        }
+    }
+
+    pub(super) fn try_clone(&self) -> io::Result<TlsStream> {
+        Ok(TlsStream {
+            plain: self.plain.try_clone()?,
+            session: Rc::clone(&self.session),
+        })
+    }
+
+    /// The underlying socket.
+    pub fn plain(&self) -> &Stream {
+        &self.plain
+    }
+
+    /// Runs the server's side of the handshake. Each step waits for a turn, so that a burst of
+    /// handshakes does not delay established connections. Not cancel-safe.
+    pub async fn accept(&self, turns: &TurnQueue) -> Result<(), AcceptError> {
+        let mut is_first_read = true;
+        while self.session.borrow().connection.is_handshaking() {
+            if self.receive().await? == 0 {
+                return Err(AcceptError::Io(ErrorKind::UnexpectedEof.into()));
+            }
+            if mem::take(&mut is_first_read) && self.session.borrow().input[0] != HANDSHAKE_RECORD {
+                return Err(AcceptError::Plaintext);
+            }
+            turns.take_turn().await;
+            let result = self.session.borrow_mut().decrypt();
+            // After an error, this sends the alert.
+            self.flush(0).await?;
+            result?;
+        }
+        Ok(())
+    }
+
+    /// # Errors
+    /// The handshake is incomplete.
+    pub fn channel_binding(&self) -> io::Result<ChannelBinding> {
+        let connection = &self.session.borrow().connection;
+        connection
+            .export_keying_material([0; _], BINDING_LABEL, None)
+            .map_err(io::Error::other)
+    }
+
+    /// Sends `close_notify` if that is possible without waiting. No write may be in flight.
+    pub fn notify_close(&self) {
+        let mut session = self.session.borrow_mut();
+        session.connection.send_close_notify();
+        if let Ok(output) = session.take_output(0) {
+            let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
+            let _ = SockRef::from(&self.plain).send_with_flags(&output, flags);
+        }
+    }
+
+    /// Appends plaintext to `buffer`, up to a length of `end`. Reads the socket at most once.
+    pub(super) async fn read(&self, buffer: &mut BytesMut, end: usize) -> io::Result<usize> {
+        // A missing `close_notify` is harmless, because requests and frames carry their length.
+        let is_ready = self.session.borrow_mut().decrypt()?;
+        if !is_ready && self.receive().await? == 0 {
+            return Ok(0);
+        }
+        self.session.borrow_mut().read(buffer, end)
+    }
+
+    /// Encrypts a prefix of `bytes`, and returns its length once the kernel has accepted all of it.
+    pub(super) async fn write(&self, bytes: &[u8]) -> io::Result<usize> {
+        let bytes = &bytes[..bytes.len().min(BULK_BYTES)];
+        let count = self.session.borrow_mut().connection.writer().write(bytes)?;
+        self.flush(count).await?;
+        Ok(count)
+    }
+
+    pub(super) async fn readable(&self) -> io::Result<()> {
+        if self.session.borrow_mut().decrypt()? {
+            return Ok(());
+        }
+        // A long poll needs no input buffer.
+        self.session.borrow_mut().take_input();
+        self.plain.readable().await
+    }
+
+    /// Replaces the consumed ciphertext with one read from the socket.
+    async fn receive(&self) -> io::Result<usize> {
+        let mut input = self.session.borrow_mut().take_input();
+        let capacity = if input.len() < READ_BYTES {
+            READ_BYTES
+        } else {
+            BULK_BYTES
+        };
+        input.clear();
+        if input.capacity() != capacity {
+            input = BytesMut::with_capacity(capacity);
+        }
+        let (result, input) = self.plain.read(input, capacity).await;
+        self.session.borrow_mut().input = input;
+        result
+    }
+
+    async fn flush(&self, plaintext_bytes: usize) -> io::Result<()> {
+        let output = self.session.borrow_mut().take_output(plaintext_bytes)?;
+        self.plain.write_all(output).await.0
+    }
+}
+
+impl Session {
+    /// Processes ciphertext until plaintext or `close_notify` is available. Returns `false` if the
+    /// input runs out first.
+    fn decrypt(&mut self) -> io::Result<bool> {
+        loop {
+            let state = self
+                .connection
+                .process_new_packets()
+                .map_err(io::Error::other)?;
+            if state.plaintext_bytes_to_read() > 0 || state.peer_has_closed() {
+                return Ok(true);
+            }
+            if self.consumed == self.input.len() {
+                return Ok(false);
+            }
+            self.consumed += self
+                .connection
+                .read_tls(&mut &self.input[self.consumed..])?;
+        }
+    }
+
+    fn read(&mut self, buffer: &mut BytesMut, end: usize) -> io::Result<usize> {
+        let start = buffer.len();
+        while self.decrypt()? {
+            let mut reader = self.connection.reader();
+            let plaintext = reader.fill_buf()?;
+            let count = plaintext.len().min(end - buffer.len());
+            if count == 0 {
+                return Ok(buffer.len() - start);
+            }
+            buffer.extend_from_slice(&plaintext[..count]);
+            reader.consume(count);
+        }
+        match buffer.len() - start {
+            0 => Err(ErrorKind::Interrupted.into()),
+            count => Ok(count),
+        }
+    }
+
+    fn take_input(&mut self) -> BytesMut {
+        self.consumed = 0;
+        mem::take(&mut self.input)
+    }
+
+    fn take_output(&mut self, plaintext_bytes: usize) -> io::Result<BytesMut> {
+        /// Enough for the record headers and tags of one write.
+        const OVERHEAD_BYTES: usize = 128;
+        let mut output = BytesMut::with_capacity(plaintext_bytes + OVERHEAD_BYTES).writer();
+        while self.connection.wants_write() {
+            self.connection.write_tls(&mut output)?;
+        }
+        Ok(output.into_inner())
+    }
+}
+
+/// An outgoing connection for threads without a runtime. The first read or write runs the handshake.
+#[derive(Debug)]
+pub struct BlockingStream {
+    pub socket: TcpStream,
+    pub tls: Option<ClientConnection>,
+}
+
+impl BlockingStream {
+    /// Like [`TlsStream::channel_binding`]. Returns `None` without TLS.
+    pub fn channel_binding(&self) -> io::Result<Option<ChannelBinding>> {
+        let export =
+            |tls: &ClientConnection| tls.export_keying_material([0; _], BINDING_LABEL, None);
+        self.tls
+            .as_ref()
+            .map(export)
+            .transpose()
+            .map_err(io::Error::other)
+    }
+
+    /// Registers the connection with this thread's runtime.
+    pub fn into_stream(self) -> io::Result<Stream> {
+        let stream = Stream::from_std(self.socket)?;
+        Ok(match self.tls {
+            Some(tls) => stream.with_tls(tls.into()),
+            None => stream,
+        })
+    }
+}
+
+impl Read for BlockingStream {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match &mut self.tls {
+            Some(tls) => rustls::Stream::new(tls, &mut self.socket).read(buffer),
+            None => self.socket.read(buffer),
+        }
+    }
+}
+
+impl Write for BlockingStream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Some(tls) = &mut self.tls else {
+            return self.socket.write(bytes);
+        };
+        let mut stream = rustls::Stream::new(tls, &mut self.socket);
+        let count = stream.write(bytes)?;
+        stream.flush().map(|()| count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

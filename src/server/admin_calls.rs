@@ -1,0 +1,98 @@
+//! Starts the calls that read or change this broker's settings and state.
+
+use bytes::BytesMut;
+
+use super::handler::{Handled, RequestHandler};
+use super::router::LocalResponse;
+use super::system;
+use crate::api::ApiError;
+use crate::catalog::GrantOp;
+use crate::catalog::api::PolicyRequest;
+use crate::http::{ResponseHead, ResponseStyle, write_response};
+use crate::net::CallOutcome;
+use crate::runtime;
+use crate::types::{PauseTarget, RequestId, TenantId};
+
+impl RequestHandler {
+    pub(super) fn call_policies(
+        &self,
+        tenant: TenantId,
+        request: PolicyRequest,
+        client: RequestId,
+        style: ResponseStyle,
+        out: &mut BytesMut,
+    ) -> Handled {
+        let result = self
+            .core
+            .borrow_mut()
+            .policies(runtime::now(), client, tenant, request);
+        self.finish_iteration();
+        match result {
+            Ok(Some(response)) => {
+                response.write(style, out);
+                CallOutcome::Responded(None)
+            }
+            Ok(None) => CallOutcome::Forwarded,
+            Err(err) => self.reject(err.into(), style, out),
+        }
+    }
+
+    pub(super) fn call_grants(
+        &self,
+        op: Box<GrantOp>,
+        client: RequestId,
+        style: ResponseStyle,
+        out: &mut BytesMut,
+    ) -> Handled {
+        let sent = self.core.borrow().grants(client, op);
+        match sent {
+            Ok(()) => CallOutcome::Forwarded,
+            Err(err) => self.reject(err.into(), style, out),
+        }
+    }
+
+    /// Changes a pause switch. Without a database, only ephemeral queues can be paused, and only on
+    /// this broker.
+    pub(super) fn call_set_enabled(
+        &self,
+        switches: &[(PauseTarget, bool)],
+        client: RequestId,
+        style: ResponseStyle,
+        out: &mut BytesMut,
+    ) -> Handled {
+        let sent = self.core.borrow().set_enabled(client, switches);
+        let (target, enabled) = switches[0];
+        match sent {
+            Some(Ok(())) => CallOutcome::Forwarded,
+            Some(Err(err)) => self.reject(err.into(), style, out),
+            None if target != PauseTarget::Ephemeral => {
+                self.reject(self.no_database().into(), style, out)
+            }
+            None => {
+                self.registry.set_paused(!enabled);
+                if !enabled {
+                    self.core.borrow_mut().reject_all_waiters(runtime::now());
+                    self.finish_iteration();
+                }
+                system::ephemeral_response(enabled, &self.status).write(style, out);
+                CallOutcome::Responded(None)
+            }
+        }
+    }
+
+    pub(super) fn write_local(
+        &self,
+        result: Result<LocalResponse, ApiError>,
+        style: ResponseStyle,
+        out: &mut BytesMut,
+    ) -> Handled {
+        match result {
+            Ok(LocalResponse { content_type, body }) => {
+                let head = ResponseHead::new(200, content_type, style);
+                write_response(out, &head, |out| out.extend_from_slice(&body));
+            }
+            Err(err) => err.write(style, out),
+        }
+        CallOutcome::Responded(None)
+    }
+}

@@ -1,0 +1,84 @@
+//! Combines the sub-requests of an exchange, and the replies they cause, into one frame per core.
+
+use super::ShardCore;
+use super::frame::{Forwarded, Frame, ReplyFrame};
+use crate::ephemeral::types::{Command, Reply};
+use crate::types::{RequestId, TenantId, cores_of};
+
+#[derive(Debug)]
+pub(super) struct Batches {
+    is_open: bool,
+    /// Bitmask of the cores that have requests or replies.
+    cores: u64,
+    by_core: Vec<(Vec<Forwarded>, Vec<ReplyFrame<Reply>>)>,
+}
+
+impl Batches {
+    pub(super) fn new(cores: u16) -> Batches {
+        Batches {
+            is_open: false,
+            cores: 0,
+            by_core: (0..cores).map(|_| Default::default()).collect(),
+        }
+    }
+
+    /// Collects requests and replies until [`ShardCore::send_batches`].
+    pub(super) fn open(&mut self) {
+        self.is_open = true;
+    }
+}
+
+/// Empties `items` into a frame. A single item leaves the allocation for reuse.
+fn take_frame<T>(
+    items: &mut Vec<T>,
+    one: fn(Box<T>) -> Frame,
+    many: fn(Vec<T>) -> Frame,
+) -> Option<Frame> {
+    match items.len() {
+        0 | 1 => items.pop().map(Box::new).map(one),
+        _ => Some(many(std::mem::take(items))),
+    }
+}
+
+impl ShardCore {
+    pub(super) fn send_request(
+        &mut self,
+        owner: u16,
+        client: RequestId,
+        tenant: TenantId,
+        command: Command<'static>,
+    ) {
+        let request = Forwarded {
+            client,
+            tenant,
+            command,
+        };
+        if !self.batches.is_open {
+            return self.mesh.send(owner, Frame::Request(Box::new(request)));
+        }
+        self.batches.cores |= 1 << owner;
+        self.batches.by_core[usize::from(owner)].0.push(request);
+    }
+
+    pub(super) fn send_reply(&mut self, client: RequestId, reply: Reply) {
+        let reply = ReplyFrame { client, reply };
+        if !self.batches.is_open {
+            return self.mesh.reply(client.core, Frame::Reply(Box::new(reply)));
+        }
+        self.batches.cores |= 1 << client.core;
+        self.batches.by_core[usize::from(client.core)].1.push(reply);
+    }
+
+    pub(super) fn send_batches(&mut self) {
+        self.batches.is_open = false;
+        for core in cores_of(std::mem::take(&mut self.batches.cores)) {
+            let (requests, replies) = &mut self.batches.by_core[usize::from(core)];
+            if let Some(frame) = take_frame(replies, Frame::Reply, Frame::Replies) {
+                self.mesh.reply(core, frame);
+            }
+            if let Some(frame) = take_frame(requests, Frame::Request, Frame::Requests) {
+                self.mesh.send(core, frame);
+            }
+        }
+    }
+}

@@ -1,0 +1,449 @@
+//! A shard core's side of durable requests: sends them to the engine, receives the replies of the
+//! worker threads, and notifies the engine when a client has left.
+
+use std::collections::VecDeque;
+
+use uuid::Uuid;
+
+use super::ShardCore;
+use super::frame::WorkerReply;
+use super::in_flight::{PendingDurable, PendingRequest};
+use crate::durable::api::DurableContext;
+use crate::durable::engine::EngineRequest;
+use crate::durable::storage::lease_id::lease_log_group;
+use crate::durable::types::{Command, Popped, Reply as DurableReply};
+use crate::types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
+
+const PENDING_NOTIFICATIONS_MAX: usize = 4_096;
+const NOTIFY_RETRY_MS: u64 = 20;
+
+/// The deferred reply to a request that a worker thread executed.
+#[derive(Debug)]
+pub struct WorkerCompletion {
+    pub(crate) client: RequestId,
+    pub(crate) reply: WorkerReply,
+    pub(crate) context: DurableContext,
+}
+
+/// The immediate result of submitting a durable command.
+#[derive(Debug)]
+pub enum DurableOutcome {
+    Ready(WorkerReply),
+    /// Sent to the engine as a long poll.
+    Parked,
+    /// Sent to the engine, which replies with its batch.
+    Forwarded,
+}
+
+/// Lease releases and cancellations to resend because the engine inbox was full.
+#[derive(Debug, Default)]
+pub(crate) struct PendingNotifications {
+    requests: VecDeque<(LogGroup, EngineRequest)>,
+    /// `None` while there is nothing to resend.
+    retry_at: Option<MonoTime>,
+}
+
+impl PendingNotifications {
+    pub(crate) fn next_deadline(&self) -> Option<MonoTime> {
+        self.retry_at
+    }
+}
+
+impl ShardCore {
+    pub fn has_engine(&self) -> bool {
+        self.engine.is_some()
+    }
+
+    /// Whether the local engine has pushes from this core that it may yet spool.
+    pub(crate) fn has_pushes_in_flight(&self, log_group: LogGroup) -> bool {
+        self.durable_pushes[log_group] > 0
+    }
+
+    /// Sends a durable command to the engine. Empty pushes and acks complete immediately.
+    ///
+    /// # Panics
+    /// If there is no engine.
+    pub fn durable(
+        &mut self,
+        client: RequestId,
+        tenant: TenantId,
+        mut command: Command,
+    ) -> DurableOutcome {
+        match &mut command {
+            Command::Push(items) if items.is_empty() => {
+                return ready(DurableReply::Pushed(vec![]));
+            }
+            Command::Ack(acks) if acks.is_empty() => return ready(DurableReply::Acked(vec![])),
+            // Long polls would delay shutdown.
+            Command::Pop(pop) if self.stopping => pop.wait_ms = None,
+            _ => {}
+        }
+        let is_long_poll = matches!(&command, Command::Pop(pop) if pop.wait_ms.is_some());
+        let engine = self.engine.as_ref().expect("the engine is running");
+        let pending = PendingDurable {
+            log_group: engine.log_group(tenant),
+            context: DurableContext::of(&command),
+            is_long_poll,
+            is_push: matches!(command, Command::Push(_)),
+        };
+
+        if let Err(err) = engine.send(client, tenant, command) {
+            return DurableOutcome::Ready(WorkerReply::Rejected(err));
+        }
+        self.durable_pushes[pending.log_group] += usize::from(pending.is_push);
+        let before = self
+            .in_flight
+            .insert(client, PendingRequest::Durable(pending));
+        assert!(before.is_none(), "duplicate request id");
+        if is_long_poll {
+            DurableOutcome::Parked
+        } else {
+            DurableOutcome::Forwarded
+        }
+    }
+
+    pub(super) fn on_worker_reply(&mut self, client: RequestId, reply: WorkerReply) {
+        let context = match self.in_flight.remove(&client) {
+            Some(PendingRequest::Durable(pending)) => {
+                self.durable_pushes[pending.log_group] -= usize::from(pending.is_push);
+                pending.context
+            }
+            _ => DurableContext::Plain,
+        };
+        self.worker_completions.push_back(WorkerCompletion {
+            client,
+            reply,
+            context,
+        });
+    }
+
+    pub fn next_worker_completion(&mut self) -> Option<WorkerCompletion> {
+        self.worker_completions.pop_front()
+    }
+
+    /// Cancels a long poll. If the engine has already leased messages for it, they are released
+    /// when the reply finds no connection.
+    pub(crate) fn cancel_durable(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        pending: &PendingDurable,
+    ) {
+        self.durable_pushes[pending.log_group] -= usize::from(pending.is_push);
+        if pending.is_long_poll {
+            self.notify_engine(now, pending.log_group, Command::Cancel { client });
+        }
+    }
+
+    /// Releases a lease whose response could not be delivered.
+    pub fn release(&mut self, now: MonoTime, lease_id: Uuid) {
+        self.notify_engine(
+            now,
+            lease_log_group(lease_id),
+            Command::Release { lease_id },
+        );
+    }
+
+    /// Completes the durable long polls of local clients with an empty result, for shutdown. The
+    /// engine rejects forwarded ones, so that they continue at the next leader.
+    pub(crate) fn end_durable_long_polls(&mut self, now: MonoTime) {
+        let is_long_poll = |pending: &PendingRequest| matches!(pending, PendingRequest::Durable(pending) if pending.is_long_poll);
+        let waiting: Vec<_> = self
+            .in_flight
+            .extract_if(|client, pending| !client.is_forwarded() && is_long_poll(pending))
+            .collect();
+        for (client, pending) in waiting {
+            let PendingRequest::Durable(pending) = pending else {
+                unreachable!("only durable requests were extracted");
+            };
+            self.cancel_durable(now, client, &pending);
+            let empty = Popped {
+                charge: Default::default(),
+                queue: None,
+                group: "".into(),
+                lease_id: None,
+                claims: Vec::new(),
+                conflation: None,
+            };
+            self.worker_completions.push_back(WorkerCompletion {
+                client,
+                reply: DurableReply::Popped(Box::new(empty)).into(),
+                context: pending.context,
+            });
+        }
+    }
+
+    /// Sends a command that has no reply, retrying while the inbox is full.
+    fn notify_engine(&mut self, now: MonoTime, log_group: LogGroup, command: Command) {
+        // Dropping a notification is safe: leases expire and long polls time out.
+        if self.engine.is_none() || self.notifications.requests.len() == PENDING_NOTIFICATIONS_MAX {
+            return;
+        }
+        let request = EngineRequest::new(RequestId::NONE, TenantId::DEFAULT, command);
+        self.notifications.requests.push_back((log_group, request));
+        self.retry_notifications(now);
+    }
+
+    pub(crate) fn retry_notifications(&mut self, now: MonoTime) {
+        let Some(engine) = &self.engine else {
+            return;
+        };
+        while let Some((log_group, queued)) = self.notifications.requests.pop_front() {
+            if let Some(queued) = engine.try_send(log_group, queued) {
+                self.notifications.requests.push_front((log_group, queued));
+                break;
+            }
+        }
+        let has_more = !self.notifications.requests.is_empty();
+        self.notifications.retry_at = has_more.then(|| now.after_ms(NOTIFY_RETRY_MS));
+    }
+}
+
+fn ready(reply: DurableReply) -> DurableOutcome {
+    DurableOutcome::Ready(reply.into())
+}
+
+/// The error for a request that needs PostgreSQL on a broker without a database.
+pub(crate) fn no_database(reason: Option<&str>) -> RequestError {
+    let reason = reason.unwrap_or("the database is disabled");
+    RequestError::DurableUnavailable {
+        reason: format!("durable queues need PostgreSQL: {reason}"),
+        outcome_unknown: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use crossbeam_channel::Receiver;
+
+    use super::*;
+    use crate::channel::{MeshEndpoint, mesh};
+    use crate::durable::types::{Pop, PopTarget};
+    use crate::ephemeral::registry::{QueueRegistry, RegistryConfig};
+    use crate::ephemeral::shard::{Shard, ShardSettings};
+    use crate::ephemeral::types::Incarnation;
+    use crate::server::EngineHandle;
+    use crate::server::Status;
+    use crate::server::core::frame::{Frame, ReplyFrame};
+
+    const TENANT: TenantId = TenantId::from_u128(5);
+
+    struct Fixture {
+        core: ShardCore,
+        engine: MeshEndpoint<Frame>,
+        inbox: Receiver<EngineRequest>,
+    }
+
+    fn fixture(inbox_capacity: usize) -> Fixture {
+        let registry = Arc::new(QueueRegistry::new(RegistryConfig {
+            broker_bytes: 1 << 20,
+            queue_bytes: 1 << 20,
+            queue_length: 100,
+            lease_ms: 30_000,
+            retry_limit: 5,
+            rate: None,
+            require_grant: false,
+            tenants: 10,
+            shards: 1,
+            group_expires_ms: None,
+            max_ttl_ms: None,
+        }));
+        let settings = ShardSettings {
+            incarnation: Incarnation(7),
+            shard: 0,
+            shards: 1,
+            ttl_tick_ms: 100,
+            linger_ms: 0,
+            implicit_idle_ms: 0,
+        };
+        let (sender, inbox) = crossbeam_channel::bounded(inbox_capacity);
+        let handle = EngineHandle::new(
+            vec![sender],
+            crossbeam_channel::bounded(0).0,
+            Arc::new(Status::starting(crate::types::LogGroups(1))),
+        );
+        let mut endpoints = mesh(2, 4, 4);
+        let engine = endpoints.pop().unwrap();
+        let mesh = endpoints.pop().unwrap();
+        let shard = Shard::new(settings, Arc::clone(&registry));
+        Fixture {
+            core: ShardCore::new(mesh, shard, registry).with_engine(handle),
+            engine,
+            inbox,
+        }
+    }
+
+    fn client(request: u64) -> RequestId {
+        RequestId {
+            core: 0,
+            connection: 3,
+            request,
+            generation: 1,
+        }
+    }
+
+    fn pop(wait_ms: Option<u64>) -> Command {
+        Command::Pop(Pop {
+            target: PopTarget::Queue("q".into()),
+            group: "g".into(),
+            batch: 1,
+            partitions: 1,
+            autopilot: false,
+            wait_ms,
+            auto_ack: false,
+            lease_s: None,
+            start: None,
+            conflation: None,
+        })
+    }
+
+    impl Fixture {
+        fn submit(&mut self, request: u64, command: Command) -> DurableOutcome {
+            self.core.durable(client(request), TENANT, command)
+        }
+
+        /// Takes the next command from the engine's inbox.
+        fn sent(&self) -> (RequestId, Command) {
+            let queued = self.inbox.try_recv().unwrap();
+            (queued.client, *queued.command)
+        }
+
+        /// Replies as the engine would.
+        fn reply(&mut self, request: u64, reply: DurableReply) -> Option<WorkerCompletion> {
+            let frame = ReplyFrame {
+                client: client(request),
+                reply: reply.into(),
+            };
+            self.engine.reply(0, Frame::WorkerReply(Box::new(frame)));
+            assert!(self.core.receive_next(MonoTime::ZERO));
+            self.core.next_worker_completion()
+        }
+    }
+
+    #[test]
+    fn reply_carries_response_context() {
+        let mut fixture = fixture(4);
+        assert!(matches!(
+            fixture.submit(1, pop(None)),
+            DurableOutcome::Forwarded
+        ));
+        assert!(matches!(fixture.sent(), (to, Command::Pop(_)) if to == client(1)));
+        assert!(matches!(
+            fixture.submit(2, pop(None)),
+            DurableOutcome::Forwarded
+        ));
+        assert!(matches!(
+            fixture.submit(3, pop(Some(5))),
+            DurableOutcome::Parked
+        ));
+        assert_eq!(fixture.core.in_flight_count(), 3);
+        let completion = fixture.reply(1, DurableReply::Acked(Vec::new())).unwrap();
+        assert_eq!(
+            completion.context,
+            DurableContext::Pop {
+                autopilot: None,
+                conflation: None
+            }
+        );
+        assert_eq!(fixture.core.in_flight_count(), 2);
+    }
+
+    #[test]
+    fn empty_batches_skip_the_engine() {
+        let mut fixture = fixture(1);
+        for command in [Command::Push(Vec::new()), Command::Ack(Vec::new())] {
+            assert!(matches!(
+                fixture.submit(1, command),
+                DurableOutcome::Ready(_)
+            ));
+        }
+        assert!(fixture.inbox.is_empty());
+    }
+
+    #[test]
+    fn full_inbox_rejects_request() {
+        let mut fixture = fixture(1);
+        assert!(matches!(
+            fixture.submit(1, pop(None)),
+            DurableOutcome::Forwarded
+        ));
+        let DurableOutcome::Ready(WorkerReply::Rejected(err)) = fixture.submit(2, pop(None)) else {
+            panic!("the inbox should be full");
+        };
+        assert!(matches!(err, RequestError::Overloaded { .. }));
+        assert_eq!(fixture.core.in_flight_count(), 1);
+    }
+
+    #[test]
+    fn disconnect_cancels_long_poll() {
+        let mut fixture = fixture(4);
+        fixture.submit(1, pop(Some(5)));
+        fixture.sent();
+        fixture.core.cancel(MonoTime::ZERO, client(1));
+        let (to, command) = fixture.sent();
+        assert_eq!(to, RequestId::NONE);
+        assert!(matches!(command, Command::Cancel { client: gone } if gone == client(1)));
+        assert_eq!(fixture.core.in_flight_count(), 0);
+        // Other pops are not cancelled; their lease is released when the reply arrives.
+        fixture.submit(2, pop(None));
+        fixture.sent();
+        fixture.core.cancel(MonoTime::ZERO, client(2));
+        assert!(fixture.inbox.is_empty());
+    }
+
+    #[test]
+    fn release_is_retried_while_inbox_is_full() {
+        let mut fixture = fixture(1);
+        let (start, lease_id) = (MonoTime::from_us(1_000), Uuid::from_u128(9));
+        fixture.submit(1, pop(None));
+        fixture.core.release(start, lease_id);
+        let due = start.after_ms(NOTIFY_RETRY_MS);
+        assert_eq!(fixture.core.next_deadline(), Some(due));
+        fixture.core.tick(due);
+        let again = due.after_ms(NOTIFY_RETRY_MS);
+        assert_eq!(fixture.core.next_deadline(), Some(again));
+        assert!(matches!(fixture.sent(), (_, Command::Pop(_))));
+        fixture.core.tick(again);
+        let (to, command) = fixture.sent();
+        assert_eq!(to, RequestId::NONE);
+        assert!(matches!(command, Command::Release { lease_id: sent } if sent == lease_id));
+        assert_eq!(fixture.core.next_deadline(), None);
+    }
+
+    #[test]
+    fn shutdown_ends_long_polls() {
+        let mut fixture = fixture(8);
+        fixture.submit(1, pop(Some(5)));
+        fixture.submit(2, pop(None));
+        fixture.core.stop(MonoTime::ZERO);
+        let completion = fixture.core.next_worker_completion().unwrap();
+        assert_eq!(
+            (completion.client, completion.context),
+            (
+                client(1),
+                DurableContext::Pop {
+                    autopilot: None,
+                    conflation: None
+                }
+            )
+        );
+        assert!(fixture.core.next_worker_completion().is_none());
+        assert!(matches!(
+            fixture.submit(3, pop(Some(5))),
+            DurableOutcome::Forwarded
+        ));
+        let sent: Vec<Command> = (0..4).map(|_| fixture.sent().1).collect();
+        let [
+            Command::Pop(_),
+            Command::Pop(_),
+            Command::Cancel { .. },
+            Command::Pop(last),
+        ] = &sent[..]
+        else {
+            panic!("{sent:?}");
+        };
+        assert_eq!(last.wait_ms, None);
+    }
+}

@@ -1,0 +1,435 @@
+//! Executes an exchange: several acks, pushes and a pop that share one response.
+//!
+//! Each sub-request runs as an ordinary command under a synthetic [`RequestId`], so shards need no
+//! knowledge of exchanges. This module intercepts their completions and combines them.
+
+use std::ops::Range;
+
+use hashbrown::HashMap;
+use slab::Slab;
+
+use super::{Completion, Outcome, ShardCore};
+use crate::ephemeral::routing;
+use crate::ephemeral::types::{Ack, Command, Exchange, Exchanged, Pop, Popped, Reply};
+use crate::types::{DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
+
+/// The immediate result of submitting an exchange.
+#[derive(Debug)]
+pub enum ExchangeOutcome<'a> {
+    Ready(Exchanged<'a>),
+    /// Only the pop is unfinished, and it is parked on this core.
+    Parked,
+    /// At least one sub-request is waiting for another core.
+    Forwarded,
+}
+
+/// The position of a sub-request's reply in the response.
+#[derive(Clone, Copy, Debug)]
+enum SubRequestIndex {
+    Ack(usize),
+    Push(usize),
+    Pop,
+}
+
+#[derive(Debug)]
+enum PopState {
+    /// The exchange has no pop, or the pop has completed.
+    Done,
+    /// Starts after the other sub-requests, because they may change its result.
+    Deferred(Pop<'static>),
+    /// Parked or forwarded under this id.
+    Running(RequestId),
+}
+
+#[derive(Debug)]
+struct PendingExchange {
+    client: RequestId,
+    tenant: TenantId,
+    acks: Vec<Option<(Command<'static>, Reply)>>,
+    pushes: Vec<Option<Reply>>,
+    pop: Option<Reply>,
+    pop_state: PopState,
+    /// Sequence numbers of the sub-requests, excluding a deferred pop.
+    sub_requests: Range<u64>,
+    /// Unfinished sub-requests, including a deferred pop.
+    remaining: usize,
+    /// The client has sent FIN, so the pop must not wait.
+    half_closed: bool,
+}
+
+/// The unfinished exchanges of one core.
+#[derive(Debug, Default)]
+pub(crate) struct Exchanges {
+    pending: Slab<PendingExchange>,
+    by_client: HashMap<RequestId, usize>,
+    /// Maps an unfinished sub-request's sequence number to its exchange and position.
+    sub_requests: HashMap<u64, (usize, SubRequestIndex)>,
+    last_sequence: u64,
+    /// While an exchange is starting, the last sequence number issued before it.
+    starting_after: Option<u64>,
+    /// Completions for the starting exchange, buffered until it is registered. Starting one
+    /// sub-request can complete an earlier one.
+    early: Vec<Completion>,
+    /// Exchanges whose deferred pop can now start.
+    pub(crate) ready_pops: Vec<usize>,
+}
+
+impl Exchanges {
+    fn next_id(&mut self, core: u16) -> RequestId {
+        self.last_sequence += 1;
+        RequestId {
+            core,
+            connection: RequestId::SUB_REQUEST,
+            request: self.last_sequence,
+            generation: 0,
+        }
+    }
+
+    /// Absorbs a sub-request's completion, and returns the exchange's completion if it was the
+    /// last.
+    ///
+    /// Other completions pass through. That includes those of a cancelled exchange: the caller
+    /// finds no connection for them and requeues their messages.
+    pub(crate) fn gather(&mut self, completion: Completion) -> Option<Completion> {
+        if completion.client.connection != RequestId::SUB_REQUEST {
+            return Some(completion);
+        }
+        let id = completion.client.request;
+        if self.starting_after.is_some_and(|before| id > before) {
+            self.early.push(completion);
+            return None;
+        }
+        let Some((key, position)) = self.sub_requests.remove(&id) else {
+            return Some(completion);
+        };
+        let exchange = &mut self.pending[key];
+        match position {
+            SubRequestIndex::Ack(index) => {
+                let command = completion
+                    .command
+                    .expect("ack completions carry their command");
+                exchange.acks[index] = Some((command, completion.reply));
+            }
+            SubRequestIndex::Push(index) => exchange.pushes[index] = Some(completion.reply),
+            SubRequestIndex::Pop => {
+                exchange.pop_state = PopState::Done;
+                exchange.pop = Some(completion.reply);
+            }
+        }
+        exchange.remaining -= 1;
+        match exchange.remaining {
+            0 => Some(self.finish(key)),
+            1 if matches!(exchange.pop_state, PopState::Deferred(_)) => {
+                self.ready_pops.push(key);
+                None
+            }
+            _ => None,
+        }
+    }
+
+    fn finish(&mut self, key: usize) -> Completion {
+        let exchange = self.pending.remove(key);
+        self.by_client.remove(&exchange.client);
+        let reply = match exchange.pop {
+            // As for a standalone pop, a half-closed client gets no response.
+            Some(Reply::Gone) => Reply::Gone,
+            pop => {
+                let acks = exchange.acks.into_iter();
+                let pushes = exchange.pushes.into_iter();
+                Reply::Exchanged(Box::new(Exchanged {
+                    acks: acks.map(|ack| ack.expect("all acks completed")).collect(),
+                    pushes: pushes
+                        .map(|push| push.expect("all pushes completed"))
+                        .collect(),
+                    pop,
+                }))
+            }
+        };
+        Completion {
+            client: exchange.client,
+            reply,
+            command: None,
+        }
+    }
+
+    fn running_pop(&self, client: RequestId) -> Option<RequestId> {
+        let key = self.by_client.get(&client)?;
+        match self.pending[*key].pop_state {
+            PopState::Running(id) => Some(id),
+            PopState::Done | PopState::Deferred(_) => None,
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.pending.len()
+    }
+}
+
+/// An exchange whose sub-requests are being started. It still borrows from the HTTP request.
+struct StartingExchange<'a> {
+    acks: Vec<Option<(Command<'a>, Reply)>>,
+    pushes: Vec<Option<Reply>>,
+    pop: Option<Reply>,
+    pop_state: PopState,
+    /// Sub-requests that did not complete immediately.
+    pending: Vec<(RequestId, SubRequestIndex)>,
+    is_parked: bool,
+}
+
+impl StartingExchange<'_> {
+    fn is_done(&self) -> bool {
+        self.pending.is_empty() && matches!(self.pop_state, PopState::Done)
+    }
+}
+
+impl ShardCore {
+    /// Runs the acks, then the pushes, then the pop. Every partition sees them in that order.
+    ///
+    /// `rejection` is the result of a failed admission check; it is returned for each sub-request.
+    pub fn exchange<'a>(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        exchange: Exchange<'a>,
+        rejection: Option<&RequestError>,
+    ) -> ExchangeOutcome<'a> {
+        let mut starting = StartingExchange {
+            acks: Vec::with_capacity(exchange.acks.len()),
+            pushes: Vec::with_capacity(exchange.pushes.len()),
+            pop: None,
+            pop_state: PopState::Done,
+            pending: Vec::new(),
+            is_parked: false,
+        };
+        self.exchanges.starting_after = Some(self.exchanges.last_sequence);
+        self.batches.open();
+        // Defer the pop while a sub-request for its queue is unfinished. A pop without a partition
+        // goes through the queue's home shard and could overtake a command sent directly to the
+        // partition. A pop with a partition could overtake a push that is blocked on eviction.
+        let mut defer_pop = false;
+        let is_pop_queue = |queue: &str| {
+            let pop = exchange.pop.as_ref();
+            pop.is_some_and(|pop| pop.queue.as_str() == queue)
+        };
+        for (index, ack) in exchange.acks.into_iter().enumerate() {
+            let may_be_overtaken = is_pop_queue(ack.queue.as_str())
+                && !self.shares_channel(tenant, &ack, exchange.pop.as_ref());
+            let id = self.exchanges.next_id(self.core);
+            let done = match self.run_sub_request(now, id, tenant, Command::Ack(ack), rejection) {
+                Outcome::Ready { reply, command } => Some((command, reply)),
+                Outcome::Parked | Outcome::Forwarded => {
+                    starting.pending.push((id, SubRequestIndex::Ack(index)));
+                    defer_pop |= may_be_overtaken;
+                    None
+                }
+            };
+            starting.acks.push(done);
+        }
+        for (index, push) in exchange.pushes.into_iter().enumerate() {
+            let is_pop_queue = is_pop_queue(push.queue.as_str());
+            let id = self.exchanges.next_id(self.core);
+            let reply = self.run_sub_request(now, id, tenant, Command::Push(push), rejection);
+            let reply = reply.reply();
+            if reply.is_none() {
+                starting.pending.push((id, SubRequestIndex::Push(index)));
+                defer_pop |= is_pop_queue;
+            }
+            starting.pushes.push(reply);
+        }
+        match exchange.pop {
+            None => {}
+            Some(pop) if defer_pop => starting.pop_state = PopState::Deferred(pop.into_owned()),
+            Some(pop) => self.begin_pop(now, tenant, pop, rejection, &mut starting),
+        }
+        self.send_batches();
+        self.finish_or_register(client, tenant, starting)
+    }
+
+    /// Whether the pop starts on the shard that gets all of the acks, so that it cannot overtake them.
+    fn shares_channel(&self, tenant: TenantId, ack: &Ack<'_>, pop: Option<&Pop<'_>>) -> bool {
+        let partition = pop
+            .and_then(|pop| pop.partition.as_ref())
+            .map_or(DEFAULT_PARTITION, |name| name.as_str());
+        let owner = routing::owner(tenant, ack.queue.as_str(), partition, self.shards);
+        routing::route_acks(tenant, ack, self.shards) == routing::ShardTarget::Shard(owner)
+    }
+
+    fn begin_pop(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        pop: Pop<'_>,
+        rejection: Option<&RequestError>,
+        starting: &mut StartingExchange<'_>,
+    ) {
+        let id = self.exchanges.next_id(self.core);
+        match self.run_sub_request(now, id, tenant, Command::Pop(pop), rejection) {
+            Outcome::Ready { reply, .. } => starting.pop = Some(reply),
+            outcome => {
+                starting.is_parked =
+                    matches!(outcome, Outcome::Parked) && starting.pending.is_empty();
+                starting.pop_state = PopState::Running(id);
+                starting.pending.push((id, SubRequestIndex::Pop));
+            }
+        }
+    }
+
+    fn run_sub_request<'a>(
+        &mut self,
+        now: MonoTime,
+        id: RequestId,
+        tenant: TenantId,
+        mut command: Command<'a>,
+        rejection: Option<&RequestError>,
+    ) -> Outcome<'a> {
+        // Empty pushes skip admission, as on the push route.
+        let is_empty_push = matches!(&command, Command::Push(push) if push.payloads.is_empty());
+        if let Some(err) = rejection.filter(|_| !is_empty_push) {
+            let reply = Reply::Rejected(err.clone());
+            return Outcome::Ready { reply, command };
+        }
+        if let Some(reply) = self.prepare(now, tenant, &mut command) {
+            return Outcome::Ready { reply, command };
+        }
+        self.command(now, id, tenant, command)
+    }
+
+    fn finish_or_register<'a>(
+        &mut self,
+        client: RequestId,
+        tenant: TenantId,
+        starting: StartingExchange<'a>,
+    ) -> ExchangeOutcome<'a> {
+        let before = self.exchanges.starting_after.take();
+        if starting.is_done() {
+            return ExchangeOutcome::Ready(Exchanged {
+                acks: starting.acks.into_iter().flatten().collect(),
+                pushes: starting.pushes.into_iter().flatten().collect(),
+                pop: starting.pop,
+            });
+        }
+        let owned = |(command, reply): (Command<'_>, Reply)| (command.into_owned(), reply);
+        let deferred = usize::from(matches!(starting.pop_state, PopState::Deferred(_)));
+        let is_parked = starting.is_parked;
+        let key = self.exchanges.pending.insert(PendingExchange {
+            client,
+            tenant,
+            acks: starting
+                .acks
+                .into_iter()
+                .map(|ack| ack.map(owned))
+                .collect(),
+            pushes: starting.pushes,
+            pop: starting.pop,
+            pop_state: starting.pop_state,
+            sub_requests: before.expect("set by `exchange`") + 1..self.exchanges.last_sequence + 1,
+            remaining: starting.pending.len() + deferred,
+            half_closed: false,
+        });
+        for (id, position) in starting.pending {
+            self.exchanges
+                .sub_requests
+                .insert(id.request, (key, position));
+        }
+        let before = self.exchanges.by_client.insert(client, key);
+        assert!(before.is_none(), "duplicate request id");
+        for completion in std::mem::take(&mut self.exchanges.early) {
+            self.complete(completion);
+        }
+        if is_parked {
+            ExchangeOutcome::Parked
+        } else {
+            ExchangeOutcome::Forwarded
+        }
+    }
+
+    pub(crate) fn run_ready_pops(&mut self, now: MonoTime) {
+        while let Some(key) = self.exchanges.ready_pops.pop() {
+            let Some(exchange) = self.exchanges.pending.get_mut(key) else {
+                continue;
+            };
+            let PopState::Deferred(pop) =
+                std::mem::replace(&mut exchange.pop_state, PopState::Done)
+            else {
+                continue;
+            };
+            let (client, tenant) = (exchange.client, exchange.tenant);
+            let half_closed = exchange.half_closed;
+            let id = self.exchanges.next_id(self.core);
+            self.exchanges.pending[key].pop_state = PopState::Running(id);
+            self.exchanges
+                .sub_requests
+                .insert(id.request, (key, SubRequestIndex::Pop));
+            // Ephemeral queues may have been paused since the exchange started.
+            let rejection = self.registry.admits(tenant).err();
+            let outcome =
+                self.run_sub_request(now, id, tenant, Command::Pop(pop), rejection.as_ref());
+            if let Outcome::Ready { reply, .. } = outcome {
+                self.complete(Completion {
+                    client: id,
+                    reply,
+                    command: None,
+                });
+            } else if half_closed {
+                self.half_close_exchange(now, client);
+            }
+        }
+    }
+
+    /// Cancels an exchange and requeues the messages of its pop. Returns `false` if `client` is not
+    /// a pending exchange.
+    pub(crate) fn cancel_exchange(&mut self, now: MonoTime, client: RequestId) -> bool {
+        let Some(key) = self.exchanges.by_client.remove(&client) else {
+            return false;
+        };
+        let exchange = self.exchanges.pending.remove(key);
+        for id in exchange.sub_requests {
+            self.exchanges.sub_requests.remove(&id);
+        }
+        self.exchanges.ready_pops.retain(|next| *next != key);
+        match exchange.pop_state {
+            PopState::Running(id) => {
+                self.exchanges.sub_requests.remove(&id.request);
+                self.cancel(now, id);
+            }
+            PopState::Done | PopState::Deferred(_) => {}
+        }
+        if let Some(Reply::Popped(popped)) = exchange.pop
+            && !popped.messages.is_empty()
+        {
+            self.requeue(now, popped);
+        }
+        true
+    }
+
+    /// Stops the exchange's pop from waiting. Returns `false` if `client` is not a pending
+    /// exchange.
+    pub(crate) fn half_close_exchange(&mut self, now: MonoTime, client: RequestId) -> bool {
+        let Some(&key) = self.exchanges.by_client.get(&client) else {
+            return false;
+        };
+        self.exchanges.pending[key].half_closed = true;
+        if let Some(id) = self.exchanges.running_pop(client) {
+            if self.is_in_flight(id) {
+                self.on_half_close(now, id);
+            } else if self.shard().is_parked(id) {
+                self.cancel(now, id);
+                self.complete(Completion {
+                    client: id,
+                    reply: Reply::Gone,
+                    command: None,
+                });
+            }
+        }
+        true
+    }
+}
+
+/// Returns the messages that an exchange popped, if any.
+pub(crate) fn popped_by(exchanged: Exchanged<'_>) -> Option<Popped> {
+    match exchanged.pop {
+        Some(Reply::Popped(popped)) if !popped.messages.is_empty() => Some(popped),
+        _ => None,
+    }
+}

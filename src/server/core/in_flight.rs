@@ -1,0 +1,166 @@
+//! State that the connection's core keeps for a request while it waits for the reply.
+
+use hashbrown::HashMap;
+
+use crate::durable::api::DurableContext;
+use crate::ephemeral::types::{Ack, AckOutcome, Command, Pop, Reply};
+use crate::types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
+
+#[derive(Debug)]
+pub(crate) enum PendingRequest {
+    /// A command that is kept because the response echoes parts of it.
+    Command(Command<'static>),
+    LongPoll(LongPoll),
+    /// Acks for partitions on several shards.
+    Acks(SplitAcks),
+    Durable(PendingDurable),
+}
+
+#[derive(Debug)]
+pub(crate) struct PendingDurable {
+    pub(crate) log_group: LogGroup,
+    pub(crate) context: DurableContext,
+    /// Only long polls are cancelled on disconnect and at shutdown.
+    pub(crate) is_long_poll: bool,
+    pub(crate) is_push: bool,
+}
+
+/// An ephemeral long poll.
+#[derive(Debug)]
+pub(crate) struct LongPoll {
+    /// The shard on which it parks.
+    pub(crate) core: u16,
+    /// The request to resend after [`Reply::Missed`]. Only pops without a partition can miss.
+    pub(crate) pop: Option<(TenantId, Pop<'static>)>,
+    /// Arrival time, preserved when the pop is resent.
+    pub(crate) since: MonoTime,
+    pub(crate) deadline: MonoTime,
+    pub(crate) half_closed: bool,
+}
+
+impl LongPoll {
+    /// Returns the pop to resend, with its timeout reduced to the remaining time.
+    pub(crate) fn to_retry(&self, now: MonoTime) -> Option<(TenantId, Pop<'static>)> {
+        let (tenant, pop) = self.pop.as_ref()?;
+        let remaining = self.deadline.since(now).as_micros().div_ceil(1_000);
+        let pop = Pop {
+            wait_ms: Some(remaining as u64),
+            since: Some(self.since),
+            ..pop.clone()
+        };
+        Some((*tenant, pop))
+    }
+}
+
+/// Reassembles the results of an ack request that was split across shards.
+#[derive(Debug)]
+pub(crate) struct SplitAcks {
+    command: Command<'static>,
+    outcomes: Vec<AckOutcome>,
+    /// Each shard, with the indices of its acks in the request.
+    parts: Vec<(u16, Vec<usize>)>,
+    /// Number of shards that have not replied.
+    remaining: usize,
+    rejection: Option<RequestError>,
+}
+
+impl SplitAcks {
+    /// Groups acks by owning shard. Returns the tracking state and one request per shard.
+    pub(crate) fn split(
+        ack: Ack<'static>,
+        owner: impl Fn(&str) -> u16,
+    ) -> (SplitAcks, Vec<(u16, Ack<'static>)>) {
+        let mut parts: Vec<(u16, Vec<usize>)> = Vec::new();
+        for (index, item) in ack.acks.iter().enumerate() {
+            let owner = owner(&item.id);
+            match parts.iter_mut().find(|(known, _)| *known == owner) {
+                Some((_, indices)) => indices.push(index),
+                None => parts.push((owner, vec![index])),
+            }
+        }
+        let part_of = |indices: &Vec<usize>| Ack {
+            queue: ack.queue.clone(),
+            group: ack.group.clone(),
+            acks: indices
+                .iter()
+                .map(|&index| ack.acks[index].clone())
+                .collect(),
+        };
+        let requests = parts
+            .iter()
+            .map(|(owner, indices)| (*owner, part_of(indices)))
+            .collect();
+        let pending = SplitAcks {
+            outcomes: vec![AckOutcome::Unknown; ack.acks.len()],
+            remaining: parts.len(),
+            parts,
+            rejection: None,
+            command: Command::Ack(ack),
+        };
+        (pending, requests)
+    }
+
+    /// Records one shard's reply. Returns `true` once all shards have replied.
+    pub(crate) fn join(&mut self, owner: u16, reply: Reply) -> bool {
+        let part = self.parts.iter().find(|(known, _)| *known == owner);
+        let (_, indices) = part.expect("reply from a shard that received no acks");
+        match reply {
+            Reply::Acked(outcomes) => {
+                for (&index, outcome) in indices.iter().zip(outcomes) {
+                    self.outcomes[index] = outcome;
+                }
+            }
+            Reply::Rejected(err) => self.rejection = Some(err),
+            other => panic!("unexpected reply to an ack: {other:?}"),
+        }
+        self.remaining -= 1;
+        self.remaining == 0
+    }
+
+    /// Returns the combined reply and the original command.
+    pub(crate) fn finish(self) -> (Reply, Command<'static>) {
+        let reply = match self.rejection {
+            Some(err) => Reply::Rejected(err),
+            None => Reply::Acked(self.outcomes),
+        };
+        (reply, self.command)
+    }
+}
+
+pub(crate) type InFlightRequests = HashMap<RequestId, PendingRequest>;
+
+#[cfg(test)]
+mod tests {
+    use std::borrow::Cow;
+
+    use super::*;
+    use crate::ephemeral::types::{AckItem, AckStatus};
+    use crate::types::{GroupName, QueueName};
+
+    #[test]
+    fn outcomes_keep_request_order() {
+        let item = |id: &'static str| AckItem {
+            id: Cow::Borrowed(id),
+            status: AckStatus::Completed,
+            attempts: None,
+        };
+        let ack = Ack {
+            queue: QueueName::new("q").unwrap(),
+            group: GroupName::QUEUE_MODE,
+            acks: vec![item("b1"), item("a1"), item("b2")],
+        };
+        let (mut pending, requests) = SplitAcks::split(ack, |id| u16::from(id.starts_with('b')));
+        assert_eq!(requests.len(), 2);
+        assert_eq!((requests[0].0, requests[0].1.acks.len()), (1, 2));
+        assert!(!pending.join(0, Reply::Acked(vec![AckOutcome::Stale])));
+        let from_shard_1 = vec![AckOutcome::Acked, AckOutcome::Redelivered];
+        assert!(pending.join(1, Reply::Acked(from_shard_1)));
+        let (reply, _) = pending.finish();
+        let expected = [
+            AckOutcome::Acked,
+            AckOutcome::Stale,
+            AckOutcome::Redelivered,
+        ];
+        assert!(matches!(reply, Reply::Acked(outcomes) if outcomes == expected));
+    }
+}

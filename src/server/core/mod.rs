@@ -1,0 +1,742 @@
+//! The logic of one shard core: runs a command on the local shard or forwards it to the owning
+//! core, and matches the replies to their requests.
+//!
+//! It uses no sockets, clock or async runtime, so the seeded simulation runs this same code. After
+//! each input, the caller drains the completions and calls [`ShardCore::flush`].
+
+mod batch;
+pub mod durable;
+pub mod exchange;
+pub mod frame;
+mod in_flight;
+mod policies;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::engine_handle::EngineHandle;
+use crate::catalog::CatalogOp;
+use crate::channel::MeshEndpoint;
+use crate::ephemeral::registry::QueueRegistry;
+use crate::ephemeral::routing;
+use crate::ephemeral::routing::ShardTarget;
+use crate::ephemeral::shard::{Effect, Shard, Statistics};
+use crate::ephemeral::types::{Command, Pop, Popped, Pushed, Reply, ShardMessage};
+use crate::types::{LogGroups, MonoTime, PauseTarget, RequestError, RequestId, TenantId, cores_of};
+use batch::Batches;
+use durable::{PendingNotifications, WorkerCompletion};
+use exchange::Exchanges;
+use frame::{Forwarded, Frame, ReplyFrame};
+use in_flight::{InFlightRequests, LongPoll, PendingRequest, SplitAcks};
+
+/// The deferred reply to an ephemeral request from one of this core's connections.
+#[derive(Debug)]
+pub struct Completion {
+    pub client: RequestId,
+    /// [`Reply::Gone`] ends the request without a response.
+    pub reply: Reply,
+    /// The command, if the response echoes parts of it.
+    pub command: Option<Command<'static>>,
+}
+
+/// The immediate result of submitting a command.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "short-lived stack value, and the large variant is the common one"
+)]
+#[derive(Debug)]
+pub enum Outcome<'a> {
+    /// The command is returned because the response may echo parts of it.
+    Ready { reply: Reply, command: Command<'a> },
+    /// A long poll is waiting on this core. The reply comes from [`ShardCore::next_completion`].
+    Parked,
+    /// Another thread is involved. The reply comes from [`ShardCore::next_completion`].
+    Forwarded,
+}
+
+impl Outcome<'_> {
+    /// Returns the reply if it is ready.
+    pub fn reply(self) -> Option<Reply> {
+        match self {
+            Outcome::Ready { reply, .. } => Some(reply),
+            Outcome::Parked | Outcome::Forwarded => None,
+        }
+    }
+}
+
+/// A shard, its channels to the other threads, and the unfinished requests of its connections.
+#[derive(Debug)]
+pub struct ShardCore {
+    core: u16,
+    shards: u16,
+    shard: Shard,
+    mesh: MeshEndpoint<Frame>,
+    registry: Arc<QueueRegistry>,
+    exchanges: Exchanges,
+    batches: Batches,
+    /// Number of durable pushes in `in_flight`.
+    durable_pushes: Vec<usize>,
+    /// `None` if the broker has no database.
+    engine: Option<EngineHandle>,
+    notifications: PendingNotifications,
+    in_flight: InFlightRequests,
+    /// Long polls that found the other shards empty and must be parked again.
+    missed: VecDeque<RequestId>,
+    /// Scratch buffer, reused to avoid allocation.
+    effects: Vec<Effect>,
+    completions: VecDeque<Completion>,
+    worker_completions: VecDeque<WorkerCompletion>,
+    stopping: bool,
+}
+
+const SHARD_OVERLOADED: Reply = Reply::Rejected(RequestError::Overloaded {
+    text: "shard overloaded; retry shortly",
+});
+
+impl ShardCore {
+    /// Creates a core without a database; see [`ShardCore::with_engine`].
+    pub fn new(mesh: MeshEndpoint<Frame>, shard: Shard, registry: Arc<QueueRegistry>) -> ShardCore {
+        ShardCore {
+            core: mesh.core(),
+            batches: Batches::new(mesh.cores()),
+            shards: registry.config().shards,
+            shard,
+            mesh,
+            registry,
+            exchanges: Exchanges::default(),
+            durable_pushes: vec![0; LogGroups::MAX as usize],
+            engine: None,
+            notifications: PendingNotifications::default(),
+            in_flight: InFlightRequests::default(),
+            missed: VecDeque::new(),
+            effects: Vec::new(),
+            completions: VecDeque::new(),
+            worker_completions: VecDeque::new(),
+            stopping: false,
+        }
+    }
+
+    /// Enables durable requests and persistent declarations.
+    pub fn with_engine(mut self, engine: EngineHandle) -> ShardCore {
+        self.shard.use_catalog();
+        ShardCore {
+            engine: Some(engine),
+            ..self
+        }
+    }
+
+    /// Runs a command from one of this core's connections, or forwards it to its owner. Call
+    /// [`ShardCore::prepare`] first.
+    ///
+    /// This may also complete other requests, such as a long poll that a push satisfies.
+    pub fn command<'a>(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        command: Command<'a>,
+    ) -> Outcome<'a> {
+        if self.needs_catalog(tenant, &command) {
+            if let Command::Configure(configure) = &command
+                && let Some(queue) = self.registry.peek(tenant, configure.queue.as_str())
+            {
+                // The queue must not expire while the declaration is being committed.
+                queue.renew(now);
+            }
+            return self.forward_to_catalog(client, tenant, command);
+        }
+        match routing::route(tenant, &command, self.shards) {
+            ShardTarget::Shard(owner) if owner != self.core => {
+                self.forward(now, owner, client, tenant, command)
+            }
+            ShardTarget::Split => self.split_acks(now, client, tenant, command),
+            ShardTarget::Shard(_) | ShardTarget::Any => {
+                self.run_local(now, client, tenant, command)
+            }
+        }
+    }
+
+    fn needs_catalog(&self, tenant: TenantId, command: &Command<'_>) -> bool {
+        let engine = self.engine.as_ref();
+        engine.is_some_and(|engine| engine.needs_catalog(&self.registry, tenant, command))
+    }
+
+    /// The catalog commits the change and then forwards the command to the queue's home shard,
+    /// which replies.
+    fn forward_to_catalog<'a>(
+        &mut self,
+        client: RequestId,
+        tenant: TenantId,
+        command: Command<'a>,
+    ) -> Outcome<'a> {
+        let op = match command.clone().into_owned() {
+            Command::Configure(configure) => CatalogOp::Declare(configure),
+            Command::Delete(queue) => CatalogOp::Remove(queue),
+            other => panic!("not a catalog command: {other:?}"),
+        };
+        if let Err(err) = self.send_to_catalog(client, tenant, op) {
+            let reply = Reply::Rejected(err);
+            return Outcome::Ready { reply, command };
+        }
+        let before = self
+            .in_flight
+            .insert(client, PendingRequest::Command(command.into_owned()));
+        assert!(before.is_none(), "duplicate request id");
+        Outcome::Forwarded
+    }
+
+    fn send_to_catalog(
+        &self,
+        client: RequestId,
+        tenant: TenantId,
+        op: CatalogOp,
+    ) -> Result<(), RequestError> {
+        let engine = self
+            .engine
+            .as_ref()
+            .expect("the caller checked for an engine");
+        engine.send_to_catalog(client, tenant, op)
+    }
+
+    /// Sends switch changes to the catalog, which replies to the last. Returns `None` if the
+    /// broker has no database.
+    pub fn set_enabled(
+        &self,
+        client: RequestId,
+        switches: &[(PauseTarget, bool)],
+    ) -> Option<Result<(), RequestError>> {
+        self.engine.as_ref()?;
+        let clients = std::iter::repeat_n(RequestId::NONE, switches.len() - 1).chain([client]);
+        Some(
+            clients
+                .zip(switches)
+                .try_for_each(|(client, &(target, enabled))| {
+                    self.send_to_catalog(
+                        client,
+                        TenantId::DEFAULT,
+                        CatalogOp::SetEnabled { target, enabled },
+                    )
+                }),
+        )
+    }
+
+    fn run_local<'a>(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        mut command: Command<'a>,
+    ) -> Outcome<'a> {
+        if self.any_channel_full(tenant, &command) {
+            let reply = SHARD_OVERLOADED;
+            return Outcome::Ready { reply, command };
+        }
+        self.shard
+            .apply(now, client, tenant, &mut command, &mut self.effects);
+        let current_reply = self.dispatch_effects(Some(client));
+        self.run_deferred(now);
+        if let Some(reply) = current_reply {
+            return Outcome::Ready { reply, command };
+        }
+        // A pop on one partition never leaves this shard, so it needs no in-flight entry.
+        let stays_local = matches!(&command, Command::Pop(pop) if pop.partition.is_some());
+        if (self.shards > 1 && !stays_local) || routing::whole_queue(&command).is_some() {
+            self.track_in_flight(now, self.core, client, tenant, command);
+        }
+        if self.shard.is_parked(client) {
+            Outcome::Parked
+        } else {
+            Outcome::Forwarded
+        }
+    }
+
+    /// Backpressure for whole-queue commands, which start only if every shard of the queue can
+    /// accept a frame.
+    fn any_channel_full(&self, tenant: TenantId, command: &Command<'_>) -> bool {
+        let queue = routing::whole_queue(command).filter(|_| self.shards > 1);
+        let shared = queue.and_then(|queue| self.registry.peek(tenant, queue));
+        let others = shared.map_or(0, |shared| shared.shards() & !(1 << self.core));
+        cores_of(others).any(|core| !self.mesh.has_capacity(core))
+    }
+
+    fn forward<'a>(
+        &mut self,
+        now: MonoTime,
+        owner: u16,
+        client: RequestId,
+        tenant: TenantId,
+        command: Command<'a>,
+    ) -> Outcome<'a> {
+        if !self.mesh.has_capacity(owner) {
+            let reply = SHARD_OVERLOADED;
+            return Outcome::Ready { reply, command };
+        }
+        let owned = command.into_owned();
+        if !matches!(owned, Command::Push(_)) {
+            self.track_in_flight(now, owner, client, tenant, owned.clone());
+        }
+        self.send_request(owner, client, tenant, owned);
+        Outcome::Forwarded
+    }
+
+    /// Saves the state needed to encode a deferred reply, or to cancel or repeat a long poll.
+    fn track_in_flight(
+        &mut self,
+        now: MonoTime,
+        core: u16,
+        client: RequestId,
+        tenant: TenantId,
+        command: Command<'_>,
+    ) {
+        let pending = match command {
+            Command::Push(_) | Command::Queues(_) => return,
+            Command::Pop(pop) => {
+                let Some(wait_ms) = pop.wait_ms else {
+                    return;
+                };
+                PendingRequest::LongPoll(LongPoll {
+                    core,
+                    pop: pop.partition.is_none().then(|| (tenant, pop.into_owned())),
+                    since: now,
+                    deadline: now.after_ms(wait_ms),
+                    half_closed: false,
+                })
+            }
+            other => PendingRequest::Command(other.into_owned()),
+        };
+        let before = self.in_flight.insert(client, pending);
+        assert!(before.is_none(), "duplicate request id");
+    }
+
+    /// Sends each owning shard its share of the acks. Sends nothing if any of the channels is full.
+    fn split_acks<'a>(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        command: Command<'a>,
+    ) -> Outcome<'a> {
+        let Command::Ack(ack) = command else {
+            panic!("only acks can be split: {command:?}");
+        };
+        let (core, shards) = (self.core, self.shards);
+        let queue = ack.queue.as_str().to_owned();
+        let owner = |id: &str| routing::owner_of_id(tenant, &queue, id, shards);
+        let full = |id: &str| owner(id) != core && !self.mesh.has_capacity(owner(id));
+        if ack.acks.iter().any(|item| full(&item.id)) {
+            let (reply, command) = (SHARD_OVERLOADED, Command::Ack(ack));
+            return Outcome::Ready { reply, command };
+        }
+        let (pending, parts) = SplitAcks::split(ack.into_owned(), owner);
+        self.in_flight.insert(client, PendingRequest::Acks(pending));
+        for (owner, part) in parts {
+            let mut part = Command::Ack(part);
+            if owner == core {
+                self.shard
+                    .apply(now, client, tenant, &mut part, &mut self.effects);
+                self.dispatch_effects(None);
+            } else {
+                self.send_request(owner, client, tenant, part);
+            }
+        }
+        Outcome::Forwarded
+    }
+
+    /// Processes a frame from another thread.
+    pub fn receive(&mut self, now: MonoTime, from: u16, frame: Frame) {
+        match frame {
+            Frame::Request(request) => self.run_forwarded(now, from, *request),
+            Frame::Requests(requests) => {
+                self.batches.open();
+                for request in requests {
+                    self.run_forwarded(now, from, request);
+                }
+                self.send_batches();
+            }
+            Frame::Replies(replies) => {
+                for ReplyFrame { client, reply } in replies {
+                    self.on_reply(from, client, reply);
+                }
+            }
+            Frame::Cancel(client) => self.run(|shard, effects| shard.cancel(now, client, effects)),
+            Frame::HalfClose(client) => {
+                self.run(|shard, effects| shard.on_half_close(now, client, effects))
+            }
+            Frame::Requeue(popped) => {
+                self.run(|shard, effects| shard.requeue(now, *popped, effects));
+            }
+            Frame::Reply(frame) => self.on_reply(from, frame.client, frame.reply),
+            Frame::WorkerReply(frame) => self.on_worker_reply(frame.client, frame.reply),
+            Frame::Shard(message) => {
+                self.run(|shard, effects| shard.on_message(now, from, *message, effects));
+            }
+            Frame::Pause => self.run(|shard, effects| shard.reject_all_waiters(now, effects)),
+        }
+        self.run_deferred(now);
+    }
+
+    /// Processes the next incoming frame. Returns `false` if there is none.
+    pub fn receive_next(&mut self, now: MonoTime) -> bool {
+        let Some((from, frame)) = self.mesh.receive() else {
+            return false;
+        };
+        self.receive(now, from, frame);
+        true
+    }
+
+    /// Runs a forwarded command. Senders numbered above the shards are worker threads; their
+    /// commands are already committed and must not be rejected.
+    fn run_forwarded(&mut self, now: MonoTime, from: u16, request: Forwarded) {
+        let Forwarded {
+            client,
+            tenant,
+            mut command,
+        } = request;
+        if let Command::Pop(pop) = &mut command
+            && self.stopping
+        {
+            pop.wait_ms = None;
+        }
+        let rejection = if from >= self.shards {
+            None
+        } else if self.registry.paused() {
+            // The sender admitted the request before the pause began.
+            Some(Reply::Rejected(RequestError::Paused))
+        } else if let Command::Delete(queue) = &command
+            && self.needs_catalog(tenant, &command)
+        {
+            // The queue was declared after the sender checked.
+            let Err(err) = self.send_to_catalog(client, tenant, CatalogOp::Remove(queue.clone()))
+            else {
+                return;
+            };
+            Some(Reply::Rejected(err))
+        } else {
+            self.any_channel_full(tenant, &command)
+                .then_some(SHARD_OVERLOADED)
+        };
+        match rejection {
+            Some(reply) => self.effects.push(Effect::Reply { client, reply }),
+            None => self
+                .shard
+                .apply(now, client, tenant, &mut command, &mut self.effects),
+        }
+        self.dispatch_effects(None);
+    }
+
+    /// Routes the shard's effects to their destinations. The reply to `current` is returned
+    /// instead.
+    fn dispatch_effects(&mut self, current: Option<RequestId>) -> Option<Reply> {
+        let mut current_reply = None;
+        let mut effects = std::mem::take(&mut self.effects);
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Reply { client, reply } if Some(client) == current => match reply {
+                    Reply::Missed => self.missed.push_back(client),
+                    reply => {
+                        assert!(current_reply.is_none(), "duplicate reply");
+                        current_reply = Some(reply);
+                    }
+                },
+                Effect::Reply { client, .. } if client == RequestId::NONE => {}
+                Effect::Reply { client, reply } if client.core == self.core => {
+                    self.on_reply(self.core, client, reply);
+                }
+                Effect::Reply { client, reply } => self.send_reply(client, reply),
+                Effect::Send { shard, message } => self.send_message(shard, message),
+            }
+        }
+        self.effects = effects;
+        current_reply
+    }
+
+    fn send_message(&mut self, shard: u16, message: ShardMessage) {
+        let is_reply = matches!(
+            message,
+            ShardMessage::EvictDone { .. } | ShardMessage::OpDone { .. }
+        );
+        let frame = Frame::Shard(Box::new(message));
+        if is_reply {
+            self.mesh.reply(shard, frame);
+        } else {
+            self.mesh.send(shard, frame);
+        }
+    }
+
+    /// Handles a reply to one of this core's requests. Split acks complete with their last part.
+    fn on_reply(&mut self, from: u16, client: RequestId, reply: Reply) {
+        if matches!(reply, Reply::Missed) {
+            self.missed.push_back(client);
+            return;
+        }
+        let (reply, command) = match self.in_flight.remove(&client) {
+            Some(PendingRequest::Acks(mut parts)) => {
+                if !parts.join(from, reply) {
+                    self.in_flight.insert(client, PendingRequest::Acks(parts));
+                    return;
+                }
+                let (reply, command) = parts.finish();
+                (reply, Some(command))
+            }
+            Some(PendingRequest::Command(command)) => (reply, Some(command)),
+            Some(PendingRequest::LongPoll(_) | PendingRequest::Durable(_)) | None => (reply, None),
+        };
+        self.complete(Completion {
+            client,
+            reply,
+            command,
+        });
+    }
+
+    /// Queues a completion, or adds it to the exchange that it belongs to.
+    fn complete(&mut self, completion: Completion) {
+        self.completions.extend(self.exchanges.gather(completion));
+    }
+
+    /// Runs follow-up work that cannot start while effects are being dispatched.
+    fn run_deferred(&mut self, now: MonoTime) {
+        self.remove_expired_declarations();
+        self.retry_missed(now);
+        while !self.exchanges.ready_pops.is_empty() {
+            self.run_ready_pops(now);
+            self.retry_missed(now);
+        }
+    }
+
+    /// Parks missed long polls again on their home shard, unless they have timed out or their
+    /// client has left.
+    fn retry_missed(&mut self, now: MonoTime) {
+        while let Some(client) = self.missed.pop_front() {
+            let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get(&client) else {
+                continue;
+            };
+            let (core, half_closed) = (wait.core, wait.half_closed);
+            let expired = self.stopping || wait.deadline <= now;
+            let (tenant, pop) = wait
+                .to_retry(now)
+                .expect("only pops without a partition can miss");
+            if half_closed || expired {
+                let reply = if half_closed {
+                    Reply::Gone
+                } else {
+                    Reply::Popped(self.shard.empty_pop(tenant, &pop))
+                };
+                self.on_reply(self.core, client, reply);
+            } else if core == self.core {
+                self.park_again(now, client, tenant, pop);
+            } else {
+                self.send_request(core, client, tenant, Command::Pop(pop));
+            }
+        }
+    }
+
+    fn park_again(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        pop: Pop<'static>,
+    ) {
+        if self.registry.paused() {
+            self.on_reply(self.core, client, Reply::Rejected(RequestError::Paused));
+            return;
+        }
+        let mut command = Command::Pop(pop);
+        self.run(|shard, effects| shard.apply(now, client, tenant, &mut command, effects));
+    }
+
+    /// Applies the checks that precede routing: charges a push to the tenant's rate limit, and
+    /// disables long polling during shutdown.
+    ///
+    /// Returns a reply if the command must not run, because it is rate-limited or an empty push.
+    pub fn prepare(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        command: &mut Command<'_>,
+    ) -> Option<Reply> {
+        match command {
+            Command::Push(push) if push.payloads.is_empty() => {
+                Some(Reply::Pushed(Pushed::without_ttl(0)))
+            }
+            Command::Push(push) => {
+                let messages = push.payloads.len() as u64;
+                let charged = self.shard.charge(now, tenant, messages);
+                charged.err().map(Reply::Rejected)
+            }
+            Command::Pop(pop) if self.stopping => {
+                pop.wait_ms = None;
+                None
+            }
+            _ => None,
+        }
+    }
+
+    /// Frees some of the queues that have moved between brokers. Returns `false` if none is left.
+    pub(crate) fn discard_moved_queues(&mut self, now: MonoTime) -> bool {
+        for _ in 0..crate::limits::DUE_STEP_MAX {
+            let Some(queue) = self.registry.next_wiped(self.core) else {
+                return false;
+            };
+            self.receive(
+                now,
+                self.core,
+                Frame::Shard(Box::new(ShardMessage::Reload(queue))),
+            );
+        }
+        true
+    }
+
+    /// Processes expired deadlines.
+    pub fn tick(&mut self, now: MonoTime) {
+        self.run(|shard, effects| shard.run_due(now, effects));
+        self.run_deferred(now);
+        if self
+            .notifications
+            .next_deadline()
+            .is_some_and(|at| at <= now)
+        {
+            self.retry_notifications(now);
+        }
+    }
+
+    /// When [`ShardCore::tick`] must next be called.
+    pub fn next_deadline(&self) -> Option<MonoTime> {
+        let notifications = self.notifications.next_deadline();
+        notifications
+            .into_iter()
+            .chain(self.shard.next_deadline())
+            .min()
+    }
+
+    /// Cancels an unfinished request whose client has disconnected.
+    pub fn cancel(&mut self, now: MonoTime, client: RequestId) {
+        if self.cancel_exchange(now, client) {
+            return;
+        }
+        match self.in_flight.remove(&client) {
+            Some(PendingRequest::LongPoll(wait)) if wait.core != self.core => {
+                self.mesh.send(wait.core, Frame::Cancel(client));
+            }
+            Some(PendingRequest::Durable(pending)) => self.cancel_durable(now, client, &pending),
+            _ => self.run(|shard, effects| shard.cancel(now, client, effects)),
+        }
+        self.run_deferred(now);
+    }
+
+    /// Ends a forwarded long poll early because its client has sent FIN. Other requests continue.
+    pub fn on_half_close(&mut self, now: MonoTime, client: RequestId) {
+        if self.half_close_exchange(now, client) {
+            return;
+        }
+        let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get_mut(&client) else {
+            return;
+        };
+        wait.half_closed = true;
+        if wait.core == self.core {
+            self.run(|shard, effects| shard.on_half_close(now, client, effects));
+        } else {
+            self.mesh.send(wait.core, Frame::HalfClose(client));
+        }
+        self.run_deferred(now);
+    }
+
+    /// Returns undelivered messages to their owning shards, without charging a delivery attempt.
+    pub fn requeue(&mut self, now: MonoTime, mut popped: Popped) {
+        while let Some(first) = popped.messages.first() {
+            let (tenant, queue) = (popped.tenant, Arc::clone(&popped.queue));
+            let owner = |partition: &str| routing::owner(tenant, &queue, partition, self.shards);
+            let owner_of_first = owner(&first.partition);
+            let (current, rest) = popped
+                .messages
+                .into_iter()
+                .partition(|message| owner(&message.partition) == owner_of_first);
+            let part = Popped {
+                charge: Default::default(),
+                queue: Arc::clone(&queue),
+                messages: current,
+                ..popped
+            };
+            if owner_of_first == self.core {
+                self.run(|shard, effects| shard.requeue(now, part, effects));
+            } else {
+                self.mesh
+                    .send(owner_of_first, Frame::Requeue(Box::new(part)));
+            }
+            popped.messages = rest;
+            popped.queue = queue;
+        }
+        self.run_deferred(now);
+    }
+
+    /// Rejects the ephemeral long polls of all shards after a pause.
+    pub fn reject_all_waiters(&mut self, now: MonoTime) {
+        for core in (0..self.shards).filter(|&core| core != self.core) {
+            self.mesh.send(core, Frame::Pause);
+        }
+        self.run(|shard, effects| shard.reject_all_waiters(now, effects));
+    }
+
+    /// Begins shutdown: parked long polls return empty, and new ones do not wait.
+    pub fn stop(&mut self, now: MonoTime) {
+        self.stopping = true;
+        self.run(|shard, effects| shard.drain_waiters(now, effects));
+        self.end_durable_long_polls(now);
+        self.run_deferred(now);
+    }
+
+    /// Takes the oldest completed ephemeral request.
+    pub fn next_completion(&mut self) -> Option<Completion> {
+        self.completions.pop_front()
+    }
+
+    /// Retries frames that met a full channel. Returns the mask of cores that the caller must wake.
+    pub fn flush(&mut self) -> u64 {
+        self.mesh.flush();
+        self.mesh.take_wakeups()
+    }
+
+    /// Marks the core as sleeping, so that senders wake it. Fails if a frame is waiting.
+    pub fn try_sleep(&mut self) -> bool {
+        self.mesh.try_sleep()
+    }
+
+    pub fn wake(&mut self) {
+        self.mesh.wake();
+    }
+
+    pub fn mesh(&self) -> &MeshEndpoint<Frame> {
+        &self.mesh
+    }
+
+    pub fn mesh_mut(&mut self) -> &mut MeshEndpoint<Frame> {
+        &mut self.mesh
+    }
+
+    pub fn statistics(&self) -> Statistics {
+        self.shard.statistics()
+    }
+
+    /// Number of long polls parked on this shard.
+    pub fn parked(&self) -> usize {
+        self.shard.parked()
+    }
+
+    /// Number of unfinished requests and exchanges that this core is tracking.
+    pub fn in_flight_count(&self) -> usize {
+        self.in_flight.len() + self.exchanges.len()
+    }
+
+    fn is_in_flight(&self, client: RequestId) -> bool {
+        self.in_flight.contains_key(&client)
+    }
+
+    pub fn shard(&self) -> &Shard {
+        &self.shard
+    }
+
+    fn run(&mut self, operation: impl FnOnce(&mut Shard, &mut Vec<Effect>)) {
+        operation(&mut self.shard, &mut self.effects);
+        self.dispatch_effects(None);
+    }
+}

@@ -1,0 +1,74 @@
+//! Serves the policy and grant routes, and passes expired declarations to the catalog.
+
+use std::sync::Arc;
+
+use super::ShardCore;
+use crate::api::JsonResponse;
+use crate::catalog::api::{PolicyRequest, change_response, read_response};
+use crate::catalog::{CatalogOp, GrantOp};
+use crate::ephemeral::registry::OptionRules;
+use crate::types::{MonoTime, QueueName, RequestError, RequestId, TenantId};
+
+impl ShardCore {
+    /// Returns `None` if the catalog will reply. Without a database, policies are kept in memory.
+    pub(crate) fn policies(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        request: PolicyRequest,
+    ) -> Result<Option<JsonResponse>, RequestError> {
+        match (request, &self.engine) {
+            (PolicyRequest::Read(_), Some(engine)) if !engine.is_catalog_loaded() => {
+                Err(RequestError::DurableUnavailable {
+                    reason: "policies are not loaded yet; retry when PostgreSQL is available"
+                        .to_owned(),
+                    outcome_unknown: false,
+                })
+            }
+            (PolicyRequest::Read(name), _) => {
+                read_response(self.registry.policies().of(tenant), name.as_deref()).map(Some)
+            }
+            (PolicyRequest::Change(change), Some(engine)) => engine
+                .send_to_catalog(client, tenant, CatalogOp::Policy(change))
+                .map(|()| None),
+            (PolicyRequest::Change(change), None) => {
+                // Applies the tenant limit.
+                self.registry.tenant(tenant)?;
+                let mut had_effect = false;
+                self.registry.update_rules(|rules| {
+                    let changed = change.apply(tenant, &rules.policies);
+                    had_effect = changed.is_some();
+                    let policies = changed.map_or_else(|| Arc::clone(&rules.policies), Arc::new);
+                    OptionRules {
+                        policies,
+                        ..rules.clone()
+                    }
+                });
+                self.run(|shard, effects| shard.rematch(now, tenant, effects));
+                self.run_deferred(now);
+                change_response(&change, had_effect).map(Some)
+            }
+        }
+    }
+
+    /// On success the catalog will reply.
+    pub(crate) fn grants(&self, client: RequestId, op: Box<GrantOp>) -> Result<(), RequestError> {
+        let Some(engine) = &self.engine else {
+            return Err(RequestError::DurableUnavailable {
+                reason: "grants need PostgreSQL; start the broker with a database".to_owned(),
+                outcome_unknown: false,
+            });
+        };
+        engine.send_to_catalog(client, TenantId::DEFAULT, CatalogOp::Grants(op))
+    }
+
+    #[inline]
+    pub(super) fn remove_expired_declarations(&mut self) {
+        while let Some(queue) = self.shard.next_expired() {
+            let name = QueueName::new(queue.name.to_string()).expect("name was validated");
+            // If this fails, the shard reports the queue again.
+            let _ = self.send_to_catalog(RequestId::NONE, queue.tenant, CatalogOp::Remove(name));
+        }
+    }
+}

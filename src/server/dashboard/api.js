@@ -1,0 +1,80 @@
+// Calls to the broker. The token and tenant are kept only until the tab closes.
+
+import { useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
+
+const REFRESH_MS = 2000;
+
+/** A template tag that escapes its values for a URL. */
+export const url = (parts, ...values) => String.raw(parts, ...values.map(encodeURIComponent));
+
+/** Appends the parameters that are not empty. */
+export const withQuery = (path, params) =>
+  `${path}?${new URLSearchParams(Object.entries(params).filter(([, value]) => value))}`;
+
+/** Keeps large integers exact, in browsers that can. */
+const keepIntegers = (_, value, context) =>
+  typeof value === "number" && context && Math.abs(value) > Number.MAX_SAFE_INTEGER
+    ? JSON.rawJSON(context.source)
+    : value;
+
+export const parseJson = (text) => JSON.parse(text, keepIntegers);
+
+/** A path without a leading slash is below /api/v1. Errors have the HTTP `status`. */
+export async function call(method, path, body) {
+  const { token, tenant } = sessionStorage;
+  const headers = {
+    ...(token && { authorization: `Bearer ${token}` }),
+    ...(tenant && { "x-queen-tenant": tenant }),
+  };
+  const response = await fetch(path.startsWith("/") ? `.${path}` : `api/v1/${path}`, {
+    method,
+    headers,
+    body: JSON.stringify(body),
+  }).catch(() => {
+    throw new Error("The broker is not responding.");
+  });
+  const json = await response
+    .text()
+    .then(parseJson)
+    .catch(() => ({}));
+  if (response.ok) return json;
+  throw Object.assign(new Error(json.detail ?? json.error ?? `HTTP ${response.status}`), {
+    status: response.status,
+  });
+}
+
+export const get = (path) => call("GET", path);
+
+export const emit = (name, detail) => dispatchEvent(new CustomEvent(name, { detail }));
+
+export function useEvent(name, listener) {
+  useLayoutEffect(() => {
+    addEventListener(name, listener);
+    return () => removeEventListener(name, listener);
+  }, []);
+}
+
+/** Calls `load` while the page is visible, and after each action. Returns `{data}` or `{error}`. */
+export function usePolling(load, inputs = []) {
+  const [result, setResult] = useState({});
+  const [actions, setActions] = useState(0);
+  useEvent("action-done", () => setActions((count) => count + 1));
+  useEffect(() => {
+    let active = true;
+    (async () => {
+      while (active) {
+        const started = performance.now();
+        const next = await load().then(
+          (data) => ({ data }),
+          (error) => ({ error }),
+        );
+        if (active) setResult(next);
+        // A slow query keeps the database busy for at most a tenth of the time.
+        const pauseMs = Math.max(REFRESH_MS, 9 * (performance.now() - started));
+        await new Promise((resolve) => setTimeout(() => requestAnimationFrame(resolve), pauseMs));
+      }
+    })();
+    return () => (active = false);
+  }, [actions, ...inputs]);
+  return result;
+}

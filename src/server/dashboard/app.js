@@ -1,0 +1,76 @@
+// The page frame. Locations have the form #/section/name/tab.
+
+import { html, render, useEffect, useState } from "./vendor/preact.js";
+import { useEvent } from "./api.js";
+import { Dialog, Header, Links, SignIn } from "./components.js";
+import { DeadLetters, Groups, Keys, Namespaces, TimersPage } from "./data.js";
+import { Overview } from "./overview.js";
+import { Queue, Queues } from "./queues.js";
+
+const titled =
+  (View) =>
+  ({ title }) =>
+    html`<${Header} title=${title} /><${View} />`;
+
+const SECTIONS = [
+  { section: "", title: "Overview", List: Overview },
+  { section: "ephemeral", title: "Ephemeral queues", List: Queues, Item: Queue },
+  { section: "durable", title: "Durable queues", List: Queues, Item: Queue },
+  { section: "groups", title: "Consumer groups", List: titled(Groups) },
+  { section: "dlq", title: "Dead letters", List: titled(DeadLetters) },
+  { section: "kv", title: "Key-value store", List: Namespaces, Item: Keys },
+  { section: "timers", title: "Timers", List: TimersPage },
+];
+
+function parseLocation() {
+  try {
+    return location.hash.split("/").slice(1).map(decodeURIComponent);
+  } catch {
+    return [];
+  }
+}
+
+function setTheme(theme) {
+  document.documentElement.dataset.theme = localStorage.theme = theme;
+}
+
+function focusSearch(event) {
+  if (event.key !== "/" || event.target.closest("input, textarea")) return;
+  event.preventDefault();
+  document.querySelector("[type=search]")?.focus();
+}
+
+function App() {
+  const [[section, name, tab], setLocation] = useState(parseLocation);
+  const [session, setSession] = useState(0);
+  const [action, setAction] = useState();
+  const [toast, setToast] = useState();
+  useEvent("hashchange", () => setLocation(parseLocation()));
+  useEvent("session-change", () => setSession((count) => count + 1));
+  useEvent("action-open", (event) => setAction(event.detail));
+  useEvent("action-done", (event) => setToast(event.detail));
+  useEvent("keydown", focusSearch);
+  useEffect(() => {
+    const timer = setTimeout(setToast, 3000);
+    return () => clearTimeout(timer);
+  }, [toast]);
+
+  const { title, List, Item } = SECTIONS.find((one) => one.section === section) ?? SECTIONS[0];
+  const links = Object.fromEntries(SECTIONS.map((one) => [one.title, `#/${one.section}`]));
+  document.title = `${name ?? title} · queen`;
+  return html`<aside>
+      <strong><img src="dashboard/icon.svg" alt="" width="24" />queen</strong>
+      <${Links} label="Sections" links=${links} current=${title} />
+      ${sessionStorage.tenant && html`<small class="muted">Tenant ${sessionStorage.tenant}</small>`}
+      <${SignIn} label="Set token or tenant" />
+      <select aria-label="Theme" value=${localStorage.theme} onChange=${(event) => setTheme(event.target.value)}>
+        <option value="system">System theme</option><option value="light">Light theme</option><option value="dark">Dark theme</option>
+      </select>
+    </aside>
+    <main key=${[session, section, name].join("/")}><${(name && Item) || List} ...${{ section, name, tab, title }} /></main>
+    ${action && html`<${Dialog} ...${action} onClose=${() => setAction()} />`}
+    <div class="toast" role="status">${toast}</div>`;
+}
+
+setTheme(localStorage.theme ?? "system");
+render(html`<${App} />`, document.getElementById("app"));

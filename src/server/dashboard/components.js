@@ -1,0 +1,144 @@
+// Shared components. Preact inserts all values as text, so names and payloads cannot inject markup.
+
+import { html, useEffect, useLayoutEffect, useRef, useState } from "./vendor/preact.js";
+import { emit, usePolling } from "./api.js";
+
+const PAGE_ROWS = 50;
+const PREVIEW_CHARS = 48;
+const PAYLOAD_CHARS_MAX = 100_000;
+
+const format = (value) => (typeof value === "number" ? value.toLocaleString() : (value ?? "–"));
+
+export const time = (iso) => iso && html`<time title=${iso}>${new Date(iso).toLocaleString()}</time>`;
+
+export const Header = ({ title, children }) =>
+  html`<header class="toolbar"><h1>${title}</h1>${children}</header>`;
+
+export const Stats = ({ values }) => html`<dl class="stats">
+  ${Object.entries(values).map(([name, value]) => html`<div class="card"><dt>${name}</dt><dd>${format(value)}</dd></div>`)}
+</dl>`;
+
+/** `links` maps labels to locations. */
+export const Links = ({ label, links, current }) => html`<nav aria-label=${label}>
+  ${Object.entries(links).map(([name, href]) => html`<a href=${href} aria-current=${name === current ? "page" : null}>${name}</a>`)}
+</nav>`;
+
+/** Shows the error or progress of a `usePolling` result that has no data. */
+export function Pending({ error }) {
+  if (!error) return html`<p class="card empty">Loading…</p>`;
+  const needsSession = [401, 403].includes(error.status) || error.message.includes("tenant");
+  return html`<div class="card toolbar"><span role="alert">${error.message}</span>${needsSession && html`<${SignIn} label="Sign in" />`}</div>`;
+}
+
+/** `columns` maps each heading to a field name, or to a function of the row. */
+export function Table({ rows, columns, actions, empty }) {
+  if (!rows.length) return html`<p class="card empty">${empty}</p>`;
+  const cells = rows.map((row) =>
+    Object.values(columns).map((column) => (column.call ? column(row) : row[column])),
+  );
+  const align = (index) => (typeof cells[0][index] === "number" ? "number" : null);
+  return html`<div class="card"><table class="rows">
+    <thead><tr>
+      ${Object.keys(columns).map((heading, index) => html`<th class=${align(index)}>${heading}</th>`)}
+      ${actions && html`<th class="number">Actions</th>`}
+    </tr></thead>
+    <tbody>${rows.map(
+      (row, number) => html`<tr key=${row.id ?? row.key ?? number}>
+      ${cells[number].map((value, index) => html`<td class=${align(index)}>${format(value)}</td>`)}
+      ${actions && html`<td><div class="toolbar end">${actions(row)}</div></td>`}
+    </tr>`,
+    )}</tbody>
+  </table></div>`;
+}
+
+/**
+ * A table that shows one page of the array `field` of `load`'s result. It passes `load` a `limit`,
+ * and `after` or, with `byOffset`, an `offset`. Give it a new `key` to return to the first page.
+ */
+export function Listing({ load, field, byOffset, ...table }) {
+  const [cursors, setCursors] = useState([]);
+  const cursor = cursors.at(-1);
+  const { data, error } = usePolling(
+    () => load({ limit: PAGE_ROWS, [byOffset ? "offset" : "after"]: cursor }),
+    [cursor],
+  );
+  if (!data) return html`<${Pending} error=${error} />`;
+  const rows = field ? data[field] : data;
+  const next = byOffset ? rows.length === PAGE_ROWS && (cursor ?? 0) + PAGE_ROWS : data.nextAfter;
+  return html`<${Table} rows=${rows} ...${table} />
+    ${
+      (next || cursor) &&
+      html`<div class="toolbar end">
+      <span class="muted">Page ${cursors.length + 1}</span>
+      <button disabled=${!cursor} onClick=${() => setCursors(cursors.slice(0, -1))}>Previous</button>
+      <button disabled=${!next} onClick=${() => next !== cursor && setCursors([...cursors, next])}>Next</button>
+    </div>`
+    }`;
+}
+
+/** Returns the text of a search box once typing pauses, and the box. */
+export function useSearch(label) {
+  const [typed, setTyped] = useState("");
+  const [text, setText] = useState("");
+  useEffect(() => {
+    const timer = setTimeout(() => setText(typed), 200);
+    return () => clearTimeout(timer);
+  }, [typed]);
+  return [
+    text,
+    html`<input type="search" aria-label=${label} placeholder=${label} onInput=${(event) => setTyped(event.target.value)} />`,
+  ];
+}
+
+export function Payload({ value = null }) {
+  const [open, setOpen] = useState(false);
+  const clip = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
+  const text = JSON.stringify(value);
+  if (text.length <= PREVIEW_CHARS) return html`<code>${text}</code>`;
+  return html`<details onToggle=${(event) => setOpen(event.target.open)}>
+    <summary><code>${clip(text, PREVIEW_CHARS)}</code></summary>
+    ${open && html`<pre>${clip(JSON.stringify(value, null, 2), PAYLOAD_CHARS_MAX)}</pre>`}
+  </details>`;
+}
+
+/**
+ * A button that opens a form, whose fields `run` receives. The dialog belongs to the page, so a
+ * refresh of the table behind it cannot change the row that it acts on.
+ */
+export const Action = (action) =>
+  html`<button class=${action.destructive ? "bad" : null} onClick=${() => emit("action-open", action)}>${action.label}</button>`;
+
+export function Dialog({ label, run, destructive, children, onClose }) {
+  const dialog = useRef();
+  const [{ busy, error }, setState] = useState({});
+  useLayoutEffect(() => dialog.current.showModal(), []);
+  async function submit(event) {
+    event.preventDefault();
+    setState({ busy: true });
+    try {
+      await run(Object.fromEntries(new FormData(event.target)));
+      dialog.current?.close();
+      emit("action-done", `${label}: done`);
+    } catch (error) {
+      setState({ error });
+    }
+  }
+  return html`<dialog ref=${dialog} aria-label=${label} onClose=${onClose}><form onSubmit=${submit}>
+    <h2>${label}</h2>
+    ${children}
+    ${error && html`<p role="alert">${error.message}</p>`}
+    <div class="toolbar end">
+      <button type="button" onClick=${() => dialog.current.close()}>Close</button>
+      <button type="submit" class=${destructive ? "bad" : null} disabled=${busy}>${label}</button>
+    </div>
+  </form></dialog>`;
+}
+
+export const SignIn = ({ label }) => html`<${Action} label=${label} run=${({ token, tenant }) => {
+  Object.assign(sessionStorage, { token: token.trim(), tenant: tenant.trim() });
+  emit("session-change");
+}}>
+  <label>Token<input name="token" type="password" autocomplete="off" defaultValue=${sessionStorage.token} /></label>
+  <label>Tenant<input name="tenant" placeholder="UUID" defaultValue=${sessionStorage.tenant} /></label>
+  <p class="muted">Leave a field empty if the broker does not use it. Clear both to sign out.</p>
+<//>`;

@@ -1,0 +1,46 @@
+//! Tracks popped messages until the last byte of their response has been written to the socket.
+
+use uuid::Uuid;
+
+use super::core::exchange::popped_by;
+use crate::cluster::RemoteDelivery;
+use crate::ephemeral::types::{Popped, Reply};
+use crate::types::Charge;
+
+/// Messages to requeue, without charging an attempt, if their response cannot be written.
+#[derive(Debug)]
+pub enum UnsentDelivery {
+    Ephemeral(Popped),
+    Remote(RemoteDelivery),
+    Durable { lease_id: Uuid },
+}
+
+impl UnsentDelivery {
+    pub(super) fn from_lease(lease_id: Option<Uuid>) -> Option<UnsentDelivery> {
+        lease_id.map(|lease_id| UnsentDelivery::Durable { lease_id })
+    }
+
+    /// Returns `None` if the reply delivers no messages.
+    pub(super) fn from_ephemeral(reply: Reply) -> Option<UnsentDelivery> {
+        popped_in(reply).map(Self::from)
+    }
+}
+
+/// Returns the messages that a reply delivers, if any.
+pub(super) fn popped_in(reply: Reply) -> Option<Popped> {
+    match reply {
+        Reply::Popped(popped) if !popped.messages.is_empty() => Some(popped),
+        Reply::Exchanged(exchanged) => popped_by(*exchanged),
+        _ => None,
+    }
+}
+
+impl From<Popped> for UnsentDelivery {
+    /// From here on, the encoded response is charged instead of the messages.
+    fn from(popped: Popped) -> UnsentDelivery {
+        UnsentDelivery::Ephemeral(Popped {
+            charge: Charge::NONE,
+            ..popped
+        })
+    }
+}

@@ -1,0 +1,162 @@
+//! Samples the gauges that take a scan of all queues or a database query. It runs only while the
+//! broker is being scraped.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{Monitor, Sources};
+use crate::durable::query::QueryResult;
+use crate::durable::stats::sampler::{Backlog, DatabaseSampler};
+use crate::ephemeral::registry::QueueRegistry;
+use crate::ephemeral::types::Tier;
+use crate::limits::QUEUE_SERIES_MAX;
+use crate::metrics::lock;
+use crate::server::Status;
+use crate::types::TenantId;
+
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// A pass is followed by a pause this many times as long, which bounds the load at any scale.
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(120);
+/// Sampling stops this long after the last scrape.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Smaller implicit queues get no series of their own, or every reply queue would create one.
+const IMPLICIT_DEPTH_MIN: u64 = 100;
+const PAGE_QUEUES: usize = 1_024;
+
+/// The `queue` label of the series that combines all queues without their own.
+pub(super) const OTHER_QUEUES: &str = "*";
+
+/// The result of one pass. Values that could not be read are `None`.
+#[derive(Debug, Default)]
+pub(super) struct Sample {
+    pub(super) ephemeral: Option<TopQueues>,
+    /// The queues of the log groups that this broker leads; likewise `timer_lag`.
+    pub(super) durable: Option<TopQueues>,
+    pub(super) timer_lag: Option<Duration>,
+    pub(super) oldest_transaction: Option<Duration>,
+}
+
+/// The [`QUEUE_SERIES_MAX`] queues with the most unconsumed messages and dead letters.
+#[derive(Debug, Default)]
+pub(super) struct TopQueues {
+    named: BTreeMap<(Reverse<u64>, TenantId, String), Backlog>,
+    pub(super) others: Backlog,
+    pub(super) total: Backlog,
+}
+
+fn combine(total: &mut Backlog, queue: Backlog) {
+    total.depth += queue.depth;
+    total.lag += queue.lag;
+    total.dead_letters += queue.dead_letters;
+    total.oldest_age = total.oldest_age.max(queue.oldest_age);
+}
+
+impl TopQueues {
+    fn add(&mut self, tenant: TenantId, name: &str, backlog: Backlog) {
+        combine(&mut self.total, backlog);
+        if name == OTHER_QUEUES {
+            return combine(&mut self.others, backlog);
+        }
+        let rank = Reverse(backlog.lag + backlog.dead_letters);
+        self.named.insert((rank, tenant, name.to_owned()), backlog);
+        if self.named.len() > QUEUE_SERIES_MAX
+            && let Some((_, smallest)) = self.named.pop_last()
+        {
+            combine(&mut self.others, smallest);
+        }
+    }
+
+    pub(super) fn named(&self) -> impl Iterator<Item = (&TenantId, &String, &Backlog)> {
+        self.named
+            .iter()
+            .map(|((_, tenant, name), backlog)| (tenant, name, backlog))
+    }
+}
+
+pub(super) fn run(monitor: &Monitor, sources: &Sources) {
+    let (mut database, mut pause) = (None, Duration::ZERO);
+    loop {
+        std::thread::sleep(pause.clamp(INTERVAL_MIN, PAUSE_MAX));
+        let mut sample = Sample::default();
+        let is_scraped = lock(&monitor.last_scrape).is_some_and(|at| at.elapsed() < IDLE_TIMEOUT);
+        database = match (is_scraped, &sources.queries) {
+            (true, Some(queries)) => {
+                database.or_else(|| Some(DatabaseSampler::new(queries.config())))
+            }
+            _ => None,
+        };
+        // This also connects, which must not lengthen the pause.
+        sample.oldest_transaction = database
+            .as_mut()
+            .and_then(|database| database.oldest_transaction().ok());
+        let started = Instant::now();
+        sample.ephemeral = is_scraped.then(|| sample_ephemeral(&sources.registry));
+        if let Some(database) = database
+            .as_mut()
+            .filter(|_| sample.oldest_transaction.is_some())
+            && let Err(error) = sample_durable(database, &sources.status, &mut sample)
+        {
+            tracing::warn!("cannot sample the queue metrics: {error}");
+        }
+        monitor.backlog.store(Arc::new(sample));
+        pause = started.elapsed() * PAUSE_FACTOR;
+    }
+}
+
+fn sample_ephemeral(registry: &QueueRegistry) -> TopQueues {
+    let mut queues = TopQueues::default();
+    for tenant in registry.tenant_ids() {
+        let mut after = Some(Arc::from(""));
+        while after.is_some() {
+            let (page, more) = registry.page(tenant, after.as_deref(), "", PAGE_QUEUES);
+            for queue in &page {
+                let depth = queue.length();
+                let is_named =
+                    depth >= IMPLICIT_DEPTH_MIN || queue.configuration().tier == Tier::Declared;
+                let name = if is_named {
+                    &**queue.name()
+                } else {
+                    OTHER_QUEUES
+                };
+                // A message is stored until the slowest group has consumed it.
+                queues.add(
+                    tenant,
+                    name,
+                    Backlog {
+                        depth,
+                        lag: depth,
+                        ..Backlog::default()
+                    },
+                );
+            }
+            after = page
+                .last()
+                .filter(|_| more)
+                .map(|last| Arc::clone(last.name()));
+        }
+    }
+    queues
+}
+
+fn sample_durable(
+    database: &mut DatabaseSampler,
+    status: &Status,
+    sample: &mut Sample,
+) -> QueryResult<()> {
+    let mut queues = TopQueues::default();
+    for log_group in status
+        .log_groups()
+        .all()
+        .filter(|&group| status.engines[group].term().is_some())
+    {
+        sample.timer_lag = sample.timer_lag.max(Some(database.timer_lag(log_group)?));
+        database.visit_queues(log_group, |tenant, name, backlog| {
+            queues.add(tenant, name, backlog)
+        })?;
+    }
+    sample.durable = Some(queues);
+    Ok(())
+}

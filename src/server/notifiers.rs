@@ -1,0 +1,29 @@
+//! Wakes sleeping shard cores from any thread.
+
+use std::sync::Arc;
+
+use crate::runtime::Notifier;
+use crate::types::cores_of;
+
+/// One [`Notifier`] per shard core, indexed by core number.
+#[derive(Clone, Debug)]
+pub struct CoreNotifiers(Arc<[Notifier]>);
+
+impl CoreNotifiers {
+    pub fn new(notifiers: Vec<Notifier>) -> CoreNotifiers {
+        CoreNotifiers(notifiers.into())
+    }
+
+    /// Wakes the cores in a bit mask.
+    pub(crate) fn wake(&self, cores: u64) {
+        for core in cores_of(cores) {
+            self.0[usize::from(core)].wake();
+        }
+    }
+
+    pub(crate) fn wake_all(&self) {
+        for notifier in &*self.0 {
+            notifier.wake();
+        }
+    }
+}

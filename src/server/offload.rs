@@ -1,0 +1,301 @@
+//! Decodes expensive requests and encodes large responses on the core's offload thread.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use memchr::memmem;
+
+use super::core::frame::WorkerReply;
+use super::delivery::{UnsentDelivery, popped_in};
+use super::forwarding::{
+    self, DecodedPayload, LeaderRequest, RELAY_STYLE, Split, has_remote_queue,
+};
+use super::handler::{Handled, RequestHandler};
+use super::router::{Call, Routed};
+use crate::api::{ApiError, BodyBytes, Request};
+use crate::durable::api::DurableContext;
+use crate::durable::types::Reply as DurableReply;
+use crate::ephemeral::api::write_response;
+use crate::ephemeral::types::{Ack, Command, Exchange, Exchanged, Pop, Push, Reply};
+use crate::http::{FieldSlots, Framing};
+use crate::limits::{NAME_BYTES_MAX, UNBUDGETED_BYTES};
+use crate::net::{CallOutcome, Decoded, parse_again};
+use crate::runtime;
+use crate::types::{RESPONSE_BUDGET_FULL, RequestId};
+
+/// Larger bodies are decoded on the offload thread.
+pub(super) const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
+
+/// Larger responses are encoded there. The limit is higher, because encoding is mostly copying.
+pub(super) const INLINE_RESPONSE_BYTES_MAX: usize = 2 << 20;
+/// Sorting and encoding a row of a depth report costs about as much as copying this many bytes.
+const DEPTH_ROW_COST_BYTES: usize = 1_024;
+/// A result for one pushed or acknowledged message, excluding the names that it echoes.
+const RESULT_BYTES: usize = 160;
+/// Error messages can quote the input.
+const ERROR_BYTES_MAX: usize = 4_096;
+
+/// A request as the offload thread returns it.
+pub(super) enum Prepared {
+    Local(Result<Call<'static>, ApiError>),
+    Owners(Split<'static>),
+    Leader(LeaderRequest),
+}
+
+/// Estimates the cost of encoding an ephemeral reply, in bytes copied.
+#[inline]
+pub(super) fn reply_cost(command: Option<&Command<'_>>, reply: &Reply) -> usize {
+    match (reply, command) {
+        (Reply::Popped(popped), _) => popped.charge.bytes(),
+        (Reply::Acked(_), Some(Command::Ack(ack))) => {
+            ack.acks.iter().map(|item| item.id.len()).sum()
+        }
+        (Reply::Exchanged(exchanged), _) => exchange_cost(exchanged),
+        (Reply::Depth(depth), _) => depth.partitions.len() * DEPTH_ROW_COST_BYTES,
+        _ => 0,
+    }
+}
+
+pub(super) fn exchange_cost(exchanged: &Exchanged<'_>) -> usize {
+    let acks = exchanged
+        .acks
+        .iter()
+        .map(|(ack, reply)| reply_cost(Some(ack), reply));
+    acks.sum::<usize>()
+        + exchanged
+            .pop
+            .as_ref()
+            .map_or(0, |pop| reply_cost(None, pop))
+}
+
+pub(super) fn worker_reply_bytes(reply: &WorkerReply) -> usize {
+    match reply {
+        WorkerReply::Json(response) => response.body.len(),
+        WorkerReply::Durable(reply) => match reply {
+            DurableReply::Popped(popped) => popped.charge.bytes(),
+            DurableReply::Pushed(outcomes) => outcomes
+                .iter()
+                .map(|push| RESULT_BYTES + push.queue.len() + push.transaction_id.len())
+                .sum(),
+            DurableReply::Acked(outcomes) => outcomes
+                .iter()
+                .map(|ack| RESULT_BYTES + ack.transaction_id.len())
+                .sum(),
+            DurableReply::Transaction(outcome) => {
+                outcome.result.as_ref().map_or(0, Vec::len) * (RESULT_BYTES + NAME_BYTES_MAX)
+            }
+            _ => 0,
+        },
+        WorkerReply::Rejected(_) => 0,
+    }
+}
+
+fn shorten(mut err: ApiError) -> ApiError {
+    err.message = err.message[..err.message.floor_char_boundary(ERROR_BYTES_MAX)].to_owned();
+    err
+}
+
+/// Whether decoding the body could delay the core's other clients.
+#[inline]
+pub(super) fn is_expensive(path: &[u8], body: &[u8]) -> bool {
+    // Compressed timer payloads are expanded for validation. Their key may be written with escapes.
+    let may_be_compressed = || {
+        [b"Zstd", b"\\u00"]
+            .iter()
+            .any(|text| memmem::find(body, *text).is_some())
+    };
+    let has_timers = path.starts_with(b"/api/v1/timers") || path == b"/api/v1/transaction";
+    body.len() > INLINE_BODY_BYTES_MAX || (has_timers && may_be_compressed())
+}
+
+impl RequestHandler {
+    /// Returns a [`Prepared`], or `None` if the request does not reach a handler.
+    pub(super) async fn decode_off_core(&self, head: Vec<u8>, body: Bytes) -> Decoded {
+        let mut slots = Box::<FieldSlots>::default();
+        let (route, tenant, principal) = match self
+            .router
+            .route(&parse_again(&head, &mut slots), BodyBytes::borrowed(b""))
+        {
+            Ok(Routed::Matched(route, request)) => (route, request.tenant, request.principal),
+            _ => return None,
+        };
+        let (registry, pop_default_timeout_ms) = (
+            Arc::clone(&self.registry),
+            self.router.pop_default_timeout_ms,
+        );
+        let is_follower = self.forwarder(tenant).is_active();
+        let decode = move || {
+            let head = parse_again(&head, &mut slots);
+            let request = Request {
+                tenant,
+                principal,
+                pattern: route.pattern,
+                raw_path: head.path,
+                raw_query: head.query.unwrap_or_default(),
+                body: match head.framing {
+                    // Its buffer has the maximum size, and must not be kept by a message.
+                    Framing::Chunked => BodyBytes::borrowed(&body),
+                    _ => BodyBytes::owned(&body),
+                },
+                pop_default_timeout_ms,
+                head: Some(&head),
+            };
+            match route
+                .decode(&request, |tenant| registry.admits(tenant))
+                .map(Call::into_owned)
+            {
+                Ok(call) if has_remote_queue(&registry, tenant, &call) => {
+                    Split::new(&registry, route, &request, call)
+                        .map_or_else(|err| Prepared::Local(Err(err.into())), Prepared::Owners)
+                }
+                Ok(call @ (Call::Durable(_) | Call::Query(_))) if is_follower => {
+                    Prepared::Leader(LeaderRequest::new(route, &request, call))
+                }
+                call => Prepared::Local(call.map_err(shorten)),
+            }
+        };
+        Some(Box::new(self.offload.run(decode).await))
+    }
+
+    /// The same for a request from another broker.
+    pub(super) async fn decode_forwarded_off_core(&self, payload: Bytes) -> DecodedPayload {
+        let registry = Arc::clone(&self.registry);
+        self.offload
+            .run(move || {
+                forwarding::decode(&registry, &payload)
+                    .map(|(tenant, call)| (tenant, call.into_owned()))
+            })
+            .await
+    }
+
+    /// Runs `respond`, which writes `bytes`. If the current event has written too much already, it
+    /// runs in a later one: a single push can complete the long polls of thousands of groups.
+    #[inline]
+    pub(super) fn pace(
+        &self,
+        written_bytes: &mut usize,
+        bytes: usize,
+        respond: impl FnOnce(&RequestHandler) + 'static,
+    ) {
+        if bytes <= UNBUDGETED_BYTES || *written_bytes <= INLINE_RESPONSE_BYTES_MAX {
+            *written_bytes += bytes;
+            return respond(self);
+        }
+        let connections = self.connections.clone();
+        runtime::spawn(async move {
+            let handler = connections.service();
+            handler.deliveries.take_turn().await;
+            respond(handler);
+            handler.finish_iteration();
+        });
+    }
+
+    /// Responds with the result of `encode`, which is in [`RELAY_STYLE`]. Meanwhile `bytes` count
+    /// against the response budget. `delivery` runs on this core, with the second result.
+    pub(super) fn respond_off_core<T: Send + 'static>(
+        &self,
+        client: RequestId,
+        bytes: usize,
+        encode: impl FnOnce() -> (Bytes, T) + Send + 'static,
+        delivery: impl FnOnce(T) -> Option<UnsentDelivery> + 'static,
+    ) {
+        let connections = self.connections.clone();
+        let charge = connections.budgets().responses.charge(bytes);
+        runtime::spawn(async move {
+            let handler = connections.service();
+            let (http, reply) = handler.offload.run(encode).await;
+            handler.respond_encoded(client, http, delivery(reply));
+            drop(charge);
+            handler.finish_iteration();
+        });
+    }
+
+    #[cold]
+    pub(super) fn reply_off_core(
+        &self,
+        client: RequestId,
+        command: Option<Command<'_>>,
+        reply: Reply,
+    ) -> Handled {
+        let command = command.map(Command::into_owned);
+        let encode = move || {
+            let mut out = BytesMut::new();
+            write_response(command.as_ref(), &reply, RELAY_STYLE, &mut out);
+            (out.freeze(), popped_in(reply))
+        };
+        // Popped messages are charged already.
+        self.respond_off_core(client, 0, encode, |popped| popped.map(UnsentDelivery::from));
+        CallOutcome::Forwarded
+    }
+
+    #[cold]
+    pub(super) fn reply_to_exchange_off_core(
+        &self,
+        client: RequestId,
+        Exchanged { acks, pushes, pop }: Exchanged<'_>,
+    ) -> Handled {
+        let acks = acks
+            .into_iter()
+            .map(|(ack, reply)| (ack.into_owned(), reply))
+            .collect();
+        self.reply_off_core(
+            client,
+            None,
+            Reply::Exchanged(Box::new(Exchanged { acks, pushes, pop })),
+        )
+    }
+
+    /// Responds with a worker's reply, which is encoded on the offload thread if it is large.
+    pub(super) fn respond_for_worker(
+        &self,
+        client: RequestId,
+        context: DurableContext,
+        mut reply: WorkerReply,
+    ) {
+        // Only queries have large replies of this kind, and they change nothing.
+        if let WorkerReply::Json(response) = &reply
+            && !self
+                .connections
+                .budgets()
+                .responses
+                .allows(response.body.len())
+        {
+            reply = WorkerReply::Rejected(RESPONSE_BUDGET_FULL);
+        }
+        let bytes = worker_reply_bytes(&reply);
+        if bytes <= INLINE_RESPONSE_BYTES_MAX {
+            return self.respond(client, reply.lease_id(), |style, out| {
+                reply.write(&context, style, out)
+            });
+        }
+        let encode = move || {
+            let mut out = BytesMut::with_capacity(bytes);
+            reply.write(&context, RELAY_STYLE, &mut out);
+            (out.freeze(), reply.lease_id())
+        };
+        self.respond_off_core(client, bytes, encode, UnsentDelivery::from_lease);
+    }
+}
+
+impl Call<'_> {
+    pub(super) fn into_owned(self) -> Call<'static> {
+        match self {
+            Call::Ephemeral(command) => Call::Ephemeral(command.into_owned()),
+            Call::Exchange(Exchange { acks, pushes, pop }) => Call::Exchange(Exchange {
+                acks: acks.into_iter().map(Ack::into_owned).collect(),
+                pushes: pushes.into_iter().map(Push::into_owned).collect(),
+                pop: pop.map(Pop::into_owned),
+            }),
+            Call::Listing(listing) => Call::Listing(listing),
+            Call::Durable(command) => Call::Durable(command),
+            Call::Query(query) => Call::Query(query),
+            Call::Policies(request) => Call::Policies(request),
+            Call::Grants(op) => Call::Grants(op),
+            Call::System(handler) => Call::System(handler),
+            Call::Local(handler) => Call::Local(handler),
+            Call::SetEnabled(switches) => Call::SetEnabled(switches),
+            Call::Asset(asset) => Call::Asset(asset),
+            Call::PeerLink => Call::PeerLink,
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Starts the threads that use PostgreSQL, translating [`Config`] into their settings.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::config::{Config, DatabaseChoice, Secret, ServerSettings};
+
+use crate::durable::engine::{CacheLimits, DatabaseMode, DurableSettings, EngineConfig};
+use crate::durable::query::QueryConfig;
+use crate::durable::retention::config::RetentionConfig;
+use crate::durable::spool::spooler::SpoolConfig;
+
+use crate::durable::storage::cipher::PayloadCipher;
+use crate::durable::types::StartPosition;
+use crate::limits;
+use crate::postgres::{
+    ActiveEndpoint, ConnectOptions, ConnectSettings, EmbeddedConfig, InstallationSearch,
+    ServerRules, default_data_dir, find_installations,
+};
+use crate::server::fatal::Fatal;
+use crate::server::forwarding::replay_at_leader;
+use crate::server::shutdown::StopSignals;
+use crate::server::{
+    DatabaseWorkers, DatabaseWorkersConfig, EngineHandle, EngineParts, EngineThread, Readiness,
+};
+
+use super::{Shared, os_error};
+
+/// Starts the threads and stores their handles in `shared`. Returns `None` if there is no database.
+pub(super) fn start(
+    config: &Config,
+    shared: &mut Shared,
+) -> Result<Option<(EngineThread, DatabaseWorkers)>, Fatal> {
+    let database = match &config.durable.choice {
+        DatabaseChoice::Off { reason, .. } => {
+            tracing::info!("durable queues are disabled: {reason}");
+            return Ok(None);
+        }
+        DatabaseChoice::Server(settings) => {
+            let options = connect_options(settings)?;
+            tracing::info!("using PostgreSQL at {options}");
+            DatabaseMode::External(Box::new(options))
+        }
+        DatabaseChoice::Embedded => DatabaseMode::Embedded(embedded_config(config)?),
+    };
+    let engines = engine_configs(config, shared, &database)?;
+    let (senders, inboxes): (_, Vec<_>) = engines
+        .iter()
+        .map(|_| crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX))
+        .unzip();
+    let (catalog, catalog_inbox) = crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX);
+    shared.engine_handle = Some(EngineHandle::new(
+        senders,
+        catalog,
+        Arc::clone(&shared.engine),
+    ));
+    let endpoint = Arc::clone(&shared.endpoint);
+    let workers = start_workers(config, shared, &endpoint)?;
+    let parts = EngineParts {
+        engines: engines.into_iter().zip(inboxes).collect(),
+        catalog_inbox,
+        status: Arc::clone(&shared.engine),
+        cpus: config.server.engine_cpus.clone(),
+        mesh: shared
+            .mesh_endpoints
+            .pop()
+            .expect("reserved in Shared::new"),
+        notifiers: shared.notifiers.clone(),
+        registry: Arc::clone(&shared.registry),
+        serving: Arc::clone(&shared.serving),
+    };
+    let engine = EngineThread::start(parts).map_err(os_error("starting the engine thread"))?;
+    Ok(Some((engine, workers)))
+}
+
+/// The engine of log group 0 finds or starts the server, and publishes it to all other threads.
+fn engine_configs(
+    config: &Config,
+    shared: &Shared,
+    database: &DatabaseMode,
+) -> Result<Vec<EngineConfig>, Fatal> {
+    let log_groups = config.durable.log_groups;
+    let spools = spool_config(config)
+        .split(log_groups)
+        .map_err(|error| Fatal::Configuration {
+            errors: vec![error],
+        })?;
+    let engine = |(log_group, spool): (usize, _)| {
+        let (cluster, endpoint) = (Arc::clone(&shared.cluster), Arc::clone(&shared.endpoint));
+        let (database, endpoint) = match log_group {
+            0 => (database.clone(), endpoint),
+            _ => (DatabaseMode::Shared(endpoint), Arc::default()),
+        };
+        EngineConfig {
+            log_group,
+            log_groups,
+            database,
+            rules: ServerRules {
+                allow_fsync_off: config.durable.allow_fsync_off,
+                detect_pooler: false,
+            },
+            incarnation: shared.cluster.incarnation.clone(),
+            leadership: Arc::clone(&shared.leaderships[log_group]),
+            send_to_leader: Arc::new(move |body| replay_at_leader(&cluster, log_group, &body)),
+            status: Arc::clone(&shared.engine.engines[log_group]),
+            settings: durable_settings(config, shared, log_group),
+            spool,
+            retention: retention_config(config),
+            endpoint,
+        }
+    };
+    Ok(spools.into_iter().enumerate().map(engine).collect())
+}
+
+/// Starts the query pool.
+fn start_workers(
+    config: &Config,
+    shared: &mut Shared,
+    endpoint: &Arc<ActiveEndpoint>,
+) -> Result<DatabaseWorkers, Fatal> {
+    let query = QueryConfig {
+        rules: ServerRules {
+            allow_fsync_off: config.durable.allow_fsync_off,
+            detect_pooler: false,
+        },
+        endpoint: Arc::clone(endpoint),
+        engines: shared.engine.engines.clone(),
+        shutdown: Arc::default(),
+        cipher: cipher(config),
+    };
+    let parts = DatabaseWorkersConfig {
+        query,
+
+        // Keep slow queries off the shard CPUs.
+        cpus: config.server.engine_cpus.clone(),
+        mesh: shared
+            .mesh_endpoints
+            .pop()
+            .expect("the query pool has a mesh endpoint"),
+        notifiers: shared.notifiers.clone(),
+    };
+    let workers =
+        DatabaseWorkers::start(parts).map_err(os_error("starting the database workers"))?;
+    shared.queries = Some(workers.query_handle());
+    Ok(workers)
+}
+
+/// Waits for the initial catalog load, so that declared queues exist before the listener opens.
+/// Returns `false` if a stop signal arrives first.
+pub(super) fn wait(
+    engine: &EngineThread,
+    config: &Config,
+    signals: &mut StopSignals,
+) -> Result<bool, Fatal> {
+    let is_embedded = config.durable.choice == DatabaseChoice::Embedded;
+    match engine.wait(is_embedded, || !signals.take_pending()) {
+        Readiness::Loaded => Ok(true),
+        Readiness::Unavailable => {
+            tracing::warn!("the database is unavailable; starting in degraded mode");
+            Ok(true)
+        }
+        Readiness::Cancelled => Ok(false),
+        Readiness::DataDirUnusable(err) => Err(Fatal::EmbeddedPostgres {
+            message: err.to_string(),
+        }),
+        Readiness::Incompatible(message) => Err(Fatal::IncompatibleDatabase { message }),
+    }
+}
+
+fn cipher(config: &Config) -> PayloadCipher {
+    let key = config.durable.encryption_key.as_ref();
+    key.map_or_else(PayloadCipher::default, |key| {
+        PayloadCipher::new(key.expose())
+    })
+}
+
+fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> DurableSettings {
+    let status = &shared.engine.engines[log_group];
+    // A broker may lead every group.
+    let groups = config.durable.log_groups.0;
+    DurableSettings {
+        cipher: cipher(config),
+        responses: shared.budgets.responses.clone(),
+        pop_max_bytes: config.durable.pop_max_bytes,
+        state: config.durable.state_limits,
+        timer_tick_us: config.durable.timer_tick.as_micros() as i64,
+        ttl_tick_us: config.ephemeral.ttl_tick_ms as i64 * 1_000,
+        waiting: Arc::clone(&status.waiting_pops),
+        cache: CacheLimits {
+            metadata_bytes: config.durable.cache_bytes / 2 / groups,
+            segment_bytes: config.durable.cache_bytes / 2 / groups,
+            dedup_bytes: config.durable.dedup_cache_bytes / groups,
+        },
+        default_start: match config.durable.starts_at_oldest {
+            true => StartPosition::All,
+            false => StartPosition::New,
+        },
+    }
+}
+
+fn spool_config(config: &Config) -> SpoolConfig {
+    let durable = &config.durable;
+    let default_dir = || {
+        let data_dir = durable.data_dir.clone();
+        data_dir.unwrap_or_else(default_data_dir).join("spool")
+    };
+    SpoolConfig {
+        dir: durable.spool_dir.clone().unwrap_or_else(default_dir),
+        bytes_max: durable.spool_bytes_max,
+    }
+}
+
+fn retention_config(config: &Config) -> RetentionConfig {
+    RetentionConfig {
+        interval: config.durable.retention_interval,
+        rows_max: config.durable.retention_rows,
+        idle: config.durable.partition_idle,
+    }
+}
+
+pub(crate) fn connect_options(settings: &ServerSettings) -> Result<ConnectOptions, Fatal> {
+    let exposed =
+        |secret: &Option<Secret>| secret.as_ref().map(|secret| secret.expose().to_owned());
+    ConnectOptions::parse(&ConnectSettings {
+        database_url: exposed(&settings.database_url),
+        host: settings.host.clone(),
+        port: settings.port.clone(),
+        user: settings.user.clone(),
+        password: exposed(&settings.password),
+        database: settings.database.clone(),
+        ssl_mode: settings.ssl_mode.clone(),
+        ssl_root_cert: settings.ssl_root_cert.clone(),
+    })
+    .map_err(|errors| Fatal::Configuration { errors })
+}
+
+pub(crate) fn embedded_config(config: &Config) -> Result<EmbeddedConfig, Fatal> {
+    let fatal = |message: String| Fatal::EmbeddedPostgres { message };
+    let data_dir = config.durable.data_dir.clone();
+    let search = find_installations(config.durable.pg_bin_dir.as_deref());
+    match search.map_err(|err| fatal(err.to_string()))? {
+        InstallationSearch::Found(installations) => Ok(EmbeddedConfig::new(
+            data_dir.unwrap_or_else(default_data_dir),
+            installations,
+        )),
+        InstallationSearch::NotFound { .. } => Err(fatal(
+            "the PostgreSQL binaries disappeared during startup; reinstall them".to_owned(),
+        )),
+    }
+}
+
+/// Whether the binaries for embedded PostgreSQL are installed.
+pub(crate) fn has_postgres(bin_dir: Option<&Path>) -> Result<bool, String> {
+    let search = find_installations(bin_dir).map_err(|err| err.to_string())?;
+    Ok(matches!(search, InstallationSearch::Found(_)))
+}

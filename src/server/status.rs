@@ -1,0 +1,190 @@
+//! Combines the status of the engine and the catalog for the health, metrics and system routes.
+
+use std::sync::Arc;
+
+use crate::catalog::CatalogStatus;
+use crate::durable::meter::Traffic;
+use crate::durable::status::EngineStatus;
+use crate::postgres::ConnectionHealth;
+use crate::types::LogGroups;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Database {
+    /// The broker runs without a database.
+    Off,
+    Connected,
+    /// The engine or the catalog has no connection.
+    Unavailable,
+}
+
+/// A snapshot of [`Status`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct State {
+    pub database: Database,
+    /// Why the database is off, unavailable or rejecting writes.
+    pub reason: Option<String>,
+    /// Whether this broker's pause switches are known to match the database.
+    pub mirrored: bool,
+    pub pushes_paused: bool,
+    pub pops_paused: bool,
+    is_intentionally_off: bool,
+}
+
+impl State {
+    pub fn is_degraded(&self) -> bool {
+        !self.is_intentionally_off && self.reason.is_some()
+    }
+}
+
+/// Counters since startup.
+#[derive(Clone, Copy, Debug)]
+pub struct Totals {
+    /// Connections opened by the engine and the catalog.
+    pub sessions: u64,
+    /// Catalog transactions.
+    pub transactions: u64,
+    /// Requests committed by those transactions.
+    pub changes: u64,
+    pub messages: Traffic,
+    pub spool_failures: u64,
+}
+
+#[derive(Debug)]
+pub struct Status {
+    /// The first of `engines`, through which the pause switches of all are read and set.
+    pub durable: Arc<EngineStatus>,
+    /// Indexed by log group.
+    pub engines: Vec<Arc<EngineStatus>>,
+    pub catalog: Arc<CatalogStatus>,
+    off_reason: Option<String>,
+    is_intentionally_off: bool,
+}
+
+impl Status {
+    /// The status of a broker without a database, which is degraded unless that is intended.
+    pub fn off(reason: &str, is_intended: bool) -> Status {
+        Status {
+            off_reason: Some(reason.to_owned()),
+            is_intentionally_off: is_intended,
+            ..Status::starting(LogGroups(1))
+        }
+    }
+
+    /// The status of a broker that has not connected yet.
+    pub fn starting(log_groups: LogGroups) -> Status {
+        let engines = EngineStatus::per_group(log_groups);
+        Status {
+            durable: Arc::clone(&engines[0]),
+            engines,
+            catalog: Arc::default(),
+            off_reason: None,
+            is_intentionally_off: false,
+        }
+    }
+
+    pub fn log_groups(&self) -> LogGroups {
+        LogGroups(self.engines.len())
+    }
+
+    /// The connection of the first engine that has an error, or else of any.
+    pub fn engine_connection(&self) -> Arc<ConnectionHealth> {
+        let connections = self.engines.iter().map(|engine| engine.connection.get());
+        connections
+            .min_by_key(|health| health.error.is_none())
+            .expect("there is at least one log group")
+    }
+
+    fn sum(&self, count: impl Fn(&EngineStatus) -> u64) -> u64 {
+        self.engines.iter().map(|engine| count(engine)).sum()
+    }
+
+    pub fn get(&self) -> State {
+        // Read in the order in which they change after a restart of PostgreSQL.
+        let catalog = self.catalog.connection.get();
+        let is_unverified = self.engines.iter().any(|engine| engine.needs_ping());
+        let engine = self.engine_connection();
+        let unverified = is_unverified.then(|| "reconnecting to PostgreSQL".to_owned());
+        let (database, reason) = match &self.off_reason {
+            Some(reason) => (Database::Off, Some(reason)),
+            None if !engine.connected => (Database::Unavailable, engine.error.as_ref()),
+            None if !catalog.connected => (Database::Unavailable, catalog.error.as_ref()),
+            None if is_unverified => (Database::Unavailable, unverified.as_ref()),
+            None => (
+                Database::Connected,
+                engine.error.as_ref().or(catalog.error.as_ref()),
+            ),
+        };
+        let pauses = self.durable.pauses();
+        State {
+            database,
+            reason: reason.cloned(),
+            mirrored: database == Database::Connected && self.catalog.is_mirrored(),
+            pushes_paused: pauses.pushes,
+            pops_paused: pauses.pops,
+            is_intentionally_off: self.is_intentionally_off,
+        }
+    }
+
+    /// Number of spooled messages, and the size of the spool in bytes.
+    pub fn spooled(&self) -> (u64, u64) {
+        (
+            self.sum(|engine| engine.spooled().0),
+            self.sum(|engine| engine.spooled().1),
+        )
+    }
+
+    /// Number of parked durable long polls.
+    pub fn waiting(&self) -> u64 {
+        self.sum(EngineStatus::waiting)
+    }
+
+    pub fn totals(&self) -> Totals {
+        let mut messages = Traffic::default();
+        self.engines
+            .iter()
+            .for_each(|engine| messages += engine.traffic());
+        Totals {
+            sessions: self.sum(|engine| engine.connection.connects())
+                + self.catalog.connection.connects(),
+            transactions: self.catalog.transactions(),
+            changes: self.catalog.changes(),
+            messages,
+            spool_failures: self.sum(EngineStatus::spool_failures),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn either_connection_degrades_health() {
+        assert!(Status::off("not installed", false).get().is_degraded());
+        assert!(!Status::off("disabled", true).get().is_degraded());
+        let status = Status::starting(LogGroups(1));
+        let connections = [&status.durable.connection, &status.catalog.connection];
+        for connection in connections {
+            connection.write_succeeded();
+            assert!(status.get().is_degraded() && !status.catalog.is_loaded());
+            connection.set_connected();
+        }
+        status.catalog.set_mirrored(true);
+        status.durable.set_needs_ping(true);
+        assert_eq!(status.get().database, Database::Unavailable);
+        status.durable.set_needs_ping(false);
+        for connection in connections {
+            assert!(!status.get().is_degraded() && status.get().mirrored);
+            connection.write_failed("disk full");
+            assert!(status.get().is_degraded());
+            assert_eq!(status.get().reason.as_deref(), Some("disk full"));
+            assert_eq!(status.get().database, Database::Connected);
+            connection.write_succeeded();
+            assert!(!status.get().is_degraded());
+            connection.set_disconnected("connection lost");
+            assert!(status.get().is_degraded() && !status.get().mirrored);
+            assert!(status.catalog.is_loaded());
+            connection.set_connected();
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Gives integration tests and fuzz targets access to the route table and its decoders.
+
+use bytes::{Bytes, BytesMut};
+
+use super::forwarding::{RELAY_STYLE, payload};
+use super::router::{POST, Routed, Router};
+use super::routes::{ROUTES, SPOOL_REPLAY_PATH};
+use crate::api::{ApiError, BodyBytes, Request};
+use crate::auth::{Access, OriginPolicy, TENANT_HEADER};
+use crate::durable::spool::api::encode_replay;
+use crate::durable::types::SpoolReplay;
+use crate::ephemeral::api::exchange;
+use crate::ephemeral::api::parts::{ExchangeLayout, merge_listings};
+use crate::http::Head;
+
+/// The method, pattern and required access of every route.
+pub fn routes() -> impl Iterator<Item = (&'static str, &'static str, Option<Access>)> {
+    ROUTES
+        .iter()
+        .map(|route| (route.method(), route.pattern, route.access))
+}
+
+/// Routes and decodes a request without executing it. Returns the payload that would forward it.
+pub fn decode_request(head: &Head<'_>, body: &[u8]) -> Result<Option<Bytes>, ApiError> {
+    let router = Router {
+        tenancy: head.field(TENANT_HEADER).is_some(),
+        authenticator: None,
+        origins: OriginPolicy {
+            origins: Vec::new(),
+            hosts: Some(Vec::new()),
+        },
+        pop_default_timeout_ms: 0,
+    };
+    let Routed::Matched(route, request) = router.route(head, BodyBytes::borrowed(body))? else {
+        return Ok(None);
+    };
+    route.decode(&request, |_| Ok(()))?;
+    Ok(Some(payload::encode(route.methods, &request)))
+}
+
+/// Whether the receiver of a forwarded request would accept it.
+pub fn is_valid_payload(payload: &[u8]) -> bool {
+    payload::decode(payload)
+        .is_some_and(|(route, request)| route.decode(&request, |_| Ok(())).is_ok())
+}
+
+pub fn spool_replay_payload(replay: &SpoolReplay) -> Bytes {
+    let body = encode_replay(replay);
+    let mut request = Request::for_test(SPOOL_REPLAY_PATH, SPOOL_REPLAY_PATH, "");
+    request.body = BodyBytes::borrowed(&body);
+    payload::encode(POST, &request)
+}
+
+/// Merges two copies of a peer's response, as parts of an exchange and as parts of a listing.
+pub fn merge_responses(response: &[u8]) {
+    let body = br#"{"acks":[{"queue":"a","acks":[]}],"pop":{"queue":"b"}}"#;
+    let exchange = exchange::decode(BodyBytes::borrowed(body), 0).expect("a valid exchange");
+    let (responses, mut out) = ([response; 2].map(Bytes::copy_from_slice), BytesMut::new());
+    ExchangeLayout::new(&exchange, str::to_owned).merge(&responses, None, RELAY_STYLE, &mut out);
+    merge_listings(&responses, Some(1), RELAY_STYLE, &mut out);
+}

@@ -1,0 +1,54 @@
+//! Sends replies and commands from worker threads to the shard cores.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use super::core::frame::{Frame, ReplyFrame, WorkerReply};
+use super::notifiers::CoreNotifiers;
+use crate::channel::MeshEndpoint;
+use crate::types::{ReplySink, RequestError, RequestId};
+
+/// A mesh endpoint that several workers can share. An endpoint per worker would give every shard
+/// more channels to poll. Shards never take the lock.
+#[derive(Clone)]
+pub(super) struct WorkerSink {
+    mesh: Arc<Mutex<MeshEndpoint<Frame>>>,
+    notifiers: CoreNotifiers,
+}
+
+impl WorkerSink {
+    pub(super) fn new(mesh: MeshEndpoint<Frame>, notifiers: CoreNotifiers) -> WorkerSink {
+        WorkerSink {
+            mesh: Arc::new(Mutex::new(mesh)),
+            notifiers,
+        }
+    }
+
+    pub(super) fn mesh(&self) -> MutexGuard<'_, MeshEndpoint<Frame>> {
+        self.mesh.lock().expect("a panic aborts the process")
+    }
+
+    pub(super) fn reply(&self, client: RequestId, reply: WorkerReply) {
+        if client != RequestId::NONE {
+            let frame = Frame::WorkerReply(Box::new(ReplyFrame { client, reply }));
+            self.mesh().reply(client.core, frame);
+        }
+    }
+
+    /// See [`ReplySink::flush`].
+    pub(super) fn flush(&self) -> bool {
+        let mut mesh = self.mesh();
+        mesh.flush();
+        self.notifiers.wake(mesh.take_wakeups());
+        mesh.overflow_len() > 0
+    }
+}
+
+impl<T: Into<WorkerReply>> ReplySink<T> for WorkerSink {
+    fn send(&mut self, client: RequestId, result: Result<T, RequestError>) {
+        self.reply(client, result.map_or_else(WorkerReply::Rejected, T::into));
+    }
+
+    fn flush(&mut self) -> bool {
+        WorkerSink::flush(self)
+    }
+}

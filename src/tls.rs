@@ -1,0 +1,226 @@
+//! TLS settings that the broker's listeners and its outgoing connections share.
+
+use std::fmt::{Debug, Display};
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{
+    CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore,
+    ServerConfig, ServerConnection, SignatureScheme,
+};
+use ureq::Agent;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+
+#[expect(
+    deprecated,
+    reason = "the recommended provider, which adds post-quantum algorithms, needs a C library"
+)]
+pub(crate) fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// A blocking HTTP client for `url` that trusts the system's certificates, or those in
+/// `SSL_CERT_FILE`. It follows no redirects, and returns responses of any status.
+pub(crate) fn http_client(url: &str, timeout: Duration) -> Agent {
+    let roots = url
+        .starts_with("https:")
+        .then(|| rustls_native_certs::load_native_certs().certs);
+    let roots = roots
+        .iter()
+        .flatten()
+        .map(|der| Certificate::from_der(der).to_owned());
+    let tls = TlsConfig::builder()
+        .root_certs(RootCerts::from(roots))
+        .unversioned_rustls_crypto_provider(provider());
+    Agent::config_builder()
+        .tls_config(tls.build())
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .timeout_global(Some(timeout))
+        .build()
+        .into()
+}
+
+/// Paths of a PEM certificate chain, leaf first, and its private key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateFiles {
+    pub chain: PathBuf,
+    pub key: PathBuf,
+}
+
+impl CertificateFiles {
+    fn server_config(&self) -> Result<Arc<ServerConfig>, String> {
+        let bad_chain = |problem: &dyn Display| {
+            format!(
+                "QUEEN_TLS_CERT ({}) must be a valid PEM certificate chain: {problem}",
+                self.chain.display()
+            )
+        };
+        let bad_key = |problem: &dyn Display| {
+            format!(
+                "QUEEN_TLS_KEY ({}) must be the certificate's unencrypted PEM key: {problem}",
+                self.key.display()
+            )
+        };
+        let chain: Vec<_> = CertificateDer::pem_file_iter(&self.chain)
+            .and_then(Iterator::collect)
+            .map_err(|err| bad_chain(&err))?;
+        let leaf = chain
+            .first()
+            .ok_or_else(|| bad_chain(&"no certificate found"))?;
+        check_expiry(leaf).map_err(|err| bad_chain(&err))?;
+        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|err| bad_key(&err))?;
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+            .map_err(|err| bad_key(&err))?;
+        config.alpn_protocols = vec![b"http/1.1".into(), b"http/1.0".into()];
+        Ok(Arc::new(config))
+    }
+}
+
+/// rustls checks the validity period before it looks for an issuer, so this needs no roots.
+fn check_expiry(certificate: &CertificateDer<'_>) -> Result<(), Error> {
+    let (parsed, roots) = (
+        ParsedCertificate::try_from(certificate)?,
+        RootCertStore::empty(),
+    );
+    match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::now(), &[]) {
+        Err(Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
+            Err(CertificateError::Expired.into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The certificate of the listeners, which can be replaced while they run.
+#[derive(Debug)]
+pub struct ServerTls {
+    files: CertificateFiles,
+    config: ArcSwap<ServerConfig>,
+}
+
+impl ServerTls {
+    /// # Errors
+    /// A file is unreadable or malformed, the certificate has expired, or the key does not match it.
+    pub fn load(files: CertificateFiles) -> Result<ServerTls, String> {
+        Ok(ServerTls {
+            config: files.server_config()?.into(),
+            files,
+        })
+    }
+
+    /// Reads the files again, for new connections.
+    ///
+    /// # Errors
+    /// As for [`Self::load`]. The previous certificate stays in use.
+    pub fn reload(&self) -> Result<(), String> {
+        self.files
+            .server_config()
+            .map(|config| self.config.store(config))
+    }
+
+    /// Starts the session of a new connection.
+    pub fn session(&self) -> io::Result<ServerConnection> {
+        ServerConnection::new(self.config.load_full()).map_err(io::Error::other)
+    }
+}
+
+/// A TLS 1.3 client session that accepts any certificate. The caller must authenticate the server in
+/// another way, and include the session's channel binding in that proof.
+pub fn unverified_session(server: IpAddr) -> io::Result<ClientConnection> {
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier(AnyCertificate))
+        .with_no_client_auth();
+    ClientConnection::new(Arc::new(config), server.into()).map_err(io::Error::other)
+}
+
+/// Decides whether a server's certificate is acceptable.
+pub(crate) trait CertificatePolicy: Debug + Send + Sync + 'static {
+    fn check(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error>;
+}
+
+#[derive(Debug)]
+pub(crate) struct AnyCertificate;
+
+impl CertificatePolicy for AnyCertificate {
+    fn check(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: UnixTime,
+    ) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+/// Applies `policy`, and checks that the server has the key of its certificate.
+pub(crate) fn verifier(policy: impl CertificatePolicy) -> Arc<dyn ServerCertVerifier> {
+    Arc::new(Verifier {
+        policy,
+        algorithms: provider().signature_verification_algorithms,
+    })
+}
+
+#[derive(Debug)]
+struct Verifier<P> {
+    policy: P,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl<P: CertificatePolicy> ServerCertVerifier for Verifier<P> {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.policy
+            .check(end_entity, intermediates, server_name, now)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        rustls::crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        rustls::crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

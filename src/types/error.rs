@@ -1,0 +1,138 @@
+//! Errors with which the storage classes reject a request. `api::ApiError` maps them to HTTP.
+
+use std::sync::Arc;
+
+use super::PayloadError;
+use crate::limits::{KV_READ_BYTES_MAX, LOCK_SLOTS_MAX, POLICIES_MAX};
+
+/// Why a request failed. `Display` is the message sent to the client.
+///
+/// The request has had no effect, unless the variant says that its outcome may be unknown.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// An ephemeral request is malformed.
+    #[error("{text}")]
+    BadRequest {
+        text: String,
+        /// A stable identifier such as `ttl_negative`, where the protocol defines one.
+        reason: Option<&'static str>,
+        /// The path of the invalid field, where the protocol requires it.
+        field: Option<String>,
+    },
+    /// The push can succeed once messages have been consumed.
+    #[error(
+        "queue {queue:?} is full ({option} {limit}); retry after messages are consumed, or \
+         configure a larger {option}{}",
+        if *.option == "maxSize" { "" } else { " or policy dropOldest" }
+    )]
+    QueueFull {
+        queue: Arc<str>,
+        /// The exceeded queue option: `maxBytes`, `maxLength` or, for durable queues, `maxSize`.
+        option: &'static str,
+        limit: u64,
+    },
+    /// The push would exceed the limit even in an empty queue. Nothing is evicted for it.
+    #[error(
+        "the push needs {option} {requested} but queue {queue:?} is limited to {limit}, so it can \
+         never fit and must not be retried; split it or configure a larger {option}"
+    )]
+    PushTooLarge {
+        queue: Arc<str>,
+        option: &'static str,
+        limit: u64,
+        requested: u64,
+    },
+    /// The tenant has exhausted one of its ephemeral quotas.
+    #[error("{text}")]
+    QuotaExceeded { text: &'static str },
+    /// The tenant's grant for ephemeral queues is missing or disabled.
+    #[error("{text}")]
+    FeatureGated { text: &'static str },
+    #[error(
+        "push rate limit exceeded (set by the tenant's grant or QUEEN_EPHEMERAL_RATE); retry \
+         after the delay in the Retry-After header"
+    )]
+    RateLimited { retry_after_s: u64 },
+    /// A broker-wide limit on ephemeral memory, queues or tenants has been reached.
+    #[error("{text}")]
+    Unavailable { text: &'static str },
+    #[error("the queue is moving to another broker and nothing has changed; retry the request")]
+    OwnerMoved,
+    /// `reason` says whether the owner may have executed the request.
+    #[error("{reason}")]
+    ForwardFailed { reason: String },
+    /// PostgreSQL is unreachable. `reason` says whether the outcome of the write is unknown.
+    #[error(
+        "declarations cannot be stored now: {reason}; existing queues are unaffected; retry when \
+         GET /health reports healthy"
+    )]
+    CatalogUnavailable { reason: String },
+    /// PostgreSQL rejected a declaration, or its removal, with a non-retryable error.
+    #[error("the database rejected the declaration and nothing changed: {reason}")]
+    StoreFailed { removal: bool, reason: String },
+    /// PostgreSQL is disabled or unreachable.
+    #[error("{reason}")]
+    DurableUnavailable {
+        reason: String,
+        /// The request may have been committed.
+        outcome_unknown: bool,
+    },
+    /// A durable request failed with a non-retryable error.
+    #[error("{reason}")]
+    DurableFailed { reason: String },
+    #[error("{message} {}; nothing has changed", .cause.text())]
+    UnreadablePayload {
+        /// Identifies the stored message, such as "dead letter 7".
+        message: String,
+        cause: PayloadError,
+    },
+    /// Backpressure from a full internal queue. A prompt retry may succeed.
+    #[error("{text}")]
+    Overloaded { text: &'static str },
+    #[error("ephemeral queues are paused by the operator; retry later")]
+    Paused,
+    #[error("durable pops are paused by the operator; retry later")]
+    PopsPaused,
+    #[error("the tenant has reached {setting} ({limit}); delete entries or raise the quota")]
+    StateQuotaExceeded {
+        code: &'static str,
+        setting: &'static str,
+        limit: u64,
+    },
+    #[error("the tenant exceeds {setting}; retry after the delay in the Retry-After header")]
+    StateRateLimited { setting: &'static str },
+    /// KV or timer scheduling is paused. A transaction gets a status that SDKs do not retry.
+    #[error("{code}: paused by the operator at /api/v1/system/kv-timers; retry later")]
+    StatePaused {
+        code: &'static str,
+        in_transaction: bool,
+    },
+    #[error("encrypted must not be set, because the broker encrypts queue {queue:?} itself")]
+    TimerEncryptedTwice { queue: Arc<str> },
+    #[error(
+        "the holders to read exceed {KV_READ_BYTES_MAX} bytes, or {LOCK_SLOTS_MAX} keys for one \
+         lock; nothing has changed; get fewer locks per request"
+    )]
+    TooManyLockHolders,
+    /// This broker does not lead the durable class. The request was not executed.
+    #[error("the leader of the durable class is changing; retry shortly")]
+    NotLeader,
+    #[error("the policy does not exist; GET /api/v1/policies lists those that do")]
+    PolicyNotFound,
+    #[error("the tenant has reached its limit of {POLICIES_MAX} policies; delete or combine some")]
+    TooManyPolicies,
+    /// Returned only by the ephemeral depth route.
+    #[error("queue {queue:?} does not exist")]
+    QueueNotFound { queue: Arc<str> },
+}
+
+impl RequestError {
+    /// Creates a [`RequestError::BadRequest`] without a reason or field.
+    pub fn bad_request(text: impl Into<String>) -> RequestError {
+        RequestError::BadRequest {
+            text: text.into(),
+            reason: None,
+            field: None,
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Log groups divide the tenants among independent durable leaders.
+
+use std::ops::Range;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::TenantId;
+
+/// The number of a log group, from 0.
+pub type LogGroup = usize;
+
+/// How many log groups a database has. It is fixed when the database is created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogGroups(pub usize);
+
+impl LogGroups {
+    /// With [`ID_BITS`], this keeps every id exact as a JSON number.
+    pub const MAX: u64 = 64;
+
+    /// The group that stores a tenant's data. Stored rows depend on this mapping.
+    pub fn of(self, tenant: TenantId) -> LogGroup {
+        (xxh3_64(&tenant.as_u128().to_be_bytes()) % self.0 as u64) as usize
+    }
+
+    pub fn all(self) -> Range<LogGroup> {
+        0..self.0
+    }
+
+    /// Returns a tenant of `group`, for addressing an internal request to its leader.
+    pub fn any_tenant(self, group: LogGroup) -> TenantId {
+        (0..u128::MAX)
+            .map(TenantId::from_u128)
+            .find(|&tenant| self.of(tenant) == group)
+            .expect("the group exists")
+    }
+}
+
+/// Each group allocates ids from its own range of this size; see `queen.init_log_groups`.
+const ID_BITS: u32 = 47;
+
+/// The group that allocated the id of a queue, partition or consumer group.
+pub fn log_group_of_id(id: i64) -> LogGroup {
+    (id >> ID_BITS) as usize
+}

@@ -1,0 +1,45 @@
+//! Small types shared by all modules: names, ids, time and request errors. They do no I/O and
+//! depend only on `limits`.
+
+mod buffer_budget;
+mod cores;
+mod error;
+mod jwt_key;
+mod log_group;
+mod name;
+mod pause;
+mod payload_error;
+mod placement;
+mod policy;
+mod rate;
+mod reply_sink;
+mod request_id;
+mod shutdown;
+mod spelling;
+mod state_limits;
+mod tenant;
+mod time;
+mod ttl;
+
+pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FULL};
+pub use cores::cores_of;
+pub use error::RequestError;
+pub use jwt_key::is_valid_jwt_key;
+pub use log_group::{LogGroup, LogGroups, log_group_of_id};
+pub use name::{
+    DEFAULT_PARTITION, GroupName, NameError, PartitionName, QUEUE_MODE_GROUP, QueueName,
+};
+pub use pause::PauseTarget;
+pub use payload_error::PayloadError;
+pub use placement::{MemberNumber, Placement, PlacementKey};
+pub use policy::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueueClass, QueuePolicy};
+pub(crate) use rate::Bucket;
+pub use rate::RateLimit;
+pub use reply_sink::ReplySink;
+pub use request_id::{RequestId, RequestTag};
+pub use shutdown::ShutdownToken;
+pub use spelling::closest_name;
+pub use state_limits::StateLimits;
+pub use tenant::TenantId;
+pub use time::MonoTime;
+pub use ttl::{DEADLINE_STEP_MS, deadline_ms, lower_limit};

@@ -1,0 +1,41 @@
+//! The operations that an operator can pause (see docs/operations.md).
+
+/// A pause switch. It applies to all tenants and to all brokers that share the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PauseTarget {
+    /// All ephemeral routes.
+    Ephemeral,
+    /// Durable pushes, which are spooled to disk while paused.
+    Push,
+    /// Durable pops, which are rejected while paused.
+    Pop,
+    /// KV and lock requests.
+    Kv,
+    /// New and rescheduled timers. Cancellations still work.
+    TimerScheduling,
+    /// Due timers stay pending while paused.
+    TimerFiring,
+}
+
+impl PauseTarget {
+    pub const ALL: [PauseTarget; 6] = [
+        PauseTarget::Ephemeral,
+        PauseTarget::Push,
+        PauseTarget::Pop,
+        PauseTarget::Kv,
+        PauseTarget::TimerScheduling,
+        PauseTarget::TimerFiring,
+    ];
+
+    /// The switch's key in the database.
+    pub fn name(self) -> &'static str {
+        match self {
+            PauseTarget::Ephemeral => "ephemeral",
+            PauseTarget::Push => "durable_push",
+            PauseTarget::Pop => "durable_pop",
+            PauseTarget::Kv => "kv",
+            PauseTarget::TimerScheduling => "timers_schedule",
+            PauseTarget::TimerFiring => "timers_fire",
+        }
+    }
+}

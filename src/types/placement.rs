@@ -1,0 +1,118 @@
+//! Assigns ephemeral queues to brokers by rendezvous hashing: the member with the highest score for a
+//! queue owns it. A join or a departure therefore moves only the queues that this member wins.
+//!
+//! The hash functions are part of the peer protocol.
+
+use serde::{Deserialize, Serialize};
+
+use super::TenantId;
+
+/// Counts the joins of a cluster, from 1. A broker that is evicted rejoins with a new number.
+pub type MemberNumber = i64;
+
+/// The hash of a tenant and a queue name.
+#[derive(Clone, Copy, Debug)]
+pub struct PlacementKey(u64);
+
+impl PlacementKey {
+    pub fn new(tenant: TenantId, queue: &str) -> PlacementKey {
+        let seed = mix((tenant.as_u128() >> 64) as u64) ^ tenant.as_u128() as u64;
+        let fnv = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        PlacementKey(queue.bytes().fold(mix(seed), fnv))
+    }
+
+    fn score(self, member: MemberNumber) -> u64 {
+        mix(self.0 ^ mix(member as u64))
+    }
+}
+
+/// One step of SplitMix64.
+fn mix(value: u64) -> u64 {
+    let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+/// One broker's view of the owners. By default it owns every queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// The members that are not stopping.
+    pub owners: Vec<MemberNumber>,
+    /// This broker, once it has joined.
+    pub local: Option<MemberNumber>,
+    /// The latest member to join. It may have left again.
+    pub last_joined: MemberNumber,
+}
+
+impl Placement {
+    /// The owners other than this broker.
+    pub fn peers(&self) -> impl Iterator<Item = MemberNumber> {
+        self.owners
+            .iter()
+            .copied()
+            .filter(|&member| Some(member) != self.local)
+    }
+
+    /// Returns `None` if this broker owns the queue.
+    pub fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
+        let owner = self
+            .owners
+            .iter()
+            .copied()
+            .max_by_key(|&member| key.score(member));
+        owner.filter(|_| owner != self.local)
+    }
+
+    pub fn owns(&self, key: PlacementKey) -> bool {
+        self.remote_owner(key).is_none()
+    }
+
+    /// Whether this broker has owned the queue in every view from this one until `next`, including
+    /// views that it never saw.
+    pub fn keeps(&self, next: &Placement, key: PlacementKey) -> bool {
+        let is_uncontested = self.local.is_none_or(|local| {
+            next.local == self.local
+                && (self.last_joined + 1..=next.last_joined)
+                    .all(|member| key.score(member) < key.score(local))
+        });
+        is_uncontested && self.owns(key) && next.owns(key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn view(owners: &[MemberNumber], local: MemberNumber, last_joined: MemberNumber) -> Placement {
+        Placement {
+            owners: owners.to_vec(),
+            local: Some(local),
+            last_joined,
+        }
+    }
+
+    fn keys() -> impl Iterator<Item = PlacementKey> {
+        (0..10_000).map(|number| PlacementKey::new(TenantId::DEFAULT, &format!("inbox.{number}")))
+    }
+
+    #[test]
+    fn join_moves_one_share_to_the_new_member() {
+        let (before, after) = (view(&[1, 2, 3, 4], 1, 4), view(&[1, 2, 3, 4, 5], 1, 5));
+        let moved = Vec::from_iter(
+            keys().filter(|&key| before.remote_owner(key) != after.remote_owner(key)),
+        );
+        assert!((1_800..2_200).contains(&moved.len()), "{}", moved.len());
+        assert!(moved.iter().all(|&key| after.remote_owner(key) == Some(5)));
+    }
+
+    #[test]
+    fn missed_views_count_as_moves() {
+        let (before, missed) = (view(&[1, 2], 1, 2), view(&[1, 2, 3], 1, 3));
+        let (after, rejoined) = (view(&[1, 2], 1, 3), view(&[2, 3], 3, 3));
+        for key in keys() {
+            assert_eq!(before.keeps(&after, key), missed.owns(key));
+            assert!(!before.keeps(&rejoined, key));
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! A lock-free token bucket for per-tenant rate limits.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::MonoTime;
+
+/// Rate and burst of a token bucket, in messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RateLimit {
+    /// Messages per second, at least 1.
+    pub per_second: u64,
+    /// Bucket capacity, at least 1.
+    pub burst: u64,
+}
+
+/// A token bucket stored as the time at which it will be full (generic cell rate algorithm).
+#[derive(Debug, Default)]
+pub(crate) struct Bucket {
+    full_at_us: AtomicU64,
+}
+
+impl Bucket {
+    /// Refills the bucket. Needed when the limit changes, because the stored time depends on the
+    /// rate.
+    pub(crate) fn fill(&self) {
+        self.full_at_us.store(0, Ordering::Relaxed);
+    }
+
+    /// Takes `messages` tokens, capped at the burst size. On failure, returns the seconds to wait.
+    pub(crate) fn charge(&self, limit: RateLimit, messages: u64, now: MonoTime) -> Result<(), u64> {
+        let refill_us = |tokens: u64| tokens.saturating_mul(1_000_000).div_ceil(limit.per_second);
+        let cost_us = refill_us(messages.min(limit.burst));
+        let burst_us = refill_us(limit.burst);
+        let charged = |full_at_us: u64| {
+            let next = full_at_us.max(now.as_us()).saturating_add(cost_us);
+            (next - now.as_us() <= burst_us).then_some(next)
+        };
+        match self
+            .full_at_us
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, charged)
+        {
+            Ok(_) => Ok(()),
+            Err(full_at_us) => {
+                let deficit_us = full_at_us.saturating_add(cost_us) - now.as_us() - burst_us;
+                Err(deficit_us.div_ceil(1_000_000).max(1))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_then_rate() {
+        let limit = RateLimit {
+            per_second: 10,
+            burst: 20,
+        };
+        let bucket = Bucket::default();
+        let start = MonoTime::from_us(5_000_000);
+        assert_eq!(bucket.charge(limit, 20, start), Ok(()));
+        assert_eq!(bucket.charge(limit, 1, start), Err(1));
+        assert_eq!(bucket.charge(limit, 15, start), Err(2));
+        assert_eq!(bucket.charge(limit, 1, start.after_ms(100)), Ok(()));
+        assert_eq!(bucket.charge(limit, 1, start.after_ms(100)), Err(1));
+    }
+
+    #[test]
+    fn oversized_batch_costs_one_burst() {
+        let limit = RateLimit {
+            per_second: 10,
+            burst: 20,
+        };
+        let bucket = Bucket::default();
+        assert_eq!(bucket.charge(limit, 1_000, MonoTime::ZERO), Ok(()));
+        assert_eq!(bucket.charge(limit, 1_000, MonoTime::ZERO), Err(2));
+    }
+}

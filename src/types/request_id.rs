@@ -1,0 +1,85 @@
+//! The address by which a reply from any thread finds its HTTP request.
+
+/// Identifies one request on one connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct RequestId {
+    /// The shard core that owns the connection.
+    pub core: u16,
+    /// The connection's slot on its core. Slots are reused.
+    pub connection: u32,
+    /// Sequence number of the request on its connection, from 0.
+    pub request: u64,
+    /// Distinguishes successive connections in the same slot.
+    pub generation: u64,
+}
+
+impl RequestId {
+    /// Marks an internal command, whose reply is discarded.
+    pub const NONE: RequestId = RequestId {
+        core: u16::MAX,
+        connection: 0,
+        request: 0,
+        generation: 0,
+    };
+
+    /// The `connection` of requests that arrive over a peer link.
+    const PEER_LINK: u32 = u32::MAX;
+    /// The `connection` of this broker's part of a request that involves several brokers.
+    const PART: u32 = u32::MAX - 1;
+    /// The `connection` of the sub-requests of an exchange.
+    pub const SUB_REQUEST: u32 = u32::MAX - 2;
+
+    /// Identifies this broker's part of a request that involves several brokers.
+    pub const fn part(core: u16, request: u64) -> RequestId {
+        RequestId {
+            core,
+            connection: Self::PART,
+            request,
+            generation: 0,
+        }
+    }
+
+    /// Whether the request is neither forwarded nor a part.
+    pub const fn is_direct(self) -> bool {
+        self.connection < Self::PART
+    }
+
+    /// Identifies a request that another broker forwarded over this core's link number `link`.
+    pub const fn forwarded(core: u16, link: u64, request: u64) -> RequestId {
+        RequestId {
+            core,
+            connection: Self::PEER_LINK,
+            request,
+            generation: link,
+        }
+    }
+
+    /// Whether the request was forwarded by another broker.
+    pub const fn is_forwarded(self) -> bool {
+        self.connection == Self::PEER_LINK
+    }
+}
+
+/// The data that the metrics need when a request's response is ready.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestTag {
+    /// Position in the route table.
+    pub route: u8,
+    /// The number of requests that this one's latency represents, or 0 if it is not timed.
+    pub weight: u8,
+    /// The low bits of the monotonic time, which wrap after 71 minutes.
+    pub started_us: u32,
+}
+
+impl RequestTag {
+    /// A request that is malformed or matches no route.
+    pub const UNMATCHED: RequestTag = RequestTag::untimed(u8::MAX);
+
+    pub const fn untimed(route: u8) -> RequestTag {
+        RequestTag {
+            route,
+            weight: 0,
+            started_us: 0,
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Key sets from a URL or a file, and key rotation.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::sync::mpsc;
+use std::thread;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use serde_json::{Value, json};
+
+use crate::support::data_dir::DataDir;
+use crate::support::{Broker, BrokerBuilder, eventually};
+
+/// Returns a new public key and a token that it verifies.
+fn new_key(id: &str) -> (Value, String) {
+    let pair = rcgen::KeyPair::generate().unwrap();
+    let [x, y] =
+        [1..33, 33..65].map(|range| BASE64_URL_SAFE_NO_PAD.encode(&pair.public_key_raw()[range]));
+    let mut header = Header::new(Algorithm::ES256);
+    header.kid = Some(id.to_owned());
+    let key = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).unwrap();
+    let token = jsonwebtoken::encode(&header, &json!({"exp": u32::MAX, "role": "admin"}), &key);
+    (
+        json!({"kty": "EC", "crv": "P-256", "kid": id, "x": x, "y": y}),
+        token.unwrap(),
+    )
+}
+
+fn with_key_set(location: impl ToString) -> BrokerBuilder {
+    BrokerBuilder::any()
+        .set("QUEEN_SHARDS", 1)
+        .set("JWT_ENABLED", "on")
+        .set("JWT_ALGORITHM", "ES256")
+        .set("JWT_JWKS_URL", location)
+}
+
+fn status(broker: &Broker, token: &str) -> u16 {
+    let mut client = broker
+        .plain_client()
+        .with_header("authorization", &format!("Bearer {token}"));
+    client.get("/api/v1/system/ephemeral").status
+}
+
+#[test]
+fn unknown_key_id_reloads_the_url_off_the_shard() {
+    let ((old_key, old), (key, new)) = (new_key("old"), new_key("new"));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/keys", listener.local_addr().unwrap());
+    let (resume, resumed) = mpsc::channel::<()>();
+    thread::spawn(move || {
+        let mut keys = vec![&old_key];
+        for mut socket in listener.incoming().flatten() {
+            BufReader::new(&socket)
+                .lines()
+                .map_while(Result::ok)
+                .find(String::is_empty);
+            let _ = write!(socket, "HTTP/1.0 200 OK\r\n\r\n{}", json!({"keys": keys}));
+            drop(socket);
+            // Later fetches hang until the sender is dropped.
+            let _ = resumed.recv();
+            keys = vec![&old_key, &key];
+        }
+    });
+    let broker = with_key_set(url).set("JWT_JWKS_REFRESH_S", 86_400).start();
+    assert_eq!([status(&broker, &new), status(&broker, &old)], [401, 200]);
+    drop(resume);
+    eventually("the new key is accepted", || status(&broker, &new) == 200);
+    assert_eq!(status(&broker, &old), 200);
+    assert_eq!(status(&broker, &new_key("new").1), 401);
+}
+
+#[test]
+fn file_is_reloaded_and_removed_keys_are_revoked() {
+    let ((old_key, old), (key, new)) = (new_key("old"), new_key("new"));
+    let dir = DataDir::empty();
+    let path = dir.root().join("keys.json");
+    let publish = |keys: Value| fs::write(&path, json!({"keys": keys}).to_string()).unwrap();
+    let builder = with_key_set(path.display()).set("JWT_JWKS_REFRESH_S", 1);
+    publish(json!([]));
+    assert!(
+        builder
+            .start_expecting_failure(0)
+            .output
+            .contains("no signing key")
+    );
+
+    publish(json!([old_key]));
+    let broker = builder.start();
+    publish(json!("invalid"));
+    eventually("a reload fails", || {
+        broker.output().contains("keeping the current keys")
+    });
+    assert_eq!(status(&broker, &old), 200);
+
+    publish(json!([key]));
+    eventually("the cached token is rejected", || {
+        status(&broker, &old) == 401
+    });
+    assert_eq!(status(&broker, &new), 200);
+}

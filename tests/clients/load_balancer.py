@@ -1,0 +1,114 @@
+"""Tests a load balancer configuration of tuning/ against a local cluster.
+
+    bash tuning/cluster.sh --proxy nginx -- python3 tests/clients/load_balancer.py
+"""
+
+import json
+import os
+import signal
+import time
+from contextlib import closing
+from http.client import HTTPConnection
+from urllib.parse import quote, urlsplit
+
+URL = os.environ["QUEEN_URL"]
+PORT = urlsplit(URL).port
+BROKER_PORTS = [PORT + 1, PORT + 2, PORT + 3]
+API = "/api/v1/ephemeral"
+TIMEOUT_S = 30
+
+
+def send(path, body=None, port=PORT, **headers):
+    connection = HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
+    connection.request("POST" if body else "GET", path, body and json.dumps(body), headers)
+    return connection
+
+
+def request(*args, **kwargs):
+    with closing(send(*args, **kwargs)) as connection:
+        response = connection.getresponse()
+        # The Rust request/reply library needs this header.
+        assert response.getheader("content-length"), response.getheaders()
+        return response.status, response.read().decode()
+
+
+def push(queue, payload, **headers):
+    return request(f"{API}/push", {"queue": queue, "messages": [{"payload": payload}]}, **headers)[0]
+
+
+def pop(queue):
+    status, body = request(f"{API}/pop?queue={queue}&autoAck=true&batch=100")
+    assert status == 200, body
+    return [message["payload"] for message in json.loads(body)["messages"]]
+
+
+def metric(name):
+    """Returns each broker's value, summed over the labels."""
+    pages = (request("/metrics/prometheus", port=port)[1].splitlines() for port in BROKER_PORTS)
+    return [sum(float(line.split()[-1]) for line in page if line.startswith(name)) for page in pages]
+
+
+def eventually(condition):
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.02)
+
+
+def all_brokers_serve_one_queue():
+    for number in range(30):
+        assert push("shared", number) == 201
+    assert pop("shared") == list(range(30))
+    assert sum(count > 0 for count in metric("queen_ephemeral_forwarded_total")) >= 2
+
+
+def disconnect_cancels_a_waiting_pop():
+    for number in range(10):
+        queue = f"abandoned-{number}"
+        with closing(send(f"{API}/pop?queue={queue}&autoAck=true&wait=true&timeout=300000")):
+            eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 1)
+        eventually(lambda: sum(metric("queen_core_parked_long_polls")) == 0)
+        assert push(queue, number) == 201
+        assert pop(queue) == [number]
+
+
+def large_messages_pass():
+    payload = "x" * (8 << 20)
+    assert push("large", payload) == 201
+    assert pop("large") == [payload]
+
+
+def escaped_names_pass():
+    assert push("a/b c", 1) == 201
+    assert request(f"{API}/queues/{quote('a/b c', safe='')}/depth")[0] == 200
+
+
+def only_the_dashboard_origin_is_allowed():
+    assert push("browser", 1, Origin=URL) == 201
+    assert push("browser", 1, Origin="http://other.example") == 403
+
+
+def peer_route_is_blocked_by_the_proxy():
+    status, body = request("/internal/v1/peer")
+    assert status == 403 and "<html>" in body, body
+
+
+def service_continues_after_a_kill():
+    os.kill(int(os.environ["QUEEN_CLUSTER_PIDS"].split()[0]), signal.SIGKILL)
+    eventually(lambda: all(push(f"probe-{number}", 1) == 201 for number in range(60)))
+    for number in range(30):
+        assert push(f"after-{number}", number) == 201
+        assert pop(f"after-{number}") == [number]
+
+
+for test in [
+    all_brokers_serve_one_queue,
+    disconnect_cancels_a_waiting_pop,
+    large_messages_pass,
+    escaped_names_pass,
+    only_the_dashboard_origin_is_allowed,
+    peer_route_is_blocked_by_the_proxy,
+    service_continues_after_a_kill,
+]:
+    test()
+    print(f"ok: {test.__name__}", flush=True)

@@ -1,0 +1,204 @@
+//! The request/reply libraries in `clients/`. Every test runs on all three.
+
+mod driver;
+mod examples;
+mod failures;
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use crate::scripts::{python, script_dir};
+use crate::support::setup::in_parallel;
+use crate::support::{Broker, BrokerBuilder, Queue, Setup, eventually_within, shared};
+use driver::{Command, DEADLINE, Driver, LANGUAGES, Language, command};
+
+fn each_language(test: impl Fn(Language) + Sync) {
+    in_parallel(&LANGUAGES, |&language| test(language));
+}
+
+fn broker() -> Arc<Broker> {
+    shared(BrokerBuilder::new(Setup::with_shards(2)))
+}
+
+fn connect(language: Language, broker: &Broker) -> Driver {
+    Driver::new(language, json!({"urls": [broker.url()]}))
+}
+
+/// Runs `test` with a client in each language and a new queue.
+fn each_client(mut options: Value, test: impl Fn(&mut Driver, &Queue) + Sync) {
+    let broker = broker();
+    options["urls"] = json!([broker.url()]);
+    each_language(|language| {
+        let queue = broker.queue("a/b \"é\"");
+        queue.configure(json!({}));
+        test(&mut Driver::new(language, options.clone()), &queue);
+    });
+}
+
+fn request(queue: &Queue, data: impl serde::Serialize) -> Command {
+    command("request", &queue.name, data)
+}
+
+#[track_caller]
+fn take(queue: &Queue) -> Value {
+    let mut payloads = Vec::new();
+    eventually_within(DEADLINE, "a message arrives", || {
+        payloads = queue.pop_payloads("autoAck=true");
+        !payloads.is_empty()
+    });
+    payloads.remove(0)
+}
+
+fn inbox_of(envelope: &Value) -> Queue {
+    broker().queue_named(envelope["replyTo"].as_str().unwrap())
+}
+
+/// Echoes a request without using a library.
+fn reply(envelope: &Value) {
+    inbox_of(envelope).push(&[json!({"id": envelope["id"], "data": envelope["data"]})]);
+}
+
+#[track_caller]
+fn wait_for_pending(queue: &Queue, count: u64) {
+    eventually_within(DEADLINE, &format!("{count} are pending"), || {
+        queue.try_depth("").json()["pending"] == count
+    });
+}
+
+#[test]
+fn every_requester_works_with_every_responder() {
+    let broker = broker();
+    let responders = LANGUAGES.map(|language| {
+        let (mut responder, queue) = (connect(language, &broker), broker.queue("echo"));
+        responder.run("serve", &queue.name, 8);
+        (responder, queue)
+    });
+    let names = responders.each_ref().map(|(_, queue)| &queue.name);
+    let mut payloads = Vec::from_iter((0..100).map(Value::from));
+    payloads.extend([json!(null), json!({"error": ["é\n\"😀", 1.5, false]})]);
+    payloads.push("x".repeat(1_100_000).into());
+    each_client(json!({}), |client, _| {
+        let queues = names.map(|name| broker.queue_named(name));
+        for queue in &queues {
+            let failing = client.start(request(queue, "fail"));
+            let tags = client.start_all(payloads.iter().map(|data| request(queue, data)));
+            for (tag, data) in tags.into_iter().zip(&payloads) {
+                assert!(client.outcome(tag).unwrap() == *data);
+            }
+            let (code, message) = client.outcome(failing).unwrap_err();
+            assert_eq!([code, message], ["handler_error", "out of stock"]);
+        }
+        assert_eq!(client.call(request(&queues[0], "panic")), "handler_error");
+    });
+}
+
+#[test]
+fn published_sdk_can_respond() {
+    let broker = broker();
+    let queue = broker.queue("sdk");
+    let mut clients = LANGUAGES.map(|language| connect(language, &broker));
+    let tags = [0, 1, 2].map(|index| clients[index].start(request(&queue, index)));
+    wait_for_pending(&queue, 3);
+    let responder = std::process::Command::new(python())
+        .arg(script_dir().join("rpc/sdk_responder.py"))
+        .args([&broker.url(), &queue.name, "3"])
+        .status();
+    assert!(responder.unwrap().success());
+    for (index, client) in clients.iter_mut().enumerate() {
+        assert_eq!(client.wait(tags[index]), index);
+    }
+}
+
+/// Each push picks one of many partitions, so the partitions in use count the pushes.
+#[test]
+fn concurrent_calls_share_an_inbox_and_batches() {
+    each_client(json!({"partitions": 1_000_000}), |client, queue| {
+        let mut tags = Vec::new();
+        for round in 1..=3 {
+            tags.extend(client.start_all((0..50).map(|_| request(queue, round))));
+            wait_for_pending(queue, 50 * round);
+        }
+        let pushes = queue.depth()["partitionsPending"].as_u64().unwrap();
+        assert!((2..=12).contains(&pushes), "{pushes}");
+        let envelopes = Vec::from_iter(tags.iter().map(|_| take(queue)));
+        for envelope in envelopes.iter().rev() {
+            assert_eq!(envelope["replyTo"], envelopes[0]["replyTo"]);
+            reply(envelope);
+        }
+        for (index, tag) in tags.into_iter().enumerate() {
+            assert_eq!(client.wait(tag), index / 50 + 1);
+        }
+    });
+}
+
+#[test]
+fn slow_handlers_use_only_their_own_slots_and_finish_on_close() {
+    each_client(json!({}), |client, queue| {
+        let first = client.start(request(queue, "block"));
+        wait_for_pending(queue, 1);
+        client.run("serve", &queue.name, 2);
+        for number in 0..20 {
+            assert_eq!(client.call(request(queue, number)), number);
+        }
+        let second = client.start_all([request(queue, "block"), request(queue, "excess")])[0];
+        wait_for_pending(queue, 1);
+        let tags = client.start_all(["close", "release"].map(|op| command(op, &queue.name, ())));
+        client.outcome(tags[0]).unwrap();
+        assert_eq!([client.wait(first), client.wait(second)], ["block"; 2]);
+        assert_eq!(take(queue)["data"], "excess");
+    });
+}
+
+#[test]
+fn calls_wait_for_a_slot_and_cancellation_frees_it() {
+    each_client(json!({"maxPending": 1}), |client, queue| {
+        let first = client.start(request(queue, 1));
+        let abandoned = take(queue);
+        assert_eq!(client.call(request(queue, 2).timeout_ms(50)), "unavailable");
+        let tags = client.start_all([request(queue, 3), request(queue, 4)]);
+        client.run("cancel", "", tags[0]);
+        client.run("cancel", "", first);
+        reply(&abandoned);
+        reply(&take(queue));
+        assert_eq!(client.wait(tags[1]), 4);
+    });
+}
+
+#[test]
+fn unread_requests_and_replies_expire() {
+    each_client(json!({}), |client, queue| {
+        // On a busy machine, a call can time out before it is sent.
+        eventually_within(DEADLINE, "a sent request times out", || {
+            client.call(request(queue, 1).timeout_ms(200)) == "timeout"
+        });
+        eventually_within(DEADLINE, "the request expires", || queue.drops("ttl") == 1);
+        let inbox = broker().queue("inbox");
+        inbox.configure(json!({}));
+        queue.push(&[json!({"id": "a", "replyTo": inbox.name, "timeoutMs": 200})]);
+        client.run("serve", &queue.name, 1);
+        eventually_within(DEADLINE, "the reply expires", || inbox.drops("ttl") == 1);
+    });
+}
+
+#[test]
+fn subscribers_receive_in_order_and_remove_their_group() {
+    each_client(json!({}), |client, queue| {
+        let mut other = connect(Language::Rust, &broker());
+        other.run("subscribe", &queue.name, ());
+        client.run("subscribe", &queue.name, ());
+        for tag in client.start_all((0..600).map(|n| command("publish", &queue.name, n))) {
+            client.outcome(tag).unwrap();
+        }
+        let groups = || queue.depth()["groups"].as_array().unwrap().clone();
+        // The messages that a subscriber cannot buffer stay on the broker.
+        assert!(groups().iter().all(|group| group["pending"] != 0));
+        for (subscriber, remaining) in [(client, 1), (&mut other, 0)] {
+            for number in 0..600 {
+                assert_eq!(subscriber.run("next", &queue.name, ()), number);
+            }
+            subscriber.run("close", &queue.name, ());
+            assert_eq!(groups().len(), remaining);
+        }
+    });
+}

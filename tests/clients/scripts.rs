@@ -1,0 +1,58 @@
+//! Runs the Python SDK and Node.js `fetch` scripts against the broker.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::brokers;
+
+pub(crate) fn script_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients")
+}
+
+/// Defaults to the virtual environment created by the test scripts.
+pub(crate) fn python() -> PathBuf {
+    match env::var_os("QUEEN_TEST_PYTHON") {
+        Some(path) => path.into(),
+        None => script_dir().join(".venv/bin/python"),
+    }
+}
+
+pub(crate) fn node() -> PathBuf {
+    env::var_os("QUEEN_TEST_NODE").map_or_else(|| "node".into(), PathBuf::from)
+}
+
+/// Runs a script against each broker setup and asserts that it succeeds.
+fn run(interpreter: &Path, variable: &str, script: &str) {
+    for broker in brokers() {
+        let output = Command::new(interpreter)
+            .arg(script_dir().join(script))
+            .arg(broker.url())
+            .output()
+            .unwrap_or_else(|err| {
+                panic!(
+                    "{} cannot be started ({err}): run `bash tests/all.sh` once, which installs \
+                     what the tests need, or set {variable}",
+                    interpreter.display()
+                )
+            });
+        assert!(
+            output.status.success(),
+            "{script} failed:\n{}{}",
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr)
+        );
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.trim_end().ends_with("ok"), "{script} printed {text:?}");
+    }
+}
+
+#[test]
+fn python_queue_lifecycle() {
+    run(&python(), "QUEEN_TEST_PYTHON", "lifecycle.py");
+}
+
+#[test]
+fn node_queue_lifecycle() {
+    run(&node(), "QUEEN_TEST_NODE", "lifecycle.mjs");
+}

@@ -1,0 +1,199 @@
+//! Takeovers, restarts and database outages.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+
+use super::*;
+use crate::support::data_dir::{signal, suspend};
+use crate::support::poll::sleep;
+
+/// Waits until `broker` leads and serves a request, which must take less than `limit_s`.
+#[track_caller]
+fn assert_takes_over(broker: &Broker, limit_s: u64) {
+    let start = Instant::now();
+    wait_for_health(broker, "role", "leader");
+    eventually_within(WAIT_TIMEOUT, "the new leader serves", || {
+        broker.plain_client().get("/api/v1/pop/queue/other").status == 204
+    });
+    let elapsed = start.elapsed();
+    assert!(elapsed < Duration::from_secs(limit_s), "took {elapsed:?}");
+}
+
+fn set_standby_names(database: &Database, names: &str) {
+    database.execute(&format!(
+        "ALTER SYSTEM SET synchronous_standby_names = '{names}'"
+    ));
+    database.execute("SELECT pg_reload_conf()");
+}
+
+#[test]
+fn sigterm_hands_over_before_the_drain_ends() {
+    let pair = Pair::start();
+    let mut slow_client = pair.leader.plain_client();
+    slow_client.send_raw(b"GET /health HT");
+    assert_eq!(push(&pair.follower, 1), "queued");
+    pair.leader.send_sigterm();
+    // The incomplete request keeps the leader draining for this long.
+    assert_takes_over(&pair.follower, queen::limits::DRAIN_PARTIAL_MS / 1_000);
+    assert!(pair.leader.wait_for_exit().success());
+    assert_eq!(consume(&pair.follower), [1]);
+    assert_eq!(
+        select_count(&pair.database, "SELECT count(*) FROM queen.broker"),
+        1
+    );
+}
+
+#[test]
+fn sigterm_fails_no_forwarded_push() {
+    let pair = Pair::start();
+    let third = start_as(&pair.plan, "follower");
+    let brokers = [&pair.follower, &third];
+    std::thread::scope(|scope| {
+        for (first, broker) in [0, 200].into_iter().zip(brokers) {
+            let leader = &pair.leader;
+            scope.spawn(move || {
+                for number in first..first + 200 {
+                    if number == 50 {
+                        leader.send_sigterm();
+                    }
+                    push(broker, number);
+                }
+            });
+        }
+    });
+    brokers.into_iter().for_each(wait_until_drained);
+    let mut numbers = consume(&third);
+    // A stable sort, which keeps each producer's order.
+    numbers.sort_by_key(|number| number.as_u64() >= Some(200));
+    assert_eq!(numbers, Vec::from_iter(0..400));
+}
+
+#[test]
+fn lease_survives_kill_of_the_leader() {
+    let pair = Pair::start();
+    push(&pair.leader, 1);
+    let mut client = pair.follower.plain_client();
+    let message = client.get(POP).expect(200)["messages"][0].take();
+    let mut waiting = pair.start_long_poll();
+    pair.leader.kill();
+    assert_takes_over(&pair.follower, 3);
+    assert_eq!(waiting.read().expect(503)["code"], "outcome_unknown");
+
+    push(&pair.follower, 2);
+    assert!(
+        consume(&pair.follower).is_empty(),
+        "the partition is still leased"
+    );
+    let ack = json!({
+        "transactionId": message["transactionId"], "partitionId": message["partitionId"],
+        "leaseId": message["leaseId"], "status": "completed",
+    });
+    let acked = client.post("/api/v1/ack/batch", &json!({"acknowledgments": [ack]}));
+    assert_eq!(acked.expect(200)[0]["success"], true);
+    assert_eq!(consume(&pair.follower), [2]);
+}
+
+#[test]
+fn frozen_leader_is_replaced_and_fenced() {
+    const GROUP_POP: &str = "/api/v1/pop/queue/q?consumerGroup=g&subscriptionMode=new";
+    let pair = Pair::start();
+    let mut registering = pair.leader.plain_client();
+    fill_partitions(&mut registering, 0..100_000);
+    push(&pair.follower, 1);
+    let mut stale = pair.leader.plain_client();
+    let mut forwarded = pair.follower.plain_client();
+
+    registering.send("GET", GROUP_POP, None);
+    sleep(Duration::from_millis(20));
+    suspend(pair.leader.pid());
+    forwarded.send("GET", "/api/v1/pop/queue/other", None);
+    stale.send("POST", PUSH, Some(push_body(3).to_string().as_bytes()));
+    assert_takes_over(&pair.follower, 10);
+    assert_eq!(forwarded.read().expect(503)["code"], "outcome_unknown");
+    assert_eq!(push(&pair.follower, 2), "queued");
+
+    // According to the old leader's cache, the offset of message 2 is still free.
+    signal(pair.leader.pid(), Signal::CONT);
+    stale.read().expect(201);
+    wait_for_health(&pair.leader, "role", "follower");
+    wait_until_drained(&pair.leader);
+    let response = stale.get("/api/v1/pop/queue/q/partition/Default?batch=10");
+    assert_eq!(payloads(&response), [1, 2, 3]);
+}
+
+#[test]
+fn lone_broker_leads_immediately_after_restart() {
+    let database = Server::start().database();
+    let plan = on_database(BrokerBuilder::any(), &database);
+    start_as(&plan, "leader").terminate();
+    start_as(&plan, "leader").kill();
+    let other_port = start_as(&plan, "leader");
+    other_port.kill();
+    let same_port = other_port.restart();
+    assert_eq!(push(&same_port, 1), "queued");
+    eventually_within(WAIT_TIMEOUT, "the earlier incarnations are evicted", || {
+        select_count(&database, "SELECT count(*) FROM queen.broker") == 1
+    });
+}
+
+#[test]
+fn database_outage_keeps_the_view_and_the_push_order() {
+    let pair = Pair::start();
+    let version = || select_count(&pair.database, "SELECT view_version FROM queen.cluster");
+    let before = version();
+    assert_eq!(push(&pair.follower, 0), "queued");
+    pair.database.server().stop();
+    // Longer than the failure timeout.
+    sleep(Duration::from_secs(6));
+    wait_for_health(&pair.follower, "status", "degraded");
+    assert_eq!(health(&pair.leader)["role"], "leader");
+    assert_eq!(push(&pair.follower, 1), "buffered");
+    assert_eq!(health(&pair.follower)["buffered"], 1);
+    assert_eq!(
+        pair.follower.plain_client().get(POP).expect(503)["code"],
+        "durable_unavailable"
+    );
+
+    pair.database.server().restart();
+    let mut last = 1;
+    eventually_within(WAIT_TIMEOUT, "pushes are forwarded again", || {
+        last += 1;
+        push(&pair.follower, last) == "queued"
+    });
+    let batches = std::iter::repeat_with(|| consume(&pair.leader));
+    let numbers: Vec<_> = batches
+        .take_while(|batch| !batch.is_empty())
+        .flatten()
+        .collect();
+    assert_eq!(numbers, Vec::from_iter(0..=last));
+    assert_eq!(version(), before);
+}
+
+#[test]
+fn missing_standby_degrades_followers_and_blocks_new_views() {
+    let pair = Pair::start();
+    // Otherwise the leader's heartbeat connection would wait for the standby and outlive the kill.
+    eventually_within(WAIT_TIMEOUT, "the leader has adopted the view", || {
+        pair.leader.output().contains("members=2")
+    });
+    set_standby_names(&pair.database, "missing");
+    wait_for_health(&pair.follower, "status", "degraded");
+    assert!(health(&pair.follower)["reason"].is_string());
+
+    pair.leader.kill();
+    let elected = format!(
+        "SELECT count(*) FROM queen.leader l JOIN queen.broker b ON b.incarnation = l.broker
+         WHERE b.address = '{}'",
+        pair.follower.address()
+    );
+    eventually_within(WAIT_TIMEOUT, "the election commits on the primary", || {
+        select_count(&pair.database, &elected) == 1
+    });
+    sleep(Duration::from_millis(500));
+    assert_eq!(health(&pair.follower)["role"], "follower");
+
+    set_standby_names(&pair.database, "");
+    wait_for_health(&pair.follower, "role", "leader");
+    wait_until_connected(&pair.follower);
+}

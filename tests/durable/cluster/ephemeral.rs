@@ -1,0 +1,384 @@
+//! Ephemeral queues on several brokers.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+
+use super::*;
+use crate::support::data_dir::{signal, suspend};
+use crate::support::pg_proxy::PgProxy;
+use crate::support::poll::sleep;
+use crate::support::queue::{Queue, name_with_owners, numbers};
+
+/// Returns the brokers, and a local and a remote queue as seen from the first.
+fn start() -> (Pair, Queue, Queue) {
+    let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_SHARDS", 2));
+    pair.leader.wait_for_members(2);
+    pair.follower.wait_for_members(2);
+    let [local, remote] = [(1, 2), (2, 1)].map(|(owner, fallback)| {
+        pair.leader
+            .queue_named(&name_with_owners(owner, fallback, 2))
+    });
+    (pair, local, remote)
+}
+
+fn push_part(queue: &Queue, payload: impl Into<Value>) -> Value {
+    json!({"queue": queue.name, "messages": [{"payload": payload.into()}]})
+}
+
+#[test]
+fn every_verb_reaches_the_owner() {
+    let (pair, _, remote) = start();
+    let at_owner = pair.follower.queue_named(&remote.name);
+    remote.configure(json!({"maxLength": 2}));
+    let mut parked = remote.park(pair.leader.client(), "group=g");
+    at_owner.push(&numbers(0..1));
+    remote.ack(Some("g"), &[parked.message()]);
+    remote.push(&numbers(1..3));
+    remote
+        .try_push(None, &numbers(3..4))
+        .assert_error(429, "queue_full");
+    assert_eq!(at_owner.pop_one("group=g").payload, 1);
+    assert_eq!((remote.reset(), remote.delete()), (2, (true, true)));
+    assert!(pair.leader.sample("queen_ephemeral_forwarded_total") >= 7.0);
+    assert_eq!(pair.follower.sample("queen_ephemeral_forwarded_total"), 0.0);
+    let members = pair.follower.members();
+    assert_eq!(
+        (&members[0]["leads"], &members[1]["self"]),
+        (&json!([0]), &json!(true))
+    );
+}
+
+#[test]
+fn exchange_spans_owners() {
+    let (pair, local, remote) = start();
+    for broker in [&pair.leader, &pair.follower] {
+        let exchange = |body| {
+            broker
+                .plain_client()
+                .post("/api/v1/ephemeral/exchange", &body)
+                .expect(200)
+        };
+        let pushes = [
+            push_part(&remote, 1),
+            json!({"queue": local.name, "messages": []}),
+            push_part(&local, 2),
+            push_part(&remote, 3),
+        ];
+        let first = exchange(
+            json!({"pushes": pushes, "pop": {"queue": remote.name, "batch": 9, "wait": true}}),
+        );
+        assert_eq!(
+            [0, 1, 2, 3].map(|index| first["pushes"][index]["pushed"].clone()),
+            [1, 0, 1, 1]
+        );
+        assert_eq!(
+            [0, 1].map(|index| first["pop"]["messages"][index]["payload"].clone()),
+            [1, 3]
+        );
+        let acks =
+            json!([{"queue": remote.name, "acks": [{"id": first["pop"]["messages"][0]["id"]}]}]);
+        let second = exchange(json!({"acks": acks, "pop": {"queue": local.name}}));
+        assert_eq!(second["acks"][0]["results"][0]["outcome"], "acked");
+        assert_eq!(second["pop"]["messages"][0]["payload"], 2);
+    }
+}
+
+#[test]
+fn pipelined_pushes_keep_their_order() {
+    let (pair, _, remote) = start();
+    let payloads = [
+        json!("x".repeat(2 << 20)),
+        json!(1),
+        json!("y".repeat(1 << 17)),
+        json!(2),
+    ];
+    let mut client = pair.leader.plain_client();
+    for payload in &payloads {
+        client.send(
+            "POST",
+            "/api/v1/ephemeral/push",
+            Some(push_part(&remote, payload.clone()).to_string().as_bytes()),
+        );
+    }
+    assert!(payloads.iter().all(|_| client.read().status == 201));
+    assert!(remote.pop_payloads("batch=9") == payloads);
+}
+
+/// Each size takes another path through the offload thread, the links and the output buffer.
+#[test]
+fn large_pipelined_exchanges_arrive_intact() {
+    let (pair, local, remote) = start();
+    let mut client = pair.leader.plain_client();
+    for bytes in [100 << 10, 1 << 20, 3 << 20] {
+        let payload = "x".repeat(bytes);
+        for (first, second) in [(&local, &remote), (&remote, &local)] {
+            let pop = |queue: &Queue| json!({"queue": queue.name, "autoAck": true});
+            let pushes = [first, second].map(|queue| push_part(queue, &*payload));
+            for body in [
+                json!({"pushes": pushes, "pop": pop(first)}),
+                json!({"pop": pop(second)}),
+            ] {
+                client.send(
+                    "POST",
+                    "/api/v1/ephemeral/exchange",
+                    Some(body.to_string().as_bytes()),
+                );
+            }
+            for _ in 0..2 {
+                assert!(client.read().expect(200)["pop"]["messages"][0]["payload"] == payload);
+            }
+        }
+    }
+}
+
+#[test]
+fn large_message_reaches_every_waiting_group() {
+    let (pair, local, remote) = start();
+    for queue in [local, remote] {
+        let parked = Vec::from_iter(
+            (0..8).map(|group| queue.park(pair.leader.client(), &format!("group={group}"))),
+        );
+        let payload = [json!("x".repeat(1 << 20))];
+        queue.push(&payload);
+        assert!(
+            parked
+                .into_iter()
+                .all(|mut pop| pop.message().payload == payload[0])
+        );
+    }
+}
+
+#[test]
+fn disconnect_loses_no_message() {
+    let (pair, _, remote) = start();
+    remote
+        .park(pair.leader.client(), "autoAck=true")
+        .into_client()
+        .reset();
+    eventually_within(WAIT_TIMEOUT, "the pop is cancelled", || {
+        remote.waiting() == 0
+    });
+    remote.push(&[json!("x".repeat(12 << 20))]);
+    let mut client = pair.leader.plain_client();
+    client.send("GET", &remote.pop_target("autoAck=true"), None);
+    client.wait_for_response();
+    client.reset();
+    assert_eq!(remote.pop_one("wait=true&timeout=20000").attempts, 1);
+}
+
+#[test]
+fn listing_is_merged_and_paged() {
+    let (pair, local, remote) = start();
+    let mut names = Vec::from_iter((0..4_500).map(|number| format!("a{number:04}")));
+    let client = &mut pair.follower.plain_client();
+    for names in names.chunks(50) {
+        let pushes = Vec::from_iter(
+            names
+                .iter()
+                .map(|name| json!({"queue": name, "messages": [{"payload": 1}]})),
+        );
+        client
+            .post("/api/v1/ephemeral/exchange", &json!({"pushes": pushes}))
+            .expect(200);
+    }
+    for queue in [local, remote] {
+        queue.configure(json!({}));
+        queue.push(&numbers(0..1));
+        names.push(queue.name.clone());
+    }
+    names.sort();
+    for limit in [700, 100_000] {
+        let (mut rows, mut after) = (Vec::new(), json!(""));
+        while let Some(name) = after.as_str() {
+            let mut page = client
+                .get(&format!(
+                    "/api/v1/ephemeral/queues?limit={limit}&after={name}"
+                ))
+                .expect(200);
+            assert!(page["count"].as_u64().unwrap() <= limit);
+            rows.append(page["queues"].as_array_mut().unwrap());
+            after = page["nextAfter"].take();
+        }
+        assert!(rows.iter().map(|row| &row["queue"]).eq(&names));
+        assert!(rows.iter().all(|row| row["depth"] == 1));
+    }
+}
+
+#[test]
+fn moved_queue_starts_empty_and_stays_empty_when_it_returns() {
+    let (pair, ..) = start();
+    let [moved, kept] = [(3, 1), (1, 3)].map(|(owner, fallback)| {
+        pair.follower
+            .queue_named(&name_with_owners(owner, fallback, 3))
+    });
+    moved.configure(json!({"maxLength": 2}));
+    let [old, valid] = [&moved, &kept].map(|queue| {
+        queue.push(&numbers(0..2));
+        queue.pop_one("group=g")
+    });
+    let mut parked = moved.park(pair.follower.client(), "group=g&partition=other");
+    let check = |members| {
+        pair.leader.wait_for_members(members);
+        pair.follower.wait_for_members(members);
+        assert_eq!(moved.settle_one(Some("g"), &old.id, "completed"), "stale");
+        assert_eq!(moved.pop("group=late"), []);
+        moved.push(&numbers(0..2));
+        moved
+            .try_push(None, &numbers(0..1))
+            .assert_error(429, "queue_full");
+    };
+    let third = start_as(&pair.plan, "follower");
+    assert_eq!(parked.messages(), []);
+    check(3);
+    third.terminate();
+    check(2);
+    kept.ack(Some("g"), &[valid]);
+    assert!(pair.leader.sample("queen_ephemeral_wipes_total") >= 1.0);
+}
+
+#[test]
+#[expect(clippy::print_stdout, reason = "reports the recovery times")]
+fn queue_is_served_again_after_its_owner_fails() {
+    // The first two limits show that recovery does not wait for the failure timeout.
+    for (failure, limit_s) in [(Signal::TERM, 4), (Signal::KILL, 4), (Signal::STOP, 20)] {
+        let (pair, local, remote) = start();
+        local.push(&numbers(0..1));
+        let mut parked = remote.park(pair.leader.client(), "group=g");
+        signal(pair.follower.pid(), failure);
+        let started = Instant::now();
+        assert_eq!(parked.messages(), []);
+        eventually_within(WAIT_TIMEOUT, "the queue is served", || {
+            remote.try_push(None, &numbers(0..1)).status == 201
+        });
+        println!("served {:?} after {failure:?}", started.elapsed());
+        assert!(started.elapsed().as_secs() < limit_s);
+        assert_eq!(local.pop_payloads(""), [0]);
+    }
+}
+
+#[test]
+fn frozen_owner_blocks_nothing_and_forgets_its_messages() {
+    let (pair, local, remote) = start();
+    remote.push_to("p", &numbers(0..1));
+    let mut at_owner = pair.follower.plain_client();
+    suspend(pair.follower.pid());
+    let body = json!({"pushes": [push_part(&remote, 1), push_part(&local, 2)], "pop": {"queue": remote.name, "partition": "none", "wait": true, "timeout": 100}});
+    let response = local.post("/api/v1/ephemeral/exchange", &body).expect(200);
+    assert_eq!(
+        pair.leader.members().len(),
+        2,
+        "the long poll ended before the eviction"
+    );
+    assert_eq!(response["pushes"][0]["code"], "ephemeral_forward_failed");
+    assert_eq!(
+        (
+            &response["pushes"][1]["status"],
+            &response["pop"]["messages"]
+        ),
+        (&json!(201), &json!([]))
+    );
+    pair.leader.wait_for_members(1);
+    assert_eq!(remote.pop(""), [], "the push was not resent");
+    at_owner.send("GET", &remote.pop_target("partition=p"), None);
+    signal(pair.follower.pid(), Signal::CONT);
+    assert_eq!(at_owner.read().json()["messages"][0], Value::Null);
+}
+
+#[test]
+fn database_outage_moves_nothing() {
+    let (pair, local, remote) = start();
+    local.push(&numbers(0..1));
+    pair.database.server().stop_immediately();
+    sleep(Duration::from_secs(6));
+    remote.push(&numbers(0..1));
+    pair.database.server().restart();
+    wait_for_health(&pair.leader, "status", "healthy");
+    wait_for_health(&pair.follower, "status", "healthy");
+    assert_eq!(
+        [local, remote].map(|queue| queue.pop_payloads("")),
+        [[0], [0]]
+    );
+}
+
+#[test]
+fn only_the_owner_expires_a_queue() {
+    let (pair, local, remote) = start();
+    let _parked = remote.park(pair.leader.client(), "group=g");
+    remote.configure(json!({"queueExpiresMs": 1_000}));
+    local.configure(json!({"queueExpiresMs": 3_000}));
+    eventually_within(WAIT_TIMEOUT, "the unused queue expires", || {
+        local.row().is_none()
+    });
+    assert_eq!(remote.row().unwrap()["tier"], "declared");
+}
+
+#[test]
+fn unreachable_member_shows_in_health() {
+    let (pair, ..) = start();
+    let _third = start_as(
+        &pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1"),
+        "follower",
+    );
+    eventually_within(WAIT_TIMEOUT, "health has advice", || {
+        health(&pair.leader)
+            .to_string()
+            .contains("QUEEN_ADVERTISE_ADDR")
+    });
+    pair.leader
+        .queue_named(&name_with_owners(3, 1, 3))
+        .try_push(None, &numbers(0..1))
+        .assert_error(503, "ephemeral_forward_failed");
+}
+
+#[test]
+fn broker_without_a_database_learns_of_its_eviction_from_peers() {
+    let (pair, ..) = start();
+    let proxy = PgProxy::to(pair.database.server().port());
+    let third = start_as(
+        &pair
+            .plan
+            .clone()
+            .set("DATABASE_URL", pair.database.proxy_url(proxy.port())),
+        "follower",
+    );
+    let queue = third.queue_named(&name_with_owners(3, 1, 3));
+    pair.leader.wait_for_members(3);
+    queue.push(&numbers(0..1));
+    drop(proxy);
+    pair.leader.wait_for_members(2);
+    third.wait_for_members(2);
+    pair.leader.queue_named(&queue.name).push(&numbers(1..2));
+    assert_eq!(queue.pop_payloads(""), [1]);
+}
+
+#[test]
+fn stopping_broker_returns_a_delivery_that_crosses_its_cancellation() {
+    let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_SHARDS", 1));
+    pair.leader.wait_for_members(2);
+    let queue = pair.follower.queue_named(&name_with_owners(2, 1, 2));
+    let (mut consumer, mut producer) = (pair.leader.plain_client(), pair.follower.plain_client());
+    consumer.send(
+        "GET",
+        &queue.pop_target("autoAck=true&wait=true&timeout=60000"),
+        None,
+    );
+    eventually_within(WAIT_TIMEOUT, "the pop is parked", || {
+        pair.follower
+            .sample(r#"queen_parked_long_polls{queue="eph:*"}"#)
+            > 0.0
+    });
+    producer.get("/livez").expect(200);
+
+    // The owner resumes with the push and then the cancellation in its sockets.
+    suspend(pair.follower.pid());
+    let body = push_part(&queue, 1).to_string();
+    producer.send("POST", "/api/v1/ephemeral/push", Some(body.as_bytes()));
+    signal(pair.leader.pid(), Signal::TERM);
+    let was_delivered = consumer.read().expect(200)["messages"] != json!([]);
+    signal(pair.follower.pid(), Signal::CONT);
+    producer.read().expect(201);
+    eventually_within(WAIT_TIMEOUT, "the message is available", || {
+        was_delivered || queue.pop_payloads("") == [1]
+    });
+}

@@ -1,0 +1,195 @@
+//! Durable requests sent to a follower behave as if they were sent to the leader.
+
+use super::*;
+use crate::support::broker::free_port;
+use crate::support::each_builder;
+use crate::support::token::{SECRET, bearer};
+
+#[test]
+fn writes_are_visible_at_once_on_every_driver() {
+    each_builder(|plan| {
+        let pair = Pair::start_with(plan);
+        for number in 0..10 {
+            for (from, to) in [
+                (&pair.leader, &pair.follower),
+                (&pair.follower, &pair.leader),
+            ] {
+                assert_eq!(push(from, number), "queued");
+                assert_eq!(consume(to), [number]);
+            }
+        }
+        let mut waiting = pair.start_long_poll();
+        let large = "x".repeat(2 << 20);
+        push(&pair.follower, large.as_str());
+        assert!(payloads(&waiting.read()) == [large]);
+    });
+}
+
+#[test]
+fn queries_errors_and_http_framing_are_relayed() {
+    const QUEUE: &str = "/api/v1/resources/queues/q";
+    let pair = Pair::start();
+    let mut client = pair.follower.plain_client();
+    client.get(QUEUE).expect(404);
+    client.post_raw(PUSH, b"{").expect(400);
+    client
+        .post("/api/v1/configure", &json!({"queue": "q", "options": {}}))
+        .expect(200);
+    assert_eq!(client.request("HEAD", QUEUE, None).status, 200);
+    assert_eq!(client.get(QUEUE).expect(200)["name"], "q");
+    let mut closing = client.with_header("connection", "close");
+    assert_eq!(closing.delete(QUEUE).header("connection"), Some("close"));
+    pair.leader.plain_client().get(QUEUE).expect(404);
+}
+
+#[test]
+fn tenant_and_principal_are_forwarded() {
+    let plan = BrokerBuilder::any().set("QUEEN_TENANCY_HEADER", "on");
+    let pair = Pair::start_with(plan.set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET));
+    let client = |broker: &Broker, tenant: u128| {
+        broker
+            .plain_client()
+            .with_header("authorization", &bearer("admin", "alice"))
+            .with_header("x-queen-tenant", &uuid::Uuid::from_u128(tenant).to_string())
+    };
+    pair.follower
+        .plain_client()
+        .post(PUSH, &push_body(0))
+        .expect(401);
+    client(&pair.follower, 7)
+        .post(PUSH, &push_body(1))
+        .expect(201);
+    assert_eq!(client(&pair.follower, 8).get(POP).status, 204);
+    let popped = client(&pair.leader, 7).get(POP).expect(200);
+    assert_eq!(popped["messages"][0]["producerSub"], "alice");
+}
+
+#[test]
+fn pipelined_pushes_keep_their_order_across_a_handover() {
+    let pair = Pair::start();
+    let mut client = pair.follower.plain_client();
+    for number in 0..60 {
+        if number == 30 {
+            pair.leader.send_sigterm();
+        }
+        let padding = "x".repeat(if number % 5 == 0 { 200_000 } else { 0 });
+        let body = push_body(json!([number, padding])).to_string();
+        client.send("POST", PUSH, Some(body.as_bytes()));
+    }
+    for _ in 0..60 {
+        client.read().expect(201);
+    }
+    wait_until_drained(&pair.follower);
+    let numbers: Vec<_> = consume(&pair.follower)
+        .iter()
+        .map(|data| data[0].clone())
+        .collect();
+    assert_eq!(numbers, Vec::from_iter(0..60));
+}
+
+#[test]
+fn concurrent_pushes_at_both_brokers_are_never_rejected() {
+    let pair = Pair::start();
+    fill_partitions(&mut pair.leader.plain_client(), 0..100_000);
+    std::thread::scope(|scope| {
+        for (index, broker) in (0..64).zip([&pair.leader, &pair.follower].into_iter().cycle()) {
+            scope.spawn(move || {
+                let mut client = broker.plain_client();
+                for shared in 0..25 {
+                    let new = 100_000 + index * 25 + shared;
+                    fill_partitions(&mut client, new..new + 1);
+                    fill_partitions(&mut client, shared..shared + 1);
+                }
+            });
+        }
+    });
+    let partitions = select_count(
+        &pair.database,
+        "SELECT count(*) FROM queen.durable_partition",
+    );
+    assert_eq!(partitions, 100_000 + 64 * 25);
+}
+
+#[test]
+fn long_poll_ends_with_its_client_or_follower() {
+    let pair = Pair::start();
+    drop(pair.start_long_poll());
+    wait_for_long_polls(&pair.leader, 0);
+
+    let mut waiting = pair.start_long_poll();
+    pair.follower.terminate();
+    assert_eq!(waiting.read().status, 204);
+    wait_for_long_polls(&pair.leader, 0);
+
+    let pair = Pair {
+        follower: pair.follower.restart(),
+        ..pair
+    };
+    let _waiting = pair.start_long_poll();
+    pair.follower.kill();
+    wait_for_long_polls(&pair.leader, 0);
+}
+
+#[test]
+fn undelivered_response_releases_its_lease() {
+    let pair = Pair::start();
+    let mut client = pair.follower.plain_client();
+    // The response to the second pop cannot be written before the first.
+    client.send(
+        "GET",
+        "/api/v1/pop/queue/empty?wait=true&timeout=60000",
+        None,
+    );
+    client.send("GET", &format!("{LONG_POLL}&leaseSeconds=3600"), None);
+    wait_for_long_polls(&pair.leader, 2);
+    push(&pair.follower, 1);
+    wait_for_long_polls(&pair.leader, 1);
+    assert!(consume(&pair.follower).is_empty());
+    client.reset();
+    eventually_within(WAIT_TIMEOUT, "the message is redelivered", || {
+        consume(&pair.leader) == [1]
+    });
+}
+
+#[test]
+fn unreachable_leader_degrades_the_follower() {
+    let database = Server::start().database();
+    let plan = on_database(BrokerBuilder::any(), &database);
+    let nowhere = format!("localhost:{}", free_port());
+    let leader = start_as(
+        &plan.clone().set("QUEEN_ADVERTISE_ADDR", &nowhere),
+        "leader",
+    );
+    let follower = plan.start();
+    eventually_within(WAIT_TIMEOUT, "the reason names the address", || {
+        let health = health(&follower);
+        health["status"] == "degraded" && health["reason"].to_string().contains(&nowhere)
+    });
+    assert_eq!(push(&follower, 1), "buffered");
+    assert_eq!(
+        follower.plain_client().get(POP).expect(503)["code"],
+        "durable_unavailable"
+    );
+
+    leader.terminate();
+    wait_until_drained(&follower);
+    assert_eq!(consume(&follower), [1]);
+}
+
+#[test]
+fn paused_pushes_are_spooled_and_replayed_through_the_leader() {
+    let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_BIND_ADDR", "0.0.0.0"));
+    let pause = |enabled: bool| {
+        let mut client = pair.leader.plain_client();
+        client
+            .post("/api/v1/system/maintenance", &json!({"enabled": enabled}))
+            .expect(200);
+    };
+    // The leader rejects the push until the follower learns of the pause.
+    pause(true);
+    assert_eq!(push(&pair.follower, 1), "buffered");
+    pause(false);
+    push(&pair.follower, 2);
+    wait_until_drained(&pair.follower);
+    assert_eq!(consume(&pair.leader), [1, 2]);
+}

@@ -1,0 +1,137 @@
+//! Several brokers on one database: election, forwarding and the peer protocol.
+
+mod buffers;
+mod election;
+mod ephemeral;
+mod forwarding;
+mod peers;
+mod tls;
+
+use serde_json::{Value, json};
+
+use crate::fixture::{WAIT_TIMEOUT, wait_until_connected, wait_until_drained};
+use crate::support::{
+    Broker, BrokerBuilder, Client, Database, Response, Server, eventually_within,
+};
+
+const PUSH: &str = "/api/v1/push";
+const POP: &str = "/api/v1/pop/queue/q?batch=1000";
+const LONG_POLL: &str = "/api/v1/pop/queue/q?wait=true&timeout=60000";
+
+/// Two brokers, named after their initial roles.
+struct Pair {
+    follower: Broker,
+    leader: Broker,
+    plan: BrokerBuilder,
+    database: Database,
+}
+
+impl Pair {
+    fn start() -> Pair {
+        Pair::start_with(BrokerBuilder::any())
+    }
+
+    fn start_with(plan: BrokerBuilder) -> Pair {
+        let database = Server::start().database();
+        let plan = on_database(plan, &database);
+        let (leader, follower) = (start_as(&plan, "leader"), start_as(&plan, "follower"));
+        Pair {
+            follower,
+            leader,
+            plan,
+            database,
+        }
+    }
+
+    /// Starts a long poll at the follower and waits until it is parked at the leader.
+    fn start_long_poll(&self) -> Client {
+        let mut client = self.follower.plain_client();
+        client.send("GET", LONG_POLL, None);
+        wait_for_long_polls(&self.leader, 1);
+        client
+    }
+}
+
+fn on_database(plan: BrokerBuilder, database: &Database) -> BrokerBuilder {
+    plan.set("QUEEN_DURABLE", "on")
+        .set("DATABASE_URL", database.url())
+}
+
+/// Starts a broker, which must know its role by the time it responds.
+#[track_caller]
+fn start_as(plan: &BrokerBuilder, role: &str) -> Broker {
+    let broker = plan.clone().start();
+    assert_eq!(health(&broker)["role"], role, "{}", broker.output());
+    wait_until_connected(&broker);
+    broker
+}
+
+fn health(broker: &Broker) -> Value {
+    broker.plain_client().get("/health").expect(200)
+}
+
+#[track_caller]
+fn wait_for_health(broker: &Broker, key: &str, value: &str) {
+    eventually_within(WAIT_TIMEOUT, &format!("{key} is {value}"), || {
+        health(broker)[key] == value
+    });
+}
+
+#[track_caller]
+fn wait_for_long_polls(broker: &Broker, count: u32) {
+    eventually_within(
+        WAIT_TIMEOUT,
+        &format!("{count} long polls are parked"),
+        || broker.sample(r#"queen_parked_long_polls{queue="*"}"#) == f64::from(count),
+    );
+}
+
+fn select_count(database: &Database, query: &str) -> i64 {
+    database.client().query_one(query, &[]).unwrap().get(0)
+}
+
+fn push_body(payload: impl Into<Value>) -> Value {
+    json!({"items": [{"queue": "q", "payload": payload.into()}]})
+}
+
+/// Pushes one message and returns its status.
+#[track_caller]
+fn push(broker: &Broker, payload: impl Into<Value>) -> Value {
+    broker
+        .plain_client()
+        .post(PUSH, &push_body(payload))
+        .expect(201)[0]["status"]
+        .take()
+}
+
+/// Consumes the available messages and returns their payloads.
+#[track_caller]
+fn consume(broker: &Broker) -> Vec<Value> {
+    payloads(&broker.plain_client().get(&format!("{POP}&autoAck=true")))
+}
+
+#[track_caller]
+fn payloads(response: &Response) -> Vec<Value> {
+    if response.status == 204 {
+        return Vec::new();
+    }
+    let body = response.expect(200);
+    body["messages"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|message| message["data"].clone())
+        .collect()
+}
+
+/// Pushes one message to each of the given partitions.
+fn fill_partitions(client: &mut Client, partitions: std::ops::Range<u32>) {
+    let item = |number| json!({"queue": "q", "partition": format!("p{number}"), "payload": number});
+    let items: Vec<Value> = partitions.map(item).collect();
+    for items in items.chunks(1_000) {
+        assert_eq!(
+            client.post(PUSH, &json!({"items": items})).expect(201)[0]["status"],
+            "queued"
+        );
+    }
+}

@@ -1,0 +1,160 @@
+//! The peer protocol, spoken by an independent and sometimes hostile client.
+
+use std::io::{ErrorKind, Read};
+
+use ring::hmac;
+
+use super::*;
+
+const PEER_PATH: &str = "/internal/v1/peer";
+const NONCE: [u8; 16] = [0; 16];
+const PING: [u8; 5] = [0, 0, 0, 1, 7];
+
+/// A request frame with id 0 and an empty payload.
+const REQUEST: [u8; 17] = [0, 0, 0, 13, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+
+struct Dialer<'a> {
+    broker: &'a Broker,
+    incarnation: String,
+    secret: Vec<u8>,
+}
+
+impl<'a> Dialer<'a> {
+    fn new(broker: &'a Broker, database: &Database) -> Dialer<'a> {
+        let query =
+            "SELECT incarnation, secret FROM queen.broker, queen.cluster WHERE address = $1";
+        let row = database
+            .client()
+            .query_one(query, &[&broker.address().to_string()])
+            .unwrap();
+        Dialer {
+            broker,
+            incarnation: row.get(0),
+            secret: row.get(1),
+        }
+    }
+
+    fn mac(&self, step: &str, challenge: &[u8]) -> Vec<u8> {
+        let prefix = format!("{step} queen-peer/1 {} ", self.incarnation);
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.secret);
+        hmac::sign(&key, &[prefix.as_bytes(), &NONCE, challenge].concat())
+            .as_ref()
+            .to_vec()
+    }
+
+    fn send_hello(&self) -> Client {
+        let hello = NONCE.into_iter().chain(self.mac("hello", &[]));
+        let hello: String = hello.map(|byte| format!("{byte:02x}")).collect();
+        let mut client = self
+            .broker
+            .plain_client()
+            .with_header("x-queen-peer", &hello);
+        client.send("GET", PEER_PATH, None);
+        client
+    }
+
+    /// Runs the handshake up to its last message, which is returned.
+    fn challenge(&self) -> (Client, Vec<u8>) {
+        let client = self.send_hello();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.extend(read::<1>(&client));
+        }
+        assert!(head.starts_with(b"HTTP/1.1 101 "));
+        let challenge = read::<16>(&client);
+        assert_eq!(self.mac("accept", &challenge), read::<32>(&client));
+        (client, self.mac("confirm", &challenge))
+    }
+
+    fn send(&self, frames: &[u8]) -> Client {
+        let (mut client, confirmation) = self.challenge();
+        client.send_raw(&[&confirmation, frames].concat());
+        client
+    }
+}
+
+fn read<const N: usize>(client: &Client) -> [u8; N] {
+    let mut bytes = [0; N];
+    client.stream().read_exact(&mut bytes).unwrap();
+    bytes
+}
+
+/// Returns the tag of the next frame that is not a ping, or `None` if the link closes.
+fn next_tag(client: &Client) -> Option<u8> {
+    let mut start = PING;
+    while start == PING {
+        if let Err(error) = client.stream().read_exact(&mut start) {
+            assert_ne!(error.kind(), ErrorKind::WouldBlock);
+            return None;
+        }
+    }
+    Some(start[4])
+}
+
+#[test]
+fn peers_without_the_secret_are_rejected() {
+    let pair = Pair::start();
+    pair.leader.plain_client().get(PEER_PATH).expect(403);
+    pair.leader
+        .plain_client()
+        .post_raw("/internal/v1/spool", b"")
+        .expect(404);
+    pair.follower
+        .plain_client()
+        .post_raw("/internal/v1/spool", b"")
+        .expect(404);
+
+    let valid = || Dialer::new(&pair.leader, &pair.database);
+    let wrong_secret = Dialer {
+        secret: vec![0; 32],
+        ..valid()
+    };
+    let wrong_incarnation = Dialer {
+        broker: &pair.follower,
+        ..valid()
+    };
+    for dialer in [wrong_secret, wrong_incarnation] {
+        dialer.send_hello().read().expect(403);
+    }
+
+    let (_, recorded) = valid().challenge();
+    let (mut replay, _) = valid().challenge();
+    replay.send_raw(&[&recorded[..], &REQUEST].concat());
+    assert_eq!(next_tag(&replay), None);
+}
+
+#[test]
+fn invalid_frames_affect_only_their_link() {
+    const RESPONSE: u8 = 2;
+    let pair = Pair::start();
+    let dialer = Dialer::new(&pair.leader, &pair.database);
+    assert_eq!(next_tag(&dialer.send(&REQUEST)), Some(RESPONSE));
+    for frame in [
+        &[0, 0, 0, 0][..],
+        &[255; 4],
+        &[0, 0, 0, 1, 1],
+        &[0, 0, 0, 1, 99],
+    ] {
+        assert_eq!(next_tag(&dialer.send(&[frame, &REQUEST].concat())), None);
+    }
+    assert_eq!(push(&pair.follower, 1), "queued");
+}
+
+#[test]
+fn follower_does_not_forward_a_second_time() {
+    const REJECTED: u8 = 3;
+    let pair = Pair::start();
+    // GET, zeros up to the last byte of the path length, the path and an empty query.
+    let mut request = [
+        &REQUEST[..],
+        &[0, 1],
+        &[0; 33],
+        &[11],
+        b"/api/v1/dlq",
+        &[0; 4],
+    ]
+    .concat();
+    request[3] = request.len() as u8 - 4;
+    let link = Dialer::new(&pair.follower, &pair.database).send(&request);
+    assert_eq!(next_tag(&link), Some(REJECTED));
+}

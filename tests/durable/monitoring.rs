@@ -1,0 +1,278 @@
+//! Prometheus metrics, the files that refer to them, and the time series routes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use regex::Regex;
+use serde_json::{Value, json};
+
+use crate::fixture::{Fixture, durable_broker, wait_until_connected};
+use crate::support::token::{SECRET, bearer, bearer_with};
+use crate::support::{Broker, BrokerBuilder, Client, Server, eventually_within};
+
+/// On a busy machine, the backlog sampler pauses for up to two minutes.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A setting, and two gauges that are above zero for too short a time to be scraped reliably.
+const NOT_DRIVEN: [&str; 3] = [
+    "queen_ephemeral_limit_bytes",
+    "queen_core_lane_frames",
+    "queen_core_lane_overflow_frames",
+];
+
+/// The sum of each metric family's samples.
+fn family_sums(broker: &Broker) -> BTreeMap<String, f64> {
+    let text = broker.metrics();
+    let sum = |family: &str| {
+        let samples = family.lines().skip(1).filter(|line| !line.starts_with('#'));
+        let values = samples.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap());
+        (family.split(' ').next().unwrap().to_owned(), values.sum())
+    };
+    text.split("# TYPE ").skip(1).map(sum).collect()
+}
+
+#[track_caller]
+fn post(client: &mut Client, path: &str, body: Value) {
+    let response = client.post(&format!("/api/v1/{path}"), &body);
+    assert!(response.status < 300, "{response:?}");
+}
+
+/// Leaves queue `q` with one dead letter and two unconsumed messages.
+fn use_durable_queue(client: &mut Client) {
+    post(
+        client,
+        "push",
+        json!({"items": vec![json!({"queue": "q"}); 3]}),
+    );
+    let message = &client.get("/api/v1/pop/queue/q?batch=1").expect(200)["messages"][0];
+    let ack = json!({"transactionId": message["transactionId"], "partitionId": message["partitionId"], "status": "dlq"});
+    post(client, "ack", ack);
+}
+
+/// Uses enough queues to reach every core and broker.
+fn use_ephemeral_queues(client: &mut Client) {
+    for queue in 0..40 {
+        let messages = json!([{"payload": 1}, {"payload": 2, "ttlMs": 1}]);
+        client.post(
+            "/api/v1/ephemeral/push",
+            &json!({"queue": queue.to_string(), "messages": messages}),
+        );
+    }
+}
+
+/// Lets a queue and a group expire, and a timer become late.
+fn start_deadlines(client: &mut Client) {
+    for option in ["queueExpiresMs", "groupExpiresMs"] {
+        post(
+            client,
+            "ephemeral/configure",
+            json!({"queue": option, "options": {option: 1_000}}),
+        );
+        client.get(&format!("/api/v1/ephemeral/pop?queue={option}&group=g"));
+    }
+    post(
+        client,
+        "system/kv-timers",
+        json!({"timersFireEnabled": false}),
+    );
+    let timer = json!({"op": "schedule", "queue": "t", "timerKey": "k", "delayMs": 1, "txn": "t", "payload": ""});
+    post(client, "timers", json!([timer]));
+}
+
+/// Starts a large request body, which stays buffered while the connection is open.
+fn start_upload(broker: &Broker) -> Client {
+    let mut client = broker.plain_client();
+    let request = client.request_bytes("POST", "/api/v1/push", Some(&vec![b' '; 200_000]));
+    client.send_raw(&request[..request.len() - 1]);
+    client
+}
+
+/// The metrics that still have their initial value.
+struct Unmoved<'a>(&'a Broker, BTreeMap<String, f64>);
+
+impl Unmoved<'_> {
+    /// Repeats `action` until all metrics have moved, except those of later steps.
+    fn wait(&mut self, later: &[&str], mut action: impl FnMut()) {
+        let (Unmoved(broker, initial), exempt) = (self, [later, &NOT_DRIVEN].concat());
+        while let Some(name) = initial
+            .keys()
+            .find(|name| !exempt.contains(&name.as_str()))
+            .cloned()
+        {
+            eventually_within(SAMPLE_TIMEOUT, &format!("{name} moves"), || {
+                action();
+                let current = family_sums(broker);
+                initial.retain(|name, value| current[name] == *value);
+                !initial.contains_key(&name)
+            });
+        }
+    }
+}
+
+#[test]
+fn every_metric_moves() {
+    let database = Server::start().database();
+    let builder = durable_broker(&database).set("QUEEN_SHARDS", 2);
+    let broker = builder.clone().start();
+    wait_until_connected(&broker);
+    let mut unmoved = Unmoved(&broker, family_sums(&broker));
+    let on_restart = ["queen_engine_sessions", "queen_leader_changes"];
+    let on_outage = [
+        "queen_database_up",
+        "queen_degraded",
+        "queen_leader",
+        "queen_durable_spooled",
+    ];
+    let on_join = ["queen_ephemeral_forwarded", "queen_ephemeral_wipes"];
+
+    let (client, mut waiter, mut session) = (
+        &mut broker.plain_client(),
+        broker.plain_client(),
+        database.client(),
+    );
+    use_durable_queue(client);
+    use_ephemeral_queues(client);
+    start_deadlines(client);
+    client.get("/api/v1/missing");
+    let _uploads = [(); 8].map(|()| start_upload(&broker));
+    waiter.send(
+        "GET",
+        "/api/v1/ephemeral/pop?queue=w&wait=true&timeout=300000",
+        None,
+    );
+    session
+        .batch_execute("BEGIN; SELECT txid_current()")
+        .unwrap();
+    unmoved.wait(&[&on_outage[..], &on_restart, &on_join].concat(), || ());
+    for (gauge, count) in [("lag", 2), ("dead_letters", 1)] {
+        let sample = format!("queen_queue_{gauge}{{class=\"durable\",queue=\"q\"}} {count}\n");
+        eventually_within(SAMPLE_TIMEOUT, &sample, || {
+            broker.metrics().contains(&sample)
+        });
+    }
+
+    database.server().stop();
+    let push = json!({"items": [{"queue": "q"}]});
+    unmoved.wait(&[on_restart, on_join].concat(), || {
+        _ = client.post("/api/v1/push", &push)
+    });
+    database.server().restart();
+    unmoved.wait(&on_join, || ());
+    use_ephemeral_queues(client);
+    let _second = builder.start();
+    unmoved.wait(&[], || use_ephemeral_queues(client));
+}
+
+#[test]
+fn documentation_alerts_and_dashboard_match_the_metrics() {
+    let exported = BTreeSet::from_iter(family_sums(&BrokerBuilder::any().start()).into_keys());
+    let name = Regex::new(r"\b((?:queen|process)_\w+?)(?:_total|_bucket|_count|_sum)?\b").unwrap();
+    let names_in =
+        |text| BTreeSet::from_iter(name.captures_iter(text).map(|found| found[1].to_owned()));
+    let documented = names_in(include_str!("../../docs/monitoring.md"));
+    assert_eq!(documented.symmetric_difference(&exported).next(), None);
+    for text in [
+        include_str!("../../tuning/monitoring/alerts.yml"),
+        include_str!("../../tuning/monitoring/grafana.json"),
+    ] {
+        assert_eq!(names_in(text).difference(&exported).next(), None);
+    }
+}
+
+#[test]
+fn many_queues_are_searchable_and_their_series_capped() {
+    let fixture = Fixture::start();
+    let client = &mut fixture.broker.plain_client();
+    let names = (0..300)
+        .map(|number| format!("q{number:03}"))
+        .chain(["q_%!\\", "z", "z"].map(String::from));
+    post(
+        client,
+        "push",
+        json!({"items": Vec::from_iter(names.map(|name| json!({"queue": name})))}),
+    );
+    for (query, first, count) in [
+        ("q1", "q100", 100),
+        ("q1&after=q197", "q198", 2),
+        ("q_", "q_%!\\", 1),
+        ("q_%25!%5C", "q_%!\\", 1),
+    ] {
+        let page = client
+            .get(&format!("/api/v1/resources/queues?prefix={query}"))
+            .expect(200);
+        assert_eq!(page["queues"][0]["name"], first);
+        assert_eq!(page["queues"].as_array().unwrap().len(), count);
+    }
+    for queue in ["q000", "z"] {
+        client
+            .get(&format!("/api/v1/pop/queue/{queue}"))
+            .expect(200);
+        let groups = client
+            .get(&format!("/api/v1/consumer-groups?queue={queue}"))
+            .expect(200);
+        assert_eq!(groups[0]["queueName"], queue);
+    }
+    eventually_within(SAMPLE_TIMEOUT, "all queues are sampled", || {
+        family_sums(&fixture.broker)["queen_queue_depth"] == 303.0
+    });
+    let text = fixture.broker.metrics();
+    assert_eq!(
+        text.matches("queen_queue_depth{class=\"durable\"").count(),
+        201
+    );
+    assert!(text.contains("queen_queue_depth{class=\"durable\",queue=\"z\"} 2\n"));
+}
+
+#[test]
+fn series_and_queue_names_are_private_to_the_tenant() {
+    let database = Server::start().database();
+    let builder = durable_broker(&database).set("QUEEN_TENANCY_HEADER", "on");
+    let broker = builder
+        .set("JWT_ENABLED", "on")
+        .set("JWT_SECRET", SECRET)
+        .start();
+    wait_until_connected(&broker);
+    let tenants = [1, 2].map(|number| uuid::Uuid::from_u128(number << 64).to_string());
+    let login = |token: String| broker.plain_client().with_header("authorization", &token);
+    let [mut owner, mut other] = tenants
+        .each_ref()
+        .map(|id| login(bearer_with(json!({"role": "admin", "tenant": id}))));
+    use_durable_queue(&mut owner);
+    for (path, key) in [
+        ("status", "throughput"),
+        ("status/analytics", "dataPoints"),
+        ("analytics/worker-metrics", "timeSeries"),
+    ] {
+        let path = format!("/api/v1/{path}?interval=second");
+        eventually_within(SAMPLE_TIMEOUT, "the series has the messages", || {
+            let body = owner.get(&path).expect(200);
+            let sum = |rate: &str| -> f64 {
+                body[key]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .filter_map(|point| point[rate].as_f64())
+                    .sum()
+            };
+            ["pushedPerSecond", "poppedPerSecond", "ackedPerSecond"].map(sum) == [3.0, 1.0, 1.0]
+        });
+        assert_eq!(other.get(&path).expect(200)[key], json!([]));
+    }
+    for path in ["/api/v1/analytics/system-metrics", "/api/v1/system/metrics"] {
+        other.get(path).assert_error(403, "forbidden");
+    }
+    let named = format!(
+        "queen_queue_lag{{class=\"durable\",queue=\"q\",tenant=\"{}\"}} 2\n",
+        tenants[0]
+    );
+    let mut operator = login(bearer("admin", "operator"));
+    eventually_within(SAMPLE_TIMEOUT, &named, || {
+        operator
+            .get("/api/v1/system/metrics")
+            .text()
+            .contains(&named)
+    });
+    let public = broker.metrics();
+    assert!(public.contains("queen_queue_lag{class=\"durable\",queue=\"*\"} 2\n"));
+    assert!(!public.contains("\"q\"") && !public.contains(&tenants[0]));
+}

@@ -1,0 +1,123 @@
+//! Message expiry (`maxWaitTimeSeconds`) and retention of consumed messages.
+
+use serde_json::{Value, json};
+
+use crate::fixture::{Queue, WAIT_TIMEOUT};
+use crate::support::{encode, eventually_within};
+
+/// Returns the sorted `(transaction id, error)` pairs in the queue's DLQ.
+fn dead_letters(queue: &Queue) -> Vec<(String, String)> {
+    let listed = queue
+        .get(&format!("dlq?queue={}", encode(&queue.name)))
+        .expect(200);
+    let messages = listed["messages"].as_array().unwrap();
+    let text = |message: &Value, key: &str| message[key].as_str().unwrap().to_owned();
+    let mut dead_letters: Vec<(String, String)> = messages
+        .iter()
+        .map(|message| {
+            (
+                text(message, "transactionId"),
+                text(message, "errorMessage"),
+            )
+        })
+        .collect();
+    dead_letters.sort();
+    dead_letters
+}
+
+/// Returns the sorted transaction ids of the stored messages.
+fn listed(queue: &Queue) -> Vec<String> {
+    let listed = queue
+        .get(&format!("messages?queue={}&limit=100", encode(&queue.name)))
+        .expect(200);
+    let messages = listed["messages"].as_array().unwrap();
+    let id = |message: &Value| message["transactionId"].as_str().unwrap().to_owned();
+    let mut ids: Vec<String> = messages.iter().map(id).collect();
+    ids.sort();
+    ids
+}
+
+fn set_max_wait(queue: &Queue, seconds: u32) {
+    let body = json!({"queue": queue.name, "options": {"maxWaitTimeSeconds": seconds}});
+    queue.post("configure", &body).expect(200);
+}
+
+#[test]
+fn pop_skips_any_number_of_expired_messages() {
+    let queue = Queue::configured(json!({"maxWaitTimeSeconds": 1}));
+    assert!(queue.pop("first", "").is_empty());
+    queue.push("p", &Vec::from_iter(0..2_500));
+    let is_expired_for = |group: &str| {
+        let path = format!("dlq?queue={}&consumerGroup={group}", encode(&queue.name));
+        queue.get(&path).expect(200)["total"] == 2_500
+    };
+    eventually_within(WAIT_TIMEOUT, "all messages expire", || {
+        is_expired_for("first")
+    });
+    assert!(queue.pop("late", "").is_empty());
+    assert_eq!(
+        queue
+            .get(&format!("dlq?queue={}", encode(&queue.name)))
+            .expect(200)["total"],
+        2_500
+    );
+}
+
+#[test]
+fn leased_messages_expire_when_the_lease_ends() {
+    let queue = Queue::configured(json!({"leaseTime": 2}));
+    queue.push("p", &[1, 2]);
+    queue.push("q", &[3]);
+    let leased = queue.pop("g", "batch=100");
+    assert_eq!(leased.len(), 3);
+    set_max_wait(&queue, 1);
+    eventually_within(WAIT_TIMEOUT, "all messages are dead-lettered", || {
+        dead_letters(&queue).len() == 3
+    });
+    let expired = |id: &str| (id.to_owned(), "expired".to_owned());
+    let expected = [expired("1"), expired("2"), expired("3")];
+    assert_eq!(dead_letters(&queue), expected);
+    assert!(queue.pop("g", "batch=100").is_empty());
+    // Disable expiry so that the next message survives even if the test runs slowly.
+    set_max_wait(&queue, 0);
+    queue.push("p", &[4]);
+    assert_eq!(queue.pop_numbers("g"), [4]);
+}
+
+#[test]
+fn retention_removes_only_consumed_messages() {
+    let queue = Queue::configured(json!({
+        "retentionEnabled": true, "retentionSeconds": 1, "dedupWindowSeconds": 1,
+    }));
+    for number in 1..=4 {
+        queue.push("p", &[number]);
+    }
+    queue.push("q", &[5]);
+    queue.push("q", &[6]);
+    let first = queue.pop("slow", "batch=2");
+    queue.ack("slow", &first, "completed");
+    assert_eq!(first.len(), 2);
+    let partition = &first[0]["partition"];
+    assert!(
+        first
+            .iter()
+            .all(|message| &message["partition"] == partition)
+    );
+    queue.ack_all("fast");
+    let consumed = |message: &Value| message["transactionId"].as_str().unwrap().to_owned();
+    let consumed: Vec<String> = first.iter().map(consumed).collect();
+    let all = ["1", "2", "3", "4", "5", "6"];
+    // Retention always keeps a partition's last segment.
+    let kept: Vec<&str> = all
+        .into_iter()
+        .filter(|id| *id == "6" || !consumed.iter().any(|other| other == id))
+        .collect();
+    eventually_within(WAIT_TIMEOUT, "consumed messages are removed", || {
+        listed(&queue) == kept
+    });
+    // Both new and existing groups continue with the retained messages.
+    let retained: Vec<u64> = kept.iter().map(|id| id.parse().unwrap()).collect();
+    assert_eq!(queue.pop_numbers("late"), retained);
+    let remaining = queue.pop_numbers("slow");
+    assert!(!remaining.is_empty() && remaining.iter().all(|number| retained.contains(number)));
+}

@@ -1,0 +1,354 @@
+//! KV state, timers, locks, transactions, streams and log groups.
+//!
+//! Each test has its own tenant, so tests can use the same names on shared brokers.
+
+mod conflation;
+mod kv;
+mod limits;
+mod locks;
+mod log_groups;
+mod streams;
+mod timers;
+mod transactions;
+mod ttl;
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::fixture::{Fixture, WAIT_TIMEOUT, durable_broker, wait_until_connected};
+use crate::support::{Broker, Client, Database, Response, Server, encode, eventually_within, poll};
+
+const HOUR_MS: i64 = 3_600_000;
+const HORIZON_MS: i64 = 90 * 24 * HOUR_MS;
+const MIB: usize = 1 << 20;
+
+/// Stands for a missing object key in [`assert_fields`] and [`with`].
+const OMITTED: &str = "<omitted>";
+
+/// Starts a broker with tenancy on a new database.
+fn start(settings: &[(&str, &str)]) -> Fixture {
+    let database = Server::start().database();
+    let broker = start_broker(&database, settings);
+    Fixture { broker, database }
+}
+
+fn start_broker(database: &Database, settings: &[(&str, &str)]) -> Broker {
+    let mut builder = durable_broker(database).set("QUEEN_TENANCY_HEADER", "on");
+    for (name, value) in settings {
+        builder = builder.set(name, value);
+    }
+    let broker = builder.start();
+    wait_until_connected(&broker);
+    broker
+}
+
+struct Cluster {
+    follower: Broker,
+    leader: Fixture,
+}
+
+/// A client for one tenant. Successive requests rotate over the brokers.
+struct Tenant {
+    id: String,
+    token: Option<String>,
+    brokers: Vec<SocketAddr>,
+    requests: AtomicUsize,
+    /// Keeps the shared brokers running.
+    _cluster: Option<Arc<Cluster>>,
+}
+
+impl Tenant {
+    /// A new tenant that alternates between the shared follower and leader.
+    fn new() -> Tenant {
+        static SHARED: Mutex<Weak<Cluster>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let cluster = shared.upgrade().unwrap_or_else(|| {
+            let leader = start(&[]);
+            let follower = start_broker(&leader.database, &[]);
+            Arc::new(Cluster { follower, leader })
+        });
+        *shared = Arc::downgrade(&cluster);
+        let mut tenant = Tenant::on(&cluster.follower);
+        tenant.brokers.push(cluster.leader.broker.address());
+        Tenant {
+            _cluster: Some(cluster),
+            ..tenant
+        }
+    }
+
+    fn on(broker: &Broker) -> Tenant {
+        Tenant {
+            id: Uuid::new_v4().to_string(),
+            token: None,
+            brokers: vec![broker.address()],
+            requests: AtomicUsize::new(0),
+            _cluster: None,
+        }
+    }
+
+    /// Kills the broker and switches to a new one, whose cache is empty.
+    fn restart(&mut self, fixture: &mut Fixture, settings: &[(&str, &str)]) {
+        fixture.broker.kill();
+        fixture.broker = start_broker(&fixture.database, settings);
+        self.brokers = vec![fixture.broker.address()];
+    }
+
+    /// Sends a request to an absolute path, or to one below `/api/v1/`.
+    #[track_caller]
+    fn request(&self, method: &str, path: &str, body: impl ToString) -> Response {
+        let index = self.requests.fetch_add(1, Ordering::Relaxed) % self.brokers.len();
+        let mut client =
+            Client::connect(self.brokers[index]).with_header("x-queen-tenant", &self.id);
+        if let Some(token) = &self.token {
+            client = client.with_header("authorization", token);
+        }
+        client.set_read_timeout(WAIT_TIMEOUT);
+        let body = body.to_string();
+        client.request(
+            method,
+            &if path.starts_with('/') {
+                path.to_owned()
+            } else {
+                format!("/api/v1/{path}")
+            },
+            (!body.is_empty()).then_some(body.as_bytes()),
+        )
+    }
+
+    #[track_caller]
+    fn post(&self, path: &str, body: impl ToString) -> Response {
+        self.request("POST", path, body)
+    }
+
+    #[track_caller]
+    fn get(&self, path: &str) -> Value {
+        self.request("GET", path, "").expect(200)
+    }
+
+    #[track_caller]
+    fn delete(&self, path: &str) -> Value {
+        self.request("DELETE", path, "").expect(200)
+    }
+
+    /// Sends operations to `kv`, `timers` or `locks` and returns their results.
+    #[track_caller]
+    fn batch(&self, path: &str, operations: Value) -> Value {
+        self.post(path, json!({"operations": operations}))
+            .expect(200)["results"]
+            .take()
+    }
+
+    /// Sends one operation, checks its result and returns it.
+    #[track_caller]
+    fn run(&self, path: &str, operation: Value, expected: Value) -> Value {
+        let result = self.batch(path, json!([operation]))[0].take();
+        assert!(
+            has_fields(&result, &expected),
+            "{operation}\nexpected {expected}\n   found {result}"
+        );
+        result
+    }
+
+    /// Sends a KV operation that must be applied, and returns the version.
+    #[track_caller]
+    fn write(&self, operation: Value) -> u64 {
+        self.run("kv", operation, json!({"applied": true}))["version"]
+            .as_u64()
+            .unwrap()
+    }
+
+    #[track_caller]
+    fn read(&self, key: &str) -> Value {
+        self.get(&format!("kv/n/{}", encode(key)))
+    }
+
+    #[track_caller]
+    fn peek(&self, key: &str) -> Value {
+        self.get(&format!("timers/q/{}", encode(key)))
+    }
+
+    #[track_caller]
+    fn configure(&self, options: Value) {
+        self.post("configure", json!({"queue": "q", "options": options}))
+            .expect(200);
+    }
+
+    #[track_caller]
+    fn pop(&self, queue: &str, query: &str) -> Value {
+        let response = self.request("GET", &format!("pop/queue/{queue}?{query}"), "");
+        if response.status == 204 {
+            json!([])
+        } else {
+            response.expect(200)["messages"].take()
+        }
+    }
+
+    /// Consumes the available messages of queue `q` and returns their transaction ids.
+    #[track_caller]
+    fn consume(&self) -> Vec<Value> {
+        column(&self.pop("q", "autoAck=true&batch=10000"), "transactionId")
+    }
+
+    #[track_caller]
+    fn wait_until_fired(&self) {
+        eventually_within(WAIT_TIMEOUT, "all timers fire", || {
+            self.get("timers/q?limit=1")["rows"] == json!([])
+        });
+    }
+}
+
+fn has_fields(actual: &Value, expected: &Value) -> bool {
+    match (actual, expected) {
+        (Value::Object(actual), Value::Object(expected)) => {
+            expected.iter().all(|(key, expected)| {
+                actual
+                    .get(key)
+                    .map_or(expected == OMITTED, |actual| has_fields(actual, expected))
+            })
+        }
+        (Value::Array(actual), Value::Array(expected)) => {
+            actual.len() == expected.len()
+                && actual.iter().zip(expected).all(|(a, e)| has_fields(a, e))
+        }
+        _ => actual == expected,
+    }
+}
+
+/// Compares JSON values, ignoring object keys that `expected` does not have.
+#[track_caller]
+fn assert_fields(actual: &Value, expected: Value) {
+    assert!(
+        has_fields(actual, &expected),
+        "expected {expected}\n   found {:.2000}",
+        actual.to_string()
+    );
+}
+
+/// Overrides fields of an object.
+fn with(mut object: Value, fields: Value) -> Value {
+    let map = object.as_object_mut().unwrap();
+    map.extend(fields.as_object().unwrap().clone());
+    map.retain(|_, value| value != OMITTED);
+    object
+}
+
+#[track_caller]
+fn column(rows: &Value, key: &str) -> Vec<Value> {
+    rows.as_array()
+        .unwrap()
+        .iter()
+        .map(|row| row[key].clone())
+        .collect()
+}
+
+/// Builds an array from the names `k00000`, `k00001` and so on.
+fn numbered(count: usize, element: impl Fn(&str) -> Value) -> Value {
+    (0..count)
+        .map(|number| element(&format!("k{number:05}")))
+        .collect()
+}
+
+/// Runs `task` on `count` threads at once.
+fn concurrently<T: Send>(count: usize, task: impl Fn(usize) -> T + Sync) -> Vec<T> {
+    let task = &task;
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..count)
+            .map(|index| scope.spawn(move || task(index)))
+            .collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .collect()
+    })
+}
+
+#[track_caller]
+fn time(value: &Value) -> Timestamp {
+    value.as_str().unwrap().parse().unwrap()
+}
+
+/// Waits until anything with a lifetime of one second has expired.
+fn wait_for_expiry() {
+    poll::sleep(Duration::from_millis(1_100));
+}
+
+fn kv_op(op: &str, key: &str, fields: Value) -> Value {
+    with(json!({"op": op, "ns": "n", "key": key}), fields)
+}
+
+fn get(key: &str) -> Value {
+    kv_op("get", key, json!({}))
+}
+
+fn get_prefix(prefix: &str) -> Value {
+    json!({"op": "getPrefix", "ns": "n", "prefix": prefix})
+}
+
+fn put(key: &str, value: impl Into<Value>) -> Value {
+    kv_op(
+        "put",
+        key,
+        json!({"value": value.into(), "ttlSeconds": 3600}),
+    )
+}
+
+fn incr(key: &str, delta: impl Into<Value>) -> Value {
+    kv_op(
+        "incr",
+        key,
+        json!({"delta": delta.into(), "ttlSeconds": 3600}),
+    )
+}
+
+fn once(key: &str) -> Value {
+    with(
+        put(key, true),
+        json!({"op": "putIfAbsent", "required": true}),
+    )
+}
+
+/// A timer for queue `q` whose transaction id is its key.
+fn schedule(key: &str, delay_ms: i64) -> Value {
+    let timer =
+        json!({"op": "schedule", "queue": "q", "timerKey": key, "delayMs": delay_ms, "txn": key});
+    with(timer, payload(r#"{"n":1}"#))
+}
+
+fn payload(bytes: impl AsRef<[u8]>) -> Value {
+    json!({"payload": BASE64_STANDARD.encode(bytes)})
+}
+
+/// A string whose JSON encoding has `bytes` bytes.
+fn string_of(bytes: usize) -> Value {
+    json!("x".repeat(bytes - 2))
+}
+
+fn cancel(key: &str) -> Value {
+    json!({"op": "cancel", "queue": "q", "timerKey": key})
+}
+
+fn acquire(owner: &str) -> Value {
+    json!({"op": "acquire", "name": "job", "owner": owner, "ttlSeconds": 3600})
+}
+
+/// A push body, which is also a valid transaction operation.
+fn push(queue: &str, id: &str) -> Value {
+    json!({"items": [{"queue": queue, "transactionId": id, "payload": 1}]})
+}
+
+fn push_op(queue: &str, id: &str) -> Value {
+    with(push(queue, id), json!({"type": "push"}))
+}
+
+/// A transaction body; `operations` defaults to none.
+fn transaction(fields: Value) -> Value {
+    with(json!({"operations": []}), fields)
+}

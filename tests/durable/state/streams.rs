@@ -1,0 +1,350 @@
+//! The `/streams/v1` routes.
+
+use super::*;
+
+const POP: &str = "consumerGroup=streams.s&subscriptionMode=all";
+
+/// Query `s` on queue `q`, with the messages `a`, `b` and `c` leased.
+struct Stream {
+    tenant: Tenant,
+    ids: Value,
+    lease_id: Value,
+}
+
+fn definition() -> Value {
+    json!({"name": "s", "source_queue": "q", "config_hash": "1"})
+}
+
+fn upsert(key: &str, value: impl Into<Value>) -> Value {
+    json!({"type": "upsert", "key": key, "value": value.into()})
+}
+
+impl Stream {
+    fn on(tenant: Tenant) -> Stream {
+        let query = tenant.post("/streams/v1/queries", definition()).expect(200);
+        assert_fields(
+            &query,
+            json!({"success": true, "fresh": true, "reset": false}),
+        );
+        for id in ["a", "b", "c"] {
+            tenant.post("push", push("q", id)).expect(201);
+        }
+        let first = tenant.pop("q", POP)[0].take();
+        Stream {
+            tenant,
+            ids: json!({"query_id": query["query_id"], "partition_id": first["partitionId"]}),
+            lease_id: first["leaseId"].clone(),
+        }
+    }
+
+    fn post(&self, route: &str, fields: Value) -> Response {
+        let mut ids = self.ids.clone();
+        if matches!(route, "claim" | "state/partitions") {
+            ids["partition_id"] = OMITTED.into();
+        }
+        self.tenant
+            .post(&format!("/streams/v1/{route}"), with(ids, fields))
+    }
+
+    /// A cycle that writes the key `last` and pushes one message to `sink`.
+    fn cycle(&self, last: &str, count: u32) -> Value {
+        json!({
+            "state_ops": [upsert(last, count)],
+            "push_items": [{"queue": "sink", "partition": "", "payload": last}, {"queue": ""}],
+            "ack": {"transactionId": last, "leaseId": self.lease_id, "count": count},
+        })
+    }
+
+    #[track_caller]
+    fn commit(&self, cycle: Value) -> Value {
+        let response = self.post("cycle", cycle).expect(200);
+        assert_eq!(response["success"], true, "{response}");
+        response
+    }
+
+    #[track_caller]
+    fn keys(&self, filter: Value) -> Vec<Value> {
+        column(&self.post("state/get", filter).expect(200)["rows"], "key")
+    }
+
+    /// Checks the state keys, and consumes the sink.
+    #[track_caller]
+    fn assert_effects(&self, expected: &[&str]) {
+        assert_eq!(self.keys(json!({})), expected);
+        assert_eq!(
+            column(&self.tenant.pop("sink", "autoAck=true"), "data"),
+            expected
+        );
+    }
+
+    #[track_caller]
+    fn claim(&self, status: &str) -> Value {
+        let claim = self
+            .post(
+                "claim",
+                json!({"partition_ids": [self.ids["partition_id"], "x"]}),
+            )
+            .expect(200);
+        assert_eq!(column(&claim["partitions"], "status"), [status, "missing"]);
+        claim
+    }
+}
+
+#[test]
+fn repeated_cycles_apply_once_across_restarts() {
+    let mut fixture = start(&[]);
+    let mut stream = Stream::on(Tenant::on(&fixture.broker));
+    for (last, count, release) in [("a", 1, false), ("c", 2, true)] {
+        let cycle = with(stream.cycle(last, count), json!({"release_lease": release}));
+        let expected = json!({"queueName": "q", "state_ops_applied": 1,
+            "push_results": [{"queue": "sink", "partition": "Default", "count": 1}],
+            "ack_result": {"count": count, "lease_released": release}});
+        assert_fields(&stream.commit(cycle.clone()), expected);
+        stream.tenant.restart(&mut fixture, &[]);
+        assert_fields(
+            &stream.post("cycle", cycle).expect(200),
+            json!({"success": false, "code": "rejected_ack"}),
+        );
+        assert_eq!(stream.tenant.pop("q", POP), json!([]));
+    }
+    stream.assert_effects(&["a", "c"]);
+}
+
+#[test]
+fn rejected_cycles_change_nothing() {
+    let stream = Stream::on(Tenant::new());
+    let cycle = stream.cycle("c", 3);
+    let ack = |fields| json!({"ack": with(cycle["ack"].clone(), fields)});
+    for (fields, status, error) in [
+        (ack(json!({"leaseId": ""})), 200, "lease"),
+        (
+            ack(json!({"leaseId": Uuid::new_v4().to_string()})),
+            200,
+            "lease",
+        ),
+        (ack(json!({"count": 2})), 200, "ack.count"),
+        (ack(json!({"count": 0})), 200, "ack.count"),
+        (json!({"consumer_group": "other"}), 200, "lease"),
+        (json!({"query_id": "unknown"}), 200, "not registered"),
+        (
+            json!({"push_items": [{"queue": "q", "transactionId": "a"}]}),
+            200,
+            "QDUP",
+        ),
+        (ack(json!({"count": -1})), 400, "ack.count"),
+        (json!({"query_id": OMITTED}), 400, "query_id"),
+        (json!({"partition_id": ""}), 400, "partition_id"),
+        (
+            json!({"state_ops": [{"type": "merge", "key": "k"}]}),
+            400,
+            "state_ops[0].type",
+        ),
+        (
+            json!({"state_ops": [upsert(&"k".repeat(2_049), 1)]}),
+            400,
+            "state_ops[0].key",
+        ),
+        (json!({"push_items": [{"queue": 1}]}), 400, "push_items[0]"),
+    ] {
+        let body = with(with(stream.ids.clone(), cycle.clone()), fields);
+        let response = stream.tenant.post("/streams/v1/cycle", body).expect(status);
+        assert!(
+            response["success"] == false && response["error"].as_str().unwrap().contains(error),
+            "{error}: {response}"
+        );
+    }
+    stream.commit(with(cycle.clone(), ack(json!({"status": "retry"}))));
+    stream.assert_effects(&[]);
+    assert_eq!(
+        column(&stream.tenant.pop("q", POP), "transactionId"),
+        ["a", "b", "c"]
+    );
+}
+
+#[test]
+fn state_filters_combine() {
+    let stream = Stream::on(Tenant::new());
+    let (early, late) = ("w\u{1f}1", "w\u{1f}2\0");
+    stream.commit(json!({"state_ops": [
+        upsert("gone", 1), {"type": "delete", "key": "gone"}, upsert("big", string_of(2 * MIB)),
+        upsert(early, json!({"windowEnd": 10})), upsert(late, json!({"windowEnd": 20})), upsert("x", json!([5])),
+    ]}));
+    for (filter, keys) in [
+        (
+            json!({"keys": [], "ripe_at_or_before": null}),
+            &["big", early, late, "x"][..],
+        ),
+        (json!({"keys": ["x", "gone", "x"]}), &["x"]),
+        (json!({"key_prefix": "w"}), &[early, late]),
+        (json!({"ripe_at_or_before": 10}), &[early]),
+        (
+            json!({"keys": [late, "x"], "key_prefix": "w", "ripe_at_or_before": 20}),
+            &[late],
+        ),
+    ] {
+        assert_eq!(stream.keys(filter), keys);
+    }
+    stream
+        .post("state/get", json!({"ripe_at_or_before": "now"}))
+        .expect(400);
+    // The flush left the lease alone.
+    stream.claim("busy");
+}
+
+#[test]
+fn state_reads_fetch_only_the_selected_keys() {
+    let fixture = start(&[]);
+    let mut client = fixture.database.client();
+    let fill = "INSERT INTO queen.stream_state SELECT 1, 1, 0, NULL, n::text::bytea, '1' FROM generate_series(1, 20000) AS n";
+    let begin = include_str!("../../../src/durable/query/sql/begin.sql");
+    let read = include_str!("../../../src/durable/streams/sql/state.sql");
+    client.batch_execute(fill).unwrap();
+    client
+        .batch_execute(&format!("{begin} PREPARE state AS {read}"))
+        .unwrap();
+    for filter in ["'{5555}', ''", "'{5555}', '5'", "'{}', '5555'"] {
+        let sql = format!("EXECUTE state(1, 1, {filter}, NULL, 67108864)");
+        assert_eq!(client.execute(&sql, &[]).unwrap(), 1);
+        let sql = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'stream_state'";
+        let fetched: i64 = client.query_one(sql, &[]).unwrap().get(0);
+        assert!(fetched < 100, "{filter}: {fetched} rows");
+    }
+}
+
+#[test]
+fn reset_applies_only_to_a_changed_query() {
+    let stream = Stream::on(Tenant::new());
+    stream.commit(stream.cycle("c", 3));
+    for (fields, status, reset) in [
+        (json!({"reset": true}), 200, false),
+        (json!({"config_hash": "2"}), 409, false),
+        (json!({"source_queue": "other"}), 409, false),
+        (json!({"config_hash": "2", "reset": true}), 200, true),
+    ] {
+        let response = stream
+            .tenant
+            .post("/streams/v1/queries", with(definition(), fields))
+            .expect(status);
+        assert_fields(
+            &response,
+            json!({"query_id": stream.ids["query_id"], "fresh": false, "reset": reset}),
+        );
+        assert_eq!(stream.keys(json!({})).is_empty(), reset);
+    }
+    assert_eq!(stream.tenant.pop("q", POP), json!([]));
+}
+
+#[test]
+fn claims_exclude_pops_and_claims() {
+    let mut stream = Stream::on(Tenant::new());
+    stream.commit(stream.cycle("c", 3));
+    stream.lease_id = stream.claim("claimed")["lease_id"].take();
+    stream.claim("busy");
+    stream.tenant.post("push", push("q", "d")).expect(201);
+    assert_eq!(stream.tenant.pop("q", POP), json!([]));
+    stream.commit(stream.cycle("", 0));
+    assert_eq!(
+        stream.post("cycle", stream.cycle("", 0)).expect(200)["success"],
+        false
+    );
+    stream.claim("backlog");
+    assert_fields(
+        &stream.tenant.pop("q", POP),
+        json!([{"transactionId": "d", "deliveryAttempt": 1}]),
+    );
+}
+
+#[test]
+fn other_tenants_cannot_use_a_query() {
+    let owner = Stream::on(Tenant::new());
+    owner.commit(json!({"state_ops": [upsert("secret", 1)]}));
+    let other = Stream {
+        tenant: Tenant::new(),
+        ..owner
+    };
+    assert_eq!(
+        other.post("cycle", other.cycle("c", 3)).expect(200)["code"],
+        "not_found"
+    );
+    other.claim("missing");
+    other.assert_effects(&[]);
+    assert_eq!(
+        other.post("state/partitions", json!({})).expect(200)["partitions"],
+        json!([])
+    );
+}
+
+#[test]
+fn state_is_listed_by_partition_and_deleted_with_the_queue() {
+    let fixture = start(&[("RETENTION_INTERVAL", "100")]);
+    let stream = Stream::on(Tenant::on(&fixture.broker));
+    stream.commit(stream.cycle("c", 3));
+    stream
+        .tenant
+        .post(
+            "push",
+            json!({"items": [{"queue": "q", "partition": "p", "payload": 1}]}),
+        )
+        .expect(201);
+    let second = stream.tenant.pop("q", POP)[0]["partitionId"].take();
+    stream.commit(
+        json!({"partition_id": second, "state_ops": numbered(3_000, |key| upsert(key, 1))}),
+    );
+    let first = &stream.ids["partition_id"];
+    for (filter, page) in [
+        (
+            json!({"limit": 1}),
+            json!({"partitions": [{"partition": "Default", "queue": "q"}], "next": first}),
+        ),
+        (
+            json!({"limit": 1, "after": first}),
+            json!({"partitions": [{"partition": "p"}], "next": OMITTED}),
+        ),
+        (
+            json!({"untouched_for_ms": HOUR_MS}),
+            json!({"partitions": []}),
+        ),
+    ] {
+        assert_fields(&stream.post("state/partitions", filter).expect(200), page);
+    }
+    fixture
+        .database
+        .execute("UPDATE queen.stream_state SET value = convert_to(repeat('1', 30000), 'UTF8')");
+    assert_eq!(
+        stream
+            .post("state/get", json!({"partition_id": second}))
+            .expect(413)["code"],
+        "state_too_large"
+    );
+    stream.tenant.delete("resources/queues/q");
+    eventually_within(WAIT_TIMEOUT, "the state is swept", || {
+        fixture
+            .database
+            .client()
+            .query("SELECT FROM queen.stream_state", &[])
+            .unwrap()
+            .is_empty()
+    });
+}
+
+#[test]
+fn batches_sort_in_offset_order() {
+    let fixture = start(&[]);
+    let stream = Stream::on(Tenant::on(&fixture.broker));
+    let tenant = &stream.tenant;
+    // Timers get their ids when they are scheduled, and these fire together in reverse order.
+    let fire = |enabled: bool| {
+        tenant
+            .post("system/kv-timers", json!({"timersFireEnabled": enabled}))
+            .expect(200)
+    };
+    fire(false);
+    tenant.batch("timers", json!([schedule("e", 2), schedule("d", 1)]));
+    poll::sleep(Duration::from_millis(5));
+    fire(true);
+    tenant.wait_until_fired();
+    for batch in [&["a", "b", "c", "d"][..], &["e"]] {
+        let messages = tenant.pop("q", "consumerGroup=any&subscriptionMode=all&autoAck=true");
+        assert_eq!(column(&messages, "transactionId"), batch);
+    }
+}

@@ -1,0 +1,398 @@
+//! TTLs and expiry of durable queues, as clients see them. The engine's unit tests cover the exact
+//! rules on a manual clock.
+
+use super::*;
+
+fn item(id: &str, fields: Value) -> Value {
+    with(
+        json!({"queue": "q", "transactionId": id, "payload": id}),
+        fields,
+    )
+}
+
+impl Tenant {
+    #[track_caller]
+    fn push_items(&self, items: Value) -> Value {
+        self.post("push", json!({"items": items})).expect(201)
+    }
+
+    #[track_caller]
+    fn wait_for(&self, path: &str, expected: Value) -> Value {
+        eventually_within(WAIT_TIMEOUT, &format!("{path} has {expected}"), || {
+            has_fields(&self.request("GET", path, "").json(), &expected)
+        });
+        self.request("GET", path, "").json()
+    }
+
+    #[track_caller]
+    fn wait_for_queues(&self, names: &[&str]) {
+        self.wait_for(
+            "resources/queues",
+            json!({"queues": Value::from_iter(names.iter().map(|name| json!({"name": name})))}),
+        );
+    }
+}
+
+#[test]
+fn expiry_is_visible_and_survives_a_restart() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    tenant.configure(json!({"maxSize": 3}));
+    tenant.pop("q", "");
+    let pushed = tenant.push_items(json!([
+        item("a", json!({})),
+        item("b", json!({"ttlMs": 300})),
+        item("c", json!({"ttlSeconds": 3600}))
+    ]));
+    assert_eq!(time(&pushed[1]["expiresAt"]).as_millisecond() % 100, 0);
+    let row = json!({"data": "b", "offset": 1, "reason": "expired", "expiredAt": pushed[1]["expiresAt"],
+        "ttlSource": "message", "originalTtlMs": 300, "attempts": 0, "deathCount": 1});
+    for _ in 0..2 {
+        tenant.restart(&mut fixture, &[]);
+        tenant.wait_for("dlq?queue=q", json!({"messages": [row]}));
+    }
+    for (path, expected) in [
+        (
+            "resources/queues/q/depth",
+            json!({"pending": 2, "partitions": [{"pending": 2}], "expired": {"dlq": 1}}),
+        ),
+        (
+            "resources/partitions",
+            json!({"partitions": [{"pending": 2}]}),
+        ),
+        ("consumer-groups", json!([{"totalLag": 2}])),
+        (
+            "consumer-groups/lagging?minLagSeconds=0",
+            json!([{"offset_lag": 2}]),
+        ),
+    ] {
+        assert_fields(&tenant.get(path), expected);
+    }
+    tenant.post("dlq/replay", json!({"queue": "q"})).expect(200);
+    let expected = json!([{"data": "a", "expiresAt": null}, {"data": "c", "expiresAt": pushed[2]["expiresAt"]}, {"data": "b", "expiresAt": null}]);
+    assert_fields(&tenant.pop("q", "leaseSeconds=1"), expected);
+    tenant.configure(json!({"ttlMs": 0}));
+    let all = tenant.wait_for("dlq?queue=q", json!({"total": 3}));
+    assert_fields(
+        &all["messages"][0],
+        json!({"data": "b", "ttlSource": "queue", "deathCount": 2, "attempts": 1}),
+    );
+}
+
+#[test]
+fn transactions_timers_and_the_spool_carry_ttls() {
+    let fixture = start(&[("QUEEN_ENCRYPTION_KEY", &"ab".repeat(32))]);
+    let tenant = Tenant::on(&fixture.broker);
+    tenant.configure(
+        json!({"onExpired": "forward", "expiredQueue": "late", "encryptionEnabled": true}),
+    );
+    let operation = item(
+        "a",
+        json!({"type": "push", "ttlMs": 200, "payload": string_of(2 * MIB)}),
+    );
+    let timer = with(schedule("b", 100), json!({"ttlMs": 200}));
+    assert_eq!(
+        tenant
+            .post(
+                "transaction",
+                json!({"operations": [operation], "timers": [timer]})
+            )
+            .expect(200)["success"],
+        true
+    );
+    tenant.wait_for("resources/queues/q", json!({"expired": {"forwarded": 2}}));
+    tenant
+        .post("system/maintenance", json!({"enabled": true}))
+        .expect(200);
+    assert_eq!(
+        tenant.push_items(json!([item("c", json!({"ttlMs": 0}))]))[0]["status"],
+        "buffered"
+    );
+    tenant
+        .post("system/maintenance", json!({"enabled": false}))
+        .expect(200);
+    tenant.wait_for(
+        "resources/queues/q",
+        json!({"expired": {"forwarded": 3, "dlq": 0}, "totals": {"pending": 0}}),
+    );
+    assert!(
+        column(&tenant.pop("late", ""), "data")
+            == [string_of(2 * MIB), json!({"n": 1}), json!("c")]
+    );
+    assert_eq!(
+        tenant.push_items(json!([item("a", json!({}))]))[0]["status"],
+        "duplicate"
+    );
+}
+
+#[test]
+fn zero_ttl_reaches_a_pop_waiting_at_another_broker() {
+    let tenant = Tenant::new();
+    tenant.configure(json!({"ttlSeconds": 0}));
+    thread::scope(|scope| {
+        let popped = scope.spawn(|| tenant.pop("q", "wait=true&timeout=50000"));
+        tenant.wait_for("resources/queues/q", json!({"waiting": 1}));
+        tenant.push_items(json!([item("a", json!({}))]));
+        assert_eq!(column(&popped.join().unwrap(), "data"), ["a"]);
+    });
+}
+
+#[test]
+fn conflation_delivers_the_newest_live_message() {
+    let tenant = Tenant::new();
+    tenant.push_items(json!([
+        item("a", json!({})),
+        item("b", json!({})),
+        item("c", json!({"ttlMs": 0}))
+    ]));
+    assert_eq!(
+        column(
+            &tenant.pop("q", "consumerGroup=g&subscriptionMode=all&conflation=true"),
+            "data"
+        ),
+        ["b"]
+    );
+}
+
+#[test]
+fn new_limits_reach_every_cold_partition() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    tenant.push_items(numbered(2_500, |id| item(id, json!({"partition": id}))));
+    tenant.push_items(json!([item("newest", json!({}))]));
+    tenant.restart(&mut fixture, &[]);
+    tenant.configure(json!({"maxSize": 2_400, "overflow": "dropOldest"}));
+    let dropped = tenant.wait_for("dlq?queue=q&limit=200", json!({"total": 101}));
+    assert!(!column(&dropped["messages"], "data").contains(&json!("newest")));
+    tenant.configure(json!({"ttlMs": 1, "onExpired": "drop"}));
+    tenant.restart(&mut fixture, &[]);
+    tenant.wait_for(
+        "resources/queues/q?limit=1",
+        json!({"expired": {"dlq": 101, "dropped": 2_400}, "totals": {"pending": 0}}),
+    );
+}
+
+#[test]
+fn seek_does_not_postpone_expiry() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    let seek = || {
+        tenant
+            .post("consumer-groups/g/queues/q/seek", json!({"offset": 0}))
+            .expect(200)
+    };
+    let pop = |query| {
+        tenant.pop(
+            "q",
+            &format!("consumerGroup=g&subscriptionMode=all&{query}"),
+        )
+    };
+    let pause = || crate::support::poll::sleep(std::time::Duration::from_secs(1));
+    tenant.push_items(json!([item("a", json!({}))]));
+    pop("autoAck=true");
+    tenant.configure(json!({"ttlMs": 100}));
+    pause();
+    seek();
+    tenant.wait_for("resources/queues/q", json!({"totals": {"pending": 0}}));
+
+    tenant.configure(json!({"ttlMs": null}));
+    tenant.push_items(json!([item("b", json!({}))]));
+    pop("leaseSeconds=3600");
+    tenant.configure(json!({"queueExpiresMs": 300}));
+    pause();
+    seek();
+    tenant.wait_for_queues(&[]);
+}
+
+#[test]
+fn seek_does_not_make_expired_messages_pending() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    let wait_for_checks = || {
+        eventually_within(WAIT_TIMEOUT, "all checks have run", || {
+            fixture
+                .database
+                .client()
+                .execute("SELECT FROM queen.expiry_check", &[])
+                .unwrap()
+                == 0
+        })
+    };
+    tenant.push_items(numbered(600, |id| {
+        item(id, json!({"ttlMs": id.ends_with('5').then_some(0)}))
+    }));
+    wait_for_checks();
+    tenant.pop(
+        "q",
+        "consumerGroup=g&subscriptionMode=all&autoAck=true&batch=1000",
+    );
+    for (offset, pending) in [(0, 540), (100, 450)] {
+        tenant
+            .post("consumer-groups/g/queues/q/seek", json!({"offset": offset}))
+            .expect(200);
+        wait_for_checks();
+        tenant.wait_for(
+            "resources/queues/q",
+            json!({"totals": {"pending": pending}, "expired": {"dlq": 60}}),
+        );
+    }
+}
+
+#[test]
+fn only_consumers_keep_a_queue() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    let queues = ["leased", "ns.discovered", "polled", "q"];
+    tenant.push_items(json!([
+        item("a", json!({"queue": "leased"})),
+        item("dead", json!({"ttlMs": 0, "partition": "p"}))
+    ]));
+    tenant.pop("leased", "leaseSeconds=3600");
+    tenant.wait_for("dlq", json!({"total": 1}));
+    tenant.restart(&mut fixture, &[]);
+    let polls = ["pop?namespace=ns&", "pop/queue/polled?"].map(|target| {
+        let mut client = fixture
+            .broker
+            .plain_client()
+            .with_header("x-queen-tenant", &tenant.id);
+        client.send(
+            "GET",
+            &format!("/api/v1/{target}wait=true&timeout=200000"),
+            None,
+        );
+        client
+    });
+    eventually_within(WAIT_TIMEOUT, "both pops wait", || {
+        fixture
+            .broker
+            .sample(r#"queen_parked_long_polls{queue="*"}"#)
+            == 2.0
+    });
+    for queue in queues {
+        tenant
+            .post(
+                "configure",
+                json!({"queue": queue, "options": {"queueExpiresMs": 300}}),
+            )
+            .expect(200);
+    }
+    eventually_within(WAIT_TIMEOUT, "a push creates the queue again", || {
+        tenant.push_items(json!([item("dead", json!({"partition": "p"}))]))[0]["status"] == "queued"
+    });
+    tenant.wait_for_queues(&queues);
+    drop(polls);
+    tenant.wait_for_queues(&["leased", "q"]);
+    assert_fields(
+        &tenant.get("dlq?queue=q"),
+        json!({"messages": [{"data": "dead", "partition": "p"}]}),
+    );
+    assert_eq!(
+        tenant.post("dlq/replay", json!({"queue": "q"})).expect(200)["moved"],
+        1
+    );
+    assert_eq!(column(&tenant.pop("q", ""), "partition"), ["p", "p"]);
+}
+
+#[test]
+fn policies_apply_to_existing_and_future_queues() {
+    let tenant = Tenant::new();
+    let set = |pattern: &str, definition: Value| {
+        tenant
+            .request(
+                "PUT",
+                "policies/p",
+                json!({"pattern": pattern, "class": "durable", "definition": definition}),
+            )
+            .expect(200)
+    };
+    tenant.configure(json!({"ttlMs": HOUR_MS}));
+    tenant.push_items(json!([
+        item("a", json!({})),
+        item("b", json!({"queue": "other"}))
+    ]));
+    set("^q", json!({"message-ttl": 100}));
+    tenant.wait_for(
+        "resources/queues/q",
+        json!({"options": {"ttlMs": 100}, "expired": {"dlq": 1}}),
+    );
+    assert!(
+        tenant.push_items(json!([item("c", json!({"queue": "q2"}))]))[0]["expiresAt"].is_string()
+    );
+    set("^q2", json!({"expires": 100}));
+    tenant.wait_for_queues(&["other", "q"]);
+    assert_eq!(
+        tenant.get("resources/queues/q")["options"]["ttlMs"],
+        HOUR_MS
+    );
+}
+
+#[test]
+fn invalid_values_change_nothing() {
+    let tenant = Tenant::new();
+    for (fields, code, field) in [
+        (json!({"ttlMs": -1}), "ttl_negative", "ttlMs"),
+        (json!({"ttlMs": "60000"}), "ttl_not_integer", "ttlMs"),
+        (json!({"ttlSeconds": 5.0}), "ttl_not_integer", "ttlSeconds"),
+        (
+            json!({"ttlMs": 6_779_303_336_614_035_452_u64}),
+            "ttl_too_large",
+            "ttlMs",
+        ),
+        (
+            json!({"ttlMs": 1, "ttlSeconds": 1}),
+            "ttl_conflict",
+            "ttlMs",
+        ),
+        (
+            json!({"queueExpiresMs": 0}),
+            "queue_expires_too_small",
+            "queueExpiresMs",
+        ),
+        (
+            json!({"onExpired": "trash"}),
+            "on_expired_unknown",
+            "onExpired",
+        ),
+        (
+            json!({"onExpired": "forward"}),
+            "expired_queue_required",
+            "expiredQueue",
+        ),
+        (
+            json!({"onExpired": "dlq", "expiredQueue": "r"}),
+            "expired_queue_not_allowed",
+            "expiredQueue",
+        ),
+        (
+            json!({"onExpired": "forward", "expiredQueue": "q"}),
+            "expired_queue_self",
+            "expiredQueue",
+        ),
+        (
+            json!({"x-message-ttl": 1}),
+            "unknown_option",
+            "x-message-ttl",
+        ),
+    ] {
+        let error = tenant
+            .post("configure", json!({"queue": "q", "options": fields}))
+            .expect(400);
+        assert_fields(
+            &error,
+            json!({"code": code, "field": format!("options.{field}")}),
+        );
+        if field.starts_with("ttl") {
+            let error = tenant
+                .post(
+                    "push",
+                    json!({"items": [item("a", json!({})), item("b", fields)]}),
+                )
+                .expect(400);
+            assert_fields(
+                &error,
+                json!({"code": code, "field": format!("items[1].{field}")}),
+            );
+        }
+    }
+    tenant.wait_for_queues(&[]);
+}

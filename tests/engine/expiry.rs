@@ -1,0 +1,106 @@
+//! Stored policies, default options of grants, and the expiry of declared ephemeral queues.
+
+use queen::limits::POLICIES_MAX;
+use queen::types::TenantId;
+use serde_json::json;
+
+use crate::fixtures::{
+    WAIT_TIMEOUT, broker_on, database, declare, has_option, wait_for_option, wait_until_unlisted,
+};
+use crate::support::queue::numbers;
+use crate::support::{Broker, BrokerBuilder, eventually_within};
+
+fn policy_count(broker: &Broker) -> usize {
+    broker.client().get("/api/v1/policies").expect(200)["policies"]
+        .as_array()
+        .unwrap()
+        .len()
+}
+
+#[test]
+fn policies_reach_all_brokers_and_survive_restarts() {
+    let database = database();
+    let (first, second) = (broker_on(&database).start(), broker_on(&database).start());
+    first.wait_for_members(2);
+    // Neither an invalid row nor another tenant's policy has any effect.
+    database.execute(&format!(
+        "INSERT INTO queen.policy (tenant, name, pattern, priority, message_ttl_ms)
+         VALUES ('{}', 'invalid', '(', 9, 1), ('{}', 'foreign', '', 9, 1)",
+        TenantId::DEFAULT,
+        TenantId::from_u128(2),
+    ));
+    declare(&first.queue_named("jobs"), json!({"ttlMs": 900}));
+    let policy = json!({"pattern": "^jobs$", "definition": {"message-ttl": 500}});
+    first.put_policy("jobs", &policy).expect(200);
+    assert_eq!(policy_count(&first), 1);
+    eventually_within(WAIT_TIMEOUT, "the policy arrives", || {
+        policy_count(&second) == 1
+    });
+    wait_for_option(&second.queue_named("jobs"), "ttlMs", 500);
+    first.terminate();
+    second.terminate();
+    let broker = broker_on(&database).start();
+    let queue = broker.queue_named("jobs");
+    wait_for_option(&queue, "ttlMs", 500);
+    assert_eq!(
+        broker.client().delete("/api/v1/policies/jobs").expect(200)["deleted"],
+        true
+    );
+    assert!(has_option(&queue, "ttlMs", 900));
+}
+
+#[test]
+fn policy_count_is_limited() {
+    let database = database();
+    for broker in [broker_on(&database).start(), BrokerBuilder::any().start()] {
+        let policy = json!({"pattern": "", "definition": {}});
+        for name in (0..POLICIES_MAX).chain([0]) {
+            broker.put_policy(&name.to_string(), &policy).expect(200);
+        }
+        broker
+            .put_policy("more", &policy)
+            .assert_error(403, "policy_quota_exceeded");
+        assert_eq!(policy_count(&broker), POLICIES_MAX);
+    }
+}
+
+#[test]
+fn untouched_declaration_expires_after_restart() {
+    let database = database();
+    let broker = broker_on(&database)
+        .set("QUEEN_EPHEMERAL_MAX_TTL_S", 60)
+        .start();
+    declare(&broker.queue_named("unused"), json!({}));
+    declare(&broker.queue_named("kept"), json!({"ttlSeconds": 3_600}));
+    broker.terminate();
+    database.execute(r#"UPDATE queen.ephemeral_queue SET options = '{"queueExpiresMs":200}' WHERE queue = 'unused'"#);
+    let broker = broker_on(&database).start();
+    wait_for_option(&broker.queue_named("kept"), "ttlSeconds", 3_600);
+    wait_until_unlisted(&broker.queue_named("unused"));
+    database.execute("DO $$ BEGIN ASSERT (SELECT count(*) FROM queen.ephemeral_queue) = 1; END $$");
+}
+
+#[test]
+fn implicit_queues_use_the_default_options_of_the_grant() {
+    let database = database();
+    let broker = broker_on(&database).start();
+    let [old, new, declared] = ["old", "new", "declared"].map(|name| broker.queue(name));
+    old.push(&numbers(0..1));
+    declare(&declared, json!({}));
+    database.execute(&format!(
+        r#"INSERT INTO queen.ephemeral_grant (tenant, default_options)
+           VALUES ('{}', '{{"maxLength": 2, "policy": "dropOldest"}}')"#,
+        TenantId::DEFAULT
+    ));
+    eventually_within(WAIT_TIMEOUT, "the defaults apply", || {
+        old.row().unwrap()["options"]["maxLength"] == 2
+    });
+    new.try_push(None, &numbers(0..3))
+        .assert_error(429, "queue_full");
+    (0..6).for_each(|partition| new.push_to(&partition.to_string(), &numbers(0..1)));
+    assert_eq!(
+        (new.drops("bounds"), &new.depth()["tier"]),
+        (4, &json!("implicit"))
+    );
+    assert!(has_option(&declared, "maxLength", 10_000));
+}

@@ -1,0 +1,118 @@
+//! Self-tests of the server and broker fixtures in `tests/support`.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpStream};
+use std::time::Duration;
+
+use postgres::NoTls;
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::fixtures::{broker_on, dedicated_database, wait_until_connected};
+use crate::support::data_dir::{is_alive, signal, suspend_idle_backend};
+use crate::support::poll::{eventually, step};
+
+/// Whether the server replies to an `SSLRequest` message.
+fn is_responsive(port: u16) -> bool {
+    const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("connect");
+    let timeout = Some(Duration::from_millis(500));
+    stream.set_read_timeout(timeout).expect("set timeout");
+    stream.write_all(&SSL_REQUEST).expect("send request");
+    stream.read_exact(&mut [0]).is_ok()
+}
+
+#[test]
+fn server_fixture_injects_failures_and_cleans_up() {
+    let database = dedicated_database();
+    let server = database.server();
+    database.execute("CREATE TABLE kept (number int); INSERT INTO kept VALUES (1)");
+    for shut_down in [
+        crate::support::Server::stop,
+        crate::support::Server::stop_immediately,
+        crate::support::Server::kill,
+    ] {
+        shut_down(server);
+        assert!(!server.is_running());
+        server.restart();
+        let row = database.client().query_one("SELECT * FROM kept", &[]);
+        assert_eq!(row.expect("row").get::<_, i32>(0), 1);
+    }
+    let url = database.url();
+    let client = postgres::Client::connect(&url, NoTls).expect("connect over TCP");
+    assert_eq!(database.sessions().len(), 1);
+    drop(client);
+    server.hang();
+    assert!(!is_responsive(server.port()));
+    server.resume();
+    eventually("the server responds", || is_responsive(server.port()));
+    let client = postgres::Client::connect(&database.socket_url(), NoTls);
+    let client = client.expect("connect over Unix socket");
+    server.hang();
+    let processes = crate::support::data_dir::children_of(server.pid());
+    assert!(processes.len() > 3, "{processes:?}");
+    let root = server.data_dir().root().to_owned();
+    drop(client);
+    drop(database);
+    assert!(!processes.into_iter().any(is_alive));
+    assert!(!root.exists());
+}
+
+/// Test brokers must not share a spool.
+#[test]
+fn broker_data_dirs_are_isolated_and_removed() {
+    let database = dedicated_database();
+    let brokers = [broker_on(&database).start(), broker_on(&database).start()];
+    brokers.iter().for_each(wait_until_connected);
+    database.server().stop_immediately();
+    for broker in &brokers {
+        let items = json!({"items": [{"queue": "orders", "payload": 1}]});
+        let pushed = broker
+            .plain_client()
+            .post("/api/v1/push", &items)
+            .expect(201);
+        assert_eq!(pushed[0]["status"], "buffered", "{}", broker.output());
+        assert!(broker.data_dir().join("spool/lock").exists());
+    }
+    let [first, second] = brokers;
+    assert_ne!(first.data_dir(), second.data_dir());
+    second.kill();
+    let restarted = second.restart();
+    assert_eq!(restarted.data_dir(), second.data_dir());
+    let dirs = [&first, &restarted].map(|broker| broker.data_dir().to_owned());
+    drop((first, second));
+    assert_eq!(dirs.each_ref().map(|dir| dir.exists()), [false, true]);
+    drop(restarted);
+    assert!(!dirs[1].exists());
+}
+
+#[test]
+fn idle_backend_is_suspended_without_locks() {
+    let database = dedicated_database();
+    let (mut client, mut observer) = (database.client(), database.client());
+    let pid: i32 = client
+        .query_one("SELECT pg_backend_pid()", &[])
+        .unwrap()
+        .get(0);
+    // Ends with the server. `execute` uses the extended protocol, as the engine does.
+    std::thread::spawn(move || {
+        while client
+            .execute("SELECT pg_advisory_xact_lock(1), pg_sleep(0.02)", &[])
+            .is_ok()
+        {
+            step();
+        }
+    });
+    let mut is_locked = || {
+        observer
+            .execute("SELECT WHERE pg_try_advisory_xact_lock(1)", &[])
+            .unwrap()
+            == 0
+    };
+    for _ in 0..10 {
+        eventually("the lock is taken", &mut is_locked);
+        suspend_idle_backend(pid.unsigned_abs());
+        assert!(!is_locked());
+        signal(pid.unsigned_abs(), Signal::CONT);
+    }
+}

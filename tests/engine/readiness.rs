@@ -1,0 +1,76 @@
+//! The probes, the notifications to systemd and the startup log.
+
+use std::os::unix::net::UnixDatagram;
+
+use crate::fixtures::{
+    WAIT_TIMEOUT, broker_on, dedicated_database, embedded_broker, wait_until_disconnected,
+};
+use crate::support::data_dir::DataDir;
+use crate::support::token::SECRET;
+use crate::support::{Broker, BrokerBuilder, eventually_within};
+
+/// The statuses of `/livez` and `/readyz`.
+fn probe(broker: &Broker) -> [u16; 2] {
+    ["/livez", "/readyz"].map(|path| broker.plain_client().get(path).status)
+}
+
+#[test]
+fn probes_need_no_token_tenant_or_database() {
+    let broker = BrokerBuilder::any()
+        .set("JWT_ENABLED", "on")
+        .set("JWT_SECRET", SECRET)
+        .set("QUEEN_TENANCY_HEADER", "on")
+        .start();
+    assert_eq!(probe(&broker), [200, 200]);
+}
+
+#[test]
+fn readiness_waits_for_the_first_connection_only() {
+    let database = dedicated_database();
+    database.server().stop();
+    let broker = broker_on(&database).start();
+    assert_eq!(probe(&broker), [200, 503]);
+    database.server().restart();
+    eventually_within(WAIT_TIMEOUT, "the broker is ready", || {
+        probe(&broker) == [200, 200]
+    });
+    database.server().stop();
+    wait_until_disconnected(&broker);
+    assert_eq!(probe(&broker), [200, 200]);
+}
+
+#[test]
+fn startup_is_reported_to_systemd_and_briefly_to_the_log() {
+    let data_dir = DataDir::with_cluster();
+    let path = data_dir.root().join("notify");
+    let systemd = UnixDatagram::bind(&path).expect("bind socket");
+    systemd
+        .set_read_timeout(Some(4 * WAIT_TIMEOUT))
+        .expect("set timeout");
+    let receive = || {
+        let mut buffer = [0; 256];
+        let length = systemd.recv(&mut buffer).expect("a notification");
+        String::from_utf8_lossy(&buffer[..length]).into_owned()
+    };
+    let broker = embedded_broker(&data_dir)
+        .set("NOTIFY_SOCKET", path.display())
+        .set("QUEEN_SHARDS", 8)
+        .set("QUEEN_ALLOW_FSYNC_OFF", true)
+        .spawn();
+    assert_eq!(receive(), format!("READY=1\nSTATUS={}/\n", broker.url()));
+    assert_eq!(probe(&broker)[0], 200);
+
+    let ending = format!("dashboard={}/\n", broker.url());
+    eventually_within(WAIT_TIMEOUT, "the URL is logged", || {
+        broker.output().contains(&ending)
+    });
+    let output = broker.output();
+    let (startup, _) = output.split_once(&ending).expect("checked above");
+    assert!(
+        startup.contains("driver=") && startup.matches(" INFO ").count() <= 12,
+        "{output}"
+    );
+
+    broker.terminate();
+    assert_eq!(receive(), "STOPPING=1\n");
+}

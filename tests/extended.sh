@@ -1,0 +1,67 @@
+#!/usr/bin/env bash
+# Runs the slow checks: long fault runs, every benchmark at a tiny size, and the glommio build.
+# Installs wrk, k6, Redis, NATS, HAProxy, nginx and valgrind if they are missing.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+source tests/support/steps.sh
+
+require_programs git
+# --workspace selects the same dependency features as tests/all.sh, so its build is reused.
+cargo_test=(cargo test --workspace --no-fail-fast --locked)
+cargo test --workspace --locked --no-run
+
+step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test durable kills
+step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
+
+step "Debian package" bash tests/package.sh
+step "alert rules and Grafana queries" bash tests/support/promtool.sh
+step "Schemathesis" bash tests/support/schemathesis.sh
+step "dashboard" bash tests/clients/dashboard.sh
+
+step "installing wrk and k6" bash loadtest/run.sh --install
+step "wrk and k6 scripts" "${cargo_test[@]}" --test scripts
+step "microbenchmarks" "${cargo_test[@]}" --bench '*'
+step "instruction counts" bash bench/instructions.sh --tiny
+
+require_programs python3
+port=26632
+in_memory=(env TMPDIR="$(fast_temp_dir)")
+cluster=("${in_memory[@]}" bash tuning/cluster.sh --broker target/debug/queen --port "$port")
+for proxy in haproxy nginx; do
+  step "cluster behind $proxy" "${cluster[@]}" --proxy "$proxy" -- python3 tests/clients/load_balancer.py
+done
+step "k6 through HAProxy" "${cluster[@]}" -- bash loadtest/run.sh k6 request_reply --tiny --port "$port"
+step "Rust SDK through HAProxy" "${cluster[@]}" -- env QUEEN_LIVE_URL="http://127.0.0.1:$port" bash tests/clients/rust-live.sh
+
+smoke_run() {
+  step "load test: $1" "${in_memory[@]}" target/debug/queen-loadtest "$@" --broker target/debug/queen --rounds 1
+}
+briefly=(--duration-s 0.3 --warmup-s 0.1)
+delivery=(--delivery-rate 200 --delivery-duration-s 0.5)
+smoke_run compare --no-verdict "${briefly[@]}" "${delivery[@]}" --connections 1,4 --parked 4
+# Includes `queen-loadtest peers`. Leaves out the Rust client, whose benchmark is a separate build.
+step "comparison with NATS and Redis" bash bench/record.sh --languages python javascript \
+  --broker target/debug/queen --loadtest target/debug/queen-loadtest \
+  --rounds 1 --duration-s 0.3 --messages 10000 --out target/bench-smoke
+smoke_run cluster "${briefly[@]}"
+smoke_run memory --no-verdict --idle-inboxes 2000 --parked 50 --inboxes 200 --burst-mib 1 --burst-connections 50
+smoke_run faults --no-verdict --rate 200 --warmup-s 0.1 --fault-s 0.5 --tail-s 0.3
+# Each scenario waits until the previous one's data has been swept.
+RETENTION_INTERVAL=100 smoke_run durable --no-verdict "${briefly[@]}" --partitions 200 --stored 2000 --retained 5000
+
+require_programs python3 openssl
+smoke_run tls --duration-ms 50
+smoke_run overload --no-verdict --duration-s 1 --connections 4
+step "forged tokens" python3 bench/forged_tokens.py target/debug/queen 0.3
+step "isolation" python3 bench/isolation.py target/debug/queen 3000 1
+step "scaling" python3 bench/scaling.py target/debug/queen target/debug/queen-loadtest 0.3
+
+glommio=(--features queen/glommio)
+step "clippy with glommio" cargo clippy --workspace --locked "${glommio[@]}" --lib --test net -- -D warnings
+if [ "$(ulimit -l)" = unlimited ] || [ "$(ulimit -l)" -ge 512 ]; then
+  step "tests on glommio" env QUEEN_TEST_IO=glommio "${cargo_test[@]}" "${glommio[@]}" --test net --test http_conformance --test api
+  smoke_run runtimes "${briefly[@]}" "${delivery[@]}" --connections 1,4 --parked 4
+else
+  step "tests on glommio" echo "NOTE: glommio needs 512 KiB of lockable memory (ulimit -l)"
+fi
+summarize

@@ -1,0 +1,102 @@
+//! The system under test. Brokers reach PostgreSQL and each other through proxies.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::link::Link;
+use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within};
+
+pub(crate) const BROKERS: usize = 3;
+
+/// The test fails if the cluster needs longer than this to recover from a fault.
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) struct Cluster {
+    pub(crate) nodes: [Node; BROKERS],
+    pub(crate) primary: Database,
+    pub(crate) standby: Database,
+}
+
+pub(crate) struct Node {
+    pub(crate) broker: Broker,
+    pub(crate) to_database: Arc<Link>,
+    pub(crate) from_peers: Arc<Link>,
+}
+
+impl Cluster {
+    pub(crate) fn start() -> Cluster {
+        let primary = Server::start().database();
+        let standby = primary.start_standby();
+        let nodes = std::array::from_fn(|_| Node::start(&primary));
+        let cluster = Cluster {
+            nodes,
+            primary,
+            standby,
+        };
+        cluster.wait_until_drained();
+        cluster
+    }
+
+    /// Waits for a healthy broker that claims to lead, and returns its index.
+    pub(crate) fn leader(&self) -> usize {
+        let mut leader = None;
+        eventually_within(RECOVERY_TIMEOUT, "a leader is elected", || {
+            let mut reports = self.nodes.iter().map(Node::health);
+            leader = reports
+                .position(|health| health["role"] == "leader" && health["status"] == "healthy");
+            leader.is_some()
+        });
+        leader.unwrap()
+    }
+
+    /// Waits until each broker is healthy and has an empty spool.
+    pub(crate) fn wait_until_drained(&self) {
+        for (index, node) in self.nodes.iter().enumerate() {
+            eventually_within(
+                RECOVERY_TIMEOUT,
+                &format!("broker {index} recovers"),
+                || {
+                    let health = node.health();
+                    health["status"] == "healthy" && health.get("buffered").is_none()
+                },
+            );
+        }
+    }
+}
+
+impl Node {
+    fn start(database: &Database) -> Node {
+        let (to_database, from_peers) = (Link::start(), Link::start());
+        to_database.set_target(database.server().port());
+        let broker = BrokerBuilder::any()
+            .set("QUEEN_DURABLE", "on")
+            .set("DATABASE_URL", database.proxy_url(to_database.port))
+            .set(
+                "QUEEN_ADVERTISE_ADDR",
+                format!("127.0.0.1:{}", from_peers.port),
+            )
+            .start();
+        from_peers.set_target(broker.address().port());
+        Node {
+            broker,
+            to_database,
+            from_peers,
+        }
+    }
+
+    fn health(&self) -> Value {
+        self.broker.plain_client().get("/health").expect(200)
+    }
+
+    /// Also checks that the broker has not crashed, which a restart would conceal.
+    pub(crate) fn kill(&self) {
+        assert!(self.broker.is_running(), "a broker has crashed");
+        self.broker.kill();
+    }
+
+    pub(crate) fn restart(&mut self) {
+        self.broker = self.broker.restart();
+    }
+}

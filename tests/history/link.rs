@@ -1,0 +1,114 @@
+//! A TCP proxy that simulates an unreliable network path.
+
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::sync::{Arc, Condvar, Mutex, Weak};
+use std::thread;
+
+/// Listens until the test process exits.
+pub(crate) struct Link {
+    pub(crate) port: u16,
+    state: Mutex<State>,
+    unblocked: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    target_port: u16,
+    is_blocked: bool,
+    blocks_responses: bool,
+    sockets: Vec<Weak<TcpStream>>,
+}
+
+impl Link {
+    /// Starts a proxy that has no target yet.
+    pub(crate) fn start() -> Arc<Link> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let link = Arc::new(Link {
+            port,
+            state: Mutex::default(),
+            unblocked: Condvar::new(),
+        });
+        let acceptor = Arc::clone(&link);
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                // An unreachable target closes the client's connection.
+                let _ = acceptor.connect(client);
+            }
+        });
+        link
+    }
+
+    /// Sets the loopback port for new connections.
+    pub(crate) fn set_target(&self, port: u16) {
+        self.state.lock().unwrap().target_port = port;
+    }
+
+    /// A blocked link closes new connections and delays the data of existing ones. That data is
+    /// delivered afterwards even if its sender has disconnected.
+    pub(crate) fn set_blocked(&self, is_blocked: bool) {
+        self.state.lock().unwrap().is_blocked = is_blocked;
+        self.unblocked.notify_all();
+    }
+
+    /// Delays only the data that the target sends.
+    pub(crate) fn set_responses_blocked(&self, is_blocked: bool) {
+        self.state.lock().unwrap().blocks_responses = is_blocked;
+        self.unblocked.notify_all();
+    }
+
+    /// Closes all connections and discards their data.
+    pub(crate) fn cut(&self) {
+        for socket in self
+            .state
+            .lock()
+            .unwrap()
+            .sockets
+            .iter()
+            .filter_map(Weak::upgrade)
+        {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+
+    fn connect(self: &Arc<Link>, client: TcpStream) -> io::Result<()> {
+        let mut state = self.state.lock().unwrap();
+        if state.is_blocked {
+            return Ok(());
+        }
+        let server = Arc::new(TcpStream::connect((
+            Ipv4Addr::LOCALHOST,
+            state.target_port,
+        ))?);
+        let client = Arc::new(client);
+        state.sockets.retain(|socket| socket.strong_count() > 0);
+        for (source, target, is_response) in [
+            (client.clone(), server.clone(), false),
+            (server, client, true),
+        ] {
+            target.set_nodelay(true)?;
+            state.sockets.push(Arc::downgrade(&source));
+            let link = Arc::clone(self);
+            thread::spawn(move || link.forward(&source, &target, is_response));
+        }
+        Ok(())
+    }
+
+    fn forward(&self, mut source: &TcpStream, mut target: &TcpStream, is_response: bool) {
+        let mut buffer = [0; 65_536];
+        loop {
+            let count = source.read(&mut buffer).unwrap_or(0);
+            drop(
+                self.unblocked
+                    .wait_while(self.state.lock().unwrap(), |state| {
+                        state.is_blocked || (is_response && state.blocks_responses)
+                    }),
+            );
+            if count == 0 || target.write_all(&buffer[..count]).is_err() {
+                let _ = target.shutdown(Shutdown::Write);
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! A batch is stored completely or not at all.
+
+use super::*;
+
+fn every_kind_of_row() -> WriteSet {
+    let row = QueueRow {
+        namespace: "n".into(),
+        options: QueueOptions::implicit(),
+        ..queue(10, "new")
+    };
+    WriteSet {
+        queues: [(10, row)].into(),
+        partitions: vec![partition(11, 10, "p")],
+        groups: vec![NewGroup {
+            conflation: false,
+            id: 12,
+            queue: queue_name("new"),
+            name: "g".into(),
+            start: StartPosition::New,
+            created_us: 0,
+        }],
+        discoveries: vec![(Selector::new(TENANT, "n", "", "g"), 77)],
+        segments: vec![segment(11, 0, 5), segment(11, 5, 5)],
+        cursors: [((12, 11), LEASED)].into(),
+        dead_letters: vec![dead_letter(10, 11, 0)],
+        spool_positions: [(Uuid::max(), 9)].into(),
+        next_id: Some(13),
+        ..WriteSet::default()
+    }
+}
+
+#[test]
+fn rows_are_loaded_as_written() {
+    let (mut fixture, _) = Fixture::with_partitions(0);
+    fixture.commit(&every_kind_of_row());
+    let load = fixture.load_queue("new");
+    assert_eq!(load.queue.unwrap().options, QueueOptions::implicit());
+    assert_eq!(
+        (load.groups, load.has_partitions),
+        (vec![(12, "g".into())], true)
+    );
+    let row = fixture.partition(11);
+    assert_eq!(
+        (row.first_offset, row.next_offset, row.written_us),
+        (0, 10, record(9).created_us)
+    );
+    assert_eq!(row.cursors, [(12, LEASED)]);
+    assert_eq!(
+        fixture
+            .storage
+            .load_discovery(&Selector::new(TENANT, "n", "", "g"))
+            .unwrap()
+            .row
+            .unwrap()
+            .since_us,
+        77
+    );
+    assert_eq!(
+        [Uuid::max(), Uuid::nil()].map(|id| fixture.storage.spool_position(id)),
+        [Ok(9), Ok(0)]
+    );
+    assert_eq!(
+        fixture
+            .database
+            .value("SELECT error FROM queen.dead_letter"),
+        "failed\u{fffd}"
+    );
+
+    fixture.commit(&WriteSet {
+        replayed_dead_letters: vec![1],
+        removed_partitions: vec![11],
+        removed_cursors: vec![(12, 11), (99, 11)],
+        ..WriteSet::default()
+    });
+    sweep(&mut fixture.storage, 100);
+    assert_eq!(fixture.counts(), "2 0 0 0 0");
+    assert_eq!(lead(&fixture.database, "b").1.next_id, 13);
+}
+
+#[test]
+fn one_rejected_row_rolls_back_the_batch() {
+    let (mut fixture, _) = Fixture::with_partitions(0);
+    let mut writes = every_kind_of_row();
+    writes.segments.push(segment(11, 5, 1));
+    assert!(matches!(
+        fixture.storage.commit(&writes),
+        Err(DbError::Statement {
+            retryable: false,
+            ..
+        })
+    ));
+    assert_eq!(fixture.counts(), "1 0 0 0 0");
+    fixture.commit(&every_kind_of_row());
+}
+
+#[test]
+fn wide_batch_inserts_and_updates_cursors() {
+    let (mut fixture, ids) = Fixture::with_partitions(1_000);
+    let group = fixture.register(QUEUE, "g", StartPosition::All);
+    fixture.set_cursor(group, ids[0], LEASED);
+    fixture.commit(&WriteSet {
+        segments: ids.iter().map(|&id| segment(id, 0, 1)).collect(),
+        cursors: ids.iter().map(|&id| ((group, id), cursor_at(1))).collect(),
+        ..WriteSet::default()
+    });
+    assert_eq!(fixture.counts(), "1 1000 1000 1000 0");
+    assert_eq!(fixture.partition(ids[0]).cursors, [(group, cursor_at(1))]);
+}

@@ -1,0 +1,257 @@
+//! Regressions in pushes blocked on remote eviction, and in handling of full cross-core channels.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use queen::channel;
+use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen::ephemeral::routing;
+use queen::ephemeral::shard::{Effect, Shard};
+use queen::ephemeral::types::{Command, Configure, Policy, Push, Pushed, QueueOptions, Reply};
+use queen::limits;
+use queen::server::{Outcome, ShardCore};
+use queen::types::{
+    DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
+};
+
+use super::cross_shard::shard_of_two;
+use super::registry_config;
+
+const QUEUE: &str = "q";
+
+/// Two shards with manual message delivery.
+struct ShardPair {
+    shards: [Shard; 2],
+    effects: [Vec<Effect>; 2],
+    requests: u64,
+    /// The time at which messages are delivered.
+    delivery_time: MonoTime,
+}
+
+impl ShardPair {
+    fn new(registry_config: RegistryConfig) -> ShardPair {
+        let registry = Arc::new(QueueRegistry::new(registry_config));
+        ShardPair {
+            shards: [0, 1].map(|shard| shard_of_two(shard, &registry)),
+            effects: Default::default(),
+            requests: 0,
+            delivery_time: MonoTime::ZERO,
+        }
+    }
+
+    fn apply(&mut self, shard: usize, mut command: Command<'_>) {
+        self.requests += 1;
+        let client = client(shard, self.requests);
+        let effects = &mut self.effects[shard];
+        let tenant = TenantId::DEFAULT;
+        self.shards[shard].apply(MonoTime::ZERO, client, tenant, &mut command, effects);
+    }
+
+    /// Removes and returns a shard's pending replies, oldest first.
+    fn replies(&mut self, shard: usize) -> Vec<Reply> {
+        let effects = std::mem::take(&mut self.effects[shard]);
+        let (replies, rest) = effects
+            .into_iter()
+            .partition(|effect| matches!(effect, Effect::Reply { .. }));
+        self.effects[shard] = rest;
+        let replies: Vec<Effect> = replies;
+        let reply = |effect| match effect {
+            Effect::Reply { reply, .. } => reply,
+            other => panic!("{other:?}"),
+        };
+        replies.into_iter().map(reply).collect()
+    }
+
+    /// Delivers pending messages between the shards.
+    fn deliver(&mut self) {
+        for from in [0, 1, 0, 1, 0, 1] {
+            let effects = std::mem::take(&mut self.effects[from]);
+            for effect in effects {
+                match effect {
+                    Effect::Send { shard, message } => {
+                        let to = usize::from(shard);
+                        let effects = &mut self.effects[to];
+                        self.shards[to].on_message(
+                            self.delivery_time,
+                            from as u16,
+                            message,
+                            effects,
+                        );
+                    }
+                    reply => self.effects[from].push(reply),
+                }
+            }
+        }
+    }
+}
+
+fn client(core: usize, request: u64) -> RequestId {
+    RequestId {
+        core: core as u16,
+        connection: 0,
+        request,
+        generation: 0,
+    }
+}
+
+fn push(queue: &str, partition: &str, payload: &'static str) -> Command<'static> {
+    Command::Push(Push {
+        queue: QueueName::new(queue.to_owned()).expect("valid name"),
+        partition: PartitionName::new(partition.to_owned()).expect("valid name"),
+        payloads: vec![Bytes::from_static(payload.as_bytes())],
+        ttls_ms: Vec::new(),
+    })
+}
+
+fn partition_of(queue: &str, shard: usize) -> String {
+    let mut names = (0..).map(|number| format!("p{number}"));
+    let owned =
+        |name: &String| usize::from(routing::owner(TenantId::DEFAULT, queue, name, 2)) == shard;
+    names.find(owned).expect("partition owned by the shard")
+}
+
+/// Creates a full `dropOldest` queue whose only message is on shard `holder`.
+fn full_queue(pair: &mut ShardPair, holder: usize) {
+    let home = usize::from(routing::owner(
+        TenantId::DEFAULT,
+        QUEUE,
+        DEFAULT_PARTITION,
+        2,
+    ));
+    let options = QueueOptions {
+        max_length: Some(1),
+        policy: Policy::DropOldest,
+        ..QueueOptions::default()
+    };
+    pair.apply(
+        home,
+        Command::Configure(Configure {
+            queue: QueueName::new(QUEUE).expect("valid name"),
+            options,
+            options_as_sent: "{}".into(),
+            stored: false,
+        }),
+    );
+    pair.apply(holder, push(QUEUE, &partition_of(QUEUE, holder), "1"));
+    pair.deliver();
+    assert_eq!(pair.replies(0).len() + pair.replies(1).len(), 2);
+}
+
+/// A blocked push released its broker-wide reservation. Another push could take it, so the blocked
+/// push was rejected after a message had already been evicted for it.
+#[test]
+fn blocked_push_keeps_its_reservation() {
+    let mut pair = ShardPair::new(RegistryConfig {
+        broker_bytes: 2,
+        queue_bytes: 2,
+        ..registry_config(2)
+    });
+    full_queue(&mut pair, 1);
+    pair.apply(0, push(QUEUE, &partition_of(QUEUE, 0), "2"));
+    assert!(pair.replies(0).is_empty(), "the push should block");
+    pair.apply(0, push("other", &partition_of("other", 0), "3"));
+    let rejected = pair.replies(0).pop();
+    assert!(
+        matches!(
+            rejected,
+            Some(Reply::Rejected(RequestError::Unavailable { .. }))
+        ),
+        "{rejected:?}"
+    );
+    pair.deliver();
+    let stored = pair.replies(0).pop();
+    assert!(
+        matches!(stored, Some(Reply::Pushed(Pushed { count: 1, .. }))),
+        "{stored:?}"
+    );
+}
+
+/// A short scheduling stall rejected a push after a message had been evicted for it.
+#[test]
+fn blocked_push_outlasts_a_stall() {
+    let mut pair = ShardPair::new(registry_config(2));
+    full_queue(&mut pair, 1);
+    pair.apply(0, push(QUEUE, &partition_of(QUEUE, 0), "2"));
+    pair.delivery_time = MonoTime::ZERO.after_ms(1_000);
+    pair.deliver();
+    let replies = pair.replies(0);
+    assert!(matches!(replies[..], [Reply::Pushed(_)]), "{replies:?}");
+}
+
+/// Blocked pushes moved from a bounded channel into an unbounded queue.
+#[test]
+fn blocked_pushes_are_limited() {
+    let mut pair = ShardPair::new(registry_config(2));
+    full_queue(&mut pair, 1);
+    let partition = partition_of(QUEUE, 0);
+    for _ in 0..limits::BLOCKED_PUSHES_MAX {
+        pair.apply(0, push(QUEUE, &partition, "2"));
+    }
+    assert!(pair.replies(0).is_empty());
+    pair.apply(0, push(QUEUE, &partition, "2"));
+    let rejected = pair.replies(0).pop();
+    assert!(
+        matches!(
+            rejected,
+            Some(Reply::Rejected(RequestError::Overloaded { .. }))
+        ),
+        "{rejected:?}"
+    );
+    // They resume in order, a limited number per step, each evicting its predecessor.
+    pair.deliver();
+    let mut stored = pair.replies(0).len();
+    while let Some(next) = pair.shards[0]
+        .next_deadline()
+        .filter(|at| *at == MonoTime::ZERO)
+    {
+        pair.shards[0].run_due(next, &mut pair.effects[0]);
+        let more = pair.replies(0).len();
+        assert!(more <= limits::BLOCKED_STEP_MAX, "{more} in one step");
+        stored += more;
+    }
+    assert_eq!(stored, limits::BLOCKED_PUSHES_MAX);
+}
+
+/// A full channel to any core rejected whole-queue commands, even for queues with no state on that
+/// core.
+#[test]
+fn full_channel_does_not_affect_unrelated_queues() {
+    let registry = Arc::new(QueueRegistry::new(registry_config(2)));
+    let mut endpoints = channel::mesh(2, 1, 1).into_iter();
+    let endpoint = endpoints.next().expect("mesh endpoint");
+    let shard = shard_of_two(0, &registry);
+    let mut core = ShardCore::new(endpoint, shard, Arc::clone(&registry));
+    let mut requests = 0;
+    let mut serve = |command| {
+        requests += 1;
+        core.command(
+            MonoTime::ZERO,
+            client(0, requests),
+            TenantId::DEFAULT,
+            command,
+        )
+    };
+    let home_of = |name: &str| routing::owner(TenantId::DEFAULT, name, DEFAULT_PARTITION, 2);
+    let mut names = (0..).map(|number| format!("q{number}"));
+    let local = names.find(|name| home_of(name) == 0).expect("valid name");
+    let remote = names.find(|name| home_of(name) == 1).expect("valid name");
+    let remote_push = || push(&remote, DEFAULT_PARTITION, "1");
+    assert!(matches!(serve(remote_push()), Outcome::Forwarded));
+    let full = serve(remote_push()).reply();
+    assert!(
+        matches!(full, Some(Reply::Rejected(RequestError::Overloaded { .. }))),
+        "{full:?}"
+    );
+    assert!(matches!(
+        serve(push(&local, DEFAULT_PARTITION, "1")).reply(),
+        Some(Reply::Pushed(Pushed { count: 1, .. }))
+    ));
+    let reset = serve(Command::Reset(
+        QueueName::new(local.as_str()).expect("valid name"),
+    ));
+    let reset = reset.reply();
+    assert!(
+        matches!(reset, Some(Reply::Reset { dropped: 1 })),
+        "{reset:?}"
+    );
+}

@@ -1,0 +1,502 @@
+//! Commands on queues with many partitions do bounded work per event, and batches share frames.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use queen::ephemeral::types::{
+    Command, Configure, Exchange, Policy, Pop, Push, QueueOptions, Reply, WindowBuffer,
+};
+use queen::types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
+
+use super::cores::{Mesh, MeshConfig};
+use super::hops::config;
+use crate::random::Random;
+
+const PARTITIONS: usize = 9_000;
+const VISITS_PER_EVENT_MAX: u64 = 2_600;
+
+struct Driver {
+    mesh: Mesh,
+    requests: u64,
+    replies: HashMap<u64, Reply>,
+}
+
+fn queue() -> QueueName<'static> {
+    QueueName::new("wide").unwrap()
+}
+
+fn partition(number: usize) -> PartitionName<'static> {
+    PartitionName::new(number.to_string()).unwrap()
+}
+
+fn push(number: usize) -> Push<'static> {
+    Push {
+        queue: queue(),
+        partition: partition(number),
+        payloads: vec![Bytes::from_static(b"1")],
+        ttls_ms: Vec::new(),
+    }
+}
+
+fn push_many(count: usize) -> Push<'static> {
+    Push {
+        payloads: vec![Bytes::from_static(b"1"); count],
+        ..push(0)
+    }
+}
+
+fn pop(group: &'static str) -> Pop<'static> {
+    Pop {
+        queue: queue(),
+        partition: None,
+        group: GroupName::new(group).unwrap(),
+        batch: 100,
+        wait_ms: None,
+        since: None,
+        auto_ack: true,
+    }
+}
+
+fn configure(options: QueueOptions) -> Command<'static> {
+    Command::Configure(Configure {
+        queue: queue(),
+        options,
+        options_as_sent: "{}".into(),
+        stored: false,
+    })
+}
+
+fn drop_oldest(max_length: usize) -> Command<'static> {
+    configure(QueueOptions {
+        policy: Policy::DropOldest,
+        max_length: Some(max_length as u64),
+        ..QueueOptions::default()
+    })
+}
+
+fn set_ttl(ttl_ms: Option<u64>) -> Command<'static> {
+    configure(QueueOptions {
+        ttl_ms,
+        ..QueueOptions::default()
+    })
+}
+
+fn delete_group(group: &'static str) -> Command<'static> {
+    Command::DeleteGroup {
+        queue: queue(),
+        group: GroupName::new(group).unwrap(),
+    }
+}
+
+fn depth() -> Command<'static> {
+    Command::Depth {
+        queue: queue(),
+        group: None,
+    }
+}
+
+impl Driver {
+    /// Creates a queue with one message in each partition.
+    fn new(cores: u16, partitions: usize) -> Driver {
+        let mut driver = Driver {
+            mesh: Mesh::new(MeshConfig { cores, ..config() }),
+            requests: 0,
+            replies: HashMap::new(),
+        };
+        driver.fill(partitions);
+        driver
+    }
+
+    fn fill(&mut self, partitions: usize) {
+        for number in 0..partitions {
+            assert!(matches!(
+                self.call(Command::Push(push(number))),
+                Reply::Pushed(_)
+            ));
+        }
+    }
+
+    fn next_id(&mut self) -> RequestId {
+        self.requests += 1;
+        RequestId {
+            core: 0,
+            connection: 0,
+            request: self.requests,
+            generation: 0,
+        }
+    }
+
+    /// Runs one event, and checks how many rings it visits.
+    fn event(&mut self, core: usize, run: impl FnOnce(&mut queen::server::ShardCore)) {
+        let core = &mut self.mesh.cores[core];
+        let before = core.shard().ring_visits();
+        run(core);
+        let visits = core.shard().ring_visits() - before;
+        assert!(
+            visits <= VISITS_PER_EVENT_MAX,
+            "{visits} visits in one event"
+        );
+        core.flush();
+        while let Some(completion) = core.next_completion() {
+            self.replies
+                .insert(completion.client.request, completion.reply);
+        }
+    }
+
+    fn submit(&mut self, command: Command<'_>) -> u64 {
+        let (id, now, mut reply) = (self.next_id(), self.mesh.now, None);
+        self.event(0, |core| {
+            reply = core.command(now, id, TenantId::DEFAULT, command).reply()
+        });
+        self.replies.extend(reply.map(|reply| (id.request, reply)));
+        id.request
+    }
+
+    fn step(&mut self) {
+        self.mesh.now = self.mesh.now.after_ms(1);
+        let now = self.mesh.now;
+        for core in 0..self.mesh.len() {
+            self.event(core, |core| _ = core.receive_next(now));
+            self.event(core, |core| core.tick(now));
+        }
+    }
+
+    fn wait(&mut self, request: u64) -> Reply {
+        for _ in 0..10_000 {
+            match self.replies.remove(&request) {
+                Some(reply) => return reply,
+                None => self.step(),
+            }
+        }
+        panic!("request {request} has no reply");
+    }
+
+    fn call(&mut self, command: Command<'_>) -> Reply {
+        let request = self.submit(command);
+        self.wait(request)
+    }
+
+    /// Pops until the first empty reply, and returns the number of messages.
+    fn drain(&mut self, group: &'static str) -> usize {
+        let mut ids = BTreeSet::new();
+        loop {
+            let Reply::Popped(popped) = self.call(Command::Pop(pop(group))) else {
+                panic!("the pop failed")
+            };
+            if popped.messages.is_empty() {
+                return ids.len();
+            }
+            for message in popped.messages {
+                assert!(ids.insert((message.partition, message.sequence)));
+            }
+        }
+    }
+
+    fn pop_in_groups(&mut self, groups: usize, pop: Pop<'static>) -> Vec<u64> {
+        let names = (0..groups).map(|number| GroupName::new(number.to_string()).unwrap());
+        names
+            .map(|group| {
+                self.submit(Command::Pop(Pop {
+                    group,
+                    ..pop.clone()
+                }))
+            })
+            .collect()
+    }
+
+    fn dropped(&self) -> u64 {
+        let dropped = self.mesh.cores[0].shard().statistics().dropped;
+        dropped.bounds + dropped.ttl
+    }
+
+    fn check(&self) {
+        self.mesh.cores.iter().for_each(|core| core.shard().check());
+    }
+
+    fn delete_frees_everything(mut self) {
+        self.check();
+        self.call(Command::Delete(queue()));
+        let registry = &self.mesh.registry;
+        assert_eq!((registry.broker().used(), registry.cursors()), (0, 0));
+        // The queue itself is freed after the reply. Each shard may have 16 KiB of unpublished changes.
+        self.step();
+        assert!(self.mesh.registry.overhead().used_bytes() < 20_000 * self.mesh.len() as u64);
+        self.check();
+    }
+}
+
+#[test]
+fn depth_and_new_groups_see_every_partition() {
+    for cores in [1, 3] {
+        let mut driver = Driver::new(cores, PARTITIONS);
+        let Reply::Depth(depth) = driver.call(depth()) else {
+            panic!("depth failed")
+        };
+        assert_eq!(
+            (depth.pending as usize, depth.partitions.len()),
+            (PARTITIONS, PARTITIONS)
+        );
+        driver.call(Command::Pop(Pop {
+            partition: Some(partition(PARTITIONS)),
+            ..pop("slow")
+        }));
+        assert_eq!(driver.drain("a"), PARTITIONS);
+        driver.submit(delete_group("a"));
+        assert_eq!(
+            driver.drain("a"),
+            PARTITIONS,
+            "a deleted group starts again"
+        );
+        driver.call(delete_group("slow"));
+        assert_eq!(driver.mesh.registry.broker().used(), 0);
+        driver.delete_frees_everything();
+    }
+}
+
+#[test]
+fn reset_and_delete_keep_later_pushes() {
+    for (cores, command) in [
+        (1, Command::Reset(queue())),
+        (3, Command::Reset(queue())),
+        (3, Command::Delete(queue())),
+    ] {
+        let mut driver = Driver::new(cores, PARTITIONS);
+        let request = driver.submit(command);
+        (0..2).for_each(|_| driver.step());
+        assert!(driver.replies.is_empty());
+        // This partition sorts last, so the sweep has not reached it.
+        driver.call(Command::Push(push(999)));
+        assert_eq!(driver.drain("a"), 1);
+        match driver.wait(request) {
+            Reply::Reset { dropped } => assert_eq!(dropped as usize, PARTITIONS),
+            reply => assert!(matches!(reply, Reply::Deleted { deleted: true, .. })),
+        }
+        driver.delete_frees_everything();
+    }
+}
+
+#[test]
+fn removing_a_ttl_revives_no_message() {
+    let mut driver = Driver::new(1, PARTITIONS);
+    driver.mesh.now = driver.mesh.now.after_ms(5_000);
+    driver.submit(set_ttl(Some(1_000)));
+    driver.submit(set_ttl(None));
+    assert_eq!(driver.drain("a"), 0);
+    driver.delete_frees_everything();
+}
+
+#[test]
+fn one_push_evicts_a_large_queue_in_slices() {
+    for cores in [1, 3] {
+        let mut driver = Driver::new(cores, PARTITIONS);
+        driver.call(drop_oldest(2));
+        let pushes = [0, 0].map(|number| driver.submit(Command::Push(push(number))));
+        assert!(
+            pushes
+                .into_iter()
+                .all(|push| matches!(driver.wait(push), Reply::Pushed(_)))
+        );
+        assert_eq!(driver.drain("a"), 2);
+        driver.delete_frees_everything();
+    }
+}
+
+#[test]
+fn a_reset_in_progress_causes_no_eviction() {
+    let mut driver = Driver::new(1, PARTITIONS);
+    driver.call(drop_oldest(PARTITIONS));
+    driver.submit(Command::Reset(queue()));
+    let pushes = [999; 3].map(|number| driver.submit(Command::Push(push(number))));
+    for push in pushes {
+        driver.wait(push);
+    }
+    assert_eq!(driver.drain("a"), 3);
+    driver.delete_frees_everything();
+}
+
+#[test]
+fn one_push_serves_many_groups_in_slices() {
+    let mut driver = Driver::new(1, 0);
+    let pops = driver.pop_in_groups(
+        20,
+        Pop {
+            batch: 2_000,
+            wait_ms: Some(60_000),
+            ..pop("a")
+        },
+    );
+    driver.call(Command::Push(push_many(2_000)));
+    assert!(driver.replies.len() < 10);
+    for pop in pops {
+        assert!(
+            matches!(driver.wait(pop), Reply::Popped(popped) if popped.messages.len() == 2_000)
+        );
+    }
+    driver.delete_frees_everything();
+}
+
+#[test]
+fn an_exchange_updates_many_groups_in_slices() {
+    let mut driver = Driver::new(1, 0);
+    driver.pop_in_groups(1_024, pop("a"));
+    let (id, now) = (driver.next_id(), driver.mesh.now);
+    let exchange = Exchange {
+        pushes: (0..64).map(push).collect(),
+        pop: Some(pop("0")),
+        ..Exchange::default()
+    };
+    driver.event(0, |core| {
+        drop(core.exchange(now, id, TenantId::DEFAULT, exchange, None))
+    });
+    assert_eq!(driver.mesh.registry.broker().used(), 16);
+    let Reply::Exchanged(reply) = driver.wait(id.request) else {
+        panic!("the exchange failed")
+    };
+    assert!(matches!(reply.pop, Some(Reply::Popped(popped)) if popped.messages.len() == 64));
+    driver.delete_frees_everything();
+}
+
+#[test]
+fn slices_remove_fewer_messages_if_there_are_many_groups() {
+    for command in [Command::Push(push_many(1_000)), set_ttl(Some(1_000))] {
+        let mut driver = Driver::new(1, 0);
+        driver.call(drop_oldest(1_000));
+        driver.pop_in_groups(1_024, pop("a"));
+        driver.call(Command::Push(push_many(1_000)));
+        driver.mesh.now = driver.mesh.now.after_ms(5_000);
+        driver.submit(command);
+        assert!(driver.dropped() < 500);
+        (0..20).for_each(|_| driver.step());
+        assert_eq!(driver.dropped(), 1_000);
+        driver.delete_frees_everything();
+    }
+}
+
+#[test]
+fn deleting_a_group_ends_its_leases_of_expired_messages_in_slices() {
+    let mut driver = Driver::new(1, 0);
+    driver.call(set_ttl(Some(1_000)));
+    driver.call(Command::Pop(pop("idle")));
+    driver.call(Command::Push(push_many(9_000)));
+    driver.call(Command::Pop(Pop {
+        batch: 9_000,
+        auto_ack: false,
+        ..pop("a")
+    }));
+    (0..2_000).for_each(|_| driver.step());
+    driver.call(delete_group("a"));
+    assert!(driver.dropped() < 9_000);
+    (0..200).for_each(|_| driver.step());
+    assert_eq!(driver.dropped(), 9_000);
+    driver.delete_frees_everything();
+}
+
+#[test]
+fn windowed_pops_do_not_visit_every_partition() {
+    let mut driver = Driver::new(1, PARTITIONS);
+    driver.call(configure(QueueOptions {
+        window_buffer: WindowBuffer { ms: 5, count: 100 },
+        ..QueueOptions::default()
+    }));
+    // These partitions stay on the ready list, although they have been drained.
+    for number in 0..PARTITIONS - 150 {
+        driver.call(Command::Pop(Pop {
+            partition: Some(partition(number)),
+            ..pop("a")
+        }));
+        driver.step();
+    }
+    for expected in [100, 50, 0] {
+        let reply = driver.call(Command::Pop(Pop {
+            wait_ms: Some(50),
+            ..pop("a")
+        }));
+        assert!(matches!(reply, Reply::Popped(popped) if popped.messages.len() == expected));
+    }
+    driver.delete_frees_everything();
+}
+
+#[test]
+fn a_long_partition_is_freed_in_slices() {
+    for command in [Command::Reset(queue()), Command::Delete(queue())] {
+        let (mut driver, payload) = (Driver::new(1, 0), Arc::<[u8]>::from(*b"1"));
+        let payloads = (0..9_000)
+            .map(|_| Bytes::from_owner(Arc::clone(&payload)))
+            .collect();
+        driver.call(Command::Push(Push {
+            payloads,
+            ..push(0)
+        }));
+        driver.call(command);
+        assert_eq!(driver.mesh.registry.broker().used(), 0);
+        let remaining = [(); 3].map(|()| {
+            driver.step();
+            Arc::strong_count(&payload) - 1
+        });
+        assert!(remaining[0] > 0 && remaining[2] == 0, "{remaining:?}");
+    }
+}
+
+#[test]
+fn overlapping_commands_all_complete() {
+    for seed in 0..crate::env_number("QUEEN_SIM_SWEEP_SEEDS").unwrap_or(12) {
+        let (mut random, cores) = (Random::new(seed), 1 + seed as u16 % 3);
+        let mut driver = Driver::new(cores, 1_000 * usize::from(cores));
+        let mut requests = Vec::new();
+        for step in 0..80 {
+            let (group, number) = (*random.pick(&["a", "b", "c"]), *random.pick(&[0, 5, 999]));
+            let pop = Pop {
+                auto_ack: *random.pick(&[true, false]),
+                wait_ms: *random.pick(&[None, Some(50)]),
+                ..pop(group)
+            };
+            let commands = [
+                Command::Push(push(number)),
+                Command::Pop(Pop {
+                    partition: Some(partition(number)),
+                    ..pop.clone()
+                }),
+                Command::Pop(pop),
+                delete_group(group),
+                depth(),
+                configure(QueueOptions {
+                    policy: Policy::DropOldest,
+                    lease_ms: Some(10),
+                    ..QueueOptions::default()
+                }),
+                set_ttl(Some(500)),
+                Command::Reset(queue()),
+                Command::Delete(queue()),
+            ];
+            // The commands that remove messages come last, so that the others have work to do.
+            requests.push(driver.submit(random.pick(&commands[..6 + step / 20]).clone()));
+            (0..*random.pick(&[0, 1, 3])).for_each(|_| driver.step());
+            if step % 16 == 0 {
+                driver.check();
+            }
+        }
+        requests
+            .into_iter()
+            .for_each(|request| drop(driver.wait(request)));
+        driver.delete_frees_everything();
+    }
+}
+
+#[test]
+fn exchange_sends_one_frame_each_way_per_core() {
+    let mut driver = Driver::new(4, 0);
+    let (id, now) = (driver.next_id(), driver.mesh.now);
+    let exchange = Exchange {
+        acks: Vec::new(),
+        pushes: (0..64).map(push).collect(),
+        pop: None,
+    };
+    driver.event(0, |core| {
+        drop(core.exchange(now, id, TenantId::DEFAULT, exchange, None))
+    });
+    driver.wait(id.request);
+    let sent = Vec::from_iter(driver.mesh.cores.iter().map(|core| core.mesh().sent()));
+    assert_eq!(sent, [3, 1, 1, 1]);
+    assert_eq!(driver.drain("a"), 64);
+}

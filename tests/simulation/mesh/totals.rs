@@ -1,0 +1,87 @@
+//! Checks at quiescence that broker-wide counters equal the sums of their parts.
+
+use std::collections::BTreeMap;
+
+use queen::ephemeral::shard::Statistics;
+use queen::types::TenantId;
+
+use super::world::World;
+use crate::ensure;
+
+type CheckResult = Result<(), String>;
+
+impl World {
+    /// Broker and tenant usage must equal the sum over their queues.
+    pub(crate) fn check_sums(&self) -> CheckResult {
+        let (mut bytes, mut cursors) = (0, 0);
+        let mut tenants: BTreeMap<TenantId, (u64, u64)> = BTreeMap::new();
+        for &(tenant, name) in self.queues.names.keys() {
+            if let Some(shared) = self.mesh.registry.peek(tenant, name) {
+                bytes += shared.bytes();
+                cursors += shared.partitions() * u64::from(shared.group_version());
+                let sum = tenants.entry(tenant).or_default();
+                *sum = (sum.0 + shared.bytes(), shared.tenant().budget().used());
+            }
+        }
+        // A blocked push keeps its tenant and broker reservation.
+        for core in &self.mesh.cores {
+            for (tenant, waiting) in core.shard().waiting_bytes() {
+                bytes += waiting;
+                let shared = self.mesh.registry.tenant(tenant).expect("few tenants");
+                let sum = tenants.entry(tenant).or_default();
+                *sum = (sum.0 + waiting, shared.budget().used());
+            }
+        }
+        let registry = &self.mesh.registry;
+        let counted = (registry.broker().used(), registry.cursors() as u64);
+        ensure!(
+            counted == (bytes, cursors),
+            "the broker counts {counted:?} bytes and cursors, expected {bytes} and {cursors}"
+        );
+        for (tenant, (bytes, used)) in tenants {
+            ensure!(
+                used == bytes,
+                "{tenant} counts {used} bytes, expected {bytes}"
+            );
+        }
+        Ok(())
+    }
+
+    /// The cores' statistics must add up to the totals observed by clients.
+    pub(crate) fn check_statistics(&self) -> CheckResult {
+        let mut reported = Statistics::default();
+        for core in &self.mesh.cores {
+            let of_core = core.statistics();
+            reported.pushed += of_core.pushed;
+            reported.popped += of_core.popped;
+            reported.acked += of_core.acked;
+            reported.dropped.bounds += of_core.dropped.bounds;
+            reported.dropped.ttl += of_core.dropped.ttl;
+            reported.dropped.retry += of_core.dropped.retry;
+        }
+        let mut known = self.history.statistics();
+        for drops in self
+            .queues
+            .names
+            .values()
+            .map(|queue_history| queue_history.drops())
+        {
+            known.dropped.bounds += drops.bounds;
+            known.dropped.ttl += drops.ttl;
+            known.dropped.retry += drops.retry;
+        }
+        let unknown_acks = self.history.unknown_acks();
+        ensure!(
+            (known.acked..=known.acked + unknown_acks).contains(&reported.acked),
+            "{} acks are counted, {} and {unknown_acks} are known",
+            reported.acked,
+            known.acked
+        );
+        known.acked = reported.acked;
+        ensure!(
+            reported == known,
+            "counted {reported:?}, expected {known:?}"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,681 @@
+//! Applies each operation to both a real core and the model, and compares the results.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use queen::channel::MeshEndpoint;
+use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen::ephemeral::shard::{Shard, ShardSettings};
+use queen::ephemeral::types::{
+    Ack, AckItem, AckStatus, Command, Configure, Incarnation, ListQueues, MessageId, Pop, Popped,
+    Push, Pushed, QueueOptions, Reply,
+};
+use queen::server::{Completion, ShardCore};
+use queen::types::{
+    GroupName, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
+};
+
+use super::model::{Config, Model, Waiter};
+use super::replies::Consumer;
+use super::settlement::AckTarget;
+use crate::ensure;
+
+/// A pop reply that has been neither delivered nor requeued yet.
+#[derive(Debug)]
+pub(crate) struct InFlight {
+    pub(crate) queue_id: u64,
+    pub(crate) popped: Popped,
+}
+
+/// A delivered message that a client may ack.
+#[derive(Clone, Debug)]
+pub(crate) struct Received {
+    pub(crate) tenant: TenantId,
+    pub(crate) queue: String,
+    pub(crate) group: String,
+    pub(crate) partition: String,
+    pub(crate) sequence: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct PopParams {
+    pub(crate) tenant: TenantId,
+    pub(crate) queue: String,
+    pub(crate) partition: Option<String>,
+    pub(crate) group: String,
+    pub(crate) batch: u32,
+    pub(crate) wait_ms: Option<u64>,
+    pub(crate) auto_ack: bool,
+}
+
+type CheckResult = Result<(), String>;
+
+#[derive(Debug)]
+pub(crate) struct Simulation {
+    pub(crate) config: Config,
+    pub(crate) model: Model,
+    pub(crate) now: MonoTime,
+    pub(crate) in_flight: Vec<InFlight>,
+    pub(crate) tenants: Vec<TenantId>,
+    /// Whether to print every step.
+    pub(crate) trace: bool,
+    registry: Arc<QueueRegistry>,
+    core: ShardCore,
+    replies: VecDeque<Completion>,
+    clients: u32,
+    /// Whether deadlines are overdue and will be processed by the next command.
+    late: bool,
+}
+
+impl Simulation {
+    pub(crate) fn new(config: Config, tenants: Vec<TenantId>) -> Simulation {
+        let registry = Arc::new(QueueRegistry::new(RegistryConfig {
+            broker_bytes: config.broker_bytes,
+            queue_bytes: config.queue_bytes,
+            queue_length: config.queue_length,
+            lease_ms: config.lease_ms,
+            retry_limit: config.retry_limit,
+            rate: None,
+            require_grant: false,
+            tenants: 10,
+            shards: 1,
+            group_expires_ms: None,
+            max_ttl_ms: None,
+        }));
+        let settings = ShardSettings {
+            incarnation: Incarnation(config.incarnation),
+            shard: 0,
+            shards: 1,
+            ttl_tick_ms: config.ttl_tick_ms,
+            linger_ms: config.linger_ms,
+            implicit_idle_ms: config.idle_ms,
+        };
+        let shard = Shard::new(settings, Arc::clone(&registry));
+        Simulation {
+            config,
+            model: Model::new(config),
+            now: MonoTime::ZERO,
+            in_flight: Vec::new(),
+            tenants,
+            trace: false,
+            core: ShardCore::new(MeshEndpoint::single_core(), shard, Arc::clone(&registry)),
+            registry,
+            replies: VecDeque::new(),
+            clients: 0,
+            late: false,
+        }
+    }
+
+    fn log(&self, text: impl FnOnce() -> String) {
+        if self.trace {
+            eprintln!("{:>12} us  {}", self.now.as_us(), text());
+        }
+    }
+
+    /// Advances the clock, ticking at every deadline. If `late`, deadlines are left overdue
+    /// instead.
+    pub(crate) fn sleep(&mut self, us: u64, late: bool) -> CheckResult {
+        let target = MonoTime::from_us(self.now.as_us() + us);
+        if late && !self.may_collect_at(target) {
+            self.now = target;
+            self.late = self.core.next_deadline().is_some_and(|next| next <= target);
+            if !self.late {
+                self.model.now = target;
+            }
+            return Ok(());
+        }
+        let mut ticks = 0;
+        while let Some(next) = self.core.next_deadline().filter(|next| *next <= target) {
+            self.now = self.now.max(next);
+            self.tick()?;
+            ticks += 1;
+            ensure!(ticks < 100_000, "deadline livelock at {next:?}");
+        }
+        self.now = target;
+        self.model.now = target;
+        Ok(())
+    }
+
+    fn may_collect_at(&mut self, target: MonoTime) -> bool {
+        let now = std::mem::replace(&mut self.model.now, target);
+        // Non-empty queues count too, since expiry may empty them in the meantime.
+        let idle = |since: MonoTime| since.after_ms(self.config.idle_ms) <= target;
+        let may = self.config.idle_ms > 0
+            && self.model.queues.iter().any(|queue| {
+                idle(queue.touched) || queue.rings.iter().any(|ring| idle(ring.touched))
+            });
+        self.model.now = now;
+        may
+    }
+
+    pub(crate) fn tick(&mut self) -> CheckResult {
+        self.late = false;
+        self.log(|| "tick".to_owned());
+        let late = self
+            .core
+            .next_deadline()
+            .is_some_and(|next| next < self.now);
+        self.core.tick(self.now);
+        self.model.advance(self.now);
+        if late {
+            self.model.reset_windows();
+        }
+        self.model.update_windows();
+        self.collect_replies();
+        self.accept_all(true)?;
+        self.adopt()?;
+        self.model.check_after_tick()?;
+        self.check()
+    }
+
+    fn collect_replies(&mut self) {
+        self.replies
+            .extend(std::iter::from_fn(|| self.core.next_completion()));
+    }
+
+    /// Mirrors the broker's idle collection in the model.
+    fn adopt(&mut self) -> CheckResult {
+        for queue_id in self.model.adopt_collected(&self.registry)? {
+            let at = self.model.find_by_id(queue_id).expect("found above");
+            let queue = &self.model.queues[at];
+            let (tenant, name) = (queue.tenant, queue.name.clone());
+            let depth = self.query_depth(tenant, &name, None)?;
+            self.model.adopt_partitions(queue_id, &depth)?;
+        }
+        Ok(())
+    }
+
+    fn query_depth(
+        &mut self,
+        tenant: TenantId,
+        name: &str,
+        group: Option<&str>,
+    ) -> Result<queen::ephemeral::types::Depth, String> {
+        let command = Command::Depth {
+            queue: QueueName::new(name).expect("a name"),
+            group: group.map(|group| GroupName::new(group).expect("a name")),
+        };
+        let client = self.client();
+        let reply = self.core.command(self.now, client, tenant, command).reply();
+        self.collect_replies();
+        match reply {
+            Some(Reply::Depth(depth)) => Ok(*depth),
+            other => Err(format!("{other:?} is no depth of {name}")),
+        }
+    }
+
+    fn client(&mut self) -> RequestId {
+        self.clients += 1;
+        RequestId {
+            core: 0,
+            connection: self.clients,
+            request: 0,
+            generation: 0,
+        }
+    }
+
+    /// Runs a command. The reply is `None` if it parked.
+    fn command(
+        &mut self,
+        tenant: TenantId,
+        command: Command<'_>,
+    ) -> Result<(RequestId, Option<Reply>), String> {
+        let late = std::mem::take(&mut self.late);
+        let client = self.client();
+        self.log(|| format!("{tenant} {client:?} late {late}: {command:?}"));
+        let reply = self.core.command(self.now, client, tenant, command).reply();
+        self.log(|| format!("    {reply:?}"));
+        self.collect_replies();
+        self.model.advance(self.now);
+        self.model.update_windows();
+        if late {
+            self.model.reset_windows();
+            self.accept_some(true)?;
+        }
+        Ok((client, reply))
+    }
+
+    /// Applies deferred replies in order, stopping at the first that the model does not allow yet.
+    fn accept_some(&mut self, lenient: bool) -> CheckResult {
+        while let Some(completion) = self.replies.front() {
+            let Reply::Popped(popped) = &completion.reply else {
+                return Err(format!("{completion:?} to a parked pop"));
+            };
+            let client = completion.client;
+            let Ok(queue_id) = self.model.check_parked_reply(client, popped, lenient) else {
+                return Ok(());
+            };
+            self.log(|| format!("    to {client:?}: {popped:?}"));
+            self.settle_front(queue_id);
+            self.model.update_windows();
+        }
+        Ok(())
+    }
+
+    fn settle_front(&mut self, queue_id: u64) {
+        if let Some(Completion {
+            reply: Reply::Popped(popped),
+            ..
+        }) = self.replies.pop_front()
+        {
+            self.in_flight.push(InFlight { queue_id, popped });
+        }
+    }
+
+    /// Applies all deferred replies, and fails if the model does not allow one.
+    fn accept_all(&mut self, lenient: bool) -> CheckResult {
+        self.model.update_windows();
+        self.accept_some(lenient)?;
+        if let Some(completion) = self.replies.front()
+            && let Reply::Popped(popped) = &completion.reply
+        {
+            let err = self
+                .model
+                .check_parked_reply(completion.client, popped, lenient);
+            return Err(format!("{}: {completion:?}", err.expect_err("not allowed")));
+        }
+        Ok(())
+    }
+
+    /// Compares the broker with the model. Runs after every step.
+    pub(crate) fn check(&mut self) -> CheckResult {
+        for (tenant, name, group) in self.model.undecided() {
+            let depth = self.query_depth(tenant, &name, Some(&group))?;
+            self.model.decide((tenant, &name), &group, &depth)?;
+        }
+        self.model.update_busy();
+        self.model.check_registry(&self.registry)?;
+        for &tenant in &self.tenants {
+            let shared = self.registry.tenant(tenant).expect("few tenants");
+            self.model.check_tenant(tenant, shared.budget().used())?;
+        }
+        self.model
+            .check_totals(self.core.statistics(), self.core.parked())?;
+        self.model.update_windows();
+        self.model.update_ready();
+        self.model.check_waiters()?;
+        self.model.check_deadline(self.core.next_deadline())?;
+        self.model.expire_lingering();
+        self.model.prune();
+        Ok(())
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        self.core.shard().check();
+    }
+
+    pub(crate) fn push(
+        &mut self,
+        tenant: TenantId,
+        (queue, partition): (&str, &str),
+        payloads: &[bytes::Bytes],
+    ) -> CheckResult {
+        let command = Command::Push(Push {
+            queue: QueueName::new(queue).expect("a name"),
+            partition: PartitionName::new(partition).expect("a name"),
+            payloads: payloads.to_vec(),
+            ttls_ms: Vec::new(),
+        });
+        let (_, reply) = self.command(tenant, command)?;
+        let bytes = payloads.iter().map(|payload| payload.len() as u64).sum();
+        let count = payloads.len() as u64;
+        if count == 0 {
+            ensure!(
+                matches!(reply, Some(Reply::Pushed(Pushed { count: 0, .. }))),
+                "an empty push: {reply:?}"
+            );
+            return self.finish();
+        }
+        match (self.model.validate_push(tenant, queue, count, bytes), reply) {
+            (
+                Ok(()),
+                Some(Reply::Pushed(Pushed {
+                    count: reported, ..
+                })),
+            ) if u64::from(reported) == count => {
+                self.model.push(tenant, queue, partition, payloads);
+            }
+            (Err(rejected), Some(Reply::Rejected(err))) if rejected.matches(&err) => {}
+            (expected, reply) => {
+                return Err(format!("a push: {reply:?}, expected {expected:?}"));
+            }
+        }
+        self.finish()
+    }
+
+    fn finish(&mut self) -> CheckResult {
+        self.accept_all(true)?;
+        self.check()
+    }
+
+    pub(crate) fn pop(&mut self, params: &PopParams) -> CheckResult {
+        let command = Command::Pop(Pop {
+            queue: QueueName::new(params.queue.as_str()).expect("a name"),
+            partition: params
+                .partition
+                .as_deref()
+                .map(|partition| PartitionName::new(partition).expect("a name")),
+            group: GroupName::new(params.group.as_str()).expect("a name"),
+            batch: params.batch,
+            wait_ms: params.wait_ms,
+            since: None,
+            auto_ack: params.auto_ack,
+        });
+        let (client, reply) = self.command(params.tenant, command)?;
+        let queue = self.model.find_or_create(params.tenant, &params.queue);
+        let group = self.model.register(queue, &params.group);
+        let now = self.now;
+        if let Some(partition) = &params.partition {
+            let ring = self.model.find_or_create_ring(queue, partition);
+            self.model.queues[queue].rings[ring].touched = now;
+        }
+        self.model.queues[queue].touched = now;
+        self.model.queues[queue].last_use = now;
+        let window = self.model.queues[queue].has_window() && params.wait_ms.is_some();
+        let queue_id = self.model.queues[queue].queue_id;
+        if window || reply.is_none() {
+            self.model.park(Waiter {
+                client,
+                queue_id,
+                partition: params.partition.clone(),
+                group,
+                batch: params.batch as usize,
+                auto_ack: params.auto_ack,
+                parked: now,
+                deadline: now.after_ms(params.wait_ms.unwrap_or(0)),
+                first_seen: None,
+                opened: None,
+            });
+        }
+        match reply {
+            None => {
+                ensure!(params.wait_ms.is_some(), "a pop parked that must not wait");
+                self.finish()
+            }
+            Some(Reply::Popped(popped)) => {
+                // Older waiters were served first.
+                self.accept_all(true)?;
+                if window {
+                    self.model.check_parked_reply(client, &popped, false)?;
+                } else {
+                    self.check_immediate_pop(params, queue, group, &popped)?;
+                }
+                self.in_flight.push(InFlight { queue_id, popped });
+                self.finish()
+            }
+            other => Err(format!("a pop: {other:?}")),
+        }
+    }
+
+    fn check_immediate_pop(
+        &mut self,
+        params: &PopParams,
+        queue: usize,
+        group: usize,
+        popped: &Popped,
+    ) -> CheckResult {
+        let waits = params.wait_ms.is_some_and(|wait_ms| wait_ms > 0);
+        ensure!(
+            !waits || !popped.messages.is_empty(),
+            "a waiting pop was completed empty"
+        );
+        let consumer = Consumer {
+            queue,
+            partition: params.partition.clone(),
+            group,
+            batch: params.batch as usize,
+            auto_ack: params.auto_ack,
+            reserved: Vec::new(),
+            lenient: false,
+        };
+        let plan = self.model.plan(&consumer, popped)?;
+        self.model.take(&consumer, popped, &plan);
+        Ok(())
+    }
+
+    pub(crate) fn ack(
+        &mut self,
+        (tenant, queue, group): (TenantId, &str, &str),
+        acks: &[(AckTarget, AckStatus)],
+    ) -> CheckResult {
+        let items = acks.iter().map(|(target, status)| AckItem {
+            id: self.id_of(target).into(),
+            status: *status,
+            attempts: None,
+        });
+        let command = Command::Ack(Ack {
+            queue: QueueName::new(queue).expect("a name"),
+            group: GroupName::new(group).expect("a name"),
+            acks: items.collect(),
+        });
+        let (_, reply) = self.command(tenant, command)?;
+        let Some(Reply::Acked(outcomes)) = reply else {
+            return Err(format!("an ack: {reply:?}"));
+        };
+        ensure!(outcomes.len() == acks.len(), "not one outcome per ack");
+        for ((target, status), outcome) in acks.iter().zip(outcomes) {
+            self.model
+                .ack((tenant, queue, group), target, *status, outcome)?;
+            self.model.update_windows();
+            self.accept_some(true)?;
+        }
+        self.finish()
+    }
+
+    fn id_of(&self, target: &AckTarget) -> String {
+        let (incarnation, partition, sequence) = match target {
+            AckTarget::Malformed => return "e:zz:not:an:id".to_owned(),
+            AckTarget::Foreign => (self.config.incarnation ^ 1, "Default", 1),
+            AckTarget::Ours {
+                partition,
+                sequence,
+            } => (self.config.incarnation, partition.as_str(), *sequence),
+        };
+        let id = MessageId {
+            incarnation: Incarnation(incarnation),
+            partition,
+            sequence,
+        };
+        id.to_string()
+    }
+
+    pub(crate) fn configure(
+        &mut self,
+        tenant: TenantId,
+        queue: &str,
+        options: QueueOptions,
+    ) -> CheckResult {
+        // Otherwise it would be ambiguous whether a reply used the old or the new options.
+        self.run_overdue()?;
+        let command = Command::Configure(Configure {
+            queue: QueueName::new(queue).expect("a name"),
+            options,
+            options_as_sent: "{}".into(),
+            stored: false,
+        });
+        let (_, reply) = self.command(tenant, command)?;
+        let expected = self.model.configure(tenant, queue, &options);
+        // A shorter TTL applies immediately.
+        self.model.advance(self.now);
+        ensure!(
+            matches!(&reply, Some(Reply::Configured { effective, durable: false }) if *effective == expected),
+            "configure: {reply:?}, expected {expected:?}"
+        );
+        self.finish()
+    }
+
+    pub(crate) fn reset(&mut self, tenant: TenantId, queue: &str) -> CheckResult {
+        // The outcome of overdue leases cannot be observed after the reset.
+        self.run_overdue()?;
+        let command = Command::Reset(QueueName::new(queue).expect("a name"));
+        let (_, reply) = self.command(tenant, command)?;
+        let expected = self.model.reset(tenant, queue);
+        ensure!(
+            matches!(reply, Some(Reply::Reset { dropped }) if dropped == expected),
+            "reset: {reply:?}, expected {expected}"
+        );
+        self.finish()
+    }
+
+    pub(crate) fn delete(&mut self, tenant: TenantId, queue: &str) -> CheckResult {
+        // The outcome of overdue leases cannot be observed after the delete.
+        self.run_overdue()?;
+        let command = Command::Delete(QueueName::new(queue).expect("a name"));
+        let (_, reply) = self.command(tenant, command)?;
+        let expected = self.model.delete(tenant, queue);
+        ensure!(
+            matches!(reply, Some(Reply::Deleted { deleted, declared }) if (deleted, declared) == expected),
+            "delete: {reply:?}, expected {expected:?}"
+        );
+        self.finish()
+    }
+
+    pub(crate) fn depth(
+        &mut self,
+        tenant: TenantId,
+        queue: &str,
+        group: Option<&str>,
+    ) -> CheckResult {
+        let command = Command::Depth {
+            queue: QueueName::new(queue).expect("a name"),
+            group: group.map(|group| GroupName::new(group).expect("a name")),
+        };
+        let (_, reply) = self.command(tenant, command)?;
+        self.model.adopt_retry_drops(&self.registry)?;
+        match reply {
+            Some(Reply::Depth(depth)) => self.model.check_depth((tenant, queue), group, &depth)?,
+            Some(Reply::Rejected(RequestError::QueueNotFound { .. })) => ensure!(
+                self.model.find(tenant, queue).is_none(),
+                "{queue} was not found"
+            ),
+            other => return Err(format!("depth: {other:?}")),
+        }
+        self.finish()
+    }
+
+    pub(crate) fn list(
+        &mut self,
+        tenant: TenantId,
+        (after, prefix, limit): (Option<&str>, &str, u32),
+    ) -> CheckResult {
+        let command = Command::Queues(ListQueues {
+            after: after.map(Into::into),
+            prefix: prefix.into(),
+            limit,
+        });
+        let (_, reply) = self.command(tenant, command)?;
+        let Some(Reply::Queues(page)) = reply else {
+            return Err(format!("list: {reply:?}"));
+        };
+        self.model.adopt_retry_drops(&self.registry)?;
+        self.model
+            .check_list(tenant, (after, prefix, limit as usize), &page)?;
+        self.finish()
+    }
+
+    fn run_overdue(&mut self) -> CheckResult {
+        self.late = false;
+        if self
+            .core
+            .next_deadline()
+            .is_some_and(|next| next <= self.now)
+        {
+            self.tick()?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn disconnect(&mut self, client: RequestId) -> CheckResult {
+        self.run_overdue()?;
+        let Some(at) = self.model.waiter(client) else {
+            return Ok(());
+        };
+        self.log(|| format!("{client:?} disconnects"));
+        self.core.cancel(self.now, client);
+        self.collect_replies();
+        self.model.step += 1;
+        self.model.unpark(at);
+        self.finish()
+    }
+
+    /// Simulates a failure to write an in-flight reply.
+    pub(crate) fn requeue(&mut self, at: usize) -> CheckResult {
+        self.run_overdue()?;
+        let InFlight { queue_id, popped } = self.in_flight.swap_remove(at);
+        self.log(|| format!("requeue {popped:?}"));
+        let copy = Popped {
+            charge: Default::default(),
+            queue: Arc::clone(&popped.queue),
+            messages: Vec::new(),
+            ..popped
+        };
+        let messages: Vec<_> = popped.messages.iter().map(clone_of).collect();
+        self.core.requeue(self.now, popped);
+        self.collect_replies();
+        self.model.step += 1;
+        for message in messages {
+            self.model.requeue(queue_id, &copy, &message);
+            self.model.update_windows();
+            self.accept_some(true)?;
+        }
+        self.finish()?;
+        // The requeue may have made a deadline due immediately.
+        self.run_overdue()
+    }
+
+    /// Completes an in-flight reply and returns its messages.
+    pub(crate) fn deliver(&mut self, at: usize) -> Vec<Received> {
+        let InFlight { queue_id, popped } = self.in_flight.swap_remove(at);
+        self.model.delivered(queue_id, &popped);
+        let group = self
+            .model
+            .find_by_id(queue_id)
+            .map(|queue| self.model.queues[queue].groups[popped.group as usize].clone());
+        let Some(group) = group else {
+            return Vec::new();
+        };
+        let received = popped.messages.iter().map(|msg| Received {
+            tenant: popped.tenant,
+            queue: popped.queue.to_string(),
+            group: group.clone(),
+            partition: msg.partition.to_string(),
+            sequence: msg.sequence,
+        });
+        received.collect()
+    }
+
+    /// Stops the core or pauses the class. Either must complete all waiters, oldest first.
+    pub(crate) fn release_parked(&mut self, stops: bool) -> CheckResult {
+        self.run_overdue()?;
+        self.log(|| "releasing all waiters".to_owned());
+        if stops {
+            self.core.stop(self.now);
+        } else {
+            self.core.reject_all_waiters(self.now);
+        }
+        self.model.step += 1;
+        while let Some(completion) = self.core.next_completion() {
+            let fits = match &completion.reply {
+                Reply::Popped(popped) => stops && popped.messages.is_empty(),
+                Reply::Rejected(RequestError::Paused) => !stops,
+                _ => false,
+            };
+            let oldest = self.model.waiters.first().map(|waiter| waiter.client);
+            ensure!(
+                fits && oldest == Some(completion.client),
+                "{completion:?} to {oldest:?}"
+            );
+            self.model.unpark(0);
+        }
+        ensure!(self.model.waiters.is_empty(), "a pop is still parked");
+        self.finish()
+    }
+}
+
+fn clone_of(msg: &queen::ephemeral::types::Delivered) -> queen::ephemeral::types::Delivered {
+    queen::ephemeral::types::Delivered {
+        partition: Arc::clone(&msg.partition),
+        payload: msg.payload.clone(),
+        ..*msg
+    }
+}

@@ -1,0 +1,250 @@
+//! Time in the model: TTL expiry, lease expiry and eligibility for idle collection.
+
+use queen::ephemeral::types::Tier;
+use queen::types::MonoTime;
+
+use super::model::{Message, Model, Phase, Queue, Ring, State};
+
+impl Model {
+    /// Advances the clock and expires overdue messages and leases.
+    pub(crate) fn advance(&mut self, now: MonoTime) {
+        assert!(now >= self.now);
+        self.now = now;
+        self.step += 1;
+        self.update_busy();
+        let (step, lingers) = (self.step, self.lingers());
+        for queue in &mut self.queues {
+            for at in 0..queue.rings.len() {
+                expire_due(queue, at, now);
+                end_due_leases(queue, at, now, step);
+            }
+            self.totals.dropped.ttl += queue.settle_ttl();
+            queue.retire(lingers);
+            let messages = queue.rings.iter().flat_map(|ring| &ring.messages);
+            let leased = messages.filter(|msg| matches!(msg.phase, Phase::Expired { .. }));
+            self.coverage.expired_under_lease += leased.count() as u64;
+        }
+        self.sum_drops();
+    }
+
+    /// Adds the retry drops counted by [`end_due_leases`] to the totals.
+    fn sum_drops(&mut self) {
+        for queue in &mut self.queues {
+            self.totals.dropped.retry += std::mem::take(&mut queue.new_retry_drops);
+        }
+    }
+
+    /// Updates the `busy` time of queues and rings that have messages or waiters.
+    pub(crate) fn update_busy(&mut self) {
+        let now = self.now;
+        for queue in &mut self.queues {
+            let waiters = || {
+                self.waiters
+                    .iter()
+                    .filter(|waiter| waiter.queue_id == queue.queue_id)
+            };
+            if queue.live() > 0 || waiters().next().is_some() {
+                queue.busy = now;
+            }
+            // Closing a wildcard pop's window may touch every partition.
+            if queue.has_window() && waiters().any(|waiter| waiter.partition.is_none()) {
+                queue.last_use = now;
+            }
+            for ring in &mut queue.rings {
+                let watched =
+                    waiters().any(|waiter| waiter.partition.as_ref() == Some(&ring.partition));
+                if watched || !ring.is_empty() {
+                    ring.busy = now;
+                }
+            }
+        }
+    }
+
+    /// Frees the lingering messages of queues that have been idle for the linger period.
+    pub(crate) fn expire_lingering(&mut self) {
+        let (now, linger_ms) = (self.now, self.config.linger_ms.max(1_000));
+        for queue in &mut self.queues {
+            if queue.last_use.after_ms(linger_ms) <= now {
+                for ring in &mut queue.rings {
+                    ring.free_lingering_through(u64::MAX);
+                }
+            }
+        }
+    }
+
+    /// The earliest deadline that the broker is required to honour.
+    pub(crate) fn next_due(&self) -> MonoTime {
+        let mut next = MonoTime::NEVER;
+        for waiter in &self.waiters {
+            next = next.min(waiter.deadline);
+        }
+        for queue in &self.queues {
+            for msg in queue.rings.iter().flat_map(|ring| &ring.messages) {
+                for state in &msg.states {
+                    if let State::Leased(lease) = state {
+                        next = next.min(lease.deadline);
+                    }
+                }
+                if let Some(ttl_ms) = queue.options.ttl_ms.filter(|_| msg.is_live()) {
+                    let tick_us = self.config.ttl_tick_ms * 1_000;
+                    let due_us = msg.pushed.ttl_deadline(ttl_ms).as_us();
+                    next = next.min(MonoTime::from_us(due_us.next_multiple_of(tick_us)));
+                }
+            }
+        }
+        next
+    }
+
+    pub(crate) fn may_collect(&self, queue: &Queue) -> bool {
+        self.config.idle_ms > 0
+            && queue.tier == Tier::Implicit
+            && queue.live() == 0
+            && self
+                .waiters
+                .iter()
+                .all(|waiter| waiter.queue_id != queue.queue_id)
+            && queue.touched.after_ms(self.config.idle_ms) <= self.now
+    }
+
+    /// Collection is mandatory one idle period after the queue was last used or busy.
+    pub(crate) fn must_collect(&self, queue: &Queue) -> bool {
+        let since = queue.touched.max(queue.busy);
+        self.may_collect(queue) && since.after_ms(self.config.idle_ms) <= self.now
+    }
+
+    pub(crate) fn may_collect_ring(&self, queue: &Queue, ring: &Ring) -> bool {
+        let watched = self.waiters.iter().any(|waiter| {
+            waiter.queue_id == queue.queue_id && waiter.partition.as_ref() == Some(&ring.partition)
+        });
+        self.config.idle_ms > 0
+            && ring.is_empty()
+            && !watched
+            && ring.touched.after_ms(self.config.idle_ms) <= self.now
+    }
+
+    pub(crate) fn must_collect_ring(&self, queue: &Queue, ring: &Ring) -> bool {
+        let since = queue.last_use.max(ring.busy);
+        self.may_collect_ring(queue, ring) && since.after_ms(self.config.idle_ms) <= self.now
+    }
+}
+
+/// Expires messages at their TTL. Unread and pending messages count as skipped now; leased ones are
+/// accounted for when the lease ends.
+fn expire_due(queue: &mut Queue, at: usize, now: MonoTime) {
+    let (options, ring) = (queue.options, &mut queue.rings[at]);
+    for msg in &mut ring.messages {
+        let counted = match msg.phase {
+            Phase::Live => true,
+            Phase::Consumed => false,
+            Phase::Expired { .. } | Phase::Freed => continue,
+        };
+        if !msg.is_due(&options, now) {
+            continue;
+        }
+        let mut missed = msg.states.is_empty();
+        for (group, state) in msg.states.iter_mut().enumerate() {
+            match *state {
+                State::Unread | State::Pending { .. } if counted => {
+                    ring.skipped[group] += 1;
+                    missed = true;
+                    if *state != State::Unread {
+                        *state = State::Done;
+                    }
+                }
+                State::Pending { .. } => *state = State::Done,
+                State::Unread | State::Maybe | State::Leased(_) | State::Done => {}
+            }
+        }
+        msg.phase = Phase::Expired { missed, counted };
+    }
+}
+
+fn end_due_leases(queue: &mut Queue, at: usize, now: MonoTime, step: u64) {
+    for message in 0..queue.rings[at].messages.len() {
+        for group in 0..queue.groups.len() {
+            let state = queue.rings[at].messages[message].states[group];
+            if let State::Leased(lease) = state
+                && lease.deadline <= now
+            {
+                queue.end_lease(at, message, group, step);
+            }
+        }
+    }
+}
+
+/// The outcome of a nack or lease timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaseOutcome {
+    Redelivered,
+    Dropped,
+    /// Depends on whether the message is still lingering.
+    MaybeRedelivered,
+    MaybeDropped,
+    /// The message was freed, or expired while lingering.
+    Nothing,
+}
+
+impl Queue {
+    /// Ends a lease after a timeout or a nack.
+    pub(crate) fn end_lease(
+        &mut self,
+        at: usize,
+        message: usize,
+        group: usize,
+        step: u64,
+    ) -> LeaseOutcome {
+        let limit = self.options.retry_limit.max(1);
+        let ring = &mut self.rings[at];
+        let msg: &mut Message = &mut ring.messages[message];
+        let State::Leased(lease) = msg.states[group] else {
+            panic!("no lease to end");
+        };
+        let pending = State::Pending {
+            deliveries: lease.attempts,
+            ended_in: step,
+        };
+        let spent = lease.attempts >= limit;
+        let (state, ended) = match &mut msg.phase {
+            Phase::Live if spent => {
+                self.drops.retry += 1;
+                self.new_retry_drops += 1;
+                (State::Done, LeaseOutcome::Dropped)
+            }
+            Phase::Live => (pending, LeaseOutcome::Redelivered),
+            Phase::Consumed if spent => {
+                self.retry_slack += 1;
+                (State::Done, LeaseOutcome::MaybeDropped)
+            }
+            Phase::Consumed => (pending, LeaseOutcome::MaybeRedelivered),
+            Phase::Expired {
+                missed,
+                counted: true,
+            } => {
+                *missed = true;
+                ring.skipped[group] += 1;
+                (State::Done, LeaseOutcome::Dropped)
+            }
+            Phase::Expired { counted: false, .. } | Phase::Freed => {
+                (State::Done, LeaseOutcome::Nothing)
+            }
+        };
+        msg.states[group] = state;
+        ended
+    }
+
+    /// Frees expired messages whose last lease has ended. Returns how many a group missed.
+    pub(crate) fn settle_ttl(&mut self) -> u64 {
+        let mut dropped = 0;
+        for msg in self.rings.iter_mut().flat_map(|ring| &mut ring.messages) {
+            if let Phase::Expired { missed, .. } = msg.phase
+                && !msg.has_leases()
+            {
+                dropped += u64::from(missed);
+                msg.dropped = missed;
+                msg.phase = Phase::Freed;
+            }
+        }
+        self.drops.ttl += dropped;
+        dropped
+    }
+}

@@ -1,0 +1,49 @@
+//! At least one request for every row of the route table.
+
+use queen::auth::Access;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Sample {
+    /// The access that the request needs, or `None` if it is public.
+    pub(crate) access: Option<Access>,
+    pub(crate) method: &'static str,
+    pub(crate) target: String,
+    pub(crate) body: &'static str,
+}
+
+/// The requests in `requests.txt`.
+pub(crate) fn listed() -> impl Iterator<Item = Sample> {
+    let lines = include_str!("requests.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'));
+    lines.map(|line| {
+        let mut parts = line.splitn(4, ' ');
+        let [role, method, target, body] = [(); 4].map(|()| parts.next().unwrap_or_default());
+        Sample {
+            access: Some(Access::from_role(role)),
+            method,
+            target: target.to_owned(),
+            body,
+        }
+    })
+}
+
+/// One request per route, without a query or body. A route that needs either should also be listed.
+pub(crate) fn generated() -> impl Iterator<Item = Sample> {
+    queen::server::testing::routes().map(|(method, pattern, access)| {
+        let segments = pattern.split('/').map(|segment| match segment {
+            "{partitionId}" => "$PARTITION",
+            "{leaseId}" => "$LEASE",
+            "{id}" => "$DEAD_LETTER",
+            "{partition}" => "Default",
+            _ if segment.starts_with('{') => "victim",
+            _ => segment,
+        });
+        Sample {
+            access,
+            method,
+            target: Vec::from_iter(segments).join("/"),
+            body: "",
+        }
+    })
+}

@@ -1,0 +1,72 @@
+//! Ways to replace a running broker: clean restart, crash, rolling deploy and failover.
+
+use super::queue::{Queue, name_with_owners};
+use super::{Broker, BrokerBuilder};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RestartKind {
+    /// SIGTERM, then a start on the same port.
+    CleanExit,
+    /// `kill -9`, then a start on the same port.
+    Crash,
+    /// The next broker is started on another port before this one is stopped.
+    Deploy,
+    /// `kill -9` while a standby broker is running on the same database.
+    Failover,
+}
+
+pub(crate) const RESTART_KINDS: [RestartKind; 4] = [
+    RestartKind::CleanExit,
+    RestartKind::Crash,
+    RestartKind::Deploy,
+    RestartKind::Failover,
+];
+
+/// A broker that is about to be replaced.
+#[derive(Debug)]
+pub(crate) struct RestartScenario {
+    end: RestartKind,
+    builder: BrokerBuilder,
+    pub(crate) broker: Broker,
+    standby: Option<Broker>,
+}
+
+impl RestartScenario {
+    pub(crate) fn begin(end: RestartKind, builder: BrokerBuilder) -> RestartScenario {
+        RestartScenario {
+            broker: builder.clone().start(),
+            standby: (end == RestartKind::Failover).then(|| builder.clone().start()),
+            end,
+            builder,
+        }
+    }
+
+    /// Returns a new ephemeral queue that belongs to the broker being replaced.
+    pub(crate) fn queue(&self) -> Queue {
+        self.broker.queue_named(&name_with_owners(1, 2, 2))
+    }
+
+    /// Stops the broker and returns its replacement.
+    #[track_caller]
+    pub(crate) fn end(self) -> Broker {
+        match self.end {
+            RestartKind::CleanExit => {
+                self.broker.terminate();
+                self.broker.restart()
+            }
+            RestartKind::Crash => {
+                self.broker.kill();
+                self.broker.restart()
+            }
+            RestartKind::Deploy => {
+                let next = self.builder.start();
+                self.broker.terminate();
+                next
+            }
+            RestartKind::Failover => {
+                self.broker.kill();
+                self.standby.expect("standby broker")
+            }
+        }
+    }
+}

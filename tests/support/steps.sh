@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# Runs the steps of a test script and sums up their results. Sourced from the repository root.
+set -euo pipefail
+source tuning/prerequisites.sh
+
+log=$(mktemp)
+trap 'rm -f "$log"' EXIT
+failed_steps=()
+# Most tests spend their time waiting for a broker.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * $(nproc) > 6 ? 2 * $(nproc) : 6))}
+# Some tests open thousands of connections, none of which may go through an HTTP proxy.
+[ "$(ulimit -Sn)" -ge 16384 ] || ulimit -Sn 16384 2>/dev/null || ulimit -Sn hard
+no_proxy=${no_proxy:-${NO_PROXY:-}}
+export no_proxy=127.0.0.1,localhost${no_proxy:+,$no_proxy}
+export NO_PROXY=$no_proxy
+
+require_rust
+require_postgresql
+cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
+cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
+
+# step NAME COMMAND...: a failure is recorded, and later steps still run.
+step() {
+  say "[$SECONDS s] $1"
+  "${@:2}" 2>&1 | tee -a "$log" || failed_steps+=("$1")
+}
+
+# Prints the totals. Succeeds only if tests ran and every step passed.
+summarize() {
+  local name passed failed
+  if grep -q 'NOTE: ' "$log"; then
+    say "some tests could not run on this machine:"
+    grep -o 'NOTE: .*' "$log" | sort -u
+  fi
+  for name in "${failed_steps[@]}"; do say "FAILED: $name"; done
+  read -r passed failed < <(awk '/^test result:/ { p += $4; f += $6 } END { print p + 0, f + 0 }' "$log")
+  say "finished in $SECONDS s"
+  echo "$passed passed, $failed failed"
+  [ "$passed" -gt 0 ] && [ "$failed" -eq 0 ] && [ ${#failed_steps[@]} -eq 0 ]
+}

@@ -1,0 +1,65 @@
+//! Certificates for test brokers. Test clients use TLS for any broker that was started with one.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Mutex;
+
+use queen::tls::{CertificateFiles, unverified_session};
+use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+use rustls::ClientConnection;
+
+use super::BrokerBuilder;
+
+/// Whether the latest broker on each port requires TLS.
+static PORTS: Mutex<BTreeMap<u16, bool>> = Mutex::new(BTreeMap::new());
+
+pub(super) fn register(port: u16, uses_tls: bool) {
+    PORTS.lock().unwrap().insert(port, uses_tls);
+}
+
+pub(super) fn session(address: SocketAddr) -> Option<ClientConnection> {
+    let uses_tls = PORTS.lock().unwrap().get(&address.port()) == Some(&true);
+    uses_tls.then(|| unverified_session(address.ip()).unwrap())
+}
+
+/// A self-signed certificate for the loopback address, in temporary files.
+pub(crate) struct Certificate {
+    dir: PathBuf,
+    pub(crate) files: CertificateFiles,
+}
+
+impl Certificate {
+    pub(crate) fn new() -> Certificate {
+        Certificate::expiring_in(2100)
+    }
+
+    pub(crate) fn expiring_in(year: i32) -> Certificate {
+        let dir = std::env::temp_dir().join(format!("queen-test-{}", uuid::Uuid::new_v4()));
+        let files = CertificateFiles {
+            chain: dir.join("cert.pem"),
+            key: dir.join("key.pem"),
+        };
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::new(["localhost".into(), "127.0.0.1".into()]).unwrap();
+        params.not_after = date_time_ymd(year, 1, 1);
+        fs::create_dir(&dir).unwrap();
+        fs::write(&files.chain, params.self_signed(&key).unwrap().pem()).unwrap();
+        fs::write(&files.key, key.serialize_pem()).unwrap();
+        Certificate { dir, files }
+    }
+}
+
+impl Drop for Certificate {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+impl BrokerBuilder {
+    pub(crate) fn with_tls(self, certificate: &Certificate) -> BrokerBuilder {
+        self.set("QUEEN_TLS_CERT", certificate.files.chain.display())
+            .set("QUEEN_TLS_KEY", certificate.files.key.display())
+    }
+}

@@ -1,0 +1,19 @@
+//! Repository lints: import rules, size limits, unsafe code, documentation and the tuning files.
+
+mod docs;
+mod imports;
+mod manifest;
+mod shape;
+mod source;
+mod tuning;
+mod words;
+
+/// Reports all violations of a rule at once.
+#[track_caller]
+fn assert_none(rule: &str, violations: &[String]) {
+    assert!(
+        violations.is_empty(),
+        "{rule}:\n  {}",
+        violations.join("\n  ")
+    );
+}

@@ -1,0 +1,156 @@
+#!/usr/bin/env bash
+# Starts a temporary cluster on this machine: PostgreSQL, three brokers and a load balancer.
+# Ctrl-C stops it and deletes its data.
+#
+#   bash tuning/cluster.sh [--proxy haproxy|nginx] [--port PORT] [--broker PATH] [-- COMMAND...]
+#
+#   --proxy    the load balancer, installed if it is missing (default: haproxy)
+#   --port     its port (default: 6632); the brokers use the next three
+#   --broker   broker executable (default: build it in release mode)
+#   COMMAND    run this, then stop and exit with its status. It receives QUEEN_URL, and the brokers'
+#              process ids in QUEEN_CLUSTER_PIDS.
+#
+# The brokers inherit the environment (QUEEN_SHARDS, QUEEN_LOG_GROUPS, ...).
+set -euo pipefail
+tuning=$(realpath "$(dirname "${BASH_SOURCE[0]}")")
+source "$tuning/prerequisites.sh"
+PATH=$PATH:/usr/sbin
+
+readonly start_timeout_s=60
+proxy=haproxy port=6632 broker="" broker_pids=()
+
+fail() {
+  say "$1"
+  exit 1
+}
+
+while [ $# -gt 0 ] && [ "$1" != -- ]; do
+  case $1=${2:-} in
+    --proxy=haproxy | --proxy=nginx) proxy=$2 ;;
+    --port=[1-9]*) port=$2 ;;
+    --broker=?*) broker=$2 ;;
+    *) fail "invalid argument: ${*:1:2}; see the top of tuning/cluster.sh for usage" ;;
+  esac
+  shift 2
+done
+command=("${@:2}")
+
+# PostgreSQL does not run as root.
+pg_ctl() {
+  local as_user=()
+  if [ "$(id -u)" -eq 0 ]; then as_user=(runuser -u nobody --); fi
+  (cd / && "${as_user[@]}" "$(postgresql_bin_dir)/pg_ctl" --silent --pgdata "$dir/postgresql" "$@")
+}
+
+# The server listens only on a socket in its private directory.
+start_postgresql() {
+  mkdir -m 700 "$dir/postgresql"
+  if [ "$(id -u)" -eq 0 ]; then chown nobody "$dir/postgresql"; fi
+  pg_ctl initdb -o '--username queen --auth trust --encoding UTF8 --no-locale --no-sync'
+  pg_ctl start -o "-h '' -p 5432 -k '$dir/postgresql'" >"$dir/postgresql.log" 2>&1
+}
+
+# get PORT PATH
+get() {
+  curl --silent --fail --noproxy '*' --max-time 5 "http://127.0.0.1:$1$2"
+}
+
+# wait_until_ready NAME PID PORT
+wait_until_ready() {
+  local deadline=$((SECONDS + start_timeout_s))
+  until get "$3" /readyz >/dev/null; do
+    kill -0 "$2" 2>/dev/null || fail "$1 exited during startup"
+    [ "$SECONDS" -lt "$deadline" ] || fail "$1 was not ready within $start_timeout_s s"
+    sleep 0.1
+  done
+  say "$1: http://127.0.0.1:$3, process $2"
+}
+
+# The brokers share the CPUs, so they neither pin their threads nor busy-poll.
+start_broker() {
+  env -u DATABASE_URL -u QUEEN_ADVERTISE_ADDR PORT=$((port + $1)) QUEEN_BIND_ADDR=127.0.0.1 \
+    PG_HOST="$dir/postgresql" PG_PORT=5432 PG_USER=queen PG_DATABASE=postgres \
+    QUEEN_DURABLE=on QUEEN_DATA_DIR="$dir/broker-$1" QUEEN_PIN=off QUEEN_SPIN_US=0 \
+    "$broker" >"$dir/broker-$1.log" 2>&1 &
+  broker_pids+=($!)
+  wait_until_ready "broker $1" $! $((port + $1))
+}
+
+# Waits until broker $1 reaches all members. Returns at once if the route needs a token.
+wait_for_peers() {
+  local members deadline=$((SECONDS + start_timeout_s))
+  while members=$(get $((port + $1)) /api/v1/cluster) && ! [[ $members =~ (\"reachable\":true.*){3} ]]; do
+    [ "$SECONDS" -lt "$deadline" ] || fail "broker $1 cannot reach its peers: $members"
+    sleep 0.1
+  done
+}
+
+# Prints a configuration file with this cluster's ports.
+with_ports() {
+  local index edits=()
+  for index in 0 1 2 3; do edits+=(-e "s/:$((6632 + index))/:$((port + index))/;t"); done
+  sed "${edits[@]}" "$tuning/$1"
+}
+
+run_haproxy() {
+  # Only root can change the user.
+  with_ports haproxy.cfg | grep -Ev '^ *(user|group) ' >"$dir/haproxy.cfg"
+  exec haproxy -db -f "$dir/haproxy.cfg"
+}
+
+run_nginx() {
+  cat >"$dir/nginx.conf" <<END
+daemon off;
+pid nginx.pid;
+error_log stderr;
+events { worker_connections 4096; }
+http {
+$(printf '%s_temp_path nginx;\n' client_body proxy fastcgi uwsgi scgi)
+$(with_ports nginx.conf)
+}
+END
+  exec nginx -p "$dir" -c nginx.conf
+}
+
+clean_up() {
+  local status=$? pid
+  set +e
+  trap '' INT TERM HUP
+  if [ "$status" -ne 0 ] && [ "$status" -lt 128 ]; then tail -n 20 "$dir"/*.log >&2; fi
+  # SIGCONT is for brokers that were frozen to try out a failure.
+  for pid in $(jobs -p); do kill -CONT "$pid" && kill "$pid"; done 2>/dev/null
+  wait
+  if [ -f "$dir/postgresql/postmaster.pid" ]; then pg_ctl stop --mode immediate; fi
+  rm -rf "$dir"
+  exit "$status"
+}
+
+for needed in $(seq "$port" $((port + 3))); do
+  if (: <>"/dev/tcp/127.0.0.1/$needed") 2>/dev/null; then fail "port $needed is in use; choose another --port"; fi
+done
+require_programs curl "$proxy"
+require_postgresql
+if [ -z "$broker" ]; then
+  require_rust
+  (cd "$tuning/.." && cargo build --release --locked --bin queen)
+  broker=$(cd "$tuning/.." && realpath "${CARGO_TARGET_DIR:-target}/release/queen")
+fi
+
+dir=$(mktemp -d)
+chmod 711 "$dir"
+trap clean_up EXIT
+trap 'exit 130' INT
+trap 'exit 143' TERM HUP
+start_postgresql
+for index in 1 2 3; do start_broker "$index"; done
+for index in 1 2 3; do wait_for_peers "$index"; done
+"run_$proxy" >"$dir/$proxy.log" 2>&1 &
+proxy_pid=$!
+wait_until_ready "$proxy" "$proxy_pid" "$port"
+
+if [ ${#command[@]} -gt 0 ]; then
+  QUEEN_URL=http://127.0.0.1:$port QUEEN_CLUSTER_PIDS=${broker_pids[*]} "${command[@]}"
+else
+  say "the logs are in $dir; press Ctrl-C to stop the cluster"
+  wait "$proxy_pid"
+fi

@@ -1,0 +1,110 @@
+# Prometheus alert rules for one cluster per job. See docs/monitoring.md.
+groups:
+  - name: queen
+    rules:
+      - alert: QueenDown
+        expr: up{job="queen"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not respond to scrapes."
+
+      - alert: QueenDegraded
+        expr: queen_degraded == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use PostgreSQL; /health gives the reason."
+
+      - alert: QueenNoLeader
+        expr: max by (job, log_group) (queen_leader) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No broker leads log group {{ $labels.log_group }}."
+
+      - alert: QueenLeaderUnstable
+        expr: max by (job) (increase(queen_leader_changes_total[15m]) / count without (log_group) (queen_leader)) > 3
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Leadership changes often; check the connection to PostgreSQL."
+
+      - alert: QueenSpoolNotDraining
+        expr: queen_durable_spooled > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has acknowledged messages that exist only on its disk."
+
+      - alert: QueenServerErrors
+        expr: sum by (job, instance) (rate(queen_http_responses_total{status=~"5.."}[5m]))
+          / sum by (job, instance) (rate(queen_http_responses_total[5m])) > 0.01
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "More than 1% of the responses of {{ $labels.instance }} are server errors."
+
+      - alert: QueenSlowRequests
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(queen_http_request_duration_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p99 request latency of {{ $labels.instance }} is above 500 ms."
+
+      - alert: QueenSlowCommits
+        expr: histogram_quantile(0.99, rate(queen_engine_commit_duration_seconds_bucket[5m])) > 0.2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p99 commit latency is above 200 ms; check the database's disk and standbys."
+
+      - alert: QueenLongTransaction
+        expr: max by (job) (queen_database_oldest_transaction_seconds) > 30
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "An open transaction holds back VACUUM and slows consumers; see pg_stat_activity."
+
+      - alert: QueenConsumerLag
+        expr: queen_queue_oldest_age_seconds > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A consumer group of {{ $labels.queue }} is more than 5 minutes behind."
+
+      - alert: QueenLargeBacklog
+        expr: queen_queue_lag > 100000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} has more than 100,000 unconsumed messages."
+
+      - alert: QueenDeadLetters
+        expr: queen_queue_dead_letters > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} has dead letters to replay or delete."
+
+      - alert: QueenTimersLate
+        expr: queen_timer_lag_seconds > 10
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Timers are more than 10 s late; check the pause switches and commit latency."
+
+      - alert: QueenEphemeralMemory
+        expr: queen_ephemeral_bytes / queen_ephemeral_limit_bytes > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is close to QUEEN_EPHEMERAL_MAX_BYTES and will reject pushes."
+
+      # The overhead has its own limit of the same size, but at least 8 MiB. Pushes can use 7/8 of it.
+      - alert: QueenEphemeralOverhead
+        expr: queen_ephemeral_overhead_bytes / clamp_min(queen_ephemeral_limit_bytes, 8 * 1024 * 1024) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has nearly as many messages, groups or queues as QUEEN_EPHEMERAL_MAX_BYTES allows."

@@ -392,14 +392,16 @@ fn cursors_per_queue_are_limited() {
         assert_eq!(popped(fixture.pop(0, pop_of(&format!("g{number}")))), 0);
     }
     let partitions = limits::QUEUE_CURSORS_MAX / limits::GROUPS_MAX;
-    for number in 0..partitions {
-        let reply = fixture.push(0, &format!("p{number}"), 1);
+    // Time advances between pushes, because the cursor updates of one instant are limited too.
+    let end_ms = partitions as u64;
+    for ms in 0..end_ms {
+        let reply = fixture.push(ms, &format!("p{ms}"), 1);
         assert!(
             matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))),
             "{reply:?}"
         );
     }
-    let reply = fixture.push(0, "one too many", 1);
+    let reply = fixture.push(end_ms, "one too many", 1);
     assert!(
         matches!(
             reply,
@@ -407,15 +409,15 @@ fn cursors_per_queue_are_limited() {
         ),
         "{reply:?}"
     );
-    let reply = fixture.push(0, "p0", 1);
+    let reply = fixture.push(end_ms, "p0", 1);
     assert!(
         matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))),
         "{reply:?}"
     );
-    fixture.apply(0, queen::ephemeral::types::Command::Delete(queue()));
+    fixture.apply(end_ms, queen::ephemeral::types::Command::Delete(queue()));
     let mut effects = Vec::new();
     for _ in 0..2 * partitions {
-        fixture.shard.run_due(MonoTime::ZERO, &mut effects);
+        fixture.shard.run_due(fixture.now, &mut effects);
     }
     assert!(matches!(
         effects[..],
@@ -424,7 +426,7 @@ fn cursors_per_queue_are_limited() {
             ..
         }]
     ));
-    let reply = fixture.push(0, "one too many", 1);
+    let reply = fixture.push(end_ms, "one too many", 1);
     assert!(
         matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))),
         "{reply:?}"

@@ -10,8 +10,11 @@ const PEER_PATH: &str = "/internal/v1/peer";
 const NONCE: [u8; 16] = [0; 16];
 const PING: [u8; 5] = [0, 0, 0, 1, 7];
 
-/// A request frame with id 0 and an empty payload.
-const REQUEST: [u8; 17] = [0, 0, 0, 13, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+/// Encodes a request frame whose id, wait time and connection are 0.
+fn request(payload: &[u8]) -> Vec<u8> {
+    let fields = [&[1][..], &[0; 16], payload].concat();
+    [&(fields.len() as u32).to_be_bytes()[..], &fields].concat()
+}
 
 struct Dialer<'a> {
     broker: &'a Broker,
@@ -119,7 +122,7 @@ fn peers_without_the_secret_are_rejected() {
 
     let (_, recorded) = valid().challenge();
     let (mut replay, _) = valid().challenge();
-    replay.send_raw(&[&recorded[..], &REQUEST].concat());
+    replay.send_raw(&[recorded, request(b"")].concat());
     assert_eq!(next_tag(&replay), None);
 }
 
@@ -128,14 +131,17 @@ fn invalid_frames_affect_only_their_link() {
     const RESPONSE: u8 = 2;
     let pair = Pair::start();
     let dialer = Dialer::new(&pair.leader, &pair.database);
-    assert_eq!(next_tag(&dialer.send(&REQUEST)), Some(RESPONSE));
+    assert_eq!(next_tag(&dialer.send(&request(b""))), Some(RESPONSE));
     for frame in [
         &[0, 0, 0, 0][..],
         &[255; 4],
         &[0, 0, 0, 1, 1],
         &[0, 0, 0, 1, 99],
     ] {
-        assert_eq!(next_tag(&dialer.send(&[frame, &REQUEST].concat())), None);
+        assert_eq!(
+            next_tag(&dialer.send(&[frame, &request(b"")].concat())),
+            None
+        );
     }
     assert_eq!(push(&pair.follower, 1), "queued");
 }
@@ -145,16 +151,7 @@ fn follower_does_not_forward_a_second_time() {
     const REJECTED: u8 = 3;
     let pair = Pair::start();
     // GET, zeros up to the last byte of the path length, the path and an empty query.
-    let mut request = [
-        &REQUEST[..],
-        &[0, 1],
-        &[0; 33],
-        &[11],
-        b"/api/v1/dlq",
-        &[0; 4],
-    ]
-    .concat();
-    request[3] = request.len() as u8 - 4;
-    let link = Dialer::new(&pair.follower, &pair.database).send(&request);
+    let payload = [&[0, 1][..], &[0; 33], &[11], b"/api/v1/dlq", &[0; 4]].concat();
+    let link = Dialer::new(&pair.follower, &pair.database).send(&request(&payload));
     assert_eq!(next_tag(&link), Some(REJECTED));
 }

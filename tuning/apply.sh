@@ -16,7 +16,7 @@
 set -euo pipefail
 
 check=$(dirname "${BASH_SOURCE[0]}")/check.sh
-dry_run=no undo="" root="" classes=" safe " refused=0 changed=0
+dry_run=no undo="" root="" classes=" safe " rejected=0 changed=0
 arguments=()
 
 usage() {
@@ -83,7 +83,7 @@ set_value() {
     printf 'would set   %s: %s | %s -> %s\n' "$1" "$2" "$old" "$3"
     return
   fi
-  [ "$changed" -gt 0 ] || [ "$refused" -gt 0 ] || begin_undo
+  [ "$changed" -gt 0 ] || [ "$rejected" -gt 0 ] || begin_undo
   # Recorded first, so that an interrupted change is also undone.
   printf 'back %q %q\n' "$root$2" "$old" >>"$undo"
   if { printf '%s\n' "$3" >"$root$2"; } 2>/dev/null; then
@@ -91,8 +91,8 @@ set_value() {
     printf 'set         %s: %s | %s -> %s\n' "$1" "$2" "$old" "$now"
     changed=$((changed + 1))
   else
-    printf 'refused     %s: %s | %s -> %s\n' "$1" "$2" "$old" "$3"
-    refused=$((refused + 1))
+    printf 'rejected    %s: %s | %s -> %s\n' "$1" "$2" "$old" "$3"
+    rejected=$((rejected + 1))
   fi
 }
 
@@ -116,5 +116,5 @@ fi
 [ -z "$undo" ] || [ ! -e "$undo" ] || printf 'undo with   bash %s\n' "$undo"
 status=0
 bash "$check" ${arguments[@]+"${arguments[@]}"} || status=$?
-[ "$refused" -eq 0 ] || status=3
+[ "$rejected" -eq 0 ] || status=3
 exit "$status"

@@ -26,7 +26,7 @@ use hashbrown::HashSet;
 use uuid::Uuid;
 
 use super::link::CHUNK_BYTES;
-use super::outbound::{Outbound, Outcome};
+use super::outbound::{ForwardOutcome, Outbound};
 use super::view::State;
 use super::{Cluster, Decoded, ForwardError, Host, NO_LEADER, PeerRequest, Role, SpoolState};
 use crate::runtime::{self, Notify};
@@ -277,11 +277,11 @@ impl Forwarder {
 
     async fn receive(self: Rc<Self>, link: Rc<Outbound>) {
         link.run(|request_id, outcome| match outcome {
-            Outcome::Responded(response) => {
+            ForwardOutcome::Responded(response) => {
                 self.requests.borrow_mut().remove_executed(request_id);
                 self.host.relay(request_id, response);
             }
-            Outcome::Unknown(reason) => {
+            ForwardOutcome::Unknown(reason) => {
                 let pending = self.requests.borrow_mut().remove_executed(request_id);
                 self.host.fail(
                     request_id,
@@ -289,7 +289,7 @@ impl Forwarder {
                     ForwardError::OutcomeUnknown(reason),
                 );
             }
-            Outcome::Rejected => {
+            ForwardOutcome::Rejected => {
                 self.requests.borrow_mut().requeue(request_id);
                 self.wake.notify();
             }

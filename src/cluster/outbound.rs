@@ -21,7 +21,7 @@ use crate::types::{BufferBudget, MonoTime, RequestId};
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of sending a request.
-pub(super) enum Outcome {
+pub(super) enum ForwardOutcome {
     Responded(PeerResponse),
     /// The peer did not execute the request.
     Rejected,
@@ -153,7 +153,7 @@ impl Outbound {
     }
 
     /// Runs until the link closes, reporting one outcome per request.
-    pub(super) async fn run(&self, report: impl Fn(RequestId, Outcome)) {
+    pub(super) async fn run(&self, report: impl Fn(RequestId, ForwardOutcome)) {
         let reason = self.link.run(|frame| self.on_frame(frame, &report)).await;
         tracing::debug!(
             peer = self.peer.address,
@@ -161,20 +161,20 @@ impl Outbound {
             "outbound peer link closed"
         );
         for request_id in self.in_flight.take().into_values() {
-            report(request_id, Outcome::Unknown(reason.clone()));
+            report(request_id, ForwardOutcome::Unknown(reason.clone()));
         }
     }
 
-    fn on_frame(&self, frame: Frame, report: impl Fn(RequestId, Outcome)) -> io::Result<()> {
+    fn on_frame(&self, frame: Frame, report: impl Fn(RequestId, ForwardOutcome)) -> io::Result<()> {
         match frame {
             Frame::Response { id, response } => match (self.take(id), response.lease_id) {
-                (Some(request_id), _) => report(request_id, Outcome::Responded(response)),
+                (Some(request_id), _) => report(request_id, ForwardOutcome::Responded(response)),
                 (None, Some(lease_id)) => self.release(lease_id),
                 (None, None) => {}
             },
             Frame::Rejected { id } => {
                 if let Some(request_id) = self.take(id) {
-                    report(request_id, Outcome::Rejected);
+                    report(request_id, ForwardOutcome::Rejected);
                 }
             }
             Frame::GoAway => self.retire(),

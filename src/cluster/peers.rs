@@ -16,7 +16,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::handshake::Secret;
-use super::outbound::{Outbound, Outcome, RemoteDelivery};
+use super::outbound::{ForwardOutcome, Outbound, RemoteDelivery};
 use super::view::Member;
 use super::{Cluster, Decoded, Host, PeerRequest};
 use crate::runtime::{self, Notify};
@@ -382,16 +382,18 @@ impl Peers {
         }
     }
 
-    fn on_outcome(&self, link: &Outbound, id: u64, outcome: Outcome) {
+    fn on_outcome(&self, link: &Outbound, id: u64, outcome: ForwardOutcome) {
         self.take_in_flight(id);
         match outcome {
-            Outcome::Responded(response) => self.host.on_response(
+            ForwardOutcome::Responded(response) => self.host.on_response(
                 id,
                 response.http,
                 response.lease_id.map(|lease_id| link.delivery(lease_id)),
             ),
-            Outcome::Unknown(reason) => self.host.on_error(id, PeerError::OutcomeUnknown(reason)),
-            Outcome::Rejected => {
+            ForwardOutcome::Unknown(reason) => {
+                self.host.on_error(id, PeerError::OutcomeUnknown(reason))
+            }
+            ForwardOutcome::Rejected => {
                 self.cluster.refresh();
                 self.host.on_error(id, PeerError::Rejected);
             }

@@ -51,6 +51,11 @@ pub enum Scope {
         name: Arc<str>,
         queue: Option<Arc<str>>,
     },
+    /// A stream query. It is cached with its source queue, which the operation may replace.
+    StreamQuery {
+        name: Arc<str>,
+        source: Arc<str>,
+    },
 }
 
 /// The resources available to an [`AdminOp`].
@@ -59,7 +64,7 @@ pub struct AdminContext<'a> {
     pub tenant: TenantId,
     /// Engine time, in Unix microseconds.
     pub now_us: i64,
-    /// An unused id for a new group or query. Set for operations with [`Scope::Queue`].
+    /// An unused id for a new group or query. Set for [`Scope::Queue`] and [`Scope::StreamQuery`].
     pub new_id: Option<i64>,
 }
 

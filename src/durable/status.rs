@@ -107,7 +107,21 @@ impl EngineStatus {
 
     pub fn set_pauses(&self, pauses: Pauses) {
         if *self.pauses.swap(Arc::new(pauses)) != pauses {
-            tracing::warn!(?pauses, "pause switches changed");
+            let Pauses {
+                pushes,
+                pops,
+                kv,
+                timer_scheduling,
+                timer_firing,
+            } = pauses;
+            tracing::warn!(
+                pushes,
+                pops,
+                kv,
+                timer_scheduling,
+                timer_firing,
+                "pause switches changed"
+            );
         }
     }
 

@@ -60,7 +60,7 @@ pub struct EngineThread {
 
 /// The result of waiting for the database at startup.
 #[derive(Debug)]
-pub enum Readiness {
+pub enum StartupState {
     Loaded,
     /// The broker can start; the catalog is loaded once PostgreSQL becomes available.
     Unavailable,
@@ -121,25 +121,29 @@ impl EngineThread {
 
     /// Waits up to [`START_WAIT_MS`] for the catalog to load, not counting the time that an embedded
     /// server takes to start.
-    pub fn wait(&self, is_embedded: bool, mut keep_waiting: impl FnMut() -> bool) -> Readiness {
+    pub fn wait(&self, is_embedded: bool, mut keep_waiting: impl FnMut() -> bool) -> StartupState {
         let timeout = Duration::from_millis(START_WAIT_MS);
         let mut deadline = (!is_embedded).then(|| Instant::now() + timeout);
         while keep_waiting() {
             match self.startup_events.recv_timeout(STARTUP_POLL_INTERVAL) {
-                Ok(StartupEvent::EmbeddedFailed) => return Readiness::Unavailable,
-                Ok(StartupEvent::DataDirUnusable(err)) => return Readiness::DataDirUnusable(err),
-                Ok(StartupEvent::Incompatible(reason)) => return Readiness::Incompatible(reason),
+                Ok(StartupEvent::EmbeddedFailed) => return StartupState::Unavailable,
+                Ok(StartupEvent::DataDirUnusable(err)) => {
+                    return StartupState::DataDirUnusable(err);
+                }
+                Ok(StartupEvent::Incompatible(reason)) => {
+                    return StartupState::Incompatible(reason);
+                }
                 Ok(StartupEvent::EmbeddedReady) => {
                     deadline.get_or_insert_with(|| Instant::now() + timeout);
                 }
-                Err(_) if self.status.catalog.is_loaded() => return Readiness::Loaded,
+                Err(_) if self.status.catalog.is_loaded() => return StartupState::Loaded,
                 Err(_) => {}
             }
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                return Readiness::Unavailable;
+                return StartupState::Unavailable;
             }
         }
-        Readiness::Cancelled
+        StartupState::Cancelled
     }
 
     /// Stops reconnects and background work. Requests are still served until [`Self::finish`].

@@ -43,7 +43,7 @@ pub use core_thread::{CoreError, CoreParts, run};
 pub use database_workers::{DatabaseWorkers, DatabaseWorkersConfig};
 pub use delivery::UnsentDelivery;
 pub use engine_handle::EngineHandle;
-pub use engine_thread::{EngineParts, EngineThread, Readiness};
+pub use engine_thread::{EngineParts, EngineThread, StartupState};
 pub use handler::{HandlerParts, RequestHandler};
 pub use notifiers::CoreNotifiers;
 pub use pinning::usable_cpus;

@@ -380,7 +380,7 @@ fn core_parts(
         .into_iter()
         .zip(sockets)
         .zip(shared.wake_sockets);
-    let parts = cores.map(|((mesh, socket), doorbell)| {
+    let parts = cores.map(|((mesh, socket), wake_socket)| {
         let number = mesh.core();
         let settings = ShardSettings {
             incarnation: shared.incarnation,
@@ -427,7 +427,7 @@ fn core_parts(
                 pop_default_timeout_ms: config.ephemeral.pop_default_timeout_ms,
                 spin_us: config.server.spin_us,
             },
-            wake_socket: doorbell,
+            wake_socket,
             draining: Arc::clone(&draining),
         })
     });

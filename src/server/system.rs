@@ -54,7 +54,7 @@ pub(super) fn health(handler: &RequestHandler) -> JsonResponse {
         database: match state.database {
             Database::Off => "off",
             Database::Connected => "connected",
-            Database::Unavailable => "away",
+            Database::Unavailable => "unavailable",
         },
         role: (state.database != Database::Off).then(|| match handler.cluster.overall_role() {
             Role::Leader => "leader",

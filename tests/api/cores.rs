@@ -241,7 +241,7 @@ fn metrics_are_reported_per_core() {
         let owner = fixture.owner(&queue, "p");
         let other = 1 - owner;
         let started = Instant::now();
-        let metrics = ["requests_total", "turns_total", "hops_total"];
+        let metrics = ["requests_total", "iterations_total", "hops_total"];
         let scrape = |fixture: &mut Fixture| {
             // Make the owner publish its counters, then always scrape through the same core.
             assert_eq!(fixture.scrapers[owner].get("/health").status, 200);
@@ -297,13 +297,16 @@ fn assert_parked_and_busy(fixture: &Fixture, (queue, owner): (&str, usize), star
     assert!((0.0..age).contains(&busy(0)) && (0.0..age).contains(&busy(1)));
     eventually("the cross-core channels are empty", || {
         let channels = [(0, 1), (1, 0)].map(|(core, from)| {
-            let name = format!("queen_core_lane_frames{{core=\"{core}\",from=\"{from}\"}}");
+            let name = format!("queen_core_channel_frames{{core=\"{core}\",from=\"{from}\"}}");
             fixture.broker.sample(&name)
         });
         channels == [0.0, 0.0]
     });
     for core in 0..2 {
-        assert_eq!(fixture.metric("queen_core_lane_overflow_frames", core), 0);
+        assert_eq!(
+            fixture.metric("queen_core_channel_overflow_frames", core),
+            0
+        );
         assert!(fixture.metric("queen_core_connections", core) >= 1);
     }
 }

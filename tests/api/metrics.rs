@@ -22,7 +22,7 @@ fn all_families_are_exported_at_startup() {
             "queen_ephemeral_queues",
             "queen_core_parked_long_polls{core=\"0\"}",
             "queen_core_hops_total{core=\"0\"}",
-            "queen_core_lane_overflow_frames{core=\"0\"}",
+            "queen_core_channel_overflow_frames{core=\"0\"}",
         ];
         for sample in zeros {
             assert_eq!(broker.sample(sample), 0.0, "{sample}");
@@ -35,7 +35,10 @@ fn all_families_are_exported_at_startup() {
         assert!(!parked.is_empty(), "{text}");
         assert!(parked.iter().all(|line| line.ends_with(" 0")), "{parked:?}");
         assert!(!text.contains("tenant"), "{text}");
-        for family in ["queen_core_turns_total", "queen_core_busy_seconds_total"] {
+        for family in [
+            "queen_core_iterations_total",
+            "queen_core_busy_seconds_total",
+        ] {
             assert!(broker.sample(&format!("{family}{{core=\"0\"}}")) >= 0.0);
         }
         assert!(broker.sample("process_resident_memory_bytes") > 0.0);

@@ -30,7 +30,7 @@ pub(crate) fn wait_until_connected(broker: &Broker) {
 #[track_caller]
 pub(crate) fn wait_until_disconnected(broker: &Broker) {
     eventually_within(WAIT_TIMEOUT, "the broker detects the outage", || {
-        broker.plain_client().get("/health").json()["database"] == "away"
+        broker.plain_client().get("/health").json()["database"] == "unavailable"
     });
 }
 

@@ -16,8 +16,8 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// A setting, and two gauges that are above zero for too short a time to be scraped reliably.
 const NOT_DRIVEN: [&str; 3] = [
     "queen_ephemeral_limit_bytes",
-    "queen_core_lane_frames",
-    "queen_core_lane_overflow_frames",
+    "queen_core_channel_frames",
+    "queen_core_channel_overflow_frames",
 ];
 
 /// The sum of each metric family's samples.

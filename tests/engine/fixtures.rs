@@ -91,7 +91,7 @@ pub(crate) fn wait_until_disconnected(broker: &Broker) -> String {
     let mut last = Value::Null;
     let condition = || {
         last = health(broker);
-        last["database"] == "away"
+        last["database"] == "unavailable"
     };
     assert!(
         poll_until(WAIT_TIMEOUT, condition),

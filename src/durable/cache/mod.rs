@@ -489,10 +489,19 @@ impl Cache {
                 name: name.into(),
             });
         }
+        self.invalidate_queues(tenant, |queue| queue.group_ids.contains_key(group));
+    }
+
+    /// Discards the matching queues, and all queue loads, whose results might match.
+    pub(crate) fn invalidate_queues(
+        &mut self,
+        tenant: TenantId,
+        matches: impl Fn(&CachedQueue) -> bool,
+    ) {
         self.loads_in_flight
             .retain(|load, _| !matches!(load, Load::Queue(_)));
         let queues = self.queue_keys.get(&tenant).into_iter().flatten();
-        let affected = queues.filter(|(_, key)| self.queues[*key].group_ids.contains_key(group));
+        let affected = queues.filter(|(_, key)| matches(&self.queues[*key]));
         for name in affected.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             self.invalidate_queue(QueueName { tenant, name });
         }

@@ -10,9 +10,10 @@ use roaring::RoaringTreemap;
 pub(crate) struct ReadySet {
     current_round: RoaringTreemap,
     next_round: RoaringTreemap,
-    /// Entries of the queue's append log that are already in the set.
+    /// How many entries of the queue's append log have been added to the set.
     pub(super) appends_seen: usize,
-    /// The partition name after which the database scan for backlog continues, until it completes.
+    /// The partition after which the database scan for backlog resumes. Empty before the scan starts,
+    /// and `None` once it is complete.
     pub(crate) scan_after: Option<Box<str>>,
 }
 
@@ -36,6 +37,7 @@ impl ReadySet {
         self.next_round |= partition_ids - &self.current_round;
     }
 
+    /// Removes a partition, after starting the next round if the current one is finished.
     pub(crate) fn remove(&mut self, partition_id: i64) {
         if self.current_round.is_empty() {
             std::mem::swap(&mut self.current_round, &mut self.next_round);

@@ -64,7 +64,8 @@ pub(super) fn plan(
                 planner.recheck_backlog(&queue)?;
             }
             let (op, tenant, now_us) = (op.clone(), planner.tenant, planner.now_us);
-            let new_id = matches!(op.scope(), Scope::Queue(_)).then(|| planner.cache.allocate_id());
+            let new_id = matches!(op.scope(), Scope::Queue(_) | Scope::StreamQuery { .. })
+                .then(|| planner.cache.allocate_id());
             return planner.spawn(Task::new(TaskKind::Write, op.scope(), move |store| {
                 let response = op.run(&mut AdminContext {
                     store,

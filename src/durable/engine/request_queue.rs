@@ -18,7 +18,8 @@ pub(super) struct RequestQueue {
     leadership: Arc<Leadership>,
     requests: VecDeque<EngineRequest>,
     policy: BatchPolicy,
-    /// Why no term is expected soon. While it is set, requests expire immediately.
+    /// Why this broker cannot serve durable requests: it has no database or is not the leader. While
+    /// set, queued requests are spooled or rejected at once.
     pub(super) unavailable: Option<String>,
 }
 
@@ -37,6 +38,7 @@ impl RequestQueue {
         self.requests.is_empty()
     }
 
+    /// Omits the inbox while the queue is full, which applies backpressure.
     pub(super) fn register_wakeup<'a>(&'a self, select: &mut Select<'a>) {
         if self.requests.len() < ENGINE_REQUESTS_MAX {
             select.recv(&self.inbox);
@@ -66,8 +68,8 @@ impl RequestQueue {
             .record_delay(self.requests.len() >= delay.requests);
     }
 
-    pub(super) fn take_batch(&mut self, is_replaying: bool) -> Vec<EngineRequest> {
-        match is_replaying {
+    pub(super) fn take_batch(&mut self, is_replaying_spool: bool) -> Vec<EngineRequest> {
+        match is_replaying_spool {
             true => BatchPolicy::take_during_replay(&mut self.requests),
             false => self.policy.take(&mut self.requests),
         }
@@ -101,7 +103,7 @@ impl RequestQueue {
         responder.flush();
     }
 
-    /// The periodic callback of a blocking call: expires requests and returns `false` on shutdown.
+    /// Called periodically while the engine blocks on PostgreSQL. Returns `false` on shutdown.
     pub(super) fn keep_waiting(
         &mut self,
         responder: &mut Responder,

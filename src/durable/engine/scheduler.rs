@@ -33,7 +33,7 @@ const BLOCKED_TIMEOUT_US: i64 = 60_000_000;
 
 /// How a request ended.
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(super) enum RequestOutcome {
     /// The command's reply, if it has one.
     Done(Option<Result<Reply, RequestError>>),
     /// The request had no effect.
@@ -46,7 +46,7 @@ pub(super) enum Outcome {
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) pending: PendingBatch,
-    done: Vec<(Box<Entry>, Outcome)>,
+    done: Vec<(Box<Entry>, RequestOutcome)>,
     /// Unfinished requests that depend on the commit, because they added writes or start a task.
     contributors: LinkedHashSet<Ticket>,
     loads: Vec<Load>,
@@ -109,7 +109,7 @@ pub(super) struct Scheduler {
     waiters: Waiters,
     long_polls: HashMap<RequestId, Ticket>,
     /// Output: requests that have ended.
-    pub(super) completed: Vec<(EngineRequest, Outcome)>,
+    pub(super) completed: Vec<(EngineRequest, RequestOutcome)>,
     /// Output: work for the database workers.
     pub(super) jobs: Vec<Job>,
 }
@@ -211,7 +211,7 @@ impl Scheduler {
         Some(entry)
     }
 
-    fn complete(&mut self, ticket: Ticket, outcome: Outcome) {
+    fn complete(&mut self, ticket: Ticket, outcome: RequestOutcome) {
         let entry = self.remove(ticket);
         self.completed
             .extend(entry.map(|entry| (entry.request, outcome)));
@@ -334,7 +334,7 @@ impl Scheduler {
                 batch.contributors.remove(&ticket);
                 return batch.done.extend(
                     self.remove(ticket)
-                        .map(|entry| (entry, Outcome::Done(reply))),
+                        .map(|entry| (entry, RequestOutcome::Done(reply))),
                 );
             }
             Ok(Planned::Parked {
@@ -372,7 +372,7 @@ impl Scheduler {
             let error = RequestError::Overloaded {
                 text: "too many requests are waiting for PostgreSQL; retry shortly",
             };
-            return self.complete(ticket, Outcome::Done(Some(Err(error))));
+            return self.complete(ticket, RequestOutcome::Done(Some(Err(error))));
         }
         entry.pins = self.cache.usage.pin_touched(|_| true);
         let request = &entry.request;
@@ -486,7 +486,7 @@ impl Scheduler {
         for (mut entry, _) in batch.done {
             if error.outcome_unknown() {
                 self.completed
-                    .push((entry.request, Outcome::Unknown(error.clone())));
+                    .push((entry.request, RequestOutcome::Unknown(error.clone())));
                 continue;
             }
             if let Command::Push(items) = &mut *entry.request.command {
@@ -506,7 +506,7 @@ impl Scheduler {
                 Some(entry) if retry_requests_max > 0 => {
                     entry.batch_requests_max = retry_requests_max
                 }
-                _ => self.complete(ticket, Outcome::Failed(error.clone())),
+                _ => self.complete(ticket, RequestOutcome::Failed(error.clone())),
             }
         }
         self.cache.clear(self.settings.cache);
@@ -550,11 +550,20 @@ impl Scheduler {
             Scope::Group { name, queue } if is_write => {
                 self.cache.invalidate_group(tenant, &name, queue.as_deref())
             }
+            Scope::StreamQuery { name, source } => {
+                self.cache.invalidate_queues(tenant, |queue| {
+                    queue.stream_queries.iter().any(|query| *query.1 == *name)
+                });
+                self.cache.invalidate_queue(QueueName {
+                    tenant,
+                    name: source,
+                });
+            }
             _ => {}
         }
         match result {
             Ok(Step::Continue) => unreachable!("workers run a task to its end"),
-            Ok(Step::Reply(reply)) => self.complete(ticket, Outcome::Done(Some(Ok(reply)))),
+            Ok(Step::Reply(reply)) => self.complete(ticket, RequestOutcome::Done(Some(Ok(reply)))),
             Ok(Step::Resume(resume)) => {
                 if let Some(entry) = self.entries.get_mut(&ticket) {
                     resume(&mut self.cache, &mut entry.scratch);
@@ -562,10 +571,10 @@ impl Scheduler {
             }
             Err(DbError::Fenced) => return Err(DbError::Fenced),
             Err(error) if is_write && error.outcome_unknown() => {
-                self.complete(ticket, Outcome::Unknown(error.clone()));
+                self.complete(ticket, RequestOutcome::Unknown(error.clone()));
                 return Err(error);
             }
-            Err(error) => self.complete(ticket, Outcome::Failed(error)),
+            Err(error) => self.complete(ticket, RequestOutcome::Failed(error)),
         }
         Ok(())
     }
@@ -585,7 +594,7 @@ impl Scheduler {
                             .get(&ticket)
                             .is_some_and(|entry| entry.running_task.is_none())
                         {
-                            self.complete(ticket, Outcome::Failed(error.clone()));
+                            self.complete(ticket, RequestOutcome::Failed(error.clone()));
                         }
                     }
                 }
@@ -619,7 +628,9 @@ impl Scheduler {
         let mut unexecuted = Vec::new();
         for ticket in self.tickets() {
             match self.entries[&ticket].running_task {
-                Some(TaskKind::Write) => self.complete(ticket, Outcome::Unknown(error.clone())),
+                Some(TaskKind::Write) => {
+                    self.complete(ticket, RequestOutcome::Unknown(error.clone()))
+                }
                 _ => unexecuted.extend(self.remove(ticket).map(|entry| entry.request)),
             }
         }

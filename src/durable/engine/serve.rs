@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::scheduler::Outcome;
+use super::scheduler::RequestOutcome;
 use super::{Engine, EngineRequest};
 use crate::durable::types::{Command, Popped, Reply, SpoolReplayResult};
 use crate::postgres::DbError;
@@ -101,33 +101,35 @@ impl Engine {
                     self.responder.reject_or_spool(request, &cause.to_string())
                 }
                 Command::ReplaySpool(_) | Command::Retention(_) | Command::Due(_) => {
-                    self.reply(request, Outcome::Failed(cause.clone()))
+                    self.reply(request, RequestOutcome::Failed(cause.clone()))
                 }
                 _ => self.queue.requeue(request),
             }
         }
     }
 
-    fn reply(&mut self, request: EngineRequest, outcome: Outcome) {
+    fn reply(&mut self, request: EngineRequest, outcome: RequestOutcome) {
         let is_replay = matches!(*request.command, Command::ReplaySpool(_));
         let is_own_replay = is_replay && request.client == RequestId::NONE;
         let result = match outcome {
-            Outcome::Done(None) => return,
-            Outcome::Done(Some(result)) => result,
-            Outcome::Failed(DbError::Statement {
+            RequestOutcome::Done(None) => return,
+            RequestOutcome::Done(Some(result)) => result,
+            RequestOutcome::Failed(DbError::Statement {
                 reason,
                 retryable: false,
             }) => match is_replay {
                 true => Ok(Reply::SpoolReplayed(SpoolReplayResult::Rejected(reason))),
                 false => Err(RequestError::DurableFailed { reason }),
             },
-            Outcome::Failed(error) | Outcome::Unknown(error) if is_own_replay => {
+            RequestOutcome::Failed(error) | RequestOutcome::Unknown(error) if is_own_replay => {
                 return self.finish_replay_step(Err(error.to_string()));
             }
-            Outcome::Failed(error) => {
+            RequestOutcome::Failed(error) => {
                 return self.responder.reject_or_spool(request, &error.to_string());
             }
-            Outcome::Unknown(error) => return self.responder.report_unknown(request, &error),
+            RequestOutcome::Unknown(error) => {
+                return self.responder.report_unknown(request, &error);
+            }
         };
         match result {
             Ok(Reply::SpoolReplayed(result)) if is_own_replay => {

@@ -3,7 +3,7 @@
 //! The cache knows the earliest time at which a row can be due: each scan reports it, and writes
 //! bring it forward. Nothing runs before that time, so rows that are not due cost nothing.
 
-use super::scheduler::{Outcome, Scheduler};
+use super::scheduler::{RequestOutcome, Scheduler};
 use super::{DurableSettings, EngineRequest};
 use crate::durable::types::{Command, DueKind, DueStep};
 use crate::postgres::DbError;
@@ -77,14 +77,14 @@ impl Ticker {
         };
         let next_due_us = &mut scheduler.cache.next_due_us[step.kind as usize];
         let was_rejection = step.rejection.take().is_some();
-        if let Outcome::Done(None) = outcome {
+        if let RequestOutcome::Done(None) = outcome {
             let has_backlog = *next_due_us <= self.started_us;
             self.not_before_us = self.started_us + if has_backlog { 0 } else { self.interval_us };
             step.rows_max = STEP_ROWS.min(2 * step.rows_max);
             return;
         }
         (*next_due_us, self.not_before_us) = (0, now_us + RETRY_US);
-        if let Outcome::Failed(DbError::Statement {
+        if let RequestOutcome::Failed(DbError::Statement {
             reason,
             retryable: false,
         }) = outcome

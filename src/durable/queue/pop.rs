@@ -46,7 +46,7 @@ pub(super) struct Selection {
     pub(super) is_blocked: bool,
     /// The search stopped early, so an empty selection does not show that nothing is available.
     pub(super) is_partial: bool,
-    /// Whether the group conflates in the queue that was last examined.
+    /// Whether the group conflates in the named queue or, for a discovery, in all selected queues.
     conflation: Option<bool>,
     /// When a long poll arrived.
     waiting_since_us: Option<i64>,
@@ -285,7 +285,7 @@ impl Planner<'_> {
         } else if let Err(error) = self.decrypt(partition, &mut messages) {
             selection.unreadable.push((cursor, error));
         } else {
-            selection.conflation = Some(is_conflated);
+            selection.conflation = Some(is_conflated && selection.conflation != Some(false));
             if let Some(expired) = &self.cache.partition(partition).expired {
                 messages.omit(expired);
             }

@@ -52,7 +52,7 @@ impl Fence {
 
 /// The result of one ack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Outcome {
+pub(crate) struct ItemResult {
     pub(crate) error: Option<AckError>,
     pub(crate) noop: bool,
     pub(crate) dead_lettered: bool,
@@ -72,7 +72,7 @@ pub(crate) struct FailedMessage {
 pub(crate) struct Settled {
     pub(crate) state: CursorState,
     /// One per ack, in request order.
-    pub(crate) outcomes: Vec<Outcome>,
+    pub(crate) outcomes: Vec<ItemResult>,
     /// In offset order.
     pub(crate) failed: Vec<FailedMessage>,
     /// Whether the lease ends.
@@ -86,7 +86,7 @@ pub(crate) fn settle(
     now_us: i64,
     items: &[AckItem<'_>],
 ) -> Settled {
-    let outcomes: Vec<Outcome> = items
+    let outcomes: Vec<ItemResult> = items
         .iter()
         .map(|item| validate(before, now_us, item))
         .collect();
@@ -96,7 +96,7 @@ pub(crate) fn settle(
         failed: Vec::new(),
         released: false,
     };
-    let is_effective = |outcome: &Outcome| outcome.error.is_none() && !outcome.noop;
+    let is_effective = |outcome: &ItemResult| outcome.error.is_none() && !outcome.noop;
     let effective: Vec<(i64, AckStatus)> = items
         .iter()
         .zip(&settled.outcomes)
@@ -219,10 +219,10 @@ fn fail(
     );
 }
 
-fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> Outcome {
-    let rejected = |reason| Outcome {
+fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> ItemResult {
+    let rejected = |reason| ItemResult {
         error: Some(reason),
-        ..Outcome::default()
+        ..ItemResult::default()
     };
     if !item.lease.admits(before, now_us) {
         return rejected(AckError::Lease);
@@ -232,9 +232,9 @@ fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> Outcome {
     };
     if offset < before.committed {
         return match item.status {
-            AckStatus::Completed => Outcome {
+            AckStatus::Completed => ItemResult {
                 noop: true,
-                ..Outcome::default()
+                ..ItemResult::default()
             },
             _ => rejected(AckError::Committed),
         };
@@ -243,7 +243,7 @@ fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> Outcome {
         // Settling an undelivered message would skip messages that the group has not seen.
         return rejected(AckError::NotDelivered);
     }
-    Outcome::default()
+    ItemResult::default()
 }
 
 /// Settles everything before `committed`.

@@ -125,6 +125,7 @@ impl Locks {
         let queue_holder = match scope {
             Scope::None | Scope::DeadLetters => return None,
             Scope::Queue(queue)
+            | Scope::StreamQuery { source: queue, .. }
             | Scope::Group {
                 queue: Some(queue), ..
             } => locks.queues.get(queue),
@@ -141,6 +142,7 @@ impl Locks {
         match scope {
             Scope::None | Scope::DeadLetters => {}
             Scope::Queue(queue)
+            | Scope::StreamQuery { source: queue, .. }
             | Scope::Group {
                 queue: Some(queue), ..
             } => {

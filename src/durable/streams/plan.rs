@@ -6,7 +6,7 @@ use crate::durable::queue::settle::{Fence, release};
 use crate::durable::storage::lease_id::{LeaseScope, new_lease_id};
 use crate::durable::storage::{CursorState, LeasedCursor, StreamKey};
 use crate::durable::types::{
-    Ack, ClaimOutcome, ClaimResult, ClaimStatus, CommittedCycle, Cycle, CycleError, CycleLease,
+    ClaimOutcome, ClaimResult, ClaimStatus, CommittedCycle, Cycle, CycleError, CycleLease,
     CycleOutcome, Reply, STREAM_GROUP_PREFIX, StreamClaim, TransactionOp, TransactionOpResult,
 };
 use crate::types::RequestError;
@@ -48,29 +48,14 @@ impl Planner<'_> {
             return Ok(Ok(source));
         };
         let fence = Fence::of(Some(&lease.id));
-        let Some(cursor) = source
-            .cursor
-            .filter(|&cursor| fence.admits(&self.cache.cursor(cursor), self.now_us))
-        else {
+        let is_leased = |cursor| fence.admits(&self.cache.cursor(cursor), self.now_us);
+        if !source.cursor.is_some_and(is_leased) {
             return Ok(Err(CycleError::Lease));
-        };
+        }
         if let Some(TransactionOp::Ack(ack)) = cycle.transaction.operations.last_mut() {
             ack.group = source.group.clone();
-            if !self.count_matches(cursor, lease, ack)? {
-                return Ok(Err(CycleError::CountMismatch));
-            }
         }
         Ok(Ok(source))
-    }
-
-    /// A cycle that settles part of a batch leaves its lease valid, so only this detects a repeat.
-    fn count_matches(&mut self, cursor: CursorRef, lease: &CycleLease, ack: &Ack) -> Plan<bool> {
-        let delivered = self.delivered_range(cursor);
-        let offset = delivered.start + i64::from(lease.count) - 1;
-        Ok(delivered.contains(&offset)
-            && self
-                .read_one(cursor.partition, offset)?
-                .is_some_and(|record| record.transaction_id == ack.transaction_id.as_bytes()))
     }
 
     /// Applies the parts of a cycle that its transaction does not cover.

@@ -33,7 +33,7 @@ pub struct StreamValue {
 #[derive(Clone, Debug)]
 pub struct CycleLease {
     pub id: Box<str>,
-    /// Number of source messages that the cycle settles.
+    /// Only echoed: after a `filter` or `flat_map`, the Python SDK counts outputs instead of messages.
     pub count: u32,
     /// Whether to end the lease even if some of its messages are not settled.
     pub release: bool,
@@ -57,8 +57,6 @@ pub struct CommittedCycle {
 pub enum CycleError {
     UnknownSource,
     Lease,
-    /// The ack's `count` and `transactionId` name different messages.
-    CountMismatch,
     Transaction(RollbackReason),
 }
 

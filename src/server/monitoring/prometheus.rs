@@ -80,7 +80,7 @@ fn requests(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
     out.counter("queen_requests", "HTTP requests received")
         .value(totals.requests);
     out.counter(
-        "queen_requests_refused",
+        "queen_requests_rejected",
         "Responses with a 4xx or 5xx status",
     )
     .value(totals.rejected);
@@ -315,7 +315,7 @@ fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
     };
     let family = out.counter("queen_core_requests", "HTTP requests received");
     fill(family, |core| core.requests.get());
-    let family = out.counter("queen_core_turns", "Event-loop iterations");
+    let family = out.counter("queen_core_iterations", "Event-loop iterations");
     fill(family, |core| core.iterations.get());
     let family = out.counter("queen_core_hops", "Frames sent to other cores");
     fill(family, |core| core.frames_sent.get());
@@ -324,7 +324,7 @@ fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
     let family = out.gauge("queen_core_parked_long_polls", "Waiting long polls");
     fill(family, |core| core.parked.get());
     let family = out.gauge(
-        "queen_core_lane_overflow_frames",
+        "queen_core_channel_overflow_frames",
         "Outgoing frames waiting because a channel is full",
     );
     fill(family, |core| core.overflow_frames.get());
@@ -333,7 +333,10 @@ fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
     for (number, core) in cores() {
         family.series(&[("core", &number)], core.cpu_time());
     }
-    let family = out.gauge("queen_core_lane_frames", "Frames sent but not yet received");
+    let family = out.gauge(
+        "queen_core_channel_frames",
+        "Frames sent but not yet received",
+    );
     for (number, core) in cores() {
         for (from, sender) in cores().filter(|(from, _)| *from != number) {
             family.series(

@@ -21,7 +21,7 @@ use crate::server::fatal::Fatal;
 use crate::server::forwarding::replay_at_leader;
 use crate::server::shutdown::StopSignals;
 use crate::server::{
-    DatabaseWorkers, DatabaseWorkersConfig, EngineHandle, EngineParts, EngineThread, Readiness,
+    DatabaseWorkers, DatabaseWorkersConfig, EngineHandle, EngineParts, EngineThread, StartupState,
 };
 
 use super::{Shared, os_error};
@@ -154,16 +154,16 @@ pub(super) fn wait(
 ) -> Result<bool, Fatal> {
     let is_embedded = config.durable.choice == DatabaseChoice::Embedded;
     match engine.wait(is_embedded, || !signals.take_pending()) {
-        Readiness::Loaded => Ok(true),
-        Readiness::Unavailable => {
+        StartupState::Loaded => Ok(true),
+        StartupState::Unavailable => {
             tracing::warn!("the database is unavailable; starting in degraded mode");
             Ok(true)
         }
-        Readiness::Cancelled => Ok(false),
-        Readiness::DataDirUnusable(err) => Err(Fatal::EmbeddedPostgres {
+        StartupState::Cancelled => Ok(false),
+        StartupState::DataDirUnusable(err) => Err(Fatal::EmbeddedPostgres {
             message: err.to_string(),
         }),
-        Readiness::Incompatible(message) => Err(Fatal::IncompatibleDatabase { message }),
+        StartupState::Incompatible(message) => Err(Fatal::IncompatibleDatabase { message }),
     }
 }
 

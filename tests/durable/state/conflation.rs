@@ -85,6 +85,20 @@ fn first_pop_fixes_the_policy() {
 }
 
 #[test]
+fn namespace_pop_reports_a_conflict_in_any_queue() {
+    let tenant = Tenant::new();
+    for queue in ["ns.a", "ns.b", "ns.c"] {
+        tenant.pop(queue, if queue == "ns.b" { GROUP } else { CONFLATING });
+        tenant.post("push", push(queue, "m")).expect(201);
+    }
+    let response = tenant.get(&format!(
+        "pop?namespace=ns&partitions=3&batch=3&{CONFLATING}"
+    ));
+    let expected = json!({"messages": [{}, {}, {}], "conflationConflict": true});
+    assert_fields(&response, expected);
+}
+
+#[test]
 fn unsupported_pops_take_nothing() {
     let tenant = Tenant::new();
     push_all(&tenant, &["a"]);

@@ -94,7 +94,8 @@ impl Stream {
 fn repeated_cycles_apply_once_across_restarts() {
     let mut fixture = start(&[]);
     let mut stream = Stream::on(Tenant::on(&fixture.broker));
-    for (last, count, release) in [("a", 1, false), ("c", 2, true)] {
+    // After a `flat_map`, the Python SDK's count exceeds the number of messages.
+    for (last, count, release) in [("a", 2, false), ("c", 4, true)] {
         let cycle = with(stream.cycle(last, count), json!({"release_lease": release}));
         let expected = json!({"queueName": "q", "state_ops_applied": 1,
             "push_results": [{"queue": "sink", "partition": "Default", "count": 1}],
@@ -122,8 +123,12 @@ fn rejected_cycles_change_nothing() {
             200,
             "lease",
         ),
-        (ack(json!({"count": 2})), 200, "ack.count"),
-        (ack(json!({"count": 0})), 200, "ack.count"),
+        (ack(json!({"transactionId": "unknown"})), 200, "rolled back"),
+        (
+            json!({"push_items": [{"queue": "q", "messageId": "a"}]}),
+            200,
+            "QDUP",
+        ),
         (json!({"consumer_group": "other"}), 200, "lease"),
         (json!({"query_id": "unknown"}), 200, "not registered"),
         (
@@ -232,6 +237,19 @@ fn reset_applies_only_to_a_changed_query() {
         assert_eq!(stream.keys(json!({})).is_empty(), reset);
     }
     assert_eq!(stream.tenant.pop("q", POP), json!([]));
+}
+
+#[test]
+fn reset_detaches_the_previous_source() {
+    let stream = Stream::on(Tenant::new());
+    let moved = with(
+        definition(),
+        json!({"source_queue": "other", "reset": true}),
+    );
+    stream.tenant.post("/streams/v1/queries", moved).expect(200);
+    let response = stream.post("cycle", stream.cycle("c", 3)).expect(200);
+    assert_eq!(response["code"], "not_found");
+    stream.assert_effects(&[]);
 }
 
 #[test]

@@ -83,7 +83,8 @@ fn spool_replay_cost_is_independent_of_the_partition() {
         let request = engine.start(Command::Push(
             (0..1_000).map(|n| item(&format!("s{n}"))).collect(),
         ));
-        let (request, Outcome::Unknown(_)) = engine.outcomes.remove(&request).unwrap() else {
+        let (request, RequestOutcome::Unknown(_)) = engine.outcomes.remove(&request).unwrap()
+        else {
             panic!("expected an unknown outcome")
         };
         let Command::Push(items) = *request.command else {

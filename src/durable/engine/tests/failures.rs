@@ -17,7 +17,10 @@ fn failed_commit_leaves_no_trace() {
         let waiting = engine.park(pop("q/other"));
         engine.commit_hook = |_| statement_error(true);
         let failed = engine.start(push("1"));
-        assert!(matches!(engine.outcomes[&failed].1, Outcome::Failed(_)));
+        assert!(matches!(
+            engine.outcomes[&failed].1,
+            RequestOutcome::Failed(_)
+        ));
         engine.commit_hook = |_| Ok(());
         assert_eq!(engine.push("1 other/2"), [queued(0), queued(0)]);
         assert_eq!(engine.received(waiting), ["2"]);
@@ -36,7 +39,7 @@ fn rejected_request_fails_alone() {
         engine.run();
         assert!(matches!(
             engine.outcomes[&requests[2]].1,
-            Outcome::Failed(_)
+            RequestOutcome::Failed(_)
         ));
         assert_eq!(engine.pop(pop("q")), ["1", "2", "3", "4"]);
     });
@@ -225,7 +228,10 @@ fn admin_write_fails_with_the_commit_that_reserves_its_id() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.commit_hook = |_| statement_error(true);
     let request = engine.start(Command::admin(Lock(Scope::Queue("q".into()))));
-    assert!(matches!(engine.outcomes[&request].1, Outcome::Failed(_)));
+    assert!(matches!(
+        engine.outcomes[&request].1,
+        RequestOutcome::Failed(_)
+    ));
     assert_eq!(engine.commits, 1);
 }
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 use uuid::Uuid;
 
 use self::store::MemoryStore;
-use super::scheduler::{Outcome, Scheduler};
+use super::scheduler::{RequestOutcome, Scheduler};
 use super::ticker::Ticker;
 use super::workers::{FinishedJob, Job};
 use super::{CacheLimits, DurableSettings, EngineRequest};
@@ -46,7 +46,7 @@ struct Harness {
     now_us: i64,
     tenant: TenantId,
     jobs: VecDeque<Job>,
-    outcomes: BTreeMap<u64, (EngineRequest, Outcome)>,
+    outcomes: BTreeMap<u64, (EngineRequest, RequestOutcome)>,
     /// Decides whether a commit fails.
     commit_hook: fn(&WriteSet) -> Result<(), DbError>,
     requests: u64,
@@ -180,7 +180,7 @@ impl Harness {
     #[track_caller]
     fn reply(&mut self, request: u64) -> Result<Reply, RequestError> {
         match self.outcomes.remove(&request) {
-            Some((_, Outcome::Done(Some(reply)))) => reply,
+            Some((_, RequestOutcome::Done(Some(reply)))) => reply,
             other => panic!("expected a reply, got {other:?}"),
         }
     }

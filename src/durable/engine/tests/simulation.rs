@@ -22,20 +22,20 @@ impl Model {
         outcomes.sort_by_key(|(_, (request, _))| !matches!(*request.command, Command::Ack(_)));
         for (number, (request, outcome)) in outcomes {
             match (*request.command, outcome) {
-                (ack @ Command::Ack(_), Outcome::Failed(_)) => _ = engine.submit(ack),
-                (Command::Ack(acks), Outcome::Done(Some(Ok(Reply::Acked(outcomes))))) => {
+                (ack @ Command::Ack(_), RequestOutcome::Failed(_)) => _ = engine.submit(ack),
+                (Command::Ack(acks), RequestOutcome::Done(Some(Ok(Reply::Acked(outcomes))))) => {
                     assert!(outcomes.iter().all(|outcome| outcome.error.is_none()));
                     for ack in acks {
                         self.cursors.entry(ack.partition_id.unwrap()).or_default().1 = false;
                     }
                 }
-                (Command::Push(items), Outcome::Done(Some(Ok(Reply::Pushed(outcomes))))) => {
+                (Command::Push(items), RequestOutcome::Done(Some(Ok(Reply::Pushed(outcomes))))) => {
                     items
                         .iter()
                         .zip(outcomes)
                         .for_each(|(item, outcome)| self.pushed(number, item, outcome.status));
                 }
-                (Command::Pop(_), Outcome::Done(Some(Ok(reply)))) => {
+                (Command::Pop(_), RequestOutcome::Done(Some(Ok(reply)))) => {
                     for claim in messages(reply).chunk_by(|a, b| a.partition_id == b.partition_id) {
                         let cursor = self.cursors.entry(claim[0].partition_id).or_default();
                         assert_eq!(*cursor, (claim[0].offset, false));
@@ -43,7 +43,7 @@ impl Model {
                         engine.submit(Command::Ack(claim.iter().map(Message::ack).collect()));
                     }
                 }
-                (_, Outcome::Failed(_) | Outcome::Done(Some(Ok(_)))) => {}
+                (_, RequestOutcome::Failed(_) | RequestOutcome::Done(Some(Ok(_)))) => {}
                 other => panic!("{other:?}"),
             }
         }

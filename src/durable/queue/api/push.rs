@@ -174,7 +174,11 @@ impl<'a> Item<'a> {
     }
 
     /// In a stream cycle an empty queue skips the item, and an empty partition is the default one.
-    pub(in crate::durable) fn for_stream(mut self) -> Option<Item<'a>> {
+    pub(in crate::durable) fn for_stream(
+        mut self,
+        default_id: Option<Cow<'a, str>>,
+    ) -> Option<Item<'a>> {
+        self.transaction_id = Some(self.transaction_id.flatten().or(default_id));
         self.partition.take_if(|name| name.as_deref() == Some(""));
         (self.queue != Some(Some("".into()))).then_some(self)
     }

@@ -1,5 +1,7 @@
 //! `POST /streams/v1/cycle`: commits state changes, pushes and an ack together.
 
+use std::borrow::Cow;
+
 use hashlink::LinkedHashMap;
 use schemars::JsonSchema;
 use serde::de::MapAccess;
@@ -7,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{bounded, id, nonempty_name};
-use crate::api::json::{Fields, parse_body};
+use crate::api::json::{Fields, NullableText, parse_body, store};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::{ApiError, BodyBytes, JsonResponse, Request};
 use crate::durable::queue::api::ack::{ack_error_message, parse_status};
@@ -29,7 +31,7 @@ pub(crate) struct CycleRequest<'a> {
     /// Applied in order.
     #[serde(borrow)]
     state_ops: Option<Vec<StateOp<'a>>>,
-    /// Items as in a push. One with an empty `queue` is skipped.
+    /// Items as in a push, where `messageId` is the default `transactionId`. One with an empty `queue` is skipped.
     #[serde(borrow)]
     #[schemars(with = "Option<Vec<Item<'a>>>")]
     push_items: Option<Vec<&'a RawValue>>,
@@ -56,7 +58,7 @@ struct CycleAck {
     transaction_id: Option<String>,
     lease_id: Option<String>,
     status: Option<String>,
-    /// Messages to settle; 0 under a claim.
+    /// 0 under a claim. Otherwise `transactionId` decides which messages are settled.
     count: Option<u32>,
 }
 
@@ -148,17 +150,33 @@ impl StateOp<'_> {
     }
 }
 
+/// A push item that may also have a `messageId`, which serves as its default `transactionId`.
 #[derive(Default)]
-struct SinkItem<'a>(Item<'a>);
+struct SinkItem<'a> {
+    item: Item<'a>,
+    message_id: Option<Option<Cow<'a, str>>>,
+}
 
 impl<'a> Fields<'a> for SinkItem<'a> {
     const NAME: &'static str = Item::NAME;
-    const KEYS: &'static [&'static str] = Item::KEYS;
-    /// Only the broker sets these.
-    const IGNORED: &'static [&'static str] = &["messageId", "producerSub"];
+    const KEYS: &'static [&'static str] = &{
+        let mut keys = ["messageId"; Item::KEYS.len() + 1];
+        keys.split_at_mut(Item::KEYS.len())
+            .0
+            .copy_from_slice(Item::KEYS);
+        keys
+    };
+    /// Only the broker sets this.
+    const IGNORED: &'static [&'static str] = &["producerSub"];
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
-        self.0.read(key, map)
+        match Self::KEYS[key] {
+            name @ "messageId" => {
+                let text = map.next_value_seed(NullableText(name))?;
+                store(&mut self.message_id, name, text)
+            }
+            _ => self.item.read(key, map),
+        }
     }
 }
 
@@ -168,9 +186,9 @@ fn push_item<'a>(
     request: &Request<'a>,
 ) -> Result<Option<PushItem>, ApiError> {
     let path = |field: &str| format!("push_items[{index}].{field}");
-    let SinkItem(item) = parse_body(BodyBytes::borrowed(item.get().as_bytes()))
+    let SinkItem { item, message_id } = parse_body(BodyBytes::borrowed(item.get().as_bytes()))
         .map_err(|error| ApiError::bad_request(format!("push_items[{index}]: {error}")))?;
-    let Some(item) = item.for_stream() else {
+    let Some(item) = item.for_stream(message_id.flatten()) else {
         return Ok(None);
     };
     Ok(Some(PushItem {
@@ -271,10 +289,6 @@ fn describe(error: &CycleError) -> (&'static str, String) {
             "the query is not registered, or its source has no such partition",
         ),
         CycleError::Lease => ("rejected_ack", ack_error_message(AckError::Lease)),
-        CycleError::CountMismatch => (
-            "rejected_ack",
-            "ack.count does not end at ack.transactionId, so it may be settled already",
-        ),
     };
     (code, text.to_owned())
 }

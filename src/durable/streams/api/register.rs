@@ -51,9 +51,11 @@ pub fn register(request: &Request<'_>) -> Result<Command, ApiError> {
 }
 
 impl AdminOp for RegisterQuery {
-    /// Queries are cached with their source queue.
     fn scope(&self) -> Scope {
-        Scope::Queue(self.source_queue.as_str().into())
+        Scope::StreamQuery {
+            name: self.name.as_str().into(),
+            source: self.source_queue.as_str().into(),
+        }
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

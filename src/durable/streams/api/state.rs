@@ -141,7 +141,7 @@ pub(crate) fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiErr
         .min(PARTITIONS_PER_PAGE);
     Ok(query::boxed(move |context| {
         let queue = source_queue(context, query_id)?;
-        let written_by_us = match filter.untouched_for_ms {
+        let updated_us_max = match filter.untouched_for_ms {
             None | Some(0) => i64::MAX,
             Some(age_ms) => context
                 .now_us()?
@@ -152,7 +152,7 @@ pub(crate) fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiErr
             &[
                 &queue.as_ref().and(query_id),
                 &after,
-                &written_by_us,
+                &updated_us_max,
                 &(limit + 1),
             ],
         )?;

@@ -85,7 +85,7 @@ export class Channel {
         continue;
       }
       try {
-        if (!connection || connection.socket.destroyed) {
+        if (!connection?.isUsable()) {
           connection = await this.brokers.connect();
           continue;
         }
@@ -115,16 +115,16 @@ export class Channel {
     let [size, count, alone] = [0, 0, false];
     for (const message of this.outbox) {
       size += message.payload.length;
-      if (message.isolation === OWN_EXCHANGE || size > BATCH_CHARACTERS) {
-        if (count) break;
-        alone = true;
-      }
+      if (count && (message.isolation === OWN_EXCHANGE || size > BATCH_CHARACTERS)) break;
+      alone = message.isolation === OWN_EXCHANGE;
       this.outbox.delete(message);
       const key = message.isolation ? message : message.queue;
       if (pushes.has(key)) pushes.get(key).push(message);
       else pushes.set(key, [message]);
       if (alone || ++count === BATCH_MESSAGES) break;
     }
+    // V8 links the discarded tables of a long-lived Set or Map, so their entries survive minor GCs.
+    if (!this.outbox.size) this.outbox = new Set();
     return { pushes: [...pushes.values()], alone };
   }
 
@@ -152,9 +152,11 @@ export class Channel {
     }
     if (this.outbox.size) this.wake();
     const body = `{"pushes":[${pushes.map(this.encodePush, this).join()}]${pop}}`;
+    const isValid = (json) =>
+      pushes.every((_, index) => json.pushes?.[index]?.status) && (!pop || json.pop?.status);
     let response;
     try {
-      response = await connection.request("POST", "exchange", body);
+      response = await connection.request("POST", "exchange", body, isValid);
     } catch (error) {
       const messages = pushes.flat();
       if ([400, 413].includes(error.status) && messages.length > (pop ? 0 : 1)) {

@@ -6,8 +6,13 @@ import tls from "node:tls";
 import { HTTPParser } from "http-parser-js";
 
 const CONNECT_TIMEOUT_MS = 2000;
-// Also closes idle connections, before the broker's idle timeout can race with a request.
-const RESPONSE_TIMEOUT_MS = 15_000;
+// The limit on silence during a request. A broker needs up to 5 s to report a frozen peer.
+const RESPONSE_TIMEOUT_MS = 6000;
+// A large request may still be in transit.
+const LARGE_REQUEST_BYTES = 64 * 1024;
+const LARGE_REQUEST_TIMEOUT_MS = 15_000;
+// Closes idle connections before the broker's idle timeout can race with a request.
+const IDLE_TIMEOUT_MS = 15_000;
 
 export class QueenError extends Error {
   constructor(code, message, status) {
@@ -87,7 +92,13 @@ class Connection {
     parser.onBody = (chunk, start, length) => chunks.push(chunk.subarray(start, start + length));
     parser.onMessageComplete = () =>
       this.finish(head, chunks.length === 1 ? chunks[0] : Buffer.concat(chunks));
-    socket.setNoDelay().setTimeout(RESPONSE_TIMEOUT_MS, () => this.close("timed out"));
+    socket.setNoDelay().setTimeout(IDLE_TIMEOUT_MS);
+    socket.on("timeout", () => {
+      if (!this.response) return this.close();
+      // After the event loop was blocked, timers run before pending input is read.
+      const { bytesRead } = socket;
+      setImmediate(() => socket.bytesRead === bytesRead && this.close("timed out"));
+    });
     socket.on("error", (error) => this.close(error.message)).on("end", () => this.close());
     socket.on("data", (data) => {
       try {
@@ -99,22 +110,34 @@ class Connection {
     });
   }
 
-  /** Resolves to the decoded response, and rejects unless the status is 200. */
-  request(method, path, body = "") {
+  /** Closes the connection if another one has given up on its broker. */
+  isUsable() {
+    if (this.index !== this.brokers.current) this.close();
+    return !this.socket.destroyed;
+  }
+
+  /** Resolves to the decoded response, and rejects unless the status is 200 and `isValid` holds. */
+  request(method, path, body = "", isValid = () => true) {
     return new Promise((resolve, reject) => {
-      this.response = { resolve, reject };
+      this.response = { resolve, reject, isValid };
+      const bytes = Buffer.byteLength(body);
+      const isLarge = bytes > LARGE_REQUEST_BYTES;
+      this.socket.setTimeout(isLarge ? LARGE_REQUEST_TIMEOUT_MS : RESPONSE_TIMEOUT_MS);
       this.socket.write(
         `${method} ${this.prefix}/api/v1/ephemeral/${path} HTTP/1.1\r\nhost: ${this.host}\r\n` +
-          `${this.brokers.headers}content-length: ${Buffer.byteLength(body)}\r\n\r\n${body}`,
+          `${this.brokers.headers}content-length: ${bytes}\r\n\r\n${body}`,
       );
     });
   }
 
   finish({ statusCode: status, shouldKeepAlive }, bytes) {
     const body = JSON.parse(bytes.toString());
+    const isValid = status === 200 ? this.response.isValid(body) : body.code;
+    if (!isValid) return this.close(`unexpected response with status ${status}`);
+    this.socket.setTimeout(IDLE_TIMEOUT_MS);
     if (status === 503) this.brokers.skip(this.index);
     if (status === 200) this.response.resolve(body);
-    else this.response.reject(new QueenError(body.code ?? "outcome_unknown", body.error, status));
+    else this.response.reject(new QueenError(body.code, body.error, status));
     this.response = null;
     if (status === 503 || !shouldKeepAlive) this.close();
   }

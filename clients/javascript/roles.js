@@ -11,9 +11,18 @@ const DEFAULT_REPLY_TTL_MS = 30_000;
 const toJson = (value) => JSON.stringify(value) ?? "null";
 const clamp = (durationMs) => Math.ceil(Math.min(Math.max(durationMs, 0), DURATION_MAX_MS));
 
+/** A handler can throw any value, including one that `String` rejects. */
+function describe(error) {
+  try {
+    return String(error?.message || error);
+  } catch {
+    return "the handler failed";
+  }
+}
+
 class Caller extends Channel {
   calls = new Map();
-  /** Calls beyond `maxPending`, which are not encoded yet. */
+  /** Calls beyond `maxPending`. */
   waiting = new Set();
   lastId = 0;
 
@@ -28,7 +37,9 @@ class Caller extends Channel {
       signal?.throwIfAborted();
       ttlMs = clamp(ttlMs);
       const expiresAt = performance.now() + ttlMs;
-      const call = { id: ++this.lastId, queue, data, ttlMs, expiresAt, signal, resolve, reject };
+      const id = ++this.lastId;
+      const payload = this.encode(data, id, ttlMs);
+      const call = { id, queue, payload, expiresAt, signal, resolve, reject };
       call.timer = setTimeout(() => this.expire(call), clamp(timeoutMs));
       signal?.addEventListener("abort", (call.abort = () => this.onFailed(call, signal.reason)));
       if (this.calls.size < this.maxPending) this.admit(call);
@@ -37,11 +48,6 @@ class Caller extends Channel {
   }
 
   admit(call) {
-    try {
-      call.payload = this.encode(call);
-    } catch (error) {
-      return this.onFailed(call, error);
-    }
     this.calls.set(call.id, call);
     this.send(call);
   }
@@ -54,6 +60,7 @@ class Caller extends Channel {
     this.outbox.delete(call);
     this.waiting.delete(call);
     if (!this.calls.delete(call.id)) return call;
+    if (!this.calls.size) this.calls = new Map(); // See `takeBatch`.
     for (const next of this.waiting) {
       if (this.calls.size >= this.maxPending) break;
       this.waiting.delete(next);
@@ -83,7 +90,7 @@ class Caller extends Channel {
 }
 
 export class Publisher extends Caller {
-  encode = (call) => toJson(call.data);
+  encode = toJson;
   demand = () => 0;
 
   onPushed(calls) {
@@ -98,7 +105,7 @@ export class Requester extends Caller {
     this.inbox = inbox;
   }
 
-  encode({ id, ttlMs, data }) {
+  encode(data, id, ttlMs) {
     return `{"id":${id},"replyTo":"${this.inbox}","timeoutMs":${ttlMs},"data":${toJson(data)}}`;
   }
 
@@ -147,7 +154,7 @@ export class Responder extends Channel {
     try {
       result = `"data":${toJson(await handler(data))}`;
     } catch (error) {
-      result = `"error":${toJson(String(error?.message || error))}`;
+      result = `"error":${toJson(describe(error))}`;
     }
     this.handlers--;
     this.send({ queue: replyTo, payload: `{"id":${toJson(id)},${result}}`, expiresAt });

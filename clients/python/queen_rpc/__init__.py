@@ -5,7 +5,7 @@ See docs/request-reply.md.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from ssl import SSLContext
 from typing import Any
 
@@ -66,13 +66,15 @@ class Client:
         """Replaces the bearer token, including that of running services and subscriptions."""
         self._brokers.set_token(token)
 
-    async def request(self, queue: str, payload: Any, timeout: float = 5) -> Any:
+    def request(self, queue: str, payload: Any, timeout: float = 5) -> Coroutine[Any, Any, Any]:
         """Sends a request at most once and returns the reply. Cancel the task to abandon it."""
-        return await self._requester.call(queue, payload, timeout, timeout)
+        return self._requester.call(queue, payload, timeout, timeout)
 
-    async def publish(self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5) -> None:
+    def publish(
+        self, queue: str, payload: Any, ttl: float = 60, timeout: float = 5
+    ) -> Coroutine[Any, Any, None]:
         """Sends a message to all subscribers, and returns when the broker has accepted it."""
-        await self._publisher.call(queue, payload, timeout, ttl)
+        return self._publisher.call(queue, payload, timeout, ttl)
 
     async def serve(
         self, queue: str, handler: Callable[[Any], Any], concurrency: int = 64

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 from dataclasses import dataclass
+from itertools import islice
 from time import monotonic
 
 from orjson import dumps
@@ -18,6 +19,8 @@ POLL_MS = 1000
 POLL_WITH_PUSHES_MS = 50
 # The broker rounds expiry times down to 100 ms.
 TTL_MARGIN_MS = 100
+# A push has one TTL if the expiry times of its messages differ by less than this.
+TTL_TOLERANCE_S = 0.01
 BACKOFF_MIN_S, BACKOFF_MAX_S = 0.02, 1
 
 # After a batch is rejected, its messages are sent separately so that each gets its own result.
@@ -39,9 +42,23 @@ class Message:
             self.result.set_exception(QueenError(error.code, error.message, error.status))
 
 
+def ttl_ms(remaining_s):
+    return max(0, remaining_s) * 1000 + TTL_MARGIN_MS
+
+
 def error_of(part):
+    if part["status"] in (200, 201):
+        return None
     code = "outcome_unknown" if part["code"] == "ephemeral_forward_failed" else part["code"]
     return QueenError(code, part["error"], part["status"])
+
+
+def parse_exchange(response, push_count, has_pop):
+    """Returns each push's error or None, the pop's error or None, and the popped payloads."""
+    push_errors = [error_of(response["pushes"][index]) for index in range(push_count)]
+    pop_error = error_of(response["pop"]) if has_pop else None
+    popped = response["pop"]["messages"] if has_pop and not pop_error else ()
+    return push_errors, pop_error, [message["payload"] for message in popped]
 
 
 class Channel:
@@ -76,7 +93,8 @@ class Channel:
 
     def send(self, message):
         self.outbox[message] = None
-        self.wake()
+        if len(self.outbox) == 1:
+            self.wake()
 
     def wake(self):
         self.wakeups[not self.polling].set()
@@ -105,12 +123,12 @@ class Channel:
                     await wakeup.wait()
                     continue
                 try:
-                    if not (connection and connection.transport):
+                    if not (connection and connection.is_usable()):
                         connection = await self.brokers.connect()
                         continue
                     await self.exchange(connection, primary)
                     self.last_error, backoff_s = None, BACKOFF_MIN_S
-                except QueenError as error:
+                except Exception as error:
                     self.on_error(error)
                     await asyncio.sleep(backoff_s * random.uniform(0.5, 1))
                     backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
@@ -123,6 +141,8 @@ class Channel:
                 connection.close()
 
     def on_error(self, error):
+        if not isinstance(error, QueenError):
+            error = QueenError("outcome_unknown", repr(error))
         if self.starting and not self.starting.done():
             self.starting.set_exception(error)
         elif not self.last_error:
@@ -135,31 +155,30 @@ class Channel:
 
     def take_batch(self):
         """Returns a list of pushes, each a list of messages, and whether a pop may join them."""
-        pushes, size, alone = {}, 0, False
-        for message in list(self.outbox)[:BATCH_MESSAGES]:
+        pushes, size = {}, 0
+        for message in list(islice(self.outbox, BATCH_MESSAGES)):
             size += len(message.payload)
-            if message.isolation == OWN_EXCHANGE or size > BATCH_BYTES:
-                if pushes:
-                    break
-                alone = True
-            del self.outbox[message]
-            if not (message.result and message.result.done()):
-                key = message if message.isolation else message.queue
-                pushes.setdefault(key, []).append(message)
-            if alone:
+            if pushes and (message.isolation == OWN_EXCHANGE or size > BATCH_BYTES):
                 break
-        return list(pushes.values()), not alone
+            del self.outbox[message]
+            if message.result and message.result.done():
+                continue
+            if message.isolation == OWN_EXCHANGE:
+                return [[message]], False
+            pushes.setdefault(message if message.isolation else message.queue, []).append(message)
+        return list(pushes.values()), True
 
     def encode_push(self, messages):
-        now, partition = monotonic(), b""
+        now, fields = monotonic(), b'"queue":%b' % messages[0].queue
         if self.partitions > 1:
-            partition = b'"partition":"%d",' % random.randrange(self.partitions)
-        items = [
-            b'{"ttlMs":%d,"payload":%b}'
-            % (max(0, message.expires_at - now) * 1000 + TTL_MARGIN_MS, message.payload)
-            for message in messages
-        ]
-        return b'{"queue":%b,%b"messages":[%b]}' % (messages[0].queue, partition, b",".join(items))
+            fields += b',"partition":"%d"' % random.randrange(self.partitions)
+        times = [message.expires_at for message in messages]
+        if (latest := max(times)) - min(times) < TTL_TOLERANCE_S:
+            fields += b',"ttlMs":%d' % ttl_ms(latest - now)
+            items = [message.payload for message in messages]
+        else:
+            items = [b'%b,"ttlMs":%d' % (m.payload, ttl_ms(m.expires_at - now)) for m in messages]
+        return b'{%b,"messages":[{"payload":%b}]}' % (fields, b'},{"payload":'.join(items))
 
     async def exchange(self, connection, primary):
         """Sends one batch. Raises QueenError if its pop fails."""
@@ -176,7 +195,9 @@ class Channel:
             return
         body = b'{"pushes":[%b]%b}' % (b",".join(map(self.encode_push, pushes)), pop)
         try:
-            response = await connection.request(b"POST", b"exchange", body)
+            push_errors, pop_error, payloads = await connection.request(
+                b"POST", b"exchange", body, lambda json: parse_exchange(json, len(pushes), pop)
+            )
         except QueenError as error:
             messages = [message for push in pushes for message in push]
             if error.status in (400, 413) and len(messages) + bool(pop) > 1:
@@ -186,16 +207,18 @@ class Channel:
             if pop:
                 raise
             return
-        for messages, part in zip(pushes, response["pushes"]):
-            if part["status"] == 201:
+        for messages, error in zip(pushes, push_errors):
+            if not error:
                 self.on_pushed(messages)
-            elif part["code"] == "queue_full" and len(messages) > 1:
+            elif error.code == "queue_full" and len(messages) > 1:
                 self.requeue(messages, OWN_PUSH)
             else:
                 for message in messages:
-                    self.on_failed(message, error_of(part))
+                    self.on_failed(message, error)
+        if pop_error:
+            raise pop_error
         if pop:
-            self.finish_poll(response["pop"])
+            self.finish_poll(payloads)
 
     def requeue(self, messages, isolation):
         for message in messages:
@@ -203,11 +226,9 @@ class Channel:
         self.outbox = dict.fromkeys(messages) | self.outbox
         self.wake()
 
-    def finish_poll(self, part):
-        if part["status"] != 200:
-            raise error_of(part)
+    def finish_poll(self, payloads):
         if self.starting and not self.starting.done():
             self.starting.set_result(None)
         self.starting, self.polling = None, False
-        for message in part["messages"]:
-            self.on_popped(message["payload"])
+        for payload in payloads:
+            self.on_popped(payload)

@@ -10,8 +10,12 @@ import httptools
 import orjson
 
 CONNECT_TIMEOUT_S = 2
-# Also closes idle connections, before the broker's idle timeout can race with a request.
-RESPONSE_TIMEOUT_S = 15
+# The limit on silence during a request. A broker needs up to 5 s to report a frozen peer.
+RESPONSE_TIMEOUT_S = 6
+# A large request may still be in transit.
+LARGE_REQUEST_BYTES, LARGE_REQUEST_TIMEOUT_S = 64 * 1024, 15
+# Closes idle connections before the broker's idle timeout can race with a request.
+IDLE_TIMEOUT_S = 15
 
 
 class QueenError(Exception):
@@ -68,7 +72,7 @@ class Brokers:
             )
             try:
                 return (await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S))[1]
-            except (OSError, asyncio.TimeoutError) as error:
+            except Exception as error:  # Includes UnicodeError for an invalid host name.
                 reason = f"cannot connect to {url.netloc}: {error!r}"
                 self.skip(index)
         raise QueenError("unavailable", reason)
@@ -95,13 +99,20 @@ class Connection(asyncio.BufferedProtocol):
         self.chunks = []
         self.on_body = self.chunks.append
         self.parser = httptools.HttpResponseParser(self)
-        self.transport = self.response = self.timer = None
-        self.active_at = monotonic()
+        self.transport = self.response = self.parse = self.timer = None
+        self.deadline = monotonic() + IDLE_TIMEOUT_S
 
-    def request(self, method, path, body=b""):
-        """Returns a future of the decoded response, which fails unless the status is 200."""
-        self.response = self.loop.create_future()
-        self.active_at = monotonic()
+    def is_usable(self):
+        """Closes the connection if another one has given up on its broker."""
+        if self.index != self.brokers.current:
+            self.close()
+        return self.transport is not None
+
+    def request(self, method, path, body=b"", parse=lambda json: json):
+        """Returns a future of the parsed response, which fails unless the status is 200."""
+        self.response, self.parse = self.loop.create_future(), parse
+        is_large = len(body) > LARGE_REQUEST_BYTES
+        self.deadline = monotonic() + (LARGE_REQUEST_TIMEOUT_S if is_large else RESPONSE_TIMEOUT_S)
         self.transport.write(
             b"%b %b/api/v1/ephemeral/%b HTTP/1.1\r\nhost: %b\r\n%bcontent-length: %d\r\n\r\n%b"
             % (method, self.prefix, path, self.host, self.brokers.headers, len(body), body)
@@ -128,9 +139,11 @@ class Connection(asyncio.BufferedProtocol):
         self.timer = self.loop.call_later(RESPONSE_TIMEOUT_S, self.check_timeout)
 
     def check_timeout(self):
-        remaining = self.active_at + RESPONSE_TIMEOUT_S - monotonic()
+        remaining = self.deadline - monotonic()
         if remaining > 0:
-            self.timer = self.loop.call_later(remaining, self.check_timeout)
+            # The next request can set an earlier deadline.
+            delay = min(remaining, RESPONSE_TIMEOUT_S)
+            self.timer = self.loop.call_later(delay, self.check_timeout)
         else:
             self.close("timed out")
 
@@ -138,6 +151,7 @@ class Connection(asyncio.BufferedProtocol):
         return self.buffer
 
     def buffer_updated(self, length):
+        self.deadline = monotonic() + RESPONSE_TIMEOUT_S
         try:
             self.parser.feed_data(self.buffer[:length])
         except httptools.HttpParserError:
@@ -147,10 +161,11 @@ class Connection(asyncio.BufferedProtocol):
     def on_message_complete(self):
         status, body = self.parser.get_status_code(), decode(b"".join(self.chunks))
         self.chunks.clear()
+        self.deadline = monotonic() + IDLE_TIMEOUT_S
         if status == 503:
             self.brokers.skip(self.index)
         if status == 200:
-            self.response.set_result(body)
+            self.response.set_result(self.parse(body))
         else:
             self.response.set_exception(QueenError(body["code"], body["error"], status))
         if status == 503 or not self.parser.should_keep_alive():

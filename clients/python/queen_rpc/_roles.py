@@ -2,7 +2,7 @@
 
 import asyncio
 import inspect
-from collections import deque
+from collections import OrderedDict, deque
 from time import monotonic
 from urllib.parse import quote
 from uuid import uuid4
@@ -12,54 +12,81 @@ from orjson import dumps
 from ._channel import BATCH_MESSAGES, Channel, Message, log
 from ._connection import QueenError, decode
 
-TTL_MAX_S = 86_400
+DURATION_MAX_S = 86_400
 DEFAULT_REPLY_TTL_MS = 30_000
+# Calls whose deadlines are in the same tick share a timer.
+TICK_S = 0.01
+
+
+def clamp(seconds):
+    return min(max(0, seconds), DURATION_MAX_S)
 
 
 class Caller(Channel):
     def __init__(self, brokers, max_pending, source=None, partitions=1):
         super().__init__(brokers, source, partitions)
-        self.slots = asyncio.Semaphore(max_pending)
+        self.max_pending = max_pending
         self.calls = {}
+        self.waiting = OrderedDict()  # Maps the messages beyond max_pending to their ids.
+        self.timers = {}  # Maps a tick to its timer and messages.
         self.last_id = 0
 
-    async def call(self, queue, payload, timeout, ttl):
-        now = monotonic()
-        if not self.slots.locked():
-            await self.slots.acquire()
-        else:
-            try:
-                await asyncio.wait_for(self.slots.acquire(), timeout)
-            except asyncio.TimeoutError:
-                raise QueenError("unavailable", "not sent: too many pending calls") from None
+    def call(self, queue, payload, timeout, ttl):
+        """Encodes the payload, which the caller may then change, and returns a coroutine."""
         self.last_id = call_id = self.last_id + 1
-        timer = self.loop.call_later(now + timeout - monotonic(), self.expire, call_id)
+        timeout, ttl = clamp(timeout), clamp(ttl)
+        return self.execute(call_id, dumps(queue), self.encode(call_id, payload, ttl), timeout, ttl)
+
+    async def execute(self, call_id, queue, payload, timeout, ttl):
+        if self.closing:
+            raise QueenError("closed", "the client is closed")
+        now = monotonic()
+        message = Message(queue, payload, now + ttl, self.loop.create_future())
+        tick = int((now + timeout) / TICK_S) + 1
+        if tick not in self.timers:
+            self.timers[tick] = self.loop.call_later(tick * TICK_S - now, self.expire, tick), set()
+        timer, due = self.timers[tick]
+        due.add(message)
+        if len(self.calls) < self.max_pending:
+            self.admit(message, call_id)
+        else:
+            self.waiting[message] = call_id
         try:
-            if self.closing:
-                raise QueenError("closed", "the client is closed")
-            ttl = min(ttl, TTL_MAX_S)
-            payload = self.encode(call_id, payload, ttl)
-            message = Message(dumps(queue), payload, now + ttl, self.loop.create_future())
-            self.calls[call_id] = message
-            self.send(message)
             return await message.result
         finally:
-            timer.cancel()
-            self.outbox.pop(self.calls.pop(call_id, None), None)
-            self.slots.release()
+            due.remove(message)
+            if not due and not timer.cancelled():
+                self.remove_timer(tick)
+            self.outbox.pop(message, None)
+            if not self.calls.pop(call_id, None):
+                self.waiting.pop(message, None)
+            elif self.waiting:
+                self.admit(*self.waiting.popitem(last=False))
 
-    def expire(self, call_id):
-        message = self.calls[call_id]
-        if message in self.outbox:
-            reason = self.last_error.message if self.last_error else "timed out"
-            message.fail(QueenError("unavailable", f"not sent: {reason}"))
-        else:
-            message.fail(QueenError("timeout", f"no response from {message.queue.decode()}"))
+    def admit(self, message, call_id):
+        self.calls[call_id] = message
+        self.send(message)
+
+    def remove_timer(self, tick):
+        timer, due = self.timers.pop(tick)
+        timer.cancel()
+        return due
+
+    def expire(self, tick):
+        for message in self.remove_timer(tick):
+            if message in self.waiting:
+                message.fail(QueenError("unavailable", "not sent: too many pending calls"))
+            elif message in self.outbox:
+                reason = self.last_error.message if self.last_error else "timed out"
+                message.fail(QueenError("unavailable", f"not sent: {reason}"))
+            else:
+                message.fail(QueenError("timeout", f"no response from {message.queue.decode()}"))
 
     async def close(self):
         self.closing = True
-        for message in self.calls.values():
+        for message in [*self.calls.values(), *self.waiting]:
             message.fail(QueenError("closed", "the client is closed"))
+        self.waiting.clear()
         self.outbox.clear()
         await self.drain()
 
@@ -116,23 +143,26 @@ class Responder(Channel):
     def on_popped(self, request):
         try:
             call_id, inbox = dumps(request["id"]), dumps(request["replyTo"])
-            ttl = min(request.get("timeoutMs", DEFAULT_REPLY_TTL_MS) / 1000, TTL_MAX_S)
+            ttl = clamp(request.get("timeoutMs", DEFAULT_REPLY_TTL_MS) / 1000)
         except (KeyError, TypeError):
             return log.warning("skipped a message that is not a request")
         reply = Message(inbox, b"", monotonic() + ttl)
         self.handlers.add(self.loop.create_task(self.respond(call_id, request.get("data"), reply)))
 
     async def respond(self, call_id, payload, reply):
+        # Remains if the handler raises a BaseException, or an exception that str() fails on.
+        field, value = b"error", b'"the handler failed"'
         try:
             result = self.handler(payload)
             if inspect.isawaitable(result):
                 result = await result
-            reply.payload = b'{"id":%b,"data":%b}' % (call_id, dumps(result))
+            field, value = b"data", dumps(result)
         except (Exception, asyncio.CancelledError) as error:
-            text = (str(error) or type(error).__name__).encode(errors="replace").decode()
-            reply.payload = b'{"id":%b,"error":%b}' % (call_id, dumps(text))
-        self.handlers.discard(asyncio.current_task(self.loop))
-        self.send(reply)
+            value = dumps((str(error) or type(error).__name__).encode(errors="replace").decode())
+        finally:
+            reply.payload = b'{"id":%b,"%b":%b}' % (call_id, field, value)
+            self.handlers.discard(asyncio.current_task(self.loop))
+            self.send(reply)
 
     def on_failed(self, message, error):
         log.warning("cannot reply to %s: %s", message.queue.decode(), error)

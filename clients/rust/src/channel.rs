@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Error;
 use crate::connection::{Brokers, Connection};
-use crate::wire::{self, Exchanged, Reply};
+use crate::wire::{self, Envelope, Popped};
 
 pub(crate) const BATCH_MESSAGES: usize = 512;
 const BATCH_BYTES: usize = 1024 * 1024;
@@ -25,7 +25,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) type Outcome = Result<Option<Box<RawValue>>, Error>;
-pub(crate) type Deliver = Box<dyn Fn(&RawValue, Permit) + Send + Sync>;
+pub(crate) type Deliver = Box<dyn Fn(Envelope<'_>, Permit) + Send + Sync>;
 
 pub(crate) enum Role {
     Publisher,
@@ -35,6 +35,7 @@ pub(crate) enum Role {
     /// Pops while it has fewer than `capacity` permits and unsent replies.
     Consumer {
         capacity: usize,
+        has_envelopes: bool,
         deliver: Deliver,
     },
 }
@@ -107,13 +108,14 @@ impl State {
                 break;
             };
             bytes += entry.get().payload.len();
-            if entry.get().isolation == Isolation::OwnExchange || bytes > BATCH_BYTES {
-                if pushes.is_empty() {
-                    return (vec![vec![entry.remove()]], false);
-                }
+            let is_alone = entry.get().isolation == Isolation::OwnExchange;
+            if !pushes.is_empty() && (is_alone || bytes > BATCH_BYTES) {
                 break;
             }
             let next = entry.remove();
+            if is_alone {
+                return (vec![vec![next]], false);
+            }
             let is_batched = |message: &Message| message.isolation == Isolation::Batched;
             match pushes.iter_mut().rfind(|push| push[0].queue == next.queue) {
                 Some(push) if is_batched(&push[0]) && is_batched(&next) => push.push(next),
@@ -315,11 +317,24 @@ impl Channel {
         }
         let body = self.encode(&pushes, demand).expect("writes to memory");
         let response = connection.request("POST", "exchange", &body).await;
-        let malformed = |error| Error::OutcomeUnknown(format!("malformed response: {error}"));
-        let response = response.and_then(|body| serde_json::from_slice(body).map_err(malformed));
-        let response: Exchanged<'_> = match response {
+        let has_envelopes = !matches!(
+            self.role,
+            Role::Consumer {
+                has_envelopes: false,
+                ..
+            }
+        );
+        let response = response.and_then(|body| {
+            wire::parse_exchange(body, has_envelopes)
+                .filter(|it| it.pushes.len() == pushes.len() && it.pop.is_some() == (demand > 0))
+                .ok_or_else(|| Error::OutcomeUnknown("malformed response".to_owned()))
+        });
+        let response = match response {
             Ok(response) => response,
             Err(error) => {
+                if let Error::OutcomeUnknown(_) = error {
+                    connection.fail_over();
+                }
                 let messages = Vec::from_iter(pushes.into_iter().flatten());
                 let is_invalid =
                     matches!(error, Error::Rejected { status, .. } if [400, 413].contains(&status));
@@ -341,7 +356,7 @@ impl Channel {
         }
         if let Some(pop) = response.pop {
             pop.check()?;
-            self.finish_poll(&pop.messages);
+            self.finish_poll(pop.messages);
         }
         Ok(())
     }
@@ -373,27 +388,38 @@ impl Channel {
     fn on_reply_failed(&self, message: &Message, error: &Error) {
         tracing::warn!(%error, inbox = message.queue, "cannot reply");
         if let Error::Rejected { .. } = error
-            && let Ok(reply) = serde_json::from_slice::<Reply<_, &RawValue>>(&message.payload)
-            && reply.error.is_none()
+            && let Ok(reply) = serde_json::from_slice::<Envelope<'_>>(&message.payload)
+            && let (Some(id), None) = (reply.id, reply.error)
         {
-            let payload = wire::error_reply(reply.id, &format!("reply rejected: {error}"));
+            let payload = wire::error_reply(id, &format!("reply rejected: {error}"));
             let queue = message.queue.clone();
             self.update(|state| state.enqueue(message.id, queue, payload, message.expires_at));
         }
     }
 
-    fn finish_poll(self: &Arc<Self>, messages: &[wire::Popped<'_>]) {
-        self.state().polling = false;
-        if let Some(starting) = self.state().starting.take() {
+    fn finish_poll(self: &Arc<Self>, messages: Vec<Popped<Envelope<'_>>>) {
+        let mut state = self.state();
+        state.polling = false;
+        if let Some(starting) = state.starting.take() {
             let _ = starting.send(Ok(()));
         }
-        for message in messages {
-            if let Role::Consumer { deliver, .. } = &self.role {
-                self.state().permits += 1;
-                deliver(message.payload, Permit(Arc::clone(self)));
-            } else if let Ok(Reply { id, data, error }) = wire::decode(Some(message.payload)) {
-                let outcome = error.map(Error::Handler).map_or(Ok(data), Err);
-                self.state().settle(id, outcome);
+        if let Role::Consumer { deliver, .. } = &self.role {
+            state.permits += messages.len();
+            drop(state);
+            for Popped { payload } in messages {
+                deliver(payload, Permit(Arc::clone(self)));
+            }
+        } else {
+            for Popped { payload: reply } in messages {
+                if let Ok(id) = wire::decode(reply.id) {
+                    let outcome = match reply.error {
+                        None => Ok(reply.data.map(RawValue::to_owned)),
+                        Some(error) => Err(Error::Handler(
+                            wire::decode(Some(error)).unwrap_or_else(|_| error.to_string()),
+                        )),
+                    };
+                    state.settle(id, outcome);
+                }
             }
         }
     }

@@ -19,8 +19,13 @@ use crate::wire::Part;
 use crate::{Error, Options};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Also retires idle connections, before the broker's idle timeout can race with a request.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The limit on silence during a request. A broker needs up to 5 s to report a frozen peer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
+/// A large request may still be in transit.
+const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const LARGE_REQUEST_BYTES: usize = 64 * 1024;
+/// Retires idle connections before the broker's idle timeout can race with a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const BUFFER_BYTES: usize = 64 * 1024;
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -114,7 +119,7 @@ impl Brokers {
             index,
             stream,
             buffer: Vec::with_capacity(BUFFER_BYTES),
-            usable_until: Instant::now() + RESPONSE_TIMEOUT,
+            usable_until: Instant::now() + IDLE_TIMEOUT,
         })
     }
 }
@@ -132,7 +137,14 @@ impl Connection<'_> {
     /// Detects a closed connection before a request is written to it and its outcome is unknown.
     pub(crate) fn is_usable(&mut self) -> bool {
         let read = pin!(self.stream.read_u8()).poll(&mut Context::from_waker(Waker::noop()));
-        read.is_pending() && Instant::now() < self.usable_until
+        let is_current = self.index == self.brokers.current.load(Relaxed);
+        is_current && read.is_pending() && Instant::now() < self.usable_until
+    }
+
+    /// Moves this connection, and the client's others, to the next broker.
+    pub(crate) fn fail_over(&mut self) {
+        self.usable_until = Instant::now();
+        self.brokers.skip(self.index);
     }
 
     /// Returns the body of a successful response.
@@ -156,18 +168,16 @@ impl Connection<'_> {
             body.len(),
         );
         self.buffer.extend_from_slice(body);
-        self.usable_until = Instant::now() + RESPONSE_TIMEOUT;
-        let result = timeout_at(self.usable_until, self.round_trip()).await;
-        let result = result.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        self.usable_until = Instant::now() + IDLE_TIMEOUT;
+        let result = self.round_trip().await;
         if matches!(result, Err(_) | Ok((500.., _))) {
-            self.usable_until = Instant::now();
-            brokers.skip(self.index);
+            self.fail_over();
         }
         let lost = |error| Error::OutcomeUnknown(format!("no response from {url}: {error}"));
         let (status, body_start) = result.map_err(lost)?;
         let body = &self.buffer[body_start..];
         if status != 200 {
-            let error = serde_json::from_slice(body).unwrap_or_default();
+            let error: Part<()> = serde_json::from_slice(body).unwrap_or_default();
             Part { status, ..error }.check()?;
         }
         Ok(body)
@@ -175,10 +185,15 @@ impl Connection<'_> {
 
     /// Replaces the request in the buffer with its response. Returns the status and body offset.
     async fn round_trip(&mut self) -> io::Result<(u16, usize)> {
-        self.stream.write_all(&self.buffer).await?;
-        self.stream.flush().await?;
+        let mut deadline = match self.buffer.len() {
+            ..=LARGE_REQUEST_BYTES => Instant::now() + RESPONSE_TIMEOUT,
+            _ => Instant::now() + LARGE_REQUEST_TIMEOUT,
+        };
+        timeout_at(deadline, self.stream.write_all(&self.buffer)).await??;
+        timeout_at(deadline, self.stream.flush()).await??;
         self.buffer.clear();
-        while self.stream.read_buf(&mut self.buffer).await? > 0 {
+        while timeout_at(deadline, self.stream.read_buf(&mut self.buffer)).await?? > 0 {
+            deadline = Instant::now() + RESPONSE_TIMEOUT;
             let mut headers = [httparse::EMPTY_HEADER; 64];
             let mut head = httparse::Response::new(&mut headers);
             let parsed = head.parse(&self.buffer).map_err(io::Error::other)?;

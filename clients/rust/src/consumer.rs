@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -16,12 +16,10 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::channel::{BATCH_MESSAGES, Channel, Deliver, Permit, Role};
-use crate::wire::{self, Reply, Request};
+use crate::wire::{self, Envelope, Reply};
 use crate::{Client, DURATION_MAX, Error, unique_name};
 
 const DEFAULT_REPLY_TTL_MS: u64 = 30_000;
-
-type RawRequest = Request<Box<RawValue>, String, Box<RawValue>>;
 
 /// A running responder. Dropping it closes it in the background.
 #[must_use = "the service stops when it is dropped"]
@@ -47,7 +45,7 @@ impl Drop for Service {
 /// A subscriber with its own consumer group. Dropping it closes it in the background.
 pub struct Subscription {
     consumer: Service,
-    received: mpsc::UnboundedReceiver<(Box<RawValue>, Permit)>,
+    received: mpsc::UnboundedReceiver<(Option<Box<RawValue>>, Permit)>,
 }
 
 impl Subscription {
@@ -57,7 +55,7 @@ impl Subscription {
     /// [`Error::Invalid`] if the message is not a `T`; it is skipped.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
         let (payload, _) = self.received.recv().await.expect("self owns the sender");
-        wire::decode(Some(&payload))
+        wire::decode(payload.as_deref())
     }
 
     /// Stops receiving and removes the consumer group.
@@ -86,22 +84,27 @@ impl Client {
         F: Future<Output = Result<R, E>> + Send,
     {
         let handler = Arc::new(handler);
-        let deliver = move |payload: &RawValue, permit| {
-            let Ok(request) = wire::decode::<RawRequest>(Some(payload)) else {
+        let deliver = move |request: Envelope<'_>, permit: Permit| {
+            let (Some(id), Some(inbox)) = (request.id, request.reply_to) else {
                 return tracing::warn!("skipped a message that is not a request");
             };
+            let ttl = Duration::from_millis(request.timeout_ms.unwrap_or(DEFAULT_REPLY_TTL_MS));
+            let expires_at = Instant::now() + ttl.min(DURATION_MAX);
+            let (id, data) = (id.to_owned(), request.data.map(RawValue::to_owned));
             let handler = Arc::clone(&handler);
             tokio::spawn(async move {
-                let reply = async {
-                    let result = handler(wire::decode(request.data.as_deref())?).await;
-                    let (id, data) = (&request.id, Some(result.map_err(Error::invalid)?));
-                    wire::encode(&Reply {
-                        id,
-                        data,
-                        error: None,
-                    })
-                };
-                respond(&request, reply, permit).await;
+                let reply = pin!(async {
+                    let result = handler(wire::decode(data.as_deref())?).await;
+                    let data = result.map_err(Error::invalid)?;
+                    wire::encode(&Reply { id: &id, data })
+                });
+                let reply = catch_panic(reply).await;
+                let reply =
+                    reply.unwrap_or_else(|error| wire::error_reply(&id, &error.to_string()));
+                // Dropping the permit wakes the channel.
+                let mut state = permit.0.state();
+                let id = state.next_id();
+                state.enqueue(id, inbox, reply, expires_at);
             });
         };
         self.consume(queue, None, concurrency, Box::new(deliver))
@@ -114,8 +117,9 @@ impl Client {
     /// Fails if the first pop does. Later failures are logged and retried.
     pub async fn subscribe(&self, queue: &str) -> Result<Subscription, Error> {
         let (sender, received) = mpsc::unbounded_channel();
-        let deliver: Deliver =
-            Box::new(move |payload, permit| drop(sender.send((payload.to_owned(), permit))));
+        let deliver: Deliver = Box::new(move |message, permit| {
+            let _ = sender.send((message.data.map(RawValue::to_owned), permit));
+        });
         let group = Some(unique_name("subscriber"));
         let consumer = self.consume(queue, group, BATCH_MESSAGES, deliver).await?;
         Ok(Subscription { consumer, received })
@@ -132,7 +136,12 @@ impl Client {
             return Err(Error::invalid("concurrency must be at least 1"));
         }
         let source = format!(r#""queue":{},"group":{}"#, json!(queue), json!(group));
-        let channel = Channel::new(Role::Consumer { capacity, deliver }, source);
+        let role = Role::Consumer {
+            capacity,
+            has_envelopes: group.is_none(),
+            deliver,
+        };
+        let channel = Channel::new(role, source);
         let (starting, started) = oneshot::channel();
         channel.state().starting = Some(starting);
         let brokers = Arc::clone(&self.brokers);
@@ -157,24 +166,12 @@ impl Client {
     }
 }
 
-/// Sends the output of `reply`, or an error reply if it fails or panics.
-async fn respond(
-    request: &RawRequest,
-    reply: impl Future<Output = Result<Vec<u8>, Error>>,
-    permit: Permit,
-) {
-    let ttl = Duration::from_millis(request.timeout_ms.unwrap_or(DEFAULT_REPLY_TTL_MS));
-    let expires_at = Instant::now() + ttl.min(DURATION_MAX);
-    let mut reply = pin!(reply);
-    let result = poll_fn(|context| {
+async fn catch_panic<T>(
+    mut reply: Pin<&mut impl Future<Output = Result<T, Error>>>,
+) -> Result<T, Error> {
+    poll_fn(|context| {
         catch_unwind(AssertUnwindSafe(|| reply.as_mut().poll(context)))
             .unwrap_or_else(|_| Poll::Ready(Err(Error::invalid("the handler panicked"))))
-    });
-    let payload = result
-        .await
-        .unwrap_or_else(|error| wire::error_reply(&request.id, &error.to_string()));
-    // Dropping the permit wakes the channel.
-    let mut state = permit.0.state();
-    let id = state.next_id();
-    state.enqueue(id, request.reply_to.clone(), payload, expires_at);
+    })
+    .await
 }

@@ -111,9 +111,9 @@ impl Client {
         let encode = |id| {
             wire::encode(&wire::Request {
                 id,
-                reply_to: &*self.inbox,
-                timeout_ms: Some(timeout.min(DURATION_MAX).as_millis() as u64),
-                data: Some(payload),
+                reply_to: &self.inbox,
+                timeout_ms: timeout.min(DURATION_MAX).as_millis() as u64,
+                data: payload,
             })
         };
         let reply = self.requester.call(queue, encode, timeout, timeout).await?;

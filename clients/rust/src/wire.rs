@@ -5,49 +5,84 @@ use serde_json::value::RawValue;
 
 use crate::Error;
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Request<Id, Name, Data> {
-    pub(crate) id: Id,
-    pub(crate) reply_to: Name,
-    pub(crate) timeout_ms: Option<u64>,
-    pub(crate) data: Option<Data>,
+pub(crate) struct Request<'a, Data> {
+    pub(crate) id: u64,
+    pub(crate) reply_to: &'a str,
+    pub(crate) timeout_ms: u64,
+    pub(crate) data: Data,
 }
 
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Reply<Id, Data> {
-    pub(crate) id: Id,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) data: Option<Data>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) error: Option<String>,
+#[derive(Serialize)]
+pub(crate) struct Reply<'a, Data> {
+    pub(crate) id: &'a RawValue,
+    pub(crate) data: Data,
+}
+
+/// A received request or reply. A published message has only `data`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Envelope<'a> {
+    #[serde(borrow)]
+    pub(crate) id: Option<&'a RawValue>,
+    pub(crate) reply_to: Option<String>,
+    pub(crate) timeout_ms: Option<u64>,
+    pub(crate) data: Option<&'a RawValue>,
+    pub(crate) error: Option<&'a RawValue>,
 }
 
 #[derive(Deserialize)]
-pub(crate) struct Exchanged<'a> {
-    #[serde(borrow)]
-    pub(crate) pushes: Vec<Part<'a>>,
-    pub(crate) pop: Option<Part<'a>>,
+pub(crate) struct Exchanged<Payload> {
+    pub(crate) pushes: Vec<Part<()>>,
+    pub(crate) pop: Option<Part<Payload>>,
 }
 
 /// The result of one push or pop, or the body of an error response.
 #[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Part<'a> {
+pub(crate) struct Part<Payload> {
+    #[serde(default)]
     pub(crate) status: u16,
+    #[serde(default)]
     pub(crate) code: String,
+    #[serde(default)]
     pub(crate) error: String,
-    #[serde(borrow)]
-    pub(crate) messages: Vec<Popped<'a>>,
+    #[serde(default = "Vec::new")]
+    pub(crate) messages: Vec<Popped<Payload>>,
 }
 
 #[derive(Deserialize)]
-pub(crate) struct Popped<'a> {
-    #[serde(borrow)]
-    pub(crate) payload: &'a RawValue,
+pub(crate) struct Popped<Payload> {
+    pub(crate) payload: Payload,
 }
 
-impl Part<'_> {
+/// Parses the response to an exchange, usually in one pass. A malformed envelope becomes empty.
+pub(crate) fn parse_exchange(body: &[u8], has_envelopes: bool) -> Option<Exchanged<Envelope<'_>>> {
+    let json = str::from_utf8(body).ok()?;
+    if has_envelopes && let Ok(response) = serde_json::from_str(json) {
+        return Some(response);
+    }
+    let Exchanged::<&RawValue> { pushes, pop } = serde_json::from_str(json).ok()?;
+    let parse = |Popped { payload }| Popped {
+        payload: if has_envelopes {
+            decode(Some(payload)).unwrap_or_default()
+        } else {
+            Envelope {
+                data: Some(payload),
+                ..Envelope::default()
+            }
+        },
+    };
+    let pop = pop.map(|part| Part {
+        status: part.status,
+        code: part.code,
+        error: part.error,
+        messages: part.messages.into_iter().map(parse).collect(),
+    });
+    Some(Exchanged { pushes, pop })
+}
+
+impl<Payload> Part<Payload> {
     pub(crate) fn check(&self) -> Result<(), Error> {
         match (self.status, self.code.as_str()) {
             (200..300, _) => Ok(()),

@@ -11,6 +11,7 @@ const released = new Promise((resolve) => (release = resolve));
 
 async function handle(data) {
   if (data === "fail") throw new Error("out of stock");
+  if (data === "panic") throw Object.create(null);
   if (data === "block") await released;
   return data;
 }
@@ -28,7 +29,9 @@ async function execute({ op, queue, data, timeoutMs }, signal) {
     token: () => client.setToken(data),
     release,
   };
-  return { Ok: (await operations[op]()) ?? null };
+  const result = operations[op]();
+  if (Array.isArray(data)) data.length = 0;
+  return { Ok: (await result) ?? null };
 }
 
 for await (const line of createInterface({ input: process.stdin })) {

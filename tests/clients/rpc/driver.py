@@ -8,6 +8,10 @@ import sys
 from queen_rpc import Client, QueenError
 
 
+class UnprintableError(Exception):
+    __str__ = None
+
+
 async def main(urls, ca=None, maxPending=1024, **options):
     tls = ca and ssl.create_default_context(cadata=ca)
     client = Client(urls, tls=tls, max_pending=maxPending, **options)
@@ -16,6 +20,8 @@ async def main(urls, ca=None, maxPending=1024, **options):
     async def handle(data):
         if data == "fail":
             raise ValueError("out of stock")
+        if data == "panic":
+            raise UnprintableError
         if data == "block":
             await released.wait()
         return data
@@ -23,7 +29,10 @@ async def main(urls, ca=None, maxPending=1024, **options):
     async def execute(op, queue, data, timeoutMs):
         match op:
             case "request":
-                return await client.request(queue, data, timeoutMs / 1000)
+                reply = client.request(queue, data, timeoutMs / 1000)
+                if isinstance(data, list):
+                    data.clear()
+                return await reply
             case "publish":
                 await client.publish(queue, data, timeout=timeoutMs / 1000)
             case "serve":

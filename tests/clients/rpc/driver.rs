@@ -1,8 +1,9 @@
 //! Controls a client in any language, so that each test covers all libraries.
 //!
 //! A driver reads lines of `[[tag, command], ...]`, starts the commands of a line together, and
-//! writes `[tag, outcome]` for each. Its handler echoes the payload, except that it fails on "fail"
-//! and waits for a `release` command on "block".
+//! writes `[tag, outcome]` for each. Its handler echoes the payload, except that it fails on "fail",
+//! fails without a usable message on "panic", and waits for a `release` command on "block". Where
+//! the language allows it, a driver empties an array payload as soon as it has made the request.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};

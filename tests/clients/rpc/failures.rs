@@ -1,6 +1,6 @@
 //! Rejections, malformed messages, credentials and broker failures.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use super::*;
@@ -103,7 +103,13 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
     });
 }
 
-/// Accepts a connection and returns its request, up to the end of the pushed messages.
+fn fake_broker() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    (listener, url)
+}
+
+/// Accepts a connection and returns its first request.
 fn accept(listener: &TcpListener) -> (TcpStream, String) {
     let mut accepted = None;
     listener.set_nonblocking(true).unwrap();
@@ -111,19 +117,81 @@ fn accept(listener: &TcpListener) -> (TcpStream, String) {
         accepted = listener.accept().ok();
         accepted.is_some()
     });
-    let (stream, mut bytes) = (accepted.unwrap().0, Vec::new());
+    let (stream, mut text) = (accepted.unwrap().0, String::new());
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    BufReader::new(&stream)
-        .read_until(b']', &mut bytes)
-        .unwrap();
-    (stream, String::from_utf8(bytes).unwrap())
+    let mut reader = BufReader::new(&stream);
+    while !text.ends_with("\r\n\r\n") {
+        assert!(reader.read_line(&mut text).unwrap() > 0);
+    }
+    let (_, length) = text.rsplit_once("content-length: ").unwrap();
+    let mut body = reader.take(length.trim().parse().unwrap());
+    body.read_to_string(&mut text).unwrap();
+    (stream, text)
+}
+
+fn respond(mut stream: &TcpStream, status: u16, body: &Value) {
+    let body = body.to_string();
+    let head = format!("HTTP/1.1 {status} \r\ncontent-length: {}", body.len());
+    write!(stream, "{head}\r\n\r\n{body}").unwrap();
+}
+
+#[test]
+fn large_request_does_not_interrupt_polling() {
+    each_language(|language| {
+        let (listener, url) = fake_broker();
+        let mut client = Driver::new(language, json!({"urls": [url]}));
+        client.start(command("request", "large", "x".repeat(1_100_000)));
+        assert!(accept(&listener).1.contains(r#""pop":{"queue":"_inbox."#));
+    });
+}
+
+#[test]
+fn client_fails_over_from_an_invalid_host_and_malformed_responses() {
+    let broker = broker();
+    let empty_pop = json!({"status": 200, "messages": []});
+    let responses = [
+        (200, json!({})),
+        (404, json!({})),
+        (200, json!({"pushes": [{"status": 201}]})),
+        (200, json!({"pushes": [], "pop": empty_pop})),
+    ];
+    each_language(|language| {
+        for (status, body) in &responses {
+            let ((listener, url), queue) = (fake_broker(), broker.queue("echo"));
+            let urls = ["http://broker..example", &url, &broker.url()];
+            let mut client = Driver::new(language, json!({"urls": urls}));
+            let tag = client.start(request(&queue, 1));
+            let (stream, _) = accept(&listener);
+            respond(&stream, *status, body);
+            assert_eq!(client.wait(tag), "outcome_unknown");
+            client.run("serve", &queue.name, 1);
+            assert_eq!(client.call(request(&queue, 2)), 2);
+        }
+    });
+}
+
+#[test]
+fn frozen_broker_is_abandoned_by_all_connections() {
+    let broker = broker();
+    each_language(|language| {
+        let ((listener, url), queue) = (fake_broker(), broker.queue("events"));
+        let mut client = Driver::new(language, json!({"urls": [url, broker.url()]}));
+        let published = client.start(command("publish", &queue.name, 1));
+        let (idle, _) = accept(&listener);
+        respond(&idle, 200, &json!({"pushes": [{"status": 201}]}));
+        client.outcome(published).unwrap();
+        // Shorter than the timeouts for large requests and idle connections.
+        let code = client.call(request(&queue, 2).timeout_ms(14_000));
+        assert_eq!(code, "outcome_unknown");
+        client.run("publish", &queue.name, 3);
+        assert_eq!(take(&queue), 3);
+    });
 }
 
 #[test]
 fn unanswered_poll_does_not_delay_calls_and_its_loss_is_reported() {
     each_language(|language| {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (listener, url) = fake_broker();
         let mut client = Driver::new(language, json!({"urls": [url], "tenant": "acme"}));
         let first = client.start(command("request", "first", ()));
         let (mut poll, text) = accept(&listener);
@@ -143,21 +211,18 @@ fn unanswered_poll_does_not_delay_calls_and_its_loss_is_reported() {
 #[test]
 fn failed_forwarding_is_an_unknown_outcome() {
     each_language(|language| {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (listener, url) = fake_broker();
         let mut client = Driver::new(language, json!({"urls": [url]}));
         let tag = client.start(command("request", "remote", ()));
         let push =
             json!({"status": 503, "code": "ephemeral_forward_failed", "error": "no response"});
         let pop = json!({"status": 200, "messages": []});
-        let body = json!({"acks": [], "pushes": [push], "pop": pop}).to_string();
-        let (mut stream, _) = accept(&listener);
-        write!(
-            stream,
-            "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        )
-        .unwrap();
+        let (stream, _) = accept(&listener);
+        respond(
+            &stream,
+            200,
+            &json!({"acks": [], "pushes": [push], "pop": pop}),
+        );
         assert_eq!(client.wait(tag), "outcome_unknown");
     });
 }

@@ -88,8 +88,8 @@ fn every_requester_works_with_every_responder() {
             }
             let (code, message) = client.outcome(failing).unwrap_err();
             assert_eq!([code, message], ["handler_error", "out of stock"]);
+            assert_eq!(client.call(request(queue, "panic")), "handler_error");
         }
-        assert_eq!(client.call(request(&queues[0], "panic")), "handler_error");
     });
 }
 
@@ -163,6 +163,38 @@ fn calls_wait_for_a_slot_and_cancellation_frees_it() {
         reply(&take(queue));
         assert_eq!(client.wait(tags[1]), 4);
     });
+}
+
+#[test]
+fn payload_is_encoded_before_the_call_waits_for_a_slot() {
+    each_client(json!({"maxPending": 1}), |client, queue| {
+        client.run("serve", &queue.name, 1);
+        let tags = client.start_all((0..3).map(|number| request(queue, [number])));
+        for (number, tag) in tags.into_iter().enumerate() {
+            assert_eq!(client.wait(tag), json!([number]));
+        }
+    });
+}
+
+#[test]
+fn batched_requests_keep_their_own_ttl() {
+    each_client(json!({}), |client, queue| {
+        client.start_all([7_200_000, 200_000].map(|ms| request(queue, ms).timeout_ms(ms)));
+        wait_for_pending(queue, 2);
+        let popped = queue.get(&queue.pop_target("batch=2")).json();
+        let [long, short] = [0, 1].map(|index| popped["messages"][index]["expiresAt"].as_str());
+        assert!(long.unwrap() > short.unwrap(), "{popped}");
+    });
+}
+
+#[test]
+fn python_library_passes_its_own_checks() {
+    let broker = broker();
+    let checks = std::process::Command::new(python())
+        .arg(script_dir().join("rpc/python_checks.py"))
+        .args([&broker.url(), &broker.queue("echo").name])
+        .status();
+    assert!(checks.unwrap().success());
 }
 
 #[test]

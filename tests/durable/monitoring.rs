@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 use crate::fixture::{Fixture, durable_broker, wait_until_connected};
 use crate::support::token::{SECRET, bearer, bearer_with};
-use crate::support::{Broker, BrokerBuilder, Client, Server, eventually_within};
+use crate::support::{
+    Broker, BrokerBuilder, Client, Database, Server, eventually, eventually_within,
+};
 
 /// On a busy machine, the backlog sampler pauses for up to two minutes.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -87,6 +89,25 @@ fn start_upload(broker: &Broker) -> Client {
     client
 }
 
+/// Waits until the leader stores its clock without counting that as a transaction.
+fn wait_until_idle(broker: &Broker, database: &Database) {
+    let mut session = database.client();
+    let mut checkpoint_us = || -> i64 {
+        let sql = "SELECT max(engine_us) FROM queen.engine_state";
+        session.query_one(sql, &[]).unwrap().get(0)
+    };
+    let transactions = || family_sums(broker)["queen_engine_transactions"];
+    eventually("idle commits are not counted", || {
+        let before = transactions();
+        // The first checkpoint has been recorded by the time the second is stored.
+        for _ in 0..2 {
+            let previous_us = checkpoint_us();
+            eventually("a checkpoint is stored", || checkpoint_us() > previous_us);
+        }
+        transactions() == before
+    });
+}
+
 /// The metrics that still have their initial value.
 struct Unmoved<'a>(&'a Broker, BTreeMap<String, f64>);
 
@@ -115,6 +136,7 @@ fn every_metric_moves() {
     let builder = durable_broker(&database).set("QUEEN_SHARDS", 2);
     let broker = builder.clone().start();
     wait_until_connected(&broker);
+    wait_until_idle(&broker, &database);
     let mut unmoved = Unmoved(&broker, family_sums(&broker));
     let on_restart = ["queen_engine_sessions", "queen_leader_changes"];
     let on_outage = [

@@ -115,7 +115,9 @@ impl Leader {
         }
         let mut batch = self.scheduler.plan(now_us);
         let mut committed = Ok(());
-        if batch.needs_commit() || now_us >= self.idle_commit_us {
+        // Read first, because the checkpoint also counts as a write.
+        let has_work = batch.needs_commit();
+        if has_work || now_us >= self.idle_commit_us {
             let writes = &mut batch.pending.writes;
             writes.clock_us =
                 (now_us - self.checkpoint_us >= CLOCK_CHECKPOINT_US).then(|| self.now_us());
@@ -125,7 +127,7 @@ impl Leader {
             if let (Ok(()), Some(clock_us)) = (&committed, writes.clock_us) {
                 self.checkpoint_us = clock_us;
             }
-            if committed.is_ok() && batch.needs_commit() {
+            if committed.is_ok() && has_work {
                 status
                     .commit_us
                     .record(started.elapsed().as_micros() as u64, 1);

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::fixture::{Queue, address};
-use crate::support::encode;
+use crate::support::{encode, eventually};
 
 #[test]
 fn message_detail_tracks_status() {
@@ -125,6 +125,73 @@ fn messages_are_sorted_and_filtered() {
     );
     queue.dead_letter_all("g");
     assert_eq!(numbers(&list("&status=dead_letter")), [4]);
+}
+
+/// Follows `nextOffset`, and returns the transaction ids on each page.
+fn pages(queue: &Queue, listing: &str) -> Vec<Vec<u64>> {
+    let (mut pages, mut offset) = (Vec::new(), json!(0));
+    while !offset.is_null() {
+        let path = format!("{listing}&queue={}&offset={offset}", encode(&queue.name));
+        let page = queue.get(&path).expect(200);
+        let id = |row: &Value| row["transactionId"].as_str().unwrap().parse().unwrap();
+        pages.push(
+            page["messages"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(id)
+                .collect(),
+        );
+        offset = page["nextOffset"].clone();
+    }
+    pages
+}
+
+#[test]
+fn pages_of_simultaneous_messages_do_not_overlap() {
+    let queue = Queue::configured(json!({}));
+    let item = |number: u64| {
+        let [partition, id] = [number / 3, number].map(|number| number.to_string());
+        json!({"queue": queue.name, "partition": partition, "transactionId": id})
+    };
+    let push = |numbers: std::ops::Range<u64>| {
+        let items = Value::from_iter(numbers.map(item));
+        queue.post("push", &json!({"items": items})).expect(201);
+    };
+    push(0..120);
+    let all = pages(&queue, "messages?limit=120").concat();
+    assert_eq!(all.len(), 120);
+    assert_eq!(pages(&queue, "messages?limit=7").concat(), all);
+
+    // Messages after the end of the range must not count towards the page.
+    let newest = || {
+        let path = format!("messages?limit=1&queue={}", encode(&queue.name));
+        queue.get(&path).expect(200)["messages"][0]["createdAt"].take()
+    };
+    let (first, mut next) = (newest(), 120);
+    eventually("the clock advances", || {
+        push(next..next + 30);
+        next += 30;
+        newest() != first
+    });
+    let to = newest();
+    push(next..next + 60);
+    let listing = format!("messages?limit=7&to={}", to.as_str().unwrap());
+    assert!(pages(&queue, &listing).concat().ends_with(&all));
+}
+
+#[test]
+fn pages_continue_after_the_byte_limit() {
+    let queue = Queue::configured(json!({}));
+    for id in ["1", "2", "3"] {
+        let item =
+            json!({"queue": queue.name, "transactionId": id, "payload": "x".repeat(4 << 20)});
+        queue.post("push", &json!({"items": [item]})).expect(201);
+    }
+    queue.dead_letter_all("g");
+    for listing in ["messages?", "messages?status=dead_letter", "dlq?"] {
+        assert_eq!(pages(&queue, listing), [vec![3, 2], vec![1]], "{listing}");
+    }
 }
 
 #[test]

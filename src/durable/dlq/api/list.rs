@@ -16,11 +16,14 @@ use crate::limits::READ_BYTES_MAX;
 const LIMIT_DEFAULT: i64 = 100;
 
 #[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 struct DeadLetterList<'a> {
     messages: Vec<DeadLetterView<'a>>,
     pagination: Pagination,
     /// Matches on all pages.
     total: i64,
+    /// The `offset` of the next page, if there is one.
+    next_offset: Option<i64>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -105,10 +108,12 @@ pub(crate) fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiE
         for row in &rows {
             messages.extend(decode_row(context, row)?);
         }
+        let (total, end) = (rows[0].try_get("total")?, offset + messages.len() as i64);
         Ok(JsonResponse::ok(&DeadLetterList {
             messages,
             pagination: Pagination { limit, offset },
-            total: rows[0].try_get("total")?,
+            total,
+            next_offset: (end < total).then_some(end),
         }))
     }))
 }

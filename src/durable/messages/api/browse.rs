@@ -3,7 +3,6 @@
 //! Messages have no stored status. It is derived from the cursors of the queue's consumer groups
 //! and from the dead-letter table.
 
-use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,21 +41,35 @@ struct MessageFilter {
 }
 
 #[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 struct MessageList<'a> {
     messages: Vec<MessageView<'a>>,
     mode: ConsumptionMode,
     /// The number of messages on this page.
     total: usize,
+    /// The `offset` of the next page, if there is one.
+    next_offset: Option<i64>,
+}
+
+/// A message whose segment has not been read.
+struct Position {
+    segment: SegmentKey,
+    segment_bytes: i64,
+    offset: i64,
 }
 
 /// `GET /api/v1/messages`: messages created from `from` until just before `to`, newest first.
 ///
-/// At most [`MESSAGES_SCAN_MAX`] messages and about [`READ_BYTES_MAX`] bytes are scanned, so a
-/// `status` filter can miss older matches.
+/// At most [`MESSAGES_SCAN_MAX`] messages are scanned, so a `status` filter can miss older matches.
+/// A page ends early once it reaches [`READ_BYTES_MAX`].
 pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let filter = MessageFilter::parse(request)?;
     Ok(query::boxed(move |context| {
-        let scanned = filter.scan(context)?;
+        let from_us = match filter.from_us {
+            Some(from_us) => from_us,
+            None => context.now_us()? - RANGE_DEFAULT_US,
+        };
+        let scanned = filter.scan(context, from_us)?;
         let ids: BTreeSet<i64> = scanned
             .iter()
             .map(|message| message.segment.partition_id)
@@ -72,29 +85,77 @@ pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             }
         }
 
-        let messages: Vec<_> = scanned
+        let is_dead_letter =
+            |segment: SegmentKey, offset| dead_letters.contains(&(segment.partition_id, offset));
+        let has_status = |position: &&Position| {
+            let &&Position {
+                segment, offset, ..
+            } = position;
+            partitions
+                .get(&segment.partition_id)
+                .is_some_and(|partition| {
+                    filter.status.is_none_or(|status| {
+                        let groups = partition.progress(offset);
+                        status
+                            == MessageStatus::across_groups(
+                                &groups,
+                                is_dead_letter(segment, offset),
+                            )
+                    })
+                })
+        };
+        let matching = scanned.iter().filter(has_status);
+        let remaining = Vec::from_iter(matching.skip(filter.offset as usize));
+        let page = &remaining[..page_len(&remaining).min(filter.limit as usize)];
+
+        let messages: Vec<_> = read_messages(context, page)?
             .into_iter()
-            .filter_map(|message| {
-                let id = message.segment.partition_id;
-                let is_dead_letter = dead_letters.contains(&(id, message.offset));
-                Some(MessageView::new(
-                    context,
-                    message,
-                    partitions.get(&id)?,
-                    is_dead_letter,
-                ))
+            // A segment that was replayed from the spool may begin before the range.
+            .filter(|message| message.record.created_us >= from_us)
+            .map(|message| {
+                let partition = &partitions[&message.segment.partition_id];
+                let is_dead_letter = is_dead_letter(message.segment, message.offset);
+                MessageView::new(context, message, partition, is_dead_letter)
             })
-            .filter(|view| filter.status.is_none_or(|status| view.status == status))
-            .skip(filter.offset as usize)
-            .take(filter.limit as usize)
             .collect();
         let cursors = partitions.values().flat_map(|partition| &partition.cursors);
         Ok(JsonResponse::ok(&MessageList {
             total: messages.len(),
+            next_offset: (page.len() < remaining.len()).then(|| filter.offset + page.len() as i64),
             messages,
             mode: ConsumptionMode::from_cursors(cursors),
         }))
     }))
+}
+
+/// Counts the leading messages, up to the end of the segment that reaches [`READ_BYTES_MAX`].
+fn page_len(positions: &[&Position]) -> usize {
+    let mut bytes = 0;
+    let fits = |run: &&[&Position]| {
+        let preceding_bytes = bytes;
+        bytes += run[0].segment_bytes;
+        preceding_bytes < READ_BYTES_MAX
+    };
+    let runs = positions.chunk_by(|a, b| a.segment == b.segment);
+    runs.take_while(fits).map(<[_]>::len).sum()
+}
+
+/// Omits messages that have been deleted since the scan.
+fn read_messages(
+    context: &mut QueryContext<'_>,
+    positions: &[&Position],
+) -> QueryResult<Vec<LocatedMessage>> {
+    let mut keys = Vec::from_iter(positions.iter().map(|position| position.segment));
+    keys.dedup();
+    let mut stored: BTreeMap<_, _> = read_segments(context, &keys)?
+        .iter()
+        .flatten()
+        .flat_map(Segment::messages)
+        .map(|message| ((message.segment.partition_id, message.offset), message))
+        .collect();
+    let take =
+        |position: &&Position| stored.remove(&(position.segment.partition_id, position.offset));
+    Ok(positions.iter().filter_map(take).collect())
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -144,15 +205,13 @@ impl MessageFilter {
         Ok(filter)
     }
 
-    /// Returns the newest messages that match every filter except `status`, newest first.
-    fn scan(&self, context: &mut QueryContext<'_>) -> QueryResult<Vec<LocatedMessage>> {
-        let from_us = match self.from_us {
-            Some(from_us) => from_us,
-            None => context.now_us()? - RANGE_DEFAULT_US,
-        };
+    /// Returns the newest messages that match every filter except `status`, ordered by the time of
+    /// their segment, then by partition and offset.
+    fn scan(&self, context: &mut QueryContext<'_>, from_us: i64) -> QueryResult<Vec<Position>> {
         let count = match self.status {
             Some(_) => MESSAGES_SCAN_MAX,
-            None => self.limit + self.offset,
+            // One more shows whether there is a next page.
+            None => MESSAGES_SCAN_MAX.min(self.limit + self.offset + 1),
         };
         let rows = context.query(
             include_str!("../sql/newest_segments.sql"),
@@ -167,34 +226,23 @@ impl MessageFilter {
                 &count,
             ],
         )?;
-        let mut keys = Vec::new();
-        let mut bytes = 0;
+        let mut positions = Vec::new();
         for row in &rows {
-            keys.push(SegmentKey {
+            let segment = SegmentKey {
                 partition_id: row.try_get("partition_id")?,
                 base_offset: row.try_get("base_offset")?,
-            });
-            bytes += row.try_get::<_, i64>("bytes")?;
-            if bytes >= READ_BYTES_MAX {
-                break;
-            }
+            };
+            let segment_bytes = row.try_get("bytes")?;
+            let offsets =
+                segment.base_offset..segment.base_offset + row.try_get::<_, i64>("count")?;
+            positions.extend(offsets.rev().map(|offset| Position {
+                segment,
+                segment_bytes,
+                offset,
+            }));
         }
-        let range_us = from_us..self.to_us.unwrap_or(i64::MAX);
-        let mut messages: Vec<_> = read_segments(context, &keys)?
-            .iter()
-            .flatten()
-            .flat_map(Segment::messages)
-            .filter(|message| range_us.contains(&message.record.created_us))
-            .collect();
-        messages.sort_by_key(|message| {
-            Reverse((
-                message.record.created_us,
-                message.segment.partition_id,
-                message.offset,
-            ))
-        });
-        messages.truncate(count as usize);
-        Ok(messages)
+        positions.truncate(count as usize);
+        Ok(positions)
     }
 }
 
@@ -320,6 +368,15 @@ struct PartitionInfo {
     /// The database time, against which leases expire.
     now_us: i64,
     cursors: Vec<GroupCursor>,
+}
+
+impl PartitionInfo {
+    fn progress(&self, offset: i64) -> Vec<GroupProgress<'_>> {
+        let cursors = self.cursors.iter();
+        cursors
+            .map(|cursor| cursor.progress(offset, self.now_us))
+            .collect()
+    }
 }
 
 struct GroupCursor {
@@ -528,11 +585,7 @@ impl<'a> MessageView<'a> {
             offset,
             record,
         } = message;
-        let groups: Vec<_> = partition
-            .cursors
-            .iter()
-            .map(|cursor| cursor.progress(offset, partition.now_us))
-            .collect();
+        let groups = partition.progress(offset);
         let named_groups = || groups.iter().filter(|group| group.name != QUEUE_MODE_GROUP);
         let queue_mode = groups.iter().find(|group| group.name == QUEUE_MODE_GROUP);
         let lease_expiries = groups.iter().filter_map(|group| group.lease_expires_at);

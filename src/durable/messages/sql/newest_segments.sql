@@ -1,5 +1,5 @@
 -- Lists the newest segments in a time range until they contain N messages. The newest N messages can
--- only be in the N most recently written partitions.
+-- only be in the N most recently written partitions. `count` excludes messages from the end time on.
 -- $1 tenant, $2 queue, $3 partition, $4 namespace, $5 task, $6 from (us), $7 to (us), $8 N
 WITH candidates AS MATERIALIZED (
   SELECT part.id, newest.created_us
@@ -19,23 +19,25 @@ WITH candidates AS MATERIALIZED (
     AND newest.created_us >= $6::bigint
 ), chosen AS MATERIALIZED (
   -- With an end time, the newest partitions may have no message in range, so all are scanned.
-  SELECT candidates.id FROM candidates
-  ORDER BY candidates.created_us DESC LIMIT CASE WHEN $7::bigint IS NULL THEN $8::bigint END
+  SELECT candidates.id, coalesce((
+    SELECT queen.durable_offset_at(candidates.id, $7::bigint) WHERE $7::bigint IS NOT NULL
+  ), 9223372036854775807) AS end_offset
+  FROM candidates
+  ORDER BY candidates.created_us DESC, candidates.id DESC
+  LIMIT CASE WHEN $7::bigint IS NULL THEN $8::bigint END
 )
-SELECT candidate.partition_id, candidate.base_offset, candidate.created_us, candidate.bytes
+SELECT candidate.partition_id, candidate.base_offset, candidate.count, candidate.bytes
 FROM (
   SELECT recent.*, sum(recent.count) OVER (
     ORDER BY recent.created_us DESC, recent.partition_id DESC, recent.base_offset DESC
   ) - recent.count AS preceding_total
   FROM chosen
   CROSS JOIN LATERAL (
-    SELECT segment.partition_id, segment.base_offset, segment.created_us, segment.count::bigint AS count,
+    SELECT segment.partition_id, segment.base_offset, segment.created_us,
+           least(segment.count, chosen.end_offset - segment.base_offset) AS count,
            octet_length(segment.payload)::bigint AS bytes
     FROM queen.durable_segment AS segment
-    WHERE segment.partition_id = chosen.id AND segment.base_offset <= coalesce((
-      -- The first segment that ends at or after the end time may still start before it.
-      SELECT queen.durable_offset_at(chosen.id, $7::bigint) WHERE $7::bigint IS NOT NULL
-    ), 9223372036854775807)
+    WHERE segment.partition_id = chosen.id AND segment.base_offset < chosen.end_offset
     ORDER BY segment.base_offset DESC LIMIT $8::bigint
   ) AS recent
   WHERE recent.created_us >= $6::bigint

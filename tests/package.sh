@@ -46,6 +46,9 @@ done
 sed "s|^ExecStart=|&$root/usr/bin/|" "$root/usr/lib/systemd/system/queen.service" >"$dir/queen.service"
 systemd-analyze verify --recursive-errors=no "$dir/queen.service"
 
+# `queen backup` cannot reach a socket in the unit's private /tmp.
+grep -qx RuntimeDirectory=queen "$dir/queen.service"
+
 "$root/usr/bin/queen" --help >"$dir/help"
 for setting in $(sed -n 's/^#\([A-Z_]*\)=.*/\1/p' "$root/etc/queen/queen.env"); do
   grep -qw "$setting" "$dir/help"

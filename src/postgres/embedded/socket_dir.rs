@@ -13,8 +13,7 @@ use super::error::EmbeddedError;
 /// Size of `sun_path` in unix(7), excluding the terminator.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// Tried in order.
-const PARENT_DIRS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+const TEMP_DIRS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 
 const NAME_PREFIX: &str = "queen-";
 
@@ -22,14 +21,25 @@ pub(super) fn socket_path(dir: &Path, port: u16) -> PathBuf {
     dir.join(format!(".s.PGSQL.{port}"))
 }
 
+/// In order of preference. A systemd service's runtime directory comes first, because tools such
+/// as `queen backup` cannot reach the service's private `/tmp`.
+fn parent_dirs() -> Vec<String> {
+    let runtime_dirs = std::env::var("RUNTIME_DIRECTORY").unwrap_or_default();
+    let runtime_dirs = runtime_dirs.split(':').filter(|dir| dir.starts_with('/'));
+    runtime_dirs.chain(TEMP_DIRS).map(String::from).collect()
+}
+
 /// Creates a directory that only `account` can access.
 pub(super) fn create(account: &Account) -> Result<PathBuf, EmbeddedError> {
     let mut last_error = io::Error::from(io::ErrorKind::NotFound);
-    for parent in PARENT_DIRS {
+    let parents = parent_dirs();
+    for parent in &parents {
         let name = format!("{NAME_PREFIX}{}", uuid::Uuid::new_v4().simple());
         let path = Path::new(parent).join(name);
         let bytes = socket_path(&path, super::PORT).as_os_str().as_bytes().len();
-        assert!(bytes <= SOCKET_PATH_BYTES_MAX);
+        if bytes > SOCKET_PATH_BYTES_MAX {
+            continue;
+        }
         // Fails if the path exists, so another user cannot plant the directory.
         let created = DirBuilder::new().mode(0o700).create(&path);
         match created.and_then(|()| account.chown(&path)) {
@@ -38,7 +48,7 @@ pub(super) fn create(account: &Account) -> Result<PathBuf, EmbeddedError> {
         }
     }
     Err(EmbeddedError::NoSocketDir {
-        tried: PARENT_DIRS.join(", "),
+        tried: parents.join(", "),
         err: last_error,
     })
 }
@@ -46,11 +56,12 @@ pub(super) fn create(account: &Account) -> Result<PathBuf, EmbeddedError> {
 /// Removes a socket directory. The path may come from an untrusted file, so anything that does not
 /// look like a result of [`create`] is left alone.
 pub(super) fn remove(dir: &Path, account: &Account) {
-    let parent = dir.parent().and_then(Path::to_str);
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
     let metadata = fs::symlink_metadata(dir);
     let is_owned = metadata.is_ok_and(|entry| entry.is_dir() && entry.uid() == account.uid);
-    let has_known_parent = parent.is_some_and(|parent| PARENT_DIRS.contains(&parent));
+    let has_known_parent = parent_dirs()
+        .iter()
+        .any(|parent| dir.parent() == Some(Path::new(parent)));
     if !is_owned || !has_known_parent || !name.starts_with(NAME_PREFIX) {
         return;
     }

@@ -10,6 +10,6 @@ venv=$PWD/target/playwright
 [ -d "$venv" ] || python3 -m venv "$venv"
 "$venv/bin/python" -m pip install --quiet --disable-pip-version-check playwright==1.66.1
 
-export JWT_ENABLED=true JWT_SECRET=a-secret-for-the-dashboard-test-only
+export QUEEN_TENANCY_HEADER=on JWT_ENABLED=true JWT_SECRET=a-secret-for-the-dashboard-test-only
 source tests/support/broker.sh
-"$venv/bin/python" tests/clients/dashboard.py "$url" "$(target/debug/queen token admin)" target/dashboard
+"$venv/bin/python" tests/clients/dashboard.py "$url" target/debug/queen target/dashboard

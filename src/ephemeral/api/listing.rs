@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::options::OptionsView;
+use super::options::{DeclaredOptionsView, OptionsView};
 use super::pop::clamped_param;
 use super::{bad_request, schema};
 use crate::api::openapi::{Doc, Tag};
@@ -109,6 +109,7 @@ impl Listing {
 
 /// See [`QueueRow`] for the meaning of the fields.
 #[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 #[schemars(rename = "EphemeralQueue")]
 pub(super) struct QueueView<'a> {
     queue: &'a str,
@@ -120,6 +121,9 @@ pub(super) struct QueueView<'a> {
     groups: u64,
     drops: DropCounts,
     options: OptionsView,
+    /// The options as configured, without defaults and policies. Absent for an implicit queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    declared_options: Option<DeclaredOptionsView>,
 }
 
 impl<'a> From<&'a QueueRow> for QueueView<'a> {
@@ -133,6 +137,7 @@ impl<'a> From<&'a QueueRow> for QueueView<'a> {
             groups: row.groups,
             drops: row.drops,
             options: OptionsView::rounded(&row.options),
+            declared_options: row.declared.as_ref().map(Into::into),
         }
     }
 }

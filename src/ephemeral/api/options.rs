@@ -1,11 +1,11 @@
-//! The JSON form of a queue's effective options, as returned by `configure` and the listing.
+//! The JSON forms of a queue's options, as returned by `configure` and the listing.
 
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Number;
 
 use crate::api::write_json::thousandths;
-use crate::ephemeral::types::{EffectiveOptions, Policy};
+use crate::ephemeral::types::{EffectiveOptions, Policy, QueueOptions, WindowBuffer};
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -29,26 +29,65 @@ struct WindowView {
     count: u64,
 }
 
+impl From<WindowBuffer> for WindowView {
+    fn from(WindowBuffer { ms, count }: WindowBuffer) -> WindowView {
+        WindowView { ms, count }
+    }
+}
+
+fn policy_name(policy: Policy) -> &'static str {
+    match policy {
+        Policy::Reject => "reject",
+        Policy::DropOldest => "dropOldest",
+    }
+}
+
+/// Valid as the `options` of a `configure` request. Null selects the default.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "DeclaredEphemeralOptions")]
+pub(super) struct DeclaredOptionsView {
+    max_bytes: Option<u64>,
+    max_length: Option<u64>,
+    policy: &'static str,
+    ttl_ms: Option<u64>,
+    queue_expires_ms: Option<u64>,
+    group_expires_ms: Option<u64>,
+    lease_seconds: Option<u64>,
+    retry_limit: Option<u64>,
+    window_buffer: WindowView,
+}
+
+impl From<&QueueOptions> for DeclaredOptionsView {
+    fn from(options: &QueueOptions) -> DeclaredOptionsView {
+        DeclaredOptionsView {
+            max_bytes: options.max_bytes,
+            max_length: options.max_length,
+            policy: policy_name(options.policy),
+            ttl_ms: options.ttl_ms,
+            queue_expires_ms: options.queue_expires_ms,
+            group_expires_ms: options.group_expires_ms,
+            lease_seconds: options.lease_ms.map(|ms| ms / 1_000),
+            retry_limit: options.retry_limit,
+            window_buffer: options.window_buffer.into(),
+        }
+    }
+}
+
 impl OptionsView {
     /// Seconds may be fractional, and `ttlSeconds` is null without a TTL.
     pub(super) fn exact(options: &EffectiveOptions) -> OptionsView {
         OptionsView {
             max_bytes: options.max_bytes,
             max_length: options.max_length,
-            policy: match options.policy {
-                Policy::Reject => "reject",
-                Policy::DropOldest => "dropOldest",
-            },
+            policy: policy_name(options.policy),
             ttl_seconds: options.ttl_ms.map(thousandths),
             ttl_ms: options.ttl_ms,
             queue_expires_ms: options.queue_expires_ms,
             group_expires_ms: options.group_expires_ms,
             lease_seconds: thousandths(options.lease_ms),
             retry_limit: options.retry_limit,
-            window_buffer: WindowView {
-                ms: options.window_buffer.ms,
-                count: options.window_buffer.count,
-            },
+            window_buffer: options.window_buffer.into(),
         }
     }
 

@@ -75,6 +75,7 @@ fn row(queue: &str) -> QueueRow {
             retry: 7,
         },
         options: OPTIONS,
+        declared: None,
     }
 }
 

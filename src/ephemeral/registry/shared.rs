@@ -27,7 +27,7 @@ pub enum DropCause {
 pub struct Configuration {
     pub tier: Tier,
     /// The options of the declaration, to which changed policies are applied.
-    pub(super) declared: Option<Box<QueueOptions>>,
+    pub declared: Option<Box<QueueOptions>>,
     pub effective: EffectiveOptions,
 }
 

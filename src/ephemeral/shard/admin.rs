@@ -321,6 +321,7 @@ impl Shard {
                 groups: shared.group_count() as u64,
                 drops: shared.drops(),
                 options: configuration.effective,
+                declared: configuration.declared.as_deref().copied(),
             }
         };
         let rows = queues.iter().map(row).collect();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{Command, EffectiveOptions, Incarnation, MessageTtl, QueueRef};
+use super::{Command, EffectiveOptions, Incarnation, MessageTtl, QueueOptions, QueueRef};
 use crate::types::{Charge, MonoTime, RequestError, TenantId};
 
 /// The result of a [`Command`].
@@ -188,6 +188,8 @@ pub struct QueueRow {
     pub groups: u64,
     pub drops: DropCounts,
     pub options: EffectiveOptions,
+    /// The options of the declaration, without defaults and policies.
+    pub declared: Option<QueueOptions>,
 }
 
 /// A queue's backlog.

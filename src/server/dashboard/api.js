@@ -3,6 +3,8 @@
 import { useEffect, useLayoutEffect, useState } from "./vendor/preact.js";
 
 const REFRESH_MS = 2000;
+const PAUSE_MS_MAX = 10_000;
+const TIMEOUT_MS = 60_000;
 
 /** A template tag that escapes its values for a URL. */
 export const url = (parts, ...values) => String.raw(parts, ...values.map(encodeURIComponent));
@@ -17,33 +19,39 @@ const keepIntegers = (_, value, context) =>
     ? JSON.rawJSON(context.source)
     : value;
 
-export const parseJson = (text) => JSON.parse(text, keepIntegers);
+export function parseJson(text) {
+  try {
+    return JSON.parse(text, keepIntegers);
+  } catch {
+    // A reviver overflows the stack on a deeply nested payload.
+    return JSON.parse(text);
+  }
+}
 
 /** A path without a leading slash is below /api/v1. Errors have the HTTP `status`. */
-export async function call(method, path, body) {
+export async function call(method, path, body, timeoutMs = TIMEOUT_MS) {
   const { token, tenant } = sessionStorage;
   const headers = {
     ...(token && { authorization: `Bearer ${token}` }),
     ...(tenant && { "x-queen-tenant": tenant }),
   };
+  const notResponding = () => Promise.reject(new Error("The broker is not responding."));
   const response = await fetch(path.startsWith("/") ? `.${path}` : `api/v1/${path}`, {
     method,
     headers,
     body: JSON.stringify(body),
-  }).catch(() => {
-    throw new Error("The broker is not responding.");
-  });
-  const json = await response
-    .text()
-    .then(parseJson)
-    .catch(() => ({}));
-  if (response.ok) return json;
+    signal: AbortSignal.timeout(timeoutMs),
+  }).catch(notResponding);
+  const text = await response.text().catch(notResponding);
+  if (response.ok) return parseJson(text);
+  // A proxy's error page is not JSON.
+  const json = await new Response(text).json().catch(() => ({}));
   throw Object.assign(new Error(json.detail ?? json.error ?? `HTTP ${response.status}`), {
     status: response.status,
   });
 }
 
-export const get = (path) => call("GET", path);
+export const get = (path, timeoutMs) => call("GET", path, undefined, timeoutMs);
 
 export const emit = (name, detail) => dispatchEvent(new CustomEvent(name, { detail }));
 
@@ -69,8 +77,8 @@ export function usePolling(load, inputs = []) {
           (error) => ({ error }),
         );
         if (active) setResult(next);
-        // A slow query keeps the database busy for at most a tenth of the time.
-        const pauseMs = Math.max(REFRESH_MS, 9 * (performance.now() - started));
+        // Slow queries are repeated less often, to limit the load on the database.
+        const pauseMs = Math.min(Math.max(REFRESH_MS, 9 * (performance.now() - started)), PAUSE_MS_MAX);
         await new Promise((resolve) => setTimeout(() => requestAnimationFrame(resolve), pauseMs));
       }
     })();

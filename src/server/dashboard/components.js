@@ -62,10 +62,10 @@ export function Listing({ load, field, byOffset, ...table }) {
     () => load({ limit: PAGE_ROWS, [byOffset ? "offset" : "after"]: cursor }),
     [cursor],
   );
-  if (!data) return html`<${Pending} error=${error} />`;
-  const rows = field ? data[field] : data;
-  const next = byOffset ? rows.length === PAGE_ROWS && (cursor ?? 0) + PAGE_ROWS : data.nextAfter;
-  return html`<${Table} rows=${rows} ...${table} />
+  const rows = field ? data?.[field] : data;
+  // A bare array does not say where the next page starts.
+  const next = field ? (data?.nextAfter ?? data?.nextOffset) : rows?.length === PAGE_ROWS && (cursor ?? 0) + PAGE_ROWS;
+  return html`${data ? html`<${Table} rows=${rows} ...${table} />` : html`<${Pending} error=${error} />`}
     ${
       (next || cursor) &&
       html`<div class="toolbar end">
@@ -90,14 +90,22 @@ export function useSearch(label) {
   ];
 }
 
+function stringify(value, indent) {
+  try {
+    return JSON.stringify(value, null, indent);
+  } catch {
+    return "(nested too deeply to show)";
+  }
+}
+
 export function Payload({ value = null }) {
   const [open, setOpen] = useState(false);
   const clip = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
-  const text = JSON.stringify(value);
+  const text = stringify(value);
   if (text.length <= PREVIEW_CHARS) return html`<code>${text}</code>`;
   return html`<details onToggle=${(event) => setOpen(event.target.open)}>
     <summary><code>${clip(text, PREVIEW_CHARS)}</code></summary>
-    ${open && html`<pre>${clip(JSON.stringify(value, null, 2), PAYLOAD_CHARS_MAX)}</pre>`}
+    ${open && html`<pre>${clip(stringify(value, 2), PAYLOAD_CHARS_MAX)}</pre>`}
   </details>`;
 }
 
@@ -138,7 +146,7 @@ export const SignIn = ({ label }) => html`<${Action} label=${label} run=${({ tok
   Object.assign(sessionStorage, { token: token.trim(), tenant: tenant.trim() });
   emit("session-change");
 }}>
-  <label>Token<input name="token" type="password" autocomplete="off" defaultValue=${sessionStorage.token} /></label>
-  <label>Tenant<input name="tenant" placeholder="UUID" defaultValue=${sessionStorage.tenant} /></label>
+  <label>Token<input name="token" type="password" pattern="[ -~]*" title="ASCII characters only" autocomplete="off" defaultValue=${sessionStorage.token} /></label>
+  <label>Tenant<input name="tenant" placeholder="UUID" pattern="[ -~]*" title="ASCII characters only" defaultValue=${sessionStorage.tenant} /></label>
   <p class="muted">Leave a field empty if the broker does not use it. Clear both to sign out.</p>
 <//>`;

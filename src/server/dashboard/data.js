@@ -4,6 +4,9 @@ import { html } from "./vendor/preact.js";
 import { call, get, url, withQuery } from "./api.js";
 import { Action, Header, Listing, Payload, time, useSearch } from "./components.js";
 
+/** The broker lists only this many of the newest messages. */
+const MESSAGES_MAX = 2000;
+
 const payload = (row) => (row.payloadAvailable ? html`<${Payload} value=${row.data} />` : "unavailable");
 
 /** A column that links to each row's queue, unless the table is about one queue. */
@@ -33,9 +36,12 @@ export const Groups = ({ queue }) => html`<${Listing} byOffset
 
 export function Messages({ queue }) {
   const [partition, search] = useSearch("Partition");
-  return html`<div class="toolbar">${search}<span class="muted">Up to 2,000 messages, newest first</span></div>
+  const from = new Date(0).toISOString();
+  const load = ({ offset = 0, limit }) =>
+    get(withQuery("messages", { queue, partition, from, offset, limit: Math.min(limit, MESSAGES_MAX - offset) }));
+  return html`<div class="toolbar">${search}<span class="muted">Up to ${MESSAGES_MAX.toLocaleString()} messages, newest first</span></div>
     <${Listing} key=${partition} byOffset field="messages"
-      load=${(page) => get(withQuery("messages", { queue, partition, from: new Date(0).toISOString(), ...page }))}
+      load=${load}
       columns=${{ Created: (row) => time(row.createdAt), Partition: "partition", "Transaction id": "transactionId", Status: "status", Payload: payload }}
       empty="No stored messages." />`;
 }

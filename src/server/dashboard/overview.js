@@ -6,12 +6,15 @@ import { Header, Pending, Stats, Table } from "./components.js";
 
 const COLORS = ["#3b82f6", "#10b981", "#f59e0b", "#ef4444", "#8b5cf6", "#06b6d4"];
 const CHART_HEIGHT = 170;
+/** The route does not wait for the database, so a slow response means that the broker hangs. */
+const HEALTH_TIMEOUT_MS = 5000;
 const AXIS = { stroke: "#7b8494", grid: { stroke: "#7b849422", width: 1 }, ticks: { show: false } };
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
+/** The series of a point's message rates, or of those of one queue class. */
 const rates = (queueClass) =>
   Object.fromEntries(
-    ["pushed", "popped", "acked"].map((verb) => [verb, (point) => point[queueClass][`${verb}PerSecond`]]),
+    ["pushed", "popped", "acked"].map((verb) => [verb, (point) => (point[queueClass] ?? point)[`${verb}PerSecond`]]),
   );
 
 /** `series` maps labels to functions of a point. */
@@ -20,7 +23,10 @@ function Chart({ title, points, series }) {
   const plot = useRef();
   useLayoutEffect(() => {
     const size = () => ({ width: container.current.clientWidth, height: CHART_HEIGHT });
-    const value = (chart, hovered, index) => compact.format(hovered ?? chart.data[index]?.at(-1) ?? 0);
+    const value = (chart, hovered, index, position) => {
+      const shown = position == null ? chart.data[index]?.at(-1) : hovered;
+      return shown == null ? "–" : compact.format(shown);
+    };
     const lines = Object.keys(series).map((label, index) => ({
       label,
       value,
@@ -52,8 +58,17 @@ function Chart({ title, points, series }) {
   return html`<section class="card"><h3>${title}</h3><div ref=${container} /></section>`;
 }
 
+/** A token that is bound to a tenant may read only that tenant's series. */
+function TenantChart() {
+  const { data, error } = usePolling(() => get("status/analytics?interval=second"));
+  if (!data) return html`<${Pending} error=${error} />`;
+  if (!data.dataPoints.length) return html`<p class="card empty">No recent durable traffic.</p>`;
+  return html`<div class="charts"><${Chart} title="Durable messages/s" points=${data.dataPoints} series=${rates()} /></div>`;
+}
+
 function Charts() {
   const { data, error } = usePolling(() => get("analytics/system-metrics?interval=second"));
+  if (error?.status === 403) return html`<${TenantChart} />`;
   const points = data?.replicas[0].timeSeries;
   if (!points?.length) return html`<${Pending} error=${error} />`;
   const charts = {
@@ -90,9 +105,10 @@ function Members() {
 }
 
 export function Overview() {
-  const { data: health } = usePolling(() => get("/health"));
+  const { data: health, error } = usePolling(() => get("/health", HEALTH_TIMEOUT_MS));
+  if (error) return html`<${Header} title="Overview" /><${Pending} error=${error} />`;
   const stats = health && {
-    Status: health.status,
+    Status: html`<span class=${health.status === "healthy" ? "good" : "bad"}>${health.status}</span>`,
     Database: health.database,
     Role: health.role ?? "standalone",
     "Spooled messages": health.buffered ?? 0,

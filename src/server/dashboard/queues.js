@@ -19,6 +19,12 @@ const arrayListing = (queue, field, table) => html`<${Listing} byOffset ...${tab
 const pick = (object, keep) =>
   Object.fromEntries(Object.entries(object).filter(([name, value]) => keep(name, value)));
 
+/** The options of an implicit queue, as `configure` accepts them. */
+const undeclared = ({ policy, ttlSeconds, ...rest }) => ({
+  ...Object.fromEntries(Object.keys(rest).map((name) => [name, null])),
+  policy,
+});
+
 const CLASSES = {
   durable: {
     title: "Durable queues",
@@ -68,9 +74,10 @@ const CLASSES = {
     async load(queue) {
       const [row] = (await get(url`ephemeral/queues?limit=1&prefix=${queue}`)).queues;
       if (row?.queue !== queue) throw new Error("The queue does not exist, or was removed while idle.");
-      const { options, depth, bytes, drops } = row;
+      const { options, declaredOptions, depth, bytes, drops } = row;
       return {
-        options,
+        // Saving the effective options would copy defaults and policies into the queue.
+        options: declaredOptions ?? undeclared(options),
         stats: {
           Depth: depth,
           Bytes: bytes,
@@ -133,7 +140,7 @@ export function Queue({ section, name, tab = "Partitions" }) {
       <${Push} section=${section} queue=${name} />
       <${Action} label="Configure" run=${(form) => configure(name, parseJson(form.options), options)}>
         <label>Options (JSON)<textarea name="options" rows="18">${JSON.stringify(options, null, 2)}</textarea></label>
-        <p class="muted">A shorter TTL also applies to stored messages.</p>
+        <p class="muted">${section === "ephemeral" && "Null selects the default. "}Policies can lower these values. A shorter TTL also applies to stored messages.</p>
       <//>
       <${Action} label="Delete queue" destructive run=${() => remove(name).then(() => (location.hash = `#/${section}`))}>
         <p>The queue <b>${name}</b> will be deleted with all its messages and groups.</p>

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde_json::value::RawValue;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -11,20 +11,21 @@ use super::args::{
     DlqCommand, GrantCommand, GroupCommand, KvCommand, PolicyCommand, QueueCommand, TimerCommand,
 };
 use super::client::{Client, escape};
-use super::output::{self, Column, confirm};
+use super::json::{self, Json};
+use super::output::{self, Column, Rows, confirm};
 use super::{CliError, CliResult};
 
 const PAGE_ROWS: usize = 1_000;
 
 impl Client {
-    fn show(&self, response: CliResult<Value>) -> CliResult {
+    fn show(&self, response: CliResult<Json>) -> CliResult {
         output::object(&self.options, &response?)
     }
 
     /// The protocol reports a missing item with status 200 and a false `flag`.
     fn remove(&self, path: &str, flag: &str, item: &str) -> CliResult {
         match self.delete(path)? {
-            response if response[flag] == false => {
+            response if json::decode(&response, &format!("/{flag}")) == Some(false) => {
                 Err(CliError::NotFound(format!("no such {item}")))
             }
             response => self.show(Ok(response)),
@@ -45,26 +46,29 @@ impl Client {
         &self,
         key: &str,
         columns: &[Column],
-        fetch: impl Fn(Option<&str>) -> CliResult<Value>,
+        fetch: impl Fn(Option<&str>) -> CliResult<Json>,
     ) -> CliResult {
-        let mut page = Value::Null;
-        while page.is_null() || page["nextAfter"].is_string() {
-            page = fetch(page["nextAfter"].as_str())?;
-            output::rows(&self.options, elements(&page[key]), columns)?;
-        }
-        Ok(())
-    }
-
-    fn list_by_offset(&self, path: &str, pointer: &str, columns: &[Column]) -> CliResult {
-        for offset in (0..).step_by(PAGE_ROWS) {
-            let page: Value = self.get(&format!("{path}&limit={PAGE_ROWS}&offset={offset}"))?;
-            let rows = elements(page.pointer(pointer).unwrap_or_default());
-            output::rows(&self.options, rows, columns)?;
-            if rows.len() < PAGE_ROWS {
-                break;
+        let (mut rows, mut after) = (Rows::new(&self.options, columns), None::<String>);
+        loop {
+            let page = fetch(after.as_deref())?;
+            rows.add(json::at(&page, &format!("/{key}")))?;
+            after = json::decode(&page, "/nextAfter");
+            if after.is_none() {
+                return rows.finish();
             }
         }
-        Ok(())
+    }
+
+    /// Reads until a page is empty, because a byte limit can shorten any page.
+    fn list_by_offset(&self, path: &str, pointer: &str, columns: &[Column]) -> CliResult {
+        let (mut rows, mut offset) = (Rows::new(&self.options, columns), 0);
+        loop {
+            let page: Json = self.get(&format!("{path}&limit={PAGE_ROWS}&offset={offset}"))?;
+            match rows.add(json::at(&page, pointer))? {
+                0 => return rows.finish(),
+                count => offset += count,
+            }
+        }
     }
 
     pub(super) fn queue_path(&self, queue: &str) -> String {
@@ -133,7 +137,13 @@ pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {
             ],
         ),
         QueueCommand::Show { queue } if ephemeral => {
-            client.show(client.get(&format!("ephemeral/queues/{}/depth", escape(&queue))))
+            let name = escape(&queue);
+            let mut depth: Value = client.get(&format!("ephemeral/queues/{name}/depth"))?;
+            let listing: Value = client.get(&format!("ephemeral/queues?limit=1&prefix={name}"))?;
+            if listing["queues"][0]["queue"] == queue {
+                depth["options"] = listing["queues"][0]["options"].clone();
+            }
+            output::object(&client.options, &depth)
         }
         QueueCommand::Show { queue } => client.show(client.get(&client.queue_path(&queue))),
         QueueCommand::Configure { queue, settings } => {
@@ -164,7 +174,7 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
             let depth: Value = client.get(&format!("ephemeral/queues/{}/depth", escape(&queue)))?;
             output::rows(
                 &client.options,
-                elements(&depth["groups"]),
+                &depth["groups"],
                 &[
                     ("GROUP", "/group"),
                     ("PENDING", "/pending"),
@@ -237,16 +247,28 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
     };
     let progress = output::progress("{spinner} {human_pos} dead letters", 0);
     // Without this bound, messages that fail again would be replayed forever.
-    let now = client.get::<Value>("resources/overview")?["timestamp"].take();
-    loop {
-        let step: Value = client.call(method, path, json!({"queue": queue, "to": now}))?;
-        progress.inc(step[counter].as_u64().unwrap_or(0));
-        if step["more"] != true || step[counter] == 0 {
-            let total = progress.position();
-            drop(progress);
-            return client.show(Ok(json!({counter: total})));
+    if let Some(to) = dead_letters_end(client, &queue)? {
+        loop {
+            let step: Value = client.call(method, path, json!({"queue": queue, "to": to}))?;
+            progress.inc(step[counter].as_u64().unwrap_or(0));
+            if step["more"] != true || step[counter] == 0 {
+                break;
+            }
         }
     }
+    let total = progress.position();
+    drop(progress);
+    output::object(&client.options, &json!({counter: total}))
+}
+
+/// The millisecond after the failure of the queue's newest dead letter, if it has any.
+fn dead_letters_end(client: &Client, queue: &str) -> CliResult<Option<String>> {
+    let page: Json = client.get(&format!("dlq?limit=1&queue={}", escape(queue)))?;
+    let newest = json::decode::<[Json; 1]>(&page, "/messages");
+    Ok(newest.and_then(|[newest]| {
+        let failed_at: Timestamp = json::decode::<&str>(&newest, "/failedAt")?.parse().ok()?;
+        Some((failed_at + SignedDuration::from_millis(1)).to_string())
+    }))
 }
 
 pub(super) fn kv(client: &Client, command: KvCommand) -> CliResult {
@@ -259,7 +281,7 @@ pub(super) fn kv(client: &Client, command: KvCommand) -> CliResult {
             |after| client.post("resources/kv/list", json!({"namespace": namespace, "prefix": prefix, "after": after, "limit": PAGE_ROWS})),
         ),
         KvCommand::Get { namespace, key } => {
-            let row: HashMap<String, Box<RawValue>> = client.get(&path(&namespace, &key))?;
+            let row: HashMap<String, Json> = client.get(&path(&namespace, &key))?;
             output::json_line(row.get("value").ok_or(CliError::NotFound("no such key".to_owned()))?)
         }
         KvCommand::Put { namespace, key, value, ttl } => {
@@ -292,10 +314,8 @@ pub(super) fn timer(client: &Client, command: TimerCommand) -> CliResult {
                 "op": "schedule", "queue": queue, "timerKey": key, "delayMs": delay.as_millis() as u64,
                 "txn": Uuid::now_v7().to_string(), "payload": BASE64_STANDARD.encode(payload.get()),
             });
-            output::object(
-                &client.options,
-                &client.post("timers", json!([timer]))?["results"][0],
-            )
+            let response: Value = client.post("timers", json!([timer]))?;
+            output::object(&client.options, &response["results"][0])
         }
         TimerCommand::Cancel { queue, key } => client.remove(
             &format!("timers/{}/{}", escape(&queue), escape(&key)),

@@ -57,7 +57,7 @@ pub(super) enum Command {
     Push(PushArgs),
     /// Print messages, then acknowledge them
     Pop(PopArgs),
-    /// Print new messages without taking them from other consumers
+    /// Print new messages without taking them from other groups; consumes an ephemeral queue that has no group
     Tail(TailArgs),
     /// Send a request to an ephemeral queue and print the reply
     Request(RequestArgs),
@@ -91,6 +91,22 @@ pub(super) enum Command {
     Restore { file: PathBuf },
     /// Print a completion script
     Completions { shell: clap_complete::Shell },
+}
+
+impl Command {
+    /// Whether the command would act on durable data in spite of `--ephemeral`.
+    pub(super) fn rejects_ephemeral(&self) -> bool {
+        matches!(
+            self,
+            Command::Dlq(_)
+                | Command::Kv(_)
+                | Command::Timer(_)
+                | Command::Policy(_)
+                | Command::Group(GroupCommand::Seek { .. })
+                | Command::Backup { .. }
+                | Command::Restore { .. }
+        )
+    }
 }
 
 #[derive(Subcommand)]
@@ -285,10 +301,12 @@ pub(super) fn json(text: &str) -> Result<Box<RawValue>, String> {
 }
 
 pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
-    let parsed = text.parse::<jiff::SignedDuration>().ok();
-    parsed
+    let days = jiff::SpanRelativeTo::days_are_24_hours();
+    text.parse::<jiff::Span>()
+        .and_then(|span| span.to_duration(days))
+        .ok()
         .and_then(|signed| signed.try_into().ok())
-        .ok_or("expected a duration such as 500ms, 30s or 2h")
+        .ok_or("expected a duration such as 500ms, 30s, 2h or 7d")
 }
 
 /// A value that is not JSON is a string.

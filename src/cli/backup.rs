@@ -1,47 +1,61 @@
 //! `backup` and `restore`: run `pg_dump` and `pg_restore` on the broker's database.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{Read, Seek};
 use std::ops::ControlFlow;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+use std::thread;
 use std::time::Duration;
 
+use super::signals::Signals;
 use super::{CliError, CliResult, output};
 use crate::config::{Config, DatabaseChoice};
-use crate::postgres::{ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in};
+use crate::postgres::{ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in, lacks_cluster};
 use crate::server::startup::{connect_options, embedded_config};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const ADVANCE_IDS_SQL: &str = "SELECT queen.advance_ids()";
 
+/// The dump receives its final name only once it is complete and on disk.
 pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
+    let check_unused = || match fs::symlink_metadata(path) {
+        Ok(_) => Err(failed(format!("{} exists", path.display()))),
+        Err(_) => Ok(()),
+    };
+    check_unused()?;
     let database = Database::open(config, false)?;
+    let mut partial = std::path::absolute(path)?;
+    partial.as_mut_os_string().push(".partial");
     // The dump contains every payload and the cluster secret.
     let file = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(path);
-    let mut file =
-        file.map_err(|error| failed(format!("cannot create {}: {error}", path.display())))?;
-    let mut dump = || {
+        .open(&partial);
+    let file =
+        file.map_err(|error| failed(format!("cannot create {}: {error}", partial.display())))?;
+    let dump = || {
         let arguments = [
             "--format=custom",
             "--schema=queen",
             "--exclude-table-data=queen.broker",
         ];
-        let mut tool = database.spawn("pg_dump", &arguments)?;
         let progress = output::progress("{spinner} {bytes} written, {elapsed}", 0);
-        io::copy(
-            &mut progress.wrap_read(tool.stdout.take().expect("piped")),
-            &mut file,
+        database.run(
+            database
+                .command("pg_dump", &arguments)
+                .stdout(file.try_clone()?),
+            || progress.set_position(position(&file)),
         )?;
-        finish(tool)?;
-        Ok(file.sync_all()?)
+        file.sync_all()?;
+        check_unused()?;
+        fs::rename(&partial, path)?;
+        Ok(File::open(partial.parent().expect("an absolute path"))?.sync_all()?)
     };
-    dump().inspect_err(|_| drop(fs::remove_file(path)))
+    dump().inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
 pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
@@ -49,38 +63,30 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
         .map_err(|error| failed(format!("cannot open {}: {error}", path.display())))?;
     let database = Database::open(config, true)?;
     // The transaction starts with CREATE SCHEMA, so it cannot change existing data.
-    let mut tool = database.spawn(
-        "pg_restore",
-        &[
-            "--single-transaction",
-            "--no-owner",
-            "--no-privileges",
-            "--dbname=",
-        ],
-    )?;
+    let arguments = [
+        "--single-transaction",
+        "--no-owner",
+        "--no-privileges",
+        "--dbname=",
+    ];
     let progress = output::progress(
         "{wide_bar} {bytes}/{total_bytes}, {elapsed}",
         file.metadata()?.len(),
     );
-    let copied = io::copy(
-        &mut progress.wrap_read(file),
-        &mut tool.stdin.take().expect("piped"),
+    let restored = database.run(
+        database
+            .command("pg_restore", &arguments)
+            .stdin(file.try_clone()?),
+        || progress.set_position(position(&file)),
     );
-    finish(tool).map_err(|error| failed(format!("nothing was restored; the target must be a new data directory or a database without the queen schema: {error}")))?;
-    let advanced = database
-        .spawn("psql", &["--no-psqlrc", "--command", ADVANCE_IDS_SQL])
-        .and_then(finish);
-    advanced.map_err(|error| failed(format!("the data was restored, but KV versions would repeat; run {ADVANCE_IDS_SQL} before you start a broker: {error}")))?;
-    Ok(copied.map(drop)?)
+    restored.map_err(|error| failed(format!("nothing was restored: {error} (a restore needs a complete backup, and a new data directory or a database without the queen schema)")))?;
+    let mut psql = database.command("psql", &["--no-psqlrc", "--command", ADVANCE_IDS_SQL]);
+    database.run(&mut psql, || ()).map_err(|error| failed(format!("the data was restored, but KV versions would repeat; run {ADVANCE_IDS_SQL} before you start a broker: {error}")))
 }
 
-fn finish(tool: Child) -> CliResult {
-    let output = tool.wait_with_output()?;
-    output
-        .status
-        .success()
-        .then_some(())
-        .ok_or_else(|| failed(String::from_utf8_lossy(&output.stderr)))
+/// The progress of a tool, which shares the file's offset.
+fn position(mut file: &File) -> u64 {
+    file.stream_position().unwrap_or(0)
 }
 
 fn failed(error: impl ToString) -> CliError {
@@ -91,12 +97,16 @@ struct Database {
     options: ConnectOptions,
     /// Empty if the tools are to be found on the `PATH`.
     bin_dir: PathBuf,
-    /// An embedded server that no broker is using. It runs until this is dropped.
-    server: Option<EmbeddedPostgres>,
+    _server: Option<TemporaryServer>,
+    signals: Signals,
 }
+
+/// An embedded server that no broker is using. It runs until this is dropped.
+struct TemporaryServer(EmbeddedPostgres);
 
 impl Database {
     fn open(config: &Config, may_create: bool) -> CliResult<Database> {
+        let signals = Signals::catch()?;
         let embedded = match &config.durable.choice {
             DatabaseChoice::Off { reason, .. } => {
                 return Err(failed(format!("there is no database: {reason}")));
@@ -107,7 +117,8 @@ impl Database {
                 return Ok(Database {
                     options: connect_options(settings)?,
                     bin_dir,
-                    server: None,
+                    _server: None,
+                    signals,
                 });
             }
         };
@@ -121,50 +132,74 @@ impl Database {
                 data_dir.display()
             ))
         };
-        if !may_create && !data_dir.exists() {
+        if !may_create && lacks_cluster(&data_dir) {
             return Err(missing());
         }
         let mut server = match EmbeddedPostgres::open(embedded) {
             Err(EmbeddedError::Locked { .. }) => None,
-            opened => Some(opened.map_err(failed)?),
+            opened => Some(TemporaryServer(opened.map_err(failed)?)),
         };
-        if let Some(server) = &mut server {
+        if let Some(TemporaryServer(server)) = &mut server {
             let _progress = output::progress("{spinner} starting PostgreSQL", 0);
             server
-                .start(&mut |_| ControlFlow::Continue(()))
+                .start(&mut |_| match signals.interrupted() {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
+                })
                 .map_err(failed)?;
         }
         let options = ConnectOptions::for_embedded(&address_in(&data_dir).ok_or_else(missing)?);
         Ok(Database {
             options,
             bin_dir,
-            server,
+            _server: server,
+            signals,
         })
     }
 
-    fn spawn(&self, tool: &str, arguments: &[&str]) -> CliResult<Child> {
+    fn command(&self, tool: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.bin_dir.join(tool));
         command
             .arg("--no-password")
             .args(arguments)
-            .envs(self.options.libpq_environment());
-        let child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn();
-        child.map_err(|error| {
+            .envs(self.options.libpq_environment())
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        command
+    }
+
+    /// Runs a tool until it exits or a signal arrives, and calls `tick` meanwhile.
+    fn run(&self, command: &mut Command, tick: impl Fn()) -> CliResult {
+        let mut tool = command.spawn().map_err(|error| {
+            let name = command.get_program().display();
             failed(format!(
-                "cannot run {tool}: {error}; install the PostgreSQL client tools"
+                "cannot run {name}: {error}; install the PostgreSQL client tools"
             ))
-        })
+        })?;
+        let mut stderr = tool.stderr.take().expect("piped");
+        let errors = thread::spawn(move || {
+            let mut bytes = Vec::new();
+            let _ = stderr.read_to_end(&mut bytes);
+            String::from_utf8_lossy(&bytes).into_owned()
+        });
+        while tool.try_wait()?.is_none() {
+            if self.signals.interrupted() {
+                tool.kill()?;
+            }
+            tick();
+            thread::sleep(POLL_INTERVAL);
+        }
+        match tool.wait()?.success() {
+            true => Ok(()),
+            false if self.signals.interrupted() => Err(failed("interrupted")),
+            false => Err(failed(errors.join().expect("a panic aborts").trim())),
+        }
     }
 }
 
-impl Drop for Database {
+impl Drop for TemporaryServer {
     fn drop(&mut self) {
-        if let Some(server) = &mut self.server {
-            server.stop(STOP_TIMEOUT);
-        }
+        self.0.stop(STOP_TIMEOUT);
     }
 }

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::args::BenchArgs;
 use super::client::Client;
-use super::messages::catch_signals;
+use super::signals::Signals;
 use super::{CliResult, output};
 
 const OPERATIONS: [&str; 3] = ["push", "pop", "ack"];
@@ -20,13 +20,13 @@ pub(super) fn run(client: &Client, args: &BenchArgs) -> CliResult {
         "{wide_bar} {human_pos}/{human_len} messages, {eta} left",
         args.messages,
     );
-    let interrupted = catch_signals()?;
+    let signals = Signals::catch()?;
     let connection = || {
         let (client, queue) = (
             Client::new(client.options.clone()),
             format!("bench-{}", Uuid::new_v4()),
         );
-        let latencies = cycle(&client, &queue, args, &progress, &interrupted);
+        let latencies = cycle(&client, &queue, args, &progress, &signals);
         let elapsed = progress.elapsed();
         let deleted = client.delete(&client.queue_path(&queue));
         latencies.and_then(|latencies| deleted.map(|_| (latencies, elapsed)))
@@ -68,7 +68,7 @@ fn cycle(
     queue: &str,
     args: &BenchArgs,
     progress: &ProgressBar,
-    interrupted: impl Fn() -> bool,
+    signals: &Signals,
 ) -> CliResult<[Histogram<u64>; 3]> {
     let payload =
         serde_json::value::to_raw_value(&"x".repeat(args.payload_bytes.saturating_sub(2).into()))?;
@@ -80,12 +80,12 @@ fn cycle(
             .elapsed()
             .as_micros() as u64
     };
-    while progress.position() < args.messages && !interrupted() {
+    while progress.position() < args.messages && !signals.interrupted() {
         client.push(queue, "Default", &batch)?;
         record(0);
         let messages = client.pop(queue, "bench", batch.len(), Duration::ZERO)?;
         record(1);
-        client.ack(queue, "bench", &messages)?;
+        client.ack(queue, "bench", &messages, "completed")?;
         record(2);
         progress.inc(messages.len() as u64);
     }

@@ -7,10 +7,14 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::args::Options;
+use super::json::Json;
 use super::{CliError, CliResult};
 
 /// Longer than any long poll.
 const TIMEOUT: Duration = Duration::from_secs(330);
+/// A larger body waits for `100 Continue`. The broker closes the connection when it rejects a
+/// request early, and the failed write would hide its response.
+const IMMEDIATE_BODY_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Client {
     pub options: Options,
@@ -34,11 +38,15 @@ impl Client {
         self.call("GET", path, "")
     }
 
-    pub(super) fn post(&self, path: &str, body: impl ToString) -> CliResult<Value> {
+    pub(super) fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: impl ToString,
+    ) -> CliResult<T> {
         self.call("POST", path, body)
     }
 
-    pub(super) fn delete(&self, path: &str) -> CliResult<Value> {
+    pub(super) fn delete(&self, path: &str) -> CliResult<Json> {
         self.call("DELETE", path, "")
     }
 
@@ -72,6 +80,9 @@ impl Client {
         if let Some(tenant) = &self.options.tenant {
             request = request.header("x-queen-tenant", tenant);
         }
+        if body.len() > IMMEDIATE_BODY_BYTES_MAX {
+            request = request.header("expect", "100-continue");
+        }
         let request = request
             .body(body)
             .map_err(|error| CliError::Usage(format!("invalid URL, token or tenant: {error}")))?;
@@ -87,7 +98,7 @@ impl Client {
         let error = match response.status().as_u16() {
             204 => return Ok("{}".to_owned()),
             200..300 => return Ok(text),
-            400 => CliError::Usage,
+            400 | 413 => CliError::Usage,
             401 | 403 => CliError::Denied,
             404 => CliError::NotFound,
             429 | 502..=504 => CliError::Unavailable,

@@ -1,24 +1,24 @@
 //! `push`, `pop` and `tail`. Payloads pass through as text, so numbers and key order are preserved.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, BufRead, BufReader};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::iter::zip;
 use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use uuid::Uuid;
 
 use super::admin::elements;
 use super::args::{self, PopArgs, PushArgs, TailArgs};
 use super::client::{Client, escape};
+use super::signals::Signals;
 use super::{CliError, CliResult, output};
 
 const BATCH_MESSAGES: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
+const FETCH_PARTITIONS_MAX: usize = 256;
 const TAIL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The fields of a message, as JSON text.
@@ -61,7 +61,7 @@ impl Client {
             ),
             false => self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target))),
         }
-        .map(drop)
+        .map(drop::<Value>)
     }
 
     pub(super) fn pop(
@@ -84,14 +84,21 @@ impl Client {
         Ok(self.get::<Popped>(&path)?.messages)
     }
 
-    pub(super) fn ack(&self, queue: &str, group: &str, messages: &[Message]) -> CliResult {
+    pub(super) fn ack(
+        &self,
+        queue: &str,
+        group: &str,
+        messages: &[Message],
+        status: &str,
+    ) -> CliResult {
         let select = |keys: &[&str]| {
             Value::from_iter(messages.iter().map(|message| {
-                Value::from_iter(keys.iter().map(|key| (*key, json!(field(message, key)))))
+                let fields = keys.iter().map(|key| (*key, json!(field(message, key))));
+                Value::from_iter(fields.chain([("status", json!(status))]))
             }))
         };
         let accepted = if self.options.ephemeral {
-            let response = self.post(
+            let response: Value = self.post(
                 "ephemeral/ack",
                 json!({"queue": queue, "group": group, "acks": select(&["id"])}),
             )?;
@@ -100,7 +107,7 @@ impl Client {
                 .all(|result| result["outcome"] == "acked")
         } else {
             let acks = select(&["transactionId", "partitionId", "leaseId"]);
-            let response = self.post(
+            let response: Value = self.post(
                 "ack/batch",
                 json!({"consumerGroup": group, "acknowledgments": acks}),
             )?;
@@ -126,14 +133,17 @@ impl Client {
         }
     }
 
-    /// Prints one batch, and acknowledges it only once it is written. Returns its size.
+    /// Prints one batch, and acknowledges it if it was written or else releases it. Returns its size.
     fn consume(&self, queue: &str, group: &str, limit: usize, wait: Duration) -> CliResult<usize> {
         let messages = self.pop(queue, group, limit.min(BATCH_MESSAGES), wait)?;
         if !messages.is_empty() {
-            messages
-                .iter()
-                .try_for_each(|message| self.print(message))?;
-            self.ack(queue, group, &messages)?;
+            let printed = messages.iter().try_for_each(|message| self.print(message));
+            let status = if printed.is_ok() {
+                "completed"
+            } else {
+                "retry"
+            };
+            printed.and(self.ack(queue, group, &messages, status))?;
         }
         Ok(messages.len())
     }
@@ -189,41 +199,37 @@ pub(super) fn pop(client: &Client, args: &PopArgs) -> CliResult {
     Ok(())
 }
 
-/// Returns a check for termination signals, which no longer end the process.
-pub(super) fn catch_signals() -> CliResult<impl Fn() -> bool> {
-    let caught = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM, SIGHUP] {
-        signal_hook::flag::register(signal, Arc::clone(&caught))?;
-    }
-    Ok(move || caught.load(Ordering::Relaxed))
-}
-
 pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
     let mut left = args.count.unwrap_or(usize::MAX);
     if !client.options.ephemeral {
         return tail_durable(client, args, left);
     }
-    let (group, interrupted) = (format!("tail-{}", Uuid::new_v4()), catch_signals()?);
+    let (group, signals) = (format!("tail-{}", Uuid::new_v4()), Signals::catch()?);
     let mut result = Ok(());
-    while left > 0 && result.is_ok() && !interrupted() {
+    while left > 0 && result.is_ok() && !signals.interrupted() {
         result = client
             .consume(&args.queue, &group, left, TAIL_INTERVAL)
             .map(|count| left -= count);
     }
     client.delete(&client.group_path(&args.queue, &group))?;
-    if interrupted() { Ok(()) } else { result }
+    if signals.interrupted() {
+        Ok(())
+    } else {
+        result
+    }
 }
 
 /// Reads by offset, so that it leaves no consumer group that would hold back retention.
 fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult {
     #[derive(Deserialize)]
     struct Fetched {
-        entries: [Popped; 1],
+        entries: Vec<Popped>,
     }
 
     let (mut offsets, mut since) = (HashMap::new(), Value::Null);
     while left > 0 {
         let skips_stored = since.is_null() && !args.from_start;
+        let mut unread = VecDeque::new();
         for partition in changed_partitions(client, &args.queue, &mut since)? {
             let [start, last] =
                 ["logStart", "lastOffset"].map(|key| partition[key].as_i64().unwrap_or(0));
@@ -233,19 +239,35 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
             } else {
                 start.max(*offset)
             };
-            while *offset <= last && left > 0 {
-                let entry =
-                    json!({"queue": args.queue, "partition": partition["name"], "offset": offset});
-                let Fetched {
-                    entries: [Popped { messages }],
-                } = client.call("POST", "fetch", json!({"entries": [entry]}))?;
+            if *offset <= last {
+                unread.push_back((
+                    partition["name"].clone(),
+                    *offset..last + 1,
+                    partition["id"].clone(),
+                ));
+            }
+        }
+        while !unread.is_empty() && left > 0 {
+            let batch = Vec::from_iter(unread.drain(..unread.len().min(FETCH_PARTITIONS_MAX)));
+            let entries = Value::from_iter(batch.iter().map(|(name, range, _)| {
+                json!({"queue": args.queue, "partition": name, "offset": range.start})
+            }));
+            let Fetched { entries } = client.post("fetch", json!({"entries": entries}))?;
+            for (index, ((name, mut range, id), Popped { messages })) in
+                zip(batch, entries).enumerate()
+            {
                 messages
                     .iter()
                     .take(left)
                     .try_for_each(|message| client.print(message))?;
                 left = left.saturating_sub(messages.len());
-                // An empty result means that the message is unreadable or was just removed.
-                *offset += messages.len().max(1) as i64;
+                // The byte limit can leave any entry empty except the first, whose message must
+                // then be unreadable or just removed.
+                range.start += messages.len().max(usize::from(index == 0)) as i64;
+                offsets.insert(id.clone(), range.start);
+                if !range.is_empty() {
+                    unread.push_back((name, range, id));
+                }
             }
         }
         std::thread::sleep(TAIL_INTERVAL);
@@ -257,7 +279,7 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
 fn changed_partitions(client: &Client, queue: &str, since: &mut Value) -> CliResult<Vec<Value>> {
     let (mut partitions, mut entry) = (Vec::new(), json!({"queue": queue, "since": since.take()}));
     loop {
-        let page = client.post("partitions/changed", json!({"entries": [entry]}))?;
+        let page: Value = client.post("partitions/changed", json!({"entries": [entry]}))?;
         if since.is_null() {
             *since = page["safeTime"].clone();
         }

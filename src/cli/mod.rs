@@ -5,15 +5,18 @@ mod args;
 mod backup;
 mod bench;
 mod client;
+mod json;
 mod messages;
 mod output;
 mod request_reply;
+mod signals;
 mod token;
 
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::{env, process};
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 
 use self::args::{Cli, Command};
@@ -48,10 +51,7 @@ type CliResult<T = ()> = Result<T, CliError>;
 /// Returns on success. On failure, exits with the error's exit code.
 pub fn main() {
     fatal::abort_on_panic();
-    let has_command = env::args_os().nth(1).is_some_and(|first| {
-        !first.as_encoded_bytes().starts_with(b"-") || Cli::try_parse().is_ok()
-    });
-    let Err(error) = (if has_command {
+    let Err(error) = (if is_client_invocation() {
         run(Cli::parse())
     } else {
         serve()
@@ -68,12 +68,22 @@ pub fn main() {
         CliError::Denied(_) => 4,
         CliError::Unavailable(_) => 5,
     };
-    let _ = writeln!(
-        io::stderr(),
-        "queen: {}",
-        output::printable(&error.to_string())
-    );
+    output::warn(error);
     process::exit(code);
+}
+
+/// Whether the first argument is a command or one of the client's options.
+fn is_client_invocation() -> bool {
+    env::args_os().nth(1).is_some_and(|first| {
+        let error = Cli::try_parse_from(env::args_os().take(2)).err();
+        !first.as_encoded_bytes().starts_with(b"-")
+            || !matches!(
+                error.map(|error| error.kind()),
+                Some(
+                    ErrorKind::UnknownArgument | ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
+                )
+            )
+    })
 }
 
 fn serve() -> CliResult {
@@ -83,6 +93,11 @@ fn serve() -> CliResult {
 }
 
 fn run(Cli { options, command }: Cli) -> CliResult {
+    if options.ephemeral && command.rejects_ephemeral() {
+        return Err(CliError::Usage(
+            "--ephemeral does not apply to this command".to_owned(),
+        ));
+    }
     let client = &Client::new(options);
     // These commands read the broker's own environment variables.
     let config = || load_config(env::args_os().take(1));

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use comfy_table::{Table, presets};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use serde_json::Value;
-use serde_json::value::RawValue;
+use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
 
 use super::args::Options;
-use super::{CliError, CliResult};
+use super::{CliError, CliResult, json};
 
 const CELL_CHARS_MAX: usize = 80;
+/// Objects nested more deeply are printed as JSON.
+const FIELD_DEPTH_MAX: usize = 3;
 
 /// A heading, and the JSON pointer of the value in each row.
 pub(super) type Column = (&'static str, &'static str);
@@ -27,60 +29,90 @@ pub(super) fn json_line(json: &RawValue) -> CliResult {
 }
 
 /// Removes control characters, with which stored text could drive the terminal.
-pub(super) fn printable(text: &str) -> String {
+fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-pub(super) fn rows(options: &Options, rows: &[Value], columns: &[Column]) -> CliResult {
-    if options.json {
-        return rows.iter().try_for_each(line);
-    }
-    let mut table = Table::new();
-    table
-        .load_style(presets::NOTHING)
-        .set_header(columns.iter().map(|(heading, _)| heading));
-    for row in rows {
-        table.add_row(
-            columns
-                .iter()
-                .map(|(_, pointer)| cell(row.pointer(pointer).unwrap_or_default())),
-        );
-    }
-    line(table.trim_fmt())
+/// Prints rows as JSON lines when they are added, or as one table at the end.
+pub(super) struct Rows<'a> {
+    columns: &'a [Column],
+    table: Option<Table>,
 }
 
-/// Prints an object with one field per line.
-pub(super) fn object(options: &Options, object: &Value) -> CliResult {
-    fn add_fields(table: &mut Table, prefix: &str, object: &Value) {
-        for (name, value) in object.as_object().into_iter().flatten() {
-            if value.is_object() {
-                add_fields(table, &format!("{prefix}{name}."), value);
-            } else {
-                let text = value
-                    .as_array()
-                    .map_or_else(|| cell(value), |items| items.len().to_string());
-                table.add_row([printable(&format!("{prefix}{name}")), text]);
+impl<'a> Rows<'a> {
+    pub(super) fn new(options: &Options, columns: &'a [Column]) -> Rows<'a> {
+        let mut table = Table::new();
+        table
+            .load_style(presets::NOTHING)
+            .set_header(columns.iter().map(|(heading, _)| heading));
+        Rows {
+            columns,
+            table: (!options.json).then_some(table),
+        }
+    }
+
+    /// Adds the elements of a JSON array, and returns their number.
+    pub(super) fn add(&mut self, array: &RawValue) -> CliResult<usize> {
+        let rows: Vec<&RawValue> = serde_json::from_str(array.get())?;
+        for row in &rows {
+            let cells = self
+                .columns
+                .iter()
+                .map(|(_, pointer)| cell(json::at(row, pointer)));
+            match &mut self.table {
+                Some(table) => _ = table.add_row(cells),
+                None => json_line(row)?,
             }
         }
+        Ok(rows.len())
     }
 
+    pub(super) fn finish(self) -> CliResult {
+        self.table.map_or(Ok(()), |table| line(table.trim_fmt()))
+    }
+}
+
+pub(super) fn rows(options: &Options, array: &impl Serialize, columns: &[Column]) -> CliResult {
+    let mut rows = Rows::new(options, columns);
+    rows.add(&to_raw_value(array)?)?;
+    rows.finish()
+}
+
+/// Prints an object with one field per line, and the length of each array.
+pub(super) fn object(options: &Options, object: &impl Serialize) -> CliResult {
+    fn add_fields(table: &mut Table, path: &[&str], value: &RawValue) {
+        if let Some(members) = json::members(value).filter(|_| path.len() < FIELD_DEPTH_MAX) {
+            for (name, member) in members {
+                add_fields(table, &[path, &[&name]].concat(), member);
+            }
+        } else {
+            let text = json::decode::<Vec<&RawValue>>(value, "")
+                .map_or_else(|| cell(value), |items| items.len().to_string());
+            table.add_row([printable(&path.join(".")), text]);
+        }
+    }
+
+    let object = to_raw_value(object)?;
     if options.json {
-        return line(object);
+        return json_line(&object);
     }
     let mut table = Table::new();
-    add_fields(table.load_style(presets::NOTHING), "", object);
+    add_fields(table.load_style(presets::NOTHING), &[], &object);
     line(table.trim_fmt())
 }
 
-fn cell(value: &Value) -> String {
-    printable(&match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
-        other if other.to_string().len() > CELL_CHARS_MAX => {
-            format!("{:.CELL_CHARS_MAX$}...", other.to_string())
-        }
-        other => other.to_string(),
-    })
+fn cell(value: &RawValue) -> String {
+    printable(
+        &json::decode(value, "").unwrap_or_else(|| match value.get() {
+            "null" => "-".to_owned(),
+            text if text.len() > CELL_CHARS_MAX => format!("{text:.CELL_CHARS_MAX$}..."),
+            text => text.to_owned(),
+        }),
+    )
+}
+
+pub(super) fn warn(message: impl ToString) {
+    let _ = writeln!(io::stderr(), "queen: {}", printable(&message.to_string()));
 }
 
 /// Shown only on a terminal, and cleared when dropped. See `indicatif` for the template syntax.

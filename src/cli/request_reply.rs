@@ -1,6 +1,6 @@
 //! `request` and `reply`, with the envelope of `docs/request-reply.md`.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::args::{ReplyArgs, RequestArgs};
@@ -52,8 +52,11 @@ pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
             .get()
             .parse::<u32>()
             .map_or(POLL_MS, u128::from);
-        send(client, &inbox, &reply, timeout_ms)?;
-        left -= 1;
+        // An invalid or full inbox affects only this request. Other errors recur in `receive`.
+        match send(client, &inbox, &reply, timeout_ms) {
+            Ok(()) => left -= 1,
+            Err(error) => output::warn(format!("cannot reply to {inbox:?}: {error}")),
+        }
     }
     Ok(())
 }
@@ -67,7 +70,7 @@ fn send(client: &Client, queue: &str, envelope: &str, timeout_ms: u128) -> CliRe
                 r#"{{"queue":{queue},"messages":[{{"payload":{envelope},"ttlMs":{ttl_ms}}}]}}"#
             ),
         )
-        .map(drop)
+        .map(drop::<Value>)
 }
 
 fn receive(client: &Client, queue: &str, timeout_ms: u128) -> CliResult<Option<Message>> {

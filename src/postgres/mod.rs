@@ -22,7 +22,7 @@ pub(crate) use availability::{Backoff, EndpointState};
 pub(crate) use connection::CANCEL_TIMEOUT_MS;
 pub use embedded::{
     Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, InstallationSearch,
-    Progress, Started, Stopped, address_in, default_data_dir, find_installations,
+    Progress, Started, Stopped, address_in, default_data_dir, find_installations, lacks_cluster,
 };
 pub use error::DbError;
 pub use options::{ConnectOptions, ConnectSettings};

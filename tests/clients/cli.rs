@@ -1,11 +1,16 @@
 //! The client commands of the `queen` binary.
 
+use std::collections::BTreeSet;
+use std::fs;
 use std::io::Write;
+use std::ops::ControlFlow;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::data_dir::DataDir;
+use crate::support::data_dir::{DataDir, signal};
 use crate::support::token::SECRET;
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually};
 
@@ -63,6 +68,30 @@ fn on_database(database: &Database) -> BrokerBuilder {
         .set("DATABASE_URL", database.url())
 }
 
+fn dead_letter(broker: &Broker, queue: &str, payload: &str) {
+    let mut client = broker.plain_client();
+    let push = format!(r#"{{"items":[{{"queue":"{queue}","payload":{payload}}}]}}"#);
+    client.post_raw("/api/v1/push", push.as_bytes()).expect(201);
+    // The payload may be one that `Value` rejects.
+    #[derive(serde::Deserialize, serde::Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Address {
+        transaction_id: String,
+        partition_id: String,
+    }
+    #[derive(serde::Deserialize)]
+    struct Popped {
+        messages: [Address; 1],
+    }
+    let response = client.get(&format!("/api/v1/pop/queue/{queue}"));
+    let Popped {
+        messages: [address],
+    } = serde_json::from_str(&response.text()).unwrap();
+    let mut ack = json!(address);
+    (ack["status"], ack["error"]) = (json!("dlq"), json!("bad\u{1b}input"));
+    client.post("/api/v1/ack", &ack).expect(200);
+}
+
 #[test]
 fn messages_round_trip_in_both_classes() {
     let database = Server::start().database();
@@ -81,6 +110,11 @@ fn messages_round_trip_in_both_classes() {
             (&format!("push {queue} < \noops"), 2, "line 2 is not JSON"),
             (&format!("queue list {queue}"), 0, "2501"),
             (&format!("queue show {queue}"), 0, "2501"),
+            (
+                &format!("queue show {queue} --json"),
+                0,
+                r#""retryLimit":77"#,
+            ),
             (&format!("pop {queue} -g workers"), 0, exact),
             (
                 &format!("tail {queue} --from-start -n 2 --json"),
@@ -91,6 +125,11 @@ fn messages_round_trip_in_both_classes() {
             (&format!("pop {queue} -g workers"), 3, "no messages"),
             (&format!("group list {queue}"), 0, "workers"),
             (&format!("group delete {queue} workers -y"), 0, "true"),
+            (
+                &format!("group delete {queue} workers -y"),
+                3,
+                "no such group",
+            ),
             (&format!("queue delete {queue}"), 2, "--yes"),
             (&format!("queue delete {queue} -y"), 0, "true"),
             (&format!("queue delete {queue} -y"), 3, "no such queue"),
@@ -104,22 +143,18 @@ fn admin_commands() {
     let broker = on_database(&database).start();
     let shell = Shell::at(&broker);
     for queue in ["q", "r"] {
-        shell.run(&[(&format!("push {queue} 41"), 0, "")]);
-        let message: Value = broker
-            .plain_client()
-            .get(&format!("/api/v1/pop/queue/{queue}"))
-            .expect(200)["messages"][0]
-            .take();
-        let ack = json!({"transactionId": message["transactionId"], "partitionId": message["partitionId"], "status": "dlq", "error": "bad\u{1b}input"});
-        broker.plain_client().post("/api/v1/ack", &ack).expect(200);
+        dead_letter(&broker, queue, "41");
     }
     let tenant = "6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e90";
     shell.run(&[
         ("status", 0, "healthy"),
         ("status --url http://127.0.0.1:1", 5, "QUEEN_URL"),
         ("dlq list q", 0, "bad input"),
+        ("dlq purge q -e -y", 2, "--ephemeral"),
+        ("--json queue lst", 2, "unrecognized subcommand"),
         ("dlq replay q --json", 0, r#"{"replayed":1}"#),
         ("dlq purge r -y --json", 0, r#"{"deleted":1}"#),
+        ("dlq purge r -y --json", 0, r#"{"deleted":0}"#),
         ("pop q -g g -n 5", 0, "41\n41\n"),
         ("group seek q g start -y", 0, "true"),
         ("pop q -g g", 0, "41"),
@@ -130,7 +165,7 @@ fn admin_commands() {
         ("kv delete n a/b", 0, "true"),
         ("kv get n a/b", 3, "no such key"),
         ("timer schedule t soon 10ms 42", 0, "scheduled"),
-        ("timer schedule t later 1h 43", 0, "scheduled"),
+        ("timer schedule t later 7d 43", 0, "scheduled"),
         ("pop t --wait 60s", 0, "42"),
         ("timer list t", 0, "later"),
         ("timer cancel t later", 0, "cancelled"),
@@ -150,6 +185,71 @@ fn admin_commands() {
         (&format!("grant delete {tenant}"), 0, "true"),
     ]);
     assert!(!shell.run(&[("queue list", 0, "QUEUE")]).contains("bench"));
+    assert!(!broker.metrics().contains("resources/overview"));
+}
+
+#[test]
+fn listings_are_complete_and_keep_payloads_exact() {
+    let database = Server::start().database();
+    let broker = on_database(&database).start();
+    let shell = Shell::at(&broker);
+    let deep = format!("{}1{}", r#"{"a":"#.repeat(200), "}".repeat(200));
+    for payload in [
+        r#""\ud83d""#,
+        r#"{"\ud83d":1}"#,
+        "1e999",
+        "12345678901234567890123",
+        &deep,
+    ] {
+        dead_letter(&broker, "odd", payload);
+        let start = &payload[..5];
+        shell.run(&[
+            ("dlq list odd", 0, start),
+            ("dlq list odd --json", 0, payload),
+            (&format!("kv put n k {payload}"), 0, "version"),
+            ("kv list n", 0, start),
+            ("kv list n --json", 0, payload),
+            ("kv delete n k", 0, "true"),
+        ]);
+    }
+    shell.run(&[("dlq replay odd --json", 0, r#"{"replayed":5}"#)]);
+
+    let large = json!("x".repeat(4 << 20)).to_string();
+    for _ in 0..3 {
+        dead_letter(&broker, "large", &large);
+    }
+    let table = shell.run(&[("dlq list large", 0, "PAYLOAD")]);
+    assert_eq!(table.lines().count(), 1 + 3);
+
+    // The first partitions exhaust the byte limit of a fetch.
+    let items =
+        (0..300).map(|n| json!({"queue": "large", "partition": format!("p{n}"), "payload": n}));
+    let push = json!({"items": Value::from_iter(items)});
+    broker
+        .plain_client()
+        .post("/api/v1/push", &push)
+        .expect(201);
+    shell.run(&[(&format!("push large -p a < {large}\n{large}"), 0, "")]);
+    let tail = shell.run(&[("tail large --from-start -n 305", 0, "")]);
+    assert_eq!(BTreeSet::from_iter(tail.lines()).len(), 301);
+}
+
+#[test]
+fn failed_output_and_oversized_input() {
+    let database = Server::start().database();
+    let broker = on_database(&database)
+        .set("QUEEN_MAX_BODY_BYTES", 1 << 20)
+        .start();
+    let shell = Shell::at(&broker);
+    let oversized = json!("x".repeat(16 << 20));
+    shell.run(&[(&format!("push q < {oversized}"), 2, "413")]);
+    for queue in ["q", "q -e"] {
+        let mut closed = shell.spawn(&format!("pop {queue} --wait 60s"));
+        drop(closed.stdout.take());
+        shell.run(&[(&format!("push {queue} 7"), 0, "")]);
+        closed.wait().unwrap();
+        shell.run(&[(&format!("pop {queue}"), 0, "7")]);
+    }
 }
 
 #[test]
@@ -168,10 +268,11 @@ fn request_and_reply_with_a_signed_token() {
     shell.0.push(("QUEEN_TOKEN", token.trim().to_owned()));
     let responder = shell.spawn("reply echo -n 1");
     shell.run(&[
+        (r#"push echo -e {"replyTo":"","data":0}"#, 0, ""),
         ("request echo [7] --timeout 60s", 0, "[7]"),
         ("request nobody 1 --timeout 50ms", 5, "no reply"),
     ]);
-    assert_eq!(responder.wait_with_output().unwrap().stdout, b"[7]\n");
+    assert_eq!(responder.wait_with_output().unwrap().stdout, b"0\n[7]\n");
 }
 
 /// From a running embedded database to a stopped one, and from there to an external one.
@@ -186,10 +287,14 @@ fn backup_round_trip() {
         |dir: &DataDir| Shell(vec![("QUEEN_DATA_DIR", dir.data().display().to_string())]);
     let [first, second] =
         ["first", "second"].map(|name| source.root().join(name).display().to_string());
+    let runtime_dir = DataDir::empty();
+    let sockets = || fs::read_dir(runtime_dir.root()).unwrap().count();
     let broker = BrokerBuilder::any()
         .set("QUEEN_DURABLE", "on")
         .set("QUEEN_DATA_DIR", source.data().display())
+        .set("RUNTIME_DIRECTORY", runtime_dir.root().display())
         .start();
+    assert_eq!(sockets(), 1);
     Shell::at(&broker).run(&[
         ("push q < 1\n2", 0, ""),
         ("pop q", 0, "1"),
@@ -209,6 +314,8 @@ fn backup_round_trip() {
         response.expect(200)["version"].as_u64().unwrap()
     };
     let lost_version = write(&broker);
+    fs::create_dir(copy.data()).unwrap();
+    embedded(&copy).run(&[(&format!("backup {second}"), 1, "no database")]);
     embedded(&copy).run(&[
         (&format!("restore {first}"), 0, ""),
         (&format!("backup {second}"), 0, ""),
@@ -225,4 +332,39 @@ fn backup_round_trip() {
         ]);
         broker.terminate();
     }
+    assert_eq!(sockets(), 0);
+}
+
+#[test]
+fn interrupted_backup_leaves_no_file_and_no_server() {
+    let data_dir = DataDir::with_cluster();
+    let mut server = data_dir.open();
+    server.start(&mut |_| ControlFlow::Continue(())).unwrap();
+    let address = server.address().unwrap();
+    let mut session = postgres::Config::new()
+        .host_path(address.socket_dir)
+        .user(address.user)
+        .dbname(address.database)
+        .connect(postgres::NoTls)
+        .unwrap();
+    // The backup adopts the server, and then waits for the lock.
+    drop(server);
+    session
+        .batch_execute("CREATE SCHEMA queen; CREATE TABLE queen.t (); COMMIT; BEGIN; LOCK queen.t")
+        .unwrap();
+    let file = data_dir.root().join("dump").display().to_string();
+    let shell = Shell(vec![(
+        "QUEEN_DATA_DIR",
+        data_dir.data().display().to_string(),
+    )]);
+    let mut backup = shell.spawn(&format!("backup {file}"));
+    eventually("pg_dump waits", || {
+        let waiting = session.query("SELECT FROM pg_locks WHERE NOT granted", &[]);
+        !waiting.unwrap().is_empty()
+    });
+    assert!(!Path::new(&file).exists());
+    signal(backup.id(), Signal::TERM);
+    assert_eq!(backup.wait().unwrap().code(), Some(1));
+    assert_eq!(fs::read_dir(data_dir.root()).unwrap().count(), 1);
+    assert_eq!(data_dir.postmaster(), None);
 }

@@ -45,6 +45,7 @@ fn deleted_group_starts_over() {
             json!({
                 "success": true, "consumerGroup": group, "queueName": queue.name,
                 "deletedPartitions": 2, "metadataDeleted": delete_metadata,
+                "deleted": delete_metadata,
             })
         );
         assert_eq!(queue.pop_numbers(&group), [1, 2, 3]);

@@ -33,6 +33,11 @@ pub fn default_data_dir() -> PathBuf {
     }
 }
 
+/// Whether `data_dir` is known to have no cluster. An unreadable directory may have one.
+pub fn lacks_cluster(data_dir: &Path) -> bool {
+    matches!(data_dir.join(CLUSTER_NAME).try_exists(), Ok(false))
+}
+
 /// A data directory, locked exclusively until this value is dropped or the process exits.
 #[derive(Debug)]
 pub(super) struct DataDir {

@@ -34,7 +34,7 @@ use postmaster::{Postmaster, StartupOutcome, clean_up_dead_server, kill_orphans}
 use progress::StartupMonitor;
 use server_log::ServerLog;
 
-pub use data_dir::default_data_dir;
+pub use data_dir::{default_data_dir, lacks_cluster};
 pub use error::EmbeddedError;
 pub use installation::{Installation, InstallationSearch, find_installations};
 pub use postmaster::Stopped;

@@ -63,6 +63,8 @@ struct DeleteGroupResponse<'a> {
     queue_name: Option<&'a str>,
     deleted_partitions: i64,
     metadata_deleted: bool,
+    /// False if the group did not exist, or was only reset.
+    deleted: bool,
 }
 
 impl AdminOp for DeleteGroup {
@@ -87,6 +89,7 @@ impl AdminOp for DeleteGroup {
             queue_name: self.queue.as_deref(),
             deleted_partitions: cursors.sum::<Result<_, _>>()?,
             metadata_deleted: self.unregister,
+            deleted: self.unregister && !rows.is_empty(),
         }))
     }
 }

@@ -190,7 +190,7 @@ fn delete_group(
     let cursors = response.1["deletedPartitions"].as_i64().unwrap();
     let mut expected = json!({
         "success": true, "consumerGroup": "workers", "deletedPartitions": cursors,
-        "metadataDeleted": unregister,
+        "metadataDeleted": unregister, "deleted": unregister && cursors > 0,
     });
     if let Some(queue) = queue {
         expected["queueName"] = json!(queue);

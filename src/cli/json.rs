@@ -1,0 +1,26 @@
+//! Reads parts of a response without decoding the rest. A payload may be JSON that
+//! `serde_json::Value` rejects or rounds, such as `"\ud83d"`, `1e999` or a 30-digit integer.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+pub(super) type Json = Box<RawValue>;
+
+/// Returns `None` if `json` is not an object, or has a key that is not valid Unicode.
+pub(super) fn members(json: &RawValue) -> Option<BTreeMap<String, &RawValue>> {
+    serde_json::from_str(json.get()).ok()
+}
+
+/// Follows a JSON pointer through objects. Returns null if there is no such member.
+pub(super) fn at<'a>(json: &'a RawValue, pointer: &str) -> &'a RawValue {
+    let mut names = pointer.split('/').skip(1);
+    names
+        .try_fold(json, |json, name| members(json)?.remove(name))
+        .unwrap_or(RawValue::NULL)
+}
+
+pub(super) fn decode<'a, T: Deserialize<'a>>(json: &'a RawValue, pointer: &str) -> Option<T> {
+    serde_json::from_str(at(json, pointer).get()).ok()
+}

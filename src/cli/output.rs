@@ -13,8 +13,6 @@ use super::args::Options;
 use super::{CliError, CliResult, json};
 
 const CELL_CHARS_MAX: usize = 80;
-/// Objects nested more deeply are printed as JSON.
-const FIELD_DEPTH_MAX: usize = 3;
 
 /// A heading, and the JSON pointer of the value in each row.
 pub(super) type Column = (&'static str, &'static str);
@@ -81,7 +79,7 @@ pub(super) fn rows(options: &Options, array: &impl Serialize, columns: &[Column]
 /// Prints an object with one field per line, and the length of each array.
 pub(super) fn object(options: &Options, object: &impl Serialize) -> CliResult {
     fn add_fields(table: &mut Table, path: &[&str], value: &RawValue) {
-        if let Some(members) = json::members(value).filter(|_| path.len() < FIELD_DEPTH_MAX) {
+        if let Some(members) = json::members(value) {
             for (name, member) in members {
                 add_fields(table, &[path, &[&name]].concat(), member);
             }

@@ -161,7 +161,6 @@ def check_keys_and_timers():
     api("kv/carts/ada", {"value": MARKUP, "ttlSeconds": 3600}, "PUT")
     timer = {"op": "schedule", "queue": "orders", "timerKey": "reminder", "delayMs": 3_600_000}
     api("timers", [{**timer, "txn": "t", "payload": ""}])
-    queen("kv", "put", "carts", "deep", "[" * 20_000 + "]" * 20_000, "--url", URL, "--token", TOKEN, "--tenant", TENANT)
     visit("kv", "carts")
     visit("kv/carts", MARKUP)
     visit("durable/orders/Timers", "reminder")

@@ -19,14 +19,7 @@ const keepIntegers = (_, value, context) =>
     ? JSON.rawJSON(context.source)
     : value;
 
-export function parseJson(text) {
-  try {
-    return JSON.parse(text, keepIntegers);
-  } catch {
-    // A reviver overflows the stack on a deeply nested payload.
-    return JSON.parse(text);
-  }
-}
+export const parseJson = (text) => JSON.parse(text, keepIntegers);
 
 /** A path without a leading slash is below /api/v1. Errors have the HTTP `status`. */
 export async function call(method, path, body, timeoutMs = TIMEOUT_MS) {

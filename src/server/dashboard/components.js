@@ -90,22 +90,14 @@ export function useSearch(label) {
   ];
 }
 
-function stringify(value, indent) {
-  try {
-    return JSON.stringify(value, null, indent);
-  } catch {
-    return "(nested too deeply to show)";
-  }
-}
-
 export function Payload({ value = null }) {
   const [open, setOpen] = useState(false);
   const clip = (text, length) => (text.length > length ? `${text.slice(0, length)}…` : text);
-  const text = stringify(value);
+  const text = JSON.stringify(value);
   if (text.length <= PREVIEW_CHARS) return html`<code>${text}</code>`;
   return html`<details onToggle=${(event) => setOpen(event.target.open)}>
     <summary><code>${clip(text, PREVIEW_CHARS)}</code></summary>
-    ${open && html`<pre>${clip(stringify(value, 2), PAYLOAD_CHARS_MAX)}</pre>`}
+    ${open && html`<pre>${clip(JSON.stringify(value, null, 2), PAYLOAD_CHARS_MAX)}</pre>`}
   </details>`;
 }
 

@@ -62,7 +62,7 @@ function Chart({ title, points, series }) {
 function TenantChart() {
   const { data, error } = usePolling(() => get("status/analytics?interval=second"));
   if (!data) return html`<${Pending} error=${error} />`;
-  if (!data.dataPoints.length) return html`<p class="card empty">No recent durable traffic.</p>`;
+  if (data.dataPoints.length < 2) return html`<p class="card empty">No recent durable traffic.</p>`;
   return html`<div class="charts"><${Chart} title="Durable messages/s" points=${data.dataPoints} series=${rates()} /></div>`;
 }
 

@@ -2,7 +2,7 @@
 
 import { html } from "./vendor/preact.js";
 import { call, get, parseJson, url, usePolling, withQuery } from "./api.js";
-import { Action, Header, Links, Listing, Pending, Stats, time, useSearch } from "./components.js";
+import { Action, Header, Links, Listing, Payload, Pending, Stats, time, useSearch } from "./components.js";
 import { DeadLetters, Groups, Messages, Timers } from "./data.js";
 
 const countColumns = (field) => ({
@@ -78,6 +78,7 @@ const CLASSES = {
       return {
         // Saving the effective options would copy defaults and policies into the queue.
         options: declaredOptions ?? undeclared(options),
+        effective: options,
         stats: {
           Depth: depth,
           Bytes: bytes,
@@ -140,7 +141,8 @@ export function Queue({ section, name, tab = "Partitions" }) {
       <${Push} section=${section} queue=${name} />
       <${Action} label="Configure" run=${(form) => configure(name, parseJson(form.options), options)}>
         <label>Options (JSON)<textarea name="options" rows="18">${JSON.stringify(options, null, 2)}</textarea></label>
-        <p class="muted">${section === "ephemeral" && "Null selects the default. "}Policies can lower these values. A shorter TTL also applies to stored messages.</p>
+        ${data.effective && html`<div class="muted">Null selects the default. In effect, with policies: <${Payload} value=${data.effective} /></div>`}
+        <p class="muted">A shorter TTL also applies to stored messages.</p>
       <//>
       <${Action} label="Delete queue" destructive run=${() => remove(name).then(() => (location.hash = `#/${section}`))}>
         <p>The queue <b>${name}</b> will be deleted with all its messages and groups.</p>

@@ -1,5 +1,6 @@
 //! Brokers on a primary with a synchronous standby: no success depends on unreplicated data.
 
+use queen::postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
 use serde_json::json;
 
 use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
@@ -92,4 +93,31 @@ fn stopped_standby_degrades_an_idle_broker() {
     }
     standby.server().restart();
     wait_until_drained(&broker);
+}
+
+#[test]
+fn no_session_is_opened_on_a_standby() {
+    let primary = Server::start().database();
+    let open = |url: String| {
+        let settings = ConnectSettings {
+            url: Some(url),
+            ..ConnectSettings::default()
+        };
+        let rules = ServerRules {
+            allow_fsync_off: true,
+            detect_pooler: false,
+        };
+        let options = ConnectOptions::parse(&settings).unwrap();
+        Session::open(&options, &rules, &mut || true)
+    };
+    // Creates the schema, which the standby could not.
+    open(primary.url()).unwrap();
+    let standby = primary.start_standby();
+    let opened = open(standby.url());
+    assert!(
+        matches!(&opened, Err(DbError::Connection { reason }) if reason.contains("standby")),
+        "{opened:?}"
+    );
+    standby.server().promote();
+    open(standby.url()).unwrap();
 }

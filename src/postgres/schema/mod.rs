@@ -54,10 +54,11 @@ const MIGRATIONS: &[&str] = &[];
 /// PostgreSQL 12, as a `server_version_num`.
 const SERVER_VERSION_MIN: i32 = 120_000;
 
-/// Checks the server's version, encoding and `fsync` setting.
+/// Checks the server's version, encoding and `fsync` setting, and that it is not a standby.
 ///
 /// # Errors
-/// [`DbError::Incompatible`] if a check fails, [`DbError::Connection`] if the query does.
+/// [`DbError::Incompatible`] if a check fails, [`DbError::Connection`] if the query does or the
+/// server is a standby, which may be promoted later.
 pub(super) async fn check_server(client: &Client, rules: &ServerRules) -> Result<(), DbError> {
     let row = client
         .query_one(include_str!("../sql/server.sql"), &[])
@@ -82,6 +83,14 @@ pub(super) async fn check_server(client: &Client, rules: &ServerRules) -> Result
         return Err(DbError::incompatible(
             "PostgreSQL runs with fsync = off, so a crash may lose committed data; set fsync = on, \
              or accept the risk with QUEEN_ALLOW_FSYNC_OFF",
+        ));
+    }
+    // Reads would be stale, even though the term check passes. A primary can only become a standby
+    // by restarting, so one check per connection is enough.
+    if row.try_get("is_standby").map_err(classify)? {
+        return Err(DbError::connection(
+            "the PostgreSQL server is a standby; connect to the primary, or add \
+             target_session_attrs=read-write to a list of hosts",
         ));
     }
     Ok(())

@@ -1,3 +1,4 @@
 SELECT current_setting('server_version_num')::integer AS version,
        current_setting('server_encoding') AS encoding,
-       current_setting('fsync') = 'on' AS fsync
+       current_setting('fsync') = 'on' AS fsync,
+       pg_is_in_recovery() AS is_standby

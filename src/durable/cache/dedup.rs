@@ -24,6 +24,8 @@ pub(crate) struct DedupIndex {
     pub(crate) unindexed_us: i64,
     /// The index is not extended backwards before this time, because it exceeded the budget.
     pub(crate) frozen_until_us: i64,
+    /// Blocks do not expire before this time, because a spool replay needs an earlier window.
+    pub(super) kept_until_us: i64,
     /// In offset order.
     blocks: VecDeque<Block>,
 }
@@ -44,6 +46,7 @@ impl DedupIndex {
             range: next_offset..next_offset,
             unindexed_us: written_us,
             frozen_until_us: 0,
+            kept_until_us: 0,
             blocks: VecDeque::with_capacity(1),
         }
     }

@@ -12,6 +12,9 @@ use crate::durable::storage::{Segment, SegmentContent};
 /// How long an index that exceeded the budget is not rebuilt.
 const DEDUP_FREEZE_US: i64 = 60_000_000;
 
+/// Longer than the pause between two steps of a spool replay, which would each load the window.
+const DEDUP_KEEP_US: i64 = 10_000_000;
+
 impl Cache {
     pub(crate) fn insert_segment(&mut self, partition_id: i64, segment: Segment) {
         let base_offset = segment.range.start;
@@ -57,8 +60,15 @@ impl Cache {
         None
     }
 
-    /// Returns a partition's dedup index without the blocks older than `since_us`.
-    pub(crate) fn dedup_index(&mut self, partition: PartitionRef, since_us: i64) -> &DedupIndex {
+    /// Returns a partition's dedup index, to look up a message accepted at `accepted_us`. Drops the
+    /// blocks that have left the window.
+    pub(crate) fn dedup_index(
+        &mut self,
+        partition: PartitionRef,
+        window_us: i64,
+        accepted_us: i64,
+        now_us: i64,
+    ) -> &DedupIndex {
         let cached = &self.queues[&partition.queue].partitions[&partition.id];
         let index = self
             .dedup
@@ -69,7 +79,10 @@ impl Cache {
         if resized {
             *index = DedupIndex::new(cached.next_offset, cached.written_us);
         }
-        while index.drop_block_before(since_us) {
+        if accepted_us < now_us {
+            index.kept_until_us = now_us + DEDUP_KEEP_US;
+        }
+        while index.kept_until_us <= now_us && index.drop_block_before(now_us - window_us) {
             resized = true;
         }
         let entry = CacheEntry::Dedup {

@@ -120,8 +120,12 @@ impl Planner<'_> {
             let mut offset = delivered[id];
             // Only the kind of error or no-op depends on this search.
             if offset.is_none() && lease.admits(&state, self.now_us) {
-                let found =
-                    self.find_message(cursor.partition, id, SearchExtent::WholePartition)?;
+                let found = self.find_message(
+                    cursor.partition,
+                    id,
+                    SearchExtent::WholePartition,
+                    self.now_us,
+                )?;
                 offset = found.map(|found| found.offset);
             }
             // A message that fails after its deadline expires, whatever its retry count.

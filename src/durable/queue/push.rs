@@ -78,13 +78,26 @@ impl Planner<'_> {
         &mut self,
         keys: impl Iterator<Item = PushKey<'k>>,
     ) -> Plan<Vec<ValidatedPush>> {
+        let now_us = self.now_us;
+        self.validate_accepted_pushes(keys.map(|key| (key, now_us)))
+    }
+
+    /// Deduplicates each message as of the time at which it was accepted.
+    pub(crate) fn validate_accepted_pushes<'k>(
+        &mut self,
+        keys: impl Iterator<Item = (PushKey<'k>, i64)>,
+    ) -> Plan<Vec<ValidatedPush>> {
         let mut first_index = HashMap::with_capacity(keys.size_hint().0);
-        collect_all(keys.enumerate().map(|(index, key)| {
+        collect_all(keys.enumerate().map(|(index, (key, accepted_us))| {
             self.tenant = key.tenant;
             let queue = self.queue(key.queue)?;
             let partition = self.partition(queue, key.partition)?;
-            let stored =
-                self.find_message(partition, key.transaction_id, SearchExtent::DedupWindow)?;
+            let stored = self.find_message(
+                partition,
+                key.transaction_id,
+                SearchExtent::DedupWindow,
+                accepted_us,
+            )?;
             let mut duplicate = stored.map(Duplicate::OfStored);
             let options = self.options(queue);
             if duplicate.is_none() && options.dedup_window_s > 0 {

@@ -86,16 +86,18 @@ struct PartitionSearch {
 }
 
 impl Planner<'_> {
+    /// The dedup window is measured back from `accepted_us`.
     pub(crate) fn find_message(
         &mut self,
         partition: PartitionRef,
         transaction_id: &[u8],
         extent: SearchExtent,
+        accepted_us: i64,
     ) -> Plan<Option<FoundMessage>> {
         let window_us = i64::from(self.options(partition.queue).dedup_window_s) * 1_000_000;
         let since_us = match extent {
             SearchExtent::DedupWindow if window_us == 0 => return Ok(None),
-            SearchExtent::DedupWindow => self.now_us - window_us,
+            SearchExtent::DedupWindow => accepted_us - window_us,
             SearchExtent::WholePartition => i64::MIN,
         };
         let cached = self.cache.partition(partition);
@@ -112,7 +114,9 @@ impl Planner<'_> {
         }
 
         let hash = hash_of(transaction_id);
-        let index = self.cache.dedup_index(partition, self.now_us - window_us);
+        let index = self
+            .cache
+            .dedup_index(partition, window_us, accepted_us, self.now_us);
         let mut ranges = index.candidates(hash);
         if start < index.range.start && index.unindexed_us >= since_us {
             let indexed = index.range.clone();
@@ -146,8 +150,11 @@ impl Planner<'_> {
             .searches
             .requested
             .entry((partition.id, extent))
-            .or_default();
-        (search.since_us, search.searched_to) = (since_us, end);
+            .or_insert_with(|| PartitionSearch {
+                since_us,
+                ..PartitionSearch::default()
+            });
+        (search.since_us, search.searched_to) = (search.since_us.min(since_us), end);
         search.ranges.append(&mut uncached);
         let ids = search.ids.entry(hash).or_default();
         if !ids.iter().any(|id| **id == *transaction_id) {

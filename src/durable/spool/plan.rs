@@ -41,17 +41,21 @@ impl Planner<'_> {
                 .zip(committed)
                 .filter_map(|(entry, committed)| (!committed).then_some(entry)),
         );
-        let pushes = self.validate_pushes(entries.iter().map(|entry| PushKey {
-            tenant: entry.tenant,
-            queue: &entry.queue,
-            partition: &entry.partition,
-            transaction_id: &entry.record.transaction_id,
-        }))?;
-
         // The spooling broker's clock may be ahead.
         let now_us = self.now_us;
+        let accepted_us = |entry: &SpoolEntry| entry.record.created_us.min(now_us);
+        let pushes = self.validate_accepted_pushes(entries.iter().map(|entry| {
+            let key = PushKey {
+                tenant: entry.tenant,
+                queue: &entry.queue,
+                partition: &entry.partition,
+                transaction_id: &entry.record.transaction_id,
+            };
+            (key, accepted_us(entry))
+        }))?;
+
         let records = entries.iter().map(|entry| Record {
-            created_us: entry.record.created_us.min(now_us),
+            created_us: accepted_us(entry),
             ..entry.record.clone()
         });
         if let Some(reason) = &replay.rejection {
@@ -75,7 +79,8 @@ impl Planner<'_> {
         Ok(replay.to)
     }
 
-    /// If a commit with an unknown outcome did succeed, the message is at its planned offset.
+    /// If a commit with an unknown outcome did succeed, the message is at its planned offset. If
+    /// retention has removed that offset, the outcome stays unknown and a duplicate is safer than a loss.
     fn was_committed(&mut self, entry: &SpoolEntry) -> Plan<bool> {
         let Some(offset) = entry.planned_offset else {
             return Ok(false);

@@ -5,6 +5,7 @@ mod delivery;
 mod expiry;
 mod failures;
 mod simulation;
+mod spool;
 mod state;
 mod store;
 

@@ -52,10 +52,10 @@ const RECONNECT_INTERVAL_MS: u64 = 100;
 const PENDING_BYTES_MAX: usize = 128 << 20;
 
 /// The properties of a request that affect its routing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestKind {
-    /// Can be spooled, and must not overtake the spool.
-    Push,
+    /// Can be spooled, and must not overtake the spool in the partitions with these hashes.
+    Push(Vec<u64>),
     LongPoll,
     Other,
 }
@@ -355,10 +355,10 @@ impl Forwarder {
         if state.role(self.log_group) == Role::Leader {
             return Action::ExecuteLocally;
         }
-        let is_push = pending.kind == RequestKind::Push;
+        let is_push = matches!(pending.kind, RequestKind::Push(_));
         let waited = now.since(pending.first_rejected_at.unwrap_or(pending.received_at));
-        if is_push {
-            match self.host.spool_state(self.log_group) {
+        if let RequestKind::Push(partitions) = &pending.kind {
+            match self.host.spool_state(self.log_group, partitions) {
                 SpoolState::Empty => {}
                 SpoolState::Draining
                     if waited < SPOOL_DRAIN_TIMEOUT && self.degraded_reason().is_none() =>

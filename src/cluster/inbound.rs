@@ -281,7 +281,7 @@ mod tests {
             BufferBudget::default()
         }
 
-        fn spool_state(&self, _: LogGroup) -> SpoolState {
+        fn spool_state(&self, _: LogGroup, _: &[u64]) -> SpoolState {
             SpoolState::Empty
         }
     }

@@ -73,7 +73,8 @@ pub trait Host {
 
     fn response_budget(&self) -> BufferBudget;
 
-    fn spool_state(&self, log_group: LogGroup) -> SpoolState;
+    /// The state of the spool for a push to these partitions, which are hashes.
+    fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState;
 }
 
 /// The [`Host`]'s decoded form of an expensive request. It travels with the request within one

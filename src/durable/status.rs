@@ -56,6 +56,24 @@ impl WaitingPops {
     }
 }
 
+/// The number of spooled messages of each partition, by partition hash.
+#[derive(Debug, Default)]
+pub struct SpooledPartitions(Mutex<HashMap<u64, usize>>);
+
+impl SpooledPartitions {
+    pub fn contains_any(&self, partitions: &[u64]) -> bool {
+        let counts = lock(&self.0);
+        partitions.iter().any(|hash| counts.contains_key(hash))
+    }
+
+    pub(crate) fn add(&self, partition: u64, change: isize) {
+        let mut counts = lock(&self.0);
+        let count = counts.remove(&partition).unwrap_or(0);
+        let count = count.saturating_add_signed(change);
+        counts.extend((count > 0).then_some((partition, count)));
+    }
+}
+
 /// Written by the engine, except for the pause switches and policies, which it only reads.
 #[derive(Debug, Default)]
 pub struct EngineStatus {
@@ -66,6 +84,7 @@ pub struct EngineStatus {
     pub(crate) batch_requests: LocalHistogram,
     pub(crate) terms_started: LocalCounter,
     pub waiting_pops: Arc<WaitingPops>,
+    pub spooled_partitions: Arc<SpooledPartitions>,
     /// Shared by the engines of all log groups, as are `pauses_loaded` and `policies`.
     pauses: Arc<ArcSwap<Pauses>>,
     pauses_loaded: Arc<AtomicBool>,

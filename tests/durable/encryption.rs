@@ -394,7 +394,8 @@ fn spool_is_encrypted_and_waits_for_its_key() {
     assert_eq!(env.push("b"), "duplicate");
     assert_eq!(env.push("d"), "buffered");
     // A transaction cannot be spooled and must not overtake the spool.
-    let transaction = json!({"operations": [{"type": "push", "queue": env.queue, "payload": 1}]});
+    let item = json!({"queue": env.queue, "partition": "p", "payload": 1});
+    let transaction = json!({"operations": [{"type": "push", "items": [item]}]});
     let mut client = env.broker.plain_client();
     let rejected = client.post("/api/v1/transaction", &transaction);
     assert_eq!(rejected.status, 503, "{rejected:?}");

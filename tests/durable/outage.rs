@@ -441,3 +441,28 @@ fn replay_pauses_after_repeated_rejections() {
     wait_until_drained(&env.broker);
     assert_eq!(env.consume("g").len(), 2);
 }
+
+#[test]
+fn pipelined_push_follows_one_whose_load_failed() {
+    let mut env = Deployment::start();
+    env.push("a");
+    env.broker.terminate();
+    env.broker = env.broker.restart();
+    wait_until_drained(&env.broker);
+    // Loads of the partition fail with a lock timeout until the first push has been spooled.
+    let mut lock = env.database.client();
+    lock.batch_execute("BEGIN; LOCK queen.durable_partition")
+        .unwrap();
+    let mut client = env.broker.plain_client();
+    let pipelined = ["b", "c"].map(|id| {
+        let item = json!({"queue": env.queue, "partition": "p", "transactionId": id});
+        let body = json!({"items": [item]}).to_string();
+        client.request_bytes("POST", "/api/v1/push", Some(body.as_bytes()))
+    });
+    client.send_raw(&pipelined.concat());
+    assert_eq!(client.read().expect(201)[0]["status"], "buffered");
+    drop(lock);
+    client.read().expect(201);
+    wait_until_drained(&env.broker);
+    assert_eq!(ids(env.consume("g")), ["a", "b", "c"]);
+}

@@ -60,11 +60,8 @@ pub(crate) enum PushOutcome {
     Stored {
         offset: usize,
     },
-    /// `buffered`, or `duplicate` of a spooled message. Unless it was seen in the spool of the broker
-    /// that was called, it may be in the leader's.
-    Spooled {
-        locally: bool,
-    },
+    /// `buffered`, or `duplicate` of a spooled message.
+    Spooled,
     /// The broker reported that the push had no effect.
     Rejected,
     Unknown,
@@ -124,7 +121,7 @@ impl fmt::Display for History {
             for push in &partition.pushes {
                 match push.outcome {
                     PushOutcome::Stored { .. } => stored += 1,
-                    PushOutcome::Spooled { .. } => spooled += 1,
+                    PushOutcome::Spooled => spooled += 1,
                     PushOutcome::Rejected | PushOutcome::Unknown => failed += 1,
                 }
             }

@@ -2,11 +2,10 @@
 
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use fastrand::Rng;
 use serde_json::{Value, json};
@@ -40,7 +39,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) struct Workload {
     addresses: [SocketAddr; BROKERS],
-    spool_dirs: [PathBuf; BROKERS],
     started: Instant,
     next_message: AtomicU64,
     history: Mutex<History>,
@@ -63,7 +61,6 @@ impl Workload {
         ephemeral_workload::declare_queues(brokers[0]);
         Workload {
             addresses: brokers.map(|broker| broker.address()),
-            spool_dirs: brokers.map(|broker| broker.data_dir().join("spool")),
             started: Instant::now(),
             next_message: AtomicU64::new(0),
             history: Mutex::default(),
@@ -138,16 +135,6 @@ impl Workload {
             history.log = session.read_log(partition);
         }
         self.history.into_inner().unwrap()
-    }
-
-    /// A `buffered` response does not say which broker spooled the message, so search the files.
-    fn is_in_spool(&self, broker: usize, id: &str) -> bool {
-        let files = fs::read_dir(&self.spool_dirs[broker])
-            .into_iter()
-            .flatten()
-            .flatten();
-        let mut contents = files.filter_map(|file| fs::read(file.path()).ok());
-        contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(id))
     }
 }
 
@@ -231,9 +218,7 @@ impl<'a> Session<'a> {
                 Outcome::Success(results) => {
                     match (text(&results[index]["status"]), offset(&results[index])) {
                         ("queued" | "duplicate", Some(offset)) => PushOutcome::Stored { offset },
-                        ("buffered" | "duplicate", None) => PushOutcome::Spooled {
-                            locally: self.workload.is_in_spool(broker, id),
-                        },
+                        ("buffered" | "duplicate", None) => PushOutcome::Spooled,
                         _ => panic!("unexpected push result: {results}"),
                     }
                 }

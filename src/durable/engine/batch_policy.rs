@@ -12,7 +12,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use hashbrown::HashSet;
+
 use super::EngineRequest;
+use crate::durable::status::SpooledPartitions;
 use crate::durable::types::{Command, Reply};
 
 /// Up to this many messages are always committed together.
@@ -83,13 +86,25 @@ impl BatchPolicy {
         batch
     }
 
-    /// Removes everything except local pushes. Those stay queued until they time out, because spooling
-    /// them immediately could keep the replay from ever catching up.
-    pub(crate) fn take_during_replay(queue: &mut VecDeque<EngineRequest>) -> Vec<EngineRequest> {
-        let is_push =
-            |request: &EngineRequest| request.command.pushes() && !request.client.is_forwarded();
+    /// Removes everything except the local pushes to a partition in the spool, and those that must
+    /// follow them. These stay queued until they time out, because spooling them immediately could
+    /// keep the replay from ever catching up.
+    pub(crate) fn take_during_replay(
+        queue: &mut VecDeque<EngineRequest>,
+        spooled: &SpooledPartitions,
+    ) -> Vec<EngineRequest> {
+        let mut waiting = HashSet::new();
+        let must_wait = |request: &EngineRequest| {
+            let partitions = request.local_partitions();
+            let must_wait = spooled.contains_any(&partitions)
+                || partitions.iter().any(|hash| waiting.contains(hash));
+            if must_wait {
+                waiting.extend(partitions);
+            }
+            must_wait
+        };
         let (pushes, batch): (Vec<EngineRequest>, Vec<EngineRequest>) =
-            queue.drain(..).partition(is_push);
+            queue.drain(..).partition(must_wait);
         *queue = pushes.into();
         batch
     }
@@ -235,18 +250,5 @@ mod tests {
             }
             assert!(waits_wanted.contains(&waits), "{missing_every}: {waits}");
         }
-    }
-
-    #[test]
-    fn only_pushes_wait_for_replay() {
-        let mut queue = VecDeque::from([request_for(Command::Push(Vec::new()))]);
-        queue.extend(requests(100, 1));
-        assert_eq!(
-            (
-                BatchPolicy::take_during_replay(&mut queue).len(),
-                queue.len()
-            ),
-            (100, 1)
-        );
     }
 }

@@ -128,6 +128,7 @@ impl Engine {
             .set(EndpointState::Unavailable(reason.clone()));
         self.queue.unavailable = Some(reason);
         self.queue.expire_queued(&mut self.responder);
+        self.responder.flush();
         self.backoff.failed(Instant::now());
         match err {
             // Of the errors in opening the data directory, only a full disk is worth retrying.

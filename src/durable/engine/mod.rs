@@ -135,7 +135,11 @@ impl Engine {
         replies: Box<dyn ReplySink<Reply>>,
     ) -> Engine {
         let now = Instant::now();
-        let spooler = Spooler::new(config.spool.clone(), config.settings.cipher.clone());
+        let spooler = Spooler::new(
+            config.spool.clone(),
+            config.settings.cipher.clone(),
+            config.status.spooled_partitions.clone(),
+        );
         Engine {
             wake: channels.wake,
             startup_events: channels.startup_events,
@@ -184,6 +188,8 @@ impl Engine {
         self.advance_replay();
         if !self.can_serve_all() {
             self.queue.expire_queued(&mut self.responder);
+            self.spool_pushes();
+            self.responder.flush();
         }
         let waiting = self
             .leader

@@ -24,4 +24,13 @@ impl EngineRequest {
             sent_at: Instant::now(),
         }
     }
+
+    /// The partitions in which the request must not overtake this broker's spool. A forwarded
+    /// request is ordered by its sender.
+    pub(super) fn local_partitions(&self) -> Vec<u64> {
+        match self.client.is_forwarded() {
+            true => Vec::new(),
+            false => self.command.pushed_partitions(self.tenant),
+        }
+    }
 }

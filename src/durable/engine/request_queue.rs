@@ -9,6 +9,7 @@ use crossbeam_channel::{Receiver, Select};
 use super::batch_policy::BatchPolicy;
 use super::responder::Responder;
 use super::{EngineRequest, Leadership};
+use crate::durable::status::SpooledPartitions;
 use crate::durable::types::Reply;
 use crate::limits::{ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
 use crate::types::ShutdownToken;
@@ -68,11 +69,12 @@ impl RequestQueue {
             .record_delay(self.requests.len() >= delay.requests);
     }
 
-    pub(super) fn take_batch(&mut self, is_replaying_spool: bool) -> Vec<EngineRequest> {
-        match is_replaying_spool {
-            true => BatchPolicy::take_during_replay(&mut self.requests),
-            false => self.policy.take(&mut self.requests),
-        }
+    pub(super) fn take_batch(&mut self) -> Vec<EngineRequest> {
+        self.policy.take(&mut self.requests)
+    }
+
+    pub(super) fn take_during_replay(&mut self, spooled: &SpooledPartitions) -> Vec<EngineRequest> {
+        BatchPolicy::take_during_replay(&mut self.requests, spooled)
     }
 
     pub(super) fn record_reply(&mut self, reply: &Reply) {
@@ -100,7 +102,6 @@ impl RequestQueue {
         {
             responder.reject_or_spool(request, reason);
         }
-        responder.flush();
     }
 
     /// Called periodically while the engine blocks on PostgreSQL. Returns `false` on shutdown.
@@ -111,6 +112,7 @@ impl RequestQueue {
     ) -> bool {
         self.leadership.record_progress();
         self.expire_queued(responder);
+        responder.flush();
         !shutdown.is_cancelled()
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct Responder {
     leadership: Arc<Leadership>,
     pub(super) spooler: Spooler,
     /// Pushes that will share the next spool fsync.
-    buffered: Vec<(RequestId, PushToSpool)>,
+    buffered: Vec<EngineRequest>,
 }
 
 impl Responder {
@@ -53,7 +53,8 @@ impl Responder {
         self.fail(request, reason.to_owned(), false);
     }
 
-    /// Handles a request that may have been committed. Replay stores a spooled push at most once.
+    /// Handles a request that may have been committed. A local push is spooled, and replay stores
+    /// it at most once. A forwarded one is not, because its client's next push would overtake it.
     pub(super) fn report_unknown(&mut self, request: EngineRequest, error: &DbError) {
         self.fail(
             request,
@@ -64,13 +65,7 @@ impl Responder {
 
     fn fail(&mut self, request: EngineRequest, reason: String, outcome_unknown: bool) {
         match *request.command {
-            Command::Push(items) => self.buffered.push((
-                request.client,
-                PushToSpool {
-                    tenant: request.tenant,
-                    items,
-                },
-            )),
+            Command::Push(_) if !request.client.is_forwarded() => self.buffered.push(request),
             _ => self.send(
                 request.client,
                 Err(RequestError::DurableUnavailable {
@@ -81,12 +76,26 @@ impl Responder {
         }
     }
 
-    /// Writes the buffered pushes to the spool and replies to them.
-    fn spool_buffered(&mut self) {
+    /// The partitions of the pushes that are about to be spooled.
+    pub(super) fn buffered_partitions(&self) -> Vec<u64> {
+        let requests = self.buffered.iter();
+        requests.flat_map(EngineRequest::local_partitions).collect()
+    }
+
+    /// Writes the buffered pushes to the spool in arrival order, and replies to them.
+    pub(super) fn spool_buffered(&mut self) {
         if self.buffered.is_empty() {
             return;
         }
-        let (clients, pushes): (Vec<_>, Vec<_>) = self.buffered.drain(..).unzip();
+        self.buffered
+            .sort_by_key(|request| (request.sent_at, request.client));
+        let split = |request: EngineRequest| {
+            let (tenant, Command::Push(items)) = (request.tenant, *request.command) else {
+                unreachable!("only pushes are buffered");
+            };
+            (request.client, PushToSpool { tenant, items })
+        };
+        let (clients, pushes): (Vec<_>, Vec<_>) = self.buffered.drain(..).map(split).unzip();
         let results = self.spooler.accept(&pushes);
         self.status.set_spooled(self.spooler.size());
         for ((client, result), push) in clients.into_iter().zip(results).zip(pushes) {

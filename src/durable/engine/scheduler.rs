@@ -496,7 +496,6 @@ impl Scheduler {
             members.push(entry.ticket);
             self.insert(entry);
         }
-        // Failed pushes are spooled, which must happen in arrival order.
         members.sort_unstable();
         for ticket in members
             .into_iter()
@@ -621,6 +620,27 @@ impl Scheduler {
             .into_iter()
             .filter_map(|ticket| Some(self.remove(ticket)?.request))
             .collect()
+    }
+
+    /// Removes the local requests that push to one of `partitions`, and in turn those that share a
+    /// partition with a removed one. They have had no effect.
+    pub(super) fn take_pushes(&mut self, mut partitions: Vec<u64>) -> Vec<EngineRequest> {
+        let mut tickets: HashMap<u64, Vec<Ticket>> = HashMap::new();
+        for (&ticket, entry) in &self.entries {
+            for partition in entry.request.local_partitions() {
+                tickets.entry(partition).or_default().push(ticket);
+            }
+        }
+        let mut taken = Vec::new();
+        while let Some(partition) = partitions.pop() {
+            for ticket in tickets.remove(&partition).unwrap_or_default() {
+                if let Some(entry) = self.remove(ticket) {
+                    partitions.extend(entry.request.local_partitions());
+                    taken.push(entry.request);
+                }
+            }
+        }
+        taken
     }
 
     /// Ends the term. Returns the requests that had no effect, in arrival order.

@@ -11,14 +11,52 @@ use crate::types::{RequestError, RequestId};
 /// With this many requests runnable, new ones stay in the inbox, which gives backpressure.
 const RUNNABLE_MAX: usize = 1_024;
 
+const BEHIND_SPOOL: &str = "earlier pushes to the partition are still spooled; retry shortly";
+
 impl Engine {
     /// Runs one batch, if this broker has a term.
     pub(super) fn serve(&mut self) -> Result<(), DbError> {
-        let (Some(leader), Some(storage)) = (&mut self.leader, &mut self.storage) else {
+        let Some(leader) = &mut self.leader else {
             return Ok(());
         };
         let started = Instant::now();
-        leader.poll_workers()?;
+        let polled = leader.poll_workers();
+        // A push whose load has failed must be spooled before its successors are planned.
+        let mut has_replied = self.reply_to_completed();
+        polled?;
+        self.submit_queued();
+        self.spool_pushes();
+        let (Some(leader), Some(storage)) = (&mut self.leader, &mut self.storage) else {
+            return Ok(());
+        };
+        let committed = match leader.run_batch(storage, &self.config.status) {
+            // The replay isolates the rejected entry, and reports it if that does not help.
+            Err(DbError::Statement {
+                retryable: false, ..
+            }) if self.replay.in_flight.is_some() => Ok(false),
+            result => result,
+        };
+        if self.shutdown.is_cancelled() {
+            for request in leader.scheduler.take_long_polls() {
+                self.responder
+                    .send(request.client, reply_at_shutdown(&request));
+            }
+        }
+        has_replied |= self.reply_to_completed();
+        if has_replied {
+            self.queue.finish_batch(started);
+        }
+        if committed? && !self.replay.is_stuck {
+            self.config.status.connection.write_succeeded();
+        }
+        Ok(())
+    }
+
+    /// Passes the next requests to the scheduler, except those that a pause or the spool holds back.
+    fn submit_queued(&mut self) {
+        let Some(leader) = &mut self.leader else {
+            return;
+        };
         let pauses_loaded = self.config.status.pauses_loaded();
         let pauses = self.config.status.pauses();
         leader.scheduler.fires_timers = pauses_loaded && !pauses.timer_firing && !pauses.pushes;
@@ -36,18 +74,19 @@ impl Engine {
         }
         let has_spool = self.responder.spooler.has_pending();
         if pauses_loaded && leader.scheduler.runnable() < RUNNABLE_MAX {
-            let is_replaying = has_spool && !pauses.pushes && self.replay.retry_at.is_none();
-            for request in self.queue.take_batch(is_replaying) {
+            let spooled = &self.config.status.spooled_partitions;
+            let requests = match has_spool && !pauses.pushes && self.replay.retry_at.is_none() {
+                true => self.queue.take_during_replay(spooled),
+                false => self.queue.take_batch(),
+            };
+            for request in requests {
                 if pauses.pushes && request.command.pushes() {
                     self.responder.reject_or_spool(
                         request,
                         "durable pushes are paused by the operator; retry later",
                     );
-                } else if has_spool && request.command.pushes() && !request.client.is_forwarded() {
-                    self.responder.reject_or_spool(
-                        request,
-                        "earlier pushes are still spooled; retry shortly",
-                    );
+                } else if has_spool && spooled.contains_any(&request.local_partitions()) {
+                    self.responder.reject_or_spool(request, BEHIND_SPOOL);
                 } else if pauses.pops && matches!(*request.command, Command::Pop(_)) {
                     self.responder
                         .send(request.client, Err(RequestError::PopsPaused));
@@ -58,30 +97,35 @@ impl Engine {
                 }
             }
         }
-        let committed = match leader.run_batch(storage, &self.config.status) {
-            // The replay isolates the rejected entry, and reports it if that does not help.
-            Err(DbError::Statement {
-                retryable: false, ..
-            }) if self.replay.in_flight.is_some() => Ok(false),
-            result => result,
+    }
+
+    /// Returns whether any request had completed.
+    fn reply_to_completed(&mut self) -> bool {
+        let completed = (self.leader.as_mut())
+            .map(|leader| std::mem::take(&mut leader.scheduler.completed))
+            .unwrap_or_default();
+        let has_completed = !completed.is_empty();
+        for (request, outcome) in completed {
+            self.reply(request, outcome);
+        }
+        self.spool_pushes();
+        has_completed
+    }
+
+    /// Spools the pushes that could not be committed, together with the scheduler's pushes to the
+    /// same partitions. A later one would overtake them, and an earlier one could still fail and be
+    /// spooled behind them.
+    pub(super) fn spool_pushes(&mut self) {
+        let Some(leader) = &mut self.leader else {
+            return;
         };
-        if self.shutdown.is_cancelled() {
-            for request in leader.scheduler.take_long_polls() {
-                self.responder
-                    .send(request.client, reply_at_shutdown(&request));
+        let partitions = self.responder.buffered_partitions();
+        if !partitions.is_empty() {
+            for request in leader.scheduler.take_pushes(partitions) {
+                self.responder.reject_or_spool(request, BEHIND_SPOOL);
             }
+            self.responder.spool_buffered();
         }
-        let completed = std::mem::take(&mut leader.scheduler.completed);
-        if !completed.is_empty() {
-            completed
-                .into_iter()
-                .for_each(|(request, outcome)| self.reply(request, outcome));
-            self.queue.finish_batch(started);
-        }
-        if committed? && !self.replay.is_stuck {
-            self.config.status.connection.write_succeeded();
-        }
-        Ok(())
     }
 
     /// Discards the cache. Requests that had no effect wait for the next term, except long polls.

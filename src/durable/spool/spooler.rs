@@ -9,8 +9,9 @@ use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::{LOCK_TIMEOUT_MS, Spool, SpoolEntry, SpoolError};
+use crate::durable::status::SpooledPartitions;
 use crate::durable::storage::cipher::{AssociatedData, PayloadCipher};
-use crate::durable::types::{Lifetime, QueueTtl, SpoolReplay};
+use crate::durable::types::{Lifetime, QueueTtl, SpoolReplay, partition_hash};
 use crate::durable::types::{PushItem, PushOutcome, PushStatus, Record, Reply};
 use crate::limits::SPOOL_READ_ENTRIES;
 use crate::types::{LogGroups, TenantId};
@@ -79,19 +80,26 @@ pub(crate) struct Spooler {
     position: Option<u64>,
     /// Message ids of the entries not yet replayed, for deduplication.
     pending: HashMap<DedupKey, Uuid>,
+    /// Counts the keys of `pending`.
+    partitions: Arc<SpooledPartitions>,
     /// Suppresses repeated log lines.
     last_error: Option<String>,
 }
 
 impl Spooler {
     /// Does no I/O. The spool is opened by the first push or by [`Self::recover`].
-    pub(crate) fn new(config: SpoolConfig, cipher: PayloadCipher) -> Spooler {
+    pub(crate) fn new(
+        config: SpoolConfig,
+        cipher: PayloadCipher,
+        partitions: Arc<SpooledPartitions>,
+    ) -> Spooler {
         Spooler {
             config,
             cipher,
             spool: None,
             position: None,
             pending: HashMap::new(),
+            partitions,
             last_error: None,
         }
     }
@@ -136,12 +144,20 @@ impl Spooler {
                 };
                 next = last + 1;
                 for (_, entry) in chunk {
-                    self.pending.insert(key_of(&entry), entry.record.message_id);
+                    self.add_pending(&entry);
                 }
             }
             self.spool = Some(spool);
         }
         Ok(self.spool.as_mut().expect("opened above"))
+    }
+
+    fn add_pending(&mut self, entry: &SpoolEntry) {
+        let key = key_of(entry);
+        let partition = partition_of(&key);
+        if self.pending.insert(key, entry.record.message_id).is_none() {
+            self.partitions.add(partition, 1);
+        }
     }
 
     /// Whether there may be entries to replay. Also true while the position is unknown.
@@ -189,6 +205,7 @@ impl Spooler {
                 // A later entry with the same key may still be pending.
                 if self.pending.get(&key) == Some(&entry.record.message_id) {
                     self.pending.remove(&key);
+                    self.partitions.add(partition_of(&key), -1);
                 }
             }
         }
@@ -246,7 +263,7 @@ impl Spooler {
             .collect();
         spool.append(&encrypted)?;
         for entry in entries {
-            self.pending.insert(key_of(entry), entry.record.message_id);
+            self.add_pending(entry);
         }
         Ok(())
     }
@@ -357,6 +374,10 @@ fn key_of(entry: &SpoolEntry) -> DedupKey {
     )
 }
 
+fn partition_of((tenant, queue, partition, _): &DedupKey) -> u64 {
+    partition_hash(*tenant, queue, partition)
+}
+
 fn entry_of(push: &PushToSpool, item: &PushItem, now_us: i64) -> SpoolEntry {
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     SpoolEntry {
@@ -395,7 +416,7 @@ mod tests {
             dir: dir.to_path_buf(),
             bytes_max: 1 << 20,
         };
-        let mut spooler = Spooler::new(config, PayloadCipher::default());
+        let mut spooler = Spooler::new(config, PayloadCipher::default(), Arc::default());
         spooler.recover();
         spooler
     }
@@ -485,7 +506,8 @@ mod tests {
         let dir = TempDir::new();
         let mut before = spooler(&dir);
         assert!(before.accept(&[push(10)])[0].is_ok());
-        let mut successor = Spooler::new(before.config.clone(), before.cipher.clone());
+        let mut successor =
+            Spooler::new(before.config.clone(), before.cipher.clone(), Arc::default());
         successor.retry_recovery();
         assert!(!successor.has_pending());
         drop(before);

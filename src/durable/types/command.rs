@@ -1,5 +1,6 @@
 //! Validated durable requests, as sent from a shard to the engine.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use super::{
     TimerOp,
 };
 use crate::durable::admin::AdminOp;
-use crate::types::RequestId;
+use crate::types::{RequestId, TenantId};
 
 /// A request to the durable engine.
 #[derive(Debug)]
@@ -78,6 +79,31 @@ impl Command {
             _ => false,
         }
     }
+
+    /// The [`partition_hash`] of each partition that the command's new messages go to.
+    pub fn pushed_partitions(&self, tenant: TenantId) -> Vec<u64> {
+        let (items, operations): (&[PushItem], &[TransactionOp]) = match self {
+            Command::Push(items) => (items, &[]),
+            Command::Transaction(transaction) => (&[], &transaction.operations),
+            Command::Cycle(cycle) => (&[], &cycle.transaction.operations),
+            _ => return Vec::new(),
+        };
+        let in_transaction = operations.iter().filter_map(|operation| match operation {
+            TransactionOp::Push(item) => Some(item),
+            TransactionOp::Ack(_) => None,
+        });
+        let mut previous = None;
+        (items.iter().chain(in_transaction))
+            .map(|item| (&item.queue, &item.partition))
+            .filter(|&names| previous.replace(names) != Some(names))
+            .map(|(queue, partition)| partition_hash(tenant, queue, partition))
+            .collect()
+    }
+}
+
+/// Orders pushes relative to the spool. A collision only makes a push wait needlessly.
+pub fn partition_hash(tenant: TenantId, queue: &str, partition: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((tenant, queue, partition))
 }
 
 /// Creates a queue or updates its options.

@@ -16,7 +16,7 @@ mod ttl;
 pub use crate::types::PayloadError;
 pub use command::{
     Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, StartPosition,
-    Transaction, TransactionOp,
+    Transaction, TransactionOp, partition_hash,
 };
 pub use internal::{
     DueKind, DueStep, RetentionStep, RetentionTarget, SpoolEntry, SpoolReplay, SpoolReplayResult,

@@ -57,7 +57,9 @@ impl LeaderRequest {
     pub(super) fn new(route: &Route, request: &Request<'_>, call: Call<'_>) -> LeaderRequest {
         let kind = match &call {
             Call::Durable(Command::Pop(pop)) if pop.wait_ms.is_some() => RequestKind::LongPoll,
-            Call::Durable(command) if command.pushes() => RequestKind::Push,
+            Call::Durable(command) if command.pushes() => {
+                RequestKind::Push(command.pushed_partitions(request.tenant))
+            }
             _ => RequestKind::Other,
         };
         LeaderRequest {
@@ -92,10 +94,11 @@ impl RequestHandler {
             payload,
             decoded,
         } = request;
+        let is_long_poll = kind == RequestKind::LongPoll;
         self.forwarder(tenant)
             .submit(client, kind, payload, decoded);
         self.record_activity();
-        if kind != RequestKind::LongPoll {
+        if !is_long_poll {
             return CallOutcome::Forwarded;
         }
         if self.connections.is_stopping() {
@@ -341,14 +344,15 @@ impl Host for Connections<RequestHandler> {
         self.budgets().responses.clone()
     }
 
-    fn spool_state(&self, log_group: LogGroup) -> SpoolState {
+    fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState {
         let handler = self.service();
+        let engine = &handler.status.engines[log_group];
         // The engine counts a spooled push before it replies. Pushes in flight on other cores are
         // concurrent with this core's, so there is no order to preserve.
         if handler.status.durable.pauses().pushes {
             SpoolState::Paused
         } else if handler.has_pushes_in_flight(log_group)
-            || handler.status.engines[log_group].spooled().0 > 0
+            || (engine.spooled().0 > 0 && engine.spooled_partitions.contains_any(partitions))
         {
             SpoolState::Draining
         } else {

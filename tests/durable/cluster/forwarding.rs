@@ -193,3 +193,50 @@ fn paused_pushes_are_spooled_and_replayed_through_the_leader() {
     wait_until_drained(&pair.follower);
     assert_eq!(consume(&pair.leader), [1, 2]);
 }
+
+#[test]
+fn forwarded_push_with_unknown_outcome_is_not_spooled() {
+    let pair = Pair::start();
+    assert_eq!(push(&pair.follower, 0), "queued");
+    pair.database.execute(
+        "CREATE FUNCTION public.disconnect() RETURNS trigger LANGUAGE plpgsql
+         AS 'BEGIN PERFORM pg_terminate_backend(pg_backend_pid()); RETURN NEW; END';
+         CREATE TRIGGER disconnect BEFORE INSERT ON queen.durable_segment FOR EACH ROW
+         WHEN (position('marked' IN NEW.payload) > 0) EXECUTE FUNCTION public.disconnect()",
+    );
+    let mut client = pair.follower.plain_client();
+    client
+        .post(PUSH, &push_body("marked"))
+        .assert_error(503, "outcome_unknown");
+    for broker in [&pair.leader, &pair.follower] {
+        assert_eq!(health(broker).get("buffered"), None);
+    }
+}
+
+#[test]
+fn spool_delays_only_pushes_to_its_partitions() {
+    let pair = Pair::start();
+    let brokers = [&pair.leader, &pair.follower];
+    let pause = |enabled: bool| {
+        for broker in brokers {
+            let body = json!({"enabled": enabled});
+            let mut client = broker.plain_client();
+            client.post("/api/v1/system/maintenance", &body).expect(200);
+        }
+    };
+    pause(true);
+    for broker in brokers {
+        assert_eq!(push(broker, 1), "buffered");
+    }
+    // No replay can read its position.
+    let mut lock = pair.database.client();
+    lock.batch_execute("BEGIN; LOCK queen.durable_spool")
+        .unwrap();
+    pause(false);
+    for broker in brokers {
+        fill_partitions(&mut broker.plain_client(), 0..1);
+        assert_eq!(push(broker, 2), "buffered");
+    }
+    drop(lock);
+    brokers.into_iter().for_each(wait_until_drained);
+}

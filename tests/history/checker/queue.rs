@@ -44,7 +44,7 @@ fn check_log<'a>(history: &'a PartitionHistory, report: Report<'_>) -> Offsets<'
 fn check_pushes(history: &PartitionHistory, offsets: &Offsets<'_>, report: Report<'_>) {
     for push in &history.pushes {
         match (push.outcome, offsets.get(&*push.id)) {
-            (PushOutcome::Stored { .. } | PushOutcome::Spooled { .. }, None) => {
+            (PushOutcome::Stored { .. } | PushOutcome::Spooled, None) => {
                 report(Rule::NoLoss, format!("{push:?} is not in the log"));
             }
             (PushOutcome::Stored { offset }, Some(&actual)) if offset != actual => {
@@ -67,10 +67,9 @@ fn check_push_order(history: &PartitionHistory, offsets: &Offsets<'_>, report: R
     let stored = end_offsets(&|push| matches!(push.outcome, PushOutcome::Stored { .. }));
     let mut spooled = BTreeMap::new();
     for broker in BTreeSet::from_iter(history.pushes.iter().map(|push| push.call.broker)) {
-        let local = PushOutcome::Spooled { locally: true };
         spooled.insert(
             broker,
-            end_offsets(&|push| push.call.broker == broker && push.outcome == local),
+            end_offsets(&|push| push.call.broker == broker && push.outcome == PushOutcome::Spooled),
         );
     }
     let mut attempts: BTreeMap<&str, Vec<&Push>> = BTreeMap::new();

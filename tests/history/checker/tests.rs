@@ -81,7 +81,7 @@ fn log_must_match_the_pushes() {
 fn spool_orders_only_its_own_broker() {
     let overtaken_at = |broker| {
         broken_rules(|p| {
-            p.pushes[1].outcome = PushOutcome::Spooled { locally: true };
+            p.pushes[1].outcome = PushOutcome::Spooled;
             p.pushes[0].call = Call { broker, ..call(30) };
         })
     };

@@ -1,6 +1,8 @@
 //! Deduplication during a spool replay, and the order of pushes that are about to be spooled.
 
 use super::*;
+use crate::durable::engine::batch_policy::BatchPolicy;
+use crate::durable::status::SpooledPartitions;
 
 const WINDOW_MS: i64 = 3_600_000;
 
@@ -55,4 +57,50 @@ fn replay_loads_an_earlier_window_once() {
         engine.advance(100);
     }
     assert!(engine.store.bytes_read < 2 * 20_000 * size_of::<u64>());
+}
+
+fn hash(partition: &str) -> u64 {
+    partition_hash(TenantId::DEFAULT, "q", partition)
+}
+
+/// Requests 1 and 2 share a partition with `a`, directly or not. The others are independent of it.
+fn mixed_requests() -> [EngineRequest; 5] {
+    [
+        (client(1), push("a/1 b/1")),
+        (client(2), push("b/2")),
+        (client(3), push("c/3")),
+        (client(4), Command::Pop(pop("q/a"))),
+        (RequestId::forwarded(0, 0, 5), push("a/5")),
+    ]
+    .map(|(client, command)| EngineRequest::new(client, TenantId::DEFAULT, command))
+}
+
+fn numbers(requests: impl IntoIterator<Item = EngineRequest>) -> Vec<u64> {
+    requests.into_iter().map(|one| one.client.request).collect()
+}
+
+#[test]
+fn only_pushes_behind_the_spool_wait_for_replay() {
+    let (mut queue, spooled) = (mixed_requests().into(), SpooledPartitions::default());
+    spooled.add(hash("a"), 1);
+    let batch = BatchPolicy::take_during_replay(&mut queue, &spooled);
+    assert_eq!(numbers(batch), [3, 4, 5]);
+    assert_eq!(numbers(queue), [1, 2]);
+}
+
+#[test]
+fn pushes_that_share_a_partition_leave_the_scheduler_together() {
+    for is_blocked in [false, true] {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        for request in mixed_requests() {
+            engine.scheduler.submit(request, engine.now_us);
+        }
+        if is_blocked {
+            engine.run_batch();
+        }
+        let taken = engine.scheduler.take_pushes(vec![hash("a")]);
+        assert_eq!(numbers(taken), [1, 2]);
+        engine.run();
+        assert_eq!(Vec::from_iter(engine.outcomes.into_keys()), [3, 4, 5]);
+    }
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use hashbrown::HashMap;
 
 use super::meter::{Meter, Traffic};
@@ -91,6 +91,7 @@ pub struct EngineStatus {
     policies: Arc<ArcSwap<Policies>>,
     needs_ping: AtomicBool,
     term: AtomicI64,
+    spool_damage: ArcSwapOption<String>,
     spool_failures: AtomicU64,
     spooled: AtomicU64,
     spooled_bytes: AtomicU64,
@@ -182,6 +183,15 @@ impl EngineStatus {
     pub(crate) fn set_spooled(&self, (messages, bytes): (u64, u64)) {
         self.spooled.store(messages, Relaxed);
         self.spooled_bytes.store(bytes, Relaxed);
+    }
+
+    /// Describes a damaged spool file, if there is one.
+    pub fn spool_damage(&self) -> Option<String> {
+        self.spool_damage.load().as_deref().cloned()
+    }
+
+    pub(crate) fn set_spool_damage(&self, damage: Option<String>) {
+        self.spool_damage.store(damage.map(Arc::new));
     }
 
     /// Number of spooled messages that the database rejected and that were dead-lettered.

@@ -46,6 +46,13 @@ pub(super) fn health(handler: &RequestHandler) -> JsonResponse {
                     .into_iter()
                     .find_map(|member| member.error)
             })
+            .or_else(|| {
+                handler
+                    .status
+                    .engines
+                    .iter()
+                    .find_map(|engine| engine.spool_damage())
+            })
     });
     let (http_status, status) =
         health_status(handler.connections.is_stopping(), state.is_degraded());

@@ -3,6 +3,7 @@
 
 use std::fs::OpenOptions;
 use std::io::Write;
+use std::path::PathBuf;
 use std::process::Command;
 
 use queen::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
@@ -65,6 +66,15 @@ impl Deployment {
         self.database.server().restart();
         wait_until_drained(&self.broker);
         self.broker.terminate();
+    }
+
+    fn last_spool_file(&self) -> PathBuf {
+        let files = std::fs::read_dir(self.data_dir.data().join("spool")).unwrap();
+        files
+            .filter_map(|file| file.ok().map(|file| file.path()))
+            .filter(|path| path.extension() == Some("spool".as_ref()))
+            .max()
+            .unwrap()
     }
 
     /// Consumes all messages and returns their `(transaction id, message id)` pairs.
@@ -177,16 +187,7 @@ fn spool_survives_kill_with_a_torn_record() {
     wait_until_disconnected(&env.broker);
     assert_eq!(env.push("b").0, "buffered");
     env.broker.kill();
-    let spool_dir = env.data_dir.data().join("spool");
-    let files = std::fs::read_dir(&spool_dir).unwrap();
-    let last = files
-        .filter_map(|file| file.ok().map(|file| file.path()))
-        .filter(|path| {
-            path.extension()
-                .is_some_and(|extension| extension == "spool")
-        })
-        .max()
-        .unwrap();
+    let last = env.last_spool_file();
     let mut file = OpenOptions::new().append(true).open(last).unwrap();
     file.write_all(&[200, 0, 0, 0, 1, 2, 3]).unwrap();
     drop(file);
@@ -196,6 +197,36 @@ fn spool_survives_kill_with_a_torn_record() {
     wait_until_drained(&env.broker);
     let ids: Vec<String> = env.consume("audit").into_iter().map(|(id, _)| id).collect();
     assert_eq!(ids, ["a", "b", "c"]);
+}
+
+#[test]
+fn damaged_spool_file_is_replayed_kept_and_reported() {
+    let mut env = Deployment::start();
+    set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
+    for id in ["a", "b", "c", "d"] {
+        assert_eq!(env.push(id).0, "buffered");
+    }
+    env.broker.kill();
+    let path = env.last_spool_file();
+    let mut bytes = std::fs::read(&path).unwrap();
+    let length = bytes.len();
+    for at in [length * 3 / 8, length - 1] {
+        bytes[at] ^= 1;
+    }
+    std::fs::write(&path, &bytes).unwrap();
+    env.database.execute("DELETE FROM queen.switch");
+    env.broker = env.broker.restart();
+    eventually_within(WAIT_TIMEOUT, "health names the renamed file", || {
+        let health = env.broker.plain_client().get("/health").json();
+        health["status"] == "degraded" && health["reason"].to_string().contains("0.damaged")
+    });
+    assert!(env.broker.output().contains("is damaged"));
+    assert_eq!(env.push("e").0, "queued");
+    assert_eq!(ids(env.consume("g")), ["a", "c", "e"]);
+    let kept = path.with_extension("damaged");
+    assert_eq!(std::fs::read(&kept).unwrap(), bytes);
+    std::fs::remove_file(kept).unwrap();
+    wait_until_drained(&env.broker);
 }
 
 #[test]

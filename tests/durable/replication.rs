@@ -100,7 +100,7 @@ fn no_session_is_opened_on_a_standby() {
     let primary = Server::start().database();
     let open = |url: String| {
         let settings = ConnectSettings {
-            url: Some(url),
+            database_url: Some(url),
             ..ConnectSettings::default()
         };
         let rules = ServerRules {

@@ -240,6 +240,8 @@ impl Engine {
         if self.storage.is_some() || self.connects_only_to_lead() {
             self.responder.spooler.retry_recovery();
         }
+        let damage = self.responder.spooler.damage();
+        self.config.status.set_spool_damage(damage);
         // A leader notices a broken connection through its commits.
         if self.leader.is_none() {
             self.ping();

@@ -8,8 +8,11 @@
 //! ```text
 //! file      "QSPOOL1\n", u64 number of the first entry, entries
 //! entry     u32 body length, u32 CRC-32 of the body, body
+//! body      u64 number of the entry, message
 //! ```
-//! A crash can leave the last entry incomplete. It was never acknowledged and is discarded.
+//! A crash can leave the last entry incomplete. It was never acknowledged and is discarded. Any other
+//! missing entry means that the file is damaged. Its intact entries are still replayed, and it is
+//! then renamed instead of deleted.
 
 pub mod api;
 mod entry;
@@ -26,6 +29,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bytes::Buf;
 use rustix::fs::FlockOperation;
 use uuid::Uuid;
 
@@ -41,7 +45,10 @@ const ENTRY_BYTES_MAX: usize = 80 * 1024 * 1024;
 
 const MAGIC: &[u8; 8] = b"QSPOOL1\n";
 const HEADER_BYTES: u64 = 16;
+/// The length, checksum and number that precede a message.
+const ENTRY_HEADER_BYTES: usize = 16;
 const IDENTITY_FILE: &str = "identity";
+const DAMAGED_EXTENSION: &str = "damaged";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SpoolError {
@@ -77,6 +84,8 @@ pub(crate) struct Spool {
     writer: Option<File>,
     /// The number of the next entry.
     next: u64,
+    /// Damaged files that have been renamed.
+    damaged: Vec<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -85,6 +94,15 @@ struct SpoolFile {
     /// The number of its first entry.
     first: u64,
     bytes: u64,
+    is_damaged: bool,
+}
+
+impl SpoolFile {
+    fn mark_damaged(&mut self) {
+        if !std::mem::replace(&mut self.is_damaged, true) {
+            tracing::error!("{}", damage_text(&self.path));
+        }
+    }
 }
 
 impl Spool {
@@ -93,14 +111,6 @@ impl Spool {
     pub(crate) fn open(dir: &Path, bytes_max: u64, lock_timeout: Duration) -> io::Result<Spool> {
         fs::create_dir_all(dir)?;
         let lock = lock_dir(dir, lock_timeout)?;
-        let mut paths: Vec<PathBuf> = fs::read_dir(dir)?
-            .filter_map(|entry| entry.ok().map(|entry| entry.path()))
-            .filter(|path| {
-                path.extension()
-                    .is_some_and(|extension| extension == "spool")
-            })
-            .collect();
-        paths.sort();
         let mut spool = Spool {
             dir: dir.to_owned(),
             identity: Uuid::nil(),
@@ -109,8 +119,9 @@ impl Spool {
             files: VecDeque::new(),
             writer: None,
             next: 0,
+            damaged: list_files(dir, DAMAGED_EXTENSION)?,
         };
-        for path in paths {
+        for path in list_files(dir, "spool")? {
             spool.recover_file(path)?;
         }
         // Must follow recovery: if no file was readable, numbering restarts under a new identity.
@@ -121,20 +132,30 @@ impl Spool {
     /// Registers an existing file and truncates an incomplete last entry.
     fn recover_file(&mut self, path: PathBuf) -> io::Result<()> {
         let bytes = fs::read(&path)?;
-        let Some(first) = parse_header(&bytes) else {
-            tracing::warn!(path = %path.display(), "spool file has an invalid header; renaming it to *.unreadable");
-            return fs::rename(&path, path.with_extension("unreadable"));
+        let name = path.file_stem().and_then(|name| name.to_str());
+        let Some(first) = name.and_then(|name| name.parse().ok()) else {
+            return self.set_aside(&path);
         };
-        let mut complete = HEADER_BYTES as usize;
-        let mut count = 0;
-        while let Some(body) = body_at(&bytes, complete) {
-            complete += 8 + body.len();
-            count += 1;
+        let last = intact_entries(&bytes, first).last();
+        if last.is_none() && parse_header(&bytes) != Some(first) {
+            // A crash while the file was created leaves a part of the header.
+            return match header(first).starts_with(&bytes) {
+                true => fs::remove_file(&path),
+                false => self.set_aside(&path),
+            };
         }
-        if complete < bytes.len() {
+        let (mut next, mut complete) = last.map_or((first, HEADER_BYTES as usize), |last| {
+            (last.number + 1, last.end)
+        });
+        let tail = &bytes[complete..];
+        if !is_incomplete_entry(tail, next) {
+            // The lost entries may have been replayed, so their numbers must not be used again.
+            next += (tail.len() / ENTRY_HEADER_BYTES) as u64;
+            complete = bytes.len();
+        } else if !tail.is_empty() {
             tracing::warn!(
                 path = %path.display(),
-                bytes = bytes.len() - complete,
+                bytes = tail.len(),
                 "incomplete record at end of spool file; it was never acknowledged"
             );
             let file = OpenOptions::new().write(true).open(&path)?;
@@ -143,13 +164,32 @@ impl Spool {
         }
         // If the previous file overlaps this one, its extra entries come from a failed write and
         // were never acknowledged.
-        self.next = first + count;
+        self.next = next;
         self.files.push_back(SpoolFile {
             path,
             first,
             bytes: complete as u64,
+            is_damaged: false,
         });
         Ok(())
+    }
+
+    /// Keeps a damaged file for the operator.
+    fn set_aside(&mut self, path: &Path) -> io::Result<()> {
+        let renamed = path.with_extension(DAMAGED_EXTENSION);
+        fs::rename(path, &renamed)?;
+        tracing::error!("{}", damage_text(&renamed));
+        self.damaged.push(renamed);
+        Ok(())
+    }
+
+    /// Describes a damaged file, until the operator has removed them all.
+    pub(crate) fn damage(&self) -> Option<String> {
+        let in_use = self.files.iter().filter(|file| file.is_damaged);
+        let mut paths = in_use.map(|file| &file.path).chain(&self.damaged);
+        paths
+            .find(|path| path.exists())
+            .map(|path| damage_text(path))
     }
 
     /// The key under which the database stores this spool's replay position.
@@ -177,9 +217,10 @@ impl Spool {
     /// If the spool is full or the write fails. A partial write is truncated.
     pub(crate) fn append(&mut self, entries: &[SpoolEntry]) -> Result<(), SpoolError> {
         let mut bytes = Vec::new();
-        for entry in entries {
+        for (number, entry) in (self.next..).zip(entries) {
             let start = bytes.len();
             bytes.extend_from_slice(&[0; 8]);
+            bytes.extend_from_slice(&number.to_le_bytes());
             entry.write(&mut bytes);
             let body = &bytes[start + 8..];
             let length = u32::try_from(body.len()).expect("entry size fits in u32");
@@ -246,8 +287,7 @@ impl Spool {
             // The file contains payloads, and the directory may be world-readable.
             .mode(0o600)
             .open(&path)?;
-        file.write_all(MAGIC)?;
-        file.write_all(&self.next.to_le_bytes())?;
+        file.write_all(&header(self.next))?;
         file.sync_all()?;
         // Make the directory entry durable too.
         File::open(&self.dir)?.sync_all()?;
@@ -255,6 +295,7 @@ impl Spool {
             path,
             first: self.next,
             bytes: HEADER_BYTES,
+            is_damaged: false,
         });
         self.writer = Some(file);
         Ok(())
@@ -275,17 +316,17 @@ impl Spool {
         }
     }
 
-    /// Reads numbered entries starting at `from`. Stops after `count` entries or once `bytes` is
-    /// reached.
+    /// Reads the intact entries starting at `from`, with their numbers. Stops after `count` entries
+    /// or once `bytes` is reached.
     pub(crate) fn read(
-        &self,
+        &mut self,
         from: u64,
         count: usize,
         bytes: usize,
     ) -> io::Result<Vec<(u64, SpoolEntry)>> {
         let mut entries = Vec::new();
         let mut read_bytes = 0;
-        for (index, file) in self.files.iter().enumerate() {
+        for index in 0..self.files.len() {
             let end = self
                 .files
                 .get(index + 1)
@@ -293,30 +334,36 @@ impl Spool {
             if end <= from {
                 continue;
             }
+            let file = &mut self.files[index];
             let mut text = Vec::new();
             File::open(&file.path)?
                 .take(file.bytes)
                 .read_to_end(&mut text)?;
-            let mut at = HEADER_BYTES as usize;
-            let mut number = file.first;
-            while number < end
-                && let Some(body) = body_at(&text, at)
+            let mut expected = file.first;
+            for IntactEntry {
+                number, message, ..
+            } in intact_entries(&text, file.first).take_while(|entry| entry.number < end)
             {
-                at += 8 + body.len();
+                if number != expected {
+                    file.mark_damaged();
+                }
+                expected = number + 1;
                 if number >= from {
-                    let Some(entry) = SpoolEntry::read(body) else {
+                    let Some(entry) = SpoolEntry::read(message) else {
                         return Err(io::Error::new(
                             io::ErrorKind::InvalidData,
                             format!("entry {number} of {} cannot be read", file.path.display()),
                         ));
                     };
-                    read_bytes += body.len();
+                    read_bytes += message.len();
                     entries.push((number, entry));
                     if entries.len() >= count || read_bytes >= bytes {
                         return Ok(entries);
                     }
                 }
-                number += 1;
+            }
+            if expected < end {
+                file.mark_damaged();
             }
         }
         Ok(entries)
@@ -334,10 +381,31 @@ impl Spool {
                 self.create_file()?;
             }
             let file = self.files.pop_front().expect("checked above");
-            fs::remove_file(&file.path)?;
+            match file.is_damaged {
+                true => self.set_aside(&file.path)?,
+                false => fs::remove_file(&file.path)?,
+            }
         }
         Ok(())
     }
+}
+
+/// The files with this extension, sorted by name.
+fn list_files(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
+    let mut paths: Vec<PathBuf> = fs::read_dir(dir)?
+        .filter_map(|entry| entry.ok().map(|entry| entry.path()))
+        .filter(|path| path.extension().is_some_and(|found| found == extension))
+        .collect();
+    paths.sort();
+    Ok(paths)
+}
+
+fn damage_text(path: &Path) -> String {
+    format!(
+        "the spool file {} is damaged, so buffered messages may be lost; after its intact messages \
+         are replayed, it is kept as *.{DAMAGED_EXTENSION} until you remove it",
+        path.display()
+    )
 }
 
 /// Locks the directory. Retries because a forked child can briefly hold an inherited lock.
@@ -375,6 +443,10 @@ fn load_identity(dir: &Path, is_empty: bool) -> io::Result<Uuid> {
     }
 }
 
+fn header(first: u64) -> Vec<u8> {
+    [*MAGIC, first.to_le_bytes()].concat()
+}
+
 /// Returns the number of the first entry of a spool file.
 pub fn parse_header(bytes: &[u8]) -> Option<u64> {
     let rest = bytes.strip_prefix(MAGIC)?;
@@ -391,6 +463,48 @@ pub fn body_at(bytes: &[u8], at: usize) -> Option<&[u8]> {
     }
     let body = bytes.get(at + 8..at + 8 + length)?;
     (crc32fast::hash(body) == checksum).then_some(body)
+}
+
+struct IntactEntry<'a> {
+    number: u64,
+    message: &'a [u8],
+    /// The position in the file after the entry.
+    end: usize,
+}
+
+/// The intact entries of a file. After a damaged one, searches byte by byte for the next.
+fn intact_entries(bytes: &[u8], first: u64) -> impl Iterator<Item = IntactEntry<'_>> {
+    let (mut from, mut next) = (HEADER_BYTES as usize, first);
+    std::iter::from_fn(move || {
+        let entry = (from..bytes.len()).find_map(|at| {
+            let number = u64::from_le_bytes(*bytes.get(at + 8..)?.first_chunk()?);
+            // Rules out nearly every wrong position without computing a checksum.
+            if number.checked_sub(next)? > ((at - from) / ENTRY_HEADER_BYTES) as u64 {
+                return None;
+            }
+            let message = body_at(bytes, at)?.get(8..)?;
+            let end = at + ENTRY_HEADER_BYTES + message.len();
+            Some(IntactEntry {
+                number,
+                message,
+                end,
+            })
+        })?;
+        (from, next) = (entry.end, entry.number + 1);
+        Some(entry)
+    })
+}
+
+/// Whether the end of a file can be the beginning of the entry with this number.
+fn is_incomplete_entry(mut tail: &[u8], number: u64) -> bool {
+    if tail.len() < ENTRY_HEADER_BYTES {
+        return true;
+    }
+    let (length, checksum) = (tail.get_u32_le() as usize, tail.get_u32_le());
+    // If the checksum matches, the entry is complete and its length is damaged.
+    tail.len() < length
+        && tail.starts_with(&number.to_le_bytes())
+        && crc32fast::hash(tail) != checksum
 }
 
 #[cfg(test)]
@@ -416,7 +530,7 @@ mod tests {
         append(&mut spool, 0..3);
         append(&mut spool, 3..5);
         drop(spool);
-        let spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
         assert_eq!((spool.identity(), spool.next()), (identity, 5));
         let entries = spool.read(2, 2, usize::MAX).expect("read");
         assert_eq!(entries, [(2, entry(2)), (3, entry(3))]);
@@ -433,7 +547,8 @@ mod tests {
         let spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
         assert_eq!(spool.next(), 0);
         assert_ne!(spool.identity(), identity);
-        assert!(path.with_extension("unreadable").exists());
+        assert!(path.with_extension(DAMAGED_EXTENSION).exists());
+        assert!(spool.damage().is_some());
     }
 
     #[test]
@@ -475,8 +590,38 @@ mod tests {
             assert_eq!(fs::read(&path).expect("read"), complete);
             append(&mut spool, 2..3);
             assert_eq!(spool.read(0, 9, usize::MAX).expect("read").len(), 3);
+            assert_eq!(spool.damage(), None);
             fs::remove_file(dir.join(format!("{:020}.spool", 2)))
                 .expect("append created a new file");
+        }
+    }
+
+    #[test]
+    fn flipped_bit_loses_only_its_entry() {
+        let dir = TempDir::new();
+        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        append(&mut spool, 0..3);
+        let path = spool.files[0].path.clone();
+        drop(spool);
+        let intact = fs::read(&path).expect("read");
+        let entry_bytes = (intact.len() - HEADER_BYTES as usize) / 3;
+        for bit in 0..8 * intact.len() {
+            let mut bytes = intact.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, &bytes).expect("write");
+            let lost = (bit / 8)
+                .checked_sub(HEADER_BYTES as usize)
+                .map(|at| (at / entry_bytes) as u64);
+            let expected = (0..3).filter(|&number| Some(number) != lost);
+            let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+            assert_eq!(
+                spool.read(0, 9, usize::MAX).expect("read"),
+                Vec::from_iter(expected.map(|number| (number, entry(number)))),
+                "bit {bit}"
+            );
+            assert_eq!(spool.damage().is_some(), lost.is_some(), "bit {bit}");
+            assert!(spool.next() >= 3, "bit {bit}");
+            assert_eq!(fs::read(&path).expect("read"), bytes);
         }
     }
 

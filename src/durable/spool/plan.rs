@@ -31,7 +31,7 @@ impl Planner<'_> {
                 },
             ));
         };
-        if position != replay.from || entries.is_empty() {
+        if position != replay.from || position == replay.to {
             return Ok(position);
         }
         let committed = collect_all(entries.iter().map(|entry| self.was_committed(entry)))?;

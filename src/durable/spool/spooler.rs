@@ -135,7 +135,7 @@ impl Spooler {
 
     fn open_within(&mut self, lock_timeout: Duration) -> Result<&mut Spool, SpoolError> {
         if self.spool.is_none() {
-            let spool = Spool::open(&self.config.dir, self.config.bytes_max, lock_timeout)?;
+            let mut spool = Spool::open(&self.config.dir, self.config.bytes_max, lock_timeout)?;
             let mut next = 0;
             loop {
                 let chunk = spool.read(next, SPOOL_READ_ENTRIES, REPLAY_BATCH_BYTES)?;
@@ -180,6 +180,11 @@ impl Spooler {
         (self.pending.len() as u64, bytes)
     }
 
+    /// See [`Spool::damage`].
+    pub(crate) fn damage(&self) -> Option<String> {
+        self.spool.as_ref()?.damage()
+    }
+
     /// Sets the replay position read from the database, and drops earlier entries that a crash left
     /// behind.
     pub(crate) fn set_position(&mut self, position: u64) -> Result<(), SpoolError> {
@@ -207,6 +212,12 @@ impl Spooler {
                     self.pending.remove(&key);
                     self.partitions.add(partition_of(&key), -1);
                 }
+            }
+        }
+        if position == spool.next() {
+            // These entries were damaged after they were written.
+            for (key, _) in self.pending.drain() {
+                self.partitions.add(partition_of(&key), -1);
             }
         }
         Ok(spool.remove_before(position)?)
@@ -306,10 +317,10 @@ impl Spooler {
 
     /// Reads up to `count` entries and the position change to commit with them. An entry that
     /// cannot be decrypted blocks the replay, to preserve order.
-    pub(crate) fn next_step(&self, count: usize) -> Result<SpoolReplay, SpoolError> {
+    pub(crate) fn next_step(&mut self, count: usize) -> Result<SpoolReplay, SpoolError> {
         let spool = self
             .spool
-            .as_ref()
+            .as_mut()
             .expect("a spool with pending entries is open");
         let empty = SpoolReplay {
             spool_id: spool.identity(),
@@ -321,8 +332,12 @@ impl Spooler {
         let Some(position) = self.position else {
             return Ok(empty);
         };
+        if position > spool.next() {
+            return Err(SpoolError::Outdated { position });
+        }
         let mut entries = Vec::new();
-        let mut next = position;
+        // If only damaged entries are left, the step skips them.
+        let mut next = spool.next();
         for (number, entry) in spool.read(position, count, REPLAY_BATCH_BYTES)? {
             let location = location_of(spool.identity(), number, &entry);
             match self.cipher.decrypt(location, entry.record.clone()) {
@@ -334,9 +349,6 @@ impl Spooler {
                 }
             }
             next = number + 1;
-        }
-        if entries.is_empty() {
-            return Err(SpoolError::Outdated { position });
         }
         Ok(SpoolReplay {
             from: position,
@@ -483,6 +495,44 @@ mod tests {
         assert!(other.accept(&[push(11)])[0].is_ok());
         assert!(other.has_pending());
         replay(&mut other, &[11], 0, 2);
+    }
+
+    #[test]
+    fn replay_passes_damaged_entries() {
+        for restarts in [false, true] {
+            let dir = TempDir::new();
+            let mut broker = spooler(&dir);
+            for id in 10..16 {
+                let mut push = push(id);
+                push.items[0].transaction_id = id.to_string().into();
+                assert!(broker.accept(&[push])[0].is_ok());
+            }
+            // Damages the second and third entries, and the last.
+            let path = dir.join(format!("{:020}.spool", 0));
+            let mut bytes = std::fs::read(&path).unwrap();
+            let length = bytes.len();
+            bytes[length / 4..length * 5 / 12].fill(0);
+            bytes[length - 1] ^= 1;
+            std::fs::write(&path, bytes).unwrap();
+            if restarts {
+                drop(broker);
+                broker = spooler(&dir);
+            }
+            broker.set_position(0).unwrap();
+            let mut ids = Vec::new();
+            while broker.has_pending() {
+                let step = broker.next_step(2).unwrap();
+                ids.extend(
+                    step.entries
+                        .iter()
+                        .map(|one| one.record.message_id.as_u128()),
+                );
+                broker.set_position(step.to).unwrap();
+            }
+            assert_eq!((ids, broker.size().0), (vec![10, 13, 14], 0));
+            drop(broker);
+            assert!(spooler(&dir).damage().is_some());
+        }
     }
 
     #[test]

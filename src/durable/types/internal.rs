@@ -17,7 +17,7 @@ pub struct SpoolEntry {
     pub record: Record,
 }
 
-/// Stores spooled messages and moves the spool's position. Without entries, only reads it.
+/// Stores spooled messages and moves the spool's position. If `from` equals `to`, only reads it.
 #[derive(Debug)]
 pub struct SpoolReplay {
     pub spool_id: Uuid,

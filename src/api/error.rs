@@ -12,6 +12,9 @@ use crate::auth::{AuthError, OriginError};
 use crate::http::{ParseError, ResponseHead, ResponseStyle, write_response};
 use crate::types::RequestError;
 
+/// SDKs look for these words in the `error` of a transaction that had no effect.
+pub(crate) const ROLLED_BACK: &str = "the transaction was rolled back";
+
 /// An error response, by default `{"error": message, "code": code}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
@@ -116,7 +119,13 @@ impl ApiError {
         ApiError::new(ErrorKind::BadRequest, message)
     }
 
-    pub fn with_envelope(self, envelope: ErrorEnvelope) -> ApiError {
+    pub fn with_envelope(mut self, envelope: ErrorEnvelope) -> ApiError {
+        if envelope == ErrorEnvelope::Transaction
+            && matches!(self.kind, ErrorKind::Rejected(_))
+            && self.kind.status_and_code().1 != "outcome_unknown"
+        {
+            self.message = format!("{}; {ROLLED_BACK}", self.message);
+        }
         ApiError { envelope, ..self }
     }
 
@@ -441,6 +450,18 @@ mod tests {
         let text = body["error"].as_str().unwrap();
         assert!(text.contains("can never fit and must not be retried"));
         assert!(text.contains("maxBytes 11") && text.contains("10"));
+    }
+
+    #[test]
+    fn transaction_is_rolled_back_unless_outcome_is_unknown() {
+        for outcome_unknown in [false, true] {
+            let err = ApiError::from(RequestError::DurableUnavailable {
+                reason: "x".to_owned(),
+                outcome_unknown,
+            });
+            let message = err.with_envelope(ErrorEnvelope::Transaction).message;
+            assert_eq!(message.contains("rolled back"), !outcome_unknown);
+        }
     }
 
     #[test]

@@ -18,8 +18,8 @@ pub mod ttl;
 pub(crate) mod unknown;
 pub(crate) mod write_json;
 
-pub(crate) use error::ErrorBody;
 pub use error::{ApiError, ErrorEnvelope, ErrorKind, OperationError};
+pub(crate) use error::{ErrorBody, ROLLED_BACK};
 pub(crate) use object_writer::ObjectWriter;
 pub use request::{BodyBytes, Request};
 pub(crate) use request::{query_flag, query_values};

@@ -26,7 +26,8 @@ pub enum DurableContext {
     Timers {
         is_single: bool,
     },
-    Stream,
+    /// Only errors differ from `Plain`.
+    Errors(ErrorEnvelope),
 }
 
 impl DurableContext {
@@ -40,7 +41,8 @@ impl DurableContext {
                 conflation: pop.conflation,
             },
             &Command::Kv { is_single, .. } => DurableContext::Kv { is_single },
-            Command::Cycle(_) | Command::Claim(_) => DurableContext::Stream,
+            Command::Cycle(_) | Command::Claim(_) => DurableContext::Errors(ErrorEnvelope::Stream),
+            Command::Transaction(_) => DurableContext::Errors(ErrorEnvelope::Transaction),
             Command::Locks(_) => DurableContext::Kv { is_single: false },
             &Command::Timers { is_single, .. } => DurableContext::Timers { is_single },
             _ => DurableContext::Plain,
@@ -105,7 +107,7 @@ pub(crate) fn put_error(
         DurableContext::Pop { .. } => ErrorEnvelope::Pop,
         DurableContext::Kv { .. } => ErrorEnvelope::Kv,
         DurableContext::Timers { .. } => ErrorEnvelope::Timers,
-        DurableContext::Stream => ErrorEnvelope::Stream,
+        DurableContext::Errors(envelope) => *envelope,
         DurableContext::Plain => ErrorEnvelope::Plain,
     };
     ApiError::from(err.clone())

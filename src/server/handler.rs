@@ -20,7 +20,7 @@ use super::notifiers::CoreNotifiers;
 use super::offload::{self, INLINE_RESPONSE_BYTES_MAX, Prepared};
 use super::router::{Call, Route, Routed, Router, rejected_tag};
 use super::verification::VerificationQueue;
-use crate::api::{ApiError, BodyBytes};
+use crate::api::{ApiError, BodyBytes, ErrorEnvelope};
 use crate::auth::{Authenticator, OriginPolicy, TokenVerifier};
 use crate::cluster::{Cluster, Forwarder, Inbound, Peers};
 use crate::durable::api::DurableContext;
@@ -494,14 +494,18 @@ impl RequestHandler {
         &self,
         tenant: TenantId,
         query: Box<dyn Query>,
+        envelope: ErrorEnvelope,
         client: RequestId,
         style: ResponseStyle,
         out: &mut BytesMut,
     ) -> Handled {
         let queries = self.queries.as_ref().ok_or_else(|| self.no_database());
         match queries.and_then(|queries| queries.submit(client, tenant, query)) {
-            Ok(()) => CallOutcome::Forwarded,
-            Err(err) => self.reject(err.into(), style, out),
+            Ok(()) => {
+                self.core.borrow_mut().track_query(client, envelope);
+                CallOutcome::Forwarded
+            }
+            Err(err) => self.reject(ApiError::from(err).with_envelope(envelope), style, out),
         }
     }
 
@@ -606,13 +610,15 @@ impl RequestHandler {
                 let more = !style.head_only && self.write_next_chunk(&mut listing, out);
                 CallOutcome::Streaming(more.then_some(listing))
             }
-            Ok(call @ (Call::Durable(_) | Call::Query(_)))
+            Ok(call @ (Call::Durable(_) | Call::Query(..)))
                 if self.forwarder(tenant).is_active() =>
             {
                 self.forward(tenant, LeaderRequest::new(route, request, call), client)
             }
             Ok(Call::Durable(command)) => self.call_durable(tenant, command, client, style, out),
-            Ok(Call::Query(query)) => self.call_query(tenant, query, client, style, out),
+            Ok(Call::Query(query, envelope)) => {
+                self.call_query(tenant, query, envelope, client, style, out)
+            }
             Ok(Call::Policies(request)) => self.call_policies(tenant, request, client, style, out),
             Ok(Call::Grants(op)) => self.call_grants(op, client, style, out),
             Ok(Call::SetEnabled(switches)) => self.call_set_enabled(&switches, client, style, out),

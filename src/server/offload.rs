@@ -148,7 +148,7 @@ impl RequestHandler {
                     Split::new(&registry, route, &request, call)
                         .map_or_else(|err| Prepared::Local(Err(err.into())), Prepared::Owners)
                 }
-                Ok(call @ (Call::Durable(_) | Call::Query(_))) if is_follower => {
+                Ok(call @ (Call::Durable(_) | Call::Query(..))) if is_follower => {
                     Prepared::Leader(LeaderRequest::new(route, &request, call))
                 }
                 call => Prepared::Local(call.map_err(shorten)),
@@ -288,7 +288,7 @@ impl Call<'_> {
             }),
             Call::Listing(listing) => Call::Listing(listing),
             Call::Durable(command) => Call::Durable(command),
-            Call::Query(query) => Call::Query(query),
+            Call::Query(query, envelope) => Call::Query(query, envelope),
             Call::Policies(request) => Call::Policies(request),
             Call::Grants(op) => Call::Grants(op),
             Call::System(handler) => Call::System(handler),

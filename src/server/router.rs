@@ -103,7 +103,7 @@ pub(crate) enum Call<'a> {
     Exchange(Exchange<'a>),
     Listing(ListRequest),
     Durable(DurableCommand),
-    Query(Box<dyn Query>),
+    Query(Box<dyn Query>, ErrorEnvelope),
     Policies(PolicyRequest),
     Grants(Box<GrantOp>),
     System(fn(&RequestHandler) -> JsonResponse),
@@ -122,7 +122,7 @@ impl Call<'_> {
             Call::Ephemeral(Command::Pop(pop)) => pop.wait_ms.is_some(),
             Call::Exchange(Exchange { pop: Some(pop), .. }) => pop.wait_ms.is_some(),
             Call::Durable(DurableCommand::Pop(pop)) => pop.wait_ms.is_some(),
-            Call::Query(query) => query.is_long_poll(),
+            Call::Query(query, _) => query.is_long_poll(),
             _ => false,
         }
     }
@@ -271,7 +271,7 @@ impl Route {
                 let command = decode(request).map_err(wrap)?;
                 Call::Durable(command)
             }
-            Handler::Query(decode) => Call::Query(decode(request).map_err(wrap)?),
+            Handler::Query(decode) => Call::Query(decode(request).map_err(wrap)?, self.envelope),
             Handler::Policies(decode) => Call::Policies(decode(request)?),
             Handler::Grants(decode) => Call::Grants(Box::new(decode(request)?)),
             Handler::System(handler) => Call::System(handler),

@@ -29,7 +29,7 @@ use self::discovery::Discoveries;
 pub(crate) use self::discovery::DiscoveryKey;
 pub(crate) use self::load::{Load, LoadJob, Loaded};
 pub(crate) use self::queue::{CachedPartition, CachedQueue};
-use self::state::StateRows;
+use self::state::{ScanStart, StateRows};
 pub(crate) use self::usage::CacheEntry;
 pub use self::usage::CacheLimits;
 use self::usage::Usage;
@@ -93,6 +93,8 @@ pub(crate) struct Cache {
     pub(crate) next_id: i64,
     /// By `DueKind`: no row is due before this time, apart from those of a step in progress.
     pub(crate) next_due_us: [i64; 5],
+    /// By `DueKind`.
+    scan_starts: [ScanStart; 5],
     pub(crate) activity: Activity,
     pub(crate) policies: Arc<Policies>,
     /// The queues up to this id agree with `policies`.
@@ -127,6 +129,7 @@ impl Cache {
             usage: Usage::new(limits),
             next_id,
             next_due_us: [0, 0, 0, 0, i64::MAX],
+            scan_starts: Default::default(),
             activity: Activity::default(),
             policies: Arc::default(),
             policies_applied_to_id: 0,

@@ -3,14 +3,25 @@
 use hashbrown::HashMap;
 
 use super::{Cache, CacheEntry};
-use crate::durable::storage::{StateKey, StateRow};
-use crate::durable::types::DueKind;
+use crate::durable::storage::{DueScan, StateKey, StateRow};
+use crate::durable::types::{DueKind, DueStep};
 
 #[derive(Debug, Default)]
 pub(super) struct StateRows {
     /// Each row with the id of its [`CacheEntry::State`].
     rows: HashMap<StateKey, (u64, StateRow)>,
     keys: HashMap<u64, StateKey>,
+}
+
+/// Where the next scan for due rows starts, so that it skips the index entries of deleted rows.
+///
+/// Only a row that a scan has seen moves it forward, so it stays valid whatever becomes of the step.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ScanStart {
+    /// No stored row is due before this time.
+    from_us: i64,
+    /// The earliest row that was written since the last scan began, and that it may have missed.
+    written_us: i64,
 }
 
 impl Cache {
@@ -49,10 +60,35 @@ impl Cache {
         }
     }
 
-    /// Records that a row becomes due at this time.
+    /// Records that a row becomes due at this time. Scans may skip a row that is written without this.
     pub(crate) fn note_due(&mut self, kind: DueKind, time_us: i64) {
         let next_us = &mut self.next_due_us[kind as usize];
         *next_us = time_us.min(*next_us);
+        let start = &mut self.scan_starts[kind as usize];
+        start.from_us = start.from_us.min(time_us);
+        start.written_us = start.written_us.min(time_us);
+    }
+
+    /// Makes the next step follow the current one without a pause.
+    pub(crate) fn note_backlog(&mut self, kind: DueKind) {
+        self.next_due_us[kind as usize] = 0;
+    }
+
+    /// Returns a scan to run after the current batch has committed. Scans of one kind must not overlap.
+    pub(crate) fn begin_scan(&mut self, step: &DueStep, now_us: i64) -> DueScan {
+        let start = &mut self.scan_starts[step.kind as usize];
+        start.written_us = i64::MAX;
+        DueScan {
+            from_us: start.from_us,
+            now_us,
+            rows_max: step.rows_max,
+        }
+    }
+
+    /// Records that the scan found no row that is due before `first_due_us`.
+    pub(crate) fn end_scan(&mut self, kind: DueKind, first_due_us: i64) {
+        let start = &mut self.scan_starts[kind as usize];
+        start.from_us = first_due_us.min(start.written_us);
     }
 }
 

@@ -91,7 +91,7 @@ pub(super) fn plan(
 fn plan_due(planner: &mut Planner<'_>, step: &DueStep) -> Plan<()> {
     match step.kind {
         DueKind::Timers => planner.fire_due_timers(step),
-        DueKind::ExpiredKeys => planner.delete_expired_keys(step.rows_max),
+        DueKind::ExpiredKeys => planner.delete_expired_keys(step),
         DueKind::ExpiredMessages | DueKind::UnusedQueues => planner.run_checks(step),
         DueKind::Policies => planner.apply_policies(step.rows_max),
     }

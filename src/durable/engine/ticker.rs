@@ -1,7 +1,8 @@
 //! Decides when the leader looks for due timers, and for expired keys, messages and queues.
 //!
 //! The cache knows the earliest time at which a row can be due: each scan reports it, and writes
-//! bring it forward. Nothing runs before that time, so rows that are not due cost nothing.
+//! bring it forward. Nothing runs before that time, so rows that are not due cost nothing. A scan for
+//! timers or keys looks only a few seconds ahead, and is then repeated.
 
 use super::scheduler::{RequestOutcome, Scheduler};
 use super::{DurableSettings, EngineRequest};

@@ -4,8 +4,10 @@ use crate::durable::admin::Scope;
 use crate::durable::cache::{NO_GROUP_ID, QueueKey};
 use crate::durable::queue::planner::{Blocked, Plan, Planner};
 use crate::durable::queue::task::{Step, Task, TaskKind};
-use crate::durable::storage::{BacklogPage, BacklogScan, CheckSubject, ExpiryCheck, Store};
-use crate::durable::types::DueStep;
+use crate::durable::storage::{
+    BacklogPage, BacklogScan, CheckSubject, DueScan, ExpiryCheck, Store,
+};
+use crate::durable::types::{DueKind, DueStep};
 use crate::postgres::DbError;
 use crate::types::lower_limit;
 
@@ -17,11 +19,11 @@ const STEP_PARTITIONS: usize = 2_048;
 impl Planner<'_> {
     pub(crate) fn run_checks(&mut self, step: &DueStep) -> Plan<()> {
         let Some(mut checks) = self.scratch.checks.take() else {
-            let (step, now_us) = (step.clone(), self.now_us);
+            let (kind, scan) = (step.kind, self.cache.begin_scan(step, self.now_us));
             return self.spawn(Task::new(
                 TaskKind::BoundedRead,
                 Scope::None,
-                move |store| read_checks(store, &step, now_us),
+                move |store| read_checks(store, kind, scan),
             ));
         };
         self.traffic().queues_expired += std::mem::take(&mut self.scratch.queues_expired);
@@ -54,8 +56,10 @@ impl Planner<'_> {
                 .entry(check.clone())
                 .or_insert(false);
             if let Some(due_us) = next_us {
-                self.cache
-                    .note_due(step.kind, if due_us <= self.now_us { 0 } else { due_us });
+                self.cache.note_due(step.kind, due_us);
+                if due_us <= self.now_us {
+                    self.cache.note_backlog(step.kind);
+                }
                 self.batch.writes.checks.insert(
                     ExpiryCheck {
                         due_us,
@@ -146,12 +150,9 @@ impl Planner<'_> {
 }
 
 /// Reads a page of checks, and the partitions that each [`CheckSubject::Partitions`] covers.
-fn read_checks(
-    store: &mut dyn Store,
-    &DueStep { kind, rows_max, .. }: &DueStep,
-    now_us: i64,
-) -> Result<Step, DbError> {
-    let page = store.find_due_checks(kind, now_us, rows_max)?;
+fn read_checks(store: &mut dyn Store, kind: DueKind, scan: DueScan) -> Result<Step, DbError> {
+    let page = store.find_due_checks(kind, scan)?;
+    let first_due_us = page.first_due_us(|check| check.due_us);
     let (mut checks, mut partitions, mut next_due_us) = (Vec::new(), 0, page.next_due_us);
     for check in page.rows {
         if partitions >= STEP_PARTITIONS {
@@ -171,6 +172,7 @@ fn read_checks(
         checks.push((check, found));
     }
     Ok(Step::resume(move |cache, scratch| {
+        cache.end_scan(kind, first_due_us);
         cache.note_due(kind, next_due_us);
         scratch.checks = Some(checks);
     }))

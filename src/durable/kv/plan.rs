@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rust_decimal::Decimal;
 
 use super::scan::PrefixScan;
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::queue::planner::{Blocked, Plan, Planner, collect_all};
 use crate::durable::storage::{StateKey, StateKind, StateRow};
 use crate::durable::types::{
     FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
@@ -15,6 +15,10 @@ use crate::durable::types::{
 };
 use crate::limits::KV_READ_BYTES_MAX;
 use crate::types::{Charge, RESPONSE_BUDGET_FULL, RequestError};
+
+/// Uncached keys that the `getMany` operations of a request load at a time. The sizes of their
+/// values are unknown, so this limits what is loaded beyond the read budget.
+const GET_MANY_LOADS_MAX: usize = 128;
 
 /// The rows that a request writes; `None` deletes the key.
 pub(crate) type KvChanges = BTreeMap<StateKey, Option<KvRow>>;
@@ -24,6 +28,19 @@ pub(crate) struct ValidatedKv {
     /// In request order.
     pub(crate) results: Vec<KvResult>,
     fits_response_budget: bool,
+}
+
+/// Shared by the reads of one request.
+struct ReadBudget {
+    bytes_left: usize,
+    /// Keys of `getMany` operations that must be loaded.
+    misses: usize,
+}
+
+impl ReadBudget {
+    fn charge(&mut self, row: &KvRow) {
+        self.bytes_left = self.bytes_left.saturating_sub(row.value.len());
+    }
 }
 
 impl Planner<'_> {
@@ -66,34 +83,33 @@ impl Planner<'_> {
         ops: &[KvOp],
     ) -> Plan<Result<ValidatedKv, Box<FailedPrecondition>>> {
         let tenant = self.tenant;
-        let keys = ops.iter().flat_map(|op| {
-            op.keys()
-                .iter()
-                .map(|key| StateKind::Kv.key(tenant, &op.namespace, key))
-        });
+        let keys = (ops.iter().filter(|op| !op.reads_many()))
+            .map(|op| StateKind::Kv.key(tenant, &op.namespace, &op.key));
         collect_all(keys.map(|key| self.state(&key).map(drop)))?;
         let mut pages = self.scan_prefixes(prefix_scans(ops))?.into_iter();
 
         let mut order = Vec::from_iter(ops.iter().enumerate());
-        order.sort_by_key(|(_, op)| match op.action {
-            KvAction::GetMany(_) | KvAction::GetPrefix(_) => (true, "", ""),
-            _ => (false, &*op.namespace, &*op.key),
+        order.sort_by_key(|(_, op)| match op.reads_many() {
+            true => (true, "", ""),
+            false => (false, &*op.namespace, &*op.key),
         });
-        let (mut changes, mut bytes_left) = (KvChanges::new(), KV_READ_BYTES_MAX);
+        let mut changes = KvChanges::new();
+        let mut budget = ReadBudget {
+            bytes_left: KV_READ_BYTES_MAX,
+            misses: 0,
+        };
         let mut results = Vec::from_iter(ops.iter().map(|_| None));
         for (index, op) in order {
             let outcome = match &op.action {
                 KvAction::Get => {
                     let row = self.current_value(&changes, op, &op.key)?;
-                    bytes_left =
-                        bytes_left.saturating_sub(row.as_ref().map_or(0, |row| row.value.len()));
-                    KvOutcome::Read(row)
+                    KvOutcome::Read(row.inspect(|row| budget.charge(row)))
                 }
-                KvAction::GetMany(_) => self.get_many(&changes, op, &mut bytes_left)?,
+                KvAction::GetMany(_) => self.get_many(&changes, op, &mut budget),
                 KvAction::GetPrefix(request) => {
                     let mut page = pages.next().expect("one page per scan");
                     merge_changes(&mut page, &changes, op, request);
-                    KvOutcome::Page(truncate(page, request.limit, &mut bytes_left))
+                    KvOutcome::Page(truncate(page, request, &mut budget))
                 }
                 _ => KvOutcome::Conditional(self.evaluate_write(&mut changes, op)?),
             };
@@ -109,6 +125,9 @@ impl Planner<'_> {
                 return Ok(Err(Box::new(FailedPrecondition { index, result })));
             }
             results[index] = Some(result);
+        }
+        if budget.misses > 0 {
+            return Err(Blocked);
         }
         let mut results: Vec<KvResult> = results.into_iter().flatten().collect();
         let charge = self
@@ -148,24 +167,28 @@ impl Planner<'_> {
             .map_or_else(|| self.live_value(&key), |row| Ok(row.clone()))
     }
 
-    fn get_many(
-        &mut self,
-        changes: &KvChanges,
-        op: &KvOp,
-        bytes_left: &mut usize,
-    ) -> Plan<KvOutcome> {
-        let (mut page, mut missing) = (KvPage::default(), Vec::new());
-        for key in op.keys() {
-            match self.current_value(changes, op, key)? {
-                Some(row) => page.rows.push((key.clone(), row)),
-                None => missing.push(key.clone()),
+    /// Reads in key order until the budget is spent. Later keys are not loaded, so they are reported
+    /// neither as rows nor as missing. The outcome is incomplete if `budget` has misses.
+    fn get_many(&mut self, changes: &KvChanges, op: &KvOp, budget: &mut ReadBudget) -> KvOutcome {
+        let mut keys = Vec::from_iter(op.keys().iter().zip(0..));
+        keys.sort();
+        let (mut page, mut missing) = (KvPage::default(), BTreeMap::new());
+        for (key, position) in keys {
+            if budget.bytes_left == 0 || budget.misses == GET_MANY_LOADS_MAX {
+                page.truncate(page.rows.len(), &Arc::default());
+                break;
+            }
+            match self.current_value(changes, op, key) {
+                Ok(Some(row)) => {
+                    budget.charge(&row);
+                    page.rows.push((key.clone(), row));
+                }
+                Ok(None) => drop(missing.insert(position, key.clone())),
+                Err(Blocked) => budget.misses += 1,
             }
         }
-        page.rows.sort_by(|left, right| left.0.cmp(&right.0));
-        Ok(KvOutcome::Many {
-            page: truncate(page, usize::MAX, bytes_left),
-            missing,
-        })
+        let missing = missing.into_values().collect();
+        KvOutcome::Many { page, missing }
     }
 
     fn evaluate_write(&mut self, changes: &mut KvChanges, op: &KvOp) -> Plan<KvWrite> {
@@ -288,15 +311,17 @@ fn merge_changes(page: &mut KvPage, changes: &KvChanges, op: &KvOp, request: &Pa
     }
 }
 
-/// Ends a page at `limit` rows, or after the row that exhausts `bytes_left`.
-fn truncate(mut page: KvPage, limit: usize, bytes_left: &mut usize) -> KvPage {
-    let last = page.rows.iter().enumerate().position(|(index, (_, row))| {
-        *bytes_left = bytes_left.saturating_sub(row.value.len());
-        index + 1 == limit || (*bytes_left == 0 && !row.value.is_empty())
+/// Ends a page at its limit, or after the row that exhausts the budget.
+fn truncate(mut page: KvPage, request: &PageRequest, budget: &mut ReadBudget) -> KvPage {
+    let end = page.rows.iter().enumerate().position(|(index, (_, row))| {
+        let is_beyond = index == request.limit || (budget.bytes_left == 0 && !request.keys_only);
+        if !is_beyond {
+            budget.charge(row);
+        }
+        is_beyond
     });
-    if let Some(last) = last.filter(|last| last + 1 < page.rows.len()) {
-        page.rows.truncate(last + 1);
-        page.next_after = Some(page.rows[last].0.clone());
+    if let Some(end) = end {
+        page.truncate(end, &request.after);
     }
     page
 }

@@ -13,6 +13,10 @@ use crate::durable::types::{KvPage, PageRequest};
 use crate::limits::KV_READ_BYTES_MAX;
 use crate::postgres::DbError;
 
+/// Rows that one statement examines. It exceeds every page size, so only expired rows that are not
+/// yet deleted can make a page take several steps.
+const STEP_ROWS: i64 = 2_048;
+
 pub(crate) struct PrefixScan {
     pub(crate) namespace: Arc<str>,
     pub(crate) prefix: Arc<str>,
@@ -20,59 +24,70 @@ pub(crate) struct PrefixScan {
 }
 
 impl PrefixScan {
-    /// Reads the rows that are live at `now_us`, and charges their values to `bytes_left`. The
-    /// first row is always read, so that a client that pages makes progress.
-    pub(super) fn run(
+    /// Appends rows that are live at `now_us` to `page`, and charges their values to `bytes_left`.
+    ///
+    /// Returns `false` if it stopped after [`STEP_ROWS`]. The page is then truncated at the last
+    /// examined key, and another step continues it.
+    pub(super) fn step(
         &self,
+        page: &mut KvPage,
         tenant: Uuid,
         now_us: i64,
         bytes_left: &mut usize,
         query: impl FnOnce(&'static str, Params<'_>) -> Result<Vec<Row>, DbError>,
-    ) -> Result<KvPage, DbError> {
-        let (limit, bytes) = (self.page.limit as i64, (*bytes_left).max(1) as i64);
+    ) -> Result<bool, DbError> {
+        let after = page.next_after.take().unwrap_or(self.page.after.clone());
         let params: Params<'_> = &[
             &tenant,
             &&*self.namespace,
             &&*self.prefix,
-            &&*self.page.after,
+            &&*after,
             &now_us,
-            &limit,
-            &bytes,
+            &((self.page.limit - page.rows.len()) as i64),
+            &(*bytes_left as i64),
             &self.page.keys_only,
+            &STEP_ROWS,
         ];
-        let mut page = KvPage::default();
         for row in query(include_str!("sql/page.sql"), params)? {
-            if !row.try_get::<_, bool>("is_taken")? {
-                page.next_after = page.rows.last().map(|(key, _)| key.clone());
+            let key: Arc<str> = row.try_get::<_, &str>("key")?.into();
+            if row.try_get("is_taken")? {
+                let entry = kv_row_of(&row)?;
+                *bytes_left = bytes_left.saturating_sub(entry.value.len());
+                page.rows.push((key.clone(), entry));
+            } else if row.try_get("is_live")? {
+                page.truncate(page.rows.len(), &self.page.after);
                 break;
             }
-            let entry = kv_row_of(&row)?;
-            *bytes_left = bytes_left.saturating_sub(entry.value.len());
-            page.rows
-                .push((row.try_get::<_, &str>("key")?.into(), entry));
+            if row.try_get("is_last")? {
+                page.next_after = Some(key);
+                return Ok(false);
+            }
         }
-        Ok(page)
+        Ok(true)
     }
 }
 
 impl Planner<'_> {
-    /// Returns one page per scan. Each page is a snapshot taken after the request arrived.
+    /// Returns one page per scan. Each is read after the request arrived.
     pub(crate) fn scan_prefixes(&mut self, scans: Vec<PrefixScan>) -> Plan<Vec<KvPage>> {
         if self.scratch.kv_pages.len() == scans.len() {
             return Ok(self.scratch.kv_pages.clone());
         }
         let (tenant, now_us) = (self.tenant.as_uuid(), self.now_us);
         let (mut pages, mut bytes_left) = (Vec::new(), KV_READ_BYTES_MAX);
+        let mut page = KvPage::default();
         self.spawn(Task::new(
             TaskKind::BoundedRead,
             Scope::None,
             move |store| {
-                pages.push(scans[pages.len()].run(
+                let is_complete = scans[pages.len()].step(
+                    &mut page,
                     tenant,
                     now_us,
                     &mut bytes_left,
                     |sql, params| store.read(sql, params),
-                )?);
+                )?;
+                pages.extend(is_complete.then(|| std::mem::take(&mut page)));
                 if pages.len() < scans.len() {
                     return Ok(Step::Continue);
                 }

@@ -3,24 +3,27 @@
 use crate::durable::admin::Scope;
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
 use crate::durable::queue::task::{Step, Task, TaskKind};
-use crate::durable::types::DueKind;
+use crate::durable::types::{DueKind, DueStep};
 
 impl Planner<'_> {
-    pub(crate) fn delete_expired_keys(&mut self, rows_max: usize) -> Plan<()> {
+    pub(crate) fn delete_expired_keys(&mut self, step: &DueStep) -> Plan<()> {
         let Some(page) = self.scratch.expired_keys.clone() else {
-            let now_us = self.now_us;
+            let scan = self.cache.begin_scan(step, self.now_us);
             return self.spawn(Task::new(
                 TaskKind::BoundedRead,
                 Scope::None,
                 move |store| {
-                    let page = store.find_expired_keys(now_us, rows_max)?;
-                    Ok(Step::resume(|_, scratch| scratch.expired_keys = Some(page)))
+                    let page = store.find_expired_keys(scan)?;
+                    Ok(Step::resume(|cache, scratch| {
+                        cache.end_scan(DueKind::ExpiredKeys, page.first_due_us(|row| row.0));
+                        scratch.expired_keys = Some(page);
+                    }))
                 },
             ));
         };
         // A key may have been written again since the scan.
-        let current = collect_all(page.rows.iter().map(|key| self.live_value(key)))?;
-        for (key, _) in page
+        let current = collect_all(page.rows.iter().map(|(_, key)| self.live_value(key)))?;
+        for ((_, key), _) in page
             .rows
             .into_iter()
             .zip(current)

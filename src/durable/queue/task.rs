@@ -24,7 +24,7 @@ pub(crate) struct Scratch {
     pub(crate) dead_letters: Option<DeadLetterPage>,
     pub(crate) spool_position: Option<u64>,
     pub(crate) kv_pages: Vec<KvPage>,
-    pub(crate) expired_keys: Option<DuePage<StateKey>>,
+    pub(crate) expired_keys: Option<DuePage<(i64, StateKey)>>,
     pub(crate) checks: Option<Vec<(ExpiryCheck, BacklogPage)>>,
     pub(crate) queues_expired: u64,
     pub(crate) outdated_queues: Option<Vec<QueueName>>,

@@ -62,7 +62,8 @@ impl DatabaseSampler {
         Ok(oldest)
     }
 
-    /// How long the earliest timer of a log group has been due.
+    /// How long the earliest timer of a log group has been due. It reads from the start of the index,
+    /// unlike the engine, so that it also reports a timer that the engine does not know about.
     pub(crate) fn timer_lag(&mut self, log_group: LogGroup) -> QueryResult<Duration> {
         let sql = "SELECT coalesce(queen.now_us() - min(due_us), 0) FROM queen.timer \
             WHERE log_group = queen.log_group()";

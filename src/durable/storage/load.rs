@@ -20,6 +20,9 @@ const READ_BYTES_MAX: i64 = 16 << 20;
 /// Bytes of each range that are read with priority, and the limit for read-ahead.
 const READ_SMALL_BYTES: i64 = 128 << 10;
 const DUE_TIMER_BYTES_MAX: i64 = 4 << 20;
+/// How far a scan looks for the next due row. Cancelled timers and rewritten keys leave dead index
+/// entries in the future, which each scan would otherwise read until they are vacuumed.
+const LOOKAHEAD_US: i64 = 10_000_000;
 const BACKLOG_PAGE_PARTITIONS: i64 = 2_048;
 
 fn column<'a, K, V>(keys: &'a [K], value: impl Fn(&'a K) -> V) -> Vec<V> {
@@ -101,44 +104,52 @@ impl Store for Storage {
 
     fn find_due_timers(
         &mut self,
-        now_us: i64,
-        rows_max: usize,
+        scan: DueScan,
         skipped: &[QueueName],
     ) -> Result<DuePage<Timer>, DbError> {
+        // The future timers of a skipped queue could be many, and the caller scans again soon.
+        let end_us = scan.now_us + if skipped.is_empty() { LOOKAHEAD_US } else { 1 };
         let params: Params<'_> = &[
-            &now_us,
-            &(rows_max as i64),
+            &scan.now_us,
+            &(scan.rows_max as i64),
             &DUE_TIMER_BYTES_MAX,
             &column(skipped, |queue| queue.tenant.as_uuid()),
             &column(skipped, |queue| &*queue.name),
+            &scan.from_us,
+            &end_us,
         ];
-        DuePage::from_rows(
-            &self.read(include_str!("sql/load/due_timers.sql"), params)?,
-            Timer::from_row,
-        )
+        let rows = self.read(include_str!("sql/load/due_timers.sql"), params)?;
+        Ok(DuePage::from_rows(&rows, Timer::from_row)?.ending_at(end_us))
     }
 
-    fn find_expired_keys(
-        &mut self,
-        now_us: i64,
-        rows_max: usize,
-    ) -> Result<DuePage<StateKey>, DbError> {
+    fn find_expired_keys(&mut self, scan: DueScan) -> Result<DuePage<(i64, StateKey)>, DbError> {
+        let (rows_max, end_us) = (scan.rows_max as i64, scan.now_us + LOOKAHEAD_US);
         let rows = self.read(
             include_str!("sql/load/expired_keys.sql"),
-            &[&now_us, &(rows_max as i64)],
+            &[&scan.now_us, &rows_max, &scan.from_us, &end_us],
         )?;
-        DuePage::from_rows(&rows, |row| StateKind::Kv.key_of(row, "namespace"))
+        let convert = |row: &Row| {
+            Ok((
+                row.try_get("due_us")?,
+                StateKind::Kv.key_of(row, "namespace")?,
+            ))
+        };
+        Ok(DuePage::from_rows(&rows, convert)?.ending_at(end_us))
     }
 
     fn find_due_checks(
         &mut self,
         kind: DueKind,
-        now_us: i64,
-        rows_max: usize,
+        scan: DueScan,
     ) -> Result<DuePage<ExpiryCheck>, DbError> {
         let rows = self.read(
             include_str!("sql/load/due_checks.sql"),
-            &[&(kind as i32), &now_us, &(rows_max as i64)],
+            &[
+                &(kind as i32),
+                &scan.now_us,
+                &(scan.rows_max as i64),
+                &scan.from_us,
+            ],
         )?;
         DuePage::from_rows(&rows, ExpiryCheck::from_row)
     }

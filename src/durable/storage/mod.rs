@@ -87,25 +87,20 @@ pub trait Store {
 
     fn load_state(&mut self, keys: &[StateKey]) -> Result<Vec<StateRow>, DbError>;
 
-    /// Returns a bounded number of bytes, but at least one timer if any is due.
+    /// Returns a bounded number of decompressed bytes, but at least one timer if any is due.
     fn find_due_timers(
         &mut self,
-        now_us: i64,
-        rows_max: usize,
+        scan: DueScan,
         skipped: &[QueueName],
     ) -> Result<DuePage<Timer>, DbError>;
 
-    fn find_expired_keys(
-        &mut self,
-        now_us: i64,
-        rows_max: usize,
-    ) -> Result<DuePage<StateKey>, DbError>;
+    /// Returns each key with its expiry time.
+    fn find_expired_keys(&mut self, scan: DueScan) -> Result<DuePage<(i64, StateKey)>, DbError>;
 
     fn find_due_checks(
         &mut self,
         kind: DueKind,
-        now_us: i64,
-        rows_max: usize,
+        scan: DueScan,
     ) -> Result<DuePage<ExpiryCheck>, DbError>;
 
     /// Commits a group with its start position in every partition.

@@ -204,15 +204,35 @@ impl Timer {
     }
 }
 
+/// Selects the earliest rows that are due.
+#[derive(Clone, Copy, Debug)]
+pub struct DueScan {
+    /// No row is due before this time. Earlier index entries belong to deleted rows.
+    pub from_us: i64,
+    pub now_us: i64,
+    pub rows_max: usize,
+}
+
 /// The earliest rows that are due.
 #[derive(Clone, Debug)]
 pub struct DuePage<T> {
     pub rows: Vec<T>,
-    /// When the first row that is not in the page is due, or `i64::MAX`.
+    /// No row that is not in the page is due before this time.
     pub next_due_us: i64,
 }
 
 impl<T> DuePage<T> {
+    /// No row that the scan covered is due before this time.
+    pub(crate) fn first_due_us(&self, due_us: impl FnOnce(&T) -> i64) -> i64 {
+        self.rows.first().map_or(self.next_due_us, due_us)
+    }
+
+    /// Accounts for a scan that did not look at the rows from `end_us` on.
+    pub(super) fn ending_at(mut self, end_us: i64) -> DuePage<T> {
+        self.next_due_us = self.next_due_us.min(end_us);
+        self
+    }
+
     pub(super) fn from_rows(
         rows: &[Row],
         convert: impl Fn(&Row) -> Result<T, DbError>,

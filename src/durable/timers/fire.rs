@@ -34,13 +34,20 @@ impl Planner<'_> {
             self.cache.note_due(DueKind::Timers, now_us + 1);
         }
         let Some(page) = self.scratch.due_timers.clone() else {
-            let rows_max = step.rows_max;
+            let scan = self.cache.begin_scan(step, now_us);
             return self.spawn(Task::new(
                 TaskKind::BoundedRead,
                 Scope::None,
                 move |store| {
-                    let page = store.find_due_timers(now_us, rows_max, &locked)?;
-                    Ok(Step::resume(|_, scratch| scratch.due_timers = Some(page)))
+                    let page = store.find_due_timers(scan, &locked)?;
+                    let has_skipped = !locked.is_empty();
+                    Ok(Step::resume(move |cache, scratch| {
+                        if !has_skipped {
+                            cache
+                                .end_scan(DueKind::Timers, page.first_due_us(|timer| timer.due_us));
+                        }
+                        scratch.due_timers = Some(page);
+                    }))
                 },
             ));
         };

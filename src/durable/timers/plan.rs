@@ -31,7 +31,7 @@ impl Planner<'_> {
         let pushes = self.validate_pushes(timers.push_keys())?;
         self.finish_validation()?;
         Ok(self
-            .check_timers(&timers)
+            .check_timers(&timers, &pushes)
             .map(|()| Reply::Timers(self.apply_timers(timers, &pushes))))
     }
 
@@ -116,18 +116,32 @@ impl Planner<'_> {
         Ok(timer)
     }
 
-    /// Due timers count toward the quota, because they are stored if they fail to fire.
-    pub(crate) fn check_timers(&mut self, timers: &ValidatedTimers) -> Result<(), RequestError> {
-        let scheduled = timers.pending.iter().chain(&timers.due);
-        if let Some(timer) = scheduled
-            .clone()
-            .find(|timer| timer.record.encrypted && timer.format.client_encrypted)
+    /// `pushes` has all messages of the request.
+    pub(crate) fn check_timers(
+        &mut self,
+        timers: &ValidatedTimers,
+        pushes: &[ValidatedPush],
+    ) -> Result<(), RequestError> {
+        let mut scheduled = timers.pending.iter().chain(&timers.due);
+        if let Some(timer) =
+            scheduled.find(|timer| timer.record.encrypted && timer.format.client_encrypted)
         {
             return Err(RequestError::TimerEncryptedTwice {
                 queue: timer.key.scope.clone(),
             });
         }
-        self.check_quotas(scheduled.map(|timer| (&timer.key, timer.summary())))
+        // A due timer is stored only if its queue is full.
+        let may_fail = !timers.due.is_empty() && self.check_max_size(pushes).is_some();
+        let due = timers.due.iter().map(|timer| match may_fail {
+            true => (&timer.key, timer.summary()),
+            false => (&timer.key, StateRow::Absent),
+        });
+        let pending = timers
+            .pending
+            .iter()
+            .map(|timer| (&timer.key, timer.summary()));
+        let cancelled = timers.cancelled.iter().map(|key| (key, StateRow::Absent));
+        self.check_quotas(due.chain(pending).chain(cancelled))
     }
 
     /// `pushes` ends with the validated [`ValidatedTimers::push_keys`].

@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use crate::api::json::{Fields, Items, NullableText, parse_body, store};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::write_json::{put, put_flag, put_text};
-use crate::api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, Request};
+use crate::api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, ROLLED_BACK, Request};
 use crate::auth::{Access, Principal};
 use crate::durable::queue::api::ack::{AckFields, ack_error_message};
 use crate::durable::queue::api::push::{Item, items, reject_binary};
@@ -24,9 +24,6 @@ use crate::durable::types::{
 };
 use crate::durable::{kv, timers};
 use crate::limits;
-
-/// SDKs look for these words in the `error` of a rollback.
-const ROLLED_BACK: &str = "the transaction was rolled back";
 
 /// Applies acks, pushes, KV operations and timer operations atomically.
 ///

@@ -118,7 +118,7 @@ impl Planner<'_> {
         self.swap_cursors(&mut acks.updates);
         over_limit.map_or(Ok(()), Err)?;
         self.admit_kv(&kv)?;
-        self.check_timers(&timers)?;
+        self.check_timers(&timers, &pushes)?;
 
         self.apply_acks(acks.updates);
         self.apply_kv(kv.changes);

@@ -82,6 +82,10 @@ impl KvOp {
         )
     }
 
+    pub fn reads_many(&self) -> bool {
+        matches!(self.action, KvAction::GetMany(_) | KvAction::GetPrefix(_))
+    }
+
     /// The keys that the operation names individually.
     pub fn keys(&self) -> &[Arc<str>] {
         match &self.action {
@@ -151,6 +155,14 @@ pub struct KvPage {
     pub rows: Vec<(Arc<str>, KvRow)>,
     /// The key after which more rows follow, if the page is truncated.
     pub next_after: Option<Arc<str>>,
+}
+
+impl KvPage {
+    /// Keeps `len` rows of a page that starts after the key `after`, and marks it as truncated.
+    pub(crate) fn truncate(&mut self, len: usize, after: &Arc<str>) {
+        self.rows.truncate(len);
+        self.next_after = Some(self.rows.last().map_or(after, |(key, _)| key).clone());
+    }
 }
 
 /// Why a write was not applied. SDKs fail on values that they do not know.

@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::ShardCore;
 use super::frame::WorkerReply;
 use super::in_flight::{PendingDurable, PendingRequest};
+use crate::api::ErrorEnvelope;
 use crate::durable::api::DurableContext;
 use crate::durable::engine::EngineRequest;
 use crate::durable::storage::lease_id::lease_log_group;
@@ -102,12 +103,19 @@ impl ShardCore {
         }
     }
 
+    /// Keeps the format of a query's errors until its reply arrives.
+    pub(crate) fn track_query(&mut self, client: RequestId, envelope: ErrorEnvelope) {
+        self.in_flight
+            .insert(client, PendingRequest::Query(envelope));
+    }
+
     pub(super) fn on_worker_reply(&mut self, client: RequestId, reply: WorkerReply) {
         let context = match self.in_flight.remove(&client) {
             Some(PendingRequest::Durable(pending)) => {
                 self.durable_pushes[pending.log_group] -= usize::from(pending.is_push);
                 pending.context
             }
+            Some(PendingRequest::Query(envelope)) => DurableContext::Errors(envelope),
             _ => DurableContext::Plain,
         };
         self.worker_completions.push_back(WorkerCompletion {

@@ -2,6 +2,7 @@
 
 use hashbrown::HashMap;
 
+use crate::api::ErrorEnvelope;
 use crate::durable::api::DurableContext;
 use crate::ephemeral::types::{Ack, AckOutcome, Command, Pop, Reply};
 use crate::types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
@@ -14,6 +15,7 @@ pub(crate) enum PendingRequest {
     /// Acks for partitions on several shards.
     Acks(SplitAcks),
     Durable(PendingDurable),
+    Query(ErrorEnvelope),
 }
 
 #[derive(Debug)]

@@ -479,7 +479,10 @@ impl ShardCore {
                 (reply, Some(command))
             }
             Some(PendingRequest::Command(command)) => (reply, Some(command)),
-            Some(PendingRequest::LongPoll(_) | PendingRequest::Durable(_)) | None => (reply, None),
+            Some(
+                PendingRequest::LongPoll(_) | PendingRequest::Durable(_) | PendingRequest::Query(_),
+            )
+            | None => (reply, None),
         };
         self.complete(Completion {
             client,

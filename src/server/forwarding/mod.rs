@@ -260,8 +260,8 @@ impl RequestHandler {
                 }
                 self.call_durable(tenant, command, client, RELAY_STYLE, &mut response)
             }
-            Ok((tenant, Call::Query(query))) => {
-                self.call_query(tenant, query, client, RELAY_STYLE, &mut response)
+            Ok((tenant, Call::Query(query, envelope))) => {
+                self.call_query(tenant, query, envelope, client, RELAY_STYLE, &mut response)
             }
             Ok(_) => self.reject(unsupported(), RELAY_STYLE, &mut response),
             Err(err) => self.reject(err, RELAY_STYLE, &mut response),

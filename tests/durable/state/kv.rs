@@ -217,6 +217,12 @@ fn counters_are_exact_and_bounded() {
         with(incr("k", -4), json!({"min": 0})),
         limit(3, version),
     );
+    tenant.write(with(incr("wide", 1), json!({"min": f64::MIN, "max": 1e30})));
+    tenant.run(
+        "kv",
+        with(incr("low", 1), json!({"min": 1e30})),
+        limit(0, 0),
+    );
     for (delta, sum) in [
         (0.1, json!(0.1)),
         (0.1, json!(0.2)),
@@ -385,6 +391,48 @@ fn reads_are_limited_in_bytes() {
         "kv",
         with(get_prefix("k"), json!({"keysOnly": true})),
         json!({"truncated": false}),
+    );
+    // The operations of a batch share the budget, which 65 values exhaust.
+    for read in [
+        json!({"op": "getMany", "ns": "n", "keys": ["k00001"]}),
+        with(get_prefix("k00001"), json!({"limit": 1, "after": "k"})),
+    ] {
+        let results = tenant.batch("kv", json!(vec![&read; 256]));
+        let pages = column(&results, "rows");
+        assert_eq!(pages.iter().filter(|rows| **rows != json!([])).count(), 65);
+        let next = read.get("after").cloned().unwrap_or(json!(OMITTED));
+        assert_fields(
+            &results[65],
+            json!({"rows": [], "truncated": true, "nextAfter": next}),
+        );
+    }
+}
+
+#[test]
+fn prefix_reads_examine_expired_keys_in_steps() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    // No leader sweeps this log group. The first step ends on a live key, the second on an expired one.
+    fixture.database.execute(&format!(
+        "INSERT INTO queen.kv (tenant, log_group, namespace, key, value, version, expires_us, updated_us)
+         SELECT '{}', 99, 'n', 'k' || to_char(n, 'FM0000'), '1', 1, CASE WHEN n NOT IN (5, 2048, 4097) THEN 1 END, 0
+         FROM generate_series(1, 7000) AS n",
+        tenant.id
+    ));
+    let live = ["k0005", "k2048", "k4097"];
+    for limit in 1..=3 {
+        let next = (limit < 3).then_some(live[limit - 1]);
+        let read = with(get_prefix("k"), json!({"limit": limit}));
+        let page = tenant.run("kv", read, json!({"nextAfter": next}));
+        assert_eq!(column(&page["rows"], "key"), live[..limit]);
+    }
+    let step = tenant.post(
+        "resources/kv/list",
+        json!({"namespace": "n", "after": "k2048"}),
+    );
+    assert_fields(
+        &step.expect(200),
+        json!({"rows": [], "truncated": true, "nextAfter": "k4096"}),
     );
 }
 

@@ -60,12 +60,16 @@ fn quotas_reject_only_growth() {
         ] {
             assert_eq!(tenant.post(path, body).expect(403)["error"], error);
         }
-        tenant
-            .post(
-                "transaction",
-                json!({"operations": [push_op("q", "x")], "kv": [put("c", 1)]}),
-            )
-            .expect(403);
+        let body = json!({"operations": [push_op("q", "x")], "kv": [put("c", 1)]});
+        let error = tenant.post("transaction", body).expect(403);
+        assert_fields(
+            &error,
+            json!({"success": false, "reason": "kv_quota_exceeded", "results": []}),
+        );
+        assert!(
+            error["error"].to_string().contains("rolled back"),
+            "{error}"
+        );
         assert_eq!(tenant.pop("q", ""), json!([]));
         tenant.write(put("a", 2));
         tenant.run("timers", timer("a"), json!({"status": "rescheduled"}));
@@ -88,6 +92,41 @@ fn quotas_reject_only_growth() {
         json!({"kvRows": 0, "kvBytes": 0, "timerRows": 0, "timerBytes": 0}),
     );
     tenant.write(put("c", 1));
+}
+
+#[test]
+fn timer_quota_counts_only_timers_that_stay() {
+    let fixture = start(&[("QUEEN_TIMERS_MAX_ROWS", "1")]);
+    let tenant = Tenant::on(&fixture.broker);
+    tenant.configure(json!({"maxSize": 1}));
+    tenant.batch("timers", json!([schedule("a", HOUR_MS)]));
+    tenant.batch("timers", json!([schedule("b", HOUR_MS), cancel("a")]));
+    tenant.batch("timers", json!([schedule("fires", 0)]));
+    // The queue is now full, so this timer would be stored for a retry.
+    tenant.post("timers", json!([schedule("c", 0)])).expect(403);
+    assert_eq!(tenant.consume(), ["fires"]);
+}
+
+#[test]
+fn reads_report_an_outage_with_their_own_codes() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    fixture.database.server().stop();
+    for (method, path, body, error) in [
+        ("GET", "timers/q/k", "", "timers_unavailable"),
+        ("GET", "timers/q", "", "timers_unavailable"),
+        (
+            "POST",
+            "resources/kv/list",
+            r#"{"namespace":"n"}"#,
+            "kv_unavailable",
+        ),
+    ] {
+        assert_eq!(
+            tenant.request(method, path, body).expect(503)["error"],
+            error
+        );
+    }
 }
 
 #[test]

@@ -65,6 +65,7 @@ fn list_pages_and_counts() {
         ("prefix=a&limit=1", 1..2, Some("a%")),
         ("prefix=a&after=a%25", 2..3, None),
         ("prefix=a%25&limit=1", 1..2, None),
+        ("limit=abc", 0..3, None),
         ("limit=0", 0..1, Some("B")),
         ("after=B&limit=2", 1..3, None),
         ("after=ab", 0..0, None),
@@ -164,6 +165,21 @@ fn payloads_are_decoded() {
             );
         }
     }
+}
+
+#[test]
+fn small_request_cannot_expand_beyond_4_mib() {
+    let tenant = Tenant::new();
+    let timers = |count, payload: Value| {
+        numbered(count, |key| with(schedule(key, HOUR_MS), payload.clone()))
+    };
+    let compressed = |count| timers(count, compressed_digits(8, 1 << 17));
+    tenant.batch("timers", compressed(4));
+    let error = tenant.post("timers", compressed(5)).expect(413);
+    assert_eq!(error["error"], "payload_too_large");
+    let response = tenant.post("transaction", transaction(json!({"timers": compressed(5)})));
+    assert_eq!(response.expect(200)["reason"], "payload_too_large");
+    tenant.batch("timers", timers(5, payload(string_of(MIB).to_string())));
 }
 
 #[test]

@@ -185,7 +185,7 @@ fn create_queue(broker: &Broker, params: &Params, partitions: usize) -> Result<S
 /// A database and the settings that connect brokers to it.
 pub(crate) struct Cluster<'a> {
     launcher: &'a Launcher,
-    database: Database,
+    pub(super) database: Database,
     pub(crate) settings: Vec<(&'static str, String)>,
 }
 

@@ -51,7 +51,7 @@ pub(crate) struct Options {
     /// Payload size in bytes.
     #[arg(long, default_value_t = 256)]
     payload_bytes: usize,
-    /// Backlog of the `stored` scenario, in messages.
+    /// Messages in the `stored` scenario, and both timers and keys in `stored-timers`.
     #[arg(long, default_value_t = 5_000_000)]
     stored: u64,
     /// Messages for retention to delete. Must keep it busy for a whole measurement.

@@ -35,6 +35,7 @@ pub(crate) enum ScenarioName {
     Transaction,
     Kv,
     Timers,
+    StoredTimers,
     Stored,
     Retention,
     Ephemeral,
@@ -49,7 +50,7 @@ pub(crate) struct Params {
     /// Template for each scenario's load.
     pub(crate) load: Load,
     pub(crate) duration: Duration,
-    /// Size of the large backlog, in messages.
+    /// Size of the large backlog, in messages, or in timers and keys.
     pub(crate) stored: u64,
     /// Messages for retention to delete.
     pub(crate) retained: u64,
@@ -135,6 +136,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         transaction::scenario(),
         kv::scenario(),
         timers::scenario(),
+        timers::stored(),
         interference::stored(),
         interference::retention(),
         interference::ephemeral(),

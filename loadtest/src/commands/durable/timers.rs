@@ -1,13 +1,17 @@
 //! A burst of timers: how late their messages reach a consumer, and how much they slow down pushes.
+//! Also whether stored timers and keys that are not due cost memory or time.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
+use queen::types::TenantId;
 use queen_loadtest::client::BlockingClient;
 use queen_loadtest::load::Load;
 use queen_loadtest::report::Goal;
 use queen_loadtest::{LoadError, control};
 
+use super::cluster::Cluster;
+use super::environment::db_error;
 use super::scenario::{
     BATCH, Environment, Metric, Params, SINGLE_CLIENTS, Sample, Scenario, ScenarioName,
 };
@@ -22,6 +26,9 @@ const SPACING: Duration = Duration::from_micros(100);
 
 /// The broker's default timer tick.
 const TICK_MS: f64 = 50.0;
+
+/// Timers that fire, and keys that expire, during one measurement of `stored-timers`.
+const DUE_ROWS: u32 = 10_000;
 
 pub(crate) fn scenario() -> Scenario {
     let lag =
@@ -62,12 +69,10 @@ fn measure(env: &Environment, params: &Params) -> Result<Vec<Sample>, LoadError>
     let warmup_start = Instant::now() + params.duration / 2 + Duration::from_secs(5);
     let burst = Burst {
         start: warmup_start + load.warmup,
+        spacing: SPACING,
         count: params.duration.div_duration_f64(SPACING).ceil().max(1.0) as u32,
     };
     burst.schedule(&load)?;
-    if Instant::now() > burst.start {
-        eprintln!("warning: scheduling overlapped the burst, so the timer lag is overstated");
-    }
     load.interrupt.wait_until(warmup_start)?;
     let (with, lags_ms) = thread::scope(|scope| {
         let consumer = scope.spawn(|| burst.receive(&load));
@@ -78,15 +83,77 @@ fn measure(env: &Environment, params: &Params) -> Result<Vec<Sample>, LoadError>
     Ok(vec![lag(50), lag(99), Sample::new(with?, without)])
 }
 
+pub(crate) fn stored() -> Scenario {
+    let metric = |label, unit| Metric::new(label, unit, "none stored");
+    Scenario {
+        name: ScenarioName::StoredTimers,
+        metrics: vec![
+            metric("many timers and keys stored: idle RSS", "MiB"),
+            metric("many stored: RSS after 10,000 of each were due", "MiB"),
+            metric("many stored: due time to delivery, p50", "ms"),
+            metric("many stored: due time to delivery, p99", "ms"),
+        ],
+        measure: |env, params| {
+            let none = measure_stored(env, params, 0)?;
+            let many = measure_stored(env, params, params.stored)?;
+            Ok(Vec::from_iter(
+                many.into_iter()
+                    .zip(none)
+                    .map(|(many, none)| Sample::new(many, none)),
+            ))
+        },
+    }
+}
+
+/// Starts a broker on `count` timers and keys that are due in 30 days. Returns one value per metric.
+fn measure_stored(env: &Environment, params: &Params, count: u64) -> Result<[f64; 4], LoadError> {
+    let cluster = Cluster::new(&env.launcher, None)?;
+    // The first start creates the schema.
+    drop(cluster.start_broker("leader")?);
+    let mut session = cluster.database.session()?;
+    let fill = format!(
+        include_str!("stored_timers.sql"),
+        tenant = TenantId::DEFAULT.as_uuid(),
+        count = count,
+    );
+    for sql in [&*fill, "VACUUM ANALYZE queen.kv, queen.timer", "CHECKPOINT"] {
+        session.batch_execute(sql).map_err(db_error)?;
+    }
+
+    let broker = cluster.start_broker("leader")?;
+    let resident_mib = || {
+        broker
+            .server
+            .resident_bytes()
+            .map(|bytes| bytes as f64 / f64::from(1 << 20))
+    };
+    let load = params.closed_loop(&broker, 1);
+    control::request(load.address, &wire::configure(QUEUE, "{}"))?;
+    load.interrupt
+        .wait_until(Instant::now() + params.duration)?;
+    let idle_mib = resident_mib()?;
+    let burst = Burst {
+        start: Instant::now() + Duration::from_secs(3),
+        spacing: params.duration / DUE_ROWS,
+        count: DUE_ROWS,
+    };
+    burst.put_keys(&load)?;
+    burst.schedule(&load)?;
+    let lags_ms = burst.receive(&load)?;
+    let lag_ms = |percentile: usize| lags_ms[lags_ms.len() * percentile / 100];
+    Ok([idle_mib, resident_mib()?, lag_ms(50), lag_ms(99)])
+}
+
 /// Evenly spaced timers. A timer's index is its key and its transaction id.
 struct Burst {
     start: Instant,
+    spacing: Duration,
     count: u32,
 }
 
 impl Burst {
     fn due(&self, index: u32) -> Instant {
-        self.start + SPACING * index
+        self.start + self.spacing * index
     }
 
     /// Sends one request at a time: delays are relative, so queueing time would count as lag.
@@ -106,6 +173,26 @@ impl Burst {
             client.requests = wire::post("timers", &format!("[{}]", operations.join(",")));
             client.send()?;
             client.body(|_| ())?;
+        }
+        if Instant::now() > self.start {
+            eprintln!("warning: scheduling overlapped the burst, so the timer lag is overstated");
+        }
+        Ok(())
+    }
+
+    /// Writes one key per timer, which expires at about its due time.
+    fn put_keys(&self, load: &Load) -> Result<(), LoadError> {
+        for first in (0..self.count).step_by(BATCH) {
+            let operations = Vec::from_iter((first..self.count).take(BATCH).map(|index| {
+                let ttl_s = self.due(index).duration_since(Instant::now()).as_secs() + 1;
+                format!(
+                    r#"{{"op":"put","ns":"due","key":"{index}","value":1,"ttlSeconds":{ttl_s}}}"#
+                )
+            }));
+            control::request(
+                load.address,
+                &wire::post("kv", &format!("[{}]", operations.join(","))),
+            )?;
         }
         Ok(())
     }

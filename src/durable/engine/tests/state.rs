@@ -1,5 +1,7 @@
 //! Timers and key expiry: races with the scans, failures, and the cost of rows that are not due.
 
+use std::sync::Arc;
+
 use super::failures::{Lock, statement_error};
 use super::*;
 use crate::durable::admin::Scope;
@@ -186,6 +188,92 @@ fn cost_depends_only_on_what_is_due() {
         )
     });
     assert_eq!(few, many);
+}
+
+#[test]
+fn scans_start_after_the_rows_that_earlier_ones_removed() {
+    warm_and_cold(|engine| {
+        engine.start_tickers();
+        engine.configure(|options| options.message_ttl_ms = Set(100));
+        let [first_end_us, ..] = ["a", "b", "c"].map(|id| {
+            engine.write(vec![put(id, 1)], vec![schedule(id, 1)]);
+            (0..2).for_each(|_| engine.advance(1_000));
+            engine.now_us
+        });
+        assert_eq!(engine.store.dead_letters.len(), 3);
+        for kind in [
+            DueKind::Timers,
+            DueKind::ExpiredKeys,
+            DueKind::ExpiredMessages,
+        ] {
+            assert!(
+                engine.store.scanned_from_us[kind as usize] >= first_end_us,
+                "{kind:?}"
+            );
+        }
+    });
+}
+
+#[test]
+fn overdue_timer_that_is_stored_during_a_scan_fires() {
+    warm_and_cold(|engine| {
+        engine.start_tickers();
+        engine.write(vec![], vec![schedule("scanned", 10)]);
+        engine.now_us += 1_000_000;
+        engine.run_batch();
+        let scan = engine.jobs.pop_front().unwrap().run(Ok(&mut engine.store));
+        engine.scheduler.fires_timers = false;
+        engine.write(vec![], vec![schedule("overdue", -DAY_MS)]);
+        engine.scheduler.fires_timers = true;
+        engine.deliver(scan);
+        engine.advance(50);
+        assert_eq!(engine.pop(pop("q")), ["scanned", "overdue"]);
+    });
+}
+
+#[test]
+fn get_many_loads_little_more_than_it_returns() {
+    warm_and_cold(|engine| {
+        // The odd keys are absent.
+        let keys = Vec::from_iter((0..1_024).map(|index| Arc::from(format!("{index:04}"))));
+        let action = KvAction::Put {
+            value: "1".repeat(16 << 10).into(),
+            ttl_us: None,
+        };
+        let puts = keys.iter().step_by(2).map(|key: &Arc<str>| KvOp {
+            action: action.clone(),
+            ..put(key, 0)
+        });
+        engine.write(puts.collect(), vec![]);
+        engine.restart();
+        let action = KvAction::GetMany(keys.iter().rev().cloned().collect());
+        let ops = vec![KvOp {
+            action,
+            ..put("", 0)
+        }];
+        let Ok(Reply::Kv(Ok(results))) = engine.call(Command::Kv {
+            ops,
+            is_single: false,
+        }) else {
+            panic!("the read was rejected")
+        };
+        let KvOutcome::Many { page, missing } = &results[0].outcome else {
+            panic!("{:?}", results[0])
+        };
+        assert!(
+            page.rows
+                .iter()
+                .map(|row| &row.0)
+                .eq(keys[..511].iter().step_by(2))
+        );
+        assert!(missing.iter().rev().eq(keys[1..511].iter().step_by(2)));
+        assert!(page.next_after.is_some());
+        assert!(
+            engine.store.bytes_read <= 5 << 20,
+            "{}",
+            engine.store.bytes_read
+        );
+    });
 }
 
 #[test]

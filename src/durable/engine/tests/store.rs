@@ -37,6 +37,8 @@ pub(super) struct MemoryStore {
     pub(super) next_id: Option<i64>,
     pub(super) reads: usize,
     pub(super) bytes_read: usize,
+    /// By `DueKind`, where the last scan started.
+    pub(super) scanned_from_us: [i64; 5],
 }
 
 impl MemoryStore {
@@ -107,6 +109,11 @@ impl MemoryStore {
     fn each<K, T>(&mut self, keys: &[K], mut find: impl FnMut(&Self, &K) -> T) -> DbResult<Vec<T>> {
         self.reads += 1;
         Ok(keys.iter().map(|key| find(self, key)).collect())
+    }
+
+    fn record_scan(&mut self, kind: DueKind, scan: DueScan) {
+        self.reads += 1;
+        self.scanned_from_us[kind as usize] = scan.from_us;
     }
 
     fn queue(&self, key: &QueueName) -> Option<&QueueRow> {
@@ -199,6 +206,8 @@ fn due_page<T: Clone>(mut rows: Vec<(i64, &T)>, now_us: i64, rows_max: usize) ->
 
 impl Store for MemoryStore {
     fn load_state(&mut self, keys: &[StateKey]) -> Result<Vec<StateRow>, DbError> {
+        let values = keys.iter().filter_map(|key| self.kv.get(key));
+        self.bytes_read += values.map(|row| row.value.len()).sum::<usize>();
         self.each(keys, |store, key| {
             let row = match key.kind {
                 StateKind::Kv => store.kv.get(key).cloned().map(StateRow::Kv),
@@ -211,51 +220,44 @@ impl Store for MemoryStore {
 
     fn find_due_timers(
         &mut self,
-        now_us: i64,
-        rows_max: usize,
+        scan: DueScan,
         skipped: &[QueueName],
     ) -> Result<DuePage<Timer>, DbError> {
-        self.reads += 1;
-        let timers = self
-            .timers
-            .values()
-            .filter(|timer| skipped.iter().all(|queue| queue.name != timer.key.scope));
+        self.record_scan(DueKind::Timers, scan);
+        let timers = self.timers.values().filter(|timer| {
+            timer.due_us >= scan.from_us
+                && skipped.iter().all(|queue| queue.name != timer.key.scope)
+        });
         Ok(due_page(
             timers.map(|timer| (timer.due_us, timer)).collect(),
-            now_us,
-            rows_max,
+            scan.now_us,
+            scan.rows_max,
         ))
     }
 
-    fn find_expired_keys(
-        &mut self,
-        now_us: i64,
-        rows_max: usize,
-    ) -> Result<DuePage<StateKey>, DbError> {
-        self.reads += 1;
-        let keys = self
-            .kv
-            .iter()
-            .filter_map(|(key, row)| Some((row.expires_us?, key)));
-        Ok(due_page(keys.collect(), now_us, rows_max))
+    fn find_expired_keys(&mut self, scan: DueScan) -> DbResult<DuePage<(i64, StateKey)>> {
+        self.record_scan(DueKind::ExpiredKeys, scan);
+        let keys = Vec::from_iter(self.kv.iter().filter_map(|(key, row)| {
+            Some((
+                row.expires_us.filter(|us| *us >= scan.from_us)?,
+                key.clone(),
+            ))
+        }));
+        let rows = keys.iter().map(|row| (row.0, row)).collect();
+        Ok(due_page(rows, scan.now_us, scan.rows_max))
     }
 
-    fn find_due_checks(
-        &mut self,
-        kind: DueKind,
-        now_us: i64,
-        rows_max: usize,
-    ) -> DbResult<DuePage<ExpiryCheck>> {
-        self.reads += 1;
+    fn find_due_checks(&mut self, kind: DueKind, scan: DueScan) -> DbResult<DuePage<ExpiryCheck>> {
+        self.record_scan(kind, scan);
         let checks = self
             .checks
             .iter()
-            .filter(|check| check.kind() == kind)
-            .take(rows_max + 1);
+            .filter(|check| check.kind() == kind && check.due_us >= scan.from_us)
+            .take(scan.rows_max + 1);
         Ok(due_page(
             checks.map(|check| (check.due_us, check)).collect(),
-            now_us,
-            rows_max,
+            scan.now_us,
+            scan.rows_max,
         ))
     }
 

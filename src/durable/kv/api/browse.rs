@@ -12,12 +12,14 @@ use crate::durable::kv::scan::PrefixScan;
 use crate::durable::query::api::Param;
 use crate::durable::query::{self, Query};
 use crate::durable::state::api::KV;
+use crate::durable::types::KvPage;
 use crate::limits::KV_READ_BYTES_MAX;
 
 const NAMESPACES_PER_PAGE: usize = 1_000;
 
 /// `POST /api/v1/resources/kv/list`: like `getPrefix`, but the prefix is optional, and
-/// `includeExpired` adds the expired rows that are not yet deleted.
+/// `includeExpired` adds the expired rows that are not yet deleted. It runs a single step of the
+/// scan, so a truncated page can be short or empty.
 pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let body = KV.object(KV.body(request)?.get(), String::new())?;
     body.reject_unknown(&[
@@ -41,7 +43,9 @@ pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     Ok(query::boxed(move |context| {
         let (now_us, mut bytes_left) = (context.now_us()?, KV_READ_BYTES_MAX);
         let live_at_us = if include_expired { 0 } else { now_us };
-        let page = scan.run(
+        let mut page = KvPage::default();
+        scan.step(
+            &mut page,
             context.tenant_uuid(),
             live_at_us,
             &mut bytes_left,
@@ -105,6 +109,7 @@ pub(crate) fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiErr
 }
 
 pub(crate) const LIST: Doc = Doc::new(Tag::State, "List keys")
+    .note("A truncated page can be short or empty while many expired keys await deletion.")
     .body::<schema::KvListBody>()
     .returns::<schema::KvList>();
 pub(crate) const NAMESPACES: Doc = Doc::new(Tag::State, "List KV namespaces")

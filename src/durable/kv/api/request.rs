@@ -289,19 +289,26 @@ fn expected_version(op: &Operation<'_>, name: &str) -> Result<Option<i64>, ApiEr
 fn increment(op: &Operation<'_>) -> Result<Increment, ApiError> {
     let ttl_us = lifetime(op)?;
     op.reject_fields("bad_request", |field| field == "expect")?;
-    let number = |field| {
-        op.convert(
-            field,
-            "bad_request",
-            "a number of at most 28 digits",
-            parse_counter,
-        )
+    let number = |field, parse: fn(&str) -> Option<Decimal>| {
+        op.convert(field, "bad_request", "a number of at most 28 digits", parse)
     };
+    let delta = number("delta", parse_counter)?;
     Ok(Increment {
-        delta: number("delta")?.ok_or_else(|| op.invalid("delta", "bad_request", "is required"))?,
-        range: number("min")?.unwrap_or(Decimal::MIN)..=number("max")?.unwrap_or(Decimal::MAX),
+        delta: delta.ok_or_else(|| op.invalid("delta", "bad_request", "is required"))?,
+        range: number("min", parse_bound)?.unwrap_or(Decimal::MIN)
+            ..=number("max", parse_bound)?.unwrap_or(Decimal::MAX),
         ttl_us,
     })
+}
+
+/// A bound beyond the range of counters is clamped to that range.
+fn parse_bound(json: &str) -> Option<Decimal> {
+    let end = 2_f64.powi(96);
+    match json.parse::<f64>().ok()? {
+        bound if bound > end => Some(Decimal::MAX),
+        bound if bound < -end => Some(Decimal::MIN),
+        _ => parse_counter(json),
+    }
 }
 
 /// Keeps the text as it was sent, unless it fits the limit only without its whitespace.

@@ -75,12 +75,7 @@ pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         .map_or(Ok(Arc::default()), |prefix| {
             timer_key(prefix.into(), "prefix")
         })?;
-    let limit = limit
-        .filter(|limit| !limit.is_empty())
-        .map(|limit| limit.parse())
-        .transpose()
-        .map_err(|_| TIMERS.invalid("bad_request", "limit must be a 64-bit integer"))?;
-    let limit = page_limit(limit) as i64;
+    let limit = page_limit(limit.and_then(|limit| limit.parse().ok()));
     Ok(query::boxed(move |context| {
         let rows = context.query(
             include_str!("../sql/list.sql"),
@@ -88,14 +83,13 @@ pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 &context.tenant_uuid(),
                 &&*queue,
                 &&*after,
-                &limit,
+                &(limit as i64 + 1),
                 &&*prefix,
             ],
         )?;
-        let timers: Vec<Timer> = rows.iter().map(Timer::from_row).collect::<Result<_, _>>()?;
-        let truncated = rows
-            .last()
-            .map_or(Ok(false), |row| row.try_get("has_more"))?;
+        let timers = rows.iter().take(limit).map(Timer::from_row);
+        let timers: Vec<Timer> = timers.collect::<Result<_, _>>()?;
+        let truncated = rows.len() > limit;
         Ok(ObjectWriter::response(|body| {
             body.objects("rows", &timers, put_timer);
             body.field("truncated", truncated);

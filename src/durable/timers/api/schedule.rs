@@ -20,8 +20,9 @@ use crate::durable::types::{
 use crate::limits::{TIMER_HORIZON_DAYS, TIMER_PAYLOAD_BYTES_MAX};
 
 const OPS_MAX: usize = 256;
-/// Limits what a small request with compressed payloads can expand to.
-const REQUEST_PAYLOAD_BYTES_MAX: usize = 64 << 20;
+/// The payloads of a request may expand to this size, or to the size of the request if that is
+/// larger. Due timers are decompressed on the engine thread and written in one commit.
+const EXPANDED_BYTES_MAX: usize = 4 << 20;
 const FIELDS: &[&str] = &[
     "op",
     "queue",
@@ -55,7 +56,8 @@ const RESERVED_FIELDS: [&str; 15] = [
 
 /// `POST /api/v1/timers`. Cancellations need read-write access.
 pub fn batch(request: &Request<'_>) -> Result<Command, ApiError> {
-    let ops = decode_all(&TIMERS.batch(request, OPS_MAX)?, &request.principal)?;
+    let operations = TIMERS.batch(request, OPS_MAX)?;
+    let ops = decode_all(&operations, request.body.text.len(), &request.principal)?;
     Ok(Command::Timers {
         ops,
         is_single: false,
@@ -83,13 +85,16 @@ pub(in crate::durable) fn in_transaction(
     array: &RawValue,
     principal: &Principal,
 ) -> Result<Vec<TimerOp>, ApiError> {
-    decode_all(&TIMERS.operations(array, "timers", OPS_MAX)?, principal)
+    let operations = TIMERS.operations(array, "timers", OPS_MAX)?;
+    decode_all(&operations, array.get().len(), principal)
 }
 
 fn decode_all(
     operations: &[Operation<'_>],
+    sent_bytes: usize,
     principal: &Principal,
 ) -> Result<Vec<TimerOp>, ApiError> {
+    let bytes_max = sent_bytes.max(EXPANDED_BYTES_MAX);
     let (mut keys, mut bytes) = (HashSet::new(), 0);
     let ops = operations.iter().map(|operation| {
         let op = decode(operation, principal)?;
@@ -103,11 +108,11 @@ fn decode_all(
         bytes += op
             .schedule()
             .map_or(0, |schedule| schedule.format.bytes as usize);
-        if bytes > REQUEST_PAYLOAD_BYTES_MAX {
+        if bytes > bytes_max {
             return Err(TIMERS.too_large(
                 "payload_too_large",
-                "all payloads together",
-                REQUEST_PAYLOAD_BYTES_MAX,
+                "all decompressed payloads together",
+                bytes_max,
             ));
         }
         Ok(op)

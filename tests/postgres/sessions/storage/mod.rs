@@ -2,6 +2,7 @@
 
 mod admin;
 mod commit;
+mod due;
 mod fence;
 mod loads;
 mod plans;

@@ -1,7 +1,7 @@
--- The earliest checks of kind $1. Up to $3 of them that are due at $2 are taken.
+-- The earliest checks of kind $1 from $4 on. Up to $3 of them that are due at $2 are taken.
 SELECT *, due_us <= $2 AND row_number() OVER (ORDER BY due_us ROWS UNBOUNDED PRECEDING) <= $3 AS is_taken
 FROM (
-  SELECT * FROM queen.expiry_check WHERE log_group = queen.log_group() AND kind = $1
+  SELECT * FROM queen.expiry_check WHERE log_group = queen.log_group() AND kind = $1 AND due_us >= $4
   ORDER BY due_us LIMIT $3::bigint + 1
 ) AS earliest
 ORDER BY due_us, is_taken DESC

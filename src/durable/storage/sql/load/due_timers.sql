@@ -1,15 +1,13 @@
--- The earliest timers outside the queues ($4, $5): those due at $1, up to $2 rows and $3 bytes,
--- followed by the first one that is not taken.
+-- The earliest timers from $6 to $7 outside the queues ($4, $5): those due at $1, up to $2 rows and
+-- $3 decompressed bytes, followed by the first one that is not taken.
 SELECT * FROM (
   SELECT *, lag(is_taken, 1, true) OVER (ORDER BY due_us, message_id) AS follows_taken FROM (
     SELECT *, due_us <= $1 AND row_number() OVER earlier <= $2
       AND sum(payload_bytes) OVER earlier - payload_bytes < $3 AS is_taken
     FROM (
       SELECT * FROM queen.timer
-      WHERE log_group = queen.log_group()
+      WHERE log_group = queen.log_group() AND due_us >= $6 AND due_us < $7
         AND (tenant, queue) NOT IN (SELECT unnest($4::uuid[]), unnest($5::text[]))
-        -- Avoids reading past all future timers of a skipped queue. The caller scans again soon.
-        AND due_us <= CASE WHEN cardinality($4) > 0 THEN $1::bigint ELSE 9223372036854775807 END
       ORDER BY due_us, message_id LIMIT $2::bigint + 1
     ) AS earliest
     WINDOW earlier AS (ORDER BY due_us, message_id ROWS UNBOUNDED PRECEDING)

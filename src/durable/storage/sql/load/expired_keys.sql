@@ -1,8 +1,8 @@
--- The keys that expire first. Up to $2 of them that have expired at $1 are taken.
+-- The keys that expire first from $3 to $4. Up to $2 of them that have expired at $1 are taken.
 SELECT tenant, namespace, key, expires_us AS due_us,
   expires_us <= $1 AND row_number() OVER (ORDER BY expires_us ROWS UNBOUNDED PRECEDING) <= $2 AS is_taken
 FROM (
-  SELECT * FROM queen.kv WHERE log_group = queen.log_group() AND expires_us IS NOT NULL
+  SELECT * FROM queen.kv WHERE log_group = queen.log_group() AND expires_us >= $3 AND expires_us < $4
   ORDER BY expires_us LIMIT $2::bigint + 1
 ) AS earliest
 ORDER BY expires_us, is_taken DESC

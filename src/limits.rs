@@ -16,6 +16,9 @@ pub const NAME_BYTES_MAX: usize = 512;
 /// Messages per push or pop, and acks per request. Limits how long a request occupies its core.
 pub const BATCH_ITEMS_MAX: usize = 10_000;
 
+/// Messages that the durable acks of one request may move to the DLQ, unless they concern one lease.
+pub const ACK_DEAD_LETTER_BYTES_MAX: usize = 128 << 20;
+
 /// Acks, pushes and the pop of one exchange.
 pub const EXCHANGE_SUB_REQUESTS_MAX: usize = 1_000;
 

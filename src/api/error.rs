@@ -281,6 +281,7 @@ impl ErrorKind {
                 RequestError::StatePaused { code, .. } => (503, code),
                 RequestError::TimerEncryptedTwice { .. } => (400, "timers_bad_request"),
                 RequestError::TooManyLockHolders => (400, "locks_bad_request"),
+                RequestError::DeadLettersTooLarge => (400, "bad_request"),
                 RequestError::Unavailable { .. } | RequestError::CatalogUnavailable { .. } => {
                     (503, "ephemeral_unavailable")
                 }

@@ -16,6 +16,7 @@ mod store;
 mod sync;
 mod write;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -35,7 +36,7 @@ use crate::limits::{POLL_MS, SESSION_STATEMENT_MS, WRITE_RETRY_MS};
 use crate::postgres::{
     ActiveEndpoint, Backoff, ConnectOptions, DbError, EndpointState, ServerRules, Session,
 };
-use crate::types::{Policies, ShutdownToken};
+use crate::types::{Policies, ShutdownToken, TenantId};
 
 const WRITE_TIMEOUT: Duration = Duration::from_millis(SESSION_STATEMENT_MS);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
@@ -61,6 +62,8 @@ pub struct Catalog<S> {
     target: Option<Arc<ConnectOptions>>,
     backoff: Backoff,
     declared: Declared,
+    /// Expired queues whose rows have yet to be deleted.
+    expired: BTreeSet<(TenantId, String)>,
     policies: Arc<Policies>,
     /// The last revision applied, or `None` if a full load is needed.
     revision: Option<u64>,
@@ -84,6 +87,7 @@ impl<S: Shards> Catalog<S> {
             target: None,
             backoff: Backoff::new(now),
             declared: Declared::default(),
+            expired: BTreeSet::new(),
             policies: Arc::default(),
             revision: None,
             poll_at: now,
@@ -102,7 +106,7 @@ impl<S: Shards> Catalog<S> {
             self.serve_queued();
             self.queue.flush();
             if self.poll_at <= Instant::now() {
-                if let Err(err) = self.sync() {
+                if let Err(err) = self.sync().and_then(|()| self.remove_expired()) {
                     self.handle_error(err);
                 }
                 self.poll_at = Instant::now() + Duration::from_millis(POLL_MS);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{GrantReply, PolicyChange};
 use crate::ephemeral::registry::QueueReservation;
-use crate::ephemeral::types::{Configure, Declaration, Grant};
+use crate::ephemeral::types::{Configure, Declaration, Grant, QueueRef};
 use crate::types::{PauseTarget, Policies, QueueName, RequestError, RequestId, TenantId};
 
 /// Implemented by the server on top of the shard channels and the queue registry. Never blocks.
@@ -36,6 +36,9 @@ pub trait Shards {
 
     /// Deletes a queue whose declaration was removed and replies to `client`.
     fn remove(&mut self, client: RequestId, tenant: TenantId, queue: QueueName<'static>);
+
+    /// Takes the declared queues that the shards have deleted because they were unused.
+    fn take_expired(&mut self) -> Vec<QueueRef>;
 
     /// Replaces the grants of all tenants.
     fn set_grants(&mut self, grants: Vec<(TenantId, Grant)>);

@@ -74,6 +74,7 @@ impl<S: Shards> Catalog<S> {
     }
 
     fn apply(&mut self, changes: Changes) {
+        self.collect_expired();
         let rows = changes.policies.into_iter();
         let policies: Policies = rows.filter_map(|row| row.compile(&self.policies)).collect();
         if policies != *self.policies {
@@ -94,6 +95,12 @@ impl<S: Shards> Catalog<S> {
             }
         }
         for declaration in changes.declared {
+            if self
+                .expired
+                .contains(&(declaration.tenant, declaration.queue.clone()))
+            {
+                continue;
+            }
             match self.queue.shards.read_declaration(&declaration) {
                 Ok(configure) => {
                     if self.declared.put(&declaration) {

@@ -13,6 +13,9 @@ use crate::types::{QueueName, RequestError, TenantId};
 /// reply within 5 s.
 const RETRY_WINDOW: Duration = Duration::from_millis(500);
 
+/// Rows of expired queues that one transaction deletes.
+const EXPIRED_STEP_ROWS: usize = 4_096;
+
 /// A request that passed the queue-count limits.
 struct Accepted {
     request: CatalogRequest,
@@ -117,6 +120,9 @@ impl<S: Shards> Catalog<S> {
         } = accepted.request;
         match op {
             CatalogOp::Declare(mut configure) => {
+                // The queue may have expired before or during the commit.
+                self.collect_expired();
+                self.expired.remove(&(tenant, name_of(&configure.queue)));
                 self.declared.put(&declaration_of(tenant, &configure));
                 configure.stored = true;
                 self.queue
@@ -131,6 +137,29 @@ impl<S: Shards> Catalog<S> {
                 unreachable!("not batched")
             }
         }
+    }
+
+    /// Forgets the declarations of expired queues, so that the deletion of their rows does not
+    /// affect a new queue of the same name.
+    pub(super) fn collect_expired(&mut self) {
+        for queue in self.queue.shards.take_expired() {
+            self.declared.remove(queue.tenant, &queue.name);
+            self.expired.insert((queue.tenant, queue.name.to_string()));
+        }
+    }
+
+    /// Deletes the rows of some expired queues.
+    pub(super) fn remove_expired(&mut self) -> Result<(), DbError> {
+        self.collect_expired();
+        let step = self.expired.iter().take(EXPIRED_STEP_ROWS).cloned();
+        let items = Vec::from_iter(step.map(|(tenant, queue)| StoreItem::Remove { tenant, queue }));
+        if let Some(store) = self.store.as_mut().filter(|_| !items.is_empty()) {
+            self.queue.expire_queued();
+            store.store(&items, WRITE_TIMEOUT)?;
+            self.config.status.record_commit(items.len());
+            items.iter().for_each(|_| drop(self.expired.pop_first()));
+        }
+        Ok(())
     }
 
     /// Handles a transient error. Catalog writes are idempotent, so a batch that lost

@@ -23,12 +23,9 @@ pub trait AdminOp: Debug + Send + Sync {
     /// the engine invalidates it afterwards.
     fn scope(&self) -> Scope;
 
-    /// The queue in which the operation can make consumed messages pending again.
-    fn rewound_queue(&self) -> Option<Box<str>> {
-        match self.scope() {
-            Scope::Group { queue, .. } => queue.map(|name| (*name).into()),
-            _ => None,
-        }
+    /// Where the operation can make consumed messages pending again.
+    fn rewind(&self) -> Option<Rewind<'_>> {
+        None
     }
 
     /// Executes the operation and builds its response, which may be a 404.
@@ -36,6 +33,15 @@ pub trait AdminOp: Debug + Send + Sync {
     /// # Errors
     /// Nothing has changed unless [`DbError::outcome_unknown`].
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError>;
+}
+
+/// A change to a group's cursors or registration, for which expiry must be prepared.
+#[derive(Clone, Copy, Debug)]
+pub struct Rewind<'a> {
+    pub group: &'a str,
+    /// `None` means all queues.
+    pub queue: Option<&'a str>,
+    pub is_seek: bool,
 }
 
 /// A part of a tenant's state.

@@ -21,7 +21,7 @@ use crate::ephemeral::api::read_options;
 use crate::ephemeral::registry::{OptionRules, QueueRegistry, QueueReservation, SharedQueue};
 use crate::ephemeral::routing;
 use crate::ephemeral::shard::reloads;
-use crate::ephemeral::types::{Command, Configure, Declaration, Grant, ShardMessage};
+use crate::ephemeral::types::{Command, Configure, Declaration, Grant, QueueRef, ShardMessage};
 use crate::limits::START_WAIT_MS;
 use crate::postgres::EmbeddedError;
 use crate::server::core::frame::{Forwarded, Frame, WorkerReply};
@@ -290,6 +290,10 @@ impl Shards for ShardCores {
 
     fn remove(&mut self, client: RequestId, tenant: TenantId, queue: QueueName<'static>) {
         self.send_home(client, tenant, Command::Delete(queue));
+    }
+
+    fn take_expired(&mut self) -> Vec<QueueRef> {
+        self.registry.take_expired()
     }
 
     fn set_grants(&mut self, grants: Vec<(TenantId, Grant)>) {

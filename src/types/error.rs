@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::PayloadError;
-use crate::limits::{KV_READ_BYTES_MAX, LOCK_SLOTS_MAX, POLICIES_MAX};
+use crate::limits::{ACK_DEAD_LETTER_BYTES_MAX, KV_READ_BYTES_MAX, LOCK_SLOTS_MAX, POLICIES_MAX};
 
 /// Why a request failed. `Display` is the message sent to the client.
 ///
@@ -114,6 +114,11 @@ pub enum RequestError {
          lock; nothing has changed; get fewer locks per request"
     )]
     TooManyLockHolders,
+    #[error(
+        "the acks would dead-letter more than {ACK_DEAD_LETTER_BYTES_MAX} bytes; nothing has \
+         changed; send fewer acks per request"
+    )]
+    DeadLettersTooLarge,
     /// This broker does not lead the durable class. The request was not executed.
     #[error("the leader of the durable class is changing; retry shortly")]
     NotLeader,

@@ -8,13 +8,23 @@ use crate::fixtures::{
     WAIT_TIMEOUT, broker_on, database, declare, has_option, wait_for_option, wait_until_unlisted,
 };
 use crate::support::queue::numbers;
-use crate::support::{Broker, BrokerBuilder, eventually_within};
+use crate::support::{Broker, BrokerBuilder, Database, eventually_within};
 
 fn policy_count(broker: &Broker) -> usize {
     broker.client().get("/api/v1/policies").expect(200)["policies"]
         .as_array()
         .unwrap()
         .len()
+}
+
+#[track_caller]
+fn wait_for_declarations(database: &Database, count: usize) {
+    eventually_within(WAIT_TIMEOUT, "expired declarations are deleted", || {
+        let rows = database
+            .client()
+            .query("SELECT FROM queen.ephemeral_queue", &[]);
+        rows.unwrap().len() == count
+    });
 }
 
 #[test]
@@ -77,7 +87,39 @@ fn untouched_declaration_expires_after_restart() {
     let broker = broker_on(&database).start();
     wait_for_option(&broker.queue_named("kept"), "ttlSeconds", 3_600);
     wait_until_unlisted(&broker.queue_named("unused"));
-    database.execute("DO $$ BEGIN ASSERT (SELECT count(*) FROM queen.ephemeral_queue) = 1; END $$");
+    wait_for_declarations(&database, 1);
+}
+
+#[test]
+fn late_removal_of_an_expired_declaration_spares_the_next_queue() {
+    let database = database();
+    let broker = broker_on(&database).start();
+    let [implicit, declared] = ["implicit", "declared"].map(|name| broker.queue_named(name));
+    let leases = [&implicit, &declared].map(|queue| {
+        queue.push(&numbers(0..1));
+        let lease = queue.pop("");
+        declare(queue, json!({"queueExpiresMs": 100}));
+        (queue, lease)
+    });
+    let mut lock_holder = database.client();
+    lock_holder
+        .batch_execute("BEGIN; LOCK TABLE queen.ephemeral_queue IN EXCLUSIVE MODE")
+        .unwrap();
+    for (queue, lease) in leases {
+        queue.ack(None, &lease);
+        wait_until_unlisted(queue);
+    }
+    implicit.push(&numbers(0..2));
+    let lease = implicit.pop("batch=1");
+    lock_holder.batch_execute("ROLLBACK").unwrap();
+    declare(&declared, json!({}));
+    wait_for_declarations(&database, 1);
+    // A policy change makes the broker read the catalog.
+    let policy = json!({"pattern": "", "definition": {}});
+    broker.put_policy("p", &policy).expect(200);
+    implicit.ack(None, &lease);
+    assert_eq!(implicit.pop_payloads(""), numbers(1..2));
+    assert_eq!(declared.depth()["tier"], "declared");
 }
 
 #[test]

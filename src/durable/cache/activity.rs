@@ -18,6 +18,7 @@ pub(crate) struct Activity {
     /// No earlier use is known.
     since_us: Option<i64>,
     now_us: i64,
+    pops_paused: bool,
     /// By queue id. An entry is removed by the last check of its queue.
     pub(crate) queues: HashMap<i64, i64>,
     labels: HashMap<PopSource, i64>,
@@ -27,6 +28,13 @@ impl Activity {
     pub(crate) fn set_time(&mut self, now_us: i64) {
         self.since_us.get_or_insert(now_us);
         self.now_us = now_us;
+    }
+
+    /// Consumers cannot use a queue while pops are paused, so every timer restarts afterwards.
+    pub(crate) fn set_pops_paused(&mut self, paused: bool) {
+        if std::mem::replace(&mut self.pops_paused, paused) || paused {
+            self.since_us = None;
+        }
     }
 
     fn record_discovery(&mut self, labels: PopSource) {

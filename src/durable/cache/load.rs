@@ -13,9 +13,9 @@ use uuid::Uuid;
 
 use super::{Cache, CacheEntry, CachedLease, CachedQueue, DiscoveryKey, QueueKey};
 use crate::durable::storage::{
-    BacklogPage, BacklogScan, DiscoveryLoad, HashRow, LeasedCursor, OffsetRange, PartitionLookup,
-    PartitionRow, QueueLoad, QueueName, READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector,
-    StateKey, StateRow, Store,
+    BacklogPage, BacklogScan, CheckScan, CheckSubject, DiscoveryLoad, DuePage, HashRow,
+    LeasedCursor, OffsetRange, PartitionLookup, PartitionRow, QueueLoad, QueueName,
+    READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector, StateKey, StateRow, Store,
 };
 use crate::postgres::DbError;
 
@@ -31,6 +31,7 @@ pub(crate) enum Load {
     Segments(SegmentRead),
     Hashes(OffsetRange),
     Backlog(QueueKey, BacklogScan),
+    Checks(QueueKey, CheckScan),
     Discovery(DiscoveryKey, Selector),
     Lease(Uuid),
     State(StateKey),
@@ -46,6 +47,7 @@ pub(crate) enum Loaded {
     Segments(SegmentLoad),
     Hashes(Vec<HashRow>),
     Backlog(BacklogPage),
+    Checks(DuePage<CheckSubject>),
     Discovery(DiscoveryLoad),
     Lease(Vec<LeasedCursor>),
     State(StateRow),
@@ -60,6 +62,13 @@ impl Load {
                 end: 0,
                 ..read
             }),
+            Load::Checks(queue, scan) => Load::Checks(
+                queue,
+                CheckScan {
+                    until_us: 0,
+                    ..scan
+                },
+            ),
             _ => self.clone(),
         }
     }
@@ -71,7 +80,7 @@ impl Load {
             Load::Hashes(range) => range.end - range.start,
             Load::Backlog(..) => READ_OFFSETS_MAX / 16,
             Load::State(_) => READ_OFFSETS_MAX / 256,
-            Load::Discovery(..) | Load::Lease(_) => READ_OFFSETS_MAX,
+            Load::Checks(..) | Load::Discovery(..) | Load::Lease(_) => READ_OFFSETS_MAX,
             Load::Queue(_) | Load::Partition(..) | Load::PartitionOwner(_) => 0,
         };
         offsets.max(READ_OFFSETS_MAX / JOB_LOADS_MAX)
@@ -111,6 +120,7 @@ impl LoadJob {
             Load::State(_) => bulk!(State, load_state),
             Load::Hashes(_) => bulk!(Hashes, read_hashes),
             Load::Backlog(..) => bulk!(Backlog, scan_backlog),
+            Load::Checks(_, scan) => vec![Loaded::Checks(scan.fetch(store)?)],
             Load::Discovery(_, selector) => {
                 vec![Loaded::Discovery(store.load_discovery(selector)?)]
             }
@@ -199,6 +209,12 @@ impl Cache {
                         .for_each(|id| ready.insert(id));
                     ready.scan_after = page.continue_after;
                     queue.measure_ready_sets();
+                }
+            }
+            (Load::Checks(key, _), Loaded::Checks(page)) => {
+                if let Some(queue) = self.queues.get_mut(&key) {
+                    queue.due_checks = Some(page.rows);
+                    queue.note_due(page.next_due_us);
                 }
             }
             (Load::Discovery(key, _), Loaded::Discovery(load)) => {

@@ -34,14 +34,12 @@ pub(crate) use self::usage::CacheEntry;
 pub use self::usage::CacheLimits;
 use self::usage::Usage;
 use super::types::DueKind;
+pub(crate) use crate::durable::storage::NO_GROUP_ID;
 use crate::durable::storage::{
     CursorState, ExpiredOffsets, LeasedCursor, NewGroup, PartitionLookup, PartitionRow, QueueName,
     Segment, Selector,
 };
 use crate::types::{Policies, TenantId};
-
-/// No group has this id, so its ready set and backlog scan cover every partition with messages.
-pub(crate) const NO_GROUP_ID: i64 = 0;
 
 /// Cursors that become ready per batch because their lease or delay ended.
 const DUE_CURSORS_MAX: usize = 4_096;

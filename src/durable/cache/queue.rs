@@ -7,7 +7,9 @@ use hashbrown::{HashMap, HashSet};
 
 use super::DiscoveryKey;
 use super::ready::ReadySet;
-use crate::durable::storage::{CursorState, ExpiredOffsets, PartitionRow, QueueLoad, QueueRow};
+use crate::durable::storage::{
+    CheckSubject, CursorState, ExpiredOffsets, PartitionRow, QueueLoad, QueueRow,
+};
 use crate::durable::types::QueueOptions;
 use crate::types::TenantId;
 
@@ -35,6 +37,12 @@ pub(crate) struct CachedQueue {
     pub(crate) backlog: Option<i64>,
     /// For `dropOldest`: partition ids by the time of their oldest message, which may be outdated.
     pub(crate) heads: BTreeSet<(i64, i64)>,
+    /// The checks to run before the queue counts as full. `None` while they are being loaded.
+    pub(crate) due_checks: Option<Vec<CheckSubject>>,
+    /// No message is due before this time, apart from those of `due_checks`.
+    pub(crate) next_due_us: i64,
+    /// Until this time, pops leave the queue's expired messages to the sweep.
+    pub(crate) pops_skip_until_us: i64,
     /// The namespace and task subscriptions to notify when the queue next has messages.
     pub(crate) subscribers: HashSet<DiscoveryKey>,
     /// When each leased or delayed cursor becomes ready, by group id and partition id.
@@ -87,6 +95,9 @@ impl CachedQueue {
             is_complete: !load.has_partitions,
             backlog: None,
             heads: BTreeSet::new(),
+            due_checks: Some(Vec::new()),
+            next_due_us: 0,
+            pops_skip_until_us: 0,
             subscribers: HashSet::new(),
             ready_at_us: HashMap::new(),
             has_coarse_deadlines: false,
@@ -104,6 +115,10 @@ impl CachedQueue {
     pub(crate) fn options(&self) -> &QueueOptions {
         static IMPLICIT: LazyLock<QueueOptions> = LazyLock::new(QueueOptions::implicit);
         self.row.as_ref().map_or(&IMPLICIT, |row| &row.options)
+    }
+
+    pub(crate) fn note_due(&mut self, due_us: i64) {
+        self.next_due_us = self.next_due_us.min(due_us);
     }
 
     fn can_scan_inline(&self) -> bool {
@@ -192,7 +207,7 @@ impl CachedQueue {
             + 256 * self.group_ids.len()
             + 96 * self.ready_at_us.len()
             + size_of::<i64>() * self.append_log.capacity()
-            + 32 * self.heads.len()
+            + 32 * (self.heads.len() + self.due_checks.as_ref().map_or(0, Vec::capacity))
             + self.ready_bytes
     }
 }
@@ -279,7 +294,7 @@ impl CachedPartition {
         let expired = self.expired.as_ref().map_or(0, |expired| {
             size_of::<ExpiredOffsets>()
                 + expired.holes.serialized_size()
-                + 32 * expired.leased.len()
+                + 32 * expired.deferred.len()
         });
         2 * size_of::<CachedPartition>() + expired + self.name.len() + size_of_val(&*self.cursors)
     }

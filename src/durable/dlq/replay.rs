@@ -109,6 +109,7 @@ impl Planner<'_> {
                     transaction_id: &record.transaction_id,
                 }
             }))?;
+        self.free_space(&pushes)?;
         if let Some(error) = self.check_max_size(&pushes) {
             return Ok(Err(error));
         }

@@ -42,7 +42,7 @@ pub(super) fn plan(
                 });
             }
         },
-        Command::Ack(acks) => Ok(Reply::Acked(planner.ack(acks)?)),
+        Command::Ack(acks) => planner.ack(acks)?.map(Reply::Acked),
         Command::Transaction(transaction) => planner.transaction(transaction)?,
         Command::Kv { ops, .. } => planner.kv(ops)?,
         Command::Timers { ops, .. } => planner.timers(ops)?,
@@ -60,8 +60,8 @@ pub(super) fn plan(
             planner.replay_spool(replay)?,
         ))),
         Command::Admin(op) => {
-            if let Some(queue) = op.rewound_queue() {
-                planner.recheck_backlog(&queue)?;
+            if let Some(rewind) = op.rewind() {
+                planner.prepare_admin_rewind(rewind)?;
             }
             let (op, tenant, now_us) = (op.clone(), planner.tenant, planner.now_us);
             let new_id = matches!(op.scope(), Scope::Queue(_) | Scope::StreamQuery { .. })

@@ -138,7 +138,7 @@ impl Leader {
             lock(&status.meter).record(tenant, added, unix_now_us());
         }
         self.scheduler
-            .finish(batch, committed.as_ref().copied(), now_us);
+            .finish(batch, committed.as_ref().copied(), self.now_us());
         for ticker in &mut self.tickers {
             ticker.finish(&mut self.scheduler, now_us);
         }

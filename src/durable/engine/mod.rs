@@ -13,6 +13,7 @@ mod connect;
 mod dispatch;
 mod leader;
 mod leadership;
+mod pacer;
 mod request;
 mod request_queue;
 mod responder;

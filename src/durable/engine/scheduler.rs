@@ -13,6 +13,7 @@ use hashlink::LinkedHashSet;
 
 use super::EngineRequest;
 use super::dispatch::{self, Planned, order_keys};
+use super::pacer::ExpiryPacer;
 use super::waiters::Waiters;
 use super::workers::{FinishedJob, Job, TaskJob};
 use crate::durable::admin::Scope;
@@ -53,6 +54,9 @@ pub(super) struct Batch {
     prefetch: Vec<Load>,
     tasks: Vec<TaskJob>,
     yielded: Vec<Ticket>,
+    planned_us: i64,
+    /// Whether a client request has ended, or waits for the next batch.
+    has_clients: bool,
 }
 
 impl Batch {
@@ -107,6 +111,7 @@ pub(super) struct Scheduler {
     order: BTreeSet<(u64, Ticket)>,
     timers: BTreeSet<(i64, Ticket)>,
     waiters: Waiters,
+    pacer: ExpiryPacer,
     long_polls: HashMap<RequestId, Ticket>,
     /// Output: requests that have ended.
     pub(super) completed: Vec<(EngineRequest, RequestOutcome)>,
@@ -119,6 +124,7 @@ impl Scheduler {
         Scheduler {
             cache: Cache::new(settings.cache, next_id),
             waiters: Waiters::new(settings.waiting.clone()),
+            pacer: ExpiryPacer::default(),
             settings,
             fires_timers: true,
             ids: IdGenerator::default(),
@@ -257,9 +263,21 @@ impl Scheduler {
                 break;
             }
             self.runnable.pop_front();
-            self.attempt(ticket, &mut batch, now_us);
+            match &*self.entries[&ticket].request.command {
+                Command::Due(step)
+                    if step.kind == DueKind::ExpiredMessages && now_us < self.pacer.resume_us() =>
+                {
+                    self.set_timer(ticket, Some(self.pacer.resume_us()))
+                }
+                _ => self.attempt(ticket, &mut batch, now_us),
+            }
         }
         self.wake(std::mem::take(&mut batch.yielded));
+        let runnable = self.runnable.iter().filter_map(|one| self.entries.get(one));
+        batch.has_clients = (batch.done.iter().map(|(entry, _)| entry))
+            .chain(runnable)
+            .any(|entry| entry.request.client != RequestId::NONE);
+        batch.planned_us = now_us;
         batch
             .pending
             .seal(&mut self.cache, &self.settings.cipher, now_us);
@@ -418,7 +436,7 @@ impl Scheduler {
         self.set_timer(ticket, Some(deadline_us));
     }
 
-    /// Reports the outcome of a batch's commit. After an unknown outcome the term must end.
+    /// Reports the outcome of a commit that ended at `now_us`. After an unknown outcome the term must end.
     pub(super) fn finish(
         &mut self,
         mut batch: Batch,
@@ -428,6 +446,9 @@ impl Scheduler {
         if let Err(error) = committed {
             return self.roll_back(batch, error, now_us);
         }
+        let has_expiry = batch.pending.expiry_work > 0;
+        self.pacer
+            .record(batch.planned_us..now_us, batch.has_clients, has_expiry);
         self.stored_next_id = batch.pending.writes.next_id.unwrap_or(self.stored_next_id);
         self.completed.extend(
             batch

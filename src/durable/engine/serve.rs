@@ -60,12 +60,11 @@ impl Engine {
         let pauses_loaded = self.config.status.pauses_loaded();
         let pauses = self.config.status.pauses();
         leader.scheduler.fires_timers = pauses_loaded && !pauses.timer_firing && !pauses.pushes;
+        let cache = &mut leader.scheduler.cache;
         if pauses_loaded {
-            leader
-                .scheduler
-                .cache
-                .set_policies(self.config.status.policies());
+            cache.set_policies(self.config.status.policies());
         }
+        cache.activity.set_pops_paused(pauses.pops);
         if pauses.pops {
             for request in leader.scheduler.take_long_polls() {
                 self.responder

@@ -1,12 +1,10 @@
 //! Runs the checks that are due. Each is deleted or rescheduled in the commit of its effects.
 
 use crate::durable::admin::Scope;
-use crate::durable::cache::{NO_GROUP_ID, QueueKey};
+use crate::durable::cache::QueueKey;
 use crate::durable::queue::planner::{Blocked, Plan, Planner};
 use crate::durable::queue::task::{Step, Task, TaskKind};
-use crate::durable::storage::{
-    BacklogPage, BacklogScan, CheckSubject, DueScan, ExpiryCheck, Store,
-};
+use crate::durable::storage::{BacklogPage, CheckSubject, DueScan, ExpiryCheck, Store};
 use crate::durable::types::{DueKind, DueStep};
 use crate::postgres::DbError;
 use crate::types::lower_limit;
@@ -115,23 +113,33 @@ impl Planner<'_> {
                 }
                 Ok(None)
             }
-            CheckSubject::Partitions { .. } => {
-                let heads = partitions
-                    .partition_ids
-                    .iter()
-                    .copied()
-                    .map(CheckSubject::Head);
-                for subject in heads.chain(
-                    partitions
-                        .continue_after
-                        .clone()
-                        .map(|after| CheckSubject::Partitions { after }),
-                ) {
-                    self.schedule_check(queue, subject, self.now_us);
-                }
+            CheckSubject::Partitions { .. } | CheckSubject::RewoundPartitions { .. } => {
+                self.schedule_page(queue, &check.subject, partitions);
                 self.cache.note_due(check.kind(), 0);
                 Ok(None)
             }
+        }
+    }
+
+    /// Schedules a check for each partition of a page, and one for the next page.
+    fn schedule_page(&mut self, queue: QueueKey, subject: &CheckSubject, page: &BacklogPage) {
+        let is_rewound = matches!(subject, CheckSubject::RewoundPartitions { .. });
+        let partitions = page
+            .partition_ids
+            .iter()
+            .map(|&partition_id| match is_rewound {
+                true => CheckSubject::Rewound {
+                    partition_id,
+                    start: 0,
+                },
+                false => CheckSubject::Head(partition_id),
+            });
+        let rest = page.continue_after.clone().map(|after| match is_rewound {
+            true => CheckSubject::RewoundPartitions { after },
+            false => CheckSubject::Partitions { after },
+        });
+        for subject in partitions.chain(rest) {
+            self.schedule_check(queue, subject, self.now_us);
         }
     }
 
@@ -141,8 +149,8 @@ impl Planner<'_> {
         };
         let next_due_us = self
             .expire_head(partition)?
-            .filter(|_| self.options(queue).ttl().ttl_ms.is_some());
-        let lease_end_us = self.expire_released(partition)?;
+            .filter(|_| self.options(queue).ttl().has_limit());
+        let lease_end_us = self.dispose_deferred(partition, None)?;
         self.record_consumed(partition, i64::MAX);
         self.cache.partition_mut(partition).has_head_check = next_due_us.is_some();
         Ok(lower_limit(next_due_us, lease_end_us))
@@ -159,15 +167,7 @@ fn read_checks(store: &mut dyn Store, kind: DueKind, scan: DueScan) -> Result<St
             next_due_us = check.due_us;
             break;
         }
-        let mut found = BacklogPage::default();
-        if let CheckSubject::Partitions { after } = &check.subject {
-            let scan = BacklogScan {
-                queue_id: check.queue_id,
-                group_id: NO_GROUP_ID,
-                after: after.clone(),
-            };
-            found = store.scan_backlog(&[scan])?.remove(0);
-        }
+        let found = check.scan_partitions(store)?;
         partitions += found.partition_ids.len();
         checks.push((check, found));
     }

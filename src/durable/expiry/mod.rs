@@ -6,4 +6,5 @@
 
 mod checks;
 mod policies;
+mod rewind;
 mod unused;

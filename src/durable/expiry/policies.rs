@@ -15,7 +15,7 @@ use crate::types::{Policies, QueueClass};
 
 impl Planner<'_> {
     pub(crate) fn apply_policies(&mut self, rows_max: usize) -> Plan<()> {
-        let Some(queues) = self.scratch.outdated_queues.clone() else {
+        let Some(queues) = self.scratch.queues_to_update.clone() else {
             let (policies, after_id) = (
                 self.cache.policies.clone(),
                 self.cache.policies_applied_to_id,
@@ -72,6 +72,6 @@ fn find_outdated(
         if has_more {
             cache.note_due(DueKind::Policies, 0);
         }
-        scratch.outdated_queues = Some(outdated);
+        scratch.queues_to_update = Some(outdated);
     }))
 }

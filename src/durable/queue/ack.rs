@@ -13,6 +13,8 @@ use crate::durable::storage::{CursorState, NewDeadLetter};
 use crate::durable::types::{
     Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter, transaction_ids,
 };
+use crate::limits::ACK_DEAD_LETTER_BYTES_MAX;
+use crate::types::RequestError;
 
 /// The effects of a request's acks, not yet applied.
 pub(crate) struct ValidatedAcks {
@@ -27,12 +29,26 @@ pub(crate) struct CursorUpdate {
     dead_letters: Vec<(FailedMessage, Record)>,
 }
 
+impl ValidatedAcks {
+    /// A request is never split, and the messages of many leases may not fit in one commit.
+    pub(crate) fn check_size(&self) -> Result<(), RequestError> {
+        let dead_letters = self.updates.iter().flat_map(|update| &update.dead_letters);
+        let bytes: usize = dead_letters.map(|(_, record)| record.packed_bytes()).sum();
+        if self.updates.len() > 1 && bytes > ACK_DEAD_LETTER_BYTES_MAX {
+            return Err(RequestError::DeadLettersTooLarge);
+        }
+        Ok(())
+    }
+}
+
 impl Planner<'_> {
-    pub(crate) fn ack(&mut self, acks: &[Ack]) -> Plan<Vec<AckOutcome>> {
+    pub(crate) fn ack(&mut self, acks: &[Ack]) -> Plan<Result<Vec<AckOutcome>, RequestError>> {
         let validated = self.validate_acks(&Vec::from_iter(acks), None)?;
         self.finish_validation()?;
-        self.apply_acks(validated.updates);
-        Ok(validated.outcomes)
+        Ok(validated.check_size().map(|()| {
+            self.apply_acks(validated.updates);
+            validated.outcomes
+        }))
     }
 
     /// Validates acks. `default_lease` applies to those that name no lease.

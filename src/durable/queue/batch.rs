@@ -24,8 +24,10 @@ const SEGMENT_BYTES: usize = 8_080;
 const BATCH_BYTES: usize = 4 << 20;
 /// ...or has examined this many messages and partitions. A single request is never split.
 const BATCH_WORK: usize = 8_192;
-/// Messages that one batch expires, so that a mass expiry delays other requests only briefly.
-const BATCH_EXPIRY_WORK: usize = 512;
+/// Messages that one batch expires, so that a mass expiry delays other requests only briefly. Each
+/// dead letter counts, and a large one counts several times.
+pub(super) const BATCH_EXPIRY_WORK: usize = 512;
+pub(super) const BYTES_PER_EXPIRY_WORK: usize = BATCH_BYTES / BATCH_EXPIRY_WORK;
 /// No batch appends this many messages, even if its last request has the largest size.
 pub(crate) const BATCH_APPENDS_MAX: i64 = 2 * (BATCH_WORK + crate::limits::BATCH_ITEMS_MAX) as i64;
 
@@ -37,7 +39,7 @@ pub(crate) struct PendingBatch {
     pub(crate) traffic: HashMap<TenantId, Traffic>,
     pub(crate) bytes: usize,
     pub(crate) work: usize,
-    pub(super) expiry_work: usize,
+    pub(crate) expiry_work: usize,
     /// Partitions whose expired offsets are not yet in `writes`.
     pub(super) expired_partitions: BTreeSet<PartitionRef>,
     /// Queues with `dropOldest` that have received messages since they were trimmed.
@@ -72,6 +74,9 @@ impl PendingBatch {
                 name: cached.name.clone(),
             },
         };
+        if !matches!(check.subject, CheckSubject::Overflow | CheckSubject::Unused) {
+            cache.queue_mut(queue).note_due(due_us);
+        }
         cache.note_due(check.kind(), due_us);
         self.writes.checks.insert(check, true);
     }

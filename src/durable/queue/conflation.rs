@@ -47,10 +47,14 @@ impl Planner<'_> {
         let partition = cursor.partition;
         let backlog = self.cache.partition(partition).unconsumed(cursor.group_id);
         let mut newest = self.newest_visible(partition, backlog.clone())?;
-        while newest > backlog.start
-            && (self.cache.partition(partition).is_expired(newest)
-                || self.expire_for_pop(cursor, newest..newest + 1, waiting_since_us)?)
-        {
+        while newest > backlog.start {
+            if !self.cache.partition(partition).is_expired(newest) {
+                let due = self.due_for_pop(cursor, newest..newest + 1, waiting_since_us)?;
+                if due.is_empty() {
+                    break;
+                }
+                self.expire(partition, due)?;
+            }
             newest -= 1;
         }
         self.read(partition, newest..newest + 1, 0)

@@ -24,6 +24,7 @@ impl Planner<'_> {
             && !self.has_expired(cursor.partition, offset)?
             && let Some(record) = self.read_one(cursor.partition, offset)?
         {
+            self.reserve_expiry_work(cursor.partition.queue)?;
             let failure = FailedMessage {
                 offset,
                 error: format!("not acknowledged after {} deliveries", state.attempts),

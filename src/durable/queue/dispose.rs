@@ -1,5 +1,6 @@
 //! Applies `onExpired` to a message, in the commit that marks it as expired.
 
+use super::batch::BYTES_PER_EXPIRY_WORK;
 use super::planner::{Plan, Planner};
 use super::push::PushKey;
 use super::settle::FailedMessage;
@@ -12,14 +13,15 @@ use crate::durable::types::{DeadLetterReason, ExpiredCounts, OnExpired, QUEUE_MO
 const FORWARDS_MAX: usize = 1_024;
 
 impl Planner<'_> {
-    /// `groups` is empty if the queue has none. Returns `true` if the message was forwarded or
-    /// dropped, which covers all other groups too.
+    /// `groups` is empty if the queue has none, and keeps the groups whose dead letters do not fit
+    /// in the batch. Returns `true` if the message was forwarded or dropped, which covers all other
+    /// groups too.
     pub(super) fn dispose(
         &mut self,
         partition: PartitionRef,
         offset: i64,
         record: &Record,
-        groups: &[i64],
+        groups: &mut Vec<i64>,
     ) -> Plan<bool> {
         let mut counts = ExpiredCounts::default();
         match self.options(partition.queue).on_expired.clone() {
@@ -28,58 +30,58 @@ impl Planner<'_> {
                 counts.forwarded = 1
             }
             OnExpired::Forward(_) | OnExpired::Dlq => {
-                let reason = self.expiry_reason(partition, record);
-                for &group_id in if groups.is_empty() { &[0] } else { groups } {
-                    let name = self
-                        .cache
-                        .queue(partition.queue)
-                        .group_names
-                        .get(&group_id)
-                        .cloned();
-                    let state = self.cache.partition(partition).cursor(group_id);
-                    let retries = if offset == state.committed {
-                        state.retries
-                    } else {
-                        0
-                    };
-                    let failure = FailedMessage {
-                        offset,
-                        error: "expired".to_owned(),
-                        retries,
-                        reason,
-                    };
-                    self.dead_letter(
-                        partition,
-                        name.as_deref().unwrap_or(QUEUE_MODE_GROUP),
-                        failure,
-                        record.clone(),
-                    );
+                for &group_id in if groups.is_empty() { &[0] } else { &groups[..] } {
+                    self.dead_letter_expired(partition, group_id, offset, record);
                     counts.dlq += 1;
+                    if self.batch.is_full() {
+                        break;
+                    }
                 }
+                groups.drain(..groups.len().min(counts.dlq as usize));
             }
         }
+        // The caller has reserved one unit.
+        let copies = (counts.dlq + counts.forwarded) as usize;
+        let work = copies * (1 + record.packed_bytes() / BYTES_PER_EXPIRY_WORK);
+        self.charge_expiry_work(work.saturating_sub(1));
         self.traffic().expired += counts;
-        let row = self
-            .cache
-            .queue_mut(partition.queue)
-            .row
-            .as_mut()
-            .expect("it has messages");
-        row.expired += counts;
-        self.batch
-            .writes
-            .queues
-            .entry(row.id)
-            .or_insert_with(|| row.clone())
-            .expired = row.expired;
+        self.update_queue(partition.queue, |row| row.expired += counts);
         Ok(counts.dlq == 0)
+    }
+
+    fn dead_letter_expired(
+        &mut self,
+        partition: PartitionRef,
+        group_id: i64,
+        offset: i64,
+        record: &Record,
+    ) {
+        let names = &self.cache.queue(partition.queue).group_names;
+        let name = names.get(&group_id).cloned();
+        let state = self.cache.partition(partition).cursor(group_id);
+        let failure = FailedMessage {
+            offset,
+            error: "expired".to_owned(),
+            retries: if offset == state.committed {
+                state.retries
+            } else {
+                0
+            },
+            reason: self.expiry_reason(partition, record),
+        };
+        let group = name.as_deref().unwrap_or(QUEUE_MODE_GROUP);
+        self.dead_letter(partition, group, failure, record.clone());
     }
 
     fn expiry_reason(&self, partition: PartitionRef, record: &Record) -> DeadLetterReason {
         let ttl = self.options(partition.queue).ttl();
-        let is_own = record
-            .ttl_ms()
-            .is_some_and(|own_ms| ttl.ttl_ms.is_none_or(|queue_ms| own_ms <= queue_ms));
+        let own_deadline_us = ttl
+            .without_limit()
+            .deadline_us(record.created_us, record.ttl_ms());
+        let is_own = own_deadline_us.is_some_and(|at_us| at_us <= self.now_us)
+            && ttl
+                .ttl_ms
+                .is_none_or(|queue_ms| record.ttl_ms() <= Some(queue_ms));
         match ttl
             .deadline_us(record.created_us, record.ttl_ms())
             .filter(|&at_us| at_us <= self.now_us)

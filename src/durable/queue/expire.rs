@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 
+use super::batch::BATCH_EXPIRY_WORK;
 use super::planner::{Blocked, Plan, Planner};
 use super::settle;
 use crate::durable::cache::{CursorRef, PartitionRef, QueueKey};
@@ -21,7 +22,8 @@ const SPANNED_HOLES_MAX: i64 = 4_096;
 pub(super) fn due_us(ttl: QueueTtl, record: &Record, grace_us: i64) -> Option<i64> {
     let deadline_us = ttl.deadline_us(record.created_us, record.ttl_ms())?;
     let arrival_us = record.created_us + ttl.delay_us;
-    Some(if deadline_us > arrival_us {
+    let is_final = ttl.cutoff.covers(record.created_us, record.ttl_ms());
+    Some(if deadline_us > arrival_us || is_final {
         deadline_us
     } else {
         arrival_us + grace_us
@@ -34,24 +36,32 @@ impl Planner<'_> {
             .schedule_check(self.cache, queue, subject, due_us);
     }
 
-    /// Has a queue's TTL applied to the messages that a seek or a group deletion makes pending again.
-    /// The checks wait for the operation's lock.
-    pub(crate) fn recheck_backlog(&mut self, name: &str) -> Plan<()> {
-        let queue = self.queue(name)?;
-        if self.options(queue).ttl().ttl_ms.is_some() {
+    /// Prepares for a change that makes consumed messages pending again. Those that have expired by
+    /// now get no dead letter. The checks wait for the change's lock, and cover messages with their own
+    /// TTL only if `checks_own_ttls`.
+    pub(crate) fn prepare_rewind(&mut self, queue: QueueKey, checks_own_ttls: bool) {
+        let options = self.options(queue);
+        if !options.uses_ttl() {
+            return;
+        }
+        let (ttl, after) = (options.ttl(), "".into());
+        if checks_own_ttls && options.has_message_ttl {
             self.schedule_check(
                 queue,
-                CheckSubject::Partitions { after: "".into() },
+                CheckSubject::RewoundPartitions { after },
                 self.now_us,
             );
+        } else if ttl.has_limit() {
+            self.schedule_check(queue, CheckSubject::Partitions { after }, self.now_us);
         }
-        Ok(())
+        let cutoff = ttl.cutoff_at(self.now_us);
+        self.update_queue(queue, |row| row.options.expiry_cutoff = cutoff);
     }
 
     /// Whether any message of the partition can be expired.
     pub(super) fn uses_expiry(&self, partition: PartitionRef) -> bool {
         self.cache.partition(partition).expired.is_some()
-            || self.options(partition.queue).ttl().ttl_ms.is_some()
+            || self.options(partition.queue).ttl().has_limit()
     }
 
     /// Makes sure that a message being appended will be checked. Its own TTL gets a check when its
@@ -62,6 +72,10 @@ impl Planner<'_> {
             return;
         };
         self.batch.has_immediate_messages |= due_us <= self.now_us;
+        self.cache.queue_mut(partition.queue).note_due(due_us);
+        if record.ttl_ms().is_some() && !self.options(partition.queue).has_message_ttl {
+            self.update_queue(partition.queue, |row| row.options.has_message_ttl = true);
+        }
         let cached = self.cache.partition_mut(partition);
         let needs_check =
             ttl.ttl_ms.is_some() && !std::mem::replace(&mut cached.has_head_check, true);
@@ -86,6 +100,7 @@ impl Planner<'_> {
     }
 
     /// Returns the range of a group's next `count` live messages, after expiring the others in it.
+    /// The range ends before an expired message that the pop must leave to the sweep.
     pub(super) fn live_range(
         &mut self,
         cursor: CursorRef,
@@ -100,9 +115,9 @@ impl Planner<'_> {
             let Range { start, end } = self.cache.partition(partition).unconsumed(group_id);
             return Ok(start..end.min(start + count));
         }
-        self.expire_released(partition)?;
         let mut lookahead = 0;
         loop {
+            self.dispose_deferred(partition, Some(group_id))?;
             self.skip_holes(cursor);
             let cached = self.cache.partition(partition);
             let Range { start, end } = cached.unconsumed(group_id);
@@ -112,20 +127,28 @@ impl Planner<'_> {
                 .take(count as usize)
                 .last()
                 .map_or(start, |last| last + 1);
-            if !self.expire_for_pop(cursor, start..end + lookahead, waiting_since_us)? {
+            let is_start_live = !cached.is_expired(start);
+            let due = self.due_for_pop(cursor, start..end + lookahead, waiting_since_us)?;
+            let Some(&(first_due, _)) = due.first() else {
                 return Ok(start..end);
+            };
+            let result = self.expire(partition, due);
+            if is_start_live && start < first_due && std::mem::take(&mut self.needs.skips_partition)
+            {
+                return Ok(start..end.min(first_due));
             }
+            result?;
             lookahead = STEP_OFFSETS;
         }
     }
 
-    /// Expires some of the messages in `range` that a pop must not deliver. Returns whether it found any.
-    pub(super) fn expire_for_pop(
+    /// Returns the first messages in `range` that a pop must expire instead of delivering.
+    pub(super) fn due_for_pop(
         &mut self,
         cursor: CursorRef,
         range: Range<i64>,
         waiting_since_us: Option<i64>,
-    ) -> Plan<bool> {
+    ) -> Plan<Vec<(i64, Record)>> {
         let (partition, delivered_end) = (cursor.partition, self.cache.cursor(cursor).batch_end);
         let ttl = self.options(partition.queue).ttl();
         let messages = self.read(partition, range, self.settings.pop_max_bytes)?;
@@ -142,9 +165,6 @@ impl Planner<'_> {
                 && !self.cache.partition(partition).is_expired(*offset)
         });
         let due = Vec::from_iter(due.take(STEP_OFFSETS as usize));
-        if due.is_empty() {
-            return Ok(false);
-        }
         // The pops that were waiting for this batch's messages go first.
         if self.batch.has_immediate_messages
             && due
@@ -153,7 +173,7 @@ impl Planner<'_> {
         {
             return Err(Blocked);
         }
-        self.expire(partition, due).map(|()| true)
+        Ok(due)
     }
 
     /// Expires the due messages at the start of the backlog. Returns when the next one is due.
@@ -207,9 +227,12 @@ impl Planner<'_> {
     /// Checks one step of the messages whose checks ended because all groups had consumed them, and
     /// schedules the next step.
     pub(crate) fn expire_rewound(&mut self, partition: PartitionRef, start: i64) -> Plan<()> {
-        self.reserve_expiry_work()?;
-        let expired = self.cache.partition(partition).expired.as_ref();
-        let consumed_before = expired.map_or(0, |expired| expired.consumed_before);
+        self.wait_for(self.locks.any_group_holder(self.tenant))?;
+        self.reserve_expiry_work(partition.queue)?;
+        let Some(expired) = &self.cache.partition(partition).expired else {
+            return Ok(());
+        };
+        let consumed_before = expired.consumed_before;
         let start = start.max(self.cache.backlog_start(partition));
         let step = self.read(
             partition,
@@ -255,6 +278,10 @@ impl Planner<'_> {
         );
         groups.sort_unstable();
         self.wait_for(self.locks.any_group_holder(self.tenant))?;
+        // Earlier dead letters go first, or every batch could defer more than it writes.
+        if !messages.is_empty() && !self.batch.expired_partitions.contains(&partition) {
+            self.dispose_deferred(partition, None)?;
+        }
         let result = messages
             .into_iter()
             .try_for_each(|(offset, record)| self.expire_one(partition, &groups, offset, record));
@@ -274,17 +301,19 @@ impl Planner<'_> {
         offset: i64,
         record: Record,
     ) -> Plan<()> {
-        self.reserve_expiry_work()?;
+        self.reserve_expiry_work(partition.queue)?;
+        let ttl = self.options(partition.queue).ttl();
         let cached = self.cache.partition(partition);
-        let was_consumed = cached
+        let expired_consumed = cached
             .expired
             .as_ref()
-            .is_some_and(|expired| offset < expired.consumed_before);
-        let (mut leasing, waiting): (Vec<i64>, Vec<i64>) = groups
+            .is_some_and(|expired| offset < expired.consumed_before)
+            && ttl.cutoff.covers(record.created_us, record.ttl_ms());
+        let (mut deferred, mut waiting): (Vec<i64>, Vec<i64>) = groups
             .iter()
             .filter(|&&group_id| {
                 let state = cached.cursor(group_id);
-                state.committed <= offset && (!was_consumed || offset < state.batch_end)
+                state.committed <= offset && (!expired_consumed || offset < state.batch_end)
             })
             .partition(|&&group_id| {
                 self.lease_end_us(
@@ -296,11 +325,13 @@ impl Planner<'_> {
                 )
                 .is_some()
             });
-        let needs_disposal = !waiting.is_empty() || (groups.is_empty() && !was_consumed);
-        if needs_disposal && self.dispose(partition, offset, &record, &waiting)? {
-            leasing.clear();
+        let needs_disposal = !waiting.is_empty() || (groups.is_empty() && !expired_consumed);
+        if needs_disposal && self.dispose(partition, offset, &record, &mut waiting)? {
+            deferred.clear();
+        } else {
+            deferred.append(&mut waiting);
         }
-        if !leasing.is_empty() {
+        if !deferred.is_empty() {
             self.schedule_check(
                 partition.queue,
                 CheckSubject::Head(partition.id),
@@ -309,16 +340,13 @@ impl Planner<'_> {
         }
         // Holes are eventually dropped, which is safe only if the message's own TTL keeps it expired.
         // Any other cause applies to all earlier messages too.
-        let own_ttl = QueueTtl {
-            ttl_ms: None,
-            ..self.options(partition.queue).ttl()
-        };
-        let ends_prefix = due_us(own_ttl, &record, 0).is_none_or(|due_us| due_us > self.now_us)
+        let ends_prefix = due_us(ttl.without_limit(), &record, 0)
+            .is_none_or(|due_us| due_us > self.now_us)
             && offset == self.cache.backlog_start(partition);
         self.update_expired(partition, |expired| {
             expired
-                .leased
-                .extend(leasing.into_iter().map(|group_id| (offset, group_id)));
+                .deferred
+                .extend(deferred.into_iter().map(|group_id| (offset, group_id)));
             expired.holes.insert(offset as u64);
             if ends_prefix {
                 expired.before = offset + 1;
@@ -327,17 +355,19 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Disposes of the messages that expired under a lease that has ended without completing them.
-    /// Returns when the first of the remaining leases ends.
-    pub(crate) fn expire_released(&mut self, partition: PartitionRef) -> Plan<Option<i64>> {
-        let leased = self
-            .cache
-            .partition(partition)
-            .expired
-            .as_ref()
-            .map(|expired| expired.leased.clone());
+    /// Disposes of the deferred messages, of all groups or of one, that no lease can complete any
+    /// more. Returns when the first of the remaining leases ends.
+    pub(crate) fn dispose_deferred(
+        &mut self,
+        partition: PartitionRef,
+        only_group_id: Option<i64>,
+    ) -> Plan<Option<i64>> {
+        let expired = self.cache.partition(partition).expired.iter();
+        let deferred = expired
+            .flat_map(|expired| expired.deferred.iter().copied())
+            .filter(|&(_, group_id)| only_group_id.is_none_or(|only| only == group_id));
         let (mut lease_ends_us, mut disposed) = (Vec::new(), None);
-        for (offset, group_id) in leased.unwrap_or_default() {
+        for (offset, group_id) in Vec::from_iter(deferred) {
             let cursor = CursorRef {
                 partition,
                 group_id,
@@ -348,7 +378,7 @@ impl Planner<'_> {
                 lease_ends_us.push(end_us);
                 continue;
             }
-            self.reserve_expiry_work()?;
+            self.reserve_expiry_work(partition.queue)?;
             let exists = self
                 .cache
                 .queue(partition.queue)
@@ -358,12 +388,15 @@ impl Planner<'_> {
             if exists
                 && self.cache.cursor(cursor).committed <= offset
                 && let Some(record) = self.read_one(partition, offset)?
-                && self.dispose(partition, offset, &record, &[group_id])?
+                && self.dispose(partition, offset, &record, &mut vec![group_id])?
             {
                 (disposed, resolved) = (Some(offset), (offset, 0)..=(offset, i64::MAX));
             }
             self.update_expired(partition, |expired| {
-                expired.leased.extract_if(resolved, |_| true).for_each(drop)
+                expired
+                    .deferred
+                    .extract_if(resolved, |_| true)
+                    .for_each(drop)
             });
             if exists {
                 self.skip_holes(cursor);
@@ -372,13 +405,29 @@ impl Planner<'_> {
         Ok(lease_ends_us.into_iter().min())
     }
 
-    pub(super) fn reserve_expiry_work(&mut self) -> Plan<()> {
-        if self.batch.has_spent_expiry() {
+    /// Yields if the batch has done enough expiry. A pop stops for good once it has done a batch's
+    /// worth itself, and so do the queue's other pops for one tick.
+    pub(super) fn reserve_expiry_work(&mut self, queue: QueueKey) -> Plan<()> {
+        if let Some(work) = self.scratch.pop_expiry_work {
+            let until_us = &mut self.cache.queue_mut(queue).pops_skip_until_us;
+            if work >= BATCH_EXPIRY_WORK && *until_us <= self.now_us {
+                *until_us = self.now_us + self.settings.ttl_tick_us;
+            }
+            self.needs.skips_partition = *until_us > self.now_us;
+        }
+        if self.needs.skips_partition || self.batch.has_spent_expiry() {
             return Err(Blocked);
         }
         self.batch.work += 1;
-        self.batch.expiry_work += 1;
+        self.charge_expiry_work(1);
         Ok(())
+    }
+
+    pub(super) fn charge_expiry_work(&mut self, work: usize) {
+        self.batch.expiry_work += work;
+        if let Some(total) = &mut self.scratch.pop_expiry_work {
+            *total += work;
+        }
     }
 
     fn lease_end_us(&self, cursor: CursorRef, offset: i64) -> Option<i64> {
@@ -398,7 +447,7 @@ impl Planner<'_> {
             && end > state.committed
             && !state.is_leased(self.now_us)
             && expired
-                .leased
+                .deferred
                 .iter()
                 .all(|&(_, group_id)| group_id != cursor.group_id)
         {
@@ -418,7 +467,7 @@ impl Planner<'_> {
             return;
         };
         let needs_check =
-            lease_ended && (!expired.leased.is_empty() || expired.contains(committed));
+            lease_ended && (!expired.deferred.is_empty() || expired.contains(committed));
         if expired.holes_from(previous) != expired.holes_from(committed) {
             self.update_expired(partition, |_| {});
         }

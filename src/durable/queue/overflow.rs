@@ -1,17 +1,64 @@
-//! `overflow: "dropOldest"`: expires the oldest messages of a queue that is over its `maxSize`.
+//! Makes space in a queue that has reached its `maxSize`. Messages that are past their deadline go
+//! first; with `overflow: "dropOldest"`, the oldest messages follow.
 //!
-//! The push that causes the excess has already been applied. The excess is removed in the same
+//! `dropOldest` runs after the push that causes the excess. The excess is removed in the same
 //! commit if the cache has the data, and otherwise by a check, or by the next pop before it selects.
 
-use super::planner::{Plan, Planner, collect_all};
+use super::planner::{Blocked, Plan, Planner, collect_all};
 use crate::durable::cache::{Load, NO_GROUP_ID, PartitionRef, QueueKey};
-use crate::durable::storage::{BacklogScan, CheckSubject};
+use crate::durable::storage::{BacklogScan, CheckScan, CheckSubject};
 use crate::durable::types::Record;
 
 /// Partitions that are loaded at a time.
 const STEP_PARTITIONS: usize = 256;
 
 impl Planner<'_> {
+    /// Runs the queue's due checks ahead of the sweep, which later deletes them.
+    pub(super) fn expire_due(&mut self, queue: QueueKey) -> Plan<()> {
+        if !self.options(queue).uses_ttl() {
+            return Ok(());
+        }
+        let since_us = *self.scratch.full_since_us.get_or_insert(self.now_us);
+        if let Some(mut checks) = self.cache.queue_mut(queue).due_checks.take() {
+            checks.retain(|subject| {
+                self.batch.has_spent_expiry() || self.expire_subject(queue, subject).is_err()
+            });
+            checks.shrink_to_fit();
+            let (cached, is_done) = (self.cache.queue_mut(queue), checks.is_empty());
+            if !is_done || cached.next_due_us > since_us {
+                cached.due_checks = Some(checks);
+                return is_done.then_some(()).ok_or(Blocked);
+            }
+            cached.next_due_us = i64::MAX;
+        }
+        let scan = CheckScan {
+            queue_id: self.cache.queue(queue).id(),
+            // The sweep postpones the checks of a locked queue by a tick.
+            until_us: self.now_us + self.settings.ttl_tick_us,
+        };
+        self.load(Load::Checks(queue, scan))
+    }
+
+    fn expire_subject(&mut self, queue: QueueKey, subject: &CheckSubject) -> Plan<()> {
+        let (id, range) = match *subject {
+            CheckSubject::Head(id) => (id, None),
+            CheckSubject::Segment {
+                partition_id,
+                start,
+                end,
+            } => (partition_id, Some(start..end)),
+            _ => unreachable!("a scan returns only heads and segments"),
+        };
+        let next_due_us = match (self.partition_in(queue, id)?, range) {
+            (Some(partition), Some(range)) => self.expire_range(partition, range)?,
+            (Some(partition), None) => self.expire_head(partition)?,
+            (None, _) => None,
+        };
+        let cached = self.cache.queue_mut(queue);
+        cached.note_due(next_due_us.unwrap_or(i64::MAX));
+        Ok(())
+    }
+
     /// Trims the queues that the request just planned has pushed to, without waiting for anything.
     pub(crate) fn trim_overflowed(&mut self) {
         let needs = std::mem::take(&mut self.needs);
@@ -29,8 +76,11 @@ impl Planner<'_> {
             return Ok(());
         };
         self.require_backlog(queue)?;
+        if self.cache.queue(queue).backlog > Some(max_size as i64) {
+            self.expire_due(queue)?;
+        }
         while self.cache.queue(queue).backlog > Some(max_size as i64) {
-            self.reserve_expiry_work()?;
+            self.reserve_expiry_work(queue)?;
             self.index_heads(queue)?;
             let Some(&(indexed_us, id)) = self.cache.queue(queue).heads.first() else {
                 break;
@@ -65,7 +115,7 @@ impl Planner<'_> {
                 };
                 return self.load(Load::Backlog(queue, scan));
             }
-            self.reserve_expiry_work()?;
+            self.reserve_expiry_work(queue)?;
             collect_all(ids.into_iter().map(|id| {
                 let head = self.head_of(queue, id)?;
                 let cached = self.cache.queue_mut(queue);

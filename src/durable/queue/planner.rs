@@ -55,6 +55,8 @@ pub(crate) struct Needs {
     pub(crate) task: Option<(TenantId, Task)>,
     /// An earlier request that must go first.
     pub(crate) predecessor: Option<Ticket>,
+    /// The pop may expire no more messages, so it skips the partition instead of waiting.
+    pub(crate) skips_partition: bool,
 }
 
 /// The context of one attempt to plan one request. Each feature adds its operations to this type.
@@ -248,12 +250,19 @@ impl Planner<'_> {
             .definition(row.tenant, QueueClass::Durable, &row.name);
         (row.options.policy_ttl_ms, row.options.policy_expires_ms) =
             (policy.message_ttl_ms, policy.expires_ms);
-        let (old, new) = (self.options(queue).clone(), row.options.clone());
+        let old = self.options(queue).clone();
+        (row.options.expiry_cutoff, row.options.has_message_ttl) =
+            (old.expiry_cutoff, old.has_message_ttl);
+        let ttl_changed = self.cache.queue(queue).row.is_some() && row.options.ttl() != old.ttl();
+        if ttl_changed {
+            row.options.expiry_cutoff = old.ttl().cutoff_at(self.now_us);
+        }
+        let new = row.options.clone();
         self.batch.writes.queues.insert(row.id, row.clone());
-        let existed = self.cache.queue_mut(queue).row.replace(row).is_some();
+        self.cache.queue_mut(queue).row = Some(row);
         self.cache.announce_queue(queue);
         self.cache.record_use(queue);
-        if existed && new.ttl().ttl_ms.is_some() && new.ttl() != old.ttl() {
+        if ttl_changed && new.ttl().ttl_ms.is_some() {
             self.schedule_check(
                 queue,
                 CheckSubject::Partitions { after: "".into() },
@@ -273,6 +282,15 @@ impl Planner<'_> {
         self.batch
             .overflowed
             .extend(new.overflow_size().map(|_| queue));
+    }
+
+    /// Changes the fields that the engine maintains in the row of an existing queue.
+    pub(super) fn update_queue(&mut self, queue: QueueKey, change: impl Fn(&mut QueueRow)) {
+        let row = self.cache.queue_mut(queue).row.as_mut();
+        let row = row.expect("the queue exists");
+        let queues = &mut self.batch.writes.queues;
+        change(queues.entry(row.id).or_insert_with(|| row.clone()));
+        change(row);
     }
 
     /// Creates a partition and its queue unless they exist.

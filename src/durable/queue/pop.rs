@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::batch::BATCH_EXPIRY_WORK;
 use super::planner::{Blocked, Plan, Planner};
 use super::read::Messages;
 use crate::durable::cache::{CursorRef, Load, QueueKey};
@@ -92,12 +93,15 @@ impl Planner<'_> {
             conflation: None,
             waiting_since_us: pop.wait_ms.map(|_| wait_us.start),
         };
+        self.scratch.pop_expiry_work.get_or_insert(0);
         let queue = self.select(pop, &mut selection)?;
         self.finish_validation()?;
         let is_empty = selection.is_empty();
         if selection.is_blocked || (is_empty && selection.is_partial) {
             return Err(Blocked);
         }
+        // A pop that waits starts afresh when it is woken.
+        (self.scratch.pop_expiry_work, self.scratch.full_since_us) = (None, None);
         if is_empty && self.now_us < wait_us.end {
             return Ok(PopOutcome::Empty);
         }
@@ -129,7 +133,7 @@ impl Planner<'_> {
         selection.conflation = Some(self.cache.queue(queue).conflated_groups.contains(&group_id));
         if let Some(name) = partition {
             let partition = self.partition(queue, name)?;
-            self.select_from_partition(
+            self.select_or_skip(
                 CursorRef {
                     partition,
                     group_id,
@@ -180,7 +184,7 @@ impl Planner<'_> {
                 let is_ready = self
                     .partition_in(queue, id)
                     .and_then(|partition| match partition {
-                        Some(partition) => self.select_from_partition(
+                        Some(partition) => self.select_or_skip(
                             CursorRef {
                                 partition,
                                 group_id,
@@ -241,6 +245,24 @@ impl Planner<'_> {
                 self.needs.prefetch.push(Load::Segments(read));
             }
         }
+    }
+
+    /// Like [`Self::select_from_partition`], but leaves a partition with too many expired messages
+    /// to the sweep. Its deadline wakes the pops that wait.
+    fn select_or_skip(&mut self, cursor: CursorRef, selection: &mut Selection) -> Plan<bool> {
+        let result = self.select_from_partition(cursor, selection);
+        if !std::mem::take(&mut self.needs.skips_partition) {
+            return result;
+        }
+        let until_us = self.cache.queue(cursor.partition.queue).pops_skip_until_us;
+        self.cache.set_deadline(cursor, Some(until_us));
+        // Skipped partitions become ready again, so an unlimited search might never end.
+        let work = self.scratch.pop_expiry_work.get_or_insert(0);
+        *work += 1;
+        if *work >= 2 * BATCH_EXPIRY_WORK {
+            selection.partitions_left = 0;
+        }
+        Ok(false)
     }
 
     /// Adds a partition's deliverable messages to the selection. Returns whether it has any; if it

@@ -128,16 +128,29 @@ impl Planner<'_> {
         })
     }
 
-    /// Before a push is rejected, expires what is due in its partitions and not yet checked.
-    fn free_space(&mut self, pushes: &[ValidatedPush]) -> Plan<()> {
-        if self.check_max_size(pushes).is_some() {
-            for push in pushes {
-                if self.uses_expiry(push.partition) {
-                    self.expire_head(push.partition)?;
-                }
+    /// Expires what is due in the queues that the new messages would take over their `maxSize`.
+    /// This can move cursors.
+    pub(crate) fn free_space(&mut self, pushes: &[ValidatedPush]) -> Plan<()> {
+        let added = self.count_by_limited_queue(pushes).into_iter();
+        collect_all(added.map(|(queue, requested)| {
+            let cached = self.cache.queue(queue);
+            match cached.backlog > Some(cached.options().max_size as i64 - requested as i64) {
+                true => self.expire_due(queue),
+                false => Ok(()),
+            }
+        }))
+        .map(drop)
+    }
+
+    /// The number of new messages for each queue that has a `maxSize`.
+    fn count_by_limited_queue(&self, pushes: &[ValidatedPush]) -> BTreeMap<QueueKey, u64> {
+        let mut added = BTreeMap::new();
+        for push in pushes.iter().filter(|push| push.duplicate.is_none()) {
+            if self.options(push.partition.queue).max_size > 0 {
+                *added.entry(push.partition.queue).or_default() += 1;
             }
         }
-        Ok(())
+        added
     }
 
     /// Makes sure that the queue's backlog is counted. The queue is locked while a worker counts.
@@ -163,12 +176,7 @@ impl Planner<'_> {
 
     /// Returns the error for a queue that the new messages would take over its `maxSize`.
     pub(crate) fn check_max_size(&self, pushes: &[ValidatedPush]) -> Option<RequestError> {
-        let mut added: BTreeMap<QueueKey, u64> = BTreeMap::new();
-        for push in pushes.iter().filter(|push| push.duplicate.is_none()) {
-            if self.options(push.partition.queue).max_size > 0 {
-                *added.entry(push.partition.queue).or_default() += 1;
-            }
-        }
+        let added = self.count_by_limited_queue(pushes);
         added.into_iter().find_map(|(key, requested)| {
             let cached = self.cache.queue(key);
             let backlog = cached.backlog.expect("validation counted it").max(0) as u64;
@@ -211,30 +219,30 @@ impl Planner<'_> {
             payload: item.payload.clone(),
         });
         let records = records.collect();
-        let results = self
-            .append_all(pushes, records)
-            .into_iter()
-            .zip(pushes)
-            .zip(items);
-        let outcomes = results.map(
-            |((Appended { offset, message_id }, push), item)| PushOutcome {
+        let appended = self.append_all(pushes, records);
+        let mut outcomes: Vec<PushOutcome> = Vec::with_capacity(pushes.len());
+        for ((Appended { offset, message_id }, push), item) in
+            appended.into_iter().zip(pushes).zip(items)
+        {
+            let ttl = self.options(push.partition.queue).ttl();
+            outcomes.push(PushOutcome {
                 queue: self.cache.queue(push.partition.queue).name.clone(),
                 message_id,
                 transaction_id: item.transaction_id.clone(),
-                expires_us: self.options(push.partition.queue).ttl().deadline_us(
-                    match push.duplicate {
-                        Some(Duplicate::OfStored(found)) => found.created_us,
-                        _ => self.now_us,
-                    },
-                    item.ttl_ms,
-                ),
+                expires_us: match push.duplicate {
+                    Some(Duplicate::OfStored(found)) => {
+                        ttl.deadline_us(found.created_us, found.ttl_ms)
+                    }
+                    Some(Duplicate::InRequest(index)) => outcomes[index].expires_us,
+                    None => ttl.deadline_us(self.now_us, item.ttl_ms),
+                },
                 status: match push.duplicate {
                     Some(_) => PushStatus::Duplicate { offset },
                     None => PushStatus::Queued { offset },
                 },
-            },
-        );
-        outcomes.collect()
+            });
+        }
+        outcomes
     }
 
     /// Appends the records that are not duplicates.

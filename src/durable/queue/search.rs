@@ -35,6 +35,7 @@ pub(crate) struct FoundMessage {
     pub(crate) offset: i64,
     pub(crate) message_id: Uuid,
     pub(super) created_us: i64,
+    pub(super) ttl_ms: Option<u64>,
 }
 
 impl FoundMessage {
@@ -43,6 +44,7 @@ impl FoundMessage {
             offset,
             message_id: record.message_id,
             created_us: record.created_us,
+            ttl_ms: record.ttl_ms(),
         }
     }
 

@@ -43,6 +43,10 @@ impl Planner<'_> {
         if let Some(id) = self.group(key, name)? {
             return Ok(id);
         }
+        // Without groups, no message has been consumed.
+        if start != StartPosition::New && !self.cache.queue(key).group_ids.is_empty() {
+            self.prepare_rewind(key, true);
+        }
         let id = self.cache.allocate_id();
         let queue = self.cache.queue(key);
         let group = NewGroup {

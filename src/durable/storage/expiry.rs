@@ -7,10 +7,13 @@ use roaring::RoaringTreemap;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use super::{NewPartition, QueueName};
+use super::{BacklogPage, BacklogScan, DuePage, NO_GROUP_ID, NewPartition, QueueName, Store};
 use crate::durable::types::{DueKind, ExpiredCounts};
 use crate::postgres::DbError;
 use crate::types::TenantId;
+
+/// Checks that a full queue runs ahead of the sweep.
+const SCAN_CHECKS_MAX: usize = 1_024;
 
 /// The expired messages of a partition. Segments are immutable, so they stay until retention.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -19,11 +22,12 @@ pub struct ExpiredOffsets {
     pub before: i64,
     /// Later messages that have expired. Those that all groups have passed are removed.
     pub holes: RoaringTreemap,
-    /// All groups have passed this offset, so earlier messages expire without a dead letter, even
-    /// for a group that is created or rewound later.
+    /// All groups have passed this offset at some time. An earlier message that had expired when a
+    /// group was created or rewound gets no further dead letter.
     pub consumed_before: i64,
-    /// Offsets that expired under a lease, with the group that may still complete them.
-    pub leased: BTreeSet<(i64, i64)>,
+    /// Expired offsets, each with a group for which `onExpired` has yet to be applied: its lease may
+    /// still complete the message, or its dead letter did not fit in the batch.
+    pub deferred: BTreeSet<(i64, i64)>,
 }
 
 impl ExpiredOffsets {
@@ -70,7 +74,7 @@ impl ExpiredOffsets {
         self.holes
             .serialize_into(&mut bytes)
             .expect("writing to memory");
-        for &(offset, group_id) in &self.leased {
+        for &(offset, group_id) in &self.deferred {
             bytes.put_i64_le(offset);
             bytes.put_i64_le(group_id);
         }
@@ -87,7 +91,7 @@ impl ExpiredOffsets {
                 // Corrupt bytes can only make a message expire a second time.
                 consumed_before: bytes.try_get_i64_le().unwrap_or(0),
                 holes: RoaringTreemap::deserialize_from(&mut bytes).unwrap_or_default(),
-                leased: std::iter::from_fn(|| {
+                deferred: std::iter::from_fn(|| {
                     bytes.try_get_i64_le().ok().zip(bytes.try_get_i64_le().ok())
                 })
                 .collect(),
@@ -139,7 +143,7 @@ pub struct ExpiryCheck {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckSubject {
-    /// The oldest messages of a partition, and those that expired under a lease.
+    /// The oldest messages of a partition, and those whose disposal was deferred.
     Head(i64),
     /// A segment in which some messages have their own TTL.
     Segment {
@@ -147,17 +151,65 @@ pub enum CheckSubject {
         start: i64,
         end: i64,
     },
-    /// The consumed messages from `start` on, which a seek has made pending again.
+    /// The consumed messages from `start` on, which have become pending again.
     Rewound { partition_id: i64, start: i64 },
     /// The partitions after this name, because the queue's TTL has changed.
     Partitions { after: Box<str> },
+    /// The partitions after this name, because a group has moved back in all of them.
+    RewoundPartitions { after: Box<str> },
     /// The backlog over `maxSize`.
     Overflow,
     /// Whether the queue itself has expired.
     Unused,
 }
 
+/// The checks of one queue that are due by a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct CheckScan {
+    pub queue_id: i64,
+    pub until_us: i64,
+}
+
+impl CheckScan {
+    /// Returns a bounded number of [`CheckSubject::Head`] and [`CheckSubject::Segment`] subjects.
+    pub fn fetch(self, store: &mut dyn Store) -> Result<DuePage<CheckSubject>, DbError> {
+        let page = store.find_queue_checks(self, SCAN_CHECKS_MAX)?;
+        let mut rows = Vec::new();
+        for check in page.rows {
+            match check.subject {
+                CheckSubject::Head(_) | CheckSubject::Segment { .. } => rows.push(check.subject),
+                CheckSubject::Rewound { partition_id, .. } => {
+                    rows.push(CheckSubject::Head(partition_id))
+                }
+                _ if rows.len() < SCAN_CHECKS_MAX => {
+                    let ids = check.scan_partitions(store)?.partition_ids;
+                    rows.extend(ids.into_iter().map(CheckSubject::Head));
+                }
+                _ => {}
+            }
+        }
+        // Checks that did not fit are left to the sweep.
+        let next_due_us = page.next_due_us.max(self.until_us);
+        Ok(DuePage { rows, next_due_us })
+    }
+}
+
 impl ExpiryCheck {
+    /// Reads the next page of partitions, if the check concerns all of them.
+    pub fn scan_partitions(&self, store: &mut dyn Store) -> Result<BacklogPage, DbError> {
+        let (CheckSubject::Partitions { after } | CheckSubject::RewoundPartitions { after }) =
+            &self.subject
+        else {
+            return Ok(BacklogPage::default());
+        };
+        let scan = BacklogScan {
+            queue_id: self.queue_id,
+            group_id: NO_GROUP_ID,
+            after: after.clone(),
+        };
+        Ok(store.scan_backlog(&[scan])?.remove(0))
+    }
+
     pub fn kind(&self) -> DueKind {
         match self.subject {
             CheckSubject::Unused => DueKind::UnusedQueues,

@@ -154,6 +154,18 @@ impl Store for Storage {
         DuePage::from_rows(&rows, ExpiryCheck::from_row)
     }
 
+    fn find_queue_checks(
+        &mut self,
+        scan: CheckScan,
+        rows_max: usize,
+    ) -> Result<DuePage<ExpiryCheck>, DbError> {
+        let rows = self.read(
+            include_str!("sql/load/queue_checks.sql"),
+            &[&scan.queue_id, &scan.until_us, &(rows_max as i64)],
+        )?;
+        DuePage::from_rows(&rows, ExpiryCheck::from_row)
+    }
+
     fn find_partition_owners(&mut self, ids: &[i64]) -> Result<Vec<Option<QueueName>>, DbError> {
         self.bulk(
             include_str!("sql/load/partition_owners.sql"),

@@ -103,6 +103,12 @@ pub trait Store {
         scan: DueScan,
     ) -> Result<DuePage<ExpiryCheck>, DbError>;
 
+    fn find_queue_checks(
+        &mut self,
+        scan: CheckScan,
+        rows_max: usize,
+    ) -> Result<DuePage<ExpiryCheck>, DbError>;
+
     /// Commits a group with its start position in every partition.
     fn register_group(&mut self, group: &NewGroup) -> Result<(), DbError>;
 

@@ -188,6 +188,9 @@ pub struct LeasedCursor {
     pub group_id: i64,
 }
 
+/// No group has this id, so its ready set and backlog scan cover every partition with messages.
+pub const NO_GROUP_ID: i64 = 0;
+
 /// One page of the search for partitions in which a group has unconsumed messages.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BacklogScan {

@@ -70,11 +70,16 @@ impl Planner<'_> {
             .filter(|_| required_leases.len() == 1);
         let tenant = self.tenant;
         let leases = collect_all(required_leases.iter().map(|id| self.live_lease(id)));
-        let acks = self.validate_acks(&acks, default_lease.map(|id| &**id));
         let (kv, timers) = (self.validate_kv(kv), self.validate_timers(timers));
         let keys = items.iter().map(|item| PushKey::of(tenant, item));
         let pushes =
             self.validate_pushes(keys.chain(timers.iter().flat_map(ValidatedTimers::push_keys)));
+        // Expiry can move the cursors from which the acks are planned, so it goes first.
+        let pushes = pushes.and_then(|pushes| {
+            self.free_space(&pushes[..items.len()])?;
+            Ok(pushes)
+        });
+        let acks = self.validate_acks(&acks, default_lease.map(|id| &**id));
         let (leases, acks, kv, timers, pushes) = (leases?, acks?, kv?, timers?, pushes?);
         self.finish_validation()?;
 
@@ -117,6 +122,7 @@ impl Planner<'_> {
         let over_limit = self.check_max_size(own_pushes);
         self.swap_cursors(&mut acks.updates);
         over_limit.map_or(Ok(()), Err)?;
+        acks.check_size()?;
         self.admit_kv(&kv)?;
         self.check_timers(&timers, &pushes)?;
 

@@ -42,7 +42,7 @@ pub use stream::{
     CycleOutcome, StreamClaim, StreamValue,
 };
 pub use timer::{DecompressError, PayloadFormat, Schedule, TimerAction, TimerOp, TimerResult};
-pub use ttl::{DeadLetterReason, ExpiredCounts, Lifetime, OnExpired, QueueTtl};
+pub use ttl::{DeadLetterReason, ExpiredCounts, ExpiryCutoff, Lifetime, OnExpired, QueueTtl};
 
 /// The partition used when a push does not specify one.
 pub const DEFAULT_PARTITION: &str = "Default";

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{OnExpired, QueueTtl};
+use super::{ExpiryCutoff, OnExpired, QueueTtl};
 use crate::types::lower_limit;
 
 /// The effective options of a durable queue (see `docs/durable-queues.md`).
@@ -57,6 +57,10 @@ pub struct QueueOptions {
     /// Copied from the matching policy, as is `policy_expires_ms`.
     pub policy_ttl_ms: Option<u64>,
     pub policy_expires_ms: Option<u64>,
+    /// Maintained by the engine, as is `has_message_ttl`.
+    pub expiry_cutoff: ExpiryCutoff,
+    /// Whether the queue has ever stored a message with its own TTL.
+    pub has_message_ttl: bool,
     /// `ttl`: stored and reported, but has no effect.
     pub ttl_s: u32,
     /// `priority`: stored and reported, but has no effect.
@@ -98,6 +102,8 @@ impl Default for QueueOptions {
             queue_expires_ms: None,
             policy_ttl_ms: None,
             policy_expires_ms: None,
+            expiry_cutoff: ExpiryCutoff::default(),
+            has_message_ttl: false,
             ttl_s: 3_600,
             priority: 0,
             sink_hold: "".into(),
@@ -124,7 +130,13 @@ impl QueueOptions {
                 max_wait_ms,
             ),
             delay_us: i64::from(self.delay_s) * 1_000_000,
+            cutoff: self.expiry_cutoff,
         }
+    }
+
+    /// Whether any message of the queue can have a deadline.
+    pub fn uses_ttl(&self) -> bool {
+        self.has_message_ttl || self.ttl().has_limit()
     }
 
     pub fn expires_ms(&self) -> Option<u64> {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{deadline_ms, lower_limit};
+use crate::types::{DEADLINE_STEP_MS, deadline_ms, lower_limit};
 
 /// The part of a record that only messages with a TTL or an earlier failure have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,13 +32,65 @@ pub struct QueueTtl {
     pub ttl_ms: Option<u64>,
     /// A message ages from the time at which it becomes deliverable.
     pub delay_us: i64,
+    pub cutoff: ExpiryCutoff,
+}
+
+/// Identifies the messages that had expired when a queue's TTL or delay last changed, or when one of
+/// its groups last moved back. They stay expired under any later options. The serde form is stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct ExpiryCutoff {
+    at_us: i64,
+    /// Older messages had exceeded the queue's TTL.
+    created_before_us: i64,
+    /// Messages whose own TTL, without any delay, ends by this time had exceeded it.
+    own_deadline_us: i64,
+}
+
+impl ExpiryCutoff {
+    pub fn covers(self, created_us: i64, message_ttl_ms: Option<u64>) -> bool {
+        created_us < self.created_before_us
+            || (created_us < self.at_us
+                && message_ttl_ms
+                    .is_some_and(|ttl_ms| deadline_us(created_us, ttl_ms) <= self.own_deadline_us))
+    }
+}
+
+fn deadline_us(base_us: i64, ttl_ms: u64) -> i64 {
+    (deadline_ms(base_us.max(0) as u64 / 1_000, ttl_ms) as i64).saturating_mul(1_000)
 }
 
 impl QueueTtl {
     pub fn deadline_us(self, created_us: i64, message_ttl_ms: Option<u64>) -> Option<i64> {
-        let ttl_ms = lower_limit(self.ttl_ms, message_ttl_ms)?;
-        let base_ms = created_us.saturating_add(self.delay_us).max(0) as u64 / 1_000;
-        Some((deadline_ms(base_ms, ttl_ms) as i64).saturating_mul(1_000))
+        let current_us = lower_limit(self.ttl_ms, message_ttl_ms)
+            .map(|ttl_ms| deadline_us(created_us.saturating_add(self.delay_us), ttl_ms));
+        let is_covered = self.cutoff.covers(created_us, message_ttl_ms);
+        lower_limit(current_us, is_covered.then_some(self.cutoff.at_us))
+    }
+
+    /// Whether messages without their own TTL can be expired.
+    pub fn has_limit(self) -> bool {
+        self.ttl_ms.is_some() || self.cutoff.created_before_us > 0
+    }
+
+    /// Considers only the message's own TTL.
+    pub fn without_limit(mut self) -> QueueTtl {
+        (self.ttl_ms, self.cutoff.created_before_us) = (None, 0);
+        self
+    }
+
+    /// Extends the cutoff to every message that has expired by `now_us`.
+    pub fn cutoff_at(self, now_us: i64) -> ExpiryCutoff {
+        let next_deadline_us = deadline_us(now_us - self.delay_us, DEADLINE_STEP_MS);
+        let created_before_us = self
+            .ttl_ms
+            .map_or(0, |ttl_ms| next_deadline_us - ttl_ms as i64 * 1_000);
+        ExpiryCutoff {
+            at_us: now_us,
+            created_before_us: created_before_us
+                .min(now_us)
+                .max(self.cutoff.created_before_us),
+            own_deadline_us: (now_us - self.delay_us).max(self.cutoff.own_deadline_us),
+        }
     }
 }
 

@@ -39,7 +39,7 @@ pub use shared::{Configuration, DropCause, QueueRemoved, SharedQueue, SharedTena
 
 use self::admission::AdmissionControl;
 use self::key::{Key, QueueByName, QueueKey};
-use crate::ephemeral::types::{EffectiveOptions, Grant, Policy, QueueOptions, Tier};
+use crate::ephemeral::types::{EffectiveOptions, Grant, Policy, QueueOptions, QueueRef, Tier};
 use crate::limits;
 use crate::types::{RequestError, TenantId};
 
@@ -120,6 +120,9 @@ pub struct QueueRegistry {
     cursors: AtomicUsize,
     generation: AtomicU64,
     admission: AdmissionControl,
+    pause_changes: AtomicU64,
+    /// Declared queues that have expired since the catalog last looked.
+    expired: Mutex<Vec<QueueRef>>,
     ownership: ownership::Ownership,
 }
 
@@ -179,6 +182,8 @@ impl QueueRegistry {
             cursors: AtomicUsize::new(0),
             generation: AtomicU64::new(0),
             admission: AdmissionControl::new(config.require_grant),
+            pause_changes: AtomicU64::new(0),
+            expired: Mutex::default(),
             ownership: ownership::Ownership::new(config.shards),
         }
     }
@@ -211,7 +216,28 @@ impl QueueRegistry {
     }
 
     pub fn set_paused(&self, paused: bool) {
+        self.pause_changes.fetch_add(1, Ordering::SeqCst);
         self.admission.set_paused(paused);
+    }
+
+    /// How often the class has been paused or resumed.
+    pub fn pause_changes(&self) -> u64 {
+        self.pause_changes.load(Ordering::SeqCst)
+    }
+
+    /// Records that a declared queue was deleted because it was unused.
+    pub fn report_expired(&self, queue: QueueRef) {
+        lock(&self.expired).push(queue);
+    }
+
+    /// Takes the reported queues, except those that have been declared again.
+    pub fn take_expired(&self) -> Vec<QueueRef> {
+        let mut expired = std::mem::take(&mut *lock(&self.expired));
+        expired.retain(|queue| {
+            self.peek(queue.tenant, &queue.name)
+                .is_none_or(|shared| shared.configuration().tier != Tier::Declared)
+        });
+        expired
     }
 
     /// Replaces all grants. Tenants that are not listed revert to the defaults.

@@ -4,7 +4,7 @@
 //! Shards publish this in `SharedGroup`, but only for queues with one of the two options. The home
 //! shard keeps one timer per such queue. It reads only shared state, so the queue can hibernate.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::deadlines::DeadlineKind;
@@ -14,9 +14,6 @@ use crate::ephemeral::registry::SharedQueue;
 use crate::ephemeral::routing;
 use crate::ephemeral::types::{QueueRef, ShardMessage, Tier};
 use crate::types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
-
-/// Longer than any catalog request takes, so that a queue never has two removals pending.
-const REMOVAL_RETRY_MS: u64 = 5_000;
 
 /// An expiry period, and the time before which idleness does not count.
 #[derive(Clone, Copy, Debug, Default)]
@@ -45,30 +42,23 @@ pub(super) struct UnusedTimer {
     groups: Period,
     /// The time of its current entry in the deadline queue.
     pub(super) armed: MonoTime,
-    /// The queue has expired and is being removed.
-    is_expired: bool,
+    /// The registry's count of pause changes at the last deadline.
+    pause_changes: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Unused {
     /// By queue generation.
     pub(super) timers: BTreeMap<u64, UnusedTimer>,
-    /// Expired queues whose declarations the catalog must remove. `None` without a catalog.
-    declarations: Option<VecDeque<QueueRef>>,
+    has_catalog: bool,
     /// Tenants whose queues are being matched with new policies, and the last name matched.
     pub(super) rematches: BTreeMap<TenantId, Option<Arc<str>>>,
 }
 
 impl Shard {
-    /// Leaves the removal of expired declared queues to the caller; see [`Shard::next_expired`].
+    /// Reports expired declared queues to the registry, so that the catalog deletes their rows.
     pub fn use_catalog(&mut self) {
-        self.unused.declarations = Some(VecDeque::new());
-    }
-
-    /// Takes an expired queue that must be deleted through the catalog. If it is not, and stays
-    /// unused, it is reported again.
-    pub fn next_expired(&mut self) -> Option<QueueRef> {
-        self.unused.declarations.as_mut()?.pop_front()
+        self.unused.has_catalog = true;
     }
 
     /// Records a pop, or the end of one, on behalf of a group.
@@ -133,7 +123,7 @@ impl Shard {
                 queue: Period::default(),
                 groups: Period::default(),
                 armed: MonoTime::NEVER,
-                is_expired: false,
+                pause_changes: self.registry.pause_changes(),
             });
         timer.queue.update(now, local.options.queue_expires_ms);
         timer.groups.update(now, local.options.group_expires_ms);
@@ -145,8 +135,7 @@ impl Shard {
     }
 
     pub(super) fn stop_unused_timer(&mut self, generation: u64) {
-        let timer = self.unused.timers.remove(&generation);
-        self.statistics.queues_expired += u64::from(timer.is_some_and(|timer| timer.is_expired));
+        self.unused.timers.remove(&generation);
     }
 
     pub(super) fn on_unused_deadline(
@@ -161,12 +150,13 @@ impl Shard {
             .get_mut(&generation)
             .expect("timer is armed");
         let shared = Arc::clone(&timer.shared);
-        let configuration = shared.configuration();
-        if self.registry.paused()
+        let pause_changes = self.registry.pause_changes();
+        if std::mem::replace(&mut timer.pause_changes, pause_changes) != pause_changes
+            || self.registry.paused()
             || shared.is_dead()
             || !self.registry.owns(shared.tenant().id(), shared.name())
         {
-            // Consumers cannot reach the queue, so it may not be unused.
+            // Consumers could not reach the queue, so it may not be unused.
             (timer.queue.since, timer.groups.since) = (now, now);
         }
         let (mut last_use, mut next) = (shared.renewed(), timer.groups.end(now));
@@ -183,25 +173,22 @@ impl Shard {
         let end = timer
             .queue
             .end(if shared.waiters() > 0 { now } else { last_use });
-        timer.is_expired = end <= now;
-        timer.armed = match timer.is_expired {
-            true => now.after_ms(REMOVAL_RETRY_MS),
-            false => next.min(end).max(now.after_ms(self.settings.ttl_tick_ms)),
-        };
+        timer.armed = next.min(end).max(now.after_ms(self.settings.ttl_tick_ms));
         self.deadlines
             .insert(timer.armed, DeadlineKind::Unused(generation));
-        let (is_expired, queue) = (timer.is_expired, queue_ref(&shared));
+        let queue = queue_ref(&shared);
         if expired_groups > 0 {
             self.statistics.groups_expired += expired_groups;
             self.send_refresh(&queue, shared.shards(), effects);
             self.find_generation(now, &queue, effects);
         }
-        if is_expired {
-            match &mut self.unused.declarations {
-                Some(declarations) if configuration.tier == Tier::Declared => {
-                    declarations.push_back(queue)
-                }
-                _ => drop(self.delete(now, RequestId::NONE, queue.tenant, &queue.name, effects)),
+        if end <= now {
+            // Unlike an explicit deletion, this does not wait for the catalog's commit, during
+            // which a consumer could return.
+            self.statistics.queues_expired += 1;
+            self.delete(now, RequestId::NONE, queue.tenant, &queue.name, effects);
+            if self.unused.has_catalog && shared.configuration().tier == Tier::Declared {
+                self.registry.report_expired(queue);
             }
         }
     }

@@ -549,6 +549,9 @@ CREATE TABLE queen.expiry_check (
   PRIMARY KEY (log_group, kind, due_us, queue_id, subject)
 ) WITH (autovacuum_vacuum_scale_factor = 0.05, vacuum_truncate = false);
 
+-- Partial, so that a plan made on an empty table cannot use it to find a key.
+CREATE INDEX expiry_check_queue ON queen.expiry_check (queue_id, due_us) WHERE queue_id <> 0;
+
 COMMENT ON TABLE queen.expiry_check IS 'When the leader must look for expired messages or queues. Do not edit.';
 
 CREATE TABLE queen.expired_queue (

@@ -498,7 +498,6 @@ impl ShardCore {
 
     /// Runs follow-up work that cannot start while effects are being dispatched.
     fn run_deferred(&mut self, now: MonoTime) {
-        self.remove_expired_declarations();
         self.retry_missed(now);
         while !self.exchanges.ready_pops.is_empty() {
             self.run_ready_pops(now);

@@ -1,4 +1,4 @@
-//! Serves the policy and grant routes, and passes expired declarations to the catalog.
+//! Serves the policy and grant routes.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::api::JsonResponse;
 use crate::catalog::api::{PolicyRequest, change_response, read_response};
 use crate::catalog::{CatalogOp, GrantOp};
 use crate::ephemeral::registry::OptionRules;
-use crate::types::{MonoTime, QueueName, RequestError, RequestId, TenantId};
+use crate::types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl ShardCore {
     /// Returns `None` if the catalog will reply. Without a database, policies are kept in memory.
@@ -61,14 +61,5 @@ impl ShardCore {
             });
         };
         engine.send_to_catalog(client, TenantId::DEFAULT, CatalogOp::Grants(op))
-    }
-
-    #[inline]
-    pub(super) fn remove_expired_declarations(&mut self) {
-        while let Some(queue) = self.shard.next_expired() {
-            let name = QueueName::new(queue.name.to_string()).expect("name was validated");
-            // If this fails, the shard reports the queue again.
-            let _ = self.send_to_catalog(RequestId::NONE, queue.tenant, CatalogOp::Remove(name));
-        }
     }
 }

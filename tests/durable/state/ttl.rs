@@ -33,6 +33,22 @@ impl Tenant {
     }
 }
 
+fn select(fixture: &Fixture, query: &str) -> i64 {
+    fixture
+        .database
+        .client()
+        .query_one(query, &[])
+        .unwrap()
+        .get(0)
+}
+
+#[track_caller]
+fn wait_for_checks(fixture: &Fixture) {
+    eventually_within(WAIT_TIMEOUT, "all checks have run", || {
+        select(fixture, "SELECT count(*) FROM queen.expiry_check") == 0
+    });
+}
+
 #[test]
 fn expiry_is_visible_and_survives_a_restart() {
     let mut fixture = start(&[]);
@@ -208,20 +224,10 @@ fn seek_does_not_postpone_expiry() {
 fn seek_does_not_make_expired_messages_pending() {
     let fixture = start(&[]);
     let tenant = Tenant::on(&fixture.broker);
-    let wait_for_checks = || {
-        eventually_within(WAIT_TIMEOUT, "all checks have run", || {
-            fixture
-                .database
-                .client()
-                .execute("SELECT FROM queen.expiry_check", &[])
-                .unwrap()
-                == 0
-        })
-    };
     tenant.push_items(numbered(600, |id| {
         item(id, json!({"ttlMs": id.ends_with('5').then_some(0)}))
     }));
-    wait_for_checks();
+    wait_for_checks(&fixture);
     tenant.pop(
         "q",
         "consumerGroup=g&subscriptionMode=all&autoAck=true&batch=1000",
@@ -230,12 +236,133 @@ fn seek_does_not_make_expired_messages_pending() {
         tenant
             .post("consumer-groups/g/queues/q/seek", json!({"offset": offset}))
             .expect(200);
-        wait_for_checks();
+        wait_for_checks(&fixture);
         tenant.wait_for(
             "resources/queues/q",
             json!({"totals": {"pending": pending}, "expired": {"dlq": 60}}),
         );
     }
+}
+
+#[test]
+fn rewound_group_gets_dead_letters_only_for_live_messages() {
+    let fixture = start(&[]);
+    for (method, path, body) in [
+        ("POST", "g/queues/q/seek", r#"{"offset": 0}"#),
+        ("DELETE", "g/queues/q?deleteMetadata=false", ""),
+        ("DELETE", "g?deleteMetadata=false", ""),
+    ] {
+        let tenant = Tenant::on(&fixture.broker);
+        let pop = || tenant.pop("q", "consumerGroup=g&subscriptionMode=all&autoAck=true");
+        pop();
+        tenant.push_items(json!([
+            item("a", json!({})),
+            item("b", json!({"ttlMs": 0}))
+        ]));
+        pop();
+        wait_for_checks(&fixture);
+        let path = format!("consumer-groups/{path}");
+        tenant.request(method, &path, body).expect(200);
+        wait_for_checks(&fixture);
+        tenant.wait_for("resources/queues/q", json!({"totals": {"pending": 1}}));
+        tenant.configure(json!({"ttlMs": 0}));
+        wait_for_checks(&fixture);
+        let rows = &tenant.get("dlq?queue=q")["messages"];
+        assert_eq!(column(rows, "data"), ["a", "b"], "{path}");
+    }
+}
+
+#[test]
+fn late_sweep_neither_revives_messages_nor_keeps_a_queue_full() {
+    let fixture = start(&[("QUEEN_TTL_TICK_MS", "60000")]);
+    let tenant = Tenant::on(&fixture.broker);
+    let policy = json!({"pattern": "", "definition": {"message-ttl": 0}});
+    tenant.configure(json!({}));
+    tenant.request("PUT", "policies/p", policy).expect(200);
+    tenant.wait_for("resources/queues/q", json!({"options": {"ttlMs": 0}}));
+    tenant.push_items(json!([item("a", json!({}))]));
+    tenant.delete("policies/p");
+    tenant.wait_for("resources/queues/q", json!({"options": {"ttlMs": null}}));
+    assert_eq!(tenant.pop("q", ""), json!([]));
+
+    tenant.configure(json!({"maxSize": 2}));
+    tenant.push_items(json!([
+        item("b", json!({})),
+        item("c", json!({"ttlMs": 200}))
+    ]));
+    let push = json!({"items": [item("d", json!({"partition": "other"}))]});
+    eventually_within(WAIT_TIMEOUT, "the expired message makes space", || {
+        tenant.post("push", &push).status == 201
+    });
+}
+
+#[test]
+fn new_leader_continues_expiry() {
+    let fixture = start(&[]);
+    let follower = start_broker(&fixture.database, &[]);
+    let tenant = Tenant::on(&follower);
+    let pop = |queue, group| {
+        let query = format!("consumerGroup={group}&subscriptionMode=all&leaseSeconds=3600");
+        tenant.pop(queue, &query)
+    };
+    pop("q", "behind");
+    tenant.push_items(json!([item("leased", json!({}))]));
+    let leased = pop("q", "working")[0].take();
+    for _ in 0..2 {
+        tenant.push_items(numbered(2_500, |_| json!({"queue": "q", "payload": 1})));
+    }
+    let unused = json!({"queue": "unused", "options": {"queueExpiresMs": 3_000}});
+    tenant.post("configure", unused).expect(200);
+    tenant.configure(json!({"ttlMs": 1}));
+    let count = |what| select(&fixture, &format!("SELECT {what} FROM queen.dead_letter"));
+    eventually_within(WAIT_TIMEOUT, "expiry starts", || count("count(*)") > 0);
+    fixture.broker.kill();
+
+    eventually_within(WAIT_TIMEOUT, "the follower takes over", || {
+        follower.plain_client().get("/health").json()["role"] == "leader"
+            && tenant.request("GET", "pop/queue/none", "").status == 204
+    });
+    let ack = json!({"status": "completed", "consumerGroup": "working", "transactionId": "leased",
+        "partitionId": leased["partitionId"], "leaseId": leased["leaseId"]});
+    assert_fields(
+        &tenant.post("ack", ack).expect(200),
+        json!([{"success": true}]),
+    );
+    tenant.wait_for_queues(&["q"]);
+    tenant.wait_for(
+        "resources/queues/q",
+        json!({"expired": {"dlq": 10_001}, "totals": {"pending": 0}}),
+    );
+    assert_eq!(count("count(*)"), 10_001);
+    assert_eq!(
+        count("count(DISTINCT (group_name, message_offset))"),
+        10_001
+    );
+}
+
+#[test]
+fn queue_does_not_expire_while_pops_are_paused() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    let set_paused = |enabled: bool| {
+        let body = json!({"enabled": enabled});
+        tenant.post("system/maintenance/pop", body).expect(200)
+    };
+    set_paused(true);
+    tenant.configure(json!({"queueExpiresMs": 200}));
+    let due_us = || {
+        select(
+            &fixture,
+            "SELECT coalesce(max(due_us), 0) FROM queen.expiry_check",
+        )
+    };
+    let first_us = due_us();
+    eventually_within(WAIT_TIMEOUT, "the expiry is postponed twice", || {
+        due_us() >= first_us + 400_000
+    });
+    tenant.get("resources/queues/q");
+    set_paused(false);
+    tenant.wait_for_queues(&[]);
 }
 
 #[test]
@@ -324,6 +451,13 @@ fn policies_apply_to_existing_and_future_queues() {
         tenant.get("resources/queues/q")["options"]["ttlMs"],
         HOUR_MS
     );
+}
+
+#[test]
+fn integer_above_64_bits_is_too_large() {
+    let body = r#"{"queue": "q", "options": {"ttlMs": 100000000000000000000}}"#;
+    let error = Tenant::new().post("configure", body).expect(400);
+    assert_eq!(error["code"], "ttl_too_large");
 }
 
 #[test]

@@ -231,14 +231,20 @@ fn idle_state_adds_no_work() {
 }
 
 #[test]
-fn pop_expires_messages_in_bounded_steps() {
+fn long_poll_expires_messages_in_bounded_steps() {
     let mut engine = Harness::new(AMPLE_BYTES);
-    engine.configure(|options| options.max_wait_s = Set(1));
+    engine.configure(|options| options.max_wait_s = Set(60));
     engine.fill(20_000, |n| n.to_string());
-    engine.advance(2_000);
+    engine.advance(61_000);
     engine.push("fresh");
+    // Without the sweep, the pop takes one step per tick.
+    engine.commit_us = |_| 50_000;
+    let long_poll = Pop {
+        wait_ms: Some(60_000),
+        ..pop("q")
+    };
     assert_eq!(
-        messages(beside_bystander(&mut engine, Command::Pop(pop("q")))),
+        messages(beside_bystander(&mut engine, Command::Pop(long_poll))),
         ["fresh"]
     );
     assert_eq!(engine.store.dead_letters.len(), 20_000);

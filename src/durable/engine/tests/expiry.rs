@@ -1,6 +1,9 @@
 //! Message expiry, overflow and the delivery limit. The clock starts on a 100 ms boundary.
 
+use std::collections::BTreeSet;
+
 use super::*;
+use crate::durable::storage::Store;
 
 /// Parses paths as [`item`] does, each with an optional TTL: `a:300 b`.
 fn push_with_ttls(paths: &str) -> Command {
@@ -61,6 +64,7 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
         "wait" => engine.advance(number() as i64),
         // The next step runs before any check.
         "jump" => engine.now_us += number() as i64 * 1_000,
+        "nosweep" => engine.tickers.clear(),
         "restart" => engine.restart(),
         "park" => *parked = engine.park(of_group("g")),
         "pop" | "woken" => {
@@ -72,6 +76,12 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
                 _ => engine.received(*parked),
             };
             assert_eq!(*leased, expected);
+        }
+        // Registers the group without reading.
+        "join" => assert_eq!(engine.pop(pop("q/none")), NOTHING),
+        "pending" => {
+            let id = *engine.store.queues.keys().next().unwrap();
+            assert_eq!(engine.store.count_backlog(id).unwrap(), number() as i64);
         }
         "other" => assert_eq!(engine.pop(auto_ack(of_group("h"))), expected),
         "target" => assert_eq!(engine.pop(auto_ack(pop("r"))), expected),
@@ -136,6 +146,41 @@ fn changes_are_retroactive() {
         "ttl 600, push a, ttl off, wait 600, pop = a",
         "ttl 200, push a, wait 200, ttl off, restart, pop =",
     ]);
+}
+
+#[test]
+fn expired_messages_stay_expired_under_later_options() {
+    run(&[
+        "ttl 0, push a, jump 20, ttl off, restart, wait 100, dlq = a, push b, pop = b",
+        "nosweep, ttl 300, push a, jump 100, push b, jump 200, ttl 60000, ttl off, pop = b, dlq = a@g",
+        "nosweep, ttl 300, push a, jump 300, delay 1, jump 700, pop =, dlq = a@g",
+        "push a b:200 c, wait 300, other = a c, delay 2, wait 1700, pop = a c, dlq = b",
+    ]);
+}
+
+#[test]
+fn new_group_gets_dead_letters_only_for_later_deadlines() {
+    run(&[
+        "ttl 300, push x/a y/b, other = a b, wait 400, join, wait 100, pending 0, dlq =",
+        "push x/a:300 y/b:300 y/c, other = a b c, wait 400, restart, join, wait 100, pending 1, dlq =",
+        "ttl 400, push a, wait 200, push b, other = a b, wait 250, join, wait 300, dlq = b@g",
+        "push a:100 b:600, other = a b, wait 200, join, wait 100, pending 1, wait 300, dlq = b@g",
+        "other =, push a b:150, wait 100, other = a, join, wait 100, pending 1, dlq = b@h",
+        "ttl 9000, push a, other = a, ttl 8000, wait 500, join, ttl 100, wait 100, dlq = a@g",
+    ]);
+}
+
+#[test]
+fn duplicate_has_the_deadline_of_the_original() {
+    warm_and_cold(|engine| {
+        for paths in ["a:300 a:900", "a a:900"] {
+            let Ok(Reply::Pushed(outcomes)) = engine.call(push_with_ttls(paths)) else {
+                panic!("the push was rejected")
+            };
+            let deadline_us = Some(engine.now_us + 300_000);
+            assert!(outcomes.iter().all(|one| one.expires_us == deadline_us));
+        }
+    });
 }
 
 #[test]
@@ -233,6 +278,40 @@ fn size_limits() {
 }
 
 #[test]
+fn full_queue_expires_messages_ahead_of_the_sweep() {
+    run(&[
+        "nosweep, limit 2, push a:300 b:600, push y/c = full, jump 300, push y/c, push y/d = full, jump 300, push y/d",
+        "nosweep, limit 2, push a b:300, jump 300, push c, pop = a c",
+        "nosweep, limit 2, push x/a y/b, jump 300, ttl 300, push c d",
+        "nosweep, limit 1, ttl 300, push a, other = a, push x/b, push c = full, other = b, push c, jump 300, push x/d",
+        "nosweep, keep 2, push a b:300, jump 300, push c, dlq = b, pop = a c",
+    ]);
+}
+
+#[test]
+fn full_queue_reads_its_checks_only_when_one_is_due() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.configure(|options| options.max_size = Set(1));
+    engine.call(push_with_ttls("a:60000")).unwrap();
+    engine.call(push("b")).unwrap_err();
+    let reads = engine.store.reads;
+    for _ in 0..100 {
+        engine.advance(100);
+        engine.call(push("b")).unwrap_err();
+    }
+    assert_eq!(engine.store.reads, reads);
+    engine.advance(50_000);
+    engine
+        .call(Command::Transaction(Transaction {
+            operations: vec![TransactionOp::Push(item("b"))],
+            required_leases: Vec::new(),
+            kv: Vec::new(),
+            timers: Vec::new(),
+        }))
+        .unwrap();
+}
+
+#[test]
 fn delivery_limit_spares_the_rest_of_a_batch() {
     run(&[
         "deliveries 2, push a b c, pop = a b c, wait 1000, pop = a, ack, pop = b, restart, wait 1000, \
@@ -270,4 +349,146 @@ fn million_messages_cost_nothing_until_due_and_then_expire_in_steps() {
         1_000_000
     );
     assert!(engine.batch_work_max < 2_048 && engine.store.checks.is_empty());
+}
+
+/// Stores `count` messages that are due, and `live` after them.
+fn fill_expired(engine: &mut Harness, count: usize, partitions: usize, live: &str) {
+    engine.configure(|options| options.message_ttl_ms = Set(60_000));
+    engine.fill(count, |number| format!("{}/{number}", number % partitions));
+    engine.advance(60_000);
+    engine.push(live);
+}
+
+#[test]
+fn pop_leaves_a_long_expired_backlog_to_the_sweep() {
+    for partitions in [1, 2_000] {
+        warm_and_cold(|engine| {
+            let live = format!("{}/behind", partitions - 1);
+            fill_expired(engine, 6_000, partitions, &live);
+            assert_eq!(engine.pop(pop("q")), NOTHING);
+            let waiting = engine.park(pop("q"));
+            assert!(engine.store.dead_letters.len() <= 1_024);
+            engine.start_tickers();
+            engine.advance(100);
+            assert_eq!(engine.received(waiting), ["behind"]);
+            assert_eq!(engine.store.dead_letters.len(), 6_000);
+        });
+    }
+}
+
+#[test]
+fn pop_delivers_the_messages_before_and_beside_a_long_expired_backlog() {
+    warm_and_cold(|engine| {
+        engine.push("a");
+        let items = (0..3_000).map(|number| format!("{number}:100"));
+        engine.start(push_with_ttls(&Vec::from_iter(items).join(" ")));
+        engine.advance(100);
+        engine.push("x/b");
+        assert_eq!(engine.pop(pop("q")), ["a", "b"]);
+        assert!(engine.store.dead_letters.len() <= 512);
+    });
+}
+
+#[test]
+fn sweep_leaves_most_of_the_time_to_clients() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    fill_expired(&mut engine, 20_000, 1, "live");
+    engine.commit_us = |writes| 1_000 + 25 * writes.dead_letters.len() as i64;
+    engine.tickers = Ticker::all(&engine.settings).into();
+    let (start_us, mut served) = (engine.now_us, 0);
+    while engine.now_us < start_us + 1_000_000 {
+        let request = engine.submit(push(&format!("other/p/{served}")));
+        while !engine.is_done(request) {
+            engine.step();
+        }
+        served += 1;
+    }
+    let expired = engine.store.dead_letters.len();
+    assert!(served > 700 && expired > 5_000, "{served}, {expired}");
+    // Without clients the sweep does not pause.
+    engine.advance(5);
+    assert_eq!(engine.store.dead_letters.len(), 20_000);
+}
+
+fn push_large(engine: &mut Harness, path: &str, ttl_ms: Option<u64>) {
+    let item = PushItem {
+        ttl_ms,
+        payload: format!("\"{}\"", "x".repeat(3 << 20)).into(),
+        ..item(path)
+    };
+    engine.call(Command::Push(vec![item])).unwrap();
+}
+
+fn of_group(number: usize) -> Pop {
+    Pop {
+        group: number.to_string().into(),
+        ..pop("q")
+    }
+}
+
+/// Two of the large messages fill a batch.
+fn limit_dead_letters_per_commit(engine: &mut Harness) {
+    engine.commit_hook = |writes| {
+        assert!(writes.dead_letters.len() <= 2);
+        Ok(())
+    };
+}
+
+#[test]
+fn dead_letters_of_many_groups_are_spread_over_commits() {
+    for is_overflow in [false, true] {
+        warm_and_cold(|engine| {
+            limit_dead_letters_per_commit(engine);
+            engine
+                .configure(|options| (options.max_size, options.drop_oldest) = (Set(2), Set(true)));
+            (0..7).for_each(|number| _ = engine.pop(of_group(number)));
+            for path in ["a", "b"] {
+                push_large(engine, path, (!is_overflow).then_some(100));
+            }
+            engine.advance(100);
+            engine.push("c d");
+            // The last group must not pass the messages before its dead letters are written.
+            let waiting = engine.start(Command::Pop(Pop {
+                wait_ms: Some(60_000),
+                ..auto_ack(of_group(6))
+            }));
+            engine.start_tickers();
+            engine.advance(100);
+            assert_eq!(engine.received(waiting), ["c", "d"]);
+            let rows = engine.store.dead_letters.values();
+            let distinct = BTreeSet::from_iter(rows.map(|row| (row.offset, &row.group)));
+            assert_eq!((distinct.len(), engine.store.dead_letters.len()), (14, 14));
+        });
+    }
+}
+
+#[test]
+fn delivery_limit_spreads_dead_letters_over_commits() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    limit_dead_letters_per_commit(&mut engine);
+    engine.configure(|options| options.max_deliveries = Set(1));
+    for number in 0..5 {
+        push_large(&mut engine, &format!("{number}/a"), None);
+        engine.pop(pop("q"));
+        engine.push(&format!("{number}/b"));
+    }
+    engine.advance(LEASE_MS);
+    assert_eq!(engine.pop(pop("q")).len(), 5);
+    assert_eq!(engine.store.dead_letters.len(), 5);
+}
+
+#[test]
+fn acks_that_dead_letter_too_much_are_rejected() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    push_large(&mut engine, "a", None);
+    let acks = (0..50).map(|number| Ack {
+        status: AckStatus::DeadLetter,
+        group: number.to_string().into(),
+        ..engine.pop(of_group(number))[0].ack()
+    });
+    let acks = Vec::from_iter(acks);
+    let error = engine.call(Command::Ack(acks.clone())).unwrap_err();
+    assert_eq!(error, RequestError::DeadLettersTooLarge);
+    engine.call(Command::Ack(acks[..2].to_vec())).unwrap();
+    assert_eq!(engine.store.dead_letters.len(), 2);
 }

@@ -50,6 +50,8 @@ struct Harness {
     outcomes: BTreeMap<u64, (EngineRequest, RequestOutcome)>,
     /// Decides whether a commit fails.
     commit_hook: fn(&WriteSet) -> Result<(), DbError>,
+    /// The time that a commit takes.
+    commit_us: fn(&WriteSet) -> i64,
     requests: u64,
     commits: usize,
     /// Requests, messages and partitions examined: in all batches, and in the largest.
@@ -84,6 +86,7 @@ impl Harness {
             jobs: VecDeque::new(),
             outcomes: BTreeMap::new(),
             commit_hook: |_| Ok(()),
+            commit_us: |_| 0,
             requests: 0,
             commits: 0,
             work: 0,
@@ -118,6 +121,7 @@ impl Harness {
         let mut result = Ok(());
         if batch.needs_commit() {
             self.commits += 1;
+            self.now_us += (self.commit_us)(&batch.pending.writes);
             result = (self.commit_hook)(&batch.pending.writes);
             if result.as_ref().err().is_none_or(DbError::outcome_unknown) {
                 self.store.commit(&batch.pending.writes);

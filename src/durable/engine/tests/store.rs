@@ -261,6 +261,18 @@ impl Store for MemoryStore {
         ))
     }
 
+    fn find_queue_checks(
+        &mut self,
+        scan: CheckScan,
+        rows_max: usize,
+    ) -> DbResult<DuePage<ExpiryCheck>> {
+        self.reads += 1;
+        let checks = self.checks.iter();
+        let own = checks.filter(|check| check.queue_id == scan.queue_id);
+        let rows = own.map(|check| (check.due_us, check)).collect();
+        Ok(due_page(rows, scan.until_us, rows_max))
+    }
+
     fn load_queues(&mut self, keys: &[QueueName]) -> DbResult<Vec<DbResult<QueueLoad>>> {
         self.each(keys, |store, key| {
             let queue = store.queue(key).cloned();

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::openapi::{Doc, Tag};
 use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::admin::{AdminContext, AdminOp, Scope};
+use crate::durable::admin::{AdminContext, AdminOp, Rewind, Scope};
 use crate::durable::queue::api::validate;
 use crate::durable::types::Command;
 use crate::postgres::DbError;
@@ -68,6 +68,14 @@ struct DeleteGroupResponse<'a> {
 }
 
 impl AdminOp for DeleteGroup {
+    fn rewind(&self) -> Option<Rewind<'_>> {
+        Some(Rewind {
+            group: &self.group,
+            queue: self.queue.as_deref(),
+            is_seek: false,
+        })
+    }
+
     fn scope(&self) -> Scope {
         Scope::Group {
             name: (*self.group).into(),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::openapi::{Doc, Tag};
 use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::admin::{AdminContext, AdminOp, Scope};
+use crate::durable::admin::{AdminContext, AdminOp, Rewind, Scope};
 use crate::durable::queue::api::validate;
 use crate::durable::types::{Command, DueKind};
 use crate::postgres::DbError;
@@ -108,8 +108,12 @@ struct SeekResponse<'a> {
 }
 
 impl AdminOp for Seek {
-    fn rewound_queue(&self) -> Option<Box<str>> {
-        Some((*self.queue).into())
+    fn rewind(&self) -> Option<Rewind<'_>> {
+        Some(Rewind {
+            group: &self.group,
+            queue: Some(&self.queue),
+            is_seek: true,
+        })
     }
 
     fn scope(&self) -> Scope {

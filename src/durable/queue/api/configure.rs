@@ -40,6 +40,8 @@ struct ConfigureBody {
 
 /// An option's value is validated only after precedence has been resolved.
 type RawOption = OptionChange<Value>;
+/// A [`Value`] would turn an integer above 2^64 into a float.
+type RawDuration = OptionChange<Box<RawValue>>;
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
@@ -80,17 +82,17 @@ struct RawOptions {
     #[schemars(with = "Option<u64>")]
     max_deliveries: RawOption,
     #[schemars(with = "Option<u64>")]
-    ttl_ms: RawOption,
+    ttl_ms: RawDuration,
     #[schemars(with = "Option<u64>")]
-    ttl_seconds: RawOption,
+    ttl_seconds: RawDuration,
     #[schemars(with = "Option<String>")]
     on_expired: RawOption,
     #[schemars(with = "Option<String>")]
     expired_queue: RawOption,
     #[schemars(with = "Option<u64>")]
-    queue_expires_ms: RawOption,
+    queue_expires_ms: RawDuration,
     #[schemars(with = "Option<u64>")]
-    queue_expires_seconds: RawOption,
+    queue_expires_seconds: RawDuration,
     #[schemars(with = "Option<u64>")]
     ttl: RawOption,
     #[schemars(with = "Option<i32>")]
@@ -231,6 +233,8 @@ fn validate_limits(
 ) -> Result<OptionChanges, ApiError> {
     let raw =
         |field: fn(&RawOptions) -> &RawOption| field(nested).clone().or(field(top_level).clone());
+    let text =
+        |field: fn(&RawOptions) -> &RawDuration| field(nested).clone().or(field(top_level).clone());
     Ok(OptionChanges {
         max_size: raw(|all| &all.max_size)
             .try_map(|value| validate::integer("maxSize", &value, 0..=limits::DURABLE_SIZE_MAX))?,
@@ -241,12 +245,12 @@ fn validate_limits(
         max_deliveries: raw(|all| &all.max_deliveries).try_map(|value| {
             validate::integer("maxDeliveries", &value, 0..=limits::DURABLE_RETRY_LIMIT_MAX)
         })?,
-        message_ttl_ms: duration(TTL, [raw(|all| &all.ttl_ms), raw(|all| &all.ttl_seconds)])?,
+        message_ttl_ms: duration(TTL, [text(|all| &all.ttl_ms), text(|all| &all.ttl_seconds)])?,
         queue_expires_ms: duration(
             QUEUE_EXPIRES,
             [
-                raw(|all| &all.queue_expires_ms),
-                raw(|all| &all.queue_expires_seconds),
+                text(|all| &all.queue_expires_ms),
+                text(|all| &all.queue_expires_seconds),
             ],
         )?,
         on_expired: on_expired(
@@ -260,15 +264,18 @@ fn validate_limits(
 
 fn duration(
     field: DurationField,
-    spellings: [RawOption; 2],
+    spellings: [RawDuration; 2],
 ) -> Result<OptionChange<u64>, FieldError> {
-    let unset = if spellings.contains(&OptionChange::Reset) {
+    let unset = if spellings
+        .iter()
+        .any(|option| matches!(option, OptionChange::Reset))
+    {
         OptionChange::Reset
     } else {
         OptionChange::Keep
     };
     let [ms, seconds] = spellings.map(|option| match option {
-        OptionChange::Set(value) => serde_json::value::to_raw_value(&value).ok(),
+        OptionChange::Set(text) => Some(text),
         _ => None,
     });
     Ok(field

@@ -144,6 +144,10 @@ impl Script {
     fn observe(&mut self, words: &[&str]) -> String {
         let shared = self.mesh.registry.peek(TENANT, QUEUE);
         match words[0] {
+            "pause" | "resume" => {
+                self.mesh.registry.set_paused(words[0] == "pause");
+                String::new()
+            }
             "woken" => {
                 let reply = self.replies.pop_front();
                 self.describe(reply.map(|(_, reply)| reply))

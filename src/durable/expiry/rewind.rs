@@ -1,0 +1,48 @@
+//! Prepares expiry for an admin operation that can make consumed messages pending again.
+
+use crate::durable::admin::{Rewind, Scope};
+use crate::durable::queue::planner::{Plan, Planner, collect_all};
+use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::storage::{QueueName, Store};
+use crate::durable::types::QueueOptions;
+use crate::postgres::DbError;
+use crate::types::TenantId;
+
+impl Planner<'_> {
+    pub(crate) fn prepare_admin_rewind(&mut self, rewind: Rewind<'_>) -> Plan<()> {
+        let queues = match (rewind.queue, self.scratch.queues_to_update.clone()) {
+            (Some(name), _) => vec![self.queue(name)?],
+            (None, Some(queues)) => collect_all(queues.iter().map(|one| self.queue(&one.name)))?,
+            (None, None) => {
+                let (tenant, group) = (self.tenant, rewind.group.to_owned());
+                return self.spawn(Task::new(TaskKind::Read, Scope::None, move |store| {
+                    find_queues_with_ttls(store, tenant, &group)
+                }));
+            }
+        };
+        for queue in queues {
+            // A seek stores checks for its own partitions, but a new group starts in all of them.
+            let is_registered = self.group(queue, rewind.group)?.is_some();
+            self.prepare_rewind(queue, !(rewind.is_seek && is_registered));
+        }
+        Ok(())
+    }
+}
+
+fn find_queues_with_ttls(
+    store: &mut dyn Store,
+    tenant: TenantId,
+    group: &str,
+) -> Result<Step, DbError> {
+    let sql = include_str!("sql/group_queues.sql");
+    let mut queues = Vec::new();
+    for row in store.read(sql, &[&tenant.as_uuid(), &group])? {
+        let options = serde_json::from_str::<QueueOptions>(row.try_get("options")?);
+        if options.is_ok_and(|options| options.uses_ttl()) {
+            queues.push(QueueName::from_row(&row)?);
+        }
+    }
+    Ok(Step::resume(|_, scratch| {
+        scratch.queues_to_update = Some(queues)
+    }))
+}

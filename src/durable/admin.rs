@@ -57,6 +57,12 @@ pub enum Scope {
         name: Arc<str>,
         queue: Option<Arc<str>>,
     },
+    /// A group's cursors in one partition of a queue or in all of them. The group may be created.
+    Cursors {
+        queue: Arc<str>,
+        group: Arc<str>,
+        partition: Option<Arc<str>>,
+    },
     /// A stream query. It is cached with its source queue, which the operation may replace.
     StreamQuery {
         name: Arc<str>,
@@ -70,7 +76,7 @@ pub struct AdminContext<'a> {
     pub tenant: TenantId,
     /// Engine time, in Unix microseconds.
     pub now_us: i64,
-    /// An unused id for a new group or query. Set for [`Scope::Queue`] and [`Scope::StreamQuery`].
+    /// An unused id for a new group or query. Set for [`Scope::Cursors`] and [`Scope::StreamQuery`].
     pub new_id: Option<i64>,
 }
 

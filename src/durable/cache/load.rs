@@ -11,9 +11,9 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use uuid::Uuid;
 
-use super::{Cache, CacheEntry, CachedLease, CachedQueue, DiscoveryKey, QueueKey};
+use super::{Cache, CacheEntry, CachedLease, CachedQueue, DiscoveryKey, PartitionRef, QueueKey};
 use crate::durable::storage::{
-    BacklogPage, BacklogScan, CheckScan, CheckSubject, DiscoveryLoad, DuePage, HashRow,
+    BacklogPage, BacklogScan, CheckScan, CheckSubject, CursorRead, CursorState, DiscoveryLoad, DuePage, HashRow,
     LeasedCursor, OffsetRange, PartitionLookup, PartitionRow, QueueLoad, QueueName,
     READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector, StateKey, StateRow, Store,
 };
@@ -21,12 +21,15 @@ use crate::postgres::DbError;
 
 /// Keys per job.
 const JOB_LOADS_MAX: i64 = 1_024;
+/// Cursors per job. A partition's cursors are never split.
+pub(crate) const JOB_CURSORS_MAX: usize = 8_192;
 
 /// Data to fetch into the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Load {
     Queue(QueueName),
     Partition(QueueKey, PartitionLookup),
+    Cursors(QueueKey, CursorRead),
     PartitionOwner(i64),
     Segments(SegmentRead),
     Hashes(OffsetRange),
@@ -43,6 +46,7 @@ pub(crate) enum Load {
 pub(crate) enum Loaded {
     Queue(Result<QueueLoad, DbError>),
     Partition(Option<PartitionRow>),
+    Cursors(Vec<(i64, CursorState)>),
     PartitionOwner(Option<QueueName>),
     Segments(SegmentLoad),
     Hashes(Vec<HashRow>),
@@ -74,8 +78,13 @@ impl Load {
     }
 
     /// The share of a job's capacity, [`READ_OFFSETS_MAX`], that this load takes.
-    fn weight(&self) -> i64 {
+    fn weight(&self, cache: &Cache) -> i64 {
         let offsets = match self {
+            Load::Cursors(key, read) => {
+                let queue = cache.queues.get(key).filter(|_| read.group_id.is_none());
+                let cursors = queue.map_or(1, |queue| queue.group_ids.len());
+                cursors as i64 * READ_OFFSETS_MAX / JOB_CURSORS_MAX as i64
+            }
             Load::Segments(read) => read.end - read.start,
             Load::Hashes(range) => range.end - range.start,
             Load::Backlog(..) => READ_OFFSETS_MAX / 16,
@@ -115,6 +124,7 @@ impl LoadJob {
         Ok(match &self.loads[0] {
             Load::Queue(_) => bulk!(Queue, load_queues),
             Load::Partition(..) => bulk!(Partition, load_partitions),
+            Load::Cursors(..) => bulk!(Cursors, load_cursors),
             Load::PartitionOwner(_) => bulk!(PartitionOwner, find_partition_owners),
             Load::Segments(_) => bulk!(Segments, read_segments),
             Load::State(_) => bulk!(State, load_state),
@@ -140,14 +150,15 @@ impl Cache {
                 continue;
             }
             let (index, capacity) = open_jobs.entry(discriminant(&load)).or_insert((0, 0));
-            if *capacity < load.weight() {
+            let weight = load.weight(self);
+            if *capacity < weight {
                 (*index, *capacity) = (jobs.len(), READ_OFFSETS_MAX);
                 jobs.push(LoadJob {
                     id: self.next_key(),
                     loads: Vec::new(),
                 });
             }
-            *capacity -= load.weight();
+            *capacity -= weight;
             self.loads_in_flight.insert(key, jobs[*index].id);
             jobs[*index].loads.push(load);
         }
@@ -174,6 +185,9 @@ impl Cache {
             (_, Loaded::Queue(Err(_))) => {}
             (Load::Partition(queue, lookup), Loaded::Partition(row)) => {
                 self.install_partition(queue, lookup, row);
+            }
+            (Load::Cursors(queue, read), Loaded::Cursors(cursors)) => {
+                self.install_cursors(queue, read, cursors);
             }
             (Load::PartitionOwner(id), Loaded::PartitionOwner(owner)) => self.set_owner(id, owner),
             (Load::Segments(read), Loaded::Segments(load)) => {
@@ -233,12 +247,17 @@ impl Cache {
     fn install_queue(&mut self, QueueName { tenant, name }: QueueName, load: QueueLoad) {
         if self.find_queue(tenant, &name).is_none() {
             let key = QueueKey(self.next_key());
+            let stale = self.queue_key(tenant, &name);
+            let stale = stale.map(|stale| (stale, self.remove_queue(stale)));
             self.queue_keys
                 .entry(tenant)
                 .or_default()
                 .insert(Arc::clone(&name), key);
             self.queues
                 .insert(key, Box::new(CachedQueue::new(tenant, name, load)));
+            if let Some((stale_key, stale)) = stale {
+                self.inherit_readiness(key, stale_key, stale);
+            }
             self.charge_queue(key);
             self.announce_queue(key);
         }
@@ -253,6 +272,8 @@ impl Cache {
         let Some(queue) = self.queues.get(&key) else {
             return;
         };
+        // Dead letters keep partitions of an expired queue, which may have had the same name.
+        let row = row.filter(|row| row.queue_id == queue.id());
         match (row, lookup) {
             (Some(row), _) if !queue.partition_ids.contains_key(&row.name) => {
                 self.insert_partition(key, row, true);
@@ -264,6 +285,15 @@ impl Cache {
             }
             (None, PartitionLookup::Id(id)) => self.set_owner(id, None),
             _ => {}
+        }
+    }
+
+    fn install_cursors(&mut self, key: QueueKey, read: CursorRead, rows: Vec<(i64, CursorState)>) {
+        let (id, queue) = (read.partition_id, self.queues.get_mut(&key));
+        if let Some(cached) = queue.and_then(|queue| queue.partitions.get_mut(&id)) {
+            cached.add_cursors(read.group_id, rows);
+            let entry = CacheEntry::Partition(PartitionRef { queue: key, id });
+            self.usage.charge(entry, cached.memory_bytes());
         }
     }
 

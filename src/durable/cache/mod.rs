@@ -8,6 +8,7 @@
 mod activity;
 mod dedup;
 mod discovery;
+mod invalidate;
 mod load;
 mod queue;
 mod ready;
@@ -27,7 +28,8 @@ pub(crate) use self::activity::sources_of;
 use self::dedup::DedupIndex;
 use self::discovery::Discoveries;
 pub(crate) use self::discovery::DiscoveryKey;
-pub(crate) use self::load::{Load, LoadJob, Loaded};
+pub(crate) use self::invalidate::QueueChange;
+pub(crate) use self::load::{JOB_CURSORS_MAX, Load, LoadJob, Loaded};
 pub(crate) use self::queue::{CachedPartition, CachedQueue};
 use self::state::{ScanStart, StateRows};
 pub(crate) use self::usage::CacheEntry;
@@ -36,8 +38,8 @@ use self::usage::Usage;
 use super::types::DueKind;
 pub(crate) use crate::durable::storage::NO_GROUP_ID;
 use crate::durable::storage::{
-    CursorState, ExpiredOffsets, LeasedCursor, NewGroup, PartitionLookup, PartitionRow, QueueName,
-    Segment, Selector,
+    CursorRead, CursorState, ExpiredOffsets, LeasedCursor, NewGroup, PartitionLookup, PartitionRow,
+    QueueName, Segment, Selector,
 };
 use crate::types::{Policies, TenantId};
 
@@ -173,8 +175,14 @@ impl Cache {
         self.next_id - 1
     }
 
-    pub(crate) fn find_queue(&self, tenant: TenantId, name: &str) -> Option<QueueKey> {
+    /// Unlike [`Cache::find_queue`], also finds a stale queue.
+    fn queue_key(&self, tenant: TenantId, name: &str) -> Option<QueueKey> {
         self.queue_keys.get(&tenant)?.get(name).copied()
+    }
+
+    pub(crate) fn find_queue(&self, tenant: TenantId, name: &str) -> Option<QueueKey> {
+        self.queue_key(tenant, name)
+            .filter(|key| !self.queues[key].is_stale)
     }
 
     pub(crate) fn find_partition(&self, id: i64) -> Option<PartitionRef> {
@@ -460,55 +468,16 @@ impl Cache {
         for ready in self.queue_mut(key).ready_sets.values_mut() {
             ready.scan_after = Some("".into());
         }
-        self.loads_in_flight
-            .retain(|load, _| !matches!(load, Load::Backlog(queue, _) if *queue == key));
+        self.discard_backlog_loads(key);
         self.signal(key, None, None);
     }
 
-    /// Discards a queue that a worker changed in the database.
-    pub(crate) fn invalidate_queue(&mut self, queue: QueueName) {
-        if let Some(key) = self.find_queue(queue.tenant, &queue.name) {
-            self.signal(key, None, None);
-            self.remove_queue(key);
-        } else {
-            self.announce_uncached_queue(&queue);
-        }
-        self.loads_in_flight.remove(&Load::Queue(queue.clone()));
-        self.signals.push(Signal::Queue {
-            queue,
-            partition: None,
-            group: None,
-        });
-    }
-
-    /// Discards the state of a group that a worker changed, in one queue or in all of them.
-    pub(crate) fn invalidate_group(&mut self, tenant: TenantId, group: &str, queue: Option<&str>) {
-        self.remove_discoveries_of(tenant, group);
-        if let Some(name) = queue {
-            return self.invalidate_queue(QueueName {
-                tenant,
-                name: name.into(),
-            });
-        }
-        self.invalidate_queues(tenant, |queue| queue.group_ids.contains_key(group));
-    }
-
-    /// Discards the matching queues, and all queue loads, whose results might match.
-    pub(crate) fn invalidate_queues(
-        &mut self,
-        tenant: TenantId,
-        matches: impl Fn(&CachedQueue) -> bool,
-    ) {
+    fn discard_backlog_loads(&mut self, key: QueueKey) {
         self.loads_in_flight
-            .retain(|load, _| !matches!(load, Load::Queue(_)));
-        let queues = self.queue_keys.get(&tenant).into_iter().flatten();
-        let affected = queues.filter(|(_, key)| matches(&self.queues[*key]));
-        for name in affected.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            self.invalidate_queue(QueueName { tenant, name });
-        }
+            .retain(|load, _| !matches!(load, Load::Backlog(queue, _) if *queue == key));
     }
 
-    fn remove_queue(&mut self, key: QueueKey) {
+    fn remove_queue(&mut self, key: QueueKey) -> CachedQueue {
         self.usage.remove(CacheEntry::Queue(key));
         let queue = self.queues.remove(&key).expect("the queue is cached");
         for (&(group_id, id), &time_us) in &queue.ready_at_us {
@@ -529,6 +498,7 @@ impl Cache {
         if keys.is_empty() {
             self.queue_keys.remove(&queue.tenant);
         }
+        *queue
     }
 
     fn remove_partition(&mut self, PartitionRef { queue: key, id }: PartitionRef) {
@@ -538,8 +508,12 @@ impl Cache {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
-        let CachedPartition { name, exists, .. } =
-            queue.partitions.remove(&id).expect("it was charged");
+        let CachedPartition {
+            name,
+            exists,
+            cursors,
+            ..
+        } = queue.partitions.remove(&id).expect("it was charged");
         queue.partition_ids.remove(&name);
         if queue.partitions.len() < queue.partitions.capacity() / 8 {
             queue.partitions.shrink_to_fit();
@@ -555,6 +529,14 @@ impl Cache {
                 },
             ] {
                 self.loads_in_flight.remove(&Load::Partition(key, lookup));
+            }
+            // Only a cached cursor can have changed.
+            for group_id in cursors.iter().map(|cursor| Some(cursor.0)).chain([None]) {
+                let read = CursorRead {
+                    partition_id: id,
+                    group_id,
+                };
+                self.loads_in_flight.remove(&Load::Cursors(key, read));
             }
         }
     }

@@ -31,8 +31,10 @@ pub(crate) struct CachedQueue {
     pub(crate) stream_queries: Vec<(i64, Box<str>)>,
     pub(crate) partitions: HashMap<i64, CachedPartition>,
     pub(crate) partition_ids: HashMap<Arc<str>, i64>,
-    /// Whether every partition is cached, so that an unknown name needs no lookup.
+    /// Whether every partition and cursor is cached, so that an unknown name needs no lookup.
     pub(crate) is_complete: bool,
+    /// Whether a worker has changed the queue. Only its ready sets and deadlines remain valid.
+    pub(super) is_stale: bool,
     /// Messages that some group has not consumed. Counted on demand, for `maxSize`.
     pub(crate) backlog: Option<i64>,
     /// For `dropOldest`: partition ids by the time of their oldest message, which may be outdated.
@@ -57,7 +59,7 @@ pub(crate) struct CachedQueue {
     append_log: Vec<i64>,
 }
 
-/// A partition with the cursors of all groups.
+/// A partition, with the cursors that requests have needed.
 #[derive(Debug)]
 pub(crate) struct CachedPartition {
     pub(crate) name: Arc<str>,
@@ -72,8 +74,12 @@ pub(crate) struct CachedPartition {
     pub(crate) expired: Option<Box<ExpiredOffsets>>,
     /// Whether a check for the queue's TTL is known to be scheduled.
     pub(crate) has_head_check: bool,
-    /// Sorted by group id. A group without a cursor is at offset 0.
-    cursors: Vec<(i64, CursorState)>,
+    /// Whether every stored cursor is in `cursors`, so that other groups are at offset 0.
+    pub(crate) has_all_cursors: bool,
+    /// Whether messages were appended since the partition was loaded.
+    pub(crate) has_appends: bool,
+    /// Sorted by group id.
+    pub(super) cursors: Vec<(i64, CursorState)>,
 }
 
 impl CachedQueue {
@@ -93,6 +99,7 @@ impl CachedQueue {
             partitions: HashMap::new(),
             partition_ids: HashMap::new(),
             is_complete: !load.has_partitions,
+            is_stale: false,
             backlog: None,
             heads: BTreeSet::new(),
             due_checks: Some(Vec::new()),
@@ -139,13 +146,14 @@ impl CachedQueue {
         self.backlog
     }
 
-    /// Changes a cached partition and keeps the backlog count exact.
+    /// Changes a cached partition and keeps the backlog count exact. A change that affects the count
+    /// requires all cursors.
     pub(crate) fn update_partition(&mut self, id: i64, change: impl FnOnce(&mut CachedPartition)) {
         let partition = self
             .partitions
             .get_mut(&id)
             .expect("the partition is cached");
-        let Some(backlog) = &mut self.backlog else {
+        let Some(backlog) = self.backlog.as_mut().filter(|_| partition.has_all_cursors) else {
             return change(partition);
         };
         *backlog -= partition.backlog(self.group_ids.len());
@@ -179,11 +187,10 @@ impl CachedQueue {
         let can_scan_inline = self.can_scan_inline();
         let ready = self.ready_sets.entry(group_id).or_insert_with(|| {
             let mut ready = ReadySet::new(self.append_log.len());
-            if can_scan_inline {
-                let partitions = self.partitions.iter();
-                let pending = partitions.filter(|(_, one)| !one.unconsumed(group_id).is_empty());
-                pending.for_each(|(&id, _)| ready.insert(id));
-            }
+            // These can be popped while the database scan looks for the others.
+            let partitions = self.partitions.iter().take(INLINE_SCAN_MAX);
+            let pending = partitions.filter(|(_, one)| one.is_known_pending(group_id));
+            pending.for_each(|(&id, _)| ready.insert(id));
             if can_scan_inline || self.row.is_none() {
                 ready.scan_after = None;
             }
@@ -195,6 +202,21 @@ impl CachedQueue {
         }
         ready.appends_seen = self.append_log.len();
         ready
+    }
+
+    /// Adds the ready set of a group that has consumed everything, which needs no scan.
+    pub(super) fn insert_empty_ready_set(&mut self, group_id: i64) {
+        let mut ready = ReadySet::new(self.append_log.len());
+        ready.scan_after = None;
+        self.ready_sets.insert(group_id, ready);
+    }
+
+    /// Takes over the ready sets of the groups that still exist.
+    pub(super) fn inherit_ready_sets(&mut self, stale: CachedQueue) {
+        (self.ready_sets, self.append_log) = (stale.ready_sets, stale.append_log);
+        self.ready_sets
+            .retain(|group_id, _| self.group_names.contains_key(group_id));
+        self.measure_ready_sets();
     }
 
     pub(super) fn measure_ready_sets(&mut self) {
@@ -225,6 +247,8 @@ impl CachedPartition {
             cursors: row.cursors,
             expired: row.expired,
             has_head_check: false,
+            has_all_cursors: !row.omits_cursors,
+            has_appends: false,
         }
     }
 
@@ -232,10 +256,41 @@ impl CachedPartition {
         self.cursors.binary_search_by_key(&group_id, |(id, _)| *id)
     }
 
+    /// Returns `None` if the cursor is not loaded.
+    pub(crate) fn find_cursor(&self, group_id: i64) -> Option<CursorState> {
+        match self.cursor_index(group_id) {
+            Ok(index) => Some(self.cursors[index].1),
+            Err(_) => self.has_all_cursors.then(CursorState::default),
+        }
+    }
+
     pub(crate) fn cursor(&self, group_id: i64) -> CursorState {
-        self.cursor_index(group_id)
-            .map(|index| self.cursors[index].1)
-            .unwrap_or_default()
+        self.find_cursor(group_id).expect("validation loaded it")
+    }
+
+    /// Adds the stored cursors of one group or of all groups. Cached cursors may be newer, and stay.
+    pub(super) fn add_cursors(&mut self, group_id: Option<i64>, rows: Vec<(i64, CursorState)>) {
+        match group_id {
+            None => {
+                self.has_all_cursors = true;
+                self.cursors.extend(rows);
+                self.cursors.sort_by_key(|(group_id, _)| *group_id);
+                self.cursors.dedup_by_key(|(group_id, _)| *group_id);
+                self.cursors.shrink_to_fit();
+            }
+            Some(group_id) if self.find_cursor(group_id).is_none() => {
+                self.set_cursor(group_id, rows.first().copied().unwrap_or_default().1);
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Whether the cache shows that a group has unconsumed messages.
+    fn is_known_pending(&self, group_id: i64) -> bool {
+        match self.find_cursor(group_id) {
+            Some(_) => !self.unconsumed(group_id).is_empty(),
+            None => self.has_appends,
+        }
     }
 
     pub(crate) fn set_cursor(&mut self, group_id: i64, state: CursorState) {
@@ -263,7 +318,8 @@ impl CachedPartition {
         self.cursors.iter().map(|(_, state)| state.committed)
     }
 
-    /// The position of the slowest of `groups` groups; the oldest message without groups.
+    /// The position of the slowest of `groups` groups; the oldest message if there are none, or
+    /// if a cursor is not loaded.
     pub(crate) fn slowest(&self, groups: usize) -> i64 {
         self.positions()
             .min()
@@ -273,6 +329,7 @@ impl CachedPartition {
     }
 
     pub(super) fn backlog_start(&self, groups: usize) -> i64 {
+        assert!(self.has_all_cursors, "validation loaded them");
         let slowest = self.slowest(groups);
         self.expired
             .as_ref()

@@ -64,8 +64,7 @@ pub(super) fn plan(
                 planner.prepare_admin_rewind(rewind)?;
             }
             let (op, tenant, now_us) = (op.clone(), planner.tenant, planner.now_us);
-            let new_id = matches!(op.scope(), Scope::Queue(_) | Scope::StreamQuery { .. })
-                .then(|| planner.cache.allocate_id());
+            let new_id = planner.prepare_scope(&op.scope())?;
             return planner.spawn(Task::new(TaskKind::Write, op.scope(), move |store| {
                 let response = op.run(&mut AdminContext {
                     store,

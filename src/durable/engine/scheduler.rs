@@ -17,7 +17,7 @@ use super::pacer::ExpiryPacer;
 use super::waiters::Waiters;
 use super::workers::{FinishedJob, Job, TaskJob};
 use crate::durable::admin::Scope;
-use crate::durable::cache::{Cache, CacheEntry, Load, LoadJob, Loaded};
+use crate::durable::cache::{Cache, CacheEntry, Load, LoadJob, Loaded, QueueChange};
 use crate::durable::queue::batch::{IdGenerator, PendingBatch};
 use crate::durable::queue::planner::{Blocked, DurableSettings, Needs, Planner};
 use crate::durable::queue::task::{Locks, Scratch, Step, TaskKind, Ticket};
@@ -25,7 +25,7 @@ use crate::durable::storage::QueueName;
 use crate::durable::types::{Command, DueKind, PopTarget, Reply};
 use crate::limits::DURABLE_WAIT_MS_MAX;
 use crate::postgres::DbError;
-use crate::types::{RequestError, RequestId};
+use crate::types::{RequestError, RequestId, TenantId};
 
 /// Requests other than long polls that may be in progress before those with a miss are rejected.
 const BLOCKED_REQUESTS_MAX: usize = 16_384;
@@ -561,25 +561,8 @@ impl Scheduler {
             task,
         } = job;
         let is_write = task.kind == TaskKind::Write;
-        match task.scope {
-            Scope::Queue(name) if is_write => {
-                // A seek stores expiry checks.
-                self.cache.note_due(DueKind::ExpiredMessages, 0);
-                self.cache.invalidate_queue(QueueName { tenant, name })
-            }
-            Scope::Group { name, queue } if is_write => {
-                self.cache.invalidate_group(tenant, &name, queue.as_deref())
-            }
-            Scope::StreamQuery { name, source } => {
-                self.cache.invalidate_queues(tenant, |queue| {
-                    queue.stream_queries.iter().any(|query| *query.1 == *name)
-                });
-                self.cache.invalidate_queue(QueueName {
-                    tenant,
-                    name: source,
-                });
-            }
-            _ => {}
+        if is_write {
+            self.invalidate(tenant, task.scope);
         }
         match result {
             Ok(Step::Continue) => unreachable!("workers run a task to its end"),
@@ -597,6 +580,31 @@ impl Scheduler {
             Err(error) => self.complete(ticket, RequestOutcome::Failed(error)),
         }
         Ok(())
+    }
+
+    fn invalidate(&mut self, tenant: TenantId, scope: Scope) {
+        let (cache, named) = (&mut self.cache, |name| QueueName { tenant, name });
+        match scope {
+            Scope::None | Scope::DeadLetters => {}
+            Scope::Queue(name) => cache.invalidate_queue(named(name), QueueChange::All),
+            Scope::Cursors {
+                queue,
+                group,
+                partition,
+            } => {
+                // A seek stores expiry checks.
+                cache.note_due(DueKind::ExpiredMessages, 0);
+                let (name, partition) = (&*group, partition.as_deref());
+                cache.invalidate_queue(named(queue), QueueChange::Group { name, partition });
+            }
+            Scope::Group { name, queue } => cache.invalidate_group(tenant, &name, queue.as_deref()),
+            Scope::StreamQuery { name, source } => {
+                cache.invalidate_queues(tenant, QueueChange::StreamQueries, |queue| {
+                    queue.stream_queries.iter().any(|query| *query.1 == *name)
+                });
+                cache.invalidate_queue(named(source), QueueChange::StreamQueries);
+            }
+        }
     }
 
     fn finish_load(&mut self, job: LoadJob, result: Result<Vec<Loaded>, DbError>) {

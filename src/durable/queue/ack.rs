@@ -114,12 +114,7 @@ impl Planner<'_> {
         let Some(partition) = self.partition_by_id(partition_id)? else {
             return Ok(None);
         };
-        Ok(self
-            .group(partition.queue, group)?
-            .map(|group_id| CursorRef {
-                partition,
-                group_id,
-            }))
+        self.cursor_of(partition, group)
     }
 
     fn settle_cursor(
@@ -240,7 +235,7 @@ impl Planner<'_> {
         let cursor = queue
             .group_ids
             .get(group)
-            .map(|&group_id| self.cache.partition(partition).cursor(group_id));
+            .and_then(|&group_id| self.cache.partition(partition).find_cursor(group_id));
         self.batch.writes.dead_letters.push(NewDeadLetter {
             queue_id: queue.id(),
             partition_id: partition.id,

@@ -22,6 +22,9 @@ impl Planner<'_> {
         if delays(&row) != delays(&before) {
             self.cache.reset_readiness(queue);
         }
+        if row.options.max_size == 0 {
+            self.cache.queue_mut(queue).backlog = None;
+        }
         let unencrypted = row.options.encryption && !self.settings.cipher.has_key();
         if unencrypted {
             tracing::warn!(

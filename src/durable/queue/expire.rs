@@ -178,6 +178,7 @@ impl Planner<'_> {
 
     /// Expires the due messages at the start of the backlog. Returns when the next one is due.
     pub(crate) fn expire_head(&mut self, partition: PartitionRef) -> Plan<Option<i64>> {
+        self.require_all_cursors(partition)?;
         let mut count = 1;
         loop {
             let start = self.cache.backlog_start(partition);

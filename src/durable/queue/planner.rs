@@ -11,13 +11,13 @@ use super::batch::{IdGenerator, PendingBatch};
 use super::task::{Locks, Scratch, Task, Ticket};
 use crate::durable::admin::Scope;
 use crate::durable::cache::{
-    Cache, CacheEntry, CacheLimits, CursorRef, Load, PartitionRef, QueueKey,
+    Cache, CacheEntry, CacheLimits, CursorRef, JOB_CURSORS_MAX, Load, PartitionRef, QueueKey,
 };
 use crate::durable::meter::Traffic;
 use crate::durable::status::WaitingPops;
 use crate::durable::storage::cipher::PayloadCipher;
 use crate::durable::storage::{
-    CheckSubject, CursorState, NewPartition, PartitionLookup, QueueName, QueueRow,
+    CheckSubject, CursorRead, CursorState, NewPartition, PartitionLookup, QueueName, QueueRow,
 };
 use crate::durable::types::{ExpiredCounts, QueueOptions, StartPosition};
 use crate::types::{BufferBudget, QueueClass, StateLimits, TenantId, log_group_of_id};
@@ -49,6 +49,8 @@ pub(crate) type Plan<T> = Result<T, Blocked>;
 #[derive(Default)]
 pub(crate) struct Needs {
     pub(crate) loads: Vec<Load>,
+    /// The cursors that `loads` read for all groups of a partition.
+    pub(crate) cursors: usize,
     /// Loads that later requests will probably need. The request does not wait for them.
     pub(crate) prefetch: Vec<Load>,
     /// A task, and the tenant that its scope belongs to.
@@ -153,8 +155,21 @@ impl Planner<'_> {
         Ok(partition)
     }
 
-    /// Looks up a partition whose queue is known. Returns `None` if it was deleted.
+    /// Like [`Self::lookup_partition`], and loads the cursors of all groups.
     pub(crate) fn partition_in(&mut self, queue: QueueKey, id: i64) -> Plan<Option<PartitionRef>> {
+        let Some(partition) = self.lookup_partition(queue, id)? else {
+            return Ok(None);
+        };
+        self.require_all_cursors(partition)
+            .map(|()| Some(partition))
+    }
+
+    /// Looks up a partition whose queue is known. Returns `None` if it was deleted.
+    pub(super) fn lookup_partition(
+        &mut self,
+        queue: QueueKey,
+        id: i64,
+    ) -> Plan<Option<PartitionRef>> {
         self.batch.work += 1;
         let partition = PartitionRef { queue, id };
         let cached = self.cache.queue(queue);
@@ -166,6 +181,46 @@ impl Planner<'_> {
             return Ok(None);
         }
         self.load(Load::Partition(queue, PartitionLookup::Id(id)))
+    }
+
+    /// Must succeed before a cursor is read or moved. Expiry and the backlog count also depend on
+    /// the cursors of the other groups.
+    pub(crate) fn require_cursor(&mut self, cursor: CursorRef) -> Plan<CursorRef> {
+        let CursorRef {
+            partition,
+            group_id,
+        } = cursor;
+        if self.uses_expiry(partition) || self.cache.queue(partition.queue).backlog.is_some() {
+            self.require_all_cursors(partition)?;
+        } else if self
+            .cache
+            .partition(partition)
+            .find_cursor(group_id)
+            .is_none()
+        {
+            let read = CursorRead {
+                partition_id: partition.id,
+                group_id: Some(group_id),
+            };
+            return self.load(Load::Cursors(partition.queue, read));
+        }
+        Ok(cursor)
+    }
+
+    pub(super) fn require_all_cursors(&mut self, partition: PartitionRef) -> Plan<()> {
+        if self.cache.partition(partition).has_all_cursors {
+            return Ok(());
+        }
+        // The rest waits for a later attempt, so that other requests can use the workers.
+        if self.needs.cursors >= JOB_CURSORS_MAX {
+            return Err(Blocked);
+        }
+        self.needs.cursors += self.cache.queue(partition.queue).group_ids.len();
+        let read = CursorRead {
+            partition_id: partition.id,
+            group_id: None,
+        };
+        self.load(Load::Cursors(partition.queue, read))
     }
 
     /// The queue that a partition belongs to, in any tenant of this log group.
@@ -199,7 +254,23 @@ impl Planner<'_> {
             return Ok(None);
         };
         let queue = self.queue(&owner.name)?;
-        self.partition_in(queue, id)
+        self.lookup_partition(queue, id)
+    }
+
+    /// Looks up a group's cursor. Returns `None` if the group is not registered on the queue.
+    pub(crate) fn cursor_of(
+        &mut self,
+        partition: PartitionRef,
+        group: &str,
+    ) -> Plan<Option<CursorRef>> {
+        self.group(partition.queue, group)?
+            .map(|group_id| {
+                self.require_cursor(CursorRef {
+                    partition,
+                    group_id,
+                })
+            })
+            .transpose()
     }
 
     /// Looks up a cursor by ids. Returns `None` if its group or partition was deleted.
@@ -215,10 +286,27 @@ impl Planner<'_> {
             return Ok(None);
         };
         self.wait_for(self.locks.group_holder(self.tenant, name))?;
-        Ok(Some(CursorRef {
+        self.require_cursor(CursorRef {
             partition,
             group_id,
-        }))
+        })
+        .map(Some)
+    }
+
+    /// Prepares an admin operation. Returns an unused id if it may create a group or query.
+    pub(crate) fn prepare_scope(&mut self, scope: &Scope) -> Plan<Option<i64>> {
+        // With the partition's id, the invalidation can keep the group's ready set.
+        if let Scope::Cursors {
+            queue,
+            partition: Some(name),
+            ..
+        } = scope
+        {
+            let queue = self.queue(queue)?;
+            self.partition(queue, name)?;
+        }
+        let may_create = matches!(scope, Scope::Cursors { .. } | Scope::StreamQuery { .. });
+        Ok(may_create.then(|| self.cache.allocate_id()))
     }
 
     pub(crate) fn queue_scope(&self, queue: QueueKey) -> Scope {

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::batch::BATCH_EXPIRY_WORK;
 use super::planner::{Blocked, Plan, Planner};
 use super::read::Messages;
-use crate::durable::cache::{CursorRef, Load, QueueKey};
+use crate::durable::cache::{CursorRef, Load, PartitionRef, QueueKey};
 use crate::durable::storage::lease_id::{LeaseScope, new_lease_id};
 use crate::durable::storage::{
     BacklogScan, CursorState, LeasedCursor, PartitionLookup, SegmentRead,
@@ -182,7 +182,7 @@ impl Planner<'_> {
             }
             for id in candidates {
                 let is_ready = self
-                    .partition_in(queue, id)
+                    .lookup_partition(queue, id)
                     .and_then(|partition| match partition {
                         Some(partition) => self.select_or_skip(
                             CursorRef {
@@ -226,13 +226,23 @@ impl Planner<'_> {
             .take(PREFETCH_PARTITIONS)
             .collect::<Vec<_>>()
         {
-            let Some(partition) = self.cache.queue(queue).partitions.get(&id) else {
+            if !self.cache.queue(queue).partitions.contains_key(&id) {
                 self.needs
                     .prefetch
                     .push(Load::Partition(queue, PartitionLookup::Id(id)));
                 continue;
-            };
-            let Range { start, end } = partition.unconsumed(group_id);
+            }
+            let partition = PartitionRef { queue, id };
+            if self
+                .require_cursor(CursorRef {
+                    partition,
+                    group_id,
+                })
+                .is_err()
+            {
+                continue;
+            }
+            let Range { start, end } = self.cache.partition(partition).unconsumed(group_id);
             let end = end.min(start + offsets_left.min(PREFETCH_OFFSETS / 16));
             offsets_left -= end - start;
             if let Some(start) = self.cache.first_uncached(id, start..end) {
@@ -272,7 +282,7 @@ impl Planner<'_> {
         cursor: CursorRef,
         selection: &mut Selection,
     ) -> Plan<bool> {
-        let partition = cursor.partition;
+        let partition = self.require_cursor(cursor)?.partition;
         if self.is_withheld(cursor) {
             return Ok(false);
         }

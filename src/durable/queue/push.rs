@@ -297,6 +297,7 @@ impl Planner<'_> {
         record.created_us = record.created_us.max(cached.written_us);
         cached.written_us = record.created_us;
         cached.next_offset += 1;
+        cached.has_appends = true;
         queue.backlog = queue.backlog.map(|backlog| backlog + 1);
         self.batch.traffic.entry(queue.tenant).or_default().pushed += 1;
         if queue.options().dedup_window_s > 0 {

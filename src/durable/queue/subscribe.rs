@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::pop::Selection;
 use super::task::{Step, Task, TaskKind};
+use crate::durable::admin::Scope;
 use crate::durable::cache::{CursorRef, DiscoveryKey, Load, PartitionRef, QueueKey};
 use crate::durable::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
 use crate::durable::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
@@ -22,6 +23,24 @@ pub(crate) fn selector_of(tenant: TenantId, pop: &Pop) -> Option<Selector> {
     };
     let [namespace, task] = [namespace, task].map(|name| name.as_deref().unwrap_or(""));
     Some(Selector::new(tenant, namespace, task, &pop.group))
+}
+
+/// Stores a group with its start position in every partition.
+fn registration_task(group: NewGroup) -> Task {
+    let scope = Scope::Cursors {
+        queue: group.queue.name.clone(),
+        group: group.name.clone(),
+        partition: None,
+    };
+    Task::new(TaskKind::Write, scope, move |store| {
+        store.register_group(&group)?;
+        let group = group.clone();
+        Ok(Step::resume(move |cache, _| {
+            if group.start == StartPosition::New {
+                cache.note_group_at_end(&group);
+            }
+        }))
+    })
 }
 
 impl Planner<'_> {
@@ -70,15 +89,7 @@ impl Planner<'_> {
                 .map(|(&id, one)| (id, one.next_offset))
                 .collect(),
             StartPosition::New | StartPosition::At(_) => {
-                return self.spawn(Task::new(
-                    TaskKind::Write,
-                    self.queue_scope(key),
-                    move |store| {
-                        store
-                            .register_group(&group)
-                            .map(|()| Step::resume(|_, _| {}))
-                    },
-                ));
+                return self.spawn(registration_task(group));
             }
         };
         self.cache.insert_group(key, &group);

@@ -129,6 +129,7 @@ impl Locks {
         let queue_holder = match scope {
             Scope::None | Scope::DeadLetters => return None,
             Scope::Queue(queue)
+            | Scope::Cursors { queue, .. }
             | Scope::StreamQuery { source: queue, .. }
             | Scope::Group {
                 queue: Some(queue), ..
@@ -146,6 +147,7 @@ impl Locks {
         match scope {
             Scope::None | Scope::DeadLetters => {}
             Scope::Queue(queue)
+            | Scope::Cursors { queue, .. }
             | Scope::StreamQuery { source: queue, .. }
             | Scope::Group {
                 queue: Some(queue), ..

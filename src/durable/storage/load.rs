@@ -24,6 +24,8 @@ const DUE_TIMER_BYTES_MAX: i64 = 4 << 20;
 /// entries in the future, which each scan would otherwise read until they are vacuumed.
 const LOOKAHEAD_US: i64 = 10_000_000;
 const BACKLOG_PAGE_PARTITIONS: i64 = 2_048;
+/// With this many groups or fewer, a partition is read with its cursors to save pops a round trip.
+const FEW_GROUPS_MAX: i64 = 4;
 
 fn column<'a, K, V>(keys: &'a [K], value: impl Fn(&'a K) -> V) -> Vec<V> {
     keys.iter().map(value).collect()
@@ -78,8 +80,24 @@ impl Store for Storage {
         self.bulk(
             include_str!("sql/load/partitions.sql"),
             keys,
-            &[&ids, &names],
+            &[&ids, &names, &FEW_GROUPS_MAX],
             |_, rows| partition_of(&rows),
+        )
+    }
+
+    fn load_cursors(
+        &mut self,
+        reads: &[CursorRead],
+    ) -> Result<Vec<Vec<(i64, CursorState)>>, DbError> {
+        let params: Params<'_> = &[
+            &column(reads, |read| read.partition_id),
+            &column(reads, |read| read.group_id),
+        ];
+        self.bulk(
+            include_str!("sql/load/cursors.sql"),
+            reads,
+            params,
+            |_, rows| cursors_of(&rows),
         )
     }
 
@@ -357,10 +375,7 @@ fn queue_of(key: &QueueName, row: &Row) -> Result<QueueLoad, DbError> {
     Ok(load)
 }
 
-fn partition_of(rows: &[Row]) -> Result<Option<PartitionRow>, DbError> {
-    let Some(first) = rows.first() else {
-        return Ok(None);
-    };
+fn cursors_of(rows: &[Row]) -> Result<Vec<(i64, CursorState)>, DbError> {
     let mut cursors = Vec::new();
     for row in rows {
         let Some(group_id) = row.try_get("group_id")? else {
@@ -380,13 +395,22 @@ fn partition_of(rows: &[Row]) -> Result<Option<PartitionRow>, DbError> {
         };
         cursors.push((group_id, state));
     }
+    Ok(cursors)
+}
+
+fn partition_of(rows: &[Row]) -> Result<Option<PartitionRow>, DbError> {
+    let Some(first) = rows.first() else {
+        return Ok(None);
+    };
     Ok(Some(PartitionRow {
         id: first.try_get("id")?,
+        queue_id: first.try_get("queue_id")?,
         name: first.try_get::<_, &str>("name")?.into(),
         first_offset: first.try_get("first_offset")?,
         next_offset: first.try_get("next_offset")?,
         written_us: first.try_get("written_us")?,
-        cursors,
+        cursors: cursors_of(rows)?,
+        omits_cursors: first.try_get("omits_cursors")?,
         expired: ExpiredOffsets::from_row(first)?,
     }))
 }

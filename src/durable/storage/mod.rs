@@ -59,6 +59,12 @@ pub trait Store {
         keys: &[PartitionLookup],
     ) -> Result<Vec<Option<PartitionRow>>, DbError>;
 
+    /// Returns the stored cursors, with their group ids.
+    fn load_cursors(
+        &mut self,
+        reads: &[CursorRead],
+    ) -> Result<Vec<Vec<(i64, CursorState)>>, DbError>;
+
     fn find_partition_owners(&mut self, ids: &[i64]) -> Result<Vec<Option<QueueName>>, DbError>;
 
     /// Returns a bounded number of bytes, but at least one required segment.

@@ -132,6 +132,7 @@ pub enum PartitionLookup {
 #[derive(Clone, Debug, Default)]
 pub struct PartitionRow {
     pub id: i64,
+    pub queue_id: i64,
     pub name: Arc<str>,
     /// The oldest retained offset.
     pub first_offset: i64,
@@ -140,7 +141,16 @@ pub struct PartitionRow {
     pub written_us: i64,
     /// The stored cursors, with their group ids.
     pub cursors: Vec<(i64, CursorState)>,
+    /// The cursors were not read, because the queue has many groups.
+    pub omits_cursors: bool,
     pub expired: Option<Box<ExpiredOffsets>>,
+}
+
+/// Reads the cursor of one group in a partition, or those of all groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct CursorRead {
+    pub partition_id: i64,
+    pub group_id: Option<i64>,
 }
 
 #[derive(Clone, Debug)]

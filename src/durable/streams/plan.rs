@@ -189,12 +189,7 @@ impl Planner<'_> {
         };
         let group: Box<str> =
             group.map_or_else(|| format!("{STREAM_GROUP_PREFIX}{name}").into(), Into::into);
-        let cursor = self
-            .group(partition.queue, &group)?
-            .map(|group_id| CursorRef {
-                partition,
-                group_id,
-            });
+        let cursor = self.cursor_of(partition, &group)?;
         Ok(Some(Source {
             query_id,
             partition,

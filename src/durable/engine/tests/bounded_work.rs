@@ -1,6 +1,9 @@
 //! Large and cold data: the work is counted, and a bystander is served meanwhile.
 
+use super::failures::Lock;
 use super::*;
+use crate::durable::admin::Scope;
+use crate::durable::cache::JOB_CURSORS_MAX;
 
 const LARGE: usize = 100_000;
 
@@ -228,6 +231,130 @@ fn idle_state_adds_no_work() {
         (engine.work - before.0, engine.store.reads - before.1)
     };
     assert_eq!(work_beside(2), work_beside(500));
+}
+
+/// A pop that registers a group at the end of the queue.
+fn pop_from_end(group: &str) -> Pop {
+    Pop {
+        group: group.into(),
+        start: Some(StartPosition::New),
+        ..pop("q")
+    }
+}
+
+/// Returns an engine with 200 partitions, in which `g` and 199 other groups have consumed everything.
+fn with_idle_groups() -> Harness {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.fill(200, |n| format!("{n}/old"));
+    for group in (1..200).map(|n| n.to_string()).chain(["g".into()]) {
+        engine.pop(pop_from_end(&group));
+    }
+    engine
+}
+
+#[test]
+fn cursors_of_idle_groups_are_not_read() {
+    let mut engine = with_idle_groups();
+    engine.restart();
+    engine.fill(200, |n| format!("{n}/new"));
+    assert_eq!(engine.store.cursors_read, 0);
+    let leased = [engine.pop(pop("q")), engine.pop(pop("q"))].concat();
+    assert_eq!((leased.len(), engine.store.cursors_read), (200, 200));
+    engine.restart();
+    engine.start(Command::Ack(leased.iter().map(Message::ack).collect()));
+    assert_eq!(engine.store.cursors_read, 200);
+    engine.advance(LEASE_MS);
+    assert_eq!(engine.pop(pop("q")), NOTHING);
+}
+
+#[test]
+fn cursors_of_a_limited_queue_are_read_in_bounded_steps() {
+    let mut engine = with_idle_groups();
+    engine.configure(|options| options.max_size = Set(201));
+    engine.restart();
+    engine.fill(200, |n| format!("{n}/new"));
+    assert_eq!(engine.store.cursors_read, 0);
+    let leased = [engine.pop(pop("q")), engine.pop(pop("q"))].concat();
+    engine.restart();
+    engine.push("0/last");
+    let request = engine.submit(Command::Ack(leased.iter().map(Message::ack).collect()));
+    let mut total = 0;
+    while !engine.is_done(request) {
+        engine.step();
+        let read = std::mem::take(&mut engine.store.cursors_read);
+        assert!(read <= JOB_CURSORS_MAX + 200, "{read}");
+        total += read;
+    }
+    assert_eq!(total, 200 * 200);
+    assert!(
+        engine.call(push("0/excess")).is_err(),
+        "the idle groups have a backlog"
+    );
+}
+
+#[test]
+fn ready_sets_survive_unrelated_changes() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    let cursors = |group: &str, partition: Option<&str>| Scope::Cursors {
+        queue: "q".into(),
+        group: group.into(),
+        partition: partition.map(Into::into),
+    };
+    engine.fill(2_000, |n| format!("{n}/old"));
+    engine.restart();
+    assert_eq!(engine.pop(pop_from_end("g")), NOTHING);
+    // The leases need more deadlines than are kept exactly.
+    engine.fill(1_500, |n| format!("{n}/leased"));
+    let drain = |engine: &mut Harness| (0..20).map(|_| engine.pop(pop("q")).len()).sum::<usize>();
+    assert_eq!(drain(&mut engine), 1_500);
+    engine.push("1999/pending");
+    assert_eq!(engine.pop(pop_from_end("other")), NOTHING);
+    for scope in [
+        cursors("other", None),
+        Scope::Group {
+            name: "other".into(),
+            queue: None,
+        },
+        Scope::StreamQuery {
+            name: "query".into(),
+            source: "q".into(),
+        },
+    ] {
+        engine.start(Command::admin(Lock(scope)));
+    }
+    let seek = |engine: &mut Harness, name: &str, scope| {
+        let mut partitions = engine.store.partitions.values();
+        let id = partitions.find(|row| *row.name == *name).unwrap().id;
+        engine.store.cursors.retain(|key, _| key.0 != id);
+        engine.start(Command::admin(Lock(scope)));
+    };
+    seek(&mut engine, "1600", cursors("g", Some("1600")));
+    let consume = || Pop {
+        auto_ack: true,
+        ..pop("q")
+    };
+    assert_eq!(engine.pop(consume()), ["old", "pending"]);
+    engine.advance(LEASE_MS + 250);
+    assert_eq!(drain(&mut engine), 1_500);
+    assert_eq!(engine.store.pages_scanned, 0);
+
+    seek(&mut engine, "1700", cursors("g", None));
+    assert_eq!(engine.pop(consume()), ["old"]);
+}
+
+#[test]
+fn pop_takes_new_messages_before_the_scan_ends() {
+    let mut engine = Harness::new(AMPLE_BYTES);
+    engine.fill(5_000, |n| format!("{n}/old"));
+    engine.pop(pop_from_end("g"));
+    engine.restart();
+    engine.push("999/new");
+    assert_eq!(engine.pop(pop("q")), ["new"]);
+    assert!(
+        engine.store.pages_scanned <= 2,
+        "{}",
+        engine.store.pages_scanned
+    );
 }
 
 #[test]

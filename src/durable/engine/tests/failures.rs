@@ -3,6 +3,7 @@
 use super::*;
 use crate::api::JsonResponse;
 use crate::durable::admin::{AdminContext, AdminOp, Scope};
+use crate::durable::cache::Load;
 
 pub(super) fn statement_error(retryable: bool) -> Result<(), DbError> {
     Err(DbError::Statement {
@@ -224,10 +225,74 @@ fn load_that_overlaps_an_admin_write_is_repeated() {
 }
 
 #[test]
+fn cursor_load_that_overlaps_an_eviction_is_repeated() {
+    let mut engine = Harness::new(0);
+    let consume = |group: &str| Pop {
+        group: group.into(),
+        auto_ack: true,
+        ..pop("q/p")
+    };
+    engine.push("1");
+    engine.pop(consume("g"));
+    engine.pop(consume("other"));
+    engine.push("2");
+    engine.pop(consume("other"));
+    let cancelled = engine.submit(Command::Pop(Pop {
+        wait_ms: Some(1),
+        ..consume("g")
+    }));
+    (0..3).for_each(|_| _ = engine.step());
+    let stale = engine.jobs.pop_front().unwrap().run(Ok(&mut engine.store));
+    assert!(
+        matches!(&stale, FinishedJob::Load(job, _) if matches!(job.loads[0], Load::Cursors(..)))
+    );
+    engine.submit(Command::Cancel {
+        client: client(cancelled),
+    });
+
+    // With a TTL, the pop loads all cursors instead of waiting for its own.
+    engine.configure(|options| options.max_wait_s = Set(60));
+    assert_eq!(engine.pop(consume("g")), ["2"]);
+    engine.configure(|options| options.max_wait_s = Set(0));
+    engine.park(consume("other"));
+    engine.deliver(stale);
+    assert_eq!(engine.pop(consume("g")), NOTHING);
+}
+
+#[test]
+fn partition_of_an_expired_queue_does_not_join_its_successor() {
+    for is_ack in [true, false] {
+        let mut engine = Harness::new(AMPLE_BYTES);
+        let lock = || Command::admin(Lock(Scope::Queue("q".into())));
+        engine.push("old");
+        let old = engine.pop(pop("q")).remove(0);
+        engine.restart();
+        engine.ack(old.ack());
+        // The partition's row stays, as it does for dead letters.
+        engine.store.queues.clear();
+        engine.store.groups.clear();
+        engine.start(lock());
+        engine.push("other/1");
+        engine.start(lock());
+        engine.start(match is_ack {
+            true => Command::Ack(vec![old.ack()]),
+            false => Command::Retention(RetentionStep::Idle(vec![old.retention_target(0)])),
+        });
+        assert_eq!(engine.push("2"), [queued(0)]);
+        engine.restart();
+        assert_eq!(engine.pop(pop("q")), ["1", "2"]);
+    }
+}
+
+#[test]
 fn admin_write_fails_with_the_commit_that_reserves_its_id() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.commit_hook = |_| statement_error(true);
-    let request = engine.start(Command::admin(Lock(Scope::Queue("q".into()))));
+    let request = engine.start(Command::admin(Lock(Scope::Cursors {
+        queue: "q".into(),
+        group: "g".into(),
+        partition: None,
+    })));
     assert!(matches!(
         engine.outcomes[&request].1,
         RequestOutcome::Failed(_)

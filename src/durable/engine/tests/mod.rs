@@ -100,6 +100,7 @@ impl Harness {
         self.jobs.clear();
         self.now_us += 20_000;
         (self.store.reads, self.store.bytes_read, self.batch_work_max) = (0, 0, 0);
+        (self.store.cursors_read, self.store.pages_scanned) = (0, 0);
     }
 
     fn submit(&mut self, command: Command) -> u64 {

@@ -89,6 +89,13 @@ fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
             5 if n % 4 == 0 => {
                 engine.submit(Command::admin(Lock(Scope::Queue("ns.0".into()))));
             }
+            5 if n % 4 == 1 => {
+                engine.submit(Command::admin(Lock(Scope::Cursors {
+                    queue: "ns.0".into(),
+                    group: ["g", "other"][n / 4 % 2].into(),
+                    partition: [None, Some("1".into())][n / 8 % 2].clone(),
+                })));
+            }
             6..12 => delayed.extend(
                 engine
                     .jobs

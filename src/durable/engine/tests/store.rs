@@ -25,7 +25,7 @@ pub(super) struct MemoryStore {
     pub(super) partitions: BTreeMap<i64, NewPartition>,
     partition_ids: BTreeMap<(i64, Arc<str>), i64>,
     /// By partition id and group id.
-    cursors: BTreeMap<(i64, i64), CursorState>,
+    pub(super) cursors: BTreeMap<(i64, i64), CursorState>,
     discoveries: BTreeMap<Selector, i64>,
     spool_positions: BTreeMap<Uuid, u64>,
     last_dead_letter_id: i64,
@@ -39,6 +39,8 @@ pub(super) struct MemoryStore {
     pub(super) bytes_read: usize,
     /// By `DueKind`, where the last scan started.
     pub(super) scanned_from_us: [i64; 5],
+    pub(super) cursors_read: usize,
+    pub(super) pages_scanned: usize,
 }
 
 impl MemoryStore {
@@ -150,16 +152,15 @@ impl MemoryStore {
         };
         Some(PartitionRow {
             id,
+            queue_id: self.partitions.get(&id)?.queue_id,
             expired: self.expired.get(&id).cloned().map(Box::new),
             name: self.partitions.get(&id)?.name.clone(),
             first_offset: segments().next().map_or(0, |row| row.base_offset),
             next_offset: segments().next_back().map_or(0, end_of),
             written_us: segments().next_back().map_or(0, |row| row.created_us),
-            cursors: self
-                .cursors
-                .range((id, 0)..(id + 1, 0))
-                .map(|(key, state)| (key.1, *state))
-                .collect(),
+            cursors: Vec::new(),
+            // Unlike PostgreSQL, even for one group, so that every test loads cursors on demand.
+            omits_cursors: !self.groups.is_empty(),
         })
     }
 
@@ -302,6 +303,17 @@ impl Store for MemoryStore {
         })
     }
 
+    fn load_cursors(&mut self, reads: &[CursorRead]) -> DbResult<Vec<Vec<(i64, CursorState)>>> {
+        let rows = self.each(reads, |store, read| {
+            let first = (read.partition_id, read.group_id.unwrap_or(0));
+            let last = (read.partition_id, read.group_id.unwrap_or(i64::MAX));
+            let cursors = store.cursors.range(first..=last);
+            Vec::from_iter(cursors.map(|(key, state)| (key.1, *state)))
+        })?;
+        self.cursors_read += rows.iter().map(Vec::len).sum::<usize>();
+        Ok(rows)
+    }
+
     fn find_partition_owners(&mut self, ids: &[i64]) -> DbResult<Vec<Option<QueueName>>> {
         self.each(ids, |store, id| {
             store.name_of(store.partitions.get(id)?.queue_id)
@@ -356,6 +368,7 @@ impl Store for MemoryStore {
     }
 
     fn scan_backlog(&mut self, scans: &[BacklogScan]) -> DbResult<Vec<BacklogPage>> {
+        self.pages_scanned += scans.len();
         self.each(scans, |store, scan| {
             let page = Vec::from_iter(
                 store

@@ -117,7 +117,11 @@ impl AdminOp for Seek {
     }
 
     fn scope(&self) -> Scope {
-        Scope::Queue((*self.queue).into())
+        Scope::Cursors {
+            queue: (*self.queue).into(),
+            group: (*self.group).into(),
+            partition: self.partition.as_deref().map(Into::into),
+        }
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {

@@ -16,9 +16,14 @@ WITH target AS MATERIALIZED (
              WHERE segment.partition_id = part.id ORDER BY segment.base_offset LIMIT 1
            ) END)
          ) END AS new_offset
-  FROM queen.durable_partition AS part
-  WHERE part.queue_id = (SELECT id FROM queen.durable_queue WHERE tenant = $1 AND name = $3)
-    AND ($4::text IS NULL OR part.name = $4)
+  FROM (SELECT id FROM queen.durable_queue WHERE tenant = $1 AND name = $3) AS owner
+  CROSS JOIN LATERAL (
+    -- With OR instead of UNION, the generic plan would read every partition to find one.
+    SELECT * FROM queen.durable_partition WHERE queue_id = owner.id AND $4::text IS NULL
+    UNION ALL
+    SELECT * FROM queen.durable_partition WHERE queue_id = owner.id AND name = $4
+    OFFSET 0
+  ) AS part
 ), existing_group AS (
   SELECT id FROM queen.durable_group WHERE tenant = $1 AND queue = $3 AND name = $2
 ), new_group AS (

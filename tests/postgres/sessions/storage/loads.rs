@@ -52,6 +52,28 @@ fn lookups_return_one_result_per_key() {
 }
 
 #[test]
+fn cursors_of_many_groups_are_read_separately() {
+    let (mut fixture, ids) = Fixture::with_partitions(1);
+    fixture.append(ids[0], 3);
+    let mut cursors = Vec::new();
+    for count in 1..=6 {
+        let group_id = fixture.register(QUEUE, &count.to_string(), StartPosition::New);
+        cursors.push((group_id, cursor_at(3)));
+        let row = fixture.partition(ids[0]);
+        assert_eq!((row.queue_id, row.omits_cursors), (QUEUE_ID, count > 4));
+        assert_eq!(row.cursors.len(), if count > 4 { 0 } else { count });
+    }
+    let unread = fixture.register(QUEUE, "unread", StartPosition::All);
+    let reads = [Some(cursors[1].0), Some(unread), None].map(|group_id| CursorRead {
+        partition_id: ids[0],
+        group_id,
+    });
+    let mut rows = fixture.storage.load_cursors(&reads).unwrap();
+    rows[2].sort_by_key(|cursor| cursor.0);
+    assert_eq!(rows, [vec![cursors[1]], vec![], cursors]);
+}
+
+#[test]
 fn reads_distinguish_retention_from_missing_rows() {
     let (mut fixture, ids) = Fixture::with_partitions(1);
     (0..5).for_each(|_| fixture.append(ids[0], 10));

@@ -94,6 +94,14 @@ fn check_plans(fixture: &mut Fixture, ids: &[i64], group_id: i64) {
         .unwrap();
     storage.load_queues(&[queue_name(QUEUE)]).unwrap();
     storage.find_partition_owners(ids).unwrap();
+    let reads = [Some(group_id), None].map(|group_id| CursorRead {
+        partition_id: ids[0],
+        group_id,
+    });
+    storage.load_cursors(&reads).unwrap();
+    storage
+        .load_partitions(&[PartitionLookup::Id(ids[0])])
+        .unwrap();
     storage
         .read_segments(&[SegmentRead::exact(ids[0], end..end + 2)])
         .unwrap();

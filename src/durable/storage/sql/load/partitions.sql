@@ -1,10 +1,11 @@
 -- Partitions by id (name is NULL) or by queue id and name; one row per stored cursor.
+-- The cursors are omitted if the queue has more than $3 groups.
 -- A partition's first and last offsets are read from the two ends of the segment index.
-SELECT key.n, p.id, p.name, p.expired_before, p.expired,
+SELECT key.n, p.id, p.queue_id, p.name, p.expired_before, p.expired,
   coalesce(oldest.base_offset, 0) AS first_offset,
   coalesce(newest.base_offset + newest.count, 0) AS next_offset,
   coalesce(newest.created_us, 0) AS written_us,
-  c.*
+  cardinality(groups.ids) > $3 AS omits_cursors, c.*
 FROM unnest($1::bigint[], $2::text[]) WITH ORDINALITY AS key (id, name, n)
 CROSS JOIN LATERAL (
   SELECT * FROM queen.durable_partition WHERE key.name IS NULL AND id = key.id
@@ -20,13 +21,20 @@ LEFT JOIN LATERAL (
   SELECT base_offset, count, created_us FROM queen.durable_segment
   WHERE partition_id = p.id ORDER BY base_offset DESC LIMIT 1
 ) AS newest ON true
+CROSS JOIN LATERAL (
+  SELECT ARRAY(
+    SELECT g.id
+    FROM (SELECT tenant, name FROM queen.durable_queue WHERE id = p.queue_id OFFSET 0) AS q
+    CROSS JOIN LATERAL (
+      SELECT id FROM queen.durable_group WHERE tenant = q.tenant AND queue = q.name LIMIT $3::bigint + 1
+    ) AS g
+  ) AS ids OFFSET 0
+) AS groups
 LEFT JOIN LATERAL (
   SELECT c.*
-  FROM (SELECT tenant, name FROM queen.durable_queue WHERE id = p.queue_id OFFSET 0) AS q
-  CROSS JOIN LATERAL (
-    SELECT id FROM queen.durable_group WHERE tenant = q.tenant AND queue = q.name OFFSET 0
-  ) AS g
+  FROM unnest(groups.ids) AS g (id)
   CROSS JOIN LATERAL (
     SELECT * FROM queen.durable_cursor WHERE group_id = g.id AND partition_id = p.id OFFSET 0
   ) AS c
+  WHERE cardinality(groups.ids) <= $3 OFFSET 0
 ) AS c ON true

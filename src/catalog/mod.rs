@@ -98,6 +98,7 @@ impl<S: Shards> Catalog<S> {
     /// Runs until `exit` is closed.
     pub fn run(mut self, exit: &Receiver<()>) {
         while self.queue.wait(self.idle_time(), exit) {
+            let sync_request = self.queue.sync_request.take();
             self.track_endpoint();
             if self.store.is_none() {
                 self.queue.expire_queued();
@@ -105,12 +106,13 @@ impl<S: Shards> Catalog<S> {
             }
             self.serve_queued();
             self.queue.flush();
-            if self.poll_at <= Instant::now() {
+            if sync_request.is_some() || self.poll_at <= Instant::now() {
                 if let Err(err) = self.sync().and_then(|()| self.remove_expired()) {
                     self.handle_error(err);
                 }
                 self.poll_at = Instant::now() + Duration::from_millis(POLL_MS);
             }
+            drop(sync_request);
             if self.maintenance_at <= Instant::now() {
                 self.maintain();
             }

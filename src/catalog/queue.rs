@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, select};
 
+use super::status::SyncRequest;
 use super::{CatalogStatus, GrantOp, PolicyChange, Shards};
 use crate::ephemeral::types::Configure;
 use crate::limits::{ENGINE_FLUSH_MS, ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
@@ -68,6 +69,7 @@ pub(super) struct CatalogQueue<S> {
     status: Arc<CatalogStatus>,
     has_unsent: bool,
     pub(super) shards: S,
+    pub(super) sync_request: Option<SyncRequest>,
     /// The error of the last connection attempt. While it is set, requests expire immediately.
     pub(super) unavailable: Option<String>,
     /// Switches in effect on this broker but not yet in the database; `true` means enabled.
@@ -86,6 +88,7 @@ impl<S: Shards> CatalogQueue<S> {
             status,
             has_unsent: false,
             shards,
+            sync_request: None,
             unavailable: None,
             unsaved_switches: BTreeMap::new(),
         }
@@ -106,6 +109,7 @@ impl<S: Shards> CatalogQueue<S> {
         };
         select! {
             recv(inbox) -> request => self.requests.extend(request),
+            recv(self.status.sync_requests.1) -> request => self.sync_request = request.ok(),
             recv(exit) -> _ => return false,
             default(timeout) => {}
         }

@@ -1,12 +1,29 @@
 //! The catalog's health and counters, readable from any thread.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender, bounded};
 
 use crate::postgres::ConnectionStatus;
+
+/// Dropped when the requested sync has ended.
+pub(super) type SyncRequest = Sender<()>;
+
+#[derive(Debug)]
+pub(super) struct SyncRequests(Sender<SyncRequest>, pub(super) Receiver<SyncRequest>);
+
+impl Default for SyncRequests {
+    fn default() -> SyncRequests {
+        let (sender, receiver) = bounded(1);
+        SyncRequests(sender, receiver)
+    }
+}
 
 #[derive(Debug, Default)]
 pub struct CatalogStatus {
     pub connection: ConnectionStatus,
+    pub(super) sync_requests: SyncRequests,
     mirrored: AtomicBool,
     transactions: AtomicU64,
     changes: AtomicU64,
@@ -16,6 +33,14 @@ impl CatalogStatus {
     /// Whether the catalog has been loaded at least once.
     pub fn is_loaded(&self) -> bool {
         self.connection.connects() > 0
+    }
+
+    /// Brings the next poll forward, and waits up to `timeout` until it has been applied.
+    pub fn sync(&self, timeout: Duration) {
+        let (request, done) = bounded(0);
+        if self.connection.get().connected && self.sync_requests.0.try_send(request).is_ok() {
+            let _ = done.recv_timeout(timeout);
+        }
     }
 
     /// Whether this broker's pause switches are known to match the database.

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 
 use super::frame::{self, Decoder, Frame, PeerRequest};
-use super::handshake::Secret;
 use super::link::{CHUNK_BYTES, SILENCE_TIMEOUT};
 use super::view::{Member, View};
 use super::{CONNECT_TIMEOUT, Cluster, NO_LEADER, handshake};
@@ -21,10 +20,10 @@ impl Cluster {
     /// No other broker leads, or it did not respond. The request may have been executed.
     pub fn call_leader(&self, log_group: LogGroup, payload: Bytes) -> io::Result<Bytes> {
         let state = self.state().clone();
-        let (leader, secret) = state
+        let (leader, view) = state
             .remote_leader(log_group)
             .ok_or_else(|| io::Error::other(NO_LEADER))?;
-        let mut stream = handshake::dial(leader, secret, CONNECT_TIMEOUT)?;
+        let mut stream = handshake::dial(leader, view, CONNECT_TIMEOUT)?;
         stream.socket.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         stream.socket.set_write_timeout(Some(SILENCE_TIMEOUT))?;
         let request = PeerRequest {
@@ -41,8 +40,8 @@ impl Cluster {
 }
 
 /// Returns the view that `peer` has adopted, without the secret.
-pub(super) fn fetch_view(peer: &Member, secret: &Secret, timeout: Duration) -> io::Result<View> {
-    let mut stream = handshake::dial(peer, secret, timeout)?;
+pub(super) fn fetch_view(peer: &Member, current: &View, timeout: Duration) -> io::Result<View> {
+    let mut stream = handshake::dial(peer, current, timeout)?;
     stream.socket.set_read_timeout(Some(timeout))?;
     let json = call(&mut stream, &Frame::GetView, timeout)?;
     Ok(serde_json::from_slice(&json)?)

@@ -3,15 +3,19 @@
 //! A broker cannot refuse a response to a request that it forwarded, because the request has been
 //! executed. A large response therefore stays charged to its sender until the receiver has room for
 //! another one and returns a [`Frame::Credit`]. Until then, the sender admits less.
+//!
+//! The receiver's own responses to peers do not count against that room. Otherwise two brokers could
+//! each wait for the other's credit.
 
 use hashbrown::HashMap;
 
 use super::frame::Frame;
 use crate::limits::UNBUDGETED_BYTES;
-use crate::types::{BufferBudget, Charge};
+use crate::types::{BufferBudget, Charge, PeerSlot};
 
 pub(super) struct Credits {
     budget: BufferBudget,
+    peer: PeerSlot,
     /// Sent responses, by request id.
     awaited: HashMap<u64, Charge>,
     /// Request ids and sizes of received responses.
@@ -19,9 +23,10 @@ pub(super) struct Credits {
 }
 
 impl Credits {
-    pub(super) fn new(budget: BufferBudget) -> Credits {
+    pub(super) fn new(budget: BufferBudget, peer: PeerSlot) -> Credits {
         Credits {
             budget,
+            peer,
             awaited: HashMap::new(),
             owed: Vec::new(),
         }
@@ -29,7 +34,8 @@ impl Credits {
 
     pub(super) fn on_send(&mut self, frame: &Frame) {
         if let Some((id, bytes)) = large_response(frame) {
-            self.awaited.insert(id, self.budget.charge(bytes));
+            self.awaited
+                .insert(id, self.budget.charge_for(Some(self.peer), bytes));
         }
     }
 
@@ -44,7 +50,7 @@ impl Credits {
     pub(super) fn take_due(&mut self) -> Vec<Frame> {
         let due = self
             .owed
-            .extract_if(.., |(_, bytes)| self.budget.allows(*bytes));
+            .extract_if(.., |(_, bytes)| self.budget.allows_ignoring_peers(*bytes));
         due.map(|(id, _)| Frame::Credit { id }).collect()
     }
 }
@@ -55,5 +61,36 @@ fn large_response(frame: &Frame) -> Option<(u64, usize)> {
             Some((*id, response.http.len()))
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::PeerResponse;
+
+    #[test]
+    fn only_responses_to_clients_delay_credits() {
+        for bytes in [100_000, 2 << 20] {
+            let response = PeerResponse {
+                http: vec![0; bytes].into(),
+                lease_id: None,
+            };
+            let frame = |id| Frame::Response {
+                id,
+                response: response.clone(),
+            };
+            let budget = BufferBudget::new(1 << 20);
+            let [mut inbound, mut outbound] =
+                [1, 2].map(|member| Credits::new(budget.clone(), PeerSlot::of(member)));
+            (0..20).for_each(|id| inbound.on_send(&frame(id)));
+            assert!(!budget.allows(bytes));
+
+            let for_client = budget.charge(2 << 20);
+            outbound.on_receive(&frame(7));
+            assert_eq!(outbound.take_due(), []);
+            drop(for_client);
+            assert_eq!(outbound.take_due(), [Frame::Credit { id: 7 }]);
+        }
     }
 }

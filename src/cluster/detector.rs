@@ -2,7 +2,8 @@
 //!
 //! A member has failed if this broker has watched its counter stand still for a full timeout. Only
 //! the local monotonic clock is used, so steps of the database clock have no effect. An
-//! interruption restarts the observation, because the others may have been interrupted too.
+//! interruption restarts the observation, because the others may have been interrupted too. They
+//! get additional time to reconnect, until their counters advance again.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -17,15 +18,27 @@ pub(super) struct FailureDetector {
     /// When each pair of incarnation and counter value was first seen.
     first_seen: HashMap<(String, i64), Instant>,
     observed_at: Option<Instant>,
+    /// The first observation after the latest interruption.
+    resumed_at: Option<Instant>,
 }
 
 impl FailureDetector {
     /// Records the heartbeat counter of every incarnation and returns those that have failed.
-    pub(super) fn observe(&mut self, counters: &[(String, i64)], now: Instant) -> Vec<String> {
+    pub(super) fn observe(
+        &mut self,
+        counters: &[(String, i64)],
+        reconnect_cycle: Duration,
+        now: Instant,
+    ) -> Vec<String> {
         let previous = self.observed_at.replace(now);
         if previous.is_some_and(|previous| now - previous > OBSERVATION_GAP_MAX) {
             self.reset();
         }
+        let resumed_at = *self.resumed_at.get_or_insert(now);
+        let timeout = |since| match since == resumed_at {
+            true => FAILURE_TIMEOUT + reconnect_cycle,
+            false => FAILURE_TIMEOUT,
+        };
         self.first_seen = counters
             .iter()
             .map(|counter| {
@@ -37,13 +50,14 @@ impl FailureDetector {
             .collect();
         self.first_seen
             .iter()
-            .filter(|&(_, &since)| now - since >= FAILURE_TIMEOUT)
+            .filter(|&(_, &since)| now - since >= timeout(since))
             .map(|((incarnation, _), _)| incarnation.clone())
             .collect()
     }
 
     pub(super) fn reset(&mut self) {
         self.first_seen.clear();
+        self.resumed_at = None;
     }
 }
 
@@ -51,22 +65,28 @@ impl FailureDetector {
 mod tests {
     use super::*;
 
-    /// Observes a live and a frozen member at the given seconds. Returns when the latter fails.
-    fn detection_time(mut seconds: impl Iterator<Item = u64>) -> Option<u64> {
+    const RECONNECT_CYCLE: Duration = Duration::from_secs(8);
+
+    /// Observes a live member and one that freezes at `frozen_at`, at the given seconds. Returns when
+    /// the latter fails.
+    fn detection_time(frozen_at: u64, mut seconds: impl Iterator<Item = u64>) -> Option<u64> {
         let (mut detector, start) = (FailureDetector::default(), Instant::now());
         seconds.find(|&second| {
-            let counters = [("live".into(), second as i64), ("frozen".into(), 0)];
-            detector.observe(&counters, start + Duration::from_secs(second)) == ["frozen"]
+            let counters = [("live", second), ("frozen", second.min(frozen_at))]
+                .map(|(name, counter)| (name.into(), counter as i64));
+            let now = start + Duration::from_secs(second);
+            detector.observe(&counters, RECONNECT_CYCLE, now) == ["frozen"]
         })
     }
 
     #[test]
     fn unchanged_counter_fails_after_the_timeout() {
-        assert_eq!(detection_time(0..20), Some(5));
+        assert_eq!(detection_time(1, 0..20), Some(6));
     }
 
     #[test]
-    fn pause_restarts_the_timeout() {
-        assert_eq!(detection_time((0..4).chain(60..80)), Some(65));
+    fn pause_restarts_the_timeout_and_allows_for_a_reconnect() {
+        assert_eq!(detection_time(1, (0..4).chain(60..80)), Some(73));
+        assert_eq!(detection_time(61, (0..4).chain(60..80)), Some(66));
     }
 }

@@ -252,12 +252,11 @@ impl Forwarder {
     }
 
     async fn dial(self: Rc<Self>, state: Arc<State>) {
-        let (leader, secret) = state
+        let (leader, view) = state
             .remote_leader(self.log_group)
             .expect("checked by the caller");
         let next_attempt = runtime::now().after_ms(RECONNECT_INTERVAL_MS);
-        let result =
-            Outbound::connect(leader.clone(), secret.clone(), self.host.response_budget()).await;
+        let result = Outbound::connect(leader.clone(), Arc::clone(view), self.host.budgets()).await;
         self.connection.borrow_mut().error = result.as_ref().err().map(|error| {
             format!(
                 "the leader at {} is unreachable: {error}; check the network and the leader's \

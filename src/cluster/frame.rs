@@ -26,6 +26,8 @@ const PING: u8 = 7;
 const FRAGMENT: u8 = 8;
 const DELIVERED: u8 = 9;
 const GET_VIEW: u8 = 10;
+const HALF_CLOSE: u8 = 11;
+const ANNOUNCE: u8 = 12;
 
 /// The broker that opened the connection sends the requests and chooses their ids.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +40,10 @@ pub(super) enum Frame {
         id: u64,
         response: PeerResponse,
     },
+    /// A large response with messages follows. This frame overtakes other large frames.
+    Announce {
+        id: u64,
+    },
     /// The request was not executed, because the receiver is stopping, or is not the leader or owner.
     /// Also confirms a [`Frame::Cancel`] that arrived before the response was sent.
     Rejected {
@@ -49,6 +55,10 @@ pub(super) enum Frame {
     },
     /// The client has disconnected. A response may already be on its way.
     Cancel {
+        id: u64,
+    },
+    /// The client has closed its sending side, so its pop must not wait for messages.
+    HalfClose {
         id: u64,
     },
     /// The response that carried this lease did not reach the client.
@@ -127,6 +137,14 @@ impl Frame {
                 out.put_u8(CANCEL);
                 out.put_u64(*id);
             }
+            Frame::HalfClose { id } => {
+                out.put_u8(HALF_CLOSE);
+                out.put_u64(*id);
+            }
+            Frame::Announce { id } => {
+                out.put_u8(ANNOUNCE);
+                out.put_u64(*id);
+            }
             Frame::Release { lease_id } => {
                 out.put_u8(RELEASE);
                 out.put_u128(lease_id.as_u128());
@@ -166,6 +184,12 @@ impl Frame {
                 id: bytes.try_get_u64()?,
             },
             CANCEL => Frame::Cancel {
+                id: bytes.try_get_u64()?,
+            },
+            HALF_CLOSE => Frame::HalfClose {
+                id: bytes.try_get_u64()?,
+            },
+            ANNOUNCE => Frame::Announce {
                 id: bytes.try_get_u64()?,
             },
             RELEASE => Frame::Release {
@@ -280,6 +304,8 @@ mod tests {
             Frame::Rejected { id: 4 },
             Frame::Cancel { id: 5 },
             Frame::Credit { id: 6 },
+            Frame::HalfClose { id: 7 },
+            Frame::Announce { id: 8 },
             Frame::Release { lease_id },
             Frame::GoAway,
             Frame::Ping,
@@ -311,7 +337,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_frames_never_panic(frames in vec(vec(0..10u8, 0..40), 0..8)) {
+        fn arbitrary_frames_never_panic(frames in vec(vec(0..=ANNOUNCE, 0..40), 0..8)) {
             let mut decoder = Decoder::default();
             for frame in frames {
                 let mut input = BytesMut::new();

@@ -22,10 +22,11 @@ use bytes::BytesMut;
 use ring::hmac;
 use ring::rand::{self, SystemRandom};
 
-use super::view::Member;
+use super::view::{Member, View};
 use crate::http::Head;
 use crate::runtime::{BlockingStream, Stream};
 use crate::tls;
+use crate::types::{MemberNumber, PeerSlot};
 
 /// The route on which a broker accepts peer links.
 pub const PEER_PATH: &str = "/internal/v1/peer";
@@ -34,6 +35,8 @@ pub const PEER_PATH: &str = "/internal/v1/peer";
 pub(super) const TLS_PREFIX: &str = "https://";
 
 const HEADER: &str = "x-queen-peer";
+/// The dialer's member number, which selects its share of the response budget.
+const MEMBER_HEADER: &str = "x-queen-member";
 const PROTOCOL: &str = "queen-peer/1";
 const SWITCHING_PROTOCOLS: &[u8] =
     b"HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: queen-peer/1\r\n\r\n";
@@ -62,13 +65,15 @@ pub struct Handshake {
     key: hmac::Key,
     /// The protocol, the listener's incarnation and the nonces so far.
     transcript: Vec<u8>,
+    pub(super) dialer: PeerSlot,
 }
 
 impl Handshake {
-    fn new(secret: &Secret, listener: &str, nonce: &[u8]) -> Handshake {
+    fn new(secret: &Secret, listener: &str, dialer: MemberNumber, nonce: &[u8]) -> Handshake {
         Handshake {
             key: hmac::Key::new(hmac::HMAC_SHA256, &secret.0),
             transcript: [format!(" {PROTOCOL} {listener} ").as_bytes(), nonce].concat(),
+            dialer: PeerSlot::of(dialer),
         }
     }
 
@@ -98,7 +103,10 @@ impl Handshake {
             .map(parse_hex)
             .collect::<Option<_>>()?;
         let (nonce, mac) = hello.split_at_checked(NONCE_BYTES)?;
-        let handshake = Handshake::new(secret, incarnation, nonce);
+        let dialer = head
+            .field(MEMBER_HEADER)
+            .and_then(|text| str::from_utf8(text).ok()?.parse().ok());
+        let handshake = Handshake::new(secret, incarnation, dialer.unwrap_or_default(), nonce);
         handshake.verify("hello", mac).ok()?;
         Some(handshake)
     }
@@ -127,11 +135,7 @@ impl Handshake {
 }
 
 /// Connects to `peer` and runs the dialer's side. Blocks for up to `timeout` per step.
-pub(super) fn dial(
-    peer: &Member,
-    secret: &Secret,
-    timeout: Duration,
-) -> io::Result<BlockingStream> {
+pub(super) fn dial(peer: &Member, view: &View, timeout: Duration) -> io::Result<BlockingStream> {
     let tls_address = peer.address.strip_prefix(TLS_PREFIX);
     let address = tls_address.unwrap_or(&peer.address);
     let socket = connect(address, timeout)?;
@@ -143,12 +147,13 @@ pub(super) fn dial(
     let mut stream = BlockingStream { socket, tls };
 
     let nonce = random::<NONCE_BYTES>();
-    let mut handshake = Handshake::new(secret, &peer.incarnation, &nonce);
+    let member = view.placement.local.unwrap_or_default();
+    let mut handshake = Handshake::new(&view.secret, &peer.incarnation, member, &nonce);
     let hello = [&nonce, handshake.sign("hello").as_ref()].concat();
     let hello: String = hello.iter().map(|byte| format!("{byte:02x}")).collect();
     let request = format!(
         "GET {PEER_PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {PROTOCOL}\r\n\
-         {HEADER}: {hello}\r\n\r\n"
+         {HEADER}: {hello}\r\n{MEMBER_HEADER}: {member}\r\n\r\n"
     );
     stream.write_all(request.as_bytes())?;
 

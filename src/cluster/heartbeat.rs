@@ -197,7 +197,11 @@ impl Heartbeat {
                 store.join(&self.advertised_address(options))?;
                 continue;
             };
-            let mut failed = self.detector.observe(&snapshot.counters, Instant::now());
+            let mut failed = self.detector.observe(
+                &snapshot.counters,
+                options.reconnect_cycle(),
+                Instant::now(),
+            );
             failed.extend(crashed_members(&snapshot));
             if !failed.is_empty() {
                 tracing::info!(?failed, "evicting brokers that stopped sending heartbeats");
@@ -231,7 +235,7 @@ impl Heartbeat {
         let is_local = |member: &&Member| member.incarnation == self.config.cluster.incarnation;
         let peers = Vec::from_iter(current.members.iter().filter(|member| !is_local(member)));
         let peer = peers[self.peers_asked.checked_rem(peers.len())?];
-        let result = blocking::fetch_view(peer, &current.secret, PROBE_TIMEOUT);
+        let result = blocking::fetch_view(peer, current, PROBE_TIMEOUT);
         self.asked_peer_at = Instant::now();
         self.peers_asked += 1;
 
@@ -292,7 +296,7 @@ impl Heartbeat {
             Some(_) if !snapshot.leaders[&log_group].can_lead => true,
             // A restart of PostgreSQL also disconnects a live leader.
             Some(leader) if snapshot.disconnected.contains(leader) => {
-                handshake::dial(leader, &snapshot.view.secret, PROBE_TIMEOUT).is_err()
+                handshake::dial(leader, &snapshot.view, PROBE_TIMEOUT).is_err()
             }
             Some(_) => false,
         }

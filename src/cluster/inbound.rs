@@ -10,11 +10,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::frame::{self, Frame, PeerRequest, PeerResponse};
-use super::link::Link;
+use super::link::{CHUNK_BYTES, Link};
 use super::{Cluster, ForwardError, Handshake, Host};
 use crate::runtime::{self, Stream};
 use crate::types::RequestId;
@@ -30,13 +30,14 @@ pub struct Inbound {
     host: Rc<dyn Host>,
     /// Keyed by the `generation` of their request ids.
     peers: RefCell<HashMap<u64, Rc<Peer>>>,
-    next_generation: Cell<u64>,
+    next_link: Cell<u64>,
     stopping: Cell<bool>,
 }
 
 struct Peer {
     link: Rc<Link>,
-    in_flight: RefCell<HashSet<u64>>,
+    /// By request id: whether the client has half-closed its connection.
+    in_flight: RefCell<HashMap<u64, bool>>,
     /// By client connection: a request that another thread is decoding, and those that follow it.
     backlogs: RefCell<HashMap<u32, VecDeque<(RequestId, PeerRequest)>>>,
     /// Requeues ephemeral messages that the peer has not confirmed yet.
@@ -56,13 +57,16 @@ impl Peer {
     async fn execute_backlog(self: Rc<Self>, connection: u32, host: Rc<dyn Host>) {
         let next = || self.backlogs.borrow_mut().get_mut(&connection)?.pop_front();
         while let Some((request_id, request)) = next() {
-            let is_awaited = || self.in_flight.borrow().contains(&request_id.request);
+            let is_awaited = || self.in_flight.borrow().contains_key(&request_id.request);
             let decoded = match host.prepare(&request) {
                 Some(preparation) if is_awaited() => preparation.await,
                 _ => None,
             };
             if is_awaited() {
                 host.execute(request_id, &request, decoded);
+            }
+            if self.in_flight.borrow().get(&request_id.request) == Some(&true) {
+                host.on_half_close(request_id);
             }
         }
         self.backlogs.borrow_mut().remove(&connection);
@@ -76,7 +80,7 @@ impl Inbound {
             cluster,
             host,
             peers: RefCell::default(),
-            next_generation: Cell::new(0),
+            next_link: Cell::new(0),
             stopping: Cell::new(false),
         })
     }
@@ -135,9 +139,19 @@ impl Inbound {
 
     fn complete(&self, request_id: RequestId, frame: &Frame) -> bool {
         if let Some(peer) = self.peers.borrow().get(&request_id.generation)
-            && peer.in_flight.borrow_mut().remove(&request_id.request)
+            && peer
+                .in_flight
+                .borrow_mut()
+                .remove(&request_id.request)
+                .is_some()
             && peer.link.is_open()
         {
+            if let Frame::Response { id, response } = frame
+                && response.lease_id.is_some()
+                && response.http.len() > CHUNK_BYTES
+            {
+                peer.link.send(&Frame::Announce { id: *id });
+            }
             peer.link.send(frame);
             return true;
         }
@@ -145,10 +159,11 @@ impl Inbound {
     }
 
     async fn serve(&self, socket: Stream, handshake: Handshake) -> io::Result<()> {
-        let link = Link::new(socket, self.host.response_budget())?;
+        let dialer = handshake.dialer;
+        let link = Link::new(socket, self.host.budgets(), dialer)?;
         handshake.accept(link.stream()).await?;
         let peer = Peer::new(link);
-        let generation = self.next_generation.replace(self.next_generation.get() + 1);
+        let generation = dialer.link_generation(self.next_link.replace(self.next_link.get() + 1));
         self.peers.borrow_mut().insert(generation, Rc::clone(&peer));
         if self.stopping.get() {
             peer.link.send(&Frame::GoAway);
@@ -161,7 +176,7 @@ impl Inbound {
         tracing::debug!(reason, "inbound peer link closed");
 
         self.peers.borrow_mut().remove(&generation);
-        for id in peer.in_flight.take() {
+        for id in peer.in_flight.take().into_keys() {
             self.host
                 .cancel(RequestId::forwarded(self.core, generation, id));
         }
@@ -197,7 +212,7 @@ impl Inbound {
         let request_id = |id| RequestId::forwarded(self.core, generation, id);
         match frame {
             Frame::Request { id, request } => {
-                if !peer.in_flight.borrow_mut().insert(id) {
+                if peer.in_flight.borrow_mut().insert(id, false).is_some() {
                     return Err(frame::protocol_error());
                 }
                 if self.stopping.get() {
@@ -211,10 +226,16 @@ impl Inbound {
                 }
             }
             Frame::Cancel { id } => {
-                if peer.in_flight.borrow_mut().remove(&id) {
+                if peer.in_flight.borrow_mut().remove(&id).is_some() {
                     self.host.cancel(request_id(id));
                     peer.link.send(&Frame::Rejected { id });
                 }
+            }
+            Frame::HalfClose { id } => {
+                if let Some(is_half_closed) = peer.in_flight.borrow_mut().get_mut(&id) {
+                    *is_half_closed = true;
+                }
+                self.host.on_half_close(request_id(id));
             }
             Frame::GetView => {
                 let json = serde_json::to_vec(&self.cluster.state().view.as_deref())?;
@@ -239,7 +260,7 @@ mod tests {
     use super::*;
     use crate::cluster::{Decoded, Preparation, SpoolState};
     use crate::runtime::{IoChoice, Notify};
-    use crate::types::{BufferBudget, LogGroup, LogGroups};
+    use crate::types::{BufferBudgets, LogGroup, LogGroups, PeerSlot};
 
     /// Decodes a request that has a payload until its connection's entry in `decoded` is notified.
     struct FakeHost {
@@ -273,12 +294,13 @@ mod tests {
         }
 
         fn cancel(&self, _: RequestId) {}
+        fn on_half_close(&self, _: RequestId) {}
         fn release(&self, _: Uuid) {}
         fn relay(&self, _: RequestId, _: PeerResponse) {}
         fn fail(&self, _: RequestId, _: &[u8], _: ForwardError) {}
 
-        fn response_budget(&self) -> BufferBudget {
-            BufferBudget::default()
+        fn budgets(&self) -> BufferBudgets {
+            BufferBudgets::default()
         }
 
         fn spool_state(&self, _: LogGroup, _: &[u64]) -> SpoolState {
@@ -298,7 +320,12 @@ mod tests {
             let cluster = Arc::new(Cluster::new(String::new(), LogGroups(1)));
             let inbound = Inbound::new(0, cluster, Rc::clone(&host) as _);
             let peer = Peer::new(
-                Link::new(Stream::from_std(socket).unwrap(), host.response_budget()).unwrap(),
+                Link::new(
+                    Stream::from_std(socket).unwrap(),
+                    host.budgets(),
+                    PeerSlot::of(1),
+                )
+                .unwrap(),
             );
             let receive = |id, connection, payload: &'static str| {
                 let request = PeerRequest {

@@ -16,12 +16,15 @@ use uuid::Uuid;
 use super::credits::Credits;
 use super::frame::{self, Decoder, Frame};
 use crate::runtime::{self, Notify, Stream};
-use crate::types::{BufferBudget, MonoTime};
+use crate::types::{BufferBudget, BufferBudgets, Charge, MonoTime, PeerSlot};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A link closes after this long without input.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A link without input for this long has missed a ping.
+const STALL_MS: u64 = PING_INTERVAL.as_millis() as u64 + 500;
 
 /// Size of reads and of fragments.
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
@@ -40,25 +43,34 @@ pub(super) struct Link {
     writer: Stream,
     queue: RefCell<SendQueue>,
     credits: RefCell<Credits>,
+    /// Counts the unsent requests on the links of all cores to this peer.
+    request_share: BufferBudget,
     wake_writer: Notify,
     /// Advanced per ping rather than by the clock, so a pause of this process does not count.
     silence: Cell<Duration>,
-    pub(super) last_input: Cell<MonoTime>,
+    last_input: Cell<MonoTime>,
     closes_after_flush: Cell<bool>,
     close_reason: RefCell<Option<String>>,
 }
 
 impl Link {
     /// Starts the silence timeout.
-    pub(super) fn new(stream: Stream, responses: BufferBudget) -> io::Result<Rc<Link>> {
+    pub(super) fn new(
+        stream: Stream,
+        budgets: BufferBudgets,
+        peer: PeerSlot,
+    ) -> io::Result<Rc<Link>> {
+        // Small frames cannot overtake the megabytes that a socket would otherwise buffer.
+        stream.limit_unsent(2 * CHUNK_BYTES as u32);
         let link = Rc::new(Link {
             reader: stream.try_clone()?,
             writer: stream,
             queue: RefCell::default(),
-            credits: RefCell::new(Credits::new(responses)),
+            credits: RefCell::new(Credits::new(budgets.responses, peer)),
+            request_share: budgets.requests.share(peer).clone(),
             wake_writer: Notify::new(),
             silence: Cell::default(),
-            last_input: Cell::default(),
+            last_input: Cell::new(runtime::now()),
             closes_after_flush: Cell::new(false),
             close_reason: RefCell::default(),
         });
@@ -85,7 +97,7 @@ impl Link {
 
     /// Queues a frame that leaves with the next other frame or ping.
     pub(super) fn send_later(&self, frame: &Frame) {
-        self.queue.borrow_mut().push(None, frame);
+        self.queue.borrow_mut().push(None, frame, Charge::NONE);
     }
 
     /// Queues a frame behind all earlier frames for the same client connection.
@@ -98,14 +110,27 @@ impl Link {
         if queue.bytes() > UNSENT_BYTES_MAX {
             self.close("the peer reads too slowly");
         }
-        queue.push(connection, frame);
+        let charge = match frame {
+            Frame::Request { request, .. } => self.request_share.charge(request.payload.len()),
+            _ => Charge::NONE,
+        };
+        queue.push(connection, frame, charge);
         self.credits.borrow_mut().on_send(frame);
         self.wake_writer.notify();
     }
 
     /// Whether to reject a request that would add a frame of `bytes`.
     pub(super) fn is_congested(&self, bytes: usize) -> bool {
-        self.queue.borrow().is_congested(bytes)
+        self.queue.borrow().is_congested(bytes) || !self.request_share.allows(bytes)
+    }
+
+    /// Whether a large frame for this client connection has not been written completely.
+    pub(super) fn is_sending(&self, connection: u32) -> bool {
+        self.queue.borrow().has_bulk(connection)
+    }
+
+    pub(super) fn is_stalled(&self, now: MonoTime) -> bool {
+        self.last_input.get().after_ms(STALL_MS) < now
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -219,6 +244,7 @@ impl Link {
 struct SendQueue {
     small: BytesMut,
     small_leases: Vec<Uuid>,
+    small_charges: Vec<Charge>,
     /// Large frames, and small ones that must not overtake them.
     bulk: VecDeque<BulkFrame>,
     bulk_bytes: usize,
@@ -228,6 +254,7 @@ struct BulkFrame {
     unsent: Chain<BytesMut, Bytes>,
     connection: Option<u32>,
     lease_id: Option<Uuid>,
+    _charge: Charge,
 }
 
 impl SendQueue {
@@ -244,13 +271,18 @@ impl SendQueue {
         lane_bytes > CONGESTED_BYTES || self.bytes() > SATURATED_BYTES
     }
 
-    fn push(&mut self, connection: Option<u32>, frame: &Frame) {
+    fn has_bulk(&self, connection: u32) -> bool {
+        self.bulk
+            .iter()
+            .any(|frame| frame.connection == Some(connection))
+    }
+
+    fn push(&mut self, connection: Option<u32>, frame: &Frame, charge: Charge) {
         let lease_id = match frame {
             Frame::Response { response, .. } => response.lease_id,
             _ => None,
         };
-        let follows_bulk =
-            connection.is_some() && self.bulk.iter().any(|frame| frame.connection == connection);
+        let follows_bulk = connection.is_some_and(|connection| self.has_bulk(connection));
         if frame.body().len() > CHUNK_BYTES || follows_bulk {
             let mut head = BytesMut::new();
             frame.encode_head(&mut head);
@@ -260,10 +292,13 @@ impl SendQueue {
                 unsent,
                 connection,
                 lease_id,
+                _charge: charge,
             });
         } else {
             frame.encode(&mut self.small);
             self.small_leases.extend(lease_id);
+            self.small_charges
+                .extend((charge.bytes() > 0).then_some(charge));
         }
     }
 
@@ -272,6 +307,7 @@ impl SendQueue {
         output.clear();
         mem::swap(output, &mut self.small);
         self.small_leases.clear();
+        self.small_charges.clear();
         let mut budget = CHUNK_BYTES;
         while budget > 0
             && let Some(BulkFrame { unsent, .. }) = self.bulk.front_mut()
@@ -301,7 +337,7 @@ mod tests {
         };
         let (frame, mut queue) = (Frame::Request { id: 1, request }, SendQueue::default());
         for rejects_small in [false, false, false, false, true] {
-            queue.push(Some(1), &frame);
+            queue.push(Some(1), &frame, Charge::NONE);
             assert!(queue.is_congested(CHUNK_BYTES + 1));
             assert_eq!(queue.is_congested(CHUNK_BYTES), rejects_small);
         }
@@ -318,10 +354,10 @@ mod tests {
         let (same, other) = (Frame::Cancel { id: 1 }, Frame::Cancel { id: 2 });
         let mut queue = SendQueue::default();
         let (mut input, mut output) = (BytesMut::new(), BytesMut::new());
-        queue.push(Some(1), &large);
+        queue.push(Some(1), &large, Charge::NONE);
         queue.next_write(&mut input);
-        queue.push(Some(1), &same);
-        queue.push(Some(2), &other);
+        queue.push(Some(1), &same, Charge::NONE);
+        queue.push(Some(2), &other, Charge::NONE);
         while queue.bytes() > 0 {
             queue.next_write(&mut output);
             input.extend_from_slice(&output);

@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::types::{BufferBudget, LogGroup, RequestId};
+use crate::types::{BufferBudgets, LogGroup, RequestId};
 
 pub use forwarder::{Forwarder, RequestKind};
 pub use frame::{PeerRequest, PeerResponse};
@@ -62,6 +62,9 @@ pub trait Host {
     /// Cancels a request passed to [`Self::execute`].
     fn cancel(&self, request_id: RequestId);
 
+    /// Keeps such a request from waiting for messages.
+    fn on_half_close(&self, request_id: RequestId);
+
     /// Releases, on this broker, a lease whose messages did not reach the client.
     fn release(&self, lease_id: Uuid);
 
@@ -71,7 +74,7 @@ pub trait Host {
     /// Responds with an error.
     fn fail(&self, request_id: RequestId, payload: &[u8], error: ForwardError);
 
-    fn response_budget(&self) -> BufferBudget;
+    fn budgets(&self) -> BufferBudgets;
 
     /// The state of the spool for a push to these partitions, which are hashes.
     fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState;

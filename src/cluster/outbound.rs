@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -11,14 +11,18 @@ use uuid::Uuid;
 
 use super::CONNECT_TIMEOUT;
 use super::frame::{self, Frame, PeerRequest, PeerResponse};
-use super::handshake::{self, Secret};
+use super::handshake;
 use super::link::Link;
-use super::view::Member;
+use super::view::{Member, View};
 use crate::runtime::{self, Notifier, WakeReceiver};
-use crate::types::{BufferBudget, MonoTime, RequestId};
+use crate::types::{BufferBudgets, MonoTime, PeerSlot, RequestId};
 
 /// How long a retired link waits for outstanding responses.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long long polls may overrun after messages have arrived for a cancelled one. If each retry
+/// were cancelled too, a slow link would deliver nothing.
+const OVERRUN_PERIOD_MS: u64 = 30_000;
 
 /// The result of sending a request.
 pub(super) enum ForwardOutcome {
@@ -63,6 +67,9 @@ pub(super) struct Outbound {
     in_flight: RefCell<HashMap<u64, RequestId>>,
     /// Unconfirmed cancellations. Each may still get a response with messages to release.
     cancelled: RefCell<HashSet<u64>>,
+    /// Requests whose large responses are on their way.
+    announced: RefCell<HashSet<u64>>,
+    may_overrun_until: Cell<MonoTime>,
     retired: Cell<bool>,
 }
 
@@ -70,8 +77,8 @@ impl Outbound {
     /// Connects to `peer`. Name resolution blocks, so dialing runs on a temporary thread.
     pub(super) async fn connect(
         peer: Member,
-        secret: Secret,
-        responses: BufferBudget,
+        view: Arc<View>,
+        budgets: BufferBudgets,
     ) -> io::Result<Rc<Outbound>> {
         let (notifier, socket) = Notifier::pair()?;
         let done = WakeReceiver::new(socket)?;
@@ -80,16 +87,18 @@ impl Outbound {
         thread::Builder::new()
             .name("peer-dial".into())
             .spawn(move || {
-                let _ = sender.send(handshake::dial(&target, &secret, CONNECT_TIMEOUT));
+                let _ = sender.send(handshake::dial(&target, &view, CONNECT_TIMEOUT));
                 notifier.wake();
             })?;
         done.wait().await?;
         let socket = result.try_recv().map_err(io::Error::other)??;
         Ok(Rc::new(Outbound {
+            link: Link::new(socket.into_stream()?, budgets, PeerSlot::of(peer.number))?,
             peer,
-            link: Link::new(socket.into_stream()?, responses)?,
             in_flight: RefCell::default(),
             cancelled: RefCell::default(),
+            announced: RefCell::default(),
+            may_overrun_until: Cell::default(),
             retired: Cell::new(false),
         }))
     }
@@ -122,8 +131,21 @@ impl Outbound {
         }
     }
 
-    pub(super) fn last_input(&self) -> MonoTime {
-        self.link.last_input.get()
+    pub(super) fn half_close(&self, id: u64) {
+        if let Some(request_id) = self.in_flight.borrow().get(&id) {
+            self.link
+                .send_ordered(request_id.connection, &Frame::HalfClose { id });
+        }
+    }
+
+    /// Whether to cancel a long poll that is overdue. While the peer is responsive, that requires that
+    /// the cancellation loses nothing and wastes no transfer.
+    pub(super) fn should_give_up(&self, id: u64, is_safe_to_cancel: bool, now: MonoTime) -> bool {
+        let expects_messages =
+            self.announced.borrow().contains(&id) || now < self.may_overrun_until.get();
+        let is_sent = |request_id: &RequestId| !self.link.is_sending(request_id.connection);
+        (self.link.is_stalled(now) || (is_safe_to_cancel && !expects_messages))
+            && self.in_flight.borrow().get(&id).is_some_and(is_sent)
     }
 
     pub(super) fn delivery(&self, lease_id: Uuid) -> RemoteDelivery {
@@ -169,7 +191,11 @@ impl Outbound {
         match frame {
             Frame::Response { id, response } => match (self.take(id), response.lease_id) {
                 (Some(request_id), _) => report(request_id, ForwardOutcome::Responded(response)),
-                (None, Some(lease_id)) => self.release(lease_id),
+                (None, Some(lease_id)) => {
+                    self.may_overrun_until
+                        .set(runtime::now().after_ms(OVERRUN_PERIOD_MS));
+                    self.release(lease_id);
+                }
                 (None, None) => {}
             },
             Frame::Rejected { id } => {
@@ -177,6 +203,7 @@ impl Outbound {
                     report(request_id, ForwardOutcome::Rejected);
                 }
             }
+            Frame::Announce { id } => drop(self.announced.borrow_mut().insert(id)),
             Frame::GoAway => self.retire(),
             _ => return Err(frame::protocol_error()),
         }
@@ -186,6 +213,7 @@ impl Outbound {
 
     fn take(&self, id: u64) -> Option<RequestId> {
         self.cancelled.borrow_mut().remove(&id);
+        self.announced.borrow_mut().remove(&id);
         self.in_flight.borrow_mut().remove(&id)
     }
 

@@ -1,7 +1,7 @@
 //! One core's links to all other members, which carry requests to the owners of ephemeral queues.
 //!
 //! A request is sent at most once. While its owner has no link it waits briefly, and follows the queue
-//! if that moves meanwhile. Later requests of the same connection wait behind it.
+//! if that moves meanwhile. Later requests of the same connection for the same owner wait behind it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -15,12 +15,13 @@ use hashbrown::{HashMap, HashSet};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::handshake::Secret;
 use super::outbound::{ForwardOutcome, Outbound, RemoteDelivery};
-use super::view::Member;
+use super::view::{Member, View};
 use super::{Cluster, Decoded, Host, PeerRequest};
 use crate::runtime::{self, Notify};
-use crate::types::{LogGroup, MemberNumber, MonoTime, PlacementKey, RequestId};
+use crate::types::{
+    Charge, LogGroup, MemberNumber, MonoTime, PeerSlot, Placement, PlacementKey, RequestId,
+};
 
 /// How long a request waits for a link. Covers the view change after a shutdown or a crash.
 const WAIT_TIMEOUT_MS: u64 = 1_500;
@@ -28,7 +29,7 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// An overdue long poll ends once its link has been silent for this long.
+/// A long poll is overdue this long after its deadline.
 const OVERDUE_GRACE_MS: u64 = 400;
 /// A core that has not run for this long may belong to an evicted broker.
 const PAUSE_MS: u64 = 3_000;
@@ -39,6 +40,7 @@ const REFRESH_TIMEOUT_MS: u64 = 1_000;
 pub trait OwnerHost: Host {
     /// Returns `None` if this broker owns the queue.
     fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber>;
+    fn placement(&self) -> Arc<Placement>;
     /// Takes over a request whose target is this broker.
     fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded);
     fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>);
@@ -76,6 +78,8 @@ pub struct OwnerRequest {
     pub received_at: MonoTime,
     /// The end of a long poll.
     pub deadline: Option<MonoTime>,
+    /// The request only leases messages, so cancelling it can lose neither them nor a result.
+    pub is_safe_to_cancel: bool,
 }
 
 /// A member as seen from this core.
@@ -117,12 +121,17 @@ enum Connection {
 struct InFlight {
     link: Rc<Outbound>,
     deadline: Option<MonoTime>,
+    is_safe_to_cancel: bool,
 }
 
 #[derive(Default)]
 struct Waiting {
     requests: Vec<OwnerRequest>,
-    client_connections: HashSet<u32>,
+    /// The owners that each client connection waits for. `None` is this broker.
+    owners: HashMap<u32, HashSet<Option<MemberNumber>>>,
+    /// The placement before any of these owners was determined.
+    placement: Arc<Placement>,
+    charges: Vec<Charge>,
     bytes: usize,
 }
 
@@ -164,14 +173,15 @@ impl Peers {
         self.has_waiting.get()
     }
 
-    /// Whether even a request for a local queue must go through [`Self::submit`].
-    pub fn must_wait(&self, client: RequestId, now: MonoTime) -> bool {
+    /// Whether a request for `owner`, where `None` is this broker, must wait in [`Self::submit`].
+    pub fn must_wait(&self, client: RequestId, owner: Option<MemberNumber>, now: MonoTime) -> bool {
+        let waiting = self.waiting.borrow();
+        // After a view change, an earlier request for the same queue may be listed under its old owner.
+        let follows = |owners: &HashSet<_>| {
+            owners.contains(&owner) || !Arc::ptr_eq(&waiting.placement, &self.host.placement())
+        };
         now > self.view_valid_until.get()
-            || self
-                .waiting
-                .borrow()
-                .client_connections
-                .contains(&client.connection)
+            || waiting.owners.get(&client.connection).is_some_and(follows)
     }
 
     /// Accepts a request, to be completed through the [`OwnerHost`].
@@ -180,16 +190,17 @@ impl Peers {
             id,
             client,
             deadline,
+            is_safe_to_cancel,
             ..
         } = request;
-        if self.must_wait(client, now) {
-            return self.wait(request, now);
-        }
         let member = match request.target {
             Target::Owner(key) => self.host.remote_owner(key),
             Target::Member(member) => Some(member),
             Target::Local => None,
         };
+        if self.must_wait(client, member, now) {
+            return self.wait(request, member, now);
+        }
         let waited_ms = now.since(request.received_at).as_millis() as u32;
         let for_peer = |payload| PeerRequest {
             payload,
@@ -200,7 +211,7 @@ impl Peers {
             None => self
                 .host
                 .execute_part(id, &for_peer(request.payload), request.decoded),
-            Some(None) => self.wait(request, now),
+            Some(None) => self.wait(request, member, now),
             Some(Some(link)) if link.is_congested(request.payload.len()) => {
                 self.host.on_error(id, PeerError::Overloaded)
             }
@@ -213,9 +224,14 @@ impl Peers {
                     },
                     for_peer(request.payload),
                 );
-                self.in_flight
-                    .borrow_mut()
-                    .insert(id, InFlight { link, deadline });
+                self.in_flight.borrow_mut().insert(
+                    id,
+                    InFlight {
+                        link,
+                        deadline,
+                        is_safe_to_cancel,
+                    },
+                );
                 self.deadlines
                     .borrow_mut()
                     .extend(deadline.map(|at| (at, id)));
@@ -227,11 +243,17 @@ impl Peers {
     pub fn cancel(&self, id: u64) {
         match self.take_in_flight(id) {
             Some(link) => link.cancel(id),
-            None => self
-                .waiting
-                .borrow_mut()
-                .requests
-                .retain(|request| request.id != id),
+            None => drop(self.remove_waiting(id)),
+        }
+    }
+
+    /// Keeps a long poll from waiting, at its owner or for a link.
+    pub fn half_close(&self, id: u64) {
+        if let Some(request) = self.in_flight.borrow().get(&id) {
+            return request.link.half_close(id);
+        }
+        if self.remove_waiting(id) {
+            self.host.on_error(id, PeerError::Unreachable);
         }
     }
 
@@ -289,7 +311,7 @@ impl Peers {
         }
     }
 
-    fn wait(&self, request: OwnerRequest, now: MonoTime) {
+    fn wait(&self, request: OwnerRequest, owner: Option<MemberNumber>, now: MonoTime) {
         if now
             >= request
                 .received_at
@@ -298,25 +320,43 @@ impl Peers {
         {
             return self.host.on_error(request.id, PeerError::Unreachable);
         }
-        if self.waiting.borrow().bytes > WAITING_BYTES_MAX {
+        let charge = owner.map_or(Some(Charge::NONE), |owner| {
+            let requests = self.host.budgets().requests;
+            requests
+                .share(PeerSlot::of(owner))
+                .try_charge(request.payload.len())
+        });
+        if charge.is_none() || self.waiting.borrow().bytes > WAITING_BYTES_MAX {
             return self.host.on_error(request.id, PeerError::Overloaded);
         }
         let mut waiting = self.waiting.borrow_mut();
         waiting.bytes += size_of::<OwnerRequest>() + request.payload.len();
-        waiting.client_connections.insert(request.client.connection);
+        waiting.charges.extend(charge);
+        waiting
+            .owners
+            .entry(request.client.connection)
+            .or_default()
+            .insert(owner);
         waiting.requests.push(request);
         self.has_waiting.set(true);
     }
 
+    fn remove_waiting(&self, id: u64) -> bool {
+        let requests = &mut self.waiting.borrow_mut().requests;
+        requests.extract_if(.., |request| request.id == id).count() > 0
+    }
+
     fn retry_waiting(&self) {
         self.has_waiting.set(false);
-        for request in self.waiting.take().requests {
+        let requests = self.waiting.take().requests;
+        self.waiting.borrow_mut().placement = self.host.placement();
+        for request in requests {
             self.submit(request, runtime::now());
         }
     }
 
     fn take_in_flight(&self, id: u64) -> Option<Rc<Outbound>> {
-        let InFlight { link, deadline } = self.in_flight.borrow_mut().remove(&id)?;
+        let InFlight { link, deadline, .. } = self.in_flight.borrow_mut().remove(&id)?;
         if let Some(at) = deadline {
             self.deadlines.borrow_mut().remove(&(at, id));
         }
@@ -349,7 +389,7 @@ impl Peers {
                 .try_insert(member.number, Connection::Dialing)
                 .is_ok()
             {
-                runtime::spawn(Rc::clone(self).stay_connected(member.clone(), view.secret.clone()));
+                runtime::spawn(Rc::clone(self).stay_connected(member.clone(), Arc::clone(&view)));
                 self.start_ticking.notify();
             }
         }
@@ -357,11 +397,10 @@ impl Peers {
     }
 
     /// Runs until the member is no longer an owner.
-    async fn stay_connected(self: Rc<Self>, member: Member, secret: Secret) {
+    async fn stay_connected(self: Rc<Self>, member: Member, view: Arc<View>) {
         while self.connections.borrow().contains_key(&member.number) {
             let result =
-                Outbound::connect(member.clone(), secret.clone(), self.host.response_budget())
-                    .await;
+                Outbound::connect(member.clone(), Arc::clone(&view), self.host.budgets()).await;
             match (
                 self.connections.borrow_mut().get_mut(&member.number),
                 &result,
@@ -421,21 +460,19 @@ impl Peers {
         }
     }
 
-    /// A link with recent input is exempt, because a large response may still be arriving.
     fn end_overdue_long_polls(&self, now: MonoTime) {
-        let is_silent = |&&(deadline, id): &&(MonoTime, u64)| {
-            self.in_flight.borrow()[&id]
-                .link
-                .last_input()
-                .max(deadline)
-                .after_ms(OVERDUE_GRACE_MS)
-                < now
+        let is_due = |&&(deadline, id): &&(MonoTime, u64)| {
+            let request = &self.in_flight.borrow()[&id];
+            deadline.after_ms(OVERDUE_GRACE_MS) < now
+                && request
+                    .link
+                    .should_give_up(id, request.is_safe_to_cancel, now)
         };
         let overdue = Vec::from_iter(
             self.deadlines
                 .borrow()
                 .range(..(now, 0))
-                .filter(is_silent)
+                .filter(is_due)
                 .copied(),
         );
         for (_, id) in overdue {

@@ -66,13 +66,13 @@ impl State {
         self.roles.get(log_group).copied().unwrap_or_default()
     }
 
-    /// The leader, if it is another broker, and the secret for connecting to it.
-    pub(super) fn remote_leader(&self, log_group: LogGroup) -> Option<(&Member, &Secret)> {
+    /// The leader, if it is another broker, and the view for connecting to it.
+    pub(super) fn remote_leader(&self, log_group: LogGroup) -> Option<(&Member, &Arc<View>)> {
         let view = self
             .view
             .as_ref()
             .filter(|_| self.role(log_group) == Role::Follower)?;
-        Some((view.leaders.get(&log_group)?, &view.secret))
+        Some((view.leaders.get(&log_group)?, view))
     }
 }
 

@@ -8,9 +8,17 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 
 use super::ConnectOptions;
+use super::connection::CONNECT_TIMEOUT_MS;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+impl ConnectOptions {
+    /// The longest time between two attempts at the same host, if no host responds.
+    pub(crate) fn reconnect_cycle(&self) -> Duration {
+        Duration::from_millis(CONNECT_TIMEOUT_MS * self.endpoints.len() as u64) + BACKOFF_MAX
+    }
+}
 
 /// The server that the engine is connected to. Other threads connect only while it is available,
 /// because the engine starts the embedded server and creates the schema.

@@ -26,6 +26,7 @@ pub(crate) const CANCEL_TIMEOUT_MS: u64 = 300;
 /// An authenticated connection.
 pub(crate) struct Connection {
     pub(crate) client: Client,
+    pub(super) endpoint: Endpoint,
     /// Drives the socket; its result is the reason the connection closed.
     pub(crate) io_task: JoinHandle<Result<(), Error>>,
     standby_wait_cancelled: Arc<AtomicBool>,
@@ -193,6 +194,7 @@ async fn try_connect(
     match connected.await {
         Ok(Ok((client, io_task))) => Ok(Connection {
             client,
+            endpoint: endpoint.clone(),
             io_task,
             standby_wait_cancelled,
             connector,

@@ -5,16 +5,21 @@
 
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::connection::connect;
+use super::connection::{Connection, connect};
 use super::{ConnectOptions, DbError};
 
 const MESSAGE: &str = "the database address is a connection pooler in transaction or statement mode, \
     such as PgBouncer; connect directly to PostgreSQL, or use pool_mode = session";
 
 /// Checks that two connections each keep a server process of their own. Changes no session state.
-pub(super) async fn reject_pooler(options: &ConnectOptions, first: &Client) -> Result<(), DbError> {
-    let second = connect(options).await.map_err(DbError::connection)?;
-    let (clients, mut pids) = ([first, &second.client], [None, None]);
+pub(super) async fn reject_pooler(
+    options: &ConnectOptions,
+    first: &Connection,
+) -> Result<(), DbError> {
+    let mut options = options.clone();
+    options.endpoints = vec![first.endpoint.clone()];
+    let second = connect(&options).await.map_err(DbError::connection)?;
+    let (clients, mut pids) = ([&first.client, &second.client], [None, None]);
     // The uneven order also exposes a pooler that assigns two server connections in turn.
     for index in [0, 0, 1].repeat(4) {
         // A very short default statement timeout can cancel a probe.

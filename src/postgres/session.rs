@@ -88,6 +88,14 @@ impl Session {
         })
     }
 
+    /// Moves this session's endpoint to the front, so that further connections do not wait for the
+    /// hosts that failed.
+    pub(crate) fn prefer_endpoint(&self, options: &mut ConnectOptions) {
+        options
+            .endpoints
+            .sort_by_key(|endpoint| *endpoint != self.connection.endpoint);
+    }
+
     /// Prepares a set of statements, which [`Session::run`] and [`Session::write`] pass to their
     /// closures.
     pub(crate) fn prepare<S>(
@@ -258,7 +266,7 @@ async fn open(
         .run(
             async {
                 if rules.detect_pooler {
-                    reject_pooler(options, client).await?;
+                    reject_pooler(options, &connection).await?;
                 }
                 apply_session_settings(client).await?;
                 check_server(client, rules).await

@@ -199,6 +199,12 @@ impl Stream {
         let _ = SockRef::from(self).set_linger(Some(std::time::Duration::ZERO));
     }
 
+    /// Makes writes wait while the kernel holds more than `bytes` that it has not sent. Data in flight
+    /// does not count, so this does not limit throughput.
+    pub fn limit_unsent(&self, bytes: u32) {
+        let _ = SockRef::from(self).set_tcp_notsent_lowat(bytes);
+    }
+
     fn shutdown(&self, how: Shutdown) {
         // Fails only if the connection is already dead, which the next operation reports.
         let _ = SockRef::from(self).shutdown(how);

@@ -14,7 +14,7 @@ use super::core::exchange::{ExchangeOutcome, popped_by};
 use super::core::frame::WorkerReply;
 use super::core::{Completion, Outcome, ShardCore};
 use super::delivery::UnsentDelivery;
-use super::forwarding::{LeaderRequest, RELAY_STYLE, Relays, Split};
+use super::forwarding::{LeaderRequest, NO_RESPONSE, RELAY_STYLE, Relays, Split};
 use super::monitoring::Monitor;
 use super::notifiers::CoreNotifiers;
 use super::offload::{self, INLINE_RESPONSE_BYTES_MAX, Prepared};
@@ -281,8 +281,10 @@ impl RequestHandler {
             command,
         } = completion;
         if matches!(reply, Reply::Gone) {
-            self.connections.drop_request(client);
-            return;
+            return match client.is_direct() {
+                true => self.connections.drop_request(client),
+                false => self.respond_encoded(client, NO_RESPONSE.into(), None),
+            };
         }
 
         if !client.is_direct() {
@@ -724,6 +726,7 @@ impl Service for RequestHandler {
     }
 
     fn on_half_close(&self, client: RequestId) {
+        self.half_close_relay(client);
         self.core.borrow_mut().on_half_close(runtime::now(), client);
         self.finish_iteration();
     }

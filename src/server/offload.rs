@@ -254,11 +254,12 @@ impl RequestHandler {
     ) {
         // Only queries have large replies of this kind, and they change nothing.
         if let WorkerReply::Json(response) = &reply
-            && !self
-                .connections
-                .budgets()
-                .responses
-                .allows(response.body.len())
+            && response.body.len()
+                > self
+                    .connections
+                    .budgets()
+                    .responses
+                    .allowed_bytes_for(client.peer())
         {
             reply = WorkerReply::Rejected(RESPONSE_BUDGET_FULL);
         }

@@ -9,6 +9,8 @@
 //! A buffer is allowed while any of its share is left. No size can then starve, and each thread
 //! exceeds the limit by at most one allowed buffer.
 
+mod peer_shares;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,6 +35,8 @@ pub struct BufferBudgets {
 pub struct BufferBudget {
     medium: Arc<Pool>,
     general: Arc<Pool>,
+    /// Indexed by peer slot.
+    peer_shares: Arc<[BufferBudget]>,
 }
 
 #[derive(Debug)]
@@ -55,6 +59,10 @@ impl Default for BufferBudget {
 
 impl BufferBudget {
     pub fn new(limit_bytes: usize) -> BufferBudget {
+        BufferBudget::with_shares(limit_bytes, peer_shares::of(limit_bytes))
+    }
+
+    fn with_shares(limit_bytes: usize, peer_shares: Arc<[BufferBudget]>) -> BufferBudget {
         let pool = |limit| {
             Arc::new(Pool {
                 limit,
@@ -64,6 +72,7 @@ impl BufferBudget {
         BufferBudget {
             medium: pool(limit_bytes / 4),
             general: pool(limit_bytes / 4 * 3),
+            peer_shares,
         }
     }
 
@@ -116,6 +125,7 @@ impl BufferBudget {
             entry: Some(Box::new(Entry {
                 pool: Arc::clone(pool),
                 bytes,
+                peer_share: Charge::NONE,
             })),
         }
     }
@@ -141,6 +151,7 @@ impl Charge {
 struct Entry {
     pool: Arc<Pool>,
     bytes: usize,
+    peer_share: Charge,
 }
 
 impl Drop for Entry {

@@ -1,5 +1,29 @@
 //! The address by which a reply from any thread finds its HTTP request.
 
+use super::MemberNumber;
+
+/// Identifies another broker in the buffer budgets. Brokers whose member numbers differ by a multiple
+/// of [`Self::COUNT`] have the same slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerSlot(u8);
+
+impl PeerSlot {
+    pub const COUNT: u64 = 64;
+
+    pub const fn of(member: MemberNumber) -> PeerSlot {
+        PeerSlot((member as u64 % Self::COUNT) as u8)
+    }
+
+    pub const fn index(self) -> usize {
+        self.0 as usize
+    }
+
+    /// The `generation` of the requests on a core's link number `link`, counted from 0.
+    pub const fn link_generation(self, link: u64) -> u64 {
+        (link + 1) * Self::COUNT + self.0 as u64
+    }
+}
+
 /// Identifies one request on one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId {
@@ -44,19 +68,34 @@ impl RequestId {
         self.connection < Self::PART
     }
 
-    /// Identifies a request that another broker forwarded over this core's link number `link`.
-    pub const fn forwarded(core: u16, link: u64, request: u64) -> RequestId {
+    /// Identifies a request that another broker forwarded to this core. See [`PeerSlot::link_generation`].
+    pub const fn forwarded(core: u16, generation: u64, request: u64) -> RequestId {
         RequestId {
             core,
             connection: Self::PEER_LINK,
             request,
-            generation: link,
+            generation,
         }
     }
 
     /// Whether the request was forwarded by another broker.
     pub const fn is_forwarded(self) -> bool {
         self.connection == Self::PEER_LINK
+    }
+
+    /// Gives a sub-request the [`Self::peer`] of its exchange.
+    pub const fn with_peer_of(mut self, exchange: RequestId) -> RequestId {
+        if exchange.is_forwarded() {
+            self.generation = exchange.generation;
+        }
+        self
+    }
+
+    /// The broker that the response goes to, if it is another one.
+    #[inline]
+    pub fn peer(self) -> Option<PeerSlot> {
+        (self.connection >= Self::SUB_REQUEST && self.generation != 0)
+            .then_some(PeerSlot((self.generation % PeerSlot::COUNT) as u8))
     }
 }
 

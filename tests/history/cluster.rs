@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::link::Link;
+use crate::support::link::Link;
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within};
 
 pub(crate) const BROKERS: usize = 3;

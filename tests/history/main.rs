@@ -16,7 +16,6 @@ mod checker;
 mod cluster;
 mod ephemeral_workload;
 mod faults;
-mod link;
 mod operations;
 mod state_workload;
 mod workload;

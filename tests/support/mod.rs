@@ -6,6 +6,7 @@ pub(crate) mod broker;
 pub(crate) mod client;
 pub(crate) mod cores;
 pub(crate) mod data_dir;
+pub(crate) mod link;
 pub(crate) mod parked;
 pub(crate) mod pg_proxy;
 pub(crate) mod poll;

@@ -151,7 +151,7 @@ impl Engine {
     }
 
     fn connect(&mut self) -> Result<ConnectOptions, ConnectError> {
-        let target = match self.config.database.clone() {
+        let mut target = match self.config.database.clone() {
             DatabaseMode::External(target) => *target,
             DatabaseMode::Embedded(config) => self.start_embedded(config)?,
             DatabaseMode::Shared(endpoint) => endpoint
@@ -165,6 +165,7 @@ impl Engine {
             ..self.config.rules
         };
         let session = Session::open(&target, &rules, keep_waiting)?;
+        session.prefer_endpoint(&mut target);
         let mut storage = Storage::new(session, self.config.log_group)?;
         storage.init_log_groups(self.config.log_groups)?;
         self.storage = Some(storage);

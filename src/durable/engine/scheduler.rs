@@ -336,6 +336,7 @@ impl Scheduler {
             needs,
             fires_timers: self.fires_timers,
             tenant: entry.request.tenant,
+            peer: entry.request.client.peer(),
             now_us,
         };
         let planned = dispatch::plan(

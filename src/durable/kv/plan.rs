@@ -133,7 +133,7 @@ impl Planner<'_> {
         let charge = self
             .settings
             .responses
-            .try_charge(results.iter().map(KvResult::read_bytes).sum());
+            .try_charge_for(self.peer, results.iter().map(KvResult::read_bytes).sum());
         let fits_response_budget = charge.is_some();
         if let Some(first) = results.first_mut() {
             first.charge = charge.unwrap_or_default();

@@ -20,7 +20,7 @@ use crate::durable::storage::{
     CheckSubject, CursorRead, CursorState, NewPartition, PartitionLookup, QueueName, QueueRow,
 };
 use crate::durable::types::{ExpiredCounts, QueueOptions, StartPosition};
-use crate::types::{BufferBudget, QueueClass, StateLimits, TenantId, log_group_of_id};
+use crate::types::{BufferBudget, PeerSlot, QueueClass, StateLimits, TenantId, log_group_of_id};
 
 /// Broker settings that apply to all durable queues.
 #[derive(Clone, Debug)]
@@ -71,6 +71,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) scratch: &'a mut Scratch,
     pub(crate) needs: Needs,
     pub(crate) tenant: TenantId,
+    /// The broker that forwarded the request.
+    pub(crate) peer: Option<PeerSlot>,
     /// Engine time of the batch, in Unix microseconds.
     pub(crate) now_us: i64,
     /// `false` while the operator has paused timer firing or pushes.

@@ -80,7 +80,7 @@ impl Planner<'_> {
     /// Plans a pop that may wait for messages during `wait_us`, which is empty if it may not.
     pub(crate) fn pop(&mut self, pop: &Pop, wait_us: Range<i64>) -> Plan<PopOutcome> {
         // Half of the allowed size is for the stored messages, and half for their overhead.
-        let allowed_bytes = self.settings.responses.allowed_bytes();
+        let allowed_bytes = self.settings.responses.allowed_bytes_for(self.peer);
         let mut selection = Selection {
             picks: Vec::new(),
             unreadable: Vec::new(),
@@ -379,7 +379,10 @@ impl Planner<'_> {
         queue: Option<Arc<str>>,
         selection: Selection,
     ) -> Result<Popped, RequestError> {
-        let charge = self.settings.responses.charge(selection.response_bytes());
+        let charge = self
+            .settings
+            .responses
+            .charge_for(self.peer, selection.response_bytes());
         let Selection {
             picks,
             unreadable,

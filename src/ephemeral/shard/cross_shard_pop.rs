@@ -194,10 +194,10 @@ impl Shard {
         if let Some(queue) = self.find_group_of(now, &pop.popped, effects) {
             self.queues[queue].shared.touch(now);
             self.mark_window_dirty(queue);
-            self.begin_take(&pop.popped.messages);
+            self.begin_take(pop.client.peer(), &pop.popped.messages);
             self.take_local(now, queue, &mut pop);
             is_over_budget = self.response_size.is_full;
-            pop.popped.charge = self.charge_response(&pop.popped.messages);
+            pop.popped.charge = self.charge_response(pop.client.peer(), &pop.popped.messages);
             windowed = self.queues[queue].has_window();
             let selector = RingSelector {
                 queue,
@@ -251,6 +251,7 @@ impl Shard {
             group: *group,
             auto_ack: *auto_ack,
             batch: pop.batch as usize,
+            peer: pop.client.peer(),
         };
         let before = messages.len();
         let youngest = Some(WaiterId::YOUNGEST);

@@ -34,9 +34,10 @@ impl Shard {
                 group,
                 auto_ack: false,
                 batch: limits::BATCH_ITEMS_MAX,
+                peer: None,
             };
             let mut messages = Vec::new();
-            self.begin_take(&messages);
+            self.begin_take(take.peer, &messages);
             self.take_from_ring(now, ring, take, &mut messages);
             if !messages.is_empty() {
                 let selector = RingSelector {

@@ -55,6 +55,7 @@ impl Shard {
             group: selector.group,
             auto_ack: pop.auto_ack,
             batch: pop.batch as usize,
+            peer: client.peer(),
         };
         let wait_ms = pop.wait_ms.unwrap_or(0);
         let windowed = pop.wait_ms.is_some() && self.queues[selector.queue].has_window();
@@ -200,7 +201,7 @@ impl Shard {
         waiter: Option<WaiterId>,
     ) -> Vec<Delivered> {
         let mut delivered = Vec::new();
-        self.begin_take(&delivered);
+        self.begin_take(take.peer, &delivered);
         match selector.ring {
             Some(ring) => {
                 self.take_from_ring(now, ring, take, &mut delivered);
@@ -312,7 +313,7 @@ impl Shard {
                 .incarnation
                 .for_generation(shared.generation()),
             auto_ack: take.auto_ack,
-            charge: self.charge_response(&messages),
+            charge: self.charge_response(take.peer, &messages),
             messages,
         }
     }

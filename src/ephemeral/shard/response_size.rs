@@ -3,7 +3,7 @@
 
 use super::Shard;
 use crate::ephemeral::types::Delivered;
-use crate::types::{BufferBudget, Charge};
+use crate::types::{BufferBudget, Charge, PeerSlot};
 
 /// The limits of the pop that is taking messages.
 #[derive(Clone, Copy, Debug)]
@@ -32,10 +32,10 @@ impl Shard {
     }
 
     /// Sets [`Shard::response_size`] for a pop that already has the messages in `taken`.
-    pub(super) fn begin_take(&mut self, taken: &[Delivered]) {
+    pub(super) fn begin_take(&mut self, peer: Option<PeerSlot>, taken: &[Delivered]) {
         let bytes_left = self
             .responses
-            .allowed_bytes()
+            .allowed_bytes_for(peer)
             .saturating_sub(response_bytes(taken));
         self.response_size = ResponseSize {
             bytes_left,
@@ -43,8 +43,8 @@ impl Shard {
         };
     }
 
-    pub(super) fn charge_response(&self, messages: &[Delivered]) -> Charge {
-        self.responses.charge(response_bytes(messages))
+    pub(super) fn charge_response(&self, peer: Option<PeerSlot>, messages: &[Delivered]) -> Charge {
+        self.responses.charge_for(peer, response_bytes(messages))
     }
 }
 

@@ -24,7 +24,7 @@ use super::leases::Lease;
 use super::response_size::ResponseSize;
 use super::slots::{LingerTotal, SlotState, Slots};
 use crate::ephemeral::types::{AckOutcome, AckStatus, Delivered, EffectiveOptions};
-use crate::types::MonoTime;
+use crate::types::{MonoTime, PeerSlot};
 
 /// Removing a message updates every group. This many of them count as one step.
 const GROUPS_PER_REMOVAL_STEP: usize = 128;
@@ -129,6 +129,7 @@ pub(super) struct TakeParams {
     pub(super) auto_ack: bool,
     /// Maximum number of messages in the reply, across all rings.
     pub(super) batch: usize,
+    pub(super) peer: Option<PeerSlot>,
 }
 
 /// Ends a take before its batch is full.

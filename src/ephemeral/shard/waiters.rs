@@ -64,6 +64,7 @@ impl Waiter {
             group: self.selector.group,
             auto_ack: self.auto_ack,
             batch: self.batch as usize,
+            peer: self.client.peer(),
         }
     }
 }

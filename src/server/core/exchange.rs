@@ -240,7 +240,7 @@ impl ShardCore {
         match exchange.pop {
             None => {}
             Some(pop) if defer_pop => starting.pop_state = PopState::Deferred(pop.into_owned()),
-            Some(pop) => self.begin_pop(now, tenant, pop, rejection, &mut starting),
+            Some(pop) => self.begin_pop(now, client, tenant, pop, rejection, &mut starting),
         }
         self.send_batches();
         self.finish_or_register(client, tenant, starting)
@@ -258,12 +258,13 @@ impl ShardCore {
     fn begin_pop(
         &mut self,
         now: MonoTime,
+        client: RequestId,
         tenant: TenantId,
         pop: Pop<'_>,
         rejection: Option<&RequestError>,
         starting: &mut StartingExchange<'_>,
     ) {
-        let id = self.exchanges.next_id(self.core);
+        let id = self.exchanges.next_id(self.core).with_peer_of(client);
         match self.run_sub_request(now, id, tenant, Command::Pop(pop), rejection) {
             Outcome::Ready { reply, .. } => starting.pop = Some(reply),
             outcome => {
@@ -356,7 +357,7 @@ impl ShardCore {
             };
             let (client, tenant) = (exchange.client, exchange.tenant);
             let half_closed = exchange.half_closed;
-            let id = self.exchanges.next_id(self.core);
+            let id = self.exchanges.next_id(self.core).with_peer_of(client);
             self.exchanges.pending[key].pop_state = PopState::Running(id);
             self.exchanges
                 .sub_requests

@@ -626,19 +626,20 @@ impl ShardCore {
         self.run_deferred(now);
     }
 
-    /// Ends a forwarded long poll early because its client has sent FIN. Other requests continue.
+    /// Ends a long poll early because its client has sent FIN. Other requests continue.
     pub fn on_half_close(&mut self, now: MonoTime, client: RequestId) {
         if self.half_close_exchange(now, client) {
             return;
         }
-        let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get_mut(&client) else {
-            return;
-        };
-        wait.half_closed = true;
-        if wait.core == self.core {
+        let mut core = self.core;
+        if let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get_mut(&client) {
+            wait.half_closed = true;
+            core = wait.core;
+        }
+        if core == self.core {
             self.run(|shard, effects| shard.on_half_close(now, client, effects));
         } else {
-            self.mesh.send(wait.core, Frame::HalfClose(client));
+            self.mesh.send(core, Frame::HalfClose(client));
         }
         self.run_deferred(now);
     }

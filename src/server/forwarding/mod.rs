@@ -7,7 +7,7 @@
 mod owners;
 pub(super) mod payload;
 
-pub(super) use owners::{Relays, Split, has_remote_queue};
+pub(super) use owners::{NO_RESPONSE, Relays, Split, has_remote_queue};
 
 use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
@@ -28,7 +28,7 @@ use crate::ephemeral::registry::QueueRegistry;
 use crate::ephemeral::types::Command as EphemeralCommand;
 use crate::http::{self, ResponseHead, ResponseStyle};
 use crate::net::{CallOutcome, Connections, Service};
-use crate::types::{BufferBudget, LogGroup, RequestError, RequestId, TenantId};
+use crate::types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId};
 
 /// The style that [`http::relay_response`] can convert to any other.
 pub(super) const RELAY_STYLE: ResponseStyle = ResponseStyle {
@@ -305,6 +305,10 @@ impl Host for Connections<RequestHandler> {
         self.service().cancel(client);
     }
 
+    fn on_half_close(&self, client: RequestId) {
+        self.service().on_half_close(client);
+    }
+
     fn release(&self, lease_id: Uuid) {
         self.service().release_locally(lease_id);
     }
@@ -340,8 +344,8 @@ impl Host for Connections<RequestHandler> {
             .respond(client, None, |style, out| err.write(style, out));
     }
 
-    fn response_budget(&self) -> BufferBudget {
-        self.budgets().responses.clone()
+    fn budgets(&self) -> BufferBudgets {
+        Connections::budgets(self).clone()
     }
 
     fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState {

@@ -4,6 +4,7 @@
 //! Each part is an ordinary request with an HTTP response, even if it runs on this broker.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
@@ -24,7 +25,16 @@ use crate::server::delivery::UnsentDelivery;
 use crate::server::handler::{Handled, RequestHandler};
 use crate::server::offload::INLINE_BODY_BYTES_MAX;
 use crate::server::router::{Call, Route};
-use crate::types::{MemberNumber, PlacementKey, RequestError, RequestId, TenantId};
+use crate::types::{
+    MemberNumber, MonoTime, Placement, PlacementKey, RequestError, RequestId, TenantId,
+};
+
+/// The result of a part whose pop would have had to wait after its client half-closed the connection.
+pub(in crate::server) const NO_RESPONSE: &[u8] = b"HTTP/1.1 499 \r\n\r\n";
+
+/// A later FIN after a long poll means that the client has stopped waiting. It cannot be told from a
+/// half-close, and messages that are written to such a client would be lost.
+const HALF_CLOSE_WINDOW_MS: u64 = 500;
 
 /// The unfinished relays of one core.
 #[derive(Default)]
@@ -37,6 +47,7 @@ pub(in crate::server) struct Relays {
 
 struct Relay {
     client: RequestId,
+    received_at: MonoTime,
     merge: Merge,
     /// One per part. Empty until it has arrived.
     responses: Vec<Bytes>,
@@ -58,6 +69,8 @@ pub(in crate::server) struct Split<'a> {
     /// A pop is in the last part.
     parts: Vec<(Target, Bytes, Decoded)>,
     pub(in crate::server) long_poll: Option<Pop<'a>>,
+    /// The last part also has acks or pushes.
+    has_writes_with_pop: bool,
 }
 
 impl<'a> Split<'a> {
@@ -78,6 +91,7 @@ impl<'a> Split<'a> {
         let owner =
             |queue: Option<&str>| queue.map_or(Target::Local, |queue| Target::Owner(key(queue)));
 
+        let mut has_writes_with_pop = false;
         let (merge, parts) =
             match call {
                 Call::Ephemeral(ref command) => (
@@ -93,6 +107,7 @@ impl<'a> Split<'a> {
                         ExchangeLayout::new(&exchange, |queue| placement.remote_owner(key(queue)));
                     let parts = layout.split(exchange, request.body.text)?.into_iter().map(
                         |(part, body)| {
+                            has_writes_with_pop = !part.acks.is_empty() || !part.pushes.is_empty();
                             let target = owner(part.queues().next());
                             (
                                 target,
@@ -121,6 +136,7 @@ impl<'a> Split<'a> {
             merge,
             parts,
             long_poll,
+            has_writes_with_pop,
         })
     }
 }
@@ -153,6 +169,12 @@ impl Relays {
 }
 
 impl Relay {
+    /// The id of the part with a long poll, unless it has completed.
+    fn waiting_pop(&self, first_id: u64) -> Option<u64> {
+        (self.empty_pop.is_some() && self.responses.last()?.is_empty())
+            .then(|| first_id + self.responses.len() as u64 - 1)
+    }
+
     fn unfinished_parts(&self, first_id: u64) -> impl Iterator<Item = u64> {
         (first_id..)
             .zip(&self.responses)
@@ -203,7 +225,7 @@ impl RequestHandler {
             Call::Listing(_) => client.is_direct(),
             _ => return false,
         };
-        involves_peer || self.peers.must_wait(client, runtime::now())
+        involves_peer || self.peers.must_wait(client, None, runtime::now())
     }
 
     #[inline(never)]
@@ -217,18 +239,22 @@ impl RequestHandler {
             merge,
             parts,
             long_poll,
+            has_writes_with_pop,
         } = split;
+        let now = runtime::now();
         let empty_pop = long_poll
             .as_ref()
             .map(|pop| Reply::Popped(self.core.borrow().shard().empty_pop(tenant, pop)));
         let mut relays = self.relays.borrow_mut();
         let first_id = relays.next_id;
         relays.next_id += parts.len() as u64;
+        let last_id = relays.next_id - 1;
         relays.by_client.insert(client, first_id);
         relays.pending.insert(
             first_id,
             Relay {
                 client,
+                received_at: now,
                 merge,
                 responses: vec![Bytes::new(); parts.len()],
                 delivery: None,
@@ -238,7 +264,9 @@ impl RequestHandler {
         );
         drop(relays);
 
-        let now = runtime::now();
+        // An `autoAck` message is dropped if its queue has filled up by the time it is returned.
+        let is_safe_to_cancel =
+            !has_writes_with_pop && long_poll.as_ref().is_some_and(|pop| !pop.auto_ack);
         let deadline = long_poll
             .and_then(|pop| pop.wait_ms)
             .map(|wait_ms| now.after_ms(wait_ms));
@@ -251,20 +279,22 @@ impl RequestHandler {
                     payload,
                     decoded,
                     received_at: now,
-                    deadline,
+                    deadline: deadline.filter(|_| id == last_id),
+                    is_safe_to_cancel,
                 },
                 now,
             );
         }
         self.counters.forwarded.add(1);
         self.record_activity();
-        if deadline.is_none() {
-            return CallOutcome::Forwarded;
+        if deadline.is_some() {
+            // The pop may wait long after the pushes have been stored.
+            self.connections.release_body(client);
+            if self.connections.is_stopping() {
+                self.end_relayed_long_polls();
+            }
         }
-        if self.connections.is_stopping() {
-            self.end_relayed_long_polls();
-        }
-        CallOutcome::Parked
+        CallOutcome::Forwarded
     }
 
     /// Records the response to a part, and responds to the client after the last.
@@ -283,6 +313,13 @@ impl RequestHandler {
         let client = relay.client;
         let (_, relay) = relays.remove(client).expect("found above");
         drop(relays);
+        if relay
+            .responses
+            .last()
+            .is_some_and(|last| last == NO_RESPONSE)
+        {
+            return self.connections.drop_request(client);
+        }
         let Relay {
             merge,
             responses,
@@ -340,6 +377,28 @@ impl RequestHandler {
         }
     }
 
+    /// Keeps the pop of a relay from waiting for messages.
+    pub(in crate::server) fn half_close_relay(&self, client: RequestId) {
+        let (now, relays) = (runtime::now(), self.relays.borrow());
+        let Some(&first_id) = relays.by_client.get(&client) else {
+            return;
+        };
+        let relay = &relays.pending[&first_id];
+        let waiting_pop = relay.waiting_pop(first_id);
+        let has_left =
+            relay.empty_pop.is_some() && relay.received_at.after_ms(HALF_CLOSE_WINDOW_MS) < now;
+        drop(relays);
+        if has_left {
+            self.cancel_relay(client);
+            self.connections.drop_request(client);
+        } else if let Some(id) = waiting_pop {
+            self.peers.half_close(id);
+            self.core
+                .borrow_mut()
+                .on_half_close(now, RequestId::part(self.core_id, id));
+        }
+    }
+
     fn cancel_part(&self, id: u64) {
         self.peers.cancel(id);
         self.core
@@ -349,10 +408,7 @@ impl RequestHandler {
 
     /// Ends the remote pops that are waiting, for shutdown.
     pub(in crate::server) fn end_relayed_long_polls(&self) {
-        let pop_part = |(first_id, relay): (&u64, &Relay)| {
-            (relay.empty_pop.is_some() && relay.responses.last()?.is_empty())
-                .then(|| first_id + relay.responses.len() as u64 - 1)
-        };
+        let pop_part = |(first_id, relay): (&u64, &Relay)| relay.waiting_pop(*first_id);
         let waiting = Vec::from_iter(self.relays.borrow().pending.iter().filter_map(pop_part));
         for id in waiting {
             self.cancel_part(id);
@@ -389,6 +445,10 @@ impl RequestHandler {
 impl OwnerHost for Connections<RequestHandler> {
     fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
         self.service().registry.placement().remote_owner(key)
+    }
+
+    fn placement(&self) -> Arc<Placement> {
+        Arc::clone(&self.service().registry.placement())
     }
 
     fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded) {

@@ -12,10 +12,13 @@ use crate::durable::engine;
 use crate::postgres::ServerRules;
 use crate::server::fatal::Fatal;
 use crate::server::pinning;
+use crate::types::Placement;
 
 /// After this long the broker starts serving without a role.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How long a view change waits for the catalog.
+const CATALOG_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Joins the cluster. Returns when the role is known and a leader has started its term, or when the
 /// first attempt at either has failed.
@@ -40,7 +43,14 @@ pub(super) fn join(
             Role::Unknown => engine::Role::Unknown,
         });
     });
-    let registry = Arc::clone(&shared.registry);
+    let (registry, status) = (Arc::clone(&shared.registry), Arc::clone(&shared.engine));
+    let on_placement = Box::new(move |placement: Placement| {
+        // The previous owner of a queue may have declared it since the last poll.
+        if registry.has_peers() || placement.peers().next().is_some() {
+            status.catalog.sync(CATALOG_SYNC_TIMEOUT);
+        }
+        registry.set_placement(placement);
+    });
     let heartbeat = HeartbeatConfig {
         cluster: Arc::clone(&shared.cluster),
         endpoint: Arc::clone(&shared.endpoint),
@@ -53,7 +63,7 @@ pub(super) fn join(
         uses_tls: config.server.tls.is_some(),
         engine_health,
         on_role_change,
-        on_placement: Box::new(move |placement| registry.set_placement(placement)),
+        on_placement,
     };
     let cpus = config.server.engine_cpus.clone();
     let heartbeat =

@@ -22,7 +22,7 @@ fn start() -> (Pair, Queue, Queue) {
     (pair, local, remote)
 }
 
-fn push_part(queue: &Queue, payload: impl Into<Value>) -> Value {
+pub(super) fn push_part(queue: &Queue, payload: impl Into<Value>) -> Value {
     json!({"queue": queue.name, "messages": [{"payload": payload.into()}]})
 }
 
@@ -165,6 +165,68 @@ fn disconnect_loses_no_message() {
     client.wait_for_response();
     client.reset();
     assert_eq!(remote.pop_one("wait=true&timeout=20000").attempts, 1);
+}
+
+#[test]
+fn half_closed_client_gets_a_ready_message_but_does_not_wait() {
+    let (pair, local, remote) = start();
+    let send = |target: &str, body: Option<Value>| {
+        let (mut client, body) = (
+            pair.leader.plain_client(),
+            body.map(|body| body.to_string()),
+        );
+        let method = if body.is_some() { "POST" } else { "GET" };
+        client.send(method, target, body.as_ref().map(String::as_bytes));
+        client.shutdown_write();
+        client
+    };
+    let exchange = |push: Value, queue: &Queue| {
+        let pop =
+            json!({"queue": queue.name, "partition": "Default", "wait": true, "timeout": 60_000});
+        send(
+            "/api/v1/ephemeral/exchange",
+            Some(json!({"pushes": [push], "pop": pop})),
+        )
+    };
+    // The partitions are on both shards of the owner.
+    for partition in ["a", "b", "c", "d", "e", "f"] {
+        for selector in [format!("&partition={partition}"), String::new()] {
+            let target =
+                remote.pop_target(&format!("wait=true&timeout=60000&autoAck=true{selector}"));
+            assert!(send(&target, None).is_closed());
+            remote.push_to(partition, &numbers(0..1));
+            assert_eq!(
+                send(&target, None).read().expect(200)["messages"][0]["payload"],
+                0
+            );
+        }
+    }
+    let response = exchange(push_part(&remote, 1), &remote).read().expect(200);
+    assert_eq!(response["pop"]["messages"][0]["payload"], 1);
+    assert!(exchange(push_part(&remote, 2), &local).is_closed());
+    assert_eq!(remote.pop_payloads(""), [2]);
+
+    // The owner is still decoding this one when it learns of the half-close.
+    let mut large = push_part(&remote, "x".repeat(1 << 20));
+    large["partition"] = json!("other");
+    assert!(exchange(large, &remote).is_closed());
+}
+
+#[test]
+fn queue_that_moves_right_after_configure_keeps_its_options() {
+    let (pair, _, remote) = start();
+    remote.configure(json!({"maxLength": 1}));
+    pair.follower.send_sigterm();
+    eventually_within(WAIT_TIMEOUT, "the queue has moved", || {
+        pair.leader
+            .members()
+            .get(1)
+            .is_none_or(|member| member["stopping"] == true)
+    });
+    remote.push(&numbers(0..1));
+    remote
+        .try_push(None, &numbers(1..2))
+        .assert_error(429, "queue_full");
 }
 
 #[test]
@@ -329,6 +391,36 @@ fn unreachable_member_shows_in_health() {
         .queue_named(&name_with_owners(3, 1, 3))
         .try_push(None, &numbers(0..1))
         .assert_error(503, "ephemeral_forward_failed");
+}
+
+#[test]
+fn unreachable_owner_delays_only_its_own_requests() {
+    let (pair, ..) = start();
+    let _third = start_as(
+        &pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1"),
+        "follower",
+    );
+    for broker in [&pair.leader, &pair.follower] {
+        eventually_within(WAIT_TIMEOUT, "the third has joined", || {
+            broker.members().len() == 3
+        });
+    }
+    let [local, remote, unreachable] = [(1, 2), (2, 1), (3, 1)].map(|(owner, fallback)| {
+        pair.leader
+            .queue_named(&name_with_owners(owner, fallback, 3))
+    });
+    let parked = [&local, &remote].map(|queue| queue.park(pair.leader.client(), ""));
+    let body =
+        json!({"pushes": ([&unreachable, &local, &remote].map(|queue| push_part(queue, 1)))});
+    let mut client = pair.leader.plain_client();
+    client.send(
+        "POST",
+        "/api/v1/ephemeral/exchange",
+        Some(body.to_string().as_bytes()),
+    );
+    assert_eq!(parked.map(|mut pop| pop.message().payload), [1, 1]);
+    assert!(client.is_reusable(), "the first push is still waiting");
+    assert_eq!(client.read().expect(200)["pushes"][0]["status"], 503);
 }
 
 #[test]

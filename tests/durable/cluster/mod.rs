@@ -5,6 +5,7 @@ mod election;
 mod ephemeral;
 mod forwarding;
 mod peers;
+mod slow_links;
 mod tls;
 
 use serde_json::{Value, json};

@@ -55,6 +55,12 @@ pub(super) fn check(history: &EphemeralHistory, report: Report<'_>) {
     for generation in history.group_by(|delivery| delivery.generation) {
         check_order(history, &generation, report);
     }
+    // Not across batches: the messages of an abandoned pop return after later ones were delivered.
+    for batch in history.group_by(|delivery| (delivery.connected_at, delivery.call.start)) {
+        if !batch.is_sorted_by(|first, second| first.sequence < second.sequence) {
+            report(Rule::DeliveryOrder, format!("{batch:?}"));
+        }
+    }
     // Per connection, because a restarted broker serves every queue itself until it has joined.
     for mut observed in history.group_by(|delivery| (delivery.call.broker, delivery.connected_at)) {
         observed.dedup_by_key(|delivery| delivery.generation);
@@ -166,7 +172,7 @@ mod tests {
     #[test]
     fn each_rule_detects_its_anomaly() {
         type Corruption = fn(&mut EphemeralHistory);
-        let cases: [(Rule, Corruption); 8] = [
+        let cases: [(Rule, Corruption); 9] = [
             (Rule::NoPhantoms, |h| h.deliveries[1].payload = 9),
             (Rule::NoPhantoms, |h| {
                 h.pushes.get_mut(&1).unwrap().succeeded = Some(false)
@@ -174,6 +180,9 @@ mod tests {
             (Rule::NoDuplicates, |h| h.deliveries[3].payload = 1),
             (Rule::StableOffsets, |h| h.deliveries[2].payload = 2),
             (Rule::PushOrder, |h| h.deliveries[1].sequence = 4),
+            (Rule::DeliveryOrder, |h| {
+                h.deliveries[1].call = h.deliveries[2].call
+            }),
             (Rule::ExclusiveLeases, |h| h.deliveries[2].call = call(300)),
             (Rule::DurableAcks, |h| {
                 h.deliveries[0].acked_at = Some(LEASE)

@@ -25,7 +25,8 @@ pub(crate) enum Rule {
     PushOrder,
     /// A spooled message precedes all messages pushed later at the same broker.
     SpoolOrder,
-    /// A group receives every message, and only after acking the earlier batches.
+    /// A group receives every message, and only after acking the earlier batches. In an ephemeral
+    /// queue, each batch has the messages of a partition in order.
     DeliveryOrder,
     /// A group has at most one lease on a partition at a time.
     ExclusiveLeases,

@@ -134,7 +134,11 @@ fn falls_back_to_next_host() {
         ..ConnectSettings::default()
     };
     let target = ConnectOptions::parse(&settings).expect("valid settings");
-    Session::open(&target, &RULES, &mut || true).expect("open session");
+    let rules = ServerRules {
+        detect_pooler: true,
+        ..RULES
+    };
+    Session::open(&target, &rules, &mut || true).expect("open session");
 }
 
 #[test]

@@ -4,6 +4,10 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::thread;
+use std::time::Duration;
+
+/// A slow link forwards one piece per interval, so that it is never silent for long.
+const PIECE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Listens until the test process exits.
 pub(crate) struct Link {
@@ -17,6 +21,9 @@ struct State {
     target_port: u16,
     is_blocked: bool,
     blocks_responses: bool,
+    /// Towards the target and from it.
+    bytes_per_s: [Option<usize>; 2],
+    is_saturated: bool,
     sockets: Vec<Weak<TcpStream>>,
 }
 
@@ -56,6 +63,16 @@ impl Link {
     pub(crate) fn set_responses_blocked(&self, is_blocked: bool) {
         self.state.lock().unwrap().blocks_responses = is_blocked;
         self.unblocked.notify_all();
+    }
+
+    /// Limits the bytes per second of each connection, towards the target and from it.
+    pub(crate) fn set_rates(&self, requests: Option<usize>, responses: Option<usize>) {
+        self.state.lock().unwrap().bytes_per_s = [requests, responses];
+    }
+
+    /// Whether a rate limit has been reached.
+    pub(crate) fn is_saturated(&self) -> bool {
+        self.state.lock().unwrap().is_saturated
     }
 
     /// Closes all connections and discards their data.
@@ -98,7 +115,14 @@ impl Link {
     fn forward(&self, mut source: &TcpStream, mut target: &TcpStream, is_response: bool) {
         let mut buffer = [0; 65_536];
         loop {
-            let count = source.read(&mut buffer).unwrap_or(0);
+            let rate = self.state.lock().unwrap().bytes_per_s[usize::from(is_response)];
+            let mut piece_bytes = buffer.len();
+            if let Some(rate) = rate {
+                piece_bytes = piece_bytes.min(rate * PIECE_INTERVAL.as_millis() as usize / 1_000);
+                super::poll::sleep(PIECE_INTERVAL);
+            }
+            let count = source.read(&mut buffer[..piece_bytes]).unwrap_or(0);
+            self.state.lock().unwrap().is_saturated |= rate.is_some() && count == piece_bytes;
             drop(
                 self.unblocked
                     .wait_while(self.state.lock().unwrap(), |state| {

@@ -13,7 +13,8 @@ pub const SHARDS_MAX: u16 = CORES_MAX - 2;
 /// Length of a queue, partition or group name. Names must fit in a URL path for every SDK.
 pub const NAME_BYTES_MAX: usize = 512;
 
-/// Messages per push or pop, and acks per request. Limits how long a request occupies its core.
+/// Messages per push or pop, acks per request, and elements of any other array outside a payload.
+/// Limits how long a request occupies its core.
 pub const BATCH_ITEMS_MAX: usize = 10_000;
 
 /// Messages that the durable acks of one request may move to the DLQ, unless they concern one lease.
@@ -108,7 +109,8 @@ pub const PIPELINE_REQUESTS_MAX: usize = 64;
 /// Reading from a connection pauses while this many response bytes are unsent.
 pub const PIPELINE_RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Request bodies and responses up to this size succeed even when their budget is used up.
+/// Request bodies and responses up to this size succeed even when their budget is used up. Routes
+/// without payloads or lists accept no larger body.
 pub const UNBUDGETED_BYTES: usize = 16 * 1024;
 
 /// A quarter of each budget is reserved for request bodies and responses up to this size.
@@ -175,6 +177,9 @@ pub const REPLY_CHANNEL_SLOTS: usize = 1_024;
 /// Pushes per queue and shard that may wait for eviction. Further ones are rejected, because no
 /// quota covers waiting pushes.
 pub const BLOCKED_PUSHES_MAX: usize = 1_024;
+
+/// The same limit while the pushes only wait for a later event. One exchange can add 1,000.
+pub const POSTPONED_PUSHES_MAX: usize = 16 * 1_024;
 
 /// Blocked pushes that a shard retries before it yields to requests.
 pub const BLOCKED_STEP_MAX: usize = 64;

@@ -78,7 +78,7 @@ impl CertificateFiles {
         let leaf = chain
             .first()
             .ok_or_else(|| bad_chain(&"no certificate found"))?;
-        check_expiry(leaf).map_err(|err| bad_chain(&err))?;
+        check_validity_period(leaf).map_err(|err| bad_chain(&err))?;
         let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|err| bad_key(&err))?;
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -90,7 +90,7 @@ impl CertificateFiles {
 }
 
 /// rustls checks the validity period before it looks for an issuer, so this needs no roots.
-fn check_expiry(certificate: &CertificateDer<'_>) -> Result<(), Error> {
+fn check_validity_period(certificate: &CertificateDer<'_>) -> Result<(), Error> {
     let (parsed, roots) = (
         ParsedCertificate::try_from(certificate)?,
         RootCertStore::empty(),
@@ -98,6 +98,9 @@ fn check_expiry(certificate: &CertificateDer<'_>) -> Result<(), Error> {
     match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::now(), &[]) {
         Err(Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
             Err(CertificateError::Expired.into())
+        }
+        Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => {
+            Err(CertificateError::NotValidYet.into())
         }
         _ => Ok(()),
     }
@@ -112,7 +115,8 @@ pub struct ServerTls {
 
 impl ServerTls {
     /// # Errors
-    /// A file is unreadable or malformed, the certificate has expired, or the key does not match it.
+    /// A file is unreadable or malformed, the certificate has expired or is not yet valid, or the key
+    /// does not match it.
     pub fn load(files: CertificateFiles) -> Result<ServerTls, String> {
         Ok(ServerTls {
             config: files.server_config()?.into(),

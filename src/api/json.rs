@@ -7,11 +7,14 @@ use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 
-use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
+};
 use serde_json::value::RawValue;
 
 use super::BodyBytes;
 use super::unknown::unknown_name;
+use crate::limits::BATCH_ITEMS_MAX;
 use crate::types::RequestError;
 
 /// Error messages are truncated to this length because they can quote client input.
@@ -28,6 +31,11 @@ pub(crate) trait Fields<'a>: Default {
 
     /// Reads the value of `KEYS[key]`.
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error>;
+
+    /// The messages or acks in this object. [`Items`] limits their sum.
+    fn nested_items(&self) -> usize {
+        0
+    }
 }
 
 /// Like [`parse_body`], with the error type of the ephemeral routes.
@@ -83,6 +91,43 @@ pub(crate) fn required<T>(slot: Option<T>, key: &str) -> Result<T, RequestError>
     slot.ok_or_else(|| RequestError::bad_request(format!("{key} is required")))
 }
 
+/// Wraps a visitor that accepts no string, for `deserialize_any`. The type errors of `serde_json` quote
+/// the whole string, and its escapes can make that six times as long as the body.
+pub(crate) struct NoString<V>(pub(crate) V);
+
+macro_rules! forward_visit {
+    ($($method:ident($($value:ident: $type:ty)?))*) => {$(
+        fn $method<E: Error>(self, $($value: $type)?) -> Result<V::Value, E> {
+            self.0.$method($($value)?)
+        }
+    )*};
+}
+
+impl<'a, V: Visitor<'a>> Visitor<'a> for NoString<V> {
+    type Value = V::Value;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.expecting(formatter)
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
+        Err(E::invalid_type(Unexpected::Str(&excerpt(text)), &self))
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(self, array: A) -> Result<V::Value, A::Error> {
+        self.0.visit_seq(array)
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, map: A) -> Result<V::Value, A::Error> {
+        self.0.visit_map(map)
+    }
+
+    forward_visit! {
+        visit_unit() visit_bool(value: bool) visit_i64(value: i64) visit_u64(value: u64)
+        visit_f64(value: f64)
+    }
+}
+
 /// Reads an object.
 pub(crate) struct Object<F>(pub(crate) PhantomData<F>);
 
@@ -90,7 +135,7 @@ impl<'a, F: Fields<'a>> DeserializeSeed<'a> for Object<F> {
     type Value = F;
 
     fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<F, D::Error> {
-        deserializer.deserialize_map(self)
+        deserializer.deserialize_any(NoString(self))
     }
 }
 
@@ -246,7 +291,7 @@ impl<'a, F: Fields<'a>, T> DeserializeSeed<'a> for Items<F, T> {
     type Value = Vec<T>;
 
     fn deserialize<D: Deserializer<'a>>(self, deserializer: D) -> Result<Vec<T>, D::Error> {
-        deserializer.deserialize_seq(self)
+        deserializer.deserialize_any(NoString(self))
     }
 }
 
@@ -258,11 +303,18 @@ impl<'a, F: Fields<'a>, T> Visitor<'a> for Items<F, T> {
     }
 
     fn visit_seq<A: SeqAccess<'a>>(self, mut array: A) -> Result<Vec<T>, A::Error> {
-        let mut items = Vec::new();
+        let (mut items, mut nested_items) = (Vec::new(), 0);
         while let Some(fields) = array.next_element_seed(Object::<F>(PhantomData))? {
             if items.len() == self.max {
                 let text = format_args!("{} has more than {} items", self.key, self.max);
                 return Err(A::Error::custom(text));
+            }
+            nested_items += fields.nested_items();
+            if nested_items > BATCH_ITEMS_MAX {
+                return Err(A::Error::custom(format_args!(
+                    "{} has more than {BATCH_ITEMS_MAX} messages and acks in total",
+                    self.key
+                )));
             }
             let item = (self.finish)(fields).map_err(|problem| {
                 A::Error::custom(format_args!("{}[{}] {problem}", self.key, items.len()))

@@ -2,16 +2,18 @@
 //!
 //! A derived struct also accepts a JSON array of its fields, so `[true]` would be a valid body for
 //! `{"enabled": bool}`. [`Strict`] disables that at every nesting level, and rejects unknown fields.
+//! It also limits the length of arrays, because a parsed element can be much larger than its text.
 
 use std::fmt;
+use std::marker::PhantomData;
 
 use serde::de::value::StrDeserializer;
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-use super::json::{Text, describe, excerpt};
+use super::json::{NoString, Text, describe, excerpt};
 use super::nesting::is_deeper_than;
 use super::unknown::unknown_name;
-use crate::limits::NESTING_MAX;
+use crate::limits::{BATCH_ITEMS_MAX, NESTING_MAX};
 
 /// Extra nesting allowed for the request's own objects and arrays around a payload.
 const ENVELOPE_LEVELS: usize = 4;
@@ -65,6 +67,13 @@ fn parse_with<'a, T>(
     Ok(value)
 }
 
+/// Applies the rules of [`parse`] to one value of a hand-written decoder.
+pub(crate) fn next_value<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
+    map: &mut A,
+) -> Result<T, A::Error> {
+    map.next_value_seed(Strict(PhantomData))
+}
+
 /// Forwards to the wrapped deserializer, visitor or accessor, but reads structs only from objects.
 struct Strict<T>(T);
 
@@ -72,6 +81,14 @@ macro_rules! forward_deserialize {
     ($wrap:path: $($method:ident($($arg:ident: $type:ty),*))*) => {$(
         fn $method<V: Visitor<'de>>(self, $($arg: $type,)* v: V) -> Result<V::Value, D::Error> {
             self.0.$method($($arg,)* $wrap(v))
+        }
+    )*};
+}
+
+macro_rules! reject_strings {
+    ($wrap:path: $($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, v: V) -> Result<V::Value, D::Error> {
+            self.0.deserialize_any(NoString($wrap(v)))
         }
     )*};
 }
@@ -85,25 +102,29 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Strict<D> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        self.0.deserialize_map(ObjectOnly {
+        self.0.deserialize_any(NoString(ObjectOnly {
             inner: visitor,
             fields,
-        })
+        }))
+    }
+
+    reject_strings! { Strict: deserialize_seq deserialize_map }
+
+    reject_strings! { std::convert::identity:
+        deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_u8
+        deserialize_u16 deserialize_u32 deserialize_u64 deserialize_f32 deserialize_f64 deserialize_unit
     }
 
     forward_deserialize! { Strict:
-        deserialize_option() deserialize_seq() deserialize_map() deserialize_tuple(len: usize)
+        deserialize_option() deserialize_tuple(len: usize)
         deserialize_newtype_struct(name: &'static str)
         deserialize_tuple_struct(name: &'static str, len: usize)
     }
 
     // Scalars contain no structs. Structs inside enums and untyped values are not checked.
     forward_deserialize! { std::convert::identity:
-        deserialize_any() deserialize_bool() deserialize_i8() deserialize_i16() deserialize_i32()
-        deserialize_i64() deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64()
-        deserialize_f32() deserialize_f64() deserialize_char() deserialize_str()
-        deserialize_string() deserialize_bytes() deserialize_byte_buf() deserialize_unit()
-        deserialize_identifier() deserialize_ignored_any()
+        deserialize_any() deserialize_char() deserialize_str() deserialize_string()
+        deserialize_bytes() deserialize_byte_buf() deserialize_identifier() deserialize_ignored_any()
         deserialize_unit_struct(name: &'static str)
         deserialize_enum(name: &'static str, variants: &'static [&'static str])
     }
@@ -171,7 +192,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Strict<V> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<V::Value, A::Error> {
-        self.0.visit_seq(Strict(seq))
+        self.0.visit_seq(LimitedArray { seq, count: 0 })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
@@ -179,14 +200,25 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Strict<V> {
     }
 }
 
-impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Strict<A> {
+struct LimitedArray<A> {
+    seq: A,
+    count: usize,
+}
+
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for LimitedArray<A> {
     type Error = A::Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_element_seed(Strict(seed))
+        let element = self.seq.next_element_seed(Strict(seed))?;
+        self.count += usize::from(element.is_some());
+        if self.count > BATCH_ITEMS_MAX {
+            let text = format_args!("the array has more than {BATCH_ITEMS_MAX} items");
+            return Err(A::Error::custom(text));
+        }
+        Ok(element)
     }
 }
 
@@ -231,6 +263,17 @@ mod tests {
         assert_eq!(
             node.items.unwrap()[0].raw.as_ref().unwrap().get(),
             "[1e400 ]"
+        );
+    }
+
+    #[test]
+    fn stops_reading_an_array_at_the_limit() {
+        let items = format!("{{\"items\":[{{}}{}", ",{}".repeat(BATCH_ITEMS_MAX - 1));
+        assert!(parse::<Node>("body", &format!("{items}]}}")).is_ok());
+        let message = parse::<Node>("body", &format!("{items},{{}},not read")).unwrap_err();
+        assert!(
+            message.contains("items: the array has more than 10000 items"),
+            "{message}"
         );
     }
 

@@ -276,6 +276,16 @@ impl From<Error> for AuthError {
     }
 }
 
+/// The result of [`Authenticator::token_state`].
+#[derive(Clone, Copy, Debug)]
+pub enum TokenState<'a> {
+    Cached,
+    /// Its signature has to be verified.
+    Unverified(&'a [u8]),
+    /// There is no well-formed bearer token.
+    Missing,
+}
+
 /// Per-core token checker. Caches verified tokens, because verifying a signature costs more than
 /// serving a request.
 #[derive(Debug)]
@@ -296,11 +306,19 @@ impl Authenticator {
         }
     }
 
-    /// Returns the request's token if authorizing it would verify a signature.
-    pub fn uncached_token<'a>(&self, head: &Head<'a>) -> Option<&'a [u8]> {
-        bearer_token(head)
-            .ok()
-            .filter(|token| !self.cache().contains_key(*token))
+    /// Tells what authorizing the request would involve, without doing it.
+    pub fn token_state<'a>(&self, head: &Head<'a>) -> TokenState<'a> {
+        match bearer_token(head) {
+            Ok(token) if self.cache().contains_key(token) => TokenState::Cached,
+            Ok(token) => TokenState::Unverified(token),
+            Err(_) => TokenState::Missing,
+        }
+    }
+
+    /// Whether `path` is in `JWT_SKIP_PATHS`.
+    pub fn skips(&self, path: &[u8]) -> bool {
+        let mut skipped = self.verifier.settings.skip_paths.iter();
+        skipped.any(|skipped| skipped.as_bytes() == path)
     }
 
     /// Starts a reload of the keys if `token` names an unknown one, as it does after a rotation. The
@@ -349,8 +367,7 @@ impl Authenticator {
         let Some(needed) = needed else {
             return Ok(Principal::UNCHECKED);
         };
-        let mut skipped = self.verifier.settings.skip_paths.iter();
-        if skipped.any(|path| path.as_bytes() == head.path) {
+        if self.skips(head.path) {
             return Ok(Principal::UNCHECKED);
         }
         let principal = self.principal(bearer_token(head)?, now)?;

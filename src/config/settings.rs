@@ -105,7 +105,7 @@ pub(super) struct ServerArgs {
     #[arg(long, env = "QUEEN_RESPONSE_BUFFER_BYTES", default_value = "268435456")]
     #[arg(value_parser = integer(1 << 20, 1 << 42))]
     pub response_buffer_bytes: u64,
-    /// Lowest sustained rate at which a client may send a large body or read a response.
+    /// Lowest sustained rate at which a client may send a body or read a response.
     #[arg(long, env = "QUEEN_MIN_TRANSFER_BYTES_PER_S", default_value = "65536")]
     #[arg(value_parser = integer(1, 1 << 30))]
     pub min_transfer_bytes_per_s: u64,

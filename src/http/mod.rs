@@ -19,5 +19,5 @@ pub use parse::parse_head;
 pub use percent::{FormPairs, decode_path_segment, form_pairs};
 pub use response::{
     CONTINUE, ResponseHead, ResponseStyle, end_streamed_response, insert_header, relay_response,
-    response_head_len, start_streamed_response, write_chunk, write_response,
+    response_head_len, start_streamed_response, write_chunk, write_head, write_response,
 };

@@ -133,6 +133,15 @@ pub fn write_response(
     }
 }
 
+/// Appends the head of a response whose body of `body_bytes` the caller writes later.
+pub fn write_head(out: &mut BytesMut, head: &ResponseHead, body_bytes: usize) {
+    write_head_start(out, head);
+    write_style_headers(out, head.style, head.style.keep_alive);
+    out.put_slice(b"content-length: ");
+    out.put_slice(itoa::Buffer::new().format(body_bytes).as_bytes());
+    out.put_slice(b"\r\n\r\n");
+}
+
 /// Appends a complete `response` that has no `Connection` header, converted to `style`.
 pub fn relay_response(out: &mut BytesMut, response: &[u8], style: ResponseStyle) {
     let response = if style.head_only {

@@ -3,10 +3,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::input::Input;
-use super::pace::Pace;
 use crate::http::{ChunkedDecoder, ParseError};
 use crate::limits::{MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
-use crate::runtime;
 use crate::types::Charge;
 
 const INITIAL_CAPACITY: usize = 64 * 1024;
@@ -25,8 +23,6 @@ pub(super) struct PendingBody {
     /// The size that the body may reach with its current charge.
     admitted_bytes: usize,
     charge: Charge,
-    /// `None` while the body is not charged.
-    pub(super) pace: Option<Pace>,
 }
 
 #[derive(Debug)]
@@ -62,7 +58,6 @@ impl PendingBody {
             started: false,
             admitted_bytes: UNBUDGETED_BYTES,
             charge: Charge::NONE,
-            pace: None,
         })
     }
 
@@ -78,18 +73,12 @@ impl PendingBody {
         (bytes > self.admitted_bytes).then_some(bytes)
     }
 
-    pub(super) fn admit(&mut self, bytes: usize, charge: Charge, pace: Pace) {
-        (self.admitted_bytes, self.charge, self.pace) = (bytes, charge, Some(pace));
+    pub(super) fn admit(&mut self, bytes: usize, charge: Charge) {
+        (self.admitted_bytes, self.charge) = (bytes, charge);
         // Growing a large buffer later would copy it. Pages become resident only when written.
         let missing = bytes.saturating_sub(self.bytes.len());
         if matches!(self.framing, BodyFraming::Length(_)) || bytes > MEDIUM_BUFFER_BYTES {
             grow(&mut self.bytes, missing, bytes);
-        }
-    }
-
-    fn record_progress(&mut self, bytes: usize) {
-        if let Some(pace) = &mut self.pace {
-            pace.record(runtime::now(), bytes);
         }
     }
 
@@ -108,10 +97,8 @@ impl PendingBody {
                 Ok(self.bytes.len() == length)
             }
             BodyFraming::Chunked { decoder, .. } => {
-                let before = self.bytes.len();
                 let progress = decoder.decode(input.unread(), &mut self.bytes)?;
                 input.consume(progress.consumed);
-                self.record_progress(self.bytes.len() - before);
                 Ok(progress.complete)
             }
         }
@@ -140,9 +127,8 @@ impl PendingBody {
         ))
     }
 
-    /// Returns the buffer taken by [`Self::lend`], after a read of `count` bytes.
-    pub(super) fn restore(&mut self, bytes: BytesMut, count: usize) {
-        self.record_progress(count);
+    /// Returns the buffer taken by [`Self::lend`].
+    pub(super) fn restore(&mut self, bytes: BytesMut) {
         self.started |= !bytes.is_empty();
         self.bytes = bytes;
     }

@@ -48,6 +48,7 @@ pub(super) async fn run<S: Service>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>
         head_started_at: None,
         request_len: 0,
         body: None,
+        body_pace: None,
         undecoded: None,
         deferral: None,
         was_deferred: false,
@@ -78,6 +79,9 @@ struct ConnectionTask<S: Service> {
     request_len: usize,
     /// A body being received outside `input`.
     body: Option<Box<PendingBody>>,
+    /// The deadline of a partial body, and the bytes that it accounts for. It is cleared after time in
+    /// which the broker did not read, to start a new grace period.
+    body_pace: Option<(Pace, usize)>,
     /// A complete body that needs [`Service::decode`].
     undecoded: Option<Box<PendingBody>>,
     /// What the next request in `input` has to wait for.
@@ -209,11 +213,12 @@ impl<S: Service> ConnectionTask<S> {
                 };
             }
             if !outbox.accepts_requests() {
+                self.body_pace = None;
                 break BlockedOn::Output;
             }
             drop(outbox);
             match self.dispatch_next(&mut slots) {
-                Step::Progress => self.head_started_at = None,
+                Step::Progress => (self.head_started_at, self.body_pace) = (None, None),
                 Step::Incomplete => break BlockedOn::Input,
             }
         };
@@ -453,9 +458,7 @@ impl<S: Service> ConnectionTask<S> {
         self.handle.waiting.set(WaitReason::Reading);
         self.handle.deadline.clear();
         self.handle.outbox.borrow_mut().recycle(bytes);
-        if let Some(pace) = self.body.as_mut().and_then(|body| body.pace.as_mut()) {
-            pace.restart(runtime::now());
-        }
+        self.body_pace = None;
         Ok(())
     }
 
@@ -504,16 +507,26 @@ impl<S: Service> ConnectionTask<S> {
     }
 
     /// Returns the timeout that applies to the next read.
-    fn read_deadline(&self) -> (TimeoutKind, MonoTime) {
+    fn read_deadline(&mut self) -> (TimeoutKind, MonoTime) {
         let settings = &self.core.settings;
         let now = runtime::now();
-        let (kind, at) = if let Some(pace) = self.body.as_ref().and_then(|body| body.pace) {
+        let (kind, at) = if self.in_body() {
+            let received = self
+                .body
+                .as_ref()
+                .map_or(self.input.unread(), |body| body.bytes())
+                .len();
+            let start = Pace::start(
+                now,
+                settings.head_timeout_ms,
+                settings.min_transfer_bytes_per_s,
+            );
+            let (mut pace, before) = self.body_pace.unwrap_or((start, received));
+            pace.record(now, received.saturating_sub(before));
+            self.body_pace = Some((pace, received));
             (TimeoutKind::Request, pace.deadline)
         } else if self.handle.partial.get() {
-            let since = self
-                .head_started_at
-                .filter(|_| !self.in_body())
-                .unwrap_or(now);
+            let since = self.head_started_at.unwrap_or(now);
             (
                 TimeoutKind::Request,
                 since.after_ms(settings.head_timeout_ms),
@@ -664,7 +677,7 @@ impl<S: Service> ConnectionTask<S> {
             self.input.release(&self.core.pool);
             let (result, bytes) = self.handle.stream.read(bytes, bytes_max).await;
             if let Some(body) = &mut self.body {
-                body.restore(bytes, *result.as_ref().unwrap_or(&0));
+                body.restore(bytes);
             }
             result
         } else {

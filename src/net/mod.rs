@@ -34,7 +34,7 @@ pub use registry::Connections;
 pub struct Settings {
     /// Maximum body size, excluding chunk framing. Larger requests receive 413.
     pub max_body_bytes: u64,
-    /// Lowest sustained rate of large bodies and of responses. Must not be 0.
+    /// Lowest sustained rate of bodies and of responses. Must not be 0.
     pub min_transfer_bytes_per_s: u64,
     /// Maximum time to receive a head, and maximum pause within a body. Exceeding it gives 408.
     pub head_timeout_ms: u64,

@@ -1,4 +1,4 @@
-//! The minimum transfer rate, which limits how long a client can occupy a large buffer.
+//! The minimum transfer rate, which limits how long a client can occupy a buffer.
 
 use crate::types::MonoTime;
 
@@ -24,11 +24,6 @@ impl Pace {
         let earned_us = bytes as u64 * 1_000_000 / self.bytes_per_s;
         self.deadline =
             MonoTime::from_us(self.deadline.as_us() + earned_us).min(now.after_ms(self.grace_ms));
-    }
-
-    /// Starts a new grace period, after time in which the broker did not read.
-    pub(super) fn restart(&mut self, now: MonoTime) {
-        self.deadline = now.after_ms(self.grace_ms);
     }
 }
 

@@ -3,7 +3,8 @@
 use bytes::BytesMut;
 
 use super::handler::{Handled, RequestHandler};
-use super::router::LocalResponse;
+use super::router::{LocalResponse, Route};
+use super::streamed::begin_public;
 use super::system;
 use crate::api::ApiError;
 use crate::catalog::GrantOp;
@@ -82,11 +83,17 @@ impl RequestHandler {
 
     pub(super) fn write_local(
         &self,
+        route: &Route,
         result: Result<LocalResponse, ApiError>,
         style: ResponseStyle,
         out: &mut BytesMut,
     ) -> Handled {
+        // Without authentication, any client can use the budget through other routes.
+        let is_public = route.access.is_none() && self.router.authenticator.is_some();
         match result {
+            Ok(LocalResponse { content_type, body }) if is_public => {
+                return begin_public(content_type, body, style, out);
+            }
             Ok(LocalResponse { content_type, body }) => {
                 let head = ResponseHead::new(200, content_type, style);
                 write_response(out, &head, |out| out.extend_from_slice(&body));

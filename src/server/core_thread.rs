@@ -11,10 +11,11 @@ use std::sync::mpsc::Sender;
 use std::task::Poll;
 
 use super::handler::{HandlerParts, RequestHandler};
+use super::offload::OffloadThreads;
 use super::{Database, pinning};
 use crate::net::listener::{ConnectionCount, listen};
 use crate::net::{Connections, Settings};
-use crate::runtime::{self, IoChoice, OffloadThread, RuntimeError, WakeReceiver};
+use crate::runtime::{self, IoChoice, RuntimeError, WakeReceiver};
 use crate::tls::ServerTls;
 use crate::types::{BufferBudgets, MonoTime};
 
@@ -57,8 +58,8 @@ pub enum CoreError {
 /// The I/O driver is unavailable, or a socket cannot be registered with it.
 pub fn run(parts: CoreParts, started: Sender<()>) -> Result<(), CoreError> {
     let (io, core) = (parts.io, parts.handler.core_id);
-    // Started before pinning, so that it can run on other CPUs.
-    let offload = OffloadThread::start(format!("offload-{core}")).map_err(CoreError::Offload)?;
+    // Started before pinning, so that they can run on other CPUs.
+    let offload = OffloadThreads::start(core).map_err(CoreError::Offload)?;
     if let Some(Err(err)) = parts.pin.map(|cpu| pinning::pin_current_thread(&[cpu])) {
         tracing::warn!(core, "failed to pin the shard thread: {err}");
     }
@@ -74,7 +75,7 @@ pub fn run(parts: CoreParts, started: Sender<()>) -> Result<(), CoreError> {
 
 async fn serve(
     parts: CoreParts,
-    offload: OffloadThread,
+    offload: OffloadThreads,
     started: Sender<()>,
 ) -> Result<(), CoreError> {
     let CoreParts {

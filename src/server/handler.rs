@@ -17,8 +17,9 @@ use super::delivery::UnsentDelivery;
 use super::forwarding::{LeaderRequest, NO_RESPONSE, RELAY_STYLE, Relays, Split};
 use super::monitoring::Monitor;
 use super::notifiers::CoreNotifiers;
-use super::offload::{self, INLINE_RESPONSE_BYTES_MAX, Prepared};
+use super::offload::{self, INLINE_RESPONSE_BYTES_MAX, OffloadThreads, Prepared};
 use super::router::{Call, Route, Routed, Router, rejected_tag};
+use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
 use crate::api::{ApiError, BodyBytes, ErrorEnvelope};
 use crate::auth::{Authenticator, OriginPolicy, TokenVerifier};
@@ -34,7 +35,7 @@ use crate::ephemeral::types::{Command, Exchange, Reply};
 use crate::http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
 use crate::metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
 use crate::net::{Body, CallOutcome, Connections, Decoded, Deferral, Request, Service};
-use crate::runtime::{self, Notify, OffloadThread, TurnQueue};
+use crate::runtime::{self, Notify, TurnQueue};
 use crate::server::Status;
 use crate::types::{LogGroup, MonoTime, RequestError, RequestId, RequestTag, TenantId, cores_of};
 
@@ -42,8 +43,9 @@ use crate::types::{LogGroup, MonoTime, RequestError, RequestId, RequestTag, Tena
 const FRAMES_STEP_MAX: usize = 256;
 /// It also yields after this time, because one frame can carry 10,000 messages.
 const FRAMES_STEP_MS: u64 = 1;
+const INLINE_REQUEUE_MESSAGES_MAX: usize = 128;
 
-pub(super) type Handled = CallOutcome<UnsentDelivery, Listing>;
+pub(super) type Handled = CallOutcome<UnsentDelivery, Streamed>;
 
 /// The arguments of [`RequestHandler::new`].
 pub struct HandlerParts {
@@ -92,7 +94,7 @@ pub struct RequestHandler {
     notifiers: CoreNotifiers,
     pub(super) router: Router,
     verifications: VerificationQueue,
-    pub(super) offload: OffloadThread,
+    pub(super) offload: OffloadThreads,
     pub(super) deliveries: TurnQueue,
     spin_us: u64,
     last_event: Cell<MonoTime>,
@@ -109,7 +111,7 @@ pub struct RequestHandler {
 impl RequestHandler {
     pub fn new(
         parts: HandlerParts,
-        offload: OffloadThread,
+        offload: OffloadThreads,
         connections: &Connections<RequestHandler>,
     ) -> RequestHandler {
         RequestHandler {
@@ -608,7 +610,8 @@ impl RequestHandler {
                 self.call_exchange(tenant, exchange, client, style, out)
             }
             Ok(Call::Listing(listing)) => {
-                let mut listing = Listing::begin(client, tenant, listing, style, out);
+                let mut listing =
+                    Streamed::Listing(Listing::begin(client, tenant, listing, style, out));
                 let more = !style.head_only && self.write_next_chunk(&mut listing, out);
                 CallOutcome::Streaming(more.then_some(listing))
             }
@@ -629,14 +632,11 @@ impl RequestHandler {
                 handler(self).write(style, out);
                 CallOutcome::Responded(None)
             }
-            Ok(Call::Asset(asset)) => {
-                asset.write(style, out);
-                CallOutcome::Responded(None)
-            }
+            Ok(Call::Asset(asset)) => asset.write(style, out),
             Ok(Call::PeerLink) => self.accept_peer(request, client, style, out),
             Ok(Call::Local(handler)) => {
                 self.publish_counters();
-                self.write_local(handler(self, request), style, out)
+                self.write_local(route, handler(self, request), style, out)
             }
         }
     }
@@ -644,11 +644,10 @@ impl RequestHandler {
 
 impl Service for RequestHandler {
     type Delivery = UnsentDelivery;
-    type StreamState = Listing;
+    type StreamState = Streamed;
 
     fn defer(&self, head: &Head<'_>) -> Option<Deferral> {
-        self.verifications
-            .defer(self.router.authenticator.as_ref()?, head)
+        self.verifications.defer(&self.router, head)
     }
 
     #[inline]
@@ -701,8 +700,13 @@ impl Service for RequestHandler {
         true
     }
 
-    fn write_next_chunk(&self, listing: &mut Listing, out: &mut BytesMut) -> bool {
-        let page = match self.submit(listing.tenant, listing.next_command(), listing.request_id) {
+    fn write_next_chunk(&self, streamed: &mut Streamed, out: &mut BytesMut) -> bool {
+        let listing = match streamed {
+            Streamed::Listing(listing) => listing,
+            Streamed::Body(body) => return streamed::write_piece(body, out),
+        };
+        let command = listing.next_command(self.connections.budgets().responses.allowed_bytes());
+        let page = match self.submit(listing.tenant, command, listing.request_id) {
             Outcome::Ready {
                 reply: Reply::Queues(page),
                 ..
@@ -737,6 +741,11 @@ impl Service for RequestHandler {
     }
 
     fn requeue(&self, delivery: UnsentDelivery) {
+        // Thousands of connections can close in one iteration of the event loop.
+        if matches!(&delivery, UnsentDelivery::Ephemeral(popped) if popped.messages.len() > INLINE_REQUEUE_MESSAGES_MAX)
+        {
+            return self.run_in_turn(|handler| handler.undo_delivery(delivery));
+        }
         self.undo_delivery(delivery);
         self.finish_iteration();
     }

@@ -30,6 +30,7 @@ mod routes;
 pub mod shutdown;
 pub mod startup;
 mod status;
+mod streamed;
 mod system;
 #[doc(hidden)]
 pub mod testing;

@@ -1,5 +1,6 @@
-//! Decodes expensive requests and encodes large responses on the core's offload thread.
+//! Decodes expensive requests and encodes large responses on the core's offload threads.
 
+use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -20,8 +21,8 @@ use crate::ephemeral::types::{Ack, Command, Exchange, Exchanged, Pop, Push, Repl
 use crate::http::{FieldSlots, Framing};
 use crate::limits::{NAME_BYTES_MAX, UNBUDGETED_BYTES};
 use crate::net::{CallOutcome, Decoded, parse_again};
-use crate::runtime;
-use crate::types::{RESPONSE_BUDGET_FULL, RequestId};
+use crate::runtime::{self, OffloadThread};
+use crate::types::{Charge, RESPONSE_BUDGET_FULL, RequestId};
 
 /// Larger bodies are decoded on the offload thread.
 pub(super) const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
@@ -34,6 +35,33 @@ const DEPTH_ROW_COST_BYTES: usize = 1_024;
 const RESULT_BYTES: usize = 160;
 /// Error messages can quote the input.
 const ERROR_BYTES_MAX: usize = 4_096;
+
+/// Decoding this many bytes takes up to 30 ms.
+const SHORT_JOB_BYTES_MAX: usize = 4 << 20;
+
+/// Two threads, so that a short job never waits for a long one.
+#[derive(Debug)]
+pub struct OffloadThreads {
+    short_jobs: OffloadThread,
+    long_jobs: OffloadThread,
+}
+
+impl OffloadThreads {
+    pub(super) fn start(core: u16) -> io::Result<OffloadThreads> {
+        Ok(OffloadThreads {
+            short_jobs: OffloadThread::start(format!("offload-{core}-s"))?,
+            long_jobs: OffloadThread::start(format!("offload-{core}-l"))?,
+        })
+    }
+
+    fn for_bytes(&self, bytes: usize) -> &OffloadThread {
+        if bytes <= SHORT_JOB_BYTES_MAX {
+            &self.short_jobs
+        } else {
+            &self.long_jobs
+        }
+    }
+}
 
 /// A request as the offload thread returns it.
 pub(super) enum Prepared {
@@ -124,6 +152,7 @@ impl RequestHandler {
             self.router.pop_default_timeout_ms,
         );
         let is_follower = self.forwarder(tenant).is_active();
+        let thread = self.offload.for_bytes(body.len());
         let decode = move || {
             let head = parse_again(&head, &mut slots);
             let request = Request {
@@ -154,13 +183,14 @@ impl RequestHandler {
                 call => Prepared::Local(call.map_err(shorten)),
             }
         };
-        Some(Box::new(self.offload.run(decode).await))
+        Some(Box::new(thread.run(decode).await))
     }
 
     /// The same for a request from another broker.
     pub(super) async fn decode_forwarded_off_core(&self, payload: Bytes) -> DecodedPayload {
         let registry = Arc::clone(&self.registry);
         self.offload
+            .for_bytes(payload.len())
             .run(move || {
                 forwarding::decode(&registry, &payload)
                     .map(|(tenant, call)| (tenant, call.into_owned()))
@@ -181,11 +211,16 @@ impl RequestHandler {
             *written_bytes += bytes;
             return respond(self);
         }
+        self.run_in_turn(respond);
+    }
+
+    /// Runs `work` later. Each iteration of the event loop runs one such call.
+    pub(super) fn run_in_turn(&self, work: impl FnOnce(&RequestHandler) + 'static) {
         let connections = self.connections.clone();
         runtime::spawn(async move {
             let handler = connections.service();
             handler.deliveries.take_turn().await;
-            respond(handler);
+            work(handler);
             handler.finish_iteration();
         });
     }
@@ -199,11 +234,22 @@ impl RequestHandler {
         encode: impl FnOnce() -> (Bytes, T) + Send + 'static,
         delivery: impl FnOnce(T) -> Option<UnsentDelivery> + 'static,
     ) {
+        let charge = self.connections.budgets().responses.charge(bytes);
+        self.encode_off_core(client, bytes, charge, encode, delivery);
+    }
+
+    fn encode_off_core<T: Send + 'static>(
+        &self,
+        client: RequestId,
+        cost_bytes: usize,
+        charge: Charge,
+        encode: impl FnOnce() -> (Bytes, T) + Send + 'static,
+        delivery: impl FnOnce(T) -> Option<UnsentDelivery> + 'static,
+    ) {
         let connections = self.connections.clone();
-        let charge = connections.budgets().responses.charge(bytes);
         runtime::spawn(async move {
             let handler = connections.service();
-            let (http, reply) = handler.offload.run(encode).await;
+            let (http, reply) = handler.offload.for_bytes(cost_bytes).run(encode).await;
             handler.respond_encoded(client, http, delivery(reply));
             drop(charge);
             handler.finish_iteration();
@@ -217,14 +263,17 @@ impl RequestHandler {
         command: Option<Command<'_>>,
         reply: Reply,
     ) -> Handled {
+        let cost_bytes = reply_cost(command.as_ref(), &reply);
         let command = command.map(Command::into_owned);
         let encode = move || {
             let mut out = BytesMut::new();
             write_response(command.as_ref(), &reply, RELAY_STYLE, &mut out);
             (out.freeze(), popped_in(reply))
         };
-        // Popped messages are charged already.
-        self.respond_off_core(client, 0, encode, |popped| popped.map(UnsentDelivery::from));
+        // Popped messages and depth reports are charged already.
+        self.encode_off_core(client, cost_bytes, Charge::NONE, encode, |popped| {
+            popped.map(UnsentDelivery::from)
+        });
         CallOutcome::Forwarded
     }
 

@@ -24,10 +24,16 @@ use crate::ephemeral::api::listing::{self, ListRequest};
 use crate::ephemeral::api::{exchange, push};
 use crate::ephemeral::types::{Command, Exchange};
 use crate::http::{Head, Method, ParseError};
+use crate::limits::UNBUDGETED_BYTES;
 use crate::types::{PauseTarget, RequestError, RequestTag, TenantId};
 
 /// Routes below this path affect all tenants, so tokens that are bound to one cannot use them.
 const BROKER_WIDE_PREFIX: &str = "/api/v1/system/";
+
+const BODY_TOO_LARGE_FOR_ROUTE: ParseError = ParseError {
+    text: "this route accepts a request body of at most 16 KiB",
+    ..ParseError::BODY_TOO_LARGE
+};
 
 /// A row of the route table.
 pub(crate) struct Route {
@@ -39,6 +45,7 @@ pub(crate) struct Route {
     /// `None` if the route needs no token.
     pub(super) access: Option<Access>,
     handler: Handler,
+    body_bytes_max: usize,
     /// Applies to tenant and validation errors.
     pub(super) envelope: ErrorEnvelope,
     /// `None` if the route is not part of the API.
@@ -167,6 +174,7 @@ pub(super) const fn public(methods: MethodSet, pattern: &'static str, handler: H
         prefix: pattern.split_at(prefix_len).0,
         access: None,
         handler,
+        body_bytes_max: UNBUDGETED_BYTES,
         envelope: ErrorEnvelope::Plain,
         doc: None,
     }
@@ -175,6 +183,15 @@ pub(super) const fn public(methods: MethodSet, pattern: &'static str, handler: H
 impl Route {
     pub(super) const fn envelope(self, envelope: ErrorEnvelope) -> Route {
         Route { envelope, ..self }
+    }
+
+    /// Accepts bodies up to `QUEEN_MAX_BODY_BYTES`. The handler must limit arrays while it parses them,
+    /// and must not use `serde_json::Value`, which can take 90 times the size of its text.
+    pub(super) const fn large_body(self) -> Route {
+        Route {
+            body_bytes_max: usize::MAX,
+            ..self
+        }
     }
 
     pub(super) const fn doc(self, doc: &'static Doc) -> Route {
@@ -242,6 +259,9 @@ impl Route {
         request: &Request<'a>,
         admit: impl FnOnce(TenantId) -> Result<(), RequestError>,
     ) -> Result<Call<'a>, ApiError> {
+        if request.body.text.len() > self.body_bytes_max {
+            return Err((&BODY_TOO_LARGE_FOR_ROUTE).into());
+        }
         let wrap = |err: ApiError| err.with_envelope(self.envelope);
         if !request.raw_query.is_empty() && self.rejects_query() {
             request.reject_query().map_err(wrap)?;
@@ -407,18 +427,17 @@ impl Router {
     pub(super) fn check_head(&self, head: &Head<'_>, is_large: bool) -> Result<(), ApiError> {
         match self.route(head, BodyBytes::borrowed(b"")) {
             Err(err) if is_large || matches!(err.status(), 401 | 403) => Err(err),
-            Ok(_)
-                if is_large
-                    && matches!(head.method, Method::Get | Method::Head | Method::Options) =>
-            {
-                let err = ParseError {
-                    text: "this method takes no request body; remove it",
-                    ..ParseError::BODY_TOO_LARGE
-                };
-                Err((&err).into())
-            }
+            Ok(Routed::Matched(route, _)) if route.body_bytes_max > UNBUDGETED_BYTES => Ok(()),
+            Ok(_) if is_large => Err((&BODY_TOO_LARGE_FOR_ROUTE).into()),
             _ => Ok(()),
         }
+    }
+
+    /// Whether `JWT_SKIP_PATHS` opens a route to this request that would otherwise need a token.
+    pub(super) fn skips_authentication(&self, head: &Head<'_>) -> bool {
+        let is_skipped = |authenticator: &Authenticator| authenticator.skips(head.path);
+        self.authenticator.as_ref().is_some_and(is_skipped)
+            && find(head.method, head.path).is_some_and(|route| route.access.is_some())
     }
 
     fn authorize(&self, head: &Head<'_>, access: Option<Access>) -> Result<Principal, AuthError> {

@@ -318,3 +318,16 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn only_marked_routes_decode_large_bodies() {
+    let body = " ".repeat(UNBUDGETED_BYTES + 1);
+    let is_too_large = |line| {
+        matches!(
+            error(line, &body, &RULES),
+            Some(ErrorKind::Http { status: 413, .. })
+        )
+    };
+    assert!(is_too_large("POST /api/v1/configure"));
+    assert!(!is_too_large("POST /api/v1/push"));
+}

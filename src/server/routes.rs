@@ -33,43 +33,43 @@ use crate::types::PauseTarget;
 #[rustfmt::skip]
 pub(super) static ROUTES: &[Route] = &[
     // Ephemeral messages. An exchange that pops or acks needs more access.
-    route(POST, "/api/v1/ephemeral/push", Write, EphemeralPush).doc(&ephemeral::push::DOC),
+    route(POST, "/api/v1/ephemeral/push", Write, EphemeralPush).large_body().doc(&ephemeral::push::DOC),
     route(GET_NO_HEAD, "/api/v1/ephemeral/pop", ReadWrite, Ephemeral(ephemeral::pop::decode)).doc(&ephemeral::pop::DOC),
-    route(POST, "/api/v1/ephemeral/ack", ReadWrite, Ephemeral(ephemeral::ack::decode)).doc(&ephemeral::ack::DOC),
-    route(POST, "/api/v1/ephemeral/exchange", Write, Exchange).doc(&ephemeral::exchange::DOC),
+    route(POST, "/api/v1/ephemeral/ack", ReadWrite, Ephemeral(ephemeral::ack::decode)).large_body().doc(&ephemeral::ack::DOC),
+    route(POST, "/api/v1/ephemeral/exchange", Write, Exchange).large_body().doc(&ephemeral::exchange::DOC),
 
     // Durable messages. Most transactions need more access, depending on the request.
-    route(POST, "/api/v1/push", Write, Durable(queue::push::push)).doc(&queue::push::DOC),
+    route(POST, "/api/v1/push", Write, Durable(queue::push::push)).large_body().doc(&queue::push::DOC),
     route(GET_NO_HEAD, "/api/v1/pop", ReadWrite, Durable(queue::pop::pop_matching)).envelope(ErrorEnvelope::Pop).doc(&queue::pop::MATCHING),
     route(GET_NO_HEAD, "/api/v1/pop/queue/{queue}", ReadWrite, Durable(queue::pop::pop_queue)).envelope(ErrorEnvelope::Pop).doc(&queue::pop::QUEUE),
     route(GET_NO_HEAD, "/api/v1/pop/queue/{queue}/partition/{partition}", ReadWrite, Durable(queue::pop::pop_partition)).envelope(ErrorEnvelope::Pop).doc(&queue::pop::PARTITION),
-    route(POST, "/api/v1/ack", ReadWrite, Durable(queue::ack::ack)).doc(&queue::ack::ONE),
-    route(POST, "/api/v1/ack/batch", ReadWrite, Durable(queue::ack::ack_batch)).doc(&queue::ack::BATCH),
-    route(POST, "/api/v1/transaction", Write, Durable(transactions::transaction)).envelope(ErrorEnvelope::Transaction).doc(&transactions::DOC),
+    route(POST, "/api/v1/ack", ReadWrite, Durable(queue::ack::ack)).large_body().doc(&queue::ack::ONE),
+    route(POST, "/api/v1/ack/batch", ReadWrite, Durable(queue::ack::ack_batch)).large_body().doc(&queue::ack::BATCH),
+    route(POST, "/api/v1/transaction", Write, Durable(transactions::transaction)).envelope(ErrorEnvelope::Transaction).large_body().doc(&transactions::DOC),
     route(POST, "/api/v1/lease/{leaseId}/extend", ReadWrite, Durable(queue::extend::extend)).doc(&queue::extend::DOC),
 
     // KV, locks and timers. A batch may need more access, depending on its operations.
-    route(POST, "/api/v1/kv", Read, Durable(kv::request::batch)).envelope(ErrorEnvelope::Kv).doc(&kv::request::BATCH),
+    route(POST, "/api/v1/kv", Read, Durable(kv::request::batch)).envelope(ErrorEnvelope::Kv).large_body().doc(&kv::request::BATCH),
     route(GET, "/api/v1/kv/{ns}/{*key}", Read, Durable(kv::request::get)).envelope(ErrorEnvelope::Kv).doc(&kv::request::GET),
-    route(PUT, "/api/v1/kv/{ns}/{*key}", ReadWrite, Durable(kv::request::put)).envelope(ErrorEnvelope::Kv).doc(&kv::request::PUT),
+    route(PUT, "/api/v1/kv/{ns}/{*key}", ReadWrite, Durable(kv::request::put)).envelope(ErrorEnvelope::Kv).large_body().doc(&kv::request::PUT),
     route(DELETE, "/api/v1/kv/{ns}/{*key}", ReadWrite, Durable(kv::request::delete)).envelope(ErrorEnvelope::Kv).doc(&kv::request::DELETE),
     route(POST, "/api/v1/resources/kv/list", Read, Query(kv::browse::list)).envelope(ErrorEnvelope::Kv).doc(&kv::browse::LIST),
     route(GET, "/api/v1/resources/kv/namespaces", Read, Query(kv::browse::namespaces)).doc(&kv::browse::NAMESPACES),
-    route(POST, "/api/v1/locks", Read, Durable(locks::batch)).envelope(ErrorEnvelope::Kv).doc(&locks::DOC),
-    route(POST, "/api/v1/timers", Write, Durable(timers::schedule::batch)).envelope(ErrorEnvelope::Timers).doc(&timers::schedule::BATCH),
+    route(POST, "/api/v1/locks", Read, Durable(locks::batch)).envelope(ErrorEnvelope::Kv).large_body().doc(&locks::DOC),
+    route(POST, "/api/v1/timers", Write, Durable(timers::schedule::batch)).envelope(ErrorEnvelope::Timers).large_body().doc(&timers::schedule::BATCH),
     route(GET, "/api/v1/timers/{queue}", Read, Query(timers::browse::list)).envelope(ErrorEnvelope::Timers).doc(&timers::browse::LIST),
     route(GET, "/api/v1/timers/{queue}/{*timerKey}", Read, Query(timers::browse::peek)).envelope(ErrorEnvelope::Timers).doc(&timers::browse::PEEK),
     route(DELETE, "/api/v1/timers/{queue}/{*timerKey}", ReadWrite, Durable(timers::schedule::cancel)).envelope(ErrorEnvelope::Timers).doc(&timers::schedule::CANCEL),
 
     // Streams
-    route(POST, "/streams/v1/cycle", ReadWrite, Durable(streams::cycle::cycle)).envelope(ErrorEnvelope::Stream).doc(&streams::cycle::DOC),
-    route(POST, "/streams/v1/state/get", Read, Query(streams::state::get)).envelope(ErrorEnvelope::Stream).doc(&streams::state::GET),
+    route(POST, "/streams/v1/cycle", ReadWrite, Durable(streams::cycle::cycle)).envelope(ErrorEnvelope::Stream).large_body().doc(&streams::cycle::DOC),
+    route(POST, "/streams/v1/state/get", Read, Query(streams::state::get)).envelope(ErrorEnvelope::Stream).large_body().doc(&streams::state::GET),
     route(POST, "/streams/v1/state/partitions", Read, Query(streams::state::partitions)).envelope(ErrorEnvelope::Stream).doc(&streams::state::PARTITIONS),
-    route(POST, "/streams/v1/claim", ReadWrite, Durable(streams::claim::claim)).envelope(ErrorEnvelope::Stream).doc(&streams::claim::DOC),
+    route(POST, "/streams/v1/claim", ReadWrite, Durable(streams::claim::claim)).envelope(ErrorEnvelope::Stream).large_body().doc(&streams::claim::DOC),
     route(POST, "/streams/v1/queries", ReadWrite, Durable(streams::register::register)).envelope(ErrorEnvelope::Stream).doc(&streams::register::DOC),
 
     // Ephemeral queues
-    route(POST, "/api/v1/ephemeral/configure", ReadWrite, Ephemeral(ephemeral::configure::decode)).doc(&ephemeral::configure::DOC),
+    route(POST, "/api/v1/ephemeral/configure", ReadWrite, Ephemeral(ephemeral::configure::decode)).large_body().doc(&ephemeral::configure::DOC),
     route(POST, "/api/v1/ephemeral/reset", ReadWrite, Ephemeral(ephemeral::reset::decode)).doc(&ephemeral::reset::DOC),
     route(DELETE, "/api/v1/ephemeral/queue/{queue}", ReadWrite, Ephemeral(ephemeral::delete::decode)).doc(&ephemeral::delete::DOC),
     route(GET, "/api/v1/ephemeral/queues", Read, Listing).doc(&ephemeral::listing::DOC),
@@ -110,8 +110,8 @@ pub(super) static ROUTES: &[Route] = &[
     // Stored messages
     route(GET, "/api/v1/messages", Read, Query(messages::browse::list)).doc(&messages::browse::LIST),
     route(GET, "/api/v1/messages/{partitionId}/{transactionId}", Read, Query(messages::browse::get)).doc(&messages::browse::GET),
-    route(POST, "/api/v1/fetch", Read, Query(messages::fetch::records)).doc(&messages::fetch::DOC),
-    route(POST, "/api/v1/partitions/changed", Read, Query(messages::changed::partitions)).doc(&messages::changed::DOC),
+    route(POST, "/api/v1/fetch", Read, Query(messages::fetch::records)).large_body().doc(&messages::fetch::DOC),
+    route(POST, "/api/v1/partitions/changed", Read, Query(messages::changed::partitions)).large_body().doc(&messages::changed::DOC),
 
     // Consumer groups
     route(GET, "/api/v1/consumer-groups", Read, Query(groups::list::groups)).doc(&groups::list::GROUPS),
@@ -132,7 +132,7 @@ pub(super) static ROUTES: &[Route] = &[
     route(POST, "/api/v1/messages/{partitionId}/{transactionId}/retry", ReadWrite, Durable(dlq::replay::retry_message)).doc(&dlq::replay::MESSAGE),
 
     // Traces
-    route(POST, "/api/v1/traces", ReadWrite, Durable(traces::record::record_trace)).doc(&traces::record::DOC),
+    route(POST, "/api/v1/traces", ReadWrite, Durable(traces::record::record_trace)).large_body().doc(&traces::record::DOC),
     route(GET, "/api/v1/traces/names", Read, Query(traces::search::trace_names)).doc(&traces::search::NAMES),
     route(GET, "/api/v1/traces/by-name/{name}", Read, Query(traces::search::traces_by_name)).doc(&traces::search::BY_NAME),
     route(GET, "/api/v1/traces/{partitionId}/{transactionId}", Read, Query(traces::search::traces_by_message)).doc(&traces::search::BY_MESSAGE),
@@ -168,9 +168,5 @@ pub(super) static ROUTES: &[Route] = &[
 pub(super) const SPOOL_REPLAY_PATH: &str = "/internal/v1/spool";
 
 /// Routes that can be reached only over a peer link.
-pub(super) static PEER_ROUTES: &[Route] = &[route(
-    POST,
-    SPOOL_REPLAY_PATH,
-    Admin,
-    Durable(spool::replay),
-)];
+pub(super) static PEER_ROUTES: &[Route] =
+    &[route(POST, SPOOL_REPLAY_PATH, Admin, Durable(spool::replay)).large_body()];

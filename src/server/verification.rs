@@ -1,12 +1,13 @@
-//! Paces the verification of tokens that are not cached.
+//! Paces the requests that have no cached token, if authentication is enabled.
 //!
-//! Anyone can make a core verify a signature, which costs as much as a hundred requests. Connections
-//! therefore take turns, one per event-loop iteration. However many tokens are forged, clients with
-//! a cached token share each iteration with at most one of them.
+//! Anyone can make a core verify a signature or render the metrics, which costs as much as a hundred
+//! requests. Connections therefore take turns. Clients with a cached token share each event-loop
+//! iteration with at most one verification and one request without a token.
 
 use std::time::Duration;
 
-use crate::auth::Authenticator;
+use super::router::Router;
+use crate::auth::TokenState;
 use crate::http::Head;
 use crate::net::Deferral;
 use crate::runtime::{self, TurnQueue};
@@ -15,17 +16,26 @@ use crate::runtime::{self, TurnQueue};
 const RELOAD_WAIT_MS: u64 = 3_000;
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A first-in, first-out queue of one core's connections.
+/// First-in, first-out queues of one core's connections.
 #[derive(Default)]
 pub(super) struct VerificationQueue {
     turns: TurnQueue,
+    /// Separate, so that these requests do not delay new tokens.
+    anonymous_turns: TurnQueue,
 }
 
 impl VerificationQueue {
-    /// Returns the wait for the request's turn, or `None` if it has no token to verify.
-    pub(super) fn defer(&self, authenticator: &Authenticator, head: &Head<'_>) -> Option<Deferral> {
-        let token = authenticator.uncached_token(head)?;
-        let (queue, reload) = (self.turns.clone(), authenticator.reload_keys_for(token));
+    /// Returns the wait for the request's turn, or `None` if it can run at once.
+    pub(super) fn defer(&self, router: &Router, head: &Head<'_>) -> Option<Deferral> {
+        let authenticator = router.authenticator.as_ref()?;
+        let (queue, reload) = match authenticator.token_state(head) {
+            TokenState::Cached => return None,
+            TokenState::Missing if router.skips_authentication(head) => return None,
+            TokenState::Missing => (self.anonymous_turns.clone(), None),
+            TokenState::Unverified(token) => {
+                (self.turns.clone(), authenticator.reload_keys_for(token))
+            }
+        };
         Some(Box::pin(async move {
             if let Some(is_finished) = reload {
                 let deadline = runtime::now().after_ms(RELOAD_WAIT_MS);

@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::{Value, json};
 
-use crate::support::data_dir::signal;
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{
     Broker, BrokerBuilder, Client, Response, Setup, each_builder, shared, unique,
@@ -186,37 +184,38 @@ fn unauthenticated_request_is_rejected_before_body() {
 }
 
 #[test]
-fn forged_tokens_do_not_hold_up_other_connections() {
-    const FORGED: usize = 24;
+fn requests_without_a_valid_token_do_not_hold_up_other_connections() {
+    const FLOOD: usize = 24;
     for setup in Setup::each_driver_with(1) {
         let broker = BrokerBuilder::new(setup)
             .set("JWT_ENABLED", "on")
             .set("JWT_SECRET", SECRET)
+            .set("JWT_SKIP_PATHS", "/livez")
             .start();
         let [mut attacker, mut bystander] = [(); 2].map(|()| client_of(&broker, "admin"));
-        let pop = "/api/v1/ephemeral/pop?queue=q";
+        let pop = "/api/v1/ephemeral/pop?queue=q&autoAck=true";
         let push = json!({"queue": "q", "messages": [{"payload": 1}]});
-        attacker.get(pop).expect(200);
-        bystander.post("/api/v1/ephemeral/push", &push).expect(201);
+        for (path, header, status) in [
+            ("/x", "authorization: Bearer a.b.c\r\n", 401),
+            ("/x", "", 401),
+            ("/livez", "", 200),
+        ] {
+            attacker.get(pop).expect(200);
+            bystander.post("/api/v1/ephemeral/push", &push).expect(201);
 
-        // Both connections become readable at once, and race for the only message.
-        signal(broker.pid(), Signal::STOP);
-        waitpid(Pid::from_raw(broker.pid() as i32), WaitOptions::UNTRACED).unwrap();
-        let forged =
-            "GET /x HTTP/1.1\r\nhost: x\r\nauthorization: Bearer a.b.c\r\n\r\n".repeat(FORGED);
-        attacker.send_raw(
-            &[
-                forged.into_bytes(),
-                attacker.request_bytes("GET", pop, None),
-            ]
-            .concat(),
-        );
-        bystander.send("GET", pop, None);
-        signal(broker.pid(), Signal::CONT);
+            // Both connections become readable at once, and race for the only message.
+            broker.while_stopped(|| {
+                let flood = format!("GET {path} HTTP/1.1\r\nhost: x\r\n{header}\r\n").repeat(FLOOD);
+                attacker.send_raw(
+                    &[flood.into_bytes(), attacker.request_bytes("GET", pop, None)].concat(),
+                );
+                bystander.send("GET", pop, None);
+            });
 
-        assert_eq!(bystander.read().expect(200)["messages"][0]["payload"], 1);
-        (0..FORGED).for_each(|_| attacker.read().assert_error(401, "unauthorized"));
-        attacker.read().expect(200);
+            assert_eq!(bystander.read().expect(200)["messages"][0]["payload"], 1);
+            (0..FLOOD).for_each(|_| assert_eq!(attacker.read().status, status));
+            attacker.read().expect(200);
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::poll::sleep;
 use crate::support::setup::in_parallel;
@@ -74,6 +74,9 @@ fn bodies_of_failing_requests_are_not_read() {
         ("BREW /health", "", 501),
         ("POST /unknown", &token("admin"), 404),
         ("POST /api/v1/push", &token("read-only"), 403),
+        ("POST /api/v1/configure", &token("admin"), 413),
+        ("POST /api/v1/lease/1/extend", &token("admin"), 413),
+        ("PUT /api/v1/system/grants/1", &token("admin"), 413),
     ] {
         let mut client = announce(&broker, request_line, headers, MIB);
         assert_eq!(client.read().status, status, "{request_line}");
@@ -157,6 +160,81 @@ fn trickled_bodies_time_out() {
         );
         wait_until_released(&broker);
     });
+}
+
+#[test]
+fn trickled_small_bodies_time_out() {
+    let broker = BrokerBuilder::any()
+        .set("QUEEN_HEAD_TIMEOUT_MS", 2_000)
+        .start();
+    let push = format!("POST {PUSH}");
+    let mut clients = [
+        (announce(&broker, &push, "", 16_000), " "),
+        (send_chunk(&broker, &push, 1), "\r\n1\r\n "),
+    ];
+    eventually_within(TIMEOUT, "the requests time out", || {
+        sleep(Duration::from_millis(50));
+        let waiting = clients
+            .iter_mut()
+            .filter(|(client, _)| client.is_reusable());
+        waiting
+            .map(|(client, drip)| client.try_send_raw(drip.as_bytes()))
+            .count()
+            == 0
+    });
+    for (client, _) in &mut clients {
+        assert_eq!(client.read().status, 408);
+    }
+}
+
+#[test]
+fn unread_public_responses_do_not_use_the_budget() {
+    each_driver(|builder| {
+        let broker = builder
+            .set("JWT_ENABLED", "on")
+            .set("JWT_SECRET", SECRET)
+            .start();
+        for (path, count) in [("/openapi.json", 100), ("/dashboard/vendor/uplot.js", 300)] {
+            let (expected, mut client) = (broker.client().get(path).body, broker.plain_client());
+            client.send_raw(&client.request_bytes("GET", path, None).repeat(count));
+            client.wait_for_response();
+            assert_eq!(
+                broker.sample(r#"queen_buffer_bytes{budget="responses"}"#),
+                0.0
+            );
+            assert!((0..count).all(|_| client.read().body == expected));
+        }
+    });
+}
+
+#[test]
+fn disconnects_do_not_hold_up_other_connections() {
+    for setup in Setup::each_driver_with(1) {
+        let broker = BrokerBuilder::new(setup).start();
+        let (queue, mut bystander) = (broker.queue_named("q"), broker.client());
+        let query = |group| format!("group=g{group}&batch=200");
+        assert!((0..GROUPS).all(|group| queue.pop(&query(group)).is_empty()));
+        queue.push(&vec![json!("x".repeat(40_000)); 200]);
+        let consumers = Vec::from_iter((0..GROUPS).map(|group| {
+            let mut client = broker.client();
+            client.send("GET", &queue.pop_target(&query(group)), None);
+            client.wait_for_response();
+            client
+        }));
+        let requeued = |depth: Value| {
+            let groups = depth["groups"].as_array().unwrap().iter();
+            groups.filter(|group| group["pending"] == 200).count()
+        };
+        bystander.get("/health").expect(200);
+        broker.while_stopped(|| {
+            consumers.into_iter().for_each(Client::reset);
+            bystander.send("GET", "/api/v1/ephemeral/queues/q/depth", None);
+        });
+        assert!(requeued(bystander.read().expect(200)) < GROUPS / 2);
+        eventually_within(TIMEOUT, "all messages are requeued", || {
+            requeued(queue.depth()) == GROUPS
+        });
+    }
 }
 
 fn wait_until_released(broker: &Broker) {

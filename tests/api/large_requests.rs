@@ -8,8 +8,8 @@ use crate::support::{Broker, BrokerBuilder, Setup, eventually};
 
 const PUSH: &str = "/api/v1/ephemeral/push";
 
-/// Counts how often the offload threads have gone back to waiting for a job.
-fn offload_waits(broker: &Broker) -> u64 {
+/// Counts how often a thread has gone back to waiting for a job.
+fn waits_of(broker: &Broker, thread: &str) -> u64 {
     let tasks = fs::read_dir(format!("/proc/{}/task", broker.pid())).unwrap();
     let statuses =
         tasks.filter_map(|task| fs::read_to_string(task.ok()?.path().join("status")).ok());
@@ -23,25 +23,27 @@ fn offload_waits(broker: &Broker) -> u64 {
             .ok()
     };
     statuses
-        .filter(|status| status.starts_with("Name:\toffload-"))
+        .filter(|status| status.starts_with(&format!("Name:\t{thread}\n")))
         .filter_map(waits)
         .sum()
 }
 
 #[test]
-fn expensive_bodies_are_decoded_on_the_offload_thread() {
-    let broker = BrokerBuilder::any().start();
+fn expensive_bodies_are_decoded_on_the_offload_thread_for_their_size() {
+    let broker = BrokerBuilder::new(Setup::each_driver_with(1)[0]).start();
+    let huge = json!({"unknown": "x".repeat(5_000_000)});
     let large = json!({"unknown": "x".repeat(300_000)});
     let compressed = json!({"payloadZstd": true});
-    for (path, body) in [
-        (PUSH, &large),
-        ("/api/v1/push", &large),
-        ("/api/v1/timers", &compressed),
+    for (path, body, thread) in [
+        (PUSH, &large, "offload-0-s"),
+        ("/api/v1/push", &large, "offload-0-s"),
+        ("/api/v1/timers", &compressed, "offload-0-s"),
+        (PUSH, &huge, "offload-0-l"),
     ] {
-        let before = offload_waits(&broker);
+        let before = waits_of(&broker, thread);
         eventually("the offload thread has run", || {
             assert_eq!(broker.client().post(path, body).status, 400, "{path}");
-            offload_waits(&broker) > before + 5
+            waits_of(&broker, thread) > before + 5
         });
     }
 }

@@ -201,3 +201,37 @@ fn overhead_counts_towards_the_broker_limit() {
         queue.pop_one("");
     }
 }
+
+#[test]
+fn parsing_costs_a_small_multiple_of_the_body() {
+    const BODY_BYTES: usize = 8 << 20;
+    let list = |element: &str, count: usize| vec![element; count].join(",");
+    let push = format!(r#"{{"type":"push","items":[{}]}}"#, list("{}", 10_000));
+    let messages = format!(r#"{{"messages":[{}]}}"#, list(r#"{"payload":1}"#, 10_000));
+    let acks = format!(r#"{{"acks":[{}]}}"#, list(r#"{"id":""}"#, 10_000));
+    let broker = start_broker(Setup::all()[0]);
+    let before = broker.peak_resident_bytes();
+    for (path, template, element) in [
+        ("/api/v1/transaction", r#"{"operations":[$]}"#, &*push),
+        ("/api/v1/transaction", r#"{"requiredLeases":[$]}"#, r#""a""#),
+        ("/api/v1/ephemeral/exchange", r#"{"pushes":[$]}"#, &messages),
+        ("/api/v1/ephemeral/exchange", r#"{"acks":[$]}"#, &acks),
+        (
+            "/api/v1/partitions/changed",
+            r#"{"entries":[$]}"#,
+            r#"{"queue":"q"}"#,
+        ),
+        ("/api/v1/fetch", r#"{"entries":[{"partition":[$]}]}"#, "0"),
+        ("/api/v1/traces", r#"{"traceNames":[$]}"#, r#""a""#),
+        ("/streams/v1/claim", r#"{"partition_ids":[$]}"#, r#""1""#),
+        // A type error quotes each of these bytes as six.
+        ("/api/v1/push", r#"{"items":"$"}"#, "\x7f\x7f\x7f"),
+        ("/api/v1/fetch", r#"{"maxBytes":"$"}"#, "\x7f\x7f\x7f"),
+        ("/api/v1/kv", r#"["$"]"#, "\x7f\x7f\x7f"),
+    ] {
+        let body = template.replace('$', &list(element, BODY_BYTES / (element.len() + 1)));
+        assert_eq!(broker.client().post_raw(path, body.as_bytes()).status, 400);
+        let growth = broker.peak_resident_bytes() - before;
+        assert!(growth < 4 * BODY_BYTES as u64, "{template}: {growth} bytes");
+    }
+}

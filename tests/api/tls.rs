@@ -152,8 +152,9 @@ fn sighup_without_tls_is_ignored() {
 
 #[test]
 fn bad_certificate_fails_startup() {
-    let (valid, expired) = (Certificate::new(), Certificate::expiring_in(2001));
-    let (valid, expired) = (&valid.files, &expired.files);
+    let (valid, expired) = (Certificate::new(), Certificate::valid_between(2000, 2001));
+    let future = Certificate::valid_between(2100, 2101);
+    let (valid, expired, future) = (&valid.files, &expired.files, &future.files);
     for (chain, key, problem) in [
         (&valid.chain, &PathBuf::new(), "must be set together"),
         (
@@ -164,6 +165,7 @@ fn bad_certificate_fails_startup() {
         (&valid.key, &valid.key, "no certificate found"),
         (&valid.chain, &expired.key, "QUEEN_TLS_KEY"),
         (&expired.chain, &expired.key, "Expired"),
+        (&future.chain, &future.key, "NotValidYet"),
     ] {
         let builder = BrokerBuilder::any()
             .set("QUEEN_TLS_CERT", chain.display())

@@ -114,7 +114,16 @@ fn stalled_body_is_408() {
             assert!(start.elapsed() >= TIMEOUT);
             client.assert_closed();
         }
-        // For bodies the timeout applies to each pause, not to the total.
+    });
+}
+
+#[test]
+fn body_at_the_minimum_rate_may_take_longer_than_the_timeout() {
+    let settings = Settings {
+        min_transfer_bytes_per_s: 1,
+        ..SHORT_TIMEOUT
+    };
+    on_each_driver(settings, |server| {
         let mut client = server.client();
         let request = post("/echo", &[b'b'; 12]);
         let (start, head_bytes) = (Instant::now(), request.len() - 12);

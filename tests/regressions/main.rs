@@ -17,7 +17,7 @@ use queen::ephemeral::types::{
 };
 use queen::limits;
 use queen::types::{
-    GroupName, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
+    BufferBudget, GroupName, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
 };
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -489,4 +489,31 @@ fn reply_channel_overflow_is_flushed() {
         }
     }
     assert_eq!(queue.held(), (0, 0));
+}
+
+/// Depth reports ignored the response budget, so clients that did not read them could use any amount
+/// of memory.
+#[test]
+fn depth_reports_share_the_response_budget() {
+    let (mut shard, budget) = (TestShard::new(), BufferBudget::new(256 << 10));
+    shard.shard = shard.shard.with_response_budget(budget.clone());
+    for number in 0..200 {
+        shard.push(0, &format!("{number:0500}"), 1);
+    }
+    let mut depth = || {
+        let (queue, group) = (queue(), None);
+        shard.apply(0, queen::ephemeral::types::Command::Depth { queue, group })
+    };
+    let reports = [depth(), depth(), depth()];
+    assert!(
+        reports
+            .iter()
+            .all(|reply| matches!(reply, Some(Reply::Depth(_))))
+    );
+    assert!(matches!(
+        depth(),
+        Some(Reply::Rejected(RequestError::Overloaded { .. }))
+    ));
+    drop(reports);
+    assert_eq!(budget.used_bytes(), 0);
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use super::client::Client;
 use super::cores::CorePool;
@@ -377,6 +377,15 @@ impl Broker {
         kill_process(pid, signal).expect("signal broker");
     }
 
+    /// Suspends the process during `action`, so that it sees the effects all at once.
+    pub(crate) fn while_stopped(&self, action: impl FnOnce()) {
+        self.signal(Signal::STOP);
+        waitpid(Pid::from_raw(self.pid() as i32), WaitOptions::UNTRACED)
+            .expect("wait for the stop");
+        action();
+        self.signal(Signal::CONT);
+    }
+
     pub(crate) fn send_sigterm(&self) {
         self.signal(Signal::TERM);
     }
@@ -437,12 +446,20 @@ impl Broker {
     }
 
     pub(crate) fn resident_bytes(&self) -> u64 {
+        self.memory_bytes("VmRSS:")
+    }
+
+    pub(crate) fn peak_resident_bytes(&self) -> u64 {
+        self.memory_bytes("VmHWM:")
+    }
+
+    fn memory_bytes(&self, field: &str) -> u64 {
         let status =
             std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("read /proc");
         let line = status
             .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
-            .expect("VmRSS line");
+            .find_map(|line| line.strip_prefix(field))
+            .expect("a line for the field");
         let kilobytes: u64 = line
             .trim()
             .trim_end_matches("kB")

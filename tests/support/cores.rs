@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 use super::client::Client;
 use super::queue::metrics_sample;
 
-/// Pipelined requests per probe; few enough to be served in one event loop iteration.
+/// Pipelined requests per probe; few enough to be served in one event loop iteration, unless the
+/// broker has authentication enabled.
 const BURST: usize = 40;
 
 /// With 64 cores, this many attempts miss a given core about once in 10^12 runs.
@@ -18,12 +19,18 @@ const MAX_ATTEMPTS: usize = 2_000;
 pub(crate) struct CorePool {
     address: SocketAddr,
     idle: Vec<Mutex<Vec<Client>>>,
+    /// Held during a probe, whose burst could be mistaken for that of another.
+    probing: Mutex<()>,
 }
 
 impl CorePool {
     pub(crate) fn new(address: SocketAddr, shards: u16) -> Arc<CorePool> {
         let idle = (0..shards).map(|_| Mutex::default()).collect();
-        Arc::new(CorePool { address, idle })
+        Arc::new(CorePool {
+            address,
+            idle,
+            probing: Mutex::default(),
+        })
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -55,13 +62,14 @@ impl CorePool {
 
     fn open_one(&self) {
         let mut client = Client::connect(self.address);
+        let _probing = self.probing.lock();
         let core = core_of(&mut client, self.count());
         self.idle[core].lock().unwrap().push(client);
     }
 }
 
 /// Identifies the core serving `client` by sending a burst of requests between two metric scrapes.
-/// Retries until exactly one core's counter has grown by the size of the burst.
+/// Retries until exactly one core's counter has grown by the size of the burst, or by at least that.
 #[track_caller]
 pub(crate) fn core_of(client: &mut Client, cores: usize) -> usize {
     let scrape = client.request_bytes("GET", "/metrics/prometheus", None);
@@ -81,11 +89,11 @@ pub(crate) fn core_of(client: &mut Client, cores: usize) -> usize {
             let name = format!("queen_core_requests_total{{core=\"{core}\"}}");
             metrics_sample(&after, &name) - metrics_sample(&before, &name)
         };
-        let candidates: Vec<usize> = (0..cores)
-            .filter(|core| served(core) as usize == BURST + 1)
-            .collect();
-        if let [core] = candidates[..] {
-            return core;
+        for growth in [BURST + 1..usize::MAX, BURST + 1..BURST + 2] {
+            let has_grown = |core: &usize| growth.contains(&(served(core) as usize));
+            if let [core] = Vec::from_iter((0..cores).filter(has_grown))[..] {
+                return core;
+            }
         }
     }
     panic!("could not identify the connection's core");

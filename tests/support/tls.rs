@@ -32,10 +32,10 @@ pub(crate) struct Certificate {
 
 impl Certificate {
     pub(crate) fn new() -> Certificate {
-        Certificate::expiring_in(2100)
+        Certificate::valid_between(2000, 2100)
     }
 
-    pub(crate) fn expiring_in(year: i32) -> Certificate {
+    pub(crate) fn valid_between(first_year: i32, last_year: i32) -> Certificate {
         let dir = std::env::temp_dir().join(format!("queen-test-{}", uuid::Uuid::new_v4()));
         let files = CertificateFiles {
             chain: dir.join("cert.pem"),
@@ -43,7 +43,8 @@ impl Certificate {
         };
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(["localhost".into(), "127.0.0.1".into()]).unwrap();
-        params.not_after = date_time_ymd(year, 1, 1);
+        params.not_before = date_time_ymd(first_year, 1, 1);
+        params.not_after = date_time_ymd(last_year, 1, 1);
         fs::create_dir(&dir).unwrap();
         fs::write(&files.chain, params.self_signed(&key).unwrap().pem()).unwrap();
         fs::write(&files.key, key.serialize_pem()).unwrap();

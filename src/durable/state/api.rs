@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::api::json::excerpt;
+use crate::api::json::{NoString, excerpt};
 use crate::api::unknown::unknown_name;
 use crate::api::{ApiError, ErrorKind, Request};
 
@@ -295,7 +295,7 @@ enum Container<'a> {
 
 impl<'a> Deserialize<'a> for Container<'a> {
     fn deserialize<D: Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(ContainerVisitor)
+        deserializer.deserialize_any(NoString(ContainerVisitor))
     }
 }
 

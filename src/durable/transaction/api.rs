@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use crate::api::json::{Fields, Items, NullableText, parse_body, store};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::write_json::{put, put_flag, put_text};
-use crate::api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, ROLLED_BACK, Request};
+use crate::api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, ROLLED_BACK, Request, strict_json};
 use crate::auth::{Access, Principal};
 use crate::durable::queue::api::ack::{AckFields, ack_error_message};
 use crate::durable::queue::api::push::{Item, items, reject_binary};
@@ -77,12 +77,13 @@ impl<'a> Fields<'a> for TransactionBody<'a> {
                 store(&mut self.operations, name, map.next_value_seed(items)?)
             }
             1 => {
-                let type_error = |_| A::Error::custom("requiredLeases must be an array of strings");
-                store(
-                    &mut self.required_leases,
-                    name,
-                    map.next_value().map_err(type_error)?,
-                )
+                let leases = strict_json::next_value(map).map_err(|_| {
+                    A::Error::custom(format_args!(
+                        "requiredLeases must be an array of strings, at most {}",
+                        limits::BATCH_ITEMS_MAX
+                    ))
+                })?;
+                store(&mut self.required_leases, name, leases)
             }
             2 => store(&mut self.kv, name, map.next_value()?),
             _ => store(&mut self.timers, name, map.next_value()?),
@@ -141,6 +142,10 @@ impl<'a> Fields<'a> for Operation<'a> {
             },
         }
     }
+
+    fn nested_items(&self) -> usize {
+        self.items.as_ref().map_or(0, Vec::len)
+    }
 }
 
 fn decode(body: BodyBytes<'_>, principal: &Principal) -> Result<Transaction, ApiError> {
@@ -165,11 +170,6 @@ fn decode(body: BodyBytes<'_>, principal: &Principal) -> Result<Transaction, Api
     }
     let mut required_leases = fields.required_leases.flatten().unwrap_or_default();
     required_leases.retain(|lease_id| !lease_id.is_empty());
-    if required_leases.len() > limits::BATCH_ITEMS_MAX {
-        let max = limits::BATCH_ITEMS_MAX;
-        let text = format!("requiredLeases has more than {max} leases");
-        return Err(ApiError::bad_request(text));
-    }
     Ok(Transaction {
         operations: validated,
         required_leases,

@@ -7,10 +7,10 @@ use schemars::JsonSchema;
 use serde::de::MapAccess;
 
 use super::{group_name, queue_name, schema};
-use crate::api::Request;
 use crate::api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::write_json::{put, put_text};
+use crate::api::{Request, strict_json};
 use crate::ephemeral::types::{Ack, AckItem, AckOutcome, AckStatus, Command};
 use crate::limits;
 use crate::types::{GroupName, RequestError};
@@ -48,6 +48,10 @@ impl<'a> Fields<'a> for AckBody<'a> {
                 store(&mut self.acks, name, items)
             }
         }
+    }
+
+    fn nested_items(&self) -> usize {
+        self.acks.as_ref().map_or(0, Vec::len)
     }
 }
 
@@ -87,7 +91,7 @@ impl<'a> Fields<'a> for Item<'a> {
         let name = Self::KEYS[key];
         match key {
             0 => store(&mut self.id, name, map.next_value_seed(Text(name))?),
-            1 => store(&mut self.attempts, name, map.next_value()?),
+            1 => store(&mut self.attempts, name, strict_json::next_value(map)?),
             _ => {
                 let status = map.next_value_seed(NullableText(name))?;
                 store(&mut self.status, name, status)

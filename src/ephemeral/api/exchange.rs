@@ -9,6 +9,7 @@ use bytes::BytesMut;
 use schemars::JsonSchema;
 use serde::de::{Error, MapAccess};
 use serde_json::Number;
+use serde_json::value::RawValue;
 
 use super::ack::{self, AckBody};
 use super::push::{self, PushBody};
@@ -16,7 +17,7 @@ use super::{group_name, partition_name, pop, queue_name, schema};
 use crate::api::json::{Fields, Items, NullableText, Object, Text, parse_object, required, store};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::write_json::{put, put_number};
-use crate::api::{ApiError, BodyBytes, write_json_response};
+use crate::api::{ApiError, BodyBytes, strict_json, write_json_response};
 use crate::auth::Access;
 use crate::ephemeral::types::{Command, Exchange, Exchanged, Pop, Reply};
 use crate::http::ResponseStyle;
@@ -113,8 +114,10 @@ impl<'a> Fields<'a> for PopBody<'a> {
                 store(slot, name, text)
             }
             3 | 4 => {
-                let number: Option<Number> = map
-                    .next_value()
+                let raw: Option<&RawValue> = map.next_value()?;
+                let number = raw
+                    .map(|raw| raw.get().parse::<Number>())
+                    .transpose()
                     .map_err(|_| type_error(name, "an integer"))?;
                 let slot = if key == 3 {
                     &mut self.batch
@@ -124,9 +127,8 @@ impl<'a> Fields<'a> for PopBody<'a> {
                 store(slot, name, number)
             }
             _ => {
-                let flag: Option<bool> = map
-                    .next_value()
-                    .map_err(|_| type_error(name, "true or false"))?;
+                let flag: Option<bool> =
+                    strict_json::next_value(map).map_err(|_| type_error(name, "true or false"))?;
                 let slot = match key {
                     5 => &mut self.wait,
                     6 => &mut self.auto_ack,

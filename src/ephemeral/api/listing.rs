@@ -22,6 +22,7 @@ use crate::http::{
 use crate::types::{RequestError, RequestId, TenantId};
 
 const PAGE_ROWS: u64 = 256;
+const ROW_BYTES_MAX: usize = 2_048;
 
 /// Selects the queues to list.
 #[derive(Debug)]
@@ -79,13 +80,13 @@ impl Listing {
         }
     }
 
-    /// Returns the command that fetches the next page.
-    pub(crate) fn next_command(&self) -> Command<'_> {
+    /// Returns the command that fetches the next page, which takes at most `bytes_max` in the response.
+    pub(crate) fn next_command(&self, bytes_max: usize) -> Command<'_> {
         let limit = self.remaining.limit.unwrap_or(u64::MAX);
         Command::Queues(ListQueues {
             after: self.remaining.after.as_deref().map(Cow::Borrowed),
             prefix: Cow::Borrowed(&self.remaining.prefix),
-            limit: limit.min(PAGE_ROWS) as u32,
+            limit: limit.min(PAGE_ROWS).min((bytes_max / ROW_BYTES_MAX) as u64) as u32,
         })
     }
 
@@ -192,3 +193,20 @@ impl ListWriter {
 pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "List ephemeral queues")
     .query::<Params>()
     .returns::<schema::EphemeralQueueList<'_>>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_shrink_to_fit_the_response_budget() {
+        let request = decode(&Request::for_test("/", "/", "")).unwrap();
+        let (style, out) = (ResponseStyle::CLOSING, &mut BytesMut::new());
+        let listing = Listing::begin(RequestId::NONE, TenantId::DEFAULT, request, style, out);
+        for (bytes_max, rows) in [(usize::MAX, 256), (crate::limits::UNBUDGETED_BYTES, 8)] {
+            assert!(
+                matches!(listing.next_command(bytes_max), Command::Queues(page) if page.limit == rows)
+            );
+        }
+    }
+}

@@ -59,6 +59,10 @@ impl<'a> Fields<'a> for PushBody<'a> {
             }
         }
     }
+
+    fn nested_items(&self) -> usize {
+        self.messages.as_ref().map_or(0, Vec::len)
+    }
 }
 
 #[derive(Default, JsonSchema)]

@@ -277,6 +277,7 @@ fn depth() {
             pending: 3,
             skipped: 4,
         }],
+        charge: Default::default(),
     }));
     let command = Command::Depth {
         queue: name("q"),

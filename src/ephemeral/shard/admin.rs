@@ -345,7 +345,11 @@ impl Shard {
         let Some(queue) = self.find_queue(now, tenant, name, effects) else {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
-        let depth = self.local_depth(now, queue, group_filter, effects);
+        let charge = self.reserve_depth(queue)?;
+        let depth = Depth {
+            charge,
+            ..self.local_depth(now, queue, group_filter, effects)
+        };
         let shared = Arc::clone(&self.queues[queue].shared);
         let op = ShardOp::Depth {
             group: group_filter.map(Arc::from),

@@ -1,9 +1,9 @@
 //! Pushes that are blocked until queue capacity has been freed.
 //!
 //! A push blocks when its queue is full and the messages to evict or expire are on another shard,
-//! or are too many for one event. Later pushes to that queue on this shard wait behind it, which
-//! preserves their order. The number of pushes is limited, and so are the time and the attempts
-//! without progress.
+//! or are too many for one event. It is *postponed* if other pushes have used the event's steps. Later
+//! pushes to that queue on this shard wait behind it, which preserves their order. The number of pushes
+//! is limited, and so are the time and the attempts without progress.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ struct BlockedPush {
     client: RequestId,
     push: Push<'static>,
     needed: CapacityRequest,
-    /// The push is rejected after this time.
+    /// The push is rejected after this time, unless [`BlockedQueue::extended_until`] is later.
     deadline: MonoTime,
     attempts: u32,
 }
@@ -45,6 +45,10 @@ struct BlockedQueue {
     pushes: VecDeque<BlockedPush>,
     /// When to retry the first push if no reply arrives.
     retry_at: MonoTime,
+    /// The last attempt was postponed. That wait does not count towards a timeout.
+    is_postponed: bool,
+    /// No push times out before this time.
+    extended_until: MonoTime,
 }
 
 /// All blocked pushes of a shard, by token and by queue name.
@@ -103,11 +107,13 @@ impl Shard {
             name: push.queue.as_str().into(),
             pushes: VecDeque::from([blocked_push(now, client, push, needed)]),
             retry_at: MonoTime::NEVER,
+            is_postponed: needed.is_postponed,
+            extended_until: now,
         };
         self.schedule_retry(retry_time(now, &needed), needed.token, blocked);
     }
 
-    /// Appends a push to those already blocked. Fails at [`limits::BLOCKED_PUSHES_MAX`].
+    /// Appends a push to those already blocked. Fails if there are too many.
     pub(super) fn block_behind(
         &mut self,
         now: MonoTime,
@@ -120,8 +126,13 @@ impl Shard {
             .queues
             .get_mut(&token)
             .expect("a request is waiting");
-        if blocked.pushes.len() >= limits::BLOCKED_PUSHES_MAX {
-            return Err(EVICTION_TIMEOUT);
+        let pushes_max = if blocked.is_postponed {
+            limits::POSTPONED_PUSHES_MAX
+        } else {
+            limits::BLOCKED_PUSHES_MAX
+        };
+        if blocked.pushes.len() >= pushes_max {
+            return Err(TOO_MANY_PUSHES);
         }
         let needed = CapacityRequest::new(push, token);
         blocked
@@ -155,12 +166,16 @@ impl Shard {
         };
         let name = NameRef(blocked.tenant, &blocked.name);
         self.blocked.by_name.remove(&name);
+        if blocked.is_postponed {
+            blocked.extended_until = now.after_ms(TIMEOUT_MS);
+        }
         for _ in 0..limits::BLOCKED_STEP_MAX {
             let Some(mut first) = blocked.pushes.pop_front() else {
                 return true;
             };
             let queue_length = first.needed.queue_length;
-            let result = if first.attempts >= ATTEMPTS_MAX || first.deadline <= now {
+            let deadline = first.deadline.max(blocked.extended_until);
+            let result = if first.attempts >= ATTEMPTS_MAX || deadline <= now {
                 Err(EVICTION_TIMEOUT)
             } else {
                 let needed = &mut first.needed;
@@ -174,13 +189,12 @@ impl Shard {
                 }
                 Ok(None) => {
                     let (needed, is_retry) = (first.needed, queue_length < u64::MAX);
-                    first.attempts += 1;
-                    blocked.pushes.push_front(first);
+                    first.attempts += u32::from(!needed.is_postponed);
                     if is_retry && needed.queue_length < queue_length {
-                        for push in &mut blocked.pushes {
-                            (push.deadline, push.attempts) = (now.after_ms(TIMEOUT_MS), 0);
-                        }
+                        (blocked.extended_until, first.attempts) = (now.after_ms(TIMEOUT_MS), 0);
                     }
+                    blocked.is_postponed = needed.is_postponed;
+                    blocked.pushes.push_front(first);
                     self.schedule_retry(retry_time(now, &needed), token, blocked);
                     return true;
                 }
@@ -200,6 +214,10 @@ impl Shard {
 
 const EVICTION_TIMEOUT: RequestError = RequestError::Overloaded {
     text: "timed out evicting the queue's oldest messages; retry shortly",
+};
+
+const TOO_MANY_PUSHES: RequestError = RequestError::Overloaded {
+    text: "too many pushes are waiting for this queue; retry shortly",
 };
 
 fn retry_time(now: MonoTime, needed: &CapacityRequest) -> MonoTime {

@@ -36,6 +36,8 @@ pub(super) struct CapacityRequest {
     pub(super) budgets_reserved: bool,
     /// Messages that the current attempt may still expire or evict.
     pub(super) steps: usize,
+    /// The last attempt ran out of steps because other pushes of its event had used some.
+    pub(super) is_postponed: bool,
     /// The lowest length of the queue while the push was blocked.
     pub(super) queue_length: u64,
 }
@@ -52,15 +54,14 @@ impl CapacityRequest {
             token,
             budgets_reserved: false,
             steps: 0,
+            is_postponed: false,
             queue_length: u64::MAX,
         }
     }
 }
 
-/// A push may displace as many messages as it has, and a fixed number more.
-fn steps_per_attempt(messages: u64) -> usize {
-    messages as usize + EXPIRE_STEP_MAX / 2
-}
+/// A push may displace as many messages as it has. The pushes of one event share this many more.
+const EXTRA_REMOVAL_STEPS: usize = EXPIRE_STEP_MAX / 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReserveOutcome {
@@ -118,7 +119,22 @@ impl Shard {
         needed: &mut CapacityRequest,
         effects: &mut Vec<Effect>,
     ) -> Result<ReserveOutcome, RequestError> {
-        needed.steps = steps_per_attempt(needed.messages);
+        let used = self.push_steps.at(now).extra_removals;
+        let extra = EXTRA_REMOVAL_STEPS - used;
+        needed.steps = needed.messages as usize + extra;
+        let outcome = self.reserve_within_steps(now, queue, needed, effects);
+        self.push_steps.extra_removals += extra.saturating_sub(needed.steps);
+        needed.is_postponed = needed.steps == 0 && used > 0;
+        outcome
+    }
+
+    fn reserve_within_steps(
+        &mut self,
+        now: MonoTime,
+        queue: u32,
+        needed: &mut CapacityRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<ReserveOutcome, RequestError> {
         let options = *self.options(queue);
         if !needed.budgets_reserved && self.check_budgets(queue, needed.bytes).is_err() {
             if self.reclaim_expired(now, queue, needed, effects) {
@@ -300,7 +316,7 @@ impl Shard {
     ) {
         if let Some(queue) = self.find_generation(now, &request.queue, effects) {
             let options = *self.options(queue);
-            let mut steps = steps_per_attempt(request.messages);
+            let mut steps = request.messages as usize + EXTRA_REMOVAL_STEPS;
             self.expire_until_fits(
                 now,
                 queue,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::queue::LocalQueue;
 use super::ring::Ring;
 use crate::ephemeral::types::{Depth, GroupDepth, PartitionDepth};
-use crate::types::QUEUE_MODE_GROUP;
+use crate::types::{Charge, QUEUE_MODE_GROUP};
 
 #[derive(Debug)]
 pub(super) struct DepthScan {
@@ -68,6 +68,7 @@ impl DepthScan {
             waiting: shared.waiters(),
             groups,
             partitions,
+            charge: Charge::NONE,
         }
     }
 }

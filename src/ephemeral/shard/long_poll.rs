@@ -340,6 +340,7 @@ impl Shard {
                 Some(ring) => count += self.rings[ring].available(group, limit - count),
             }
         }
+        self.ring_visits += (scanned - drained) as u64;
         if drained > SHORT_READY_LIST {
             self.unlist_drained(queue, group, scanned);
         }

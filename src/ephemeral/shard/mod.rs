@@ -86,6 +86,7 @@ use self::hibernate::HibernatedQueue;
 use self::linger::Linger;
 use self::name_index::NameIndex;
 use self::overhead::UnpublishedOverhead;
+use self::push::PushSteps;
 use self::queue::LocalQueue;
 use self::response_size::ResponseSize;
 use self::ring::{Changes, Ring};
@@ -173,8 +174,7 @@ pub struct Shard {
     /// Work that pops may still do in this event, removing expired messages or serving waiters. At 0
     /// a pop is *interrupted*: if it has found nothing yet, it continues in a later event.
     pop_steps: usize,
-    /// The time of the latest push, and the work on cursors that all pushes at that time have done.
-    cursor_steps: (MonoTime, usize),
+    push_steps: PushSteps,
     responses: BufferBudget,
     response_size: ResponseSize,
     expiry_steps: u64,
@@ -186,6 +186,8 @@ pub struct Shard {
     ready_notifications: Vec<(u32, u64, u32)>,
     /// (queue, generation) entries whose window counts are republished in `finish_event`.
     dirty_windows: Vec<(u32, u64)>,
+    /// The window counts are not republished until [`Shard::end_batch`].
+    is_in_batch: bool,
     /// New rings start above this value, so that message ids are never reused.
     highest_sequence: u64,
     /// Push timestamps increase strictly, which gives eviction a total order across partitions.
@@ -223,7 +225,7 @@ impl Shard {
             ring_visits: 0,
             unused: Unused::default(),
             arriving: None,
-            cursor_steps: (MonoTime::ZERO, 0),
+            push_steps: PushSteps::default(),
             expiry_steps: 0,
             paused_until: MonoTime::ZERO,
             is_pause_pending: false,
@@ -232,6 +234,7 @@ impl Shard {
             response_size: ResponseSize::UNLIMITED,
             ready_notifications: Vec::new(),
             dirty_windows: Vec::new(),
+            is_in_batch: false,
             highest_sequence: 0,
             last_push: MonoTime::ZERO,
             statistics: Statistics::default(),
@@ -324,13 +327,27 @@ impl Shard {
         self.finish_event(effects);
     }
 
+    /// Starts the commands of an exchange. Their replies must not be sent before [`Shard::end_batch`],
+    /// because other shards may not see their messages until then.
+    pub fn begin_batch(&mut self) {
+        self.is_in_batch = true;
+    }
+
+    /// Counts the backlog of windowed queues once for all commands of the batch.
+    pub fn end_batch(&mut self, effects: &mut Vec<Effect>) {
+        self.is_in_batch = false;
+        self.publish_window_counts(effects);
+    }
+
     /// Discards stale deadlines and notifies other shards. Must run at the end of every event.
     fn finish_event(&mut self, effects: &mut Vec<Effect>) {
         self.pop_steps = limits::EXPIRE_STEP_MAX;
         self.publish_overhead();
         self.drop_stale_deadlines();
         if self.settings.shards > 1 {
-            self.publish_window_counts(effects);
+            if !self.is_in_batch {
+                self.publish_window_counts(effects);
+            }
             self.send_ready_notifications(effects);
         }
     }

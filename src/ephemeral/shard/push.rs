@@ -13,6 +13,27 @@ const NEW_CURSOR_STEPS: usize = 8;
 /// Queues with up to this many groups are exempt.
 const FEW_GROUPS: usize = 32;
 
+/// The work done by the pushes of one event, which all run at the same time.
+#[derive(Debug, Default)]
+pub(super) struct PushSteps {
+    time: MonoTime,
+    cursors: usize,
+    /// Steps for expiry and eviction, beyond one for each pushed message.
+    pub(super) extra_removals: usize,
+}
+
+impl PushSteps {
+    pub(super) fn at(&mut self, now: MonoTime) -> &mut PushSteps {
+        if self.time != now {
+            *self = PushSteps {
+                time: now,
+                ..PushSteps::default()
+            };
+        }
+        self
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PushOutcome {
     Stored(Pushed),
@@ -94,7 +115,7 @@ impl Shard {
         };
         let ring = self.find_ring(queue, push.partition.as_str());
         if !self.take_cursor_steps(now, queue, ring.is_none()) {
-            needed.steps = 0;
+            (needed.steps, needed.is_postponed) = (0, true);
             return Ok(PushOutcome::Blocked);
         }
         let fits = match ring {
@@ -131,15 +152,9 @@ impl Shard {
         if groups <= FEW_GROUPS {
             return true;
         }
-        let used = if self.cursor_steps.0 == now {
-            self.cursor_steps.1
-        } else {
-            0
-        };
-        self.cursor_steps = (
-            now,
-            used + groups * if is_new_ring { NEW_CURSOR_STEPS } else { 1 },
-        );
+        let steps = self.push_steps.at(now);
+        let used = steps.cursors;
+        steps.cursors += groups * if is_new_ring { NEW_CURSOR_STEPS } else { 1 };
         used < CURSOR_STEPS_MAX
     }
 

@@ -1,9 +1,13 @@
 //! Applies the response budget to pops before they take messages. Undoing a pop afterwards could lose
 //! `autoAck` messages, because their space in the queue may have been reused.
+//! Depth reports are limited in the same way.
 
 use super::Shard;
-use crate::ephemeral::types::Delivered;
-use crate::types::{BufferBudget, Charge, PeerSlot};
+use crate::ephemeral::types::{Delivered, Reply};
+use crate::types::{BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError};
+
+/// A partition or group in a depth report, excluding its name.
+const DEPTH_ROW_BYTES: usize = 64;
 
 /// The limits of the pop that is taking messages.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +49,31 @@ impl Shard {
 
     pub(super) fn charge_response(&self, peer: Option<PeerSlot>, messages: &[Delivered]) -> Charge {
         self.responses.charge_for(peer, response_bytes(messages))
+    }
+
+    /// Charges the rows of a depth report before the shards collect them.
+    pub(super) fn reserve_depth(&self, queue: u32) -> Result<Charge, RequestError> {
+        let local = &self.queues[queue];
+        let rows = local.shared.partitions() as usize + local.groups.len();
+        self.responses
+            .try_charge(rows * DEPTH_ROW_BYTES)
+            .ok_or(RESPONSE_BUDGET_FULL)
+    }
+
+    /// Charges a complete depth report with its names, or rejects it. Other replies are unchanged.
+    pub(super) fn fit_response_budget(&self, reply: Reply) -> Reply {
+        let Reply::Depth(mut depth) = reply else {
+            return reply;
+        };
+        let partitions = depth.partitions.iter().map(|row| &row.partition);
+        let names = partitions.chain(depth.groups.iter().map(|row| &row.group));
+        let bytes = names.map(|name| DEPTH_ROW_BYTES + name.len()).sum();
+        depth.charge = Charge::NONE;
+        let Some(charge) = self.responses.try_charge(bytes) else {
+            return Reply::Rejected(RESPONSE_BUDGET_FULL);
+        };
+        depth.charge = charge;
+        Reply::Depth(depth)
     }
 }
 

@@ -227,6 +227,11 @@ impl Ring {
         let pending = group.redeliveries.keys();
         let stored = pending.filter(|&&sequence| self.slots.get(sequence).is_some());
         let mut count = stored.take(limit).count();
+        // `unread` omits only lingering messages, so most calls need no scan.
+        if self.slots.lingering().messages == 0 || group.cursor + group.unread == self.slots.tail()
+        {
+            return limit.min(count + group.unread as usize);
+        }
         let mut from = group.cursor;
         while count < limit
             && let Some(sequence) = self.slots.next_stored(from)
@@ -287,9 +292,9 @@ impl Ring {
         changes: &mut Changes,
     ) -> AckOutcome {
         // The TTL takes precedence over the retry limit.
-        if let Some(slot) = self.slots.get(sequence)
-            && self.is_expired(now, ring_options, slot)
-        {
+        let slot = self.slots.get(sequence);
+        let is_expired = slot.is_some_and(|slot| self.is_expired(now, ring_options, slot));
+        if is_expired && self.removal_steps() == 1 {
             self.expire(sequence, changes);
         }
         let lease = self
@@ -303,6 +308,12 @@ impl Ring {
         if self.slots.get(sequence).is_none() {
             // The message was lingering and has been freed, so it cannot be redelivered.
             return AckOutcome::Unknown;
+        }
+        if is_expired {
+            // Removal visits all of the many groups, so it is left to `refresh` or `take`, which count
+            // steps. Neither delivers the message.
+            self.schedule_redelivery(group, sequence, lease.attempts, changes);
+            return AckOutcome::Acked;
         }
         if lease.attempts >= ring_options.retry_limit {
             changes.dropped_retry += 1;
@@ -382,6 +393,12 @@ impl Ring {
                 missed = true;
             }
         }
+        self.free_expired(sequence, leases, missed, changes);
+    }
+
+    /// The part of [`Ring::expire`] that follows the update of the groups.
+    fn free_expired(&mut self, sequence: u64, leases: u32, missed: bool, changes: &mut Changes) {
+        let lingered = !self.slots.is_live(sequence);
         if lingered {
             self.slots.free_lingering(sequence);
         } else {

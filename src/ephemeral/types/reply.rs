@@ -209,6 +209,8 @@ pub struct Depth {
     pub partitions: Vec<PartitionDepth>,
     /// Sorted by name.
     pub groups: Vec<GroupDepth>,
+    /// Counts the rows against the response budget until they are encoded.
+    pub charge: Charge,
 }
 
 #[derive(Debug, PartialEq, Eq)]

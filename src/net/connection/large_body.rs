@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::{ConnectionTask, Disconnected, Step, parse_again};
 use crate::http::{FieldSlots, Head, ParseError, ResponseStyle};
 use crate::net::body::PendingBody;
-use crate::net::pace::Pace;
 use crate::net::{Body, Decoded, Service};
 use crate::runtime;
 use crate::types::Charge;
@@ -47,11 +46,8 @@ impl<S: Service> ConnectionTask<S> {
             if !budgets.responses.is_overdrawn()
                 && let Some(charge) = budgets.requests.try_charge(bytes)
             {
-                body.admit(
-                    bytes,
-                    charge,
-                    Pace::start(now, grace_ms, core.settings.min_transfer_bytes_per_s),
-                );
+                body.admit(bytes, charge);
+                self.body_pace = None;
                 self.body = Some(body);
                 break;
             }
@@ -98,7 +94,7 @@ impl<S: Service> ConnectionTask<S> {
         let decoded = self
             .wait_for(self.core.service().decode(head.clone(), body.clone()))
             .await;
-        self.head_started_at = None;
+        (self.head_started_at, self.body_pace) = (None, None);
         if !self.handle.outbox.borrow().is_sealed() {
             self.call_charged(
                 &parse_again(&head, &mut self.core.slots.borrow_mut()),

@@ -21,11 +21,6 @@ impl Batches {
             by_core: (0..cores).map(|_| Default::default()).collect(),
         }
     }
-
-    /// Collects requests and replies until [`ShardCore::send_batches`].
-    pub(super) fn open(&mut self) {
-        self.is_open = true;
-    }
 }
 
 /// Empties `items` into a frame. A single item leaves the allocation for reuse.
@@ -41,6 +36,12 @@ fn take_frame<T>(
 }
 
 impl ShardCore {
+    /// Collects requests and replies until [`ShardCore::send_batches`].
+    pub(super) fn open_batches(&mut self) {
+        self.batches.is_open = true;
+        self.shard.begin_batch();
+    }
+
     pub(super) fn send_request(
         &mut self,
         owner: u16,
@@ -70,6 +71,10 @@ impl ShardCore {
     }
 
     pub(super) fn send_batches(&mut self) {
+        self.shard.end_batch(&mut self.effects);
+        if !self.effects.is_empty() {
+            self.dispatch_effects(None);
+        }
         self.batches.is_open = false;
         for core in cores_of(std::mem::take(&mut self.batches.cores)) {
             let (requests, replies) = &mut self.batches.by_core[usize::from(core)];

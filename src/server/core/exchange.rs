@@ -203,7 +203,7 @@ impl ShardCore {
             is_parked: false,
         };
         self.exchanges.starting_after = Some(self.exchanges.last_sequence);
-        self.batches.open();
+        self.open_batches();
         // Defer the pop while a sub-request for its queue is unfinished. A pop without a partition
         // goes through the queue's home shard and could overtake a command sent directly to the
         // partition. A pop with a partition could overtake a push that is blocked on eviction.

@@ -347,7 +347,7 @@ impl ShardCore {
         match frame {
             Frame::Request(request) => self.run_forwarded(now, from, *request),
             Frame::Requests(requests) => {
-                self.batches.open();
+                self.open_batches();
                 for request in requests {
                     self.run_forwarded(now, from, request);
                 }

@@ -2,10 +2,12 @@
 //!
 //! The files are public. The page calls the ordinary API with the token that its user enters.
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 
+use super::handler::Handled;
+use super::streamed::begin_public;
 use crate::api::{ApiError, ErrorKind, Request};
-use crate::http::{ResponseHead, ResponseStyle, insert_header, write_response};
+use crate::http::{ResponseStyle, insert_header};
 
 const HEADERS: &str = "content-security-policy: default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'\r\n\
@@ -45,13 +47,10 @@ pub(super) fn find(request: &Request<'_>) -> Result<&'static Asset, ApiError> {
 }
 
 impl Asset {
-    pub(super) fn write(&self, style: ResponseStyle, out: &mut BytesMut) {
+    pub(super) fn write(&self, style: ResponseStyle, out: &mut BytesMut) -> Handled {
         let start = out.len();
-        write_response(
-            out,
-            &ResponseHead::new(200, self.content_type, style),
-            |out| out.put_slice(self.content.as_bytes()),
-        );
+        let outcome = begin_public(self.content_type, self.content.into(), style, out);
         insert_header(out, start, HEADERS);
+        outcome
     }
 }

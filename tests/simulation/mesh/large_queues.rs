@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use queen::ephemeral::types::{
-    Command, Configure, Exchange, Policy, Pop, Push, QueueOptions, Reply, WindowBuffer,
+    Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Exchange, Policy, Pop, Push,
+    QueueOptions, Reply, WindowBuffer,
 };
+use queen::server::ExchangeOutcome;
 use queen::types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
@@ -151,6 +153,35 @@ impl Driver {
         });
         self.replies.extend(reply.map(|reply| (id.request, reply)));
         id.request
+    }
+
+    fn submit_exchange(&mut self, exchange: Exchange<'static>) -> u64 {
+        let (id, now, mut reply) = (self.next_id(), self.mesh.now, None);
+        self.event(0, |core| {
+            if let ExchangeOutcome::Ready(ready) =
+                core.exchange(now, id, TenantId::DEFAULT, exchange, None)
+            {
+                reply = Some(Reply::Exchanged(Box::new(ready)));
+            }
+        });
+        self.replies.extend(reply.map(|reply| (id.request, reply)));
+        id.request
+    }
+
+    fn submit_pushes(&mut self, pushes: impl Iterator<Item = Push<'static>>) -> u64 {
+        self.submit_exchange(Exchange {
+            pushes: pushes.collect(),
+            ..Exchange::default()
+        })
+    }
+
+    fn wait_until_stored(&mut self, exchange: u64) {
+        let Reply::Exchanged(reply) = self.wait(exchange) else {
+            panic!("the exchange failed")
+        };
+        for push in reply.pushes {
+            assert!(matches!(push, Reply::Pushed(_)), "{push:?}");
+        }
     }
 
     fn step(&mut self) {
@@ -340,20 +371,99 @@ fn one_push_serves_many_groups_in_slices() {
 fn an_exchange_updates_many_groups_in_slices() {
     let mut driver = Driver::new(1, 0);
     driver.pop_in_groups(1_024, pop("a"));
-    let (id, now) = (driver.next_id(), driver.mesh.now);
-    let exchange = Exchange {
+    let exchange = driver.submit_exchange(Exchange {
         pushes: (0..64).map(push).collect(),
         pop: Some(pop("0")),
         ..Exchange::default()
-    };
-    driver.event(0, |core| {
-        drop(core.exchange(now, id, TenantId::DEFAULT, exchange, None))
     });
     assert_eq!(driver.mesh.registry.broker().used(), 16);
-    let Reply::Exchanged(reply) = driver.wait(id.request) else {
+    let Reply::Exchanged(reply) = driver.wait(exchange) else {
         panic!("the exchange failed")
     };
     assert!(matches!(reply.pop, Some(Reply::Popped(popped)) if popped.messages.len() == 64));
+    driver.delete_frees_everything();
+}
+
+#[test]
+fn postponed_pushes_are_not_rejected() {
+    let mut driver = Driver::new(1, 0);
+    driver.pop_in_groups(1_024, pop("a"));
+    let exchanges =
+        [(); 3].map(|()| driver.submit_pushes((0..1_000).map(|number| push(number % 64))));
+    // Longer than a push may wait for eviction.
+    driver.mesh.now = driver.mesh.now.after_ms(5_000);
+    for exchange in exchanges {
+        driver.wait_until_stored(exchange);
+    }
+    driver.delete_frees_everything();
+}
+
+#[test]
+fn an_exchange_evicts_from_many_queues_in_slices() {
+    let mut driver = Driver::new(1, 0);
+    let queues = Vec::from_iter((0..100).map(|number| QueueName::new(number.to_string()).unwrap()));
+    for queue in queues.iter().cloned() {
+        let Command::Configure(configure) = drop_oldest(1) else {
+            unreachable!()
+        };
+        driver.call(Command::Push(Push {
+            queue: queue.clone(),
+            ..push_many(2_000)
+        }));
+        driver.call(Command::Configure(Configure { queue, ..configure }));
+    }
+    let exchange = driver.submit_pushes(queues.into_iter().map(|queue| Push { queue, ..push(0) }));
+    assert!(driver.dropped() < 2_500);
+    driver.wait_until_stored(exchange);
+    assert_eq!(driver.dropped(), 200_000);
+    driver.check();
+}
+
+#[test]
+fn an_exchange_counts_a_windowed_backlog_once() {
+    // The queue's home is the exchange's own core or another one, depending on the number of cores.
+    for cores in [2, 3, 4] {
+        let mut driver = Driver::new(cores, 90);
+        assert_eq!(driver.drain("a"), 90);
+        driver.call(configure(QueueOptions {
+            window_buffer: WindowBuffer { ms: 5, count: 100 },
+            ..QueueOptions::default()
+        }));
+        let exchange = driver.submit_pushes((0..1_000).map(|number| push(number % 90)));
+        driver.wait_until_stored(exchange);
+        assert_eq!(driver.drain("a"), 1_000);
+        driver.delete_frees_everything();
+    }
+}
+
+#[test]
+fn nacked_messages_expire_in_slices_if_there_are_many_groups() {
+    let mut driver = Driver::new(1, 0);
+    driver.call(set_ttl(Some(1_020)));
+    driver.pop_in_groups(1_024, pop("a"));
+    driver.call(Command::Push(push_many(1_000)));
+    let Reply::Popped(popped) = driver.call(Command::Pop(Pop {
+        batch: 1_000,
+        auto_ack: false,
+        ..pop("0")
+    })) else {
+        panic!("the pop failed")
+    };
+    let acks = popped.messages.iter().map(|message| AckItem {
+        id: format!("e:{:x}:0:{}", popped.incarnation.0, message.sequence).into(),
+        status: AckStatus::Retry,
+        attempts: None,
+    });
+    // After the TTL, but before the next tick of background expiry.
+    driver.mesh.now = driver.mesh.now.after_ms(1_050);
+    let reply = driver.call(Command::Ack(Ack {
+        queue: queue(),
+        group: GroupName::new("0").unwrap(),
+        acks: acks.collect(),
+    }));
+    assert!(matches!(reply, Reply::Acked(outcomes) if outcomes == [AckOutcome::Acked; 1_000]));
+    assert!(driver.dropped() < 500);
+    assert_eq!((driver.drain("0"), driver.dropped()), (0, 1_000));
     driver.delete_frees_everything();
 }
 
@@ -486,16 +596,8 @@ fn overlapping_commands_all_complete() {
 #[test]
 fn exchange_sends_one_frame_each_way_per_core() {
     let mut driver = Driver::new(4, 0);
-    let (id, now) = (driver.next_id(), driver.mesh.now);
-    let exchange = Exchange {
-        acks: Vec::new(),
-        pushes: (0..64).map(push).collect(),
-        pop: None,
-    };
-    driver.event(0, |core| {
-        drop(core.exchange(now, id, TenantId::DEFAULT, exchange, None))
-    });
-    driver.wait(id.request);
+    let exchange = driver.submit_pushes((0..64).map(push));
+    driver.wait_until_stored(exchange);
     let sent = Vec::from_iter(driver.mesh.cores.iter().map(|core| core.mesh().sent()));
     assert_eq!(sent, [3, 1, 1, 1]);
     assert_eq!(driver.drain("a"), 64);

@@ -101,7 +101,21 @@ pub(in crate::durable) fn in_transaction(array: &RawValue) -> Result<Vec<KvOp>, 
 }
 
 fn decode_all(operations: &[Operation<'_>], keys_max: usize) -> Result<Vec<KvOp>, ApiError> {
-    let ops: Vec<KvOp> = operations.iter().map(decode).collect::<Result<_, _>>()?;
+    let (mut ops, mut keys) = (Vec::with_capacity(operations.len()), 0);
+    for operation in operations {
+        let op = decode(operation)?;
+        keys += match &op.action {
+            KvAction::GetPrefix(page) => page.limit,
+            _ => op.keys().len(),
+        };
+        if keys > keys_max {
+            return Err(KV.invalid(
+                "too_many_keys",
+                format_args!("the operations cover more than {keys_max} keys; split the request"),
+            ));
+        }
+        ops.push(op);
+    }
     let mut written = HashSet::new();
     let repeated = ops
         .iter()
@@ -111,16 +125,6 @@ fn decode_all(operations: &[Operation<'_>], keys_max: usize) -> Result<Vec<KvOp>
             "key",
             "duplicate_key_in_call",
             "is written twice; send one write per key",
-        ));
-    }
-    let keys = ops.iter().map(|op| match &op.action {
-        KvAction::GetPrefix(page) => page.limit,
-        _ => op.keys().len(),
-    });
-    if keys.sum::<usize>() > keys_max {
-        return Err(KV.invalid(
-            "too_many_keys",
-            format_args!("the operations cover more than {keys_max} keys; split the request"),
         ));
     }
     Ok(ops)

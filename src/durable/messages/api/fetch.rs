@@ -7,7 +7,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
 
 use super::{EntryError, check_entry_count};
 use crate::api::openapi::{Doc, Tag};
@@ -42,11 +44,22 @@ struct BodyEntry {
     max_bytes: Option<u64>,
 }
 
-#[derive(Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "expected a string, an integer or null")]
+#[derive(JsonSchema)]
+#[schemars(untagged)]
 enum NameOrNumber {
     Name(String),
     Number(i64),
+}
+
+/// A derived untagged enum would first build a tree of any array or object.
+impl<'de> Deserialize<'de> for NameOrNumber {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = <&RawValue>::deserialize(deserializer)?.get();
+        json.parse()
+            .map(NameOrNumber::Number)
+            .or_else(|_| serde_json::from_str(json).map(NameOrNumber::Name))
+            .map_err(|_| D::Error::custom("expected a string, an integer or null"))
+    }
 }
 
 /// A validated [`Body`].

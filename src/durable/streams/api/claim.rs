@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{bounded, id, nonempty_name};
+use super::{id, nonempty_name};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::timestamp::Timestamp;
 use crate::api::{ApiError, JsonResponse, Request};
@@ -46,7 +46,8 @@ struct ClaimedPartition<'a> {
 /// The partitions of an unknown query are `missing`; a 404 would make runners stop using claims.
 pub fn claim(request: &Request<'_>) -> Result<Command, ApiError> {
     let body: ClaimRequest = request.json()?;
-    let partitions = bounded("partition_ids", Some(body.partition_ids))?
+    let partitions = body
+        .partition_ids
         .into_iter()
         .map(|text| id("partition_ids", &text).map(|id| (text.into(), id)));
     Ok(Command::Claim(StreamClaim {

@@ -6,9 +6,10 @@ use hashlink::LinkedHashMap;
 use schemars::JsonSchema;
 use serde::de::MapAccess;
 use serde::{Deserialize, Serialize};
+use serde_json::Number;
 use serde_json::value::RawValue;
 
-use super::{bounded, id, nonempty_name};
+use super::{id, nonempty_name};
 use crate::api::json::{Fields, NullableText, parse_body, store};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::{ApiError, BodyBytes, JsonResponse, Request};
@@ -73,18 +74,12 @@ pub fn cycle(request: &Request<'_>) -> Result<Command, ApiError> {
         transaction: Transaction::default(),
         lease: None,
     };
-    for (index, op) in bounded("state_ops", body.state_ops)?
-        .into_iter()
-        .enumerate()
-    {
+    for (index, op) in body.state_ops.into_iter().flatten().enumerate() {
         let value = op.value(index, request.body)?;
         cycle.state.push((op.key.into(), value));
     }
     let operations = &mut cycle.transaction.operations;
-    for (index, item) in bounded("push_items", body.push_items)?
-        .into_iter()
-        .enumerate()
-    {
+    for (index, item) in body.push_items.into_iter().flatten().enumerate() {
         operations.extend(push_item(index, item, request)?.map(TransactionOp::Push));
     }
     if let Some(ack) = body.ack {
@@ -121,8 +116,9 @@ impl StateOp<'_> {
     fn value(&self, index: usize, body: BodyBytes<'_>) -> Result<Option<StreamValue>, ApiError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
-        struct Window {
-            window_end: f64,
+        struct Window<'a> {
+            #[serde(borrow)]
+            window_end: &'a RawValue,
         }
 
         let invalid = |problem: &str| {
@@ -140,12 +136,13 @@ impl StateOp<'_> {
             "delete" => return Ok(None),
             _ => return invalid(r#"type must be "upsert" or "delete""#),
         };
-        let window = serde_json::from_str::<Window>(json)
-            .ok()
-            .filter(|_| json.starts_with('{'));
+        let window = Some(json)
+            .filter(|json| json.starts_with('{'))
+            .and_then(|json| serde_json::from_str::<Window<'_>>(json).ok());
         Ok(Some(StreamValue {
             json: body.share_or_copy(json),
-            window_end_ms: window.map(|window| window.window_end),
+            window_end_ms: window
+                .and_then(|window| window.window_end.get().parse::<Number>().ok()?.as_f64()),
         }))
     }
 }

@@ -7,7 +7,6 @@ pub mod state;
 
 use crate::api::ApiError;
 use crate::durable::queue::api::validate::{name, optional_name, parse_id};
-use crate::limits::BATCH_ITEMS_MAX;
 
 /// Reads an id that must not be empty. Text that is not an id matches nothing.
 fn id(field: &str, text: &str) -> Result<Option<i64>, ApiError> {
@@ -17,14 +16,4 @@ fn id(field: &str, text: &str) -> Result<Option<i64>, ApiError> {
 /// Validates a name for which empty means absent.
 fn nonempty_name(field: &str, text: Option<String>) -> Result<Option<Box<str>>, ApiError> {
     optional_name(field, text.filter(|text| !text.is_empty()))
-}
-
-fn bounded<T>(field: &str, items: Option<Vec<T>>) -> Result<Vec<T>, ApiError> {
-    let items = items.unwrap_or_default();
-    if items.len() > BATCH_ITEMS_MAX {
-        return Err(ApiError::bad_request(format!(
-            "{field} has more than {BATCH_ITEMS_MAX} entries"
-        )));
-    }
-    Ok(items)
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use super::{bounded, id};
+use super::id;
 use crate::api::openapi::{Doc, Tag};
 use crate::api::timestamp::Timestamp;
 use crate::api::{ApiError, JsonResponse, Request};
@@ -49,11 +49,7 @@ pub(crate) fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         id("query_id", &filter.query_id)?,
         id("partition_id", &filter.partition_id)?,
     );
-    let keys = Vec::from_iter(
-        bounded("keys", filter.keys)?
-            .into_iter()
-            .map(String::into_bytes),
-    );
+    let keys = Vec::from_iter(filter.keys.into_iter().flatten().map(String::into_bytes));
     let prefix = filter.key_prefix.unwrap_or_default().into_bytes();
     let ripe_ms = filter.ripe_at_or_before;
     Ok(query::boxed(move |context| {

@@ -99,37 +99,41 @@ impl Ring {
 
     /// Expires those of the newest `count` messages that were due on arrival. Returns how many of
     /// them no group has received.
+    ///
+    /// Unlike `expire`, this visits each group once. No message can await redelivery yet.
     pub(crate) fn expire_arrivals(
         &mut self,
         count: u64,
         options: RingOptions,
         changes: &mut Changes,
     ) -> u32 {
-        let members = self.groups.iter().filter(|group| !group.is_vacant());
-        let unread_from = members.map(|group| group.cursor).max().unwrap_or(0);
-        let (mut undelivered, mut unread) = (0, 0);
-        for sequence in self.slots.tail() - count..self.slots.tail() {
-            if let Some(slot) = self.slots.get(sequence)
-                && self.is_expired(slot.pushed, options, slot)
-            {
-                if sequence >= unread_from {
-                    // Unlike `expire`, this visits the groups once for all such messages.
-                    changes.released_bytes += self.slots.free_live(sequence);
-                    self.record_drop(sequence);
-                    unread += 1;
-                    continue;
-                }
-                let is_unconsumed = slot.state == SlotState::Live { consumed_by: 0 };
-                self.expire(sequence, changes);
-                undelivered += u32::from(is_unconsumed && !self.expiring.contains_key(&sequence));
-            }
-        }
+        let is_due = |slot: &Slot| self.is_expired(slot.pushed, options, slot);
+        let arrivals = self.slots.tail() - count..self.slots.tail();
+        let due = Vec::from_iter(
+            arrivals.filter(|&sequence| self.slots.get(sequence).is_some_and(is_due)),
+        );
+        let live = Vec::from_iter(due.iter().filter(|&&sequence| self.slots.is_live(sequence)));
+        let mut leases = vec![0; due.len()];
+        let mut slowest_cursor = None;
         for group in self.groups.iter_mut().filter(|group| !group.is_vacant()) {
-            group.unread -= unread;
-            group.skipped += unread;
+            slowest_cursor = Some(group.cursor.min(slowest_cursor.unwrap_or(u64::MAX)));
+            if group.lease_count() > 0 {
+                let read = due.iter().take_while(|&&sequence| sequence < group.cursor);
+                for (&sequence, leases) in read.zip(&mut leases) {
+                    *leases += u32::from(group.lease(sequence).is_some());
+                }
+            }
+            let unread = live.len() - live.partition_point(|&&sequence| sequence < group.cursor);
+            group.unread -= unread as u64;
+            group.skipped += unread as u64;
         }
-        changes.released += unread;
-        changes.dropped_ttl += unread;
-        undelivered + unread as u32
+        let mut undelivered = 0;
+        for (sequence, leases) in due.into_iter().zip(leases) {
+            let state = self.slots.get(sequence).expect("message is stored").state;
+            undelivered += u32::from(state == SlotState::Live { consumed_by: 0 } && leases == 0);
+            let missed = state != SlotState::Lingering && sequence >= slowest_cursor.unwrap_or(0);
+            self.free_expired(sequence, leases, missed, changes);
+        }
+        undelivered
     }
 }

@@ -157,6 +157,9 @@ impl<S: Shards> Catalog<S> {
         self.store = Some(CatalogStore::new(session, keep_waiting)?);
         // Revisions are not comparable if this is a different server.
         self.revision = None;
+        // Another broker may have taken over these queues. If not, they expire again.
+        self.collect_expired();
+        self.expired.clear();
         self.sync()?;
         self.backoff = Backoff::new(Instant::now());
         self.queue.unavailable = None;

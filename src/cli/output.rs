@@ -11,6 +11,7 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use super::args::Options;
 use super::{CliError, CliResult, json};
+use crate::limits::NAME_BYTES_MAX;
 
 const CELL_CHARS_MAX: usize = 80;
 
@@ -99,14 +100,14 @@ pub(super) fn object(options: &Options, object: &impl Serialize) -> CliResult {
     line(table.trim_fmt())
 }
 
+/// Shortens long values, except for strings that could be a name.
 fn cell(value: &RawValue) -> String {
-    printable(
-        &json::decode(value, "").unwrap_or_else(|| match value.get() {
-            "null" => "-".to_owned(),
-            text if text.len() > CELL_CHARS_MAX => format!("{text:.CELL_CHARS_MAX$}..."),
-            text => text.to_owned(),
-        }),
-    )
+    let name = json::decode::<String>(value, "").filter(|text| text.len() <= NAME_BYTES_MAX);
+    printable(&name.unwrap_or_else(|| match value.get() {
+        "null" => "-".to_owned(),
+        text if text.len() > CELL_CHARS_MAX => format!("{text:.CELL_CHARS_MAX$}..."),
+        text => text.to_owned(),
+    }))
 }
 
 pub(super) fn warn(message: impl ToString) {

@@ -36,7 +36,8 @@ pub struct Settings {
     pub max_body_bytes: u64,
     /// Lowest sustained rate of bodies and of responses. Must not be 0.
     pub min_transfer_bytes_per_s: u64,
-    /// Maximum time to receive a head, and maximum pause within a body. Exceeding it gives 408.
+    /// Maximum time to receive a head, and the grace period of a body's minimum rate. Exceeding it
+    /// gives 408.
     pub head_timeout_ms: u64,
     /// How long a connection stays open without a request.
     pub idle_timeout_ms: u64,

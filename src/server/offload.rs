@@ -24,7 +24,7 @@ use crate::net::{CallOutcome, Decoded, parse_again};
 use crate::runtime::{self, OffloadThread};
 use crate::types::{Charge, RESPONSE_BUDGET_FULL, RequestId};
 
-/// Larger bodies are decoded on the offload thread.
+/// Larger bodies are decoded on an offload thread.
 pub(super) const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
 
 /// Larger responses are encoded there. The limit is higher, because encoding is mostly copying.
@@ -294,7 +294,7 @@ impl RequestHandler {
         )
     }
 
-    /// Responds with a worker's reply, which is encoded on the offload thread if it is large.
+    /// Responds with a worker's reply, which is encoded on an offload thread if it is large.
     pub(super) fn respond_for_worker(
         &self,
         client: RequestId,

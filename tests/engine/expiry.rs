@@ -5,7 +5,8 @@ use queen::types::TenantId;
 use serde_json::json;
 
 use crate::fixtures::{
-    WAIT_TIMEOUT, broker_on, database, declare, has_option, wait_for_option, wait_until_unlisted,
+    WAIT_TIMEOUT, broker_on, database, declare, has_option, wait_for_option,
+    wait_until_disconnected, wait_until_unlisted,
 };
 use crate::support::queue::numbers;
 use crate::support::{Broker, BrokerBuilder, Database, eventually_within};
@@ -88,6 +89,40 @@ fn untouched_declaration_expires_after_restart() {
     wait_for_option(&broker.queue_named("kept"), "ttlSeconds", 3_600);
     wait_until_unlisted(&broker.queue_named("unused"));
     wait_for_declarations(&database, 1);
+}
+
+/// Another broker may have taken over the queue in the meantime.
+#[test]
+fn expiry_while_disconnected_keeps_the_declaration() {
+    let database = database();
+    let broker = broker_on(&database).start();
+    let queue = broker.queue_named("q");
+    queue.push(&numbers(0..1));
+    let lease = queue.pop("");
+    declare(&queue, json!({"queueExpiresMs": 100}));
+    let mut client = database.client();
+    let allow = |allowed| {
+        let name = database.name();
+        let admin = database.server().database();
+        admin.execute(&format!(
+            "ALTER DATABASE {name} ALLOW_CONNECTIONS {allowed}"
+        ));
+    };
+    allow(false);
+    client
+        .batch_execute(
+            "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity
+             WHERE datname = current_database() AND pid <> pg_backend_pid()",
+        )
+        .unwrap();
+    wait_until_disconnected(&broker);
+    queue.ack(None, &lease);
+    wait_until_unlisted(&queue);
+    client
+        .batch_execute(r#"UPDATE queen.ephemeral_queue SET options = '{"maxLength":7}'"#)
+        .unwrap();
+    allow(true);
+    wait_for_option(&queue, "maxLength", 7);
 }
 
 #[test]

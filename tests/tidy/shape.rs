@@ -13,6 +13,8 @@ const UNSAFE_FILES: [&str; 2] = ["src/http/simd.rs", "src/runtime/stream.rs"];
 const SLEEPING_FILES: &[&str] = &[
     // `queen tail` polls for changed partitions.
     "src/cli/messages.rs",
+    // Polls a child process, a signal flag and the progress of a backup.
+    "src/cli/backup.rs",
     // Waits for the first election during startup.
     "src/server/startup/cluster.rs",
     // Threads that sample metrics periodically.

@@ -13,9 +13,9 @@ use uuid::Uuid;
 
 use super::{Cache, CacheEntry, CachedLease, CachedQueue, DiscoveryKey, PartitionRef, QueueKey};
 use crate::durable::storage::{
-    BacklogPage, BacklogScan, CheckScan, CheckSubject, CursorRead, CursorState, DiscoveryLoad, DuePage, HashRow,
-    LeasedCursor, OffsetRange, PartitionLookup, PartitionRow, QueueLoad, QueueName,
-    READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector, StateKey, StateRow, Store,
+    BacklogPage, BacklogScan, CheckScan, CheckSubject, CursorRead, CursorState, DiscoveryLoad,
+    DuePage, HashRow, LeasedCursor, OffsetRange, PartitionLookup, PartitionRow, QueueLoad,
+    QueueName, READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector, StateKey, StateRow, Store,
 };
 use crate::postgres::DbError;
 

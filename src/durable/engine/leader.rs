@@ -99,7 +99,15 @@ impl Leader {
         while let Some(job) = self.workers.next_finished() {
             self.scheduler.finish_job(job)?;
         }
+        self.finish_steps(self.now_us());
         Ok(())
+    }
+
+    /// Must run before the engine takes the completed requests, because a step ends only here.
+    fn finish_steps(&mut self, now_us: i64) {
+        for ticker in &mut self.tickers {
+            ticker.finish(&mut self.scheduler, now_us);
+        }
     }
 
     /// Plans and commits one batch, then starts the loads for its cache misses. Returns whether
@@ -139,9 +147,7 @@ impl Leader {
         }
         self.scheduler
             .finish(batch, committed.as_ref().copied(), self.now_us());
-        for ticker in &mut self.tickers {
-            ticker.finish(&mut self.scheduler, now_us);
-        }
+        self.finish_steps(now_us);
         self.scheduler
             .jobs
             .drain(..)

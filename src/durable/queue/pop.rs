@@ -181,18 +181,18 @@ impl Planner<'_> {
                 break;
             }
             for id in candidates {
-                let is_ready = self
-                    .lookup_partition(queue, id)
-                    .and_then(|partition| match partition {
-                        Some(partition) => self.select_or_skip(
-                            CursorRef {
-                                partition,
-                                group_id,
-                            },
-                            selection,
-                        ),
-                        None => Ok(false),
-                    });
+                let is_ready =
+                    self.lookup_partition(queue, id)
+                        .and_then(|partition| match partition {
+                            Some(partition) => self.select_or_skip(
+                                CursorRef {
+                                    partition,
+                                    group_id,
+                                },
+                                selection,
+                            ),
+                            None => Ok(false),
+                        });
                 match is_ready {
                     Ok(true) => kept += 1,
                     Ok(false) => self.cache.queue_mut(queue).ready_set(group_id).remove(id),

@@ -87,6 +87,15 @@ struct PartitionSearch {
     found: Vec<(Box<[u8]>, FoundMessage)>,
 }
 
+impl PartitionSearch {
+    fn add_id(&mut self, hash: u64, transaction_id: &[u8]) {
+        let ids = self.ids.entry(hash).or_default();
+        if !ids.iter().any(|id| **id == *transaction_id) {
+            ids.push(transaction_id.into());
+        }
+    }
+}
+
 impl Planner<'_> {
     /// The dedup window is measured back from `accepted_us`.
     pub(crate) fn find_message(
@@ -147,10 +156,8 @@ impl Planner<'_> {
         if uncached.is_empty() {
             return Ok(None);
         }
-        let search = self
-            .scratch
-            .searches
-            .requested
+        let requested = &mut self.scratch.searches.requested;
+        let search = requested
             .entry((partition.id, extent))
             .or_insert_with(|| PartitionSearch {
                 since_us,
@@ -158,10 +165,7 @@ impl Planner<'_> {
             });
         (search.since_us, search.searched_to) = (search.since_us.min(since_us), end);
         search.ranges.append(&mut uncached);
-        let ids = search.ids.entry(hash).or_default();
-        if !ids.iter().any(|id| **id == *transaction_id) {
-            ids.push(transaction_id.into());
-        }
+        search.add_id(hash, transaction_id);
         Err(Blocked)
     }
 

@@ -339,7 +339,7 @@ mod tests {
         );
         let text = push_error(&body);
         assert!(text.len() < 600, "{}", text.len());
-        assert!(text.contains("... at line 1 column"), "{text}");
+        assert!(text.contains("...\", expected an array"), "{text}");
     }
 
     #[test]

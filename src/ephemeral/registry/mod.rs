@@ -121,7 +121,7 @@ pub struct QueueRegistry {
     generation: AtomicU64,
     admission: AdmissionControl,
     pause_changes: AtomicU64,
-    /// Declared queues that have expired since the catalog last looked.
+    /// Declared queues that have expired, until the catalog takes them.
     expired: Mutex<Vec<QueueRef>>,
     ownership: ownership::Ownership,
 }
@@ -220,7 +220,7 @@ impl QueueRegistry {
         self.admission.set_paused(paused);
     }
 
-    /// How often the class has been paused or resumed.
+    /// The number of times that the pause switch has been set.
     pub fn pause_changes(&self) -> u64 {
         self.pause_changes.load(Ordering::SeqCst)
     }

@@ -345,7 +345,7 @@ impl Shard {
         let Some(queue) = self.find_queue(now, tenant, name, effects) else {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
-        let charge = self.reserve_depth(queue)?;
+        let charge = self.reserve_depth(client.peer(), queue)?;
         let depth = Depth {
             charge,
             ..self.local_depth(now, queue, group_filter, effects)

@@ -52,16 +52,20 @@ impl Shard {
     }
 
     /// Charges the rows of a depth report before the shards collect them.
-    pub(super) fn reserve_depth(&self, queue: u32) -> Result<Charge, RequestError> {
+    pub(super) fn reserve_depth(
+        &self,
+        peer: Option<PeerSlot>,
+        queue: u32,
+    ) -> Result<Charge, RequestError> {
         let local = &self.queues[queue];
         let rows = local.shared.partitions() as usize + local.groups.len();
         self.responses
-            .try_charge(rows * DEPTH_ROW_BYTES)
+            .try_charge_for(peer, rows * DEPTH_ROW_BYTES)
             .ok_or(RESPONSE_BUDGET_FULL)
     }
 
     /// Charges a complete depth report with its names, or rejects it. Other replies are unchanged.
-    pub(super) fn fit_response_budget(&self, reply: Reply) -> Reply {
+    pub(super) fn fit_response_budget(&self, peer: Option<PeerSlot>, reply: Reply) -> Reply {
         let Reply::Depth(mut depth) = reply else {
             return reply;
         };
@@ -69,7 +73,7 @@ impl Shard {
         let names = partitions.chain(depth.groups.iter().map(|row| &row.group));
         let bytes = names.map(|name| DEPTH_ROW_BYTES + name.len()).sum();
         depth.charge = Charge::NONE;
-        let Some(charge) = self.responses.try_charge(bytes) else {
+        let Some(charge) = self.responses.try_charge_for(peer, bytes) else {
             return Reply::Rejected(RESPONSE_BUDGET_FULL);
         };
         depth.charge = charge;

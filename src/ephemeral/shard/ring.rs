@@ -310,7 +310,7 @@ impl Ring {
             return AckOutcome::Unknown;
         }
         if is_expired {
-            // Removal visits all of the many groups, so it is left to `refresh` or `take`, which count
+            // Removal visits every group, so it is left to `refresh` or `take`, which count
             // steps. Neither delivers the message.
             self.schedule_redelivery(group, sequence, lease.attempts, changes);
             return AckOutcome::Acked;

@@ -58,7 +58,7 @@ impl Shard {
             .sweeps
             .defer(shared.generation(), op, self.settings.shard, token);
         if others == 0 && !is_deferred {
-            return Some(self.fit_response_budget(reply));
+            return Some(self.fit_response_budget(client.peer(), reply));
         }
         let queue = queue_ref(shared);
         let gather = ScatterGather {
@@ -164,7 +164,7 @@ impl Shard {
             }
             effects.push(Effect::Reply {
                 client: gather.client,
-                reply: self.fit_response_budget(gather.reply),
+                reply: self.fit_response_budget(gather.client.peer(), gather.reply),
             });
         }
     }

@@ -32,8 +32,8 @@ use crate::types::{
 /// The result of a part whose pop would have had to wait after its client half-closed the connection.
 pub(in crate::server) const NO_RESPONSE: &[u8] = b"HTTP/1.1 499 \r\n\r\n";
 
-/// A later FIN after a long poll means that the client has stopped waiting. It cannot be told from a
-/// half-close, and messages that are written to such a client would be lost.
+/// A FIN that arrives more than this long after a long poll counts as a disconnect. It looks the same as
+/// a half-close, but messages written to a client that has left would be lost.
 const HALF_CLOSE_WINDOW_MS: u64 = 500;
 
 /// The unfinished relays of one core.

@@ -227,6 +227,21 @@ fn backlog_fires_in_due_order() {
 }
 
 #[test]
+fn timers_fire_after_a_failed_scan() {
+    let Fixture { broker, database } = &start(&[]);
+    let tenant = Tenant::on(broker);
+    tenant.batch("timers", json!([schedule("later", HOUR_MS)]));
+    database.execute("ALTER TABLE queen.timer RENAME TO hidden");
+    eventually_within(WAIT_TIMEOUT, "a scan fails", || {
+        database.server().log().contains("timer\" does not exist")
+    });
+    database.execute("ALTER TABLE queen.hidden RENAME TO timer");
+    tenant.batch("timers", json!([schedule("k", 100)]));
+    let messages = tenant.pop("q", "wait=true&timeout=20000");
+    assert_fields(&messages, json!([{"transactionId": "k"}]));
+}
+
+#[test]
 fn failures_back_off_then_dead_letter() {
     let tenant = Tenant::new();
     tenant.configure(json!({"maxSize": 1}));

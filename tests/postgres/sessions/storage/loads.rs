@@ -158,19 +158,14 @@ fn groups_start_where_requested() {
     });
     for (start, offset) in times.into_iter().chain([(StartPosition::New, 100)]) {
         let group = fixture.register(QUEUE, &format!("{start:?}"), start);
-        assert!(
-            fixture
-                .partition(ids[0])
-                .cursors
-                .contains(&(group, cursor_at(offset))),
-            "{start:?}"
-        );
+        let reads = [ids[0], ids[1]].map(|partition_id| CursorRead {
+            partition_id,
+            group_id: Some(group),
+        });
+        let cursors = fixture.storage.load_cursors(&reads).unwrap();
+        assert_eq!(cursors[0], [(group, cursor_at(offset))], "{start:?}");
+        assert_eq!(cursors[1], [], "offset 0 needs no row");
     }
-    assert_eq!(
-        fixture.partition(ids[1]).cursors,
-        [],
-        "offset 0 needs no row"
-    );
 }
 
 #[test]

@@ -82,6 +82,9 @@ pub(super) fn plan(
             return planner.apply_retention(step).map(|()| Planned::Done(None));
         }
         Command::Due(step) => return plan_due(planner, step).map(|()| Planned::Done(None)),
+        Command::DeferredTimers => {
+            return planner.fire_deferred_timers().map(|()| Planned::Done(None));
+        }
         Command::Cancel { .. } => unreachable!("a cancellation takes effect on arrival"),
     };
     Ok(Planned::Done(Some(reply)))

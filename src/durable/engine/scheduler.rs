@@ -21,7 +21,7 @@ use crate::durable::cache::{Cache, CacheEntry, Load, LoadJob, Loaded, QueueChang
 use crate::durable::queue::batch::{IdGenerator, PendingBatch};
 use crate::durable::queue::planner::{Blocked, DurableSettings, Needs, Planner};
 use crate::durable::queue::task::{Locks, Scratch, Step, TaskKind, Ticket};
-use crate::durable::storage::QueueName;
+use crate::durable::storage::{QueueName, Timer};
 use crate::durable::types::{Command, DueKind, PopTarget, Reply};
 use crate::limits::DURABLE_WAIT_MS_MAX;
 use crate::postgres::DbError;
@@ -191,6 +191,14 @@ impl Scheduler {
         }));
     }
 
+    fn submit_timers(&mut self, timers: Vec<Timer>, now_us: i64) {
+        let tenant = timers[0].key.tenant;
+        let request = EngineRequest::new(RequestId::NONE, tenant, Command::DeferredTimers);
+        self.submit(request, now_us);
+        let entry = self.entries.get_mut(&self.last_ticket);
+        entry.expect("it was submitted").scratch.deferred_timers = timers;
+    }
+
     fn insert(&mut self, entry: Box<Entry>) {
         if matches!(&*entry.request.command, Command::Pop(pop) if pop.wait_ms.is_some()) {
             self.long_polls.insert(entry.request.client, entry.ticket);
@@ -351,6 +359,9 @@ impl Scheduler {
         match planned {
             Ok(Planned::Done(reply)) => {
                 batch.contributors.remove(&ticket);
+                for timers in needs.deferred_timers {
+                    self.submit_timers(timers, now_us);
+                }
                 return batch.done.extend(
                     self.remove(ticket)
                         .map(|entry| (entry, RequestOutcome::Done(reply))),

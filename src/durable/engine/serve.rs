@@ -143,7 +143,10 @@ impl Engine {
                 Command::Pop(pop) if pop.wait_ms.is_some() => {
                     self.responder.reject_or_spool(request, &cause.to_string())
                 }
-                Command::ReplaySpool(_) | Command::Retention(_) | Command::Due(_) => {
+                Command::ReplaySpool(_)
+                | Command::Retention(_)
+                | Command::Due(_)
+                | Command::DeferredTimers => {
                     self.reply(request, RequestOutcome::Failed(cause.clone()))
                 }
                 _ => self.queue.requeue(request),

@@ -18,6 +18,7 @@ use crate::durable::status::WaitingPops;
 use crate::durable::storage::cipher::PayloadCipher;
 use crate::durable::storage::{
     CheckSubject, CursorRead, CursorState, NewPartition, PartitionLookup, QueueName, QueueRow,
+    Timer,
 };
 use crate::durable::types::{ExpiredCounts, QueueOptions, StartPosition};
 use crate::types::{BufferBudget, PeerSlot, QueueClass, StateLimits, TenantId, log_group_of_id};
@@ -59,6 +60,8 @@ pub(crate) struct Needs {
     pub(crate) predecessor: Option<Ticket>,
     /// The pop may expire no more messages, so it skips the partition instead of waiting.
     pub(crate) skips_partition: bool,
+    /// Timers to fire in separate requests, one per queue. The request does not wait for them.
+    pub(crate) deferred_timers: Vec<Vec<Timer>>,
 }
 
 /// The context of one attempt to plan one request. Each feature adds its operations to this type.

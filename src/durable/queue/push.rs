@@ -154,7 +154,7 @@ impl Planner<'_> {
     }
 
     /// Makes sure that the queue's backlog is counted. The queue is locked while a worker counts.
-    pub(super) fn require_backlog(&mut self, key: QueueKey) -> Plan<()> {
+    pub(crate) fn require_backlog(&mut self, key: QueueKey) -> Plan<()> {
         let queue = self.cache.queue_mut(key);
         if queue.count_backlog().is_some() {
             return Ok(());

@@ -33,6 +33,7 @@ pub(crate) struct Scratch {
     pub(super) pop_expiry_work: Option<usize>,
     pub(crate) queues_to_update: Option<Vec<QueueName>>,
     pub(crate) due_timers: Option<DuePage<Timer>>,
+    pub(crate) deferred_timers: Vec<Timer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

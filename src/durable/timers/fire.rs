@@ -1,6 +1,8 @@
 //! Fires timers. A message is appended in the commit that deletes its timer, so a timer fires at
 //! most once, and a cancellation is ordered either before or after it.
 
+use std::collections::BTreeMap;
+
 use hashbrown::HashSet;
 
 use crate::durable::admin::Scope;
@@ -51,8 +53,40 @@ impl Planner<'_> {
                 },
             ));
         };
-        // A timer may have been cancelled or rescheduled since the scan.
-        let mut timers = page.rows;
+        let mut timers = self.fireable(page.rows)?;
+        if let Some(error) = &step.rejection {
+            timers
+                .into_iter()
+                .for_each(|timer| self.record_failure(timer, error.clone()));
+        } else {
+            let deferred = self.take_uncounted(&mut timers)?;
+            let pushes = self.validate_pushes(timers.iter().map(push_key))?;
+            self.fire_all(timers, &pushes);
+            if !deferred.is_empty() {
+                // A later step finds the timers that their own request does not fire.
+                self.cache.note_due(DueKind::Timers, now_us + 1);
+                self.needs.deferred_timers = deferred;
+            }
+        }
+        self.cache.note_due(DueKind::Timers, page.next_due_us);
+        Ok(())
+    }
+
+    /// Fires the timers of one queue that [`Self::take_uncounted`] has deferred.
+    pub(crate) fn fire_deferred_timers(&mut self) -> Plan<()> {
+        let timers = self.fireable(self.scratch.deferred_timers.clone())?;
+        if let Some(timer) = timers.first() {
+            // The count locks the queue, so later steps skip it from now on.
+            let queue = self.queue(&timer.key.scope)?;
+            self.require_backlog(queue)?;
+        }
+        let pushes = self.validate_pushes(timers.iter().map(push_key))?;
+        self.fire_all(timers, &pushes);
+        Ok(())
+    }
+
+    /// Drops the timers that were cancelled or rescheduled since the scan, and those that must wait.
+    fn fireable(&mut self, mut timers: Vec<Timer>) -> Plan<Vec<Timer>> {
         let mut current =
             collect_all(timers.iter().map(|timer| self.state(&timer.key)))?.into_iter();
         timers.retain(|Timer { key, record, .. }| {
@@ -60,16 +94,26 @@ impl Planner<'_> {
                 && self.fires_timers
                 && self.locks.queue_holder(key.tenant, &key.scope).is_none()
         });
-        if let Some(error) = &step.rejection {
-            timers
-                .into_iter()
-                .for_each(|timer| self.record_failure(timer, error.clone()));
-        } else {
-            let pushes = self.validate_pushes(timers.iter().map(push_key))?;
-            self.fire_all(timers, &pushes);
+        Ok(timers)
+    }
+
+    /// Removes the timers of each queue whose backlog must first be counted for its `maxSize`.
+    /// That can take seconds, which the timers of other queues must not wait for.
+    fn take_uncounted(&mut self, timers: &mut Vec<Timer>) -> Plan<Vec<Vec<Timer>>> {
+        let queues = collect_all(timers.iter().map(|timer| {
+            self.tenant = timer.key.tenant;
+            self.queue(&timer.key.scope)
+        }))?;
+        let mut uncounted = BTreeMap::<_, Vec<_>>::new();
+        for (timer, key) in std::mem::take(timers).into_iter().zip(queues) {
+            let queue = self.cache.queue_mut(key);
+            if queue.options().max_size > 0 && queue.count_backlog().is_none() {
+                uncounted.entry(key).or_default().push(timer);
+            } else {
+                timers.push(timer);
+            }
         }
-        self.cache.note_due(DueKind::Timers, page.next_due_us);
-        Ok(())
+        Ok(uncounted.into_values().collect())
     }
 
     /// `pushes` ends with one entry per timer. The entries before those have been appended.

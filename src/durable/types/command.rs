@@ -51,6 +51,8 @@ pub enum Command {
     Retention(RetentionStep),
     /// Has no reply.
     Due(DueStep),
+    /// Fires the timers of one queue, which the scheduler stores with the request. Has no reply.
+    DeferredTimers,
 }
 
 impl Command {

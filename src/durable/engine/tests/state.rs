@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::failures::{Lock, statement_error};
 use super::*;
 use crate::durable::admin::Scope;
+use crate::durable::queue::task::TaskKind;
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -136,6 +137,33 @@ fn rejected_timer_backs_off_alone_and_is_dead_lettered() {
         (0..40).for_each(|_| engine.advance(50));
         assert_eq!(&*engine.store.dead_letters[&1].group, "__timer__");
         assert!(engine.store.timers.is_empty());
+    });
+}
+
+#[test]
+fn backlog_count_delays_only_the_timers_of_its_queue() {
+    warm_and_cold(|engine| {
+        engine.configure(|options| options.max_size = Set(10));
+        engine.push("stored");
+        engine.write(vec![], vec![schedule("1", 1), schedule("other/p/2", 2)]);
+        engine.write(vec![], vec![schedule("other/p/3", 200)]);
+        engine.restart();
+        engine.start_tickers();
+        let mut counts = Vec::new();
+        for _ in 0..50 {
+            engine.now_us += 50_000;
+            engine.step();
+            let (slow, others) = engine
+                .jobs
+                .drain(..)
+                .partition(|job| matches!(job, Job::Task(job) if job.task.kind == TaskKind::Read));
+            engine.jobs = others;
+            counts.extend(slow);
+        }
+        assert_eq!((counts.len(), engine.store.timers.len()), (1, 1));
+        engine.jobs.extend(counts);
+        engine.run();
+        assert_eq!(engine.pop(pop("q")), ["stored", "1"]);
     });
 }
 

@@ -145,8 +145,8 @@ fn backlog_count_delays_only_the_timers_of_its_queue() {
     warm_and_cold(|engine| {
         engine.configure(|options| options.max_size = Set(10));
         engine.push("stored");
-        engine.write(vec![], vec![schedule("1", 1), schedule("other/p/2", 2)]);
-        engine.write(vec![], vec![schedule("other/p/3", 200)]);
+        engine.write(vec![], vec![schedule("1", 100), schedule("other/p/2", 101)]);
+        engine.write(vec![], vec![schedule("other/p/3", 900)]);
         engine.restart();
         engine.start_tickers();
         let mut counts = Vec::new();

@@ -144,7 +144,7 @@ def main():
     parser.add_argument("--nats-server", default="nats-server", type=shutil.which)
     parser.add_argument("--redis-server")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--duration-s", type=float, default=2, help="of each measurement")
+    parser.add_argument("--duration-s", type=float, default=0.5, help="of each measurement")
     parser.add_argument("--messages", type=int, default=200_000, help="per push or pop measurement")
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--languages", nargs="+", choices=languages, default=languages)

@@ -60,7 +60,7 @@ pub(crate) fn filter_params<'a>(
         &filter.group,
         &filter.partition,
         &filter.from_us,
-        &filter.to_us,
+        &filter.last_us,
         &DLQ_BULK_ROWS_MAX,
     ]
 }

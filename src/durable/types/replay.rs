@@ -40,7 +40,7 @@ pub struct DeadLetterFilter {
     /// Earliest failure time, inclusive, in Unix microseconds.
     pub from_us: Option<i64>,
     /// Latest failure time, inclusive, in Unix microseconds.
-    pub to_us: Option<i64>,
+    pub last_us: Option<i64>,
 }
 
 /// The result of a [`Replay`].

@@ -54,10 +54,10 @@ impl<Flag> FilterParams<Flag> {
             group: validate::optional_name("consumerGroup", self.consumer_group)?,
             partition: validate::optional_name("partition", self.partition)?,
             from_us: time("from", self.from)?,
-            to_us: time("to", self.to)?,
+            last_us: time("to", self.to)?.map(|to_us| to_us - 1),
         };
-        if let (Some(from_us), Some(to_us)) = (filter.from_us, filter.to_us)
-            && from_us > to_us
+        if let (Some(from_us), Some(last_us)) = (filter.from_us, filter.last_us)
+            && from_us > last_us + 1
         {
             return Err(ApiError::bad_request("`from` must not be later than `to`"));
         }
@@ -86,7 +86,8 @@ mod tests {
             group: Some("g/1".into()),
             partition: Some("p".into()),
             from_us: Some(0),
-            to_us: Some(1_000_000),
+            // `to` is exclusive, as in the listing.
+            last_us: Some(999_999),
         };
         let query =
             "queue=q&consumerGroup=g%2F1&partition=p&from=1970-01-01&to=1970-01-01T00:00:01Z";

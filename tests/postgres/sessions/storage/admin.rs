@@ -396,7 +396,7 @@ fn dead_letters_are_found_by_filter() {
         ),
         (
             DeadLetterFilter {
-                to_us: Some(START_US + 1),
+                last_us: Some(START_US + 1),
                 queue: Some(QUEUE.into()),
                 ..none()
             },
@@ -405,7 +405,7 @@ fn dead_letters_are_found_by_filter() {
         (
             DeadLetterFilter {
                 from_us: Some(START_US + 1),
-                to_us: Some(START_US + 1),
+                last_us: Some(START_US + 1),
                 ..none()
             },
             1,

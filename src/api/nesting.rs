@@ -4,10 +4,11 @@
 pub(crate) fn is_deeper_than(json: &str, max: usize) -> bool {
     let bytes = json.as_bytes();
     // Fast path: most payloads have fewer than `max` opening brackets in total.
-    if memchr::memchr2_iter(b'[', b'{', bytes)
-        .take(max + 1)
-        .count()
-        <= max
+    if bytes.len() <= max
+        || memchr::memchr2_iter(b'[', b'{', bytes)
+            .take(max + 1)
+            .count()
+            <= max
     {
         return false;
     }

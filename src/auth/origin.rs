@@ -36,7 +36,7 @@ impl OriginPolicy {
     #[inline]
     pub fn check(&self, head: &Head<'_>, risk: LinkRisk) -> Result<(), OriginError> {
         if let Some(hosts) = &self.hosts
-            && let Some(host) = head.field("host")
+            && let Some(host) = head.host
             && !is_allowed_host(host, hosts)
         {
             return Err(OriginError::UnknownHost);
@@ -61,7 +61,7 @@ impl OriginPolicy {
         if let Some(url) = origin.or_else(|| head.field("referer")) {
             let authority = url.split(|&byte| byte == b'/').nth(2);
             return authority
-                .zip(head.field("host"))
+                .zip(head.host)
                 .is_some_and(|(authority, host)| authority.eq_ignore_ascii_case(host));
         }
         // Over plain HTTP, an image without a referrer has none of those headers. It cannot change

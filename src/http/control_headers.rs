@@ -6,9 +6,9 @@ use super::target::is_authority;
 use super::{Framing, ParseError, Version};
 
 /// State accumulated from the control headers parsed so far.
-pub(super) struct ControlHeaders {
+pub(super) struct ControlHeaders<'a> {
     version: Version,
-    has_host: bool,
+    pub(super) host: Option<&'a [u8]>,
     length: Option<u64>,
     has_coding: bool,
     has_unknown_coding: bool,
@@ -27,11 +27,11 @@ pub(super) fn is_always_invalid(name: &[u8], value: &[u8]) -> bool {
     !is_coding && control.record(name, value).is_err()
 }
 
-impl ControlHeaders {
-    pub(super) fn new(version: Version) -> ControlHeaders {
+impl<'a> ControlHeaders<'a> {
+    pub(super) fn new(version: Version) -> ControlHeaders<'a> {
         ControlHeaders {
             version,
-            has_host: false,
+            host: None,
             length: None,
             has_coding: false,
             has_unknown_coding: false,
@@ -45,7 +45,11 @@ impl ControlHeaders {
 
     /// Validates and records one header. `value` must be trimmed.
     #[inline]
-    pub(super) fn record(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static ParseError> {
+    pub(super) fn record(
+        &mut self,
+        name: &[u8],
+        value: &'a [u8],
+    ) -> Result<(), &'static ParseError> {
         // Length and first byte rule out almost all other names without a full comparison. The
         // handlers are not inlined, to avoid register spills in the header loop.
         match (name.len(), name[0] | 0x20) {
@@ -60,28 +64,24 @@ impl ControlHeaders {
             }
             (14, b'c') if eq_ignore_case(name, b"content-length") => self.length(value),
             (17, b't') if eq_ignore_case(name, b"transfer-encoding") => self.coding(value),
-            (6, b'o') | (7, b'r') | (14, b's') | (15, b'a') => {
-                self.note_browser_header(name);
-                Ok(())
-            }
+            (6, b'o') => self.note_browser(eq_ignore_case(name, b"origin")),
+            (7, b'r') => self.note_browser(eq_ignore_case(name, b"referer")),
+            (14, b's') => self.note_browser(eq_ignore_case(name, b"sec-fetch-site")),
+            (15, b'a') => self.note_browser(eq_ignore_case(name, b"accept-language")),
             _ => Ok(()),
         }
     }
 
-    #[inline(never)]
-    fn note_browser_header(&mut self, name: &[u8]) {
-        let names = ["origin", "referer", "sec-fetch-site", "accept-language"];
-        self.has_browser_headers |= names
-            .iter()
-            .any(|known| name.eq_ignore_ascii_case(known.as_bytes()));
+    fn note_browser(&mut self, is_browser_header: bool) -> Result<(), &'static ParseError> {
+        self.has_browser_headers |= is_browser_header;
+        Ok(())
     }
 
     #[inline(never)]
-    fn host(&mut self, value: &[u8]) -> Result<(), &'static ParseError> {
-        if self.has_host {
+    fn host(&mut self, value: &'a [u8]) -> Result<(), &'static ParseError> {
+        if self.host.replace(value).is_some() {
             return Err(&ParseError::REPEATED_HOST);
         }
-        self.has_host = true;
         if is_authority(value) {
             Ok(())
         } else {
@@ -166,7 +166,7 @@ impl ControlHeaders {
 
     /// Final checks: a missing `Host`, and well-formed but unsupported values.
     pub(super) fn finish(&self) -> Result<(), &'static ParseError> {
-        if !self.has_host && self.version == Version::Http11 {
+        if self.host.is_none() && self.version == Version::Http11 {
             return Err(&ParseError::MISSING_HOST);
         }
         if self.has_unknown_coding {

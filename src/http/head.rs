@@ -88,6 +88,8 @@ pub struct Head<'a> {
     /// The undecoded query string, without the `?`.
     pub query: Option<&'a [u8]>,
     pub version: Version,
+    /// The value of `Host`, which HTTP/1.0 does not require.
+    pub host: Option<&'a [u8]>,
     /// Whether the client wants the connection to stay open (RFC 9112 section 9.3).
     pub keep_alive: bool,
     /// Whether the client sent `Expect: 100-continue`.

@@ -115,6 +115,7 @@ fn parse<'a>(bytes: &'a [u8], slots: &'a mut FieldSlots) -> Result<(Head<'a>, us
         path: target.path,
         query: target.query,
         version,
+        host: control.host,
         keep_alive: control.keep_alive(),
         expect_continue: control.expect_continue,
         has_browser_headers: control.has_browser_headers,
@@ -251,11 +252,11 @@ fn parse_version(bytes: &[u8], start: usize) -> Result<(Version, usize), Stop> {
 /// Parses headers into `slots`. Returns their count and the offset after the blank line. Not
 /// inlined, to avoid register spills in the loop.
 #[inline(never)]
-fn parse_fields(
-    bytes: &[u8],
+fn parse_fields<'a>(
+    bytes: &'a [u8],
     start: usize,
     slots: &mut FieldSlots,
-    control: &mut ControlHeaders,
+    control: &mut ControlHeaders<'a>,
 ) -> Result<(usize, usize), Stop> {
     let mut rest = &bytes[start..];
     let mut free = slots.0.iter_mut();
@@ -299,7 +300,7 @@ fn bad_name(line: &[u8], length: usize) -> Stop {
 }
 
 /// Validates the first header line and splits `text` at its CRLF. The name is already validated.
-#[inline]
+#[inline(always)]
 fn split_line(text: &[u8]) -> Result<(&[u8], &[u8]), Stop> {
     let mut length = 0;
     loop {

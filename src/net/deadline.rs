@@ -72,6 +72,7 @@ pub(super) struct Deadlines {
 
 impl Deadlines {
     /// Replaces a connection's deadline.
+    #[inline]
     pub(super) fn set(
         &self,
         key: ConnectionKey,
@@ -81,10 +82,14 @@ impl Deadlines {
     ) {
         deadline.at.set(at);
         deadline.kind.set(kind);
-        if at >= deadline.armed.get() {
-            return;
+        if at < deadline.armed.get() {
+            deadline.armed.set(at);
+            self.insert(key, at);
         }
-        deadline.armed.set(at);
+    }
+
+    #[cold]
+    fn insert(&self, key: ConnectionKey, at: MonoTime) {
         let mut entries = self.entries.borrow_mut();
         let is_earliest = entries.peek().is_none_or(|Reverse((first, _))| at < *first);
         entries.push(Reverse((at, key)));

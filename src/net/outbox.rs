@@ -356,8 +356,7 @@ impl<D, S> Outbox<D, S> {
                 self.push_shared(body);
             }
             self.stream_state = stream_state;
-            self.deliveries
-                .extend(delivery.map(|delivery| (self.queued_bytes, delivery)));
+            self.track(delivery);
         } else {
             let shared_body = buffer.shared_body.unwrap_or_default();
             self.slot_bytes += buffer.bytes.len() + shared_body.len();
@@ -371,6 +370,13 @@ impl<D, S> Outbox<D, S> {
         }
         self.promote_ready();
         self.update_charge();
+    }
+
+    /// Keeps a delivery until the output that has been queued so far is written.
+    fn track(&mut self, delivery: Option<D>) {
+        if let Some(delivery) = delivery {
+            self.deliveries.push_back((self.queued_bytes, delivery));
+        }
     }
 
     /// Appends `bytes` to the output without copying them.
@@ -387,6 +393,7 @@ impl<D, S> Outbox<D, S> {
         !self.segments.is_empty()
     }
 
+    #[cold]
     fn take_piece(&mut self) -> BytesMut {
         let mut piece = BytesMut::with_capacity(PIECE_BYTES);
         while piece.len() < PIECE_BYTES
@@ -425,11 +432,7 @@ impl<D, S> Outbox<D, S> {
             }
             self.queued_bytes += response.shared_body.len() as u64;
             self.push_shared(response.shared_body);
-            self.deliveries.extend(
-                response
-                    .delivery
-                    .map(|delivery| (self.queued_bytes, delivery)),
-            );
+            self.track(response.delivery);
             if response.stream_state.is_some() {
                 self.stream_state = response.stream_state;
                 self.stream_queued = false;
@@ -453,6 +456,7 @@ impl<D, S> Outbox<D, S> {
     }
 
     /// Takes the bytes that are ready to write.
+    #[inline]
     pub(super) fn take_output(&mut self) -> Option<BytesMut> {
         assert!(!self.lent);
         let bytes = if self.has_segments() {

@@ -411,6 +411,7 @@ impl<S: Service> Shared<S> {
     }
 
     /// Replaces the connection's deadline, starting the timer task if necessary.
+    #[inline]
     pub(super) fn set_deadline(
         self: &Rc<Self>,
         handle: &HandleOf<S>,

@@ -78,6 +78,7 @@ impl Shard {
     };
 
     /// Rejects a push that would not fit even if the queue were empty.
+    #[inline]
     pub(super) fn check_fits_empty(
         &self,
         queue: Option<u32>,
@@ -243,7 +244,7 @@ impl Shard {
             return ReserveOutcome::Blocked;
         }
         while needed.steps > 0 {
-            let local = self.oldest_local(queue);
+            let local = self.queues[queue].oldest();
             let remote = self.oldest_elsewhere(queue);
             match (local, remote) {
                 (local, Some((shard, pushed_at)))
@@ -276,9 +277,12 @@ impl Shard {
 
     /// Evicts one message, and schedules shrinking if that empties the ring.
     fn evict_oldest(&mut self, now: MonoTime, ring: u32, steps: &mut usize) {
-        *steps = steps.saturating_sub(self.rings[ring].removal_steps());
-        self.with_ring(ring, |ring, changes| ring.evict_oldest(changes));
-        if self.rings[ring].slots.live() == 0 {
+        let (is_empty, _) = self.with_ring(ring, |ring, changes| {
+            *steps = steps.saturating_sub(ring.removal_steps());
+            ring.evict_oldest(changes);
+            ring.slots.live() == 0
+        });
+        if is_empty {
             self.arm_shrinking(now, ring);
         }
     }
@@ -329,7 +333,7 @@ impl Shard {
                 && request.may_evict
                 && options.policy == Policy::DropOldest
                 && !self.fits_queue(queue, request.messages, request.bytes)
-                && let Some((oldest, ring)) = self.oldest_local(queue)
+                && let Some((oldest, ring)) = self.queues[queue].oldest()
                 && self
                     .oldest_elsewhere(queue)
                     .is_none_or(|(_, pushed_at)| oldest <= pushed_at)
@@ -354,6 +358,7 @@ impl Shard {
             && shared.bytes() + bytes <= options.max_bytes
     }
 
+    #[inline]
     fn reserve_in_queue(&self, queue: u32, needed: &CapacityRequest) -> Result<bool, QueueRemoved> {
         let queue = &self.queues[queue];
         queue
@@ -412,10 +417,10 @@ impl Shard {
     ) -> bool {
         while !self.fits_queue(queue, messages, bytes) || self.check_budgets(queue, bytes).is_err()
         {
-            let Some(&(_, ring)) = self.queues[queue]
+            let Some((_, ring)) = self.queues[queue]
                 .by_expiry
                 .first()
-                .filter(|&&(at, _)| at <= now && *steps > 0)
+                .filter(|&(at, _)| at <= now && *steps > 0)
             else {
                 return false;
             };
@@ -432,38 +437,10 @@ impl Shard {
 
     /// Publishes the push time of the oldest local message, if the queue tracks it.
     pub(super) fn publish_oldest(&mut self, queue: u32) {
-        if self.queues[queue].shared.tracks_oldest() {
-            let oldest = self.oldest_local(queue).map(|(pushed_at, _)| pushed_at);
-            let shared = &self.queues[queue].shared;
-            shared.set_oldest(self.settings.shard, oldest);
-        }
-    }
-
-    /// Updates the ring's entry in `by_age`.
-    #[inline]
-    pub(super) fn index_by_age(&mut self, key: u32) {
-        let ring = &mut self.rings[key];
-        let queue = &mut self.queues[ring.queue];
-        let oldest = match queue.options.policy {
-            Policy::DropOldest => ring.oldest_live_pushed().unwrap_or(MonoTime::NEVER),
-            Policy::Reject => MonoTime::NEVER,
-        };
-        let before = std::mem::replace(&mut ring.indexed_age, oldest);
-        if before != oldest {
-            queue.by_age.remove(&(before, key));
-            if oldest < MonoTime::NEVER {
-                queue.by_age.insert((oldest, key));
-            }
-        }
-    }
-
-    /// Returns the push time and ring of the queue's oldest local message, if it is known.
-    fn oldest_local(&self, queue: u32) -> Option<(MonoTime, u32)> {
         let local = &self.queues[queue];
-        local
-            .by_age
-            .first()
-            .copied()
-            .filter(|_| local.is_indexed_by_age())
+        if local.shared.tracks_oldest() {
+            let oldest = local.oldest().map(|(pushed_at, _)| pushed_at);
+            local.shared.set_oldest(self.settings.shard, oldest);
+        }
     }
 }

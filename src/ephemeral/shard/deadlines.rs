@@ -66,13 +66,19 @@ impl Deadlines {
     }
 
     /// Returns the earliest entry, refilling the heap from the next bucket if necessary.
+    #[inline]
     pub(super) fn first(&mut self) -> Option<Entry> {
-        if self.near.is_empty() {
-            let (bucket, entries) = self.later.pop_first()?;
-            self.later_from = bucket + 1;
-            self.near = entries.into_iter().map(Reverse).collect();
+        if self.near.is_empty() && self.count > 0 {
+            self.load_next_bucket();
         }
         self.near.peek().map(|&Reverse(entry)| entry)
+    }
+
+    #[cold]
+    fn load_next_bucket(&mut self) {
+        let (bucket, entries) = self.later.pop_first().expect("entries are counted");
+        self.later_from = bucket + 1;
+        self.near = entries.into_iter().map(Reverse).collect();
     }
 
     pub(super) fn pop_due(&mut self, now: MonoTime) -> Option<Entry> {

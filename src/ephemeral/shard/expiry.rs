@@ -27,7 +27,14 @@ impl Shard {
         self.finish_event(effects);
     }
 
+    #[inline]
     pub(super) fn run_due_steps(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        if self.is_pause_pending || self.deadlines.first().is_some_and(|(at, _)| at <= now) {
+            self.run_deadlines(now, effects);
+        }
+    }
+
+    fn run_deadlines(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
         if self.is_pause_pending && now >= self.paused_until {
             self.is_pause_pending = false;
             self.paused_until = now.after_ms(SLICE_INTERVAL_MS);
@@ -109,7 +116,7 @@ impl Shard {
             return true;
         }
         if self.shrink_at(idle_since) <= now
-            && self.can_shrink(key)
+            && self.rings[key].can_shrink()
             && !self.with_ring(key, |ring, _| ring.shrink(steps)).0
         {
             return false;
@@ -133,11 +140,6 @@ impl Shard {
         touched.after_ms(self.settings.linger_ms.max(1_000))
     }
 
-    fn can_shrink(&self, key: u32) -> bool {
-        let ring = &self.rings[key];
-        ring.lingering().messages > 0 || (ring.slots.live() == 0 && ring.slots.capacity() > 0)
-    }
-
     /// Ensures that the ring's deadline is no later than its shrink time.
     pub(super) fn arm_shrinking(&mut self, now: MonoTime, key: u32) {
         let armed = self.rings[key].armed;
@@ -149,10 +151,12 @@ impl Shard {
     /// Schedules the ring's next deadline. An earlier deadline is kept, because one spurious
     /// wake-up is cheaper than rescheduling on every lease.
     pub(super) fn arm_ring(&mut self, now: MonoTime, key: u32) {
-        let queue = self.rings[key].queue;
+        let ring = &self.rings[key];
+        let (queue, touched, armed) = (ring.queue, ring.touched, ring.armed);
+        let (can_shrink, is_empty) = (ring.can_shrink(), ring.slots.live() == 0);
         let ring_options = self.ring_options(queue);
         let ring = &mut self.rings[key];
-        let (mut at, touched) = (ring.next_lease_end(), ring.touched);
+        let mut at = ring.next_lease_end();
         let expiry = ring.next_expiry(ring_options);
         if expiry != ring.indexed_expiry {
             self.index_by_expiry(key, expiry);
@@ -163,9 +167,9 @@ impl Shard {
                 .next_multiple_of(self.settings.ttl_tick_ms * 1_000);
             at = at.min(MonoTime::from_us(rounded_us).max(now));
         }
-        if self.can_shrink(key) {
+        if can_shrink {
             at = at.min(self.shrink_at(touched));
-        } else if self.can_hibernate(queue) {
+        } else if is_empty && self.can_hibernate(queue) {
             at = at.min(self.hibernates_at(queue));
         }
         // If the ring was still in use at its collection time, check again after another idle
@@ -178,7 +182,6 @@ impl Shard {
         });
         let horizon = now.after_ms(86_400_000);
         let at = at.min(horizon);
-        let armed = self.rings[key].armed;
         if armed.is_none_or(|armed| at < armed) {
             self.set_ring_deadline(key, at);
         }
@@ -192,15 +195,12 @@ impl Shard {
             return;
         }
         let queue = &mut self.queues[ring.queue];
-        queue.by_expiry.remove(&(before, key));
-        if expiry < MonoTime::NEVER {
-            queue.by_expiry.insert((expiry, key));
-        }
+        queue.by_expiry.update(key, before, expiry);
         if self.settings.shards > 1 {
             let earliest = queue
                 .by_expiry
                 .first()
-                .map_or(MonoTime::NEVER, |&(at, _)| at);
+                .map_or(MonoTime::NEVER, |(at, _)| at);
             queue
                 .shared
                 .set_next_expiry(self.settings.shard, self.settings.shards, earliest);
@@ -216,6 +216,7 @@ impl Shard {
     }
 
     /// Whether the entry's target still exists and is armed for exactly this time.
+    #[inline]
     pub(super) fn is_current(&self, &(at, kind): &Entry) -> bool {
         let armed = match kind {
             DeadlineKind::Ring(key, serial) => {

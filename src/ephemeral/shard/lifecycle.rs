@@ -14,7 +14,7 @@ use super::queue::{LocalQueue, RingRef};
 use super::ring::{Changes, Ring, RingOptions};
 use super::slots::SlotState;
 use super::{Effect, Shard};
-use crate::ephemeral::registry::{DropCause, SharedQueue};
+use crate::ephemeral::registry::SharedQueue;
 use crate::ephemeral::routing;
 use crate::ephemeral::types::QueueRef;
 use crate::limits;
@@ -45,7 +45,22 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) -> Option<u32> {
         let key = self.find_and_wake(now, tenant, name)?;
-        let queue = &mut self.queues[key];
+        if self.queues[key].is_current() {
+            return Some(key);
+        }
+        self.sync_queue(now, tenant, name, key, effects)
+    }
+
+    #[cold]
+    fn sync_queue(
+        &mut self,
+        now: MonoTime,
+        tenant: TenantId,
+        name: &str,
+        key: u32,
+        effects: &mut Vec<Effect>,
+    ) -> Option<u32> {
+        let queue = &self.queues[key];
         if queue.shared.is_dead() {
             self.discard_dead_queue(now, key, effects);
             // Re-parking its waiters may have created the next generation.
@@ -238,7 +253,9 @@ impl Shard {
     pub(super) fn find_ring(&mut self, queue: u32, partition: &str) -> Option<u32> {
         let local = &self.queues[queue];
         let key = local.partitions.get(partition)?;
-        self.sync_ring(key);
+        if self.rings[key].version != local.version {
+            self.sync_ring(key);
+        }
         Some(key)
     }
 
@@ -342,47 +359,48 @@ impl Shard {
         key: u32,
         operation: impl FnOnce(&mut Ring, &mut Changes) -> R,
     ) -> (R, Vec<u32>) {
-        self.sync_queue_groups(self.rings[key].queue);
-        self.sync_ring(key);
+        let mut ring = &mut self.rings[key];
+        let (queue, serial) = (ring.queue, ring.serial);
+        let mut local = &mut self.queues[queue];
+        if local.has_new_groups() || ring.version != local.version {
+            self.sync_queue_groups(queue);
+            self.sync_ring(key);
+            (ring, local) = (&mut self.rings[key], &mut self.queues[queue]);
+        }
         self.ring_visits += 1;
-        let mut changes = std::mem::take(&mut self.changes);
-        let ring = &mut self.rings[key];
-        let lingering = ring.lingering();
-        let result = operation(ring, &mut changes);
+        let (changes, lingering) = (&mut self.changes, ring.lingering());
+        let result = operation(ring, changes);
         self.linger.account(lingering, ring.lingering());
         self.overhead.update_ring(ring);
-        let (queue, serial) = (ring.queue, ring.serial);
-        for &sequence in &changes.lingered {
-            let ring = RingRef { key, serial };
-            self.linger.push(LingerEntry { ring, sequence });
-        }
-        self.apply_changes(queue, &changes);
-        self.index_by_age(key);
+        changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
+        local.index_by_age(key, ring);
+        let has_window = local.has_window();
         let redelivered = std::mem::take(&mut changes.redelivered);
-        let lingered = !changes.lingered.is_empty();
-        changes.lingered.clear();
-        self.changes = Changes {
-            lingered: changes.lingered,
-            ..Changes::default()
-        };
         for &group in &redelivered {
             self.mark_ready(key, group);
         }
-        if lingered {
-            self.enforce_linger_limit();
+        if !self.changes.lingered.is_empty() {
+            self.add_lingering(RingRef { key, serial });
         }
-        self.mark_window_dirty(queue);
+        if has_window {
+            self.mark_window_dirty(queue);
+        }
         (result, redelivered)
     }
 
     /// Adds cursors for newly registered groups. Must precede every ring operation, which could
     /// otherwise retire a message that a new group has not consumed.
+    #[inline]
     pub(super) fn sync_queue_groups(&mut self, key: u32) {
+        if self.queues[key].has_new_groups() {
+            self.add_new_groups(key);
+        }
+    }
+
+    #[cold]
+    fn add_new_groups(&mut self, key: u32) {
         let queue = &mut self.queues[key];
         let known = queue.groups.len();
-        if queue.shared.group_version() as usize == known {
-            return;
-        }
         let bytes = queue.overhead_bytes();
         queue.version += 1;
         queue.sync_groups();
@@ -398,29 +416,13 @@ impl Shard {
         self.mark_window_dirty(key);
     }
 
-    pub(super) fn apply_changes(&mut self, queue: u32, changes: &Changes) {
-        let shared = &self.queues[queue].shared;
-        if changes.released > 0 {
-            shared.release(changes.released, changes.released_bytes);
-            shared.tenant().budget().release(changes.released_bytes);
-            self.registry.broker().release(changes.released_bytes);
+    /// Records the messages that have started to linger, then evicts lingering messages, oldest
+    /// first, until they fit the shard's limit.
+    fn add_lingering(&mut self, ring: RingRef) {
+        for &sequence in &self.changes.lingered {
+            self.linger.push(LingerEntry { ring, sequence });
         }
-        for (cause, count) in [
-            (DropCause::Bounds, changes.dropped_bounds),
-            (DropCause::Ttl, changes.dropped_ttl),
-            (DropCause::Retry, changes.dropped_retry),
-        ] {
-            if count > 0 {
-                shared.count_drops(cause, count);
-            }
-        }
-        self.statistics.dropped.bounds += changes.dropped_bounds;
-        self.statistics.dropped.ttl += changes.dropped_ttl;
-        self.statistics.dropped.retry += changes.dropped_retry;
-    }
-
-    /// Evicts lingering messages, oldest first, until they fit the shard's limit.
-    fn enforce_linger_limit(&mut self) {
+        self.changes.lingered.clear();
         while let Some(entry) = self.linger.pop_excess() {
             let ring = self.rings.get_mut(entry.ring.key);
             if let Some(ring) = ring.filter(|ring| ring.serial == entry.ring.serial) {

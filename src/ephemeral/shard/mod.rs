@@ -64,6 +64,7 @@ mod push;
 mod queue;
 mod response_size;
 mod ring;
+mod ring_index;
 mod scatter_gather;
 mod segmented;
 mod settle;

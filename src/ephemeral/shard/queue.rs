@@ -7,9 +7,11 @@ use hashbrown::HashMap;
 use smallvec::SmallVec;
 
 use super::partitions::Partitions;
+use super::ring::Ring;
+use super::ring_index::RingIndex;
 use super::waiters::WaiterId;
 use crate::ephemeral::registry::{SharedGroup, SharedQueue};
-use crate::ephemeral::types::{EffectiveOptions, QueueRef, WindowBuffer};
+use crate::ephemeral::types::{EffectiveOptions, Policy, QueueRef, WindowBuffer};
 use crate::types::MonoTime;
 
 /// A weak reference to a ring. Slab keys are reused, so `serial` detects stale references.
@@ -73,9 +75,9 @@ pub(super) struct LocalQueue {
     /// The last value of `SharedQueue::group_replacements` that was applied.
     pub(super) group_replacements: u32,
     /// The rings that have messages with a deadline, by a lower bound on the earliest one.
-    pub(super) by_expiry: BTreeSet<(MonoTime, u32)>,
+    pub(super) by_expiry: RingIndex,
     /// With `dropOldest`, the rings that have live messages, by the push time of the oldest one.
-    pub(super) by_age: BTreeSet<(MonoTime, u32)>,
+    pub(super) by_age: RingIndex,
     /// The version of the last reset or policy change. `by_age` is complete once it has been swept.
     pub(super) by_age_version: u64,
     /// The time of the queue's current entry in the deadline queue.
@@ -120,7 +122,7 @@ impl LocalQueue {
         let (config_version, options) = options_of(&shared);
         LocalQueue {
             group_replacements: shared.group_replacements(),
-            by_expiry: BTreeSet::new(),
+            by_expiry: RingIndex::default(),
             shared,
             home,
             options,
@@ -128,7 +130,7 @@ impl LocalQueue {
             partitions: Partitions::None,
             groups: SmallVec::new(),
             group_index: None,
-            by_age: BTreeSet::new(),
+            by_age: RingIndex::default(),
             by_age_version: 0,
             armed: None,
             collects: false,
@@ -160,6 +162,39 @@ impl LocalQueue {
     /// Whether `by_age` covers all rings.
     pub(super) fn is_indexed_by_age(&self) -> bool {
         self.by_age_version <= self.swept_version
+    }
+
+    /// Updates a ring's entry in `by_age`.
+    #[inline]
+    pub(super) fn index_by_age(&mut self, key: u32, ring: &mut Ring) {
+        let oldest = match self.options.policy {
+            Policy::DropOldest => ring.oldest_live_pushed().unwrap_or(MonoTime::NEVER),
+            Policy::Reject => MonoTime::NEVER,
+        };
+        let before = std::mem::replace(&mut ring.indexed_age, oldest);
+        if before != oldest {
+            self.by_age.update(key, before, oldest);
+        }
+    }
+
+    /// Returns the push time and ring of the oldest local message, if it is known.
+    pub(super) fn oldest(&self) -> Option<(MonoTime, u32)> {
+        self.by_age.first().filter(|_| self.is_indexed_by_age())
+    }
+
+    /// Whether this shard has applied all changes that other cores have made to the queue.
+    #[inline]
+    pub(super) fn is_current(&self) -> bool {
+        !self.shared.is_dead()
+            && self.group_replacements == self.shared.group_replacements()
+            && !self.has_new_groups()
+            && self.config_version == self.shared.configuration_version()
+    }
+
+    /// Whether groups have been registered since the last [`LocalQueue::sync_groups`].
+    #[inline]
+    pub(super) fn has_new_groups(&self) -> bool {
+        self.shared.group_version() as usize != self.groups.len()
     }
 
     /// Returns the ring keys in ascending order, which is also their order in memory.
@@ -200,7 +235,7 @@ impl LocalQueue {
 
     /// Appends the groups registered since the last call.
     pub(super) fn sync_groups(&mut self) {
-        if self.shared.group_version() as usize == self.groups.len() {
+        if !self.has_new_groups() {
             return;
         }
         let indexed = self.group_index.as_ref().map_or(0, |_| self.groups.len());

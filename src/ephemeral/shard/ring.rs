@@ -23,7 +23,8 @@ use super::group::Group;
 use super::leases::Lease;
 use super::response_size::ResponseSize;
 use super::slots::{LingerTotal, SlotState, Slots};
-use crate::ephemeral::types::{AckOutcome, AckStatus, Delivered, EffectiveOptions};
+use crate::ephemeral::registry::{DropCause, QueueRegistry, SharedQueue};
+use crate::ephemeral::types::{AckOutcome, AckStatus, Delivered, DropCounts, EffectiveOptions};
 use crate::types::{MonoTime, PeerSlot};
 
 /// Removing a message updates every group. This many of them count as one step.
@@ -58,13 +59,39 @@ pub(super) struct Changes {
     /// Number of messages whose quota must be released.
     pub(super) released: u64,
     pub(super) released_bytes: u64,
-    pub(super) dropped_bounds: u64,
-    pub(super) dropped_ttl: u64,
-    pub(super) dropped_retry: u64,
+    pub(super) dropped: DropCounts,
     /// Sequence numbers of the messages that started to linger.
     pub(super) lingered: Vec<u64>,
     /// Groups for which messages became available again.
     pub(super) redelivered: Vec<u32>,
+}
+
+impl Changes {
+    /// Releases the quotas and counts the drops, and resets both.
+    #[inline]
+    pub(super) fn publish_counts(
+        &mut self,
+        queue: &SharedQueue,
+        registry: &QueueRegistry,
+        shard_drops: &mut DropCounts,
+    ) {
+        if self.released > 0 {
+            let bytes = std::mem::take(&mut self.released_bytes);
+            queue.release(std::mem::take(&mut self.released), bytes);
+            queue.tenant().budget().release(bytes);
+            registry.broker().release(bytes);
+        }
+        let count = |cause, dropped: &mut u64, total: &mut u64| {
+            if *dropped > 0 {
+                queue.count_drops(cause, *dropped);
+                *total += std::mem::take(dropped);
+            }
+        };
+        let DropCounts { bounds, ttl, retry } = &mut self.dropped;
+        count(DropCause::Bounds, bounds, &mut shard_drops.bounds);
+        count(DropCause::Ttl, ttl, &mut shard_drops.ttl);
+        count(DropCause::Retry, retry, &mut shard_drops.retry);
+    }
 }
 
 /// A message that reached its TTL while leased. Its payload is freed, but the leases can still be
@@ -215,9 +242,13 @@ impl Ring {
     }
 
     /// Whether `group` may have messages to take. Expired messages can cause a false positive.
+    #[inline]
     pub(super) fn has_available(&self, group: u32) -> bool {
         let group = &self.groups[group as usize];
-        !group.redeliveries.is_empty() || self.slots.next_stored(group.cursor).is_some()
+        // `unread` omits lingering messages, which only a scan finds.
+        group.unread > 0
+            || !group.redeliveries.is_empty()
+            || self.slots.next_stored(group.cursor).is_some()
     }
 
     /// Counts the messages available to `group`, up to `limit`.
@@ -316,7 +347,7 @@ impl Ring {
             return AckOutcome::Acked;
         }
         if lease.attempts >= ring_options.retry_limit {
-            changes.dropped_retry += 1;
+            changes.dropped.retry += 1;
             self.mark_consumed(sequence, ring_options, changes);
             return AckOutcome::Acked;
         }
@@ -369,7 +400,7 @@ impl Ring {
             .is_some_and(|expiring| expiring.missed)
         {
             self.record_drop(sequence);
-            changes.dropped_ttl += 1;
+            changes.dropped.ttl += 1;
         }
     }
 
@@ -416,7 +447,7 @@ impl Ring {
             );
         } else if missed && !lingered {
             self.record_drop(sequence);
-            changes.dropped_ttl += 1;
+            changes.dropped.ttl += 1;
         }
     }
 
@@ -652,7 +683,7 @@ impl Ring {
         self.record_drop(sequence);
         changes.released += 1;
         changes.released_bytes += bytes;
-        changes.dropped_bounds += 1;
+        changes.dropped.bounds += 1;
         Some(bytes)
     }
 
@@ -694,6 +725,10 @@ impl Ring {
                 .groups
                 .iter()
                 .all(|group| group.lease_count() == 0 && group.waiters.is_empty())
+    }
+
+    pub(super) fn can_shrink(&self) -> bool {
+        self.lingering().messages > 0 || (self.slots.live() == 0 && self.slots.capacity() > 0)
     }
 
     /// Frees lingering messages and spare capacity. Returns `false` if `steps` ran out.

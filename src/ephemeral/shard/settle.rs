@@ -146,8 +146,8 @@ impl Shard {
         if expired || !self.reserve_for_requeue(queue, bytes) {
             self.with_ring(key, |ring, changes| {
                 ring.count_lost(group, message.sequence);
-                changes.dropped_ttl += u64::from(expired);
-                changes.dropped_bounds += u64::from(!expired);
+                changes.dropped.ttl += u64::from(expired);
+                changes.dropped.bounds += u64::from(!expired);
             });
             return Vec::new();
         }

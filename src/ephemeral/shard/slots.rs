@@ -464,6 +464,7 @@ impl Slots {
         Some(found)
     }
 
+    #[inline]
     pub(super) fn oldest_live(&mut self) -> Option<u64> {
         if let Some((&sequence, _)) = self.overflow.first_key_value() {
             return Some(sequence);

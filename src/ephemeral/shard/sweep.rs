@@ -168,8 +168,8 @@ impl Shard {
         self.overhead.update_ring(ring);
         let groups = ring.groups.len();
         self.registry.add_cursors(groups - known);
-        self.apply_changes(queue, &changes);
-        self.index_by_age(key);
+        changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
+        local.index_by_age(key, ring);
         for group in 0..groups as u32 {
             if seen < self.queues[queue].groups[group as usize].version {
                 self.mark_ready(key, group);

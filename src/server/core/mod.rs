@@ -497,11 +497,11 @@ impl ShardCore {
     }
 
     /// Runs follow-up work that cannot start while effects are being dispatched.
+    #[inline]
     fn run_deferred(&mut self, now: MonoTime) {
-        self.retry_missed(now);
-        while !self.exchanges.ready_pops.is_empty() {
-            self.run_ready_pops(now);
+        while !self.missed.is_empty() || !self.exchanges.ready_pops.is_empty() {
             self.retry_missed(now);
+            self.run_ready_pops(now);
         }
     }
 

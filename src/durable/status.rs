@@ -1,5 +1,6 @@
 //! State shared between the engine and other threads: health, gauges and pause switches.
 
+use std::hash::Hash;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex};
@@ -32,45 +33,37 @@ pub enum PopSource {
     Labels(TenantId, Arc<str>, Arc<str>),
 }
 
+/// A count per key that threads share. A key whose count reaches zero is removed.
+#[derive(Debug)]
+pub struct SharedCounts<K>(Mutex<HashMap<K, usize>>);
+
 /// The number of parked long polls of each source.
-#[derive(Debug, Default)]
-pub struct WaitingPops(Mutex<HashMap<PopSource, usize>>);
+pub type WaitingPops = SharedCounts<PopSource>;
 
-impl WaitingPops {
-    pub(crate) fn count(&self, source: &PopSource) -> usize {
-        self.0
-            .lock()
-            .expect("a panic aborts")
-            .get(source)
-            .copied()
-            .unwrap_or(0)
-    }
+/// The number of spooled messages of each partition, by partition hash.
+pub type SpooledPartitions = SharedCounts<u64>;
 
-    pub(crate) fn add(&self, source: PopSource, change: isize) {
-        let mut counts = self.0.lock().expect("a panic aborts");
-        let count = counts
-            .remove(&source)
-            .unwrap_or(0)
-            .saturating_add_signed(change);
-        counts.extend((count > 0).then_some((source, count)));
+impl<K> Default for SharedCounts<K> {
+    fn default() -> Self {
+        SharedCounts(Mutex::default())
     }
 }
 
-/// The number of spooled messages of each partition, by partition hash.
-#[derive(Debug, Default)]
-pub struct SpooledPartitions(Mutex<HashMap<u64, usize>>);
-
-impl SpooledPartitions {
-    pub fn contains_any(&self, partitions: &[u64]) -> bool {
-        let counts = lock(&self.0);
-        partitions.iter().any(|hash| counts.contains_key(hash))
+impl<K: Eq + Hash> SharedCounts<K> {
+    pub(crate) fn count(&self, key: &K) -> usize {
+        lock(&self.0).get(key).copied().unwrap_or(0)
     }
 
-    pub(crate) fn add(&self, partition: u64, change: isize) {
+    pub fn contains_any(&self, keys: &[K]) -> bool {
+        let counts = lock(&self.0);
+        keys.iter().any(|key| counts.contains_key(key))
+    }
+
+    pub(crate) fn add(&self, key: K, change: isize) {
         let mut counts = lock(&self.0);
-        let count = counts.remove(&partition).unwrap_or(0);
+        let count = counts.remove(&key).unwrap_or(0);
         let count = count.saturating_add_signed(change);
-        counts.extend((count > 0).then_some((partition, count)));
+        counts.extend((count > 0).then_some((key, count)));
     }
 }
 

@@ -3,7 +3,7 @@
 //! Rebuilding a ready set takes a scan of all partitions. A changed queue therefore stays cached as
 //! *stale*: requests load it again, and the new entry inherits the unaffected ready sets.
 
-use super::{Cache, CachedQueue, CursorRef, Load, PartitionRef, QueueKey, Signal};
+use super::{Cache, CachedQueue, Load, PartitionRef, QueueKey, Signal};
 use crate::durable::storage::{NewGroup, QueueName};
 use crate::types::TenantId;
 
@@ -107,13 +107,7 @@ impl Cache {
     ) {
         for (&(group_id, id), &time_us) in &stale.ready_at_us {
             let partition = PartitionRef { queue: key, id };
-            self.set_deadline(
-                CursorRef {
-                    partition,
-                    group_id,
-                },
-                Some(time_us),
-            );
+            self.set_deadline(partition.cursor(group_id), Some(time_us));
         }
         if stale.has_coarse_deadlines {
             let moved = self

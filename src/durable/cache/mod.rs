@@ -31,6 +31,7 @@ pub(crate) use self::discovery::DiscoveryKey;
 pub(crate) use self::invalidate::QueueChange;
 pub(crate) use self::load::{JOB_CURSORS_MAX, Load, LoadJob, Loaded};
 pub(crate) use self::queue::{CachedPartition, CachedQueue};
+use self::ready::ReadySet;
 use self::state::{ScanStart, StateRows};
 pub(crate) use self::usage::CacheEntry;
 pub use self::usage::CacheLimits;
@@ -60,6 +61,15 @@ pub(crate) struct PartitionRef {
     pub(crate) id: i64,
 }
 
+impl PartitionRef {
+    pub(crate) fn cursor(self, group_id: i64) -> CursorRef {
+        CursorRef {
+            partition: self,
+            group_id,
+        }
+    }
+}
+
 /// A group's cursor in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct CursorRef {
@@ -86,7 +96,7 @@ pub(crate) struct CachedLease {
     unreleased: usize,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Cache {
     pub(crate) usage: Usage,
     /// The next id for a queue, partition or group, and the next KV version.
@@ -129,25 +139,7 @@ impl Cache {
             usage: Usage::new(limits),
             next_id,
             next_due_us: [0, 0, 0, 0, i64::MAX],
-            scan_starts: Default::default(),
-            activity: Activity::default(),
-            policies: Arc::default(),
-            policies_applied_to_id: 0,
-            state: StateRows::default(),
-            signals: Vec::new(),
-            leases: HashMap::new(),
-            partition_owners: HashMap::new(),
-            queues: HashMap::new(),
-            queue_keys: HashMap::new(),
-            partition_queues: HashMap::new(),
-            discoveries: Discoveries::default(),
-            segments: BTreeMap::new(),
-            transient: Vec::new(),
-            dedup: HashMap::new(),
-            deadlines: BTreeSet::new(),
-            coarse_deadlines: BTreeMap::new(),
-            loads_in_flight: HashMap::new(),
-            last_key: 0,
+            ..Cache::default()
         }
     }
 
@@ -399,37 +391,23 @@ impl Cache {
         }
     }
 
-    pub(crate) fn unmark_ready(
-        &mut self,
-        CursorRef {
-            partition,
-            group_id,
-        }: CursorRef,
-    ) {
-        if let Some(ready) = self
-            .queue_mut(partition.queue)
-            .ready_sets
-            .get_mut(&group_id)
-        {
-            ready.remove(partition.id);
+    fn existing_ready_set(&mut self, cursor: CursorRef) -> Option<&mut ReadySet> {
+        let queue = self.queue_mut(cursor.partition.queue);
+        queue.ready_sets.get_mut(&cursor.group_id)
+    }
+
+    pub(crate) fn unmark_ready(&mut self, cursor: CursorRef) {
+        if let Some(ready) = self.existing_ready_set(cursor) {
+            ready.remove(cursor.partition.id);
         }
     }
 
-    pub(crate) fn mark_ready(
-        &mut self,
-        CursorRef {
-            partition,
-            group_id,
-        }: CursorRef,
-    ) {
-        if let Some(ready) = self
-            .queue_mut(partition.queue)
-            .ready_sets
-            .get_mut(&group_id)
-        {
-            ready.insert(partition.id);
+    pub(crate) fn mark_ready(&mut self, cursor: CursorRef) {
+        if let Some(ready) = self.existing_ready_set(cursor) {
+            ready.insert(cursor.partition.id);
         }
-        self.signal(partition.queue, Some(partition.id), Some(group_id));
+        let PartitionRef { queue, id } = cursor.partition;
+        self.signal(queue, Some(id), Some(cursor.group_id));
     }
 
     /// Wakes the pops that wait on a queue, optionally only for one partition or one group.
@@ -441,10 +419,7 @@ impl Cache {
     ) {
         let queue = self.queues.get_mut(&key).expect("the queue is cached");
         self.signals.push(Signal::Queue {
-            queue: QueueName {
-                tenant: queue.tenant,
-                name: queue.name.clone(),
-            },
+            queue: queue.qualified_name(),
             // A pop that waits on a partition pins it, so no pop waits on one that is not cached.
             partition: partition_id.map(|id| {
                 queue
@@ -482,13 +457,8 @@ impl Cache {
         let queue = self.queues.remove(&key).expect("the queue is cached");
         for (&(group_id, id), &time_us) in &queue.ready_at_us {
             let partition = PartitionRef { queue: key, id };
-            self.deadlines.remove(&(
-                time_us,
-                CursorRef {
-                    partition,
-                    group_id,
-                },
-            ));
+            self.deadlines
+                .remove(&(time_us, partition.cursor(group_id)));
         }
         let keys = self
             .queue_keys

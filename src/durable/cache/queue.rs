@@ -8,7 +8,7 @@ use hashbrown::{HashMap, HashSet};
 use super::DiscoveryKey;
 use super::ready::ReadySet;
 use crate::durable::storage::{
-    CheckSubject, CursorState, ExpiredOffsets, PartitionRow, QueueLoad, QueueRow,
+    CheckSubject, CursorState, ExpiredOffsets, PartitionRow, QueueLoad, QueueName, QueueRow,
 };
 use crate::durable::types::QueueOptions;
 use crate::types::TenantId;
@@ -117,6 +117,13 @@ impl CachedQueue {
     /// The id of a queue that is known to exist, for example because it has partitions.
     pub(crate) fn id(&self) -> i64 {
         self.row.as_ref().expect("the queue exists").id
+    }
+
+    pub(crate) fn qualified_name(&self) -> QueueName {
+        QueueName {
+            tenant: self.tenant,
+            name: self.name.clone(),
+        }
     }
 
     pub(crate) fn options(&self) -> &QueueOptions {

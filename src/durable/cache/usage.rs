@@ -45,7 +45,7 @@ struct Pool {
 ///
 /// A blocked request pins the entries it has used so far. It therefore makes progress with each
 /// load, even if it alone needs more than the budget.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Usage {
     pools: [Pool; 3],
     pins: HashMap<CacheEntry, u32>,

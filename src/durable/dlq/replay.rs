@@ -72,10 +72,7 @@ impl Planner<'_> {
 
     /// Returns the plaintext record. Its ciphertext is bound to the original partition and offset.
     fn decode_dead_letter(&self, entry: &StoredDeadLetter) -> Result<Record, RequestError> {
-        let origin = AssociatedData::Stored {
-            partition_id: entry.partition_id,
-            offset: entry.offset,
-        };
+        let origin = AssociatedData::stored(entry.partition_id, entry.offset);
         records(&entry.record)
             .next()
             .filter(|_| is_intact(&entry.record, 1))

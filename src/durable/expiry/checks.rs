@@ -1,9 +1,8 @@
 //! Runs the checks that are due. Each is deleted or rescheduled in the commit of its effects.
 
-use crate::durable::admin::Scope;
 use crate::durable::cache::QueueKey;
 use crate::durable::queue::planner::{Blocked, Plan, Planner};
-use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::queue::task::Step;
 use crate::durable::storage::{BacklogPage, CheckSubject, DueScan, ExpiryCheck, Store};
 use crate::durable::types::{DueKind, DueStep};
 use crate::postgres::DbError;
@@ -18,11 +17,7 @@ impl Planner<'_> {
     pub(crate) fn run_checks(&mut self, step: &DueStep) -> Plan<()> {
         let Some(mut checks) = self.scratch.checks.take() else {
             let (kind, scan) = (step.kind, self.cache.begin_scan(step, self.now_us));
-            return self.spawn(Task::new(
-                TaskKind::BoundedRead,
-                Scope::None,
-                move |store| read_checks(store, kind, scan),
-            ));
+            return self.spawn_bounded_read(move |store| read_checks(store, kind, scan));
         };
         self.traffic().queues_expired += std::mem::take(&mut self.scratch.queues_expired);
         checks.retain(|(check, partitions)| {

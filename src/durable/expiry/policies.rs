@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use crate::durable::admin::Scope;
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::queue::task::Step;
 use crate::durable::storage::{QueueName, Store};
 use crate::durable::types::DueKind;
 use crate::postgres::DbError;
@@ -20,11 +19,9 @@ impl Planner<'_> {
                 self.cache.policies.clone(),
                 self.cache.policies_applied_to_id,
             );
-            return self.spawn(Task::new(
-                TaskKind::BoundedRead,
-                Scope::None,
-                move |store| find_outdated(store, policies.clone(), after_id, rows_max),
-            ));
+            return self.spawn_bounded_read(move |store| {
+                find_outdated(store, policies.clone(), after_id, rows_max)
+            });
         };
         let keys = collect_all(queues.iter().map(|queue| {
             self.tenant = queue.tenant;

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::durable::admin::Scope;
 use crate::durable::queue::planner::{Plan, Planner};
-use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::queue::task::Step;
 use crate::durable::storage::{Params, kv_row_of};
 use crate::durable::types::{KvPage, PageRequest};
 use crate::limits::KV_READ_BYTES_MAX;
@@ -76,24 +75,20 @@ impl Planner<'_> {
         let (tenant, now_us) = (self.tenant.as_uuid(), self.now_us);
         let (mut pages, mut bytes_left) = (Vec::new(), KV_READ_BYTES_MAX);
         let mut page = KvPage::default();
-        self.spawn(Task::new(
-            TaskKind::BoundedRead,
-            Scope::None,
-            move |store| {
-                let is_complete = scans[pages.len()].step(
-                    &mut page,
-                    tenant,
-                    now_us,
-                    &mut bytes_left,
-                    |sql, params| store.read(sql, params),
-                )?;
-                pages.extend(is_complete.then(|| std::mem::take(&mut page)));
-                if pages.len() < scans.len() {
-                    return Ok(Step::Continue);
-                }
-                let pages = std::mem::take(&mut pages);
-                Ok(Step::resume(|_, scratch| scratch.kv_pages = pages))
-            },
-        ))
+        self.spawn_bounded_read(move |store| {
+            let is_complete = scans[pages.len()].step(
+                &mut page,
+                tenant,
+                now_us,
+                &mut bytes_left,
+                |sql, params| store.read(sql, params),
+            )?;
+            pages.extend(is_complete.then(|| std::mem::take(&mut page)));
+            if pages.len() < scans.len() {
+                return Ok(Step::Continue);
+            }
+            let pages = std::mem::take(&mut pages);
+            Ok(Step::resume(|_, scratch| scratch.kv_pages = pages))
+        })
     }
 }

@@ -1,25 +1,20 @@
 //! Deletes expired keys. They are already invisible, so this only frees space and quota.
 
-use crate::durable::admin::Scope;
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::queue::task::Step;
 use crate::durable::types::{DueKind, DueStep};
 
 impl Planner<'_> {
     pub(crate) fn delete_expired_keys(&mut self, step: &DueStep) -> Plan<()> {
         let Some(page) = self.scratch.expired_keys.clone() else {
             let scan = self.cache.begin_scan(step, self.now_us);
-            return self.spawn(Task::new(
-                TaskKind::BoundedRead,
-                Scope::None,
-                move |store| {
-                    let page = store.find_expired_keys(scan)?;
-                    Ok(Step::resume(|cache, scratch| {
-                        cache.end_scan(DueKind::ExpiredKeys, page.first_due_us(|row| row.0));
-                        scratch.expired_keys = Some(page);
-                    }))
-                },
-            ));
+            return self.spawn_bounded_read(move |store| {
+                let page = store.find_expired_keys(scan)?;
+                Ok(Step::resume(|cache, scratch| {
+                    cache.end_scan(DueKind::ExpiredKeys, page.first_due_us(|row| row.0));
+                    scratch.expired_keys = Some(page);
+                }))
+            });
         };
         // A key may have been written again since the scan.
         let current = collect_all(page.rows.iter().map(|(_, key)| self.live_value(key)))?;

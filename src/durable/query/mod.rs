@@ -165,13 +165,9 @@ impl QueryContext<'_> {
         offset: i64,
         record: Record,
     ) -> Result<Record, PayloadError> {
-        self.config.cipher.decrypt(
-            AssociatedData::Stored {
-                partition_id,
-                offset,
-            },
-            record,
-        )
+        self.config
+            .cipher
+            .decrypt(AssociatedData::stored(partition_id, offset), record)
     }
 
     pub fn cipher(&self) -> &PayloadCipher {

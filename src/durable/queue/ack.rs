@@ -222,13 +222,10 @@ impl Planner<'_> {
         let queue = self.cache.queue(partition.queue);
         // The message may have been stored before encryption was enabled.
         if queue.options().encryption && !record.encrypted {
-            record = self.settings.cipher.encrypt(
-                AssociatedData::Stored {
-                    partition_id: partition.id,
-                    offset,
-                },
-                record,
-            );
+            record = self
+                .settings
+                .cipher
+                .encrypt(AssociatedData::stored(partition.id, offset), record);
         }
         self.batch.bytes += record.packed_bytes();
         self.batch.work += 4;

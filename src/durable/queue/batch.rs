@@ -10,8 +10,8 @@ use crate::durable::cache::{Cache, PartitionRef, QueueKey};
 use crate::durable::meter::Traffic;
 use crate::durable::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::durable::storage::{
-    CheckSubject, ExpiryCheck, NewPartition, NewSegment, PartitionExpiry, QueueName, Segment,
-    SegmentContent, WriteSet, hash_of,
+    CheckSubject, ExpiryCheck, NewPartition, NewSegment, PartitionExpiry, Segment, SegmentContent,
+    WriteSet, hash_of,
 };
 use crate::durable::types::{QueueTtl, Record, SegmentWriter};
 
@@ -69,10 +69,7 @@ impl PendingBatch {
             due_us,
             queue_id: cached.id(),
             subject,
-            queue: QueueName {
-                tenant: cached.tenant,
-                name: cached.name.clone(),
-            },
+            queue: cached.qualified_name(),
         };
         if !matches!(check.subject, CheckSubject::Overflow | CheckSubject::Unused) {
             cache.queue_mut(queue).note_due(due_us);
@@ -127,13 +124,7 @@ impl PendingBatch {
         if cache.queue(partition.queue).options().encryption && cipher.has_key() {
             content = SegmentContent::Encrypted;
             let encrypt = |(offset, record)| {
-                cipher.encrypt(
-                    AssociatedData::Stored {
-                        partition_id,
-                        offset,
-                    },
-                    record,
-                )
+                cipher.encrypt(AssociatedData::stored(partition_id, offset), record)
             };
             records = (base_offset..).zip(records).map(encrypt).collect();
         }

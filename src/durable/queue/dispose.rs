@@ -112,10 +112,7 @@ impl Planner<'_> {
             .as_ref()
             .map_or(&[][..], |lifetime| &lifetime.path);
         let visited = path.as_chunks().0;
-        let location = AssociatedData::Stored {
-            partition_id: source.id,
-            offset,
-        };
+        let location = AssociatedData::stored(source.id, offset);
         let plaintext = self.settings.cipher.decrypt(location, record.clone()).ok();
         let Some(plaintext) =
             plaintext.filter(|_| visited.len() < FORWARDS_MAX && !visited.contains(&step(target)))

@@ -287,10 +287,7 @@ impl Planner<'_> {
             .into_iter()
             .try_for_each(|(offset, record)| self.expire_one(partition, &groups, offset, record));
         for group_id in groups {
-            self.skip_holes(CursorRef {
-                partition,
-                group_id,
-            });
+            self.skip_holes(partition.cursor(group_id));
         }
         result
     }
@@ -317,14 +314,8 @@ impl Planner<'_> {
                 state.committed <= offset && (!expired_consumed || offset < state.batch_end)
             })
             .partition(|&&group_id| {
-                self.lease_end_us(
-                    CursorRef {
-                        partition,
-                        group_id,
-                    },
-                    offset,
-                )
-                .is_some()
+                self.lease_end_us(partition.cursor(group_id), offset)
+                    .is_some()
             });
         let needs_disposal = !waiting.is_empty() || (groups.is_empty() && !expired_consumed);
         if needs_disposal && self.dispose(partition, offset, &record, &mut waiting)? {
@@ -369,10 +360,7 @@ impl Planner<'_> {
             .filter(|&(_, group_id)| only_group_id.is_none_or(|only| only == group_id));
         let (mut lease_ends_us, mut disposed) = (Vec::new(), None);
         for (offset, group_id) in Vec::from_iter(deferred) {
-            let cursor = CursorRef {
-                partition,
-                group_id,
-            };
+            let cursor = partition.cursor(group_id);
             if disposed == Some(offset) {
                 continue;
             } else if let Some(end_us) = self.lease_end_us(cursor, offset) {

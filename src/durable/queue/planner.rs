@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::batch::{IdGenerator, PendingBatch};
-use super::task::{Locks, Scratch, Task, Ticket};
+use super::task::{Locks, Scratch, Step, Task, TaskKind, Ticket};
 use crate::durable::admin::Scope;
 use crate::durable::cache::{
     Cache, CacheEntry, CacheLimits, CursorRef, JOB_CURSORS_MAX, Load, PartitionRef, QueueKey,
@@ -18,9 +18,10 @@ use crate::durable::status::WaitingPops;
 use crate::durable::storage::cipher::PayloadCipher;
 use crate::durable::storage::{
     CheckSubject, CursorRead, CursorState, NewPartition, PartitionLookup, QueueName, QueueRow,
-    Timer,
+    Store, Timer,
 };
 use crate::durable::types::{ExpiredCounts, QueueOptions, StartPosition};
+use crate::postgres::DbError;
 use crate::types::{BufferBudget, PeerSlot, QueueClass, StateLimits, TenantId, log_group_of_id};
 
 /// Broker settings that apply to all durable queues.
@@ -107,6 +108,14 @@ impl Planner<'_> {
         self.finish_validation()?;
         self.needs.task.get_or_insert((self.tenant, task));
         Err(Blocked)
+    }
+
+    /// Like [`Self::spawn`], for a [`TaskKind::BoundedRead`] that locks nothing.
+    pub(crate) fn spawn_bounded_read<T>(
+        &mut self,
+        step: impl FnMut(&mut dyn Store) -> Result<Step, DbError> + Send + 'static,
+    ) -> Plan<T> {
+        self.spawn(Task::new(TaskKind::BoundedRead, Scope::None, step))
     }
 
     pub(super) fn wait_for(&mut self, predecessor: Option<Ticket>) -> Plan<()> {
@@ -231,11 +240,7 @@ impl Planner<'_> {
     /// The queue that a partition belongs to, in any tenant of this log group.
     pub(super) fn partition_owner(&mut self, id: i64) -> Plan<Option<QueueName>> {
         if let Some(partition) = self.cache.find_partition(id) {
-            let queue = self.cache.queue(partition.queue);
-            return Ok(Some(QueueName {
-                tenant: queue.tenant,
-                name: queue.name.clone(),
-            }));
+            return Ok(Some(self.cache.queue(partition.queue).qualified_name()));
         }
         // The id may be allocated later, so its absence must not be cached.
         if id >= self.cache.next_id || log_group_of_id(id) != log_group_of_id(self.cache.next_id) {
@@ -269,12 +274,7 @@ impl Planner<'_> {
         group: &str,
     ) -> Plan<Option<CursorRef>> {
         self.group(partition.queue, group)?
-            .map(|group_id| {
-                self.require_cursor(CursorRef {
-                    partition,
-                    group_id,
-                })
-            })
+            .map(|group_id| self.require_cursor(partition.cursor(group_id)))
             .transpose()
     }
 
@@ -291,11 +291,7 @@ impl Planner<'_> {
             return Ok(None);
         };
         self.wait_for(self.locks.group_holder(self.tenant, name))?;
-        self.require_cursor(CursorRef {
-            partition,
-            group_id,
-        })
-        .map(Some)
+        self.require_cursor(partition.cursor(group_id)).map(Some)
     }
 
     /// Prepares an admin operation. Returns an unused id if it may create a group or query.

@@ -133,13 +133,7 @@ impl Planner<'_> {
         selection.conflation = Some(self.cache.queue(queue).conflated_groups.contains(&group_id));
         if let Some(name) = partition {
             let partition = self.partition(queue, name)?;
-            self.select_or_skip(
-                CursorRef {
-                    partition,
-                    group_id,
-                },
-                selection,
-            )?;
+            self.select_or_skip(partition.cursor(group_id), selection)?;
         } else {
             self.select_from_queue(queue, group_id, selection);
         }
@@ -184,13 +178,9 @@ impl Planner<'_> {
                 let is_ready =
                     self.lookup_partition(queue, id)
                         .and_then(|partition| match partition {
-                            Some(partition) => self.select_or_skip(
-                                CursorRef {
-                                    partition,
-                                    group_id,
-                                },
-                                selection,
-                            ),
+                            Some(partition) => {
+                                self.select_or_skip(partition.cursor(group_id), selection)
+                            }
                             None => Ok(false),
                         });
                 match is_ready {
@@ -233,13 +223,7 @@ impl Planner<'_> {
                 continue;
             }
             let partition = PartitionRef { queue, id };
-            if self
-                .require_cursor(CursorRef {
-                    partition,
-                    group_id,
-                })
-                .is_err()
-            {
+            if self.require_cursor(partition.cursor(group_id)).is_err() {
                 continue;
             }
             let Range { start, end } = self.cache.partition(partition).unconsumed(group_id);
@@ -471,12 +455,10 @@ impl Planner<'_> {
                 ..before
             },
             None => CursorState {
-                committed: end,
-                batch_end: end,
                 settled_us: self.now_us,
                 settled_count: before.settled_count + end - start,
                 isolated_end: before.isolated_end,
-                ..CursorState::default()
+                ..CursorState::at(end)
             },
         };
         self.move_cursor(cursor, state);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use hashbrown::HashMap;
 use uuid::Uuid;
 
@@ -11,7 +10,7 @@ use super::search::{FoundMessage, SearchExtent};
 use super::task::{Step, Task, TaskKind};
 use crate::durable::cache::{PartitionRef, QueueKey};
 use crate::durable::storage::hash_of;
-use crate::durable::types::{Lifetime, PushItem, PushOutcome, PushStatus, Record, Reply};
+use crate::durable::types::{PushItem, PushOutcome, PushStatus, Record, Reply};
 use crate::types::{RequestError, TenantId};
 
 /// The destination and deduplication key of a message.
@@ -205,19 +204,9 @@ impl Planner<'_> {
         pushes: &[ValidatedPush],
         items: impl Iterator<Item = &'i PushItem> + Clone,
     ) -> Vec<PushOutcome> {
-        let records = items.clone().map(|item| Record {
-            message_id: self.ids.next(self.now_us),
-            transaction_id: Bytes::copy_from_slice(item.transaction_id.as_bytes()),
-            created_us: self.now_us,
-            trace_id: item.trace_id,
-            producer: item
-                .producer
-                .as_ref()
-                .map(|name| Bytes::copy_from_slice(name.as_bytes())),
-            lifetime: Lifetime::of_ttl(item.ttl_ms),
-            encrypted: false,
-            payload: item.payload.clone(),
-        });
+        let records = items
+            .clone()
+            .map(|item| item.to_record(self.ids.next(self.now_us), self.now_us));
         let records = records.collect();
         let appended = self.append_all(pushes, records);
         let mut outcomes: Vec<PushOutcome> = Vec::with_capacity(pushes.len());

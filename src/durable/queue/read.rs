@@ -8,7 +8,7 @@ use super::planner::{Plan, Planner};
 use crate::durable::cache::{Load, PartitionRef};
 use crate::durable::storage::cipher::AssociatedData;
 use crate::durable::storage::{ExpiredOffsets, SegmentContent, SegmentRead};
-use crate::durable::types::{PayloadError, Record, SegmentSlice, SegmentWriter, records_from};
+use crate::durable::types::{PayloadError, Record, SegmentSlice, SegmentWriter};
 use crate::types::RequestError;
 
 /// Messages after a missing range that are fetched with it, if they are small.
@@ -29,10 +29,7 @@ pub(crate) struct Messages {
 impl Messages {
     /// The records with their offsets.
     pub(crate) fn records(&self) -> impl Iterator<Item = (i64, Record)> {
-        self.slices.iter().flat_map(|slice| {
-            let skipped = (slice.from - slice.base_offset) as usize;
-            (slice.from..slice.to).zip(records_from(&slice.segment, skipped))
-        })
+        self.slices.iter().flat_map(SegmentSlice::records)
     }
 
     /// Stream runners sort a batch by (`createdAt`, `id`) and ack by transaction id. This ends the
@@ -156,10 +153,7 @@ impl Planner<'_> {
         if messages.is_encrypted {
             let mut writer = SegmentWriter::default();
             let decrypted = messages.records().try_for_each(|(offset, record)| {
-                let position = AssociatedData::Stored {
-                    partition_id: partition.id,
-                    offset,
-                };
+                let position = AssociatedData::stored(partition.id, offset);
                 self.settings
                     .cipher
                     .decrypt(position, record)

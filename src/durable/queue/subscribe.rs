@@ -6,7 +6,7 @@ use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::pop::Selection;
 use super::task::{Step, Task, TaskKind};
 use crate::durable::admin::Scope;
-use crate::durable::cache::{CursorRef, DiscoveryKey, Load, PartitionRef, QueueKey};
+use crate::durable::cache::{DiscoveryKey, Load, PartitionRef, QueueKey};
 use crate::durable::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
 use crate::durable::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
 use crate::types::TenantId;
@@ -96,21 +96,11 @@ impl Planner<'_> {
         self.batch.writes.groups.push(group);
         self.batch.work += 1 + ends.len();
         for (partition_id, end) in ends {
-            let cursor = CursorRef {
-                partition: PartitionRef {
-                    queue: key,
-                    id: partition_id,
-                },
-                group_id: id,
+            let partition = PartitionRef {
+                queue: key,
+                id: partition_id,
             };
-            self.move_cursor(
-                cursor,
-                CursorState {
-                    committed: end,
-                    batch_end: end,
-                    ..CursorState::default()
-                },
-            );
+            self.move_cursor(partition.cursor(id), CursorState::at(end));
         }
         Ok(id)
     }

@@ -1,12 +1,11 @@
 //! Plans one step of a spool replay. The spool's position commits with the messages, so each entry
 //! is stored once however often a step is sent.
 
-use crate::durable::admin::Scope;
 use crate::durable::queue::batch::BATCH_APPENDS_MAX;
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
 use crate::durable::queue::push::PushKey;
 use crate::durable::queue::settle::FailedMessage;
-use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::queue::task::Step;
 use crate::durable::types::{DeadLetterReason, Record, SpoolEntry, SpoolReplay};
 
 /// The consumer group recorded for spooled messages that PostgreSQL rejects.
@@ -20,16 +19,12 @@ impl Planner<'_> {
         } = replay;
         let Some(position) = self.scratch.spool_position else {
             let spool_id = *spool_id;
-            return self.spawn(Task::new(
-                TaskKind::BoundedRead,
-                Scope::None,
-                move |store| {
-                    let position = store.spool_position(spool_id)?;
-                    Ok(Step::resume(move |_, scratch| {
-                        scratch.spool_position = Some(position)
-                    }))
-                },
-            ));
+            return self.spawn_bounded_read(move |store| {
+                let position = store.spool_position(spool_id)?;
+                Ok(Step::resume(move |_, scratch| {
+                    scratch.spool_position = Some(position)
+                }))
+            });
         };
         if position != replay.from || position == replay.to {
             return Ok(position);

@@ -4,15 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
 use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::{LOCK_TIMEOUT_MS, Spool, SpoolEntry, SpoolError};
 use crate::durable::status::SpooledPartitions;
 use crate::durable::storage::cipher::{AssociatedData, PayloadCipher};
-use crate::durable::types::{Lifetime, QueueTtl, SpoolReplay, partition_hash};
-use crate::durable::types::{PushItem, PushOutcome, PushStatus, Record, Reply};
+use crate::durable::types::{PushItem, PushOutcome, PushStatus, Reply};
+use crate::durable::types::{QueueTtl, SpoolReplay, partition_hash};
 use crate::limits::SPOOL_READ_ENTRIES;
 use crate::types::{LogGroups, TenantId};
 
@@ -391,22 +390,12 @@ fn partition_of((tenant, queue, partition, _): &DedupKey) -> u64 {
 }
 
 fn entry_of(push: &PushToSpool, item: &PushItem, now_us: i64) -> SpoolEntry {
-    let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     SpoolEntry {
         tenant: push.tenant,
         queue: item.queue.clone(),
         partition: item.partition.clone(),
         planned_offset: item.planned_offset,
-        record: Record {
-            message_id: item.message_id,
-            transaction_id: bytes(&item.transaction_id),
-            created_us: now_us,
-            trace_id: item.trace_id,
-            lifetime: Lifetime::of_ttl(item.ttl_ms),
-            producer: item.producer.as_deref().map(bytes),
-            encrypted: false,
-            payload: item.payload.clone(),
-        },
+        record: item.to_record(item.message_id, now_us),
     }
 }
 

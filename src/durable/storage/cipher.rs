@@ -71,6 +71,15 @@ pub(crate) enum AssociatedData<'a> {
     },
 }
 
+impl AssociatedData<'_> {
+    pub(crate) fn stored(partition_id: i64, offset: i64) -> Self {
+        AssociatedData::Stored {
+            partition_id,
+            offset,
+        }
+    }
+}
+
 impl PayloadCipher {
     pub fn new(key: &[u8; 32]) -> PayloadCipher {
         let fingerprint = hmac::sign(
@@ -250,10 +259,7 @@ mod tests {
     }
 
     fn stored(partition_id: i64, offset: i64) -> AssociatedData<'static> {
-        AssociatedData::Stored {
-            partition_id,
-            offset,
-        }
+        AssociatedData::stored(partition_id, offset)
     }
 
     fn spooled(number: u64, queue: &str) -> AssociatedData<'_> {

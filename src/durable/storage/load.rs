@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
 use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
@@ -37,7 +36,7 @@ impl Storage {
         &mut self,
         sql: &str,
         keys: &[K],
-        params: &[&(dyn ToSql + Sync)],
+        params: Params<'_>,
         convert: impl Fn(&K, Vec<Row>) -> Result<T, DbError>,
     ) -> Result<Vec<T>, DbError> {
         let mut by_key = column(keys, |_| Vec::new());
@@ -194,7 +193,7 @@ impl Store for Storage {
     }
 
     fn read_segments(&mut self, reads: &[SegmentRead]) -> Result<Vec<SegmentLoad>, DbError> {
-        let params: [&(dyn ToSql + Sync); 6] = [
+        let params: Params<'_> = &[
             &column(reads, |read| read.partition_id),
             &column(reads, |read| read.start),
             &column(reads, |read| read.required_end),
@@ -205,7 +204,7 @@ impl Store for Storage {
         self.bulk(
             include_str!("sql/load/segments.sql"),
             reads,
-            &params,
+            params,
             |read, rows| {
                 let first_offset: Option<i64> = rows[0].try_get("first_offset")?;
                 let mut segments = Vec::with_capacity(rows.len());
@@ -244,7 +243,7 @@ impl Store for Storage {
     }
 
     fn scan_backlog(&mut self, scans: &[BacklogScan]) -> Result<Vec<BacklogPage>, DbError> {
-        let params: [&(dyn ToSql + Sync); 4] = [
+        let params: Params<'_> = &[
             &column(scans, |scan| scan.queue_id),
             &column(scans, |scan| scan.group_id),
             &column(scans, |scan| &*scan.after),
@@ -253,7 +252,7 @@ impl Store for Storage {
         self.bulk(
             include_str!("sql/load/backlog_page.sql"),
             scans,
-            &params,
+            params,
             |_, rows| {
                 Ok(BacklogPage {
                     partition_ids: rows[0].try_get("partition_ids")?,
@@ -273,17 +272,13 @@ impl Store for Storage {
     }
 
     fn load_discovery(&mut self, selector: &Selector) -> Result<DiscoveryLoad, DbError> {
-        let params: [&(dyn ToSql + Sync); 4] = [
+        let params: Params<'_> = &[
             &selector.tenant.as_uuid(),
             &&*selector.namespace,
             &&*selector.task,
             &&*selector.group,
         ];
-        let row = &self.query(
-            include_str!("sql/load/discovery.sql"),
-            &params,
-            LOAD_TIMEOUT_MS,
-        )?[0];
+        let row = &self.read(include_str!("sql/load/discovery.sql"), params)?[0];
         let first_pop = Option::zip(row.try_get("since_us")?, row.try_get("excepted")?);
         Ok(DiscoveryLoad {
             row: first_pop.map(|(since_us, excepted)| DiscoveryRow { since_us, excepted }),
@@ -299,9 +294,8 @@ impl Store for Storage {
         let Some(origin) = lease_scope(lease_id) else {
             return Ok(Vec::new());
         };
-        let params: [&(dyn ToSql + Sync); 3] =
-            [&lease_id, &origin.group_id, &origin.is_multi_queue];
-        let rows = self.query(include_str!("sql/load/lease.sql"), &params, LOAD_TIMEOUT_MS)?;
+        let params: Params<'_> = &[&lease_id, &origin.group_id, &origin.is_multi_queue];
+        let rows = self.read(include_str!("sql/load/lease.sql"), params)?;
         rows.iter()
             .map(|row| {
                 Ok(LeasedCursor {

@@ -187,6 +187,15 @@ pub struct CursorState {
 }
 
 impl CursorState {
+    /// A cursor that has settled everything before `offset`.
+    pub fn at(offset: i64) -> CursorState {
+        CursorState {
+            committed: offset,
+            batch_end: offset,
+            ..CursorState::default()
+        }
+    }
+
     pub fn is_leased(&self, now_us: i64) -> bool {
         self.lease_id.is_some() && self.lease_until_us > now_us
     }
@@ -373,20 +382,18 @@ impl SegmentLoad {
             let Some(payload) = payload else { break };
             let count = (range.end - range.start) as i32;
             next = range.end;
-            segments.push(if is_intact_plaintext(&payload, count) {
-                Segment {
-                    range,
-                    payload,
-                    content: SegmentContent::Plaintext,
-                }
+            let content = if is_intact_plaintext(&payload, count) {
+                SegmentContent::Plaintext
             } else if is_intact(&payload, count) {
-                Segment {
-                    range,
-                    payload,
-                    content: SegmentContent::Encrypted,
-                }
+                SegmentContent::Encrypted
             } else {
-                corrupt(range)
+                segments.push(corrupt(range));
+                continue;
+            };
+            segments.push(Segment {
+                range,
+                payload,
+                content,
             });
         }
         SegmentLoad {

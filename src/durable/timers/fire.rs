@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 
 use hashbrown::HashSet;
 
-use crate::durable::admin::Scope;
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
 use crate::durable::queue::push::{Duplicate, PushKey, ValidatedPush};
 use crate::durable::queue::settle::FailedMessage;
-use crate::durable::queue::task::{Step, Task, TaskKind};
+use crate::durable::queue::task::Step;
 use crate::durable::storage::{StateRow, Timer};
 use crate::durable::types::{DeadLetterReason, DueKind, DueStep, PayloadError, Record};
 
@@ -37,21 +36,16 @@ impl Planner<'_> {
         }
         let Some(page) = self.scratch.due_timers.clone() else {
             let scan = self.cache.begin_scan(step, now_us);
-            return self.spawn(Task::new(
-                TaskKind::BoundedRead,
-                Scope::None,
-                move |store| {
-                    let page = store.find_due_timers(scan, &locked)?;
-                    let has_skipped = !locked.is_empty();
-                    Ok(Step::resume(move |cache, scratch| {
-                        if !has_skipped {
-                            cache
-                                .end_scan(DueKind::Timers, page.first_due_us(|timer| timer.due_us));
-                        }
-                        scratch.due_timers = Some(page);
-                    }))
-                },
-            ));
+            return self.spawn_bounded_read(move |store| {
+                let page = store.find_due_timers(scan, &locked)?;
+                let has_skipped = !locked.is_empty();
+                Ok(Step::resume(move |cache, scratch| {
+                    if !has_skipped {
+                        cache.end_scan(DueKind::Timers, page.first_due_us(|timer| timer.due_us));
+                    }
+                    scratch.due_timers = Some(page);
+                }))
+            });
         };
         let mut timers = self.fireable(page.rows)?;
         if let Some(error) = &step.rejection {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::{
-    Cycle, DueStep, KvOp, LockOp, OptionChanges, Replay, RetentionStep, SpoolReplay, StreamClaim,
-    TimerOp,
+    Cycle, DueStep, KvOp, Lifetime, LockOp, OptionChanges, Record, Replay, RetentionStep,
+    SpoolReplay, StreamClaim, TimerOp,
 };
 use crate::durable::admin::AdminOp;
 use crate::types::{RequestId, TenantId};
@@ -135,6 +135,23 @@ pub struct PushItem {
     pub trace_id: Option<Uuid>,
     /// The subject of the request's bearer token.
     pub producer: Option<Arc<str>>,
+}
+
+impl PushItem {
+    /// The message as it is stored, before any encryption.
+    pub fn to_record(&self, message_id: Uuid, created_us: i64) -> Record {
+        let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+        Record {
+            message_id,
+            transaction_id: bytes(&self.transaction_id),
+            created_us,
+            trace_id: self.trace_id,
+            producer: self.producer.as_deref().map(bytes),
+            lifetime: Lifetime::of_ttl(self.ttl_ms),
+            encrypted: false,
+            payload: self.payload.clone(),
+        }
+    }
 }
 
 /// Delivers messages to a consumer group.

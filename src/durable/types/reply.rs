@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::{
     ClaimOutcome, CycleOutcome, FailedPrecondition, KvResult, LockOp, LockOutcome, QueueOptions,
-    QueueTtl, ReplayOutcome, SpoolReplayResult, TimerResult,
+    QueueTtl, Record, ReplayOutcome, SpoolReplayResult, TimerResult, records_from,
 };
 use crate::api::JsonResponse;
 use crate::types::Charge;
@@ -112,6 +112,14 @@ pub struct SegmentSlice {
     pub base_offset: i64,
     pub from: i64,
     pub to: i64,
+}
+
+impl SegmentSlice {
+    /// The records with their offsets.
+    pub fn records(&self) -> impl Iterator<Item = (i64, Record)> {
+        let skipped = usize::try_from(self.from - self.base_offset).unwrap_or(0);
+        (self.from..self.to).zip(records_from(&self.segment, skipped))
+    }
 }
 
 /// The result for one ack.

@@ -97,19 +97,11 @@ impl SegmentWriter {
     pub fn push(&mut self, record: &Record) {
         let start = self.bytes.len();
         self.bytes.put_u32_le(0);
-        let mut flags = 0;
-        flags |= if record.trace_id.is_some() {
-            HAS_TRACE
-        } else {
-            0
-        };
-        flags |= if record.producer.is_some() {
-            HAS_PRODUCER
-        } else {
-            0
-        };
-        flags |= if record.encrypted { IS_ENCRYPTED } else { 0 };
-        flags |= record.lifetime.as_ref().map_or(0, |_| HAS_LIFETIME);
+        let flag = |is_set, bit| if is_set { bit } else { 0 };
+        let flags = flag(record.trace_id.is_some(), HAS_TRACE)
+            | flag(record.producer.is_some(), HAS_PRODUCER)
+            | flag(record.encrypted, IS_ENCRYPTED)
+            | flag(record.lifetime.is_some(), HAS_LIFETIME);
         self.bytes.put_u8(flags);
         self.bytes.put_i64_le(record.created_us);
         self.bytes.put_slice(record.message_id.as_bytes());

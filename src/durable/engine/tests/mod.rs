@@ -376,7 +376,6 @@ fn messages(reply: Reply) -> Vec<Message> {
     } in popped.claims
     {
         for slice in slices {
-            let records = records_from(&slice.segment, (slice.from - slice.base_offset) as usize);
             let message = |(offset, record)| Message {
                 partition_id,
                 offset,
@@ -384,7 +383,7 @@ fn messages(reply: Reply) -> Vec<Message> {
                 lease_id: popped.lease_id,
                 record,
             };
-            messages.extend((slice.from..slice.to).zip(records).map(message));
+            messages.extend(slice.records().map(message));
         }
     }
     messages
@@ -401,19 +400,10 @@ fn duplicate(offset: i64) -> PushStatus {
 fn spool_replay(items: &[PushItem]) -> Command {
     let entries = items.iter().cloned().map(|item| SpoolEntry {
         tenant: TenantId::DEFAULT,
+        record: item.to_record(item.message_id, i64::MAX),
         queue: item.queue,
         partition: item.partition,
         planned_offset: item.planned_offset,
-        record: Record {
-            lifetime: None,
-            message_id: item.message_id,
-            transaction_id: item.transaction_id.into_string().into(),
-            created_us: i64::MAX,
-            trace_id: None,
-            producer: None,
-            encrypted: false,
-            payload: item.payload,
-        },
     });
     Command::ReplaySpool(SpoolReplay {
         spool_id: Uuid::nil(),

@@ -465,13 +465,8 @@ impl Store for MemoryStore {
             "the id must be reserved first"
         );
         let partitions = self.partitions_after(self.queue(&group.queue).unwrap().id, "");
-        let at_end = |end| CursorState {
-            committed: end,
-            batch_end: end,
-            ..CursorState::default()
-        };
         let cursors = partitions
-            .map(|row| ((group.id, row.id), at_end(row.next_offset)))
+            .map(|row| ((group.id, row.id), CursorState::at(row.next_offset)))
             .collect();
         self.commit(&WriteSet {
             groups: vec![group.clone()],

@@ -14,7 +14,6 @@ use crate::api::write_json::{put, put_member, put_signed, put_text};
 use crate::api::{ApiError, Request, write_json_response};
 use crate::durable::types::{
     Command, PartitionClaim, Pop, PopTarget, Popped, QUEUE_MODE_GROUP, Record, StartPosition,
-    records_from,
 };
 use crate::http::ResponseStyle;
 use crate::limits;
@@ -292,9 +291,7 @@ fn put_claim(out: &mut BytesMut, popped: &Popped, claim: &PartitionClaim, is_fir
     put_member(&mut suffix, "deliveryAttempt", u64::from(claim.attempt));
     put(&mut suffix, "}");
     for slice in &claim.slices {
-        let skipped = usize::try_from(slice.from - slice.base_offset).unwrap_or(0);
-        let records = records_from(&slice.segment, skipped);
-        for (offset, record) in (slice.from..slice.to).zip(records) {
+        for (offset, record) in slice.records() {
             put(out, if *is_first { "{" } else { ",{" });
             *is_first = false;
             put_record(out, &record, offset);

@@ -3,10 +3,9 @@
 use bytes::BytesMut;
 
 use super::queue::api::pop::Autopilot;
-use super::queue::api::{ack, configure, extend, pop, push};
+use super::queue::api::{ack, configure, extend, pop, push, put_objects};
 use super::types::{Command, Reply};
 use super::{dlq, kv, locks, streams, timers, transaction};
-use crate::api::write_json::put;
 use crate::api::{ApiError, ErrorEnvelope, write_json_response};
 use crate::http::ResponseStyle;
 use crate::types::RequestError;
@@ -113,17 +112,6 @@ pub(crate) fn put_error(
     ApiError::from(err.clone())
         .with_envelope(envelope)
         .write(style, out);
-}
-
-/// Writes a JSON array with one object per item.
-fn put_objects<T>(out: &mut BytesMut, items: &[T], put_fields: fn(&mut BytesMut, usize, &T)) {
-    put(out, "[");
-    for (index, item) in items.iter().enumerate() {
-        put(out, if index > 0 { ",{" } else { "{" });
-        put_fields(out, index, item);
-        put(out, "}");
-    }
-    put(out, "]");
 }
 
 #[cfg(test)]

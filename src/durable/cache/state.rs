@@ -15,7 +15,7 @@ pub(super) struct StateRows {
 
 /// Where the next scan for due rows starts, so that it skips the index entries of deleted rows.
 ///
-/// Only a row that a scan has seen moves it forward, so it stays valid whatever becomes of the step.
+/// Only a row that a scan has seen moves it forward, so it stays valid even if the step fails.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ScanStart {
     /// No stored row is due before this time.

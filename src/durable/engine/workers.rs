@@ -58,7 +58,7 @@ struct Pool {
 pub(super) struct Workers {
     term: Arc<Term>,
 
-    /// For bounded jobs, slow tasks and slow loads.
+    /// For bounded jobs, slow tasks and slow loads, in that order.
     pools: [Pool; 3],
     finished: (Sender<FinishedJob>, Receiver<FinishedJob>),
     stop: (Sender<()>, Receiver<()>),

@@ -68,15 +68,18 @@ impl Param {
 }
 
 pub(crate) fn parse_name(key: &str, text: &str) -> Result<String, ApiError> {
-    QueueName::new(text)
-        .map(|_| text.to_owned())
-        .map_err(|err| {
-            let kind = match err {
-                NameError::TooLong => ErrorKind::NameTooLong,
-                _ => ErrorKind::BadRequest,
-            };
-            ApiError::new(kind, format!("{key} {err}"))
-        })
+    match QueueName::new(text) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(err) => Err(invalid_name(key, err)),
+    }
+}
+
+pub(crate) fn invalid_name(key: &str, err: NameError) -> ApiError {
+    let kind = match err {
+        NameError::TooLong => ErrorKind::NameTooLong,
+        NameError::Empty | NameError::Control => ErrorKind::BadRequest,
+    };
+    ApiError::new(kind, format!("{key} {err}"))
 }
 
 /// The requested page of a listing that is sorted by name.

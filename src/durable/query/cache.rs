@@ -3,9 +3,10 @@
 //! Aggregating 100,000 partitions takes about a second, and dashboards repeat the same queries.
 //! Writes do not invalidate entries, so the cache adds nothing to the commit path.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use crate::metrics::lock;
 use crate::types::TenantId;
 
 const TTL: Duration = Duration::from_secs(5);
@@ -41,7 +42,7 @@ struct State<T> {
 impl<T: Clone> ResultCache<T> {
     /// Returns the cached value and its age, after dropping all expired entries.
     pub(super) fn get(&self, key: &CacheKey, now: Instant) -> Option<(T, Duration)> {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.entries.retain(|entry| now < entry.created + TTL);
         let entry = state.entries.iter().find(|entry| entry.key == *key)?;
         Some((
@@ -52,7 +53,7 @@ impl<T: Clone> ResultCache<T> {
 
     /// Counts invalidations. Read it before computing a value and pass it to [`Self::insert`].
     pub(super) fn generation(&self) -> u64 {
-        self.lock().generation
+        lock(&self.0).generation
     }
 
     /// Caches `value`, unless it exceeds a byte budget or an invalidation overlapped its computation.
@@ -64,7 +65,7 @@ impl<T: Clone> ResultCache<T> {
         generation: u64,
         now: Instant,
     ) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.entries.retain(|entry| entry.key != key);
         let (mut total_bytes, mut tenant_bytes) = (bytes, bytes);
         for entry in &state.entries {
@@ -85,13 +86,9 @@ impl<T: Clone> ResultCache<T> {
     }
 
     pub(super) fn invalidate(&self, tenant: TenantId) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.generation += 1;
         state.entries.retain(|entry| entry.key.tenant != tenant);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio_postgres::Row;
-use tokio_postgres::types::ToSql;
 use uuid::Uuid;
 
 pub use pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
@@ -24,8 +23,8 @@ pub(crate) use worker::Worker;
 use self::cache::{CacheKey, ResultCache};
 use self::session::ReadSession;
 use crate::api::JsonResponse;
-use crate::durable::status::EngineStatus;
-use crate::durable::status::PopSource;
+use crate::durable::status::{EngineStatus, PopSource};
+use crate::durable::storage::Params;
 use crate::durable::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::durable::types::{PayloadError, QueueOptions, Record};
 use crate::metrics::{MessageRates, Window, lock, unix_now_us};
@@ -98,15 +97,11 @@ pub struct QueryContext<'a> {
 impl QueryContext<'_> {
     /// The requesting tenant as an SQL parameter. Every query must restrict its rows to this tenant.
     pub fn tenant_uuid(&self) -> Uuid {
-        Uuid::from_u128(self.tenant.as_u128())
+        self.tenant.as_uuid()
     }
 
     /// Runs a statement, preparing it on first use. Each statement sees its own snapshot.
-    pub fn query(
-        &mut self,
-        sql: &'static str,
-        params: &[&(dyn ToSql + Sync)],
-    ) -> QueryResult<Vec<Row>> {
+    pub fn query(&mut self, sql: &'static str, params: Params<'_>) -> QueryResult<Vec<Row>> {
         self.session.query(sql, params)
     }
 
@@ -115,7 +110,7 @@ impl QueryContext<'_> {
     pub fn query_cached(
         &mut self,
         sql: &'static str,
-        params: &[&(dyn ToSql + Sync)],
+        params: Params<'_>,
     ) -> QueryResult<Arc<[Row]>> {
         self.is_statistics = true;
         let key = CacheKey {
@@ -187,10 +182,8 @@ impl QueryContext<'_> {
     }
 
     pub fn waiting_pops(&self, queue: &str) -> usize {
-        let engine = &self.config.engines[self.config.log_group(self.tenant)];
-        engine
-            .waiting_pops
-            .count(&PopSource::Queue(self.tenant, queue.into()))
+        let source = PopSource::Queue(self.tenant, queue.into());
+        self.engine().1.waiting_pops.count(&source)
     }
 
     fn has_many_partitions(&mut self) -> QueryResult<bool> {

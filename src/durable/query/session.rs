@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::{QueryConfig, QueryResult};
+use crate::durable::storage::Params;
 use crate::limits::{QUERY_STATEMENT_TIMEOUT_MS, SESSION_MARGIN_MS, SESSION_STATEMENT_MS};
 use crate::postgres::timeout::Timeout;
 use crate::postgres::{ConnectOptions, Session};
@@ -36,32 +36,22 @@ impl ReadSession {
         let sql = format!(
             "{begin}SET LOCAL statement_timeout = {timeout_ms}; SET queen.log_group = {log_group}"
         );
-        self.run(SESSION_STATEMENT_MS, async |client| {
-            client.batch_execute(&sql).await
-        })
+        self.execute(&sql)
     }
 
     /// Ends the transaction, whether or not one of its statements failed.
     pub(super) fn end(&mut self) -> QueryResult<()> {
         // END commits, or rolls back if the transaction has failed.
-        self.run(SESSION_STATEMENT_MS, async |client| {
-            client.batch_execute("END").await
-        })
+        self.execute("END")
     }
 
     /// Fails unless `term` is current and everything read so far is on the synchronous standbys.
     pub(super) fn confirm_term(&mut self, term: Option<i64>) -> QueryResult<()> {
         let sql = format!("SELECT queen.confirm_term({})", term.unwrap_or(0));
-        self.run(SESSION_STATEMENT_MS, async |client| {
-            client.batch_execute(&sql).await
-        })
+        self.execute(&sql)
     }
 
-    pub(super) fn query(
-        &mut self,
-        sql: &'static str,
-        params: &[&(dyn ToSql + Sync)],
-    ) -> QueryResult<Vec<Row>> {
+    pub(super) fn query(&mut self, sql: &'static str, params: Params<'_>) -> QueryResult<Vec<Row>> {
         if !self.prepared.contains_key(sql) {
             let statement = self.run(QUERY_STATEMENT_TIMEOUT_MS, async |client| {
                 client.prepare(sql).await
@@ -71,6 +61,12 @@ impl ReadSession {
         let statement = self.prepared[sql].clone();
         self.run(QUERY_STATEMENT_TIMEOUT_MS, async |client| {
             client.query(&statement, params).await
+        })
+    }
+
+    fn execute(&mut self, sql: &str) -> QueryResult<()> {
+        self.run(SESSION_STATEMENT_MS, async |client| {
+            client.batch_execute(sql).await
         })
     }
 

@@ -394,7 +394,7 @@ impl Planner<'_> {
         Ok(lease_ends_us.into_iter().min())
     }
 
-    /// Yields if the batch has done enough expiry. A pop stops for good once it has done a batch's
+    /// Yields if the batch has done enough expiry. A pop stops expiring once it has done a batch's
     /// worth itself, and so do the queue's other pops for one tick.
     pub(super) fn reserve_expiry_work(&mut self, queue: QueueKey) -> Plan<()> {
         if let Some(work) = self.scratch.pop_expiry_work {

@@ -100,7 +100,7 @@ impl Planner<'_> {
         if selection.is_blocked || (is_empty && selection.is_partial) {
             return Err(Blocked);
         }
-        // A pop that waits starts afresh when it is woken.
+        // A pop that waits gets a new expiry budget when it is woken.
         (self.scratch.pop_expiry_work, self.scratch.full_since_us) = (None, None);
         if is_empty && self.now_us < wait_us.end {
             return Ok(PopOutcome::Empty);

@@ -27,7 +27,7 @@ pub(crate) struct Scratch {
     pub(crate) expired_keys: Option<DuePage<(i64, StateKey)>>,
     pub(crate) checks: Option<Vec<(ExpiryCheck, BacklogPage)>>,
     pub(crate) queues_expired: u64,
-    /// When the request first found a queue full. Later deadlines do not hold it up.
+    /// When the request first found a queue full. Later deadlines do not delay it.
     pub(super) full_since_us: Option<i64>,
     /// For a pop, the expiry work that it has done since it arrived or was woken.
     pub(super) pop_expiry_work: Option<usize>,

@@ -1,4 +1,4 @@
-//! Message expiry and retention.
+//! Retention: deletes consumed messages, idle partitions and the rows of deleted queues and groups.
 
 pub mod config;
 mod plan;

@@ -1,4 +1,4 @@
-//! What KV, locks and timers share: row access with quotas, admission, and request parsing.
+//! Code shared by KV, locks and timers: row access with quotas, admission, and request parsing.
 
 pub(super) mod admission;
 pub(super) mod api;

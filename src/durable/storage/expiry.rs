@@ -130,7 +130,7 @@ pub(crate) fn expired_counts_of(row: &Row) -> Result<ExpiredCounts, DbError> {
     })
 }
 
-/// A stored reminder. Running it consults the cache, so an early or repeated one is harmless.
+/// A scheduled expiry check. Running it consults the cache, so an early or repeated one is harmless.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExpiryCheck {
     pub due_us: i64,

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::de::{Error, MapAccess};
 use serde_json::value::RawValue;
 
-use crate::api::json::{Fields, Items, NullableText, parse_body, store};
+use crate::api::json::{Fields, NullableText, parse_body, store};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::write_json::{put, put_flag, put_text};
 use crate::api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, ROLLED_BACK, Request, strict_json};
@@ -17,7 +17,7 @@ use crate::auth::{Access, Principal};
 use crate::durable::queue::api::ack::{AckFields, ack_error_message};
 use crate::durable::queue::api::push::{Item, items, reject_binary};
 use crate::durable::queue::api::validate::required;
-use crate::durable::queue::api::{put_expiry, put_index, put_uuid};
+use crate::durable::queue::api::{put_expiry, put_index, put_objects, put_uuid};
 use crate::durable::types::{
     AckError, Command, PushStatus, RollbackReason, Transaction, TransactionOp, TransactionOpResult,
     TransactionOutcome,
@@ -68,14 +68,11 @@ impl<'a> Fields<'a> for TransactionBody<'a> {
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = Self::KEYS[key];
         match key {
-            0 => {
-                let items = Items {
-                    key: name,
-                    max: limits::BATCH_ITEMS_MAX,
-                    finish: Ok,
-                };
-                store(&mut self.operations, name, map.next_value_seed(items)?)
-            }
+            0 => store(
+                &mut self.operations,
+                name,
+                map.next_value_seed(items(name))?,
+            ),
             1 => {
                 let leases = strict_json::next_value(map).map_err(|_| {
                     A::Error::custom(format_args!(
@@ -262,13 +259,9 @@ pub(in crate::durable) fn put_transaction(out: &mut BytesMut, outcome: &Transact
     put_uuid(out, &outcome.id);
     match &outcome.result {
         Ok(results) => {
-            put(out, ",\"success\":true,\"results\":[");
-            for (index, result) in results.iter().enumerate() {
-                put(out, if index > 0 { ",{" } else { "{" });
-                put_result(out, index, result);
-                put(out, "}");
-            }
-            put(out, "]}");
+            put(out, ",\"success\":true,\"results\":");
+            put_objects(out, results, put_result);
+            put(out, "}");
         }
         Err(err) => {
             let (reason, error) = describe_rollback(err);

@@ -1,4 +1,4 @@
-//! Transactions: acks and pushes that commit together.
+//! Transactions: acks, pushes, KV operations and timer operations that commit together.
 
 pub mod api;
 mod plan;

@@ -1,4 +1,4 @@
-//! When durable messages expire, and what becomes of them. `docs/ttl.md` has the rules.
+//! Deadlines of durable messages, and the actions on expiry. `docs/ttl.md` has the rules.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

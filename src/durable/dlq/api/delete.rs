@@ -8,8 +8,7 @@ use crate::api::openapi::{Doc, Tag};
 use crate::api::{ApiError, JsonResponse, Request};
 use crate::durable::admin::{AdminContext, AdminOp, Scope};
 use crate::durable::queue::api::{message_not_found, validate};
-use crate::durable::storage::filter_params;
-use crate::durable::storage::replace_nul;
+use crate::durable::storage::{filter_params, replace_nul};
 use crate::durable::types::{Command, DeadLetterFilter, MessageAddress};
 use crate::postgres::DbError;
 

@@ -6,6 +6,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::api::series::parse_time_us;
 use crate::api::{ApiError, Request};
 use crate::durable::queue::api::validate;
 use crate::durable::types::DeadLetterFilter;
@@ -45,10 +46,8 @@ pub(super) fn decode(request: &Request<'_>) -> Result<DeadLetterFilter, ApiError
 
 impl<Flag> FilterParams<Flag> {
     fn validate(self, all: bool) -> Result<DeadLetterFilter, ApiError> {
-        let time = |field, text: Option<String>| {
-            text.map(|text| validate::timestamp(field, &text))
-                .transpose()
-        };
+        let time =
+            |field, text: Option<String>| text.map(|text| parse_time_us(field, &text)).transpose();
         let filter = DeadLetterFilter {
             queue: validate::optional_name("queue", self.queue)?,
             group: validate::optional_name("consumerGroup", self.consumer_group)?,

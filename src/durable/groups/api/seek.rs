@@ -8,6 +8,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::api::openapi::{Doc, Tag};
+use crate::api::series::parse_time_us;
 use crate::api::{ApiError, JsonResponse, Request};
 use crate::durable::admin::{AdminContext, AdminOp, Rewind, Scope};
 use crate::durable::queue::api::validate;
@@ -55,7 +56,7 @@ impl SeekBody {
         match (self.to_end.unwrap_or(false), self.timestamp, self.offset) {
             (true, None, None) => Ok(SeekTarget::End),
             (false, Some(raw), None) => {
-                let time_us = validate::timestamp("timestamp", &raw)?;
+                let time_us = parse_time_us("timestamp", &raw)?;
                 Ok(SeekTarget::Time { raw, time_us })
             }
             (false, None, Some(offset @ 0..)) => Ok(SeekTarget::Offset(offset)),

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::openapi::{Doc, Tag};
+use crate::api::series::parse_time_us;
 use crate::api::{ApiError, JsonResponse, Request};
 use crate::durable::admin::{AdminContext, AdminOp, Scope};
 use crate::durable::queue::api::validate;
@@ -24,7 +25,7 @@ pub fn set_subscription(request: &Request<'_>) -> Result<Command, ApiError> {
     let body: SubscriptionBody = request.json()?;
     Ok(Command::admin(SetSubscription {
         group,
-        start_us: validate::timestamp("subscriptionTimestamp", &body.subscription_timestamp)?,
+        start_us: parse_time_us("subscriptionTimestamp", &body.subscription_timestamp)?,
         raw_timestamp: body.subscription_timestamp,
     }))
 }

@@ -7,12 +7,15 @@ use schemars::JsonSchema;
 use serde::de::MapAccess;
 use serde_json::value::RawValue;
 
+use super::push::items;
 use super::validate::{group, partition_id, required};
 use super::{put_index, schema};
-use crate::api::json::{Fields, Items, LossyText, NullableText, parse_body, store};
+use crate::api::json::{Fields, LossyText, NullableText, parse_body, store};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::write_json::{put, put_flag, put_member, put_text};
-use crate::api::{ApiError, BodyBytes, ErrorKind, Request};
+use crate::api::{ApiError, BodyBytes, Request};
+use crate::durable::query::api::invalid_name;
+use crate::durable::storage::replace_nul;
 use crate::durable::types::{Ack, AckError, AckOutcome, AckStatus, Command};
 use crate::limits;
 use crate::types::NameError;
@@ -88,13 +91,8 @@ impl<'a> Fields<'a> for BatchBody<'a> {
         let name = Self::KEYS[key];
         match key {
             0 => {
-                let items = Items {
-                    key: name,
-                    max: limits::BATCH_ITEMS_MAX,
-                    finish: Ok,
-                };
-                let items = map.next_value_seed(items)?;
-                store(&mut self.acknowledgments, name, items)
+                let acks = map.next_value_seed(items(name))?;
+                store(&mut self.acknowledgments, name, acks)
             }
             _ => {
                 let group = map.next_value_seed(NullableText(name))?;
@@ -131,7 +129,13 @@ impl AckFields<'_> {
     ) -> Result<Ack, ApiError> {
         let transaction_id = self.transaction_id.flatten();
         let transaction_id = required(transaction_id, || field_path("transactionId"))?;
-        check_length(&transaction_id, || field_path("transactionId"))?;
+        // An id that is invalid in other ways simply matches no message.
+        if transaction_id.len() > limits::NAME_BYTES_MAX {
+            return Err(invalid_name(
+                &field_path("transactionId"),
+                NameError::TooLong,
+            ));
+        }
         let own_group = self.group.flatten();
         let group_text = own_group.or(default_group.map(Cow::Borrowed));
         let lease_id = self.lease_id.flatten().filter(|text| !text.is_empty());
@@ -144,15 +148,6 @@ impl AckFields<'_> {
             error: self.error.flatten().map(|text| sanitize_error(&text)),
         })
     }
-}
-
-/// Checks only the length: an id that is invalid in other ways simply matches no message.
-fn check_length(transaction_id: &str, field: impl Fn() -> String) -> Result<(), ApiError> {
-    if transaction_id.len() <= limits::NAME_BYTES_MAX {
-        return Ok(());
-    }
-    let text = format!("{} {}", field(), NameError::TooLong);
-    Err(ApiError::new(ErrorKind::NameTooLong, text))
 }
 
 pub(in crate::durable) fn parse_status(
@@ -174,11 +169,7 @@ pub(in crate::durable) fn parse_status(
 /// Truncates the consumer's error message and replaces NUL, which PostgreSQL cannot store. The
 /// message is informational, so it never causes the ack to be rejected.
 fn sanitize_error(text: &str) -> Box<str> {
-    let text = &text[..text.floor_char_boundary(limits::FAILURE_TEXT_BYTES_MAX)];
-    if text.contains('\0') {
-        return text.replace('\0', "\u{fffd}").into();
-    }
-    text.into()
+    replace_nul(&text[..text.floor_char_boundary(limits::FAILURE_TEXT_BYTES_MAX)]).into()
 }
 
 /// Writes the fields of one element of the response array.
@@ -227,6 +218,7 @@ pub(crate) const BATCH: Doc = Doc::new(Tag::Durable, "Acknowledge messages")
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::ErrorKind;
 
     fn decode_ack(body: &str) -> Result<Ack, ApiError> {
         let mut acks = decode(BodyBytes::borrowed(body.as_bytes()))?;

@@ -46,6 +46,21 @@ fn new_id() -> Uuid {
     CONTEXT.with(|context| Uuid::new_v7(Timestamp::now(context)))
 }
 
+/// Writes a JSON array with one object per item.
+pub(in crate::durable) fn put_objects<T>(
+    out: &mut BytesMut,
+    items: &[T],
+    put_fields: fn(&mut BytesMut, usize, &T),
+) {
+    put(out, "[");
+    for (index, item) in items.iter().enumerate() {
+        put(out, if index > 0 { ",{" } else { "{" });
+        put_fields(out, index, item);
+        put(out, "}");
+    }
+    put(out, "]");
+}
+
 pub(in crate::durable) fn put_index(out: &mut BytesMut, index: usize) {
     put(out, "\"index\":");
     put_signed(out, index as i64);

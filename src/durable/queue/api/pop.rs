@@ -4,9 +4,8 @@ use std::borrow::Cow;
 
 use bytes::{BufMut, BytesMut};
 
-use super::put_expiry;
 use super::validate::{clamped_param, flag, group, name, path_name};
-use super::{put_uuid, schema};
+use super::{put_expiry, put_uuid, schema};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::query_values;
 use crate::api::timestamp::{parse_timestamp, put_timestamp};
@@ -221,22 +220,13 @@ pub(in crate::durable) fn write_response(
             true => put(out, "{\"success\":true,\"messages\":[]"),
             false => put_popped(out, popped, autopilot),
         }
-        put(
-            out,
-            if conflation {
-                ",\"conflation\":true"
-            } else {
-                ""
-            },
-        );
-        put(
-            out,
-            if is_conflict {
-                ",\"conflationConflict\":true}"
-            } else {
-                "}"
-            },
-        );
+        if conflation {
+            put(out, ",\"conflation\":true");
+        }
+        if is_conflict {
+            put(out, ",\"conflationConflict\":true");
+        }
+        put(out, "}");
     });
 }
 

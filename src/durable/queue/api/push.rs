@@ -65,7 +65,7 @@ impl<'a> Fields<'a> for PushBody<'a> {
 }
 
 /// Deserializes an array of at most [`limits::BATCH_ITEMS_MAX`] items.
-pub(in crate::durable) fn items<'a>(key: &'static str) -> Items<Item<'a>, Item<'a>> {
+pub(in crate::durable) fn items<T>(key: &'static str) -> Items<T, T> {
     Items {
         key,
         max: limits::BATCH_ITEMS_MAX,
@@ -114,28 +114,17 @@ impl<'a> Fields<'a> for Item<'a> {
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = Self::KEYS[key];
-        match key {
-            0 => store(
-                &mut self.queue,
-                name,
-                map.next_value_seed(NullableText(name))?,
-            ),
-            1 => store(
-                &mut self.partition,
-                name,
-                map.next_value_seed(NullableText(name))?,
-            ),
-            2 => store(
-                &mut self.transaction_id,
-                name,
-                map.next_value_seed(NullableText(name))?,
-            ),
-            3 => store(&mut self.payload, name, map.next_value()?),
-            4 => store(&mut self.data, name, map.next_value()?),
-            5 => store(&mut self.trace_id, name, map.next_value()?),
-            6 => store(&mut self.ttl_ms, name, map.next_value()?),
-            _ => store(&mut self.ttl_seconds, name, map.next_value()?),
-        }
+        let text = match key {
+            0 => &mut self.queue,
+            1 => &mut self.partition,
+            2 => &mut self.transaction_id,
+            3 => return store(&mut self.payload, name, map.next_value()?),
+            4 => return store(&mut self.data, name, map.next_value()?),
+            5 => return store(&mut self.trace_id, name, map.next_value()?),
+            6 => return store(&mut self.ttl_ms, name, map.next_value()?),
+            _ => return store(&mut self.ttl_seconds, name, map.next_value()?),
+        };
+        store(text, name, map.next_value_seed(NullableText(name))?)
     }
 }
 

@@ -9,11 +9,11 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::api::nesting::is_deeper_than;
-use crate::api::timestamp::parse_timestamp;
-use crate::api::{ApiError, ErrorKind, Request, query_flag};
+use crate::api::{ApiError, Request, query_flag};
+use crate::durable::query::api::invalid_name;
 use crate::durable::types::{DEFAULT_PARTITION, MessageAddress, QUEUE_MODE_GROUP};
 use crate::limits;
-use crate::types::{NameError, QueueName};
+use crate::types::QueueName;
 
 /// Validates a name. `field` builds the field's path and is only called on error.
 pub(in crate::durable) fn name(
@@ -22,13 +22,7 @@ pub(in crate::durable) fn name(
 ) -> Result<Box<str>, ApiError> {
     match QueueName::new(&*text) {
         Ok(_) => Ok(text.into_owned().into_boxed_str()),
-        Err(err) => {
-            let kind = match err {
-                NameError::TooLong => ErrorKind::NameTooLong,
-                NameError::Empty | NameError::Control => ErrorKind::BadRequest,
-            };
-            Err(ApiError::new(kind, format!("{} {err}", field())))
-        }
+        Err(err) => Err(invalid_name(&field(), err)),
     }
 }
 
@@ -165,15 +159,6 @@ pub(in crate::durable) fn message_address(
 pub(in crate::durable) fn parse_id(text: &str) -> Option<i64> {
     let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| is_number)
-}
-
-/// Parses an ISO 8601 time into Unix microseconds.
-pub(in crate::durable) fn timestamp(field: &str, text: &str) -> Result<i64, ApiError> {
-    parse_timestamp(text).ok_or_else(|| {
-        ApiError::bad_request(format!(
-            "{field} must be an ISO 8601 time such as 2026-01-31T12:00:00.000Z"
-        ))
-    })
 }
 
 /// Reads a whole number in any JSON notation (`60`, `60.0`, `6e1`), saturating at the `i64` limits.

@@ -22,6 +22,11 @@ const ID_TEXT: &str = "01920000-0000-7000-8000-000000000001";
 const LEASE: Uuid = Uuid::from_u128(7);
 const LEASE_TEXT: &str = "00000000-0000-0000-0000-000000000007";
 
+const POP: DurableContext = DurableContext::Pop {
+    conflation: None,
+    autopilot: None,
+};
+
 fn raw(context: &DurableContext, reply: Result<Reply, RequestError>) -> (u16, String, String) {
     let mut out = BytesMut::new();
     match &reply {
@@ -97,9 +102,7 @@ fn record(number: u8) -> Record {
 }
 
 fn claim(partition: &str, partition_id: i64, slices: &[(i64, i64, i64)]) -> PartitionClaim {
-    let mut writer = SegmentWriter::default();
-    (0..5).for_each(|number| writer.push(&record(number)));
-    let segment = writer.finish();
+    let segment = SegmentWriter::pack(&[0, 1, 2, 3, 4].map(record));
     let slice = |&(base_offset, from, to): &(i64, i64, i64)| SegmentSlice {
         segment: segment.clone(),
         base_offset,
@@ -133,13 +136,7 @@ fn encodes_pop_response() {
         claim("p/1", 5, &[(10, 11, 13)]),
         claim("p2", 6, &[(0, 0, 1)]),
     ];
-    let (status, body) = response_with(
-        &DurableContext::Pop {
-            conflation: None,
-            autopilot: None,
-        },
-        popped(Some("orders"), Some(LEASE), claims),
-    );
+    let (status, body) = response_with(&POP, popped(Some("orders"), Some(LEASE), claims));
     assert_eq!(status, 200);
     let message = |number: u8, offset: i64, partition: &str, partition_id: &str| {
         json!({
@@ -180,13 +177,7 @@ fn encodes_pop_response() {
 fn encodes_auto_acked_discovery_pop() {
     let claims = vec![claim("p", 5, &[(0, 4, 5), (5, 5, 6)])];
     let reply = Ok(popped(None, None, claims));
-    let (_, _, text) = raw(
-        &DurableContext::Pop {
-            conflation: None,
-            autopilot: None,
-        },
-        reply,
-    );
+    let (_, _, text) = raw(&POP, reply);
     assert!(text.contains("\"data\":{ \"n\" : 4.0 },"), "{text}");
     let body: Value = serde_json::from_str(&text).unwrap();
     assert_eq!((&body["queue"], &body["leaseId"]), (&json!(""), &json!("")));
@@ -202,13 +193,7 @@ fn encodes_auto_acked_discovery_pop() {
 #[test]
 fn empty_pop_has_no_body() {
     let reply = Ok(popped(Some("q"), None, Vec::new()));
-    let (status, head, body) = raw(
-        &DurableContext::Pop {
-            conflation: None,
-            autopilot: None,
-        },
-        reply,
-    );
+    let (status, head, body) = raw(&POP, reply);
     assert_eq!((status, &*body), (204, ""));
     assert!(!head.contains("content-"), "{head}");
 }
@@ -221,13 +206,7 @@ fn only_pop_errors_use_pop_envelope() {
             outcome_unknown: false,
         })
     };
-    let (status, head, body) = raw(
-        &DurableContext::Pop {
-            conflation: None,
-            autopilot: None,
-        },
-        unavailable(),
-    );
+    let (status, head, body) = raw(&POP, unavailable());
     assert_eq!(status, 503);
     assert!(head.contains("retry-after: 1"), "{head}");
     let body: Value = serde_json::from_str(&body).unwrap();

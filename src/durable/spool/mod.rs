@@ -517,6 +517,10 @@ mod tests {
     /// Not zero, because a process forked by another test can briefly hold the lock.
     const LOCK_TIMEOUT: Duration = Duration::from_millis(LOCK_TIMEOUT_MS);
 
+    fn open(dir: &Path) -> Spool {
+        Spool::open(dir, 1 << 20, LOCK_TIMEOUT).expect("open spool")
+    }
+
     fn append(spool: &mut Spool, numbers: std::ops::Range<u64>) {
         let entries: Vec<SpoolEntry> = numbers.map(entry).collect();
         spool.append(&entries).expect("append");
@@ -525,12 +529,12 @@ mod tests {
     #[test]
     fn entries_survive_reopen() {
         let dir = TempDir::new();
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         let identity = spool.identity();
         append(&mut spool, 0..3);
         append(&mut spool, 3..5);
         drop(spool);
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         assert_eq!((spool.identity(), spool.next()), (identity, 5));
         let entries = spool.read(2, 2, usize::MAX).expect("read");
         assert_eq!(entries, [(2, entry(2)), (3, entry(3))]);
@@ -539,12 +543,12 @@ mod tests {
     #[test]
     fn unreadable_files_reset_identity() {
         let dir = TempDir::new();
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         append(&mut spool, 0..3);
         let (identity, path) = (spool.identity(), spool.files[0].path.clone());
         drop(spool);
         fs::write(&path, b"damaged").expect("write");
-        let spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let spool = open(&dir);
         assert_eq!(spool.next(), 0);
         assert_ne!(spool.identity(), identity);
         assert!(path.with_extension(DAMAGED_EXTENSION).exists());
@@ -554,7 +558,7 @@ mod tests {
     #[test]
     fn files_are_private() {
         let dir = TempDir::new();
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         append(&mut spool, 0..1);
         let metadata = fs::metadata(&spool.files[0].path).expect("exists");
         assert_eq!(metadata.permissions().mode() & 0o077, 0);
@@ -563,19 +567,19 @@ mod tests {
     #[test]
     fn missing_files_reset_identity() {
         let dir = TempDir::new();
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         append(&mut spool, 0..3);
         let (identity, path) = (spool.identity(), spool.files[0].path.clone());
         drop(spool);
         fs::remove_file(path).expect("remove file");
-        let spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let spool = open(&dir);
         assert!(spool.identity() != identity && spool.next() == 0);
     }
 
     #[test]
     fn incomplete_entry_is_truncated() {
         let dir = TempDir::new();
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         append(&mut spool, 0..2);
         let path = spool.files[0].path.clone();
         let complete = fs::read(&path).expect("read");
@@ -585,7 +589,7 @@ mod tests {
         drop(spool);
         for end in complete_bytes as usize..torn.len() {
             fs::write(&path, &torn[..end]).expect("write");
-            let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+            let mut spool = open(&dir);
             assert_eq!(spool.next(), 2, "torn at {end}");
             assert_eq!(fs::read(&path).expect("read"), complete);
             append(&mut spool, 2..3);
@@ -599,7 +603,7 @@ mod tests {
     #[test]
     fn flipped_bit_loses_only_its_entry() {
         let dir = TempDir::new();
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         append(&mut spool, 0..3);
         let path = spool.files[0].path.clone();
         drop(spool);
@@ -613,7 +617,7 @@ mod tests {
                 .checked_sub(HEADER_BYTES as usize)
                 .map(|at| (at / entry_bytes) as u64);
             let expected = (0..3).filter(|&number| Some(number) != lost);
-            let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+            let mut spool = open(&dir);
             assert_eq!(
                 spool.read(0, 9, usize::MAX).expect("read"),
                 Vec::from_iter(expected.map(|number| (number, entry(number)))),
@@ -651,11 +655,11 @@ mod tests {
     #[test]
     fn reused_empty_file_is_kept_until_replayed() {
         let dir = TempDir::new();
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         append(&mut spool, 0..2);
         spool.remove_before(2).expect("remove files");
         drop(spool);
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         append(&mut spool, 2..5);
         for position in 2..5 {
             spool
@@ -667,7 +671,7 @@ mod tests {
             assert_eq!(spool.read(position, 9, usize::MAX).expect("read"), left);
         }
         drop(spool);
-        let mut spool = Spool::open(&dir, 1 << 20, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = open(&dir);
         assert_eq!(spool.read(4, 9, usize::MAX).expect("read"), [(4, entry(4))]);
         spool.remove_before(5).expect("remove files");
         assert_eq!((spool.bytes(), spool.next()), (HEADER_BYTES, 5));

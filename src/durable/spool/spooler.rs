@@ -439,6 +439,13 @@ mod tests {
         }
     }
 
+    /// A push that is not a duplicate of those with another number.
+    fn distinct_push(number: usize) -> PushToSpool {
+        let mut push = push(number);
+        push.items[0].transaction_id = number.to_string().into();
+        push
+    }
+
     #[test]
     fn duplicate_of_rejected_push_is_spooled() {
         let dir = TempDir::new();
@@ -492,9 +499,7 @@ mod tests {
             let dir = TempDir::new();
             let mut broker = spooler(&dir);
             for id in 10..16 {
-                let mut push = push(id);
-                push.items[0].transaction_id = id.to_string().into();
-                assert!(broker.accept(&[push])[0].is_ok());
+                assert!(broker.accept(&[distinct_push(id)])[0].is_ok());
             }
             // Damages the second and third entries, and the last.
             let path = dir.join(format!("{:020}.spool", 0));
@@ -533,9 +538,7 @@ mod tests {
         assert!(spooler.has_pending());
         // More entries would eventually reach the position and look replayed.
         for number in 11..14 {
-            let mut other = push(number);
-            other.items[0].transaction_id = number.to_string().into();
-            assert!(spooler.accept(&[other])[0].is_err());
+            assert!(spooler.accept(&[distinct_push(number)])[0].is_err());
         }
         assert!(spooler.has_pending());
     }
@@ -560,9 +563,7 @@ mod tests {
         let dir = TempDir::new();
         let mut broker = spooler(&dir);
         assert!(broker.accept(&[push(10)])[0].is_ok());
-        let mut second = push(11);
-        second.items[0].transaction_id = "u".into();
-        assert!(broker.accept(&[second])[0].is_ok());
+        assert!(broker.accept(&[distinct_push(11)])[0].is_ok());
         drop(broker);
         let mut broker = spooler(&dir);
         assert_eq!(broker.size().0, 2);

@@ -363,6 +363,7 @@ pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Run a transaction")
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::durable::queue::api::testing::assert_rejected;
     use crate::durable::types::{Ack, AckStatus, PushItem};
 
     fn transaction(body: &str) -> Result<Transaction, ApiError> {
@@ -414,18 +415,18 @@ mod tests {
         let trace = "018f4d3e-2b7c-7e0f-9d6e-0a1b2c3d4e5f";
         for (rest, payload, has_trace) in [
             ("", "{}", false),
-            (",\"payload\":null", "null", false),
-            (",\"data\":[1]", "[1]", false),
-            (&*format!(",\"traceId\":\"{trace}\""), "{}", true),
-            (",\"traceId\":\"no uuid\"", "{}", false),
-            (",\"traceId\":null", "{}", false),
-            (",\"traceId\":5", "{}", false),
+            (r#","payload":null"#, "null", false),
+            (r#","data":[1]"#, "[1]", false),
+            (&*format!(r#","traceId":"{trace}""#), "{}", true),
+            (r#","traceId":"no uuid""#, "{}", false),
+            (r#","traceId":null"#, "{}", false),
+            (r#","traceId":5"#, "{}", false),
         ] {
             for operation in [
-                format!("{{\"type\":\"push\",\"queue\":\"q\"{rest}}}"),
-                format!("{{\"type\":\"push\",\"items\":[{{\"queue\":\"q\"{rest}}}]}}"),
+                format!(r#"{{"type":"push","queue":"q"{rest}}}"#),
+                format!(r#"{{"type":"push","items":[{{"queue":"q"{rest}}}]}}"#),
             ] {
-                let body = format!("{{\"operations\":[{operation}]}}");
+                let body = format!(r#"{{"operations":[{operation}]}}"#);
                 let item = pushes(transaction(&body).unwrap()).remove(0);
                 assert_eq!(item.payload, payload, "{rest}");
                 assert_eq!(item.trace_id.is_some(), has_trace, "{rest}");
@@ -451,59 +452,57 @@ mod tests {
 
     #[test]
     fn rejects_malformed_transactions() {
-        let ack = "{\"type\":\"ack\",\"transactionId\":\"t\",\"partitionId\":\"1\"}";
+        let ack = r#"{"type":"ack","transactionId":"t","partitionId":"1"}"#;
         for (body, expected) in [
             ("", "a JSON body is required"),
             ("{}", "operations is required"),
-            ("{\"operations\":null}", "an array as operations"),
-            ("{\"operations\":[]}", "at least one push or ack"),
+            (r#"{"operations":null}"#, "an array as operations"),
+            (r#"{"operations":[]}"#, "at least one push or ack"),
             (
-                "{\"operations\":[{\"type\":\"push\",\"items\":[]}]}",
+                r#"{"operations":[{"type":"push","items":[]}]}"#,
                 "at least one",
             ),
-            ("{\"operations\":[5]}", "an object as an operation"),
-            ("{\"operations\":[{}]}", "operations[0].type must be"),
+            (r#"{"operations":[5]}"#, "an object as an operation"),
+            (r#"{"operations":[{}]}"#, "operations[0].type must be"),
             (
-                "{\"operations\":[{\"type\":\"kv\"}]}",
+                r#"{"operations":[{"type":"kv"}]}"#,
                 "operations[0].type must be",
             ),
             (
-                "{\"operations\":[{\"type\":\"push\"}]}",
+                r#"{"operations":[{"type":"push"}]}"#,
                 "operations[0].queue is required",
             ),
             (
-                "{\"operations\":[{\"type\":\"push\",\"items\":[{\"queue\":\"q\"},{}]}]}",
+                r#"{"operations":[{"type":"push","items":[{"queue":"q"},{}]}]}"#,
                 "operations[0].items[1].queue is required",
             ),
             (
-                "{\"operations\":[{\"type\":\"ack\"}]}",
+                r#"{"operations":[{"type":"ack"}]}"#,
                 "operations[0].transactionId is required",
             ),
             (
-                &format!("{{\"operations\":[{ack}],\"requiredLeases\":\"l\"}}"),
+                &format!(r#"{{"operations":[{ack}],"requiredLeases":"l"}}"#),
                 "requiredLeases must be an array of strings",
             ),
             (
-                &format!("{{\"operations\":[{ack}],\"requiredLeases\":[5]}}"),
+                &format!(r#"{{"operations":[{ack}],"requiredLeases":[5]}}"#),
                 "requiredLeases must be an array of strings",
             ),
             (
-                &format!("{{\"operations\":[{ack}],\"kv\":{{}}}}"),
+                &format!(r#"{{"operations":[{ack}],"kv":{{}}}}"#),
                 "kv must be an array",
             ),
         ] {
-            let err = transaction(body).unwrap_err();
-            assert_eq!(err.kind, ErrorKind::BadRequest, "{body}");
-            assert!(err.message.contains(expected), "{body}: {}", err.message);
+            assert_rejected(transaction(body), expected);
         }
     }
 
     #[test]
     fn limits_operation_count() {
-        let items = vec!["{\"queue\":\"q\"}"; limits::BATCH_ITEMS_MAX].join(",");
-        let push = format!("{{\"type\":\"push\",\"items\":[{items}]}}");
-        assert!(transaction(&format!("{{\"operations\":[{push}]}}")).is_ok());
-        let err = transaction(&format!("{{\"operations\":[{push},{push}]}}")).unwrap_err();
+        let items = vec![r#"{"queue":"q"}"#; limits::BATCH_ITEMS_MAX].join(",");
+        let push = format!(r#"{{"type":"push","items":[{items}]}}"#);
+        assert!(transaction(&format!(r#"{{"operations":[{push}]}}"#)).is_ok());
+        let err = transaction(&format!(r#"{{"operations":[{push},{push}]}}"#)).unwrap_err();
         assert!(err.message.contains("more than 10000 messages and acks"));
     }
 }

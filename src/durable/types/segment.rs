@@ -272,9 +272,7 @@ mod tests {
 
     #[test]
     fn truncated_segment_ends_early() {
-        let mut writer = SegmentWriter::default();
-        (0..3).map(record).for_each(|record| writer.push(&record));
-        let segment = writer.finish();
+        let segment = SegmentWriter::pack(&[0, 1, 2].map(record));
         for end in 0..segment.len() {
             assert!(records(&segment.slice(..end)).count() < 3, "cut at {end}");
             assert!(!is_intact(&segment.slice(..end), 3), "cut at {end}");
@@ -283,17 +281,11 @@ mod tests {
 
     #[test]
     fn validates_record_count_and_plaintext() {
-        let mut writer = SegmentWriter::default();
-        (1..4).map(record).for_each(|record| writer.push(&record));
-        let segment = writer.finish();
+        let segment = SegmentWriter::pack(&[1, 2, 3].map(record));
         let states = [-1, 0, 2, 3, 4].map(|count| is_intact(&segment, count));
         assert_eq!(states, [false, false, false, true, false]);
         assert!(is_intact_plaintext(&segment, 3));
-        let is_plain = |record: Record| {
-            let mut writer = SegmentWriter::default();
-            writer.push(&record);
-            is_intact_plaintext(&writer.finish(), 1)
-        };
+        let is_plain = |record| is_intact_plaintext(&SegmentWriter::pack(&[record]), 1);
         assert!(!is_plain(record(5)), "record 5 is encrypted");
         for payload in [&b"\x01sealed"[..], b""] {
             let payload = Bytes::from_static(payload);

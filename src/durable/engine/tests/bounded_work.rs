@@ -155,15 +155,7 @@ fn pops_are_capped_in_bytes() {
         for (pop_max_bytes, expected) in [(16 << 20, 4), (1, 1)] {
             engine.settings.pop_max_bytes = pop_max_bytes;
             engine.restart();
-            assert_eq!(
-                engine
-                    .pop(Pop {
-                        auto_ack: true,
-                        ..pop("q")
-                    })
-                    .len(),
-                expected
-            );
+            assert_eq!(engine.pop(auto_ack(pop("q"))).len(), expected);
             assert!(
                 engine.store.bytes_read < 24 << 20,
                 "{}",
@@ -194,11 +186,7 @@ fn wide_queue_works_within_the_cache_budget() {
     let mut engine = Harness::new(BUDGET_BYTES);
     engine.fill(20_000, |n| format!("{n}/x"));
     let mut partitions = std::collections::BTreeSet::new();
-    while let batch @ [_, ..] = &engine.pop(Pop {
-        auto_ack: true,
-        ..pop("q")
-    })[..]
-    {
+    while let batch @ [_, ..] = &engine.pop(auto_ack(pop("q")))[..] {
         assert!(batch.iter().all(|one| partitions.insert(one.partition_id)));
         assert!(engine.scheduler.cache.usage.bytes() <= 3 * BUDGET_BYTES);
     }
@@ -236,9 +224,8 @@ fn idle_state_adds_no_work() {
 /// A pop that registers a group at the end of the queue.
 fn pop_from_end(group: &str) -> Pop {
     Pop {
-        group: group.into(),
         start: Some(StartPosition::New),
-        ..pop("q")
+        ..of_group(group)
     }
 }
 
@@ -329,10 +316,7 @@ fn ready_sets_survive_unrelated_changes() {
         engine.start(Command::admin(Lock(scope)));
     };
     seek(&mut engine, "1600", cursors("g", Some("1600")));
-    let consume = || Pop {
-        auto_ack: true,
-        ..pop("q")
-    };
+    let consume = || auto_ack(pop("q"));
     assert_eq!(engine.pop(consume()), ["old", "pending"]);
     engine.advance(LEASE_MS + 250);
     assert_eq!(drain(&mut engine), 1_500);

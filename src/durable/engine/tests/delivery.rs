@@ -233,10 +233,7 @@ fn max_size_distinguishes_full_from_oversized() {
             engine.call(push("3")),
             Err(RequestError::QueueFull { .. })
         ));
-        engine.pop(Pop {
-            auto_ack: true,
-            ..pop("q/a")
-        });
+        engine.pop(auto_ack(pop("q/a")));
         assert_eq!(engine.push("b/2 3"), [duplicate(0), queued(0)]);
     });
 }
@@ -286,12 +283,7 @@ fn delay_ends_on_time_or_when_removed() {
     warm_and_cold(|engine| {
         engine.configure(|options| options.delay_s = Set(10));
         engine.push("1");
-        let [first, second] = [(); 2].map(|()| {
-            engine.park(Pop {
-                auto_ack: true,
-                ..pop("q")
-            })
-        });
+        let [first, second] = [(); 2].map(|()| engine.park(auto_ack(pop("q"))));
         engine.advance(9_999);
         engine.push("2");
         assert!(!engine.is_done(first));
@@ -307,20 +299,13 @@ fn retention_is_checked_against_the_cache() {
     warm_and_cold(|engine| {
         engine.push("1");
         engine.push("2");
-        let consume = |group: &str| Pop {
-            group: group.into(),
-            auto_ack: true,
-            ..pop("q")
-        };
+        let consume = |group| auto_ack(of_group(group));
         let first = engine.pop(consume("g")).remove(0);
         engine.store.segments.pop_first();
         engine.start(Command::Retention(RetentionStep::Trimmed(vec![
             first.retention_target(1),
         ])));
-        let leased = engine.pop(Pop {
-            auto_ack: false,
-            ..consume("late")
-        });
+        let leased = engine.pop(of_group("late"));
         assert_eq!(leased, ["2"]);
 
         let remove =
@@ -343,13 +328,12 @@ fn concurrent_replays_move_dead_letters_once_and_in_order() {
     warm_and_cold(|engine| {
         engine.dead_letter("1 2 3");
         engine.advance(5_000);
-        let replay = || Command::Replay(Box::new(Replay::Matching(DeadLetterFilter::default())));
         engine.configure(|options| options.max_size = Set(2));
-        assert!(engine.call(replay()).is_err());
+        assert!(engine.call(replay_all()).is_err());
         engine.configure(|options| options.max_size = Set(0));
         let waiting = engine.park(pop("q"));
-        engine.submit(replay());
-        engine.start(replay());
+        engine.submit(replay_all());
+        engine.start(replay_all());
         let replayed = engine.received(waiting);
         assert_eq!(replayed, ["1", "2", "3"]);
         assert_eq!(replayed[0].record.transaction_id, "dlq:1");

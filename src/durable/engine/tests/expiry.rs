@@ -17,13 +17,6 @@ fn push_with_ttls(paths: &str) -> Command {
     Command::Push(items.collect())
 }
 
-fn auto_ack(pop: Pop) -> Pop {
-    Pop {
-        auto_ack: true,
-        ..pop
-    }
-}
-
 fn nack(engine: &mut Harness, message: &Message, status: AckStatus) {
     let ack = Ack {
         status,
@@ -38,10 +31,9 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
     let expected = Vec::from_iter(expected.split_whitespace());
     let (verb, argument) = action.split_once(' ').unwrap_or((action, ""));
     let number = || argument.parse::<u64>().unwrap();
-    let of_group = |group: &str| Pop {
-        group: group.into(),
+    let short_lease = |group| Pop {
         lease_s: Some(1),
-        ..pop("q")
+        ..of_group(group)
     };
     match verb {
         "ttl" => engine.configure(|options| {
@@ -66,12 +58,12 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
         "jump" => engine.now_us += number() as i64 * 1_000,
         "nosweep" => engine.tickers.clear(),
         "restart" => engine.restart(),
-        "park" => *parked = engine.park(of_group("g")),
+        "park" => *parked = engine.park(short_lease("g")),
         "pop" | "woken" => {
             *leased = match verb {
                 "pop" => engine.pop(Pop {
                     batch: argument.parse().unwrap_or(100),
-                    ..of_group("g")
+                    ..short_lease("g")
                 }),
                 _ => engine.received(*parked),
             };
@@ -83,7 +75,7 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
             let id = *engine.store.queues.keys().next().unwrap();
             assert_eq!(engine.store.count_backlog(id).unwrap(), number() as i64);
         }
-        "other" => assert_eq!(engine.pop(auto_ack(of_group("h"))), expected),
+        "other" => assert_eq!(engine.pop(auto_ack(short_lease("h"))), expected),
         "target" => assert_eq!(engine.pop(auto_ack(pop("r"))), expected),
         "ack" => assert_eq!(engine.ack(leased.last().unwrap().ack()).error, None),
         "fail" => nack(engine, &leased[0], AckStatus::Failed),
@@ -304,9 +296,7 @@ fn full_queue_reads_its_checks_only_when_one_is_due() {
     engine
         .call(Command::Transaction(Transaction {
             operations: vec![TransactionOp::Push(item("b"))],
-            required_leases: Vec::new(),
-            kv: Vec::new(),
-            timers: Vec::new(),
+            ..Transaction::default()
         }))
         .unwrap();
 }
@@ -417,13 +407,6 @@ fn push_large(engine: &mut Harness, path: &str, ttl_ms: Option<u64>) {
         ..item(path)
     };
     engine.call(Command::Push(vec![item])).unwrap();
-}
-
-fn of_group(number: usize) -> Pop {
-    Pop {
-        group: number.to_string().into(),
-        ..pop("q")
-    }
 }
 
 /// Two of the large messages fill a batch.

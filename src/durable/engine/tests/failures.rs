@@ -18,10 +18,7 @@ fn failed_commit_leaves_no_trace() {
         let waiting = engine.park(pop("q/other"));
         engine.commit_hook = |_| statement_error(true);
         let failed = engine.start(push("1"));
-        assert!(matches!(
-            engine.outcomes[&failed].1,
-            RequestOutcome::Failed(_)
-        ));
+        assert!(engine.has_failed(failed));
         engine.commit_hook = |_| Ok(());
         assert_eq!(engine.push("1 other/2"), [queued(0), queued(0)]);
         assert_eq!(engine.received(waiting), ["2"]);
@@ -38,10 +35,7 @@ fn rejected_request_fails_alone() {
         };
         let requests = ["1", "2", "bad/x", "3", "4"].map(|path| engine.submit(push(path)));
         engine.run();
-        assert!(matches!(
-            engine.outcomes[&requests[2]].1,
-            RequestOutcome::Failed(_)
-        ));
+        assert!(engine.has_failed(requests[2]));
         assert_eq!(engine.pop(pop("q")), ["1", "2", "3", "4"]);
     });
 }
@@ -114,13 +108,7 @@ fn missing_segment_is_not_skipped() {
         }
         engine.store.segments.retain(|(_, offset), _| *offset != 1);
         engine.restart();
-        assert_eq!(
-            engine.pop(Pop {
-                auto_ack: true,
-                ..pop("q")
-            }),
-            ["1"]
-        );
+        assert_eq!(engine.pop(auto_ack(pop("q"))), ["1"]);
         assert!(engine.call(Command::Pop(pop("q"))).is_err());
     });
 }
@@ -151,10 +139,9 @@ fn replay_skips_unreadable_dead_letters() {
             .unwrap()
             .record
             .truncate(9);
-        let replay = || Command::Replay(Box::new(Replay::Matching(DeadLetterFilter::default())));
-        assert!(engine.call(replay()).is_ok());
+        assert!(engine.call(replay_all()).is_ok());
         assert_eq!(engine.pop(pop("q")), ["2"]);
-        assert!(engine.call(replay()).is_err());
+        assert!(engine.call(replay_all()).is_err());
         assert_eq!(engine.store.dead_letters.len(), 1);
     });
 }
@@ -173,6 +160,10 @@ impl AdminOp for Lock {
     }
 }
 
+pub(super) fn lock_queue(name: &str) -> Command {
+    Command::admin(Lock(Scope::Queue(name.into())))
+}
+
 #[test]
 fn admin_write_blocks_only_its_scope() {
     for scope in [
@@ -184,10 +175,7 @@ fn admin_write_blocks_only_its_scope() {
     ] {
         warm_and_cold(|engine| {
             engine.push("1");
-            engine.pop(Pop {
-                auto_ack: true,
-                ..pop("q")
-            });
+            engine.pop(auto_ack(pop("q")));
             let waiting = engine.park(pop("q"));
             engine.submit(Command::admin(Lock(scope.clone())));
             engine.run_batch();
@@ -218,7 +206,7 @@ fn load_that_overlaps_an_admin_write_is_repeated() {
     engine.run_batch();
     let stale = engine.jobs.pop_front().unwrap().run(Ok(&mut engine.store));
     engine.store.queues.clear();
-    engine.start(Command::admin(Lock(Scope::Queue("q".into()))));
+    engine.start(lock_queue("q"));
     engine.deliver(stale);
     engine.run();
     assert_eq!(engine.pop(pop("q")), ["new"]);
@@ -263,7 +251,7 @@ fn cursor_load_that_overlaps_an_eviction_is_repeated() {
 fn partition_of_an_expired_queue_does_not_join_its_successor() {
     for is_ack in [true, false] {
         let mut engine = Harness::new(AMPLE_BYTES);
-        let lock = || Command::admin(Lock(Scope::Queue("q".into())));
+
         engine.push("old");
         let old = engine.pop(pop("q")).remove(0);
         engine.restart();
@@ -271,9 +259,9 @@ fn partition_of_an_expired_queue_does_not_join_its_successor() {
         // The partition's row stays, as it does for dead letters.
         engine.store.queues.clear();
         engine.store.groups.clear();
-        engine.start(lock());
+        engine.start(lock_queue("q"));
         engine.push("other/1");
-        engine.start(lock());
+        engine.start(lock_queue("q"));
         engine.start(match is_ack {
             true => Command::Ack(vec![old.ack()]),
             false => Command::Retention(RetentionStep::Idle(vec![old.retention_target(0)])),
@@ -293,10 +281,7 @@ fn admin_write_fails_with_the_commit_that_reserves_its_id() {
         group: "g".into(),
         partition: None,
     })));
-    assert!(matches!(
-        engine.outcomes[&request].1,
-        RequestOutcome::Failed(_)
-    ));
+    assert!(engine.has_failed(request));
     assert_eq!(engine.commits, 1);
 }
 
@@ -305,7 +290,7 @@ fn locked_queue_does_not_block_its_namespace() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.pop(pop("ns.*"));
     engine.push("ns.a/p/1 ns.b/p/2");
-    engine.submit(Command::admin(Lock(Scope::Queue("ns.a".into()))));
+    engine.submit(lock_queue("ns.a"));
     engine.run_batch();
     engine.jobs.clear();
     assert_eq!(engine.pop(pop("ns.*")), ["2"]);

@@ -183,6 +183,10 @@ impl Harness {
         self.outcomes.contains_key(&request)
     }
 
+    fn has_failed(&self, request: u64) -> bool {
+        matches!(self.outcomes[&request].1, RequestOutcome::Failed(_))
+    }
+
     #[track_caller]
     fn reply(&mut self, request: u64) -> Result<Reply, RequestError> {
         match self.outcomes.remove(&request) {
@@ -323,6 +327,25 @@ fn pop(target: &str) -> Pop {
         lease_s: None,
         start: None,
     }
+}
+
+fn auto_ack(pop: Pop) -> Pop {
+    Pop {
+        auto_ack: true,
+        ..pop
+    }
+}
+
+/// Pops from `q` as the given group.
+fn of_group(group: impl ToString) -> Pop {
+    Pop {
+        group: group.to_string().into(),
+        ..pop("q")
+    }
+}
+
+fn replay_all() -> Command {
+    Command::Replay(Box::new(Replay::Matching(DeadLetterFilter::default())))
 }
 
 /// A delivered message. It compares equal to the id in its payload.

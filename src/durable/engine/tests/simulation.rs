@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::failures::{Lock, statement_error};
+use super::failures::{Lock, lock_queue, statement_error};
 use super::*;
 use crate::durable::admin::Scope;
 
@@ -87,7 +87,7 @@ fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
             0..3 => _ = engine.submit(push(&format!("{} {}", path(n), path(n / 72)))),
             3..5 => drop(engine.submit(long_poll(["ns.0", "ns.1", "ns.0/1", "ns.*"][n % 4]))),
             5 if n % 4 == 0 => {
-                engine.submit(Command::admin(Lock(Scope::Queue("ns.0".into()))));
+                engine.submit(lock_queue("ns.0"));
             }
             5 if n % 4 == 1 => {
                 engine.submit(Command::admin(Lock(Scope::Cursors {

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use super::failures::{Lock, statement_error};
+use super::failures::{lock_queue, statement_error};
 use super::*;
-use crate::durable::admin::Scope;
 use crate::durable::queue::task::TaskKind;
 
 const DAY_MS: i64 = 86_400_000;
@@ -103,13 +102,7 @@ fn writes_during_a_scan_take_precedence() {
         );
         scans.into_iter().for_each(|scan| engine.deliver(scan));
         engine.run();
-        assert_eq!(
-            engine.pop(Pop {
-                auto_ack: true,
-                ..pop("q")
-            }),
-            ["due"]
-        );
+        assert_eq!(engine.pop(auto_ack(pop("q"))), ["due"]);
         assert_eq!(engine.store.kv.len(), 1);
         engine.advance(DAY_MS);
         assert_eq!(engine.pop(pop("q")), ["moved"]);
@@ -172,7 +165,7 @@ fn locked_queue_delays_only_its_own_timers() {
     warm_and_cold(|engine| {
         engine.start_tickers();
         engine.write(vec![], vec![schedule("1", 1), schedule("other/p/2", 2)]);
-        engine.submit(Command::admin(Lock(Scope::Queue("q".into()))));
+        engine.submit(lock_queue("q"));
         engine.run_batch();
         let admin = std::mem::take(&mut engine.jobs);
         engine.advance(50);

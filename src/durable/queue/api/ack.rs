@@ -219,6 +219,7 @@ pub(crate) const BATCH: Doc = Doc::new(Tag::Durable, "Acknowledge messages")
 mod tests {
     use super::*;
     use crate::api::ErrorKind;
+    use crate::durable::queue::api::testing::assert_rejected;
 
     fn decode_ack(body: &str) -> Result<Ack, ApiError> {
         let mut acks = decode(BodyBytes::borrowed(body.as_bytes()))?;
@@ -226,13 +227,17 @@ mod tests {
         Ok(acks.remove(0))
     }
 
+    /// Decodes an ack with the required fields, followed by `rest`.
+    fn ack_with(rest: &str) -> Result<Ack, ApiError> {
+        decode_ack(&format!(
+            r#"{{"transactionId":"t","partitionId":"1"{rest}}}"#
+        ))
+    }
+
     #[test]
     fn checks_only_transaction_id_length() {
-        let with = |id: &str| {
-            decode_ack(&format!(
-                "{{\"transactionId\":\"{id}\",\"partitionId\":\"1\"}}"
-            ))
-        };
+        let with =
+            |id: &str| decode_ack(&format!(r#"{{"transactionId":"{id}","partitionId":"1"}}"#));
         assert!(with(&"x".repeat(512)).is_ok());
         assert!(with("\\u0001").is_ok() && with("").is_ok());
         let err = with(&"x".repeat(513)).unwrap_err();
@@ -258,11 +263,10 @@ mod tests {
         );
         for rest in [
             "",
-            ",\"status\":null,\"consumerGroup\":null,\"leaseId\":null,\"error\":null",
-            ",\"status\":\"ok\",\"consumerGroup\":\"\",\"leaseId\":\"\"",
+            r#","status":null,"consumerGroup":null,"leaseId":null,"error":null"#,
+            r#","status":"ok","consumerGroup":"","leaseId":"""#,
         ] {
-            let ack = format!("{{\"transactionId\":\"t\",\"partitionId\":\"1\"{rest}}}");
-            let ack = decode_ack(&ack).unwrap();
+            let ack = ack_with(rest).unwrap();
             assert_eq!(
                 (ack.status, &*ack.group),
                 (AckStatus::Completed, "__QUEUE_MODE__")
@@ -282,9 +286,8 @@ mod tests {
             ("dlq", AckStatus::DeadLetter),
             ("failed", AckStatus::Failed),
         ] {
-            let ack =
-                format!("{{\"transactionId\":\"t\",\"partitionId\":\"1\",\"status\":\"{word}\"}}");
-            assert_eq!(decode_ack(&ack).unwrap().status, status, "{word}");
+            let ack = ack_with(&format!(r#","status":"{word}""#));
+            assert_eq!(ack.unwrap().status, status, "{word}");
         }
     }
 
@@ -302,7 +305,7 @@ mod tests {
             ("1.5", None),
             ("\"\"", None),
         ] {
-            let ack = format!("{{\"transactionId\":\"t\",\"partitionId\":{id}}}");
+            let ack = format!(r#"{{"transactionId":"t","partitionId":{id}}}"#);
             assert_eq!(decode_ack(&ack).unwrap().partition_id, expected, "{id}");
         }
     }
@@ -316,16 +319,15 @@ mod tests {
         );
         let groups: Vec<_> = acks.unwrap().into_iter().map(|ack| ack.group).collect();
         assert_eq!(groups, ["g".into(), "h".into()] as [Box<str>; 2]);
-        let none = batch("{\"acknowledgments\":[],\"consumerGroup\":null}");
+        let none = batch(r#"{"acknowledgments":[],"consumerGroup":null}"#);
         assert!(none.unwrap().is_empty());
     }
 
     #[test]
     fn sanitizes_error_message() {
         let ack = |error: &str| {
-            let ack =
-                format!("{{\"transactionId\":\"t\",\"partitionId\":\"1\",\"error\":\"{error}\"}}");
-            decode_ack(&ack).unwrap().error.unwrap()
+            let ack = ack_with(&format!(r#","error":"{error}""#));
+            ack.unwrap().error.unwrap()
         };
         assert_eq!(&*ack("a\\u0000b"), "a\u{fffd}b");
         let long = ack(&format!("a{}", "\u{e9}".repeat(10_000)));
@@ -336,55 +338,45 @@ mod tests {
     fn rejects_malformed_acks() {
         for (body, expected) in [
             ("", "a JSON body is required"),
-            ("{\"partitionId\":\"1\"}", "transactionId is required"),
+            (r#"{"partitionId":"1"}"#, "transactionId is required"),
             (
-                "{\"transactionId\":null,\"partitionId\":\"1\"}",
+                r#"{"transactionId":null,"partitionId":"1"}"#,
                 "transactionId is required",
             ),
             (
-                "{\"transactionId\":1,\"partitionId\":\"1\"}",
+                r#"{"transactionId":1,"partitionId":"1"}"#,
                 "as transactionId",
             ),
-            ("{\"transactionId\":\"t\"}", "partitionId is required"),
+            (r#"{"transactionId":"t"}"#, "partitionId is required"),
             (
-                "{\"transactionId\":\"t\",\"partitionId\":null}",
+                r#"{"transactionId":"t","partitionId":null}"#,
                 "partitionId is required",
             ),
             (
-                "{\"transactionId\":\"t\",\"partitionId\":{}}",
+                r#"{"transactionId":"t","partitionId":{}}"#,
                 "partitionId must be a string",
             ),
             (
-                "{\"transactionId\":\"t\",\"partitionId\":\"\\ud800\"}",
+                r#"{"transactionId":"t","partitionId":"\ud800"}"#,
                 "partitionId is not valid Unicode",
             ),
-            (
-                "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"status\":1}",
-                "as status",
-            ),
-            (
-                "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"error\":{}}",
-                "as error",
-            ),
-            (
-                "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"leaseId\":1}",
-                "as leaseId",
-            ),
-            (
-                "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"consumerGroup\":\"\\n\"}",
-                "consumerGroup must not",
-            ),
         ] {
-            let err = decode_ack(body).unwrap_err();
-            assert_eq!(err.kind, ErrorKind::BadRequest, "{body}");
-            assert!(err.message.contains(expected), "{body}: {}", err.message);
+            assert_rejected(decode_ack(body), expected);
+        }
+        for (rest, expected) in [
+            (r#","status":1"#, "as status"),
+            (r#","error":{}"#, "as error"),
+            (r#","leaseId":1"#, "as leaseId"),
+            (r#","consumerGroup":"\n""#, "consumerGroup must not"),
+        ] {
+            assert_rejected(ack_with(rest), expected);
         }
         for (body, expected) in [
             ("{}", "acknowledgments is required"),
-            ("{\"acknowledgments\":{}}", "an array as acknowledgments"),
-            ("{\"acknowledgments\":[1]}", "an object as an ack"),
+            (r#"{"acknowledgments":{}}"#, "an array as acknowledgments"),
+            (r#"{"acknowledgments":[1]}"#, "an object as an ack"),
             (
-                "{\"acknowledgments\":[{}]}",
+                r#"{"acknowledgments":[{}]}"#,
                 "acknowledgments[0].transactionId is required",
             ),
         ] {

@@ -428,6 +428,7 @@ pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Configure a queue")
 mod tests {
     use super::*;
     use crate::api::ErrorKind;
+    use crate::durable::queue::api::testing::assert_rejected;
     use crate::durable::types::OptionChange::{Keep, Reset, Set};
 
     fn configure(body: &str) -> Result<Configure, ApiError> {
@@ -435,7 +436,7 @@ mod tests {
     }
 
     fn changes(options: &str) -> OptionChanges {
-        let body = format!("{{\"queue\":\"q\",\"options\":{options}}}");
+        let body = format!(r#"{{"queue":"q","options":{options}}}"#);
         configure(&body).unwrap().changes
     }
 
@@ -443,15 +444,15 @@ mod tests {
     fn queue_name_alone_changes_nothing() {
         for rest in [
             "",
-            ",\"options\":{}",
-            ",\"options\":null,\"mode\":null",
-            ",\"mode\":\"merge\"",
+            r#","options":{}"#,
+            r#","options":null,"mode":null"#,
+            r#","mode":"merge""#,
         ] {
-            let configure = configure(&format!("{{\"queue\":\"a.b\"{rest}}}")).unwrap();
+            let configure = configure(&format!(r#"{{"queue":"a.b"{rest}}}"#)).unwrap();
             assert_eq!((&*configure.queue, configure.replace), ("a.b", false));
             assert_eq!(configure.changes, OptionChanges::default());
         }
-        let replace = configure("{\"queue\":\"q\",\"mode\":\"replace\"}").unwrap();
+        let replace = configure(r#"{"queue":"q","mode":"replace"}"#).unwrap();
         assert!(replace.replace);
     }
 
@@ -514,24 +515,24 @@ mod tests {
     #[test]
     fn ignores_empty_top_level_labels() {
         for outside in ["null", "\"\""] {
-            let body = format!("{{\"queue\":\"q\",\"namespace\":{outside},\"task\":{outside}}}");
+            let body = format!(r#"{{"queue":"q","namespace":{outside},"task":{outside}}}"#);
             let changes = configure(&body).unwrap().changes;
             assert_eq!((changes.namespace, changes.task), (Keep, Keep));
         }
-        assert_eq!(changes("{\"namespace\":\"\"}").namespace, Set("".into()));
+        assert_eq!(changes(r#"{"namespace":""}"#).namespace, Set("".into()));
     }
 
     #[test]
     fn clamps_wait_and_dedup_window() {
         for (options, wait, window) in [
             (
-                "{\"minPopWaitTime\":90000,\"dedupWindowSeconds\":-1}",
+                r#"{"minPopWaitTime":90000,"dedupWindowSeconds":-1}"#,
                 60_000,
                 0,
             ),
-            ("{\"minPopWaitTime\":-5,\"dedupWindowSeconds\":0}", 0, 0),
+            (r#"{"minPopWaitTime":-5,"dedupWindowSeconds":0}"#, 0, 0),
             (
-                "{\"minPopWaitTime\":60000.0,\"dedupWindowSeconds\":99999999999999999999}",
+                r#"{"minPopWaitTime":60000.0,"dedupWindowSeconds":99999999999999999999}"#,
                 60_000,
                 315_360_000,
             ),
@@ -547,33 +548,28 @@ mod tests {
         for (body, expected) in [
             ("", "a JSON body is required"),
             ("{}", "queue is required"),
-            ("{\"queue\":null}", "queue is required"),
-            ("{\"queue\":5}", "queue"),
-            ("{\"queue\":\"\"}", "queue must not be empty"),
+            (r#"{"queue":null}"#, "queue is required"),
+            (r#"{"queue":5}"#, "queue"),
+            (r#"{"queue":""}"#, "queue must not be empty"),
             (
-                "{\"queue\":\"q\",\"mode\":\"upsert\"}",
+                r#"{"queue":"q","mode":"upsert"}"#,
                 "\"merge\" or \"replace\"",
             ),
-            ("{\"queue\":\"q\",\"mode\":1}", "mode"),
-            ("{\"queue\":\"q\",\"options\":[]}", "options"),
-            ("{\"queue\":\"q\",\"leaseTime\":\"x\"}", "leaseTime must be"),
+            (r#"{"queue":"q","mode":1}"#, "mode"),
+            (r#"{"queue":"q","options":[]}"#, "options"),
+            (r#"{"queue":"q","leaseTime":"x"}"#, "leaseTime must be"),
             (
-                "{\"queue\":\"q\",\"namespace\":5}",
+                r#"{"queue":"q","namespace":5}"#,
                 "namespace must be a string",
             ),
-            (
-                "{\"queue\":\"q\",\"namespace\":\"\\n\"}",
-                "namespace must not",
-            ),
+            (r#"{"queue":"q","namespace":"\n"}"#, "namespace must not"),
         ] {
-            let err = configure(body).unwrap_err();
-            assert_eq!(err.kind, ErrorKind::BadRequest, "{body}");
-            assert!(err.message.contains(expected), "{body}: {}", err.message);
+            assert_rejected(configure(body), expected);
         }
         let long = "x".repeat(513);
         for body in [
-            format!("{{\"queue\":\"{long}\"}}"),
-            format!("{{\"queue\":\"q\",\"options\":{{\"task\":\"{long}\"}}}}"),
+            format!(r#"{{"queue":"{long}"}}"#),
+            format!(r#"{{"queue":"q","options":{{"task":"{long}"}}}}"#),
         ] {
             let err = configure(&body).unwrap_err();
             assert_eq!(err.kind, ErrorKind::NameTooLong);
@@ -583,49 +579,49 @@ mod tests {
     #[test]
     fn rejects_invalid_option_values() {
         for option in [
-            "\"leaseTime\":0",
-            "\"leaseTime\":-1",
-            "\"leaseTime\":1.5",
-            "\"leaseTime\":315360001",
-            "\"leaseTime\":1e300",
-            "\"leaseTime\":true",
-            "\"retryLimit\":-1",
-            "\"retryLimit\":1000001",
-            "\"retryDelay\":-1",
-            "\"retryDelay\":86400001",
-            "\"deadLetterQueue\":1",
-            "\"dlqAfterMaxRetries\":\"true\"",
-            "\"delayedProcessing\":-1",
-            "\"windowBuffer\":{}",
-            "\"retentionEnabled\":0",
-            "\"retentionSeconds\":-1",
-            "\"completedRetentionSeconds\":\"1\"",
-            "\"maxWaitTimeSeconds\":-1",
-            "\"encryptionEnabled\":[]",
-            "\"dedupWindowSeconds\":\"1\"",
-            "\"minPopWaitTime\":0.5",
-            "\"maxSize\":-1",
-            "\"maxSize\":1000000000001",
-            "\"ttl\":-1",
-            "\"priority\":2147483648",
-            "\"retentionSinkHold\":\"a b\"",
-            "\"retentionSinkHold\":7",
-            "\"retentionSinkHoldMaxSeconds\":59",
-            "\"retentionSinkHoldMaxSeconds\":31536001",
-            "\"namespace\":{}",
-            "\"task\":true",
+            r#""leaseTime":0"#,
+            r#""leaseTime":-1"#,
+            r#""leaseTime":1.5"#,
+            r#""leaseTime":315360001"#,
+            r#""leaseTime":1e300"#,
+            r#""leaseTime":true"#,
+            r#""retryLimit":-1"#,
+            r#""retryLimit":1000001"#,
+            r#""retryDelay":-1"#,
+            r#""retryDelay":86400001"#,
+            r#""deadLetterQueue":1"#,
+            r#""dlqAfterMaxRetries":"true""#,
+            r#""delayedProcessing":-1"#,
+            r#""windowBuffer":{}"#,
+            r#""retentionEnabled":0"#,
+            r#""retentionSeconds":-1"#,
+            r#""completedRetentionSeconds":"1""#,
+            r#""maxWaitTimeSeconds":-1"#,
+            r#""encryptionEnabled":[]"#,
+            r#""dedupWindowSeconds":"1""#,
+            r#""minPopWaitTime":0.5"#,
+            r#""maxSize":-1"#,
+            r#""maxSize":1000000000001"#,
+            r#""ttl":-1"#,
+            r#""priority":2147483648"#,
+            r#""retentionSinkHold":"a b""#,
+            r#""retentionSinkHold":7"#,
+            r#""retentionSinkHoldMaxSeconds":59"#,
+            r#""retentionSinkHoldMaxSeconds":31536001"#,
+            r#""namespace":{}"#,
+            r#""task":true"#,
         ] {
             let key = option.split('"').nth(1).unwrap();
             for body in [
-                format!("{{\"queue\":\"q\",\"options\":{{{option}}}}}"),
-                format!("{{\"queue\":\"q\",{option}}}"),
+                format!(r#"{{"queue":"q","options":{{{option}}}}}"#),
+                format!(r#"{{"queue":"q",{option}}}"#),
             ] {
                 let err = configure(&body).unwrap_err();
                 assert!(err.message.starts_with(key), "{body}: {}", err.message);
             }
         }
         let long = format!("\"{}\"", "x".repeat(65));
-        let body = format!("{{\"queue\":\"q\",\"retentionSinkHold\":{long}}}");
+        let body = format!(r#"{{"queue":"q","retentionSinkHold":{long}}}"#);
         assert!(configure(&body).is_err());
     }
 }

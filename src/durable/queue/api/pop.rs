@@ -344,6 +344,7 @@ pub(crate) const PARTITION: Doc = Doc::new(Tag::Durable, "Pop from a partition")
 mod tests {
     use super::*;
     use crate::api::ErrorKind;
+    use crate::durable::queue::api::testing::assert_rejected;
 
     fn pop(query: &str) -> Result<Pop, ApiError> {
         decode(Some(PopTarget::Queue("q".into())), query.as_bytes(), 30_000)
@@ -475,9 +476,7 @@ mod tests {
             ),
             ("subscriptionFrom=yesterday", "subscriptionFrom must be"),
         ] {
-            let err = pop(query).unwrap_err();
-            assert_eq!(err.kind, ErrorKind::BadRequest, "{query}");
-            assert!(err.message.contains(expected), "{query}: {}", err.message);
+            assert_rejected(pop(query), expected);
         }
         let err = pop(&format!("consumerGroup={}", "x".repeat(513))).unwrap_err();
         assert_eq!(err.kind, ErrorKind::NameTooLong);

@@ -250,13 +250,14 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::durable::queue::api::testing::assert_rejected;
 
     fn push(body: &str) -> Result<Vec<PushItem>, ApiError> {
         decode(BodyBytes::borrowed(body.as_bytes()))
     }
 
     fn decode_item(item: &str) -> Result<PushItem, ApiError> {
-        let mut items = push(&format!("{{\"items\":[{item}]}}"))?;
+        let mut items = push(&format!(r#"{{"items":[{item}]}}"#))?;
         assert_eq!(items.len(), 1);
         Ok(items.remove(0))
     }
@@ -275,10 +276,10 @@ mod tests {
         let trace = "018f4d3e-2b7c-7e0f-9d6e-0a1b2c3d4e5f";
         for text in [
             "",
-            ",\"partition\":null,\"transactionId\":null",
-            ",\"transactionId\":\"\"",
+            r#","partition":null,"transactionId":null"#,
+            r#","transactionId":"""#,
         ] {
-            let item = format!("{{\"queue\":\"q\"{text},\"traceId\":\"{trace}\"}}");
+            let item = format!(r#"{{"queue":"q"{text},"traceId":"{trace}"}}"#);
             let item = decode_item(&item).unwrap();
             assert_eq!(&*item.partition, "Default");
             assert_eq!(item.payload, "null");
@@ -289,7 +290,7 @@ mod tests {
             let generated = Uuid::try_parse(&item.transaction_id).unwrap();
             assert_eq!(generated.get_version_num(), 7);
         }
-        assert_eq!(push("{\"items\":[]}").unwrap().len(), 0);
+        assert_eq!(push(r#"{"items":[]}"#).unwrap().len(), 0);
     }
 
     #[test]
@@ -298,7 +299,7 @@ mod tests {
             "null",
             "1e400",
             "\"\\ud800\"",
-            "{ \"b\":1,\"b\":2 }",
+            r#"{ "b":1,"b":2 }"#,
             "[[],{}]",
             "true",
         ] {
@@ -316,55 +317,47 @@ mod tests {
             ("", "a JSON body is required"),
             ("{}", "items is required"),
             ("[]", "an object as the body of a push"),
-            ("{\"items\":{}}", "an array as items"),
-            ("{\"items\":[],\"items\":[]}", "duplicate key"),
-            ("{\"items\":[1]}", "an object as an item"),
-            ("{\"items\":[{}]}", "items[0].queue is required"),
+            (r#"{"items":{}}"#, "an array as items"),
+            (r#"{"items":[],"items":[]}"#, "duplicate key"),
+            (r#"{"items":[1]}"#, "an object as an item"),
+            (r#"{"items":[{}]}"#, "items[0].queue is required"),
             (
-                "{\"items\":[{\"queue\":null}]}",
+                r#"{"items":[{"queue":null}]}"#,
                 "items[0].queue is required",
             ),
-            ("{\"items\":[{\"queue\":1}]}", "as queue"),
+            (r#"{"items":[{"queue":1}]}"#, "as queue"),
             (
-                "{\"items\":[{\"queue\":\"\"}]}",
+                r#"{"items":[{"queue":""}]}"#,
                 "items[0].queue must not be empty",
             ),
+            (r#"{"items":[{"queue":"a\u0000"}]}"#, "control characters"),
             (
-                "{\"items\":[{\"queue\":\"a\\u0000\"}]}",
-                "control characters",
-            ),
-            (
-                "{\"items\":[{\"queue\":\"q\",\"partition\":\"\"}]}",
+                r#"{"items":[{"queue":"q","partition":""}]}"#,
                 "items[0].partition",
             ),
+            (r#"{"items":[{"queue":"q","partition":1}]}"#, "as partition"),
             (
-                "{\"items\":[{\"queue\":\"q\",\"partition\":1}]}",
-                "as partition",
-            ),
-            (
-                "{\"items\":[{\"queue\":\"q\",\"transactionId\":1}]}",
+                r#"{"items":[{"queue":"q","transactionId":1}]}"#,
                 "as transactionId",
             ),
             (
-                "{\"items\":[{\"queue\":\"q\",\"transactionId\":\"\\n\"}]}",
+                r#"{"items":[{"queue":"q","transactionId":"\n"}]}"#,
                 "transactionId must not",
             ),
             (
-                &format!("{{\"items\":[{{\"queue\":\"q\",\"payload\":{deep}}}]}}"),
+                &format!(r#"{{"items":[{{"queue":"q","payload":{deep}}}]}}"#),
                 "120 levels",
             ),
         ] {
-            let err = push(body).unwrap_err();
-            assert_eq!(err.kind, ErrorKind::BadRequest, "{body}");
-            assert!(err.message.contains(expected), "{body}: {}", err.message);
+            assert_rejected(push(body), expected);
         }
         for key in ["queue", "partition", "transactionId"] {
             let rest = if key == "queue" {
                 ""
             } else {
-                "\"queue\":\"q\","
+                r#""queue":"q","#
             };
-            let err = decode_item(&format!("{{{rest}\"{key}\":\"{long}\"}}")).unwrap_err();
+            let err = decode_item(&format!(r#"{{{rest}"{key}":"{long}"}}"#)).unwrap_err();
             assert_eq!(err.kind, ErrorKind::NameTooLong);
             assert!(err.message.starts_with(&format!("items[0].{key} ")));
         }
@@ -372,12 +365,12 @@ mod tests {
 
     #[test]
     fn limits_items_and_shares_large_payloads() {
-        let items = vec!["{\"queue\":\"q\"}"; limits::BATCH_ITEMS_MAX + 1].join(",");
-        let err = push(&format!("{{\"items\":[{items}]}}")).unwrap_err();
+        let items = vec![r#"{"queue":"q"}"#; limits::BATCH_ITEMS_MAX + 1].join(",");
+        let err = push(&format!(r#"{{"items":[{items}]}}"#)).unwrap_err();
         assert!(err.message.contains("more than 10000"), "{}", err.message);
         let payload = format!("\"{}\"", "x".repeat(100_000));
         let body = Bytes::from(format!(
-            "{{\"items\":[{{\"queue\":\"q\",\"payload\":{payload}}}]}}"
+            r#"{{"items":[{{"queue":"q","payload":{payload}}}]}}"#
         ));
         let items = decode(BodyBytes::owned(&body)).unwrap();
         assert!(body.as_ptr_range().contains(&items[0].payload.as_ptr()));

@@ -31,8 +31,17 @@ impl LocalCounter {
     }
 }
 
-/// The counters of one core, aligned to prevent false sharing.
 #[derive(Debug)]
+struct PerCore([LocalCounter; CORES_MAX]);
+
+impl Default for PerCore {
+    fn default() -> PerCore {
+        PerCore(std::array::from_fn(|_| LocalCounter::default()))
+    }
+}
+
+/// The counters of one core, aligned to prevent false sharing.
+#[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct CoreCounters {
     core: usize,
@@ -75,8 +84,8 @@ pub struct CoreCounters {
     pub overflow_frames: LocalCounter,
     /// Frame counts per core. Stored inline so that they share no cache line with another core's
     /// counters.
-    sent_to: [LocalCounter; CORES_MAX],
-    received_from: [LocalCounter; CORES_MAX],
+    sent_to: PerCore,
+    received_from: PerCore,
 }
 
 impl CoreCounters {
@@ -85,27 +94,7 @@ impl CoreCounters {
         CoreCounters {
             core,
             cores,
-            requests: LocalCounter::default(),
-            rejected: LocalCounter::default(),
-            responses: RequestStats::default(),
-            accepted: LocalCounter::default(),
-            connections: LocalCounter::default(),
-            parked: LocalCounter::default(),
-            pushed: LocalCounter::default(),
-            popped: LocalCounter::default(),
-            acked: LocalCounter::default(),
-            dropped_bounds: LocalCounter::default(),
-            dropped_ttl: LocalCounter::default(),
-            queues_expired: LocalCounter::default(),
-            groups_expired: LocalCounter::default(),
-            forwarded: LocalCounter::default(),
-            dropped_retry: LocalCounter::default(),
-            iterations: LocalCounter::default(),
-            thread: AtomicU64::new(0),
-            frames_sent: LocalCounter::default(),
-            overflow_frames: LocalCounter::default(),
-            sent_to: std::array::from_fn(|_| LocalCounter::default()),
-            received_from: std::array::from_fn(|_| LocalCounter::default()),
+            ..CoreCounters::default()
         }
     }
 
@@ -125,13 +114,13 @@ impl CoreCounters {
     /// Total frames, requests and replies, sent to core `to`.
     pub fn sent_to(&self, to: usize) -> &LocalCounter {
         self.check_other(to);
-        &self.sent_to[to]
+        &self.sent_to.0[to]
     }
 
     /// Total frames received from core `from`.
     pub fn received_from(&self, from: usize) -> &LocalCounter {
         self.check_other(from);
-        &self.received_from[from]
+        &self.received_from.0[from]
     }
 
     fn check_other(&self, other: usize) {

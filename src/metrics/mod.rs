@@ -11,7 +11,7 @@ mod process;
 mod requests;
 
 pub use counters::{CoreCounters, LocalCounter, MetricsRegistry, Totals};
-pub use exposition::{Exposition, Family, Labels};
+pub use exposition::{Exposition, Family, Labels, Value};
 pub use histogram::{Distribution, LocalHistogram};
 pub use history::{History, Interval, MessageRates, Window, per_second, unix_now_us};
 pub use logs::init_logging;

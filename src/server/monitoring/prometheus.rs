@@ -11,7 +11,7 @@ use crate::durable::stats::sampler::Backlog;
 use crate::limits::QUEUE_SERIES_MAX;
 use crate::metrics::{
     CoreCounters, Distribution, Exposition, Family, Labels, MetricsRegistry, ProcessStats, Totals,
-    lock,
+    Value, lock,
 };
 use crate::server::router::LocalResponse;
 use crate::server::routes::ROUTES;
@@ -170,23 +170,15 @@ fn ephemeral(out: &mut Exposition, handler: &RequestHandler, totals: &Totals) {
 
 fn expiry(out: &mut Exposition, totals: &Totals, status: &Status) {
     let durable = status.totals().messages;
-    out.counter("queen_expired", "Messages that reached their TTL")
-        .series(
-            &[("class", &"ephemeral"), ("action", &"dropped")],
-            totals.dropped_ttl,
-        )
-        .series(
-            &[("class", &"durable"), ("action", &"dlq")],
-            durable.expired.dlq as u64,
-        )
-        .series(
-            &[("class", &"durable"), ("action", &"forwarded")],
-            durable.expired.forwarded as u64,
-        )
-        .series(
-            &[("class", &"durable"), ("action", &"dropped")],
-            durable.expired.dropped as u64,
-        );
+    let family = out.counter("queen_expired", "Messages that reached their TTL");
+    for (class, action, count) in [
+        ("ephemeral", "dropped", totals.dropped_ttl),
+        ("durable", "dlq", durable.expired.dlq as u64),
+        ("durable", "forwarded", durable.expired.forwarded as u64),
+        ("durable", "dropped", durable.expired.dropped as u64),
+    ] {
+        family.series(&[("class", &class), ("action", &action)], count);
+    }
     out.counter("queen_queues_expired", "Unused queues deleted")
         .series(&[("class", &"ephemeral")], totals.queues_expired)
         .series(&[("class", &"durable")], durable.queues_expired);
@@ -251,41 +243,32 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: Naming) {
     ];
     let durable = &all[..1];
     let family = out.gauge("queen_queue_depth", "Stored messages");
-    each_queue(&all, naming, |labels, queue| {
-        _ = family.series(labels, queue.depth)
-    });
+    add_queues(family, &all, naming, |queue| queue.depth);
     let family = out.gauge("queen_queue_lag", "Backlog of the slowest consumer group");
-    each_queue(&all, naming, |labels, queue| {
-        _ = family.series(labels, queue.lag)
-    });
+    add_queues(family, &all, naming, |queue| queue.lag);
     let family = out.gauge("queen_queue_oldest_age_seconds", "Age of the backlog");
-    each_queue(durable, naming, |labels, queue| {
-        _ = family.series(labels, queue.oldest_age)
-    });
+    add_queues(family, durable, naming, |queue| queue.oldest_age);
     let family = out.gauge("queen_queue_dead_letters", "Stored dead letters");
-    each_queue(durable, naming, |labels, queue| {
-        _ = family.series(labels, queue.dead_letters)
-    });
+    add_queues(family, durable, naming, |queue| queue.dead_letters);
 
     let family = out.gauge("queen_timer_lag_seconds", "Delay of the earliest due timer");
-    sample
-        .timer_lag
-        .into_iter()
-        .for_each(|lag| family.value(lag));
+    if let Some(lag) = sample.timer_lag {
+        family.value(lag);
+    }
     let family = out.gauge(
         "queen_database_oldest_transaction_seconds",
         "Age of the oldest transaction that holds back VACUUM",
     );
-    sample
-        .oldest_transaction
-        .into_iter()
-        .for_each(|age| family.value(age));
+    if let Some(age) = sample.oldest_transaction {
+        family.value(age);
+    }
 }
 
-fn each_queue(
+fn add_queues<V: Into<Value>>(
+    family: &mut Family,
     classes: &[(&str, &Option<TopQueues>)],
     naming: Naming,
-    mut add: impl FnMut(&Labels<'_>, &Backlog),
+    read: fn(&Backlog) -> V,
 ) {
     for (class, queues) in classes {
         let Some(queues) = queues else { continue };
@@ -293,16 +276,16 @@ fn each_queue(
             let labels: &Labels<'_> = &[("class", class), ("queue", name), ("tenant", tenant)];
             match naming {
                 Naming::Hidden => break,
-                Naming::Queue => add(&labels[..2], backlog),
-                Naming::TenantAndQueue => add(labels, backlog),
-            }
+                Naming::Queue => family.series(&labels[..2], read(backlog)),
+                Naming::TenantAndQueue => family.series(labels, read(backlog)),
+            };
         }
         let rest = if naming == Naming::Hidden {
             &queues.total
         } else {
             &queues.others
         };
-        add(&[("class", class), ("queue", &OTHER_QUEUES)], rest);
+        family.series(&[("class", class), ("queue", &OTHER_QUEUES)], read(rest));
     }
 }
 

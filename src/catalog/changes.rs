@@ -9,7 +9,7 @@ use crate::postgres::timeout::Timeout;
 use crate::postgres::{SnapshotReader, snapshot};
 use crate::types::{PauseTarget, TenantId};
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// Pass this to the next read.
     pub revision: u64,
@@ -39,17 +39,14 @@ pub(crate) struct ReadStatements {
 
 impl ReadStatements {
     pub(crate) async fn prepare(client: &Client) -> Result<ReadStatements, Error> {
+        let prepare = |sql| client.prepare(sql);
         Ok(ReadStatements {
-            state: client.prepare(include_str!("sql/state.sql")).await?,
-            all_queues: client.prepare(include_str!("sql/all_queues.sql")).await?,
-            changed_queues: client
-                .prepare(include_str!("sql/changed_queues.sql"))
-                .await?,
-            removed_queues: client
-                .prepare(include_str!("sql/removed_queues.sql"))
-                .await?,
-            grants: client.prepare(include_str!("sql/grants.sql")).await?,
-            policies: client.prepare(include_str!("sql/policies.sql")).await?,
+            state: prepare(include_str!("sql/state.sql")).await?,
+            all_queues: prepare(include_str!("sql/all_queues.sql")).await?,
+            changed_queues: prepare(include_str!("sql/changed_queues.sql")).await?,
+            removed_queues: prepare(include_str!("sql/removed_queues.sql")).await?,
+            grants: prepare(include_str!("sql/grants.sql")).await?,
+            policies: prepare(include_str!("sql/policies.sql")).await?,
         })
     }
 
@@ -78,12 +75,8 @@ impl ReadStatements {
         let mut changes = Changes {
             revision,
             complete: since.is_none(),
-            declared: Vec::new(),
-            removed: Vec::new(),
-            grants: Vec::new(),
-            default_options: Vec::new(),
-            policies: Vec::new(),
             paused: PauseTarget::ALL.into_iter().filter(is_paused).collect(),
+            ..Changes::default()
         };
         let mut declare = |row: &Row| {
             changes.declared.push(Declaration {
@@ -130,19 +123,20 @@ pub(super) fn tenant_of(row: &Row) -> Result<TenantId, Error> {
 }
 
 pub(super) fn grant_of(row: &Row) -> Result<Grant, Error> {
-    let limit = |name: &str| {
-        row.try_get::<_, Option<i64>>(name)
-            .map(|limit| limit.map(unsigned))
-    };
     Ok(Grant {
         enabled: row.try_get("enabled")?,
-        max_bytes: limit("max_bytes")?,
-        max_queues: limit("max_queues")?,
-        messages_per_second: limit("max_messages_per_second")?,
+        max_bytes: limit_of(row, "max_bytes")?,
+        max_queues: limit_of(row, "max_queues")?,
+        messages_per_second: limit_of(row, "max_messages_per_second")?,
     })
 }
 
+/// Reads a nullable, non-negative column.
+pub(super) fn limit_of(row: &Row, column: &str) -> Result<Option<u64>, Error> {
+    Ok(row.try_get::<_, Option<i64>>(column)?.map(unsigned))
+}
+
 /// Converts a column that the schema constrains to be non-negative.
-pub(super) fn unsigned(number: i64) -> u64 {
+fn unsigned(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }

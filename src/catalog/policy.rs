@@ -2,7 +2,7 @@
 
 use tokio_postgres::{Client, Error, Row};
 
-use super::changes::{tenant_of, unsigned};
+use super::changes::{limit_of, tenant_of};
 use super::store::LOCK;
 use crate::limits::POLICIES_MAX;
 use crate::types::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueuePolicy, TenantId};
@@ -83,10 +83,6 @@ pub struct PolicyRow {
 
 impl PolicyRow {
     pub(super) fn read(row: &Row) -> Result<PolicyRow, Error> {
-        let limit = |column| {
-            row.try_get::<_, Option<i64>>(column)
-                .map(|ms| ms.map(unsigned))
-        };
         Ok(PolicyRow {
             tenant: tenant_of(row)?,
             name: row.try_get("name")?,
@@ -98,36 +94,26 @@ impl PolicyRow {
             },
             priority: row.try_get("priority")?,
             definition: PolicyDefinition {
-                message_ttl_ms: limit("message_ttl_ms")?,
-                expires_ms: limit("expires_ms")?,
+                message_ttl_ms: limit_of(row, "message_ttl_ms")?,
+                expires_ms: limit_of(row, "expires_ms")?,
             },
         })
     }
 
     /// Compiles the pattern unless `current` already has it. Logs and skips an invalid one.
     pub(super) fn compile(self, current: &Policies) -> Option<(TenantId, QueuePolicy)> {
-        let PolicyRow {
-            tenant,
-            name,
-            pattern,
-            class,
-            priority,
-            definition,
-        } = self;
+        let (tenant, name) = (self.tenant, self.name);
         let mut known = current.of(tenant).iter().map(|policy| &policy.pattern);
-        let known = known.find(|known| known.as_str() == pattern).cloned();
-        let pattern = known.map_or_else(|| NamePattern::new(&pattern), Ok);
+        let known = known.find(|known| known.as_str() == self.pattern).cloned();
+        let pattern = known.map_or_else(|| NamePattern::new(&self.pattern), Ok);
         let warn = |err: &String| tracing::warn!(%tenant, name, err, "ignoring an invalid policy");
-        let pattern = pattern.inspect_err(warn).ok()?;
-        Some((
-            tenant,
-            QueuePolicy {
-                name,
-                pattern,
-                class,
-                priority,
-                definition,
-            },
-        ))
+        let policy = QueuePolicy {
+            pattern: pattern.inspect_err(warn).ok()?,
+            name,
+            class: self.class,
+            priority: self.priority,
+            definition: self.definition,
+        };
+        Some((tenant, policy))
     }
 }

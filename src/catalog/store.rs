@@ -56,7 +56,7 @@ struct Columns<'a> {
 
 impl<'a> Columns<'a> {
     fn push(&mut self, (tenant, queue): (TenantId, &'a str), options: Option<&'a str>) {
-        self.tenants.push(Uuid::from_u128(tenant.as_u128()));
+        self.tenants.push(tenant.as_uuid());
         self.queues.push(queue);
         self.options.push(options);
     }

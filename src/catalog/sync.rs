@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 
 use super::{Catalog, Changes, Shards};
 use crate::ephemeral::types::Declaration;
 use crate::postgres::DbError;
 use crate::types::{Policies, QueueName, RequestId, TenantId};
-use hashbrown::HashSet;
 
 /// The options of the declarations already applied, by tenant and queue.
 #[derive(Debug, Default)]
@@ -41,23 +40,13 @@ impl Declared {
 
     /// Returns the declarations that are absent from `all`.
     fn missing_in(&self, all: &[Declaration]) -> Vec<(TenantId, String)> {
-        let mut stored: HashMap<TenantId, HashSet<&str>> = HashMap::new();
-        for declaration in all {
-            let queues = stored.entry(declaration.tenant).or_default();
-            queues.insert(&declaration.queue);
-        }
-        let is_stored = |tenant: TenantId, queue: &str| {
-            stored
-                .get(&tenant)
-                .is_some_and(|queues| queues.contains(queue))
-        };
-        let of_tenant = |(&tenant, queues): (&TenantId, &HashMap<String, String>)| {
-            let missing = queues.keys().filter(|queue| !is_stored(tenant, queue));
-            missing
-                .map(|queue| (tenant, queue.clone()))
-                .collect::<Vec<_>>()
-        };
-        self.tenants.iter().flat_map(of_tenant).collect()
+        let stored: HashSet<_> = all.iter().map(|row| (row.tenant, &row.queue)).collect();
+        self.tenants
+            .iter()
+            .flat_map(|(&tenant, queues)| queues.keys().map(move |queue| (tenant, queue)))
+            .filter(|key| !stored.contains(key))
+            .map(|(tenant, queue)| (tenant, queue.clone()))
+            .collect()
     }
 }
 

@@ -58,9 +58,7 @@ impl<S: Shards> Catalog<S> {
             .collect();
         let result = match &mut self.store {
             Some(store) => store.store(&items, WRITE_TIMEOUT),
-            None => Err(DbError::Connection {
-                reason: "the connection was lost".to_owned(),
-            }),
+            None => Err(DbError::connection("the connection was lost")),
         };
         let Err(err) = result else {
             self.config.status.record_commit(accepted.len());
@@ -90,8 +88,7 @@ impl<S: Shards> Catalog<S> {
         }
     }
 
-    /// Reserves capacity for new queues and rejects the declarations that exceed a
-    /// limit.
+    /// Reserves capacity for new queues and rejects the declarations that exceed a limit.
     fn reserve(&mut self, batch: Vec<CatalogRequest>) -> Vec<Accepted> {
         let shards = &mut self.queue.shards;
         let mut accepted = Vec::with_capacity(batch.len());

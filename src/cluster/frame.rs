@@ -115,36 +115,19 @@ impl Frame {
     pub(super) fn encode_head(&self, out: &mut BytesMut) {
         length_prefixed(out, self.body().len(), |out| match self {
             Frame::Request { id, request } => {
-                out.put_u8(REQUEST);
-                out.put_u64(*id);
+                put_id(out, REQUEST, *id);
                 out.put_u32(request.waited_ms);
                 out.put_u32(request.connection);
             }
             Frame::Response { id, response } => {
-                out.put_u8(RESPONSE);
-                out.put_u64(*id);
+                put_id(out, RESPONSE, *id);
                 out.put_u128(response.lease_id.unwrap_or_default().as_u128());
             }
-            Frame::Rejected { id } => {
-                out.put_u8(REJECTED);
-                out.put_u64(*id);
-            }
-            Frame::Credit { id } => {
-                out.put_u8(CREDIT);
-                out.put_u64(*id);
-            }
-            Frame::Cancel { id } => {
-                out.put_u8(CANCEL);
-                out.put_u64(*id);
-            }
-            Frame::HalfClose { id } => {
-                out.put_u8(HALF_CLOSE);
-                out.put_u64(*id);
-            }
-            Frame::Announce { id } => {
-                out.put_u8(ANNOUNCE);
-                out.put_u64(*id);
-            }
+            Frame::Rejected { id } => put_id(out, REJECTED, *id),
+            Frame::Credit { id } => put_id(out, CREDIT, *id),
+            Frame::Cancel { id } => put_id(out, CANCEL, *id),
+            Frame::HalfClose { id } => put_id(out, HALF_CLOSE, *id),
+            Frame::Announce { id } => put_id(out, ANNOUNCE, *id),
             Frame::Release { lease_id } => {
                 out.put_u8(RELEASE);
                 out.put_u128(lease_id.as_u128());
@@ -204,6 +187,11 @@ impl Frame {
             _ => return Err(protocol_error()),
         })
     }
+}
+
+fn put_id(out: &mut BytesMut, tag: u8, id: u64) {
+    out.put_u8(tag);
+    out.put_u64(id);
 }
 
 pub(super) fn protocol_error() -> io::Error {

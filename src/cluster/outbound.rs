@@ -140,7 +140,7 @@ impl Outbound {
 
     /// Whether to cancel a long poll that is overdue. While the peer is responsive, that requires that
     /// the cancellation loses nothing and wastes no transfer.
-    pub(super) fn should_give_up(&self, id: u64, is_safe_to_cancel: bool, now: MonoTime) -> bool {
+    pub(super) fn should_cancel(&self, id: u64, is_safe_to_cancel: bool, now: MonoTime) -> bool {
         let expects_messages =
             self.announced.borrow().contains(&id) || now < self.may_overrun_until.get();
         let is_sent = |request_id: &RequestId| !self.link.is_sending(request_id.connection);

@@ -466,7 +466,7 @@ impl Peers {
             deadline.after_ms(OVERDUE_GRACE_MS) < now
                 && request
                     .link
-                    .should_give_up(id, request.is_safe_to_cancel, now)
+                    .should_cancel(id, request.is_safe_to_cancel, now)
         };
         let overdue = Vec::from_iter(
             self.deadlines

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
 
@@ -13,8 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::handshake::{Handshake, Secret};
 use crate::http::Head;
-use crate::runtime;
-use crate::runtime::{Notifier, WakeReceiver};
+use crate::runtime::{self, Notifier, WakeReceiver};
 use crate::types::{LogGroup, LogGroups, MemberNumber, MonoTime, Placement};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

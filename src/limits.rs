@@ -289,16 +289,7 @@ pub const ENGINE_FLUSH_MS: u64 = 1;
 /// How long startup waits for PostgreSQL before serving without it.
 pub const START_WAIT_MS: u64 = 5_000;
 
-const _: () = assert!(WINDOW_COUNT_MAX as usize <= BATCH_ITEMS_MAX);
-const _: () = assert!(WINDOW_MS_MAX <= POP_WAIT_MS_MAX);
-const _: () = assert!(DURABLE_WAIT_MS_MAX <= POP_WAIT_MS_MAX);
-const _: () = assert!(AUTOPILOT_PARTITIONS <= POP_PARTITIONS_MAX);
-const _: () = assert!(MIN_POP_WAIT_MS_MAX as u64 <= DURABLE_WAIT_MS_MAX);
-const _: () = assert!(DRAIN_PARTIAL_MS + LINGER_MS < SHUTDOWN_MS_MAX);
-const _: () = assert!(DRAIN_WRITE_MS + DRAIN_PARTIAL_MS + LINGER_MS < SHUTDOWN_MS_MAX);
-const _: () = assert!(QUEUE_CURSORS_MAX <= CURSORS_MAX && QUEUES_MAX <= CURSORS_MAX);
-const _: () = assert!(PARTITIONS_MAX <= QUEUE_CURSORS_MAX && GROUPS_MAX <= QUEUE_CURSORS_MAX);
-const _: () = assert!(CORES_MAX as u32 <= u64::BITS);
+// KV, locks, timers and streams
 
 /// Size of a KV key or a timer key.
 pub const KEY_BYTES_MAX: usize = 512;
@@ -318,3 +309,13 @@ pub const LOCK_SLOTS_MAX: usize = 1_024;
 pub const TIMER_PAYLOAD_BYTES_MAX: usize = 1 << 20;
 /// The longest delay of a timer.
 pub const TIMER_HORIZON_DAYS: u32 = 90;
+
+const _: () = assert!(WINDOW_COUNT_MAX as usize <= BATCH_ITEMS_MAX);
+const _: () = assert!(WINDOW_MS_MAX <= POP_WAIT_MS_MAX);
+const _: () = assert!(DURABLE_WAIT_MS_MAX <= POP_WAIT_MS_MAX);
+const _: () = assert!(AUTOPILOT_PARTITIONS <= POP_PARTITIONS_MAX);
+const _: () = assert!(MIN_POP_WAIT_MS_MAX as u64 <= DURABLE_WAIT_MS_MAX);
+const _: () = assert!(DRAIN_WRITE_MS + DRAIN_PARTIAL_MS + LINGER_MS < SHUTDOWN_MS_MAX);
+const _: () = assert!(QUEUE_CURSORS_MAX <= CURSORS_MAX && QUEUES_MAX <= CURSORS_MAX);
+const _: () = assert!(PARTITIONS_MAX <= QUEUE_CURSORS_MAX && GROUPS_MAX <= QUEUE_CURSORS_MAX);
+const _: () = assert!(CORES_MAX as u32 <= u64::BITS);

@@ -352,16 +352,9 @@ mod tests {
 
     use super::*;
 
-    const STYLE: ResponseStyle = ResponseStyle {
-        http_1_0: false,
-        keep_alive: true,
-        head_only: false,
-        cors: false,
-    };
-
     fn response(err: &RequestError) -> (String, Value) {
         let mut out = BytesMut::new();
-        ApiError::from(err.clone()).write(STYLE, &mut out);
+        ApiError::from(err.clone()).write(ResponseStyle::CLOSING, &mut out);
         split(&out)
     }
 
@@ -486,7 +479,7 @@ mod tests {
     #[test]
     fn routing_and_http_errors() {
         let mut out = BytesMut::new();
-        ApiError::from(&ParseError::BODY_TOO_LARGE).write(STYLE, &mut out);
+        ApiError::from(&ParseError::BODY_TOO_LARGE).write(ResponseStyle::CLOSING, &mut out);
         let (head, body) = split(&out);
         assert!(head.starts_with("HTTP/1.1 413 "));
         assert_eq!(body["code"], ParseError::BODY_TOO_LARGE.code);
@@ -505,7 +498,7 @@ mod tests {
             (ErrorKind::BadRequest, 400, "bad_request"),
         ] {
             out.clear();
-            ApiError::new(kind, "x").write(STYLE, &mut out);
+            ApiError::new(kind, "x").write(ResponseStyle::CLOSING, &mut out);
             let (head, body) = split(&out);
             assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{head}");
             assert_eq!(head.contains("\r\nallow: GET"), status == 405, "{head}");

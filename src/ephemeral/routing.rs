@@ -39,12 +39,8 @@ pub fn route(tenant: TenantId, command: &Command<'_>, shards: u16) -> ShardTarge
 /// Returns the queue name if `command` fans out to every shard that uses the queue.
 pub fn whole_queue<'a>(command: &'a Command<'_>) -> Option<&'a str> {
     match command {
-        Command::Configure(configure) => Some(configure.queue.as_str()),
-        Command::Reset(queue)
-        | Command::Delete(queue)
-        | Command::DeleteGroup { queue, .. }
-        | Command::Depth { queue, .. } => Some(queue.as_str()),
-        Command::Push(_) | Command::Pop(_) | Command::Ack(_) | Command::Queues(_) => None,
+        Command::Push(_) | Command::Pop(_) | Command::Ack(_) => None,
+        _ => command.queue(),
     }
 }
 
@@ -82,29 +78,18 @@ pub fn owner(tenant: TenantId, queue: &str, partition: &str, shards: u16) -> u16
     if shards == 1 {
         return 0;
     }
-    let mut hash = Fnv::default();
-    hash.write(&tenant.as_u128().to_le_bytes());
-    hash.write(&(queue.len() as u64).to_le_bytes());
-    hash.write(queue.as_bytes());
-    hash.write(partition.as_bytes());
-    let mixed = (hash.0 ^ (hash.0 >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mut hash = fnv(0xcbf2_9ce4_8422_2325, &tenant.as_u128().to_le_bytes());
+    hash = fnv(hash, &(queue.len() as u64).to_le_bytes());
+    hash = fnv(hash, queue.as_bytes());
+    hash = fnv(hash, partition.as_bytes());
+    let mixed = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     ((u128::from(mixed) * u128::from(shards)) >> 64) as u16
 }
 
-struct Fnv(u64);
-
-impl Default for Fnv {
-    fn default() -> Fnv {
-        Fnv(0xcbf2_9ce4_8422_2325)
-    }
-}
-
-impl Fnv {
-    fn write(&mut self, bytes: &[u8]) {
-        for &byte in bytes {
-            self.0 = (self.0 ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-        }
-    }
+fn fnv(hash: u64, bytes: &[u8]) -> u64 {
+    bytes.iter().fold(hash, |hash, &byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    })
 }
 
 #[cfg(test)]

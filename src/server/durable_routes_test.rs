@@ -36,22 +36,22 @@ fn rejected(line: &str, body: &str, rules: &Rules<'_>) -> (u16, String, Value) {
 
 #[test]
 fn routes_decode_to_commands() {
-    let push = "{\"items\":[{\"queue\":\"q\"}]}";
-    let ack = "{\"transactionId\":\"t\",\"partitionId\":\"1\"}";
-    let acks = "{\"acknowledgments\":[]}";
-    let transaction = "{\"operations\":[{\"type\":\"push\",\"queue\":\"q\"}]}";
+    let push = r#"{"items":[{"queue":"q"}]}"#;
+    let ack = r#"{"transactionId":"t","partitionId":"1"}"#;
+    let acks = r#"{"acknowledgments":[]}"#;
+    let transaction = r#"{"operations":[{"type":"push","queue":"q"}]}"#;
     for (line, body, expected) in [
         (
             "POST /api/v1/configure",
-            "{\"queue\":\"q\"}",
-            "Configure(Configure { queue: \"q\"",
+            r#"{"queue":"q"}"#,
+            r#"Configure(Configure { queue: "q""#,
         ),
         (
             "DELETE /api/v1/resources/queues/a%2Fb",
             "",
-            "Admin(DeleteQueue { queue: \"a/b\" }",
+            r#"Admin(DeleteQueue { queue: "a/b" }"#,
         ),
-        ("POST /api/v1/push", push, "Push([PushItem { queue: \"q\""),
+        ("POST /api/v1/push", push, r#"Push([PushItem { queue: "q""#),
         (
             "GET /api/v1/pop?task=t",
             "",
@@ -60,19 +60,19 @@ fn routes_decode_to_commands() {
         (
             "GET /api/v1/pop/queue/a%20b",
             "",
-            "Pop(Pop { target: Queue(\"a b\")",
+            r#"Pop(Pop { target: Queue("a b")"#,
         ),
         (
             "GET /api/v1/pop/queue/a/partition/p%2Fq?batch=1",
             "",
-            "Pop(Pop { target: Partition { queue: \"a\", partition: \"p/q\" }",
+            r#"Pop(Pop { target: Partition { queue: "a", partition: "p/q" }"#,
         ),
         ("POST /api/v1/ack", ack, "Ack([Ack { partition_id: Some(1)"),
         ("POST /api/v1/ack/batch", acks, "Ack([])"),
         (
             "POST /api/v1/lease/l%201/extend",
             "",
-            "Extend(Extend { lease_id: \"l 1\"",
+            r#"Extend(Extend { lease_id: "l 1""#,
         ),
         (
             "POST /api/v1/transaction",
@@ -135,7 +135,7 @@ fn rejects_binary_push() {
         }
     }
     let line = "POST /api/v1/push HTTP/1.1\r\ncontent-type: text/plain\r\nx:";
-    assert!(call(line, "{\"items\":[]}", &RULES).is_ok());
+    assert!(call(line, r#"{"items":[]}"#, &RULES).is_ok());
 }
 
 #[test]

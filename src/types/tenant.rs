@@ -9,8 +9,8 @@ use uuid::Uuid;
 pub struct TenantId(u128);
 
 impl TenantId {
-    pub fn as_uuid(self) -> uuid::Uuid {
-        uuid::Uuid::from_u128(self.as_u128())
+    pub fn as_uuid(self) -> Uuid {
+        Uuid::from_u128(self.0)
     }
 
     /// The tenant of every request when tenancy is disabled.
@@ -34,6 +34,6 @@ impl TenantId {
 
 impl fmt::Display for TenantId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Uuid::from_u128(self.0).fmt(formatter)
+        self.as_uuid().fmt(formatter)
     }
 }

@@ -229,11 +229,7 @@ fn unknown_option(object: &str, key: &str) -> RequestError {
     } else {
         ("unknown_option", "is not an option")
     };
-    RequestError::BadRequest {
-        text: format!("{object}.{key} {rule}"),
-        reason: Some(reason),
-        field: Some(format!("{object}.{key}")),
-    }
+    FieldError::new(reason, key, rule).within(object).into()
 }
 
 pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Configure an ephemeral queue")
@@ -253,16 +249,16 @@ mod tests {
     }
 
     fn options(text: &str) -> Result<QueueOptions, RequestError> {
-        let body = format!("{{\"queue\":\"q\",\"options\":{text}}}");
+        let body = format!(r#"{{"queue":"q","options":{text}}}"#);
         configure(&body).map(|configure| configure.options)
     }
 
     #[test]
     fn options_have_defaults() {
         for body in [
-            "{\"queue\":\"q\"}",
-            "{\"queue\":\"q\",\"options\": null }",
-            "{\"queue\":\"q\",\"options\":{}}",
+            r#"{"queue":"q"}"#,
+            r#"{"queue":"q","options": null }"#,
+            r#"{"queue":"q","options":{}}"#,
         ] {
             let configure = configure(body).unwrap();
             assert_eq!(configure.options, QueueOptions::default());
@@ -275,7 +271,7 @@ mod tests {
         let sent = "{ \"maxLength\":7, \"maxBytes\":99999999999999999999999, \
                 \"policy\":\"drop\\u004fldest\",\"ttlSeconds\":300,\"leaseSeconds\":2,\
                 \"retryLimit\":0,\"windowBuffer\":{\"count\":5} }";
-        let body = format!("{{\"options\": {sent} ,\"queue\":\"q\"}}");
+        let body = format!(r#"{{"options": {sent} ,"queue":"q"}}"#);
         let configure = configure(&body).unwrap();
         assert_eq!(configure.options_as_sent, sent);
         assert_eq!(
@@ -318,67 +314,67 @@ mod tests {
             other => panic!("{other:?}"),
         };
         let unknown = |field: &str| ("unknown_option", field.to_owned());
-        assert_eq!(named("{\"ttlSecond\":1}"), unknown("options.ttlSecond"));
-        assert_eq!(named("{\"ttl\":1}"), unknown("options.ttl"));
-        assert_eq!(named("{\"MaxBytes\":1}"), unknown("options.MaxBytes"));
+        assert_eq!(named(r#"{"ttlSecond":1}"#), unknown("options.ttlSecond"));
+        assert_eq!(named(r#"{"ttl":1}"#), unknown("options.ttl"));
+        assert_eq!(named(r#"{"MaxBytes":1}"#), unknown("options.MaxBytes"));
         assert_eq!(
-            named("{\"windowBuffer\":{\"ms\":1,\"size\":{\"a\":1}}}"),
+            named(r#"{"windowBuffer":{"ms":1,"size":{"a":1}}}"#),
             unknown("options.windowBuffer.size")
         );
         for key in ["onExpired", "expiredQueue"] {
-            let (reason, field) = named(&format!("{{\"{key}\":\"dlq\"}}"));
+            let (reason, field) = named(&format!(r#"{{"{key}":"dlq"}}"#));
             assert_eq!(reason, "option_not_on_class");
             assert_eq!(field, format!("options.{key}"));
         }
-        let (_, field) = named(&format!("{{\"{}\":1}}", "k".repeat(10_000)));
+        let (_, field) = named(&format!(r#"{{"{}":1}}"#, "k".repeat(10_000)));
         assert!(field.len() < 100);
     }
 
     #[test]
     fn malformed_options() {
         for key in ["maxBytes", "maxLength", "leaseSeconds", "retryLimit"] {
-            for value in ["-1", "1.5", "5.0", "1e3", "\"5\"", "true", "[]", "{}"] {
-                let err = options(&format!("{{\"{key}\":{value}}}")).unwrap_err();
+            for value in ["-1", "1.5", "5.0", "1e3", r#""5""#, "true", "[]", "{}"] {
+                let err = options(&format!(r#"{{"{key}":{value}}}"#)).unwrap_err();
                 let text = bad_request_text(err);
                 assert!(text.contains(&format!("options.{key} must be")), "{text}");
             }
         }
-        for value in ["null", "\"REJECT\"", "\"\"", "1", "true"] {
-            let err = options(&format!("{{\"policy\":{value}}}")).unwrap_err();
+        for value in ["null", r#""REJECT""#, r#""""#, "1", "true"] {
+            let err = options(&format!(r#"{{"policy":{value}}}"#)).unwrap_err();
             assert!(bad_request_text(err).contains("options.policy must be"));
         }
         for (text, part) in [
             ("[]", "options is not valid"),
-            ("\"x\"", "options is not valid"),
+            (r#""x""#, "options is not valid"),
             (
-                "{\"policy\":\"reject\",\"policy\":\"reject\"}",
+                r#"{"policy":"reject","policy":"reject"}"#,
                 "duplicate field `policy`",
             ),
-            ("{\"windowBuffer\":5}", "options.windowBuffer is not valid"),
+            (r#"{"windowBuffer":5}"#, "options.windowBuffer is not valid"),
             (
-                "{\"windowBuffer\":[1,2]}",
+                r#"{"windowBuffer":[1,2]}"#,
                 "options.windowBuffer is not valid",
             ),
             (
-                "{\"windowBuffer\":{\"ms\":-1}}",
+                r#"{"windowBuffer":{"ms":-1}}"#,
                 "options.windowBuffer.ms must be",
             ),
             (
-                "{\"windowBuffer\":{\"ms\":1,\"ms\":1}}",
+                r#"{"windowBuffer":{"ms":1,"ms":1}}"#,
                 "duplicate field `ms`",
             ),
         ] {
             let text = bad_request_text(options(text).unwrap_err());
             assert!(text.contains(part), "{text}");
         }
-        let err = configure("{\"options\":{}}").unwrap_err();
+        let err = configure(r#"{"options":{}}"#).unwrap_err();
         assert_eq!(bad_request_text(err), "queue is required");
     }
 
     #[test]
     fn ttl_errors_have_reason() {
         for (value, expected) in [
-            ("\"60\"", "ttl_not_integer"),
+            (r#""60""#, "ttl_not_integer"),
             ("5.0", "ttl_not_integer"),
             ("1e3", "ttl_not_integer"),
             ("-1.5", "ttl_not_integer"),
@@ -388,7 +384,7 @@ mod tests {
             ("315360001", "ttl_too_large"),
             ("99999999999999999999999999999999", "ttl_too_large"),
         ] {
-            match options(&format!("{{\"ttlSeconds\":{value}}}")).unwrap_err() {
+            match options(&format!(r#"{{"ttlSeconds":{value}}}"#)).unwrap_err() {
                 RequestError::BadRequest { reason, field, .. } => {
                     assert_eq!(reason, Some(expected), "{value}");
                     assert_eq!(field.as_deref(), Some("options.ttlSeconds"));
@@ -396,7 +392,7 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         }
-        let longest = options("{\"ttlSeconds\":315360000}").unwrap();
+        let longest = options(r#"{"ttlSeconds":315360000}"#).unwrap();
         assert_eq!(longest.ttl_ms, Some(limits::TTL_MS_MAX));
     }
 }

@@ -318,32 +318,32 @@ mod tests {
     #[test]
     fn clamps_and_validates_pop_parameters() {
         let pop = |text: &str| {
-            let body = format!("{{\"pop\":{{\"queue\":\"q\",{text}}}}}");
+            let body = format!(r#"{{"pop":{{"queue":"q",{text}}}}}"#);
             let exchange = decode(BodyBytes::borrowed(body.as_bytes()), 30_000);
             let pop = exchange.map(|exchange| exchange.pop.unwrap());
             pop.map(|pop| (pop.batch, pop.wait_ms))
                 .map_err(bad_request_text)
         };
-        assert_eq!(pop("\"batch\":0,\"wait\":true"), Ok((1, Some(30_000))));
-        assert_eq!(pop("\"batch\":-7,\"timeout\":9"), Ok((1, None)));
-        assert_eq!(pop("\"batch\":1e3"), Ok((1_000, None)));
-        assert_eq!(pop("\"batch\":-0"), Ok((1, None)));
-        assert_eq!(pop("\"batch\":1e99"), Ok((10_000, None)));
+        assert_eq!(pop(r#""batch":0,"wait":true"#), Ok((1, Some(30_000))));
+        assert_eq!(pop(r#""batch":-7,"timeout":9"#), Ok((1, None)));
+        assert_eq!(pop(r#""batch":1e3"#), Ok((1_000, None)));
+        assert_eq!(pop(r#""batch":-0"#), Ok((1, None)));
+        assert_eq!(pop(r#""batch":1e99"#), Ok((10_000, None)));
         assert_eq!(
-            pop("\"batch\":3.0,\"wait\":true,\"timeout\":300.0"),
+            pop(r#""batch":3.0,"wait":true,"timeout":300.0"#),
             Ok((3, Some(300)))
         );
         assert_eq!(
-            pop("\"wait\":true,\"timeout\":99999999999999999999999"),
+            pop(r#""wait":true,"timeout":99999999999999999999999"#),
             Ok((1, Some(300_000)))
         );
         for (text, part) in [
-            ("\"batch\":1.5", "pop.batch must be an integer"),
-            ("\"batch\":\"1\"", "pop.batch must be an integer"),
-            ("\"wait\":1", "pop.wait must be true or false"),
-            ("\"autoAck\":\"true\"", "pop.autoAck must be true or false"),
-            ("\"group\":7", "a string as group"),
-            ("\"batch\":1,\"batch\":1", "duplicate key"),
+            (r#""batch":1.5"#, "pop.batch must be an integer"),
+            (r#""batch":"1""#, "pop.batch must be an integer"),
+            (r#""wait":1"#, "pop.wait must be true or false"),
+            (r#""autoAck":"true""#, "pop.autoAck must be true or false"),
+            (r#""group":7"#, "a string as group"),
+            (r#""batch":1,"batch":1"#, "duplicate key"),
         ] {
             let err = pop(text).unwrap_err();
             assert!(err.contains(part), "{text}: {err}");
@@ -354,27 +354,24 @@ mod tests {
     fn errors_name_the_sub_request() {
         for (body, part) in [
             ("{}", "1 to 1000 sub-requests"),
-            ("{\"acks\":[],\"pushes\":[]}", "not 0"),
+            (r#"{"acks":[],"pushes":[]}"#, "not 0"),
             ("[]", "an object as the body of an exchange"),
-            ("{\"acks\":{}}", "an array as acks"),
-            ("{\"pop\":[]}", "an object as pop"),
-            ("{\"pop\":null}", "an object as pop"),
-            ("{\"pop\":{}}", "pop.queue is required"),
+            (r#"{"acks":{}}"#, "an array as acks"),
+            (r#"{"pop":[]}"#, "an object as pop"),
+            (r#"{"pop":null}"#, "an object as pop"),
+            (r#"{"pop":{}}"#, "pop.queue is required"),
             (
-                "{\"pushes\":[{\"queue\":\"q\",\"messages\":[]},{\"queue\":\"\",\"messages\":[]}]}",
+                r#"{"pushes":[{"queue":"q","messages":[]},{"queue":"","messages":[]}]}"#,
                 "pushes[1]: queue must not be empty",
             ),
-            (
-                "{\"acks\":[{\"queue\":\"q\"}]}",
-                "acks[0]: acks is required",
-            ),
+            (r#"{"acks":[{"queue":"q"}]}"#, "acks[0]: acks is required"),
         ] {
             let text = bad_request_text(exchange(body).unwrap_err());
             assert!(text.contains(part), "{body}: {text}");
         }
-        let pushes = ["{\"queue\":\"q\",\"messages\":[]}"; 1_000].join(",");
-        assert!(exchange(&format!("{{\"pushes\":[{pushes}]}}")).is_ok());
-        let more = format!("{{\"pushes\":[{pushes}],\"pop\":{{\"queue\":\"q\"}}}}");
+        let pushes = [r#"{"queue":"q","messages":[]}"#; 1_000].join(",");
+        assert!(exchange(&format!(r#"{{"pushes":[{pushes}]}}"#)).is_ok());
+        let more = format!(r#"{{"pushes":[{pushes}],"pop":{{"queue":"q"}}}}"#);
         assert!(bad_request_text(exchange(&more).unwrap_err()).contains("not 1001"));
     }
 
@@ -382,12 +379,12 @@ mod tests {
     fn limits_total_items() {
         let part = |key: &str, item: &str, count: usize| {
             let items = vec![item; count].join(",");
-            format!("{{\"queue\":\"q\",\"{key}\":[{items}]}}")
+            format!(r#"{{"queue":"q","{key}":[{items}]}}"#)
         };
         let body = |messages: usize| {
-            let acks = part("acks", "{\"id\":\"i\"}", 6_000);
-            let pushes = part("messages", "{\"payload\":1}", messages);
-            format!("{{\"acks\":[{acks}],\"pushes\":[{pushes}]}}")
+            let acks = part("acks", r#"{"id":"i"}"#, 6_000);
+            let pushes = part("messages", r#"{"payload":1}"#, messages);
+            format!(r#"{{"acks":[{acks}],"pushes":[{pushes}]}}"#)
         };
         assert!(exchange(&body(4_000)).is_ok());
         let text = bad_request_text(exchange(&body(4_001)).unwrap_err());

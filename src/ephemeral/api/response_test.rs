@@ -16,10 +16,8 @@ use crate::ephemeral::types::{
 use crate::types::{MonoTime, TenantId};
 
 const STYLE: ResponseStyle = ResponseStyle {
-    http_1_0: false,
     keep_alive: true,
-    head_only: false,
-    cors: false,
+    ..ResponseStyle::CLOSING
 };
 
 const OPTIONS: EffectiveOptions = EffectiveOptions {
@@ -84,7 +82,7 @@ fn pushed() {
     let (status, body) = response(None, &Reply::Pushed(Pushed::without_ttl(2)));
     assert_eq!(
         (status, body.as_str()),
-        (201, "{\"pushed\":2,\"expiresAt\":null}")
+        (201, r#"{"pushed":2,"expiresAt":null}"#)
     );
 }
 
@@ -113,9 +111,9 @@ fn popped() {
     };
     let mut out = BytesMut::new();
     pop::write_body(&popped, &mut out);
-    assert!(out.ends_with(b"{\"queue\":\"presence\",\"messages\":[]}"));
+    assert!(out.ends_with(br#"{"queue":"presence","messages":[]}"#));
     popped.messages = vec![
-        delivered("room-7", "{ \"n\" : 1.0, \"n\":1e400}"),
+        delivered("room-7", r#"{ "n" : 1.0, "n":1e400}"#),
         delivered("a\"b:\\c", "null"),
     ];
     let (status, body) = response(None, &Reply::Popped(popped));
@@ -123,7 +121,7 @@ fn popped() {
     let created_at = json!(crate::api::timestamp::Timestamp(
         MonoTime::ZERO.to_unix_us()
     ));
-    let times = format!(",\"createdAt\":{created_at},\"expiresAt\":null");
+    let times = format!(r#","createdAt":{created_at},"expiresAt":null"#);
     assert_eq!(body.matches(&times).count(), 2);
     assert_eq!(
         body.replace(&times, ""),
@@ -158,7 +156,7 @@ fn ack_results_echo_ids() {
          {\"id\":\"x\",\"outcome\":\"stale\"}]}"
     );
     let (_, body) = response(Some(&ack_command(&[])), &Reply::Acked(Vec::new()));
-    assert_eq!(body, "{\"results\":[]}");
+    assert_eq!(body, r#"{"results":[]}"#);
 }
 
 #[test]
@@ -181,9 +179,9 @@ fn mismatched_command_panics() {
 #[test]
 fn configure_reports_sent_and_effective_options() {
     let configure = Command::Configure(Configure {
-        queue: name("a\"b"),
+        queue: name(r#"a"b"#),
         options: QueueOptions::default(),
-        options_as_sent: "{ \"maxLength\":1000 }".into(),
+        options_as_sent: r#"{ "maxLength":1000 }"#.into(),
         stored: false,
     });
     let command = Some(&configure);
@@ -234,7 +232,7 @@ fn reset_and_deleted() {
         &Reply::Reset { dropped: 4 },
     );
     assert_eq!(status, 200);
-    assert_eq!(body, "{\"queue\":\"presence\",\"dropped\":4}");
+    assert_eq!(body, r#"{"queue":"presence","dropped":4}"#);
     let reply = Reply::Deleted {
         deleted: true,
         declared: false,
@@ -243,7 +241,7 @@ fn reset_and_deleted() {
     assert_eq!(status, 200);
     assert_eq!(
         body,
-        "{\"queue\":\"reply/42\",\"deleted\":true,\"declared\":false}"
+        r#"{"queue":"reply/42","deleted":true,"declared":false}"#
     );
 }
 
@@ -296,10 +294,10 @@ fn depth() {
     );
     let command = Command::Depth {
         queue: name("q"),
-        group: GroupName::new("w\"1").ok(),
+        group: GroupName::new(r#"w"1"#).ok(),
     };
     let body: Value = serde_json::from_str(&response(Some(&command), &reply).1).unwrap();
-    assert_eq!(body["group"], "w\"1");
+    assert_eq!(body["group"], r#"w"1"#);
 }
 
 const ROW: &str = "{\"queue\":\"a\",\"tier\":\"declared\",\"depth\":1,\"bytes\":2,\
@@ -312,9 +310,7 @@ const ROW: &str = "{\"queue\":\"a\",\"tier\":\"declared\",\"depth\":1,\"bytes\":
 fn listing_body(pages: &[&[QueueRow]], broker_bytes: u64, next_after: Option<&str>) -> String {
     let style = ResponseStyle {
         http_1_0: true,
-        keep_alive: false,
-        head_only: false,
-        cors: false,
+        ..ResponseStyle::CLOSING
     };
     let mut out = BytesMut::new();
     let mut writer = ListWriter::begin(style, &mut out);
@@ -335,10 +331,10 @@ fn listing_is_independent_of_paging() {
         whole
     );
     assert!(
-        whole.starts_with(&format!("{{\"queues\":[{ROW},")),
+        whole.starts_with(&format!(r#"{{"queues":[{ROW},"#)),
         "{whole}"
     );
-    let end = "],\"count\":3,\"cellBytes\":99,\"truncated\":true,\"nextAfter\":\"c\"}";
+    let end = r#"],"count":3,"cellBytes":99,"truncated":true,"nextAfter":"c"}"#;
     assert!(whole.ends_with(end), "{whole}");
 }
 
@@ -352,8 +348,8 @@ fn empty_listing_is_chunked() {
     assert!(head.contains("transfer-encoding: chunked"));
     assert!(body.ends_with("\r\n0\r\n\r\n"), "{body}");
     let parts: Vec<&str> = body.split("\r\n").collect();
-    assert_eq!(parts[1], "{\"queues\":[");
-    assert_eq!(parts[3], "],\"count\":0,\"cellBytes\":0}");
+    assert_eq!(parts[1], r#"{"queues":["#);
+    assert_eq!(parts[3], r#"],"count":0,"cellBytes":0}"#);
 }
 
 #[test]

@@ -17,6 +17,15 @@ pub enum Access {
 }
 
 impl Access {
+    /// In the order of the variants, which is part of the peer protocol.
+    pub const ALL: [Access; 5] = [
+        Access::Authenticated,
+        Access::Read,
+        Access::Write,
+        Access::ReadWrite,
+        Access::Admin,
+    ];
+
     /// Returns the lowest level that includes both.
     pub fn join(self, other: Access) -> Access {
         match (self, other) {
@@ -45,13 +54,7 @@ impl Access {
 
     /// Parses a role name. Unknown roles grant only [`Access::Authenticated`].
     pub fn from_role(role: &str) -> Access {
-        let known = [
-            Access::Read,
-            Access::Write,
-            Access::ReadWrite,
-            Access::Admin,
-        ];
-        let named = known.into_iter().find(|level| level.name() == role);
+        let named = Access::ALL.into_iter().find(|level| level.name() == role);
         named.unwrap_or(Access::Authenticated)
     }
 }
@@ -61,8 +64,6 @@ mod tests {
     use super::Access::{Admin, Authenticated, Read, ReadWrite, Write};
     use super::*;
 
-    const LEVELS: [Access; 5] = [Authenticated, Read, Write, ReadWrite, Admin];
-
     #[test]
     fn level_inclusion() {
         for (level, included) in [
@@ -70,9 +71,9 @@ mod tests {
             (Read, vec![Authenticated, Read]),
             (Write, vec![Authenticated, Write]),
             (ReadWrite, vec![Authenticated, Read, Write, ReadWrite]),
-            (Admin, LEVELS.to_vec()),
+            (Admin, Access::ALL.to_vec()),
         ] {
-            for needed in LEVELS {
+            for needed in Access::ALL {
                 let includes = level.includes(needed);
                 assert_eq!(includes, included.contains(&needed), "{level:?} {needed:?}");
             }
@@ -81,12 +82,12 @@ mod tests {
 
     #[test]
     fn join_is_least_upper_bound() {
-        for one in LEVELS {
-            for other in LEVELS {
+        for one in Access::ALL {
+            for other in Access::ALL {
                 let both = one.join(other);
                 assert_eq!(both, other.join(one));
                 assert!(both.includes(one) && both.includes(other));
-                for level in LEVELS {
+                for level in Access::ALL {
                     let includes = level.includes(one) && level.includes(other);
                     assert_eq!(
                         level.includes(both),
@@ -100,7 +101,7 @@ mod tests {
 
     #[test]
     fn role_names_round_trip() {
-        for level in LEVELS {
+        for level in Access::ALL {
             assert_eq!(Access::from_role(level.name()), level);
         }
         assert_eq!(Access::from_role("Admin"), Authenticated);

@@ -11,7 +11,7 @@ mod token_vectors;
 pub use access::Access;
 pub use keys::{KeyStore, Keys};
 pub use origin::{LinkRisk, OriginError, OriginPolicy};
-pub use token::{AuthError, Authenticator, Principal, TokenSettings, TokenState, TokenVerifier};
+pub use token::{AuthError, Authenticator, Principal, TokenState, TokenVerifier};
 
 use crate::http::Head;
 use crate::types::TenantId;

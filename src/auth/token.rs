@@ -5,50 +5,29 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hashbrown::HashMap;
+use jsonwebtoken::Validation;
 use jsonwebtoken::errors::{Error, ErrorKind};
-use jsonwebtoken::{Algorithm, Validation};
 use serde_json::{Map, Value};
 
 use super::access::Access;
 use super::keys::KeyStore;
 use crate::http::Head;
 use crate::limits;
-use crate::types::TenantId;
+use crate::types::{TenantId, TokenSettings};
 
 /// Capacity of each core's cache of verified tokens.
 const CACHED_TOKENS_MAX: usize = 1_024;
-
-/// JWT validation settings.
-#[derive(Clone, Debug)]
-pub struct TokenSettings {
-    /// The only accepted signature algorithm.
-    pub algorithm: Algorithm,
-    pub keys: Arc<KeyStore>,
-    /// Required `iss` claim.
-    pub issuer: Option<String>,
-    /// Required `aud` claim.
-    pub audience: Option<String>,
-    /// Leeway applied to `exp` and `nbf`.
-    pub clock_skew: Duration,
-    /// Exact paths exempt from authentication, in addition to the public routes.
-    pub skip_paths: Vec<String>,
-    /// Names of the claims that contain roles.
-    pub role_claims: [String; 2],
-    /// Name of the claim that binds a token to a tenant.
-    pub tenant_claim: String,
-    /// Whether only administrators may omit that claim.
-    pub requires_tenant: bool,
-}
 
 /// Verifies signatures and claims. Shared by all cores.
 #[derive(Debug)]
 pub struct TokenVerifier {
     settings: TokenSettings,
+    keys: Arc<KeyStore>,
     validation: Validation,
 }
 
 impl TokenVerifier {
-    pub fn new(settings: TokenSettings) -> TokenVerifier {
+    pub fn new(settings: TokenSettings, keys: Arc<KeyStore>) -> TokenVerifier {
         let mut validation = Validation::new(settings.algorithm);
         // Verified tokens are cached, so expiry is checked per request in `principal_at`.
         validation.validate_exp = false;
@@ -63,6 +42,7 @@ impl TokenVerifier {
         }
         TokenVerifier {
             settings,
+            keys,
             validation,
         }
     }
@@ -72,13 +52,7 @@ impl TokenVerifier {
         if token.len() > limits::TOKEN_BYTES_MAX {
             return Err(AuthError::TooLong);
         }
-        let TokenSettings {
-            keys,
-            role_claims,
-            tenant_claim,
-            ..
-        } = &self.settings;
-        let (keys, header) = (keys.current(), jsonwebtoken::decode_header(token)?);
+        let (keys, header) = (self.keys.current(), jsonwebtoken::decode_header(token)?);
         let key = keys
             .find(header.kid.as_deref())
             .ok_or(AuthError::UnknownKey)?;
@@ -90,13 +64,14 @@ impl TokenVerifier {
             }
             Some(_) => return Err(AuthError::Claim("sub")),
         };
-        let tenant = claims.get(tenant_claim).map(|claim| {
+        let tenant = claims.get(&self.settings.tenant_claim).map(|claim| {
             claim
                 .as_str()
                 .and_then(TenantId::parse)
                 .ok_or(AuthError::InvalidTenant)
         });
-        let roles = role_claims.iter().filter_map(|name| claims.get(name));
+        let role_claims = self.settings.role_claims.iter();
+        let roles = role_claims.filter_map(|name| claims.get(name));
         Ok(VerifiedToken {
             expires_at: time_claim(&claims, "exp")?.ok_or(AuthError::Claim("exp"))?,
             not_before: time_claim(&claims, "nbf")?.unwrap_or_default(),
@@ -324,10 +299,8 @@ impl Authenticator {
     /// Starts a reload of the keys if `token` names an unknown one, as it does after a rotation. The
     /// returned function tells whether the reload has finished.
     pub fn reload_keys_for(&self, token: &[u8]) -> Option<impl Fn() -> bool + use<>> {
-        let (keys, header) = (
-            &self.verifier.settings.keys,
-            jsonwebtoken::decode_header(token).ok()?,
-        );
+        let keys = &self.verifier.keys;
+        let header = jsonwebtoken::decode_header(token).ok()?;
         keys.current()
             .find(header.kid.as_deref())
             .is_none()
@@ -336,10 +309,8 @@ impl Authenticator {
 
     /// Empties the cache first if the keys have changed, because one may have been revoked.
     fn cache(&self) -> RefMut<'_, HashMap<Box<[u8]>, VerifiedToken>> {
-        let (mut cache, version) = (
-            self.verified.borrow_mut(),
-            self.verifier.settings.keys.version(),
-        );
+        let mut cache = self.verified.borrow_mut();
+        let version = self.verifier.keys.version();
         if self.keys_version.replace(version) != version {
             cache.clear();
         }

@@ -1,6 +1,6 @@
 //! Tests of JWT validation and the token cache.
 
-use jsonwebtoken::{AlgorithmFamily, DecodingKey, EncodingKey, Header};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header};
 use serde_json::json;
 
 use super::*;
@@ -10,22 +10,29 @@ use crate::http::{FieldSlots, HeadScan, ParsedHead, parse_head};
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const NOW_S: u64 = 1_800_000_000;
 
-fn verifier(issuer: Option<&str>, audience: Option<&str>) -> TokenVerifier {
-    TokenVerifier::new(TokenSettings {
+fn settings() -> TokenSettings {
+    TokenSettings {
         algorithm: Algorithm::HS256,
-        keys: KeyStore::fixed(DecodingKey::from_secret(SECRET.as_bytes()).expect("a key")),
         tenant_claim: "tenant".to_owned(),
         requires_tenant: false,
-        issuer: issuer.map(str::to_owned),
-        audience: audience.map(str::to_owned),
+        issuer: None,
+        audience: None,
         clock_skew: Duration::from_secs(30),
         skip_paths: vec!["/open".to_owned()],
         role_claims: ["role".to_owned(), "roles".to_owned()],
-    })
+    }
+}
+
+fn secret_key() -> DecodingKey {
+    DecodingKey::from_secret(SECRET.as_bytes()).expect("a key")
+}
+
+fn auth_with(settings: TokenSettings, key: DecodingKey) -> Authenticator {
+    Authenticator::new(Arc::new(TokenVerifier::new(settings, KeyStore::fixed(key))))
 }
 
 fn auth() -> Authenticator {
-    Authenticator::new(Arc::new(verifier(None, None)))
+    auth_with(settings(), secret_key())
 }
 
 fn signed_with(algorithm: Algorithm, secret: &str, claims: &Value) -> String {
@@ -70,7 +77,7 @@ fn error_for(claims: &Value) -> AuthError {
 
 #[test]
 fn roles_are_combined() {
-    for (claims, level) in [
+    for (mut claims, level) in [
         (json!({}), Access::Authenticated),
         (json!({"role": "read-only"}), Access::Read),
         (
@@ -91,7 +98,6 @@ fn roles_are_combined() {
         ),
         (json!({"roles": ["admin"]}), Access::Admin),
     ] {
-        let mut claims = claims;
         claims["exp"] = json!(NOW_S + 60);
         claims["sub"] = json!("me");
         let auth = auth();
@@ -100,7 +106,7 @@ fn roles_are_combined() {
         for _ in 0..2 {
             let caller = check(&auth, &token, level, 0).expect("authorized");
             assert_eq!(
-                (caller.level, caller.subject().map(|subject| &**subject)),
+                (caller.level, caller.subject.as_deref()),
                 (level, Some("me")),
                 "{claims}"
             );
@@ -197,15 +203,8 @@ fn forged_tokens_are_rejected() {
     assert_eq!(err(rest), AuthError::Malformed);
     assert_eq!(err("x"), AuthError::Malformed);
     let reversed: String = signature.chars().rev().collect();
-    assert!(
-        check(
-            &auth,
-            &format!("{rest}.{reversed}"),
-            Access::Authenticated,
-            0
-        )
-        .is_err()
-    );
+    let forged = format!("{rest}.{reversed}");
+    assert!(check(&auth, &forged, Access::Authenticated, 0).is_err());
     assert!(check(&auth, &token, Access::Authenticated, 0).is_ok());
 }
 
@@ -233,14 +232,16 @@ fn invalid_claims_are_rejected() {
     assert_eq!(error_for(&json!([])), AuthError::Malformed);
     let fraction = signed(&json!({"exp": NOW_S as f64 + 0.5, "sub": null}));
     let caller = check(&auth(), &fraction, Access::Authenticated, 0).expect("authorized");
-    assert_eq!(caller.subject().map(|subject| &**subject), None);
+    assert_eq!(caller.subject.as_deref(), None);
 }
 
 #[test]
 fn issuer_and_audience_must_match() {
-    let auth = Authenticator::new(Arc::new(verifier(Some("us"), Some("queen"))));
-    let err = |claims: Value| {
-        let mut claims = claims;
+    let mut settings = settings();
+    settings.issuer = Some("us".to_owned());
+    settings.audience = Some("queen".to_owned());
+    let auth = auth_with(settings, secret_key());
+    let err = |mut claims: Value| {
         claims["exp"] = json!(NOW_S + 60);
         check(&auth, &signed(&claims), Access::Authenticated, 0).err()
     };
@@ -268,10 +269,7 @@ fn token_cache_is_bounded() {
     for number in 0..=CACHED_TOKENS_MAX {
         let token = signed(&json!({"exp": NOW_S + 60, "sub": number.to_string()}));
         let caller = check(&auth, &token, Access::Authenticated, 0).expect("authorized");
-        assert_eq!(
-            caller.subject().map(|subject| &**subject),
-            Some(number.to_string().as_str())
-        );
+        assert_eq!(caller.subject.as_deref(), Some(number.to_string().as_str()));
         assert!(auth.verified.borrow().len() <= CACHED_TOKENS_MAX);
     }
     assert_eq!(auth.verified.borrow().len(), 1);
@@ -298,23 +296,16 @@ fn only_the_configured_algorithm_is_accepted() {
             AlgorithmFamily::Ec => DecodingKey::from_ec_pem(pem),
             _ => DecodingKey::from_ed_pem(pem),
         };
-        let mut verifier = verifier(None, None);
         let key = key.expect("a key");
         assert!(crate::types::is_valid_jwt_key(algorithm, &key));
-        verifier.settings.keys = KeyStore::fixed(key);
-        verifier.settings.algorithm = algorithm;
-        let auth = Authenticator::new(Arc::new(TokenVerifier::new(verifier.settings)));
+        let mut settings = settings();
+        settings.algorithm = algorithm;
+        let auth = auth_with(settings, key);
         for (signed_by, _, token) in TOKENS {
             let check = check(&auth, token, Access::Admin, 0);
             if signed_by == algorithm {
                 let subject = format!("{algorithm:?}");
-                assert_eq!(
-                    check
-                        .expect("authorized")
-                        .subject()
-                        .map(|subject| &**subject),
-                    Some(&*subject)
-                );
+                assert_eq!(check.expect("authorized").subject, Some(subject.into()));
             } else {
                 assert_eq!(check, Err(AuthError::OtherAlgorithm), "{signed_by:?}");
             }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use super::Host;
 use super::parse::Loader;
-use super::secret::{EncryptionKey, Secret};
+use super::secret::EncryptionKey;
 use super::settings::{PostgresArgs, Settings, TenancyArgs};
-use crate::types::{LogGroups, StateLimits};
+use crate::types::{ConnectSettings, LogGroups, StateLimits};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DurableConfig {
@@ -46,23 +46,10 @@ pub enum DatabaseChoice {
         /// Whether the operator asked for this. Otherwise the broker is degraded.
         is_intended: bool,
     },
-    /// An existing PostgreSQL server.
-    Server(ServerSettings),
+    /// An existing PostgreSQL server, from either `DATABASE_URL` or the `PG_*` settings.
+    Server(ConnectSettings),
     /// A PostgreSQL server that the broker starts and manages.
     Embedded,
-}
-
-/// `DATABASE_URL` or the `PG_*` settings. If the URL is set, all other fields are `None`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServerSettings {
-    pub database_url: Option<Secret>,
-    pub host: Option<String>,
-    pub port: Option<String>,
-    pub user: Option<String>,
-    pub password: Option<Secret>,
-    pub database: Option<String>,
-    pub ssl_mode: Option<String>,
-    pub ssl_root_cert: Option<String>,
 }
 
 /// Setting any of these selects an external server.
@@ -128,9 +115,9 @@ impl Loader {
         }
         if let Some(url) = &settings.postgres.database_url {
             self.warn_ignored("DATABASE_URL is set", &pg_settings);
-            return DatabaseChoice::Server(ServerSettings {
-                database_url: Some(url.clone()),
-                ..ServerSettings::default()
+            return DatabaseChoice::Server(ConnectSettings {
+                database_url: Some(url.expose().to_owned()),
+                ..ConnectSettings::default()
             });
         }
         if SERVER_SETTINGS.iter().any(|name| self.is_set(name)) {
@@ -166,7 +153,7 @@ impl Loader {
 }
 
 /// Collects the `PG_*` settings, translating the TLS switches to a libpq `sslmode`.
-fn server_settings(args: &PostgresArgs) -> ServerSettings {
+fn server_settings(args: &PostgresArgs) -> ConnectSettings {
     let mut ssl_root_cert = args.pg_sslrootcert.clone();
     let ssl_mode = match args.pg_sslmode.as_deref() {
         None if args.pg_use_ssl && args.pg_ssl_reject_unauthorized => {
@@ -176,12 +163,15 @@ fn server_settings(args: &PostgresArgs) -> ServerSettings {
         None if args.pg_use_ssl => Some("require"),
         mode => mode,
     };
-    ServerSettings {
+    ConnectSettings {
         database_url: None,
         host: args.pg_host.clone(),
         port: args.pg_port.map(|port| port.to_string()),
         user: args.pg_user.clone(),
-        password: args.pg_password.clone(),
+        password: args
+            .pg_password
+            .as_ref()
+            .map(|secret| secret.expose().to_owned()),
         database: args.pg_database.clone(),
         ssl_mode: ssl_mode.map(str::to_owned),
         ssl_root_cert,
@@ -194,6 +184,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::config::load::tests;
     use crate::config::{Config, ConfigError};
 
     type Environment<'a> = &'a [(&'a str, &'a str)];
@@ -203,16 +194,12 @@ mod tests {
         usable_cpus: &[usize],
         has_postgres: &dyn Fn(Option<&Path>) -> Result<bool, String>,
     ) -> Result<Config, ConfigError> {
-        let variable = |name: &str| {
-            let found = environment.iter().find(|(key, _)| *key == name);
-            found.map(|(_, value)| (*value).into())
-        };
         let host = Host {
-            cgroup: Default::default(),
             usable_cpus,
             has_postgres,
+            ..Host::default()
         };
-        Config::load(["queen"], variable, &host)
+        tests::load_on(&host, &[], environment)
     }
 
     fn load(environment: Environment<'_>, found: bool) -> Config {
@@ -233,7 +220,7 @@ mod tests {
         }
     }
 
-    fn server(config: Config) -> ServerSettings {
+    fn server(config: Config) -> ConnectSettings {
         match config.durable.choice {
             DatabaseChoice::Server(server) => server,
             other => panic!("{other:?}"),
@@ -335,12 +322,12 @@ mod tests {
         let config = load(&parts, true);
         assert!(config.warnings.is_empty());
         let text = |text: &str| Some(text.to_owned());
-        let expected = ServerSettings {
+        let expected = ConnectSettings {
             database_url: None,
             host: text("db"),
             port: text("5433"),
             user: text("queen"),
-            password: Some(Secret::from(" p w ".to_owned())),
+            password: text(" p w "),
             database: text("broker"),
             ssl_mode: text("verify-full"),
             ssl_root_cert: text("/ca.pem"),
@@ -369,9 +356,9 @@ mod tests {
             config.warnings,
             ["DATABASE_URL is set: PG_PASSWORD, PG_SSLMODE are ignored"]
         );
-        let expected = ServerSettings {
-            database_url: Some(Secret::from("postgres://a:hunter2@h/d".to_owned())),
-            ..ServerSettings::default()
+        let expected = ConnectSettings {
+            database_url: Some("postgres://a:hunter2@h/d".to_owned()),
+            ..ConnectSettings::default()
         };
         assert_eq!(server(config), expected);
         let off = [&all[..], &[("QUEEN_DURABLE", "off")]].concat();
@@ -412,16 +399,8 @@ mod tests {
         // Secrets have no flags, and the error does not echo the value.
         for flag in ["--pg-password", "--database-url"] {
             let joined = format!("{flag}=hunter2");
-            for arguments in [vec!["queen", flag, "hunter2"], vec!["queen", &joined]] {
-                let host = Host {
-                    cgroup: Default::default(),
-                    usable_cpus: &[0],
-                    has_postgres: &|_| Ok(false),
-                };
-                let result = Config::load(arguments, |_| None, &host).expect_err("no such flag");
-                let ConfigError::Invalid(found) = result else {
-                    panic!("{result:?}")
-                };
+            for arguments in [vec![flag, "hunter2"], vec![&joined]] {
+                let found = tests::errors(&arguments, &[]);
                 assert!(found[0].contains(flag), "{found:?}");
                 assert!(!found.concat().contains("hunter2"), "{found:?}");
             }

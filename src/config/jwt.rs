@@ -7,7 +7,7 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use super::parse::Loader;
 use super::secret::Secret;
 use super::settings::JwtArgs;
-use crate::types::is_valid_jwt_key;
+use crate::types::{TokenSettings, is_valid_jwt_key};
 
 /// Accepted values of `JWT_ALGORITHM`.
 pub(super) const ALGORITHMS: [&str; 12] = [
@@ -38,22 +38,9 @@ const JWT_SETTINGS: [&str; 13] = [
     "JWT_TRUST_TENANT_HEADER",
 ];
 
-/// Requirements for bearer tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtConfig {
-    pub algorithm: Algorithm,
-    /// Required `iss` claim, if any.
-    pub issuer: Option<String>,
-    /// Required `aud` claim, if any.
-    pub audience: Option<String>,
-    /// Tolerance for `exp` and `nbf`.
-    pub clock_skew: Duration,
-    /// Exact paths that need no token.
-    pub skip_paths: Vec<String>,
-    pub role_claims: [String; 2],
-    pub tenant_claim: String,
-    /// Whether only administrators may omit the tenant claim.
-    pub requires_tenant: bool,
+    pub tokens: TokenSettings,
     keys: JwtKeys<Secret>,
 }
 
@@ -72,7 +59,8 @@ impl JwtConfig {
     pub fn keys(&self) -> JwtKeys<DecodingKey> {
         match self.keys.clone() {
             JwtKeys::Fixed(key) => JwtKeys::Fixed(
-                decoding_key(self.algorithm, &key).expect("the key was validated at startup"),
+                decoding_key(self.tokens.algorithm, &key)
+                    .expect("the key was validated at startup"),
             ),
             JwtKeys::Set { location, refresh } => JwtKeys::Set { location, refresh },
         }
@@ -116,7 +104,7 @@ impl Loader {
                 .parse()
                 .expect("listed in ALGORITHMS"),
         };
-        Some(JwtConfig {
+        let tokens = TokenSettings {
             algorithm,
             issuer: args.jwt_issuer.clone(),
             audience: args.jwt_audience.clone(),
@@ -128,8 +116,9 @@ impl Loader {
             ],
             tenant_claim: args.jwt_tenant_claim.clone(),
             requires_tenant: tenancy && !args.jwt_trust_tenant_header,
-            keys: self.jwt_keys(args, algorithm)?,
-        })
+        };
+        let keys = self.jwt_keys(args, algorithm)?;
+        Some(JwtConfig { tokens, keys })
     }
 
     fn jwt_keys(&mut self, args: &JwtArgs, algorithm: Algorithm) -> Option<JwtKeys<Secret>> {
@@ -248,13 +237,13 @@ mod tests {
     #[test]
     fn reads_all_settings() {
         let on = ("JWT_ENABLED", "on");
-        let config = jwt(&[on, ("JWT_SECRET", " a secret ")]).unwrap();
-        assert_eq!(config.algorithm, Algorithm::HS256);
-        assert!(matches!(&config.keys, JwtKeys::Fixed(key) if key.expose() == " a secret "));
-        assert_eq!(config.clock_skew, Duration::from_secs(30));
-        assert_eq!(config.role_claims, ["role", "roles"]);
+        let JwtConfig { tokens, keys } = jwt(&[on, ("JWT_SECRET", " a secret ")]).unwrap();
+        assert_eq!(tokens.algorithm, Algorithm::HS256);
+        assert!(matches!(&keys, JwtKeys::Fixed(key) if key.expose() == " a secret "));
+        assert_eq!(tokens.clock_skew, Duration::from_secs(30));
+        assert_eq!(tokens.role_claims, ["role", "roles"]);
         assert!(
-            config.skip_paths.is_empty() && config.issuer.is_none() && config.audience.is_none()
+            tokens.skip_paths.is_empty() && tokens.issuer.is_none() && tokens.audience.is_none()
         );
         let one_line = ED_KEY.replace('\n', "\\n");
         for key in [ED_KEY, &one_line] {
@@ -270,13 +259,14 @@ mod tests {
                 ("JWT_ROLES_ARRAY_CLAIM", "rs"),
             ]);
             let config = config.unwrap();
-            assert_eq!(config.algorithm, Algorithm::EdDSA);
             config.keys();
-            assert_eq!(config.issuer.as_deref(), Some("us"));
-            assert_eq!(config.audience.as_deref(), Some("them"));
-            assert_eq!(config.clock_skew, Duration::ZERO);
-            assert_eq!(config.skip_paths, ["/a", "/b"]);
-            assert_eq!(config.role_claims, ["r", "rs"]);
+            let tokens = config.tokens;
+            assert_eq!(tokens.algorithm, Algorithm::EdDSA);
+            assert_eq!(tokens.issuer.as_deref(), Some("us"));
+            assert_eq!(tokens.audience.as_deref(), Some("them"));
+            assert_eq!(tokens.clock_skew, Duration::ZERO);
+            assert_eq!(tokens.skip_paths, ["/a", "/b"]);
+            assert_eq!(tokens.role_claims, ["r", "rs"]);
         }
     }
 

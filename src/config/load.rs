@@ -35,6 +35,17 @@ pub struct Host<'a> {
     pub has_postgres: &'a dyn Fn(Option<&Path>) -> Result<bool, String>,
 }
 
+impl Default for Host<'_> {
+    /// A machine with one CPU and no PostgreSQL.
+    fn default() -> Self {
+        Host {
+            cgroup: CgroupLimits::default(),
+            usable_cpus: &[0],
+            has_postgres: &|_| Ok(false),
+        }
+    }
+}
+
 impl Host<'_> {
     /// The CPU quota, if it is below the number of usable CPUs. Those CPUs are then shared with other
     /// processes, and busy polling would use up the quota.
@@ -77,14 +88,8 @@ impl Config {
 }
 
 impl Default for Config {
-    /// The defaults on a machine with one CPU and no PostgreSQL.
     fn default() -> Config {
-        let host = Host {
-            cgroup: Default::default(),
-            usable_cpus: &[0],
-            has_postgres: &|_| Ok(false),
-        };
-        Config::load(["queen"], |_| None, &host).expect("the defaults are valid")
+        Config::load(["queen"], |_| None, &Host::default()).expect("the defaults are valid")
     }
 }
 
@@ -256,7 +261,8 @@ pub(super) mod tests {
     use super::*;
     use crate::config::parse::setting_names;
 
-    pub(in crate::config) fn load(
+    pub(in crate::config) fn load_on(
+        host: &Host<'_>,
         arguments: &[&str],
         environment: &[(&str, &str)],
     ) -> Result<Config, ConfigError> {
@@ -265,31 +271,29 @@ pub(super) mod tests {
             let found = environment.iter().find(|(key, _)| *key == name);
             found.map(|(_, value)| OsString::from(value))
         };
+        Config::load(arguments, variable, host)
+    }
+
+    pub(in crate::config) fn load(
+        arguments: &[&str],
+        environment: &[(&str, &str)],
+    ) -> Result<Config, ConfigError> {
         let host = Host {
-            cgroup: Default::default(),
             usable_cpus: &[0, 1, 2, 5],
-            has_postgres: &|_| Ok(false),
+            ..Host::default()
         };
-        Config::load(arguments, variable, &host)
+        load_on(&host, arguments, environment)
     }
 
     #[test]
     fn rejects_non_utf8_value() {
-        let host = Host {
-            cgroup: Default::default(),
-            usable_cpus: &[0],
-            has_postgres: &|_| Ok(false),
-        };
         let variable = |name: &str| {
             let is_key = name == "QUEEN_ENCRYPTION_KEY";
             is_key.then(|| OsString::from_vec(vec![b'a', 0xff]))
         };
-        match Config::load(["queen"], variable, &host) {
-            Err(ConfigError::Invalid(errors)) => {
-                assert_eq!(errors, ["QUEEN_ENCRYPTION_KEY must be UTF-8"]);
-            }
-            other => panic!("{other:?}"),
-        }
+        let errors = vec!["QUEEN_ENCRYPTION_KEY must be UTF-8".to_owned()];
+        let result = Config::load(["queen"], variable, &Host::default());
+        assert_eq!(result, Err(ConfigError::Invalid(errors)));
     }
 
     pub(in crate::config) fn errors(
@@ -386,17 +390,14 @@ pub(super) mod tests {
 
     #[test]
     fn switches() {
-        for (text, on) in [("1", true), ("on", true), ("TRUE", true), ("yes", true)]
-            .into_iter()
-            .chain([
-                ("0", false),
-                ("off", false),
-                ("false", false),
-                ("no", false),
-            ])
-        {
-            let config = load(&["--tenancy-header", text], &[]).unwrap();
-            assert_eq!(config.tenancy.header, on, "{text}");
+        for (texts, on) in [
+            (["1", "on", "TRUE", "yes"], true),
+            (["0", "off", "false", "no"], false),
+        ] {
+            for text in texts {
+                let config = load(&["--tenancy-header", text], &[]).unwrap();
+                assert_eq!(config.tenancy.header, on, "{text}");
+            }
         }
         assert_eq!(errors(&["--tenancy-header", "maybe"], &[]).len(), 1);
     }

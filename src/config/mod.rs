@@ -16,7 +16,7 @@ mod settings;
 mod variables;
 
 pub use cgroup::CgroupLimits;
-pub use database::{DatabaseChoice, DurableConfig, ServerSettings};
+pub use database::{DatabaseChoice, DurableConfig};
 pub use jwt::{JwtConfig, JwtKeys};
 pub use load::{ConfigError, Host};
 pub use open_files::raise_open_files_limit;

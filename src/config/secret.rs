@@ -31,16 +31,12 @@ pub struct EncryptionKey([u8; 32]);
 impl EncryptionKey {
     /// Parses exactly 64 hexadecimal digits.
     pub fn parse(text: &str) -> Option<EncryptionKey> {
-        let digits = text.as_bytes();
-        if digits.len() != 64 || !digits.iter().all(u8::is_ascii_hexdigit) {
+        if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
-        let mut key = [0; 32];
-        for (byte, pair) in key.iter_mut().zip(digits.chunks_exact(2)) {
-            let pair = std::str::from_utf8(pair).ok()?;
-            *byte = u8::from_str_radix(pair, 16).ok()?;
-        }
-        Some(EncryptionKey(key))
+        let byte =
+            |index: usize| u8::from_str_radix(&text[2 * index..][..2], 16).expect("two digits");
+        Some(EncryptionKey(std::array::from_fn(byte)))
     }
 
     pub fn expose(&self) -> &[u8; 32] {

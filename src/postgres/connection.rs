@@ -31,7 +31,7 @@ pub(crate) struct Connection {
     pub(crate) io_task: JoinHandle<Result<(), Error>>,
     standby_wait_cancelled: Arc<AtomicBool>,
     /// Reused for cancel requests.
-    connector: Option<MakeRustlsConnect>,
+    pub(super) connector: Option<MakeRustlsConnect>,
 }
 
 impl Connection {
@@ -70,10 +70,6 @@ impl Connection {
     /// that commit returns.
     pub(crate) fn standby_wait_cancelled(&self) -> bool {
         self.standby_wait_cancelled.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn connector(&self) -> Option<MakeRustlsConnect> {
-        self.connector.clone()
     }
 }
 

@@ -102,26 +102,16 @@ fn parse_hosts(text: &str) -> Result<(String, String), &'static str> {
     } else {
         ports.join(",")
     };
-    let hosts = hosts.join(",");
-    Ok((hosts, ports))
+    Ok((hosts.join(","), ports))
 }
 
 fn percent_decode(text: &str) -> Result<String, &'static str> {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        if byte != b'%' {
-            decoded.push(byte);
-            continue;
-        }
-        let mut digit = || (bytes.next().unwrap_or_default() as char).to_digit(16);
-        let (high, low) = (
-            digit().ok_or(INVALID_ESCAPE)?,
-            digit().ok_or(INVALID_ESCAPE)?,
-        );
-        decoded.push(u8::try_from(high * 16 + low).map_err(|_| INVALID_ESCAPE)?);
+    // `percent_decode_str` would pass a malformed escape through.
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    match percent_encoding::percent_decode_str(text).decode_utf8() {
+        Ok(decoded) if text.split('%').skip(1).all(is_escape) => Ok(decoded.into_owned()),
+        _ => Err(INVALID_ESCAPE),
     }
-    String::from_utf8(decoded).map_err(|_| INVALID_ESCAPE)
 }
 
 fn parse_pairs(text: &str) -> Result<Parameters, &'static str> {
@@ -170,20 +160,10 @@ fn parse_value(text: &str) -> Result<(String, &str), &'static str> {
 mod tests {
     use super::*;
 
-    fn pairs(text: &str) -> Vec<(String, String)> {
-        let parameters = parse(text).unwrap_or_else(|err| panic!("{text}: {err}"));
-        parameters
-            .into_iter()
-            .map(|entry| (entry.keyword, entry.value))
-            .collect()
-    }
-
     fn normalized(text: &str) -> String {
-        let pairs = pairs(text).into_iter();
-        let normalized: Vec<String> = pairs
-            .map(|(keyword, value)| format!("{keyword}={value}"))
-            .collect();
-        normalized.join("|")
+        let parameters = parse(text).unwrap_or_else(|err| panic!("{text}: {err}"));
+        let pair = |Parameter { keyword, value }| format!("{keyword}={value}");
+        Vec::from_iter(parameters.into_iter().map(pair)).join("|")
     }
 
     #[test]

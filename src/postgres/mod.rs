@@ -17,15 +17,16 @@ mod snapshot;
 pub mod timeout;
 mod tls;
 
+pub use crate::types::ConnectSettings;
 pub use availability::{ActiveEndpoint, ConnectionHealth, ConnectionStatus};
 pub(crate) use availability::{Backoff, EndpointState};
 pub(crate) use connection::CANCEL_TIMEOUT_MS;
 pub use embedded::{
-    Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, InstallationSearch,
-    Progress, Started, Stopped, address_in, default_data_dir, find_installations, lacks_cluster,
+    Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress, Started,
+    Stopped, address_in, default_data_dir, find_installations, lacks_cluster,
 };
 pub use error::DbError;
-pub use options::{ConnectOptions, ConnectSettings};
+pub use options::ConnectOptions;
 pub use schema::Schema;
 pub use session::{ServerRules, Session};
 pub(crate) use snapshot::{SnapshotReader, snapshot};

@@ -12,6 +12,7 @@ use super::connection::CONNECT_TIMEOUT_MS;
 use super::connection_string;
 use super::embedded::Address;
 use super::tls::{Roots, SslMode, TlsOptions};
+use crate::types::ConnectSettings;
 
 const HOSTS_MAX: usize = 8;
 const KEEPALIVE_S: u64 = 5;
@@ -49,31 +50,6 @@ const FIXED_PARAMETERS: [(&str, &[&str]); 4] = [
     ("sslnegotiation", &["postgres"]),
     ("sslsni", &["1"]),
 ];
-
-/// Raw connection settings. Empty strings count as unset.
-#[derive(Clone, Default)]
-pub struct ConnectSettings {
-    /// A URL or `keyword=value` pairs. The other fields supply parameters that it omits.
-    pub database_url: Option<String>,
-    /// Comma-separated host names, IP addresses or Unix socket directories.
-    pub host: Option<String>,
-    pub port: Option<String>,
-    pub user: Option<String>,
-    pub password: Option<String>,
-    pub database: Option<String>,
-    pub ssl_mode: Option<String>,
-    /// A file path, or `system`.
-    pub ssl_root_cert: Option<String>,
-}
-
-impl fmt::Debug for ConnectSettings {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Omit all fields, as any of them might contain a misplaced password.
-        formatter
-            .debug_struct("ConnectSettings")
-            .finish_non_exhaustive()
-    }
-}
 
 /// One entry of the host list.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -27,9 +27,7 @@ pub(super) async fn reject_pooler(
             continue;
         };
         if *pids[index].get_or_insert(pid) != pid || pids[0] == pids[1] {
-            return Err(DbError::Incompatible {
-                reason: MESSAGE.to_owned(),
-            });
+            return Err(DbError::incompatible(MESSAGE));
         }
     }
     Ok(())

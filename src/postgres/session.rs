@@ -54,8 +54,7 @@ impl Session {
     /// Connects, checks the server and creates or migrates the schema; each phase has its own
     /// timeout.
     ///
-    /// `keep_waiting` is polled every 50 ms and
-    /// cancels the call by returning `false`.
+    /// `keep_waiting` is polled every 50 ms and cancels the call by returning `false`.
     ///
     /// # Errors
     /// [`DbError::Connection`] or [`DbError::Incompatible`].
@@ -187,7 +186,7 @@ impl<S> Session<S> {
                 }
                 Ok(Err(error)) => Err(DbError::from_driver(&error)),
                 Err(err) => {
-                    let cancel = Connection::cancel(token, connection.connector());
+                    let cancel = Connection::cancel(token, connection.connector.clone());
                     // Best effort: the session is abandoned either way.
                     let _ = Timeout::from_ms(CANCEL_TIMEOUT_MS)
                         .run(cancel, keep_waiting)

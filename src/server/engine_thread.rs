@@ -4,14 +4,15 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
 use super::notifiers::CoreNotifiers;
+use super::pinning::spawn_pinned;
 use super::worker_sink::WorkerSink;
-use super::{Status, pinning, system};
+use super::{Status, system};
 use crate::api::JsonResponse;
 use crate::catalog::api::change_response;
 use crate::catalog::{Catalog, CatalogConfig, CatalogRequest, GrantReply, PolicyChange, Shards};
@@ -95,7 +96,7 @@ impl EngineThread {
             Arc::clone(&shutdown),
             shards,
         );
-        let mut threads = vec![spawn("catalog", &parts.cpus, move || {
+        let mut threads = vec![spawn_pinned("catalog", &parts.cpus, move || {
             catalog.run(&exit_receiver)
         })?];
         for ((config, inbox), wake) in parts.engines.into_iter().zip(wakes) {
@@ -106,7 +107,7 @@ impl EngineThread {
                 shutdown: Arc::clone(&shutdown),
             };
             let replies = Box::new(sender.clone());
-            threads.push(spawn("engine", &parts.cpus, move || {
+            threads.push(spawn_pinned("engine", &parts.cpus, move || {
                 Engine::new(config, channels, replies).run()
             })?);
         }
@@ -159,18 +160,6 @@ impl EngineThread {
             thread.join().expect("a panic aborts the process");
         }
     }
-}
-
-fn spawn(
-    name: &'static str,
-    cpus: &[usize],
-    run: impl FnOnce() + Send + 'static,
-) -> io::Result<JoinHandle<()>> {
-    let cpus = cpus.to_vec();
-    thread::Builder::new().name(name.into()).spawn(move || {
-        pinning::pin_or_warn(&cpus, name);
-        run();
-    })
 }
 
 /// Applies catalog changes to the shards, and pause switches to the engine as well.

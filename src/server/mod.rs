@@ -8,7 +8,6 @@ mod admin_calls;
 pub mod core;
 mod core_thread;
 mod dashboard;
-mod database_workers;
 mod delivery;
 #[cfg(test)]
 mod durable_routes_test;
@@ -41,7 +40,6 @@ pub use core::durable::DurableOutcome;
 pub use core::exchange::ExchangeOutcome;
 pub use core::{Completion, Outcome, ShardCore};
 pub use core_thread::{CoreError, CoreParts, run};
-pub use database_workers::{DatabaseWorkers, DatabaseWorkersConfig};
 pub use delivery::UnsentDelivery;
 pub use engine_handle::EngineHandle;
 pub use engine_thread::{EngineParts, EngineThread, StartupState};

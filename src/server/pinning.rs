@@ -1,6 +1,7 @@
 //! Reads and sets the CPU affinity of threads.
 
 use std::io;
+use std::thread::{self, JoinHandle};
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -43,10 +44,22 @@ pub(crate) fn pin_or_warn(cpus: &[usize], thread: &str) {
     }
 }
 
+/// Spawns a thread that calls [`pin_or_warn`] before `run`.
+pub(crate) fn spawn_pinned(
+    name: &str,
+    cpus: &[usize],
+    run: impl FnOnce() + Send + 'static,
+) -> io::Result<JoinHandle<()>> {
+    let (name, cpus) = (name.to_owned(), cpus.to_vec());
+    thread::Builder::new().name(name.clone()).spawn(move || {
+        pin_or_warn(&cpus, &name);
+        run();
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::thread;
 
     #[test]
     fn pinning_affects_only_the_calling_thread() {

@@ -17,7 +17,8 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-use crate::auth::{KeyStore, OriginPolicy, TokenSettings, TokenVerifier};
+use self::database::DatabaseThreads;
+use crate::auth::{KeyStore, OriginPolicy, TokenVerifier};
 use crate::channel::{self, MeshEndpoint};
 use crate::cluster::Cluster;
 use crate::config::{self, Config, DatabaseChoice, JwtConfig, JwtKeys};
@@ -27,21 +28,17 @@ use crate::ephemeral::registry::{QueueRegistry, RateLimit, RegistryConfig};
 use crate::ephemeral::shard::{Shard, ShardSettings};
 use crate::ephemeral::types::Incarnation;
 use crate::limits;
-use crate::metrics;
-use crate::metrics::MetricsRegistry;
+use crate::metrics::{self, MetricsRegistry};
 use crate::net::Settings;
 use crate::net::listener::{self, ConnectionCount, ListenError};
 use crate::postgres::ActiveEndpoint;
 use crate::runtime::{IoChoice, Notifier, RuntimeError};
-use crate::server;
-use crate::server::Status;
 use crate::server::core::frame::Frame;
 use crate::server::fatal::Fatal;
 use crate::server::monitoring::{Monitor, Sources};
 use crate::server::shutdown::{DrainGuard, StopSignals, WaitCanceller};
 use crate::server::{
-    CoreError, CoreNotifiers, CoreParts, DatabaseWorkers, EngineHandle, EngineThread, HandlerParts,
-    ShardCore,
+    self, CoreError, CoreNotifiers, CoreParts, EngineHandle, HandlerParts, ShardCore, Status,
 };
 use crate::tls::ServerTls;
 use crate::types::{BufferBudget, BufferBudgets};
@@ -59,7 +56,7 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
     tracing::info!("{}", config.server.pinning);
     match &config.jwt {
         Some(jwt) => {
-            tracing::info!(algorithm = ?jwt.algorithm, "JWT authentication enabled")
+            tracing::info!(algorithm = ?jwt.tokens.algorithm, "JWT authentication enabled")
         }
         None => tracing::info!("authentication disabled; set JWT_ENABLED to enable it"),
     }
@@ -70,20 +67,19 @@ pub fn serve(config: &Config) -> Result<(), Fatal> {
     let mut shared = Shared::new(config).map_err(os_error("creating shard notifiers"))?;
     shared.tls = tls::start(config.server.tls.clone())?;
     shared.tokens = config.jwt.as_ref().map(token_verifier).transpose()?;
-    let engine = database::start(config, &mut shared)?;
-    let ready = match &engine {
-        Some((engine, _)) => database::wait(engine, config, &mut signals),
+    let threads = database::start(config, &mut shared)?;
+    let ready = match &threads {
+        Some(threads) => database::wait(threads, config, &mut signals),
         None => Ok(true),
     };
     let result = match ready {
-        Ok(true) => serve_clients(config, shared, signals, engine.as_ref()),
+        Ok(true) => serve_clients(config, shared, signals, threads.as_ref()),
         Ok(false) => drain_guard(signals),
         Err(fatal) => Err(fatal),
     };
     // Runs on errors too, so that embedded PostgreSQL is not left running.
-    if let Some((engine, workers)) = engine {
-        workers.join();
-        engine.finish();
+    if let Some(threads) = threads {
+        threads.finish();
     }
     result?.finish();
     tracing::info!("stopped");
@@ -99,12 +95,12 @@ fn serve_clients(
     config: &Config,
     shared: Shared,
     mut signals: StopSignals,
-    engine: Option<&(EngineThread, DatabaseWorkers)>,
+    threads: Option<&DatabaseThreads>,
 ) -> Result<DrainGuard, Fatal> {
     let address = SocketAddr::new(config.server.bind_addr, config.server.port);
     let (address, sockets) = open_listeners(address, config.server.shards)?;
     // Connections wait in the backlog until the role is known. Returning leaves the cluster.
-    let heartbeat = engine
+    let heartbeat = threads
         .map(|_| cluster::join(config, &shared, address))
         .transpose()?;
     let (stop_sender, stop) =
@@ -134,9 +130,8 @@ fn serve_clients(
     if let Some(heartbeat) = &heartbeat {
         heartbeat.resign();
     }
-    if let Some((engine, workers)) = engine {
-        engine.begin_shutdown();
-        workers.begin_shutdown();
+    if let Some(threads) = threads {
+        threads.begin_shutdown();
     }
     // Closing the socket pair makes every shard start draining.
     drop((stop_sender, stop));
@@ -170,31 +165,15 @@ fn supervise_shards(
 }
 
 fn shard_error(err: CoreError) -> Fatal {
+    let unavailable = |driver, err| Fatal::DriverUnavailable { driver, err };
+    let system = |operation, err| Fatal::System { operation, err };
     match err {
-        CoreError::Runtime(RuntimeError::Uring(err)) => Fatal::DriverUnavailable {
-            driver: "uring",
-            err,
-        },
-        CoreError::Runtime(RuntimeError::Epoll(err)) => Fatal::DriverUnavailable {
-            driver: "epoll",
-            err,
-        },
-        CoreError::Runtime(RuntimeError::Glommio(err)) => Fatal::DriverUnavailable {
-            driver: "glommio",
-            err,
-        },
-        CoreError::Runtime(RuntimeError::Start(err)) => Fatal::System {
-            operation: "starting a shard runtime",
-            err,
-        },
-        CoreError::Offload(err) => Fatal::System {
-            operation: "starting an offload thread",
-            err,
-        },
-        CoreError::Descriptor(err) => Fatal::System {
-            operation: "registering a descriptor with the runtime",
-            err,
-        },
+        CoreError::Runtime(RuntimeError::Uring(err)) => unavailable("uring", err),
+        CoreError::Runtime(RuntimeError::Epoll(err)) => unavailable("epoll", err),
+        CoreError::Runtime(RuntimeError::Glommio(err)) => unavailable("glommio", err),
+        CoreError::Runtime(RuntimeError::Start(err)) => system("starting a shard runtime", err),
+        CoreError::Offload(err) => system("starting an offload thread", err),
+        CoreError::Descriptor(err) => system("registering a descriptor with the runtime", err),
     }
 }
 
@@ -261,7 +240,7 @@ struct Shared {
     mesh_endpoints: Vec<MeshEndpoint<Frame>>,
     notifiers: CoreNotifiers,
     wake_sockets: Vec<UnixStream>,
-    engine: Arc<Status>,
+    status: Arc<Status>,
     engine_handle: Option<EngineHandle>,
     queries: Option<QueryHandle>,
     budgets: BufferBudgets,
@@ -274,7 +253,7 @@ struct Shared {
 impl Shared {
     fn new(config: &Config) -> io::Result<Shared> {
         let shards = config.server.shards;
-        let (cores, engine) = match &config.durable.choice {
+        let (cores, status) = match &config.durable.choice {
             DatabaseChoice::Off {
                 reason,
                 is_intended,
@@ -291,9 +270,9 @@ impl Shared {
             incarnation,
             cluster: Arc::new(Cluster::new(
                 format!("{:x}", incarnation.0),
-                engine.log_groups(),
+                status.log_groups(),
             )),
-            leaderships: engine.log_groups().all().map(|_| Arc::default()).collect(),
+            leaderships: status.log_groups().all().map(|_| Arc::default()).collect(),
             endpoint: Arc::default(),
             mesh_endpoints: channel::mesh(
                 cores,
@@ -302,7 +281,7 @@ impl Shared {
             ),
             notifiers: CoreNotifiers::new(notifiers),
             wake_sockets,
-            engine: Arc::new(engine),
+            status: Arc::new(status),
             engine_handle: None,
             queries: None,
             budgets: BufferBudgets {
@@ -319,20 +298,12 @@ impl Shared {
 fn token_verifier(jwt: &JwtConfig) -> Result<Arc<TokenVerifier>, Fatal> {
     let keys = match jwt.keys() {
         JwtKeys::Fixed(key) => KeyStore::fixed(key),
-        JwtKeys::Set { location, refresh } => KeyStore::watch(location, jwt.algorithm, refresh)
-            .map_err(os_error("loading JWT_JWKS_URL"))?,
+        JwtKeys::Set { location, refresh } => {
+            KeyStore::watch(location, jwt.tokens.algorithm, refresh)
+                .map_err(os_error("loading JWT_JWKS_URL"))?
+        }
     };
-    Ok(Arc::new(TokenVerifier::new(TokenSettings {
-        algorithm: jwt.algorithm,
-        keys,
-        issuer: jwt.issuer.clone(),
-        audience: jwt.audience.clone(),
-        clock_skew: jwt.clock_skew,
-        skip_paths: jwt.skip_paths.clone(),
-        role_claims: jwt.role_claims.clone(),
-        tenant_claim: jwt.tenant_claim.clone(),
-        requires_tenant: jwt.requires_tenant,
-    })))
+    Ok(Arc::new(TokenVerifier::new(jwt.tokens.clone(), keys)))
 }
 
 fn origin_policy(config: &Config) -> OriginPolicy {
@@ -346,7 +317,7 @@ fn start_monitor(config: &Config, shared: &Shared) -> io::Result<(MetricsRegistr
     let sources = Sources {
         metrics: MetricsRegistry::new(usize::from(config.server.shards)),
         registry: Arc::clone(&shared.registry),
-        status: Arc::clone(&shared.engine),
+        status: Arc::clone(&shared.status),
         queries: shared.queries.clone(),
     };
     let monitor = Monitor::start(&sources, &config.server.engine_cpus)?;
@@ -414,7 +385,7 @@ fn core_parts(
                     None => core,
                 },
                 registry: Arc::clone(registry),
-                status: Arc::clone(&shared.engine),
+                status: Arc::clone(&shared.status),
                 cluster: Arc::clone(&shared.cluster),
                 queries: shared.queries.clone(),
                 metrics: metrics.clone(),

@@ -2,9 +2,10 @@
 //! depend only on `limits`.
 
 mod buffer_budget;
+mod connect_settings;
 mod cores;
 mod error;
-mod jwt_key;
+mod jwt;
 mod log_group;
 mod name;
 mod pause;
@@ -22,9 +23,10 @@ mod time;
 mod ttl;
 
 pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FULL};
+pub use connect_settings::ConnectSettings;
 pub use cores::cores_of;
 pub use error::RequestError;
-pub use jwt_key::is_valid_jwt_key;
+pub use jwt::{TokenSettings, is_valid_jwt_key};
 pub use log_group::{LogGroup, LogGroups, log_group_of_id};
 pub use name::{
     DEFAULT_PARTITION, GroupName, NameError, PartitionName, QUEUE_MODE_GROUP, QueueName,

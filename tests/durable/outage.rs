@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use queen::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
-use queen::postgres::{InstallationSearch, find_installations};
+use queen::postgres::find_installations;
 use serde_json::{Value, json};
 
 use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_disconnected, wait_until_drained};
@@ -101,13 +101,11 @@ impl Deployment {
 fn missing_postgres_binaries_degrade_health() {
     // Hide every installation in a private mount namespace.
     let mut script = String::new();
-    if let InstallationSearch::Found(installations) = find_installations(None).unwrap() {
-        for installation in installations {
-            script += &format!(
-                "mount --bind /dev/null {:?} && ",
-                installation.dir().join("postgres")
-            );
-        }
+    for installation in find_installations(None).unwrap() {
+        script += &format!(
+            "mount --bind /dev/null {:?} && ",
+            installation.dir().join("postgres")
+        );
     }
     script += "exec \"$0\"";
     let wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", &script];

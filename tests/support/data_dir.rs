@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use postgres::{Client, NoTls};
 use queen::postgres::{
-    Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, InstallationSearch,
-    Progress, Started, Stopped, find_installations,
+    Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress, Started,
+    Stopped, find_installations,
 };
 use rustix::fs::statvfs;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
@@ -47,14 +47,12 @@ pub(crate) fn note(text: &str) {
 
 pub(crate) fn installations() -> Vec<Installation> {
     let given = std::env::var_os("QUEEN_PG_BIN").map(PathBuf::from);
-    match find_installations(given.as_deref()).expect("valid QUEEN_PG_BIN") {
-        InstallationSearch::Found(installations) => installations,
-        InstallationSearch::NotFound { searched } => {
-            panic!(
-                "PostgreSQL is not installed; run tests/all.sh to install it; searched {searched:?}"
-            )
-        }
-    }
+    let found = find_installations(given.as_deref()).expect("valid QUEEN_PG_BIN");
+    assert!(
+        !found.is_empty(),
+        "PostgreSQL is not installed; run tests/all.sh to install it"
+    );
+    found
 }
 
 /// A data directory inside a temporary root. Dropping it stops any server using it and removes the

@@ -5,9 +5,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use queen::postgres::{
-    Address, EmbeddedPostgres, Installation, InstallationSearch, find_installations,
-};
+use queen::postgres::{Address, EmbeddedPostgres, Installation, find_installations};
 use queen_loadtest::LoadError;
 use queen_loadtest::interrupt::Interrupt;
 
@@ -18,8 +16,8 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) fn installations() -> Result<Vec<Installation>, LoadError> {
     let bin_dir = std::env::var_os("QUEEN_PG_BIN").map(PathBuf::from);
     match find_installations(bin_dir.as_deref()).map_err(io::Error::other)? {
-        InstallationSearch::Found(installations) => Ok(installations),
-        InstallationSearch::NotFound { .. } => Err(LoadError::other(
+        installations if !installations.is_empty() => Ok(installations),
+        _ => Err(LoadError::other(
             "PostgreSQL not found; install it or set QUEEN_PG_BIN",
         )),
     }

@@ -64,6 +64,14 @@ impl Account {
         command
     }
 
+    pub(super) fn spawn_error(&self, program: &Path, err: std::io::Error) -> EmbeddedError {
+        EmbeddedError::SpawnFailed {
+            program: program.to_owned(),
+            account: self.name.clone(),
+            err,
+        }
+    }
+
     /// Makes this user the owner of `path`, without following symlinks.
     pub(super) fn chown(&self, path: &Path) -> std::io::Result<()> {
         if self.drop_privileges {
@@ -92,11 +100,7 @@ impl Account {
             command.stdout(Stdio::null()).stderr(Stdio::null());
             command.status().map(|_| ())
         };
-        runs_in(Path::new("/")).map_err(|err| EmbeddedError::SpawnFailed {
-            program: program.to_owned(),
-            account: self.name.clone(),
-            err,
-        })?;
+        runs_in(Path::new("/")).map_err(|err| self.spawn_error(program, err))?;
         if runs_in(dir).is_ok() {
             return Ok(None);
         }
@@ -119,39 +123,27 @@ fn choose_for_root(passwd: &str, cluster_owner: Option<(u32, u32)>) -> Option<Ac
             drop_privileges: true,
         });
     }
-    UNPRIVILEGED_USERS.iter().find_map(|name| {
-        let user = entries(passwd).find(|user| user.name == *name && user.uid != 0)?;
-        Some(Account {
-            name: user.name.to_owned(),
-            uid: user.uid,
-            gid: user.gid,
-            drop_privileges: true,
-        })
-    })
+    UNPRIVILEGED_USERS
+        .iter()
+        .find_map(|name| entries(passwd).find(|user| user.name == *name && user.uid != 0))
 }
 
-struct User<'a> {
-    name: &'a str,
-    uid: u32,
-    gid: u32,
-}
-
-/// Parses passwd(5), skipping malformed lines.
-fn entries(passwd: &str) -> impl Iterator<Item = User<'_>> {
+/// Parses passwd(5) into the accounts that root can switch to, skipping malformed lines.
+fn entries(passwd: &str) -> impl Iterator<Item = Account> {
     passwd.lines().filter_map(|line| {
         let mut fields = line.split(':');
-        let name = fields.next()?;
-        Some(User {
-            name,
+        Some(Account {
+            name: fields.next()?.to_owned(),
             uid: fields.nth(1)?.parse().ok()?,
             gid: fields.next()?.parse().ok()?,
+            drop_privileges: true,
         })
     })
 }
 
 fn user_name(passwd: &str, uid: u32) -> String {
     let user = entries(passwd).find(|user| user.uid == uid);
-    user.map_or_else(|| uid.to_string(), |user| user.name.to_owned())
+    user.map_or_else(|| uid.to_string(), |user| user.name)
 }
 
 #[cfg(test)]

@@ -6,19 +6,19 @@ use std::path::Path;
 use std::process::Child;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::data_dir::DataDir;
-use super::deadline::{Deadline, POLL_INTERVAL_MS, wait_until};
+use super::deadline::{POLL_INTERVAL, wait_until};
 use super::error::EmbeddedError;
 use super::installation::Installation;
 use super::process::server_processes;
 use super::progress::{Progress, StartupMonitor};
 use super::server_log::{mentions_full_disk, summarize_errors};
 use super::settings;
-use super::{CLEANUP_TIMEOUT_MS, USER};
+use super::{CLEANUP_TIMEOUT, USER};
 
 pub(super) fn create(
     dir: &DataDir,
@@ -55,7 +55,7 @@ fn remove(staging: &Path) {
     }
     let mut last_error = None;
     // Retry, because a surviving process may create files during the removal.
-    let deadline = Deadline::after(Duration::from_millis(CLEANUP_TIMEOUT_MS));
+    let deadline = Instant::now() + CLEANUP_TIMEOUT;
     let removed = wait_until(deadline, || match fs::remove_dir_all(staging) {
         Ok(()) => true,
         Err(err) => {
@@ -77,11 +77,7 @@ fn run_initdb(
     monitor: &mut StartupMonitor<'_>,
 ) -> Result<(), EmbeddedError> {
     let program = installation.initdb();
-    let spawn_error = |err| EmbeddedError::SpawnFailed {
-        program: program.clone(),
-        account: dir.account.name.clone(),
-        err,
-    };
+    let spawn_error = |err| dir.account.spawn_error(&program, err);
     // If the broker dies, initdb gets SIGPIPE on its next write.
     let (output, writer) = std::io::pipe().map_err(spawn_error)?;
     let mut command = dir.account.command(&program);
@@ -103,13 +99,8 @@ fn run_initdb(
     drop(command);
     let lines = read_lines(output).map_err(spawn_error)?;
     let mut initdb = Initdb { child, lines };
-    let transcript = match initdb.collect_output(monitor) {
-        Ok(transcript) => transcript,
-        Err(err) => {
-            initdb.kill();
-            return Err(err);
-        }
-    };
+    let transcript = initdb.collect_output(monitor);
+    let transcript = transcript.inspect_err(|_| initdb.kill())?;
     let status = initdb.child.wait().map_err(spawn_error)?;
     if status.success() {
         return Ok(());
@@ -145,16 +136,10 @@ fn summarize_initdb_errors(transcript: &str) -> String {
 /// Forwards lines from a background thread, so that the caller can wait with a timeout.
 fn read_lines(output: PipeReader) -> std::io::Result<Receiver<String>> {
     let (sender, lines) = mpsc::channel();
+    let mut output = BufReader::new(output).lines().map_while(Result::ok);
     thread::Builder::new()
         .name("initdb-output".into())
-        .spawn(move || {
-            for line in BufReader::new(output).lines() {
-                let Ok(line) = line else { break };
-                if sender.send(line).is_err() {
-                    break;
-                }
-            }
-        })?;
+        .spawn(move || output.try_for_each(|line| sender.send(line)))?;
     Ok(lines)
 }
 
@@ -172,10 +157,7 @@ impl Initdb {
         let mut transcript = String::new();
         let mut last_output = Instant::now();
         loop {
-            let line = self
-                .lines
-                .recv_timeout(Duration::from_millis(POLL_INTERVAL_MS));
-            match line {
+            match self.lines.recv_timeout(POLL_INTERVAL) {
                 Ok(line) => {
                     last_output = Instant::now();
                     if line.contains(" ... ") {

@@ -4,12 +4,12 @@ use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, OFlags, flock};
 
 use super::account::Account;
-use super::deadline::{Deadline, wait_until};
+use super::deadline::wait_until;
 use super::error::EmbeddedError;
 
 const LOCK_NAME: &str = "broker.lock";
@@ -219,7 +219,7 @@ fn lock(dir: &Path, account: &Account) -> Result<File, EmbeddedError> {
     options.read(true).write(true).create(true).truncate(false);
     let mut file = open_nofollow(&mut options, &path).map_err(io_error)?;
     let mut result = Ok(());
-    wait_until(Deadline::after(LOCK_TIMEOUT), || {
+    wait_until(Instant::now() + LOCK_TIMEOUT, || {
         result = flock(&file, FlockOperation::NonBlockingLockExclusive);
         result != Err(rustix::io::Errno::WOULDBLOCK)
     });

@@ -4,36 +4,19 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-pub(super) const POLL_INTERVAL_MS: u64 = 20;
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Deadline {
-    at: Instant,
-}
-
-impl Deadline {
-    pub(super) fn after(limit: Duration) -> Deadline {
-        Deadline {
-            at: Instant::now() + limit,
-        }
-    }
-
-    pub(super) fn has_passed(self) -> bool {
-        Instant::now() >= self.at
-    }
-}
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn sleep_poll_interval() {
-    thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
+    thread::sleep(POLL_INTERVAL);
 }
 
 /// Polls `condition` at least once. Returns `false` if the deadline passes before it is met.
-pub(super) fn wait_until(deadline: Deadline, mut condition: impl FnMut() -> bool) -> bool {
+pub(super) fn wait_until(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
     loop {
         if condition() {
             return true;
         }
-        if deadline.has_passed() {
+        if Instant::now() >= deadline {
             return false;
         }
         sleep_poll_interval();

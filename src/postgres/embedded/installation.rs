@@ -78,23 +78,15 @@ impl Installation {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum InstallationSearch {
-    /// Non-empty, in order of preference.
-    Found(Vec<Installation>),
-    /// Not an error: the broker can run without durable queues.
-    NotFound { searched: Vec<PathBuf> },
-}
-
 /// Searches `bin_dir` (`QUEEN_PG_BIN`) if given. Otherwise lists the installation reported by
-/// `pg_config`, then those in standard locations, newest first.
+/// `pg_config`, then those in standard locations, newest first. The list may be empty.
 ///
 /// # Errors
 /// Fails if `bin_dir` does not contain working binaries.
-pub fn find_installations(bin_dir: Option<&Path>) -> Result<InstallationSearch, EmbeddedError> {
+pub fn find_installations(bin_dir: Option<&Path>) -> Result<Vec<Installation>, EmbeddedError> {
     if let Some(dir) = bin_dir {
         return match Installation::from_dir(dir) {
-            Ok(installation) => Ok(InstallationSearch::Found(vec![installation])),
+            Ok(installation) => Ok(vec![installation]),
             Err(program) => Err(EmbeddedError::BinaryNotFound {
                 dir: dir.to_owned(),
                 program,
@@ -108,7 +100,7 @@ pub fn find_installations(bin_dir: Option<&Path>) -> Result<InstallationSearch, 
     ))
 }
 
-fn search(configured: Option<&Path>, locations: &[PathBuf]) -> InstallationSearch {
+fn search(configured: Option<&Path>, locations: &[PathBuf]) -> Vec<Installation> {
     let mut found: Vec<Installation> = locations
         .iter()
         .filter_map(|location| Installation::from_dir(location).ok())
@@ -124,12 +116,7 @@ fn search(configured: Option<&Path>, locations: &[PathBuf]) -> InstallationSearc
             distinct.push(installation);
         }
     }
-    if distinct.is_empty() {
-        let searched = configured.into_iter().map(Path::to_owned);
-        let searched = searched.chain(locations.iter().cloned()).collect();
-        return InstallationSearch::NotFound { searched };
-    }
-    InstallationSearch::Found(distinct)
+    distinct
 }
 
 /// Returns the standard locations that exist under `root`.
@@ -241,17 +228,12 @@ mod tests {
         let built = root.install("usr/local/pgsql/bin", "14.1");
         fs::create_dir_all(root.0.join("usr/lib/postgresql/17/bin")).unwrap();
         let locations = standard_locations(&root.0);
-        let dirs = |search: InstallationSearch| match search {
-            InstallationSearch::Found(found) => found
-                .into_iter()
-                .map(|installation| installation.dir)
-                .collect(),
-            InstallationSearch::NotFound { searched } => panic!("{searched:?}"),
-        };
-        let found: Vec<PathBuf> = dirs(search(None, &locations));
+        let dirs =
+            |found: Vec<Installation>| Vec::from_iter(found.into_iter().map(|each| each.dir));
+        let found = dirs(search(None, &locations));
         let expected = [&newest, &red_hat, &built, &debian];
         assert_eq!(found, expected.map(Clone::clone));
-        let found: Vec<PathBuf> = dirs(search(Some(&built), &locations));
+        let found = dirs(search(Some(&built), &locations));
         let expected = [&built, &newest, &red_hat, &debian];
         assert_eq!(found, expected.map(Clone::clone));
     }
@@ -261,11 +243,7 @@ mod tests {
         let root = TempDir::new();
         let incomplete = root.install("lonely", "15.1");
         fs::remove_file(incomplete.join("initdb")).unwrap();
-        let searched = vec![incomplete.clone()];
-        assert_eq!(
-            search(Some(&incomplete), &[]),
-            InstallationSearch::NotFound { searched }
-        );
+        assert_eq!(search(Some(&incomplete), &[]), []);
         let err = find_installations(Some(&incomplete))
             .unwrap_err()
             .to_string();

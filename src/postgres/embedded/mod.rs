@@ -25,25 +25,25 @@ use std::fs;
 use std::io::Write;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use account::Account;
 use data_dir::DataDir;
-use deadline::{Deadline, sleep_poll_interval};
+use deadline::sleep_poll_interval;
 use postmaster::{Postmaster, StartupOutcome, clean_up_dead_server, kill_orphans};
 use progress::StartupMonitor;
 use server_log::ServerLog;
 
 pub use data_dir::{default_data_dir, lacks_cluster};
 pub use error::EmbeddedError;
-pub use installation::{Installation, InstallationSearch, find_installations};
+pub use installation::{Installation, find_installations};
 pub use postmaster::Stopped;
 pub use progress::Progress;
 
-const DEFAULT_STALL_TIMEOUT_MS: u64 = 60_000;
+const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait for the processes of a previous server to exit and release its files.
-const CLEANUP_TIMEOUT_MS: u64 = 15_000;
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Only part of the socket's file name; no TCP port is opened.
 const PORT: u16 = 5432;
@@ -71,7 +71,7 @@ impl EmbeddedConfig {
         EmbeddedConfig {
             data_dir,
             installations,
-            stall_timeout: Duration::from_millis(DEFAULT_STALL_TIMEOUT_MS),
+            stall_timeout: DEFAULT_STALL_TIMEOUT,
         }
     }
 }
@@ -123,7 +123,7 @@ impl EmbeddedPostgres {
             "no PostgreSQL installation"
         );
         let dir = DataDir::open(&config.data_dir)?;
-        let installation = choose_installation(&dir, config.installations)?;
+        let installation = choose_installation(&dir, &config.installations)?;
         let account = &dir.account;
         if let Some(blocked_at) =
             account.find_inaccessible_ancestor(dir.path(), &installation.postgres())?
@@ -163,14 +163,14 @@ impl EmbeddedPostgres {
             create::create(&self.dir, &self.installation, monitor)?;
             started = Started::Created;
         }
-        let deadline = Deadline::after(Duration::from_millis(CLEANUP_TIMEOUT_MS));
+        let deadline = Instant::now() + CLEANUP_TIMEOUT;
         loop {
             if self.adopt(monitor)? {
                 return Ok(Started::Adopted);
             }
             match self.start_server(monitor)? {
                 None => return Ok(started),
-                Some(err) if deadline.has_passed() => return Err(err),
+                Some(err) if Instant::now() >= deadline => return Err(err),
                 Some(err) => tracing::info!(%err, "retrying PostgreSQL startup"),
             }
             monitor.check_cancelled()?;
@@ -187,12 +187,12 @@ impl EmbeddedPostgres {
         let Some(postmaster) = &mut self.postmaster else {
             return Ok(false);
         };
-        let pid = postmaster.process().number();
+        let pid = postmaster.process.number();
         if postmaster.has_lost_socket(&cluster) {
             monitor.step(&format!(
                 "stopping PostgreSQL (process {pid}) because its socket was deleted"
             ))?;
-            postmaster.stop(&cluster, Duration::from_millis(CLEANUP_TIMEOUT_MS));
+            postmaster.stop(&cluster, CLEANUP_TIMEOUT);
             self.postmaster = None;
             return Ok(false);
         }
@@ -200,7 +200,7 @@ impl EmbeddedPostgres {
         let log = ServerLog::from_end(&self.dir);
         match postmaster.wait_until_ready(&cluster, &log, monitor)? {
             StartupOutcome::Ready => {
-                self.socket_dir = postmaster.socket_dir().map(Path::to_owned);
+                self.socket_dir = postmaster.socket_dir.clone();
                 Ok(true)
             }
             StartupOutcome::Exited(_) => {
@@ -249,7 +249,7 @@ impl EmbeddedPostgres {
         }
         // The cluster is in use, either by orphans of a killed server or by one that just started.
         if Postmaster::find(&cluster).is_none() {
-            kill_orphans(&cluster, Deadline::after(Duration::ZERO));
+            kill_orphans(&cluster, Duration::ZERO);
         }
         Ok(Some(err))
     }
@@ -258,8 +258,8 @@ impl EmbeddedPostgres {
     pub fn address(&self) -> Option<Address> {
         let postmaster = self.postmaster.as_ref()?;
         Some(Address {
-            socket_dir: postmaster.socket_dir()?.to_owned(),
-            port: postmaster.port(),
+            socket_dir: postmaster.socket_dir.clone()?,
+            port: postmaster.port,
             user: USER,
             database: DATABASE,
         })
@@ -275,7 +275,7 @@ impl EmbeddedPostgres {
 
     pub fn pid(&self) -> Option<u32> {
         let postmaster = self.postmaster.as_ref()?;
-        Some(postmaster.process().number())
+        Some(postmaster.process.number())
     }
 
     /// Name of the OS user that the server runs as.
@@ -357,22 +357,18 @@ fn write_record(path: &Path, text: &str, account: &Account) -> std::io::Result<(
 /// Picks the installation that matches the existing cluster's version, or the first for a new one.
 fn choose_installation(
     dir: &DataDir,
-    found: Vec<Installation>,
+    found: &[Installation],
 ) -> Result<Installation, EmbeddedError> {
     let Some(required) = dir.cluster_version()? else {
-        let mut found = found.into_iter();
-        return Ok(found.next().expect("checked by the caller"));
+        return Ok(found[0].clone());
     };
-    let versions: Vec<String> = found
-        .iter()
-        .map(|installation| installation.version().to_string())
-        .collect();
-    let mut found = found.into_iter();
-    found
-        .find(|installation| installation.version().to_string() == required)
-        .ok_or_else(|| EmbeddedError::VersionMismatch {
+    let versions = Vec::from_iter(found.iter().map(|each| each.version().to_string()));
+    match versions.iter().position(|version| *version == required) {
+        Some(index) => Ok(found[index].clone()),
+        None => Err(EmbeddedError::VersionMismatch {
             cluster: dir.cluster(),
             required,
             found: versions.join(", "),
-        })
+        }),
+    }
 }

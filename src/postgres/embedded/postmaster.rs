@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::data_dir::DataDir;
-use super::deadline::{Deadline, sleep_poll_interval, wait_until};
+use super::deadline::{sleep_poll_interval, wait_until};
 use super::error::EmbeddedError;
 use super::installation::Installation;
 use super::pid_file::PidFile;
@@ -17,7 +17,7 @@ use super::process::{ProcessId, server_processes};
 use super::progress::StartupMonitor;
 use super::server_log::ServerLog;
 use super::socket_dir;
-use super::{CLEANUP_TIMEOUT_MS, DATABASE, PORT, USER};
+use super::{CLEANUP_TIMEOUT, DATABASE, PORT, USER};
 
 /// How the server was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,11 +42,11 @@ pub(super) enum StartupOutcome {
 
 #[derive(Debug)]
 pub(super) struct Postmaster {
-    process: ProcessId,
+    pub(super) process: ProcessId,
     /// `None` for an adopted server.
     child: Option<Child>,
-    socket_dir: Option<PathBuf>,
-    port: u16,
+    pub(super) socket_dir: Option<PathBuf>,
+    pub(super) port: u16,
 }
 
 impl Postmaster {
@@ -58,11 +58,7 @@ impl Postmaster {
         socket_dir: &Path,
     ) -> Result<Postmaster, EmbeddedError> {
         let program = installation.postgres();
-        let spawn_error = |err| EmbeddedError::SpawnFailed {
-            program: program.clone(),
-            account: dir.account.name.clone(),
-            err,
-        };
+        let spawn_error = |err| dir.account.spawn_error(&program, err);
         let mut command = dir.account.command(&program);
         command.arg("-D").arg(dir.cluster());
         // The broker depends on these, so they override postgresql.conf.
@@ -101,18 +97,6 @@ impl Postmaster {
             socket_dir: file.socket_dir,
             port: file.port,
         })
-    }
-
-    pub(super) fn process(&self) -> ProcessId {
-        self.process
-    }
-
-    pub(super) fn port(&self) -> u16 {
-        self.port
-    }
-
-    pub(super) fn socket_dir(&self) -> Option<&Path> {
-        self.socket_dir.as_deref()
     }
 
     pub(super) fn is_alive(&mut self, cluster: &Path) -> bool {
@@ -199,17 +183,15 @@ impl Postmaster {
 
     /// Tries fast shutdown, immediate shutdown and SIGKILL, all within `limit`.
     pub(super) fn stop(&mut self, cluster: &Path, limit: Duration) -> Stopped {
-        let fast_deadline = Deadline::after(limit * 7 / 10);
-        let immediate_deadline = Deadline::after(limit * 9 / 10);
-        let kill_deadline = Deadline::after(limit);
+        let started = Instant::now();
         for (signal, deadline, stopped) in [
-            (Signal::INT, fast_deadline, Stopped::Fast),
-            (Signal::QUIT, immediate_deadline, Stopped::Immediate),
-            (Signal::KILL, kill_deadline, Stopped::Killed),
+            (Signal::INT, started + limit * 7 / 10, Stopped::Fast),
+            (Signal::QUIT, started + limit * 9 / 10, Stopped::Immediate),
+            (Signal::KILL, started + limit, Stopped::Killed),
         ] {
             self.process.signal(signal);
             if stopped == Stopped::Killed {
-                kill_orphans(cluster, Deadline::after(Duration::ZERO));
+                kill_orphans(cluster, Duration::ZERO);
             }
             if wait_until(deadline, || !self.is_alive(cluster)) {
                 return stopped;
@@ -221,8 +203,8 @@ impl Postmaster {
 
 /// Kills leftover backends, which would block a new server. Returns whether all exited in time.
 /// Must not be called while a postmaster owns the cluster.
-pub(super) fn kill_orphans(cluster: &Path, deadline: Deadline) -> bool {
-    wait_until(deadline, || {
+pub(super) fn kill_orphans(cluster: &Path, limit: Duration) -> bool {
+    wait_until(Instant::now() + limit, || {
         let orphans = server_processes(cluster);
         for process in &orphans {
             process.signal(Signal::KILL);
@@ -238,8 +220,7 @@ pub(super) fn clean_up_dead_server(dir: &DataDir) -> Result<(), EmbeddedError> {
     let Some(file) = PidFile::read(&cluster) else {
         return Ok(());
     };
-    let limit = Duration::from_millis(CLEANUP_TIMEOUT_MS);
-    if file.process.is_server_of(&cluster) || !kill_orphans(&cluster, Deadline::after(limit)) {
+    if file.process.is_server_of(&cluster) || !kill_orphans(&cluster, CLEANUP_TIMEOUT) {
         return Ok(());
     }
     if file.process.is_alive() {

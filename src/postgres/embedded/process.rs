@@ -93,8 +93,10 @@ fn has_argument(line: &[u8], path: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, Instant};
+
     use super::*;
-    use crate::postgres::embedded::deadline::{Deadline, wait_until};
+    use crate::postgres::embedded::deadline::wait_until;
 
     #[test]
     fn parses_names_with_parentheses() {
@@ -119,8 +121,7 @@ mod tests {
     fn zombie_is_not_alive() {
         let mut child = std::process::Command::new("true").spawn().unwrap();
         let process = ProcessId::new(child.id()).unwrap();
-        let limit = std::time::Duration::from_secs(10);
-        let deadline = Deadline::after(limit);
+        let deadline = Instant::now() + Duration::from_secs(10);
         assert!(wait_until(deadline, || !process.is_alive()));
         child.wait().unwrap();
     }

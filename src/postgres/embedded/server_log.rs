@@ -112,8 +112,8 @@ pub(super) fn mentions_full_disk(output: &str) -> bool {
 
 /// Joins the last error lines of `text`, or its last lines if none looks like an error.
 pub(super) fn summarize_errors(text: &str) -> String {
-    let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
-    let lines: Vec<&str> = lines.into_iter().filter(|line| !line.is_empty()).collect();
+    let lines = text.lines().map(str::trim_end);
+    let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
     let is_error = |line: &&&str| ERROR_MARKERS.iter().any(|marker| line.contains(marker));
     let errors: Vec<&str> = lines.iter().filter(is_error).copied().collect();
     let chosen = if errors.is_empty() { &lines } else { &errors };

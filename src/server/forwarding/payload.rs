@@ -11,15 +11,6 @@ use crate::auth::{Access, Principal};
 use crate::server::router::{self, MethodSet, Route};
 use crate::types::TenantId;
 
-/// Indexed by the encoded access level.
-const LEVELS: [Access; 5] = [
-    Access::Authenticated,
-    Access::Read,
-    Access::Write,
-    Access::ReadWrite,
-    Access::Admin,
-];
-
 /// Room for the fixed-size fields and the length prefixes.
 const FIXED_BYTES: usize = 40;
 
@@ -29,9 +20,6 @@ pub(crate) fn encode(methods: MethodSet, request: &Request<'_>) -> Bytes {
 
 pub(super) fn encode_with_body(methods: MethodSet, request: &Request<'_>, body: &[u8]) -> Bytes {
     let subject = request.principal.subject();
-    let level = LEVELS
-        .iter()
-        .position(|&level| level == request.principal.level());
     let fields = [
         subject.map_or(&[][..], |subject| subject.as_bytes()),
         request.raw_path,
@@ -41,7 +29,7 @@ pub(super) fn encode_with_body(methods: MethodSet, request: &Request<'_>, body: 
     let mut out = Vec::with_capacity(FIXED_BYTES + field_bytes + body.len());
     out.put_u16(methods);
     out.put_u128(request.tenant.as_u128());
-    out.put_u8(level.expect("every level is listed") as u8);
+    out.put_u8(request.principal.level() as u8);
     out.put_u64(request.pop_default_timeout_ms);
     out.put_u8(subject.is_some().into());
     for field in fields {
@@ -56,7 +44,7 @@ pub(super) fn encode_with_body(methods: MethodSet, request: &Request<'_>, body: 
 pub(crate) fn decode(mut payload: &[u8]) -> Option<(&'static Route, Request<'_>)> {
     let methods = payload.try_get_u16().ok()?;
     let tenant = TenantId::from_u128(payload.try_get_u128().ok()?);
-    let level = *LEVELS.get(usize::from(payload.try_get_u8().ok()?))?;
+    let level = *Access::ALL.get(usize::from(payload.try_get_u8().ok()?))?;
     let pop_default_timeout_ms = payload.try_get_u64().ok()?;
     let has_subject = payload.try_get_u8().ok()? != 0;
     let mut field = || {

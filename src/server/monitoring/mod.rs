@@ -7,9 +7,9 @@ pub(super) mod history;
 pub(super) mod prometheus;
 pub(super) mod summary;
 
+use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
-use std::{io, thread};
 
 use arc_swap::ArcSwap;
 
@@ -39,12 +39,9 @@ impl Monitor {
     /// Starts the threads on `cpus`. They only read, so they run until the process exits.
     pub(super) fn start(sources: &Sources, cpus: &[usize]) -> io::Result<Arc<Monitor>> {
         let monitor = Arc::new(Monitor::default());
-        let spawn = |name: &'static str, run: fn(&Monitor, &Sources)| {
-            let (monitor, sources, cpus) = (Arc::clone(&monitor), sources.clone(), cpus.to_vec());
-            thread::Builder::new().name(name.into()).spawn(move || {
-                pinning::pin_or_warn(&cpus, name);
-                run(&monitor, &sources);
-            })
+        let spawn = |name, run: fn(&Monitor, &Sources)| {
+            let (monitor, sources) = (Arc::clone(&monitor), sources.clone());
+            pinning::spawn_pinned(name, cpus, move || run(&monitor, &sources))
         };
         spawn("history", history::run)?;
         spawn("backlog", backlog::run)?;

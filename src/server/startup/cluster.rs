@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::database::server_rules;
 use super::{Shared, os_error};
 use crate::cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
 use crate::config::Config;
 use crate::durable::engine;
-use crate::postgres::ServerRules;
 use crate::server::fatal::Fatal;
 use crate::server::pinning;
 use crate::types::Placement;
@@ -27,7 +27,7 @@ pub(super) fn join(
     shared: &Shared,
     listen_addr: SocketAddr,
 ) -> Result<HeartbeatThread, Fatal> {
-    let (leaderships, status) = (shared.leaderships.clone(), Arc::clone(&shared.engine));
+    let (leaderships, status) = (shared.leaderships.clone(), Arc::clone(&shared.status));
     let engine_health = Box::new(move || EngineHealth {
         last_progress: leaderships
             .iter()
@@ -43,7 +43,7 @@ pub(super) fn join(
             Role::Unknown => engine::Role::Unknown,
         });
     });
-    let (registry, status) = (Arc::clone(&shared.registry), Arc::clone(&shared.engine));
+    let (registry, status) = (Arc::clone(&shared.registry), Arc::clone(&shared.status));
     let on_placement = Box::new(move |placement: Placement| {
         // The previous owner of a queue may have declared it since the last poll.
         if registry.has_peers() || placement.peers().next().is_some() {
@@ -54,10 +54,7 @@ pub(super) fn join(
     let heartbeat = HeartbeatConfig {
         cluster: Arc::clone(&shared.cluster),
         endpoint: Arc::clone(&shared.endpoint),
-        rules: ServerRules {
-            allow_fsync_off: config.durable.allow_fsync_off,
-            detect_pooler: false,
-        },
+        rules: server_rules(config),
         listen_addr,
         advertise_addr: config.server.advertise_addr.clone(),
         uses_tls: config.server.tls.is_some(),
@@ -72,7 +69,7 @@ pub(super) fn join(
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let awaits_term = || {
         shared
-            .engine
+            .status
             .engines
             .iter()
             .enumerate()

@@ -1,12 +1,12 @@
 //! Starts the threads that use PostgreSQL, translating [`Config`] into their settings.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::config::{Config, DatabaseChoice, Secret, ServerSettings};
+use crate::config::{Config, DatabaseChoice};
 
 use crate::durable::engine::{CacheLimits, DatabaseMode, DurableSettings, EngineConfig};
-use crate::durable::query::QueryConfig;
+use crate::durable::query::{QueryConfig, QueryPool};
 use crate::durable::retention::config::RetentionConfig;
 use crate::durable::spool::spooler::SpoolConfig;
 
@@ -14,23 +14,46 @@ use crate::durable::storage::cipher::PayloadCipher;
 use crate::durable::types::StartPosition;
 use crate::limits;
 use crate::postgres::{
-    ActiveEndpoint, ConnectOptions, ConnectSettings, EmbeddedConfig, InstallationSearch,
-    ServerRules, default_data_dir, find_installations,
+    ConnectOptions, ConnectSettings, EmbeddedConfig, ServerRules, default_data_dir,
+    find_installations,
 };
 use crate::server::fatal::Fatal;
 use crate::server::forwarding::replay_at_leader;
+use crate::server::pinning::spawn_pinned;
 use crate::server::shutdown::StopSignals;
-use crate::server::{
-    DatabaseWorkers, DatabaseWorkersConfig, EngineHandle, EngineParts, EngineThread, StartupState,
-};
+use crate::server::worker_sink::WorkerSink;
+use crate::server::{EngineHandle, EngineParts, EngineThread, StartupState};
+use crate::types::ShutdownToken;
 
 use super::{Shared, os_error};
+
+/// The engines, the catalog and the query pool.
+pub(super) struct DatabaseThreads {
+    engine: EngineThread,
+    query_pool: QueryPool,
+    query_shutdown: Arc<ShutdownToken>,
+}
+
+impl DatabaseThreads {
+    /// Stops background work, rejects new queries and ends waiting ones. Replies are still delivered.
+    pub(super) fn begin_shutdown(&self) {
+        self.engine.begin_shutdown();
+        self.query_shutdown.cancel();
+    }
+
+    /// Joins the threads. Call this after the shard cores have drained.
+    pub(super) fn finish(self) {
+        self.query_shutdown.cancel();
+        self.query_pool.join();
+        self.engine.finish();
+    }
+}
 
 /// Starts the threads and stores their handles in `shared`. Returns `None` if there is no database.
 pub(super) fn start(
     config: &Config,
     shared: &mut Shared,
-) -> Result<Option<(EngineThread, DatabaseWorkers)>, Fatal> {
+) -> Result<Option<DatabaseThreads>, Fatal> {
     let database = match &config.durable.choice {
         DatabaseChoice::Off { reason, .. } => {
             tracing::info!("durable queues are disabled: {reason}");
@@ -52,14 +75,14 @@ pub(super) fn start(
     shared.engine_handle = Some(EngineHandle::new(
         senders,
         catalog,
-        Arc::clone(&shared.engine),
+        Arc::clone(&shared.status),
     ));
-    let endpoint = Arc::clone(&shared.endpoint);
-    let workers = start_workers(config, shared, &endpoint)?;
+    let query_shutdown = Arc::default();
+    let query_pool = start_query_pool(config, shared, &query_shutdown)?;
     let parts = EngineParts {
         engines: engines.into_iter().zip(inboxes).collect(),
         catalog_inbox,
-        status: Arc::clone(&shared.engine),
+        status: Arc::clone(&shared.status),
         cpus: config.server.engine_cpus.clone(),
         mesh: shared
             .mesh_endpoints
@@ -70,7 +93,11 @@ pub(super) fn start(
         serving: Arc::clone(&shared.serving),
     };
     let engine = EngineThread::start(parts).map_err(os_error("starting the engine thread"))?;
-    Ok(Some((engine, workers)))
+    Ok(Some(DatabaseThreads {
+        engine,
+        query_pool,
+        query_shutdown,
+    }))
 }
 
 /// The engine of log group 0 finds or starts the server, and publishes it to all other threads.
@@ -95,14 +122,11 @@ fn engine_configs(
             log_group,
             log_groups,
             database,
-            rules: ServerRules {
-                allow_fsync_off: config.durable.allow_fsync_off,
-                detect_pooler: false,
-            },
+            rules: server_rules(config),
             incarnation: shared.cluster.incarnation.clone(),
             leadership: Arc::clone(&shared.leaderships[log_group]),
             send_to_leader: Arc::new(move |body| replay_at_leader(&cluster, log_group, &body)),
-            status: Arc::clone(&shared.engine.engines[log_group]),
+            status: Arc::clone(&shared.status.engines[log_group]),
             settings: durable_settings(config, shared, log_group),
             spool,
             retention: retention_config(config),
@@ -112,48 +136,40 @@ fn engine_configs(
     Ok(spools.into_iter().enumerate().map(engine).collect())
 }
 
-/// Starts the query pool.
-fn start_workers(
+fn start_query_pool(
     config: &Config,
     shared: &mut Shared,
-    endpoint: &Arc<ActiveEndpoint>,
-) -> Result<DatabaseWorkers, Fatal> {
+    shutdown: &Arc<ShutdownToken>,
+) -> Result<QueryPool, Fatal> {
     let query = QueryConfig {
-        rules: ServerRules {
-            allow_fsync_off: config.durable.allow_fsync_off,
-            detect_pooler: false,
-        },
-        endpoint: Arc::clone(endpoint),
-        engines: shared.engine.engines.clone(),
-        shutdown: Arc::default(),
+        rules: server_rules(config),
+        endpoint: Arc::clone(&shared.endpoint),
+        engines: shared.status.engines.clone(),
+        shutdown: Arc::clone(shutdown),
         cipher: cipher(config),
     };
-    let parts = DatabaseWorkersConfig {
-        query,
-
-        // Keep slow queries off the shard CPUs.
-        cpus: config.server.engine_cpus.clone(),
-        mesh: shared
-            .mesh_endpoints
-            .pop()
-            .expect("the query pool has a mesh endpoint"),
-        notifiers: shared.notifiers.clone(),
-    };
-    let workers =
-        DatabaseWorkers::start(parts).map_err(os_error("starting the database workers"))?;
-    shared.queries = Some(workers.query_handle());
-    Ok(workers)
+    let mesh = shared
+        .mesh_endpoints
+        .pop()
+        .expect("reserved in Shared::new");
+    let sink = WorkerSink::new(mesh, shared.notifiers.clone());
+    // Keep slow queries off the shard CPUs.
+    let spawn = |name: String, run| spawn_pinned(&name, &config.server.engine_cpus, run);
+    let pool =
+        QueryPool::start(&query, sink, spawn).map_err(os_error("starting the database workers"))?;
+    shared.queries = Some(pool.handle());
+    Ok(pool)
 }
 
 /// Waits for the initial catalog load, so that declared queues exist before the listener opens.
 /// Returns `false` if a stop signal arrives first.
 pub(super) fn wait(
-    engine: &EngineThread,
+    threads: &DatabaseThreads,
     config: &Config,
     signals: &mut StopSignals,
 ) -> Result<bool, Fatal> {
     let is_embedded = config.durable.choice == DatabaseChoice::Embedded;
-    match engine.wait(is_embedded, || !signals.take_pending()) {
+    match threads.engine.wait(is_embedded, || !signals.take_pending()) {
         StartupState::Loaded => Ok(true),
         StartupState::Unavailable => {
             tracing::warn!("the database is unavailable; starting in degraded mode");
@@ -167,6 +183,13 @@ pub(super) fn wait(
     }
 }
 
+pub(super) fn server_rules(config: &Config) -> ServerRules {
+    ServerRules {
+        allow_fsync_off: config.durable.allow_fsync_off,
+        detect_pooler: false,
+    }
+}
+
 fn cipher(config: &Config) -> PayloadCipher {
     let key = config.durable.encryption_key.as_ref();
     key.map_or_else(PayloadCipher::default, |key| {
@@ -175,7 +198,7 @@ fn cipher(config: &Config) -> PayloadCipher {
 }
 
 fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> DurableSettings {
-    let status = &shared.engine.engines[log_group];
+    let status = &shared.status.engines[log_group];
     // A broker may lead every group.
     let groups = config.durable.log_groups.0;
     DurableSettings {
@@ -198,12 +221,14 @@ fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> Durab
     }
 }
 
+fn data_dir(config: &Config) -> PathBuf {
+    let configured = config.durable.data_dir.clone();
+    configured.unwrap_or_else(default_data_dir)
+}
+
 fn spool_config(config: &Config) -> SpoolConfig {
     let durable = &config.durable;
-    let default_dir = || {
-        let data_dir = durable.data_dir.clone();
-        data_dir.unwrap_or_else(default_data_dir).join("spool")
-    };
+    let default_dir = || data_dir(config).join("spool");
     SpoolConfig {
         dir: durable.spool_dir.clone().unwrap_or_else(default_dir),
         bytes_max: durable.spool_bytes_max,
@@ -218,39 +243,24 @@ fn retention_config(config: &Config) -> RetentionConfig {
     }
 }
 
-pub(crate) fn connect_options(settings: &ServerSettings) -> Result<ConnectOptions, Fatal> {
-    let exposed =
-        |secret: &Option<Secret>| secret.as_ref().map(|secret| secret.expose().to_owned());
-    ConnectOptions::parse(&ConnectSettings {
-        database_url: exposed(&settings.database_url),
-        host: settings.host.clone(),
-        port: settings.port.clone(),
-        user: settings.user.clone(),
-        password: exposed(&settings.password),
-        database: settings.database.clone(),
-        ssl_mode: settings.ssl_mode.clone(),
-        ssl_root_cert: settings.ssl_root_cert.clone(),
-    })
-    .map_err(|errors| Fatal::Configuration { errors })
+pub(crate) fn connect_options(settings: &ConnectSettings) -> Result<ConnectOptions, Fatal> {
+    ConnectOptions::parse(settings).map_err(|errors| Fatal::Configuration { errors })
 }
 
 pub(crate) fn embedded_config(config: &Config) -> Result<EmbeddedConfig, Fatal> {
     let fatal = |message: String| Fatal::EmbeddedPostgres { message };
-    let data_dir = config.durable.data_dir.clone();
-    let search = find_installations(config.durable.pg_bin_dir.as_deref());
-    match search.map_err(|err| fatal(err.to_string()))? {
-        InstallationSearch::Found(installations) => Ok(EmbeddedConfig::new(
-            data_dir.unwrap_or_else(default_data_dir),
-            installations,
-        )),
-        InstallationSearch::NotFound { .. } => Err(fatal(
+    let installations = find_installations(config.durable.pg_bin_dir.as_deref())
+        .map_err(|err| fatal(err.to_string()))?;
+    if installations.is_empty() {
+        return Err(fatal(
             "the PostgreSQL binaries disappeared during startup; reinstall them".to_owned(),
-        )),
+        ));
     }
+    Ok(EmbeddedConfig::new(data_dir(config), installations))
 }
 
 /// Whether the binaries for embedded PostgreSQL are installed.
 pub(crate) fn has_postgres(bin_dir: Option<&Path>) -> Result<bool, String> {
-    let search = find_installations(bin_dir).map_err(|err| err.to_string())?;
-    Ok(matches!(search, InstallationSearch::Found(_)))
+    let installations = find_installations(bin_dir).map_err(|err| err.to_string())?;
+    Ok(!installations.is_empty())
 }

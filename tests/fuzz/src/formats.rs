@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header};
-use queen::auth::{Access, Authenticator, KeyStore, Keys, TokenSettings, TokenVerifier};
+use queen::auth::{Access, Authenticator, KeyStore, Keys, TokenVerifier};
 use queen::durable::spool;
 use queen::durable::types::{PayloadFormat, Record, SegmentWriter, records, transaction_ids};
 use queen::ephemeral::types::MessageId;
 use queen::postgres::{ConnectOptions, ConnectSettings};
+use queen::types::TokenSettings;
 use serde_json::Value;
 
 use crate::Check;
@@ -74,9 +75,8 @@ fn sign(claims: &[u8], secret: &[u8]) -> Option<String> {
 }
 
 fn is_accepted(token: &[u8]) -> bool {
-    let authenticator = Authenticator::new(Arc::new(TokenVerifier::new(TokenSettings {
+    let settings = TokenSettings {
         algorithm: Algorithm::HS256,
-        keys: KeyStore::fixed(DecodingKey::from_secret(SECRET).unwrap()),
         issuer: None,
         audience: None,
         clock_skew: Duration::from_secs(30),
@@ -84,7 +84,9 @@ fn is_accepted(token: &[u8]) -> bool {
         role_claims: ["role".into(), "roles".into()],
         tenant_claim: "tenant".into(),
         requires_tenant: true,
-    })));
+    };
+    let keys = KeyStore::fixed(DecodingKey::from_secret(SECRET).unwrap());
+    let authenticator = Authenticator::new(Arc::new(TokenVerifier::new(settings, keys)));
     let request = [
         b"GET / HTTP/1.0\r\nauthorization: Bearer ",
         token,

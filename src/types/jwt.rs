@@ -1,10 +1,33 @@
-//! Validates the keys that verify tokens, whether they come from a setting or from a key set.
+//! The requirements for bearer tokens and for their keys, shared by `config` and `auth`.
+
+use std::time::Duration;
 
 use jsonwebtoken::crypto::CryptoProvider;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
 
 /// RFC 7518 section 3.3.
 const RSA_BITS_MIN: usize = 2_048;
+
+/// JWT validation settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokenSettings {
+    /// The only accepted signature algorithm.
+    pub algorithm: Algorithm,
+    /// Required `iss` claim.
+    pub issuer: Option<String>,
+    /// Required `aud` claim.
+    pub audience: Option<String>,
+    /// Leeway applied to `exp` and `nbf`.
+    pub clock_skew: Duration,
+    /// Exact paths exempt from authentication, in addition to the public routes.
+    pub skip_paths: Vec<String>,
+    /// Names of the claims that contain roles.
+    pub role_claims: [String; 2],
+    /// Name of the claim that binds a token to a tenant.
+    pub tenant_claim: String,
+    /// Whether only administrators may omit that claim.
+    pub requires_tenant: bool,
+}
 
 /// Whether `key` has the type and size that `algorithm` requires.
 pub fn is_valid_jwt_key(algorithm: Algorithm, key: &DecodingKey) -> bool {

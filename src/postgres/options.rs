@@ -142,6 +142,11 @@ impl ConnectOptions {
             Roots::File(path) => Some(text(path.clone())),
             Roots::System => Some("system".to_owned()),
         };
+        let channel_binding = match self.config.get_channel_binding() {
+            ChannelBinding::Disable => "disable",
+            ChannelBinding::Require => "require",
+            _ => "prefer",
+        };
         let variables = [
             ("PGHOST", list(|endpoint| endpoint.host.clone())),
             (
@@ -162,6 +167,8 @@ impl ConnectOptions {
                     .map(|bytes| String::from_utf8_lossy(bytes).into()),
             ),
             ("PGDATABASE", self.config.get_dbname().map(Into::into)),
+            ("PGOPTIONS", self.config.get_options().map(Into::into)),
+            ("PGCHANNELBINDING", Some(channel_binding.to_owned())),
             ("PGTARGETSESSIONATTRS", Some("read-write".to_owned())),
             (
                 "PGSSLMODE",
@@ -511,6 +518,15 @@ mod tests {
         assert_eq!(options.config.get_user(), Some("postgres"));
         assert_eq!(options.config.get_dbname(), Some("postgres"));
         assert_eq!(options.tls.mode, SslMode::Prefer);
+    }
+
+    #[test]
+    fn libpq_environment_has_channel_binding_and_options() {
+        let url = "postgres://ada@db.example?channel_binding=require&options=-c%20role%3Dx";
+        let variables = parse(&from_url(url)).libpq_environment();
+        for (name, value) in [("PGCHANNELBINDING", "require"), ("PGOPTIONS", "-c role=x")] {
+            assert!(variables.contains(&(name, value.to_owned())), "{name}");
+        }
     }
 
     #[test]

@@ -157,10 +157,10 @@ pub(crate) fn query_flag(key: &str, text: Option<&str>) -> Result<bool, String> 
         return Ok(false);
     };
     let is_one_of = |words: [&str; 4]| words.iter().any(|word| text.eq_ignore_ascii_case(word));
-    if is_one_of(["false", "0", "no", "off"]) {
-        Ok(false)
-    } else if is_one_of(["true", "1", "yes", "on"]) {
+    if is_one_of(["true", "1", "yes", "on"]) {
         Ok(true)
+    } else if is_one_of(["false", "0", "no", "off"]) {
+        Ok(false)
     } else {
         Err(format!("{key} must be true or false"))
     }

@@ -51,8 +51,9 @@ fn format_quoted(time_us: i64) -> [u8; 26] {
     text
 }
 
+#[inline(always)]
 fn write_digits(field: &mut [u8], value: impl Into<i16>) {
-    let mut value = value.into().cast_unsigned();
+    let mut value = u32::from(value.into().cast_unsigned());
     for digit in field.iter_mut().rev() {
         *digit = b'0' + (value % 10) as u8;
         value /= 10;

@@ -1,4 +1,6 @@
-//! Appends JSON fragments to an output buffer without allocating.
+//! Appends JSON fragments to an output buffer.
+
+use std::borrow::Cow;
 
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
@@ -15,45 +17,24 @@ pub(crate) fn put(out: &mut BytesMut, text: &str) {
 
 /// Appends `text` as a JSON string (RFC 8259 section 7).
 pub(crate) fn put_text(out: &mut BytesMut, text: &str) {
-    out.put_u8(b'"');
-    put_escaped(out, text);
-    out.put_u8(b'"');
+    put(out, "\"");
+    put(out, &escape(text));
+    put(out, "\"");
 }
 
-/// Appends `text` with JSON escapes but without quotes.
-pub(crate) fn put_escaped(out: &mut BytesMut, text: &str) {
+/// Returns `text` with JSON escapes but without quotes. Allocates only if it needs any.
+#[inline]
+pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     let needs_escape = |byte: u8| byte < 0x20 || byte == b'"' || byte == b'\\';
-    let mut rest = text.as_bytes();
-    // Most strings need no escapes. `fold` has no early exit, so unlike `any` it is vectorized.
-    if !rest
-        .iter()
-        .fold(false, |found, byte| found | needs_escape(*byte))
+    // `fold` has no early exit, so unlike `any` it is vectorized.
+    if !text
+        .bytes()
+        .fold(false, |found, byte| found | needs_escape(byte))
     {
-        return out.put_slice(rest);
+        return Cow::Borrowed(text);
     }
-    while let Some(at) = rest.iter().position(|byte| needs_escape(*byte)) {
-        out.put_slice(&rest[..at]);
-        let short = match rest[at] {
-            b'"' => b'"',
-            b'\\' => b'\\',
-            b'\n' => b'n',
-            b'\r' => b'r',
-            b'\t' => b't',
-            0x08 => b'b',
-            0x0c => b'f',
-            byte => {
-                let digit = |value: u8| b"0123456789abcdef"[usize::from(value)];
-                let digits = [digit(byte >> 4), digit(byte & 0x0f)];
-                out.put_slice(b"\\u00");
-                out.put_slice(&digits);
-                rest = &rest[at + 1..];
-                continue;
-            }
-        };
-        out.put_slice(&[b'\\', short]);
-        rest = &rest[at + 1..];
-    }
-    out.put_slice(rest);
+    let quoted = serde_json::to_string(text).expect("a string serializes");
+    Cow::Owned(quoted[1..quoted.len() - 1].to_owned())
 }
 
 pub(crate) fn put_number(out: &mut BytesMut, value: u64) {
@@ -89,6 +70,7 @@ pub(crate) fn thousandths(value: u64) -> serde_json::Number {
 }
 
 /// Appends `,"key":` and a number. `key` needs no escaping.
+#[inline]
 pub(crate) fn put_member(out: &mut BytesMut, key: &str, value: u64) {
     put(out, ",\"");
     put(out, key);

@@ -35,19 +35,32 @@ pub struct FormPairs<'a> {
 impl<'a> Iterator for FormPairs<'a> {
     type Item = Result<(Cow<'a, str>, Cow<'a, str>), ParseError>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
+        // Pairs are short, so one plain pass is faster than a vectorised search for each delimiter.
         while !self.rest.is_empty() {
-            let end = memchr::memchr(b'&', self.rest).unwrap_or(self.rest.len());
+            let (mut end, mut equals, mut has_escapes) = (0, None, false);
+            for &byte in self.rest {
+                match byte {
+                    b'&' => break,
+                    b'=' => equals = equals.or(Some(end)),
+                    b'%' | b'+' => has_escapes = true,
+                    _ => {}
+                }
+                end += 1;
+            }
             let pair = &self.rest[..end];
             self.rest = self.rest.get(end + 1..).unwrap_or_default();
             if pair.is_empty() {
                 continue;
             }
-            let (key, value) = match memchr::memchr(b'=', pair) {
-                Some(equals) => (&pair[..equals], &pair[equals + 1..]),
-                None => (pair, &[][..]),
-            };
-            return Some(decode_form(key).and_then(|key| Ok((key, decode_form(value)?))));
+            let (key, value) = equals.map_or((0..end, end..end), |at| (0..at, at + 1..end));
+            return Some(match has_escapes {
+                false => as_text(pair).map(|pair| (pair[key].into(), pair[value].into())),
+                true => {
+                    decode_form(&pair[key]).and_then(|key| Ok((key, decode_form(&pair[value])?)))
+                }
+            });
         }
         None
     }

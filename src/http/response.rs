@@ -221,14 +221,16 @@ pub fn end_streamed_response(out: &mut BytesMut, style: ResponseStyle) {
 /// Status line and the fields that do not depend on framing.
 fn write_head_start(out: &mut BytesMut, head: &ResponseHead) {
     assert!((200..600).contains(&head.status));
-    if head.status == 200 {
-        out.put_slice(b"HTTP/1.1 200 OK\r\n");
-    } else {
-        out.put_slice(b"HTTP/1.1 ");
-        put_decimal(out, u64::from(head.status));
-        out.put_slice(b" ");
-        out.put_slice(reason(head.status).as_bytes());
-        out.put_slice(b"\r\n");
+    match head.status {
+        200 => out.put_slice(b"HTTP/1.1 200 OK\r\n"),
+        201 => out.put_slice(b"HTTP/1.1 201 Created\r\n"),
+        status => {
+            out.put_slice(b"HTTP/1.1 ");
+            put_decimal(out, u64::from(status));
+            out.put_slice(b" ");
+            out.put_slice(reason(status).as_bytes());
+            out.put_slice(b"\r\n");
+        }
     }
     if head.status != 204 {
         out.put_slice(b"content-type: ");

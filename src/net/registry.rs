@@ -420,8 +420,13 @@ impl<S: Service> Shared<S> {
     ) {
         self.deadlines.set(handle.key, &handle.deadline, kind, at);
         if !self.timer_running.replace(true) {
-            runtime::spawn(run_timer(Rc::clone(self)));
+            self.start_timer();
         }
+    }
+
+    #[cold]
+    fn start_timer(self: &Rc<Self>) {
+        runtime::spawn(run_timer(Rc::clone(self)));
     }
 
     fn expire_due(&self, now: MonoTime) {

@@ -21,12 +21,14 @@ impl UnsentDelivery {
     }
 
     /// Returns `None` if the reply delivers no messages.
+    #[inline]
     pub(super) fn from_ephemeral(reply: Reply) -> Option<UnsentDelivery> {
         popped_in(reply).map(Self::from)
     }
 }
 
 /// Returns the messages that a reply delivers, if any.
+#[inline]
 pub(super) fn popped_in(reply: Reply) -> Option<Popped> {
     match reply {
         Reply::Popped(popped) if !popped.messages.is_empty() => Some(popped),

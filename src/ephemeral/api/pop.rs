@@ -10,7 +10,7 @@ use super::exchange::PopBody;
 use super::{group_name, partition_name, put_expires_at, queue_name, schema};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::timestamp::put_timestamp;
-use crate::api::write_json::{put, put_escaped, put_hex, put_member, put_number, put_text};
+use crate::api::write_json::{escape, put, put_hex, put_number};
 use crate::api::{Request, query_flag, query_values};
 use crate::ephemeral::types::{Command, Delivered, Pop, Popped};
 use crate::limits;
@@ -77,25 +77,25 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
             .map(|message| Delivered::response_bytes(&message.partition, &message.payload))
             .sum(),
     );
-    put(out, "{\"queue\":");
-    put_text(out, &popped.queue);
-    put(out, ",\"messages\":[");
+    put(out, "{\"queue\":\"");
+    put(out, &escape(&popped.queue));
+    put(out, "\",\"messages\":[");
     let mut shared = BytesMut::new();
     for (index, run) in popped.messages.chunk_by(has_same_metadata).enumerate() {
         if index > 0 {
             put(out, ",");
         }
-        let start = out.len();
+        let (start, partition) = (out.len(), escape(&run[0].partition));
         // The id is `e:<incarnation>:<partition>:<sequence>`; see `MessageId`.
         put(out, "{\"id\":\"e:");
         put_hex(out, popped.incarnation.0);
         put(out, ":");
-        put_escaped(out, &run[0].partition);
+        put(out, &partition);
         put(out, ":");
         let id_prefix = start..out.len();
         put_number(out, run[0].sequence);
         let start = out.len();
-        put_metadata(&run[0], out);
+        put_metadata(&run[0], &partition, out);
         if run.len() > 1 {
             shared.clear();
             for part in [&out[start..], b"},", &out[id_prefix]] {
@@ -129,13 +129,14 @@ fn has_same_metadata(left: &Delivered, right: &Delivered) -> bool {
 }
 
 /// Appends everything between a message's sequence number and its payload.
-fn put_metadata(message: &Delivered, out: &mut BytesMut) {
-    put(out, "\",\"partition\":");
-    put_text(out, &message.partition);
-    put(out, ",\"createdAt\":");
+fn put_metadata(message: &Delivered, escaped_partition: &str, out: &mut BytesMut) {
+    put(out, "\",\"partition\":\"");
+    put(out, escaped_partition);
+    put(out, "\",\"createdAt\":");
     put_timestamp(out, message.pushed.to_unix_us());
     put_expires_at(out, message.expires_at);
-    put_member(out, "attempts", u64::from(message.attempts));
+    put(out, ",\"attempts\":");
+    put_number(out, u64::from(message.attempts));
     put(out, ",\"payload\":");
 }
 

@@ -27,13 +27,14 @@ impl Shard {
         self.finish_event(effects);
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn run_due_steps(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
         if self.is_pause_pending || self.deadlines.first().is_some_and(|(at, _)| at <= now) {
             self.run_deadlines(now, effects);
         }
     }
 
+    #[inline(never)]
     fn run_deadlines(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
         if self.is_pause_pending && now >= self.paused_until {
             self.is_pause_pending = false;

@@ -253,9 +253,7 @@ impl Shard {
     pub(super) fn find_ring(&mut self, queue: u32, partition: &str) -> Option<u32> {
         let local = &self.queues[queue];
         let key = local.partitions.get(partition)?;
-        if self.rings[key].version != local.version {
-            self.sync_ring(key);
-        }
+        self.sync_ring(key);
         Some(key)
     }
 

@@ -427,6 +427,14 @@ impl ShardCore {
     /// Routes the shard's effects to their destinations. The reply to `current` is returned
     /// instead.
     fn dispatch_effects(&mut self, current: Option<RequestId>) -> Option<Reply> {
+        // Most commands produce only their own reply.
+        if let [Effect::Reply { client, reply }] = &self.effects[..]
+            && Some(*client) == current
+            && !matches!(reply, Reply::Missed)
+            && let Some(Effect::Reply { reply, .. }) = self.effects.pop()
+        {
+            return Some(reply);
+        }
         let mut current_reply = None;
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {

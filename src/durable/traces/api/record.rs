@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, JsonResponse, Request};
+use crate::api::{ApiError, ErrorKind, JsonResponse, Request};
 use crate::durable::admin::{AdminContext, AdminOp, Scope};
 use crate::durable::queue::api::{message_not_found, validate};
 use crate::durable::storage::hash_of;
 use crate::durable::storage::replace_nul;
 use crate::durable::types::{Command, MessageAddress};
-use crate::limits::TRACE_NAMES_MAX;
+use crate::limits::{NAME_BYTES_MAX, TRACE_NAMES_MAX};
 use crate::postgres::DbError;
 
 const DEFAULT_EVENT_TYPE: &str = "info";
@@ -23,11 +23,12 @@ pub fn record_trace(request: &Request<'_>) -> Result<Command, ApiError> {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct TraceBody {
+struct TraceBody<'a> {
     transaction_id: String,
     /// A number is also accepted.
+    #[serde(borrow)]
     #[schemars(with = "String")]
-    partition_id: Box<RawValue>,
+    partition_id: &'a RawValue,
     consumer_group: Option<String>,
     trace_names: Option<Vec<String>>,
     event_type: Option<String>,
@@ -36,11 +37,16 @@ struct TraceBody {
 }
 
 fn decode(request: &Request<'_>) -> Result<RecordTrace, ApiError> {
-    let body: TraceBody = request.json()?;
+    let body: TraceBody<'_> = request.json()?;
     validate::check_nesting(&body.data, || "data".into())?;
+    let raw_partition_id = body.partition_id.get().trim_matches('"');
+    if raw_partition_id.len() > NAME_BYTES_MAX {
+        let text = format!("partitionId must be at most {NAME_BYTES_MAX} bytes");
+        return Err(ApiError::new(ErrorKind::NameTooLong, text));
+    }
     let message = MessageAddress {
-        raw_partition_id: body.partition_id.get().trim_matches('"').into(),
-        partition_id: validate::partition_id(Some(&body.partition_id), || "partitionId".into())?,
+        raw_partition_id: raw_partition_id.into(),
+        partition_id: validate::partition_id(Some(body.partition_id), || "partitionId".into())?,
         transaction_id: validate::name(body.transaction_id.into(), || "transactionId".into())?,
     };
     Ok(RecordTrace {
@@ -144,7 +150,7 @@ impl AdminOp for RecordTrace {
 
 pub(crate) const DOC: Doc = Doc::new(Tag::Traces, "Record a trace")
     .note("A trace is an event that a client attaches to a message.")
-    .body::<TraceBody>()
+    .body::<TraceBody<'_>>()
     .creates::<RecordTraceResponse>();
 
 #[cfg(test)]
@@ -177,6 +183,20 @@ mod tests {
             );
             assert_eq!((trace.message.partition_id, trace.worker), (None, None));
             assert!(trace.names.is_empty());
+        }
+    }
+
+    #[test]
+    fn partition_id_length_is_limited() {
+        for quote in ["", "\""] {
+            let decode_id = |bytes| {
+                let id = format!("{quote}{}{quote}", "1".repeat(bytes));
+                let body = format!(r#"{{"transactionId":"t","partitionId":{id},"data":1}}"#);
+                with_request("", &body, decode)
+            };
+            decode_id(NAME_BYTES_MAX).unwrap();
+            let err = decode_id(NAME_BYTES_MAX + 1).unwrap_err();
+            assert_eq!(err.kind, ErrorKind::NameTooLong);
         }
     }
 

@@ -319,6 +319,12 @@ fn invalid_operation_rejects_batch() {
             413,
             "payload_too_large",
         ),
+        // Decoding would fail with 400, so this shows that the size is checked first.
+        (
+            json!({"payload": "!".repeat(2 * MIB)}),
+            413,
+            "payload_too_large",
+        ),
         (compressed_digits(10_000, 100_000), 413, "payload_too_large"),
     ] {
         assert_eq!(send(fields).expect(status)["error"], error);

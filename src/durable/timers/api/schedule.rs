@@ -23,6 +23,7 @@ const OPS_MAX: usize = 256;
 /// The payloads of a request may expand to this size, or to the size of the request if that is
 /// larger. Due timers are decompressed on the engine thread and written in one commit.
 const EXPANDED_BYTES_MAX: usize = 4 << 20;
+const PAYLOAD_BASE64_BYTES_MAX: usize = TIMER_PAYLOAD_BYTES_MAX.div_ceil(3) * 4;
 const FIELDS: &[&str] = &[
     "op",
     "queue",
@@ -182,9 +183,19 @@ fn decode_schedule(op: &Operation<'_>, principal: &Principal) -> Result<Schedule
 /// Checks that the payload will make a valid message, so that the client learns of a mistake now.
 fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError> {
     let invalid = |reason, problem| op.invalid("payload", reason, problem);
+    let too_large = || {
+        TIMERS.too_large(
+            "payload_too_large",
+            &op.path("payload"),
+            TIMER_PAYLOAD_BYTES_MAX,
+        )
+    };
     let text = op
         .text("payload", "payload_required")?
         .ok_or_else(|| invalid("payload_required", "is required"))?;
+    if text.len() > PAYLOAD_BASE64_BYTES_MAX {
+        return Err(too_large());
+    }
     let payload: Bytes = BASE64_STANDARD
         .decode(text)
         .map_err(|_| invalid("payload_not_base64", "must be standard base64 with padding"))?
@@ -193,13 +204,6 @@ fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError
         zstd: op.flag("payloadZstd")?,
         client_encrypted: op.flag("encrypted")?,
         bytes: 0,
-    };
-    let too_large = || {
-        TIMERS.too_large(
-            "payload_too_large",
-            &op.path("payload"),
-            TIMER_PAYLOAD_BYTES_MAX,
-        )
     };
     let message = format.decode(&payload).map_err(|err| match err {
         DecompressError::Invalid => invalid(

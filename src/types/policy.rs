@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::TenantId;
 use crate::limits;
 
-/// Matching takes time proportional to the compiled size, and happens on shards.
-const COMPILED_BYTES_MAX: usize = 8 * 1024;
+/// Fits `^[\w.-]{1,255}$`, which needs 36 KiB. It is no higher because matching happens on shards,
+/// and in the worst case takes time proportional to the compiled size.
+const COMPILED_BYTES_MAX: usize = 40 * 1024;
 
 /// A storage class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,5 +146,28 @@ impl FromIterator<(TenantId, QueuePolicy)> for Policies {
             policies.sort_by_cached_key(|policy| (Reverse(policy.priority), policy.name.clone()));
         }
         Policies(tenants)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ordinary_counted_repetitions_fit_the_size_limit() {
+        let word = "a".repeat(32);
+        for (pattern, name) in [
+            (r"^reply-\w{32}$", format!("reply-{word}")),
+            (r"^[a-z0-9-]{1,64}$", word.repeat(2)),
+            (r"^[\w.-]{1,255}$", word.repeat(7)),
+            (r"^\w{1,64}\.\w{1,64}\.[0-9a-f]{32}$", format!("a.b.{word}")),
+        ] {
+            let pattern = NamePattern::new(pattern).expect(pattern);
+            assert!(pattern.0.is_match(name.as_bytes()), "{pattern:?}");
+        }
+        for pattern in [r"\w{1,1000}", "(a{100}){100}", "((a{1000}){1000}){1000}"] {
+            let err = NamePattern::new(pattern).unwrap_err();
+            assert!(err.contains("too complex"), "{err}");
+        }
     }
 }

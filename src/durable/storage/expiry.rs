@@ -81,7 +81,7 @@ impl ExpiredOffsets {
         bytes
     }
 
-    pub(super) fn from_row(row: &Row) -> Result<Option<Box<ExpiredOffsets>>, DbError> {
+    pub(crate) fn from_row(row: &Row) -> Result<Option<Box<ExpiredOffsets>>, DbError> {
         let before = row
             .try_get::<_, Option<i64>>("expired_before")?
             .unwrap_or(0);

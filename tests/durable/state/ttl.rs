@@ -96,6 +96,45 @@ fn expiry_is_visible_and_survives_a_restart() {
 }
 
 #[test]
+fn dropped_message_is_listed_as_expired() {
+    let tenant = Tenant::new();
+    let wait_for_statuses = |statuses: &[&str]| {
+        let messages = Value::from_iter(statuses.iter().map(|status| json!({"status": status})));
+        tenant.wait_for("messages?queue=q", json!({"messages": messages}))
+    };
+    tenant.configure(json!({"onExpired": "drop"}));
+    tenant.push_items(json!([
+        item("a", json!({})),
+        item("b", json!({"ttlMs": 0})),
+        item("c", json!({}))
+    ]));
+    let list = wait_for_statuses(&["pending", "expired", "pending"]);
+    let filtered = |status| {
+        let list = tenant.get(&format!("messages?queue=q&status={status}"));
+        column(&list["messages"], "data")
+    };
+    assert_eq!(filtered("pending"), ["c", "a"]);
+    assert_eq!(filtered("expired"), ["b"]);
+
+    for group in ["g", "h"] {
+        let query = format!("consumerGroup={group}&subscriptionMode=all&leaseSeconds=3600");
+        assert_eq!(column(&tenant.pop("q", &query), "data"), ["a", "c"]);
+    }
+    wait_for_statuses(&["processing", "expired", "processing"]);
+    let partition_id = list["messages"][0]["partitionId"].as_str().unwrap();
+    let group = json!({"status": "expired", "consumed": false, "leaseExpiresAt": null});
+    assert_fields(
+        &tenant.get(&format!("messages/{partition_id}/b")),
+        json!({"status": "expired", "consumerGroups": [group, group]}),
+    );
+
+    // The leases can still complete the messages that expire now.
+    tenant.push_items(json!([item("d", json!({}))]));
+    tenant.configure(json!({"ttlMs": 0}));
+    wait_for_statuses(&["expired", "processing", "expired", "processing"]);
+}
+
+#[test]
 fn transactions_timers_and_the_spool_carry_ttls() {
     let fixture = start(&[("QUEEN_ENCRYPTION_KEY", &"ab".repeat(32))]);
     let tenant = Tenant::on(&fixture.broker);

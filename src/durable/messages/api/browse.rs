@@ -1,7 +1,8 @@
 //! Routes that list messages and show a single message.
 //!
-//! Messages have no stored status. It is derived from the cursors of the queue's consumer groups
-//! and from the dead-letter table.
+//! Messages have no stored status. It is derived from the cursors of the queue's consumer groups,
+//! the partition's expired offsets and the dead-letter table. A cursor does not record why it
+//! passed a message, so an expired message that a group has skipped counts as completed for it.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +21,7 @@ use crate::durable::messages::store::{
 use crate::durable::query::api::{AsString, Param, RawJson, error_response};
 use crate::durable::query::{self, Query, QueryContext, QueryResult, queue_options};
 use crate::durable::queue::api::OptionsView;
-use crate::durable::storage::hash_of;
+use crate::durable::storage::{ExpiredOffsets, hash_of};
 use crate::durable::types::{PayloadError, QUEUE_MODE_GROUP, QueueOptions};
 use crate::limits::{MESSAGES_SCAN_MAX, READ_BYTES_MAX};
 
@@ -96,11 +97,7 @@ pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 .is_some_and(|partition| {
                     filter.status.is_none_or(|status| {
                         let groups = partition.progress(offset);
-                        status
-                            == MessageStatus::across_groups(
-                                &groups,
-                                is_dead_letter(segment, offset),
-                            )
+                        status == partition.status(offset, &groups, is_dead_letter(segment, offset))
                     })
                 })
         };
@@ -166,7 +163,7 @@ struct Params {
     /// An alias of `namespace`.
     ns: Param,
     task: Param,
-    /// `pending`, `processing`, `completed` or `dead_letter`.
+    /// `pending`, `processing`, `completed`, `expired` or `dead_letter`.
     status: Param,
     /// The earliest time, in ISO 8601. Defaults to an hour ago.
     from: Param,
@@ -368,18 +365,44 @@ struct PartitionInfo {
     /// The database time, against which leases expire.
     now_us: i64,
     cursors: Vec<GroupCursor>,
+    expired: Box<ExpiredOffsets>,
 }
 
 impl PartitionInfo {
     fn progress(&self, offset: i64) -> Vec<GroupProgress<'_>> {
         let cursors = self.cursors.iter();
         cursors
-            .map(|cursor| cursor.progress(offset, self.now_us))
+            .map(|cursor| cursor.progress(offset, &self.expired, self.now_us))
             .collect()
+    }
+
+    /// Combines the `groups` that [`Self::progress`] returned for `offset`.
+    fn status(
+        &self,
+        offset: i64,
+        groups: &[GroupProgress<'_>],
+        is_dead_letter: bool,
+    ) -> MessageStatus {
+        if is_dead_letter {
+            MessageStatus::DeadLetter
+        } else if groups
+            .iter()
+            .any(|group| group.status == MessageStatus::Processing)
+        {
+            MessageStatus::Processing
+        } else if is_consumed(groups) {
+            MessageStatus::Completed
+        } else if self.expired.contains(offset) {
+            MessageStatus::Expired
+        } else {
+            MessageStatus::Pending
+        }
     }
 }
 
+#[derive(Clone)]
 struct GroupCursor {
+    group_id: i64,
     group: String,
     /// The first offset that is not consumed.
     committed: i64,
@@ -411,10 +434,12 @@ fn load_partitions(
                 options: queue_options(&row)?,
                 now_us: row.try_get("now_us")?,
                 cursors: Vec::new(),
+                expired: ExpiredOffsets::from_row(&row)?.unwrap_or_default(),
             }),
         };
         if let Some(group) = row.try_get("group_name")? {
             partition.cursors.push(GroupCursor {
+                group_id: row.try_get("group_id")?,
                 group,
                 committed: row.try_get("committed")?,
                 batch_end: row.try_get("batch_end")?,
@@ -440,15 +465,21 @@ struct GroupProgress<'a> {
 }
 
 impl GroupCursor {
-    fn progress(&self, offset: i64, now_us: i64) -> GroupProgress<'_> {
+    fn progress(&self, offset: i64, expired: &ExpiredOffsets, now_us: i64) -> GroupProgress<'_> {
         let consumed = offset < self.committed;
-        let is_leased = !consumed && offset < self.batch_end && now_us < self.lease_until_us;
+        let is_expired = expired.contains(offset);
+        // The range of a lease can include messages that had expired and were not delivered.
+        let is_leased = !consumed
+            && offset < self.batch_end
+            && now_us < self.lease_until_us
+            && (!is_expired || expired.deferred.contains(&(offset, self.group_id)));
         GroupProgress {
             name: &self.group,
             consumed,
             status: match (consumed, is_leased) {
                 (true, _) => MessageStatus::Completed,
                 (false, true) => MessageStatus::Processing,
+                (false, false) if is_expired => MessageStatus::Expired,
                 (false, false) => MessageStatus::Pending,
             },
             lease_expires_at: is_leased.then_some(Timestamp(self.lease_until_us)),
@@ -472,6 +503,7 @@ enum MessageStatus {
     Pending,
     Processing,
     Completed,
+    Expired,
     DeadLetter,
 }
 
@@ -482,22 +514,11 @@ impl MessageStatus {
             Some("pending") => Ok(Some(Self::Pending)),
             Some("processing") => Ok(Some(Self::Processing)),
             Some("completed") => Ok(Some(Self::Completed)),
+            Some("expired") => Ok(Some(Self::Expired)),
             Some("dead_letter" | "dlq" | "failed") => Ok(Some(Self::DeadLetter)),
             Some(_) => Err(ApiError::bad_request(
-                "status must be pending, processing, completed or dead_letter",
+                "status must be pending, processing, completed, expired or dead_letter",
             )),
-        }
-    }
-
-    fn across_groups(groups: &[GroupProgress<'_>], is_dead_letter: bool) -> Self {
-        if is_dead_letter {
-            Self::DeadLetter
-        } else if groups.iter().any(|group| group.status == Self::Processing) {
-            Self::Processing
-        } else if is_consumed(groups) {
-            Self::Completed
-        } else {
-            Self::Pending
         }
     }
 }
@@ -600,7 +621,7 @@ impl<'a> MessageView<'a> {
             partition_id: AsString(segment.partition_id),
             queue: &partition.queue,
             partition: &partition.name,
-            status: MessageStatus::across_groups(&groups, is_dead_letter),
+            status: partition.status(offset, &groups, is_dead_letter),
             segment: SegmentPosition {
                 seq: segment.base_offset,
                 frame_idx: offset - segment.base_offset,
@@ -641,6 +662,7 @@ mod tests {
 
     fn cursor(committed: i64, lease_until_us: i64) -> GroupCursor {
         GroupCursor {
+            group_id: 1,
             group: "g".into(),
             committed,
             batch_end: 5,
@@ -650,9 +672,22 @@ mod tests {
         }
     }
 
+    fn partition(cursors: &[&GroupCursor]) -> PartitionInfo {
+        PartitionInfo {
+            name: "p".into(),
+            queue: "q".into(),
+            namespace: String::new(),
+            task: String::new(),
+            options: QueueOptions::default(),
+            now_us: NOW_US,
+            cursors: cursors.iter().copied().cloned().collect(),
+            expired: Box::default(),
+        }
+    }
+
     fn status(cursors: &[&GroupCursor], offset: i64) -> MessageStatus {
-        let groups = cursors.iter().map(|cursor| cursor.progress(offset, NOW_US));
-        MessageStatus::across_groups(&Vec::from_iter(groups), false)
+        let partition = partition(cursors);
+        partition.status(offset, &partition.progress(offset), false)
     }
 
     #[test]
@@ -666,16 +701,16 @@ mod tests {
         assert_eq!(status(&[leased], 5), MessageStatus::Pending);
         assert_eq!(status(&[done, expired], 4), MessageStatus::Pending);
         assert_eq!(
-            MessageStatus::across_groups(&[], true),
+            partition(&[]).status(0, &[], true),
             MessageStatus::DeadLetter
         );
     }
 
     #[test]
     fn retries_apply_only_at_the_cursor() {
-        let cursor = cursor(2, 0);
-        assert_eq!(cursor.progress(2, NOW_US).retry_count, 2);
-        assert_eq!(cursor.progress(3, NOW_US).retry_count, 0);
-        assert!(cursor.progress(2, NOW_US).last_consumed_at.is_none());
+        let partition = partition(&[&cursor(2, 0)]);
+        assert_eq!(partition.progress(2)[0].retry_count, 2);
+        assert_eq!(partition.progress(3)[0].retry_count, 0);
+        assert!(partition.progress(2)[0].last_consumed_at.is_none());
     }
 }

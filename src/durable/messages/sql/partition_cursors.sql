@@ -1,10 +1,11 @@
 -- Returns each partition with its queue, one row per consumer group (NULL if there is none). Other
--- tenants' partitions are omitted.
+-- tenants' partitions are omitted. `expired` can be large, so only a partition's first row has it.
 -- $1 tenant, $2 partition ids
 SELECT part.id AS partition_id, part.name AS partition, queue.id, queue.name, queue.namespace, queue.task,
        queue.options::text AS options, queue.created_us,
-       queen.now_us() AS now_us,
-       grp.name AS group_name, coalesce(cursor.committed, 0) AS committed,
+       queen.now_us() AS now_us, part.expired_before,
+       CASE WHEN row_number() OVER (PARTITION BY part.id ORDER BY grp.name) = 1 THEN part.expired END AS expired,
+       grp.id AS group_id, grp.name AS group_name, coalesce(cursor.committed, 0) AS committed,
        coalesce(cursor.batch_end, 0) AS batch_end, coalesce(cursor.retries, 0) AS retries,
        coalesce(cursor.settled_us, 0) AS settled_us,
        CASE WHEN cursor.lease_id IS NOT NULL THEN cursor.lease_until_us ELSE 0 END AS lease_until_us

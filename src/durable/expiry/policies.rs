@@ -2,6 +2,7 @@
 //!
 //! The leader walks over its queues when the policies change, and at the start of a term in case
 //! they changed before it. A worker does the matching, and only the queues that differ are loaded.
+//! The walk also finds groups whose queue does not exist, so that `expires` applies to them.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::durable::queue::task::Step;
 use crate::durable::storage::{QueueName, Store};
 use crate::durable::types::DueKind;
 use crate::postgres::DbError;
-use crate::types::{Policies, QueueClass};
+use crate::types::{Policies, PolicyDefinition, QueueClass};
 
 impl Planner<'_> {
     pub(crate) fn apply_policies(&mut self, rows_max: usize) -> Plan<()> {
@@ -30,6 +31,8 @@ impl Planner<'_> {
         for key in keys {
             if let Some(row) = self.cache.queue(key).row.clone() {
                 self.save_queue(key, row);
+            } else if !self.cache.queue(key).group_ids.is_empty() {
+                self.create_queue_if_expiring(key);
             }
         }
         Ok(())
@@ -43,20 +46,32 @@ fn find_outdated(
     after_id: i64,
     rows_max: usize,
 ) -> Result<Step, DbError> {
+    let has_expires = policies
+        .tenants()
+        .flat_map(|tenant| policies.of(tenant))
+        .any(|policy| policy.definition.expires_ms.is_some());
     let rows = store.read(
         include_str!("sql/policy_page.sql"),
-        &[&after_id, &(rows_max as i64)],
+        &[&after_id, &(rows_max as i64), &has_expires],
     )?;
     let (mut outdated, mut last_id) = (Vec::new(), after_id);
     for row in &rows {
         let queue = QueueName::from_row(row)?;
-        let wanted = policies.definition(queue.tenant, QueueClass::Durable, &queue.name);
+        let wanted = || policies.definition(queue.tenant, QueueClass::Durable, &queue.name);
         let stored = |column| {
             row.try_get::<_, Option<&str>>(column)
                 .map(|text| text.and_then(|text| text.parse().ok()))
         };
-        if (stored("ttl_ms")?, stored("expires_ms")?) != (wanted.message_ttl_ms, wanted.expires_ms)
-        {
+        let is_outdated = if row.try_get("is_group")? {
+            row.try_get("lacks_queue")? && wanted().expires_ms.is_some()
+        } else {
+            wanted()
+                != PolicyDefinition {
+                    message_ttl_ms: stored("ttl_ms")?,
+                    expires_ms: stored("expires_ms")?,
+                }
+        };
+        if is_outdated {
             outdated.push(queue);
         }
         last_id = row.try_get("id")?;

@@ -9,7 +9,7 @@ use crate::durable::admin::Scope;
 use crate::durable::cache::{DiscoveryKey, Load, PartitionRef, QueueKey};
 use crate::durable::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
 use crate::durable::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
-use crate::types::TenantId;
+use crate::types::{QueueClass, TenantId};
 
 /// Cursors that a registration writes as part of a batch. A worker handles larger queues.
 const INLINE_CURSORS_MAX: usize = 256;
@@ -62,6 +62,7 @@ impl Planner<'_> {
         if let Some(id) = self.group(key, name)? {
             return Ok(id);
         }
+        self.create_queue_if_expiring(key);
         // Without groups, no message has been consumed.
         if start != StartPosition::New && !self.cache.queue(key).group_ids.is_empty() {
             self.prepare_rewind(key, true);
@@ -103,6 +104,17 @@ impl Planner<'_> {
             self.move_cursor(partition.cursor(id), CursorState::at(end));
         }
         Ok(id)
+    }
+
+    /// Creates a missing queue if a policy sets `expires` for its name. A pop normally creates no
+    /// queue, but groups expire only with their queue.
+    pub(crate) fn create_queue_if_expiring(&mut self, key: QueueKey) {
+        let (queue, policies) = (self.cache.queue(key), &self.cache.policies);
+        let policy = || policies.definition(queue.tenant, QueueClass::Durable, &queue.name);
+        if queue.row.is_none() && policy().expires_ms.is_some() {
+            let row = self.new_queue_row(key);
+            self.save_queue(key, row);
+        }
     }
 
     /// Selects from the matching queues in rotation. Queues found empty are not examined again

@@ -493,6 +493,32 @@ fn policies_apply_to_existing_and_future_queues() {
 }
 
 #[test]
+fn policy_expires_the_groups_of_a_queue_that_was_only_popped() {
+    let fixture = start(&[]);
+    let tenant = Tenant::on(&fixture.broker);
+    let wait_for_expiry = || {
+        eventually_within(WAIT_TIMEOUT, "only the unmatched group remains", || {
+            select(&fixture, "SELECT count(*) FROM queen.durable_group") == 1
+        });
+        tenant.wait_for_queues(&[]);
+    };
+    tenant.pop("unmatched", "");
+    for group in ["g", "h"] {
+        tenant.pop("inbox.earlier", &format!("consumerGroup={group}"));
+    }
+    let policy = json!({"pattern": "^inbox", "definition": {"expires": 100}});
+    tenant.request("PUT", "policies/p", policy).expect(200);
+    wait_for_expiry();
+    for start in [
+        "subscriptionMode=new",
+        "subscriptionFrom=2020-01-01T00:00:00Z",
+    ] {
+        tenant.pop("inbox.later", &format!("consumerGroup=g&{start}"));
+        wait_for_expiry();
+    }
+}
+
+#[test]
 fn integer_above_64_bits_is_too_large() {
     let body = r#"{"queue": "q", "options": {"ttlMs": 100000000000000000000}}"#;
     let error = Tenant::new().post("configure", body).expect(400);

@@ -1,6 +1,17 @@
 -- The next $2 queues of this log group after id $1, with the limits that a policy has set on them.
--- Each log group has its own range of ids.
-SELECT id, tenant, name, options->>'policy_ttl_ms' AS ttl_ms, options->>'policy_expires_ms' AS expires_ms
-FROM queen.durable_queue
-WHERE id > greatest($1, queen.log_group()::bigint << 47) AND id < (queen.log_group() + 1)::bigint << 47
+-- With $3 the page also has consumer groups, under the name of their queue. Each log group has its
+-- own range of ids, which queues and groups share.
+(
+  SELECT id, tenant, name, options->>'policy_ttl_ms' AS ttl_ms, options->>'policy_expires_ms' AS expires_ms,
+    false AS is_group, false AS lacks_queue
+  FROM queen.durable_queue
+  WHERE id > greatest($1, queen.log_group()::bigint << 47) AND id < (queen.log_group() + 1)::bigint << 47
+  ORDER BY id LIMIT $2
+) UNION ALL (
+  SELECT id, tenant, queue, NULL, NULL, true,
+    NOT EXISTS (SELECT FROM queen.durable_queue WHERE tenant = g.tenant AND name = g.queue OFFSET 0)
+  FROM queen.durable_group AS g
+  WHERE $3 AND id > greatest($1, queen.log_group()::bigint << 47) AND id < (queen.log_group() + 1)::bigint << 47
+  ORDER BY id LIMIT $2
+)
 ORDER BY id LIMIT $2

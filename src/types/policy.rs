@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::TenantId;
 use crate::limits;
 
-/// Fits `^[\w.-]{1,255}$`, which needs 36 KiB. It is no higher because matching happens on shards,
+/// Fits `^[\w.-]{1,64}$`. It is no higher because matching happens on shards,
 /// and in the worst case takes time proportional to the compiled size.
-const COMPILED_BYTES_MAX: usize = 40 * 1024;
+const COMPILED_BYTES_MAX: usize = 16 * 1024;
 
 /// A storage class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,13 +159,12 @@ mod tests {
         for (pattern, name) in [
             (r"^reply-\w{32}$", format!("reply-{word}")),
             (r"^[a-z0-9-]{1,64}$", word.repeat(2)),
-            (r"^[\w.-]{1,255}$", word.repeat(7)),
-            (r"^\w{1,64}\.\w{1,64}\.[0-9a-f]{32}$", format!("a.b.{word}")),
+            (r"^[\w.-]{1,64}$", word.repeat(2)),
         ] {
             let pattern = NamePattern::new(pattern).expect(pattern);
             assert!(pattern.0.is_match(name.as_bytes()), "{pattern:?}");
         }
-        for pattern in [r"\w{1,1000}", "(a{100}){100}", "((a{1000}){1000}){1000}"] {
+        for pattern in [r"\w{1,255}", "(a{100}){100}", "((a{1000}){1000}){1000}"] {
             let err = NamePattern::new(pattern).unwrap_err();
             assert!(err.contains("too complex"), "{err}");
         }

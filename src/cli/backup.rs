@@ -12,14 +12,18 @@ use std::time::Duration;
 use super::signals::Signals;
 use super::{CliError, CliResult, output};
 use crate::config::{Config, DatabaseChoice};
-use crate::postgres::{ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in, lacks_cluster};
+use crate::postgres::{
+    ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in, choose_installation, lacks_cluster,
+};
 use crate::server::startup::{connect_options, embedded_config};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Skips the ids and KV versions that may have been issued after the backup was taken.
 const ADVANCE_IDS_SQL: &str = "SELECT queen.advance_ids()";
 
-/// The dump receives its final name only once it is complete and on disk.
+/// Dumps the `queen` schema to `<path>.partial`, and renames that to `path` once it is complete and
+/// on disk.
 pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
     let check_unused = || match fs::symlink_metadata(path) {
         Ok(_) => Err(failed(format!("{} exists", path.display()))),
@@ -84,7 +88,7 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
     database.run(&mut psql, || ()).map_err(|error| failed(format!("the data was restored, but KV versions would repeat; run {ADVANCE_IDS_SQL} before you start a broker: {error}")))
 }
 
-/// The progress of a tool, which shares the file's offset.
+/// Returns the bytes read or written by the child process, which shares this file's offset.
 fn position(mut file: &File) -> u64 {
     file.stream_position().unwrap_or(0)
 }
@@ -93,10 +97,12 @@ fn failed(error: impl ToString) -> CliError {
     CliError::Failed(error.to_string())
 }
 
+/// The database to back up or restore, and the PostgreSQL client tools to use on it.
 struct Database {
     options: ConnectOptions,
-    /// Empty if the tools are to be found on the `PATH`.
+    /// Directory of the client tools; empty to search the `PATH`.
     bin_dir: PathBuf,
+    /// `None` for an external server, or an embedded one that a running broker manages.
     _server: Option<TemporaryServer>,
     signals: Signals,
 }
@@ -105,6 +111,8 @@ struct Database {
 struct TemporaryServer(EmbeddedPostgres);
 
 impl Database {
+    /// Locates the configured database, and starts embedded PostgreSQL unless a broker is using it.
+    /// `may_create` allows the creation of a new embedded database.
     fn open(config: &Config, may_create: bool) -> CliResult<Database> {
         let signals = Signals::catch()?;
         let embedded = match &config.durable.choice {
@@ -122,10 +130,10 @@ impl Database {
                 });
             }
         };
-        let (data_dir, bin_dir) = (
-            embedded.data_dir.clone(),
-            embedded.installations[0].dir().to_owned(),
-        );
+        let data_dir = embedded.data_dir.clone();
+        // Tools of another major version may reject the server, or send settings that it lacks.
+        let installation = choose_installation(&data_dir, &embedded.installations);
+        let bin_dir = installation.map_err(failed)?.dir().to_owned();
         let missing = || {
             failed(format!(
                 "no database in {}; set QUEEN_DATA_DIR or DATABASE_URL",

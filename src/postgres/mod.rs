@@ -2,7 +2,8 @@
 //! the feature modules.
 //!
 //! A [`Session`] is one connection, opened from [`ConnectOptions`]. Calls block, so they must not
-//! run on a shard thread. Each has a client-side timeout that applies even if the server hangs.
+//! run on a shard thread (an event loop that serves clients). Each has a client-side timeout that
+//! applies even if the server hangs.
 
 mod availability;
 mod connection;
@@ -23,7 +24,7 @@ pub(crate) use availability::{Backoff, EndpointState};
 pub(crate) use connection::CANCEL_TIMEOUT_MS;
 pub use embedded::{
     Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress, Started,
-    Stopped, address_in, default_data_dir, find_installations, lacks_cluster,
+    Stopped, address_in, choose_installation, default_data_dir, find_installations, lacks_cluster,
 };
 pub use error::DbError;
 pub use options::ConnectOptions;

@@ -81,6 +81,7 @@ impl fmt::Display for Endpoint {
 pub struct ConnectOptions {
     pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) tls: TlsOptions,
+    /// The driver settings that all endpoints share, such as the credentials.
     config: Config,
 }
 
@@ -129,8 +130,8 @@ impl ConnectOptions {
         }
     }
 
-    /// The same options as variables for PostgreSQL's own tools. Unlike arguments, they keep the
-    /// password from other users.
+    /// Returns these options as environment variables for PostgreSQL's own tools. Unlike
+    /// command-line arguments, variables do not expose the password to other users.
     pub(crate) fn libpq_environment(&self) -> Vec<(&'static str, String)> {
         let list = |part: fn(&Endpoint) -> String| {
             Some(Vec::from_iter(self.endpoints.iter().map(part)).join(","))
@@ -143,9 +144,9 @@ impl ConnectOptions {
             Roots::System => Some("system".to_owned()),
         };
         let channel_binding = match self.config.get_channel_binding() {
-            ChannelBinding::Disable => "disable",
-            ChannelBinding::Require => "require",
-            _ => "prefer",
+            ChannelBinding::Disable => Some("disable"),
+            ChannelBinding::Require => Some("require"),
+            _ => None,
         };
         let variables = [
             ("PGHOST", list(|endpoint| endpoint.host.clone())),
@@ -168,7 +169,7 @@ impl ConnectOptions {
             ),
             ("PGDATABASE", self.config.get_dbname().map(Into::into)),
             ("PGOPTIONS", self.config.get_options().map(Into::into)),
-            ("PGCHANNELBINDING", Some(channel_binding.to_owned())),
+            ("PGCHANNELBINDING", channel_binding.map(Into::into)),
             ("PGTARGETSESSIONATTRS", Some("read-write".to_owned())),
             (
                 "PGSSLMODE",

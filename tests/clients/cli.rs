@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::ops::ControlFlow;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -331,6 +332,29 @@ fn backup_round_trip() {
         broker.terminate();
     }
     assert_eq!(sockets(), 0);
+}
+
+#[test]
+fn backup_uses_the_tools_of_the_cluster_version() {
+    let data_dir = DataDir::with_cluster();
+    // `pg_config` prefers an installation of another version, which has no `pg_dump`.
+    let other = data_dir.root().display().to_string();
+    let version = "postgres (PostgreSQL) 99.1";
+    for (program, output) in [
+        ("pg_config", &*other),
+        ("initdb", ""),
+        ("postgres", version),
+    ] {
+        let path = data_dir.root().join(program);
+        fs::write(&path, format!("#!/bin/sh\necho '{output}'\n")).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let shell = Shell(vec![
+        ("QUEEN_DATA_DIR", data_dir.data().display().to_string()),
+        ("PATH", format!("{other}:/usr/bin:/bin")),
+    ]);
+    // The real `pg_dump` runs, and finds that the new cluster is empty.
+    shell.run(&[(&format!("backup {other}/dump"), 1, "no matching schemas")]);
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Creates and locks the broker's data directory, and manages the cluster directory inside it.
+//! Creates and locks the broker's data directory, and manages the directory of the PostgreSQL
+//! cluster (`PGDATA`) inside it.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, Write};
@@ -13,10 +14,11 @@ use super::deadline::wait_until;
 use super::error::EmbeddedError;
 
 const LOCK_NAME: &str = "broker.lock";
-const CLUSTER_NAME: &str = "cluster";
+pub(super) const CLUSTER_NAME: &str = "cluster";
 const VERSION_NAME: &str = "PG_VERSION";
 
-/// A child process shares the lock between `fork` and `exec`, even if its parent has exited.
+/// How long to wait for the lock. A previous broker's child process holds it between `fork` and
+/// `exec`, even if that broker has exited.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 const STAGING_PREFIX: &str = "cluster-unfinished-";
@@ -36,6 +38,21 @@ pub fn default_data_dir() -> PathBuf {
 /// Whether `data_dir` is known to have no cluster. An unreadable directory may have one.
 pub fn lacks_cluster(data_dir: &Path) -> bool {
     matches!(data_dir.join(CLUSTER_NAME).try_exists(), Ok(false))
+}
+
+/// The cluster's major version, or `None` if it has not been created.
+pub(super) fn cluster_version(data_dir: &Path) -> Result<Option<String>, EmbeddedError> {
+    let cluster = data_dir.join(CLUSTER_NAME);
+    match fs::read_to_string(cluster.join(VERSION_NAME)) {
+        Ok(version) => Ok(Some(version.trim().to_owned())),
+        Err(err) if err.kind() != io::ErrorKind::NotFound => {
+            Err(EmbeddedError::from_io("reading", &cluster, err))
+        }
+        Err(_) if fs::symlink_metadata(&cluster).is_ok() => {
+            Err(EmbeddedError::NotACluster { cluster })
+        }
+        Err(_) => Ok(None),
+    }
 }
 
 /// A data directory, locked exclusively until this value is dropped or the process exits.
@@ -69,21 +86,6 @@ impl DataDir {
     /// Path of the cluster (`PGDATA`), which may not exist yet.
     pub(super) fn cluster(&self) -> PathBuf {
         self.path.join(CLUSTER_NAME)
-    }
-
-    /// The cluster's major version, or `None` if it has not been created.
-    pub(super) fn cluster_version(&self) -> Result<Option<String>, EmbeddedError> {
-        let cluster = self.cluster();
-        match fs::read_to_string(cluster.join(VERSION_NAME)) {
-            Ok(version) => Ok(Some(version.trim().to_owned())),
-            Err(err) if err.kind() != io::ErrorKind::NotFound => {
-                Err(EmbeddedError::from_io("reading", &cluster, err))
-            }
-            Err(_) if fs::symlink_metadata(&cluster).is_ok() => {
-                Err(EmbeddedError::NotACluster { cluster })
-            }
-            Err(_) => Ok(None),
-        }
     }
 
     /// Creates an empty directory for `initdb`.
@@ -201,6 +203,7 @@ fn create(path: &Path) -> Result<PathBuf, EmbeddedError> {
     fs::canonicalize(&absolute).map_err(|err| EmbeddedError::from_io("resolving", &absolute, err))
 }
 
+/// Returns the UID and GID that own the cluster in the data directory `path`, if there is one.
 fn cluster_owner(path: &Path) -> Option<(u32, u32)> {
     let metadata = fs::symlink_metadata(path.join(CLUSTER_NAME)).ok()?;
     Some((metadata.uid(), metadata.gid()))

@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use account::Account;
-use data_dir::DataDir;
+use data_dir::{CLUSTER_NAME, DataDir, cluster_version};
 use deadline::sleep_poll_interval;
 use postmaster::{Postmaster, StartupOutcome, clean_up_dead_server, kill_orphans};
 use progress::StartupMonitor;
@@ -123,7 +123,7 @@ impl EmbeddedPostgres {
             "no PostgreSQL installation"
         );
         let dir = DataDir::open(&config.data_dir)?;
-        let installation = choose_installation(&dir, &config.installations)?;
+        let installation = choose_installation(dir.path(), &config.installations)?;
         let account = &dir.account;
         if let Some(blocked_at) =
             account.find_inaccessible_ancestor(dir.path(), &installation.postgres())?
@@ -159,7 +159,7 @@ impl EmbeddedPostgres {
         };
         create::remove_incomplete(&self.dir);
         let mut started = Started::Started;
-        if self.dir.cluster_version()?.is_none() {
+        if cluster_version(self.dir.path())?.is_none() {
             create::create(&self.dir, &self.installation, monitor)?;
             started = Started::Created;
         }
@@ -210,7 +210,8 @@ impl EmbeddedPostgres {
         }
     }
 
-    /// Returns `Ok(None)` on success and `Ok(Some(_))` for a retryable failure.
+    /// Spawns a server and waits until it is ready. Returns `Ok(None)` on success and `Ok(Some(_))`
+    /// for a retryable failure.
     fn start_server(
         &mut self,
         monitor: &mut StartupMonitor<'_>,
@@ -287,8 +288,8 @@ impl EmbeddedPostgres {
     pub fn stop(&mut self, limit: Duration) -> Stopped {
         let cluster = self.dir.cluster();
         let Some(mut postmaster) = self.postmaster.take() else {
-            // Keep the directory recorded on disk: it may belong to a running server not yet
-            // adopted.
+            // Do not remove the directory named in `SOCKET_RECORD`: it may belong to a running
+            // server that has not been adopted yet.
             self.remove_last_socket_dir();
             return Stopped::NotRunning;
         };
@@ -315,6 +316,7 @@ impl EmbeddedPostgres {
         Ok(path)
     }
 
+    /// Removes the socket directory named in `SOCKET_RECORD`, and the one this handle last used.
     fn remove_socket_dir(&self) {
         if let Ok(text) = fs::read_to_string(self.socket_record_path()) {
             socket_dir::remove(Path::new(text.trim()), &self.dir.account);
@@ -334,8 +336,8 @@ impl EmbeddedPostgres {
     }
 }
 
-/// Returns the address of the server last started from `data_dir`, for external tools such as the
-/// load tests.
+/// Returns the address of the server last started from `data_dir`, for other processes such as
+/// `queen backup` and the load tests.
 pub fn address_in(data_dir: &Path) -> Option<Address> {
     let dir = fs::read_to_string(data_dir.join(SOCKET_RECORD)).ok()?;
     Some(Address {
@@ -355,18 +357,21 @@ fn write_record(path: &Path, text: &str, account: &Account) -> std::io::Result<(
 }
 
 /// Picks the installation that matches the existing cluster's version, or the first for a new one.
-fn choose_installation(
-    dir: &DataDir,
+///
+/// # Errors
+/// The version cannot be read, or no installation has it.
+pub fn choose_installation(
+    data_dir: &Path,
     found: &[Installation],
 ) -> Result<Installation, EmbeddedError> {
-    let Some(required) = dir.cluster_version()? else {
+    let Some(required) = cluster_version(data_dir)? else {
         return Ok(found[0].clone());
     };
     let versions = Vec::from_iter(found.iter().map(|each| each.version().to_string()));
     match versions.iter().position(|version| *version == required) {
         Some(index) => Ok(found[index].clone()),
         None => Err(EmbeddedError::VersionMismatch {
-            cluster: dir.cluster(),
+            cluster: data_dir.join(CLUSTER_NAME),
             required,
             found: versions.join(", "),
         }),

@@ -53,11 +53,12 @@ fn format_quoted(time_us: i64) -> [u8; 26] {
 
 #[inline(always)]
 fn write_digits(field: &mut [u8], value: impl Into<i16>) {
-    let mut value = u32::from(value.into().cast_unsigned());
-    for digit in field.iter_mut().rev() {
+    let mut value = value.into().cast_unsigned();
+    for digit in field[1..].iter_mut().rev() {
         *digit = b'0' + (value % 10) as u8;
         value /= 10;
     }
+    field[0] = b'0' + value as u8;
 }
 
 /// Parses `YYYY-MM-DD[Thh:mm[:ss[.fraction]][zone]]` into Unix microseconds.

@@ -23,7 +23,7 @@ pub(crate) fn put_text(out: &mut BytesMut, text: &str) {
 }
 
 /// Returns `text` with JSON escapes but without quotes. Allocates only if it needs any.
-#[inline]
+#[inline(always)]
 pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     let needs_escape = |byte: u8| byte < 0x20 || byte == b'"' || byte == b'\\';
     // `fold` has no early exit, so unlike `any` it is vectorized.
@@ -33,8 +33,13 @@ pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     {
         return Cow::Borrowed(text);
     }
+    Cow::Owned(add_escapes(text))
+}
+
+#[cold]
+fn add_escapes(text: &str) -> String {
     let quoted = serde_json::to_string(text).expect("a string serializes");
-    Cow::Owned(quoted[1..quoted.len() - 1].to_owned())
+    quoted[1..quoted.len() - 1].to_owned()
 }
 
 pub(crate) fn put_number(out: &mut BytesMut, value: u64) {

@@ -1,6 +1,5 @@
 //! `GET /api/v1/ephemeral/pop`: leases messages, optionally waiting for them (long poll).
 
-use std::borrow::Cow;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -52,20 +51,26 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         1..=limits::BATCH_ITEMS_MAX as u64,
     )?;
     let timeout = clamped_param("timeout", timeout.as_deref(), 0..=limits::POP_WAIT_MS_MAX)?;
-    let flag = |key, text: Option<Cow<'_, str>>| {
-        query_flag(key, text.as_deref().filter(|text| !text.is_empty()))
-            .map_err(RequestError::bad_request)
-    };
     let timeout_ms = timeout.unwrap_or(default_timeout_ms);
     Ok(Pop {
         queue: queue_name(queue)?,
         partition: partition_name(partition)?,
         group: group_name(group)?.unwrap_or(GroupName::QUEUE_MODE),
         batch: batch.unwrap_or(1) as u32,
-        wait_ms: (flag("wait", wait)? && timeout_ms > 0).then_some(timeout_ms),
+        wait_ms: (flag("wait", wait.as_deref())? && timeout_ms > 0).then_some(timeout_ms),
         since: None,
-        auto_ack: flag("autoAck", auto_ack)? | flag("commitOnDelivery", commit_on_delivery)?,
+        auto_ack: flag("autoAck", auto_ack.as_deref())?
+            | flag("commitOnDelivery", commit_on_delivery.as_deref())?,
     })
+}
+
+/// Parses a boolean parameter. An empty value counts as absent.
+#[inline(always)]
+fn flag(key: &str, text: Option<&str>) -> Result<bool, RequestError> {
+    match text {
+        None | Some("") => Ok(false),
+        text => query_flag(key, text).map_err(RequestError::bad_request),
+    }
 }
 
 pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
@@ -117,6 +122,7 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
     put(out, "]}");
 }
 
+/// Whether two messages have the same JSON, apart from their sequence numbers and payloads.
 fn has_same_metadata(left: &Delivered, right: &Delivered) -> bool {
     let key = |message: &Delivered| {
         (

@@ -4,10 +4,11 @@
 
 // Names, requests and capacity
 
-/// Endpoints of the inter-thread mesh. Sets of them are 64-bit masks.
+/// Endpoints of the mesh of channels between threads. Sets of endpoints are 64-bit masks.
 pub const CORES_MAX: u16 = 64;
 
-/// Two mesh endpoints are reserved for the engine and the query pool.
+/// A shard is a thread that serves connections and ephemeral queues. The other two endpoints are
+/// reserved for the durable engine and the query pool.
 pub const SHARDS_MAX: u16 = CORES_MAX - 2;
 
 /// Length of a queue, partition or group name. Names must fit in a URL path for every SDK.
@@ -17,16 +18,17 @@ pub const NAME_BYTES_MAX: usize = 512;
 /// Limits how long a request occupies its core.
 pub const BATCH_ITEMS_MAX: usize = 10_000;
 
-/// Messages that the durable acks of one request may move to the DLQ, unless they concern one lease.
+/// Message bytes that the durable acks of one request may move to the dead-letter queue. It does
+/// not apply if all the acks are for one lease.
 pub const ACK_DEAD_LETTER_BYTES_MAX: usize = 128 << 20;
 
-/// Acks, pushes and the pop of one exchange.
+/// Operations per exchange, a request that combines ephemeral acks, pushes and a pop.
 pub const EXCHANGE_SUB_REQUESTS_MAX: usize = 1_000;
 
 /// Nesting depth of a JSON payload. The SDKs cannot parse deeper ones.
 pub const NESTING_MAX: usize = 120;
 
-/// Consumer groups per ephemeral queue. Each adds a cursor to every partition.
+/// Consumer groups per ephemeral queue. Each adds a cursor (a read position) to every partition.
 pub const GROUPS_MAX: usize = 4_096;
 
 /// Partitions of an ephemeral queue per shard.
@@ -62,8 +64,8 @@ pub const DURABLE_WAIT_MS_MAX: u64 = 60_000;
 /// Partitions that one durable pop may lease.
 pub const POP_PARTITIONS_MAX: u32 = 256;
 
-/// Default partition count of a pop with `autopilot`. It is below the maximum because a wide pop
-/// delays its whole batch.
+/// Default number of partitions to lease for a pop with `autopilot=true`. It is below the maximum
+/// because a pop of many partitions delays the other requests in the same commit.
 pub const AUTOPILOT_PARTITIONS: u32 = 64;
 
 /// Longest duration of an option, lease or lease extension: 3,650 days.
@@ -109,8 +111,8 @@ pub const PIPELINE_REQUESTS_MAX: usize = 64;
 /// Reading from a connection pauses while this many response bytes are unsent.
 pub const PIPELINE_RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Request bodies and responses up to this size succeed even when their budget is used up. Routes
-/// without payloads or lists accept no larger body.
+/// Request bodies and responses up to this size succeed even when their memory budget (see
+/// `types::BufferBudget`) is used up. Routes without payloads or lists accept no larger body.
 pub const UNBUDGETED_BYTES: usize = 16 * 1024;
 
 /// A quarter of each budget is reserved for request bodies and responses up to this size.
@@ -178,7 +180,8 @@ pub const REPLY_CHANNEL_SLOTS: usize = 1_024;
 /// quota covers waiting pushes.
 pub const BLOCKED_PUSHES_MAX: usize = 1_024;
 
-/// The same limit while the pushes only wait for a later event. One exchange can add 1,000.
+/// Replaces `BLOCKED_PUSHES_MAX` while the pushes wait only because the shard has reached its limit
+/// of work per event. It is higher because one exchange can add 1,000 pushes.
 pub const POSTPONED_PUSHES_MAX: usize = 16 * 1_024;
 
 /// Blocked pushes that a shard retries before it yields to requests.
@@ -213,7 +216,8 @@ pub const TRACE_ROWS_DEFAULT: u32 = 100;
 /// Maximum page size of trace searches.
 pub const TRACE_ROWS_MAX: u32 = 1_000;
 
-/// Segment bytes read per page of traces. Traces beyond this limit have no message payload.
+/// Bytes of segments (rows of stored messages) read per page of traces. Traces beyond this limit
+/// are returned without their message's payload.
 pub const TRACE_SEGMENT_BYTES: i64 = 16 * 1024 * 1024;
 
 /// Capacity of each inbox and request queue of the engine and the catalog. Further requests get 429
@@ -221,17 +225,17 @@ pub const TRACE_SEGMENT_BYTES: i64 = 16 * 1024 * 1024;
 pub const ENGINE_REQUESTS_MAX: usize = 1_024;
 
 /// How long a request stays queued while PostgreSQL is unresponsive before it is rejected or
-/// spooled.
+/// spooled (buffered on local disk for later replay).
 pub const ENGINE_QUEUE_TIMEOUT_MS: u64 = 1_500;
 
 /// Spooled messages replayed per batch.
 pub const SPOOL_READ_ENTRIES: usize = 2_000;
 
-/// Consecutive spooled messages that may be dead-lettered. More suggests a database problem, so the
-/// replay waits.
+/// Consecutive spooled messages that are dead-lettered when PostgreSQL rejects them. More
+/// rejections suggest a database problem, so the replay waits instead.
 pub const SPOOL_DEAD_LETTERS_MAX: u32 = 8;
 
-/// Interval between polls for other brokers' changes.
+/// Interval at which the catalog thread polls PostgreSQL for other brokers' changes.
 pub const POLL_MS: u64 = 250;
 
 /// Interval between checks that writes work again after one failed.
@@ -275,10 +279,11 @@ pub const READ_ENTRIES_MAX: usize = 1_024;
 /// Largest `maxWaitMs` of a fetch.
 pub const FETCH_WAIT_MS_MAX: u64 = 30_000;
 
-/// Fetches that may wait at the same time. Further ones return immediately.
+/// `/fetch` requests that may long-poll at the same time. Further ones return immediately.
 pub const FETCHES_WAITING_MAX: usize = 64;
 
-/// How far `safeTime` trails the clock: a message commits within this time of its timestamp, or never.
+/// How far the `safeTime` of `/partitions/changed` trails the clock. A message commits within this
+/// time of its timestamp, or never.
 pub const SAFE_TIME_MS: u64 = 5_000;
 
 // Worker threads

@@ -115,8 +115,8 @@ pub struct ServerTls {
 
 impl ServerTls {
     /// # Errors
-    /// A file is unreadable or malformed, the certificate has expired or is not yet valid, or the key
-    /// does not match it.
+    /// A file is unreadable or malformed, the certificate has expired or is not yet valid, or the
+    /// key does not match it.
     pub fn load(files: CertificateFiles) -> Result<ServerTls, String> {
         Ok(ServerTls {
             config: files.server_config()?.into(),
@@ -140,8 +140,8 @@ impl ServerTls {
     }
 }
 
-/// A TLS 1.3 client session that accepts any certificate. The caller must authenticate the server in
-/// another way, and include the session's channel binding in that proof.
+/// A TLS 1.3 client session that accepts any certificate. The caller must authenticate the server
+/// in another way, and include the session's channel binding in that proof.
 pub fn unverified_session(server: IpAddr) -> io::Result<ClientConnection> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -163,6 +163,7 @@ pub(crate) trait CertificatePolicy: Debug + Send + Sync + 'static {
     ) -> Result<(), Error>;
 }
 
+/// A policy that accepts every certificate.
 #[derive(Debug)]
 pub(crate) struct AnyCertificate;
 

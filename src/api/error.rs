@@ -33,6 +33,7 @@ pub enum ErrorKind {
     BadTenant,
     UnsupportedMediaType,
     Operation(Box<OperationError>),
+    /// A field has an invalid value, and the response names it.
     Field(Box<FieldError>),
     NoSuchRoute,
     /// The path exists, but only for the methods in `allow` (RFC 9110 section 15.5.6).
@@ -71,7 +72,7 @@ pub enum ErrorEnvelope {
     Transaction,
     /// `error` holds the code, on which SDKs branch, and `detail` holds the message.
     Kv,
-    /// Like `Kv`.
+    /// The same fields as `Kv`, with the error codes of the timer routes.
     Timers,
     /// Stream routes add `"success": false` and `"rows": []`.
     Stream,
@@ -119,6 +120,8 @@ impl ApiError {
         ApiError::new(ErrorKind::BadRequest, message)
     }
 
+    /// Sets the format of the body. If a transaction is known to have had no effect, also appends
+    /// `ROLLED_BACK` to the message.
     pub fn with_envelope(mut self, envelope: ErrorEnvelope) -> ApiError {
         if envelope == ErrorEnvelope::Transaction
             && matches!(self.kind, ErrorKind::Rejected(_))
@@ -312,7 +315,8 @@ impl ErrorKind {
         match self {
             ErrorKind::Rejected(err) => match **err {
                 RequestError::RateLimited { retry_after_s } => Some(retry_after_s.max(1)),
-                // The protocol puts the header on every ephemeral `queue_full`, even a permanent one.
+                // The protocol puts the header on every ephemeral `queue_full`, even a permanent
+                // one.
                 RequestError::PushTooLarge { option, .. } => (option != "maxSize").then_some(1),
                 RequestError::QueueFull { .. }
                 | RequestError::DurableUnavailable { .. }

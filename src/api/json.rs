@@ -1,4 +1,4 @@
-//! Serde visitors for the hand-written decoders of hot routes.
+//! Serde visitors for the hand-written request decoders of performance-critical routes.
 //!
 //! Compared with serde derive, they borrow optional strings, stop reading an array at its length
 //! limit, and name the offending key without tracking a path.
@@ -32,7 +32,7 @@ pub(crate) trait Fields<'a>: Default {
     /// Reads the value of `KEYS[key]`.
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error>;
 
-    /// The messages or acks in this object. [`Items`] limits their sum.
+    /// The number of messages or acks in this object. [`Items`] limits their sum over an array.
     fn nested_items(&self) -> usize {
         0
     }
@@ -91,8 +91,9 @@ pub(crate) fn required<T>(slot: Option<T>, key: &str) -> Result<T, RequestError>
     slot.ok_or_else(|| RequestError::bad_request(format!("{key} is required")))
 }
 
-/// Wraps a visitor that accepts no string, for `deserialize_any`. The type errors of `serde_json` quote
-/// the whole string, and its escapes can make that six times as long as the body.
+/// Wraps a visitor that accepts no strings, so that its type error quotes only an excerpt. Use it
+/// with `deserialize_any`. `serde_json` would quote the whole string, and escaping can make that
+/// six times as long as the body.
 pub(crate) struct NoString<V>(pub(crate) V);
 
 macro_rules! forward_visit {
@@ -128,7 +129,7 @@ impl<'a, V: Visitor<'a>> Visitor<'a> for NoString<V> {
     }
 }
 
-/// Reads an object.
+/// Reads an object into `F`, rejecting unknown keys.
 pub(crate) struct Object<F>(pub(crate) PhantomData<F>);
 
 impl<'a, F: Fields<'a>> DeserializeSeed<'a> for Object<F> {
@@ -187,7 +188,7 @@ impl<'a, F: Fields<'a>> Visitor<'a> for Key<F> {
     }
 }
 
-/// Reads a string, borrowing it unless it has escapes. The field is its key, for error messages.
+/// Reads a string, borrowing it unless it has escapes. Holds the JSON key, for error messages.
 pub(crate) struct Text(pub(crate) &'static str);
 
 impl<'a> DeserializeSeed<'a> for Text {

@@ -1,4 +1,5 @@
-//! Building blocks for route handlers: [`Request`], [`JsonResponse`], [`ApiError`] and JSON helpers.
+//! Building blocks for route handlers: [`Request`], [`JsonResponse`], [`ApiError`] and JSON
+//! helpers.
 //!
 //! The handlers live with their features, and `server::routes` lists them. Most use serde derive
 //! through [`Request::json`] and [`JsonResponse::new`]. Push, pop and ack use the hand-written

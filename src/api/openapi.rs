@@ -1,4 +1,5 @@
-//! Describes a route for the OpenAPI document. The doc comments of fields become their descriptions.
+//! Describes a route for the OpenAPI document. The doc comments of fields become their
+//! descriptions.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Serialize;
@@ -34,12 +35,15 @@ pub(crate) struct Doc {
     /// A unique imperative phrase, from which the operation id is derived.
     pub(crate) summary: &'static str,
     pub(crate) note: &'static str,
+    /// The structs whose fields are the query parameters.
     pub(crate) queries: [Option<SchemaFn>; 2],
     /// The schema, and whether the body is required.
     pub(crate) body: Option<(SchemaFn, bool)>,
     pub(crate) status: u16,
+    /// A further status and its meaning; see [`Doc::or_status`].
     pub(crate) other_status: Option<(u16, &'static str)>,
     pub(crate) response: Option<SchemaFn>,
+    /// The media type of a response that is not JSON.
     pub(crate) text_type: Option<&'static str>,
 }
 
@@ -102,6 +106,7 @@ impl Doc {
     }
 }
 
+// The schema of a value that is either an `A` or a `B`.
 #[derive(JsonSchema)]
 #[schemars(untagged, inline)]
 #[expect(dead_code, reason = "only the schema is used")]
@@ -110,6 +115,7 @@ pub(crate) enum Or<A, B> {
     Second(B),
 }
 
+// The schema of a list that is sent either as an array or as `{"operations": [...]}`.
 #[derive(JsonSchema)]
 #[schemars(untagged, inline)]
 #[expect(dead_code, reason = "only the schema is used")]

@@ -25,7 +25,7 @@ pub struct Request<'a> {
     pub body: BodyBytes<'a>,
     /// The broker's timeout for long polls that do not specify one.
     pub pop_default_timeout_ms: u64,
-    /// `None` if the request has no HTTP headers.
+    /// The request line and headers. `None` for requests that are sent between brokers.
     pub(crate) head: Option<&'a Head<'a>>,
 }
 

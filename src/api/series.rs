@@ -1,4 +1,4 @@
-//! The parameters and response header shared by the routes that return time series.
+//! The query parameters and response fields shared by the routes that return time series.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

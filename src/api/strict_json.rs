@@ -1,8 +1,9 @@
 //! Deserializes serde-derived request types, with stricter rules than `serde_json` applies.
 //!
 //! A derived struct also accepts a JSON array of its fields, so `[true]` would be a valid body for
-//! `{"enabled": bool}`. [`Strict`] disables that at every nesting level, and rejects unknown fields.
-//! It also limits the length of arrays, because a parsed element can be much larger than its text.
+//! `{"enabled": bool}`. [`Strict`] disables that at every nesting level, and rejects unknown
+//! fields. It also limits the length of arrays, because a parsed element can be much larger than
+//! its text.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -200,6 +201,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Strict<V> {
     }
 }
 
+/// Rejects an array with more than [`BATCH_ITEMS_MAX`] elements.
 struct LimitedArray<A> {
     seq: A,
     count: usize,

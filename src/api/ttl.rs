@@ -1,4 +1,5 @@
-//! Validation of TTL and expiry fields, which have one spelling in milliseconds and one in seconds.
+//! Validates TTL and expiry fields, which clients may send either in milliseconds (`ttlMs`) or in
+//! seconds (`ttlSeconds`).
 
 use serde_json::value::RawValue;
 
@@ -55,7 +56,7 @@ impl From<FieldError> for RequestError {
     }
 }
 
-/// The names and the lower bound of a duration field.
+/// The two JSON keys of a duration field, and whether 0 is valid.
 #[derive(Clone, Copy, Debug)]
 pub struct DurationField {
     pub ms: &'static str,
@@ -77,7 +78,7 @@ pub const QUEUE_EXPIRES: DurationField = DurationField {
 };
 
 impl DurationField {
-    /// Returns the duration in milliseconds, or `None` if both spellings are absent or null.
+    /// Returns the duration in milliseconds, or `None` if both keys are absent or null.
     ///
     /// # Errors
     /// Both are set, or a value is not an integer between the lower bound and 3650 days.

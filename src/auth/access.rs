@@ -16,8 +16,16 @@ pub enum Access {
     Admin,
 }
 
+const _: () = {
+    let mut index = 0;
+    while index < Access::ALL.len() {
+        assert!(Access::ALL[index] as usize == index);
+        index += 1;
+    }
+};
+
 impl Access {
-    /// In the order of the variants, which is part of the peer protocol.
+    /// All levels in declaration order. The protocol between brokers depends on this order.
     pub const ALL: [Access; 5] = [
         Access::Authenticated,
         Access::Read,

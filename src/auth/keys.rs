@@ -55,8 +55,8 @@ impl Keys {
         Ok(Keys(keys.iter().filter_map(decode).collect()))
     }
 
-    /// Selects one key, so that a forged token costs one verification. Ids are optional as long as
-    /// there is no choice.
+    /// Selects the key for a token's `kid`. Only one is tried, so that a forged token costs one
+    /// verification. If the set has a single key, the key or the token may omit the id.
     pub(super) fn find(&self, id: Option<&str>) -> Option<&DecodingKey> {
         match &self.0[..] {
             [(only, key)] if only.is_none() || id.is_none() => Some(key),
@@ -144,7 +144,8 @@ impl KeyStore {
         move || self.reloads_served.load(Ordering::SeqCst) >= request
     }
 
-    /// Returns the number of reload requests so far.
+    /// Blocks until the next periodic or requested reload is due. Returns the number of reload
+    /// requests so far.
     fn wait_until_due(&self, interval: Duration) -> u64 {
         let started = Instant::now();
         loop {
@@ -162,7 +163,8 @@ impl KeyStore {
         }
     }
 
-    /// Also adopts an empty set, which revokes all keys.
+    /// Fetches the key set and installs it if it differs from `previous`. An empty set is installed
+    /// too, which revokes all keys.
     fn reload(
         &self,
         location: &str,

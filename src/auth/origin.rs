@@ -12,11 +12,13 @@ pub struct OriginPolicy {
     pub hosts: Option<Vec<String>>,
 }
 
-/// What a page could achieve with a link to a route.
+/// What a foreign web page could achieve by making a browser request a route, for example with a
+/// link or an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkRisk {
     /// Nothing: the route is public, like the dashboard.
     Harmless,
+    /// The route is not public, but does not consume messages on GET.
     Ordinary,
     /// The route consumes messages on GET.
     Consumes,
@@ -64,8 +66,9 @@ impl OriginPolicy {
                 .zip(head.host)
                 .is_some_and(|(authority, host)| authority.eq_ignore_ascii_case(host));
         }
-        // Over plain HTTP, an image without a referrer has none of those headers. It cannot change
-        // the user agent or add a token.
+        // Over plain HTTP, an image request without a referrer has none of those headers. A page
+        // cannot change its user agent or add a token to it, so either one rules out such a
+        // request.
         risk != LinkRisk::Consumes
             || head
                 .field("authorization")
@@ -76,8 +79,9 @@ impl OriginPolicy {
     }
 }
 
-/// Rebinding needs a name that the attacker can register, which rules out addresses, names without
-/// a dot and `.localhost`.
+/// Whether a `Host` value is in `hosts` or cannot be used for DNS rebinding. Rebinding needs a name
+/// that the attacker can register, which rules out IP addresses, names without a dot and
+/// `.localhost`.
 fn is_allowed_host(authority: &[u8], hosts: &[String]) -> bool {
     let name = authority
         .split(|&byte| byte == b':')

@@ -254,8 +254,9 @@ impl From<Error> for AuthError {
 /// The result of [`Authenticator::token_state`].
 #[derive(Clone, Copy, Debug)]
 pub enum TokenState<'a> {
+    /// The token's signature has already been verified on this core.
     Cached,
-    /// Its signature has to be verified.
+    /// The token is not cached, so its signature has to be verified.
     Unverified(&'a [u8]),
     /// There is no well-formed bearer token.
     Missing,
@@ -281,7 +282,7 @@ impl Authenticator {
         }
     }
 
-    /// Tells what authorizing the request would involve, without doing it.
+    /// Reports whether the request's token still needs a signature check, without performing it.
     pub fn token_state<'a>(&self, head: &Head<'a>) -> TokenState<'a> {
         match bearer_token(head) {
             Ok(token) if self.cache().contains_key(token) => TokenState::Cached,
@@ -296,8 +297,8 @@ impl Authenticator {
         skipped.any(|skipped| skipped.as_bytes() == path)
     }
 
-    /// Starts a reload of the keys if `token` names an unknown one, as it does after a rotation. The
-    /// returned function tells whether the reload has finished.
+    /// Starts a reload of the keys if `token` names an unknown one, as it does after a rotation.
+    /// The returned function tells whether the reload has finished.
     pub fn reload_keys_for(&self, token: &[u8]) -> Option<impl Fn() -> bool + use<>> {
         let keys = &self.verifier.keys;
         let header = jsonwebtoken::decode_header(token).ok()?;

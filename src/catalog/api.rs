@@ -1,4 +1,5 @@
-//! `/api/v1/policies`: lists, reads, writes and deletes a tenant's policies.
+//! `/api/v1/policies`: lists, reads, writes and deletes a tenant's policies. A *policy* sets a
+//! message TTL or an idle expiry for all queues whose names match a pattern.
 
 use std::collections::BTreeMap;
 

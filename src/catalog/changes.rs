@@ -1,4 +1,7 @@
 //! Reads the catalog, either in full or as the changes since a revision.
+//!
+//! The *revision* is a counter that increases with every change. A deleted queue declaration leaves
+//! a *tombstone* row, so that other brokers learn of the deletion; old tombstones are purged.
 
 use tokio_postgres::{Client, Error, Row, Statement};
 use uuid::Uuid;

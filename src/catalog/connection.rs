@@ -1,4 +1,4 @@
-//! The catalog's database connection.
+//! The catalog thread's PostgreSQL connection, with a blocking method for each read and write.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::postgres::timeout::Timeout;
 use crate::postgres::{DbError, Session};
 use crate::types::{PauseTarget, TenantId};
 
-/// A broker that has not polled for this long must reload the whole catalog.
+/// How long tombstones, the records of deleted queue declarations, are kept. A broker that has not
+/// polled for this long may have to reload the whole catalog.
 const TOMBSTONE_RETENTION_S: u32 = 3_600;
 
 const PURGE_ROWS_MAX: i64 = 10_000;
@@ -50,6 +51,7 @@ impl CatalogStore {
     }
 
     /// Returns the changes since revision `known`, if any, or the whole catalog if it is `None`.
+    /// `keep_waiting` is called periodically, and aborts the call by returning `false`.
     pub fn changes(
         &mut self,
         known: Option<u64>,

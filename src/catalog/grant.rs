@@ -1,4 +1,5 @@
-//! Lists and changes tenant grants for the admin routes.
+//! Lists and changes grants for the admin routes. A *grant* sets a tenant's access to ephemeral
+//! queues, its quotas and its default queue options.
 
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -1,4 +1,8 @@
-//! Declared ephemeral queues, tenant grants, policies and pause switches, stored in PostgreSQL.
+//! The catalog: configuration that all brokers share through PostgreSQL.
+//!
+//! It contains *declarations* (the stored options of ephemeral queues), *grants* (a tenant's access
+//! to ephemeral queues and its quotas), *policies* (TTLs for queues whose names match a pattern)
+//! and *pause switches* (which turn a feature off for all tenants).
 //!
 //! [`Catalog`] runs on its own thread and connection. It commits clients' changes before they take
 //! effect (`write`), and polls a revision counter for changes by other brokers or by SQL (`sync`).
@@ -41,7 +45,7 @@ use crate::types::{Policies, ShutdownToken, TenantId};
 const WRITE_TIMEOUT: Duration = Duration::from_millis(SESSION_STATEMENT_MS);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often the active endpoint is checked while disconnected.
+/// How often the catalog checks which PostgreSQL server to use while it is disconnected.
 const ENDPOINT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
@@ -61,8 +65,9 @@ pub struct Catalog<S> {
     /// The endpoint of the last connection attempt.
     target: Option<Arc<ConnectOptions>>,
     backoff: Backoff,
+    /// The declarations already applied on this broker.
     declared: Declared,
-    /// Expired queues whose rows have yet to be deleted.
+    /// Queues that were deleted for being unused, and whose declarations have yet to be deleted.
     expired: BTreeSet<(TenantId, String)>,
     policies: Arc<Policies>,
     /// The last revision applied, or `None` if a full load is needed.
@@ -127,8 +132,9 @@ impl<S: Shards> Catalog<S> {
         }
     }
 
-    /// Keeps the catalog on the active endpoint. It reconnects whenever the engine has, so that it
-    /// cannot stay on an old primary after a failover.
+    /// Connects to the active endpoint, the PostgreSQL server that the durable engine uses. It
+    /// reconnects whenever the engine has, so that it cannot stay on an old primary after a
+    /// failover.
     fn track_endpoint(&mut self) {
         let target = match self.config.endpoint.state() {
             EndpointState::Available(target) => target,
@@ -157,7 +163,7 @@ impl<S: Shards> Catalog<S> {
         self.store = Some(CatalogStore::new(session, keep_waiting)?);
         // Revisions are not comparable if this is a different server.
         self.revision = None;
-        // Another broker may have taken over these queues. If not, they expire again.
+        // Another broker may now own the expired queues. If not, they expire again.
         self.collect_expired();
         self.expired.clear();
         self.sync()?;

@@ -1,4 +1,5 @@
-//! Stores policies, in PostgreSQL or, without a database, in memory.
+//! Stores policies, in PostgreSQL or, without a database, in memory. A *policy* sets a message TTL
+//! or an idle expiry for all queues whose names match a pattern.
 
 use tokio_postgres::{Client, Error, Row};
 
@@ -17,7 +18,7 @@ pub enum PolicyChange {
 }
 
 impl PolicyChange {
-    /// Returns the changed policies, or `None` if the change has no effect.
+    /// Applies the change in memory. Returns the new policies, or `None` if it has no effect.
     pub fn apply(&self, tenant: TenantId, policies: &Policies) -> Option<Policies> {
         let (name, added) = match self {
             PolicyChange::Put(policy) => (&policy.name, Some((tenant, policy.clone()))),

@@ -1,4 +1,4 @@
-//! Queued catalog requests, and their handling when they cannot be committed in time.
+//! The requests that wait for the catalog thread, and their timeouts and failure replies.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use crate::types::{PauseTarget, QueueName, RequestError, RequestId, ShutdownToke
 
 pub(super) const OUTCOME_UNKNOWN_SUFFIX: &str = "; the write may or may not have been committed";
 
-/// Older requests do not start a transaction, so that every reply is sent within 5 s.
+/// A request older than this fails instead of starting a transaction, so that every reply is sent
+/// within 5 s.
 const START_DEADLINE_MS: u64 = 2_400;
 const _: () = assert!(
     START_DEADLINE_MS + crate::limits::SESSION_STATEMENT_MS + crate::postgres::CANCEL_TIMEOUT_MS
@@ -24,7 +25,9 @@ const _: () = assert!(ENGINE_QUEUE_TIMEOUT_MS < START_DEADLINE_MS);
 
 #[derive(Clone, Debug)]
 pub enum CatalogOp {
+    /// Stores the options of an ephemeral queue.
     Declare(Configure<'static>),
+    /// Deletes an ephemeral queue and its stored options.
     Remove(QueueName<'static>),
     Policy(Box<PolicyChange>),
     Grants(Box<GrantOp>),
@@ -67,8 +70,11 @@ pub(super) struct CatalogQueue<S> {
     inbox: Receiver<CatalogRequest>,
     requests: VecDeque<CatalogRequest>,
     status: Arc<CatalogStatus>,
+    /// Whether a full channel left messages to the shards unsent, so that the flush must be
+    /// retried.
     has_unsent: bool,
     pub(super) shards: S,
+    /// A pending request from another thread to poll the database now.
     pub(super) sync_request: Option<SyncRequest>,
     /// The error of the last connection attempt. While it is set, requests expire immediately.
     pub(super) unavailable: Option<String>,

@@ -1,4 +1,5 @@
-//! The interface through which the catalog applies changes and replies to clients.
+//! The interface through which the catalog thread applies changes and replies to clients. Shards
+//! are the per-core threads that own the client connections and the ephemeral queues.
 
 use std::sync::Arc;
 

@@ -7,7 +7,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 
 use crate::postgres::ConnectionStatus;
 
-/// Dropped when the requested sync has ended.
+/// A request to poll the database now. The catalog drops it afterwards, which wakes the requester.
 pub(super) type SyncRequest = Sender<()>;
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl CatalogStatus {
         self.connection.connects() > 0
     }
 
-    /// Brings the next poll forward, and waits up to `timeout` until it has been applied.
+    /// Makes the catalog poll the database now, and waits up to `timeout` until it has finished.
     pub fn sync(&self, timeout: Duration) {
         let (request, done) = bounded(0);
         if self.connection.get().connected && self.sync_requests.0.try_send(request).is_ok() {

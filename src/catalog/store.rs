@@ -1,4 +1,5 @@
-//! Writes a batch of declarations and removals with a constant number of statements.
+//! Writes a batch of ephemeral queue declarations (stored options) and removals with a constant
+//! number of statements.
 
 use std::collections::BTreeMap;
 
@@ -35,8 +36,8 @@ impl StoreItem {
     }
 }
 
-/// Taken first, so that nothing changes between the comparison and the writes, and writers cannot
-/// deadlock.
+/// Locks the catalog's revision row. Writers take it first, so that nothing changes between their
+/// reads and their writes, and they cannot deadlock.
 pub(super) const LOCK: &str = "SELECT FROM queen.revision FOR UPDATE";
 
 pub(crate) struct WriteStatements {

@@ -1,4 +1,5 @@
-//! Applies the stored catalog to this broker: in full after connecting, then incrementally.
+//! Applies the stored catalog (ephemeral queue declarations, grants, policies and pause switches)
+//! to this broker: in full after connecting, then incrementally.
 
 use std::sync::Arc;
 
@@ -51,6 +52,8 @@ impl Declared {
 }
 
 impl<S: Shards> Catalog<S> {
+    /// Reads and applies the changes since the last applied revision. Does nothing while
+    /// disconnected.
     pub(super) fn sync(&mut self) -> Result<(), DbError> {
         let Some(store) = &mut self.store else {
             return Ok(());

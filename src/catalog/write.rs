@@ -1,4 +1,5 @@
-//! Commits queued catalog requests. Consecutive declarations and removals share one transaction.
+//! Commits queued catalog requests to PostgreSQL, then passes them to the shards, which apply them
+//! and reply. Consecutive declarations and removals of ephemeral queues share one transaction.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use crate::types::{QueueName, RequestError, TenantId};
 /// reply within 5 s.
 const RETRY_WINDOW: Duration = Duration::from_millis(500);
 
-/// Rows of expired queues that one transaction deletes.
+/// Maximum number of declarations of expired (unused) queues that one transaction deletes.
 const EXPIRED_STEP_ROWS: usize = 4_096;
 
 /// A request that passed the queue-count limits.
@@ -212,6 +213,7 @@ impl<S: Shards> Catalog<S> {
         }
     }
 
+    /// Counts a committed policy or grant change, and applies it by reading it back.
     fn apply_commit(&mut self) {
         self.config.status.record_commit(1);
         if let Err(err) = self.sync() {

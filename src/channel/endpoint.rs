@@ -1,4 +1,5 @@
-//! Builds the channel mesh and implements each core's sending and receiving side.
+//! Builds the mesh, the channels between every pair of cores, and implements each core's sending
+//! and receiving side. A frame is one message on a channel.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -44,8 +45,9 @@ pub struct MeshEndpoint<T> {
     changed: u64,
     /// Bitmask of the cores sent to since the last [`Self::take_wakeups`].
     pushed: u64,
-    /// Per kind, bitmask of the cores received from since then.
+    /// Per channel kind, bitmask of the cores received from since the last [`Self::take_wakeups`].
     popped: [u64; 2],
+    /// Total frames sent to all cores.
     sent: u64,
     /// Cumulative frame counts per core.
     sent_to: Vec<u64>,

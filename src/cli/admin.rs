@@ -1,4 +1,5 @@
-//! Commands that inspect and change queues, groups, dead letters, keys, timers, policies and grants.
+//! Client commands that show the broker's health, and inspect and change queues, consumer groups,
+//! dead letters, keys, timers, policies and grants (per-tenant quotas).
 
 use std::collections::HashMap;
 
@@ -22,7 +23,9 @@ impl Client {
         output::object(&self.options, &response?)
     }
 
-    /// The protocol reports a missing item with status 200 and a false `flag`.
+    /// Sends a DELETE request and prints the response. The API reports a missing item with status
+    /// 200 and `false` in the response field named `flag`. `item` is the noun for the error
+    /// message.
     fn remove(&self, path: &str, flag: &str, item: &str) -> CliResult {
         match self.delete(path)? {
             response if json::decode(&response, &format!("/{flag}")) == Some(false) => {
@@ -32,7 +35,8 @@ impl Client {
         }
     }
 
-    /// Prints the array `key` of every page of a listing that is paged by `after`.
+    /// Prints the rows in the field `key` of every page of a listing. Each page's `nextAfter` is
+    /// the `after` parameter of the next request. `path` must already contain a `?`.
     fn list(&self, path: &str, key: &str, columns: &[Column]) -> CliResult {
         let page = |after: Option<&str>| {
             self.get(&after.map_or(path.to_owned(), |after| {
@@ -59,7 +63,8 @@ impl Client {
         }
     }
 
-    /// Reads until a page is empty, because a byte limit can shorten any page.
+    /// Prints a listing that is paged by `offset`. It reads until a page is empty, because the
+    /// response size limit can shorten any page.
     fn list_by_offset(&self, path: &str, pointer: &str, columns: &[Column]) -> CliResult {
         let (mut rows, mut offset) = (Rows::new(&self.options, columns), 0);
         loop {
@@ -93,6 +98,7 @@ pub(super) fn elements(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }
 
+/// Formats an optional query parameter as `name=value`, or returns an empty string.
 fn filter(name: &str, value: Option<String>) -> String {
     value
         .map(|value| format!("{name}={}", escape(&value)))
@@ -246,7 +252,8 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
         }
     };
     let progress = output::progress("{spinner} {human_pos} dead letters", 0);
-    // Without this bound, messages that fail again would be replayed forever.
+    // Process only the dead letters that exist now. Otherwise, messages that fail again would be
+    // replayed forever.
     if let Some(to) = dead_letters_end(client, &queue)? {
         loop {
             let step: Value = client.call(method, path, json!({"queue": queue, "to": to}))?;
@@ -261,7 +268,7 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
     output::object(&client.options, &json!({counter: total}))
 }
 
-/// The millisecond after the failure of the queue's newest dead letter, if it has any.
+/// Returns the time 1 ms after the queue's newest dead letter failed, or `None` if it has none.
 fn dead_letters_end(client: &Client, queue: &str) -> CliResult<Option<String>> {
     let page: Json = client.get(&format!("dlq?limit=1&queue={}", escape(queue)))?;
     let newest = json::decode::<[Json; 1]>(&page, "/messages");

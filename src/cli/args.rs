@@ -309,7 +309,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
         .ok_or("expected a duration such as 500ms, 30s, 2h or 7d")
 }
 
-/// A value that is not JSON is a string.
+/// Parses `NAME=VALUE`. A value that is not valid JSON is taken as a string.
 fn assignment(text: &str) -> Result<(String, Value), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((

@@ -1,4 +1,5 @@
-//! `bench`: a quick check of a deployment. `loadtest/` has the precise load generator.
+//! The `bench` command: measures push, pop and ack throughput and latency on temporary queues, as a
+//! quick check of a deployment. `loadtest/` has the precise load generator.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -62,7 +63,7 @@ pub(super) fn run(client: &Client, args: &BenchArgs) -> CliResult {
     output::rows(&client.options, &Vec::from_iter(rows), &columns)
 }
 
-/// Pushes, pops and acks batches. Returns the latencies of each, in microseconds.
+/// Pushes, pops and acks batches. Returns one latency histogram per operation, in microseconds.
 fn cycle(
     client: &Client,
     queue: &str,

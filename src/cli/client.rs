@@ -1,4 +1,5 @@
-//! HTTP calls to the broker, with error responses mapped to exit codes.
+//! The HTTP client that commands use to call the broker. It maps error statuses to [`CliError`]
+//! variants, which determine the exit code.
 
 use std::time::Duration;
 
@@ -10,10 +11,10 @@ use super::args::Options;
 use super::json::Json;
 use super::{CliError, CliResult};
 
-/// Longer than any long poll.
+/// The request timeout, which exceeds the longest long poll.
 const TIMEOUT: Duration = Duration::from_secs(330);
-/// A larger body waits for `100 Continue`. The broker closes the connection when it rejects a
-/// request early, and the failed write would hide its response.
+/// A larger request body is sent only after `100 Continue`. The broker closes the connection when
+/// it rejects a request early, and the failed write would hide its response.
 const IMMEDIATE_BODY_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Client {
@@ -50,7 +51,8 @@ impl Client {
         self.call("DELETE", path, "")
     }
 
-    /// A relative `path` is below `/api/v1/`. An empty response reads as `{}`.
+    /// Sends a request and decodes the JSON response. A `path` without a leading slash is relative
+    /// to `/api/v1/`. A 204 response is decoded as `{}`.
     pub(super) fn call<T: DeserializeOwned>(
         &self,
         method: &str,

@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+/// JSON text that has been validated but not decoded.
 pub(super) type Json = Box<RawValue>;
 
-/// Returns `None` if `json` is not an object, or has a key that is not valid Unicode.
+/// Returns an object's members, or `None` if `json` is not an object or has a key that is not valid
+/// Unicode.
 pub(super) fn members(json: &RawValue) -> Option<BTreeMap<String, &RawValue>> {
     serde_json::from_str(json.get()).ok()
 }
@@ -21,6 +23,7 @@ pub(super) fn at<'a>(json: &'a RawValue, pointer: &str) -> &'a RawValue {
         .unwrap_or(RawValue::NULL)
 }
 
+/// Decodes the value at `pointer`. Returns `None` if it is not a valid `T`.
 pub(super) fn decode<'a, T: Deserialize<'a>>(json: &'a RawValue, pointer: &str) -> Option<T> {
     serde_json::from_str(at(json, pointer).get()).ok()
 }

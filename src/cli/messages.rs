@@ -1,4 +1,5 @@
-//! `push`, `pop` and `tail`. Payloads pass through as text, so numbers and key order are preserved.
+//! The `push`, `pop` and `tail` commands. Payloads pass through as text, so numbers and key order
+//! are preserved.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, BufRead, BufReader};
@@ -24,6 +25,7 @@ const TAIL_INTERVAL: Duration = Duration::from_millis(250);
 /// The fields of a message, as JSON text.
 pub(super) type Message = BTreeMap<String, Box<RawValue>>;
 
+/// A pop response, or the entry for one partition in a fetch response.
 #[derive(Deserialize)]
 pub(super) struct Popped {
     #[serde(default, alias = "records")]
@@ -133,7 +135,8 @@ impl Client {
         }
     }
 
-    /// Prints one batch, and acknowledges it if it was written or else releases it. Returns its size.
+    /// Pops and prints one batch, and returns its size. The batch is acknowledged if printing
+    /// succeeds, and otherwise released for redelivery.
     fn consume(&self, queue: &str, group: &str, limit: usize, wait: Duration) -> CliResult<usize> {
         let messages = self.pop(queue, group, limit.min(BATCH_MESSAGES), wait)?;
         if !messages.is_empty() {
@@ -166,7 +169,8 @@ pub(super) fn push(client: &Client, args: &PushArgs) -> CliResult {
     result.and(output::object(&client.options, &json!({"pushed": pushed})))
 }
 
-/// Sends a batch when it is full or the input pauses.
+/// Reads one JSON payload per line from standard input, and sends a batch whenever it is full or
+/// the input pauses.
 fn read_batches(send: impl Fn(&[Box<RawValue>]) -> CliResult) -> CliResult {
     let mut input = BufReader::with_capacity(BATCH_BYTES, io::stdin());
     let (mut batch, mut bytes, mut line, mut number) = (Vec::new(), 0, String::new(), 0_u64);
@@ -219,7 +223,8 @@ pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
     }
 }
 
-/// Reads by offset, so that it leaves no consumer group that would hold back retention.
+/// Prints up to `left` messages of a durable queue. It polls for changed partitions and reads them
+/// by offset, because a consumer group would delay retention.
 fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult {
     #[derive(Deserialize)]
     struct Fetched {
@@ -261,8 +266,8 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
                     .take(left)
                     .try_for_each(|message| client.print(message))?;
                 left = left.saturating_sub(messages.len());
-                // The byte limit can leave any entry empty except the first, whose message must
-                // then be unreadable or just removed.
+                // The response size limit can leave any entry empty except the first. If the first
+                // is empty, its message is unreadable or was just removed, so skip it.
                 range.start += messages.len().max(usize::from(index == 0)) as i64;
                 offsets.insert(id.clone(), range.start);
                 if !range.is_empty() {
@@ -275,7 +280,8 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
     Ok(())
 }
 
-/// Lists the partitions written since `since`, and advances it.
+/// Lists the partitions written since the time `since` (all of them if it is null), and sets
+/// `since` to the value for the next call.
 fn changed_partitions(client: &Client, queue: &str, since: &mut Value) -> CliResult<Vec<Value>> {
     let (mut partitions, mut entry) = (Vec::new(), json!({"queue": queue, "since": since.take()}));
     loop {

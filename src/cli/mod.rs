@@ -28,14 +28,18 @@ use crate::server::{self, startup};
 /// Why a command failed. `docs/cli.md` lists the exit codes.
 #[derive(Debug, thiserror::Error)]
 enum CliError {
+    /// The operation failed for a reason that no other variant covers.
     #[error("{0}")]
     Failed(String),
+    /// The arguments or the input are invalid.
     #[error("{0}")]
     Usage(String),
     #[error("{0}")]
     NotFound(String),
+    /// The broker responded with 401 or 403.
     #[error("{0}")]
     Denied(String),
+    /// The broker is unreachable or overloaded, or a reply timed out. A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
     #[error(transparent)]
@@ -48,7 +52,7 @@ enum CliError {
 
 type CliResult<T = ()> = Result<T, CliError>;
 
-/// Returns on success. On failure, exits with the error's exit code.
+/// Runs the broker or a client command. On failure, exits with the error's exit code.
 pub fn main() {
     fatal::abort_on_panic();
     let Err(error) = (if is_client_invocation() {
@@ -60,7 +64,7 @@ pub fn main() {
     };
     let code = match &error {
         CliError::Broker(fatal) => fatal.exit(),
-        // As in `queen tail orders | head`.
+        // A closed pipe, as in `queen tail orders | head`, is not a failure.
         CliError::Io(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
         CliError::Failed(_) | CliError::Io(_) | CliError::Json(_) => 1,
         CliError::Usage(_) => 2,
@@ -127,7 +131,7 @@ fn run(Cli { options, command }: Cli) -> CliResult {
     }
 }
 
-/// Exits after `--help` or `--version`.
+/// Loads the broker's configuration. For `--help` or `--version`, prints the text and exits.
 fn load_config(arguments: impl Iterator<Item = OsString>) -> CliResult<Config> {
     let usable_cpus = server::usable_cpus().map_err(|err| Fatal::System {
         operation: "reading the CPU affinity mask",

@@ -1,4 +1,5 @@
-//! Tables for people and JSON lines for scripts. Progress and questions go to standard error.
+//! Prints command results as tables or, with `--json`, as JSON lines. Progress bars and
+//! confirmation prompts go to standard error.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -27,7 +28,8 @@ pub(super) fn json_line(json: &RawValue) -> CliResult {
     line(json.get().replace(['\n', '\r'], " "))
 }
 
-/// Removes control characters, with which stored text could drive the terminal.
+/// Replaces control characters with spaces, so that stored text cannot inject terminal escape
+/// sequences.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
@@ -35,6 +37,7 @@ fn printable(text: &str) -> String {
 /// Prints rows as JSON lines when they are added, or as one table at the end.
 pub(super) struct Rows<'a> {
     columns: &'a [Column],
+    /// `None` with `--json`.
     table: Option<Table>,
 }
 
@@ -77,7 +80,8 @@ pub(super) fn rows(options: &Options, array: &impl Serialize, columns: &[Column]
     rows.finish()
 }
 
-/// Prints an object with one field per line, and the length of each array.
+/// Prints an object with one field per line, showing each array as its length. With `--json`,
+/// prints the whole object on one line.
 pub(super) fn object(options: &Options, object: &impl Serialize) -> CliResult {
     fn add_fields(table: &mut Table, path: &[&str], value: &RawValue) {
         if let Some(members) = json::members(value) {
@@ -100,7 +104,7 @@ pub(super) fn object(options: &Options, object: &impl Serialize) -> CliResult {
     line(table.trim_fmt())
 }
 
-/// Shortens long values, except for strings that could be a name.
+/// Formats a table cell. Long values are truncated, except for strings short enough to be a name.
 fn cell(value: &RawValue) -> String {
     let name = json::decode::<String>(value, "").filter(|text| text.len() <= NAME_BYTES_MAX);
     printable(&name.unwrap_or_else(|| match value.get() {
@@ -114,7 +118,8 @@ pub(super) fn warn(message: impl ToString) {
     let _ = writeln!(io::stderr(), "queen: {}", printable(&message.to_string()));
 }
 
-/// Shown only on a terminal, and cleared when dropped. See `indicatif` for the template syntax.
+/// Creates a progress bar that is shown only on a terminal, and cleared when dropped. See
+/// `indicatif` for the template syntax.
 pub(super) fn progress(template: &str, total: u64) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("templates are constants");
     let bar = ProgressBar::new(total)

@@ -1,4 +1,6 @@
-//! `request` and `reply`, with the envelope of `docs/request-reply.md`.
+//! The `request` and `reply` commands: request/reply over ephemeral queues. A request names a
+//! temporary queue, its inbox, to which the responder pushes the reply. `docs/request-reply.md`
+//! describes the JSON envelope around both payloads.
 
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -9,7 +11,8 @@ use super::messages::{Message, Popped, field};
 use super::{CliError, CliResult, output};
 
 const POLL_MS: u128 = 30_000;
-/// TTLs are truncated to 100 ms, and one of zero would need a waiting consumer.
+/// Added to each message's TTL. The broker rounds expiry times down to 100 ms, and delivers a
+/// message with a TTL of zero only to a consumer that is already waiting.
 const TTL_MARGIN_MS: u128 = 100;
 
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {

@@ -10,7 +10,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 pub(super) struct Signals(Arc<AtomicBool>);
 
 impl Signals {
-    /// Signals that are ignored, as under `nohup`, stay ignored.
+    /// Installs handlers for SIGINT, SIGTERM and SIGHUP. Signals that are ignored, as under
+    /// `nohup`, stay ignored.
     pub(super) fn catch() -> io::Result<Signals> {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

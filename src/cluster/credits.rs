@@ -1,11 +1,12 @@
-//! Extends the response budget across a peer link.
+//! Flow control for large responses on a peer link. It extends the response budget, a broker's
+//! limit on the memory of unsent responses, to responses that another broker is still holding.
 //!
 //! A broker cannot refuse a response to a request that it forwarded, because the request has been
 //! executed. A large response therefore stays charged to its sender until the receiver has room for
 //! another one and returns a [`Frame::Credit`]. Until then, the sender admits less.
 //!
-//! The receiver's own responses to peers do not count against that room. Otherwise two brokers could
-//! each wait for the other's credit.
+//! The receiver's own responses to peers do not count against that room. Otherwise two brokers
+//! could each wait for the other's credit.
 
 use hashbrown::HashMap;
 
@@ -13,12 +14,13 @@ use super::frame::Frame;
 use crate::limits::UNBUDGETED_BYTES;
 use crate::types::{BufferBudget, Charge, PeerSlot};
 
+/// The outstanding credits of one link, in both directions.
 pub(super) struct Credits {
     budget: BufferBudget,
     peer: PeerSlot,
-    /// Sent responses, by request id.
+    /// Budget charges for sent responses whose credit has not arrived, by request id.
     awaited: HashMap<u64, Charge>,
-    /// Request ids and sizes of received responses.
+    /// Request ids and sizes of received responses whose credit has not been returned.
     owed: Vec<(u64, usize)>,
 }
 

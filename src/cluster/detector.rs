@@ -1,9 +1,10 @@
 //! Failure detection from heartbeat counters.
 //!
-//! A member has failed if this broker has watched its counter stand still for a full timeout. Only
-//! the local monotonic clock is used, so steps of the database clock have no effect. An
-//! interruption restarts the observation, because the others may have been interrupted too. They
-//! get additional time to reconnect, until their counters advance again.
+//! Every broker increments a counter in the database with each heartbeat. A member has failed if
+//! this broker has seen its counter unchanged for a full timeout. Only the local monotonic clock is
+//! used, so steps of the database clock have no effect. If this broker's own heartbeats are
+//! interrupted, the observation restarts, because the other members may have been interrupted too.
+//! They get additional time to reconnect, until their counters advance again.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct FailureDetector {
-    /// When each pair of incarnation and counter value was first seen.
+    /// When each pair of incarnation (the id of one run of a broker) and counter value was first
+    /// seen.
     first_seen: HashMap<(String, i64), Instant>,
     observed_at: Option<Instant>,
     /// The first observation after the latest interruption.
@@ -67,8 +69,8 @@ mod tests {
 
     const RECONNECT_CYCLE: Duration = Duration::from_secs(8);
 
-    /// Observes a live member and one that freezes at `frozen_at`, at the given seconds. Returns when
-    /// the latter fails.
+    /// Observes a live member and one that freezes at `frozen_at`, at the given seconds. Returns
+    /// when the latter fails.
     fn detection_time(frozen_at: u64, mut seconds: impl Iterator<Item = u64>) -> Option<u64> {
         let (mut detector, start) = (FailureDetector::default(), Instant::now());
         seconds.find(|&second| {

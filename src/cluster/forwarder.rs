@@ -1,8 +1,9 @@
-//! Routes one core's durable requests to the leader of one log group.
+//! Routes one core's durable requests to the leader of one log group (a set of tenants that share a
+//! leader).
 //!
 //! A request is kept until its outcome is known. One that was certainly not executed is rerouted
-//! for a short time; after that a push is spooled and anything else fails. One that may have been
-//! executed is never sent again.
+//! for a short time; after that a push is spooled (buffered on local disk) and anything else fails.
+//! One that may have been executed is never sent again.
 //!
 //! Pipelined requests of a client connection execute in order, by three rules:
 //!
@@ -48,7 +49,8 @@ const RESEND_DELAY_MS: u64 = 50;
 /// Minimum time between connection attempts.
 const RECONNECT_INTERVAL_MS: u64 = 100;
 
-/// Total size of pending requests above which large ones are rejected. Small ones may use twice this.
+/// Total size of pending requests above which large ones are rejected. Small ones may use twice
+/// this.
 const PENDING_BYTES_MAX: usize = 128 << 20;
 
 /// The properties of a request that affect its routing.
@@ -60,6 +62,7 @@ pub enum RequestKind {
     Other,
 }
 
+/// Holds one core's requests for a log group's leader until they complete.
 pub struct Forwarder {
     cluster: Arc<Cluster>,
     log_group: LogGroup,
@@ -86,6 +89,7 @@ struct Requests {
     /// The pending requests that are not in flight, by sequence number.
     queue: BTreeMap<u64, RequestId>,
     next_sequence: u64,
+    /// Memory used by `pending`.
     bytes: usize,
 }
 
@@ -97,12 +101,15 @@ struct Pending {
     decoded: Decoded,
     received_at: MonoTime,
     first_rejected_at: Option<MonoTime>,
+    /// The earliest time to send the request again after a rejection.
     resend_at: MonoTime,
+    /// The link on which the request is in flight. `None` while it is queued.
     sent_on: Option<Rc<Outbound>>,
     /// A later request of the same connection may have been executed.
     overtaken: bool,
 }
 
+/// The next step for a queued request.
 enum Action {
     Send(Rc<Outbound>),
     /// Pass to this broker's engine, which spools a push unless it leads.

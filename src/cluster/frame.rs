@@ -40,12 +40,13 @@ pub(super) enum Frame {
         id: u64,
         response: PeerResponse,
     },
-    /// A large response with messages follows. This frame overtakes other large frames.
+    /// A large response with messages follows, so the receiver should not cancel the long poll.
+    /// Being small, this frame overtakes the large frames that are queued.
     Announce {
         id: u64,
     },
-    /// The request was not executed, because the receiver is stopping, or is not the leader or owner.
-    /// Also confirms a [`Frame::Cancel`] that arrived before the response was sent.
+    /// The request was not executed, because the receiver is stopping, or is not the leader or
+    /// owner. Also confirms a [`Frame::Cancel`] that arrived before the response was sent.
     Rejected {
         id: u64,
     },
@@ -65,13 +66,15 @@ pub(super) enum Frame {
     Release {
         lease_id: Uuid,
     },
-    /// The ephemeral messages of this lease will not be released.
+    /// The sender will not release this lease, so the receiver can stop tracking the delivery of
+    /// its ephemeral messages.
     Delivered {
         lease_id: Uuid,
     },
     /// The sender is stopping: send no more requests, and close after the last response.
     GoAway,
-    /// Asks for the receiver's view, which is sent as JSON in a response with id 0.
+    /// Asks for the receiver's view of the members and leaders, which is sent as JSON in a response
+    /// with id 0.
     GetView,
     Ping,
 }

@@ -6,12 +6,13 @@
 //! dialer    MAC("confirm", A, B)
 //! ```
 //!
-//! Every MAC is an HMAC-SHA256 that also covers the protocol version and the listener's
-//! incarnation, so another process at the same address fails the handshake. The first MAC can be
-//! replayed; it only keeps strangers from leaving the HTTP server and its limits.
+//! Every MAC is an HMAC-SHA256 that also covers the protocol version and the listener's incarnation
+//! (the id of its current run), so another process at the same address fails the handshake. The
+//! first MAC can be replayed; it only keeps unauthenticated clients from upgrading a connection and
+//! so escaping the limits of the HTTP server.
 //!
-//! With TLS, the last two MACs also cover the session's channel binding. That rules out a man in the
-//! middle, so the dialer need not verify the certificate. Without TLS, later traffic is neither
+//! With TLS, the last two MACs also cover the session's channel binding. That rules out a man in
+//! the middle, so the dialer need not verify the certificate. Without TLS, later traffic is neither
 //! encrypted nor signed.
 
 use std::io::{self, Read, Write};

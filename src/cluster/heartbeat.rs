@@ -1,4 +1,6 @@
-//! The heartbeat thread: joins the cluster, evicts failed members and takes over as leader.
+//! The heartbeat thread: joins the cluster, evicts failed members and takes over as leader. Each
+//! heartbeat updates this broker's row in PostgreSQL and reads the view, which lists the members
+//! and the leader of each log group (a set of tenants).
 //!
 //! | The leader | Detected by | Replaced after |
 //! |---|---|---|
@@ -23,7 +25,7 @@ use crate::types::{LogGroup, Placement};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// A healthy lone broker has no takeover to be ready for, so it saves work.
+/// The interval for a healthy broker without peers, which has no failures to detect.
 const LONE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a member without a database connection gets to prove that it is running.
@@ -43,10 +45,12 @@ pub struct HeartbeatConfig {
     pub engine_health: Box<dyn Fn() -> EngineHealth + Send>,
     /// Called before the shard cores see the new role.
     pub on_role_change: Box<dyn Fn(LogGroup, Role) + Send>,
-    /// Called before the shard cores see the new view.
+    /// Receives the assignment of ephemeral queues to brokers, before the shard cores see the new
+    /// view.
     pub on_placement: Box<dyn Fn(Placement) + Send>,
 }
 
+/// The condition of this broker's durable engines, reported with each heartbeat.
 pub struct EngineHealth {
     pub last_progress: Instant,
     /// Why the engine cannot commit.
@@ -113,12 +117,14 @@ impl Drop for HeartbeatThread {
     }
 }
 
+/// The state of the heartbeat thread.
 struct Heartbeat {
     config: HeartbeatConfig,
     connection: Option<Connection>,
     detector: FailureDetector,
     state: State,
     asked_peer_at: Instant,
+    /// Number of view requests so far, which selects the next peer to ask.
     peers_asked: usize,
     resigning: Arc<AtomicBool>,
     exiting: Arc<AtomicBool>,
@@ -225,8 +231,9 @@ impl Heartbeat {
         }
     }
 
-    /// Asks the peers in turn. If only this broker has lost the database, they will evict it, and it
-    /// must then forward the requests for its former queues.
+    /// Asks the next peer for its view, and returns it if it is newer. If only this broker has lost
+    /// the database, the peers will evict it, and it must then forward the requests for its former
+    /// queues.
     fn newer_view_from_peer(&mut self) -> Option<View> {
         if self.asked_peer_at.elapsed() < PEER_VIEW_INTERVAL {
             return None;
@@ -302,6 +309,7 @@ impl Heartbeat {
         }
     }
 
+    /// Makes `view` current: runs the callbacks, then publishes it to the other threads.
     fn adopt(&mut self, view: View) {
         let role = |log_group| match view.leaders.get(&log_group) {
             Some(leader) if leader.incarnation == self.config.cluster.incarnation => Role::Leader,
@@ -348,8 +356,8 @@ impl Heartbeat {
     }
 }
 
-/// Returns the members that have lost their database connection and whose process is certainly gone.
-/// One that is merely slow keeps its ephemeral queues until the failure timeout.
+/// Returns the members that have lost their database connection and whose process is certainly
+/// gone. One that is merely slow keeps its ephemeral queues until the failure timeout.
 fn crashed_members(
     Snapshot {
         view, disconnected, ..

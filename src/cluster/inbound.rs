@@ -28,19 +28,20 @@ pub struct Inbound {
     core: u16,
     cluster: Arc<Cluster>,
     host: Rc<dyn Host>,
-    /// Keyed by the `generation` of their request ids.
+    /// Keyed by a number that identifies the link, and is the `generation` of its [`RequestId`]s.
     peers: RefCell<HashMap<u64, Rc<Peer>>>,
     next_link: Cell<u64>,
     stopping: Cell<bool>,
 }
 
+/// One inbound link and its unfinished requests.
 struct Peer {
     link: Rc<Link>,
     /// By request id: whether the client has half-closed its connection.
     in_flight: RefCell<HashMap<u64, bool>>,
     /// By client connection: a request that another thread is decoding, and those that follow it.
     backlogs: RefCell<HashMap<u32, VecDeque<(RequestId, PeerRequest)>>>,
-    /// Requeues ephemeral messages that the peer has not confirmed yet.
+    /// By lease id: the action that requeues ephemeral messages if the peer cannot deliver them.
     requeues: RefCell<HashMap<Uuid, Box<dyn FnOnce()>>>,
 }
 
@@ -101,7 +102,7 @@ impl Inbound {
         self.complete(request_id, &Frame::Response { id, response })
     }
 
-    /// Sets the action for the release of a lease that [`Self::respond`] has just sent.
+    /// Registers `requeue` to run if the lease that [`Self::respond`] has just sent is released.
     pub fn on_release(
         &self,
         request_id: RequestId,

@@ -29,7 +29,8 @@ const STALL_MS: u64 = PING_INTERVAL.as_millis() as u64 + 500;
 /// Size of reads and of fragments.
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Unsent bytes above which new requests for the same lane are rejected.
+/// Unsent bytes in one lane of the [`SendQueue`] above which new requests for that lane are
+/// rejected.
 const CONGESTED_BYTES: usize = 64 << 20;
 /// Unsent bytes above which small requests are rejected too, although they overtake large frames.
 const SATURATED_BYTES: usize = 320 << 20;
@@ -46,7 +47,8 @@ pub(super) struct Link {
     /// Counts the unsent requests on the links of all cores to this peer.
     request_share: BufferBudget,
     wake_writer: Notify,
-    /// Advanced per ping rather than by the clock, so a pause of this process does not count.
+    /// Time since the last input. It is advanced per ping rather than by the clock, so a pause of
+    /// this process does not count.
     silence: Cell<Duration>,
     last_input: Cell<MonoTime>,
     closes_after_flush: Cell<bool>,
@@ -54,7 +56,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Starts the silence timeout.
+    /// Creates the link and starts its pings, which also enforce [`SILENCE_TIMEOUT`].
     pub(super) fn new(
         stream: Stream,
         budgets: BufferBudgets,
@@ -95,7 +97,7 @@ impl Link {
         self.enqueue(None, frame);
     }
 
-    /// Queues a frame that leaves with the next other frame or ping.
+    /// Queues a frame without waking the writer. It is written with the next frame or ping.
     pub(super) fn send_later(&self, frame: &Frame) {
         self.queue.borrow_mut().push(None, frame, Charge::NONE);
     }
@@ -239,11 +241,14 @@ impl Link {
     }
 }
 
-/// Encoded frames in two lanes. Each write takes all small frames and one chunk of the bulk lane.
+/// Unsent frames in two lanes, small and bulk. Each write takes all small frames and one chunk of
+/// the bulk lane.
 #[derive(Default)]
 struct SendQueue {
     small: BytesMut,
+    /// The leases of the responses in `small`, to release if the link closes first.
     small_leases: Vec<Uuid>,
+    /// The budget charges of the requests in `small`.
     small_charges: Vec<Charge>,
     /// Large frames, and small ones that must not overtake them.
     bulk: VecDeque<BulkFrame>,

@@ -1,8 +1,10 @@
 //! Brokers that share a database: membership, leader election and request forwarding.
 //!
 //! The `heartbeat` thread maintains this broker's row in PostgreSQL (`store`), watches the other
-//! rows (`detector`) and publishes a `view`. The election only decides where requests go. Safety
-//! comes from the durable engine, which checks its term in every transaction.
+//! rows (`detector`) and publishes a `view`: the current members and leaders. Each log group, a set
+//! of tenants, has one leader for its durable requests. The election only decides where requests
+//! go. Safety comes from the durable engine, which checks its term (a fencing token) in every
+//! transaction.
 //!
 //! Each shard core has its own peer connections, so forwarding adds no thread hop:
 //!
@@ -51,7 +53,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NO_LEADER: &str = "no broker is currently serving as leader";
 
-/// The server's side of forwarding on one core.
+/// The callbacks through which forwarding uses the server on one core.
 pub trait Host {
     /// Executes a request on this broker and responds to it, now or later.
     fn execute(&self, request_id: RequestId, request: &PeerRequest, decoded: Decoded);
@@ -62,7 +64,8 @@ pub trait Host {
     /// Cancels a request passed to [`Self::execute`].
     fn cancel(&self, request_id: RequestId);
 
-    /// Keeps such a request from waiting for messages.
+    /// Stops a request passed to [`Self::execute`] from waiting for messages, because its client
+    /// has closed its sending side.
     fn on_half_close(&self, request_id: RequestId);
 
     /// Releases, on this broker, a lease whose messages did not reach the client.
@@ -76,7 +79,7 @@ pub trait Host {
 
     fn budgets(&self) -> BufferBudgets;
 
-    /// The state of the spool for a push to these partitions, which are hashes.
+    /// Returns the state of the spool for a push to the partitions with these hashes.
     fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState;
 }
 
@@ -84,12 +87,15 @@ pub trait Host {
 /// broker, so that the core never decodes it.
 pub type Decoded = Option<Box<dyn std::any::Any + Send>>;
 
+/// The future returned by [`Host::prepare`].
 pub type Preparation = std::pin::Pin<Box<dyn Future<Output = Decoded>>>;
 
-/// The state of this broker's spool, including the pushes on their way into it.
+/// The state of this broker's spool, the disk buffer for pushes that cannot be committed yet.
+/// Pushes on their way into the spool count as spooled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpoolState {
     Empty,
+    /// Earlier pushes await replay, and a new push must not overtake them.
     Draining,
     /// An operator has diverted all pushes to the spool.
     Paused,

@@ -20,8 +20,8 @@ use crate::types::{BufferBudgets, MonoTime, PeerSlot, RequestId};
 /// How long a retired link waits for outstanding responses.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long long polls may overrun after messages have arrived for a cancelled one. If each retry
-/// were cancelled too, a slow link would deliver nothing.
+/// How long overdue long polls are left running after messages have arrived for a cancelled one. If
+/// each retry were cancelled too, a slow link would deliver nothing.
 const OVERRUN_PERIOD_MS: u64 = 30_000;
 
 /// The result of sending a request.
@@ -33,7 +33,8 @@ pub(super) enum ForwardOutcome {
     Unknown(String),
 }
 
-/// Ephemeral messages that their owner keeps until this is released or dropped.
+/// Ephemeral messages popped from another broker that have not been written to the client yet.
+/// Dropping this confirms their delivery to that broker.
 #[derive(Debug)]
 pub struct RemoteDelivery {
     link: Weak<Link>,
@@ -41,7 +42,7 @@ pub struct RemoteDelivery {
 }
 
 impl RemoteDelivery {
-    /// Has the owner requeue the messages.
+    /// Asks the broker that owns the queue to requeue the messages.
     pub fn release(mut self) {
         if let Some(link) = std::mem::take(&mut self.link).upgrade() {
             link.send(&Frame::Release {
@@ -64,12 +65,15 @@ impl Drop for RemoteDelivery {
 pub(super) struct Outbound {
     pub(super) peer: Member,
     link: Rc<Link>,
+    /// Maps a request's id on the link to its local id.
     in_flight: RefCell<HashMap<u64, RequestId>>,
     /// Unconfirmed cancellations. Each may still get a response with messages to release.
     cancelled: RefCell<HashSet<u64>>,
     /// Requests whose large responses are on their way.
     announced: RefCell<HashSet<u64>>,
+    /// See [`OVERRUN_PERIOD_MS`].
     may_overrun_until: Cell<MonoTime>,
+    /// The link takes no new requests, and closes when those in flight are complete.
     retired: Cell<bool>,
 }
 
@@ -138,8 +142,8 @@ impl Outbound {
         }
     }
 
-    /// Whether to cancel a long poll that is overdue. While the peer is responsive, that requires that
-    /// the cancellation loses nothing and wastes no transfer.
+    /// Whether to cancel an overdue long poll. The request must have been sent completely. Unless
+    /// the link has stalled, it must also be safe to cancel, with no messages expected for it.
     pub(super) fn should_cancel(&self, id: u64, is_safe_to_cancel: bool, now: MonoTime) -> bool {
         let expects_messages =
             self.announced.borrow().contains(&id) || now < self.may_overrun_until.get();

@@ -1,7 +1,9 @@
-//! One core's links to all other members, which carry requests to the owners of ephemeral queues.
+//! One core's links to the other brokers, which carry ephemeral requests. Each ephemeral queue is
+//! owned by one broker, according to the [`Placement`] in the current view of the membership.
 //!
-//! A request is sent at most once. While its owner has no link it waits briefly, and follows the queue
-//! if that moves meanwhile. Later requests of the same connection for the same owner wait behind it.
+//! A request is sent at most once. It waits briefly if there is no link to the owner, and goes to
+//! the new owner if the queue moves meanwhile. Later requests of the same connection for the same
+//! owner wait behind it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -31,26 +33,28 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// A long poll is overdue this long after its deadline.
 const OVERDUE_GRACE_MS: u64 = 400;
-/// A core that has not run for this long may belong to an evicted broker.
+/// If a core has not run for this long, the other members may have evicted this broker.
 const PAUSE_MS: u64 = 3_000;
-/// How long such a core waits for a current view.
+/// How long a core waits for a current view after a pause longer than [`PAUSE_MS`].
 const REFRESH_TIMEOUT_MS: u64 = 1_000;
 
-/// The server's side of [`Peers`]. Its methods may call back.
+/// The callbacks through which [`Peers`] uses the server. They may call back into [`Peers`].
 pub trait OwnerHost: Host {
     /// Returns `None` if this broker owns the queue.
     fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber>;
     fn placement(&self) -> Arc<Placement>;
-    /// Takes over a request whose target is this broker.
+    /// Executes a request whose target is this broker. No other callback follows for it.
     fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded);
     fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>);
     fn on_error(&self, id: u64, error: PeerError);
-    /// Frees some of the queues that have moved. Returns `false` if none is left.
+    /// Frees some of the queues that have moved between brokers. Returns `false` if none is left.
     fn discard_moved_queues(&self) -> bool;
 }
 
+/// The broker that must execute a request.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
+    /// The broker that owns this queue when the request is sent.
     Owner(PlacementKey),
     Member(MemberNumber),
     Local,
@@ -68,6 +72,7 @@ pub enum PeerError {
     OutcomeUnknown(String),
 }
 
+/// An ephemeral request, or the part of one that goes to a single broker.
 pub struct OwnerRequest {
     /// Unique on this core.
     pub id: u64,
@@ -100,6 +105,7 @@ pub struct MemberStatus {
     pub leads: Vec<LogGroup>,
 }
 
+/// Sends one core's ephemeral requests to their brokers, and keeps the links connected.
 pub struct Peers {
     cluster: Arc<Cluster>,
     host: Rc<dyn OwnerHost>,
@@ -107,7 +113,9 @@ pub struct Peers {
     waiting: RefCell<Waiting>,
     has_waiting: Cell<bool>,
     in_flight: RefCell<HashMap<u64, InFlight>>,
+    /// The deadline and id of each long poll in flight.
     deadlines: RefCell<BTreeSet<(MonoTime, u64)>>,
+    /// Extended by every tick. If it has passed, the core was paused and its view may be stale.
     view_valid_until: Cell<MonoTime>,
     start_ticking: Notify,
 }
@@ -124,12 +132,13 @@ struct InFlight {
     is_safe_to_cancel: bool,
 }
 
+/// Requests that wait for a link, a current view or an earlier request.
 #[derive(Default)]
 struct Waiting {
     requests: Vec<OwnerRequest>,
     /// The owners that each client connection waits for. `None` is this broker.
     owners: HashMap<u32, HashSet<Option<MemberNumber>>>,
-    /// The placement before any of these owners was determined.
+    /// The placement at the last retry. If it has changed since, `owners` may be out of date.
     placement: Arc<Placement>,
     charges: Vec<Charge>,
     bytes: usize,
@@ -176,7 +185,7 @@ impl Peers {
     /// Whether a request for `owner`, where `None` is this broker, must wait in [`Self::submit`].
     pub fn must_wait(&self, client: RequestId, owner: Option<MemberNumber>, now: MonoTime) -> bool {
         let waiting = self.waiting.borrow();
-        // After a view change, an earlier request for the same queue may be listed under its old owner.
+        // After a view change, an earlier request for this queue may be listed under its old owner.
         let follows = |owners: &HashSet<_>| {
             owners.contains(&owner) || !Arc::ptr_eq(&waiting.placement, &self.host.placement())
         };
@@ -439,6 +448,7 @@ impl Peers {
         }
     }
 
+    /// Periodically retries waiting requests, ends overdue long polls and detects pauses.
     async fn tick(self: Rc<Self>) {
         loop {
             if self.connections.borrow().is_empty()

@@ -1,4 +1,5 @@
-//! The heartbeat thread's database connection.
+//! The heartbeat thread's database connection, which reads and changes the view: the cluster's
+//! members and leaders.
 //!
 //! Every operation is a single autocommit statement, so a frozen broker holds no lock. View changes
 //! commit without waiting for the disk or the standbys, and so lock the shared rows only briefly.
@@ -21,8 +22,10 @@ use crate::types::{LogGroup, Placement};
 /// Shorter than the failure timeout, so that a broker can replace a dead connection in time.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The durability of a heartbeat's commit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Commit {
+    /// Does not wait for the disk.
     Local,
     /// Waits for the disk and the synchronous standbys.
     Replicated,
@@ -43,6 +46,7 @@ pub(super) struct Snapshot {
     pub(super) view: View,
     /// The heartbeat counter of each other member.
     pub(super) counters: Vec<(String, i64)>,
+    /// The latest report of each log group's leader.
     pub(super) leaders: BTreeMap<LogGroup, Report>,
     /// The members whose last heartbeat came from a connection that no longer exists.
     pub(super) disconnected: Vec<Member>,

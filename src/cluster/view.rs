@@ -1,4 +1,5 @@
-//! The cluster state that the heartbeat thread publishes to the other threads.
+//! The cluster state that the heartbeat thread publishes to the other threads: the members, the
+//! leader of each log group (a set of tenants) and this broker's roles.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,6 +16,7 @@ use crate::http::Head;
 use crate::runtime::{self, Notifier, WakeReceiver};
 use crate::types::{LogGroup, LogGroups, MemberNumber, MonoTime, Placement};
 
+/// A broker that has joined the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Member {
     /// Identifies one run of a broker process.
@@ -32,12 +34,13 @@ pub(super) struct View {
     pub(super) version: i64,
     pub(super) members: Vec<Member>,
     pub(super) leaders: BTreeMap<LogGroup, Member>,
+    /// Determines the broker that owns each ephemeral queue.
     pub(super) placement: Placement,
     #[serde(skip)]
     pub(super) secret: Secret,
 }
 
-/// This broker's part in serving the durable requests of a log group.
+/// This broker's role for the durable requests of one log group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     Leader,
@@ -47,6 +50,7 @@ pub enum Role {
     Unknown,
 }
 
+/// The view and the heartbeat results, published as one snapshot.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct State {
     /// The latest view known to be replicated. It stays in force while PostgreSQL is down.
@@ -117,14 +121,14 @@ impl Cluster {
         Handshake::from_hello(&self.state().view.as_ref()?.secret, &self.incarnation, head)
     }
 
-    /// Brings the next heartbeat forward, because a peer seems to have another view.
+    /// Triggers a heartbeat now, because a peer seems to have a different view.
     pub fn refresh(&self) {
         if let Some(thread) = self.heartbeat_thread.get() {
             thread.unpark();
         }
     }
 
-    /// Waits until `deadline` for the end of a heartbeat that starts after this call.
+    /// Waits for a heartbeat that starts after this call to finish, but not past `deadline`.
     pub(super) async fn refreshed(&self, deadline: MonoTime) {
         let attempts = || self.heartbeat_attempts.load(Ordering::Acquire);
         let awaited = attempts() + 2;

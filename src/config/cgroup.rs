@@ -1,11 +1,11 @@
-//! Reads the CPU and memory limits of the process's control group (version 1 or 2), on which several
-//! defaults depend.
+//! Reads the CPU and memory limits of the process's control group (version 1 or 2), on which
+//! several defaults depend.
 
 use std::fs;
 use std::path::Path;
 
-/// Under a memory limit, each of these settings defaults to at most the limit divided by its number.
-/// The rest is left for overhead, connections and embedded PostgreSQL.
+/// Under a memory limit, each of these settings defaults to at most the limit divided by its
+/// number. The rest is left for overhead, connections and embedded PostgreSQL.
 const MEMORY_DIVISORS: &[(&str, u64)] = &[
     ("QUEEN_EPHEMERAL_MAX_BYTES", 8),
     ("QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", 16),
@@ -16,7 +16,8 @@ const MEMORY_DIVISORS: &[(&str, u64)] = &[
     ("QUEEN_MAX_BODY_BYTES", 32),
     ("QUEEN_POP_MAX_BYTES", 32),
 ];
-/// Keeps the scaled defaults within the ranges of their settings.
+/// A smaller memory limit is treated as this one, which keeps the lowered defaults within the valid
+/// ranges of their settings.
 const MEMORY_BYTES_MIN: u64 = 32 << 20;
 
 /// The tightest limits of the control group and its ancestors.

@@ -18,12 +18,16 @@ pub struct DurableConfig {
     pub pg_bin_dir: Option<PathBuf>,
     /// `None` selects `spool` in the data directory.
     pub spool_dir: Option<PathBuf>,
+    /// Size limit of the spool, which buffers pushes on disk while PostgreSQL is unavailable.
     pub spool_bytes_max: u64,
     pub cache_bytes: usize,
     pub dedup_cache_bytes: usize,
     pub pop_max_bytes: usize,
+    /// Per-tenant rate limits and quotas for KV, locks and timers.
     pub state_limits: StateLimits,
+    /// Shortest interval between scans for due timers.
     pub timer_tick: Duration,
+    /// Number of groups that the tenants are divided into, each with its own leader.
     pub log_groups: LogGroups,
     pub retention_interval: Duration,
     /// Row limit of one retention batch.
@@ -137,6 +141,7 @@ impl Loader {
         }
     }
 
+    /// Decides whether a tenant needs a grant (a permission with quotas) to use ephemeral queues.
     /// Grants are stored in the database, so requiring them without one would reject every tenant.
     pub(super) fn require_grant(&mut self, args: &TenancyArgs, database: &DatabaseChoice) -> bool {
         let DatabaseChoice::Off { reason, .. } = database else {

@@ -1,4 +1,5 @@
-//! Derives the user-facing command line, and the tables in `docs/configuration.md`, from [`Settings`].
+//! Derives the user-facing command line, and the tables in `docs/configuration.md`, from
+//! [`Settings`].
 
 use clap::builder::ValueParser;
 use clap::{Arg, Command, CommandFactory};
@@ -44,7 +45,8 @@ fn description(arg: &Arg) -> String {
     )
 }
 
-/// Obtains the value parser's description by giving it invalid input; `None` for free-form text.
+/// Describes the values that a setting accepts, using its parser's error for an invalid value.
+/// Returns `None` for free-form text.
 fn accepted_values(arg: &Arg) -> Option<String> {
     validate(arg, "?").err()
 }

@@ -15,7 +15,7 @@ pub(super) const ALGORITHMS: [&str; 12] = [
     "es384", "eddsa",
 ];
 
-/// RFC 7468 section 13 and RFC 8017 appendix A.1.1.
+/// PEM headers of public keys (RFC 7468 section 13 and RFC 8017 appendix A.1.1).
 const PUBLIC_KEY_HEADERS: [&str; 2] = [
     "-----BEGIN PUBLIC KEY-----",
     "-----BEGIN RSA PUBLIC KEY-----",
@@ -47,12 +47,10 @@ pub struct JwtConfig {
 /// Where the keys for verifying signatures come from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JwtKeys<Key> {
+    /// A single key, from `JWT_SECRET` or `JWT_PUBLIC_KEY`.
     Fixed(Key),
     /// A JSON Web Key Set at a URL or path.
-    Set {
-        location: String,
-        refresh: Duration,
-    },
+    Set { location: String, refresh: Duration },
 }
 
 impl JwtConfig {

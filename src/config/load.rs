@@ -47,8 +47,8 @@ impl Default for Host<'_> {
 }
 
 impl Host<'_> {
-    /// The CPU quota, if it is below the number of usable CPUs. Those CPUs are then shared with other
-    /// processes, and busy polling would use up the quota.
+    /// The CPU quota, if it is below the number of usable CPUs. Those CPUs are then shared with
+    /// other processes, and busy polling would use up the quota.
     fn cpu_quota(&self) -> Option<usize> {
         self.cgroup
             .cpus
@@ -165,7 +165,8 @@ impl Loader {
         }
     }
 
-    /// Disables busy polling if it would starve another thread.
+    /// Returns the busy-poll time in microseconds, or 0 if busy polling would starve another
+    /// thread.
     fn spin_us(&mut self, args: &CpuArgs, pins: &[Option<usize>], host: &Host<'_>) -> u64 {
         let pinned = pins.iter().all(Option::is_some);
         match args.spin_us {
@@ -238,8 +239,9 @@ impl Loader {
     }
 }
 
-/// A loopback broker without authentication is protected only by its address, which DNS rebinding
-/// would bypass. Other brokers use the advertised name.
+/// Returns the names to accept in the `Host` header, or `None` to skip the check. The check is on
+/// by default for a loopback address without authentication, which DNS rebinding could otherwise
+/// reach. The advertised host is always included, because other brokers use it.
 fn allowed_hosts(Settings { server, jwt, .. }: &Settings) -> Option<Vec<String>> {
     let is_unprotected = server.bind_addr.to_canonical().is_loopback() && !jwt.jwt_enabled;
     let mut hosts = server

@@ -1,7 +1,7 @@
 //! Broker configuration, read once at startup from flags and environment variables.
 //!
-//! `settings` defines and documents each setting, `parse` reads their values, and `load` checks them
-//! against each other and the host to produce a [`Config`]. All errors are reported together.
+//! `settings` defines and documents each setting, `parse` reads their values, and `load` checks
+//! them against each other and the host to produce a [`Config`]. All errors are reported together.
 
 mod cgroup;
 mod database;
@@ -54,16 +54,18 @@ pub struct ServerConfig {
     /// `None` if the `Host` header is not checked.
     pub allowed_hosts: Option<Vec<String>>,
     pub io: IoChoice,
+    /// Number of shard threads, the event loops that serve connections and ephemeral queues.
     pub shards: u16,
     /// The CPU of each shard, or `None` if it is not pinned.
     pub pins: Vec<Option<usize>>,
-    /// CPUs for the engine and embedded PostgreSQL, ascending. Empty means unrestricted.
+    /// CPUs for the engine (the thread that runs durable queues) and embedded PostgreSQL,
+    /// ascending. Empty means unrestricted.
     pub engine_cpus: Vec<usize>,
     /// Explanation of the CPU assignment, for the startup log.
     pub pinning: String,
     /// Busy-poll time after the last event; 0 disables busy polling.
     pub spin_us: u64,
-    /// Excludes chunked-encoding framing.
+    /// Maximum size of a request body, excluding chunked-encoding framing.
     pub max_body_bytes: usize,
     pub request_buffer_bytes: usize,
     pub response_buffer_bytes: usize,
@@ -90,23 +92,27 @@ pub enum IoChoice {
 /// Limits and defaults for ephemeral queues.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EphemeralConfig {
-    /// Total payload size of all queues; at least 1.
+    /// Limit on the total payload size of all queues; at least 1.
     pub max_bytes: u64,
     pub queue_max_bytes: u64,
     pub queue_max_length: u64,
     pub lease_ms: u64,
     pub retry_limit: u32,
-    /// Idle time before an undeclared queue is deleted; `None` means never.
+    /// Idle time before an empty queue that was never explicitly configured is deleted; `None`
+    /// means never.
     pub implicit_idle_ms: Option<u64>,
-    /// How long an idle ring keeps fully consumed messages; `None` drops them immediately.
+    /// How long an idle partition keeps fully consumed messages; `None` drops them immediately.
     pub linger_ms: Option<u64>,
+    /// Interval between checks for expired messages.
     pub ttl_tick_ms: u64,
     pub max_ttl_ms: Option<u64>,
+    /// Default time after which an unused consumer group is deleted; `None` means never.
     pub group_expires_ms: Option<u64>,
-    /// Pushed messages per tenant; `None` means unlimited.
+    /// Messages that each tenant may push per second; `None` means unlimited.
     pub rate_per_s: Option<u64>,
     /// Token bucket size for `rate_per_s`.
     pub burst: u64,
+    /// Whether to reject tenants that have no grant (a permission with quotas).
     pub require_grant: bool,
     pub pop_default_timeout_ms: u64,
 }

@@ -1,7 +1,7 @@
 //! Merges flags and environment variables into typed [`Settings`].
 //!
-//! clap's own environment handling has no aliases, does not treat empty variables as unset and stops
-//! at the first error. Values are therefore collected as strings and validated one at a time.
+//! clap's own environment handling has no aliases, does not treat empty variables as unset and
+//! stops at the first error. Values are therefore collected as strings and validated one at a time.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -16,7 +16,8 @@ use super::settings::{ENV_ALIASES, Settings};
 /// Accumulates errors and warnings while the configuration is built.
 #[derive(Default)]
 pub(super) struct Loader {
-    /// Maps each explicitly set setting, by variable name, to the flag, variable or alias that set it.
+    /// Maps each explicitly set setting, by variable name, to the flag, variable or alias that set
+    /// it.
     sources: HashMap<String, String>,
     pub(super) errors: Vec<String>,
     pub(super) warnings: Vec<String>,

@@ -1,4 +1,5 @@
-//! Chooses the number of shards and assigns CPUs to them and to the engine. Makes no system calls.
+//! Chooses the number of shards (event loop threads), and assigns CPUs to them and to the engine
+//! (the thread that runs durable queues). Makes no system calls.
 
 use crate::limits::SHARDS_MAX;
 
@@ -44,9 +45,9 @@ fn cpu_number(text: &str) -> Option<u16> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PinPlan {
-    /// The CPU of each shard.
+    /// The CPU of each shard, or `None` if it is not pinned.
     pub(super) pins: Vec<Option<usize>>,
-    /// Empty means unrestricted.
+    /// The CPUs that the engine may run on. Empty means unrestricted.
     pub(super) engine_cpus: Vec<usize>,
     /// Explanation for the startup log.
     pub(super) summary: String,
@@ -78,7 +79,8 @@ impl PinPlan {
     }
 }
 
-/// Reserves one CPU for the engine and, given at least four, another for embedded PostgreSQL.
+/// Returns one shard per CPU, after reserving one CPU for the engine and, given at least four,
+/// another for embedded PostgreSQL.
 pub(super) fn default_shards(usable_cpus: &[usize], embedded: bool) -> u16 {
     let usable = usable_cpus.len();
     let reserved = if embedded && usable >= 4 { 2 } else { 1 };

@@ -1,4 +1,4 @@
-//! Finds environment variables that look like settings but are not.
+//! Warns about environment variables that look like settings but are not, such as misspellings.
 
 use std::ffi::OsString;
 
@@ -19,8 +19,8 @@ const FOREIGN_PREFIXES: &[&str] = &[
 ];
 
 impl Config {
-    /// Adds a warning for each variable that has one of our prefixes or resembles a setting, but has
-    /// no effect.
+    /// Adds a warning for each variable that has one of our prefixes or resembles a setting, but
+    /// has no effect.
     pub fn warn_about_unknown_variables(&mut self, names: impl Iterator<Item = OsString>) {
         let settings = setting_names();
         for name in names.filter_map(|name| name.into_string().ok()) {

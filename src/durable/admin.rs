@@ -23,7 +23,7 @@ pub trait AdminOp: Debug + Send + Sync {
     /// the engine invalidates it afterwards.
     fn scope(&self) -> Scope;
 
-    /// Where the operation can make consumed messages pending again.
+    /// The group and queue in which the operation can make consumed messages pending again, if any.
     fn rewind(&self) -> Option<Rewind<'_>> {
         None
     }
@@ -35,7 +35,8 @@ pub trait AdminOp: Debug + Send + Sync {
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError>;
 }
 
-/// A change to a group's cursors or registration, for which expiry must be prepared.
+/// A change to a group's cursors or registration that can make consumed messages pending again. The
+/// engine must know in advance, because those messages may have passed their TTL.
 #[derive(Clone, Copy, Debug)]
 pub struct Rewind<'a> {
     pub group: &'a str,
@@ -44,7 +45,7 @@ pub struct Rewind<'a> {
     pub is_seek: bool,
 }
 
-/// A part of a tenant's state.
+/// The part of a tenant's state that an operation locks while it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
     /// Only data that the engine does not use, such as traces.

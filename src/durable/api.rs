@@ -25,7 +25,7 @@ pub enum DurableContext {
     Timers {
         is_single: bool,
     },
-    /// Only errors differ from `Plain`.
+    /// Like `Plain`, but errors use this JSON format.
     Errors(ErrorEnvelope),
 }
 

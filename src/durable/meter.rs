@@ -6,6 +6,7 @@ use super::types::ExpiredCounts;
 use crate::metrics::{History, Interval, MessageRates, Window};
 use crate::types::TenantId;
 
+/// Counts of durable messages, and of queues deleted for being unused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub pushed: u64,
@@ -33,7 +34,7 @@ impl Traffic {
     }
 }
 
-/// Tenants with a history, which takes at most 32 KiB each. The least recently active is evicted.
+/// Maximum number of tenant histories (up to 32 KiB each). The least recently active is evicted.
 const TENANTS_MAX: usize = 4_096;
 
 /// The totals since startup, and each tenant's history.
@@ -46,6 +47,7 @@ pub(crate) struct Meter {
 #[derive(Debug)]
 struct TenantHistory {
     since_us: i64,
+    /// Pushed, popped and settled messages per time bucket.
     counts: History<[u64; 3]>,
 }
 
@@ -69,7 +71,8 @@ impl Meter {
         }
     }
 
-    /// The start and the rates of each bucket in the window, from the tenant's first message on.
+    /// Returns the start time and message rates of each time bucket in the window, beginning with
+    /// the tenant's first message.
     pub(crate) fn series(
         &self,
         tenant: TenantId,

@@ -1,4 +1,8 @@
 //! The durable storage class: queues, consumer groups, KV, timers and transactions in PostgreSQL.
+//!
+//! Start with `engine`, which executes commands against the `cache` and commits them through
+//! `storage`. Listings and statistics bypass it and run in `query`. `docs/architecture.md` has an
+//! overview of the other modules.
 
 pub mod admin;
 pub mod api;

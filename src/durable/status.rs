@@ -29,7 +29,7 @@ pub struct Pauses {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PopSource {
     Queue(TenantId, Arc<str>),
-    /// A namespace and a task, of which an empty one matches all.
+    /// Queues with this namespace and task. An empty label matches every queue.
     Labels(TenantId, Arc<str>, Arc<str>),
 }
 
@@ -67,12 +67,13 @@ impl<K: Eq + Hash> SharedCounts<K> {
     }
 }
 
-/// Written by the engine, except for the pause switches and policies, which it only reads.
+/// The status of one log group's engine, for health checks, metrics and queries. The engine writes
+/// the measurements and reads the pause switches and policies.
 #[derive(Debug, Default)]
 pub struct EngineStatus {
     pub connection: ConnectionStatus,
     pub(crate) meter: Mutex<Meter>,
-    /// Covers committed batches but not idle commits; likewise `batch_requests`.
+    /// Commit latency. Like `batch_requests`, it excludes the periodic commits of an idle leader.
     pub(crate) commit_us: LocalHistogram,
     pub(crate) batch_requests: LocalHistogram,
     pub(crate) terms_started: LocalCounter,
@@ -104,7 +105,7 @@ impl EngineStatus {
         log_groups.all().map(status).map(Arc::new).collect()
     }
 
-    /// The current term, if this broker leads and has committed its barrier.
+    /// The current term (the fencing token for writes), if this broker leads and has started one.
     pub fn term(&self) -> Option<i64> {
         Some(self.term.load(Acquire)).filter(|&term| term != 0)
     }

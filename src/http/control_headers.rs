@@ -10,6 +10,7 @@ pub(super) struct ControlHeaders<'a> {
     version: Version,
     pub(super) host: Option<&'a [u8]>,
     length: Option<u64>,
+    /// A `Transfer-Encoding` header has been seen.
     has_coding: bool,
     has_unknown_coding: bool,
     has_close: bool,
@@ -140,6 +141,7 @@ impl<'a> ControlHeaders<'a> {
         Ok(())
     }
 
+    /// Records a `Transfer-Encoding` header.
     #[inline(never)]
     fn coding(&mut self, value: &[u8]) -> Result<(), &'static ParseError> {
         if self.version == Version::Http10 {

@@ -94,8 +94,8 @@ pub struct Head<'a> {
     pub keep_alive: bool,
     /// Whether the client sent `Expect: 100-continue`.
     pub expect_continue: bool,
-    /// Whether there is an `Origin`, `Referer`, `Sec-Fetch-Site` or `Accept-Language` header. Browsers
-    /// always send one, so other requests can skip the cross-site checks.
+    /// Whether there is an `Origin`, `Referer`, `Sec-Fetch-Site` or `Accept-Language` header.
+    /// Browsers always send one, so other requests can skip the cross-site checks.
     pub has_browser_headers: bool,
     pub framing: Framing,
     pub(super) buffer: &'a [u8],

@@ -58,7 +58,8 @@ pub(super) fn span(text: &[u8], class: &[bool; 256]) -> usize {
     text.iter().position(is_other).unwrap_or(text.len())
 }
 
-/// SIMD version of [`span`]. `run` is a subset of `class`, so the scan may stop at a valid byte.
+/// SIMD version of [`span`]. `run` is a subset of `class`, so the scan may stop early, at a byte
+/// that is valid. The caller continues from there.
 #[inline]
 fn run_span(text: &[u8], run: Run, class: &[bool; 256]) -> usize {
     let mut rest = text;

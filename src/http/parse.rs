@@ -181,8 +181,8 @@ fn parse_method(bytes: &[u8]) -> Result<(Method, usize), Stop> {
 fn scan_target(bytes: &[u8], start: usize) -> Result<(usize, Option<usize>), Stop> {
     let mut question = None;
     let mut at = start;
-    // Handle every stop in the mask and advance by a fixed stride. The next load then does not
-    // depend on this chunk, so the CPU can run ahead.
+    // `stops` has a bit for each byte that needs a closer check. Handle all of them and advance by
+    // a fixed stride. The next load then does not depend on this chunk, so the CPU can run ahead.
     while let Some(chunk) = bytes[at..].first_chunk() {
         let mut stops = simd::stops(Run::Target, chunk);
         while stops != 0 {

@@ -37,7 +37,7 @@ impl<'a> Iterator for FormPairs<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        // Pairs are short, so one plain pass is faster than a vectorised search for each delimiter.
+        // Pairs are short, so one plain pass is faster than a vectorized search for each delimiter.
         while !self.rest.is_empty() {
             let (mut end, mut equals, mut has_escapes) = (0, None, false);
             for &byte in self.rest {

@@ -35,8 +35,8 @@ pub struct ResponseStyle {
     pub keep_alive: bool,
     /// For HEAD requests: send `Content-Length` but no body.
     pub head_only: bool,
-    /// Lets the page that sent the request read the response. A service must reject the origins that
-    /// it does not allow, and clear this flag for that response.
+    /// Lets the page that sent the request read the response. A service must reject the origins
+    /// that it does not allow, and clear this flag for that response.
     pub cors: bool,
 }
 

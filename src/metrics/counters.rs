@@ -40,7 +40,8 @@ impl Default for PerCore {
     }
 }
 
-/// The counters of one core, aligned to prevent false sharing.
+/// The counters of one core, aligned to prevent false sharing. Those for messages, long polls,
+/// queues and groups cover ephemeral queues only.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct CoreCounters {
@@ -71,6 +72,7 @@ pub struct CoreCounters {
     pub queues_expired: LocalCounter,
     /// Consumer groups deleted by `groupExpiresMs`.
     pub groups_expired: LocalCounter,
+    /// Ephemeral requests relayed to the brokers that own their queues.
     pub forwarded: LocalCounter,
     /// Messages dropped at their retry limit, once per group.
     pub dropped_retry: LocalCounter,
@@ -128,8 +130,8 @@ impl CoreCounters {
         assert_ne!(other, self.core, "a core has no channel to itself");
     }
 
-    /// Frames sent to `to` that it has not received. Each side counts separately, so the backlog of a
-    /// stalled core remains visible.
+    /// Frames sent to `to` that it has not received. Each side counts separately, so the backlog of
+    /// a stalled core remains visible.
     pub fn queued_for(&self, to: &CoreCounters) -> u64 {
         // Read the receive count first, so that it does not run ahead of the send count.
         let received = to.received_from(self.core).get();

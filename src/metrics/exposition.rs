@@ -17,6 +17,7 @@ pub type Labels<'a> = [(&'static str, &'a dyn fmt::Display)];
 #[derive(Debug, Default)]
 pub struct Exposition(Vec<Family>);
 
+/// A metric and its series, one per combination of label values.
 #[derive(Debug)]
 pub struct Family {
     name: &'static str,

@@ -1,4 +1,5 @@
-//! Bounded time series at three resolutions.
+//! In-memory time series with buckets of a second, a minute and an hour, each kept for a fixed
+//! time.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::MonoTime;
 
-/// Unix microseconds that follow the monotonic clock, so that series stay ordered.
+/// Returns Unix time in microseconds, derived from the monotonic clock so that it never decreases.
 pub fn unix_now_us() -> i64 {
     MonoTime::ZERO.to_unix_us() + MonoTime::origin().elapsed().as_micros() as i64
 }

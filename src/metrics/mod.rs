@@ -1,4 +1,5 @@
-//! Building blocks for monitoring: counters, histograms, time series, the Prometheus format and logs.
+//! Building blocks for monitoring: counters, histograms, time series, the Prometheus format and
+//! logs.
 //!
 //! Each thread writes only its own counters. `server::monitoring` sums and reports them.
 

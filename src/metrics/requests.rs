@@ -11,7 +11,8 @@ use crate::types::{MonoTime, RequestTag};
 
 /// Requests per second, route and core that are all timed before sampling starts.
 const TIMED_PER_S: u32 = 200;
-/// A prime, so that samples do not follow a client's pipeline depth.
+/// A busy route times one request in this many. It is a prime, so that samples do not follow a
+/// client's pipeline depth.
 const SAMPLE_WEIGHT: u8 = 17;
 const ROUTES_MAX: usize = 256;
 const STATUS_END: usize = 600;
@@ -70,6 +71,7 @@ impl RequestStats {
     }
 }
 
+/// Selects the requests to time on one route.
 #[derive(Debug, Default)]
 struct Sampler {
     /// Requests to pass before the next one is timed.
@@ -96,6 +98,7 @@ impl RequestRecorder {
         }
     }
 
+    /// Decides whether to time a request, and returns the tag to pass to [`Self::finish`].
     #[inline]
     pub fn begin(&self, route: u8) -> RequestTag {
         let sampler = &self.samplers[usize::from(route)];

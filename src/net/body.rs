@@ -1,4 +1,7 @@
 //! Accumulates request bodies that are chunked or too large for the read buffer.
+//!
+//! A large body must be *admitted* before it is read: its size is charged to the broker's memory
+//! budget for requests (see `types::BufferBudget`).
 
 use bytes::{Bytes, BytesMut};
 
@@ -8,7 +11,8 @@ use crate::limits::{MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
 use crate::types::Charge;
 
 const INITIAL_CAPACITY: usize = 64 * 1024;
-/// A socket can hold megabytes, and copying them at once would delay other connections.
+/// Maximum size of one read. A socket can hold megabytes, and copying them at once would delay
+/// other connections.
 const READ_BYTES_MAX: usize = 256 * 1024;
 
 /// A partially received body and its request head.
@@ -61,8 +65,8 @@ impl PendingBody {
         })
     }
 
-    /// The size to charge before more is read, if the current charge is too small. Charging the final
-    /// size at once keeps partial bodies from using up the budget and waiting for each other.
+    /// The size to charge before more is read, if the current charge is too small. Charging the
+    /// final size at once keeps partial bodies from using up the budget and waiting for each other.
     pub(super) fn bytes_to_admit(&self) -> Option<usize> {
         let bytes = match (&self.framing, self.bytes.len()) {
             (BodyFraming::Length(length), _) => *length,
@@ -73,6 +77,7 @@ impl PendingBody {
         (bytes > self.admitted_bytes).then_some(bytes)
     }
 
+    /// Lets the body grow to `bytes`, which `charge` has reserved in the budget.
     pub(super) fn admit(&mut self, bytes: usize, charge: Charge) {
         (self.admitted_bytes, self.charge) = (bytes, charge);
         // Growing a large buffer later would copy it. Pages become resident only when written.

@@ -66,8 +66,8 @@ pub(super) async fn run<S: Service>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>
     }
 }
 
-/// Connection state private to the task. `Drop` requeues unsent deliveries and cancels pending
-/// requests, so every exit path cleans up.
+/// Connection state private to the task. `Drop` requeues the messages of unsent responses and
+/// cancels pending requests, so every exit path cleans up.
 struct ConnectionTask<S: Service> {
     core: Rc<Shared<S>>,
     handle: Rc<HandleOf<S>>,
@@ -79,14 +79,15 @@ struct ConnectionTask<S: Service> {
     request_len: usize,
     /// A body being received outside `input`.
     body: Option<Box<PendingBody>>,
-    /// The deadline of a partial body, and the bytes that it accounts for. It is cleared after time in
-    /// which the broker did not read, to start a new grace period.
+    /// The minimum-rate deadline of a partial body, and the bytes received when it was last
+    /// updated. Cleared after the broker itself has paused reading, so that the client gets a new
+    /// grace period.
     body_pace: Option<(Pace, usize)>,
     /// A complete body that needs [`Service::decode`].
     undecoded: Option<Box<PendingBody>>,
-    /// What the next request in `input` has to wait for.
+    /// The future from [`Service::defer`] that must complete before the next request is dispatched.
     deferral: Option<Deferral>,
-    /// That request has waited already.
+    /// The next request has already been deferred, and must not be deferred again.
     was_deferred: bool,
     /// The client is waiting for `100 Continue`.
     continue_due: bool,
@@ -111,6 +112,7 @@ enum BlockedOn {
     Output,
 }
 
+/// Whether an attempt to dispatch the next request advanced, or has to wait.
 enum Step {
     Progress,
     Incomplete,
@@ -187,6 +189,7 @@ impl<S: Service> ConnectionTask<S> {
         }
     }
 
+    /// Awaits `event` with the connection's timeout suspended.
     async fn wait_for<T>(&self, event: impl Future<Output = T>) -> T {
         self.handle.waiting.set(WaitReason::Response);
         self.handle.deadline.clear();
@@ -443,7 +446,8 @@ impl<S: Service> ConnectionTask<S> {
                         if !self.handle.outbox.borrow().has_segments() {
                             break;
                         }
-                        // The pieces of a large response share one pace.
+                        // Continue with the next piece of a large response, under the same
+                        // minimum-rate deadline.
                         runtime::yield_now().await;
                         let piece = self.handle.outbox.borrow_mut().take_output();
                         (bytes, sent) = (piece.expect("checked above"), 0);
@@ -550,8 +554,8 @@ impl<S: Service> ConnectionTask<S> {
     /// Waits for the response to a pending request or for more input. Only readiness is polled, so
     /// a long poll ties up no read buffer.
     ///
-    /// EOF counts as a disconnect if a request is parked. If all pending requests are forwarded, it
-    /// is a half-close and their responses are still sent.
+    /// EOF counts as a disconnect if a request is parked (a long poll). If all pending requests are
+    /// forwarded (to another thread), it is a half-close and their responses are still sent.
     async fn wait_for_response(&mut self, blocked_on: BlockedOn) -> Result<(), Disconnected> {
         self.input.release(&self.core.pool);
         self.handle.outbox.borrow_mut().release();

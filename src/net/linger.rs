@@ -1,5 +1,6 @@
 //! Lingering close (RFC 9112 section 9.6). Closing a socket with unread data sends RST, which can
-//! make the peer discard our last response. Many clients read it only after sending their whole body.
+//! make the peer discard our last response. Many clients read it only after sending their whole
+//! body.
 
 use bytes::BytesMut;
 

@@ -1,8 +1,8 @@
 //! Per-core HTTP server: accepts connections, reads requests and writes responses in request order.
 //!
 //! Requests are handled by a [`Service`]; this module knows nothing about queues or other cores.
-//! `listener` accepts sockets, `registry` is the per-core registry, and `connection` is the task
-//! that serves one socket using `input`, `body` and `outbox`. `deadline` implements timeouts.
+//! `listener` accepts sockets, `registry` tracks the connections of a core, and `connection` is the
+//! task that serves one socket using `input`, `body` and `outbox`. `deadline` implements timeouts.
 
 mod body;
 mod connection;
@@ -34,7 +34,7 @@ pub use registry::Connections;
 pub struct Settings {
     /// Maximum body size, excluding chunk framing. Larger requests receive 413.
     pub max_body_bytes: u64,
-    /// Lowest sustained rate of bodies and of responses. Must not be 0.
+    /// Lowest sustained rate at which a client must send bodies and read responses. Must not be 0.
     pub min_transfer_bytes_per_s: u64,
     /// Maximum time to receive a head, and the grace period of a body's minimum rate. Exceeding it
     /// gives 408.
@@ -53,8 +53,8 @@ pub trait Service: 'static {
     /// Progress of a response that is produced chunk by chunk.
     type StreamState;
 
-    /// Lets the service postpone a request as soon as its head is known. The connection waits for the
-    /// returned future, and then continues with the request without asking again.
+    /// Lets the service postpone a request as soon as its head is known. The connection waits for
+    /// the returned future, and then continues with the request without asking again.
     fn defer(&self, _head: &http::Head<'_>) -> Option<Deferral> {
         None
     }
@@ -77,7 +77,7 @@ pub trait Service: 'static {
         out: &mut BytesMut,
     ) -> CallOutcome<Self::Delivery, Self::StreamState>;
 
-    /// Reports a response written by [`Connections::respond`], with the tag from
+    /// Called after [`Connections::respond`] has encoded a response, with the metrics tag from
     /// [`Connections::set_tag`].
     fn on_deferred_response(&self, _tag: RequestTag, _response: &[u8]) {}
 
@@ -148,7 +148,7 @@ pub struct Request<'a> {
     pub head: &'a http::Head<'a>,
     pub body: Body<'a>,
     pub style: http::ResponseStyle,
-    /// For the service to take.
+    /// The result of [`Service::decode`], if it was called. The service takes it out of the cell.
     pub decoded: RefCell<Decoded>,
 }
 

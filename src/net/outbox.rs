@@ -1,8 +1,9 @@
 //! Orders the responses of a pipelined connection and tracks them until they are written.
 //!
 //! The response to the oldest request is encoded directly into the output buffer. A response that
-//! completes out of order waits in its own buffer. Each delivery is kept until the kernel has
-//! accepted the last byte of its response, so that it can be requeued if the connection fails.
+//! completes out of order waits in its own buffer. A *delivery* identifies the messages in a
+//! response. It is kept until the kernel has accepted the last byte of that response, so that the
+//! messages can be requeued if the connection fails.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -15,7 +16,7 @@ use crate::http::ResponseStyle;
 use crate::limits;
 use crate::types::{BufferBudget, Charge, RequestTag};
 
-/// Shared bodies are copied and written in pieces of this size.
+/// Shared bodies (large bodies queued by reference) are copied and written in pieces of this size.
 const PIECE_BYTES: usize = 256 * 1024;
 
 /// Larger output buffers are freed instead of reused.
@@ -24,7 +25,8 @@ const RETAINED_BYTES_MAX: usize = 64 * 1024;
 /// Slot capacity retained while the connection waits for a response.
 const RETAINED_SLOTS: usize = 4;
 
-/// Pipeline depth while the response budget is overdrawn. Responses to writes cannot be refused.
+/// Maximum pipeline depth while the response budget is far exceeded. Responses to writes cannot be
+/// refused, so this limits how many more can accumulate.
 const OVERDRAWN_REQUESTS_MAX: usize = 4;
 
 const _: () = assert!(size_of::<Slot<[u64; 16], [u64; 16]>>() <= 16);
@@ -39,7 +41,8 @@ pub(super) struct Outbox<D, S> {
     first: u64,
     /// Output that precedes `out`: shared bodies, and the bytes before each of them.
     segments: VecDeque<Bytes>,
-    /// Their original size, because a body is freed only as a whole.
+    /// The total size queued in `segments`. It is not reduced until all of them have been taken,
+    /// because a body is freed only as a whole.
     segment_bytes: usize,
     /// Bytes ready to write.
     out: BytesMut,
@@ -62,12 +65,15 @@ pub(super) struct Outbox<D, S> {
     /// Size of the buffer from [`Self::take_output`], until it is recycled.
     writing_bytes: usize,
     budget: BufferBudget,
+    /// Counts the unsent bytes against `budget`.
     charge: Charge,
 }
 
+/// The state of one request's response.
 #[derive(Debug)]
 enum Slot<D, S> {
-    /// No response yet. Forwarded requests survive a half-close; parked ones do not.
+    /// No response yet. The request is either forwarded to another thread or parked (a long poll).
+    /// Only forwarded requests survive a half-close.
     Pending {
         style: ResponseStyle,
         forwarded: bool,
@@ -94,7 +100,7 @@ pub(super) struct ResponseBuffer {
     pub(super) request: u64,
     pub(super) style: ResponseStyle,
     pub(super) bytes: BytesMut,
-    /// Follows `bytes`, and is not copied until it is written.
+    /// A large body that is sent after `bytes`. It is not copied until it is written.
     pub(super) shared_body: Option<Bytes>,
     /// Length of the earlier responses already in `bytes`.
     start: usize,
@@ -264,7 +270,8 @@ impl<D, S> Outbox<D, S> {
         }
     }
 
-    /// Handles a deferred outcome. The service may already have responded re-entrantly.
+    /// Leaves a parked or forwarded request pending. The service may already have responded
+    /// re-entrantly.
     fn defer(&mut self, buffer: ResponseBuffer, is_forwarded: bool) {
         assert!(
             buffer.bytes.len() == buffer.start,
@@ -393,6 +400,7 @@ impl<D, S> Outbox<D, S> {
         !self.segments.is_empty()
     }
 
+    /// Copies up to [`PIECE_BYTES`] from the front of `segments`.
     #[cold]
     fn take_piece(&mut self) -> BytesMut {
         let mut piece = BytesMut::with_capacity(PIECE_BYTES);

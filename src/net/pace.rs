@@ -2,8 +2,8 @@
 
 use crate::types::MonoTime;
 
-/// The deadline of a transfer. Each byte postpones it, but never beyond one grace period from now, so
-/// a fast start does not pay for a later stall.
+/// The deadline of a transfer. Each byte postpones it by `1 / bytes_per_s` seconds, but never
+/// beyond one grace period from now, so a fast start does not allow a longer stall later.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     pub(super) deadline: MonoTime,

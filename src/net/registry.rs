@@ -27,6 +27,7 @@ use crate::types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag};
 /// How long shutdown waits for the first request of a new connection.
 const DRAIN_FIRST_REQUEST_MS: u64 = 250;
 
+/// How long the body of a cancelled request stays charged to the budget if no response arrives.
 const CANCELLED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) type HandleOf<S> =
@@ -43,7 +44,8 @@ pub(super) struct Shared<S: Service> {
     service: OnceCell<S>,
     pub(super) settings: Settings,
     pub(super) budgets: BufferBudgets,
-    /// The large bodies of forwarded requests, which stay in memory until they have been executed.
+    /// The budget reserved for the large bodies of requests that another thread is serving. Those
+    /// bodies stay in memory until the requests have been executed.
     pub(super) body_charges: RefCell<HashMap<RequestId, Charge>>,
     handles: RefCell<Slab<Rc<HandleOf<S>>>>,
     next_generation: Cell<u64>,
@@ -52,6 +54,7 @@ pub(super) struct Shared<S: Service> {
     /// Header scratch space. One per core is enough because dispatch never awaits.
     pub(super) slots: RefCell<FieldSlots>,
     pub(super) pool: BufferPool,
+    /// Limits TLS handshakes to one step per event-loop iteration.
     pub(super) handshakes: TurnQueue,
     stopped_at: Cell<Option<MonoTime>>,
     /// Wakes the acceptor when shutdown begins.
@@ -119,7 +122,7 @@ impl<S: Service> Connections<S> {
         &self.core.budgets
     }
 
-    /// Returns a request's body to the budget, which otherwise happens with its response.
+    /// Frees the budget reserved for a request's body. Otherwise that happens with its response.
     pub fn release_body(&self, request_id: RequestId) {
         self.core.release_body(request_id);
     }
@@ -286,8 +289,8 @@ impl<S: Service> Shared<S> {
         }
     }
 
-    /// Cancels a request whose connection has closed. Its body may still be queued on another thread,
-    /// so it stays charged until the response, or until a timeout if none comes.
+    /// Cancels a request whose connection has closed. Its body may still be queued on another
+    /// thread, so it stays charged until the response, or until a timeout if none comes.
     pub(super) fn cancel(self: &Rc<Self>, request_id: RequestId) {
         self.service().cancel(request_id);
         if self.body_charges.borrow().contains_key(&request_id) {
@@ -359,6 +362,7 @@ impl<S: Service> Shared<S> {
         (handle.key.generation == key.generation).then(|| Rc::clone(handle))
     }
 
+    /// Starts the graceful shutdown of one connection, depending on what its task is waiting for.
     fn drain_connection(self: &Rc<Self>, handle: &HandleOf<S>, now: MonoTime) {
         let partial = handle.partial.get();
         let fresh = handle.outbox.borrow().request_count() == 0;

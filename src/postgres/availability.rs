@@ -20,8 +20,9 @@ impl ConnectOptions {
     }
 }
 
-/// The server that the engine is connected to. Other threads connect only while it is available,
-/// because the engine starts the embedded server and creates the schema.
+/// The server that the engine (the thread that runs durable queues) is connected to. Other threads
+/// connect only while it is available, because the engine starts the embedded server and creates
+/// the schema.
 #[derive(Debug, Default)]
 pub struct ActiveEndpoint(ArcSwap<EndpointState>);
 
@@ -30,7 +31,8 @@ pub(crate) enum EndpointState {
     /// The first attempt since startup or a lost connection is in progress.
     #[default]
     Connecting,
-    /// Every reconnect publishes a new `Arc`, since it may have reached a different server.
+    /// The engine is connected with these options. Every reconnect publishes a new `Arc`, since it
+    /// may have reached a different server.
     Available(Arc<ConnectOptions>),
     /// The last attempt failed with this error.
     Unavailable(String),
@@ -56,7 +58,7 @@ impl ActiveEndpoint {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionHealth {
     pub connected: bool,
-    /// The reason for being disconnected, or else the error of the last write if it failed.
+    /// While disconnected, the reason. While connected, the error of the last write if it failed.
     pub error: Option<String>,
 }
 
@@ -131,7 +133,9 @@ impl ConnectionStatus {
 /// Exponential backoff between connection attempts. The first attempt is immediate.
 #[derive(Debug)]
 pub(crate) struct Backoff {
+    /// The earliest time for the next attempt.
     until: Instant,
+    /// The wait that follows the next failure.
     delay: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! Establishes a connection by trying each endpoint in order, with or without TLS according to
+//! Connects to PostgreSQL by trying each configured host in order, with or without TLS according to
 //! `sslmode`.
 
 use std::future::poll_fn;
@@ -30,7 +30,7 @@ pub(crate) struct Connection {
     /// Drives the socket; its result is the reason the connection closed.
     pub(crate) io_task: JoinHandle<Result<(), Error>>,
     standby_wait_cancelled: Arc<AtomicBool>,
-    /// Reused for cancel requests.
+    /// The TLS connector, if any, which cancel requests must also use.
     pub(super) connector: Option<MakeRustlsConnect>,
 }
 
@@ -104,6 +104,7 @@ enum Transport {
     Tls,
 }
 
+/// Returns the transports to try, in order.
 fn transports(mode: SslMode, endpoint: &Endpoint) -> &'static [Transport] {
     // As in libpq, Unix sockets never use TLS.
     if endpoint.is_socket() {

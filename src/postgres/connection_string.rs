@@ -71,7 +71,7 @@ fn parse_url(rest: &str) -> Result<Parameters, &'static str> {
             .split_once('=')
             .ok_or("has a query parameter without `=`")?;
         match (percent_decode(keyword)?.as_str(), value) {
-            // JDBC spelling.
+            // JDBC's equivalent of `sslmode=require`.
             ("ssl", "true") => add("sslmode", "require")?,
             (keyword, value) => add(keyword, value)?,
         }

@@ -8,7 +8,8 @@ use tokio_postgres::error::DbError as ServerError;
 /// A failed database operation. Messages never contain passwords.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DbError {
-    /// The leader's term has ended. Nothing was written.
+    /// This broker's term (its period as leader) has ended, so the database rejected the
+    /// transaction. Nothing was written.
     #[error("this broker is no longer the leader; retry shortly")]
     Fenced,
     /// The connection failed or was lost; reconnect and retry. A write in progress may or may not
@@ -92,11 +93,14 @@ fn is_fatal(server_error: &ServerError) -> bool {
     }
 }
 
+/// The category of a SQLSTATE, which determines the [`DbError`] variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// The session is closing, or its prepared statements are invalid.
     Connection,
+    /// The statement may succeed if it is retried.
     Transient,
+    /// The statement would fail again.
     Statement,
 }
 

@@ -20,7 +20,8 @@ pub(super) async fn reject_pooler(
     options.endpoints = vec![first.endpoint.clone()];
     let second = connect(&options).await.map_err(DbError::connection)?;
     let (clients, mut pids) = ([&first.client, &second.client], [None, None]);
-    // The uneven order also exposes a pooler that assigns two server connections in turn.
+    // Querying the first connection twice in a row also detects a pooler that alternates between
+    // two server connections.
     for index in [0, 0, 1].repeat(4) {
         // A very short default statement timeout can cancel a probe.
         let Some(pid) = backend_pid(clients[index]).await else {

@@ -25,8 +25,8 @@ const IDLE_IN_TRANSACTION_TIMEOUT_MS: u64 = 10_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerRules {
     pub allow_fsync_off: bool,
-    /// Checks for a transaction pooler, which takes a second connection. The engine does this once
-    /// for all threads, before it publishes the endpoint.
+    /// Whether to reject a transaction-mode pooler such as PgBouncer. The check needs a second
+    /// connection, so only the engine thread runs it, before other threads connect.
     pub detect_pooler: bool,
 }
 
@@ -41,7 +41,7 @@ const CANCELLED: &str = "database call cancelled because the broker is shutting 
 pub struct Session<S = ()> {
     runtime: BackgroundRuntime,
     connection: Connection,
-    /// The owner's prepared statements; see [`Session::prepare`].
+    /// The caller's prepared statements; see [`Session::prepare`].
     statements: S,
     /// Set by the first connection error.
     close_reason: Option<String>,

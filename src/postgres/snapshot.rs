@@ -16,7 +16,8 @@ pub(crate) async fn snapshot(client: &mut Client) -> Result<Transaction<'_>, Err
         .await
 }
 
-/// Restarts the timeout after every chunk, so that only a stalled read times out.
+/// Reads query results in chunks within a `snapshot` transaction. It restarts the timeout after
+/// every chunk, so that only a stalled read times out.
 pub(crate) struct SnapshotReader<'a> {
     snapshot: &'a Transaction<'a>,
     timeout: &'a Timeout,

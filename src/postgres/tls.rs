@@ -27,7 +27,7 @@ pub(crate) enum SslMode {
 }
 
 impl SslMode {
-    /// In the order of the variants.
+    /// The `sslmode` values, in the order of the variants.
     pub(crate) const NAMES: [&str; 6] = [
         "disable",
         "allow",

@@ -40,8 +40,8 @@ const READ_BYTES_MAX: usize = 64 * 1024;
 const POLL_TIMER: Duration = Duration::from_secs(1);
 
 /// Effectively disables preemption, which is unnecessary because tasks yield. If this timer fires
-/// before the first task of an iteration has run, as after a scheduling stall, glommio goes to sleep
-/// although tasks are runnable.
+/// before the first task of an iteration has run, as after a scheduling stall, glommio goes to
+/// sleep although tasks are runnable.
 const PREEMPT_TIMER: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Builds an executor for the calling thread without changing its CPU affinity.

@@ -10,7 +10,8 @@ use super::{WakeReceiver, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Runs jobs in order. Callers must bound their number. The thread ends when this is dropped.
+/// Runs jobs in order. The queue is unbounded, so callers must limit the number of jobs. The thread
+/// ends when this is dropped.
 #[derive(Debug)]
 pub struct OffloadThread {
     jobs: mpsc::Sender<Box<dyn FnOnce() + Send>>,

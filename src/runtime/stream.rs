@@ -80,7 +80,8 @@ impl Stream {
         }
     }
 
-    /// Returns a second stream for the same connection, so that one can read while the other writes.
+    /// Returns a second stream for the same connection, so that one can read while the other
+    /// writes.
     pub fn try_clone(&self) -> io::Result<Stream> {
         match self.tls() {
             Some(tls) => tls.try_clone().map(Stream::from_tls),
@@ -199,8 +200,8 @@ impl Stream {
         let _ = SockRef::from(self).set_linger(Some(std::time::Duration::ZERO));
     }
 
-    /// Makes writes wait while the kernel holds more than `bytes` that it has not sent. Data in flight
-    /// does not count, so this does not limit throughput.
+    /// Makes writes wait while the kernel holds more than `bytes` that it has not sent. Data in
+    /// flight does not count, so this does not limit throughput.
     pub fn limit_unsent(&self, bytes: u32) {
         let _ = SockRef::from(self).set_tcp_notsent_lowat(bytes);
     }

@@ -35,8 +35,8 @@ pub enum AcceptError {
     Io(#[from] io::Error),
 }
 
-/// The TLS layer of a [`Stream`]. After the handshake, reads never write to the socket, so one clone
-/// can read while another writes.
+/// The TLS layer of a [`Stream`]. After the handshake, reads never write to the socket, so one
+/// clone can read while another writes.
 #[derive(Debug)]
 pub struct TlsStream {
     plain: Stream,
@@ -220,7 +220,8 @@ impl Session {
     }
 }
 
-/// An outgoing connection for threads without a runtime. The first read or write runs the handshake.
+/// A blocking outgoing connection, with optional TLS, for threads without a runtime. The first read
+/// or write runs the handshake.
 #[derive(Debug)]
 pub struct BlockingStream {
     pub socket: TcpStream,

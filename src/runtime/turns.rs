@@ -13,6 +13,8 @@ pub struct TurnQueue {
 }
 
 impl TurnQueue {
+    /// Waits for all earlier callers, and then for one event-loop iteration.
+    ///
     /// Not cancel-safe: later tasks would wait forever.
     pub async fn take_turn(&self) {
         let own = Rc::new(Notify::new());

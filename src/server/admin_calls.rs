@@ -1,4 +1,5 @@
-//! Starts the calls that read or change this broker's settings and state.
+//! Executes the administrative routes: policies, grants, pause switches, and reports from this
+//! broker's memory. Changes go to the catalog thread, which stores them in PostgreSQL.
 
 use bytes::BytesMut;
 
@@ -81,6 +82,7 @@ impl RequestHandler {
         }
     }
 
+    /// Writes the result of a `Handler::Local` route.
     pub(super) fn write_local(
         &self,
         route: &Route,
@@ -88,7 +90,8 @@ impl RequestHandler {
         style: ResponseStyle,
         out: &mut BytesMut,
     ) -> Handled {
-        // Without authentication, any client can use the budget through other routes.
+        // Public routes bypass the response budget, so that anonymous clients cannot exhaust it.
+        // Without authentication they could do so through any other route.
         let is_public = route.access.is_none() && self.router.authenticator.is_some();
         match result {
             Ok(LocalResponse { content_type, body }) if is_public => {

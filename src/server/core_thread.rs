@@ -1,4 +1,5 @@
-//! The thread of one shard core: starts its listener, timer and mesh tasks, and drains at shutdown.
+//! The thread of one shard core. It runs tasks that accept connections, process deadlines and
+//! receive frames from the mesh (the channels between threads), and drains requests at shutdown.
 
 use std::future::{Future, poll_fn};
 use std::io;

@@ -11,8 +11,11 @@ use crate::types::Charge;
 #[derive(Debug)]
 pub enum UnsentDelivery {
     Ephemeral(Popped),
+    /// Ephemeral messages from a queue on another broker.
     Remote(RemoteDelivery),
-    Durable { lease_id: Uuid },
+    Durable {
+        lease_id: Uuid,
+    },
 }
 
 impl UnsentDelivery {
@@ -38,7 +41,7 @@ pub(super) fn popped_in(reply: Reply) -> Option<Popped> {
 }
 
 impl From<Popped> for UnsentDelivery {
-    /// From here on, the encoded response is charged instead of the messages.
+    /// Releases the messages' share of the response budget, which now counts the encoded response.
     fn from(popped: Popped) -> UnsentDelivery {
         UnsentDelivery::Ephemeral(Popped {
             charge: Charge::NONE,

@@ -1,4 +1,6 @@
-//! The bounded channels from a shard core to the engine and catalog threads.
+//! The bounded channels from a shard core to the engine threads, which execute durable commands,
+//! and to the catalog thread, which stores declarations and settings. There is one engine per log
+//! group (a set of tenants).
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
 //! Starts and stops the engine and catalog threads, and connects them to the shard cores and to
-//! each other.
+//! each other. An engine executes the durable commands of one log group (a set of tenants). The
+//! catalog stores ephemeral queue declarations, grants, policies and pause switches.
 
 use std::io;
 use std::sync::Arc;
@@ -120,8 +121,8 @@ impl EngineThread {
         })
     }
 
-    /// Waits up to [`START_WAIT_MS`] for the catalog to load, not counting the time that an embedded
-    /// server takes to start.
+    /// Waits up to [`START_WAIT_MS`] for the catalog to load, not counting the time that an
+    /// embedded server takes to start.
     pub fn wait(&self, is_embedded: bool, mut keep_waiting: impl FnMut() -> bool) -> StartupState {
         let timeout = Duration::from_millis(START_WAIT_MS);
         let mut deadline = (!is_embedded).then(|| Instant::now() + timeout);
@@ -191,6 +192,7 @@ impl ShardCores {
             .send(home, Frame::Request(Box::new(forwarded)));
     }
 
+    /// Tells the queue's shards to reload its options from the registry.
     fn send_reloads(&self, queue: &SharedQueue) {
         for (shard, queue) in reloads(queue, self.registry.config().shards) {
             let frame = Frame::Shard(Box::new(ShardMessage::Reload(queue)));

@@ -1,4 +1,6 @@
-//! `/api/v1/system/grants`: validates requests for the catalog, which cannot parse queue options.
+//! Decodes requests to `/api/v1/system/grants`. A grant sets a tenant's access, quotas and default
+//! options for ephemeral queues. Validation is done here because the catalog, which stores the
+//! grants, cannot parse queue options.
 
 use std::num::NonZeroUsize;
 

@@ -41,8 +41,9 @@ use crate::types::{LogGroup, MonoTime, RequestError, RequestId, RequestTag, Tena
 
 /// Frames that a core processes before it yields to its own connections.
 const FRAMES_STEP_MAX: usize = 256;
-/// It also yields after this time, because one frame can carry 10,000 messages.
+/// Time after which a core yields even with fewer frames, because one can carry 10,000 messages.
 const FRAMES_STEP_MS: u64 = 1;
+/// Larger undelivered responses are requeued later, one per event-loop iteration.
 const INLINE_REQUEUE_MESSAGES_MAX: usize = 128;
 
 pub(super) type Handled = CallOutcome<UnsentDelivery, Streamed>;
@@ -71,17 +72,20 @@ pub struct HandlerParts {
     pub spin_us: u64,
 }
 
-/// Shared by all tasks of one core, and never by two threads.
+/// Serves the requests of one core. Shared by all its tasks, and never by two threads.
 pub struct RequestHandler {
     pub(super) core: RefCell<ShardCore>,
     pub(super) core_id: u16,
     pub(super) registry: Arc<QueueRegistry>,
     pub(super) status: Arc<Status>,
     pub(super) cluster: Arc<Cluster>,
-    /// Indexed by log group.
+    /// Send durable requests to the leader. Indexed by log group (a set of tenants with one
+    /// leader).
     pub(super) forwarders: Vec<Rc<Forwarder>>,
+    /// Sends ephemeral requests to the brokers that own their queues.
     pub(super) peers: Rc<Peers>,
     pub(super) relays: RefCell<Relays>,
+    /// Receives the requests that other brokers forward.
     pub(super) inbound: Rc<Inbound>,
     pub(super) queries: Option<QueryHandle>,
     pub(super) connections: Connections<RequestHandler>,
@@ -89,16 +93,18 @@ pub struct RequestHandler {
     pub(super) monitor: Arc<Monitor>,
     pub(super) counters: Arc<CoreCounters>,
     recorder: RequestRecorder,
-    /// The tag for a deferred response to the request that is being dispatched.
+    /// The metrics tag of the request being dispatched, used if its response is deferred.
     deferred_tag: Cell<RequestTag>,
     notifiers: CoreNotifiers,
     pub(super) router: Router,
     verifications: VerificationQueue,
     pub(super) offload: OffloadThreads,
+    /// Spreads large responses and requeues over iterations of the event loop.
     pub(super) deliveries: TurnQueue,
     spin_us: u64,
     last_event: Cell<MonoTime>,
-    /// Wakes the mesh task on local activity, so that it resumes busy-polling.
+    /// Wakes the task that receives frames from other threads, so that it resumes busy-polling
+    /// after local activity.
     activity: Notify,
     /// The deadline that the timer task is sleeping until.
     timer_deadline: Cell<MonoTime>,
@@ -304,8 +310,8 @@ impl RequestHandler {
         }
     }
 
-    /// Like `deliver`. Only frames and shutdown produce worker completions, so
-    /// `finish_iteration` does not check for them.
+    /// Writes the responses for replies from worker threads. Only frames and shutdown produce
+    /// these, so `finish_iteration` does not check for them.
     fn deliver_worker_completions(&self) {
         let mut cost = 0;
         loop {
@@ -343,6 +349,7 @@ impl RequestHandler {
         UnsentDelivery::from_ephemeral(reply)
     }
 
+    /// Makes popped messages available again, because their response did not reach the client.
     pub(super) fn undo_delivery(&self, delivery: UnsentDelivery) {
         let (now, mut core) = (runtime::now(), self.core.borrow_mut());
         match delivery {
@@ -527,7 +534,7 @@ impl RequestHandler {
         CallOutcome::Responded(None)
     }
 
-    /// Routes and starts a request, and sets `tag` for an immediate response.
+    /// Routes and starts a request. Sets `tag` to the metrics tag for an immediate response.
     #[inline(always)]
     fn dispatch(
         &self,

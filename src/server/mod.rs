@@ -1,8 +1,10 @@
-//! The composition root: starts the threads and connects the network layer to the storage classes.
+//! Assembles the broker: starts its threads and connects the network layer to the ephemeral and
+//! durable queues.
 //!
-//! Each shard core runs `core_thread`. A request passes from `handler` through `router`, which
-//! consults the table in `routes`, to `core`. From there it runs on the local shard, another shard,
-//! or a worker thread (engine, catalog or query pool). Workers reply through `worker_sink`.
+//! A shard core is a thread with its own connections and a shard, which is its share of the
+//! ephemeral partitions. Each runs `core_thread`. A request passes from `handler` through `router`,
+//! which consults the table in `routes`, to `core`. From there it runs on the local shard, another
+//! shard, or a worker thread (engine, catalog or query pool). Workers reply through `worker_sink`.
 
 mod admin_calls;
 pub mod core;

@@ -1,4 +1,5 @@
-//! Decodes expensive requests and encodes large responses on the core's offload threads.
+//! Decodes expensive requests and encodes large responses on a core's offload threads, so that this
+//! work does not delay the core's other connections.
 
 use std::io;
 use std::sync::Arc;
@@ -27,16 +28,17 @@ use crate::types::{Charge, RESPONSE_BUDGET_FULL, RequestId};
 /// Larger bodies are decoded on an offload thread.
 pub(super) const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
 
-/// Larger responses are encoded there. The limit is higher, because encoding is mostly copying.
+/// Larger responses are encoded on an offload thread. This limit is higher than the one for bodies,
+/// because encoding is mostly copying.
 pub(super) const INLINE_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// Sorting and encoding a row of a depth report costs about as much as copying this many bytes.
 const DEPTH_ROW_COST_BYTES: usize = 1_024;
-/// A result for one pushed or acknowledged message, excluding the names that it echoes.
+/// Estimated size of the result for one pushed or acknowledged message, excluding echoed names.
 const RESULT_BYTES: usize = 160;
-/// Error messages can quote the input.
+/// Error messages are truncated to this size, because they can quote the input.
 const ERROR_BYTES_MAX: usize = 4_096;
 
-/// Decoding this many bytes takes up to 30 ms.
+/// Largest job for the short-job thread. Decoding this many bytes takes up to 30 ms.
 const SHORT_JOB_BYTES_MAX: usize = 4 << 20;
 
 /// Two threads, so that a short job never waits for a long one.
@@ -63,10 +65,12 @@ impl OffloadThreads {
     }
 }
 
-/// A request as the offload thread returns it.
+/// A request that an offload thread has decoded.
 pub(super) enum Prepared {
     Local(Result<Call<'static>, ApiError>),
+    /// Encoded for the brokers that own its ephemeral queues.
     Owners(Split<'static>),
+    /// Encoded for the leader.
     Leader(LeaderRequest),
 }
 
@@ -137,7 +141,8 @@ pub(super) fn is_expensive(path: &[u8], body: &[u8]) -> bool {
 }
 
 impl RequestHandler {
-    /// Returns a [`Prepared`], or `None` if the request does not reach a handler.
+    /// Decodes a client's request on an offload thread. Returns a [`Prepared`], or `None` if the
+    /// request does not reach a handler.
     pub(super) async fn decode_off_core(&self, head: Vec<u8>, body: Bytes) -> Decoded {
         let mut slots = Box::<FieldSlots>::default();
         let (route, tenant, principal) = match self
@@ -162,7 +167,7 @@ impl RequestHandler {
                 raw_path: head.path,
                 raw_query: head.query.unwrap_or_default(),
                 body: match head.framing {
-                    // Its buffer has the maximum size, and must not be kept by a message.
+                    // Do not share this maximum-size buffer: a stored message would keep it alive.
                     Framing::Chunked => BodyBytes::borrowed(&body),
                     _ => BodyBytes::owned(&body),
                 },
@@ -186,7 +191,7 @@ impl RequestHandler {
         Some(Box::new(thread.run(decode).await))
     }
 
-    /// The same for a request from another broker.
+    /// Decodes a request from another broker on an offload thread.
     pub(super) async fn decode_forwarded_off_core(&self, payload: Bytes) -> DecodedPayload {
         let registry = Arc::clone(&self.registry);
         self.offload
@@ -198,8 +203,9 @@ impl RequestHandler {
             .await
     }
 
-    /// Runs `respond`, which writes `bytes`. If the current event has written too much already, it
-    /// runs in a later one: a single push can complete the long polls of thousands of groups.
+    /// Runs `respond`, which writes `bytes`, and adds them to `written_bytes`. Once that total is
+    /// too high, large responses are deferred to later iterations of the event loop: a single push
+    /// can complete the long polls of thousands of groups.
     #[inline]
     pub(super) fn pace(
         &self,
@@ -225,8 +231,9 @@ impl RequestHandler {
         });
     }
 
-    /// Responds with the result of `encode`, which is in [`RELAY_STYLE`]. Meanwhile `bytes` count
-    /// against the response budget. `delivery` runs on this core, with the second result.
+    /// Runs `encode` on an offload thread and sends the response that it returns, which must be in
+    /// [`RELAY_STYLE`]. Meanwhile `bytes` count against the response budget. `delivery` runs on
+    /// this core, and converts the other value that `encode` returns.
     pub(super) fn respond_off_core<T: Send + 'static>(
         &self,
         client: RequestId,
@@ -270,7 +277,7 @@ impl RequestHandler {
             write_response(command.as_ref(), &reply, RELAY_STYLE, &mut out);
             (out.freeze(), popped_in(reply))
         };
-        // Popped messages and depth reports are charged already.
+        // Popped messages and depth reports already count against the response budget.
         self.encode_off_core(client, cost_bytes, Charge::NONE, encode, |popped| {
             popped.map(UnsentDelivery::from)
         });

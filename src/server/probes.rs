@@ -19,8 +19,9 @@ pub(super) fn live(_: &RequestHandler) -> JsonResponse {
     JsonResponse::ok(&Probe { status: "alive" })
 }
 
-/// `GET /readyz`. 503 until the catalog has been loaded once, which halts a rollout with wrong
-/// database settings. A later outage affects all brokers, which must stay in rotation to spool.
+/// `GET /readyz`. 503 until the catalog (stored declarations and settings) has been loaded once,
+/// which halts a rollout with wrong database settings. A later outage affects all brokers, which
+/// must stay in the load balancer's rotation to buffer pushes on disk.
 pub(super) fn ready(handler: &RequestHandler) -> JsonResponse {
     let (http_status, status) = if handler.connections.is_stopping() {
         (503, "stopping")

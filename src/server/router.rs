@@ -38,7 +38,8 @@ const BODY_TOO_LARGE_FOR_ROUTE: ParseError = ParseError {
 /// A row of the route table.
 pub(crate) struct Route {
     pub(super) methods: MethodSet,
-    /// A path in which `{name}` matches any one segment, and a final `{*name}` the rest of the path.
+    /// A path in which `{name}` matches any one segment, and a final `{*name}` the rest of the
+    /// path.
     pub(super) pattern: &'static str,
     /// The part of `pattern` before its first parameter.
     prefix: &'static str,
@@ -46,7 +47,7 @@ pub(crate) struct Route {
     pub(super) access: Option<Access>,
     handler: Handler,
     body_bytes_max: usize,
-    /// Applies to tenant and validation errors.
+    /// The JSON format of this route's tenant and validation errors.
     pub(super) envelope: ErrorEnvelope,
     /// `None` if the route is not part of the API.
     pub(super) doc: Option<&'static Doc>,
@@ -55,7 +56,8 @@ pub(crate) struct Route {
 /// Decodes a route's requests. The variant determines where they are executed.
 #[derive(Clone, Copy)]
 pub(crate) enum Handler {
-    /// Runs on the shard that owns the queue or partition. Admission is checked before decoding.
+    /// Runs on the shard that owns the queue or partition. Admission (the pause switch and the
+    /// tenant's grant) is checked before decoding.
     Ephemeral(for<'a> fn(&Request<'a>) -> Result<Command<'a>, RequestError>),
     /// Like `Ephemeral`, but admission is checked after decoding, and not at all for an empty push.
     EphemeralPush,
@@ -185,8 +187,8 @@ impl Route {
         Route { envelope, ..self }
     }
 
-    /// Accepts bodies up to `QUEEN_MAX_BODY_BYTES`. The handler must limit arrays while it parses them,
-    /// and must not use `serde_json::Value`, which can take 90 times the size of its text.
+    /// Accepts bodies up to `QUEEN_MAX_BODY_BYTES`. The handler must limit arrays while it parses
+    /// them, and must not use `serde_json::Value`, which can take 90 times the size of its text.
     pub(super) const fn large_body(self) -> Route {
         Route {
             body_bytes_max: usize::MAX,
@@ -218,6 +220,7 @@ impl Route {
         }
     }
 
+    /// Classifies the harm of a browser following a cross-site link to this route.
     fn link_risk(&self) -> LinkRisk {
         match (self.access, self.methods) {
             (None, _) => LinkRisk::Harmless,
@@ -236,8 +239,8 @@ impl Route {
             .is_some_and(|rest| segments_match(&self.pattern.as_bytes()[self.prefix.len()..], rest))
     }
 
-    /// Whether any query parameter is an error. The handlers of other routes check their own, except
-    /// for probes, metrics and static files, to which tools add parameters.
+    /// Whether any query parameter is an error. The handlers of other routes check their own,
+    /// except for probes, metrics and static files, to which tools add parameters.
     #[inline]
     fn rejects_query(&self) -> bool {
         match (self.methods, self.handler) {
@@ -306,8 +309,8 @@ impl Route {
     }
 }
 
-/// A parameter also matches an empty segment, so that the handler rejects the name with 400. The
-/// SDKs interpret 404 as a broker without the feature.
+/// Compares a path with a pattern. A parameter also matches an empty segment, so that the handler
+/// rejects the name with 400. The SDKs interpret 404 as a broker without the feature.
 #[inline(never)]
 fn segments_match(pattern: &[u8], path: &[u8]) -> bool {
     let is_slash = |byte: &u8| *byte == b'/';
@@ -327,7 +330,7 @@ fn find(method: Method, path: &[u8]) -> Option<&'static Route> {
         .find(|route| route.methods & bit(method) != 0 && route.matches(path))
 }
 
-/// The tag of a request that ends before it reaches its handler.
+/// The metrics tag of a request that is rejected before it reaches its handler.
 #[cold]
 pub(super) fn rejected_tag(head: &Head<'_>) -> RequestTag {
     find(head.method, head.path).map_or(RequestTag::UNMATCHED, |route| {
@@ -422,8 +425,8 @@ impl Router {
         Ok(Routed::Matched(route, request))
     }
 
-    /// Checks a request before its body has arrived. A rejection at this point closes the connection,
-    /// so a small request is rejected only if it is unauthorized.
+    /// Checks a request before its body has arrived. A rejection at this point closes the
+    /// connection, so a small request is rejected only if it is unauthorized.
     pub(super) fn check_head(&self, head: &Head<'_>, is_large: bool) -> Result<(), ApiError> {
         match self.route(head, BodyBytes::borrowed(b"")) {
             Err(err) if is_large || matches!(err.status(), 401 | 403) => Err(err),
@@ -483,7 +486,8 @@ impl Router {
         })
     }
 
-    /// Handles a request that matches no row: returns `Allow` for `OPTIONS`, and otherwise an error.
+    /// Handles a request that matches no row: returns `Allow` for `OPTIONS`, and otherwise an
+    /// error.
     #[cold]
     fn unmatched(&self, head: &Head<'_>) -> Result<&'static str, ApiError> {
         if matches!(head.method, Method::Other | Method::Connect | Method::Trace) {

@@ -1,4 +1,6 @@
 //! The route table. It drives routing, the `Allow` header, authorization and the OpenAPI document.
+//! A row has the methods, path, required access level and handler. `envelope` selects the JSON
+//! format of errors, and `large_body` lifts the 16 KiB limit on the body.
 //!
 //! To add a route, write a handler and a `Doc` in the feature's `api` module and add a row here.
 

@@ -228,15 +228,17 @@ fn registry_config(config: &Config) -> RegistryConfig {
     }
 }
 
-/// State and channels created before any thread starts.
+/// State and channels that the threads share, created before any of them starts.
 struct Shared {
     registry: Arc<QueueRegistry>,
+    /// A random id for this run of the broker.
     incarnation: Incarnation,
     cluster: Arc<Cluster>,
-    /// Indexed by log group.
+    /// Passes the election result to each engine. Indexed by log group (a set of tenants).
     leaderships: Vec<Arc<Leadership>>,
     endpoint: Arc<ActiveEndpoint>,
-    /// One per shard and, with a database, one each for the engine and the query workers.
+    /// Endpoints of the channels between threads: one per shard and, with a database, one each for
+    /// the engine and the query workers.
     mesh_endpoints: Vec<MeshEndpoint<Frame>>,
     notifiers: CoreNotifiers,
     wake_sockets: Vec<UnixStream>,

@@ -1,4 +1,5 @@
-//! Combines the status of the engine and the catalog for the health, metrics and system routes.
+//! Combines the status of the durable engines and the catalog thread, which each have a PostgreSQL
+//! connection, for the health, metrics and system routes.
 
 use std::sync::Arc;
 
@@ -49,11 +50,12 @@ pub struct Totals {
     pub spool_failures: u64,
 }
 
+/// The live status, shared by all threads.
 #[derive(Debug)]
 pub struct Status {
-    /// The first of `engines`, through which the pause switches of all are read and set.
+    /// The first of `engines`. The pause switches of all engines are read and set through it.
     pub durable: Arc<EngineStatus>,
-    /// Indexed by log group.
+    /// Indexed by log group (a set of tenants with one leader).
     pub engines: Vec<Arc<EngineStatus>>,
     pub catalog: Arc<CatalogStatus>,
     off_reason: Option<String>,
@@ -86,7 +88,7 @@ impl Status {
         LogGroups(self.engines.len())
     }
 
-    /// The connection of the first engine that has an error, or else of any.
+    /// The connection health of the first engine that has an error, or else of the first engine.
     pub fn engine_connection(&self) -> Arc<ConnectionHealth> {
         let connections = self.engines.iter().map(|engine| engine.connection.get());
         connections

@@ -7,7 +7,8 @@ use crate::http::{ResponseHead, ResponseStyle, write_head};
 use crate::limits::UNBUDGETED_BYTES;
 use crate::net::CallOutcome;
 
-/// Leaves room for the head, so that no piece counts against the response budget.
+/// Size of a piece. Together with the HTTP head, it is small enough to be exempt from the response
+/// budget, the limit on the memory of unsent responses.
 const PIECE_BYTES: usize = UNBUDGETED_BYTES - 1_024;
 
 /// The unwritten part of a response.
@@ -17,7 +18,8 @@ pub enum Streamed {
     Body(Bytes),
 }
 
-/// Starts a 200 response that must not use the response budget, because it needs no token.
+/// Starts a 200 response for a route that needs no token. It is written in pieces, so that
+/// anonymous clients cannot exhaust the response budget.
 pub(super) fn begin_public<D>(
     content_type: &'static str,
     mut body: Bytes,

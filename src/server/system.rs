@@ -1,4 +1,5 @@
-//! Routes about the broker itself: health, spool status and the pause switches.
+//! Routes about the broker itself: health, the status of the spool (pushes buffered on disk), and
+//! the switches that pause features for all tenants.
 //!
 //! They report in-memory state, so they also respond while PostgreSQL is unavailable.
 

@@ -1,8 +1,8 @@
 //! Paces the requests that have no cached token, if authentication is enabled.
 //!
-//! Anyone can make a core verify a signature or render the metrics, which costs as much as a hundred
-//! requests. Connections therefore take turns. Clients with a cached token share each event-loop
-//! iteration with at most one verification and one request without a token.
+//! Anyone can make a core verify a signature or render the metrics, which costs as much as a
+//! hundred requests. Such requests are therefore queued. Clients with a cached token share each
+//! event-loop iteration with at most one verification and one request without a token.
 
 use std::time::Duration;
 
@@ -19,13 +19,14 @@ const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// First-in, first-out queues of one core's connections.
 #[derive(Default)]
 pub(super) struct VerificationQueue {
+    /// Requests whose token must be verified.
     turns: TurnQueue,
-    /// Separate, so that these requests do not delay new tokens.
+    /// Requests without a token. They are queued separately, so that they do not delay new tokens.
     anonymous_turns: TurnQueue,
 }
 
 impl VerificationQueue {
-    /// Returns the wait for the request's turn, or `None` if it can run at once.
+    /// Returns a future that completes when the request may run, or `None` if it can run at once.
     pub(super) fn defer(&self, router: &Router, head: &Head<'_>) -> Option<Deferral> {
         let authenticator = router.authenticator.as_ref()?;
         let (queue, reload) = match authenticator.token_state(head) {

@@ -1,4 +1,5 @@
-//! Sends replies and commands from worker threads to the shard cores.
+//! Sends replies and commands from worker threads (engine, catalog and query pool) to the shard
+//! cores, over the mesh of channels between threads.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 

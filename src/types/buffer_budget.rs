@@ -6,7 +6,8 @@
 //! - Up to [`MEDIUM_BUFFER_BYTES`], it may use the whole budget.
 //! - Above that, it may use three quarters.
 //!
-//! A buffer is allowed while any of its share is left. No size can then starve, and each thread
+//! A buffer is allowed as long as the part that it may use is not full, even if the buffer is
+//! larger than the rest of that part. Large buffers therefore cannot starve, and each thread
 //! exceeds the limit by at most one allowed buffer.
 
 mod peer_shares;
@@ -23,19 +24,21 @@ pub const RESPONSE_BUDGET_FULL: RequestError = RequestError::Overloaded {
     text: "too many large responses are waiting to be read (QUEEN_RESPONSE_BUFFER_BYTES); retry shortly",
 };
 
-/// The two budgets of a broker.
+/// A broker's memory budgets for request bodies and for unsent responses.
 #[derive(Clone, Debug, Default)]
 pub struct BufferBudgets {
     pub requests: BufferBudget,
     pub responses: BufferBudget,
 }
 
-/// Clones share the same budget. The default is unlimited.
+/// A limit on the total size of buffers. Clones share the same budget. The default is unlimited.
 #[derive(Clone, Debug)]
 pub struct BufferBudget {
+    /// The quarter reserved for buffers of up to [`MEDIUM_BUFFER_BYTES`].
     medium: Arc<Pool>,
+    /// The other three quarters, for buffers of any size.
     general: Arc<Pool>,
-    /// Indexed by peer slot.
+    /// A smaller budget for the traffic of each other broker, indexed by `PeerSlot`.
     peer_shares: Arc<[BufferBudget]>,
 }
 
@@ -151,6 +154,7 @@ impl Charge {
 struct Entry {
     pool: Arc<Pool>,
     bytes: usize,
+    /// The same bytes, charged to another broker's share if the buffer is for that broker.
     peer_share: Charge,
 }
 

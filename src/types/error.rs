@@ -1,4 +1,5 @@
-//! Errors with which the storage classes reject a request. `api::ApiError` maps them to HTTP.
+//! Errors with which the ephemeral and durable storage classes reject a request. `api::ApiError`
+//! maps them to HTTP.
 
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ pub enum RequestError {
     /// The tenant has exhausted one of its ephemeral quotas.
     #[error("{text}")]
     QuotaExceeded { text: &'static str },
-    /// The tenant's grant for ephemeral queues is missing or disabled.
+    /// The tenant's grant (its permission and quotas for ephemeral queues) is missing or disabled.
     #[error("{text}")]
     FeatureGated { text: &'static str },
     #[error(
@@ -58,7 +59,8 @@ pub enum RequestError {
     Unavailable { text: &'static str },
     #[error("the queue is moving to another broker and nothing has changed; retry the request")]
     OwnerMoved,
-    /// `reason` says whether the owner may have executed the request.
+    /// Forwarding to the broker that owns the ephemeral queue failed. `reason` says whether the
+    /// owner may have executed the request.
     #[error("{reason}")]
     ForwardFailed { reason: String },
     /// PostgreSQL is unreachable. `reason` says whether the outcome of the write is unknown.
@@ -67,7 +69,8 @@ pub enum RequestError {
          GET /health reports healthy"
     )]
     CatalogUnavailable { reason: String },
-    /// PostgreSQL rejected a declaration, or its removal, with a non-retryable error.
+    /// PostgreSQL rejected a declaration (the stored options of an ephemeral queue), or its
+    /// removal, with a non-retryable error.
     #[error("the database rejected the declaration and nothing changed: {reason}")]
     StoreFailed { removal: bool, reason: String },
     /// PostgreSQL is disabled or unreachable.
@@ -93,12 +96,14 @@ pub enum RequestError {
     Paused,
     #[error("durable pops are paused by the operator; retry later")]
     PopsPaused,
+    /// The tenant has reached a quota for KV entries or timers.
     #[error("the tenant has reached {setting} ({limit}); delete entries or raise the quota")]
     StateQuotaExceeded {
         code: &'static str,
         setting: &'static str,
         limit: u64,
     },
+    /// The tenant exceeds a rate limit of `StateLimits`.
     #[error("the tenant exceeds {setting}; retry after the delay in the Retry-After header")]
     StateRateLimited { setting: &'static str },
     /// KV or timer scheduling is paused. A transaction gets a status that SDKs do not retry.
@@ -119,7 +124,7 @@ pub enum RequestError {
          changed; send fewer acks per request"
     )]
     DeadLettersTooLarge,
-    /// This broker does not lead the durable class. The request was not executed.
+    /// This broker is not the leader for the tenant's durable data. The request was not executed.
     #[error("the leader of the durable class is changing; retry shortly")]
     NotLeader,
     #[error("the policy does not exist; GET /api/v1/policies lists those that do")]

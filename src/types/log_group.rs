@@ -1,4 +1,5 @@
-//! Log groups divide the tenants among independent durable leaders.
+//! Log groups divide the durable data by tenant. Each tenant hashes to one group, and each group
+//! has its own leader: the only broker that writes the group's data.
 
 use std::ops::Range;
 
@@ -14,7 +15,8 @@ pub type LogGroup = usize;
 pub struct LogGroups(pub usize);
 
 impl LogGroups {
-    /// With [`ID_BITS`], this keeps every id exact as a JSON number.
+    /// The largest number of groups. With [`ID_BITS`], it keeps every id below 2^53, and therefore
+    /// exact as a JSON number.
     pub const MAX: u64 = 64;
 
     /// The group that stores a tenant's data. Stored rows depend on this mapping.
@@ -35,7 +37,7 @@ impl LogGroups {
     }
 }
 
-/// Each group allocates ids from its own range of this size; see `queen.init_log_groups`.
+/// Each group allocates ids from its own range of 2^47 values; see `queen.init_log_groups`.
 const ID_BITS: u32 = 47;
 
 /// The group that allocated the id of a queue, partition or consumer group.

@@ -1,5 +1,5 @@
-//! Assigns ephemeral queues to brokers by rendezvous hashing: the member with the highest score for a
-//! queue owns it. A join or a departure therefore moves only the queues that this member wins.
+//! Assigns ephemeral queues to brokers by rendezvous hashing: the member with the highest score for
+//! a queue owns it. A join or a departure therefore moves only the queues that this member wins.
 //!
 //! The hash functions are part of the peer protocol.
 
@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::TenantId;
 
-/// Counts the joins of a cluster, from 1. A broker that is evicted rejoins with a new number.
+/// Identifies a broker in the cluster. Numbers are assigned in order of joining, from 1. A broker
+/// that is evicted rejoins with a new number.
 pub type MemberNumber = i64;
 
 /// The hash of a tenant and a queue name.
@@ -34,7 +35,7 @@ fn mix(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// One broker's view of the owners. By default it owns every queue.
+/// One broker's view of the members that can own queues. By default it owns every queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// The members that are not stopping.
@@ -54,7 +55,7 @@ impl Placement {
             .filter(|&member| Some(member) != self.local)
     }
 
-    /// Returns `None` if this broker owns the queue.
+    /// Returns the member that owns the queue, or `None` if that is this broker.
     pub fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
         let owner = self
             .owners

@@ -98,6 +98,8 @@ impl PartialEq for NamePattern {
 
 impl Eq for NamePattern {}
 
+/// Applies `definition` to the queues of `class` whose names match `pattern`. If several policies
+/// match a queue, only the one with the highest `priority` applies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueuePolicy {
     pub name: String,

@@ -1,9 +1,9 @@
-//! The address by which a reply from any thread finds its HTTP request.
+//! Identifies a request, so that a reply from any thread can be routed back to its connection.
 
 use super::MemberNumber;
 
-/// Identifies another broker in the buffer budgets. Brokers whose member numbers differ by a multiple
-/// of [`Self::COUNT`] have the same slot.
+/// Identifies another broker in the buffer budgets. Brokers whose member numbers differ by a
+/// multiple of [`Self::COUNT`] have the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerSlot(u8);
 
@@ -18,13 +18,16 @@ impl PeerSlot {
         self.0 as usize
     }
 
-    /// The `generation` of the requests on a core's link number `link`, counted from 0.
+    /// Returns the [`RequestId::generation`] for requests that arrive over a link from this peer.
+    /// `link` numbers the core's inbound links from 0. The result encodes the slot and is never 0.
     pub const fn link_generation(self, link: u64) -> u64 {
         (link + 1) * Self::COUNT + self.0 as u64
     }
 }
 
 /// Identifies one request on one connection.
+///
+/// Requests that have no client connection of their own use reserved values of `connection`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId {
     /// The shard core that owns the connection.
@@ -46,11 +49,12 @@ impl RequestId {
         generation: 0,
     };
 
-    /// The `connection` of requests that arrive over a peer link.
+    /// The `connection` of requests that another broker has forwarded over a peer link.
     const PEER_LINK: u32 = u32::MAX;
     /// The `connection` of this broker's part of a request that involves several brokers.
     const PART: u32 = u32::MAX - 1;
-    /// The `connection` of the sub-requests of an exchange.
+    /// The `connection` of the operations in an exchange, a request that combines acks, pushes and
+    /// a pop.
     pub const SUB_REQUEST: u32 = u32::MAX - 2;
 
     /// Identifies this broker's part of a request that involves several brokers.
@@ -63,12 +67,13 @@ impl RequestId {
         }
     }
 
-    /// Whether the request is neither forwarded nor a part.
+    /// Whether the request is neither forwarded by another broker nor created by [`Self::part`].
     pub const fn is_direct(self) -> bool {
         self.connection < Self::PART
     }
 
-    /// Identifies a request that another broker forwarded to this core. See [`PeerSlot::link_generation`].
+    /// Identifies a request that another broker forwarded to this core. `generation` comes from
+    /// [`PeerSlot::link_generation`].
     pub const fn forwarded(core: u16, generation: u64, request: u64) -> RequestId {
         RequestId {
             core,
@@ -83,7 +88,8 @@ impl RequestId {
         self.connection == Self::PEER_LINK
     }
 
-    /// Gives a sub-request the [`Self::peer`] of its exchange.
+    /// Makes [`Self::peer`] of a sub-request return the broker that forwarded its `exchange`, if
+    /// any.
     pub const fn with_peer_of(mut self, exchange: RequestId) -> RequestId {
         if exchange.is_forwarded() {
             self.generation = exchange.generation;
@@ -104,9 +110,10 @@ impl RequestId {
 pub struct RequestTag {
     /// Position in the route table.
     pub route: u8,
-    /// The number of requests that this one's latency represents, or 0 if it is not timed.
+    /// Latency is sampled: this is the number of requests that the sample stands for, or 0 if the
+    /// request is not timed.
     pub weight: u8,
-    /// The low bits of the monotonic time, which wrap after 71 minutes.
+    /// The start time, as the low 32 bits of the monotonic clock, which wrap after 71 minutes.
     pub started_us: u32,
 }
 

@@ -8,8 +8,9 @@ pub fn lower_limit<T: Ord>(first: Option<T>, second: Option<T>) -> Option<T> {
     first.into_iter().chain(second).min()
 }
 
-/// Returns the first Unix time, in milliseconds, at which a message is expired. If that is not
-/// after `base_ms`, only a pop that was already waiting can receive the message.
+/// Returns the first Unix time, in milliseconds, at which a message whose TTL starts at `base_ms`
+/// is expired. If that is not after `base_ms`, only a pop that was already waiting can receive the
+/// message.
 pub const fn deadline_ms(base_ms: u64, ttl_ms: u64) -> u64 {
     base_ms.saturating_add(ttl_ms) / DEADLINE_STEP_MS * DEADLINE_STEP_MS
 }

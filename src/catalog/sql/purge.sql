@@ -1,5 +1,5 @@
--- Deletes old tombstones and records their highest revision. A broker at an earlier revision must
--- reload the whole catalog.
+-- Deletes up to $2 tombstones (records of deleted declarations) older than $1 seconds, and records
+-- their highest revision. A broker at an earlier revision must reload the whole catalog.
 WITH deleted AS (
   DELETE FROM queen.ephemeral_queue_removed WHERE (tenant, queue) IN (
     SELECT tenant, queue FROM queen.ephemeral_queue_removed

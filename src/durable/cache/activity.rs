@@ -1,6 +1,7 @@
-//! When consumers last used the queues that can expire.
+//! Tracks when consumers last used each queue that is configured to be deleted when unused.
 //!
-//! This is not stored, so a new leader starts every timer again. It survives eviction.
+//! The times are kept only in memory, so a new leader restarts every queue's idle period. They
+//! survive the eviction of a queue from the cache.
 
 use hashbrown::HashMap;
 
@@ -10,17 +11,19 @@ use crate::durable::storage::QueueRow;
 use crate::durable::types::PopTarget;
 use crate::types::TenantId;
 
-/// Clients choose the labels of a discovery pop, so their number must be bounded.
+/// Maximum number of namespace and task pairs to track. Clients choose them, so a bound is needed.
 const LABELS_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
-    /// No earlier use is known.
+    /// When tracking started or restarted. Every queue counts as used at this time.
     since_us: Option<i64>,
     now_us: i64,
     pops_paused: bool,
-    /// By queue id. An entry is removed by the last check of its queue.
+    /// Time of last use, by queue id. An expiry check removes the entry once the queue is gone or
+    /// can no longer expire.
     pub(crate) queues: HashMap<i64, i64>,
+    /// Time of the last pop that selected queues by each namespace and task.
     labels: HashMap<PopSource, i64>,
 }
 
@@ -30,7 +33,7 @@ impl Activity {
         self.now_us = now_us;
     }
 
-    /// Consumers cannot use a queue while pops are paused, so every timer restarts afterwards.
+    /// Consumers cannot use a queue while pops are paused, so idle periods restart afterwards.
     pub(crate) fn set_pops_paused(&mut self, paused: bool) {
         if std::mem::replace(&mut self.pops_paused, paused) || paused {
             self.since_us = None;

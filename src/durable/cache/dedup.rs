@@ -1,4 +1,5 @@
-//! A compact index from transaction ids to offsets in one partition.
+//! A compact index from transaction ids to offsets in one partition, used to detect duplicate
+//! pushes.
 //!
 //! The index has false positives but no false negatives: it returns short offset ranges that may
 //! contain an id, and the caller compares the stored messages. A full block takes 5.3 bytes per
@@ -9,8 +10,9 @@ use std::ops::Range;
 
 use crate::durable::storage::HashRow;
 
-/// A slot holds a 20-bit fingerprint and the number of one of the block's 4,096 zones. A lookup
-/// compares about eight slots, which gives a false positive once in 100,000 lookups per block.
+/// A block's offsets are divided into up to 4,096 equal ranges, or *zones*. A slot holds a 20-bit
+/// fingerprint of an id and the number of its zone. A lookup compares about eight slots, which
+/// gives a false positive once in 100,000 lookups per block.
 const ZONE_BITS: u32 = 12;
 /// Ids in the smallest and the largest block (4 MiB).
 const BLOCK_IDS: Range<i64> = 6..786_432;
@@ -91,7 +93,7 @@ impl DedupIndex {
         self.range.start = start;
     }
 
-    /// Doubles the capacity, so that the number of blocks to probe grows slowly.
+    /// The capacity of the next block. It doubles the index, so the number of blocks grows slowly.
     fn next_block_ids(&self) -> i64 {
         (self.range.end - self.range.start).clamp(BLOCK_IDS.start, BLOCK_IDS.end)
     }

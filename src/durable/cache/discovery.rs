@@ -1,4 +1,4 @@
-//! State of pops that select queues by namespace or task instead of by name.
+//! Cached state of *discovery* pops, which select queues by namespace or task instead of by name.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

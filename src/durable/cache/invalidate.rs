@@ -1,7 +1,8 @@
 //! Discards the cached state that a worker has changed in the database.
 //!
-//! Rebuilding a ready set takes a scan of all partitions. A changed queue therefore stays cached as
-//! *stale*: requests load it again, and the new entry inherits the unaffected ready sets.
+//! Rebuilding a group's ready set (the partitions in which it may have messages) takes a scan of
+//! all partitions. A changed queue therefore stays cached as *stale*: requests load it again, and
+//! the new entry inherits the unaffected ready sets.
 
 use super::{Cache, CachedQueue, Load, PartitionRef, QueueKey, Signal};
 use crate::durable::storage::{NewGroup, QueueName};
@@ -41,7 +42,8 @@ impl Cache {
         });
     }
 
-    /// Keeps a group's ready set a superset after its cursors may have moved back.
+    /// Updates a group's ready set after its cursors may have moved back: adds the affected
+    /// partition if it is known, and otherwise drops the set so that it is rebuilt.
     fn rewind_group(&mut self, key: QueueKey, group: &str, partition: Option<&str>) {
         let queue = self.queue_mut(key);
         let Some(&group_id) = queue.group_ids.get(group) else {

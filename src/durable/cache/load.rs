@@ -1,6 +1,8 @@
 //! Cache misses: how they are grouped, fetched in bulk and installed.
 //!
-//! Loads start only between batches, so they see everything that was planned before. The engine
+//! A *load* fetches one missing entry, and a *job* is a group of loads that a worker runs together.
+//!
+//! Loads start only between batches, so they see all earlier changes to the cache. The engine
 //! writes only entries that are cached, and a load never replaces a cached entry. A load can
 //! therefore be stale only if its entry was evicted or invalidated while it ran. Both events remove
 //! it from `Cache::loads_in_flight`, and its result is then discarded.
@@ -19,9 +21,9 @@ use crate::durable::storage::{
 };
 use crate::postgres::DbError;
 
-/// Keys per job.
+/// Maximum number of loads per job.
 const JOB_LOADS_MAX: i64 = 1_024;
-/// Cursors per job. A partition's cursors are never split.
+/// Maximum number of cursors per job. One partition's cursors are never split across jobs.
 pub(crate) const JOB_CURSORS_MAX: usize = 8_192;
 
 /// Data to fetch into the cache.
@@ -30,13 +32,19 @@ pub(crate) enum Load {
     Queue(QueueName),
     Partition(QueueKey, PartitionLookup),
     Cursors(QueueKey, CursorRead),
+    /// The queue that the partition with this id belongs to.
     PartitionOwner(i64),
     Segments(SegmentRead),
+    /// Hashes of transaction ids, to extend a partition's deduplication index.
     Hashes(OffsetRange),
+    /// A page of the partitions in which a group has unconsumed messages.
     Backlog(QueueKey, BacklogScan),
+    /// A queue's due expiry checks.
     Checks(QueueKey, CheckScan),
+    /// The queues that match a namespace or task.
     Discovery(DiscoveryKey, Selector),
     Lease(Uuid),
+    /// A KV entry, a timer or a tenant's usage totals.
     State(StateKey),
 }
 

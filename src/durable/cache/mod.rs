@@ -1,9 +1,12 @@
 //! The leader's cache of durable state.
 //!
-//! Only the leader writes durable data, so a cached entry is authoritative. While a batch is
-//! planned the cache runs ahead of the database; if the commit fails, the whole cache is discarded.
-//! Entries are loaded on demand (`load`) and evicted between batches to stay within byte budgets
-//! (`usage`). The cache performs no I/O on the engine thread.
+//! Only the leader writes durable data, so a cached entry is authoritative. Requests change the
+//! cache first and are then committed as a batch; if the commit fails, the whole cache is
+//! discarded. Entries are loaded on demand (`load`) and evicted between batches to stay within byte
+//! budgets (`usage`). The cache performs no I/O on the engine thread.
+//!
+//! A *cursor* is a consumer group's position in a partition. It is *ready* if a pop may find
+//! messages there, and has a *deadline* if it becomes ready when a lease or delay ends.
 
 mod activity;
 mod dedup;
@@ -44,7 +47,7 @@ use crate::durable::storage::{
 };
 use crate::types::{Policies, TenantId};
 
-/// Cursors that become ready per batch because their lease or delay ended.
+/// Maximum number of cursors that one batch marks as ready because their lease or delay ended.
 const DUE_CURSORS_MAX: usize = 4_096;
 /// Deadlines per queue that are kept exactly. Further ones are rounded up and compressed.
 const EXACT_DEADLINES_MAX: usize = if cfg!(test) { 1_024 } else { 65_536 };
@@ -107,9 +110,10 @@ pub(crate) struct Cache {
     scan_starts: [ScanStart; 5],
     pub(crate) activity: Activity,
     pub(crate) policies: Arc<Policies>,
-    /// The queues up to this id agree with `policies`.
+    /// `policies` has been applied to the queues up to this id.
     pub(crate) policies_applied_to_id: i64,
     state: StateRows,
+    /// Wake-ups for long polls, which the scheduler drains.
     pub(crate) signals: Vec<Signal>,
     pub(crate) leases: HashMap<Uuid, CachedLease>,
     /// The queues of partitions that were looked up by id; `None` if there is no such partition.
@@ -123,13 +127,15 @@ pub(crate) struct Cache {
     segments: BTreeMap<(i64, i64), Segment>,
     /// Entries to evict as soon as they are not pinned.
     transient: Vec<CacheEntry>,
+    /// By partition id.
     dedup: HashMap<i64, DedupIndex>,
     /// The `ready_at_us` entries of all queues, earliest first.
     deadlines: BTreeSet<(i64, CursorRef)>,
     /// Partition ids by rounded deadline, queue and group id. They are never cancelled.
     coarse_deadlines: BTreeMap<(i64, QueueKey, i64), RoaringTreemap>,
-    /// The job that fetches each load.
+    /// The id of the job that fetches each load. Removing an entry discards the load's result.
     loads_in_flight: HashMap<Load, u64>,
+    /// The counter behind queue keys, discovery keys, state row ids and job ids.
     last_key: u64,
 }
 
@@ -145,7 +151,7 @@ impl Cache {
 
     /// Discards every entry and the results of the loads in flight.
     pub(crate) fn clear(&mut self, limits: CacheLimits) {
-        // The checks that the failed batch deleted are still stored.
+        // The expiry checks that the failed batch would have deleted are still stored.
         self.note_due(DueKind::ExpiredMessages, 0);
         self.note_due(DueKind::UnusedQueues, 0);
         *self = Cache {
@@ -207,6 +213,7 @@ impl Cache {
         self.partition(cursor.partition).cursor(cursor.group_id)
     }
 
+    /// Updates the queue's size in the memory accounting.
     fn charge_queue(&mut self, key: QueueKey) {
         self.usage
             .charge(CacheEntry::Queue(key), self.queues[&key].memory_bytes());
@@ -267,7 +274,7 @@ impl Cache {
         }
     }
 
-    /// The first live offset that some group has not consumed.
+    /// The first unexpired offset that some group has not consumed.
     pub(crate) fn backlog_start(&self, partition: PartitionRef) -> i64 {
         self.partition(partition)
             .backlog_start(self.queue(partition.queue).group_ids.len())

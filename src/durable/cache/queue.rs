@@ -1,4 +1,7 @@
-//! A cached queue: its options, all its groups, and the partitions that were used recently.
+//! A cached queue: its options, all its consumer groups, and the recently used partitions.
+//!
+//! Each group has a *cursor* (its position) in every partition, and a [`ReadySet`] of the
+//! partitions in which it may have messages.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -15,7 +18,7 @@ use crate::types::TenantId;
 
 /// Length at which the append log is merged into the ready sets of idle groups.
 const APPEND_LOG_MAX: usize = 4_096;
-/// Cached partitions that are inspected directly, instead of by a database scan.
+/// Maximum number of cached partitions to scan in memory. Larger queues need a database scan.
 const INLINE_SCAN_MAX: usize = 32_768;
 
 #[derive(Debug)]
@@ -26,6 +29,7 @@ pub(crate) struct CachedQueue {
     pub(crate) row: Option<QueueRow>,
     pub(crate) group_ids: HashMap<Arc<str>, i64>,
     pub(crate) group_names: HashMap<i64, Arc<str>>,
+    /// Ids of the groups that receive only the newest pending message of each partition.
     pub(crate) conflated_groups: HashSet<i64>,
     /// Ids and names of the stream queries that read this queue.
     pub(crate) stream_queries: Vec<(i64, Box<str>)>,
@@ -39,11 +43,13 @@ pub(crate) struct CachedQueue {
     pub(crate) backlog: Option<i64>,
     /// For `dropOldest`: partition ids by the time of their oldest message, which may be outdated.
     pub(crate) heads: BTreeSet<(i64, i64)>,
-    /// The checks to run before the queue counts as full. `None` while they are being loaded.
+    /// Expiry checks to run before the queue counts as full, since they may free space. `None`
+    /// while they are being loaded.
     pub(crate) due_checks: Option<Vec<CheckSubject>>,
-    /// No message is due before this time, apart from those of `due_checks`.
+    /// No message expires before this time, apart from those that `due_checks` covers.
     pub(crate) next_due_us: i64,
-    /// Until this time, pops leave the queue's expired messages to the sweep.
+    /// Until this time, pops skip partitions with expired messages and leave them to the background
+    /// job.
     pub(crate) pops_skip_until_us: i64,
     /// The namespace and task subscriptions to notify when the queue next has messages.
     pub(crate) subscribers: HashSet<DiscoveryKey>,
@@ -55,7 +61,8 @@ pub(crate) struct CachedQueue {
     pub(super) ready_sets: HashMap<i64, ReadySet>,
     /// Size of `ready_sets` when it was last measured.
     ready_bytes: usize,
-    /// Partitions appended to. Groups catch up when they pop, so idle groups cost a push nothing.
+    /// Ids of partitions that received messages. A group copies them to its ready set when it pops,
+    /// so idle groups add no cost to a push.
     append_log: Vec<i64>,
 }
 
@@ -72,7 +79,7 @@ pub(crate) struct CachedPartition {
     pub(crate) written_us: i64,
     /// `None` until a message has its own TTL or expires.
     pub(crate) expired: Option<Box<ExpiredOffsets>>,
-    /// Whether a check for the queue's TTL is known to be scheduled.
+    /// Whether an expiry check of the partition's oldest messages is known to be scheduled.
     pub(crate) has_head_check: bool,
     /// Whether every stored cursor is in `cursors`, so that other groups are at offset 0.
     pub(crate) has_all_cursors: bool,
@@ -131,6 +138,7 @@ impl CachedQueue {
         self.row.as_ref().map_or(&IMPLICIT, |row| &row.options)
     }
 
+    /// Records that a message may expire at this time.
     pub(crate) fn note_due(&mut self, due_us: i64) {
         self.next_due_us = self.next_due_us.min(due_us);
     }
@@ -310,7 +318,7 @@ impl CachedPartition {
         }
     }
 
-    /// The stored offsets that a group has not settled.
+    /// The retained offsets from the group's cursor to the end of the partition.
     pub(crate) fn unconsumed(&self, group_id: i64) -> std::ops::Range<i64> {
         self.cursor(group_id).committed.max(self.first_offset)..self.next_offset
     }
@@ -343,7 +351,7 @@ impl CachedPartition {
             .map_or(slowest, |expired| expired.skip(slowest))
     }
 
-    /// Live messages that at least one group has not settled.
+    /// Counts the unexpired messages that at least one group has not consumed.
     fn backlog(&self, groups: usize) -> i64 {
         let start = self.backlog_start(groups);
         self.next_offset

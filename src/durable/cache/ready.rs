@@ -10,7 +10,7 @@ use roaring::RoaringTreemap;
 pub(crate) struct ReadySet {
     current_round: RoaringTreemap,
     next_round: RoaringTreemap,
-    /// How many entries of the queue's append log have been added to the set.
+    /// How many entries of `CachedQueue::append_log` have been added to the set.
     pub(super) appends_seen: usize,
     /// The partition after which the database scan for backlog resumes. Empty before the scan starts,
     /// and `None` once it is complete.

@@ -1,4 +1,5 @@
-//! Cached message segments and dedup indexes.
+//! Cached segments (rows of consecutive messages of one partition) and the indexes of transaction
+//! ids that detect duplicate pushes.
 //!
 //! Committed messages never change and partition ids are never reused, so these entries stay valid
 //! when their queue is evicted or invalidated.
@@ -12,7 +13,8 @@ use crate::durable::storage::{Segment, SegmentContent};
 /// How long an index that exceeded the budget is not rebuilt.
 const DEDUP_FREEZE_US: i64 = 60_000_000;
 
-/// Longer than the pause between two steps of a spool replay, which would each load the window.
+/// How long a spool replay keeps an index from expiring. Longer than the pause between two replay
+/// steps, so that each step need not load the same ids again.
 const DEDUP_KEEP_US: i64 = 10_000_000;
 
 impl Cache {
@@ -61,7 +63,7 @@ impl Cache {
     }
 
     /// Returns a partition's dedup index, to look up a message accepted at `accepted_us`. Drops the
-    /// blocks that have left the window.
+    /// blocks that are older than the deduplication window.
     pub(crate) fn dedup_index(
         &mut self,
         partition: PartitionRef,

@@ -1,4 +1,7 @@
-//! Cached KV entries, timers and tenant totals, including the keys that are known to be absent.
+//! Cached KV entries, timers and tenant usage totals, including keys that are known to be absent.
+//!
+//! Also tracks when the next row of each [`DueKind`], such as a timer or an expiring key, is due,
+//! and where the database scan for such rows starts.
 
 use hashbrown::HashMap;
 
@@ -15,12 +18,13 @@ pub(super) struct StateRows {
 
 /// Where the next scan for due rows starts, so that it skips the index entries of deleted rows.
 ///
-/// Only a row that a scan has seen moves it forward, so it stays valid even if the step fails.
+/// It never moves past a row that a scan returned, so it stays valid if processing that row fails.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ScanStart {
     /// No stored row is due before this time.
     from_us: i64,
-    /// The earliest row that was written since the last scan began, and that it may have missed.
+    /// The earliest due time of the rows written since the last scan began, which it may have
+    /// missed.
     written_us: i64,
 }
 
@@ -69,7 +73,7 @@ impl Cache {
         start.written_us = start.written_us.min(time_us);
     }
 
-    /// Makes the next step follow the current one without a pause.
+    /// Records that due rows remain, so that the next scan starts without a pause.
     pub(crate) fn note_backlog(&mut self, kind: DueKind) {
         self.next_due_us[kind as usize] = 0;
     }

@@ -25,12 +25,20 @@ pub struct CacheLimits {
 pub(crate) enum CacheEntry {
     Queue(QueueKey),
     Partition(PartitionRef),
-    PartitionOwner { partition_id: i64 },
+    PartitionOwner {
+        partition_id: i64,
+    },
     Discovery(DiscoveryKey),
     Lease(Uuid),
+    /// A KV entry, a timer or a tenant's usage totals.
     State(u64),
-    Segment { partition_id: i64, base_offset: i64 },
-    Dedup { partition_id: i64 },
+    Segment {
+        partition_id: i64,
+        base_offset: i64,
+    },
+    Dedup {
+        partition_id: i64,
+    },
 }
 
 /// The entries that share one budget, least recently used first, with their sizes.
@@ -47,7 +55,9 @@ struct Pool {
 /// load, even if it alone needs more than the budget.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
+    /// For metadata, segments and dedup indexes, in that order.
     pools: [Pool; 3],
+    /// Reference counts of the entries that must not be evicted.
     pins: HashMap<CacheEntry, u32>,
     /// Entries used by the request being planned.
     touched: Vec<CacheEntry>,
@@ -105,7 +115,8 @@ impl Usage {
         pool.bytes -= pool.entries.remove(&entry).unwrap_or(0);
     }
 
-    /// Starts an attempt to plan a request, releasing the pins of its previous attempt.
+    /// Releases a request's pins and clears the list of touched entries. Called before each attempt
+    /// to plan a request, and when the request is removed.
     pub(crate) fn unpin(&mut self, pins: Vec<CacheEntry>) {
         self.touched.clear();
         for entry in pins {

@@ -1,4 +1,5 @@
-//! Plans DLQ replays. A replay is an ordinary push that deletes the dead letter in the same commit.
+//! Plans replays, which move dead letters back into a queue. A worker first reads the dead letters.
+//! Each is then appended like an ordinary push, and deleted in the same commit.
 
 use crate::durable::admin::Scope;
 use crate::durable::queue::planner::{Plan, Planner};

@@ -33,10 +33,10 @@ pub(crate) struct BatchPolicy {
     /// Requests expected in the next batch: the replies sent, plus the requests queued before the
     /// first reply.
     expected: Option<usize>,
-    /// Size of the last pop result. It predicts the next one better than the requested batch size.
+    /// Messages in the last pop result, which predicts the next better than the requested size.
     popped: usize,
     delay: Option<CommitDelay>,
-    /// Number of batches that skip the delay after the next unsuccessful one.
+    /// Number of batches that will skip the commit delay if the next delay fails to fill its batch.
     backoff: u32,
     backoff_left: u32,
 }

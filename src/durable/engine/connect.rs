@@ -1,4 +1,5 @@
-//! Connects the engine to PostgreSQL, starts terms, and manages the embedded server.
+//! Connects the engine to PostgreSQL, manages the embedded server, and starts a term (a period of
+//! exclusive write access) when this broker is elected leader.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -59,6 +60,8 @@ impl Engine {
         matches!(self.config.database, DatabaseMode::Shared(_))
     }
 
+    /// Resets the backoff and reports the database as healthy. A follower still cannot serve
+    /// requests.
     pub(super) fn mark_available(&mut self) {
         self.backoff = Backoff::new(Instant::now());
         self.queue.unavailable = (self.role == Role::Follower)
@@ -79,7 +82,7 @@ impl Engine {
             return;
         }
         self.config.status.set_pauses_loaded(false);
-        // A leader is healthy only after its barrier, which may wait for a stopped standby.
+        // A leader is healthy only once its term starts, which may wait for a stopped standby.
         if self.role != Role::Leader {
             self.mark_available();
         }

@@ -1,4 +1,5 @@
-//! Maps each command to its planner, and to the keys that order it with other commands.
+//! Maps each command to the `Planner` method that applies it to the cache, and to the keys that
+//! keep it in order with other commands.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::ops::Range;
@@ -16,10 +17,13 @@ use crate::types::{RequestError, TenantId};
 pub(super) enum Planned {
     /// The reply to send after the commit, if the command has one.
     Done(Option<Result<Reply, RequestError>>),
-    /// A long poll waits for a signal, at most until this time.
+    /// A long poll waits for messages, at most until `until_us`. `left_messages` means that some
+    /// are available, but the pop waits for a full batch, so the next waiting pop should try.
     Parked { until_us: i64, left_messages: bool },
 }
 
+/// Validates a command and applies it to the cache and the batch, unless it is blocked. `wait_us`
+/// is the period for which a long poll may wait.
 pub(super) fn plan(
     planner: &mut Planner<'_>,
     command: &mut Command,
@@ -160,7 +164,8 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
     keys
 }
 
-/// The permits of a lock share its key, so that a release cannot overtake a guarded write.
+/// The order key of a KV entry. All permits of a lock (named `lock#...`) share the lock's key, so
+/// that a release cannot overtake a write that the lock guards.
 fn kv_key(tenant: TenantId, namespace: &str, name: &str) -> u64 {
     let lock = name
         .split_once('#')

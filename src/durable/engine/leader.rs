@@ -1,4 +1,5 @@
-//! Drives the scheduler for one term: supplies its clock, runs its jobs and commits its batches.
+//! Drives the scheduler for one term of leadership: supplies its clock, runs its jobs and commits
+//! its batches.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ use crate::types::{RequestError, RequestId, TenantId};
 /// An idle leader commits this often, so that it notices a new term or a stopped standby.
 const IDLE_COMMIT_US: i64 = 1_000_000;
 
-/// Dropping this discards the cache and ends the term's threads.
+/// The state of one term. Dropping this discards the cache and ends the term's threads.
 pub(super) struct Leader {
     pub(super) scheduler: Scheduler,
     workers: Workers,
@@ -31,6 +32,7 @@ pub(super) struct Leader {
     start: TermStart,
     /// Engine time as stored in the database.
     checkpoint_us: i64,
+    /// When to commit even if there is no work.
     idle_commit_us: i64,
 }
 
@@ -69,6 +71,7 @@ impl Leader {
         self.start.instant + Duration::from_micros((due_us - self.start.time_us).max(0) as u64)
     }
 
+    /// Applies the pause switches and rate limits for KV and timer operations.
     pub(super) fn admit(
         &mut self,
         request: &EngineRequest,
@@ -103,15 +106,16 @@ impl Leader {
         Ok(())
     }
 
-    /// Must run before the engine takes the completed requests, because a step ends only here.
+    /// Passes the outcomes of finished background steps to their tickers. Must run before the
+    /// engine drains `Scheduler::completed`, or a ticker would wait for its step forever.
     fn finish_steps(&mut self, now_us: i64) {
         for ticker in &mut self.tickers {
             ticker.finish(&mut self.scheduler, now_us);
         }
     }
 
-    /// Plans and commits one batch, then starts the loads for its cache misses. Returns whether
-    /// it stored a checkpoint, which shows that the database accepts writes.
+    /// Plans and commits one batch, then starts the loads for its cache misses. Returns whether it
+    /// stored a checkpoint of engine time, which shows that the database accepts writes.
     pub(super) fn run_batch(
         &mut self,
         storage: &mut Storage,

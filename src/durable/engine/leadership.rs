@@ -15,6 +15,7 @@ pub enum Role {
     Unknown,
 }
 
+/// This broker's role, which the election sets, and the time of the engine's last progress.
 #[derive(Debug)]
 pub struct Leadership {
     state: Mutex<(Role, Instant)>,

@@ -1,12 +1,15 @@
 //! The durable engine: one blocking thread that owns the cache and commits requests in batches.
 //!
-//! Every broker runs one engine per log group, but only the elected leader has a *term* and writes.
-//! Without a term the engine spools pushes and rejects other requests.
+//! Tenants are divided among *log groups*, and every broker runs one engine per log group. Only the
+//! group's elected leader writes. Its period of leadership is a *term*, whose number PostgreSQL
+//! checks in every commit as a fencing token. Without a term the engine saves pushes in the
+//! *spool*, a log on local disk that is replayed later, and rejects other requests.
 //!
 //! [`Engine::run`] is the event loop. Requests wait in `request_queue` until `serve` passes them to
-//! the `scheduler`, which plans them against the cache. `leader` commits the resulting batches and
-//! sends cache misses to the `workers`. `responder` replies or spools, and `connect` manages the
-//! connection and the term. The engine knows nothing about HTTP or ephemeral queues.
+//! the `scheduler`, which *plans* them: it validates them and applies them to the cache, without
+//! I/O. `leader` commits the resulting batches and sends cache misses to the `workers`. `responder`
+//! replies or spools, and `connect` manages the connection and the term. The engine knows nothing
+//! about HTTP or ephemeral queues.
 
 mod batch_policy;
 mod connect;
@@ -53,13 +56,14 @@ use crate::types::{LogGroup, LogGroups, ReplySink, ShutdownToken};
 
 /// How often requests that cannot be served yet are checked again.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The longest sleep, which also paces retries of a spool replay or a barrier.
+/// The longest sleep of the event loop, which also paces retries of a spool replay.
 const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Posts a spool replay to the leader and returns the response body. Blocks.
 pub type SendToLeader = Arc<dyn Fn(Bytes) -> Result<Bytes, String> + Send + Sync>;
 
+/// How the engine finds its PostgreSQL server.
 #[derive(Clone, Debug)]
 pub enum DatabaseMode {
     External(Box<ConnectOptions>),
@@ -73,6 +77,7 @@ pub struct EngineConfig {
     pub log_group: LogGroup,
     pub log_groups: LogGroups,
     pub database: DatabaseMode,
+    /// Options for the checks of the server's settings on each new connection.
     pub rules: ServerRules,
     /// Identifies this run of the process.
     pub incarnation: String,
@@ -82,7 +87,7 @@ pub struct EngineConfig {
     pub settings: DurableSettings,
     pub spool: SpoolConfig,
     pub retention: RetentionConfig,
-    /// Published by the engine for the other database threads.
+    /// The server that the engine is connected to, published for the other database threads.
     pub endpoint: Arc<ActiveEndpoint>,
 }
 

@@ -1,4 +1,5 @@
-//! Limits the share of the engine's time that expiring messages takes while clients are active.
+//! Throttles the *sweep*, the background job that expires messages past their TTL, so that it takes
+//! a limited share of the engine's time while clients are active.
 
 use std::ops::Range;
 
@@ -12,6 +13,7 @@ const IDLE_US: i64 = 5_000;
 #[derive(Debug, Default)]
 pub(super) struct ExpiryPacer {
     paused_until_us: i64,
+    /// When the engine counts as idle, unless it serves another client first.
     idle_at_us: i64,
     /// Duration of the last batch that served clients and expired nothing.
     client_batch_us: i64,

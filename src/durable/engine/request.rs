@@ -25,8 +25,8 @@ impl EngineRequest {
         }
     }
 
-    /// The partitions in which the request must not overtake this broker's spool. A forwarded
-    /// request is ordered by its sender.
+    /// Returns hashes of the partitions that the request pushes to, so that it can be ordered after
+    /// spooled pushes to them. Empty for a forwarded request, which the sending broker orders.
     pub(super) fn local_partitions(&self) -> Vec<u64> {
         match self.client.is_forwarded() {
             true => Vec::new(),

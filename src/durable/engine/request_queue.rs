@@ -39,7 +39,7 @@ impl RequestQueue {
         self.requests.is_empty()
     }
 
-    /// Omits the inbox while the queue is full, which applies backpressure.
+    /// Adds the inbox to `select`, unless the queue is full, which applies backpressure.
     pub(super) fn register_wakeup<'a>(&'a self, select: &mut Select<'a>) {
         if self.requests.len() < ENGINE_REQUESTS_MAX {
             select.recv(&self.inbox);
@@ -55,7 +55,7 @@ impl RequestQueue {
         self.requests.extend(self.inbox.try_iter().take(capacity));
     }
 
-    /// Applies the commit delay, if the policy asks for one.
+    /// Waits briefly for more requests to share the next commit, if the batch policy asks for it.
     pub(super) fn wait_for_batch(&mut self) {
         let Some(delay) = self.policy.delay(&self.requests, Instant::now()) else {
             return;

@@ -1,4 +1,5 @@
-//! Sends the engine's replies, and spools the pushes that cannot be committed.
+//! Sends the engine's replies. Pushes that cannot be committed are saved in the spool, a log on
+//! local disk that is replayed later.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use crate::types::{ReplySink, RequestError, RequestId};
 
 pub(super) struct Responder {
     replies: Box<dyn ReplySink<Reply>>,
+    /// Whether the last flush left replies unsent.
     has_unsent: bool,
     status: Arc<EngineStatus>,
     leadership: Arc<Leadership>,

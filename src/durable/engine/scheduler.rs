@@ -1,9 +1,13 @@
 //! The leader's state machine: decides which requests are planned, blocked or parked.
 //!
+//! To *plan* a request is to validate it and apply it to the cache, adding its writes to a batch. A
+//! request is *blocked* while it waits for a cache load, a task (database work that a worker runs
+//! for it) or an earlier request. A long poll is *parked* while it waits for messages.
+//!
 //! The scheduler performs no I/O and reads no clock. Its driver repeats four steps: deliver
 //! finished jobs and new requests, [`Scheduler::plan`] a batch, commit it, and report the outcome
-//! with [`Scheduler::finish`]. A request with a cache miss stays here while workers fetch the data;
-//! it delays only later requests with the same order key.
+//! with [`Scheduler::finish`]. A blocked request delays only later requests that share one of its
+//! [`order_keys`], such as pushes to the same partition.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -27,7 +31,7 @@ use crate::limits::DURABLE_WAIT_MS_MAX;
 use crate::postgres::DbError;
 use crate::types::{RequestError, RequestId, TenantId};
 
-/// Requests other than long polls that may be in progress before those with a miss are rejected.
+/// With more requests than this in progress, excluding long polls, one that blocks is rejected.
 const BLOCKED_REQUESTS_MAX: usize = 16_384;
 /// How long a request may be blocked, not counting a task of its own.
 const BLOCKED_TIMEOUT_US: i64 = 60_000_000;
@@ -47,15 +51,18 @@ pub(super) enum RequestOutcome {
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) pending: PendingBatch,
+    /// Finished requests, whose outcomes are released once the batch has committed.
     done: Vec<(Box<Entry>, RequestOutcome)>,
     /// Unfinished requests that depend on the commit, because they added writes or start a task.
     contributors: LinkedHashSet<Ticket>,
     loads: Vec<Load>,
+    /// Loads that no request waits for.
     prefetch: Vec<Load>,
     tasks: Vec<TaskJob>,
+    /// Requests that paused their work and continue in the next batch.
     yielded: Vec<Ticket>,
     planned_us: i64,
-    /// Whether a client request has ended, or waits for the next batch.
+    /// Whether a client's request finished in this batch or is runnable for the next one.
     has_clients: bool,
 }
 
@@ -77,16 +84,18 @@ struct Entry {
     /// From arrival until a long poll times out. Empty for other requests.
     wait_us: Range<i64>,
     scratch: Scratch,
+    /// Cache entries that must not be evicted while the request waits.
     pins: Vec<CacheEntry>,
-    /// The keys in [`Scheduler::order`].
+    /// The request's keys in [`Scheduler::order`].
     order_keys: Vec<u64>,
-    /// The time in [`Scheduler::timers`].
+    /// The request's wake-up time in [`Scheduler::timers`].
     timer_us: Option<i64>,
     running_task: Option<TaskKind>,
     /// The largest batch that the request may join. Halved to isolate a request that fails.
     batch_requests_max: usize,
 }
 
+/// An event that blocked requests wait for.
 #[derive(PartialEq, Eq, Hash)]
 enum Event {
     Loaded(Load),
@@ -97,6 +106,7 @@ enum Event {
 pub(super) struct Scheduler {
     settings: DurableSettings,
     pub(super) cache: Cache,
+    /// Whether due timers may be delivered, which the pause switches control.
     pub(super) fires_timers: bool,
     ids: IdGenerator,
     locks: Locks,
@@ -109,6 +119,7 @@ pub(super) struct Scheduler {
     blocked: HashMap<Event, BTreeSet<Ticket>>,
     /// The order keys of blocked requests.
     order: BTreeSet<(u64, Ticket)>,
+    /// Wake-up times of blocked and parked requests. Unrelated to the timers that clients schedule.
     timers: BTreeSet<(i64, Ticket)>,
     waiters: Waiters,
     pacer: ExpiryPacer,
@@ -151,7 +162,7 @@ impl Scheduler {
         self.runnable.len()
     }
 
-    /// When [`Scheduler::plan`] has work, unless a request or job arrives first.
+    /// The next time at which [`Scheduler::plan`] has work, unless a request or job arrives first.
     pub(super) fn next_deadline_us(&self) -> Option<i64> {
         if !self.runnable.is_empty() || !self.cache.signals.is_empty() {
             return Some(0);
@@ -325,6 +336,7 @@ impl Scheduler {
             .max()
     }
 
+    /// Tries to plan one request, which then finishes, parks or blocks.
     fn attempt(&mut self, ticket: Ticket, batch: &mut Batch, now_us: i64) {
         let needs = Needs {
             predecessor: self.predecessor(ticket),
@@ -391,6 +403,8 @@ impl Scheduler {
         }
     }
 
+    /// Records the task, earlier request or loads that a request waits for. Rejects the request
+    /// instead if it has timed out or too many are in progress.
     fn block(&mut self, ticket: Ticket, mut needs: Needs, batch: &mut Batch, now_us: i64) {
         // Requests that queue behind a slow one must leave capacity for other queues.
         let limit = BLOCKED_REQUESTS_MAX / if needs.predecessor.is_some() { 2 } else { 1 };
@@ -448,7 +462,8 @@ impl Scheduler {
         self.set_timer(ticket, Some(deadline_us));
     }
 
-    /// Reports the outcome of a commit that ended at `now_us`. After an unknown outcome the term must end.
+    /// Reports the outcome of a commit that ended at `now_us`. After an unknown outcome the term
+    /// must end.
     pub(super) fn finish(
         &mut self,
         mut batch: Batch,
@@ -505,7 +520,7 @@ impl Scheduler {
                 ..
             }
         ) {
-            // Loads start only after a successful commit, so these would wait for as long as the error lasts.
+            // Loads start only after a successful commit, so fail the blocked requests too.
             let is_due =
                 |entry: &Entry| entry.running_task.is_none() && entry.wait_us.end <= now_us;
             members.extend(

@@ -1,4 +1,5 @@
-//! Passes queued requests to the leader's scheduler, and turns their outcomes into replies.
+//! Passes queued requests to the leader's scheduler, and turns their outcomes into replies. Pushes
+//! that cannot be committed go to the spool, a log on local disk that is replayed later.
 
 use std::time::Instant;
 
@@ -98,7 +99,7 @@ impl Engine {
         }
     }
 
-    /// Returns whether any request had completed.
+    /// Replies to the requests that the scheduler has completed. Returns whether there were any.
     fn reply_to_completed(&mut self) -> bool {
         let completed = (self.leader.as_mut())
             .map(|leader| std::mem::take(&mut leader.scheduler.completed))
@@ -127,7 +128,8 @@ impl Engine {
         }
     }
 
-    /// Discards the cache. Requests that had no effect wait for the next term, except long polls.
+    /// Stops leading and discards the cache. Client requests that had no effect are queued again,
+    /// except long polls, which are rejected.
     pub(super) fn end_term(&mut self, cause: &DbError) {
         let Some(mut leader) = self.leader.take() else {
             return;

@@ -1,4 +1,7 @@
-//! Replays this broker's spool through the leader, one step at a time.
+//! Replays this broker's spool (pushes saved on disk while they could not be committed).
+//!
+//! Each *step* sends a run of entries to the leader, which may be this broker, and receives the new
+//! replay position. Only one step is in flight at a time.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +21,7 @@ type Response = Result<Bytes, String>;
 pub(super) struct ReplayProgress {
     /// The number of entries in the step that awaits its result.
     pub(super) in_flight: Option<usize>,
-    /// Set while the last step has failed.
+    /// When to retry, if the last step failed.
     pub(super) retry_at: Option<Instant>,
     /// Entries per step. Halved to isolate an entry that PostgreSQL rejects.
     step_entries: usize,

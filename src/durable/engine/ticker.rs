@@ -1,8 +1,9 @@
 //! Decides when the leader looks for due timers, and for expired keys, messages and queues.
 //!
-//! The cache knows the earliest time at which a row can be due: each scan reports it, and writes
-//! bring it forward. Nothing runs before that time, so rows that are not due cost nothing. A scan for
-//! timers or keys looks only a few seconds ahead, and is then repeated.
+//! Each *step* is an internal request that scans for a bounded number of due rows and processes
+//! them. The cache knows the earliest time at which a row can be due: each scan reports it, and
+//! writes bring it forward. Nothing runs before that time, so rows that are not due cost nothing. A
+//! scan for timers or keys looks only a few seconds ahead, and is then repeated.
 
 use super::scheduler::{RequestOutcome, Scheduler};
 use super::{DurableSettings, EngineRequest};
@@ -10,6 +11,7 @@ use crate::durable::types::{Command, DueKind, DueStep};
 use crate::postgres::DbError;
 use crate::types::{RequestId, TenantId};
 
+/// Maximum number of rows per step.
 const STEP_ROWS: usize = 512;
 const SWEEP_INTERVAL_US: i64 = 1_000_000;
 const RETRY_US: i64 = 1_000_000;
@@ -17,6 +19,7 @@ const RETRY_US: i64 = 1_000_000;
 /// Runs the steps for one kind of row, one at a time.
 pub(super) struct Ticker {
     next_step: DueStep,
+    /// Minimum time between the starts of two steps, unless due rows remain.
     interval_us: i64,
     /// When the last step started.
     started_us: i64,
@@ -65,7 +68,8 @@ impl Ticker {
         }
     }
 
-    /// Takes the outcome of the running step, if it has ended.
+    /// If the running step has ended, removes its outcome from the scheduler and schedules the
+    /// next.
     pub(super) fn finish(&mut self, scheduler: &mut Scheduler, now_us: i64) {
         let step = &mut self.next_step;
         let is_own = |request: &EngineRequest| matches!(&*request.command, Command::Due(other) if other.kind == step.kind);

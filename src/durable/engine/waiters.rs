@@ -1,4 +1,5 @@
-//! Long polls, indexed so that a signal wakes only the pops it can satisfy.
+//! An index of the long polls that wait for messages. When the cache reports new messages with a
+//! [`Signal`], only the pops that could receive them are woken.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,10 +22,12 @@ enum Key {
         partition: Option<Arc<str>>,
         group: Arc<str>,
     },
+    /// Pops that select queues by namespace or task.
     Discovery(Selector),
 }
 
-/// A signal wakes the oldest pop of each key. That pop wakes the next unless it finds nothing.
+/// The waiting pops. A signal wakes the oldest pop of each key, and that pop wakes the next unless
+/// it finds no messages.
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     by_key: BTreeMap<Key, BTreeSet<Ticket>>,

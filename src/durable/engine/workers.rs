@@ -1,4 +1,5 @@
-//! The database workers of one term.
+//! Thread pools that run the leader's database work other than batch commits: *loads*, which fetch
+//! cache misses, and *tasks*, such as admin writes. They last for one term of leadership.
 //!
 //! Jobs of bounded duration have their own threads, so a slow admin operation never delays a cache
 //! load. Threads start, and connect, when they are first needed.
@@ -47,14 +48,15 @@ impl Job {
     }
 }
 
-/// The channels are unbounded because the scheduler limits the requests that wait for jobs.
+/// Threads that share a job queue. The queue is unbounded because the scheduler limits the requests
+/// that wait for jobs.
 struct Pool {
     jobs: (Sender<Job>, Receiver<Job>),
     threads: usize,
     in_flight: usize,
 }
 
-/// Dropping this ends the threads after their current step.
+/// The worker pools. Dropping this ends the threads after their current step.
 pub(super) struct Workers {
     term: Arc<Term>,
 

@@ -1,4 +1,8 @@
-//! Runs the checks that are due. Each is deleted or rescheduled in the commit of its effects.
+//! Runs the expiry checks that are due.
+//!
+//! A *check* is a row of `queen.expiry_check` that says when to examine a queue, a partition or a
+//! range of messages for expiry; see [`CheckSubject`]. It is deleted or rescheduled in the same
+//! commit as the changes that it causes.
 
 use crate::durable::cache::QueueKey;
 use crate::durable::queue::planner::{Blocked, Plan, Planner};
@@ -8,12 +12,15 @@ use crate::durable::types::{DueKind, DueStep};
 use crate::postgres::DbError;
 use crate::types::lower_limit;
 
-/// Delay of a check that PostgreSQL rejects.
+/// How long checks are postponed after PostgreSQL has rejected their commit.
 const REJECTED_RETRY_US: i64 = 60_000_000;
-/// Partitions for which one step schedules a check, give or take a page.
+/// One call stops reading checks once they cover this many partitions. The last page may exceed it.
 const STEP_PARTITIONS: usize = 2_048;
 
 impl Planner<'_> {
+    /// Reads a page of due checks on a worker, and runs them when the request is planned again.
+    /// Returns `Blocked` while some remain because they need a load or the batch has reached its
+    /// limit of work.
     pub(crate) fn run_checks(&mut self, step: &DueStep) -> Plan<()> {
         let Some(mut checks) = self.scratch.checks.take() else {
             let (kind, scan) = (step.kind, self.cache.begin_scan(step, self.now_us));
@@ -29,11 +36,11 @@ impl Planner<'_> {
                 (true, now_us) => Some(now_us + REJECTED_RETRY_US),
                 (false, now_us) => match self.run_check(check, partitions) {
                     Ok(next_us) => next_us,
-                    // A locked queue must not delay the others.
+                    // Retry later if another request locks the queue, so other checks proceed.
                     Err(Blocked) if self.needs.predecessor.take().is_some() => {
                         Some(now_us + self.settings.ttl_tick_us)
                     }
-                    // Nor must a long backlog, so its check moves behind those that are due.
+                    // Out of budget: requeue the check behind the others that are due.
                     Err(Blocked)
                         if matches!(check.subject, CheckSubject::Head(_))
                             && self.batch.has_spent_expiry() =>
@@ -71,7 +78,7 @@ impl Planner<'_> {
             .ok_or(Blocked)
     }
 
-    /// Returns when the check must run again.
+    /// Runs one check. Returns the time at which it must run again, or `None` to delete it.
     fn run_check(&mut self, check: &ExpiryCheck, partitions: &BacklogPage) -> Plan<Option<i64>> {
         let queue = self.queue(&check.queue.name)?;
         let Some(row) = self
@@ -138,6 +145,7 @@ impl Planner<'_> {
         }
     }
 
+    /// Expires the oldest messages of partition `id`. Returns the time of its next check, if any.
     fn check_head(&mut self, queue: QueueKey, id: i64) -> Plan<Option<i64>> {
         let Some(partition) = self.partition_in(queue, id)? else {
             return Ok(None);

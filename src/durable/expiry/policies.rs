@@ -1,8 +1,10 @@
 //! Copies the limits of the matching policy into the options of existing queues.
 //!
-//! The leader walks over its queues when the policies change, and at the start of a term in case
-//! they changed before it. A worker does the matching, and only the queues that differ are loaded.
-//! The walk also finds groups whose queue does not exist, so that `expires` applies to them.
+//! A policy sets a message TTL or an idle expiry for all queues whose names match a pattern. The
+//! leader scans its queues when the policies change, and at the start of each term (period of
+//! leadership) in case they changed earlier. A worker does the matching, and only the queues that
+//! differ are loaded. The scan also finds groups whose queue does not exist, so that `expires`
+//! applies to them.
 
 use std::sync::Arc;
 
@@ -14,6 +16,7 @@ use crate::postgres::DbError;
 use crate::types::{Policies, PolicyDefinition, QueueClass};
 
 impl Planner<'_> {
+    /// Updates the outdated queues in the next page of `rows_max` rows.
     pub(crate) fn apply_policies(&mut self, rows_max: usize) -> Plan<()> {
         let Some(queues) = self.scratch.queues_to_update.clone() else {
             let (policies, after_id) = (
@@ -39,7 +42,8 @@ impl Planner<'_> {
     }
 }
 
-/// The walk advances only past a page that needs no change, so a failed step is repeated.
+/// Reads the page after `after_id` and finds the queues whose stored limits differ from their
+/// policy. The scan advances only past a page that needs no change, so a failed update is repeated.
 fn find_outdated(
     store: &mut dyn Store,
     policies: Arc<Policies>,

@@ -1,4 +1,5 @@
-//! Prepares expiry for an admin operation that can make consumed messages pending again.
+//! Schedules expiry checks before a *rewind*: an admin operation, such as a seek, that can make
+//! consumed messages pending again. Those messages may have outlived their TTL.
 
 use crate::durable::admin::{Rewind, Scope};
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
@@ -9,6 +10,7 @@ use crate::postgres::DbError;
 use crate::types::TenantId;
 
 impl Planner<'_> {
+    /// Covers the named queue or, if there is none, all of the group's queues that use TTLs.
     pub(crate) fn prepare_admin_rewind(&mut self, rewind: Rewind<'_>) -> Plan<()> {
         let queues = match (rewind.queue, self.scratch.queues_to_update.clone()) {
             (Some(name), _) => vec![self.queue(name)?],
@@ -21,7 +23,7 @@ impl Planner<'_> {
             }
         };
         for queue in queues {
-            // A seek stores checks for its own partitions, but a new group starts in all of them.
+            // A seek schedules checks for the partitions that it moves; a new group needs all.
             let is_registered = self.group(queue, rewind.group)?.is_some();
             self.prepare_rewind(queue, !(rewind.is_seek && is_registered));
         }

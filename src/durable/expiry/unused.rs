@@ -7,7 +7,9 @@ use crate::durable::queue::task::{Step, Task, TaskKind};
 use crate::durable::storage::QueueRow;
 
 impl Planner<'_> {
-    /// Returns the earliest time at which the queue can expire, unless it never will.
+    /// Deletes the queue on a worker if it has had no pop, long poll or lease for its expiry
+    /// period. Otherwise returns the time of the next check, or `None` if the queue has no expiry
+    /// period.
     pub(super) fn delete_if_unused(&mut self, queue: &QueueRow) -> Plan<Option<i64>> {
         let Some(expires_us) = queue.options.expires_ms().map(|ms| ms as i64 * 1_000) else {
             self.cache.activity.queues.remove(&queue.id);
@@ -23,7 +25,7 @@ impl Planner<'_> {
         };
         let cutoff_us = self.now_us - expires_us;
         if used_us > cutoff_us {
-            // A lease may end before its deadline.
+            // `used_us` can be a future lease deadline, but the lease may end sooner.
             return Ok(Some(used_us.min(self.now_us) + expires_us));
         }
         let (id, tenant, name) = (queue.id, queue.tenant.as_uuid(), queue.name.clone());
@@ -35,7 +37,7 @@ impl Planner<'_> {
                     .read(include_str!("sql/last_lease.sql"), &[&tenant, &name])?[0]
                     .try_get(0)?;
                 if leased_until_us > cutoff_us {
-                    // A seek or a group deletion can end the lease early.
+                    // Cap the deadline: a seek or a group deletion can end the lease early.
                     let used_us = leased_until_us.min(cutoff_us + 2 * expires_us);
                     return Ok(Step::resume(move |cache, _| {
                         _ = cache.activity.queues.insert(id, used_us)

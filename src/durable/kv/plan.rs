@@ -1,5 +1,7 @@
-//! Plans KV operations. They are evaluated against a private set of changes, which is applied only
-//! if the whole request succeeds.
+//! Executes KV operations against the engine's cache and adds their writes to the next commit.
+//!
+//! A request's writes are first collected in [`KvChanges`], and applied only if the whole request
+//! succeeds. A method that returns `Blocked` lacks data; the engine loads it and calls again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,24 +18,26 @@ use crate::durable::types::{
 use crate::limits::KV_READ_BYTES_MAX;
 use crate::types::{Charge, RESPONSE_BUDGET_FULL, RequestError};
 
-/// Uncached keys that the `getMany` operations of a request load at a time. The sizes of their
-/// values are unknown, so this limits what is loaded beyond the read budget.
+/// Maximum number of uncached keys that a request's `getMany` operations load at a time. The sizes
+/// of their values are unknown, so this limits what is loaded beyond the read budget.
 const GET_MANY_LOADS_MAX: usize = 128;
 
 /// The rows that a request writes; `None` deletes the key.
 pub(crate) type KvChanges = BTreeMap<StateKey, Option<KvRow>>;
 
+/// The writes and results of a request that has been evaluated but not yet applied.
 pub(crate) struct ValidatedKv {
     pub(crate) changes: KvChanges,
     /// In request order.
     pub(crate) results: Vec<KvResult>,
+    /// Whether memory for the values in `results` could be reserved from the response budget.
     fits_response_budget: bool,
 }
 
-/// Shared by the reads of one request.
+/// Limits the bytes of values that all reads of one request return.
 struct ReadBudget {
     bytes_left: usize,
-    /// Keys of `getMany` operations that must be loaded.
+    /// Number of `getMany` keys that were not cached and must be loaded.
     misses: usize,
 }
 
@@ -56,6 +60,7 @@ impl Planner<'_> {
         })
     }
 
+    /// Rejects a request that exceeds the response budget or the tenant's quotas.
     pub(crate) fn admit_kv(&mut self, kv: &ValidatedKv) -> Result<(), RequestError> {
         if !kv.fits_response_budget {
             return Err(RESPONSE_BUDGET_FULL);
@@ -155,6 +160,7 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns the unexpired value of `key`, taking the request's own `changes` into account.
     fn current_value(
         &mut self,
         changes: &KvChanges,
@@ -191,6 +197,7 @@ impl Planner<'_> {
         KvOutcome::Many { page, missing }
     }
 
+    /// Evaluates a put, increment, delete or check, and records its write, if any, in `changes`.
     fn evaluate_write(&mut self, changes: &mut KvChanges, op: &KvOp) -> Plan<KvWrite> {
         let current = self.current_value(changes, op, &op.key)?;
         let report = |conflict, row: Option<&KvRow>| {
@@ -249,7 +256,8 @@ fn version_conflict(expect: i64, current: Option<&KvRow>) -> Option<KvConflict> 
     }
 }
 
-/// A sum that cannot be represented exactly is over the limit; it is never rounded.
+/// Adds `delta` to a counter. A sum that is out of range or would need rounding is a `Limit`
+/// conflict.
 fn add(
     current: Option<&KvRow>,
     Increment { delta, range, .. }: &Increment,

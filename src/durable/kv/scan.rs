@@ -1,4 +1,5 @@
-//! Prefix scans. They read PostgreSQL, because the cache holds only individual keys.
+//! Lists KV entries by key prefix. Scans read PostgreSQL, because the engine's cache holds only
+//! individual keys.
 
 use std::sync::Arc;
 
@@ -67,7 +68,8 @@ impl PrefixScan {
 }
 
 impl Planner<'_> {
-    /// Returns one page per scan. Each is read after the request arrived.
+    /// Returns one page per scan, read after the request arrived. The first call starts the reads
+    /// on a worker and returns `Blocked`; the pages are returned when the request is planned again.
     pub(crate) fn scan_prefixes(&mut self, scans: Vec<PrefixScan>) -> Plan<Vec<KvPage>> {
         if self.scratch.kv_pages.len() == scans.len() {
             return Ok(self.scratch.kv_pages.clone());

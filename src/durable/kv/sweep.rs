@@ -1,10 +1,12 @@
-//! Deletes expired keys. They are already invisible, so this only frees space and quota.
+//! Deletes expired KV entries. Reads already ignore them, so this only frees space and quota.
 
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
 use crate::durable::queue::task::Step;
 use crate::durable::types::{DueKind, DueStep};
 
 impl Planner<'_> {
+    /// Reads a page of expired keys on a worker, and deletes them when the request is planned
+    /// again.
     pub(crate) fn delete_expired_keys(&mut self, step: &DueStep) -> Plan<()> {
         let Some(page) = self.scratch.expired_keys.clone() else {
             let scan = self.cache.begin_scan(step, self.now_us);

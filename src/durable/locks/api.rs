@@ -1,4 +1,6 @@
-//! `POST /api/v1/locks`: request decoding and response encoding.
+//! Decodes requests to `POST /api/v1/locks` and encodes their results.
+//!
+//! A lock has numbered *slots*, one per allowed holder. A *permit* is an occupied slot.
 
 mod schema;
 
@@ -95,6 +97,7 @@ fn decode(op: &Operation<'_>) -> Result<LockOp, ApiError> {
     })
 }
 
+/// Reads a lock name or an owner.
 fn label(op: &Operation<'_>, field: &str, reason: &str) -> Result<Option<Box<str>>, ApiError> {
     let expected =
         format_args!("a string of 1 to {NAME_BYTES_MAX} bytes without control characters");

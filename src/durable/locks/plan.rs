@@ -1,4 +1,7 @@
-//! Plans lock operations. The engine serializes them, so an acquire never loses a race.
+//! Executes lock operations against the engine's cache and adds their writes to the next commit.
+//!
+//! Each holder of a lock has a *permit*: a KV row with the key `name#slot`, whose version is the
+//! fencing token. The engine runs operations one at a time, so concurrent acquires cannot race.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,12 +19,12 @@ use crate::types::RequestError;
 #[derive(Default, Serialize, Deserialize)]
 struct PermitValue {
     owner: Option<Box<str>>,
-    /// The time of the acquire. It is stored once a renewal has changed the row's own time.
+    /// When the permit was acquired. Absent until the first renewal; the row's update time is used.
     #[serde(skip_serializing_if = "Option::is_none")]
     since: Option<String>,
 }
 
-/// A row that a client wrote through the KV routes may be a permit without an owner.
+/// Parses a permit. A row that a client wrote through the KV routes may have no owner.
 fn permit_of(slot: u32, row: KvRow) -> Permit {
     let PermitValue { owner, since } = serde_json::from_str(&row.value).unwrap_or_default();
     let since = since.and_then(|text| text.parse::<jiff::Timestamp>().ok());
@@ -94,7 +97,8 @@ impl Planner<'_> {
             .collect())
     }
 
-    /// Returns `None` if the operation is denied, or only reads.
+    /// Records an acquire, renewal or release in `changes`. Returns `None` if it is denied, or for
+    /// a `get`.
     fn change_lock(
         &mut self,
         op: &LockOp,

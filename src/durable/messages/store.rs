@@ -1,4 +1,5 @@
-//! Reads segments by key, and finds messages by transaction id.
+//! Reads stored messages from PostgreSQL, by segment or by transaction id. A *segment* is an
+//! immutable row that contains consecutive messages of one partition.
 
 use bytes::Bytes;
 use tokio_postgres::Row;

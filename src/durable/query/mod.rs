@@ -90,7 +90,7 @@ pub struct QueryContext<'a> {
     config: &'a QueryConfig,
     cache: &'a ResultCache<Arc<[Row]>>,
     cache_age: Duration,
-    /// Statistics may be stale, so they are sent without checking the term.
+    /// Statistics may be stale, so they are sent without confirming that this broker still leads.
     is_statistics: bool,
 }
 
@@ -175,7 +175,7 @@ impl QueryContext<'_> {
         (log_group, &self.config.engines[log_group])
     }
 
-    /// The start and the tenant's message rates for each bucket in the window.
+    /// Returns the start time and the tenant's message rates for each time bucket in the window.
     pub fn message_rates(&mut self, window: Window) -> Vec<(i64, MessageRates)> {
         self.is_statistics = true;
         lock(&self.engine().1.meter).series(self.tenant, window, unix_now_us())

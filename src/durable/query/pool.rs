@@ -1,4 +1,4 @@
-//! The query worker pool.
+//! The thread pool that runs read-only queries, such as listings and statistics.
 //!
 //! ```text
 //! shard cores --requests--> workers --completions--> responder --> shard cores

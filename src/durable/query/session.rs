@@ -45,7 +45,8 @@ impl ReadSession {
         self.execute("END")
     }
 
-    /// Fails unless `term` is current and everything read so far is on the synchronous standbys.
+    /// Fails unless `term` (this broker's fencing token as leader) is current and everything read
+    /// so far is on the synchronous standbys.
     pub(super) fn confirm_term(&mut self, term: Option<i64>) -> QueryResult<()> {
         let sql = format!("SELECT queen.confirm_term({})", term.unwrap_or(0));
         self.execute(&sql)

@@ -39,6 +39,8 @@ impl Worker {
         Worker::new(config.clone(), Arc::default())
     }
 
+    /// Runs `query` in a read-only transaction. Unless it read statistics, which may be stale, then
+    /// confirms that this broker is still the leader, so that a replaced one returns no old data.
     pub(crate) fn execute<T>(
         &mut self,
         tenant: TenantId,

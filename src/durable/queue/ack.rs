@@ -1,4 +1,7 @@
 //! Plans acks: resolves transaction ids to offsets and applies the rules in `settle`.
+//!
+//! Acks are grouped by cursor, a consumer group's position and lease in one partition. Validation
+//! computes each cursor's new state and dead letters; applying adds them to the pending commit.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +33,8 @@ pub(crate) struct CursorUpdate {
 }
 
 impl ValidatedAcks {
-    /// A request is never split, and the messages of many leases may not fit in one commit.
+    /// Rejects a request whose dead letters are too large for one commit, since a request is never
+    /// split. A request for a single cursor is exempt, because the size of a pop already bounds it.
     pub(crate) fn check_size(&self) -> Result<(), RequestError> {
         let dead_letters = self.updates.iter().flat_map(|update| &update.dead_letters);
         let bytes: usize = dead_letters.map(|(_, record)| record.packed_bytes()).sum();
@@ -117,6 +121,7 @@ impl Planner<'_> {
         self.cursor_of(partition, group)
     }
 
+    /// Computes the effect of one cursor's acks, without applying it.
     fn settle_cursor(
         &mut self,
         cursor: CursorRef,
@@ -129,7 +134,8 @@ impl Planner<'_> {
             let lease = Fence::of(ack.lease_id.as_deref().or(default_lease));
             let id = ack.transaction_id.as_bytes();
             let mut offset = delivered[id];
-            // Only the kind of error or no-op depends on this search.
+            // The message is not awaiting an ack. This search only decides whether the ack is a
+            // no-op or an error, and which error.
             if offset.is_none() && lease.admits(&state, self.now_us) {
                 let found = self.find_message(
                     cursor.partition,

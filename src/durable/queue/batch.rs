@@ -1,4 +1,5 @@
-//! The writes planned for one commit.
+//! Accumulates the writes of many requests for one commit, and packs new messages into segments
+//! (database rows that hold consecutive messages of one partition).
 
 use std::collections::BTreeSet;
 
@@ -17,18 +18,19 @@ use crate::durable::types::{QueueTtl, Record, SegmentWriter};
 
 use crate::types::TenantId;
 
-/// Messages and hashes of this size keep a segment row within one PostgreSQL page.
+/// Size limit for a segment's messages and hashes, which keeps its row within one PostgreSQL page.
 const SEGMENT_BYTES: usize = 8_080;
 
 /// A batch takes no further requests once it writes or delivers this many bytes...
 const BATCH_BYTES: usize = 4 << 20;
 /// ...or has examined this many messages and partitions. A single request is never split.
 const BATCH_WORK: usize = 8_192;
-/// Messages that one batch expires, so that a mass expiry delays other requests only briefly. Each
-/// dead letter counts, and a large one counts several times.
+/// Maximum units of expiry work per batch, so that a mass expiry delays other requests only
+/// briefly. Each expired message or dead letter is one unit, and a large one is several.
 pub(super) const BATCH_EXPIRY_WORK: usize = 512;
 pub(super) const BYTES_PER_EXPIRY_WORK: usize = BATCH_BYTES / BATCH_EXPIRY_WORK;
-/// No batch appends this many messages, even if its last request has the largest size.
+/// An upper bound on the messages that one batch appends, even if its last request is of maximum
+/// size.
 pub(crate) const BATCH_APPENDS_MAX: i64 = 2 * (BATCH_WORK + crate::limits::BATCH_ITEMS_MAX) as i64;
 
 #[derive(Debug, Default)]
@@ -38,13 +40,15 @@ pub(crate) struct PendingBatch {
     pub(crate) unpacked: LinkedHashMap<PartitionRef, Vec<Record>>,
     pub(crate) traffic: HashMap<TenantId, Traffic>,
     pub(crate) bytes: usize,
+    /// Roughly the number of messages and partitions examined; limited by `BATCH_WORK`.
     pub(crate) work: usize,
     pub(crate) expiry_work: usize,
     /// Partitions whose expired offsets are not yet in `writes`.
     pub(super) expired_partitions: BTreeSet<PartitionRef>,
     /// Queues with `dropOldest` that have received messages since they were trimmed.
     pub(super) overflowed: BTreeSet<QueueKey>,
-    /// Whether a message was appended that only a waiting pop can take.
+    /// Whether the batch appends a message that expires on arrival, which only a long poll that was
+    /// already waiting can receive.
     pub(super) has_immediate_messages: bool,
 }
 
@@ -53,10 +57,12 @@ impl PendingBatch {
         self.bytes >= BATCH_BYTES || self.work >= BATCH_WORK
     }
 
+    /// Whether the batch has no capacity left to expire messages.
     pub(crate) fn has_spent_expiry(&self) -> bool {
         self.is_full() || self.expiry_work >= BATCH_EXPIRY_WORK
     }
 
+    /// Stores an expiry check: a row that makes the engine examine `subject` at `due_us`.
     pub(super) fn schedule_check(
         &mut self,
         cache: &mut Cache,

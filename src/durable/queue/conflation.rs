@@ -27,7 +27,8 @@ impl Planner<'_> {
         }
     }
 
-    /// The messages that acks skip, if they end the lease of a conflating group without a failure.
+    /// The number of undelivered messages that these acks skip. `None` unless they end the lease of
+    /// a conflating group without a dead letter.
     pub(super) fn count_conflated(&self, cursor: CursorRef, settled: &Settled) -> Option<u64> {
         let count = settled
             .state
@@ -60,7 +61,8 @@ impl Planner<'_> {
         self.read(partition, newest..newest + 1, 0)
     }
 
-    /// The last offset of `backlog` that `delayedProcessing` has released, given that the first is.
+    /// The last offset of `backlog` whose `delayedProcessing` delay has passed. The delay of the
+    /// first offset must have passed.
     fn newest_visible(&mut self, partition: PartitionRef, backlog: Range<i64>) -> Plan<i64> {
         let delay_us = i64::from(self.options(partition.queue).delay_s) * 1_000_000;
         if delay_us == 0 {

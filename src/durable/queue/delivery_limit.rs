@@ -9,8 +9,8 @@ use crate::durable::cache::CursorRef;
 use crate::durable::types::DeadLetterReason;
 
 impl Planner<'_> {
-    /// Prepares a cursor that has no live lease for a pop. Returns whether that pop may take only
-    /// one message.
+    /// Dead-letters the cursor's next message if it has reached the limit. Returns whether the next
+    /// pop may take only one message. The cursor must have no live lease.
     pub(super) fn apply_delivery_limit(&mut self, cursor: CursorRef) -> Plan<bool> {
         let limit = self.options(cursor.partition.queue).max_deliveries as i32;
         if limit == 0 {
@@ -40,9 +40,8 @@ impl Planner<'_> {
         Ok(state.committed < self.isolated_end(cursor))
     }
 
-    /// The value of [`CursorState::isolated_end`] for the next delivery.
-    ///
-    /// [`CursorState::isolated_end`]: crate::durable::storage::CursorState::isolated_end
+    /// The offset before which the next pops deliver messages one at a time. It is extended over
+    /// the last delivery if that lease expired or the limit is about to be reached.
     pub(super) fn isolated_end(&self, cursor: CursorRef) -> i64 {
         let limit = self.options(cursor.partition.queue).max_deliveries as i32;
         let state = self.cache.cursor(cursor);

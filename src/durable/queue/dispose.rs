@@ -1,4 +1,6 @@
-//! Applies `onExpired` to a message, in the commit that marks it as expired.
+//! Disposes of an expired message as the queue's `onExpired` option specifies: dead-letters it,
+//! forwards it to another queue, or drops it. This happens in the commit that marks it as expired,
+//! unless `expire` defers it.
 
 use super::batch::BYTES_PER_EXPIRY_WORK;
 use super::planner::{Plan, Planner};
@@ -13,9 +15,11 @@ use crate::durable::types::{DeadLetterReason, ExpiredCounts, OnExpired, QUEUE_MO
 const FORWARDS_MAX: usize = 1_024;
 
 impl Planner<'_> {
-    /// `groups` is empty if the queue has none, and keeps the groups whose dead letters do not fit
-    /// in the batch. Returns `true` if the message was forwarded or dropped, which covers all other
-    /// groups too.
+    /// Applies `onExpired` for the consumer groups with the ids in `groups`, which is empty if the
+    /// queue has no groups. Groups that get a dead letter are removed from it; those that remain
+    /// did not fit in the batch.
+    ///
+    /// Returns `true` if the message was forwarded or dropped, which is done once for all groups.
     pub(super) fn dispose(
         &mut self,
         partition: PartitionRef,
@@ -40,7 +44,7 @@ impl Planner<'_> {
                 groups.drain(..groups.len().min(counts.dlq as usize));
             }
         }
-        // The caller has reserved one unit.
+        // The caller has already charged one unit of expiry work.
         let copies = (counts.dlq + counts.forwarded) as usize;
         let work = copies * (1 + record.packed_bytes() / BYTES_PER_EXPIRY_WORK);
         self.charge_expiry_work(work.saturating_sub(1));

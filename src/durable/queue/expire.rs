@@ -1,4 +1,10 @@
-//! Expires messages. A message expires for all groups at once, when a pop or a check finds it due.
+//! Expires messages whose TTL has passed, for all consumer groups at once.
+//!
+//! Due messages are found by pops and by *checks*: stored reminders to examine part of a queue at a
+//! given time, which a background *sweep* runs. Stored messages are immutable, so a partition
+//! records its expired offsets in [`ExpiredOffsets`], as a prefix and individual *holes* after it.
+//! To *dispose* of a message is to apply `onExpired` to it. That is *deferred* for a group that
+//! holds a lease on the message, or whose dead letter does not fit in the batch.
 //!
 //! Expiry is not part of the request that triggers it, so it may happen during validation.
 
@@ -11,14 +17,14 @@ use crate::durable::cache::{CursorRef, PartitionRef, QueueKey};
 use crate::durable::storage::{CheckSubject, ExpiredOffsets};
 use crate::durable::types::{DueKind, QueueTtl, Record};
 
-/// Messages and bytes that are examined at a time.
+/// Maximum number of messages, and of bytes, to examine at a time.
 const STEP_OFFSETS: i64 = 256;
 const STEP_BYTES: usize = 1 << 20;
-/// Expired messages that a pop reads past to fill its batch.
+/// Maximum number of expired messages that a pop skips to fill its batch.
 const SPANNED_HOLES_MAX: i64 = 4_096;
 
-/// When a message expires. One whose deadline is not after its arrival gets `grace_us`, in which
-/// only a pop that was already waiting can take it.
+/// The time at which a message expires. If its deadline is not after its arrival, as with a TTL of
+/// zero, it expires `grace_us` after arrival, so that a pop that was already waiting can take it.
 pub(super) fn due_us(ttl: QueueTtl, record: &Record, grace_us: i64) -> Option<i64> {
     let deadline_us = ttl.deadline_us(record.created_us, record.ttl_ms())?;
     let arrival_us = record.created_us + ttl.delay_us;
@@ -36,9 +42,10 @@ impl Planner<'_> {
             .schedule_check(self.cache, queue, subject, due_us);
     }
 
-    /// Prepares for a change that makes consumed messages pending again. Those that have expired by
-    /// now get no dead letter. The checks wait for the change's lock, and cover messages with their own
-    /// TTL only if `checks_own_ttls`.
+    /// Prepares for a rewind: a change, such as a seek, that makes consumed messages pending again.
+    /// Those that have expired by now get no dead letter. Schedules checks, which run once the
+    /// change has released its lock. They cover messages with their own TTL only if
+    /// `checks_own_ttls` is set.
     pub(crate) fn prepare_rewind(&mut self, queue: QueueKey, checks_own_ttls: bool) {
         let options = self.options(queue);
         if !options.uses_ttl() {
@@ -143,6 +150,7 @@ impl Planner<'_> {
     }
 
     /// Returns the first messages in `range` that a pop must expire instead of delivering.
+    /// `waiting_since_us` is the arrival time of a long poll.
     pub(super) fn due_for_pop(
         &mut self,
         cursor: CursorRef,
@@ -225,8 +233,8 @@ impl Planner<'_> {
             .min())
     }
 
-    /// Checks one step of the messages whose checks ended because all groups had consumed them, and
-    /// schedules the next step.
+    /// Checks a bounded range of messages from `start` that a rewind has made pending again, and
+    /// schedules a check for the rest. Their original checks ended when all groups consumed them.
     pub(crate) fn expire_rewound(&mut self, partition: PartitionRef, start: i64) -> Plan<()> {
         self.wait_for(self.locks.any_group_holder(self.tenant))?;
         self.reserve_expiry_work(partition.queue)?;
@@ -292,6 +300,8 @@ impl Planner<'_> {
         result
     }
 
+    /// Marks one message as expired. For each group that has not consumed it, disposes of it now or
+    /// defers that.
     fn expire_one(
         &mut self,
         partition: PartitionRef,
@@ -394,8 +404,9 @@ impl Planner<'_> {
         Ok(lease_ends_us.into_iter().min())
     }
 
-    /// Yields if the batch has done enough expiry. A pop stops expiring once it has done a batch's
-    /// worth itself, and so do the queue's other pops for one tick.
+    /// Charges one unit of expiry work, or returns [`Blocked`] if the batch has reached its limit.
+    /// Once a single pop has done `BATCH_EXPIRY_WORK` units, all pops of the queue skip partitions
+    /// with due messages for `ttl_tick_us`, and leave them to the sweep.
     pub(super) fn reserve_expiry_work(&mut self, queue: QueueKey) -> Plan<()> {
         if let Some(work) = self.scratch.pop_expiry_work {
             let until_us = &mut self.cache.queue_mut(queue).pops_skip_until_us;
@@ -419,6 +430,7 @@ impl Planner<'_> {
         }
     }
 
+    /// When the cursor's lease ends, if it is live and covers `offset`.
     fn lease_end_us(&self, cursor: CursorRef, offset: i64) -> Option<i64> {
         let state = self.cache.cursor(cursor);
         (state.is_leased(self.now_us) && (state.committed..state.batch_end).contains(&offset))
@@ -444,7 +456,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Keeps the stored state current after a cursor has moved from `previous`.
+    /// Updates expiry state after a cursor has moved from offset `previous`: rewrites the stored
+    /// hole counts if it passed a hole, and schedules a check if the ended lease had delayed an
+    /// expiry.
     pub(super) fn expiry_follows_cursor(
         &mut self,
         cursor: CursorRef,
@@ -469,7 +483,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Records how far all groups have consumed, unless that is already known to be past `end`.
+    /// Advances [`ExpiredOffsets::consumed_before`] to the slowest group, unless it has reached
+    /// `end`.
     pub(crate) fn record_consumed(&mut self, partition: PartitionRef, end: i64) {
         let groups = self.cache.queue(partition.queue).group_ids.len();
         let cached = self.cache.partition(partition);
@@ -483,6 +498,8 @@ impl Planner<'_> {
         }
     }
 
+    /// Changes a partition's expired offsets, and has the batch write them. An empty `change` still
+    /// refreshes the values that are derived from the cursors.
     fn update_expired(
         &mut self,
         partition: PartitionRef,

@@ -1,4 +1,5 @@
-//! Plans the operations that address a lease by its id.
+//! Extends and releases leases by id. A lease reserves the messages of one pop for its consumer,
+//! and is recorded in the group's cursor of each partition that the pop read.
 
 use uuid::Uuid;
 
@@ -68,6 +69,7 @@ impl Planner<'_> {
         Ok(cursors)
     }
 
+    /// The cursors on which the lease was taken. Some may no longer hold it.
     fn lease_candidates(&mut self, lease_id: Uuid) -> Plan<Vec<LeasedCursor>> {
         self.cache.usage.touch(CacheEntry::Lease(lease_id));
         match self.cache.leases.get(&lease_id) {

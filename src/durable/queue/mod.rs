@@ -1,6 +1,8 @@
 //! The core queue operations: push, pop, ack, lease extension and configure.
 //!
-//! `api` has the HTTP codecs. Start with `planner`; most other modules add methods to its type.
+//! `api` has the HTTP codecs. The other modules *plan* requests: they compute a request's reply and
+//! writes from the engine's cache, without I/O. Start with `planner`; most other modules add
+//! methods to its type.
 
 pub(super) mod ack;
 pub mod api;

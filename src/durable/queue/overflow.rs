@@ -2,18 +2,21 @@
 //! first; with `overflow: "dropOldest"`, the oldest messages follow.
 //!
 //! `dropOldest` runs after the push that causes the excess. The excess is removed in the same
-//! commit if the cache has the data, and otherwise by a check, or by the next pop before it selects.
+//! commit if the cache has the data. Otherwise it is removed by the next pop, or by a *check*: a
+//! stored reminder that the background expiry sweep runs. The *head* of a partition is its oldest
+//! message that is neither expired nor consumed by all groups.
 
 use super::planner::{Blocked, Plan, Planner, collect_all};
 use crate::durable::cache::{Load, NO_GROUP_ID, PartitionRef, QueueKey};
 use crate::durable::storage::{BacklogScan, CheckScan, CheckSubject};
 use crate::durable::types::Record;
 
-/// Partitions that are loaded at a time.
+/// Maximum number of partitions to load at a time.
 const STEP_PARTITIONS: usize = 256;
 
 impl Planner<'_> {
-    /// Runs the queue's due checks ahead of the sweep, which later deletes them.
+    /// Expires the queue's due messages now, by running its checks without waiting for the sweep.
+    /// The sweep deletes the checks later.
     pub(super) fn expire_due(&mut self, queue: QueueKey) -> Plan<()> {
         if !self.options(queue).uses_ttl() {
             return Ok(());
@@ -39,6 +42,7 @@ impl Planner<'_> {
         self.load(Load::Checks(queue, scan))
     }
 
+    /// Runs one check, and records when its next message is due.
     fn expire_subject(&mut self, queue: QueueKey, subject: &CheckSubject) -> Plan<()> {
         let (id, range) = match *subject {
             CheckSubject::Head(id) => (id, None),
@@ -59,7 +63,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Trims the queues that the request just planned has pushed to, without waiting for anything.
+    /// Trims the `dropOldest` queues that the last request pushed to. A queue whose trimming would
+    /// have to wait gets a check instead.
     pub(crate) fn trim_overflowed(&mut self) {
         let needs = std::mem::take(&mut self.needs);
         while let Some(queue) = self.batch.overflowed.pop_first() {
@@ -71,6 +76,7 @@ impl Planner<'_> {
         self.needs = needs;
     }
 
+    /// Expires the oldest messages of a `dropOldest` queue until its backlog is within `maxSize`.
     pub(crate) fn trim_overflow(&mut self, queue: QueueKey) -> Plan<()> {
         let Some(max_size) = self.options(queue).overflow_size() else {
             return Ok(());
@@ -100,6 +106,8 @@ impl Planner<'_> {
     }
 
     /// Adds the partitions that have received messages to the queue's index of oldest messages.
+    /// They are tracked in the ready set (the partitions with a backlog) of the placeholder
+    /// `NO_GROUP_ID`.
     fn index_heads(&mut self, queue: QueueKey) -> Plan<()> {
         loop {
             let ready = self.cache.queue_mut(queue).ready_set(NO_GROUP_ID);

@@ -1,9 +1,11 @@
-//! Plans one request against the cache, without I/O.
+//! Plans one request: computes its reply from the engine's cache and adds its writes to the pending
+//! batch, without I/O. This file has the lookups of queues, partitions and cursors (a consumer
+//! group's position in a partition) that all operations share.
 //!
-//! Every operation first *validates*, which may find data missing, and then *applies*, which
-//! cannot fail. A request that is [`Blocked`] in the first phase has changed nothing that its
-//! client can observe, and is planned again from the start when the data has arrived. Validation
-//! continues past the first miss (see [`collect_all`]), so that all misses are fetched together.
+//! Every operation first *validates*, which may find data missing, and then *applies*, which cannot
+//! fail. A request that is [`Blocked`] in the first phase has changed nothing that its client can
+//! observe, and is planned again from the start when the data has arrived. Validation continues
+//! past the first miss (see [`collect_all`]), so that all misses are fetched together.
 
 use std::sync::Arc;
 
@@ -32,12 +34,17 @@ pub struct DurableSettings {
     pub default_start: StartPosition,
     /// A pop delivers at most this many stored bytes, but always at least one message.
     pub pop_max_bytes: usize,
-    /// Checked before a request changes anything, because a commit cannot be undone.
+    /// The memory budget for responses. It is checked before a request changes anything, because a
+    /// commit cannot be undone.
     pub responses: BufferBudget,
     pub cache: CacheLimits,
+    /// Limits on KV and timers.
     pub state: StateLimits,
+    /// Minimum interval between scans for due timers.
     pub timer_tick_us: i64,
+    /// Minimum interval between scans for expired messages and queues.
     pub ttl_tick_us: i64,
+    /// Counts the waiting long polls, which keep a queue from expiring and appear in statistics.
     pub waiting: Arc<WaitingPops>,
 }
 
@@ -50,8 +57,9 @@ pub(crate) type Plan<T> = Result<T, Blocked>;
 /// What a blocked request waits for. If nothing, it has yielded and continues in the next batch.
 #[derive(Default)]
 pub(crate) struct Needs {
+    /// Cache misses for the workers to fetch.
     pub(crate) loads: Vec<Load>,
-    /// The cursors that `loads` read for all groups of a partition.
+    /// The number of cursors requested by those `loads` that cover all groups of a partition.
     pub(crate) cursors: usize,
     /// Loads that later requests will probably need. The request does not wait for them.
     pub(crate) prefetch: Vec<Load>,
@@ -71,6 +79,7 @@ pub(crate) struct Planner<'a> {
     pub(crate) cache: &'a mut Cache,
     pub(crate) batch: &'a mut PendingBatch,
     pub(crate) ids: &'a mut IdGenerator,
+    /// The queues and groups that running tasks have locked.
     pub(crate) locks: &'a Locks,
     pub(crate) scratch: &'a mut Scratch,
     pub(crate) needs: Needs,
@@ -89,6 +98,7 @@ pub(crate) fn collect_all<T>(items: impl Iterator<Item = Plan<T>>) -> Plan<Vec<T
 }
 
 impl Planner<'_> {
+    /// Requests a cache load, merged with the previous one if possible, and returns [`Blocked`].
     pub(crate) fn load<T>(&mut self, load: Load) -> Plan<T> {
         match (self.needs.loads.last_mut(), load) {
             (Some(Load::Segments(last)), Load::Segments(next))
@@ -118,16 +128,19 @@ impl Planner<'_> {
         self.spawn(Task::new(TaskKind::BoundedRead, Scope::None, step))
     }
 
+    /// Blocks the request until `predecessor`, if there is one, has finished.
     pub(super) fn wait_for(&mut self, predecessor: Option<Ticket>) -> Plan<()> {
         self.needs.predecessor = self.needs.predecessor.or(predecessor);
         predecessor.map_or(Ok(()), |_| Err(Blocked))
     }
 
-    /// Must succeed before a request changes anything or is rejected.
+    /// Returns [`Blocked`] if the request must wait for an earlier one. Must succeed before a
+    /// request changes anything or is rejected.
     pub(crate) fn finish_validation(&self) -> Plan<()> {
         self.needs.predecessor.map_or(Ok(()), |_| Err(Blocked))
     }
 
+    /// Looks up a queue by name. One that does not exist has a cache entry without a row.
     pub(crate) fn queue(&mut self, name: &str) -> Plan<QueueKey> {
         self.wait_for(self.locks.queue_holder(self.tenant, name))?;
         let Some(key) = self.cache.find_queue(self.tenant, name) else {
@@ -169,7 +182,7 @@ impl Planner<'_> {
         Ok(partition)
     }
 
-    /// Like [`Self::lookup_partition`], and loads the cursors of all groups.
+    /// Looks up a partition of `queue` by id, and loads the cursors of all groups.
     pub(crate) fn partition_in(&mut self, queue: QueueKey, id: i64) -> Plan<Option<PartitionRef>> {
         let Some(partition) = self.lookup_partition(queue, id)? else {
             return Ok(None);
@@ -197,8 +210,8 @@ impl Planner<'_> {
         self.load(Load::Partition(queue, PartitionLookup::Id(id)))
     }
 
-    /// Must succeed before a cursor is read or moved. Expiry and the backlog count also depend on
-    /// the cursors of the other groups.
+    /// Ensures that a cursor is cached, which must precede reading or moving it. Loads the cursors
+    /// of all groups if expiry or the backlog count depends on them.
     pub(crate) fn require_cursor(&mut self, cursor: CursorRef) -> Plan<CursorRef> {
         let CursorRef {
             partition,
@@ -296,7 +309,8 @@ impl Planner<'_> {
 
     /// Prepares an admin operation. Returns an unused id if it may create a group or query.
     pub(crate) fn prepare_scope(&mut self, scope: &Scope) -> Plan<Option<i64>> {
-        // With the partition's id, the invalidation can keep the group's ready set.
+        // Cache the partition's id, so that the invalidation after the operation need not discard
+        // the group's whole set of ready partitions.
         if let Scope::Cursors {
             queue,
             partition: Some(name),
@@ -399,6 +413,7 @@ impl Planner<'_> {
         });
     }
 
+    /// Sets a cursor's state in the cache and in the batch's writes.
     pub(crate) fn move_cursor(&mut self, cursor: CursorRef, state: CursorState) {
         let before = self.cache.cursor(cursor);
         if before != state {

@@ -1,4 +1,9 @@
 //! Plans pops: selects messages from the partitions that are ready for a group, then leases them.
+//!
+//! A group has one *cursor* (its position and lease) per partition. Its *ready set* holds the
+//! partitions that may have a deliverable message. A partition that has none is removed from the
+//! set; if it will have one later, its cursor gets a *deadline* at which it is added again. A
+//! *discovery* is a pop that selects its queues by namespace or task.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,9 +21,10 @@ use crate::durable::storage::{
 use crate::durable::types::{PartitionClaim, Pop, PopTarget, Popped, STREAM_GROUP_PREFIX};
 use crate::types::{RESPONSE_BUDGET_FULL, RequestError};
 
-/// Unreadable partitions after which a pop leaves the rest to later pops.
+/// A pop stops searching after this many partitions whose next message cannot be read.
 const UNREADABLE_PARTITIONS_MAX: usize = 16;
-/// Ready partitions, and messages in them, that a pop with a cache miss loads for its successors.
+/// Maximum number of ready partitions, and of messages in them, that a pop with a cache miss
+/// prefetches for later pops.
 const PREFETCH_PARTITIONS: usize = 256;
 const PREFETCH_OFFSETS: i64 = 4_096;
 
@@ -39,6 +45,7 @@ pub(crate) enum PopOutcome {
 /// The messages that a pop will take once all of them are cached.
 pub(super) struct Selection {
     pub(super) picks: Vec<(CursorRef, Messages)>,
+    /// Cursors whose next message is corrupt or cannot be decrypted.
     unreadable: Vec<(CursorRef, RequestError)>,
     messages_left: i64,
     bytes_left: usize,
@@ -77,7 +84,8 @@ impl Selection {
 }
 
 impl Planner<'_> {
-    /// Plans a pop that may wait for messages during `wait_us`, which is empty if it may not.
+    /// Plans a pop. `wait_us` runs from the arrival of a long poll to its timeout, and is empty for
+    /// a pop that does not wait.
     pub(crate) fn pop(&mut self, pop: &Pop, wait_us: Range<i64>) -> Plan<PopOutcome> {
         // Half of the allowed size is for the stored messages, and half for their overhead.
         let allowed_bytes = self.settings.responses.allowed_bytes_for(self.peer);
@@ -119,7 +127,7 @@ impl Planner<'_> {
         Ok(PopOutcome::Done(self.take(pop, queue, selection)))
     }
 
-    /// Returns the queue, unless the pop is a discovery.
+    /// Fills `selection` from the pop's target. Returns the queue, unless the pop is a discovery.
     fn select(&mut self, pop: &Pop, selection: &mut Selection) -> Plan<Option<QueueKey>> {
         let (name, partition) = match &pop.target {
             PopTarget::Queue(queue) => (queue, None),
@@ -206,7 +214,8 @@ impl Planner<'_> {
         ready.scan_after.is_some() || ready.iter().next().is_some()
     }
 
-    /// Concurrent pops would otherwise all wait for the same partition, one load at a time.
+    /// Prefetches the ready partitions after the first `skip`. Concurrent pops would otherwise all
+    /// wait for the same partition, one load at a time.
     fn prefetch(&mut self, queue: QueueKey, group_id: i64, skip: usize) {
         let ready = self.cache.queue_mut(queue).ready_set(group_id);
         let mut offsets_left = PREFETCH_OFFSETS;
@@ -241,8 +250,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Like [`Self::select_from_partition`], but leaves a partition with too many expired messages
-    /// to the sweep. Its deadline wakes the pops that wait.
+    /// Calls [`Self::select_from_partition`], but skips a partition that has too many messages to
+    /// expire, and leaves those to background expiry. The cursor's deadline wakes waiting pops
+    /// later.
     fn select_or_skip(&mut self, cursor: CursorRef, selection: &mut Selection) -> Plan<bool> {
         let result = self.select_from_partition(cursor, selection);
         if !std::mem::take(&mut self.needs.skips_partition) {
@@ -329,7 +339,8 @@ impl Planner<'_> {
         available_us > self.now_us
     }
 
-    /// A runner may choose any name for its group.
+    /// Whether the group may belong to a stream query. A stream client can choose any group name,
+    /// so every group of a queue that has a query counts.
     fn may_be_stream_group(&self, cursor: CursorRef) -> bool {
         let queue = self.cache.queue(cursor.partition.queue);
         !queue.stream_queries.is_empty()
@@ -413,6 +424,8 @@ impl Planner<'_> {
         })
     }
 
+    /// Advances or leases one cursor for the selected messages. `is_alone` means that the pop
+    /// delivers only one message in total.
     fn claim(
         &mut self,
         pop: &Pop,
@@ -435,7 +448,7 @@ impl Planner<'_> {
             }
         }
         before.isolated_end = self.isolated_end(cursor);
-        // An isolated message was already delivered with its batch.
+        // A message that `maxDeliveries` redelivers on its own was already delivered in a batch.
         let attempts = before
             .attempts
             .max(i32::from(end <= before.isolated_end))

@@ -1,4 +1,5 @@
-//! Plans pushes: deduplication, the `maxSize` limit and appends.
+//! Plans pushes: deduplicates messages by transaction id, enforces `maxSize`, and appends them to
+//! their partitions in the pending batch.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +65,8 @@ impl Planner<'_> {
             return Ok(Err(error));
         }
         let outcomes = self.apply_pushes(&pushes, items.iter());
-        // If the commit's outcome is unknown, the spool needs these to recognise the messages.
+        // If the commit's outcome is unknown, the items are written to the disk spool. Its replay
+        // uses these values to recognise messages that were stored after all.
         for (item, outcome) in items.iter_mut().zip(&outcomes) {
             if let PushStatus::Queued { offset } = outcome.status {
                 (item.message_id, item.planned_offset) = (outcome.message_id, Some(offset));
@@ -152,7 +154,8 @@ impl Planner<'_> {
         added
     }
 
-    /// Makes sure that the queue's backlog is counted. The queue is locked while a worker counts.
+    /// Ensures that the queue's backlog (the messages that some group has not consumed) is counted.
+    /// The queue is locked while a worker counts.
     pub(crate) fn require_backlog(&mut self, key: QueueKey) -> Plan<()> {
         let queue = self.cache.queue_mut(key);
         if queue.count_backlog().is_some() {

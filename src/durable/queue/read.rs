@@ -1,4 +1,5 @@
-//! Reads messages from the segment cache, and decrypts them for delivery.
+//! Reads messages from cached segments (rows of consecutive messages), and decrypts them for
+//! delivery. A cache miss requests a load and blocks the request.
 
 use std::ops::Range;
 
@@ -11,7 +12,7 @@ use crate::durable::storage::{ExpiredOffsets, SegmentContent, SegmentRead};
 use crate::durable::types::{PayloadError, Record, SegmentSlice, SegmentWriter};
 use crate::types::RequestError;
 
-/// Messages after a missing range that are fetched with it, if they are small.
+/// Maximum number of messages to read ahead after a cache miss.
 const READ_AHEAD_OFFSETS: i64 = 512;
 
 /// Consecutive messages of one partition.
@@ -32,9 +33,10 @@ impl Messages {
         self.slices.iter().flat_map(SegmentSlice::records)
     }
 
-    /// Stream runners sort a batch by (`createdAt`, `id`) and ack by transaction id. This ends the
-    /// batch before a message that they would move, such as a fired timer, or that repeats an id.
-    /// They also count messages, so the batch must not span an expired one.
+    /// Truncates the messages so that a stream client processes them in offset order. Such a client
+    /// sorts a batch by (`createdAt`, `id`), acks by transaction id and counts messages. The batch
+    /// therefore ends before a message that sorts out of order (such as a fired timer), repeats a
+    /// transaction id, or has expired.
     pub(super) fn keep_stream_order(&mut self, is_expired: impl Fn(i64) -> bool) {
         let (mut previous, mut ids) = (None, HashSet::new());
         let cut = self.records().find(|(offset, record)| {

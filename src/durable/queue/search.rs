@@ -1,8 +1,9 @@
 //! Finds a message by transaction id, for deduplication and for late acks.
 //!
-//! The dedup index narrows the search to a few short offset ranges, usually none. Cached ranges are
-//! checked at once. A worker searches the others, and the part of the partition that is not
-//! indexed, by their stored hashes. The result is exact however small the cache is.
+//! The partition's dedup index, an in-memory index of id hashes, narrows the search to a few short
+//! offset ranges, usually none. Cached ranges are checked at once. A worker searches the others,
+//! and the part of the partition that is not indexed, by the hashes stored with the messages. The
+//! result is exact however small the cache is.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -63,7 +64,9 @@ impl FoundMessage {
 /// The database searches of one request.
 #[derive(Debug, Default)]
 pub(crate) struct Searches {
+    /// Searches that have yet to run, by partition id and extent.
     requested: BTreeMap<(i64, SearchExtent), PartitionSearch>,
+    /// By partition id, extent and transaction id.
     results: HashMap<(i64, SearchExtent, Box<[u8]>), SearchResult>,
 }
 
@@ -74,8 +77,10 @@ struct SearchResult {
     found: Option<FoundMessage>,
 }
 
+/// The progress of a worker's search for several transaction ids in one partition.
 #[derive(Debug, Default)]
 struct PartitionSearch {
+    /// Messages created before this time need not be searched.
     since_us: i64,
     /// The ids not found yet, by hash.
     ids: HashMap<u64, Vec<Box<[u8]>>>,
@@ -97,7 +102,8 @@ impl PartitionSearch {
 }
 
 impl Planner<'_> {
-    /// The dedup window is measured back from `accepted_us`.
+    /// Finds a message with this transaction id, or returns [`Blocked`] after requesting a database
+    /// read. The dedup window is measured back from `accepted_us`.
     pub(crate) fn find_message(
         &mut self,
         partition: PartitionRef,

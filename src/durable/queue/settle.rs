@@ -1,8 +1,10 @@
 //! The ack rules, as pure functions on a cursor (see `docs/durable-queues.md`).
 //!
-//! A cursor is a single offset, so acks are cumulative: completing a message settles all earlier
-//! ones. A failure ends the lease, and delivery resumes after the last message completed before it.
-//! Dead-lettering settles a message and also ends the lease.
+//! A cursor is a consumer group's position in a partition. Messages before it are *settled*: the
+//! group does not receive them again. The position is a single offset, so acks are cumulative:
+//! completing a message settles all earlier ones. A failure ends the lease, and delivery resumes
+//! after the last message completed before it. Dead-lettering settles a message and also ends the
+//! lease.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +13,7 @@ use uuid::Uuid;
 use crate::durable::storage::CursorState;
 use crate::durable::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
 
+/// An ack whose transaction id has been resolved to an offset.
 #[derive(Clone, Debug)]
 pub(crate) struct AckItem<'a> {
     /// `None` if no message has the ack's transaction id.

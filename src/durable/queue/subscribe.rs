@@ -1,4 +1,5 @@
-//! Registers a consumer group on its first pop, and finds the queues of a discovery pop.
+//! Registers a consumer group on its first pop, and finds the queues of a *discovery* pop: one that
+//! selects its queues by namespace or task instead of by name.
 
 use std::sync::Arc;
 
@@ -11,12 +12,13 @@ use crate::durable::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Se
 use crate::durable::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
 use crate::types::{QueueClass, TenantId};
 
-/// Cursors that a registration writes as part of a batch. A worker handles larger queues.
+/// Maximum number of cursors (one per partition) that a registration writes as part of a batch. A
+/// worker handles larger queues.
 const INLINE_CURSORS_MAX: usize = 256;
-/// Queues that a discovery pop examines per attempt.
+/// Maximum number of queues that a discovery pop examines per planning attempt.
 const DISCOVERY_STEP_QUEUES: usize = 256;
 
-/// The selector of a discovery pop.
+/// The tenant, namespace, task and group that identify a discovery; `None` for other pops.
 pub(crate) fn selector_of(tenant: TenantId, pop: &Pop) -> Option<Selector> {
     let PopTarget::Discovery { namespace, task } = &pop.target else {
         return None;
@@ -63,7 +65,8 @@ impl Planner<'_> {
             return Ok(id);
         }
         self.create_queue_if_expiring(key);
-        // Without groups, no message has been consumed.
+        // A group that starts in the past makes consumed messages pending again, which affects
+        // their expiry. Without other groups, no message has been consumed.
         if start != StartPosition::New && !self.cache.queue(key).group_ids.is_empty() {
             self.prepare_rewind(key, true);
         }
@@ -188,7 +191,8 @@ impl Planner<'_> {
         discovery.unvisited.is_empty().then_some(key).ok_or(Blocked)
     }
 
-    /// Returns a queue and the group's id in it, or `None` if the queue no longer matches.
+    /// Registers the group on a matching queue. Returns the queue and the group's id in it, or
+    /// `None` if the queue no longer matches.
     fn join_queue(
         &mut self,
         key: DiscoveryKey,

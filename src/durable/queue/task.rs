@@ -1,4 +1,6 @@
-//! Database work that a worker performs for one request, and the locks that order it with batches.
+//! Tasks: database work that a worker thread performs for one request, outside the engine's batched
+//! commits. A task locks its [`Scope`], such as one queue, so that other requests in that scope
+//! wait until it ends.
 
 use std::sync::Arc;
 
@@ -17,22 +19,29 @@ use crate::types::TenantId;
 /// Numbers requests in arrival order.
 pub(crate) type Ticket = u64;
 
-/// State that a request keeps between attempts.
+/// State that a request keeps between planning attempts, mostly the results of its tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
     pub(crate) searches: Searches,
+    /// The dead letters that a replay will move.
     pub(crate) dead_letters: Option<DeadLetterPage>,
+    /// The stored replay position of the disk spool.
     pub(crate) spool_position: Option<u64>,
+    /// The results of KV prefix reads.
     pub(crate) kv_pages: Vec<KvPage>,
     pub(crate) expired_keys: Option<DuePage<(i64, StateKey)>>,
+    /// The expiry checks that are due.
     pub(crate) checks: Option<Vec<(ExpiryCheck, BacklogPage)>>,
     pub(crate) queues_expired: u64,
-    /// When the request first found a queue full. Later deadlines do not delay it.
+    /// When the request first found a queue full. It waits only for the expiry of messages that
+    /// were due by then.
     pub(super) full_since_us: Option<i64>,
     /// For a pop, the expiry work that it has done since it arrived or was woken.
     pub(super) pop_expiry_work: Option<usize>,
+    /// The queues that a policy change or a change to a group's cursors affects.
     pub(crate) queues_to_update: Option<Vec<QueueName>>,
     pub(crate) due_timers: Option<DuePage<Timer>>,
+    /// The timers that a `DeferredTimers` command fires.
     pub(crate) deferred_timers: Vec<Timer>,
 }
 
@@ -59,7 +68,8 @@ pub(crate) enum Step {
 type Continuation = dyn FnOnce(&mut Cache, &mut Scratch) + Send;
 type StepFn = dyn FnMut(&mut dyn Store) -> Result<Step, DbError> + Send;
 
-/// Starts after the current batch has committed. Requests within its scope wait until it ends.
+/// Work whose `step` a worker calls until it returns something other than [`Step::Continue`]. It
+/// starts after the current batch has committed. Requests within its scope wait until it ends.
 pub(crate) struct Task {
     pub(crate) kind: TaskKind,
     pub(crate) scope: Scope,

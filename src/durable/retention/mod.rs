@@ -1,4 +1,8 @@
-//! Retention: deletes consumed messages, idle partitions and the rows of deleted queues and groups.
+//! Retention: deletes consumed or expired messages, idle partitions and the rows of deleted queues
+//! and groups.
+//!
+//! `worker` is the thread, `scan` runs its SQL, and `plan` applies its results to the engine's
+//! cache.
 
 pub mod config;
 mod plan;

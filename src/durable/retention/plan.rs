@@ -1,5 +1,6 @@
-//! Applies the findings of the retention worker. Each is checked against the cache again, because
-//! the partition may have changed since.
+//! Applies the results of the retention thread on the engine: drops deleted messages from the
+//! cache, and removes idle partitions. Each idle partition is first checked against the cache,
+//! because it may have been used since the scan.
 
 use crate::durable::cache::PartitionRef;
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
@@ -20,6 +21,7 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Updates the cache after the messages before `target.offset` have been deleted.
     fn trim(&mut self, target: &RetentionTarget) {
         self.cache
             .trim_partition(target.partition_id, target.offset);
@@ -32,6 +34,8 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns the partition if it has no new messages, every group has consumed it, and the
+    /// current batch changes none of its cursors.
     fn confirm_idle(&mut self, target: &RetentionTarget) -> Plan<Option<PartitionRef>> {
         self.tenant = target.tenant;
         let queue = self.queue(&target.queue)?;

@@ -1,4 +1,5 @@
-//! The resumable scans of the retention worker. Their rules are in `postgres/schema/functions/`.
+//! The scans of the retention thread. A scan makes a full pass (a *round*) in bounded *steps*, each
+//! of which calls one SQL function. The deletion rules are in `postgres/schema/functions/`.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ pub const STEP_PARTITIONS: i32 = 256;
 pub enum ScanKind {
     /// Deletes the rows of deleted queues, groups and partitions.
     Leftovers,
-    /// Deletes segments that every group has consumed and that are past their retention.
+    /// Deletes messages that every group has consumed and that are past their retention.
     Consumed,
 
     /// Finds consumed partitions that have been unused for this long.
@@ -27,8 +28,9 @@ pub enum ScanKind {
 #[derive(Debug)]
 pub struct Scan {
     pub kind: ScanKind,
-    /// The last step finished a round. The next one starts another.
+    /// Whether the last step finished a round. The next step then starts another.
     pub is_complete: bool,
+    /// With `partition`, the position at which the next step resumes.
     queue_id: i64,
     partition: String,
 }

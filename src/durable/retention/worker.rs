@@ -1,8 +1,8 @@
 //! The leader's retention thread. It scans in bounded steps on its own connection.
 //!
-//! The thread itself deletes only rows that the engine no longer needs: consumed segments, and the
-//! remains of deleted queues and groups. Idle partitions are reported to the engine, which
-//! removes them as part of a batch.
+//! The thread itself deletes only rows that the engine no longer needs: consumed segments (rows of
+//! messages), and the remaining rows of deleted queues and groups. Idle partitions are reported to
+//! the engine, which removes them in one of its own commits.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::durable::types::RetentionStep;
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Dropping this ends the thread after its current step.
+/// Handle of the retention thread. Dropping it ends the thread after its current step.
 pub(crate) struct RetentionWorker {
     pub(crate) results: Receiver<RetentionStep>,
     _stop: Sender<()>,

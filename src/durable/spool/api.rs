@@ -1,7 +1,9 @@
-//! `POST /internal/v1/spool`: a follower replays its spool through the leader. Peers only.
+//! `POST /internal/v1/spool`: a follower sends the leader the pushes that it saved on disk (its
+//! spool) while they could not be committed. Only other brokers may call it.
 //!
-//! The body is the spool id and two positions, followed by length-prefixed fields: the rejection
-//! reason (empty if none) and each entry. The response is a [`SpoolReplayResult`] as JSON.
+//! The body is the spool id and the replay positions before and after the entries, followed by
+//! length-prefixed fields: the rejection reason (empty if none) and each entry. The response is a
+//! [`SpoolReplayResult`] as JSON.
 
 use bytes::{Buf, BufMut, Bytes};
 use uuid::Uuid;

@@ -1,4 +1,4 @@
-//! The encoding of one spooled message.
+//! The binary encoding of one spooled message, used in spool files and in replay requests.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -6,8 +6,8 @@ use crate::durable::types::{SegmentWriter, SpoolEntry, records};
 use crate::types::TenantId;
 
 impl SpoolEntry {
-    /// Appends the planned offset (or -1), the tenant, the length-prefixed names and a one-record segment to
-    /// `bytes`.
+    /// Appends the planned offset (or -1), the tenant, the length-prefixed queue and partition
+    /// names, and the message as a one-record segment.
     pub(crate) fn write(&self, bytes: &mut Vec<u8>) {
         bytes.put_i64_le(self.planned_offset.unwrap_or(-1));
         bytes.put_u128_le(self.tenant.as_u128());

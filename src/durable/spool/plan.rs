@@ -1,5 +1,7 @@
-//! Plans one step of a spool replay. The spool's position commits with the messages, so each entry
-//! is stored once however often a step is sent.
+//! The leader's side of a spool replay: adds a run of spooled pushes to the current batch.
+//!
+//! The spool's *position*, the number of its first entry that is not yet stored, commits with the
+//! messages. Each entry is therefore stored once, however often it is sent.
 
 use crate::durable::queue::batch::BATCH_APPENDS_MAX;
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
@@ -74,8 +76,9 @@ impl Planner<'_> {
         Ok(replay.to)
     }
 
-    /// If a commit with an unknown outcome did succeed, the message is at its planned offset. If
-    /// retention has removed that offset, the outcome stays unknown and a duplicate is safer than a loss.
+    /// Whether an entry that was spooled after a commit with an unknown outcome is already stored.
+    /// If that commit succeeded, the message is at its planned offset. If retention has removed the
+    /// offset, returns `false`, because a duplicate is safer than a loss.
     fn was_committed(&mut self, entry: &SpoolEntry) -> Plan<bool> {
         let Some(offset) = entry.planned_offset else {
             return Ok(false);

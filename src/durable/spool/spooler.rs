@@ -1,4 +1,5 @@
-//! Accepts pushes into the spool, deduplicates and encrypts them, and tracks the replay position.
+//! Accepts pushes into the spool, the on-disk log of pushes that cannot be committed yet.
+//! Deduplicates and encrypts them, and tracks how far they have been replayed into PostgreSQL.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ impl SpoolConfig {
     /// Gives each log group its own directory and an equal share of the size limit.
     ///
     /// # Errors
-    /// There is a spool for a different number of groups, which would never be replayed.
+    /// There is a spool for a different number of log groups, which would never be replayed.
     pub fn split(&self, LogGroups(count): LogGroups) -> Result<Vec<SpoolConfig>, String> {
         let configs = Vec::from_iter((0..count).map(|group| SpoolConfig {
             dir: match count {
@@ -79,7 +80,7 @@ pub(crate) struct Spooler {
     position: Option<u64>,
     /// Message ids of the entries not yet replayed, for deduplication.
     pending: HashMap<DedupKey, Uuid>,
-    /// Counts the keys of `pending`.
+    /// The number of `pending` entries in each partition.
     partitions: Arc<SpooledPartitions>,
     /// Suppresses repeated log lines.
     last_error: Option<String>,
@@ -214,7 +215,7 @@ impl Spooler {
             }
         }
         if position == spool.next() {
-            // These entries were damaged after they were written.
+            // Any keys that remain belong to entries that were damaged after they were written.
             for (key, _) in self.pending.drain() {
                 self.partitions.add(partition_of(&key), -1);
             }

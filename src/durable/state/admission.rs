@@ -1,4 +1,5 @@
-//! Applies the pause switches and rate limits to KV, lock and timer requests as they arrive.
+//! Rejects KV, lock and timer requests on arrival if an operator has paused the feature, or the
+//! tenant has exceeded its rate limit.
 
 use hashlink::LruCache;
 
@@ -11,7 +12,7 @@ const BUCKETS_MAX: usize = 65_536;
 
 pub(crate) struct Admission {
     limits: StateLimits,
-    /// By tenant, and by whether the bucket is for writes.
+    /// Token buckets, keyed by tenant and by whether the bucket is for writes.
     buckets: LruCache<(TenantId, bool), Bucket>,
 }
 

@@ -19,11 +19,12 @@ const ELEMENTS_MAX: usize = 2_048;
 /// About 1,000 years, which keeps expiry times printable.
 const TTL_S_MAX: i64 = 31_536_000_000;
 
-/// The routes that share error codes.
+/// A feature whose routes share error codes: KV, locks or timers.
 #[derive(Clone, Copy)]
 pub(crate) struct Family {
     /// The prefix of each `reason`.
     name: &'static str,
+    /// The error `code` of a 400 response.
     bad_request: &'static str,
 }
 
@@ -140,7 +141,8 @@ impl Family {
     }
 }
 
-/// An operation whose fields are not yet validated.
+/// A JSON object whose fields are not yet validated. The `reason` argument of its methods is
+/// reported to the client if the field is invalid.
 pub(crate) struct Operation<'a> {
     family: Family,
     path: String,

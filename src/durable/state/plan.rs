@@ -1,4 +1,5 @@
-//! Reads and writes KV entries and timers, and keeps each tenant's totals exact.
+//! Reads and writes KV entries and timers in the engine's cache, adds the writes to the next
+//! commit, and maintains each tenant's usage totals, against which quotas are checked.
 //!
 //! A row must be read during validation before it can be written, because the totals depend on
 //! what it replaces.
@@ -10,6 +11,8 @@ use crate::durable::types::{DueKind, KvRow};
 use crate::types::{RequestError, TenantId};
 
 impl Planner<'_> {
+    /// Returns a cached row. If it or the tenant's totals are not cached, requests a load and
+    /// returns `Blocked`.
     pub(crate) fn state(&mut self, key: &StateKey) -> Plan<StateRow> {
         self.batch.work += 1;
         let [row, usage] =
@@ -56,7 +59,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns whether the database must change.
+    /// Replaces a cached row and updates the totals. Returns `false` if it was absent and remains
+    /// so.
     fn replace_state(&mut self, key: &StateKey, new: StateRow) -> bool {
         let old = self.cache.replace_state(key, new.clone());
         let before = self.usage_of(key.tenant);

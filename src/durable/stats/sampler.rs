@@ -1,4 +1,5 @@
-//! Reads the gauges that only PostgreSQL knows, for the Prometheus metrics.
+//! Samples queue backlogs, timer lag and the oldest open transaction from PostgreSQL, for the
+//! Prometheus metrics. A *log group* is a set of tenants that share one leader.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -24,7 +25,8 @@ pub(crate) struct Backlog {
     pub(crate) dead_letters: u64,
 }
 
-/// Uses its own connection, so that it never delays a client's query. All methods block.
+/// Runs the sampling queries on its own connection, so that it never delays a client's query. All
+/// methods block.
 pub(crate) struct DatabaseSampler {
     worker: Worker,
     log_groups: LogGroups,

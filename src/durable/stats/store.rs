@@ -81,7 +81,8 @@ pub(super) struct QueueStats {
     pub(super) partitions_pending: i64,
     /// Partitions with pending messages and no live lease.
     pub(super) partitions_ready: i64,
-    /// Whether the selected group conflates. Set only for a single queue.
+    /// Whether the selected group conflates, that is, receives only the newest message of each
+    /// partition. Set only by the single-queue routes.
     pub(super) is_conflated: bool,
     pub(super) messages: MessageCounts,
     /// Extrapolated from each partition's newest segment; likewise `bytes`.
@@ -89,10 +90,11 @@ pub(super) struct QueueStats {
     pub(super) bytes: i64,
     pub(super) leases: i64,
     pub(super) expired: ExpiredCounts,
-    /// Long polls that name the queue.
+    /// Number of long polls that are waiting on this queue by name.
     pub(super) waiting: usize,
     /// Age of the oldest pending message. Zero unless [`QueueSelector::with_time_lag`] is set.
     pub(super) time_lag_us: Lag,
+    /// Number of pending messages per partition.
     pub(super) offset_lag: Lag,
 }
 
@@ -108,7 +110,7 @@ pub(super) struct QueueSelector<'a> {
     pub(super) after: Option<&'a str>,
     pub(super) limit: Option<i64>,
     pub(super) offset: i64,
-    /// Costs one more index lookup per lagging partition.
+    /// Computes [`QueueStats::time_lag_us`], at the cost of an index lookup per lagging partition.
     pub(super) with_time_lag: bool,
 }
 

@@ -1,8 +1,9 @@
-//! Commits a [`WriteSet`] with one statement.
+//! Commits the changes of one batch of requests, a [`WriteSet`], with one SQL statement.
 //!
 //! Each kind of row has its own SQL fragment in `sql/commit/`. The fragments that a batch needs
-//! become common table expressions of a statement that checks the term. A single statement is
-//! atomic, takes one round trip, and holds no lock while the server waits for the broker.
+//! become common table expressions of a statement that checks the term (the leader's fencing
+//! token). A single statement is atomic, takes one round trip, and holds no lock while the server
+//! waits for the broker.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -289,7 +290,8 @@ impl<'a> Statement<'a> {
         ]);
     }
 
-    /// PostgreSQL runs the final `SELECT`, and so the term check, before the other expressions.
+    /// Joins the fragments and renumbers their parameters. PostgreSQL runs the final `SELECT`, and
+    /// so the term check, before the fragments.
     fn sql(&self) -> String {
         let mut sql = String::with_capacity(2_048);
         for (index, (fragment, first_param)) in self.fragments.iter().enumerate() {

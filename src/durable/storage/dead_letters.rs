@@ -1,4 +1,4 @@
-//! Loads dead letters from PostgreSQL for a replay.
+//! Loads dead letters from PostgreSQL so that they can be replayed, that is, pushed again.
 
 use bytes::Bytes;
 use tokio_postgres::types::ToSql;
@@ -65,8 +65,8 @@ pub(crate) fn filter_params<'a>(
     ]
 }
 
-/// A filter selects the oldest matches, up to [`DLQ_BULK_ROWS_MAX`] and [`DLQ_BULK_BYTES_MAX`]. The
-/// first match is returned regardless of its size.
+/// Loads the dead letters that `replay` selects. A filter selects the oldest matches, up to
+/// [`DLQ_BULK_ROWS_MAX`] and [`DLQ_BULK_BYTES_MAX`], and the first regardless of its size.
 pub(super) fn find(
     store: &mut dyn Store,
     tenant: Uuid,

@@ -1,4 +1,5 @@
-//! The stored state of expiry: which messages have expired, and when to look for more.
+//! The stored state of message expiry (TTL): which offsets of a partition have expired, and the
+//! scheduled *checks* that look for more. A background job, the *sweep*, runs the due checks.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +13,11 @@ use crate::durable::types::{DueKind, ExpiredCounts};
 use crate::postgres::DbError;
 use crate::types::TenantId;
 
-/// Checks that a full queue runs ahead of the sweep.
+/// Maximum number of checks loaded at once when a full queue tries to free space before the sweep.
 const SCAN_CHECKS_MAX: usize = 1_024;
 
-/// The expired messages of a partition. Segments are immutable, so they stay until retention.
+/// The expired messages of a partition. They remain in their immutable segments until retention
+/// deletes those.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExpiredOffsets {
     /// Every message before this offset has expired.
@@ -25,8 +27,8 @@ pub struct ExpiredOffsets {
     /// All groups have passed this offset at some time. An earlier message that had expired when a
     /// group was created or rewound gets no further dead letter.
     pub consumed_before: i64,
-    /// Expired offsets, each with a group for which `onExpired` has yet to be applied: its lease may
-    /// still complete the message, or its dead letter did not fit in the batch.
+    /// Pairs of an expired offset and a group id for which `onExpired` has yet to be applied: the
+    /// group's lease may still complete the message, or its dead letter did not fit in the batch.
     pub deferred: BTreeSet<(i64, i64)>,
 }
 
@@ -35,6 +37,7 @@ impl ExpiredOffsets {
         offset < self.before || self.holes.contains(offset as u64)
     }
 
+    /// Counts the entries of `holes` at or after `offset`.
     pub fn holes_from(&self, offset: i64) -> i64 {
         let earlier = (offset as u64)
             .checked_sub(1)
@@ -139,11 +142,12 @@ pub struct ExpiryCheck {
     pub queue: QueueName,
 }
 
-/// The serde form is stored.
+/// The messages or queue that a check examines. Its JSON form is stored, so names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckSubject {
-    /// The oldest messages of a partition, and those whose disposal was deferred.
+    /// The oldest messages of the partition with this id, and its [`ExpiredOffsets::deferred`]
+    /// ones.
     Head(i64),
     /// A segment in which some messages have their own TTL.
     Segment {

@@ -15,8 +15,8 @@ const MULTI_QUEUE_FLAG: u128 = 1 << 61;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseScope {
     pub group_id: i64,
-    /// Set for discovery pops, whose lease can cover the tenant's groups of the same name in other
-    /// queues.
+    /// Set for pops that select queues by namespace or task. Their lease can cover the tenant's
+    /// groups of the same name in other queues.
     pub is_multi_queue: bool,
 }
 
@@ -48,7 +48,7 @@ pub fn lease_scope(lease_id: Uuid) -> Option<LeaseScope> {
     })
 }
 
-/// The log group that issued a lease. It may not exist if the id is not one of ours.
+/// The log group that issued a lease. For a forged id, the result may not be an existing log group.
 pub fn lease_log_group(lease_id: Uuid) -> LogGroup {
     lease_scope(lease_id).map_or(0, |scope| log_group_of_id(scope.group_id))
 }

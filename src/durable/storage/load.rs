@@ -1,7 +1,8 @@
 //! The PostgreSQL implementation of [`Store`].
 //!
-//! Bulk statements take their keys as arrays and number each result row with its key, `n`. They
-//! look every key up by index: `OFFSET 0` keeps the planner from turning that into a join.
+//! Bulk statements take their keys as arrays and tag each result row with the 1-based position of
+//! its key, `n`. They look every key up by index: `OFFSET 0` keeps PostgreSQL's planner from
+//! turning that into a join.
 
 use bytes::Bytes;
 use tokio_postgres::Row;

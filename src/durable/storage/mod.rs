@@ -1,6 +1,8 @@
-//! Durable state in PostgreSQL: the leader's term, bulk loads and the commit of a batch.
+//! The engine's access to PostgreSQL: bulk reads for the cache, and the commit of each batch.
 //!
-//! `docs/architecture.md` explains the fence; `postgres/schema/` has the tables and functions.
+//! Every write checks the leader's *term*, a number that grows with each change of leader, so a
+//! replaced leader cannot commit. See "The fence" in `docs/architecture.md`. `postgres/schema/` has
+//! the tables and functions.
 
 pub mod cipher;
 mod commit;
@@ -36,6 +38,7 @@ pub const READ_OFFSETS_MAX: i64 = 32_768;
 
 /// Timeout of a small commit. When it passes, the outcome is unknown and the term ends.
 const COMMIT_TIMEOUT_MS: u64 = 2_000;
+/// Maximum number of prepared statements cached per connection.
 const STATEMENTS_MAX: usize = 512;
 const LOAD_TIMEOUT_MS: u64 = 15_000;
 /// Timeout of a statement that may touch every partition of a queue.
@@ -48,7 +51,7 @@ pub(crate) type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
 ///
 /// Each call is one round trip. Methods that take a slice return one result per element.
 pub trait Store {
-    /// A queue whose stored options are invalid fails alone.
+    /// The inner error reports a queue with invalid stored options, without failing the others.
     fn load_queues(
         &mut self,
         keys: &[QueueName],
@@ -70,7 +73,7 @@ pub trait Store {
     /// Returns a bounded number of bytes, but at least one required segment.
     fn read_segments(&mut self, reads: &[SegmentRead]) -> Result<Vec<SegmentLoad>, DbError>;
 
-    /// Returns the segments that overlap each range, in offset order.
+    /// Returns the transaction id hashes of the segments that overlap each range, in offset order.
     fn read_hashes(&mut self, ranges: &[OffsetRange]) -> Result<Vec<Vec<HashRow>>, DbError>;
 
     fn scan_backlog(&mut self, scans: &[BacklogScan]) -> Result<Vec<BacklogPage>, DbError>;
@@ -88,7 +91,7 @@ pub trait Store {
         replay: &Replay,
     ) -> Result<DeadLetterPage, DbError>;
 
-    /// The number of the first entry of a spool that is not stored.
+    /// Returns a spool's replay position: the number of its first entry that is not yet stored.
     fn spool_position(&mut self, spool_id: Uuid) -> Result<u64, DbError>;
 
     fn load_state(&mut self, keys: &[StateKey]) -> Result<Vec<StateRow>, DbError>;
@@ -125,7 +128,7 @@ pub trait Store {
     fn write(&mut self, sql: &str, params: Params<'_>) -> Result<Vec<Row>, DbError>;
 }
 
-/// A connection that writes on behalf of one term.
+/// A PostgreSQL connection whose writes succeed only while its term is current.
 #[derive(Debug)]
 pub struct Storage {
     session: Session,

@@ -1,4 +1,8 @@
 //! The values that the engine reads from and writes to PostgreSQL. Times are Unix microseconds.
+//!
+//! A *segment* is an immutable row of consecutive messages of one partition. A *cursor* is a
+//! consumer group's position in a partition; the messages before it are *settled* (completed,
+//! dead-lettered or expired). A *discovery* pop selects queues by namespace or task.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -37,7 +41,7 @@ pub struct WriteSet {
     pub removed_partitions: Vec<i64>,
     /// The cursors of removed partitions, by group id and partition id.
     pub removed_cursors: Vec<(i64, i64)>,
-    /// The number of the first entry of each spool that is not stored.
+    /// Each spool's replay position: the number of its first entry that is not yet stored.
     pub spool_positions: BTreeMap<Uuid, u64>,
     /// `None` deletes the key.
     pub kv: BTreeMap<StateKey, Option<KvRow>>,
@@ -47,7 +51,7 @@ pub struct WriteSet {
     pub stream_state: BTreeMap<StreamKey, Option<(StreamValue, i64)>>,
     /// By partition id.
     pub expired_offsets: BTreeMap<i64, PartitionExpiry>,
-    /// `false` deletes the check.
+    /// `true` inserts the expiry check and `false` deletes it.
     pub checks: BTreeMap<ExpiryCheck, bool>,
     pub usage: BTreeMap<TenantId, TenantUsage>,
     /// The next unused id, if it has changed.
@@ -83,6 +87,7 @@ pub struct QueueName {
     pub name: Arc<str>,
 }
 
+/// The key of one state value of a stream query.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamKey {
     pub query_id: i64,
@@ -103,11 +108,12 @@ pub struct QueueRow {
     pub created_us: i64,
 }
 
+/// A queue as loaded into the cache, without its partitions.
 #[derive(Debug, Default)]
 pub struct QueueLoad {
     /// `None` if the queue does not exist. It can have groups nevertheless.
     pub queue: Option<QueueRow>,
-    /// Ids and names.
+    /// Ids and names of the consumer groups.
     pub groups: Vec<(i64, Arc<str>)>,
     pub conflated_groups: Vec<i64>,
     /// Ids and names of the stream queries that read the queue.
@@ -173,7 +179,7 @@ pub struct CursorState {
     /// The lease on `committed..batch_end`.
     pub lease_id: Option<Uuid>,
     pub lease_until_us: i64,
-    /// Failures charged to the message at `committed`.
+    /// Failures counted against the message at `committed`.
     pub retries: i32,
     /// Deliveries since `committed` last moved.
     pub attempts: i32,
@@ -207,7 +213,8 @@ pub struct LeasedCursor {
     pub group_id: i64,
 }
 
-/// No group has this id, so its ready set and backlog scan cover every partition with messages.
+/// An id that no group has. It has no cursors, so a backlog scan for it finds every partition with
+/// messages.
 pub const NO_GROUP_ID: i64 = 0;
 
 /// One page of the search for partitions in which a group has unconsumed messages.
@@ -252,11 +259,12 @@ impl Selector {
     }
 }
 
-/// Records a group's first discovery pop. It reads queues created since then from the beginning.
+/// Records a group's first discovery pop. The group reads queues created since then from their
+/// first message.
 #[derive(Clone, Debug)]
 pub struct DiscoveryRow {
     pub since_us: i64,
-    /// Queues to which that does not apply, because the group was deleted from them.
+    /// Ids of queues that are exempt from this rule, because the group was deleted from them.
     pub excepted: Vec<i64>,
 }
 

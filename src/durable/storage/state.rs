@@ -1,4 +1,5 @@
-//! Rows that are addressed by a key: KV entries, timers and each tenant's totals of both.
+//! Row types for data that is addressed by key (KV entries, timers and each tenant's usage totals),
+//! and for the scans that find rows whose due time has passed.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use crate::durable::types::{KvRow, Lifetime, PayloadFormat, Record};
 use crate::postgres::DbError;
 use crate::types::TenantId;
 
-/// `sql/load/state.sql` depends on the numbers.
+/// The table that a [`StateKey`] refers to. `sql/load/state.sql` depends on the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum StateKind {
     Kv = 0,
@@ -137,6 +138,7 @@ pub struct TimerSummary {
     pub payload_bytes: i32,
 }
 
+/// A message that is scheduled to be pushed to a queue at `deliver_us`.
 #[derive(Clone, Debug)]
 pub struct Timer {
     pub key: StateKey,
@@ -222,7 +224,7 @@ pub struct DuePage<T> {
 }
 
 impl<T> DuePage<T> {
-    /// No row that the scan covered is due before this time.
+    /// The due time of the first row, or `next_due_us` if the page is empty.
     pub(crate) fn first_due_us(&self, due_us: impl FnOnce(&T) -> i64) -> i64 {
         self.rows.first().map_or(self.next_due_us, due_us)
     }
@@ -233,6 +235,7 @@ impl<T> DuePage<T> {
         self
     }
 
+    /// Collects the leading rows marked `is_taken`. The next row only supplies `next_due_us`.
     pub(super) fn from_rows(
         rows: &[Row],
         convert: impl Fn(&Row) -> Result<T, DbError>,

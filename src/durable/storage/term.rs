@@ -1,4 +1,7 @@
-//! Starts a leader's term, and connects workers to it.
+//! Starts a leader's term, and opens worker connections for it.
+//!
+//! A *term* is one period of leadership. Its number is a fencing token: every write checks it, so
+//! nothing from an earlier term can commit once a new one has started.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,8 +11,9 @@ use crate::postgres::timeout::Timeout;
 use crate::postgres::{ConnectOptions, DbError, ServerRules, Session};
 use crate::types::LogGroup;
 
-/// A commit stores engine time if the stored value is older than this. The next term starts at
-/// least this much later than the stored value, so engine time never runs backwards.
+/// A commit stores engine time (the leader's clock) if the stored value is older than this. The
+/// next term starts at least this much later than the stored value, so the clock never runs
+/// backwards.
 pub const CLOCK_CHECKPOINT_US: i64 = 20_000;
 
 /// A worker's connection is tested before use if it has been idle for this long.
@@ -36,8 +40,8 @@ pub struct Term {
 }
 
 impl Storage {
-    /// Commits the barrier, which fences all earlier terms. Returns `None` if the broker with this
-    /// incarnation is not the elected leader.
+    /// Starts a new term, which fences all earlier ones. Returns `None` if `incarnation`, the id of
+    /// this broker process, is not the elected leader.
     pub fn begin_term(
         &mut self,
         incarnation: &str,
@@ -67,7 +71,7 @@ impl Storage {
         })?;
         let Some(row) = row else { return Ok(None) };
         self.term = row.try_get("term")?;
-        // Read separately, because the barrier may have waited for the standbys.
+        // Read separately, because starting the term may have waited for the standbys.
         let time_us = self.query("SELECT queen.now_us()", &[], COMMIT_TIMEOUT_MS)?[0].try_get(0)?;
         Ok(Some(TermStart {
             number: self.term,

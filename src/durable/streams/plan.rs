@@ -1,4 +1,8 @@
-//! Plans cycles and claims.
+//! Executes stream cycles and claims against the engine's cache.
+//!
+//! A *cycle* atomically commits a stream query's state changes, its pushes and the ack of its
+//! input. A *claim* leases partitions that have no unread messages, so that one client can close
+//! their windows.
 
 use crate::durable::cache::{CursorRef, PartitionRef};
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
@@ -38,6 +42,7 @@ impl Planner<'_> {
         }))))
     }
 
+    /// Finds the source partition, checks the lease if there is one, and sets the group of the ack.
     fn validate_cycle(&mut self, cycle: &mut Cycle) -> Plan<Result<Source, CycleError>> {
         let Some(source) =
             self.source(cycle.query_id, cycle.partition_id, cycle.group.as_deref())?
@@ -58,7 +63,8 @@ impl Planner<'_> {
         Ok(Ok(source))
     }
 
-    /// Applies the parts of a cycle that its transaction does not cover.
+    /// Writes the state changes and, if requested, releases the lease. The cycle's transaction has
+    /// already applied the pushes and the ack.
     fn apply_cycle(
         &mut self,
         cycle: &Cycle,
@@ -149,6 +155,7 @@ impl Planner<'_> {
         })
     }
 
+    /// Returns the cursor if it has no lease and no unread messages, or else the status to report.
     fn claimable(&self, source: Option<&Source>) -> Result<CursorRef, ClaimStatus> {
         let cursor = source
             .ok_or(ClaimStatus::Missing)?

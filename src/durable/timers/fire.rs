@@ -1,5 +1,9 @@
-//! Fires timers. A message is appended in the commit that deletes its timer, so a timer fires at
-//! most once, and a cancellation is ordered either before or after it.
+//! Fires due timers: appends each timer's message to its queue. The message is appended in the
+//! commit that deletes the timer, so a timer fires at most once, and a cancellation is ordered
+//! either before or after it.
+//!
+//! A timer that fails, for example because its queue is full, is retried with backoff and then
+//! dead-lettered. A queue is *locked* while a worker task, such as an admin write, operates on it.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +61,7 @@ impl Planner<'_> {
             let pushes = self.validate_pushes(timers.iter().map(push_key))?;
             self.fire_all(timers, &pushes);
             if !deferred.is_empty() {
-                // A later step finds the timers that their own request does not fire.
+                // Scan again, in case a deferred request does not fire all of its timers.
                 self.cache.note_due(DueKind::Timers, now_us + 1);
                 self.needs.deferred_timers = deferred;
             }
@@ -70,7 +74,7 @@ impl Planner<'_> {
     pub(crate) fn fire_deferred_timers(&mut self) -> Plan<()> {
         let timers = self.fireable(self.scratch.deferred_timers.clone())?;
         if let Some(timer) = timers.first() {
-            // The count locks the queue, so later steps skip it from now on.
+            // Counting the backlog locks the queue, so later scans skip its timers meanwhile.
             let queue = self.queue(&timer.key.scope)?;
             self.require_backlog(queue)?;
         }
@@ -91,8 +95,9 @@ impl Planner<'_> {
         Ok(timers)
     }
 
-    /// Removes the timers of each queue whose backlog must first be counted for its `maxSize`.
-    /// That can take seconds, which the timers of other queues must not wait for.
+    /// Removes and returns, grouped by queue, the timers whose queue must have its backlog counted
+    /// to enforce `maxSize`. Counting can take seconds, and must not delay the timers of other
+    /// queues.
     fn take_uncounted(&mut self, timers: &mut Vec<Timer>) -> Plan<Vec<Vec<Timer>>> {
         let queues = collect_all(timers.iter().map(|timer| {
             self.tenant = timer.key.tenant;
@@ -110,7 +115,9 @@ impl Planner<'_> {
         Ok(uncounted.into_values().collect())
     }
 
-    /// `pushes` ends with one entry per timer. The entries before those have been appended.
+    /// Fires `timers`, and deletes those whose transaction id is a duplicate. `pushes` ends with
+    /// one entry per timer; any earlier entries are the request's own pushes, which have been
+    /// appended.
     pub(super) fn fire_all(&mut self, timers: Vec<Timer>, pushes: &[ValidatedPush]) {
         let first = pushes.len() - timers.len();
         // For each transaction id that a timer has appended, the index of its first occurrence.
@@ -130,10 +137,10 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns whether the message was appended.
+    /// Fires, reschedules or dead-letters one timer. Returns whether its message was appended.
     fn fire(&mut self, timer: Timer, push: ValidatedPush) -> bool {
         match (self.message_of(&timer), self.check_max_size(&[push])) {
-            // Without its key the payload cannot move to the DLQ either, so the timer stays.
+            // An unreadable payload cannot be dead-lettered either, so the timer stays.
             (Err(cause), _) => self.postpone(timer, format!("the payload {}", cause.text())),
             (Ok(record), _) if timer.attempts >= ATTEMPTS_MAX => {
                 let failure = FailedMessage {
@@ -184,7 +191,8 @@ impl Planner<'_> {
         });
     }
 
-    /// After its last attempt a timer is due at once, and the next step dead-letters it.
+    /// Counts a failed attempt and reschedules the timer with exponential backoff. After its last
+    /// attempt it is due at once, and the next scan dead-letters it.
     fn record_failure(&mut self, timer: Timer, error: String) {
         let attempts = timer.attempts.saturating_add(1);
         let backoff_us = match attempts {

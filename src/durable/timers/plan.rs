@@ -1,4 +1,7 @@
-//! Plans the scheduling and cancellation of timers.
+//! Schedules and cancels timers in the engine's cache, and adds the writes to the next commit.
+//!
+//! The three phases are separate so that transactions can use them too: `validate_timers` reads the
+//! existing rows, `check_timers` enforces the limits, and `apply_timers` writes and cannot fail.
 
 use bytes::Bytes;
 
@@ -9,10 +12,12 @@ use crate::durable::storage::{StateKey, StateKind, StateRow, Timer};
 use crate::durable::types::{Lifetime, Record, Reply, Schedule, TimerAction, TimerOp, TimerResult};
 use crate::types::RequestError;
 
+/// The timer changes and results of a request, not yet applied.
 #[derive(Default)]
 pub(crate) struct ValidatedTimers {
     results: Vec<TimerResult>,
     cancelled: Vec<StateKey>,
+    /// Timers to store, which fire later.
     pending: Vec<Timer>,
     /// Timers that fire in this commit, earliest first.
     due: Vec<Timer>,
@@ -116,7 +121,8 @@ impl Planner<'_> {
         Ok(timer)
     }
 
-    /// `pushes` has all messages of the request.
+    /// Rejects the request if a payload would be encrypted twice or the tenant's quota exceeded.
+    /// `pushes` has all messages of the request, including those of due timers.
     pub(crate) fn check_timers(
         &mut self,
         timers: &ValidatedTimers,
@@ -144,7 +150,8 @@ impl Planner<'_> {
         self.check_quotas(due.chain(pending).chain(cancelled))
     }
 
-    /// `pushes` ends with the validated [`ValidatedTimers::push_keys`].
+    /// Applies the changes and fires the due timers. `pushes` ends with the validated
+    /// [`ValidatedTimers::push_keys`].
     pub(crate) fn apply_timers(
         &mut self,
         timers: ValidatedTimers,

@@ -1,4 +1,5 @@
-//! `POST /api/v1/transaction`: request decoding and response encoding.
+//! Decodes `POST /api/v1/transaction` and encodes its response. A transaction commits acks, pushes,
+//! KV operations and timer operations atomically.
 
 mod schema;
 
@@ -27,7 +28,8 @@ use crate::limits;
 
 /// Applies acks, pushes, KV operations and timer operations atomically.
 ///
-/// Needs read-write access, unless it schedules timers and otherwise only pushes.
+/// Requires read-write access. Write-only access is enough if the transaction schedules at least
+/// one timer and contains nothing else but pushes.
 pub fn transaction(request: &Request<'_>) -> Result<Command, ApiError> {
     reject_binary(request)?;
     let mut transaction = decode(request.body, &request.principal)?;
@@ -175,7 +177,8 @@ fn decode(body: BodyBytes<'_>, principal: &Principal) -> Result<Transaction, Api
     })
 }
 
-/// Decodes `kv` or `timers`. The protocol reports an exceeded limit as a rollback, with status 200.
+/// Decodes `kv` or `timers`. Status 400 is kept. As the protocol requires, other errors of an
+/// operation, such as an oversized value, become rollbacks with status 200.
 fn decode_array<T>(
     array: Option<&RawValue>,
     decode: impl FnOnce(&RawValue) -> Result<Vec<T>, ApiError>,
@@ -329,7 +332,7 @@ pub(in crate::durable) fn describe_rollback(err: &RollbackReason) -> (&'static s
         } => {
             let cause = ack_error_message(*reason);
             let text =
-                format!("QTXN ack of {transaction_id:?} (result {index}) has no lease: {cause}");
+                format!("QTXN ack of {transaction_id:?} (result {index}) was rejected: {cause}");
             ("rejected_ack", text)
         }
         RollbackReason::Precondition(failure) => {
@@ -356,7 +359,7 @@ pub(in crate::durable) fn describe_rollback(err: &RollbackReason) -> (&'static s
 }
 
 pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Run a transaction")
-    .note("Needs read-write access, unless it schedules timers and otherwise only pushes.")
+    .note("Needs read-write access, unless it only schedules timers, with or without pushes.")
     .body::<TransactionBody<'_>>()
     .returns::<schema::TransactionResponse>();
 

@@ -1,4 +1,6 @@
-//! Plans a transaction. Every part is validated before any part is applied.
+//! Plans a transaction: adds its acks, pushes, KV operations and timer operations to the engine's
+//! pending commit. Every part is validated before any part is applied, so a rollback has nothing to
+//! undo.
 
 use crate::durable::kv::plan::ValidatedKv;
 use crate::durable::queue::ack::{CursorUpdate, ValidatedAcks};
@@ -11,6 +13,7 @@ use crate::durable::types::{
 };
 use crate::types::RequestError;
 
+/// One result per operation, or the reason for the rollback.
 type Executed = Result<Vec<TransactionOpResult>, RollbackReason>;
 
 /// A transaction for which no reason to roll back was found.
@@ -64,7 +67,7 @@ impl Planner<'_> {
                 TransactionOp::Push(item) => items.push(item),
             }
         }
-        // A single required lease also fences the acks that name none.
+        // If exactly one lease is required, acks that name no lease are checked against it.
         let default_lease = required_leases
             .first()
             .filter(|_| required_leases.len() == 1);
@@ -117,7 +120,8 @@ impl Planner<'_> {
             timers,
         } = validated;
         let own_pushes = &pushes[..items.len()];
-        // The acks may make space for the pushes.
+        // The acks may make space for the pushes, so `maxSize` is checked with their cursor changes
+        // temporarily applied.
         self.swap_cursors(&mut acks.updates);
         let over_limit = self.check_max_size(own_pushes);
         self.swap_cursors(&mut acks.updates);

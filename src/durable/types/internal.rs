@@ -6,7 +6,7 @@ use uuid::Uuid;
 use super::Record;
 use crate::types::TenantId;
 
-/// A message in the spool.
+/// A message in the spool, the disk buffer for pushes that could not be committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpoolEntry {
     pub tenant: TenantId,
@@ -17,7 +17,8 @@ pub struct SpoolEntry {
     pub record: Record,
 }
 
-/// Stores spooled messages and moves the spool's position. If `from` equals `to`, only reads it.
+/// Stores the spooled messages numbered `from..to`, and advances the spool's replay position in the
+/// same commit. If `from` equals `to`, only reads the position.
 #[derive(Debug)]
 pub struct SpoolReplay {
     pub spool_id: Uuid,
@@ -46,6 +47,7 @@ pub enum RetentionStep {
     Idle(Vec<RetentionTarget>),
 }
 
+/// A partition and the offset that a [`RetentionStep`] refers to.
 #[derive(Clone, Debug)]
 pub struct RetentionTarget {
     pub tenant: TenantId,
@@ -54,13 +56,17 @@ pub struct RetentionTarget {
     pub offset: i64,
 }
 
-/// Rows that the leader processes when their time has come. The numbers are stored.
+/// The kinds of rows that the engine processes when their time has come. The discriminants are
+/// stored in the database, so the order must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DueKind {
     Timers,
+    /// KV rows whose TTL has passed.
     ExpiredKeys,
     ExpiredMessages,
+    /// Queues that may have been unused for longer than `queueExpiresMs`.
     UnusedQueues,
+    /// Queues whose options must be updated because the policies have changed.
     Policies,
 }
 
@@ -69,6 +75,7 @@ pub enum DueKind {
 pub struct DueStep {
     pub kind: DueKind,
     pub rows_max: usize,
-    /// If set, the rows are postponed instead, and timers are charged an attempt with this error.
+    /// The error with which the previous step was rejected. If set, the rows are postponed instead
+    /// of processed, and each timer records a failed attempt.
     pub rejection: Option<String>,
 }

@@ -31,7 +31,7 @@ impl KvRow {
 
 #[derive(Clone, Debug)]
 pub struct KvOp {
-    /// The `op` field, which the result repeats.
+    /// The request's `op` field, such as `put`, which is echoed in the result.
     pub name: &'static str,
     pub namespace: Arc<str>,
     /// The prefix for [`KvAction::GetPrefix`], and empty for [`KvAction::GetMany`].
@@ -43,12 +43,13 @@ pub struct KvOp {
     pub required: bool,
 }
 
-/// A `ttl_us` of `None` means forever.
+/// The kind of a [`KvOp`], with its arguments. A `ttl_us` of `None` means no expiry.
 #[derive(Clone, Debug)]
 pub enum KvAction {
     Get,
     GetMany(Vec<Arc<str>>),
     GetPrefix(PageRequest),
+    /// Tests [`KvOp::expect`] without writing.
     Check,
     Put {
         value: Arc<str>,
@@ -69,6 +70,7 @@ pub struct PageRequest {
 #[derive(Clone, Debug)]
 pub struct Increment {
     pub delta: Decimal,
+    /// The increment is applied only if the new value is in this range.
     pub range: std::ops::RangeInclusive<Decimal>,
     /// Applies only if the increment creates the key.
     pub ttl_us: Option<i64>,
@@ -109,7 +111,8 @@ pub struct KvResult {
     pub name: &'static str,
     pub key: Arc<str>,
     pub outcome: KvOutcome,
-    /// The first result of a request counts all of them against the response budget.
+    /// Reserves memory in the response budget. The first result of a request holds the reservation
+    /// for all of its results.
     pub charge: Charge,
 }
 
@@ -131,6 +134,7 @@ impl KvResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvOutcome {
     Read(Option<KvRow>),
+    /// The keys of a `GetMany` that were found, and those that were not.
     Many {
         page: KvPage,
         missing: Vec<Arc<str>>,
@@ -183,6 +187,8 @@ pub struct FailedPrecondition {
     pub result: KvResult,
 }
 
+/// An operation on a lock. A lock has numbered slots, each of which one owner can hold; a held slot
+/// is a [`Permit`].
 #[derive(Clone, Debug)]
 pub struct LockOp {
     pub name: Arc<str>,
@@ -190,6 +196,7 @@ pub struct LockOp {
     pub action: LockAction,
 }
 
+/// `limit` is the number of slots, and `token` is the fencing token of the caller's permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockAction {
     Acquire { ttl_us: i64, limit: u32 },

@@ -1,4 +1,4 @@
-//! Commands, replies, queue options and the segment format of the durable class.
+//! Commands, replies, queue options and the stored message format of the durable features.
 //!
 //! These types own their data, because every request is sent to the engine thread.
 
@@ -50,5 +50,5 @@ pub const DEFAULT_PARTITION: &str = "Default";
 /// The consumer group used when a pop or ack does not specify one.
 pub const QUEUE_MODE_GROUP: &str = "__QUEUE_MODE__";
 
-/// With the name of a query, forms its default consumer group.
+/// A stream query's default consumer group is this prefix followed by the query name.
 pub const STREAM_GROUP_PREFIX: &str = "streams.";

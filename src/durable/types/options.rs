@@ -49,17 +49,18 @@ pub struct QueueOptions {
     pub drop_oldest: bool,
     /// `maxDeliveries`: deliveries after which a message is dead-lettered (0 = unlimited).
     pub max_deliveries: u32,
-    /// `ttlMs` or `ttlSeconds`.
+    /// `ttlMs` or `ttlSeconds`: age at which a message expires.
     pub message_ttl_ms: Option<u64>,
     pub on_expired: OnExpired,
-    /// `queueExpiresMs` or `queueExpiresSeconds`.
+    /// `queueExpiresMs` or `queueExpiresSeconds`: the queue is deleted once unused for this long.
     pub queue_expires_ms: Option<u64>,
-    /// Copied from the matching policy, as is `policy_expires_ms`.
+    /// The message TTL of the policy that matches the queue's name.
     pub policy_ttl_ms: Option<u64>,
+    /// The queue expiry of that policy.
     pub policy_expires_ms: Option<u64>,
-    /// Maintained by the engine, as is `has_message_ttl`.
+    /// Maintained by the engine; not an API option.
     pub expiry_cutoff: ExpiryCutoff,
-    /// Whether the queue has ever stored a message with its own TTL.
+    /// Whether the queue has ever stored a message with its own TTL. Maintained by the engine.
     pub has_message_ttl: bool,
     /// `ttl`: stored and reported, but has no effect.
     pub ttl_s: u32,
@@ -121,7 +122,8 @@ impl QueueOptions {
         }
     }
 
-    /// The lowest of the three limits on the age of a message applies.
+    /// The queue's TTL rules. The TTL is the lowest of `message_ttl_ms`, `policy_ttl_ms` and
+    /// `max_wait_s`.
     pub fn ttl(&self) -> QueueTtl {
         let max_wait_ms = (self.max_wait_s > 0).then(|| u64::from(self.max_wait_s) * 1_000);
         QueueTtl {
@@ -139,6 +141,7 @@ impl QueueOptions {
         self.has_message_ttl || self.ttl().has_limit()
     }
 
+    /// How long the queue may be unused before it is deleted.
     pub fn expires_ms(&self) -> Option<u64> {
         lower_limit(self.queue_expires_ms, self.policy_expires_ms)
     }

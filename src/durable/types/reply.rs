@@ -84,9 +84,10 @@ pub struct Popped {
     pub lease_id: Option<Uuid>,
     /// Empty if no message was available.
     pub claims: Vec<PartitionClaim>,
-    /// Whether the group conflates; `None` if no queue was examined.
+    /// Whether the group receives only the newest message of each partition; `None` if no queue was
+    /// examined.
     pub conflation: Option<bool>,
-    /// Counts the messages against the response budget until they are encoded.
+    /// Reserves memory for the messages in the response budget until they are encoded.
     pub charge: Charge,
 }
 
@@ -103,7 +104,7 @@ pub struct PartitionClaim {
     pub slices: Vec<SegmentSlice>,
 }
 
-/// The messages with offsets `from..to` in one segment.
+/// The messages with offsets `from..to` in one segment (a row of consecutive messages).
 #[derive(Clone, Debug)]
 pub struct SegmentSlice {
     /// The entire encoded segment.
@@ -183,9 +184,9 @@ pub enum TransactionOpResult {
         transaction_id: Box<str>,
         dead_lettered: bool,
     },
-    /// With the position in the `kv` array.
+    /// The operation's index in the request's `kv` array, and its result.
     Kv(usize, KvResult),
-    /// With the position in the `timers` array.
+    /// The operation's index in the request's `timers` array, and its result.
     Timer(usize, TimerResult),
 }
 

@@ -51,7 +51,7 @@ impl Record {
         })
     }
 
-    /// Times that the message has failed or expired, if it does so now.
+    /// The number of times that the message has failed or expired, counting the present failure.
     pub fn death_count(&self) -> u32 {
         self.lifetime
             .as_ref()

@@ -1,4 +1,7 @@
-//! Commands and replies of stream processing. An id is `None` if the client's text is not an id.
+//! Commands and replies of stream processing (see `docs/streams.md`).
+//!
+//! A stream query runs in a client, the runner, which pops from a source queue and commits its
+//! results as a [`Cycle`]. An id is `None` if the client sent text that is not a valid id.
 
 use std::sync::Arc;
 
@@ -7,21 +10,23 @@ use uuid::Uuid;
 
 use super::{RollbackReason, Transaction};
 
-/// One step of a stream on one source partition. All of it commits, or none.
+/// One processing step on one source partition: state changes, pushes and an ack, which commit
+/// atomically.
 #[derive(Clone, Debug)]
 pub struct Cycle {
     pub query_id: Option<i64>,
     pub partition_id: Option<i64>,
     /// Defaults to `streams.<query name>`.
     pub group: Option<Box<str>>,
-    /// Applied in order. `None` deletes the key.
+    /// Changes to the query's state, applied in order. `None` deletes the key.
     pub state: Vec<(Box<str>, Option<StreamValue>)>,
     /// The pushes, and the ack if it settles any message.
     pub transaction: Transaction,
-    /// `None` for a flush, which needs no lease and leaves the cursor alone.
+    /// `None` for a flush: a cycle that consumes no messages, and so needs no lease.
     pub lease: Option<CycleLease>,
 }
 
+/// A value in a stream query's state.
 #[derive(Clone, Debug)]
 pub struct StreamValue {
     /// JSON text, exactly as received.
@@ -30,10 +35,12 @@ pub struct StreamValue {
     pub window_end_ms: Option<f64>,
 }
 
+/// The lease under which the runner popped the cycle's input.
 #[derive(Clone, Debug)]
 pub struct CycleLease {
     pub id: Box<str>,
-    /// Only echoed: after a `filter` or `flat_map`, the Python SDK counts outputs instead of messages.
+    /// The runner's message count. It is echoed but not used, because after a `filter` or
+    /// `flat_map` the Python SDK counts outputs instead of messages.
     pub count: u32,
     /// Whether to end the lease even if some of its messages are not settled.
     pub release: bool,
@@ -55,7 +62,9 @@ pub struct CommittedCycle {
 /// Why a cycle was rolled back.
 #[derive(Debug)]
 pub enum CycleError {
+    /// The query does not exist, or the partition is not in its source queue.
     UnknownSource,
+    /// The cycle's lease is not the current one on the partition.
     Lease,
     Transaction(RollbackReason),
 }
@@ -90,8 +99,12 @@ pub struct ClaimResult {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimStatus {
+    /// The caller now holds a lease until this time.
     Claimed { until_us: i64 },
+    /// Another lease is active until this time.
     Busy { until_us: i64 },
+    /// The group has unread messages in the partition, or is not registered on the queue.
     Backlog,
+    /// The query or the partition was not found.
     Missing,
 }

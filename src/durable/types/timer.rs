@@ -1,4 +1,4 @@
-//! Timer operations and their results.
+//! Timer operations and their results. A timer pushes a message to a queue after a delay.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub struct TimerOp {
 pub enum TimerAction {
     /// Creates the timer or replaces it.
     Schedule(Schedule),
-    /// The transaction id is only repeated in the result.
+    /// Deletes the timer. The transaction id is only echoed in the result.
     Cancel { transaction_id: Option<Arc<str>> },
 }
 
@@ -28,7 +28,7 @@ pub struct Schedule {
     pub partition: Box<str>,
     /// Zero or less fires the timer in the commit that schedules it.
     pub delay_us: i64,
-    /// Of the message, counted from when the timer fires.
+    /// The TTL of the message, counted from when the timer fires.
     pub ttl_ms: Option<u64>,
     pub transaction_id: Arc<str>,
     pub payload: Bytes,

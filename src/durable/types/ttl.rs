@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{DEADLINE_STEP_MS, deadline_ms, lower_limit};
 
-/// The part of a record that only messages with a TTL or an earlier failure have.
+/// The optional part of a stored message: its own TTL, and its history of failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lifetime {
     pub ttl_ms: Option<u64>,
@@ -39,14 +39,17 @@ pub struct QueueTtl {
 /// its groups last moved back. They stay expired under any later options. The serde form is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct ExpiryCutoff {
+    /// When the cutoff was taken.
     at_us: i64,
-    /// Older messages had exceeded the queue's TTL.
+    /// Messages created before this time had exceeded the queue's TTL.
     created_before_us: i64,
-    /// Messages whose own TTL, without any delay, ends by this time had exceeded it.
+    /// A message had exceeded its own TTL if its creation time plus that TTL is not after this
+    /// time.
     own_deadline_us: i64,
 }
 
 impl ExpiryCutoff {
+    /// Whether a message with this creation time and TTL had expired at the cutoff.
     pub fn covers(self, created_us: i64, message_ttl_ms: Option<u64>) -> bool {
         created_us < self.created_before_us
             || (created_us < self.at_us
@@ -72,7 +75,7 @@ impl QueueTtl {
         self.ttl_ms.is_some() || self.cutoff.created_before_us > 0
     }
 
-    /// Considers only the message's own TTL.
+    /// Removes the queue's TTL, so that only a message's own TTL yields a deadline.
     pub fn without_limit(mut self) -> QueueTtl {
         (self.ttl_ms, self.cutoff.created_before_us) = (None, 0);
         self
@@ -94,7 +97,7 @@ impl QueueTtl {
     }
 }
 
-/// `onExpired`, with `expiredQueue`.
+/// The `onExpired` option: the action for an expired message. `Forward` holds `expiredQueue`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnExpired {
@@ -120,13 +123,16 @@ impl std::ops::AddAssign for ExpiredCounts {
     }
 }
 
+/// Why a message was moved to the DLQ. `Timer` means that a timer's message could not be pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeadLetterReason {
-    /// By a consumer's `dlq` ack, or by PostgreSQL.
+    /// A consumer sent a `dlq` ack, or PostgreSQL rejected a spooled message.
     Rejected,
+    /// The message reached `retryLimit` or `maxDeliveries`.
     DeliveryLimit,
     Timer,
-    /// `source` is `message`, `queue` or `overflow`.
+    /// `source` names the limit that applied: the TTL of the `message` or of the `queue`, or
+    /// `overflow`.
     Expired {
         at_us: i64,
         source: &'static str,

@@ -69,7 +69,8 @@ struct Item<'a> {
 impl<'a> Item<'a> {
     fn finish(self) -> Result<AckItem<'a>, &'static str> {
         let id = self.id.ok_or("has no id")?;
-        // Ids are copied between cores and echoed. A valid one is little more than a partition name.
+        // Limit the length, because ids are copied between cores and echoed. A valid id is only
+        // slightly longer than a partition name.
         if id.len() > 2 * limits::NAME_BYTES_MAX {
             return Err("has an id that is too long; send the id of a popped message");
         }
@@ -84,7 +85,7 @@ impl<'a> Item<'a> {
 impl<'a> Fields<'a> for Item<'a> {
     const NAME: &'static str = "an item of acks";
     const KEYS: &'static [&'static str] = &["id", "attempts", "status"];
-    /// There are no dead letters to record it in.
+    /// Ephemeral queues have no dead-letter queue in which to record `error`.
     const IGNORED: &'static [&'static str] = &["error"];
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {

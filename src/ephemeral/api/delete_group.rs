@@ -1,4 +1,4 @@
-//! `DELETE /api/v1/ephemeral/queues/{queue}/groups/{group}`: removes a consumer group, if it exists.
+//! `DELETE /api/v1/ephemeral/queues/{queue}/groups/{group}`: removes a consumer group, if present.
 
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -22,6 +22,7 @@ use crate::http::{
 use crate::types::{RequestError, RequestId, TenantId};
 
 const PAGE_ROWS: u64 = 256;
+/// The assumed upper bound on the JSON size of one queue.
 const ROW_BYTES_MAX: usize = 2_048;
 
 /// Selects the queues to list.
@@ -80,7 +81,7 @@ impl Listing {
         }
     }
 
-    /// Returns the command that fetches the next page, which takes at most `bytes_max` in the response.
+    /// Returns the command that fetches the next page, sized to fit in `bytes_max` of response.
     pub(crate) fn next_command(&self, bytes_max: usize) -> Command<'_> {
         let limit = self.remaining.limit.unwrap_or(u64::MAX);
         Command::Queues(ListQueues {

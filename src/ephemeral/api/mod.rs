@@ -1,5 +1,4 @@
-//! HTTP codecs of the ephemeral routes. Each verb's file has its request decoder and response
-//! encoder.
+//! Decodes the requests and encodes the responses under `/api/v1/ephemeral`, one file per route.
 //!
 //! Push, pop, ack and exchange are hot paths: they borrow from the request and encode directly into
 //! the output buffer. The other routes use serde derive.

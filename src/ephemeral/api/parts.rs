@@ -1,4 +1,7 @@
 //! Splits exchanges and listings into one request per broker, and merges the HTTP responses.
+//!
+//! In a cluster each ephemeral queue is owned by one broker. An exchange (a batch of acks, pushes
+//! and a pop) or a queue listing can involve several brokers. Each one's share is called a *part*.
 
 use std::borrow::Cow;
 
@@ -17,7 +20,7 @@ use crate::types::RequestError;
 /// The number of queues that each broker examines for one page of a listing.
 const SCAN_ROWS: u32 = 2_000;
 
-/// The request and the response of an exchange have the same outline.
+/// The request or the response of an exchange, which have the same keys. Items stay unparsed.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct RawExchange<'a> {
@@ -40,7 +43,7 @@ pub(crate) struct ExchangeLayout {
 }
 
 impl ExchangeLayout {
-    /// Creates one part per owner.
+    /// Creates one part for each broker that owns a queue of the exchange.
     pub(crate) fn new<Owner: PartialEq>(
         exchange: &Exchange<'_>,
         owner_of: impl Fn(&str) -> Owner,
@@ -92,8 +95,8 @@ impl ExchangeLayout {
             .collect())
     }
 
-    /// Writes the response. The error of a failed part is repeated for each of its sub-requests, and
-    /// `pop` overrides the pop's result.
+    /// Combines the responses of the parts into one. The error of a failed part is repeated for
+    /// each of its sub-requests, and `pop` overrides the pop's result.
     pub(crate) fn merge(
         &self,
         responses: &[Bytes],
@@ -130,6 +133,7 @@ impl ExchangeLayout {
     }
 }
 
+/// Returns the status code of an encoded HTTP response.
 pub(crate) fn status(response: &[u8]) -> &[u8] {
     response
         .split(|&byte| byte == b' ')
@@ -153,6 +157,7 @@ fn put_error(response: &[u8], out: &mut BytesMut) {
 struct ListingPart<Row> {
     /// Names and rows, sorted.
     rows: Vec<(String, Row)>,
+    /// Payload bytes in all queues of the broker.
     bytes: u64,
     /// The last name examined, if more follow.
     complete_through: Option<String>,
@@ -188,6 +193,7 @@ pub(crate) fn scan(request: &ListRequest) -> ListQueues<'_> {
     }
 }
 
+/// Writes this broker's part of a listing: the queues in `page` that it owns.
 pub(crate) fn write_listing(
     page: QueuePage,
     limit: Option<u64>,
@@ -243,7 +249,7 @@ pub(crate) fn merge_listings(
             .is_none_or(|last| name <= last)
     });
     all.rows.sort_by(|left, right| left.0.cmp(&right.0));
-    // Two brokers report the same queue while their views differ.
+    // Two brokers can report the same queue while they disagree about its owner.
     all.rows.dedup_by(|left, right| left.0 == right.0);
     all.truncate(limit);
     let merged = MergedListing {

@@ -96,7 +96,7 @@ impl RawTtl<'_> {
 
 impl<'a> Fields<'a> for Message<'a> {
     const NAME: &'static str = "an item of messages";
-    /// Only the broker's clock counts.
+    /// Client timestamps are ignored; the broker assigns the creation time.
     const IGNORED: &'static [&'static str] = &["createdAt", "timestamp"];
     const KEYS: &'static [&'static str] = &["payload", "ttlMs", "ttlSeconds"];
 
@@ -115,7 +115,7 @@ pub(crate) fn decode(body: BodyBytes<'_>) -> Result<Push<'_>, RequestError> {
     validate(parse_object(body)?, body)
 }
 
-/// `fields` must have been parsed from `body`.
+/// Converts a parsed body into a command. `fields` must have been parsed from `body`.
 pub(super) fn validate<'a>(
     fields: PushBody<'a>,
     body: BodyBytes<'a>,

@@ -1,4 +1,5 @@
-//! Admission control for ephemeral requests: checks the pause switch, then the tenant's grant.
+//! Admission control for ephemeral requests: checks that the operator has not paused ephemeral
+//! queues, then checks the tenant's [`Grant`] (its access and quotas).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -10,7 +11,7 @@ use crate::ephemeral::types::Grant;
 use crate::types::{RequestError, TenantId};
 
 const OPEN: u8 = 0;
-/// State bit: the operator has paused the class.
+/// State bit: the operator has paused all ephemeral queues.
 const PAUSED: u8 = 1;
 /// State bit: grants must be checked, because they are required or at least one is disabled.
 const GRANTS: u8 = 2;
@@ -33,6 +34,7 @@ const DISABLED: RequestError = RequestError::FeatureGated {
 #[derive(Debug)]
 pub(super) struct AdmissionControl {
     state: AtomicU8,
+    /// Whether tenants without a grant are rejected.
     required: bool,
     /// `None` until loaded from the database.
     grants: ArcSwapOption<HashMap<TenantId, Grant>>,

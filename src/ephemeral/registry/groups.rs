@@ -1,4 +1,7 @@
 //! A queue's consumer groups, and the flags that wake their long polls across shards.
+//!
+//! A *wildcard pop* names no partition, so its messages may be on any shard. It waits on the
+//! queue's *home shard* (see [`crate::ephemeral::routing`]).
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
@@ -27,10 +30,10 @@ pub struct SharedGroup {
     available: OnceLock<Box<[AtomicU32]>>,
     serial: u32,
     is_deleted: AtomicBool,
-    /// Number of rings on which the group has leases or parked pops. Like `used_us`, it is maintained
-    /// only if the queue or its groups can expire.
+    /// Number of partitions on which the group has leases or parked pops. Like `used_us`, it is
+    /// maintained only if the queue or its groups can expire.
     rings_in_use: AtomicU32,
-    /// `u64::MAX` until the pop that registered the group has set it.
+    /// Time of the last use; `u64::MAX` until the pop that registered the group has set it.
     used_us: AtomicU64,
 }
 
@@ -49,7 +52,8 @@ impl SharedGroup {
         }
     }
 
-    /// Doubles the size to cover the allocations and the entries that refer to the group.
+    /// Estimates the group's memory. The size is doubled to cover the allocations and the entries
+    /// that refer to the group.
     fn overhead_bytes(&self) -> i64 {
         (2 * size_of::<SharedGroup>() + self.name.len()) as i64
     }
@@ -71,6 +75,7 @@ impl SharedGroup {
         self.used_us.store(now.as_us(), Ordering::Release);
     }
 
+    /// Records that the group now has leases or parked pops on one more partition.
     pub fn begin_use(&self) {
         self.rings_in_use.fetch_add(1, Ordering::SeqCst);
     }
@@ -166,11 +171,13 @@ fn intern_name(name: &str) -> Arc<str> {
     Arc::from(name)
 }
 
-/// Rings refer to a group by its index, so a deleted group stays listed until a new one replaces it.
+/// The consumer groups of a queue. Shards refer to a group by its index, so a deleted group stays
+/// listed until a new one replaces it.
 #[derive(Debug, Default)]
 pub(super) struct GroupList {
     /// Length of the list, readable without the lock.
     version: AtomicU32,
+    /// Incremented whenever a group is deleted or its index is reused.
     replacements: AtomicU32,
     groups: Mutex<SmallVec<[Arc<SharedGroup>; 1]>>,
 }

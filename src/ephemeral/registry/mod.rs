@@ -4,8 +4,9 @@
 //! their options and consumer groups, and the quotas of each queue, each tenant and the broker.
 //!
 //! A shard resolves a name once and caches the [`SharedQueue`]. From then on push, pop and ack use
-//! only atomics. Locks are taken on first use and to configure, remove or list queues. A stripe
-//! lock is always acquired before the `declared` lock.
+//! only atomics. Locks are taken on first use and to configure, remove or list queues. The table of
+//! queues is split by hash into *stripes*, each with its own lock. A stripe lock is always acquired
+//! before the `declared` lock.
 //!
 //! A queue is *implicit* if a push or pop created it, and *declared* once it has been configured.
 //! Only implicit queues are garbage-collected when idle.
@@ -43,7 +44,7 @@ use crate::ephemeral::types::{EffectiveOptions, Grant, Policy, QueueOptions, Que
 use crate::limits;
 use crate::types::{RequestError, TenantId};
 
-/// Limits and defaults of the ephemeral class, fixed at startup.
+/// Limits and defaults of ephemeral queues, fixed at startup.
 #[derive(Clone, Copy, Debug)]
 pub struct RegistryConfig {
     /// Maximum payload bytes across all queues. Also limits their [`Overhead`].
@@ -104,9 +105,11 @@ impl RegistryConfig {
 #[derive(Debug)]
 pub struct QueueRegistry {
     config: RegistryConfig,
-    /// Shared by the implicit queues to which no rule applies, to save an allocation per queue.
+    /// Shared by the implicit queues to which no policy or tenant default applies, to save an
+    /// allocation per queue.
     implicit: Arc<Configuration>,
     rules: ArcSwap<OptionRules>,
+    /// Payload bytes in all queues.
     broker: Budget,
     overhead: Arc<Overhead>,
     tenants: Mutex<BTreeMap<TenantId, Arc<SharedTenant>>>,
@@ -116,20 +119,22 @@ pub struct QueueRegistry {
     hasher: RandomState,
     /// Secondary index of the declared queues.
     declared: Mutex<BTreeMap<QueueKey, Arc<SharedQueue>>>,
+    /// Number of queues, including reserved names.
     queues: Budget,
     cursors: AtomicUsize,
+    /// The generation of the next queue; see [`SharedQueue::generation`].
     generation: AtomicU64,
     admission: AdmissionControl,
     pause_changes: AtomicU64,
-    /// Declared queues that have expired, until the catalog takes them.
+    /// Declared queues that have expired, and whose rows the catalog thread has yet to delete.
     expired: Mutex<Vec<QueueRef>>,
     ownership: ownership::Ownership,
 }
 
 const STRIPES: usize = 32;
 
-/// One lock stripe. A name counts once towards the tenant and broker queue limits while it is in
-/// either collection.
+/// The queues whose names hash to one lock. A name counts once towards the tenant and broker queue
+/// limits while it is in either collection.
 #[derive(Debug, Default)]
 struct Stripe {
     queues: BTreeSet<QueueByName>,
@@ -210,7 +215,7 @@ impl QueueRegistry {
         self.queues.used() as usize
     }
 
-    /// Whether the operator has paused the class.
+    /// Whether the operator has paused all ephemeral queues.
     pub fn paused(&self) -> bool {
         self.admission.paused()
     }

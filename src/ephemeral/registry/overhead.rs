@@ -20,7 +20,8 @@ const TOO_MANY_LEASES: RequestError = RequestError::Overloaded {
            them, use autoAck, or raise QUEEN_EPHEMERAL_MAX_BYTES",
 };
 
-/// Read by every push and rarely written, so it has its own cache lines.
+/// Estimated bytes in use, and their limit. Every push reads it and it is rarely written, so it has
+/// its own cache lines.
 #[derive(Debug)]
 #[repr(align(128))]
 pub struct Overhead {
@@ -60,11 +61,13 @@ impl Overhead {
         }
     }
 
-    /// Pushes leave an eighth of the limit for the consumer groups that will drain them.
+    /// Fails once less than an eighth of the limit is free. That part is left for the consumer
+    /// groups that will drain the queues.
     pub(crate) fn check_push(&self) -> Result<(), RequestError> {
         self.check_storage(self.limit / 8)
     }
 
+    /// Fails if leases and redeliveries use more than half of the limit.
     pub(crate) fn check_leases(&self) -> Result<(), RequestError> {
         match self.leases.load(Ordering::Relaxed) <= self.limit / 2 {
             true => Ok(()),

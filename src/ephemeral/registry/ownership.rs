@@ -1,6 +1,7 @@
-//! Empties the queues that move between brokers.
+//! Tracks which queues this broker owns in a cluster, and *wipes* (empties) those that move.
 //!
-//! A declared queue exists on every broker, but only its owner receives requests for it.
+//! The [`Placement`] assigns each queue to one broker. Messages are not transferred when it
+//! changes. A declared queue exists on every broker, but only its owner receives requests for it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ pub(super) struct Ownership {
     placement: ArcSwap<Placement>,
     has_peers: AtomicBool,
     wiped_partitions: AtomicU64,
-    /// By shard, the wiped queues whose local state it has yet to discard.
+    /// For each shard, the wiped queues whose local state it has yet to discard.
     wiped: Vec<Mutex<Vec<QueueRef>>>,
 }
 
@@ -64,7 +65,8 @@ impl QueueRegistry {
             self.generation
                 .fetch_add(GENERATIONS_PER_OWNERSHIP, Ordering::Relaxed);
         }
-        // Arriving queues are wiped too: a request that raced with an earlier move may have left messages.
+        // Queues that move to this broker are wiped too: a request that raced with an earlier move
+        // may have left messages.
         self.wipe_matching(|key| next.owns(key) && !previous.keeps(&next, key));
         self.ownership.placement.store(Arc::new(next.clone()));
         self.ownership.has_peers.store(has_peers, Ordering::Release);
@@ -91,7 +93,7 @@ impl QueueRegistry {
         }
     }
 
-    /// Removes an implicit queue, or replaces a declared one with its next generation.
+    /// Removes an implicit queue, or replaces a declared one with an empty queue of the same name.
     fn wipe(&self, queue: &Arc<SharedQueue>) {
         let key = (queue.tenant().id(), queue.name().as_ref());
         let mut stripe = lock(self.stripe(key));

@@ -1,4 +1,6 @@
-//! Derives a queue's configuration from its declaration, its tenant's defaults and the policies.
+//! Derives a queue's configuration from its declaration, its tenant's defaults and the policies
+//! (rules that limit the TTL and idle time of matching queues). When defaults or policies change, a
+//! *rematch* recomputes the configuration of the tenant's existing queues.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

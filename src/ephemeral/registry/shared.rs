@@ -26,7 +26,8 @@ pub enum DropCause {
 #[derive(Debug)]
 pub struct Configuration {
     pub tier: Tier,
-    /// The options of the declaration, to which changed policies are applied.
+    /// The options as declared, kept so that changed policies can be applied to them. `None` for an
+    /// implicit queue.
     pub declared: Option<Box<QueueOptions>>,
     pub effective: EffectiveOptions,
 }
@@ -42,7 +43,8 @@ pub struct SharedTenant {
     /// The grant's messages per second, also used as the burst size, or [`NOT_GRANTED`].
     granted_rate: AtomicU64,
     bucket: Bucket,
-    /// The broker's. Queues reach it through their tenant, which saves a pointer in each.
+    /// The broker-wide counter. Queues reach it through their tenant, which saves a pointer in
+    /// each.
     overhead: Arc<Overhead>,
 }
 
@@ -120,7 +122,8 @@ impl SharedTenant {
     }
 }
 
-/// The cross-core state of one generation of a queue.
+/// The cross-core state of a queue. A queue that is removed and created again gets a new one, with
+/// a higher `generation`.
 ///
 /// The message count, the waiter count and the dead flag share one atomic word. Idle collection is
 /// therefore a single compare-and-swap from zero, and cannot lose a concurrent push or long poll.
@@ -147,6 +150,7 @@ pub struct SharedQueue {
 /// Memory budget per queue, including the two `Arc` counters.
 const _: () = assert!(size_of::<SharedQueue>() + 16 <= 160);
 
+/// The rarely used fields of a [`SharedQueue`].
 #[derive(Debug, Default)]
 struct ColdFields {
     dropped_bounds: AtomicU64,
@@ -157,6 +161,7 @@ struct ColdFields {
     oldest: OnceLock<Box<[AtomicU64]>>,
     /// Like `oldest`, for the time at which each shard can next expire a message.
     next_expiry: OnceLock<Box<[AtomicU64]>>,
+    /// Time of the last [`SharedQueue::renew`].
     renewed_us: AtomicU64,
 }
 
@@ -181,7 +186,7 @@ const WAITER: u64 = 1 << 1;
 const WAITERS: u64 = ((1 << 31) - 1) << 1;
 const MESSAGE: u64 = 1 << 32;
 
-/// A queue's shared state and configuration, its index entries and its hibernated form.
+/// Estimated memory of a queue's shared state, configuration, index entries and hibernated form.
 const QUEUE_BYTES: i64 = 512;
 
 impl Drop for SharedQueue {
@@ -495,8 +500,8 @@ impl SharedQueue {
         self.groups.replacements()
     }
 
-    /// Deletes the groups for which `should_delete` is true, and returns their number. The caller must
-    /// notify [`Self::shards`].
+    /// Deletes the groups for which `should_delete` is true, and returns their number. The caller
+    /// must notify [`Self::shards`].
     pub fn delete_groups(&self, should_delete: impl FnMut(&SharedGroup) -> bool) -> u64 {
         self.groups.delete(should_delete)
     }

@@ -1,7 +1,8 @@
 //! Administrative commands: configure, reset, delete, list and depth.
 //!
-//! All but list start on the queue's home shard, and return `None` if the reply has to wait for
-//! other shards (see `scatter_gather`).
+//! All but list start on the queue's home shard, which coordinates them, and return `None` if the
+//! reply has to wait for other shards (see `scatter_gather`). If a queue has many rings
+//! (partitions), they are visited later by a `sweep`.
 
 use std::sync::Arc;
 
@@ -201,6 +202,7 @@ impl Shard {
         waiter_ids
     }
 
+    /// Restarts the window buffer of every parked pop after that option has changed.
     fn reopen_windows(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
         for waiter_id in self.waiters_of(queue) {
             self.reset_window(waiter_id);
@@ -237,8 +239,8 @@ impl Shard {
         parked
     }
 
-    /// Parks a pop on the next generation of its deleted queue, keeping its position and deadline.
-    /// If the queue has moved to another broker, the pop returns empty.
+    /// Parks a pop of a deleted queue on a new queue with the same name, keeping its position and
+    /// deadline. If the queue has moved to another broker, the pop returns empty.
     pub(super) fn repark(
         &mut self,
         now: MonoTime,

@@ -1,9 +1,10 @@
 //! Pushes that are blocked until queue capacity has been freed.
 //!
 //! A push blocks when its queue is full and the messages to evict or expire are on another shard,
-//! or are too many for one event. It is *postponed* if other pushes have used the event's steps. Later
-//! pushes to that queue on this shard wait behind it, which preserves their order. The number of pushes
-//! is limited, and so are the time and the attempts without progress.
+//! or are too many for one event. It is *postponed* if other pushes have used up the event's work
+//! limit (its *steps*). Later pushes to that queue on this shard wait behind it, which preserves
+//! their order. The number of blocked pushes is limited, and so are the time and the number of
+//! attempts without progress.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use crate::types::{MonoTime, RequestError, RequestId, TenantId};
 /// Competing pushes can take the freed capacity, so retrying does not guarantee progress.
 const ATTEMPTS_MAX: u32 = 64;
 const RETRY_INTERVAL_MS: u64 = 20;
-/// Outlasts a scheduling stall: a push that times out may already have had messages evicted for it.
+/// Long enough to outlast a stalled thread. Timeouts should be rare, because messages may already
+/// have been evicted for the push.
 const TIMEOUT_MS: u64 = 1_250;
 
 const _: () = assert!(RETRY_INTERVAL_MS < TIMEOUT_MS);
@@ -51,7 +53,8 @@ struct BlockedQueue {
     extended_until: MonoTime,
 }
 
-/// All blocked pushes of a shard, by token and by queue name.
+/// All blocked pushes of a shard, by queue name and by *token*: a number that identifies a queue's
+/// blocked pushes in eviction requests and deadlines.
 #[derive(Debug, Default)]
 pub(super) struct BlockedPushes {
     queues: BTreeMap<u64, BlockedQueue>,

@@ -34,11 +34,12 @@ pub(super) struct CapacityRequest {
     /// Whether the tenant and broker budgets have been charged. This precedes any eviction, and the
     /// charge is kept while the push is blocked.
     pub(super) budgets_reserved: bool,
-    /// Messages that the current attempt may still expire or evict.
+    /// Remaining work for the current attempt. Expiring or evicting a message costs at least 1.
     pub(super) steps: usize,
     /// The last attempt ran out of steps because other pushes of its event had used some.
     pub(super) is_postponed: bool,
-    /// The lowest length of the queue while the push was blocked.
+    /// The lowest length of the queue while the push was blocked. A decrease counts as progress,
+    /// and extends the timeout.
     pub(super) queue_length: u64,
 }
 
@@ -60,7 +61,8 @@ impl CapacityRequest {
     }
 }
 
-/// A push may displace as many messages as it has. The pushes of one event share this many more.
+/// A push may expire or evict as many messages as it contains. The pushes of one event share this
+/// many additional removals.
 const EXTRA_REMOVAL_STEPS: usize = EXPIRE_STEP_MAX / 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,16 +1,17 @@
-//! Wildcard pops on queues whose partitions span several shards.
+//! Wildcard pops (those that name no partition) on queues whose partitions span several shards.
 //!
-//! Each shard publishes a *ready bit* per consumer group in `SharedGroup`. A wildcard pop starts on
-//! the queue's home shard and is forwarded from one ready shard to the next until its batch is
-//! full. The last shard replies. The first shard rotates between pops, so that none is starved.
+//! Each shard publishes a *ready bit* per consumer group in `SharedGroup`, set while it may have
+//! messages for the group. A wildcard pop starts on the queue's home shard (see `routing`) and is
+//! forwarded from one ready shard to the next until its batch is full. The last shard replies. The
+//! first shard rotates between pops, so that none is starved.
 //!
 //! If no shard is ready, a long poll parks on the home shard until a local push or a `Ready`
 //! message wakes it. Ready bits are hints: a forwarded long poll that finds nothing returns
 //! `Reply::Missed` to the client's core, which resubmits it with its original arrival time. A pop
 //! is thus either parked or in transit, never both, and cannot be completed twice.
 //!
-//! For queues with a window buffer, shards also publish message counts, so that the home shard can
-//! tell when a window is full.
+//! A *window buffer* delays long polls until enough messages are available. For queues that have
+//! one, shards also publish message counts, so that the home shard can tell when that is the case.
 
 use super::ring::TakeParams;
 use super::waiters::{Requester, RingSelector, WaiterId};
@@ -54,7 +55,8 @@ impl Shard {
         }
     }
 
-    /// With a window buffer, `publish_window_counts` maintains the bit instead.
+    /// Clears this shard's ready bit, unless a sweep may still find messages for a new group. With
+    /// a window buffer, `publish_window_counts` maintains the bit instead.
     pub(super) fn clear_ready_bit(&mut self, queue: u32, group: u32) {
         let local = &self.queues[queue];
         if self.settings.shards > 1 && !local.has_window() && !local.is_joining(group) {
@@ -205,7 +207,8 @@ impl Shard {
                 group: pop.popped.group,
             };
             if self.is_interrupted(selector) && pop.popped.messages.is_empty() {
-                // An interrupted pop returns by way of another shard, which lets this one yield.
+                // The pop ran out of steps. Sending it back here through another shard lets this
+                // one handle other events first.
                 pop.owners |= 1 << self.settings.shard;
                 let shard = (self.settings.shard + 1) % self.settings.shards;
                 return effects.push(Effect::Send {

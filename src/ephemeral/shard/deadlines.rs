@@ -2,7 +2,7 @@
 //!
 //! Cancellation is lazy: a rescheduled deadline leaves a stale entry behind, which `expiry` skips.
 //! Entries are grouped into time buckets and only the nearest are kept in a heap, so insertion cost
-//! does not depend on the number of rings. With a million entries, a single heap was nearly twice
+//! does not depend on the number of entries. With a million entries, a single heap was nearly twice
 //! as slow.
 
 use std::cmp::Reverse;
@@ -12,7 +12,7 @@ use crate::types::MonoTime;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DeadlineKind {
-    /// Lease expiry, TTL, shrinking or collection of a ring: (key, serial).
+    /// Lease expiry, TTL, shrinking or idle collection of a ring (partition): (key, serial).
     Ring(u32, u32),
     /// Collection of a queue, or hibernation of one without a ring: (key, generation).
     Queue(u32, u64),
@@ -43,6 +43,7 @@ pub(super) struct Deadlines {
     /// Min-heap of the entries in buckets before `later_from`.
     near: BinaryHeap<Reverse<Entry>>,
     later_from: u64,
+    /// The other entries, unsorted, by bucket.
     later: BTreeMap<u64, Vec<Entry>>,
     count: usize,
 }

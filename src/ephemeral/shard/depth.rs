@@ -1,4 +1,4 @@
-//! Sums the backlog of a queue's local rings.
+//! Sums the backlog of a queue's rings (partitions) on this shard, for the depth command.
 
 use std::sync::Arc;
 
@@ -7,6 +7,7 @@ use super::ring::Ring;
 use crate::ephemeral::types::{Depth, GroupDepth, PartitionDepth};
 use crate::types::{Charge, QUEUE_MODE_GROUP};
 
+/// Accumulates a depth report, one ring at a time.
 #[derive(Debug)]
 pub(super) struct DepthScan {
     group_filter: Option<Box<str>>,
@@ -24,7 +25,7 @@ impl DepthScan {
         }
     }
 
-    /// `ring` must be in sync with `queue`.
+    /// Adds a ring's backlog. `Shard::sync_ring` must have brought `ring` up to date with `queue`.
     pub(super) fn add(&mut self, queue: &LocalQueue, ring: &Ring) {
         for (index, (group, state)) in queue.groups.iter().zip(&ring.groups).enumerate() {
             let empty = || GroupDepth {

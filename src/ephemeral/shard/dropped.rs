@@ -1,4 +1,4 @@
-//! A bounded record of the messages that a ring recently dropped.
+//! A bounded record of the messages that a ring (partition) recently dropped.
 //!
 //! An `autoAck` delivery can fail after its message was evicted or expired for other groups. The
 //! requeue must then neither restore the message nor count the drop a second time.

@@ -1,8 +1,9 @@
-//! Time-driven work: lease and TTL expiry, long-poll timeouts, and cleanup of idle rings and
-//! queues.
+//! Time-driven work: lease and TTL expiry, long-poll timeouts, and cleanup of idle rings
+//! (partitions) and queues.
 //!
-//! A ring has a single deadline, the earliest of its pending events. An idle ring first frees its
-//! buffers, then hibernates if it can, and is finally collected.
+//! A ring has a single deadline, the earliest of its pending events; to *arm* a ring is to schedule
+//! it. An idle ring first frees its buffers, then is compacted if possible (see `hibernate`), and
+//! is finally *collected* (removed).
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use crate::ephemeral::types::Tier;
 use crate::limits;
 use crate::types::MonoTime;
 
-/// Without a pause between slices of expiry, every request would have to wait for one.
+/// The pause after expiry has reached the work limit of one event. Without it, every request would
+/// have to wait for that much expiry.
 pub(super) const SLICE_INTERVAL_MS: u64 = 1;
 
 impl Shard {
@@ -128,6 +130,7 @@ impl Shard {
         true
     }
 
+    /// When a ring or implicit queue that was last used at `touched` may be collected.
     pub(super) fn collection_at(&self, touched: MonoTime) -> MonoTime {
         match self.settings.implicit_idle_ms {
             0 => MonoTime::NEVER,

@@ -1,9 +1,11 @@
-//! Frees large collections in slices. Dropping millions of messages at once would stall the shard.
+//! Frees large collections incrementally, because dropping millions of messages at once would stall
+//! the shard.
 
 use std::fmt;
 
 use crate::limits::EXPIRE_STEP_MAX;
 
+/// Collections that are waiting to be freed. Advancing an iterator drops one entry.
 #[derive(Default)]
 pub(super) struct Garbage(Vec<Box<dyn Iterator<Item = ()> + Send>>);
 

@@ -1,4 +1,4 @@
-//! A consumer group's state in one ring: cursor, leases and pending redeliveries.
+//! A consumer group's state in one ring (partition): cursor, leases and pending redeliveries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use super::leases::{Lease, Leases};
 use super::waiters::WaiterId;
 use crate::types::MonoTime;
 
-// Estimates that include spare capacity.
+// Memory estimates for `Group::lease_bytes`, including spare capacity.
 const LEASE_BYTES: usize = 96;
 const REDELIVERY_BYTES: usize = 24;
 const TABLE_BYTES: usize = 240;
@@ -30,7 +30,7 @@ pub(super) struct Group {
     pub(super) ready: bool,
     /// Whether the ring is counted by `SharedGroup::begin_use`.
     pub(super) in_use: bool,
-    /// The last [`Group::lease_bytes`] that was charged.
+    /// The value of [`Group::lease_bytes`] that is currently counted in the shard's overhead.
     pub(super) charged_bytes: u32,
 }
 
@@ -49,7 +49,7 @@ impl Group {
         }
     }
 
-    /// Takes the place of a deleted group. Its cursor is past every message.
+    /// Returns the placeholder for a deleted group. Its cursor is past every message.
     pub(super) fn vacant() -> Group {
         Group::new(u64::MAX, 0)
     }

@@ -1,8 +1,9 @@
 //! Hibernation: a compact representation of idle queues.
 //!
 //! Request-reply workloads create very many reply queues that are empty most of the time. Once a
-//! queue has no messages, no waiters and at most one local ring, and has been idle for the linger
-//! period, its local state is replaced by a record of at most 64 bytes.
+//! queue has no messages, no waiting pops and at most one ring (partition) on this shard, and has
+//! been idle for `linger_ms` (at least a second), its local state is replaced by a record of at
+//! most 64 bytes.
 //!
 //! Hibernation is invisible to clients. The next lookup restores the queue, ring and groups.
 

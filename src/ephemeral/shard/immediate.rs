@@ -1,8 +1,9 @@
-//! Delivery of messages whose TTL is below the deadline resolution, including a TTL of zero.
+//! Delivery of messages whose TTL is below the deadline resolution (100 ms), including a TTL of 0.
 //!
-//! Such a message goes to the pops that are already parked, and expires in the same event if it is
-//! due. Wildcard pops may be parked on another shard. The message is then leased on their behalf
-//! and *offered* to that shard, which reports what it did with the lease.
+//! Such a message goes to the long polls that are already parked, and expires in the same event if
+//! its deadline has passed. Wildcard pops (those that name no partition) may be parked on another
+//! shard. The message is then leased on their behalf and *offered* to that shard, which reports
+//! what it did with the lease.
 
 use std::sync::Arc;
 
@@ -14,8 +15,9 @@ use crate::limits;
 use crate::types::MonoTime;
 
 impl Shard {
-    /// Completes a push of `count` messages to [`Shard::arriving`], whose local waiters have been
-    /// served. Returns the number that expired with nobody waiting.
+    /// Completes a push of `count` messages to the ring in [`Shard::arriving`], whose local waiters
+    /// have been served. Offers the messages to the home shard, expires those that are due, and
+    /// returns the number that expired undelivered.
     pub(super) fn finish_arrival(
         &mut self,
         now: MonoTime,
@@ -119,6 +121,7 @@ impl Shard {
         }
     }
 
+    /// Acknowledges the offered messages that `autoAck` pops took, and requeues the unused ones.
     pub(super) fn on_offer_done(
         &mut self,
         now: MonoTime,

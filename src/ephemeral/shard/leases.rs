@@ -1,4 +1,4 @@
-//! The leases of one consumer group in one ring, by sequence number and by deadline.
+//! The leases of one consumer group in one ring (partition), by sequence number and by deadline.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -10,7 +10,8 @@ use crate::types::MonoTime;
 
 /// Tables up to this capacity are kept until the ring is idle.
 const RETAINED_MAX: usize = 16;
-/// Further leases are kept in trees, which are slower but never resize as a whole.
+/// Maximum number of leases in the hash table. Further leases are kept in B-trees, which are slower
+/// but never stall the shard to resize.
 const HASHED_MAX: usize = 14_000;
 
 /// A delivery that has not been acknowledged yet.
@@ -27,6 +28,7 @@ pub(super) struct Leases {
     hashed: HashMap<u64, Lease>,
     /// Min-heap of (deadline, sequence, delivery). Entries of settled leases are removed lazily.
     expiries: BinaryHeap<Reverse<(MonoTime, u64, u64)>>,
+    /// The leases that were added while `hashed` was full.
     overflow: BTreeMap<u64, Lease>,
     overflow_expiries: BTreeSet<(MonoTime, u64)>,
 }

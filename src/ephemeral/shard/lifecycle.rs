@@ -1,4 +1,4 @@
-//! Lookup, creation and removal of a shard's queues and rings.
+//! Lookup, creation and removal of a shard's queues and rings (partitions).
 //!
 //! Local state is synchronised with the registry lazily: each lookup wakes a hibernated queue and
 //! applies deletions, new options and new groups. [`Shard::with_ring`] works in the other
@@ -63,7 +63,7 @@ impl Shard {
         let queue = &self.queues[key];
         if queue.shared.is_dead() {
             self.discard_dead_queue(now, key, effects);
-            // Re-parking its waiters may have created the next generation.
+            // Re-parking its waiters may have created a new queue with the same name.
             return self.find_and_wake(now, tenant, name);
         }
         if queue.group_replacements != queue.shared.group_replacements() {
@@ -141,7 +141,7 @@ impl Shard {
         )
     }
 
-    /// Frees the local state of a removed queue and moves its waiters to the next generation.
+    /// Frees the local state of a removed queue and moves its waiters to a new one of that name.
     pub(super) fn discard_dead_queue(
         &mut self,
         now: MonoTime,
@@ -387,7 +387,7 @@ impl Shard {
     }
 
     /// Adds cursors for newly registered groups. Must precede every ring operation, which could
-    /// otherwise retire a message that a new group has not consumed.
+    /// otherwise release a message that a new group has not consumed.
     #[inline]
     pub(super) fn sync_queue_groups(&mut self, key: u32) {
         if self.queues[key].has_new_groups() {

@@ -1,7 +1,7 @@
 //! The shard-wide memory limit for lingering messages.
 //!
-//! Fully consumed messages are kept briefly for consumer groups that register late. They count
-//! towards no quota, so this FIFO limits their total size across all rings.
+//! Fully consumed messages *linger*: they are kept briefly for consumer groups that register late.
+//! They count towards no quota, so this FIFO limits their total size across all rings (partitions).
 
 use std::collections::VecDeque;
 

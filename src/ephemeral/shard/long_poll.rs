@@ -1,9 +1,10 @@
 //! Long polling: parking, waking, timing out and cancelling pops.
 //!
-//! A pop for one partition parks on its ring; a wildcard pop parks on the queue's home shard. New
-//! messages go to the oldest eligible waiter of either kind, and only as many waiters are woken as
-//! there are messages for. With a window buffer a waiter stays parked while its batch fills, and
-//! younger waiters cannot overtake it.
+//! A pop that finds no messages is *parked* as a *waiter*. A pop for one partition parks on that
+//! partition's ring; a wildcard pop, which names none, parks on the queue's home shard (see
+//! `routing`). New messages go to the oldest eligible waiter of either kind, and only as many
+//! waiters are woken as there are messages for. With the `windowBuffer` option a waiter stays
+//! parked while its batch fills (its *window* is open), and younger waiters cannot overtake it.
 
 use super::deadlines::DeadlineKind;
 use super::waiters::{Requester, RingSelector, Waiter, WaiterId};
@@ -11,7 +12,8 @@ use super::{Effect, Shard};
 use crate::ephemeral::types::Reply;
 use crate::types::{MonoTime, RequestError, RequestId};
 
-/// Scanning this many entries of a ready list is cheaper than avoiding it.
+/// Up to this many entries of a ready list (`QueueGroup::ready`) are cheap to scan, so no attempt
+/// is made to avoid that.
 const SHORT_READY_LIST: usize = 64;
 
 /// The cost of responding to a waiter, in `Shard::pop_steps`.
@@ -172,7 +174,7 @@ impl Shard {
             match ring {
                 Some(ring) => served_wildcard |= self.serve_ring(now, ring, group, effects),
                 None if self.serve_one(now, waiter_id, effects) => served_wildcard = true,
-                // It blocks all younger waiters.
+                // A wildcard pop that stays parked blocks all younger waiters.
                 None => break,
             }
         }
@@ -372,8 +374,10 @@ impl Shard {
         group: u32,
         waiter_id: Option<WaiterId>,
     ) -> bool {
-        let waiters = &self.rings[ring].groups[group as usize].waiters;
-        waiter_id.is_some_and(|waiter_id| waiters.first().is_some_and(|first| *first < waiter_id))
+        waiter_id.is_some_and(|waiter_id| {
+            let waiters = &self.rings[ring].groups[group as usize].waiters;
+            waiters.first().is_some_and(|first| *first < waiter_id)
+        })
     }
 
     /// Cancels a waiter's window deadline. The next available message opens a new window.
@@ -497,6 +501,7 @@ impl Shard {
         self.finish_event(effects);
     }
 
+    /// Verifies that a parked pop is on its wait list. Used by tests.
     pub(super) fn check_waiter(&self, waiter_id: WaiterId) {
         let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
         let queue = &self.queues[waiter.selector.queue];

@@ -12,8 +12,13 @@
 //!
 //! A queue's partitions can span shards. Queue-wide state is in the [`QueueRegistry`]; a shard
 //! caches it and checks for changes on every lookup. The queue's *home shard* coordinates
-//! whole-queue commands and parks *wildcard pops*, which name no partition. Queues, rings and
-//! groups are referred to by `u32` slab keys or indexes.
+//! whole-queue commands and parks *wildcard pops*, which name no partition. A parked pop, or
+//! *waiter*, is a long poll that waits for messages. Queues, rings and groups are referred to by
+//! `u32` slab keys or indexes. A queue's *generation* distinguishes it from earlier queues with the
+//! same name.
+//!
+//! The work per event is bounded. It is counted in *steps*, each about the cost of freeing one
+//! message, and the remainder continues in a later event.
 //!
 //! # Invariants
 //!
@@ -32,9 +37,9 @@
 //! | One partition | `ring`, `slots`, `segmented`, `group`, `leases`, `dropped`, `ttl_index` |
 //! | Queue state | `queue`, `partitions`, `lifecycle`, `hibernate`, `name_index`, `chunked_slab` |
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
-//! | Pop and ack | `pop`, `long_poll`, `waiters`, `cross_shard_pop`, `settle` |
+//! | Pop and ack | `pop`, `long_poll`, `waiters`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
-//! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger`, `garbage` |
+//! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger`, `garbage`, `ring_index` |
 //! | Test support | `invariants` |
 
 mod admin;
@@ -153,10 +158,11 @@ pub struct Shard {
     queues: ChunkedSlab<LocalQueue>,
     /// Idle queues in compact form. They have no entry in `queues` or `rings`.
     hibernated: ChunkedSlab<HibernatedQueue>,
-    /// Non-zero `next_shard` positions of hibernated queues, by (generation, group).
+    /// The non-zero `QueueGroup::next_shard` values of hibernated queues, by (generation, group).
     hibernated_next_shard: BTreeMap<(u64, u32), u16>,
     names: NameIndex,
     rings: ChunkedSlab<Ring>,
+    /// The last `Ring::serial` that was assigned.
     ring_serial: u32,
     /// Interned, because most rings have this name.
     default_partition: Arc<str>,
@@ -170,24 +176,27 @@ pub struct Shard {
     overhead: UnpublishedOverhead,
     ring_visits: u64,
     unused: Unused,
-    /// The ring to which messages that need immediate delivery are being pushed.
+    /// During a push of messages that must be delivered at once, their ring; see `immediate`.
     arriving: Option<u32>,
-    /// Work that pops may still do in this event, removing expired messages or serving waiters. At 0
-    /// a pop is *interrupted*: if it has found nothing yet, it continues in a later event.
+    /// Steps that pops may still use in this event to remove expired messages or serve waiters. At
+    /// 0 a pop is *interrupted*: if it has found nothing yet, it continues in a later event.
     pop_steps: usize,
     push_steps: PushSteps,
+    /// Limits the memory of responses that have not been sent yet.
     responses: BufferBudget,
     response_size: ResponseSize,
     expiry_steps: u64,
-    /// No deadline is processed before this time, which follows a full slice of expiry.
+    /// No deadline is processed before this time. Set when expiry has used all steps of an event,
+    /// so that requests can run before it continues.
     paused_until: MonoTime,
-    /// The pause starts at the next clock reading, so that it excludes the time the slice took.
+    /// The pause starts at the next clock reading, so that it excludes the time that expiry took.
     is_pause_pending: bool,
     /// (queue, generation, group) entries to announce to their home shards in `finish_event`.
     ready_notifications: Vec<(u32, u64, u32)>,
-    /// (queue, generation) entries whose window counts are republished in `finish_event`.
+    /// (queue, generation) entries whose *window counts* are republished in `finish_event`. These
+    /// counts of available messages tell the home shard when a window buffer is full.
     dirty_windows: Vec<(u32, u64)>,
-    /// The window counts are not republished until [`Shard::end_batch`].
+    /// While set, the window counts are not republished; see [`Shard::begin_batch`].
     is_in_batch: bool,
     /// New rings start above this value, so that message ids are never reused.
     highest_sequence: u64,
@@ -328,13 +337,14 @@ impl Shard {
         self.finish_event(effects);
     }
 
-    /// Starts the commands of an exchange. Their replies must not be sent before [`Shard::end_batch`],
-    /// because other shards may not see their messages until then.
+    /// Starts a batch, which consists of this shard's commands from one exchange request. Their
+    /// replies must not be sent before [`Shard::end_batch`], because other shards may not see their
+    /// messages until then.
     pub fn begin_batch(&mut self) {
         self.is_in_batch = true;
     }
 
-    /// Counts the backlog of windowed queues once for all commands of the batch.
+    /// Ends a batch, and publishes the window counts once for all of its commands.
     pub fn end_batch(&mut self, effects: &mut Vec<Effect>) {
         self.is_in_batch = false;
         self.publish_window_counts(effects);

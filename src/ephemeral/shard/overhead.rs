@@ -8,13 +8,13 @@ use super::ring::Ring;
 /// Smaller changes are not published, so a steady workload writes no shared cache line.
 const PUBLISH_BYTES: i64 = 16 * 1024;
 
-/// A ring, its first slots, and its entries in the partition maps and the deadline queue.
+/// A ring (partition), its first slots, and its entries in the partition maps and deadline queue.
 const RING_BYTES: i64 = size_of::<Ring>() as i64 + 256;
 
 /// A group's state in one ring, and the ring's entry in the ready list.
 pub(super) const CURSOR_BYTES: i64 = size_of::<Group>() as i64 + 16;
 
-/// The first nodes of a ring's `ttl_index` and of its queue's `by_expiry`.
+/// The first nodes of a ring's `ttl_index` and, with several rings, of its queue's `by_expiry`.
 pub(super) const TTL_INDEX_BYTES: usize = 768;
 
 /// Changes that the registry has not seen yet, in bytes.
@@ -31,6 +31,7 @@ impl LocalQueue {
 }
 
 impl UnpublishedOverhead {
+    /// Re-estimates a ring's memory, and records the difference from the previous estimate.
     #[inline]
     pub(super) fn update_ring(&mut self, ring: &mut Ring) {
         // The first cursor is stored inline.

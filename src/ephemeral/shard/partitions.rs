@@ -1,5 +1,5 @@
-//! Maps a queue's local partitions to ring keys. The common single-partition case needs no hash
-//! table.
+//! Maps the names of a queue's partitions on this shard to keys in `Shard::rings`, which stores
+//! their messages. The common single-partition case needs no hash table.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,7 +19,8 @@ pub(super) enum Partitions {
 #[derive(Debug)]
 pub(super) struct Maps {
     hashed: HashMap<Arc<str>, u32>,
-    /// Lets a sweep resume while partitions are added and removed.
+    /// The same entries in name order, so that an incremental scan (see `sweep`) can resume while
+    /// partitions are added and removed.
     sorted: BTreeMap<Arc<str>, u32>,
 }
 

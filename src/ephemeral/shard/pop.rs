@@ -1,4 +1,7 @@
-//! The pop command: resolves the queue, group and partition, then takes messages or parks.
+//! The pop command: resolves the queue, consumer group and ring (partition), then takes messages.
+//!
+//! If there are none, the pop may be *parked* to wait for some (see `long_poll`). A *wildcard* pop
+//! names no partition, and may be forwarded to other shards (see `cross_shard_pop`).
 
 use std::sync::Arc;
 
@@ -36,8 +39,8 @@ impl Shard {
         Err(Shard::REMOVED_REPEATEDLY)
     }
 
-    /// The outer `None` means that the queue was removed before the pop could park; the caller
-    /// retries.
+    /// Takes messages, or parks or forwards the pop. Returns `Some(None)` if the reply is deferred,
+    /// and `None` if the queue was removed before the pop could park, so that the caller retries.
     fn pop_from(
         &mut self,
         now: MonoTime,
@@ -106,7 +109,8 @@ impl Shard {
         Some(None)
     }
 
-    /// Whether a pop that has found nothing may have missed messages, and must continue later.
+    /// Whether a pop that has found nothing may have missed messages, and must continue later. That
+    /// is so if the event's steps ran out, or a sweep is still adding the pop's group to the rings.
     pub(super) fn is_interrupted(&self, selector: RingSelector) -> bool {
         self.pop_steps == 0
             || (selector.ring.is_none() && self.queues[selector.queue].is_joining(selector.group))

@@ -1,4 +1,7 @@
-//! The push command: reserves capacity, appends to the ring and wakes waiters.
+//! The push command: reserves capacity, appends to the partition's ring and wakes waiting pops.
+//!
+//! The work of one event is limited, and counted in *steps*. A push that exceeds the limit, or has
+//! to wait for capacity, is retried later (see `blocked_pushes`).
 
 use super::capacity::{CapacityRequest, ReserveOutcome};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
@@ -6,14 +9,15 @@ use crate::ephemeral::types::{MessageTtl, Push, Pushed, Reply};
 use crate::limits::EXPIRE_STEP_MAX;
 use crate::types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit};
 
-/// A push updates the cursor of every group, at one step each. An exchange has up to 1,000 pushes,
-/// so those beyond this limit wait for a later event.
+/// Maximum steps per event for updating cursors, at one step per push and consumer group. An
+/// exchange has up to 1,000 pushes; those beyond this limit wait for a later event.
 const CURSOR_STEPS_MAX: usize = 128 * 1024;
+/// The cost of creating a group's cursor in a new ring.
 const NEW_CURSOR_STEPS: usize = 8;
-/// Queues with up to this many groups are exempt.
+/// Queues with up to this many groups are exempt from `CURSOR_STEPS_MAX`.
 const FEW_GROUPS: usize = 32;
 
-/// The work done by the pushes of one event, which all run at the same time.
+/// The steps used by the pushes of one event. An event is recognized by its timestamp.
 #[derive(Debug, Default)]
 pub(super) struct PushSteps {
     time: MonoTime,
@@ -23,6 +27,7 @@ pub(super) struct PushSteps {
 }
 
 impl PushSteps {
+    /// Returns the counters for the event at `now`, resetting them if it is a new one.
     pub(super) fn at(&mut self, now: MonoTime) -> &mut PushSteps {
         if self.time != now {
             *self = PushSteps {
@@ -75,8 +80,8 @@ impl Shard {
         }
     }
 
-    /// Returns `None` if the push must block. After an error or a
-    /// timeout the caller must call [`Shard::release_budgets`].
+    /// Attempts to store a push. Returns `None` if it must block. After an error or a timeout the
+    /// caller must call [`Shard::release_budgets`].
     pub(super) fn try_push(
         &mut self,
         now: MonoTime,
@@ -169,7 +174,7 @@ impl Shard {
         let mut result = Pushed::without_ttl(payloads.len() as u32);
         let pushed = now.max(self.last_push.next_us());
         self.last_push = pushed;
-        // Keeps producers from outpacing the cleanup.
+        // Free some discarded messages, so that producers cannot outpace the background cleanup.
         self.garbage.free(2 * payloads.len());
         self.statistics.pushed += payloads.len() as u64;
         self.with_ring(key, |ring, _| {

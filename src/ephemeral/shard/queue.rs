@@ -1,4 +1,4 @@
-//! A shard's local state for one queue: its rings, consumer groups and cached options.
+//! A shard's local state for one queue: its rings (partitions), consumer groups and cached options.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,7 +21,8 @@ pub(super) struct RingRef {
     pub(super) serial: u32,
 }
 
-/// A consumer group's state across the local partitions, used by wildcard pops.
+/// A consumer group's state across the local partitions, used by wildcard pops (those that name no
+/// partition).
 #[derive(Debug)]
 pub(super) struct QueueGroup {
     pub(super) shared: Arc<SharedGroup>,
@@ -71,6 +72,7 @@ pub(super) struct LocalQueue {
     pub(super) config_version: u32,
     pub(super) partitions: Partitions,
     pub(super) groups: SmallVec<[QueueGroup; 1]>,
+    /// Maps names to positions in `groups`. Built only above `GROUP_INDEX_THRESHOLD` groups.
     group_index: Option<Box<HashMap<Arc<str>, u32>>>,
     /// The last value of `SharedQueue::group_replacements` that was applied.
     pub(super) group_replacements: u32,
@@ -78,7 +80,8 @@ pub(super) struct LocalQueue {
     pub(super) by_expiry: RingIndex,
     /// With `dropOldest`, the rings that have live messages, by the push time of the oldest one.
     pub(super) by_age: RingIndex,
-    /// The version of the last reset or policy change. `by_age` is complete once it has been swept.
+    /// The `version` of the last reset or overflow policy change. `by_age` is complete once all
+    /// rings have reached it.
     pub(super) by_age_version: u64,
     /// The time of the queue's current entry in the deadline queue.
     pub(super) armed: Option<MonoTime>,
@@ -96,6 +99,7 @@ pub(super) struct LocalQueue {
     pub(super) reset_dropped: u64,
     /// Messages pushed before this time have expired under an earlier TTL.
     pub(super) expired_before: MonoTime,
+    /// Whether a sweep, which visits the rings over several events, is in progress.
     pub(super) is_sweeping: bool,
     /// The queue has been removed, and remains only until a sweep has freed its rings.
     pub(super) is_dropped: bool,
@@ -154,7 +158,7 @@ impl LocalQueue {
         self.options.window_buffer != WindowBuffer::default()
     }
 
-    /// Whether some rings may not be on the ready list of a new group yet.
+    /// Whether the group is so new that some rings may not be on its ready list yet.
     pub(super) fn is_joining(&self, group: u32) -> bool {
         self.groups[group as usize].version > self.swept_version
     }

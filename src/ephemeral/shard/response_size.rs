@@ -1,15 +1,17 @@
-//! Applies the response budget to pops before they take messages. Undoing a pop afterwards could lose
-//! `autoAck` messages, because their space in the queue may have been reused.
-//! Depth reports are limited in the same way.
+//! Applies the response budget, which limits the memory of unsent responses, to pops and depth
+//! reports.
+//!
+//! A pop is limited before it takes messages. Undoing it afterwards could lose `autoAck` messages,
+//! because their space in the queue may have been reused.
 
 use super::Shard;
 use crate::ephemeral::types::{Delivered, Reply};
 use crate::types::{BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError};
 
-/// A partition or group in a depth report, excluding its name.
+/// Estimated size of a partition or group in a depth report, excluding its name.
 const DEPTH_ROW_BYTES: usize = 64;
 
-/// The limits of the pop that is taking messages.
+/// The space left in the response of the pop that is taking messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ResponseSize {
     bytes_left: usize,

@@ -1,11 +1,13 @@
-//! One partition: its messages and the delivery state of each consumer group.
+//! A *ring* is one partition: its messages and the delivery state of each consumer group.
 //!
 //! For each group a message is unread, leased, awaiting redelivery or consumed. An ack, an
 //! `autoAck` delivery or reaching the retry limit consumes it. A nack or lease expiry schedules a
-//! redelivery. Once all groups have consumed a message, it stops counting towards quotas.
+//! redelivery. A message is *live* until all groups have consumed it. It is then *retired*: it
+//! stops counting towards quotas, but may *linger* briefly for groups that register late.
 //!
 //! A ring does not update quotas or wake waiters. It records such side effects in [`Changes`],
-//! which `Shard::with_ring` applies.
+//! which `Shard::with_ring` applies. A `steps` argument is the work that an operation may still do,
+//! in units of about one freed message.
 
 mod membership;
 mod ttl;
@@ -27,7 +29,7 @@ use crate::ephemeral::registry::{DropCause, QueueRegistry, SharedQueue};
 use crate::ephemeral::types::{AckOutcome, AckStatus, Delivered, DropCounts, EffectiveOptions};
 use crate::types::{MonoTime, PeerSlot};
 
-/// Removing a message updates every group. This many of them count as one step.
+/// Removing a message updates every group. Each set of this many groups adds one step.
 const GROUPS_PER_REMOVAL_STEP: usize = 128;
 
 /// The subset of the queue options that ring operations need.
@@ -118,11 +120,11 @@ pub(super) struct Ring {
     pub(super) charged_bytes: i64,
     pub(super) slots: Slots,
     pub(super) groups: SmallVec<[Group; 1]>,
-    /// Number of groups that are not vacant.
+    /// Number of groups, excluding the placeholders of deleted ones.
     members: u16,
     /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups.
     recount: Range<u64>,
-    /// All messages from this sequence number on that await redelivery are live.
+    /// From this sequence number on, every message that awaits redelivery is live.
     live_redeliveries_from: u64,
     /// Messages pushed before this time have expired under an earlier queue TTL.
     expired_before: MonoTime,
@@ -130,6 +132,7 @@ pub(super) struct Ring {
     pub(super) indexed_expiry: MonoTime,
     expiring: BTreeMap<u64, Expiring>,
     dropped: Dropped,
+    /// Number of deliveries so far. The source of [`Lease::delivery`].
     deliveries: u64,
     /// A lower bound on the earliest lease deadline.
     next_lease_end: MonoTime,
@@ -150,16 +153,18 @@ pub(super) struct RingCheckpoint {
     reset_below: u64,
 }
 
+/// The parameters of a pop that [`Ring::take`] needs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TakeParams {
     pub(super) group: u32,
     pub(super) auto_ack: bool,
     /// Maximum number of messages in the reply, across all rings.
     pub(super) batch: usize,
+    /// The broker that forwarded the pop, if any. Selects the share of the response budget.
     pub(super) peer: Option<PeerSlot>,
 }
 
-/// Ends a take before its batch is full.
+/// Limits that can end [`Ring::take`] before the batch is full.
 pub(super) struct TakeLimits {
     /// Expired messages that may still be skipped.
     pub(super) steps: usize,

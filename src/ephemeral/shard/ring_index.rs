@@ -1,4 +1,4 @@
-//! An ordered index of a queue's rings by some time, such as their next expiry.
+//! An ordered index of a queue's rings (partitions) by a timestamp, such as their next expiry.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,8 @@
-//! Scatter-gather for whole-queue commands.
+//! Scatter-gather for commands that affect all partitions of a queue, such as reset and depth.
 //!
-//! The home shard runs the command locally, sends it to every other shard that uses the queue,
-//! merges their results and replies after the last one.
+//! The queue's home shard (see `routing`) runs the command locally, sends it to every other shard
+//! that uses the queue, merges their results and replies after the last one. A shard with many
+//! partitions reports its result only after a `sweep` has visited them.
 
 use std::sync::Arc;
 
@@ -121,8 +122,9 @@ impl Shard {
         effects.push(Effect::Send { shard, message });
     }
 
-    /// Once many commands are pending, a partitioned queue that has one gets no more. A stored
-    /// declaration and a deletion are exempt, because the catalog may have committed them.
+    /// Whether to reject `command` because `PENDING_COMMANDS_MAX` is reached. Applies only to a
+    /// queue with several partitions that already has a pending command. A stored declaration and a
+    /// deletion are exempt, because they may already be committed in PostgreSQL.
     #[inline]
     pub(super) fn has_too_many_commands(&self, tenant: TenantId, command: &Command<'_>) -> bool {
         self.gathers.waiting.len() >= PENDING_COMMANDS_MAX

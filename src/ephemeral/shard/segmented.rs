@@ -1,4 +1,5 @@
-//! A FIFO with random access that never copies more than one segment when it grows.
+//! A FIFO with random access, stored in fixed-size segments so that growing it never copies more
+//! than one segment.
 
 use std::collections::VecDeque;
 
@@ -9,7 +10,7 @@ const SEGMENT_ENTRIES: usize = 16_384;
 pub(super) struct SegmentedDeque<T> {
     /// Empty only if there are no other segments.
     first: VecDeque<T>,
-    /// Never empty. All but the last are full.
+    /// The segments after the first. Never an empty list; all but the last are full.
     #[expect(clippy::box_collection, reason = "keeps the many short deques small")]
     rest: Option<Box<VecDeque<Vec<T>>>>,
 }

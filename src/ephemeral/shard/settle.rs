@@ -1,4 +1,5 @@
-//! Acknowledgements, and requeueing of messages whose response could not be sent.
+//! Settles leases by applying acks and nacks, and requeues the messages of pop responses that could
+//! not be sent.
 
 use super::{Effect, Shard};
 use crate::ephemeral::types::{

@@ -1,12 +1,13 @@
-//! Message storage for one ring, indexed by sequence number.
+//! Message storage for one ring (partition), indexed by sequence number.
 //!
 //! Messages are kept in a circular array whose capacity is a power of two. When the array is full
 //! it doubles if more than half of it is occupied. Otherwise the front slot is reused, and a live
 //! message in it moves to `overflow`, so that one unacknowledged message cannot force unbounded
 //! growth.
 //!
-//! A *stored* message is live or lingering. Lingering messages are freed oldest first, so a late
-//! consumer group sees no gaps.
+//! A *stored* message is either *live* (not yet consumed by every consumer group) or *lingering*
+//! (consumed, but kept for groups that register late). Lingering messages are freed oldest first,
+//! so a late group sees no gaps.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -87,6 +88,7 @@ pub(super) struct Slots {
     /// Sequence number of the first slot of the array.
     head: u64,
     array: SegmentedDeque<Slot>,
+    /// The length at which `array` counts as full. Its allocation may be smaller.
     capacity: usize,
     /// Live messages with sequence numbers below `head`.
     overflow: BTreeMap<u64, Slot>,
@@ -289,7 +291,7 @@ impl Slots {
         }
     }
 
-    /// Returns `false` if the message is not live.
+    /// Sets a message's `consumed_by` count. Returns `false` if the message is not live.
     pub(super) fn set_consumed(&mut self, sequence: u64, consumed_by: u16) -> bool {
         let Some(slot) = self.get_mut(sequence).filter(|slot| slot.live()) else {
             return false;
@@ -343,7 +345,7 @@ impl Slots {
         bytes
     }
 
-    /// Does nothing unless the message is lingering.
+    /// Frees a message if it is lingering.
     pub(super) fn free_lingering(&mut self, sequence: u64) {
         let Some(index) = sequence.checked_sub(self.head) else {
             return;
@@ -415,6 +417,7 @@ impl Slots {
         self.live_bytes += bytes;
     }
 
+    /// Removes empty slots from the front, and shrinks an allocation that is mostly unused.
     fn trim(&mut self) {
         while self.array.get(0).is_some_and(|slot| !slot.stored()) {
             self.array.pop_front();

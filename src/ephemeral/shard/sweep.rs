@@ -1,9 +1,10 @@
-//! Visits all rings of a queue in slices, so that other requests run in between.
+//! Visits all rings (partitions) of a queue in bounded slices, so that other requests can run in
+//! between.
 //!
 //! A reset, a new TTL, or a new or deleted group takes effect at once, by incrementing
 //! `LocalQueue::version`. [`Shard::sync_ring`] applies it to a ring before that ring is next used,
 //! and a *sweep* visits the remaining ones. Sweeps also measure depth and free deleted queues. A
-//! whole-queue command replies after its sweep. Small queues need none.
+//! whole-queue command replies after its sweep. Small queues are updated at once, without a sweep.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ const MESSAGES_PER_STEP: usize = 16;
 enum Task {
     /// Brings every ring to at least this version, or frees it if the queue has been dropped.
     Update(u64),
-    /// Like `Report`, for the depth.
+    /// Measures the queue depth and reports it to the coordinating shard.
     Measure {
         scan: DepthScan,
         shard: u16,
@@ -39,6 +40,7 @@ enum Task {
     },
 }
 
+/// The pending tasks of one queue, and the progress of the current one.
 #[derive(Debug, Default)]
 struct Sweep {
     queue: u32,
@@ -50,8 +52,8 @@ struct Sweep {
 
 #[derive(Debug, Default)]
 pub(super) struct Sweeps {
-    by_generation: BTreeMap<u64, Sweep>,
-    /// Queues take turns, one slice each.
+    by_queue_generation: BTreeMap<u64, Sweep>,
+    /// The generations of the queues that have a sweep, in round-robin order. Each turn is a slice.
     turns: VecDeque<u64>,
 }
 
@@ -62,7 +64,7 @@ impl Sweeps {
 
     /// Postpones this shard's result of `op` if the queue has a sweep, and returns whether it did.
     pub(super) fn defer(&mut self, generation: u64, op: &ShardOp, shard: u16, token: u64) -> bool {
-        let Some(sweep) = self.by_generation.get_mut(&generation) else {
+        let Some(sweep) = self.by_queue_generation.get_mut(&generation) else {
             return false;
         };
         sweep.tasks.push_back(match op {
@@ -81,7 +83,7 @@ impl Sweeps {
     }
 
     fn get(&mut self, generation: u64) -> &mut Sweep {
-        self.by_generation
+        self.by_queue_generation
             .get_mut(&generation)
             .expect("the queue has a sweep")
     }
@@ -109,7 +111,7 @@ impl Shard {
         let generation = local.shared.generation();
         if !std::mem::replace(&mut local.is_sweeping, true) {
             self.sweeps.turns.push_back(generation);
-            self.sweeps.by_generation.insert(
+            self.sweeps.by_queue_generation.insert(
                 generation,
                 Sweep {
                     queue,
@@ -185,7 +187,7 @@ impl Shard {
         let sweep = self.sweeps.get(generation);
         let (queue, after) = (sweep.queue, sweep.after.take());
         let Some(mut task) = sweep.current.take().or_else(|| sweep.tasks.pop_front()) else {
-            self.sweeps.by_generation.remove(&generation);
+            self.sweeps.by_queue_generation.remove(&generation);
             self.queues[queue].is_sweeping = false;
             return match self.queues[queue].is_dropped {
                 true => self.free_queue(queue),
@@ -202,7 +204,7 @@ impl Shard {
         }
     }
 
-    /// Returns the partition after which to continue, or `None` if the task has visited all.
+    /// Returns the partition after which to continue, or `None` if the task has visited them all.
     fn run_slice(
         &mut self,
         now: MonoTime,

@@ -1,4 +1,5 @@
-//! An index of the messages in one ring that have their own TTL, and so can expire out of order.
+//! An index of the messages in one ring (partition) that have their own TTL, and so can expire out
+//! of order.
 //!
 //! It has one entry per block of 64 sequence numbers instead of one per message.
 
@@ -23,6 +24,7 @@ struct Block {
 
 #[derive(Debug, Default)]
 pub(super) struct TtlIndex {
+    /// By the first sequence number of the block.
     blocks: BTreeMap<u64, Block>,
     by_deadline: BTreeSet<(MonoTime, u64)>,
     /// Runs of empty blocks, from start to exclusive end. Scans skip them.
@@ -60,7 +62,7 @@ impl TtlIndex {
         self.by_deadline.first().copied()
     }
 
-    /// Does nothing if the block has no indexed messages.
+    /// Replaces the lower bound on a block's deadlines, if the block has indexed messages.
     pub(super) fn set_earliest(&mut self, start: u64, earliest: MonoTime) {
         if let Some(block) = self.blocks.get_mut(&start) {
             self.by_deadline.remove(&(block.earliest, start));

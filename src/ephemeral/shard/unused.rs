@@ -1,8 +1,11 @@
 //! Expiry of unused queues (`queueExpiresMs`) and consumer groups (`groupExpiresMs`).
 //!
-//! A group is in use while it has a parked pop or a lease, and a queue while any of its groups is.
+//! A group is in use while it has a waiting pop or a lease, and a queue while any of its groups is.
 //! Shards publish this in `SharedGroup`, but only for queues with one of the two options. The home
-//! shard keeps one timer per such queue. It reads only shared state, so the queue can hibernate.
+//! shard (see `routing`) keeps one timer per such queue. The timer reads only shared state, so it
+//! does not prevent hibernation (see `hibernate`).
+//!
+//! This module also applies changed policies, which can set `queueExpiresMs`, to existing queues.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +45,7 @@ pub(super) struct UnusedTimer {
     groups: Period,
     /// The time of its current entry in the deadline queue.
     pub(super) armed: MonoTime,
-    /// The registry's count of pause changes at the last deadline.
+    /// `QueueRegistry::pause_changes` at the last deadline. A pause restarts the idle periods.
     pause_changes: u64,
 }
 
@@ -50,6 +53,7 @@ pub(super) struct UnusedTimer {
 pub(super) struct Unused {
     /// By queue generation.
     pub(super) timers: BTreeMap<u64, UnusedTimer>,
+    /// Whether declarations are stored in PostgreSQL; see [`Shard::use_catalog`].
     has_catalog: bool,
     /// Tenants whose queues are being matched with new policies, and the last name matched.
     pub(super) rematches: BTreeMap<TenantId, Option<Arc<str>>>,
@@ -138,6 +142,8 @@ impl Shard {
         self.unused.timers.remove(&generation);
     }
 
+    /// Deletes the groups and the queue if they have been unused for long enough; re-arms the
+    /// timer.
     pub(super) fn on_unused_deadline(
         &mut self,
         now: MonoTime,

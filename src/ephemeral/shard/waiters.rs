@@ -1,4 +1,5 @@
-//! The table of a shard's parked pops. `long_poll` decides when to wake them.
+//! The table of a shard's *waiters*: pops that are parked until messages arrive. `long_poll`
+//! decides when to wake them.
 
 use hashbrown::HashMap;
 
@@ -21,7 +22,8 @@ pub(super) struct Waiter {
     pub(super) waits: bool,
     /// When the long poll times out.
     pub(super) deadline: MonoTime,
-    /// When the window buffer closes. Set once the first message is available.
+    /// When the window buffer closes, set once the first message is available. Also the time at
+    /// which an interrupted pop is retried.
     pub(super) window_closes: Option<MonoTime>,
 }
 
@@ -39,7 +41,7 @@ impl WaiterId {
     pub(super) const YOUNGEST: WaiterId = WaiterId(MonoTime::NEVER, u64::MAX);
 }
 
-/// The rings that a pop reads, and its consumer group.
+/// The rings (partitions) that a pop reads, and its consumer group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RingSelector {
     pub(super) queue: u32,

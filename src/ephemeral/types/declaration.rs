@@ -2,7 +2,7 @@
 
 use crate::types::TenantId;
 
-/// A stored queue declaration.
+/// The stored result of a `configure` request, from which a queue is recreated after a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Declaration {
     pub tenant: TenantId,

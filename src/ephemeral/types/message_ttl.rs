@@ -3,8 +3,8 @@
 use crate::limits::TTL_MS_MAX;
 use crate::types::{DEADLINE_STEP_MS, MonoTime};
 
-/// A message's own TTL, as the number of deadline steps after the one in which it was pushed. At
-/// that resolution it fits into the padding of a slot.
+/// A message's own TTL, as the number of [`DEADLINE_STEP_MS`] intervals after the one in which it
+/// was pushed. At that resolution it fits into the padding of the stored message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageTtl(u32);
 

@@ -1,4 +1,4 @@
-//! Commands, replies and options of the ephemeral class.
+//! Commands, replies and options of ephemeral (in-memory) queues, and messages between shards.
 
 mod declaration;
 mod message_id;

@@ -49,7 +49,7 @@ pub enum Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pushed {
     pub count: u32,
-    /// How many of the messages were due on arrival, with no pop waiting for them.
+    /// How many of the messages expired on arrival, because no pop was waiting for them.
     pub expired: u32,
     /// The earliest deadline of the messages, or [`MonoTime::NEVER`].
     pub expires_at: MonoTime,
@@ -80,7 +80,8 @@ pub struct Exchanged<'a> {
 pub struct Popped {
     pub queue: Arc<str>,
     pub tenant: TenantId,
-    /// A requeue is ignored if the queue has since been deleted and created again.
+    /// Distinguishes queues that have had the same name. A requeue is ignored if the queue has
+    /// since been deleted and created again.
     pub generation: u64,
     /// Index into the queue's list of consumer groups.
     pub group: u32,
@@ -106,6 +107,7 @@ impl Popped {
     }
 }
 
+/// One message in a pop reply.
 #[derive(Debug)]
 pub struct Delivered {
     pub partition: Arc<str>,

@@ -1,4 +1,4 @@
-//! Commands of the ephemeral class.
+//! Decoded client requests for ephemeral queues.
 //!
 //! Names borrow from the request buffer, so a command served on the receiving core copies none of
 //! them. `into_owned` detaches a command that has to be queued or sent to another core.
@@ -81,7 +81,8 @@ pub struct Push<'a> {
     pub partition: PartitionName<'a>,
     /// Payloads as the exact bytes received.
     pub payloads: Vec<Bytes>,
-    /// The TTL of each message. Messages beyond its end have none, so it is usually empty.
+    /// The TTL of each message, parallel to `payloads`. It may be shorter, and is usually empty;
+    /// the remaining messages have no TTL of their own.
     pub ttls_ms: Vec<Option<u64>>,
 }
 

@@ -1,11 +1,14 @@
-//! Messages exchanged between shards about a queue whose partitions span several cores.
+//! Messages exchanged between shards (cores) about a queue whose partitions span several of them.
+//!
+//! A queue's *home shard* coordinates whole-queue commands, and parks the *wildcard pops* (those
+//! that name no partition) that wait for messages.
 
 use std::sync::Arc;
 
 use super::{Depth, Popped};
 use crate::types::{RequestId, TenantId};
 
-/// Identifies one generation of a queue across shards.
+/// Identifies a queue across shards, and distinguishes it from earlier queues with the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueRef {
     pub tenant: TenantId,
@@ -45,14 +48,17 @@ pub enum ShardMessage {
     /// republish the message counts used by the window buffer.
     Refresh(QueueRef),
     /// Makes the receiver apply options that did not come from a `configure` command. Unlike
-    /// `Refresh`, it attaches the receiver to the queue, because the home shard runs its expiry.
+    /// `Refresh`, it creates local state for the queue if there is none, because the home shard
+    /// must run the timer that expires an unused queue or group.
     Reload(QueueRef),
-    /// Leased messages for the home shard's wildcard pops, which would expire before one arrived.
+    /// Hands leased messages to the wildcard pops parked on the home shard. Used if their TTL is so
+    /// short that they would expire before a forwarded pop could fetch them.
     Offer(Popped),
-    /// Ends the leases of an `Offer` that no client holds.
+    /// Reply to [`ShardMessage::Offer`]: ends the leases that no client will acknowledge.
     OfferDone {
         /// The partition and sequence number of each message delivered with `autoAck`.
         consumed: Vec<(Arc<str>, u64)>,
+        /// The messages that no pop took, to be requeued.
         unused: Popped,
     },
 }

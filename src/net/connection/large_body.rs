@@ -1,4 +1,5 @@
-//! Admits, completes and dispatches the bodies that are received outside the read buffer.
+//! Handles request bodies that are received outside the connection's read buffer: reserves their
+//! memory in the request budget, collects their bytes and passes them to the service.
 
 use std::rc::Rc;
 
@@ -11,7 +12,8 @@ use crate::net::{Body, Decoded, Service};
 use crate::runtime;
 use crate::types::Charge;
 
-/// Longest interval between checks of the request budget, which other cores release.
+/// Longest interval between checks of a full request budget. It is polled because other cores can
+/// free space in it.
 const BUDGET_POLL_MS_MAX: u64 = 64;
 
 const REQUEST_BUDGET_FULL: ParseError = ParseError {
@@ -25,8 +27,8 @@ impl<S: Service> ConnectionTask<S> {
         self.body.as_ref()?.bytes_to_admit()
     }
 
-    /// Charges `bytes` for the pending body, or rejects its request. The socket is not read meanwhile,
-    /// so the client is slowed down by TCP.
+    /// Reserves `bytes` of the request budget for the pending body, waiting if the budget is full,
+    /// or rejects the request. The socket is not read meanwhile, so TCP slows the client down.
     pub(super) async fn admit_body(&mut self, bytes: usize) -> Result<(), Disconnected> {
         let core = Rc::clone(&self.core);
         let mut body = self.body.take().expect("a body is pending");
@@ -42,7 +44,8 @@ impl<S: Service> ConnectionTask<S> {
         let (deadline, mut interval_ms) = (runtime::now().after_ms(grace_ms), 1);
         while !self.handle.outbox.borrow().is_sealed() {
             let now = runtime::now();
-            // The response to a write grows with its body, and cannot be refused afterwards.
+            // Check the response budget too: the response to a write, such as a push, grows with
+            // its body and cannot be refused once the write has been executed.
             if !budgets.responses.is_overdrawn()
                 && let Some(charge) = budgets.requests.try_charge(bytes)
             {
@@ -89,6 +92,7 @@ impl<S: Service> ConnectionTask<S> {
         Step::Progress
     }
 
+    /// Has the service decode an expensive request without blocking the core, then dispatches it.
     pub(super) async fn decode_and_call(&mut self, pending: Box<PendingBody>) {
         let (head, body, charge) = pending.into_parts();
         let decoded = self
@@ -105,6 +109,8 @@ impl<S: Service> ConnectionTask<S> {
         }
     }
 
+    /// Dispatches a request. If it is forwarded to another thread, its body stays charged to the
+    /// budget until the response.
     fn call_charged(&self, head: &Head<'_>, body: Bytes, charge: Charge, decoded: Decoded) {
         let request = self.handle.outbox.borrow().request_count();
         let request_id = self.handle.request_id(request);

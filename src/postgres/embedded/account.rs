@@ -16,6 +16,7 @@ const PASSWD_PATH: &str = "/etc/passwd";
 /// behavior.
 const INHERITED_ENV: [&str; 4] = ["PATH", "TZ", "TZDIR", "LD_LIBRARY_PATH"];
 
+/// An OS user that PostgreSQL can run as.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Account {
     /// The user name, or the UID if it has none.

@@ -1,4 +1,5 @@
-//! Creates a cluster atomically: `initdb` runs in a staging directory that is renamed on success.
+//! Creates the PostgreSQL cluster (its data files) atomically: `initdb` runs in a staging directory
+//! that is renamed on success.
 
 use std::fs;
 use std::io::{BufRead, BufReader, PipeReader};
@@ -143,6 +144,7 @@ fn read_lines(output: PipeReader) -> std::io::Result<Receiver<String>> {
     Ok(lines)
 }
 
+/// A running `initdb` process and its combined standard output and standard error.
 struct Initdb {
     child: Child,
     lines: Receiver<String>,

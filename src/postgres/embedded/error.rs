@@ -1,4 +1,5 @@
-//! Errors of embedded PostgreSQL. The messages are written for operators and include a remedy.
+//! Errors of embedded PostgreSQL. The messages are written for operators and include a remedy where
+//! one is known.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -55,7 +55,8 @@ impl Installation {
         self.dir.join("postgres")
     }
 
-    /// The error is the name of the missing or broken binary.
+    /// Checks the binaries in `dir` and queries their version. The error is the name of the missing
+    /// or broken binary.
     fn from_dir(dir: &Path) -> Result<Installation, &'static str> {
         for program in REQUIRED_BINARIES {
             if !dir.join(program).is_file() {

@@ -7,7 +7,8 @@ use super::process::ProcessId;
 
 const FILE_NAME: &str = "postmaster.pid";
 
-/// The server fills in the file during startup, so it may be incomplete.
+/// The contents of `postmaster.pid`. The server fills in the file during startup, so it may be
+/// incomplete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PidFile {
     pub(super) process: ProcessId,

@@ -36,14 +36,14 @@ pub enum Stopped {
 #[derive(Debug)]
 pub(super) enum StartupOutcome {
     Ready,
-    /// Contains the exit status, if known.
+    /// The process exited before it became ready. Contains the exit status, if known.
     Exited(String),
 }
 
 #[derive(Debug)]
 pub(super) struct Postmaster {
     pub(super) process: ProcessId,
-    /// `None` for an adopted server.
+    /// `None` for an adopted server, which is one that an earlier process started.
     child: Option<Child>,
     pub(super) socket_dir: Option<PathBuf>,
     pub(super) port: u16,

@@ -81,7 +81,7 @@ fn name_and_state(stat: &str) -> Option<(&str, char)> {
     Some((name, rest.chars().next()?))
 }
 
-/// Zombie or dead.
+/// Whether a process state from `/proc/<pid>/stat` means zombie or dead.
 fn has_exited(state: char) -> bool {
     matches!(state, 'Z' | 'X')
 }

@@ -17,6 +17,8 @@ pub enum Progress<'a> {
     Waiting,
 }
 
+/// Reports progress to the caller's callback. Methods that report fail with
+/// [`EmbeddedError::Cancelled`] if the callback returns `Break`.
 pub(super) struct StartupMonitor<'a> {
     pub(super) report: &'a mut dyn FnMut(Progress<'_>) -> ControlFlow<()>,
     pub(super) stall_timeout: Duration,

@@ -21,8 +21,9 @@ pub(super) fn socket_path(dir: &Path, port: u16) -> PathBuf {
     dir.join(format!(".s.PGSQL.{port}"))
 }
 
-/// In order of preference. A systemd service's runtime directory comes first, because tools such
-/// as `queen backup` cannot reach the service's private `/tmp`.
+/// Returns the candidate parent directories in order of preference. A systemd service's runtime
+/// directory comes first, because tools such as `queen backup` cannot reach the service's private
+/// `/tmp`.
 fn parent_dirs() -> Vec<String> {
     let runtime_dirs = std::env::var("RUNTIME_DIRECTORY").unwrap_or_default();
     let runtime_dirs = runtime_dirs.split(':').filter(|dir| dir.starts_with('/'));

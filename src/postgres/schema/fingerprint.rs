@@ -1,4 +1,5 @@
-//! Hashes SQL source so that reformatting or redocumenting the schema does not invalidate databases.
+//! Computes the fingerprint of a schema script: a hash that ignores formatting and comments, so
+//! that editing those does not make existing databases incompatible.
 
 use xxhash_rust::xxh3::xxh3_64;
 

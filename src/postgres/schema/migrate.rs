@@ -13,7 +13,8 @@ use super::{MIGRATIONS, SCHEMA_SQL, classify, fingerprint, incompatible_schema};
 use crate::postgres::DbError;
 use crate::postgres::error::error_text;
 
-/// Queries the catalog directly: `to_regclass` may use a cache entry from before the lock wait.
+/// Lists the tables of the `queen` schema. It reads `pg_class` directly, because `to_regclass` may
+/// use a cache entry from before the wait for [`SCHEMA_LOCK`].
 const LIST_TABLES: &str = "SELECT class.relname::text FROM pg_catalog.pg_class AS class
     JOIN pg_catalog.pg_namespace AS namespace ON namespace.oid = class.relnamespace
     WHERE namespace.nspname = 'queen' AND class.relkind = 'r' ORDER BY 1";
@@ -45,7 +46,8 @@ impl Schema {
         &CURRENT
     }
 
-    /// This broker's schema followed by more migrations, as a later release would have it.
+    /// Returns this broker's schema followed by `migrations`. Tests use this to simulate a later
+    /// release.
     pub fn extended_by(migrations: &[&'static str]) -> Schema {
         let all = iter::once(&SCHEMA_SQL).chain(MIGRATIONS).chain(migrations);
         let scripts = all.map(|&sql| Script {
@@ -77,7 +79,8 @@ impl Schema {
     /// # Errors
     /// [`DbError::Connection`] if a later attempt may succeed, otherwise [`DbError::Incompatible`].
     pub(crate) async fn migrate(&self, client: &Client, timeout_ms: u64) -> Result<(), DbError> {
-        // Function bodies cannot be checked yet, because they refer to tables that are created later.
+        // Function bodies cannot be checked yet, because they refer to tables that are created
+        // later.
         let begin = format!(
             "BEGIN; SET LOCAL statement_timeout = {timeout_ms}; SET LOCAL enable_seqscan = on; \
              SET LOCAL lock_timeout = {CREATE_TIMEOUT_MS}; SET LOCAL check_function_bodies = off; \

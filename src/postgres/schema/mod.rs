@@ -47,8 +47,8 @@ const SCHEMA_SQL: &str = concat!(
     include_str!("tables.sql"),
 );
 
-/// The scripts that follow [`SCHEMA_SQL`], oldest first. Append only: databases record a fingerprint
-/// of each script, and are rejected if one differs.
+/// The scripts that follow [`SCHEMA_SQL`], oldest first. Append only: databases record a
+/// fingerprint of each script, and are rejected if one differs.
 const MIGRATIONS: &[&str] = &[];
 
 /// PostgreSQL 12, as a `server_version_num`.
@@ -85,8 +85,9 @@ pub(super) async fn check_server(client: &Client, rules: &ServerRules) -> Result
              or accept the risk with QUEEN_ALLOW_FSYNC_OFF",
         ));
     }
-    // Reads would be stale, even though the term check passes. A primary can only become a standby
-    // by restarting, so one check per connection is enough.
+    // Reads from a standby would be stale, even though the leadership check (`queen.check_term`)
+    // passes there. A primary can only become a standby by restarting, so one check per connection
+    // is enough.
     if row.try_get("is_standby").map_err(classify)? {
         return Err(DbError::connection(
             "the PostgreSQL server is a standby; connect to the primary, or add \
@@ -96,6 +97,7 @@ pub(super) async fn check_server(client: &Client, rules: &ServerRules) -> Result
     Ok(())
 }
 
+/// Converts an error from the server checks or schema setup, adding a remedy where one is known.
 fn classify(error: Error) -> DbError {
     let text = error_text(&error);
     match error.code() {

@@ -1,3 +1,4 @@
+-- The server properties that `check_server` verifies on every new connection.
 SELECT current_setting('server_version_num')::integer AS version,
        current_setting('server_encoding') AS encoding,
        current_setting('fsync') = 'on' AS fsync,

@@ -1,4 +1,5 @@
 -- Session settings that override server, database and role defaults.
+-- $1, $2 and $3 are the statement, lock and idle-in-transaction timeouts in milliseconds.
 SELECT set_config('client_min_messages', 'warning', false),
        set_config('search_path', 'pg_catalog', false),
        set_config('statement_timeout', $1, false),
@@ -7,8 +8,8 @@ SELECT set_config('client_min_messages', 'warning', false),
        -- Sessions are long-lived. Older servers lack these settings, hence the lookup.
        (SELECT count(set_config(name, '0', false)) FROM pg_settings
         WHERE name IN ('idle_session_timeout', 'transaction_timeout')),
-       -- Triggers must fire, or changes get no revision. Setting this needs a privilege, so do it
-       -- only when necessary.
+       -- Triggers must fire, or changes to the broker's catalog tables would not advance
+       -- `queen.revision`. Setting this needs a privilege, so do it only when necessary.
        CASE current_setting('session_replication_role') WHEN 'origin' THEN NULL
        ELSE set_config('session_replication_role', 'origin', false) END,
        set_config('default_transaction_isolation', 'read committed', false),

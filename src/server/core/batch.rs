@@ -1,12 +1,15 @@
-//! Combines the sub-requests of an exchange, and the replies they cause, into one frame per core.
+//! Combines the sub-requests of an exchange (acks, pushes and a pop in one HTTP request), and the
+//! replies they cause, into one channel frame per core.
 
 use super::ShardCore;
 use super::frame::{Forwarded, Frame, ReplyFrame};
 use crate::ephemeral::types::{Command, Reply};
 use crate::types::{RequestId, TenantId, cores_of};
 
+/// The requests and replies collected for each core.
 #[derive(Debug)]
 pub(super) struct Batches {
+    /// While `false`, requests and replies are sent at once.
     is_open: bool,
     /// Bitmask of the cores that have requests or replies.
     cores: u64,

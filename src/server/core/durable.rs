@@ -1,5 +1,6 @@
-//! A shard core's side of durable requests: sends them to the engine, receives the replies of the
-//! worker threads, and notifies the engine when a client has left.
+//! A shard core's side of durable requests: sends them to the engine (the thread that commits them
+//! to PostgreSQL), receives the replies of the worker threads, and notifies the engine when a
+//! client has disconnected.
 
 use std::collections::VecDeque;
 
@@ -32,7 +33,7 @@ pub enum DurableOutcome {
     Ready(WorkerReply),
     /// Sent to the engine as a long poll.
     Parked,
-    /// Sent to the engine, which replies with its batch.
+    /// Sent to the engine, which replies after committing the batch that contains it.
     Forwarded,
 }
 
@@ -103,7 +104,7 @@ impl ShardCore {
         }
     }
 
-    /// Keeps the format of a query's errors until its reply arrives.
+    /// Records the JSON format for a query's errors, which is needed when its reply arrives.
     pub(crate) fn track_query(&mut self, client: RequestId, envelope: ErrorEnvelope) {
         self.in_flight
             .insert(client, PendingRequest::Query(envelope));

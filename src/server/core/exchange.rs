@@ -1,4 +1,5 @@
-//! Executes an exchange: several acks, pushes and a pop that share one response.
+//! Executes an exchange: several ephemeral acks, pushes and a pop that share one HTTP request and
+//! response.
 //!
 //! Each sub-request runs as an ordinary command under a synthetic [`RequestId`], so shards need no
 //! knowledge of exchanges. This module intercepts their completions and combines them.
@@ -37,10 +38,11 @@ enum PopState {
     Done,
     /// Starts after the other sub-requests, because they may change its result.
     Deferred(Pop<'static>),
-    /// Parked or forwarded under this id.
+    /// Waiting for messages or for another core, under this id.
     Running(RequestId),
 }
 
+/// An exchange with unfinished sub-requests. Replies that have not arrived are `None`.
 #[derive(Debug)]
 struct PendingExchange {
     client: RequestId,
@@ -85,7 +87,7 @@ impl Exchanges {
         }
     }
 
-    /// Absorbs a sub-request's completion, and returns the exchange's completion if it was the
+    /// Records a sub-request's completion, and returns the exchange's completion if it was the
     /// last.
     ///
     /// Other completions pass through. That includes those of a cancelled exchange: the caller
@@ -246,7 +248,8 @@ impl ShardCore {
         self.finish_or_register(client, tenant, starting)
     }
 
-    /// Whether the pop starts on the shard that gets all of the acks, so that it cannot overtake them.
+    /// Whether the pop starts on the shard that gets all of the acks, so that it cannot overtake
+    /// them.
     fn shares_channel(&self, tenant: TenantId, ack: &Ack<'_>, pop: Option<&Pop<'_>>) -> bool {
         let partition = pop
             .and_then(|pop| pop.partition.as_ref())

@@ -25,6 +25,7 @@ pub enum Frame {
     Reply(Box<ReplyFrame<Reply>>),
     Replies(Vec<ReplyFrame<Reply>>),
     WorkerReply(Box<ReplyFrame<WorkerReply>>),
+    /// An internal message for the shard, such as a step of a whole-queue command.
     Shard(Box<ShardMessage>),
     /// Ephemeral queues have been paused, so all parked long polls must be rejected.
     Pause,

@@ -15,12 +15,14 @@ pub(crate) enum PendingRequest {
     /// Acks for partitions on several shards.
     Acks(SplitAcks),
     Durable(PendingDurable),
+    /// A database read, with the JSON format for its errors.
     Query(ErrorEnvelope),
 }
 
 #[derive(Debug)]
 pub(crate) struct PendingDurable {
     pub(crate) log_group: LogGroup,
+    /// The parts of the request that are needed to encode its response.
     pub(crate) context: DurableContext,
     /// Only long polls are cancelled on disconnect and at shutdown.
     pub(crate) is_long_poll: bool,
@@ -30,9 +32,10 @@ pub(crate) struct PendingDurable {
 /// An ephemeral long poll.
 #[derive(Debug)]
 pub(crate) struct LongPoll {
-    /// The shard on which it parks.
+    /// The shard on which it waits for messages.
     pub(crate) core: u16,
-    /// The request to resend after [`Reply::Missed`]. Only pops without a partition can miss.
+    /// The request to resend after [`Reply::Missed`], which means that a search of the other shards
+    /// found no messages. `None` if the pop names a partition, since it involves only one shard.
     pub(crate) pop: Option<(TenantId, Pop<'static>)>,
     /// Arrival time, preserved when the pop is resent.
     pub(crate) since: MonoTime,

@@ -1,5 +1,8 @@
-//! The logic of one shard core: runs a command on the local shard or forwards it to the owning
-//! core, and matches the replies to their requests.
+//! The logic of one shard core: runs an ephemeral command on the local shard (this core's share of
+//! the partitions) or forwards it to the owning core, and matches the replies to their requests.
+//!
+//! A long poll is *parked* while it waits for messages. A queue's *home shard* owns its default
+//! partition, and coordinates whole-queue commands and pops that name no partition.
 //!
 //! It uses no sockets, clock or async runtime, so the seeded simulation runs this same code. After
 //! each input, the caller drains the completions and calls [`ShardCore::flush`].
@@ -74,7 +77,7 @@ pub struct ShardCore {
     registry: Arc<QueueRegistry>,
     exchanges: Exchanges,
     batches: Batches,
-    /// Number of durable pushes in `in_flight`.
+    /// Number of durable pushes in `in_flight`, indexed by log group.
     durable_pushes: Vec<usize>,
     /// `None` if the broker has no database.
     engine: Option<EngineHandle>,
@@ -198,8 +201,8 @@ impl ShardCore {
         engine.send_to_catalog(client, tenant, op)
     }
 
-    /// Sends switch changes to the catalog, which replies to the last. Returns `None` if the
-    /// broker has no database.
+    /// Sends changes of pause switches to the catalog. Only the last change gets a reply. Returns
+    /// `None` if the broker has no database.
     pub fn set_enabled(
         &self,
         client: RequestId,
@@ -701,7 +704,7 @@ impl ShardCore {
         self.completions.pop_front()
     }
 
-    /// Retries frames that met a full channel. Returns the mask of cores that the caller must wake.
+    /// Retries frames whose channel was full. Returns the mask of cores that the caller must wake.
     pub fn flush(&mut self) -> u64 {
         self.mesh.flush();
         self.mesh.take_wakeups()

@@ -1,4 +1,5 @@
-//! Serves the policy and grant routes.
+//! Serves the routes for policies (queue options applied by name pattern) and grants (tenant
+//! quotas). Changes go to the catalog thread, which stores them in PostgreSQL.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use crate::ephemeral::registry::OptionRules;
 use crate::types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl ShardCore {
-    /// Returns `None` if the catalog will reply. Without a database, policies are kept in memory.
+    /// Reads or changes a tenant's policies. Returns `None` if the catalog will reply. Without a
+    /// database, policies are kept in memory.
     pub(crate) fn policies(
         &mut self,
         now: MonoTime,
@@ -33,7 +35,7 @@ impl ShardCore {
                 .send_to_catalog(client, tenant, CatalogOp::Policy(change))
                 .map(|()| None),
             (PolicyRequest::Change(change), None) => {
-                // Applies the tenant limit.
+                // Fails if this tenant is new and would exceed the limit on tenants.
                 self.registry.tenant(tenant)?;
                 let mut had_effect = false;
                 self.registry.update_rules(|rules| {
@@ -52,7 +54,7 @@ impl ShardCore {
         }
     }
 
-    /// On success the catalog will reply.
+    /// Sends a grant request to the catalog, which replies to the client.
     pub(crate) fn grants(&self, client: RequestId, op: Box<GrantOp>) -> Result<(), RequestError> {
         let Some(engine) = &self.engine else {
             return Err(RequestError::DurableUnavailable {

@@ -1,4 +1,6 @@
-//! Connects the request handler to [`crate::cluster`].
+//! Forwards requests to other brokers and executes theirs, by connecting the request handler to
+//! [`crate::cluster`]. Durable requests go to the leader, and ephemeral ones to the broker that
+//! owns the queue (`owners`).
 //!
 //! A follower forwards every route with a `Durable` or `Query` handler. It runs the handler first,
 //! to reject invalid requests locally and to recognize pushes and long polls. The leader runs the
@@ -30,7 +32,8 @@ use crate::http::{self, ResponseHead, ResponseStyle};
 use crate::net::{CallOutcome, Connections, Service};
 use crate::types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId};
 
-/// The style that [`http::relay_response`] can convert to any other.
+/// The HTTP version and header options for responses that are encoded away from their connection.
+/// [`http::relay_response`] can convert this style to any other.
 pub(super) const RELAY_STYLE: ResponseStyle = ResponseStyle {
     http_1_0: false,
     keep_alive: true,
@@ -70,7 +73,7 @@ impl LeaderRequest {
     }
 }
 
-/// Keeps `call` in case it is executed on this broker after all.
+/// Keeps a `call` that was expensive to decode, in case it is executed on this broker after all.
 fn keep_if_expensive(request: &Request<'_>, call: Call<'_>) -> Decoded {
     offload::is_expensive(request.raw_path, request.body.text)
         .then(|| Box::new(DecodedPayload::Ok((request.tenant, call.into_owned()))) as _)
@@ -383,7 +386,8 @@ fn unsupported() -> ApiError {
     )
 }
 
-/// Sends one step of a spool replay to the leader and returns the response body. Blocks.
+/// Sends one request of a spool replay, which commits pushes that were buffered on disk, to the
+/// leader. Blocks, and returns the response body.
 pub(super) fn replay_at_leader(
     cluster: &Cluster,
     log_group: LogGroup,

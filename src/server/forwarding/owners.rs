@@ -1,7 +1,8 @@
 //! Relays ephemeral requests to the brokers that own their queues.
 //!
-//! A relay has one part per broker: an exchange is split by owner, and a listing goes to all of them.
-//! Each part is an ordinary request with an HTTP response, even if it runs on this broker.
+//! A relay is a client request in progress, and has one part per broker: an exchange (acks, pushes
+//! and a pop in one request) is split by owner, and a queue listing goes to all brokers. Each part
+//! is an ordinary request with an HTTP response, even if it runs on this broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,11 +30,12 @@ use crate::types::{
     MemberNumber, MonoTime, Placement, PlacementKey, RequestError, RequestId, TenantId,
 };
 
-/// The result of a part whose pop would have had to wait after its client half-closed the connection.
+/// The result of a part whose pop would have had to wait after its client half-closed the
+/// connection.
 pub(in crate::server) const NO_RESPONSE: &[u8] = b"HTTP/1.1 499 \r\n\r\n";
 
-/// A FIN that arrives more than this long after a long poll counts as a disconnect. It looks the same as
-/// a half-close, but messages written to a client that has left would be lost.
+/// A FIN that arrives more than this long after the start of a long poll counts as a disconnect. It
+/// looks the same as a half-close, but messages written to a client that has left would be lost.
 const HALF_CLOSE_WINDOW_MS: u64 = 500;
 
 /// The unfinished relays of one core.
@@ -52,11 +54,13 @@ struct Relay {
     /// One per part. Empty until it has arrived.
     responses: Vec<Bytes>,
     delivery: Option<UnsentDelivery>,
-    /// For a long poll, the reply if its owner goes away.
+    /// For a long poll, the empty reply to send if it is interrupted.
     empty_pop: Option<Reply>,
+    /// The last part was rejected or its response was lost, so `empty_pop` replaces the error.
     is_pop_interrupted: bool,
 }
 
+/// How to combine the responses of the parts into the client's response.
 enum Merge {
     Single,
     Exchange(ExchangeLayout),
@@ -66,7 +70,7 @@ enum Merge {
 /// An ephemeral request, encoded for the brokers that it involves.
 pub(in crate::server) struct Split<'a> {
     merge: Merge,
-    /// A pop is in the last part.
+    /// The target, payload and decoded form of each part. The pop, if any, is in the last.
     parts: Vec<(Target, Bytes, Decoded)>,
     pub(in crate::server) long_poll: Option<Pop<'a>>,
     /// The last part also has acks or pushes.
@@ -200,6 +204,7 @@ impl Merge {
         out.freeze()
     }
 
+    /// Whether the only part's response can be sent to the client unchanged.
     fn is_identity(&self, responses: &[Bytes], pop: Option<&Reply>) -> bool {
         match (self, responses) {
             (Merge::Single, _) => pop.is_none(),
@@ -228,6 +233,7 @@ impl RequestHandler {
         involves_peer || self.peers.must_wait(client, None, runtime::now())
     }
 
+    /// Submits each part to its broker. [`Self::complete_part`] sends the response.
     #[inline(never)]
     pub(in crate::server) fn relay(
         &self,

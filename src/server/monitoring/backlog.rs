@@ -1,5 +1,5 @@
-//! Samples the gauges that take a scan of all queues or a database query. It runs only while the
-//! broker is being scraped.
+//! A thread that samples the Prometheus gauges that need a scan of all queues or a database query,
+//! such as queue depth and lag. It samples only while the broker is being scraped.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +22,8 @@ const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 /// Sampling stops this long after the last scrape.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Smaller implicit queues get no series of their own, or every reply queue would create one.
+/// Implicit (undeclared) queues with fewer messages get no series of their own. Otherwise every
+/// temporary reply queue would create one.
 const IMPLICIT_DEPTH_MIN: u64 = 100;
 const PAGE_QUEUES: usize = 1_024;
 
@@ -33,7 +34,7 @@ pub(super) const OTHER_QUEUES: &str = "*";
 #[derive(Debug, Default)]
 pub(super) struct Sample {
     pub(super) ephemeral: Option<TopQueues>,
-    /// The queues of the log groups that this broker leads; likewise `timer_lag`.
+    /// Covers only the log groups (sets of tenants) that this broker leads, as does `timer_lag`.
     pub(super) durable: Option<TopQueues>,
     pub(super) timer_lag: Option<Duration>,
     pub(super) oldest_transaction: Option<Duration>,
@@ -43,6 +44,7 @@ pub(super) struct Sample {
 #[derive(Debug, Default)]
 pub(super) struct TopQueues {
     named: BTreeMap<(Reverse<u64>, TenantId, String), Backlog>,
+    /// The combined backlog of the queues that are not in `named`.
     pub(super) others: Backlog,
     pub(super) total: Backlog,
 }

@@ -52,6 +52,7 @@ struct Reading {
     time_us: i64,
     requests: u64,
     errors: u64,
+    /// Messages pushed, popped and acked; likewise `durable`.
     ephemeral: [u64; 3],
     durable: [u64; 3],
     core_time: Vec<Duration>,

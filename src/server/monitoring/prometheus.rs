@@ -1,5 +1,5 @@
-//! The Prometheus metrics. A new one also needs a row in `docs/monitoring.md` and a step in the test
-//! `every_metric_moves`.
+//! Renders the Prometheus metrics. A new metric also needs a row in `docs/monitoring.md` and a step
+//! in the test `every_metric_moves`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=
 
 /// The labels that identify a queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Naming {
+enum QueueLabels {
     Hidden,
     Queue,
     TenantAndQueue,
@@ -34,9 +34,9 @@ pub(crate) fn public(handler: &RequestHandler, _: &Request<'_>) -> Result<LocalR
     Ok(render(
         handler,
         if is_open {
-            Naming::Queue
+            QueueLabels::Queue
         } else {
-            Naming::Hidden
+            QueueLabels::Hidden
         },
     ))
 }
@@ -50,14 +50,14 @@ pub(crate) fn detailed(
     Ok(render(
         handler,
         if tenancy {
-            Naming::TenantAndQueue
+            QueueLabels::TenantAndQueue
         } else {
-            Naming::Queue
+            QueueLabels::Queue
         },
     ))
 }
 
-fn render(handler: &RequestHandler, naming: Naming) -> LocalResponse {
+fn render(handler: &RequestHandler, naming: QueueLabels) -> LocalResponse {
     *lock(&handler.monitor.last_scrape) = Some(Instant::now());
     let (mut out, totals) = (Exposition::default(), handler.metrics.totals());
     requests(&mut out, &handler.metrics, &totals);
@@ -120,13 +120,18 @@ fn requests(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
     }
 }
 
-fn long_polls(out: &mut Exposition, handler: &RequestHandler, totals: &Totals, naming: Naming) {
+fn long_polls(
+    out: &mut Exposition,
+    handler: &RequestHandler,
+    totals: &Totals,
+    naming: QueueLabels,
+) {
     let family = out.gauge(
         "queen_parked_long_polls",
         "Long polls waiting for a message",
     );
     let mut others = totals.parked;
-    if naming == Naming::Queue {
+    if naming == QueueLabels::Queue {
         let declared = handler
             .registry
             .declared(TenantId::DEFAULT, QUEUE_SERIES_MAX);
@@ -154,14 +159,23 @@ fn ephemeral(out: &mut Exposition, handler: &RequestHandler, totals: &Totals) {
         .series(&[("cause", &"bounds")], totals.dropped_bounds)
         .series(&[("cause", &"ttl")], totals.dropped_ttl)
         .series(&[("cause", &"retry")], totals.dropped_retry);
-    out.counter("queen_ephemeral_forwarded", "Requests sent to their owner")
-        .value(totals.forwarded);
-    out.counter("queen_ephemeral_wipes", "Partitions emptied by a move")
-        .value(handler.registry.wiped_partitions());
+    out.counter(
+        "queen_ephemeral_forwarded",
+        "Requests forwarded to the owning broker",
+    )
+    .value(totals.forwarded);
+    out.counter(
+        "queen_ephemeral_wipes",
+        "Partitions emptied because they moved to another broker",
+    )
+    .value(handler.registry.wiped_partitions());
     out.gauge("queen_ephemeral_bytes", "Payload bytes in memory")
         .value(registry.broker().used());
-    out.gauge("queen_ephemeral_overhead_bytes", "Estimated other memory")
-        .value(registry.overhead().used_bytes());
+    out.gauge(
+        "queen_ephemeral_overhead_bytes",
+        "Estimated memory use, excluding payloads",
+    )
+    .value(registry.overhead().used_bytes());
     out.gauge("queen_ephemeral_limit_bytes", "Limit on payload bytes")
         .value(registry.config().broker_bytes);
     out.gauge("queen_ephemeral_queues", "Declared and implicit queues")
@@ -236,7 +250,7 @@ fn engines(out: &mut Exposition, status: &Status) {
     }
 }
 
-fn backlog(out: &mut Exposition, sample: &Sample, naming: Naming) {
+fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     let all = [
         ("durable", &sample.durable),
         ("ephemeral", &sample.ephemeral),
@@ -267,7 +281,7 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: Naming) {
 fn add_queues<V: Into<Value>>(
     family: &mut Family,
     classes: &[(&str, &Option<TopQueues>)],
-    naming: Naming,
+    naming: QueueLabels,
     read: fn(&Backlog) -> V,
 ) {
     for (class, queues) in classes {
@@ -275,12 +289,12 @@ fn add_queues<V: Into<Value>>(
         for (tenant, name, backlog) in queues.named() {
             let labels: &Labels<'_> = &[("class", class), ("queue", name), ("tenant", tenant)];
             match naming {
-                Naming::Hidden => break,
-                Naming::Queue => family.series(&labels[..2], read(backlog)),
-                Naming::TenantAndQueue => family.series(labels, read(backlog)),
+                QueueLabels::Hidden => break,
+                QueueLabels::Queue => family.series(&labels[..2], read(backlog)),
+                QueueLabels::TenantAndQueue => family.series(labels, read(backlog)),
             };
         }
-        let rest = if naming == Naming::Hidden {
+        let rest = if naming == QueueLabels::Hidden {
             &queues.total
         } else {
             &queues.others

@@ -17,11 +17,12 @@ use crate::types::Placement;
 /// After this long the broker starts serving without a role.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// How long a view change waits for the catalog.
+/// How long a change of the cluster's members or leaders waits for the catalog to poll the
+/// database.
 const CATALOG_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Joins the cluster. Returns when the role is known and a leader has started its term, or when the
-/// first attempt at either has failed.
+/// Joins the cluster. Returns when the role is known and a leader has started its term (acquired
+/// its fencing token), or when the first attempt at either has failed.
 pub(super) fn join(
     config: &Config,
     shared: &Shared,

@@ -35,7 +35,7 @@ pub(super) struct DatabaseThreads {
 }
 
 impl DatabaseThreads {
-    /// Stops background work, rejects new queries and ends waiting ones. Replies are still delivered.
+    /// Stops background work, rejects new queries and ends long polls. Replies are still delivered.
     pub(super) fn begin_shutdown(&self) {
         self.engine.begin_shutdown();
         self.query_shutdown.cancel();
@@ -100,7 +100,8 @@ pub(super) fn start(
     }))
 }
 
-/// The engine of log group 0 finds or starts the server, and publishes it to all other threads.
+/// Builds one engine configuration per log group (a set of tenants with one leader). The engine of
+/// group 0 finds or starts the PostgreSQL server, and publishes its address to all other threads.
 fn engine_configs(
     config: &Config,
     shared: &Shared,
@@ -199,7 +200,7 @@ fn cipher(config: &Config) -> PayloadCipher {
 
 fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> DurableSettings {
     let status = &shared.status.engines[log_group];
-    // A broker may lead every group.
+    // A broker may lead every group, so the cache limits are divided among them.
     let groups = config.durable.log_groups.0;
     DurableSettings {
         cipher: cipher(config),

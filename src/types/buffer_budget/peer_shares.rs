@@ -1,4 +1,5 @@
-//! Limits each other broker to half of a budget, so that a slow one cannot block other traffic.
+//! Limits the buffers held for any one peer (another broker of the cluster) to half of a budget, so
+//! that a slow peer cannot block other traffic.
 
 use std::sync::Arc;
 
@@ -6,6 +7,7 @@ use super::{BufferBudget, Charge};
 use crate::limits::MEDIUM_BUFFER_BYTES;
 use crate::types::PeerSlot;
 
+/// Creates the shares of a budget of `limit_bytes`, one per peer slot.
 pub(super) fn of(limit_bytes: usize) -> Arc<[BufferBudget]> {
     let share = |_| BufferBudget::with_shares(limit_bytes / 2, Arc::default());
     (0..PeerSlot::COUNT).map(share).collect()

@@ -1,4 +1,4 @@
-//! Routes that permanently delete dead letters.
+//! Routes that permanently delete dead letters (copies of failed or expired messages).
 
 use schemars::JsonSchema;
 use serde::Serialize;

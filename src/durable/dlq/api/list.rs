@@ -1,4 +1,5 @@
-//! The route that lists dead letters.
+//! Lists dead letters (copies of failed or expired messages) with their payloads and failure
+//! details, under `GET /api/v1/dlq`.
 
 use bytes::Bytes;
 use schemars::JsonSchema;

@@ -1,6 +1,6 @@
--- The next $2 queues of this log group after id $1, with the limits that a policy has set on them.
--- With $3 the page also has consumer groups, under the name of their queue. Each log group has its
--- own range of ids, which queues and groups share.
+-- The next $2 queues of this log group (the tenants that share one leader) after id $1, with the
+-- limits that a policy has set on them. If $3 is true, the page also lists consumer groups, under
+-- the name of their queue. Each log group has its own range of ids, which queues and groups share.
 (
   SELECT id, tenant, name, options->>'policy_ttl_ms' AS ttl_ms, options->>'policy_expires_ms' AS expires_ms,
     false AS is_group, false AS lacks_queue

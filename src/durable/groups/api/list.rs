@@ -1,7 +1,7 @@
-//! Routes that list consumer groups, their cursors and their lag.
+//! Routes that list consumer groups, their cursors (one position per partition) and their lag.
 //!
-//! Offset lag is the number of stored messages that a group has not consumed. Time lag is the age of
-//! the oldest of them. The protocol's `workerId` is the id of the live lease.
+//! Offset lag is the number of stored messages that a group has not consumed. Time lag is the age
+//! of the oldest of them. The protocol's `workerId` is the id of the live lease.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
 //! `POST /api/v1/consumer-groups/{group}/queues/{queue}[/partitions/{partition}]/seek`: moves a
-//! group's cursors to the end, a timestamp or an offset. Active leases are revoked.
+//! group's cursors (its position in each partition) to the end, a timestamp or an offset. Active
+//! leases are revoked.
 
 use std::collections::HashMap;
 

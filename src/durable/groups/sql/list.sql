@@ -1,5 +1,9 @@
--- Lists consumer groups with their total lag, one row per group and queue. A partition's offset range
--- is read once for all of its groups. See stats/sql/queue_stats.sql for the access pattern.
+-- Lists consumer groups with their total lag, one row per group and queue.
+--
+-- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
+-- offset range (`extents`), which is read once for all groups. `pending_from` is the first offset
+-- that the group has yet to consume, and `count_live` counts the unexpired messages from there. See
+-- stats/sql/queue_stats.sql for the access pattern.
 -- $1 tenant, $2 limit, $3 offset, $4 queue (NULL: all)
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us

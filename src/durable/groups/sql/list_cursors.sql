@@ -1,5 +1,9 @@
--- Lists a consumer group's cursors with their lag. A queue in which the group has no cursor yields one
--- row with a NULL partition.
+-- Lists a consumer group's cursors (its position in each partition) with their lag. A queue in
+-- which the group has no cursor yields one row with a NULL partition.
+--
+-- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
+-- offset range. `pending_from` is the first offset that the group has yet to consume, and
+-- `count_live` counts the unexpired messages from there.
 -- $1 tenant, $2 group, $3 limit, $4 offset
 SELECT page.queue, page.conflation, page.partition, page.lease_id, page.settled_us, page.settled_count,
        queen.count_live(page.positions, page.holes, backlog.pending_from, newest.next_offset) AS lag,

@@ -1,5 +1,9 @@
--- Lists the (group, partition) pairs that lag, oldest pending message first. See
--- stats/sql/queue_stats.sql for the access pattern.
+-- Lists the (group, partition) pairs that lag, oldest pending message first.
+--
+-- A segment is a row of consecutive messages; a partition's oldest and newest segments give its
+-- offset range (`extents`). `pending_from` is the first offset that the group has yet to consume,
+-- and `count_live` counts the unexpired messages from there. See stats/sql/queue_stats.sql for the
+-- access pattern.
 -- $1 tenant, $2 minimum lag (us), $3 limit, $4 offset
 WITH clock AS MATERIALIZED (
   SELECT queen.now_us() AS now_us

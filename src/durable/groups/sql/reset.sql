@@ -1,7 +1,7 @@
 -- Moves group $2 of tenant $1 back to its start position in queue $3, or in all queues if $3 is
--- NULL, and returns the cursor count per queue. A
--- partition without a cursor is already at the start position, since it was empty or absent when
--- the group registered. `= ANY (ARRAY[x])` forces an index lookup regardless of table statistics.
+-- NULL, and returns the cursor count per queue. A partition without a cursor is already at the
+-- start position, since it was empty or absent when the group registered. `= ANY (ARRAY[x])` forces
+-- an index lookup regardless of table statistics.
 WITH moved AS (
   UPDATE queen.durable_cursor AS stored
   SET (committed, batch_end) = (

@@ -2,7 +2,7 @@
 -- The target is the first message accepted at or after time $5, or offset $6 clamped to the retained
 -- range, or the end if both are NULL. Leases and retry counts are cleared. An unknown group is
 -- registered with id $7, unless no partition matches. Partitions in which expired messages may become
--- pending get a check of kind $8 at time $9.
+-- pending get an expiry check of kind $8, which makes the engine examine them at time $9.
 WITH target AS MATERIALIZED (
   SELECT part.id, part.queue_id, part.expired IS NOT NULL AS uses_expiry,
          CASE WHEN $5::bigint IS NOT NULL THEN queen.durable_offset_at(part.id, $5::bigint)

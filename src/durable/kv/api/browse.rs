@@ -17,9 +17,9 @@ use crate::limits::KV_READ_BYTES_MAX;
 
 const NAMESPACES_PER_PAGE: usize = 1_000;
 
-/// `POST /api/v1/resources/kv/list`: like `getPrefix`, but the prefix is optional, and
-/// `includeExpired` adds the expired rows that are not yet deleted. It runs a single step of the
-/// scan, so a truncated page can be short or empty.
+/// `POST /api/v1/resources/kv/list`: a page of a namespace's keys, optionally filtered by prefix.
+/// `includeExpired` adds the expired rows that are not yet deleted. A request examines a bounded
+/// number of rows, so a truncated page can be short or empty.
 pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let body = KV.object(KV.body(request)?.get(), String::new())?;
     body.reject_unknown(&[
@@ -76,7 +76,7 @@ struct Params {
     after: Param,
 }
 
-/// `GET /api/v1/resources/kv/namespaces`: namespaces with their stored rows, paged by `after`.
+/// `GET /api/v1/resources/kv/namespaces`: namespaces with their row counts, paged by `after`.
 pub(crate) fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let after = request
         .query::<Params>()?

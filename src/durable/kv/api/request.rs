@@ -31,7 +31,8 @@ const BATCH_OPS_MAX: usize = 256;
 const TRANSACTION_OPS_MAX: usize = 64;
 const BATCH_KEYS_MAX: usize = 1_024;
 const TRANSACTION_KEYS_MAX: usize = 256;
-/// One lock request can read thousands of permits, so they must stay small.
+/// Maximum size of a value in the namespace of locks, where each row is a permit (one holder of a
+/// lock). One lock request can read thousands of them.
 const PERMIT_BYTES_MAX: usize = 1_024;
 
 /// `POST /api/v1/kv`. Writes need read-write access, because their results contain stored values.
@@ -58,6 +59,7 @@ pub fn delete(request: &Request<'_>) -> Result<Command, ApiError> {
     single(request, "delete")
 }
 
+/// Decodes a single-key route, whose path has the namespace and key. `name` is the operation.
 fn single(request: &Request<'_>, name: &'static str) -> Result<Command, ApiError> {
     if !request.raw_query.is_empty() {
         return Err(KV.invalid(
@@ -86,6 +88,7 @@ fn single(request: &Request<'_>, name: &'static str) -> Result<Command, ApiError
     })
 }
 
+/// Decodes the `kv` array of a transaction.
 pub(in crate::durable) fn in_transaction(array: &RawValue) -> Result<Vec<KvOp>, ApiError> {
     let operations = KV.operations(array, "kv", TRANSACTION_OPS_MAX)?;
     for op in &operations {
@@ -149,7 +152,7 @@ fn decode(op: &Operation<'_>) -> Result<KvOp, ApiError> {
     decode_action(op, name, namespace, key)
 }
 
-/// The protocol allows `required` on reads, where it has no effect.
+/// The fields that operation `name` accepts. `required` is allowed on reads, but has no effect.
 fn fields_of(name: &str) -> &'static [&'static str] {
     match name {
         "get" => &["op", "ns", "key", "required"],
@@ -264,6 +267,7 @@ pub(super) fn page_request(op: &Operation<'_>) -> Result<PageRequest, ApiError> 
     })
 }
 
+/// Returns the TTL in microseconds, or `None` for `"forever": true`.
 fn lifetime(op: &Operation<'_>) -> Result<Option<i64>, ApiError> {
     let is_forever = op.raw("forever").is_some_and(|raw| raw.get() == "true");
     if is_forever == op.raw("ttlSeconds").is_some() {
@@ -305,7 +309,7 @@ fn increment(op: &Operation<'_>) -> Result<Increment, ApiError> {
     })
 }
 
-/// A bound beyond the range of counters is clamped to that range.
+/// Parses the `min` or `max` of an `incr`, clamped to the range of a `Decimal`.
 fn parse_bound(json: &str) -> Option<Decimal> {
     let end = 2_f64.powi(96);
     match json.parse::<f64>().ok()? {
@@ -315,7 +319,8 @@ fn parse_bound(json: &str) -> Option<Decimal> {
     }
 }
 
-/// Keeps the text as it was sent, unless it fits the limit only without its whitespace.
+/// Returns the JSON text of `value` as sent. Whitespace is removed only if it exceeds the size
+/// limit.
 fn value(op: &Operation<'_>, namespace: &str) -> Result<Arc<str>, ApiError> {
     let max_bytes = match namespace {
         LOCKS_NAMESPACE => PERMIT_BYTES_MAX,

@@ -37,6 +37,7 @@ pub(in crate::durable) fn put_response(
     }
 }
 
+/// Writes the fields that describe a `required` operation that was not applied.
 pub(in crate::durable) fn put_failure(body: &mut ObjectWriter<'_>, failure: &FailedPrecondition) {
     body.field("ok", false);
     body.field("failedIndex", failure.index);

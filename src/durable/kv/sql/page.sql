@@ -1,6 +1,7 @@
--- Examines up to $9 keys with prefix $3 after key $4. Returns up to $6 that are live at $5, one more
--- if there is one, and the key at which the examination stopped (is_last).
--- A row is taken while the values before it have fewer than $7 bytes. $8 omits the values.
+-- Examines up to $9 keys with prefix $3 after key $4, in namespace $2 of tenant $1. Returns up to
+-- $6 that are unexpired at time $5, one more if there is one, and the $9th key examined (is_last).
+-- A row belongs to the page (is_taken) while the values before it total fewer than $7 bytes. If $8
+-- is true, the values are omitted.
 SELECT key, version, expires_us, updated_us, is_live, is_last, is_taken,
   CASE WHEN is_taken AND NOT $8 THEN value ELSE '' END AS value
 FROM (

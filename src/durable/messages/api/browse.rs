@@ -1,4 +1,5 @@
-//! Routes that list messages and show a single message.
+//! Routes that list durable messages and show a single message. Messages are read from *segments*:
+//! rows that each contain consecutive messages of one partition.
 //!
 //! Messages have no stored status. It is derived from the cursors of the queue's consumer groups,
 //! the partition's expired offsets and the dead-letter table. A cursor does not record why it
@@ -52,7 +53,7 @@ struct MessageList<'a> {
     next_offset: Option<i64>,
 }
 
-/// A message whose segment has not been read.
+/// The location of a message whose payload has not been read yet.
 struct Position {
     segment: SegmentKey,
     segment_bytes: i64,
@@ -107,7 +108,7 @@ pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 
         let messages: Vec<_> = read_messages(context, page)?
             .into_iter()
-            // A segment that was replayed from the spool may begin before the range.
+            // A segment replayed from the disk spool may begin before `from_us`.
             .filter(|message| message.record.created_us >= from_us)
             .map(|message| {
                 let partition = &partitions[&message.segment.partition_id];
@@ -137,7 +138,7 @@ fn page_len(positions: &[&Position]) -> usize {
     runs.take_while(fits).map(<[_]>::len).sum()
 }
 
-/// Omits messages that have been deleted since the scan.
+/// Reads the messages at `positions`, omitting those that have been deleted since the scan.
 fn read_messages(
     context: &mut QueryContext<'_>,
     positions: &[&Position],
@@ -400,6 +401,7 @@ impl PartitionInfo {
     }
 }
 
+/// A consumer group's position and lease in one partition.
 #[derive(Clone)]
 struct GroupCursor {
     group_id: i64,
@@ -410,9 +412,9 @@ struct GroupCursor {
     batch_end: i64,
     /// Failures of the message at `committed`.
     retries: i32,
-    /// 0 until the first ack.
+    /// The time of the latest ack, or 0 if there has been none.
     settled_us: i64,
-    /// 0 without a lease.
+    /// The lease deadline, or 0 without a lease.
     lease_until_us: i64,
 }
 

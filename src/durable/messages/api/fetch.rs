@@ -1,7 +1,7 @@
 //! `POST /api/v1/fetch`: reads messages by offset, like a Kafka fetch, without a lease or a cursor.
 //!
-//! Byte limits count stored bytes and apply to whole segments. At least one segment is returned, so
-//! that a client always makes progress.
+//! Byte limits count stored bytes and apply to whole segments (rows of consecutive messages). At
+//! least one segment is returned, so that a client always makes progress.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -51,7 +51,7 @@ enum NameOrNumber {
     Number(i64),
 }
 
-/// A derived untagged enum would first build a tree of any array or object.
+/// Written by hand, because a derived untagged enum would buffer any array or object that is sent.
 impl<'de> Deserialize<'de> for NameOrNumber {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = <&RawValue>::deserialize(deserializer)?.get();
@@ -66,7 +66,7 @@ impl<'de> Deserialize<'de> for NameOrNumber {
 struct Fetch {
     entries: Vec<Entry>,
     max_wait: Duration,
-    /// The payload bytes that end the wait.
+    /// The request stops waiting once this many payload bytes are available.
     min_bytes: u64,
     max_bytes: i64,
 }

@@ -1,4 +1,5 @@
-//! Handlers of the `messages`, `fetch` and `partitions/changed` routes.
+//! Routes that read stored messages without consuming them: listing and lookup (`browse`), reading
+//! by offset (`fetch`), and finding recently written partitions (`changed`).
 
 pub(crate) mod browse;
 pub(crate) mod changed;

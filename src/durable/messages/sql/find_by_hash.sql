@@ -1,4 +1,5 @@
--- Finds the newest segments whose packed hashes contain the bytes of a transaction id hash.
+-- Finds the newest segments (rows of consecutive messages) that may contain a transaction id.
+-- `hashes` concatenates the 8-byte transaction id hashes of a segment's messages.
 -- $1 partition id, $2 before offset, $3 hash, $4 limit
 SELECT segment.base_offset, segment.hashes
 FROM queen.durable_segment AS segment

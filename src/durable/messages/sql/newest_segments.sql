@@ -1,5 +1,6 @@
--- Lists the newest segments in a time range until they contain N messages. The newest N messages can
--- only be in the N most recently written partitions. `count` excludes messages from the end time on.
+-- Lists the newest segments (rows of consecutive messages) in a time range until they contain N
+-- messages. The newest N messages can only be in the N most recently written partitions. `count`
+-- excludes messages created at or after the end time.
 -- $1 tenant, $2 queue, $3 partition, $4 namespace, $5 task, $6 from (us), $7 to (us), $8 N
 WITH candidates AS MATERIALIZED (
   SELECT part.id, newest.created_us

@@ -1,4 +1,5 @@
-//! Ack: `POST /api/v1/ack` and `POST /api/v1/ack/batch`. Transactions reuse the ack decoder.
+//! Decodes `POST /api/v1/ack` and `POST /api/v1/ack/batch`, with which consumers report the outcome
+//! of delivered messages, and encodes their results. Transactions reuse the ack decoder.
 
 use std::borrow::Cow;
 

@@ -40,7 +40,8 @@ struct ConfigureBody {
 
 /// An option's value is validated only after precedence has been resolved.
 type RawOption = OptionChange<Value>;
-/// A [`Value`] would turn an integer above 2^64 into a float.
+/// Durations are kept as JSON text, because a [`Value`] would turn an integer above 2^64 into a
+/// float.
 type RawDuration = OptionChange<Box<RawValue>>;
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -262,6 +263,7 @@ fn validate_limits(
     })
 }
 
+/// Reads a duration option from its two spellings: milliseconds and seconds.
 fn duration(
     field: DurationField,
     spellings: [RawDuration; 2],

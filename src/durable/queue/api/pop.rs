@@ -1,4 +1,6 @@
-//! Pop: `GET /api/v1/pop`, `/api/v1/pop/queue/{queue}` and `.../partition/{partition}`.
+//! Decodes pop requests and encodes their responses. A pop delivers messages to a consumer group.
+//!
+//! The routes are `GET /api/v1/pop`, `/api/v1/pop/queue/{queue}` and `.../partition/{partition}`.
 
 use std::borrow::Cow;
 
@@ -120,6 +122,7 @@ fn decode(
     })
 }
 
+/// Parses `conflation`, with which a group receives only the newest message of each partition.
 fn conflation(
     text: Option<Cow<'_, str>>,
     group: &str,
@@ -136,6 +139,7 @@ fn conflation(
     Ok(conflation)
 }
 
+/// Builds the target of a pop that selects its queues by namespace or task.
 fn discovery(
     namespace: Option<Cow<'_, str>>,
     task: Option<Cow<'_, str>>,
@@ -230,7 +234,8 @@ pub(in crate::durable) fn write_response(
     });
 }
 
-/// Leaves the object open. The top-level partition fields describe the first claim.
+/// Writes a non-empty response, except for its closing brace. The top-level partition fields
+/// describe the first claim (the messages from one partition).
 fn put_popped(out: &mut BytesMut, popped: &Popped, autopilot: Option<Autopilot>) {
     let first = &popped.claims[0];
     put(out, "{\"success\":true,\"queue\":");

@@ -1,4 +1,5 @@
-//! Push: `POST /api/v1/push`. Transactions reuse the item decoder.
+//! Decodes `POST /api/v1/push`, which appends messages to queues, and encodes its results.
+//! Transactions reuse the item decoder.
 
 use std::borrow::Cow;
 
@@ -162,7 +163,9 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// In a stream cycle an empty queue skips the item, and an empty partition is the default one.
+    /// Adapts an item that a stream query emits. Returns `None` if its queue name is empty. An
+    /// empty partition name selects the default partition, and `default_id` replaces a missing
+    /// transaction id.
     pub(in crate::durable) fn for_stream(
         mut self,
         default_id: Option<Cow<'a, str>>,

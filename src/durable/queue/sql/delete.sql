@@ -2,7 +2,9 @@
 -- before their queue exists, so they are deleted either way. Segments, cursors, dead letters and
 -- traces may number in the millions and are left to the background sweep.
 --
--- With $3 the queue has expired. Its dead letters then stay, with the names that they refer to.
+-- $3 is true if the queue is deleted because it was unused. Its dead letters are then kept, with an
+-- `expired_queue` row and the partition rows that supply their names. `predecessors` removes such
+-- rows of earlier queues with the same name, unless $3 is true and they still have dead letters.
 WITH deleted_queue AS (
   DELETE FROM queen.durable_queue WHERE tenant = $1 AND name = $2 RETURNING id
 ), kept AS (

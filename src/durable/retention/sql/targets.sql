@@ -1,4 +1,5 @@
--- Runs one step of a scan, and adds the tenant and queue of each partition that it returns.
+-- Calls one of the SQL functions of retention, which scan.rs substitutes below, and adds the tenant
+-- and queue of each partition that it returns.
 SELECT step.*, coalesce(owners.tenants, '{}') AS tenants, coalesce(owners.queues, '{}') AS queues
 FROM queen.{call} AS step
 CROSS JOIN LATERAL (

@@ -1,4 +1,5 @@
-//! Handlers of the `resources`, `status` and `analytics` routes.
+//! Statistics routes under `/api/v1/resources`, `/status` and `/analytics`: per queue and partition
+//! (`queues`), and for a whole tenant (`overview`).
 
 pub(crate) mod overview;
 pub(crate) mod queues;

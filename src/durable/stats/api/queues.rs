@@ -78,7 +78,8 @@ pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     list_queues(request, true)
 }
 
-/// `GET /api/v1/status/queues`: like [`list`], without KV and timer usage.
+/// `GET /api/v1/status/queues`: the same queues as [`list`], without the tenant's KV and timer
+/// usage.
 pub(crate) fn list_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     list_queues(request, false)
 }

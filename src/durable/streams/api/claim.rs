@@ -1,4 +1,5 @@
-//! `POST /streams/v1/claim`: leases idle partitions of a query's source queue.
+//! `POST /streams/v1/claim`: leases partitions of a stream query's source queue that have no unread
+//! messages, so that only one client closes their time windows.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -43,7 +44,8 @@ struct ClaimedPartition<'a> {
     lease_expires_at: Option<Timestamp>,
 }
 
-/// The partitions of an unknown query are `missing`; a 404 would make runners stop using claims.
+/// Decodes a claim. The partitions of an unknown query are reported as `missing`, because a 404
+/// would make the SDKs stop using this route.
 pub fn claim(request: &Request<'_>) -> Result<Command, ApiError> {
     let body: ClaimRequest = request.json()?;
     let partitions = body

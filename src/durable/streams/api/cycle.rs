@@ -1,4 +1,5 @@
-//! `POST /streams/v1/cycle`: commits state changes, pushes and an ack together.
+//! `POST /streams/v1/cycle`: commits one *cycle* of a stream query atomically: the changes to its
+//! state in one partition, the messages that it produced, and the ack of the messages that it read.
 
 use std::borrow::Cow;
 
@@ -63,7 +64,8 @@ struct CycleAck {
     count: Option<u32>,
 }
 
-/// A negative ack discards the state changes and pushes, because the messages are delivered again.
+/// Decodes a cycle. A negative ack discards the state changes and pushes, because the messages are
+/// delivered again.
 pub fn cycle(request: &Request<'_>) -> Result<Command, ApiError> {
     let body: CycleRequest<'_> = request.json()?;
     let mut cycle = Cycle {

@@ -1,4 +1,5 @@
-//! Handlers of the `/streams/v1` routes. Their top-level JSON keys are snake_case.
+//! Routes under `/streams/v1`, which the SDKs' stream processors call; the parent module defines
+//! the terms. Their top-level JSON keys are snake_case.
 
 pub mod claim;
 pub mod cycle;
@@ -8,7 +9,7 @@ pub mod state;
 use crate::api::ApiError;
 use crate::durable::queue::api::validate::{name, optional_name, parse_id};
 
-/// Reads an id that must not be empty. Text that is not an id matches nothing.
+/// Parses an id. Empty text is an error; other invalid text yields `None`, which matches nothing.
 fn id(field: &str, text: &str) -> Result<Option<i64>, ApiError> {
     Ok(parse_id(&name(text.into(), || field.to_owned())?))
 }

@@ -1,4 +1,6 @@
-//! `POST /streams/v1/queries`: registers a query, or finds it again by name.
+//! `POST /streams/v1/queries`: registers a stream query, or returns the existing one with that
+//! name. The query's operators run in the client; the broker stores only a hash of their
+//! configuration.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,5 @@
-//! Reads of stream state. They show every cycle that has been acknowledged.
+//! Reads the key-value state that a stream query keeps for each partition of its source queue. A
+//! read sees every state change whose commit has been reported to a client.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -121,8 +122,8 @@ struct StreamPartition<'a> {
     updated_at: Timestamp,
 }
 
-/// `POST /streams/v1/state/partitions`: the partitions that have state, by id. An unknown query has
-/// none; a 404 would make runners stop using claims.
+/// `POST /streams/v1/state/partitions`: the partitions that have state, by id. An unknown query
+/// gets an empty list, because a 404 would make the SDKs stop using `/streams/v1/claim`.
 pub(crate) fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let filter: StreamPartitionFilter = request.json()?;
     let query_id = id("query_id", &filter.query_id)?;

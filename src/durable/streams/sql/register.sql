@@ -1,5 +1,6 @@
--- Creates a query, or returns the one with this name. If its source or hash differs, $7 replaces
--- them and deletes its state. Restarting a runner that always sets $7 therefore loses nothing.
+-- Creates a stream query, or returns the one with this name. If its source or hash differs and $7
+-- (reset) is true, replaces them and deletes its state. If they match, the state is kept, so a
+-- client can set $7 at every start.
 WITH replaced AS (
   SELECT id FROM queen.stream_query
   WHERE $7::boolean AND tenant = $2 AND name = $3 AND (source_queue, config_hash) <> ($4, $6)

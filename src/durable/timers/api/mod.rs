@@ -1,4 +1,5 @@
-//! The HTTP routes of timers.
+//! Routes under `/api/v1/timers`, which schedule, cancel and list delayed messages, and their
+//! shared validation.
 
 pub(crate) mod browse;
 pub mod schedule;

@@ -36,7 +36,7 @@ const FIELDS: &[&str] = &[
     "payloadZstd",
     "encrypted",
 ];
-/// Fields that only the broker sets. So are all fields that start with an underscore.
+/// Fields that a client must not send. Names that start with an underscore are also rejected.
 const RESERVED_FIELDS: [&str; 15] = [
     "producerSub",
     "producer_sub",
@@ -82,6 +82,7 @@ pub fn cancel(request: &Request<'_>) -> Result<Command, ApiError> {
     })
 }
 
+/// Decodes the `timers` array of a transaction.
 pub(in crate::durable) fn in_transaction(
     array: &RawValue,
     principal: &Principal,

@@ -1,4 +1,4 @@
-//! HTTP handlers for `/api/v1/traces`.
+//! Records and searches events that clients attach to messages, under `/api/v1/traces`.
 
 pub mod record;
 pub mod search;

@@ -1,4 +1,5 @@
-//! `POST /api/v1/traces`: records a trace event for a message.
+//! `POST /api/v1/traces`: records a *trace*, an event that a client attaches to a message, such as
+//! a processing step. It runs on an engine worker, like an admin write.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,5 @@
-//! Read-only trace routes. Unlike most of the API, their responses use snake_case keys.
+//! Searches traces, the events that clients attach to messages, by message or by name (a label that
+//! the client chose). Unlike most of the API, the responses use snake_case keys.
 
 use bytes::Bytes;
 use schemars::JsonSchema;

@@ -1,14 +1,15 @@
-//! Adds consumer groups to a ring and removes them.
+//! Adds consumer groups to a ring (partition) and removes them.
 //!
-//! Removing a group takes no pass over the messages, so their `consumed_by` counts may still
-//! include it. They are recounted in bounded steps, or earlier if a count would retire a message.
+//! Removing a group does not scan the messages, so their `consumed_by` counts may still include it.
+//! They are recounted incrementally, or earlier if a count suggests that every group has consumed
+//! the message.
 
 use super::{Changes, Garbage, Ring, RingOptions};
 use crate::ephemeral::shard::group::Group;
 use crate::ephemeral::shard::queue::QueueGroup;
 use crate::types::lower_limit;
 
-/// Checking a group is much cheaper than freeing a message, which counts as one step.
+/// Checking this many groups costs one step, the unit of work that equals freeing one message.
 const GROUPS_PER_STEP: usize = 16;
 
 impl Ring {
@@ -42,7 +43,7 @@ impl Ring {
         }
     }
 
-    /// Returns `false` if `steps` ran out.
+    /// Corrects the counts of the messages in `Ring::recount`. Returns `false` if `steps` ran out.
     pub(super) fn recount_messages(
         &mut self,
         options: RingOptions,
@@ -82,7 +83,8 @@ impl Ring {
         }
     }
 
-    /// A ring without groups keeps its messages for the next one.
+    /// Recomputes a message's `consumed_by`, and retires it if every group has consumed it. A ring
+    /// without groups keeps its messages for the next group.
     pub(super) fn recount_message(
         &mut self,
         sequence: u64,

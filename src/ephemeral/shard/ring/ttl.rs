@@ -1,5 +1,5 @@
-//! Finds a ring's expired messages. The queue's TTL expires them in order, so it needs only the
-//! oldest one. Messages with their own TTL are found through the `ttl_index`.
+//! Finds the expired messages of a ring (partition). The queue's TTL expires them in push order, so
+//! only the oldest has to be checked. Messages with their own TTL are found through `ttl_index`.
 
 use super::{Changes, Ring, RingOptions};
 use crate::ephemeral::shard::slots::{Slot, SlotState};
@@ -51,7 +51,8 @@ impl Ring {
         Some((self.deadline(options, slot.pushed, slot.ttl), sequence))
     }
 
-    /// Each slot examined consumes at least one of `steps`. Returns `false` if they ran out.
+    /// Removes expired messages. Each slot examined consumes at least one of `steps`, the remaining
+    /// work limit. Returns `false` if they ran out.
     pub(super) fn expire_messages(
         &mut self,
         now: MonoTime,

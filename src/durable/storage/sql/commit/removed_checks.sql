@@ -1,3 +1,4 @@
+-- Deletes expiry checks. Each key is looked up separately, which avoids a join with the table.
 DELETE FROM queen.expiry_check WHERE ctid = ANY (ARRAY(
   SELECT (
     SELECT ctid FROM queen.expiry_check

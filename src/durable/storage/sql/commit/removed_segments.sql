@@ -1,2 +1,2 @@
--- The retention worker deletes the segments later.
+-- Records the ids of removed partitions, so that the retention worker deletes their segments later.
 INSERT INTO queen.durable_leftover (kind, id) SELECT 'partition', unnest($1::bigint[])

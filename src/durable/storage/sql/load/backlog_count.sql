@@ -1,4 +1,5 @@
--- The live messages of a queue that some group has not consumed; all of them if it has no group.
+-- Counts the unexpired messages of queue $1 that some group has not consumed, or all of them if the
+-- queue has no group.
 SELECT coalesce(sum(queen.count_live(p.positions, p.holes, backlog.start, (
   SELECT base_offset + count FROM queen.durable_segment
   WHERE partition_id = p.id ORDER BY base_offset DESC LIMIT 1

@@ -1,4 +1,5 @@
--- The earliest checks of kind $1 from $4 on. Up to $3 of them that are due at $2 are taken.
+-- The earliest expiry checks of kind $1, from time $4 on. `is_taken` marks up to $3 of them that
+-- are due at time $2. The first unmarked row gives the next due time.
 SELECT *, due_us <= $2 AND row_number() OVER (ORDER BY due_us ROWS UNBOUNDED PRECEDING) <= $3 AS is_taken
 FROM (
   SELECT * FROM queen.expiry_check WHERE log_group = queen.log_group() AND kind = $1 AND due_us >= $4

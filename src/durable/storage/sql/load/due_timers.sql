@@ -1,5 +1,6 @@
--- The earliest timers from $6 to $7 outside the queues ($4, $5): those due at $1, up to $2 rows and
--- $3 decompressed bytes, followed by the first one that is not taken.
+-- The earliest timers between times $6 and $7, except those of the queues in $4 (tenants) and $5
+-- (names). `is_taken` marks those due at time $1, up to $2 rows and $3 decompressed bytes. One
+-- unmarked row follows, which gives the next due time.
 SELECT * FROM (
   SELECT *, lag(is_taken, 1, true) OVER (ORDER BY due_us, message_id) AS follows_taken FROM (
     SELECT *, due_us <= $1 AND row_number() OVER earlier <= $2

@@ -1,4 +1,5 @@
--- The keys that expire first from $3 to $4. Up to $2 of them that have expired at $1 are taken.
+-- The first KV keys to expire between times $3 and $4. `is_taken` marks up to $2 of them that have
+-- expired at time $1. The first unmarked row gives the next expiry time.
 SELECT tenant, namespace, key, expires_us AS due_us,
   expires_us <= $1 AND row_number() OVER (ORDER BY expires_us ROWS UNBOUNDED PRECEDING) <= $2 AS is_taken
 FROM (

@@ -462,13 +462,13 @@ fn bulk_operations_are_limited() {
         assert_eq!(run(&mut fixture.storage, tenant, command), (200, expected));
     }
     // A replay is also limited in bytes.
-    let mut batch = WriteSet::default();
-    for offset in 0..3 {
-        let mut entry = dead_letter(queue_id, partition_id, offset);
-        entry.record = Bytes::from(vec![0; 9 << 20]);
-        batch.dead_letters.push(entry);
-    }
-    fixture.commit(&batch);
+    fixture.commit(&WriteSet {
+        dead_letters: Vec::from_iter(
+            (0..3).map(|offset| dead_letter(queue_id, partition_id, offset)),
+        ),
+        ..WriteSet::default()
+    });
+    fixture.overwrite("dead_letter", "record", &vec![0; 9 << 20]);
     let found = fixture
         .storage
         .find_dead_letters(TENANT, &Replay::Matching(filter.clone()));

@@ -114,20 +114,12 @@ fn reads_distinguish_retention_from_missing_rows() {
 #[test]
 fn reads_are_bounded_in_bytes_and_serve_small_ranges_first() {
     let (mut fixture, ids) = Fixture::with_partitions(2);
+    (0..2).for_each(|_| fixture.append(ids[0], 1));
     let payload = SegmentWriter::pack(&[Record {
         payload: vec![b'1'; 20 << 20].into(),
         ..record(0)
     }]);
-    let segments = (0..2)
-        .map(|offset| NewSegment {
-            payload: payload.clone(),
-            ..segment(ids[0], offset, 1)
-        })
-        .collect();
-    fixture.commit(&WriteSet {
-        segments,
-        ..WriteSet::default()
-    });
+    fixture.overwrite("durable_segment", "payload", &payload);
     fixture.append(ids[1], 2);
     let reads = [ids[0], ids[1]].map(|id| SegmentRead::exact(id, 0..2));
     let loads = fixture.storage.read_segments(&reads).unwrap();

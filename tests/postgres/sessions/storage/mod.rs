@@ -100,6 +100,16 @@ impl Fixture {
         self.storage.commit(writes).unwrap();
     }
 
+    /// Sets a column of every row. Unlike a commit, this has no timeout that megabytes of data could
+    /// exceed on a busy machine.
+    fn overwrite(&self, table: &str, column: &str, value: &[u8]) {
+        let statement = format!("UPDATE queen.{table} SET {column} = $1");
+        self.database
+            .client()
+            .execute(&statement, &[&value])
+            .unwrap();
+    }
+
     fn save_queue(&mut self, row: QueueRow) {
         self.commit(&WriteSet {
             queues: [(row.id, row)].into(),

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Prints the user-space instructions that a shard spends on one ephemeral push and on one pop. Unlike
 # instructions.sh, this includes the connection, routing and metrics. Pass two builds to compare them.
+# It needs an idle machine.
 #
 #   [REQUESTS=5000] bash bench/request_instructions.sh BROKER...
 set -euo pipefail

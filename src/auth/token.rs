@@ -97,7 +97,7 @@ fn time_claim(
     since_epoch.map(Some).map_err(|_| AuthError::Claim(name))
 }
 
-/// Raises `current` by the roles in `claim`, a string or an array of strings.
+/// Extends `current` by the roles in `claim`, a string or an array of strings.
 fn add_roles(current: Access, claim: &Value) -> Access {
     let one = std::slice::from_ref(claim);
     let roles = claim.as_array().map_or(one, Vec::as_slice);
@@ -195,7 +195,7 @@ pub enum AuthError {
     )]
     Claim(&'static str),
     #[error("token algorithm does not match JWT_ALGORITHM")]
-    OtherAlgorithm,
+    WrongAlgorithm,
     #[error("token signature does not match the configured key")]
     Signature,
     #[error("token claim iss does not match the configured issuer")]
@@ -206,7 +206,7 @@ pub enum AuthError {
     Expired,
     #[error("token is not valid yet (nbf); retry later, or check the clocks and JWT_CLOCK_SKEW")]
     NotYetValid,
-    #[error("token header kid names no usable key of JWT_JWKS_URL")]
+    #[error("token header kid matches no usable key from JWT_JWKS_URL")]
     UnknownKey,
     #[error("the token's tenant claim (JWT_TENANT_CLAIM) must be a UUID")]
     InvalidTenant,
@@ -241,7 +241,7 @@ impl From<Error> for AuthError {
         match error.kind() {
             ErrorKind::InvalidSignature => AuthError::Signature,
             ErrorKind::InvalidAlgorithm | ErrorKind::InvalidAlgorithmName => {
-                AuthError::OtherAlgorithm
+                AuthError::WrongAlgorithm
             }
             ErrorKind::InvalidIssuer => AuthError::WrongIssuer,
             ErrorKind::InvalidAudience => AuthError::WrongAudience,

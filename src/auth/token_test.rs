@@ -190,7 +190,7 @@ fn forged_tokens_are_rejected() {
     let other_key = signed_with(Algorithm::HS256, "another", &claims);
     assert_eq!(err(&other_key), AuthError::Signature);
     let other_algorithm = signed_with(Algorithm::HS512, SECRET, &claims);
-    assert_eq!(err(&other_algorithm), AuthError::OtherAlgorithm);
+    assert_eq!(err(&other_algorithm), AuthError::WrongAlgorithm);
     let token = signed(&claims);
     let (rest, signature) = token.rsplit_once('.').expect("three parts");
     // {"alg":"none"}
@@ -307,7 +307,7 @@ fn only_the_configured_algorithm_is_accepted() {
                 let subject = format!("{algorithm:?}");
                 assert_eq!(check.expect("authorized").subject, Some(subject.into()));
             } else {
-                assert_eq!(check, Err(AuthError::OtherAlgorithm), "{signed_by:?}");
+                assert_eq!(check, Err(AuthError::WrongAlgorithm), "{signed_by:?}");
             }
         }
         // Algorithm confusion attack: the public key is used as an HMAC secret.
@@ -318,7 +318,7 @@ fn only_the_configured_algorithm_is_accepted() {
         );
         if algorithm != Algorithm::HS256 {
             let check = check(&auth, &confused, Access::Authenticated, 0);
-            assert_eq!(check, Err(AuthError::OtherAlgorithm));
+            assert_eq!(check, Err(AuthError::WrongAlgorithm));
         }
     }
 }

@@ -123,7 +123,7 @@ impl ConnectOptions {
             }],
             tls: TlsOptions {
                 mode: SslMode::Disable,
-                roots: Roots::Any,
+                roots: Roots::Unverified,
                 client_cert: None,
             },
             config,
@@ -139,7 +139,7 @@ impl ConnectOptions {
         let (certificate, key) = self.tls.client_cert.clone().unzip();
         let text = |path: PathBuf| path.display().to_string();
         let roots = match &self.tls.roots {
-            Roots::Any => None,
+            Roots::Unverified => None,
             Roots::File(path) => Some(text(path.clone())),
             Roots::System => Some("system".to_owned()),
         };
@@ -387,9 +387,9 @@ impl<'a> OptionsParser<'a> {
         let roots = match roots {
             Some(_) if is_system => Roots::System,
             Some(input) => Roots::File(PathBuf::from(input.value)),
-            None => home_file(ROOT_CERTIFICATE).map_or(Roots::Any, Roots::File),
+            None => home_file(ROOT_CERTIFICATE).map_or(Roots::Unverified, Roots::File),
         };
-        if over_network && mode >= SslMode::VerifyCa && roots == Roots::Any {
+        if over_network && mode >= SslMode::VerifyCa && roots == Roots::Unverified {
             let text = "this sslmode needs root certificates; set PG_SSLROOTCERT (or sslrootcert) \
                         to a file or to `system`";
             self.errors.push(text.to_owned());

@@ -54,7 +54,7 @@ impl SslMode {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Roots {
     /// Encrypt without verifying the server.
-    Any,
+    Unverified,
     File(PathBuf),
     System,
 }
@@ -100,7 +100,7 @@ impl TlsOptions {
 
     fn trusted(&self) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
         match &self.roots {
-            Roots::Any => Ok(None),
+            Roots::Unverified => Ok(None),
             Roots::File(path) => Ok(Some(certificates(path)?)),
             Roots::System => {
                 let found = rustls_native_certs::load_native_certs();

@@ -102,7 +102,8 @@ impl EngineHandle {
         self.catalog.try_send(request).map_err(|_| INBOX_FULL)
     }
 
-    /// Queues a request, or returns it if the inbox is full.
+    /// Queues a request, or returns it if the inbox is full. A request for a log group that does
+    /// not exist is dropped: only the release of an invalid lease id can name one.
     pub(crate) fn try_send(
         &self,
         log_group: LogGroup,

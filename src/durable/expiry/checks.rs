@@ -152,7 +152,7 @@ impl Planner<'_> {
         };
         let next_due_us = self
             .expire_head(partition)?
-            .filter(|_| self.options(queue).ttl().has_limit());
+            .filter(|_| self.options(queue).ttl().has_queue_ttl());
         let lease_end_us = self.dispose_deferred(partition, None)?;
         self.record_consumed(partition, i64::MAX);
         self.cache.partition_mut(partition).has_head_check = next_due_us.is_some();

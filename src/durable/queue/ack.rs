@@ -9,7 +9,7 @@ use hashbrown::HashMap;
 
 use super::planner::{Plan, Planner, collect_all};
 use super::search::SearchExtent;
-use super::settle::{AckItem, FailedMessage, Fence, Settled, settle};
+use super::settle::{AckItem, FailedMessage, LeaseCheck, Settled, settle};
 use crate::durable::cache::{CursorRef, PartitionRef};
 use crate::durable::storage::cipher::AssociatedData;
 use crate::durable::storage::{CursorState, NewDeadLetter};
@@ -131,7 +131,7 @@ impl Planner<'_> {
         let state = self.cache.cursor(cursor);
         let delivered = self.find_delivered(cursor, acks.iter().map(|ack| &*ack.transaction_id))?;
         let items = collect_all(acks.iter().map(|ack| {
-            let lease = Fence::of(ack.lease_id.as_deref().or(default_lease));
+            let lease = LeaseCheck::of(ack.lease_id.as_deref().or(default_lease));
             let id = ack.transaction_id.as_bytes();
             let mut offset = delivered[id];
             // The message is not awaiting an ack. This search only decides whether the ack is a

@@ -80,7 +80,7 @@ impl Planner<'_> {
     fn expiry_reason(&self, partition: PartitionRef, record: &Record) -> DeadLetterReason {
         let ttl = self.options(partition.queue).ttl();
         let own_deadline_us = ttl
-            .without_limit()
+            .without_queue_ttl()
             .deadline_us(record.created_us, record.ttl_ms());
         let is_own = own_deadline_us.is_some_and(|at_us| at_us <= self.now_us)
             && ttl

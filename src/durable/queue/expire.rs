@@ -58,7 +58,7 @@ impl Planner<'_> {
                 CheckSubject::RewoundPartitions { after },
                 self.now_us,
             );
-        } else if ttl.has_limit() {
+        } else if ttl.has_queue_ttl() {
             self.schedule_check(queue, CheckSubject::Partitions { after }, self.now_us);
         }
         let cutoff = ttl.cutoff_at(self.now_us);
@@ -68,7 +68,7 @@ impl Planner<'_> {
     /// Whether any message of the partition can be expired.
     pub(super) fn uses_expiry(&self, partition: PartitionRef) -> bool {
         self.cache.partition(partition).expired.is_some()
-            || self.options(partition.queue).ttl().has_limit()
+            || self.options(partition.queue).ttl().has_queue_ttl()
     }
 
     /// Makes sure that a message being appended will be checked. Its own TTL gets a check when its
@@ -342,7 +342,7 @@ impl Planner<'_> {
         }
         // Holes are eventually dropped, which is safe only if the message's own TTL keeps it expired.
         // Any other cause applies to all earlier messages too.
-        let ends_prefix = due_us(ttl.without_limit(), &record, 0)
+        let ends_prefix = due_us(ttl.without_queue_ttl(), &record, 0)
             .is_none_or(|due_us| due_us > self.now_us)
             && offset == self.cache.backlog_start(partition);
         self.update_expired(partition, |expired| {

@@ -19,14 +19,14 @@ pub(crate) struct AckItem<'a> {
     /// `None` if no message has the ack's transaction id.
     pub(crate) offset: Option<i64>,
     pub(crate) status: AckStatus,
-    pub(crate) lease: Fence,
+    pub(crate) lease: LeaseCheck,
     /// The consumer's error message.
     pub(crate) error: Option<&'a str>,
 }
 
 /// The lease check that an ack requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fence {
+pub(crate) enum LeaseCheck {
     /// No lease id was sent, so the lease is not checked.
     Unchecked,
     /// This lease must be current.
@@ -35,20 +35,20 @@ pub(crate) enum Fence {
     Malformed,
 }
 
-impl Fence {
+impl LeaseCheck {
     pub(crate) fn admits(self, cursor: &CursorState, now_us: i64) -> bool {
         match self {
-            Fence::Unchecked => true,
-            Fence::Lease(id) => cursor.lease_id == Some(id) && cursor.lease_until_us > now_us,
-            Fence::Malformed => false,
+            LeaseCheck::Unchecked => true,
+            LeaseCheck::Lease(id) => cursor.lease_id == Some(id) && cursor.lease_until_us > now_us,
+            LeaseCheck::Malformed => false,
         }
     }
 
-    pub(crate) fn of(lease_id: Option<&str>) -> Fence {
+    pub(crate) fn of(lease_id: Option<&str>) -> LeaseCheck {
         match lease_id.map(Uuid::try_parse) {
-            None => Fence::Unchecked,
-            Some(Ok(lease_id)) => Fence::Lease(lease_id),
-            Some(Err(_)) => Fence::Malformed,
+            None => LeaseCheck::Unchecked,
+            Some(Ok(lease_id)) => LeaseCheck::Lease(lease_id),
+            Some(Err(_)) => LeaseCheck::Malformed,
         }
     }
 }
@@ -82,7 +82,7 @@ pub(crate) struct Settled {
     pub(crate) released: bool,
 }
 
-/// Applies all of one request's acks for a cursor. The cursor does not depend on their order.
+/// Applies all of one request's acks for a cursor. The result does not depend on their order.
 pub(crate) fn settle(
     before: &CursorState,
     options: &QueueOptions,
@@ -297,7 +297,7 @@ mod tests {
         AckItem {
             offset: Some(offset),
             status,
-            lease: Fence::Lease(LEASE),
+            lease: LeaseCheck::Lease(LEASE),
             error: None,
         }
     }
@@ -468,9 +468,9 @@ mod tests {
             ..leased()
         };
         for (state, lease) in [
-            (&expired, Fence::Lease(LEASE)),
-            (&leased(), Fence::Lease(Uuid::from_u128(8))),
-            (&leased(), Fence::Malformed),
+            (&expired, LeaseCheck::Lease(LEASE)),
+            (&leased(), LeaseCheck::Lease(Uuid::from_u128(8))),
+            (&leased(), LeaseCheck::Malformed),
         ] {
             let item = AckItem {
                 lease,
@@ -480,7 +480,7 @@ mod tests {
             assert_eq!(settled.outcomes[0].error, Some(AckError::Lease));
         }
         let unchecked = AckItem {
-            lease: Fence::Unchecked,
+            lease: LeaseCheck::Unchecked,
             ..item(11, AckStatus::Completed)
         };
         assert_eq!(apply(&expired, &[unchecked]).state.committed, 12);

@@ -1,4 +1,5 @@
-//! The leader's side of a spool replay: adds a run of spooled pushes to the current batch.
+//! The leader's side of a spool replay: adds pushes that were buffered on disk during a
+//! database outage to the current batch.
 //!
 //! The spool's *position*, the number of its first entry that is not yet stored, commits with the
 //! messages. Each entry is therefore stored once, however often it is sent.

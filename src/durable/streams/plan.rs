@@ -6,7 +6,7 @@
 
 use crate::durable::cache::{CursorRef, PartitionRef};
 use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::settle::{Fence, release};
+use crate::durable::queue::settle::{LeaseCheck, release};
 use crate::durable::storage::lease_id::{LeaseScope, new_lease_id};
 use crate::durable::storage::{CursorState, LeasedCursor, StreamKey};
 use crate::durable::types::{
@@ -52,7 +52,7 @@ impl Planner<'_> {
         let Some(lease) = &cycle.lease else {
             return Ok(Ok(source));
         };
-        let fence = Fence::of(Some(&lease.id));
+        let fence = LeaseCheck::of(Some(&lease.id));
         let is_leased = |cursor| fence.admits(&self.cache.cursor(cursor), self.now_us);
         if !source.cursor.is_some_and(is_leased) {
             return Ok(Err(CycleError::Lease));

@@ -138,7 +138,7 @@ impl QueueOptions {
 
     /// Whether any message of the queue can have a deadline.
     pub fn uses_ttl(&self) -> bool {
-        self.has_message_ttl || self.ttl().has_limit()
+        self.has_message_ttl || self.ttl().has_queue_ttl()
     }
 
     /// How long the queue may be unused before it is deleted.

@@ -36,7 +36,8 @@ pub struct QueueTtl {
 }
 
 /// Identifies the messages that had expired when a queue's TTL or delay last changed, or when one of
-/// its groups last moved back. They stay expired under any later options. The serde form is stored.
+/// its consumer groups was last rewound, for example by a seek. They stay expired under any later
+/// options. The serde form is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub struct ExpiryCutoff {
     /// When the cutoff was taken.
@@ -58,6 +59,7 @@ impl ExpiryCutoff {
     }
 }
 
+/// Returns `base_us` plus the TTL, rounded by [`deadline_ms`].
 fn deadline_us(base_us: i64, ttl_ms: u64) -> i64 {
     (deadline_ms(base_us.max(0) as u64 / 1_000, ttl_ms) as i64).saturating_mul(1_000)
 }
@@ -70,13 +72,13 @@ impl QueueTtl {
         lower_limit(current_us, is_covered.then_some(self.cutoff.at_us))
     }
 
-    /// Whether messages without their own TTL can be expired.
-    pub fn has_limit(self) -> bool {
+    /// Whether messages without their own TTL can expire.
+    pub fn has_queue_ttl(self) -> bool {
         self.ttl_ms.is_some() || self.cutoff.created_before_us > 0
     }
 
     /// Removes the queue's TTL, so that only a message's own TTL yields a deadline.
-    pub fn without_limit(mut self) -> QueueTtl {
+    pub fn without_queue_ttl(mut self) -> QueueTtl {
         (self.ttl_ms, self.cutoff.created_before_us) = (None, 0);
         self
     }

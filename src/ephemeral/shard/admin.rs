@@ -63,7 +63,7 @@ impl Shard {
             let next_step_us = now.ttl_deadline(DEADLINE_STEP_MS).as_us();
             let cutoff = MonoTime::from_us(next_step_us.saturating_sub(ttl_ms * 1_000)).min(now);
             let mut steps = limits::EXPIRE_STEP_MAX;
-            for ring in self.rings_or_sweep(queue) {
+            for ring in self.rings_to_update_now(queue) {
                 if !self.refresh_ring_within(now, ring, &mut steps, effects) {
                     self.rings[ring].keep_expired(cutoff);
                 }
@@ -83,7 +83,7 @@ impl Shard {
         if after.ttl_ms != before.ttl_ms {
             self.refresh_rings(now, queue, effects);
         }
-        for ring in self.rings_or_sweep(queue) {
+        for ring in self.rings_to_update_now(queue) {
             self.sync_ring(ring);
             self.publish_ring_use(now, ring);
             self.arm_ring(now, ring);
@@ -124,7 +124,7 @@ impl Shard {
         local.version += 1;
         local.reset_version = local.version;
         local.by_age_version = local.version;
-        for ring in self.rings_or_sweep(queue) {
+        for ring in self.rings_to_update_now(queue) {
             self.sync_ring(ring);
             self.publish_ring_use(now, ring);
             self.arm_ring(now, ring);
@@ -173,7 +173,7 @@ impl Shard {
     /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.
     pub(super) fn refresh_rings(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
         let mut steps = limits::EXPIRE_STEP_MAX;
-        for ring in self.rings_or_sweep(queue) {
+        for ring in self.rings_to_update_now(queue) {
             self.refresh_ring_within(now, ring, &mut steps, effects);
             self.arm_ring(now, ring);
         }
@@ -207,7 +207,7 @@ impl Shard {
         for waiter_id in self.waiters_of(queue) {
             self.reset_window(waiter_id);
         }
-        for ring in self.rings_or_sweep(queue) {
+        for ring in self.rings_to_update_now(queue) {
             for group in 0..self.rings[ring].groups.len() as u32 {
                 self.serve(now, ring, group, effects);
             }
@@ -370,7 +370,7 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) -> Depth {
         let (mut scan, mut steps) = (DepthScan::new(group_filter), limits::EXPIRE_STEP_MAX);
-        for ring in self.rings_or_sweep(queue) {
+        for ring in self.rings_to_update_now(queue) {
             self.refresh_ring_within(now, ring, &mut steps, effects);
         }
         if !self.queues[queue].is_sweeping {

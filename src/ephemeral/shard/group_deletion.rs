@@ -85,7 +85,7 @@ impl Shard {
             }
             self.queues[queue].replace_group(index, new);
         }
-        for ring in self.rings_or_sweep(queue) {
+        for ring in self.rings_to_update_now(queue) {
             self.sync_ring(ring);
         }
         for index in 0..self.queues[queue].groups.len() {

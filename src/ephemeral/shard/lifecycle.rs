@@ -118,6 +118,7 @@ impl Shard {
         Ok(key)
     }
 
+    /// `collects` makes this shard responsible for removing the queue once it is idle.
     fn add_queue(&mut self, shared: Arc<SharedQueue>, collects: bool) -> u32 {
         let (home, touched) = (self.home_of(&shared), shared.touched());
         let mut queue = LocalQueue::new(shared, home);
@@ -131,6 +132,7 @@ impl Shard {
         key
     }
 
+    /// Returns the queue's home shard, on which pops that name no partition wait.
     pub(super) fn home_of(&self, shared: &SharedQueue) -> u16 {
         let tenant = shared.tenant().id();
         routing::owner(
@@ -158,7 +160,7 @@ impl Shard {
         }
     }
 
-    /// Schedules the queue's next deadline: collection one idle period after `from`, or hibernation
+    /// Schedules the queue's next deadline: removal one idle period after `from`, or hibernation
     /// if it has no ring.
     pub(super) fn arm_queue(&mut self, from: MonoTime, key: u32) {
         let queue = &self.queues[key];
@@ -185,7 +187,7 @@ impl Shard {
         queue.reset_version = queue.version;
         self.names.remove(&queue.shared, QueueKey::Active(key));
         self.stop_unused_timer(self.queues[key].shared.generation());
-        for ring in self.rings_or_sweep(key) {
+        for ring in self.rings_to_update_now(key) {
             self.free_ring(ring);
         }
         if !self.queues[key].is_sweeping {
@@ -201,7 +203,7 @@ impl Shard {
 
     /// Frees a ring of a dropped queue, with its messages.
     pub(super) fn free_ring(&mut self, key: u32) {
-        // Dropping a queue counts as a reset.
+        // `drop_queue` marked the queue as reset, so this frees the ring's messages.
         self.sync_ring(key);
         self.drop_ring(key);
     }
@@ -403,7 +405,7 @@ impl Shard {
         queue.version += 1;
         queue.sync_groups();
         self.overhead.storage += queue.overhead_bytes() - bytes;
-        for ring in self.rings_or_sweep(key) {
+        for ring in self.rings_to_update_now(key) {
             self.sync_ring(ring);
         }
         for group in known..self.queues[key].groups.len() {

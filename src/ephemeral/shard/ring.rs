@@ -29,7 +29,7 @@ use crate::ephemeral::registry::{DropCause, QueueRegistry, SharedQueue};
 use crate::ephemeral::types::{AckOutcome, AckStatus, Delivered, DropCounts, EffectiveOptions};
 use crate::types::{MonoTime, PeerSlot};
 
-/// Removing a message updates every group. Each set of this many groups adds one step.
+/// Removing a message updates every group. It costs one extra step per this many groups.
 const GROUPS_PER_REMOVAL_STEP: usize = 128;
 
 /// The subset of the queue options that ring operations need.
@@ -39,7 +39,8 @@ pub(super) struct RingOptions {
     pub(super) lease_ms: u64,
     pub(super) retry_limit: u32,
     pub(super) linger: bool,
-    /// Messages with this push time can be delivered even if they are due; see `immediate`.
+    /// Messages pushed at this time are not treated as expired, so that waiting pops can receive
+    /// a message with a very short TTL; see `immediate`.
     pub(super) arriving: MonoTime,
 }
 
@@ -138,6 +139,7 @@ pub(super) struct Ring {
     next_lease_end: MonoTime,
     /// The tail at the last reset. Requeues of earlier messages are ignored.
     reset_below: u64,
+    /// When a request last used the ring.
     pub(super) touched: MonoTime,
     /// The time of the ring's current entry in the deadline queue.
     pub(super) armed: Option<MonoTime>,
@@ -364,10 +366,10 @@ impl Ring {
         &mut self,
         group: u32,
         sequence: u64,
-        deliveries: u32,
+        attempts: u32,
         changes: &mut Changes,
     ) {
-        let before = self.group(group).redeliveries.insert(sequence, deliveries);
+        let before = self.group(group).redeliveries.insert(sequence, attempts);
         assert!(before.is_none(), "{sequence} is pending twice");
         if !self.slots.is_live(sequence) {
             self.live_redeliveries_from = self.live_redeliveries_from.max(sequence + 1);
@@ -526,7 +528,7 @@ impl Ring {
             let live = slot.state != SlotState::Lingering;
             self.deliveries += 1;
             let delivery = self.deliveries;
-            let attempts = pending.map_or(0, |(_, deliveries)| deliveries) + 1;
+            let attempts = pending.map_or(0, |(_, attempts)| attempts) + 1;
             let group = self.group(take.group);
             if pending.is_none() {
                 group.cursor = sequence + 1;
@@ -664,7 +666,7 @@ impl Ring {
 
     /// Records an undelivered message that could not be reinserted. The drop is recorded even with
     /// a single group, because a late group may take the lingering copy and requeue it too.
-    pub(super) fn count_lost(&mut self, group: u32, sequence: u64) {
+    pub(super) fn record_lost(&mut self, group: u32, sequence: u64) {
         self.group(group).skipped += 1;
         self.dropped.record(sequence);
     }
@@ -750,8 +752,8 @@ impl Ring {
     pub(super) fn pending(&self, group: u32) -> u64 {
         let group = &self.groups[group as usize];
         let uncertain = group.redeliveries.range(..self.live_redeliveries_from);
-        let consumed = uncertain.filter(|&(&sequence, _)| !self.slots.is_live(sequence));
-        group.unread + (group.redeliveries.len() - consumed.count()) as u64
+        let retired = uncertain.filter(|&(&sequence, _)| !self.slots.is_live(sequence));
+        group.unread + (group.redeliveries.len() - retired.count()) as u64
     }
 
     /// Verifies the counters against a full scan. Used by tests.

@@ -146,7 +146,7 @@ impl Shard {
         let bytes = message.payload.len() as u64;
         if expired || !self.reserve_for_requeue(queue, bytes) {
             self.with_ring(key, |ring, changes| {
-                ring.count_lost(group, message.sequence);
+                ring.record_lost(group, message.sequence);
                 changes.dropped.ttl += u64::from(expired);
                 changes.dropped.bounds += u64::from(!expired);
             });

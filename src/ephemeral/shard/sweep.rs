@@ -101,7 +101,7 @@ impl Shard {
 
     /// Returns the rings for the caller to update now. If there are too many, returns none and
     /// leaves them to a sweep.
-    pub(super) fn rings_or_sweep(&mut self, queue: u32) -> Vec<u32> {
+    pub(super) fn rings_to_update_now(&mut self, queue: u32) -> Vec<u32> {
         if self.fits_one_slice(queue) {
             let local = &mut self.queues[queue];
             local.swept_version = local.version;

@@ -284,7 +284,7 @@ impl Visitor<'_> for LossyText {
 pub(crate) struct Items<F, T> {
     pub(crate) key: &'static str,
     pub(crate) max: usize,
-    /// Converts each object. The error completes a message such as "acks[3] has no id".
+    /// Converts each object. The error completes a message such as `acks[3] has no id`.
     pub(crate) finish: fn(F) -> Result<T, &'static str>,
 }
 

@@ -15,7 +15,7 @@ const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// 0000-01-01T00:00:00Z, the earliest time with a four-digit year.
 const MIN_US: i64 = -62_167_219_200_000_000;
 
-/// Unix microseconds that serialize like [`put_timestamp`].
+/// Unix microseconds that serialize as a string such as `"2026-01-31T12:00:00.000Z"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timestamp(pub i64);
 

@@ -15,7 +15,7 @@ pub type LogGroup = usize;
 pub struct LogGroups(pub usize);
 
 impl LogGroups {
-    /// The largest number of groups. With [`ID_BITS`], it keeps every id below 2^53, and therefore
+    /// The largest number of groups. With `ID_BITS`, it keeps every id below 2^53, and therefore
     /// exact as a JSON number.
     pub const MAX: u64 = 64;
 

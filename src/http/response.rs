@@ -268,11 +268,9 @@ fn write_style_headers(out: &mut BytesMut, style: ResponseStyle, keep_alive: boo
     }
 }
 
-/// Reason phrases (RFC 9110 section 15); clients ignore them.
+/// Reason phrases of the less common statuses (RFC 9110 section 15); clients ignore them.
 fn reason(status: u16) -> &'static str {
     match status {
-        200 => "OK",
-        201 => "Created",
         202 => "Accepted",
         204 => "No Content",
         400 => "Bad Request",

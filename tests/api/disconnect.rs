@@ -178,6 +178,31 @@ fn slow_reader_does_not_block_others() {
     });
 }
 
+/// The depth of this many partitions is computed in steps, and encoded on an offload thread.
+#[test]
+fn broker_survives_reset_during_large_depth() {
+    const PARTITIONS: usize = 3_000;
+    each_builder(|builder| {
+        let broker = builder.start();
+        let queue = broker.queue("wide");
+        let push = |number| json!({"queue": queue.name, "partition": format!("p{number}"), "messages": [{"payload": 1}]});
+        for pushes in Vec::from_iter((0..PARTITIONS).map(push)).chunks(50) {
+            let body = json!({"pushes": pushes});
+            queue.post("/api/v1/ephemeral/exchange", &body).expect(200);
+        }
+        let target = format!("/api/v1/ephemeral/queues/{}/depth", queue.name);
+        for _ in 0..4 {
+            let mut client = broker.client();
+            client.get("/livez").expect(200);
+            broker.while_stopped(|| {
+                client.send("GET", &target, None);
+                client.reset();
+            });
+            assert_eq!(queue.depth()["pending"], PARTITIONS);
+        }
+    });
+}
+
 #[test]
 fn half_close_after_request_still_gets_response() {
     each_setup(|broker| {

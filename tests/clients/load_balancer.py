@@ -14,6 +14,7 @@ from urllib.parse import quote, urlsplit
 URL = os.environ["QUEEN_URL"]
 PORT = urlsplit(URL).port
 BROKER_PORTS = [PORT + 1, PORT + 2, PORT + 3]
+BROKER_PIDS = [int(pid) for pid in os.environ["QUEEN_CLUSTER_PIDS"].split()]
 API = "/api/v1/ephemeral"
 TIMEOUT_S = 30
 
@@ -42,9 +43,9 @@ def pop(queue):
     return [message["payload"] for message in json.loads(body)["messages"]]
 
 
-def metric(name):
+def metric(name, ports=BROKER_PORTS):
     """Returns each broker's value, summed over the labels."""
-    pages = (request("/metrics/prometheus", port=port)[1].splitlines() for port in BROKER_PORTS)
+    pages = (request("/metrics/prometheus", port=port)[1].splitlines() for port in ports)
     return [sum(float(line.split()[-1]) for line in page if line.startswith(name)) for page in pages]
 
 
@@ -72,6 +73,38 @@ def disconnect_cancels_a_waiting_pop():
         assert pop(queue) == [number]
 
 
+def close_during_an_ack_crashes_no_broker():
+    """The proxy turns an ordinary close into a reset, which cancels the ack at the queue's owner."""
+    queues = [f"acked-{number}" for number in range(30)]
+    acks = []
+    for queue in queues:
+        # An ack for several shards has a deferred reply.
+        for partition in "abcdef":
+            body = {"queue": queue, "partition": partition, "messages": [{"payload": 1}]}
+            assert request(f"{API}/push", body)[0] == 201
+        pops = (request(f"{API}/pop?queue={queue}&partition={partition}")[1] for partition in "abcdef")
+        acks.append({"queue": queue, "acks": [{"id": json.loads(body)["messages"][0]["id"]} for body in pops]})
+        assert push(queue, "kept") == 201
+
+    # A stopped owner reads each request together with its cancellation.
+    running = BROKER_PORTS[1:]
+    os.kill(BROKER_PIDS[0], signal.SIGSTOP)
+    try:
+        forwarded = sum(metric("queen_ephemeral_forwarded_total", running))
+        connections = [send(f"{API}/ack", ack) for ack in acks * 3]
+        eventually(lambda: sum(metric("queen_ephemeral_forwarded_total", running)) >= forwarded + len(acks))
+        for connection in connections:
+            connection.close()
+        # These round trips give the proxy and the brokers time to pass the disconnects on.
+        for port in [PORT, *running] * 5:
+            request("/internal/v1/peer", port=port)
+    finally:
+        os.kill(BROKER_PIDS[0], signal.SIGCONT)
+
+    for queue in queues:
+        assert pop(queue) == ["kept"]
+
+
 def large_messages_pass():
     payload = "x" * (8 << 20)
     assert push("large", payload) == 201
@@ -94,7 +127,7 @@ def peer_route_is_blocked_by_the_proxy():
 
 
 def service_continues_after_a_kill():
-    os.kill(int(os.environ["QUEEN_CLUSTER_PIDS"].split()[0]), signal.SIGKILL)
+    os.kill(BROKER_PIDS[0], signal.SIGKILL)
     eventually(lambda: all(push(f"probe-{number}", 1) == 201 for number in range(60)))
     for number in range(30):
         assert push(f"after-{number}", number) == 201
@@ -104,6 +137,7 @@ def service_continues_after_a_kill():
 for test in [
     all_brokers_serve_one_queue,
     disconnect_cancels_a_waiting_pop,
+    close_during_an_ack_crashes_no_broker,
     large_messages_pass,
     escaped_names_pass,
     only_the_dashboard_origin_is_allowed,

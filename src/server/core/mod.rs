@@ -627,6 +627,12 @@ impl ShardCore {
         if self.cancel_exchange(now, client) {
             return;
         }
+        // These commands run to completion, and their reply cannot be encoded without them.
+        if let Some(PendingRequest::Command(_) | PendingRequest::Acks(_)) =
+            self.in_flight.get(&client)
+        {
+            return;
+        }
         match self.in_flight.remove(&client) {
             Some(PendingRequest::LongPoll(wait)) if wait.core != self.core => {
                 self.mesh.send(wait.core, Frame::Cancel(client));

@@ -1,7 +1,7 @@
 //! Simulates persisted declarations. For any frame delivery order, each queue must end up in the
 //! state of its last committed change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
@@ -15,10 +15,11 @@ use queen::ephemeral::types::{Command, Configure, Incarnation, Push, QueueOption
 use queen::limits::ENGINE_REQUESTS_MAX;
 use queen::server::Status;
 use queen::server::core::frame::{Forwarded, Frame, ReplyFrame, WorkerReply};
-use queen::server::{EngineHandle, Outcome, ShardCore};
+use queen::server::{EngineHandle, ShardCore};
 use queen::types::{DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
 use crate::random::Random;
+use crate::requests::{Call, DeferredReply, next_reply};
 
 const SHARDS: u16 = 3;
 const QUEUES: [&str; 4] = ["a", "b", "c", "d"];
@@ -35,7 +36,9 @@ struct Harness {
     /// The persisted `maxLength` of each declared queue.
     stored: BTreeMap<String, u64>,
     requests: u64,
-    replies: u64,
+    /// Requests that await a reply.
+    open: BTreeSet<RequestId>,
+    cancelled: BTreeSet<RequestId>,
 }
 
 impl Harness {
@@ -79,7 +82,8 @@ impl Harness {
             registry,
             stored: BTreeMap::new(),
             requests: 0,
-            replies: 0,
+            open: BTreeSet::new(),
+            cancelled: BTreeSet::new(),
         }
     }
 
@@ -91,16 +95,26 @@ impl Harness {
             request: self.requests,
             generation: 1,
         };
-        let outcome = self.cores[core].command(MonoTime::ZERO, client, TENANT, command);
-        self.replies += u64::from(matches!(outcome, Outcome::Ready { .. }));
+        let call = Call::Command(command);
+        let submitted = call.submit(&mut self.cores[core], MonoTime::ZERO, client, TENANT);
+        if submitted.reply().is_none() {
+            self.open.insert(client);
+        }
+        self.drain(core);
+    }
+
+    fn cancel(&mut self, client: RequestId) {
+        self.open.remove(&client);
+        self.cancelled.insert(client);
+        let core = usize::from(client.core);
+        self.cores[core].cancel(MonoTime::ZERO, client);
         self.drain(core);
     }
 
     fn drain(&mut self, core: usize) {
-        while self.cores[core].next_completion().is_some()
-            || self.cores[core].next_worker_completion().is_some()
-        {
-            self.replies += 1;
+        while let Some(DeferredReply { client, .. }) = next_reply(&mut self.cores[core]) {
+            let was_awaited = self.open.remove(&client) || self.cancelled.remove(&client);
+            assert!(was_awaited, "{client:?} is completed twice");
         }
         let _ = self.cores[core].flush();
     }
@@ -218,7 +232,7 @@ fn push(queue: &'static str, partition: &'static str) -> Command<'static> {
 fn step(harness: &mut Harness, random: &mut Random) {
     let core = random.below(u64::from(SHARDS)) as usize;
     let queue = QUEUES[random.below(QUEUES.len() as u64) as usize];
-    match random.below(10) {
+    match random.below(11) {
         0 => {
             let length = 1 + random.below(100);
             harness.submit(core, configure(queue, length));
@@ -248,6 +262,10 @@ fn step(harness: &mut Harness, random: &mut Random) {
             });
             harness.send_home(RequestId::NONE, command);
         }
+        5 if !harness.open.is_empty() && random.chance(30) => {
+            let open = Vec::from_iter(harness.open.iter().copied());
+            harness.cancel(*random.pick(&open));
+        }
         _ => {
             let from = random.below(u64::from(SHARDS) + 1) as u16;
             harness.deliver(core, from);
@@ -255,7 +273,8 @@ fn step(harness: &mut Harness, random: &mut Random) {
     }
 }
 
-/// Every request must get one reply, and the registry must match the last stored declarations.
+/// Every request must get one reply unless it is cancelled, and the registry must match the last
+/// stored declarations.
 fn run(seed: u64) {
     let mut random = Random::new(seed);
     let mut harness = Harness::new();
@@ -263,7 +282,7 @@ fn run(seed: u64) {
         step(&mut harness, &mut random);
     }
     harness.run_until_idle();
-    assert_eq!(harness.replies, harness.requests, "seed {seed}: replies");
+    assert!(harness.open.is_empty(), "seed {seed}: {:?}", harness.open);
     for queue in QUEUES {
         let shared = harness.registry.peek(TENANT, queue);
         let declared = shared.and_then(|shared| {
@@ -278,6 +297,7 @@ fn run(seed: u64) {
     }
     for core in &harness.cores {
         core.shard().check();
+        assert_eq!(core.in_flight_count(), 0, "seed {seed}");
     }
 }
 
@@ -306,7 +326,7 @@ fn declare_and_delete_cost_three_hops() {
         harness.run_until_idle();
         // The first hop, to the catalog, uses a separate channel and is not counted.
         assert_eq!(sent(&harness) - before, 2);
-        assert_eq!(harness.replies, harness.requests);
+        assert!(harness.open.is_empty());
     }
 }
 

@@ -11,6 +11,7 @@
 mod catalog;
 mod mesh;
 mod random;
+mod requests;
 mod single_shard;
 
 /// Returns a formatted error unless the condition is true.

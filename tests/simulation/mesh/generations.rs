@@ -32,6 +32,9 @@ pub(crate) struct QueueHistory {
     /// Total number of messages that resets reported as dropped.
     pub(crate) reset: u64,
     pub(crate) resets: bool,
+    /// A reset whose client disconnected may have dropped the pushes up to this step. It is
+    /// `u64::MAX` until the next quiescent point.
+    pub(crate) abandoned_reset_step: u64,
     pub(crate) deletes: bool,
     /// Whether `dropOldest` was ever configured.
     pub(crate) evicts: bool,
@@ -43,6 +46,9 @@ pub(crate) struct QueueHistory {
     pub(crate) lease_ms: u64,
     /// Whether a TTL was ever configured.
     pub(crate) expires: bool,
+    /// Whether a TTL was ever below the deadline resolution. Such a message may be offered to
+    /// another shard under a lease, even for an `autoAck` pop.
+    pub(crate) offers: bool,
 }
 
 #[derive(Debug, Default)]
@@ -55,9 +61,9 @@ pub(crate) struct QueueTracker {
 }
 
 impl Generation {
-    /// Whether the group was registered by `step`.
+    /// Whether the group was registered before `step`. An exchange pushes before its pop registers.
     pub(crate) fn had_group(&self, group: usize, step: u64) -> bool {
-        self.registered[group].is_some_and(|at| at <= step)
+        self.registered[group].is_some_and(|at| at < step)
     }
 }
 

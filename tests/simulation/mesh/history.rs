@@ -8,6 +8,7 @@ use queen::ephemeral::shard::Statistics;
 use queen::ephemeral::types::{AckOutcome, AckStatus, Popped};
 use queen::types::{MonoTime, TenantId};
 
+use super::abandoned::{AbandonedPops, UnseenDeliveries};
 use crate::ensure;
 
 type CheckResult = Result<(), String>;
@@ -83,6 +84,7 @@ pub(crate) struct PopOrigin {
 pub(crate) struct History {
     pub(crate) pushes: Vec<PushRecord>,
     pub(crate) messages: Vec<Message>,
+    pub(crate) abandoned: AbandonedPops,
     by_id: BTreeMap<(PartitionKey, u64), usize>,
     /// Maps (generation, the broker's group index) to an index into [`GROUPS`].
     positions: BTreeMap<(u64, u32), usize>,
@@ -279,6 +281,23 @@ impl History {
         self.unknown_acks
     }
 
+    /// Number of messages in pushes that have no reply.
+    pub(crate) fn unknown_pushes(&self) -> u64 {
+        let unknown = self.pushes.iter().filter(|push| push.stored.is_none());
+        unknown.map(|push| push.count as u64).sum()
+    }
+
+    pub(crate) fn unseen_deliveries(
+        &self,
+        message: usize,
+        group: usize,
+        lease_ms: u64,
+    ) -> UnseenDeliveries {
+        let location = self.pushes[self.messages[message].push].location;
+        let name = (location.tenant, location.queue);
+        self.abandoned.unseen_by(name, group, lease_ms)
+    }
+
     /// The totals observed by clients.
     pub(crate) fn statistics(&self) -> Statistics {
         let mut sums = Statistics::default();
@@ -299,13 +318,17 @@ impl History {
         let seen = &self.messages[number].seen[group];
         let violation =
             |text: &str| Err(format!("message {number}, group {group}: {text}: {seen:?}"));
-        if seen.ended.is_some() && seen.deliveries.iter().all(|delivery| delivery.auto_ack) {
+        let unseen = self.unseen_deliveries(number, group, lease_ms);
+        // An abandoned pop costs an attempt only if its lease ends before the requeue.
+        let may_skip_attempts = unseen.expired || (unseen.leased && seen.acks_sent > 0);
+        let was_leased = unseen.leased || seen.deliveries.iter().any(|delivery| !delivery.auto_ack);
+        if seen.ended.is_some() && !was_leased {
             return violation("acked without a lease");
         }
         let Some(first) = seen.deliveries.first() else {
             return Ok(());
         };
-        if first.attempts != 1 {
+        if first.attempts != 1 && !may_skip_attempts {
             return violation("the first delivery is not attempt 1");
         }
         let mut nacks = seen.redelivered;
@@ -322,7 +345,13 @@ impl History {
             }
             let expired = delivery.issued.after_ms(lease_ms) <= next.arrived;
             let nacked = nacks > 0 || seen.unknown_acks;
-            if next.attempts != delivery.attempts + 1 || delivery.auto_ack || !(expired || nacked) {
+            let has_ended = !delivery.auto_ack && (expired || nacked);
+            let is_valid = if may_skip_attempts {
+                next.attempts > delivery.attempts && (has_ended || delivery.requeued)
+            } else {
+                next.attempts == delivery.attempts + 1 && has_ended
+            };
+            if !is_valid {
                 return violation("redelivered while leased");
             }
             if !expired {
@@ -355,7 +384,7 @@ impl History {
         self.audit_order()
     }
 
-    /// First deliveries within a partition are in sequence order.
+    /// First deliveries within a partition are in sequence order, unless some went unseen.
     fn audit_order(&self) -> CheckResult {
         let mut firsts: BTreeMap<(PartitionKey, u64, usize), Vec<(u64, u64)>> = BTreeMap::new();
         for message in &self.messages {
@@ -374,6 +403,12 @@ impl History {
             }
         }
         for (key, mut order) in firsts {
+            let (location, _, group) = key;
+            let name = (location.tenant, location.queue);
+            let unseen = self.abandoned.unseen_by(name, group, 0);
+            if unseen.auto_acked || unseen.leased {
+                continue;
+            }
             order.sort_unstable();
             ensure!(
                 order.windows(2).all(|pair| pair[0].1 < pair[1].1),

@@ -8,12 +8,12 @@ use queen::ephemeral::types::{
     Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Exchange, Policy, Pop, Push,
     QueueOptions, Reply, WindowBuffer,
 };
-use queen::server::ExchangeOutcome;
 use queen::types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
 use super::hops::config;
 use crate::random::Random;
+use crate::requests::{Call, DeferredReply, next_reply, popped_in};
 
 const PARTITIONS: usize = 9_000;
 const VISITS_PER_EVENT_MAX: u64 = 2_600;
@@ -21,6 +21,8 @@ const VISITS_PER_EVENT_MAX: u64 = 2_600;
 struct Driver {
     mesh: Mesh,
     requests: u64,
+    /// Requests that await a reply.
+    open: BTreeSet<RequestId>,
     replies: HashMap<u64, Reply>,
 }
 
@@ -104,6 +106,7 @@ impl Driver {
         let mut driver = Driver {
             mesh: Mesh::new(MeshConfig { cores, ..config() }),
             requests: 0,
+            open: BTreeSet::new(),
             replies: HashMap::new(),
         };
         driver.fill(partitions);
@@ -139,33 +142,41 @@ impl Driver {
             visits <= VISITS_PER_EVENT_MAX,
             "{visits} visits in one event"
         );
-        core.flush();
-        while let Some(completion) = core.next_completion() {
-            self.replies
-                .insert(completion.client.request, completion.reply);
+        while let Some(DeferredReply { client, reply }) = next_reply(core) {
+            if self.open.remove(&client) {
+                self.replies.insert(client.request, reply);
+            } else if let Some(popped) = popped_in(reply) {
+                core.requeue(self.mesh.now, popped);
+            }
         }
+        core.flush();
     }
 
-    fn submit(&mut self, command: Command<'_>) -> u64 {
+    fn submit<'a>(&mut self, call: impl Into<Call<'a>>) -> u64 {
         let (id, now, mut reply) = (self.next_id(), self.mesh.now, None);
+        self.open.insert(id);
         self.event(0, |core| {
-            reply = core.command(now, id, TenantId::DEFAULT, command).reply()
+            reply = call.into().submit(core, now, id, TenantId::DEFAULT).reply()
         });
-        self.replies.extend(reply.map(|reply| (id.request, reply)));
+        if let Some(reply) = reply {
+            self.open.remove(&id);
+            self.replies.insert(id.request, reply);
+        }
         id.request
     }
 
     fn submit_exchange(&mut self, exchange: Exchange<'static>) -> u64 {
-        let (id, now, mut reply) = (self.next_id(), self.mesh.now, None);
-        self.event(0, |core| {
-            if let ExchangeOutcome::Ready(ready) =
-                core.exchange(now, id, TenantId::DEFAULT, exchange, None)
-            {
-                reply = Some(Reply::Exchanged(Box::new(ready)));
-            }
-        });
-        self.replies.extend(reply.map(|reply| (id.request, reply)));
-        id.request
+        self.submit(Call::Exchange(exchange))
+    }
+
+    /// Cancels a random open request, and returns it.
+    fn cancel_any(&mut self, random: &mut Random) -> Option<u64> {
+        let index = random.below(self.open.len().max(1) as u64);
+        let id = *self.open.iter().nth(index as usize)?;
+        self.open.remove(&id);
+        let now = self.mesh.now;
+        self.event(0, |core| core.cancel(now, id));
+        Some(id.request)
     }
 
     fn submit_pushes(&mut self, pushes: impl Iterator<Item = Push<'static>>) -> u64 {
@@ -201,6 +212,19 @@ impl Driver {
             }
         }
         panic!("request {request} has no reply");
+    }
+
+    /// Cancelled commands still run, and the client's core must forget them afterwards.
+    fn finish_cancelled_commands(&mut self) {
+        for _ in 0..10_000 {
+            let mut cores = self.mesh.cores.iter();
+            let is_busy = cores.any(|core| core.in_flight_count() > 0);
+            if !is_busy && self.mesh.frames_in_flight() == 0 {
+                return;
+            }
+            self.step();
+        }
+        panic!("a cancelled command is still tracked");
     }
 
     fn call(&mut self, command: Command<'_>) -> Reply {
@@ -549,7 +573,7 @@ fn a_long_partition_is_freed_in_slices() {
 }
 
 #[test]
-fn overlapping_commands_all_complete() {
+fn overlapping_commands_complete_unless_cancelled() {
     for seed in 0..crate::env_number("QUEEN_SIM_SWEEP_SEEDS").unwrap_or(12) {
         let (mut random, cores) = (Random::new(seed), 1 + seed as u16 % 3);
         let mut driver = Driver::new(cores, 1_000 * usize::from(cores));
@@ -582,6 +606,11 @@ fn overlapping_commands_all_complete() {
             // The commands that remove messages come last, so that the others have work to do.
             requests.push(driver.submit(random.pick(&commands[..6 + step / 20]).clone()));
             (0..*random.pick(&[0, 1, 3])).for_each(|_| driver.step());
+            if random.chance(25)
+                && let Some(cancelled) = driver.cancel_any(&mut random)
+            {
+                requests.retain(|&request| request != cancelled);
+            }
             if step % 16 == 0 {
                 driver.check();
             }
@@ -589,6 +618,7 @@ fn overlapping_commands_all_complete() {
         requests
             .into_iter()
             .for_each(|request| drop(driver.wait(request)));
+        driver.finish_cancelled_commands();
         driver.delete_frees_everything();
     }
 }

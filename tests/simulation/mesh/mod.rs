@@ -4,6 +4,7 @@
 //! `workload` drives the clients in `world`, `history` records and audits their observations, and
 //! `quiescence` and `totals` check the broker's state whenever no frame is in flight.
 
+mod abandoned;
 mod cores;
 mod expiry;
 mod generations;
@@ -27,7 +28,7 @@ use crate::{FAILURES_MAX, env_number};
 const SEEDS: u64 = 5_000;
 
 /// Situations that at least one seed must exercise.
-const REQUIRED_COVERAGE: [&str; 22] = [
+const REQUIRED_COVERAGE: [&str; 33] = [
     "forwarded command",
     "stalled core",
     "delete with waiters on several cores",
@@ -44,7 +45,18 @@ const REQUIRED_COVERAGE: [&str; 22] = [
     "cross-shard pop miss",
     "remote cancel",
     "remote reply",
-    "reply after disconnect",
+    "cancelled push",
+    "cancelled pop",
+    "cancelled ack",
+    "cancelled exchange",
+    "cancelled configure",
+    "cancelled reset",
+    "cancelled delete",
+    "cancelled group deletion",
+    "cancelled depth",
+    "cancel after the reply",
+    "cancelled pop took messages",
+    "batch",
     "remote eviction",
     "channel overflow",
     "eviction request",

@@ -1,7 +1,7 @@
 //! Checks that apply at quiescence, when no frame is in flight, and at the end of a run.
 
 use queen::ephemeral::types::{Command, Depth, Pop, WindowBuffer};
-use queen::types::{GroupName, PartitionName, QueueName, TenantId};
+use queen::types::{GroupName, PartitionName, QueueName};
 
 use super::generations::{Generation, Name};
 use super::history::GROUPS;
@@ -15,6 +15,21 @@ const BLOCKED_MS: u64 = 300;
 
 /// Upper bound on the duration of a window in these workloads.
 const WINDOW_MS: u64 = 310;
+
+impl PopParams {
+    pub(crate) fn command(&self, queue: &'static str) -> Command<'static> {
+        let partition = |partition| PartitionName::new(partition).expect("a name");
+        Command::Pop(Pop {
+            queue: QueueName::new(queue).expect("a name"),
+            partition: self.partition.map(partition),
+            group: GroupName::new(GROUPS[self.group]).expect("a name"),
+            batch: self.batch as u32,
+            wait_ms: self.wait_ms,
+            since: None,
+            auto_ack: self.auto_ack,
+        })
+    }
+}
 
 fn any_queue_has_window(world: &World) -> bool {
     let mut names = world.queues.names.keys();
@@ -30,7 +45,11 @@ impl World {
     /// Runs to quiescence and checks all invariants. `windows` means that all timed windows have
     /// closed.
     pub(crate) fn check_quiescent(&mut self, windows: bool) -> CheckResult {
-        self.run_until_idle()?;
+        self.start_deferred_pops()?;
+        let step = self.step();
+        for queue_history in self.queues.names.values_mut() {
+            queue_history.abandoned_reset_step = queue_history.abandoned_reset_step.min(step);
+        }
         for core in &self.mesh.cores {
             core.shard().check();
             ensure!(!core.shard().has_dead_queue(), "dead queue is still cached");
@@ -47,10 +66,30 @@ impl World {
         self.check_statistics()
     }
 
+    /// Runs to quiescence, and until no exchange has its pop waiting behind a blocked push.
+    fn start_deferred_pops(&mut self) -> CheckResult {
+        self.run_until_idle()?;
+        for _ in 0..BLOCKED_MS {
+            let may_be_deferred = self
+                .waiting_pops()
+                .any(|(request, _)| request.kind.has_push());
+            if !may_be_deferred || self.parked() == self.waiting_pops().count() {
+                break;
+            }
+            self.sleep_ms(1)?;
+            self.run_until_idle()?;
+        }
+        Ok(())
+    }
+
+    fn parked(&self) -> usize {
+        self.mesh.cores.iter().map(|core| core.parked()).sum()
+    }
+
     /// Waits for every open window to close, then checks that no pop is parked while it has
     /// messages. Skipped if a lease expiry or an open request could interfere.
     pub(crate) fn check_windows(&mut self) -> CheckResult {
-        self.run_until_idle()?;
+        self.start_deferred_pops()?;
         let names = || self.queues.names.values();
         let lease_us = names()
             .map(|queue_history| queue_history.lease_ms * 1_000)
@@ -59,7 +98,7 @@ impl World {
         let waiting = self.waiting_pops().count();
         let quiet_us = (waiting as u64 + 1) * WINDOW_MS * 1_000;
         let leases_last = lease_us.is_some_and(|us| self.mesh.now.as_us() + quiet_us < us);
-        if !leases_last || !open.all(|request| matches!(request.kind, Kind::Pop(_))) {
+        if !leases_last || !open.all(|request| request.kind.pop().is_some()) {
             return Ok(());
         }
         for _ in 0..=waiting {
@@ -77,18 +116,17 @@ impl World {
         let (now, paused) = (self.mesh.now, self.mesh.registry.paused());
         for (client, request) in &mut self.open {
             let quiesced_at = *request.quiesced_at.get_or_insert(now);
-            let may_wait = match &request.kind {
-                Kind::Push(_) => quiesced_at.after_ms(BLOCKED_MS) > now,
-                Kind::Pop(pop) => {
+            let may_wait = match request.kind.pop() {
+                None => request.kind.has_push() && quiesced_at.after_ms(BLOCKED_MS) > now,
+                Some(pop) => {
                     !paused
                         && !request.half_closed
                         && quiesced_at.after_ms(pop.wait_ms.unwrap_or(0)) > now
                 }
-                _ => false,
             };
             ensure!(may_wait, "{client:?} is not completed: {request:?}");
         }
-        let parked: usize = self.mesh.cores.iter().map(|core| core.parked()).sum();
+        let parked = self.parked();
         let waiting = self.waiting_pops().count();
         ensure!(
             parked == waiting,
@@ -100,10 +138,7 @@ impl World {
     fn waiting_pops(&self) -> impl Iterator<Item = (&Request, &PopParams)> {
         self.open
             .values()
-            .filter_map(|request| match &request.kind {
-                Kind::Pop(pop) => Some((request, pop)),
-                _ => None,
-            })
+            .filter_map(|request| Some((request, request.kind.pop()?)))
     }
 
     /// The shared waiter counts must match the clients' open pops.
@@ -175,7 +210,7 @@ impl World {
                 continue;
             }
             for request in waiting {
-                let Kind::Pop(pop) = &request.kind else {
+                let Some(pop) = request.kind.pop() else {
                     continue;
                 };
                 let eligible = depth.partitions.iter().filter(|entry| {
@@ -352,23 +387,9 @@ impl World {
         Ok(taken)
     }
 
-    pub(crate) fn pop(
-        &mut self,
-        core: usize,
-        (tenant, name): (TenantId, &'static str),
-        request: PopParams,
-    ) -> CheckResult {
-        let partition = |partition| PartitionName::new(partition).expect("a name");
-        let command = Command::Pop(Pop {
-            queue: QueueName::new(name).expect("a name"),
-            partition: request.partition.map(partition),
-            group: GroupName::new(GROUPS[request.group]).expect("a name"),
-            batch: request.batch as u32,
-            wait_ms: request.wait_ms,
-            since: None,
-            auto_ack: request.auto_ack,
-        });
-        self.submit(core, (tenant, name), Kind::Pop(request), command)?;
+    pub(crate) fn pop(&mut self, core: usize, name: Name, request: PopParams) -> CheckResult {
+        let command = request.command(name.1);
+        self.submit(core, name, Kind::Pop(request), command)?;
         Ok(())
     }
 
@@ -411,7 +432,7 @@ impl World {
     fn count_missing(&self, number: usize, missing: &mut Missing) {
         let message = &self.history.messages[number];
         let push = &self.history.pushes[message.push];
-        if push.stored != Some(true) {
+        if push.stored == Some(false) {
             return;
         }
         let queue_history = &self.queues.names[&(push.location.tenant, push.location.queue)];
@@ -427,15 +448,20 @@ impl World {
                 .iter()
                 .any(|lifetime| lifetime.had_group(group, u64::MAX));
             missing.late |= ever && !known(group);
+            let unseen = self.history.unseen_deliveries(number, group, 0);
             if known(group) && !seen.is_settled() {
                 pairs += 1;
-                excused += u64::from(seen.was_requeued());
+                excused += u64::from(seen.was_requeued() || unseen.auto_acked);
             }
             missing.late |= seen.has_unknown_ack();
-            leased |= queue_history.expires && seen.is_leased();
+            leased |= queue_history.expires && (seen.is_leased() || unseen.leased);
+            leased |= queue_history.offers && (seen.is_delivered() || unseen.auto_acked);
         }
         if pairs == 0 && !delivered {
             pairs = 1;
+            let mut groups = 0..GROUPS.len();
+            let unseen = |group| self.history.unseen_deliveries(number, group, 0);
+            excused = u64::from(groups.any(|group| unseen(group).auto_acked));
         }
         missing.pairs += pairs;
         if pairs > 0 {
@@ -446,7 +472,9 @@ impl World {
         let may_vanish =
             queue_history.resets || queue_history.ended() || self.mesh.config.idle_ms > 0;
         let excused = may_vanish && (leased || excused == pairs);
-        missing.messages += u64::from(pairs > 0 && !excused);
+        let was_stored = push.stored == Some(true) || delivered;
+        let may_be_reset = push.issued_step <= queue_history.abandoned_reset_step;
+        missing.messages += u64::from(pairs > 0 && was_stored && !excused && !may_be_reset);
     }
 
     /// Returns the queue generation that stored a message, if it is unambiguous.

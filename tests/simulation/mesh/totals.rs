@@ -48,7 +48,7 @@ impl World {
     }
 
     /// The cores' statistics must add up to the totals observed by clients.
-    pub(crate) fn check_statistics(&self) -> CheckResult {
+    pub(crate) fn check_statistics(&mut self) -> CheckResult {
         let mut reported = Statistics::default();
         for core in &self.mesh.cores {
             let of_core = core.statistics();
@@ -70,7 +70,9 @@ impl World {
             known.dropped.ttl += drops.ttl;
             known.dropped.retry += drops.retry;
         }
-        let unknown_acks = self.history.unknown_acks();
+        // An exchange that is still open has already run its ack.
+        let open_acks = self.open.values().flat_map(|request| request.kind.acked());
+        let unknown_acks = self.history.unknown_acks() + open_acks.count() as u64;
         ensure!(
             (known.acked..=known.acked + unknown_acks).contains(&reported.acked),
             "{} acks are counted, {} and {unknown_acks} are known",
@@ -78,6 +80,14 @@ impl World {
             known.acked
         );
         known.acked = reported.acked;
+        known.pushed = reported
+            .pushed
+            .clamp(known.pushed, known.pushed + self.history.unknown_pushes());
+        let unseen = reported.popped.saturating_sub(known.popped);
+        if self.history.abandoned.settle(unseen, self.mesh.now)? {
+            self.cover("cancelled pop took messages");
+        }
+        known.popped += unseen;
         ensure!(
             reported == known,
             "counted {reported:?}, expected {known:?}"

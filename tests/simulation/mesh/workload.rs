@@ -5,12 +5,14 @@ use queen::ephemeral::types::{
     Ack, AckItem, AckStatus, Command, Configure, ListQueues, MessageId, Policy, Push, QueueOptions,
     WindowBuffer,
 };
-use queen::types::{GroupName, PartitionName, QueueName, TenantId};
+use queen::types::{DEADLINE_STEP_MS, GroupName, PartitionName, QueueName, RequestId, TenantId};
 
 use super::cores::MeshConfig;
+use super::generations::Name;
 use super::history::{GROUPS, PartitionKey};
 use super::world::{AckTarget, Kind, PopParams, Received, World};
 use crate::random::Random;
+use crate::requests::Call;
 
 /// Each run uses a few of these names, which hash to different cores.
 const QUEUES: [&str; 12] = [
@@ -22,6 +24,9 @@ pub(crate) const PARTITIONS: [&str; 6] = ["Default", "a", "b:c", "zone 9", "d", 
 
 const STEPS: u64 = 400;
 
+/// How many of the latest requests are candidates for `abandon_percent`.
+const RECENT_REQUESTS: usize = 3;
+
 /// Steps between full invariant checks of the shards.
 const CHECK_EVERY: u64 = 8;
 
@@ -32,9 +37,11 @@ enum Action {
     Push,
     Pop,
     Ack,
+    Exchange,
     Configure,
     Reset,
     Delete,
+    DeleteGroup,
     Depth,
     List,
     Disconnect,
@@ -49,13 +56,15 @@ enum Action {
     Windows,
 }
 
-const WEIGHTS: [(Action, u64); 18] = [
+const WEIGHTS: [(Action, u64); 20] = [
     (Action::Push, 200),
     (Action::Pop, 260),
     (Action::Ack, 140),
+    (Action::Exchange, 60),
     (Action::Configure, 14),
     (Action::Reset, 8),
     (Action::Delete, 8),
+    (Action::DeleteGroup, 6),
     (Action::Depth, 20),
     (Action::List, 4),
     (Action::Disconnect, 30),
@@ -76,6 +85,10 @@ pub(crate) struct Workload {
     pub(crate) world: World,
     weights: Vec<(Action, u64)>,
     received: Vec<Received>,
+    recent: Vec<RequestId>,
+    /// Chance per step that a recent request is abandoned. Most requests that stay open for longer
+    /// are long polls, so `Action::Disconnect` rarely hits the others.
+    abandon_percent: u64,
     tenants: Vec<TenantId>,
     queues: &'static [&'static str],
     partitions: usize,
@@ -144,6 +157,8 @@ impl Workload {
             world: World::new(config, trace),
             weights,
             received: Vec::new(),
+            recent: Vec::new(),
+            abandon_percent: *random.pick(&[0, 0, 3, 20]),
             tenants,
             queues: {
                 let first = random.below(QUEUES.len() as u64 - 2) as usize;
@@ -252,7 +267,8 @@ impl Workload {
         for tenant in self.tenants.clone() {
             for queue in self.queues {
                 if self.bounded || self.random.chance(50) {
-                    self.configure((tenant, queue))?;
+                    let core = self.core().expect("no core is stalled yet");
+                    self.request(core, Action::Configure, (tenant, queue))?;
                 }
                 for group in 0..self.groups {
                     let params = PopParams {
@@ -272,6 +288,11 @@ impl Workload {
 
     fn step(&mut self) -> CheckResult {
         self.settle_in_flight()?;
+        if !self.recent.is_empty() && self.random.chance(self.abandon_percent) {
+            let client = *self.random.pick(&self.recent);
+            let action = *self.random.skewed(&[Action::Disconnect, Action::HalfClose]);
+            self.close(client, action)?;
+        }
         let sum = self.weights.iter().map(|(_, weight)| weight).sum();
         let mut drawn = self.random.below(sum);
         let mut chosen = Action::Receive;
@@ -343,7 +364,7 @@ impl Workload {
             }
             Action::Quiesce => self.world.check_quiescent(false),
             Action::Windows => self.world.check_windows(),
-            Action::Disconnect | Action::HalfClose => self.close_connection(action),
+            Action::Disconnect | Action::HalfClose => self.close_any(action),
             Action::Pause => self.pause(),
             _ if paused => {
                 if self.random.chance(50) {
@@ -351,14 +372,53 @@ impl Workload {
                 }
                 Ok(())
             }
-            Action::Push => self.push((tenant, queue)),
-            Action::Pop => self.pop((tenant, queue)),
-            Action::Ack => self.ack(),
-            Action::Configure => self.configure((tenant, queue)),
-            Action::Reset | Action::Delete | Action::Depth | Action::List => {
-                self.admin_command(action, (tenant, queue))
-            }
+            _ => match self.core() {
+                Some(core) => self.request(core, action, (tenant, queue)),
+                None => Ok(()),
+            },
         }
+    }
+
+    fn request(&mut self, core: usize, action: Action, mut name: Name) -> CheckResult {
+        let (kind, command) = match action {
+            Action::Push => self.push(core, name),
+            Action::Pop => self.pop(name),
+            Action::Ack if self.received.is_empty() => return Ok(()),
+            Action::Ack => {
+                let first = *self.random.pick(&self.received);
+                name = (first.tenant, first.queue);
+                self.ack(first)
+            }
+            Action::Exchange => return self.exchange(core, name),
+            Action::Configure => self.configure(name),
+            _ => self.admin_command(action, name),
+        };
+        self.submit(core, name, kind, command.into())
+    }
+
+    fn submit(&mut self, core: usize, name: Name, kind: Kind, call: Call<'_>) -> CheckResult {
+        let client = self.world.submit(core, name, kind, call)?;
+        self.recent.insert(0, client);
+        self.recent.truncate(RECENT_REQUESTS);
+        Ok(())
+    }
+
+    fn exchange(&mut self, core: usize, name: Name) -> CheckResult {
+        let mut parts = Vec::new();
+        let mut received = self.received.iter().rev();
+        if let Some(&first) = received.find(|msg| (msg.tenant, msg.queue) == name)
+            && self.random.chance(50)
+        {
+            parts.push(self.ack(first));
+        }
+        for _ in 0..self.random.below(3) {
+            parts.push(self.push(core, name));
+        }
+        if parts.is_empty() || self.random.chance(70) {
+            parts.push(self.pop(name));
+        }
+        let (kinds, commands): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
+        self.submit(core, name, Kind::Exchange(kinds), Call::exchange(commands))
     }
 
     fn pause(&mut self) -> CheckResult {
@@ -395,22 +455,22 @@ impl Workload {
         self.world.sleep_ms(ms)
     }
 
-    fn close_connection(&mut self, action: Action) -> CheckResult {
-        let clients: Vec<_> = self
-            .world
-            .open
-            .iter()
-            .filter(|(_, params)| !self.world.mesh.is_stalled(params.core))
-            .map(|(client, params)| (*client, matches!(params.kind, Kind::Pop(_))))
-            .collect();
+    fn close_any(&mut self, action: Action) -> CheckResult {
+        let clients = Vec::from_iter(self.world.open.keys().copied());
         if clients.is_empty() {
             return Ok(());
         }
-        let &(client, is_pop) = self.random.pick(&clients);
-        if matches!(action, Action::HalfClose) && is_pop {
-            self.world.half_close(client)
-        } else {
-            self.world.disconnect(client)
+        let client = *self.random.pick(&clients);
+        self.close(client, action)
+    }
+
+    fn close(&mut self, client: RequestId, action: Action) -> CheckResult {
+        if self.world.mesh.is_stalled(usize::from(client.core)) {
+            return Ok(());
+        }
+        match action {
+            Action::HalfClose => self.world.half_close(client),
+            _ => self.world.disconnect(client),
         }
     }
 
@@ -427,11 +487,8 @@ impl Workload {
         self.random.below(self.groups as u64) as usize
     }
 
-    fn push(&mut self, (tenant, queue): (TenantId, &'static str)) -> CheckResult {
+    fn push(&mut self, core: usize, (tenant, queue): Name) -> (Kind, Command<'static>) {
         let partition = self.partition();
-        let Some(core) = self.core() else {
-            return Ok(());
-        };
         let count: usize = *self.random.skewed(&[1, 2, 3, 5]);
         let widths: Vec<usize> = (0..count)
             .map(|_| self.random.between(6, 30) as usize)
@@ -449,12 +506,10 @@ impl Workload {
             payloads,
             ttls_ms: Vec::new(),
         });
-        self.world
-            .submit(core, (tenant, queue), Kind::Push(push), command)?;
-        Ok(())
+        (Kind::Push(push), command)
     }
 
-    fn pop(&mut self, name: (TenantId, &'static str)) -> CheckResult {
+    fn pop(&mut self, (_, queue): Name) -> (Kind, Command<'static>) {
         let params = PopParams {
             partition: self
                 .random
@@ -468,17 +523,12 @@ impl Workload {
                 .then(|| *self.random.pick(&[0, 30, 500, 4_000, 60_000])),
             auto_ack: self.random.chance(35),
         };
-        match self.core() {
-            Some(core) => self.world.pop(core, name, params),
-            None => Ok(()),
-        }
+        let command = params.command(queue);
+        (Kind::Pop(params), command)
     }
 
-    fn ack(&mut self) -> CheckResult {
-        let Some(core) = self.core().filter(|_| !self.received.is_empty()) else {
-            return Ok(());
-        };
-        let first = *self.random.pick(&self.received);
+    /// Acknowledges some messages of the same queue and group as `first`.
+    fn ack(&mut self, first: Received) -> (Kind, Command<'static>) {
         let same = |msg: &&Received| {
             (msg.tenant, msg.queue, msg.group) == (first.tenant, first.queue, first.group)
         };
@@ -508,10 +558,7 @@ impl Workload {
             group: GroupName::new(GROUPS[group]).expect("a name"),
             acks: items,
         });
-        let kind = Kind::Ack { group, acks };
-        self.world
-            .submit(core, (first.tenant, first.queue), kind, command)?;
-        Ok(())
+        (Kind::Ack { group, acks }, command)
     }
 
     fn ack_item(&self, target: AckTarget) -> AckItem<'static> {
@@ -540,16 +587,14 @@ impl Workload {
         }
     }
 
-    fn configure(&mut self, (tenant, queue): (TenantId, &'static str)) -> CheckResult {
+    fn configure(&mut self, (tenant, queue): Name) -> (Kind, Command<'static>) {
         let options = self.options();
-        let Some(core) = self.core() else {
-            return Ok(());
-        };
         let effective = self.world.mesh.registry.config().effective(&options);
         let queue_history = self.world.queue_history(tenant, queue);
         queue_history.length_max = queue_history.length_max.max(effective.max_length);
         queue_history.lease_ms = queue_history.lease_ms.min(effective.lease_ms);
         queue_history.expires |= effective.ttl_ms.is_some();
+        queue_history.offers |= effective.ttl_ms.is_some_and(|ms| ms < DEADLINE_STEP_MS);
         queue_history.evicts |= effective.policy == Policy::DropOldest;
         let command = Command::Configure(Configure {
             queue: QueueName::new(queue).expect("a name"),
@@ -557,23 +602,19 @@ impl Workload {
             options_as_sent: "{}".into(),
             stored: false,
         });
-        self.world
-            .submit(core, (tenant, queue), Kind::Configure(effective), command)?;
-        Ok(())
+        (Kind::Configure(effective), command)
     }
 
-    fn admin_command(
-        &mut self,
-        action: Action,
-        (tenant, queue): (TenantId, &'static str),
-    ) -> CheckResult {
-        let Some(core) = self.core() else {
-            return Ok(());
-        };
+    fn admin_command(&mut self, action: Action, (_, queue): Name) -> (Kind, Command<'static>) {
         let name = QueueName::new(queue).expect("a name");
         let (kind, command) = match action {
             Action::Reset => (Kind::Reset, Command::Reset(name)),
             Action::Delete => (Kind::Delete, Command::Delete(name)),
+            Action::DeleteGroup => {
+                let group = GroupName::new("unused").expect("a name");
+                let command = Command::DeleteGroup { queue: name, group };
+                (Kind::DeleteGroup, command)
+            }
             Action::Depth => {
                 let group = GroupName::new(GROUPS[self.group()]).expect("a name");
                 let group = self.random.chance(60).then_some(group);
@@ -594,8 +635,7 @@ impl Workload {
                 self.world.cover("delete with waiters on several cores");
             }
         }
-        self.world.submit(core, (tenant, queue), kind, command)?;
-        Ok(())
+        (kind, command)
     }
 
     fn options(&mut self) -> QueueOptions {

@@ -6,13 +6,13 @@ use queen::ephemeral::types::{
     AckOutcome, AckStatus, Command, Depth, EffectiveOptions, Popped, Pushed, Reply, ShardMessage,
 };
 use queen::server::core::frame::{Forwarded, Frame};
-use queen::server::{Completion, Outcome};
 use queen::types::{MonoTime, RequestError, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
 use super::generations::{QueueHistory, QueueTracker};
 use super::history::{History, PartitionKey, PopOrigin};
 use crate::ensure;
+use crate::requests::{Call, DeferredReply, Submitted, next_reply, parts_of, popped_in};
 
 type CheckResult = Result<(), String>;
 
@@ -39,12 +39,68 @@ pub(crate) enum AckTarget {
 pub(crate) enum Kind {
     Push(usize),
     Pop(PopParams),
-    Ack { group: usize, acks: Vec<AckTarget> },
+    Ack {
+        group: usize,
+        acks: Vec<AckTarget>,
+    },
     Configure(EffectiveOptions),
     Reset,
     Delete,
+    /// Names a group that no pop uses, because the history does not model new cursors.
+    DeleteGroup,
     Depth,
     Queues,
+    /// An optional ack, pushes and an optional pop, all for one queue.
+    Exchange(Vec<Kind>),
+}
+
+impl Kind {
+    /// The commands of an exchange, or else this one.
+    pub(crate) fn parts(&self) -> &[Kind] {
+        match self {
+            Kind::Exchange(parts) => parts,
+            other => std::slice::from_ref(other),
+        }
+    }
+
+    pub(crate) fn pop(&self) -> Option<&PopParams> {
+        match self.parts().last()? {
+            Kind::Pop(pop) => Some(pop),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn has_push(&self) -> bool {
+        let mut parts = self.parts().iter();
+        parts.any(|part| matches!(part, Kind::Push(_)))
+    }
+
+    /// The (message, group) pairs that this request acknowledges.
+    pub(crate) fn acked(&self) -> Vec<(usize, usize)> {
+        let Some(Kind::Ack { group, acks }) = self.parts().first() else {
+            return Vec::new();
+        };
+        let pairs = acks.iter().filter_map(|target| match target {
+            AckTarget::Message(message, _) => Some((*message, *group)),
+            AckTarget::Foreign | AckTarget::Malformed => None,
+        });
+        pairs.collect()
+    }
+
+    fn cancellation_label(&self) -> &'static str {
+        match self {
+            Kind::Push(_) => "cancelled push",
+            Kind::Pop(_) => "cancelled pop",
+            Kind::Ack { .. } => "cancelled ack",
+            Kind::Configure(_) => "cancelled configure",
+            Kind::Reset => "cancelled reset",
+            Kind::Delete => "cancelled delete",
+            Kind::DeleteGroup => "cancelled group deletion",
+            Kind::Depth => "cancelled depth",
+            Kind::Queues => "cancelled listing",
+            Kind::Exchange(_) => "cancelled exchange",
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -88,8 +144,8 @@ pub(crate) struct World {
     pub(crate) queues: QueueTracker,
     /// Requests awaiting a reply.
     pub(crate) open: BTreeMap<RequestId, Request>,
-    /// Requests whose client disconnected, with the number of replies received since.
-    disconnected: BTreeMap<RequestId, (Request, u64)>,
+    /// Requests whose client disconnected before the reply.
+    disconnected: BTreeMap<RequestId, Request>,
     pub(crate) in_flight: Vec<InFlight>,
     /// The most recent depth reply.
     pub(crate) depth: Option<Depth>,
@@ -155,31 +211,29 @@ impl World {
             length_max: config.queue_length,
             lease_ms: config.lease_ms,
             expires: false,
+            offers: false,
             resets: false,
             deletes: false,
             evicts: false,
             unseen: 0,
+            abandoned_reset_step: 0,
         })
     }
 
     /// Submits a request on `core` and returns its id.
-    pub(crate) fn submit(
+    pub(crate) fn submit<'a>(
         &mut self,
         core: usize,
         (tenant, queue): (TenantId, &'static str),
         kind: Kind,
-        command: Command<'_>,
+        call: impl Into<Call<'a>>,
     ) -> Result<RequestId, String> {
         let queue_history = self.queue_history(tenant, queue);
         queue_history.resets |= matches!(kind, Kind::Reset);
         queue_history.deletes |= matches!(kind, Kind::Delete);
         self.queues.deleting = matches!(kind, Kind::Delete).then_some((tenant, queue));
-        if let Kind::Ack { group, acks } = &kind {
-            for target in acks {
-                if let AckTarget::Message(message, _) = target {
-                    self.history.record_ack_sent((*message, *group));
-                }
-            }
+        for pair in kind.acked() {
+            self.history.record_ack_sent(pair);
         }
         self.step += 1;
         self.clients += 1;
@@ -200,16 +254,15 @@ impl World {
             half_closed: false,
             quiesced_at: None,
         };
-        self.log(|| format!("{} at {core}: {command:?}", self.clients));
+        let call = call.into();
+        self.log(|| format!("{} at {core}: {call:?}", self.clients));
         let now = self.mesh.now_of(core);
-        match self.mesh.cores[core].command(now, client, tenant, command) {
-            Outcome::Ready { reply, .. } => {
-                self.check_reply(core, &pending, reply, true)?;
-            }
-            Outcome::Parked => {
+        match call.submit(&mut self.mesh.cores[core], now, client, tenant) {
+            Submitted::Ready(reply) => self.check_parts(&pending, reply, true)?,
+            Submitted::Parked => {
                 self.open.insert(client, pending);
             }
-            Outcome::Forwarded => {
+            Submitted::Forwarded => {
                 pending.forwarded = true;
                 self.open.insert(client, pending);
             }
@@ -220,8 +273,8 @@ impl World {
 
     /// Collects a core's replies, delivers its wake-ups and polls the registry.
     fn end_iteration(&mut self, core: usize) -> CheckResult {
-        while let Some(completion) = self.mesh.cores[core].next_completion() {
-            self.on_completion(core, completion)?;
+        while let Some(deferred) = next_reply(&mut self.mesh.cores[core]) {
+            self.on_deferred_reply(core, deferred)?;
         }
         if self.mesh.cores[core].mesh().overflow_len() > 0 {
             self.cover("channel overflow");
@@ -232,51 +285,61 @@ impl World {
         self.queues.poll(&self.mesh.registry, (self.step, stored))
     }
 
-    fn on_completion(&mut self, core: usize, completion: Completion) -> CheckResult {
-        let Completion {
-            client,
-            reply,
-            command,
-            ..
-        } = completion;
+    fn on_deferred_reply(&mut self, core: usize, deferred: DeferredReply) -> CheckResult {
+        let DeferredReply { client, reply } = deferred;
         ensure!(
             usize::from(client.core) == core,
             "{client:?} is not of core {core}"
         );
-        if let Some(pending) = self.open.remove(&client) {
-            if matches!(reply, Reply::Gone) {
-                ensure!(pending.half_closed, "unexpected Gone for {pending:?}");
-                self.cover("half-close without messages");
-                return Ok(());
-            }
-            let echoes = !matches!(pending.kind, Kind::Push(_) | Kind::Pop(_));
-            ensure!(
-                !echoes || command.is_some(),
-                "no response context for {pending:?}"
-            );
-            return self.check_reply(core, &pending, reply, false);
-        }
-        let Some((pending, replies)) = self.disconnected.get_mut(&client) else {
-            return Err(format!("{client:?} is completed twice: {reply:?}"));
+        let Some(pending) = self.open.remove(&client) else {
+            return self.discard_reply(client, reply);
         };
-        *replies += 1;
-        let pending = pending.clone();
-        if matches!(reply, Reply::Gone) && pending.half_closed {
-            return Ok(());
+        if !matches!(reply, Reply::Gone) {
+            return self.check_parts(&pending, reply, false);
         }
-        let max = match pending.kind {
-            Kind::Ack { .. } => self.mesh.cores.len() as u64,
-            _ => 1,
-        };
-        ensure!(*replies <= max, "{pending:?} is completed twice: {reply:?}");
-        if matches!(pending.kind, Kind::Ack { .. }) {
-            return Ok(());
+        ensure!(
+            pending.half_closed && pending.kind.pop().is_some(),
+            "unexpected Gone for {pending:?}"
+        );
+        self.cover("half-close without messages");
+        self.record_unknown_ack(&pending);
+        Ok(())
+    }
+
+    /// Requeues the messages of a reply that has no client. The history ignores such replies,
+    /// because a core may discard them itself.
+    fn discard_reply(&mut self, client: RequestId, reply: Reply) -> CheckResult {
+        ensure!(
+            self.disconnected.contains_key(&client) || self.is_sub_request(client),
+            "{client:?} is completed twice: {reply:?}"
+        );
+        self.log(|| format!("    discarded for {client:?}: {reply:?}"));
+        if let Some(popped) = popped_in(reply) {
+            let core = usize::from(client.core);
+            let now = self.mesh.now_of(core);
+            self.mesh.cores[core].requeue(now, popped);
         }
-        self.cover("reply after disconnect");
-        let before = self.in_flight.len();
-        self.check_reply(core, &pending, reply, false)?;
-        if self.in_flight.len() > before {
-            self.requeue_in_flight(before);
+        Ok(())
+    }
+
+    /// Whether a core made up this id for a command of an exchange.
+    fn is_sub_request(&self, client: RequestId) -> bool {
+        client.connection > self.clients
+    }
+
+    /// Validates and records the reply to each command of a request.
+    fn check_parts(&mut self, pending: &Request, reply: Reply, immediate: bool) -> CheckResult {
+        let replies = parts_of(reply);
+        ensure!(
+            replies.len() == pending.kind.parts().len(),
+            "{pending:?}: {replies:?}"
+        );
+        for (kind, reply) in pending.kind.parts().iter().zip(replies) {
+            let part = Request {
+                kind: kind.clone(),
+                ..*pending
+            };
+            self.check_reply(pending.core, &part, reply, immediate)?;
         }
         Ok(())
     }
@@ -339,7 +402,9 @@ impl World {
             (Kind::Reset, Reply::Reset { dropped }) => {
                 self.queue_history(pending.tenant, pending.queue).reset += dropped;
             }
-            (Kind::Delete, Reply::Deleted { .. }) | (Kind::Queues, Reply::Queues(_)) => {}
+            (Kind::Delete, Reply::Deleted { .. })
+            | (Kind::DeleteGroup, Reply::GroupDeleted { deleted: false })
+            | (Kind::Queues, Reply::Queues(_)) => {}
             (Kind::Depth, Reply::Depth(depth)) => {
                 self.depth = Some(*depth);
             }
@@ -385,19 +450,15 @@ impl World {
         match &pending.kind {
             Kind::Push(push) => self.history.pushed(*push, self.step, false),
             // Some shards may have applied their share of the ack.
-            Kind::Ack { .. } if !immediate => self.record_unknown_ack(&pending.clone()),
+            Kind::Ack { .. } if !immediate => self.record_unknown_ack(pending),
             _ => {}
         }
         Ok(())
     }
 
     fn record_unknown_ack(&mut self, pending: &Request) {
-        if let Kind::Ack { group, acks } = &pending.kind {
-            for target in acks {
-                if let AckTarget::Message(message, _) = target {
-                    self.history.record_unknown_ack((*message, *group));
-                }
-            }
+        for pair in pending.kind.acked() {
+            self.history.record_unknown_ack(pair);
         }
     }
 
@@ -450,8 +511,12 @@ impl World {
         self.step += 1;
         self.log(|| format!("core {core} from {from}: {frame:?}"));
         self.cover(coverage_label(&frame));
-        if let Frame::Request(request) = &frame {
-            self.on_request(request);
+        match &frame {
+            Frame::Request(request) => self.on_request(request),
+            Frame::Requests(requests) => {
+                requests.iter().for_each(|request| self.on_request(request));
+            }
+            _ => {}
         }
         let before = self.mesh.cores[core].statistics();
         let now = self.mesh.now_of(core);
@@ -469,17 +534,17 @@ impl World {
         match &request.command {
             Command::Delete(_) => {
                 let pending = self.open.get(&request.client);
-                let pending = pending.or_else(|| {
-                    self.disconnected
-                        .get(&request.client)
-                        .map(|(pending, _)| pending)
-                });
+                let pending = pending.or_else(|| self.disconnected.get(&request.client));
                 self.queues.deleting = pending.map(|pending| (pending.tenant, pending.queue));
             }
             Command::Pop(pop) if pop.since.is_some() => {
                 // The remaining timeout of a resubmitted pop starts when it arrives.
-                if let Some(pending) = self.open.get_mut(&request.client) {
-                    pending.quiesced_at = None;
+                let is_sub_request = self.is_sub_request(request.client);
+                for (client, pending) in &mut self.open {
+                    let is_exchange = matches!(pending.kind, Kind::Exchange(_));
+                    if *client == request.client || (is_sub_request && is_exchange) {
+                        pending.quiesced_at = None;
+                    }
                 }
             }
             _ => {}
@@ -493,19 +558,46 @@ impl World {
         self.end_iteration(core)
     }
 
+    /// Cancels a request. The handler may do so after the core has replied, if the response has not
+    /// been encoded yet.
     pub(crate) fn disconnect(&mut self, client: RequestId) -> CheckResult {
-        let pending = self.open.remove(&client).expect("request is open");
+        if self.disconnected.contains_key(&client) {
+            return Ok(());
+        }
         self.step += 1;
         self.log(|| format!("{} disconnects", client.connection));
-        self.record_unknown_ack(&pending);
-        let (core, now) = (pending.core, self.mesh.now_of(pending.core));
-        self.disconnected.insert(client, (pending, 0));
+        match self.open.remove(&client) {
+            Some(pending) => {
+                self.record_unknown_outcome(&pending);
+                self.disconnected.insert(client, pending);
+            }
+            None => self.cover("cancel after the reply"),
+        }
+        let core = usize::from(client.core);
+        let now = self.mesh.now_of(core);
         self.mesh.cores[core].cancel(now, client);
         self.end_iteration(core)
     }
 
+    /// A push needs no record: its outcome is unknown until a reply says otherwise.
+    fn record_unknown_outcome(&mut self, pending: &Request) {
+        self.cover(pending.kind.cancellation_label());
+        self.record_unknown_ack(pending);
+        if let Some(pop) = pending.kind.pop() {
+            let name = (pending.tenant, pending.queue);
+            let abandoned = &mut self.history.abandoned;
+            abandoned.add(name, pop.clone(), pending.issued);
+        }
+        if matches!(pending.kind, Kind::Reset) {
+            let queue_history = self.queue_history(pending.tenant, pending.queue);
+            queue_history.abandoned_reset_step = u64::MAX;
+        }
+    }
+
     pub(crate) fn half_close(&mut self, client: RequestId) -> CheckResult {
-        let pending = self.open.get_mut(&client).expect("request is open");
+        let Some(pending) = self.open.get_mut(&client) else {
+            return Ok(());
+        };
         if !pending.forwarded {
             return self.disconnect(client);
         }

@@ -10,7 +10,7 @@ use queen::ephemeral::types::{
     Ack, AckItem, AckStatus, Command, Configure, Incarnation, ListQueues, MessageId, Pop, Popped,
     Push, Pushed, QueueOptions, Reply,
 };
-use queen::server::{Completion, ShardCore};
+use queen::server::ShardCore;
 use queen::types::{
     GroupName, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
 };
@@ -19,6 +19,7 @@ use super::model::{Config, Model, Waiter};
 use super::replies::Consumer;
 use super::settlement::AckTarget;
 use crate::ensure;
+use crate::requests::{Call, DeferredReply, next_reply, parts_of};
 
 /// A pop reply that has been neither delivered nor requeued yet.
 #[derive(Debug)]
@@ -59,9 +60,13 @@ pub(crate) struct Simulation {
     pub(crate) tenants: Vec<TenantId>,
     /// Whether to print every step.
     pub(crate) trace: bool,
+    /// Whether a push, pop or ack is sent as an exchange.
+    pub(crate) uses_exchange: bool,
+    /// The latest request of the workload.
+    pub(crate) last_client: Option<RequestId>,
     registry: Arc<QueueRegistry>,
     core: ShardCore,
-    replies: VecDeque<Completion>,
+    replies: VecDeque<DeferredReply>,
     clients: u32,
     /// Whether deadlines are overdue and will be processed by the next command.
     late: bool,
@@ -98,6 +103,8 @@ impl Simulation {
             in_flight: Vec::new(),
             tenants,
             trace: false,
+            uses_exchange: false,
+            last_client: None,
             core: ShardCore::new(MeshEndpoint::single_core(), shard, Arc::clone(&registry)),
             registry,
             replies: VecDeque::new(),
@@ -169,8 +176,15 @@ impl Simulation {
     }
 
     fn collect_replies(&mut self) {
-        self.replies
-            .extend(std::iter::from_fn(|| self.core.next_completion()));
+        while let Some(deferred) = self.next_reply() {
+            self.replies.push_back(deferred);
+        }
+    }
+
+    fn next_reply(&mut self) -> Option<DeferredReply> {
+        let DeferredReply { client, reply } = next_reply(&mut self.core)?;
+        let reply = only_part(reply);
+        Some(DeferredReply { client, reply })
     }
 
     /// Mirrors the broker's idle collection in the model.
@@ -223,7 +237,19 @@ impl Simulation {
         let late = std::mem::take(&mut self.late);
         let client = self.client();
         self.log(|| format!("{tenant} {client:?} late {late}: {command:?}"));
-        let reply = self.core.command(self.now, client, tenant, command).reply();
+        self.last_client = Some(client);
+        let fits_exchange = match &command {
+            // An exchange does not pass an empty push to the shard.
+            Command::Push(push) => !push.payloads.is_empty(),
+            other => matches!(other, Command::Pop(_) | Command::Ack(_)),
+        };
+        let call = if self.uses_exchange && fits_exchange {
+            Call::exchange([command])
+        } else {
+            Call::Command(command)
+        };
+        let submitted = call.submit(&mut self.core, self.now, client, tenant);
+        let reply = submitted.reply().map(only_part);
         self.log(|| format!("    {reply:?}"));
         self.collect_replies();
         self.model.advance(self.now);
@@ -253,7 +279,7 @@ impl Simulation {
     }
 
     fn settle_front(&mut self, queue_id: u64) {
-        if let Some(Completion {
+        if let Some(DeferredReply {
             reply: Reply::Popped(popped),
             ..
         }) = self.replies.pop_front()
@@ -302,6 +328,10 @@ impl Simulation {
 
     pub(crate) fn check_invariants(&self) {
         self.core.shard().check();
+        assert!(
+            self.core.in_flight_count() <= self.core.parked(),
+            "a finished request is still tracked"
+        );
     }
 
     pub(crate) fn push(
@@ -530,6 +560,20 @@ impl Simulation {
         self.finish()
     }
 
+    /// Deletes a group that no pop uses, because the model has no group deletion.
+    pub(crate) fn delete_unused_group(&mut self, tenant: TenantId, queue: &str) -> CheckResult {
+        let command = Command::DeleteGroup {
+            queue: QueueName::new(queue).expect("a name"),
+            group: GroupName::new("unused").expect("a name"),
+        };
+        let (_, reply) = self.command(tenant, command)?;
+        ensure!(
+            matches!(reply, Some(Reply::GroupDeleted { deleted: false })),
+            "group deletion: {reply:?}"
+        );
+        self.finish()
+    }
+
     pub(crate) fn depth(
         &mut self,
         tenant: TenantId,
@@ -585,16 +629,17 @@ impl Simulation {
         Ok(())
     }
 
+    /// Cancels a request. This must change nothing unless it is a parked pop.
     pub(crate) fn disconnect(&mut self, client: RequestId) -> CheckResult {
         self.run_overdue()?;
-        let Some(at) = self.model.waiter(client) else {
-            return Ok(());
-        };
+        self.last_client.take_if(|last| *last == client);
         self.log(|| format!("{client:?} disconnects"));
         self.core.cancel(self.now, client);
         self.collect_replies();
-        self.model.step += 1;
-        self.model.unpark(at);
+        if let Some(at) = self.model.waiter(client) {
+            self.model.step += 1;
+            self.model.unpark(at);
+        }
         self.finish()
     }
 
@@ -654,7 +699,7 @@ impl Simulation {
             self.core.reject_all_waiters(self.now);
         }
         self.model.step += 1;
-        while let Some(completion) = self.core.next_completion() {
+        while let Some(completion) = self.next_reply() {
             let fits = match &completion.reply {
                 Reply::Popped(popped) => stops && popped.messages.is_empty(),
                 Reply::Rejected(RequestError::Paused) => !stops,
@@ -670,6 +715,12 @@ impl Simulation {
         ensure!(self.model.waiters.is_empty(), "a pop is still parked");
         self.finish()
     }
+}
+
+/// The exchanges of this simulation have one command.
+fn only_part(reply: Reply) -> Reply {
+    let [part] = parts_of(reply).try_into().expect("one reply");
+    part
 }
 
 fn clone_of(msg: &queen::ephemeral::types::Delivered) -> queen::ephemeral::types::Delivered {

@@ -26,6 +26,7 @@ enum Action {
     Configure,
     Reset,
     Delete,
+    DeleteGroup,
     Depth,
     List,
     Disconnect,
@@ -35,13 +36,14 @@ enum Action {
 }
 
 /// Base frequency of each action. Each seed scales them randomly.
-const WEIGHTS: [(Action, u64); 12] = [
+const WEIGHTS: [(Action, u64); 13] = [
     (Action::Push, 300),
     (Action::Pop, 400),
     (Action::Ack, 220),
     (Action::Configure, 30),
     (Action::Reset, 10),
     (Action::Delete, 10),
+    (Action::DeleteGroup, 6),
     (Action::Depth, 60),
     (Action::List, 20),
     (Action::Disconnect, 40),
@@ -185,7 +187,12 @@ impl Workload {
             }
             drawn -= weight;
         }
-        self.act(chosen)
+        self.simulation.uses_exchange = self.random.chance(20);
+        self.act(chosen)?;
+        match self.simulation.last_client {
+            Some(client) if self.random.chance(5) => self.simulation.disconnect(client),
+            _ => Ok(()),
+        }
     }
 
     /// Advances the clock, rounding down to a TTL tick.
@@ -228,6 +235,7 @@ impl Workload {
             }
             Action::Reset => self.simulation.reset(tenant, queue),
             Action::Delete => self.simulation.delete(tenant, queue),
+            Action::DeleteGroup => self.simulation.delete_unused_group(tenant, queue),
             Action::Depth => {
                 let group = *self.random.pick(&GROUPS);
                 let group = self.random.chance(60).then_some(group);

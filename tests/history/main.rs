@@ -1,5 +1,7 @@
 //! Records client operations on a cluster under random faults, then checks the recorded history.
 //!
+//! Clients also abandon some requests, by close, half-close or reset.
+//!
 //! The cluster has three brokers, a PostgreSQL primary and a synchronous standby. Run it with
 //! `cargo test --test history -- --nocapture`.
 //!
@@ -12,6 +14,7 @@
 #[path = "../support/mod.rs"]
 mod support;
 
+mod admin_workload;
 mod checker;
 mod cluster;
 mod ephemeral_workload;

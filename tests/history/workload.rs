@@ -1,6 +1,7 @@
 //! Producers and consumers that record their requests in the history.
 
-use std::net::SocketAddr;
+use std::io;
+use std::net::{Shutdown, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
@@ -14,7 +15,7 @@ use crate::cluster::{BROKERS, Cluster, RECOVERY_TIMEOUT};
 use crate::operations::{Ack, Call, Delivery, History, LEASE, Message, Push, PushOutcome};
 use crate::support::poll::sleep;
 use crate::support::{Client, eventually_within};
-use crate::{ephemeral_workload, state_workload};
+use crate::{admin_workload, ephemeral_workload, state_workload};
 
 /// Producers retry pushes to this queue, also at other brokers.
 const DEDUP_QUEUE: &str = "dedup";
@@ -36,6 +37,12 @@ const MESSAGES_PER_NEW_PARTITION: u64 = 5_000;
 
 /// Outlasts a freeze, so that the responses of a deposed leader are recorded.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Low, because an abandoned pop can block its partition until the lease expires.
+const ABANDON_PERCENT: u8 = 2;
+
+/// Disconnects are spread over this time, so that they hit each stage of a request.
+const ABANDON_DELAY_US_MAX: u64 = 20_000;
 
 pub(crate) struct Workload {
     addresses: [SocketAddr; BROKERS],
@@ -85,8 +92,10 @@ impl Workload {
                     .into_iter()
                     .chain(state_workload::OPERATIONS)
                     .chain(ephemeral_workload::OPERATIONS)
+                    .chain(admin_workload::OPERATIONS)
                 {
                     let mut session = Session::new(self, broker, rng.fork());
+                    session.abandon_percent = ABANDON_PERCENT;
                     scope.spawn(move || {
                         while !stopped.load(Ordering::Relaxed) {
                             session.think();
@@ -145,6 +154,7 @@ pub(crate) struct Session<'a> {
     connections: [Option<Client>; BROKERS],
     pub(crate) connected_at: [Duration; BROKERS],
     pub(crate) rng: Rng,
+    abandon_percent: u8,
 }
 
 pub(crate) struct Lease {
@@ -169,6 +179,7 @@ impl<'a> Session<'a> {
             connections: Default::default(),
             connected_at: Default::default(),
             rng,
+            abandon_percent: 0,
         }
     }
 
@@ -343,27 +354,64 @@ impl<'a> Session<'a> {
         )
     }
 
-    fn exchange(&mut self, broker: usize, path: &str, body: Option<Value>) -> Outcome {
+    /// Sends a request to a path below `/api/v1/`, and disconnects without waiting for the response.
+    pub(crate) fn send_and_abandon(&mut self, method: &str, path: &str, body: Option<Value>) {
+        if let Some(mut client) = self.connect(self.broker)
+            && send(&mut client, method, path, body).is_ok()
+        {
+            self.abandon(client);
+        }
+    }
+
+    /// Closes, half-closes or resets the connection. Returns it if a response can still arrive.
+    fn abandon(&mut self, client: Client) -> Option<Client> {
+        sleep(Duration::from_micros(
+            self.rng.u64(..=ABANDON_DELAY_US_MAX) >> self.rng.u8(..12),
+        ));
+        match self.rng.u8(..3) {
+            0 => drop(client),
+            1 => client.reset(),
+            // This fails if the broker has been killed.
+            _ => {
+                return client
+                    .stream()
+                    .shutdown(Shutdown::Write)
+                    .ok()
+                    .map(|()| client);
+            }
+        }
+        None
+    }
+
+    fn connect(&mut self, broker: usize) -> Option<Client> {
         let open = self.connections[broker].take().filter(Client::is_reusable);
         if open.is_none() {
             self.connected_at[broker] = self.workload.now();
         }
-        let Some(mut client) =
-            open.or_else(|| Client::try_connect(self.workload.addresses[broker]).ok())
-        else {
+        let client = open.or_else(|| Client::try_connect(self.workload.addresses[broker]).ok())?;
+        client.set_read_timeout(REQUEST_TIMEOUT);
+        Some(client)
+    }
+
+    fn exchange(&mut self, broker: usize, path: &str, body: Option<Value>) -> Outcome {
+        let Some(mut client) = self.connect(broker) else {
             return Outcome::Rejected;
         };
-        client.set_read_timeout(REQUEST_TIMEOUT);
         let method = if body.is_some() { "POST" } else { "GET" };
-        let body = body.map(|body| body.to_string().into_bytes());
-        let request = client.request_bytes(method, &format!("/api/v1/{path}"), body.as_deref());
-        let Ok(response) = client
-            .try_send_raw(&request)
-            .and_then(|()| client.try_read())
-        else {
+        if send(&mut client, method, path, body).is_err() {
+            return Outcome::Unknown;
+        }
+        let is_abandoned = self.rng.u8(..100) < self.abandon_percent;
+        if is_abandoned {
+            let Some(half_closed) = self.abandon(client) else {
+                return Outcome::Unknown;
+            };
+            client = half_closed;
+        }
+        let Ok(response) = client.try_read() else {
             return Outcome::Unknown;
         };
-        self.connections[broker] = Some(client);
+        self.connections[broker] = (!is_abandoned).then_some(client);
         match response.status {
             200 | 201 => Outcome::Success(response.json()),
             204 => Outcome::Success(Value::Null),
@@ -374,6 +422,12 @@ impl<'a> Session<'a> {
             status => panic!("{path} returned {status}: {}", response.text()),
         }
     }
+}
+
+fn send(client: &mut Client, method: &str, path: &str, body: Option<Value>) -> io::Result<()> {
+    let body = body.map(|body| body.to_string().into_bytes());
+    let request = client.request_bytes(method, &format!("/api/v1/{path}"), body.as_deref());
+    client.try_send_raw(&request)
 }
 
 pub(crate) fn text(value: &Value) -> &str {

@@ -2,9 +2,6 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::forwarding::{RELAY_STYLE, payload};
-use super::router::{POST, Routed, Router};
-use super::routes::{ROUTES, SPOOL_REPLAY_PATH};
 use crate::api::{ApiError, BodyBytes, Request};
 use crate::auth::{Access, OriginPolicy, TENANT_HEADER};
 use crate::durable::spool::api::encode_replay;
@@ -12,6 +9,9 @@ use crate::durable::types::SpoolReplay;
 use crate::ephemeral::api::exchange;
 use crate::ephemeral::api::parts::{ExchangeLayout, merge_listings};
 use crate::http::Head;
+use crate::server::request::forwarding::{RELAY_STYLE, payload};
+use crate::server::routing::router::{POST, Routed, Router};
+use crate::server::routing::routes::{ROUTES, SPOOL_REPLAY_PATH};
 
 /// The method, pattern and required access of every route.
 pub fn routes() -> impl Iterator<Item = (&'static str, &'static str, Option<Access>)> {

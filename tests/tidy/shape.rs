@@ -16,10 +16,10 @@ const SLEEPING_FILES: &[&str] = &[
     // Polls a child process, a signal flag and the progress of a backup.
     "src/cli/backup.rs",
     // Waits for the first election during startup.
-    "src/server/startup/cluster.rs",
+    "src/server/lifecycle/startup/cluster.rs",
     // Threads that sample metrics periodically.
-    "src/server/monitoring/backlog.rs",
-    "src/server/monitoring/history.rs",
+    "src/server/system/monitoring/backlog.rs",
+    "src/server/system/monitoring/history.rs",
     // Waits for the port during startup.
     "src/net/listener.rs",
     // Polls a process that is not our child.

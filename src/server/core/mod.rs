@@ -9,6 +9,7 @@
 
 mod batch;
 pub mod durable;
+pub(super) mod engine_handle;
 pub mod exchange;
 pub mod frame;
 mod in_flight;
@@ -17,7 +18,6 @@ mod policies;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::engine_handle::EngineHandle;
 use crate::catalog::CatalogOp;
 use crate::channel::MeshEndpoint;
 use crate::ephemeral::registry::QueueRegistry;
@@ -28,6 +28,7 @@ use crate::ephemeral::types::{Command, Pop, Popped, Pushed, Reply, ShardMessage}
 use crate::types::{LogGroups, MonoTime, PauseTarget, RequestError, RequestId, TenantId, cores_of};
 use batch::Batches;
 use durable::{PendingNotifications, WorkerCompletion};
+use engine_handle::EngineHandle;
 use exchange::Exchanges;
 use frame::{Forwarded, Frame, ReplyFrame};
 use in_flight::{InFlightRequests, LongPoll, PendingRequest, SplitAcks};

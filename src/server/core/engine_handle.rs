@@ -1,0 +1,120 @@
+//! The bounded channels from a shard core to the engine threads, which execute durable commands,
+//! and to the catalog thread, which stores declarations and settings. There is one engine per log
+//! group (a set of tenants).
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Sender, TrySendError};
+
+use crate::catalog::{CatalogOp, CatalogRequest};
+use crate::durable::engine::EngineRequest;
+use crate::durable::types::Command as DurableCommand;
+use crate::ephemeral::registry::QueueRegistry;
+use crate::ephemeral::types::{Command, Tier};
+use crate::server::Status;
+use crate::types::{LogGroup, RequestError, RequestId, TenantId};
+
+const INBOX_FULL: RequestError = RequestError::Overloaded {
+    text: "too many requests are waiting for the database; retry shortly",
+};
+
+/// Sending never blocks: a full inbox rejects the request with 429 `overloaded`.
+#[derive(Clone, Debug)]
+pub struct EngineHandle {
+    /// Indexed by log group.
+    inboxes: Vec<Sender<EngineRequest>>,
+    catalog: Sender<CatalogRequest>,
+    status: Arc<Status>,
+}
+
+impl EngineHandle {
+    pub fn new(
+        inboxes: Vec<Sender<EngineRequest>>,
+        catalog: Sender<CatalogRequest>,
+        status: Arc<Status>,
+    ) -> EngineHandle {
+        EngineHandle {
+            inboxes,
+            catalog,
+            status,
+        }
+    }
+
+    /// Whether the catalog must commit `command` before a shard applies it.
+    ///
+    /// This covers declarations and the deletion of a declared queue. Until the catalog has loaded,
+    /// any queue may turn out to be declared.
+    pub(crate) fn needs_catalog(
+        &self,
+        registry: &QueueRegistry,
+        tenant: TenantId,
+        command: &Command<'_>,
+    ) -> bool {
+        match command {
+            Command::Configure(configure) => !configure.stored,
+            Command::Delete(queue) => {
+                let shared = registry.peek(tenant, queue.as_str());
+                let declared = shared.map(|shared| shared.configuration().tier == Tier::Declared);
+                declared == Some(true) || !self.is_catalog_loaded()
+            }
+            Command::Push(_)
+            | Command::Pop(_)
+            | Command::Ack(_)
+            | Command::Reset(_)
+            | Command::DeleteGroup { .. }
+            | Command::Queues(_)
+            | Command::Depth { .. } => false,
+        }
+    }
+
+    pub(crate) fn is_catalog_loaded(&self) -> bool {
+        self.status.catalog.is_loaded()
+    }
+
+    pub(crate) fn log_group(&self, tenant: TenantId) -> LogGroup {
+        self.status.log_groups().of(tenant)
+    }
+
+    /// Queues a durable command. Fails if the engine's inbox is full.
+    pub(crate) fn send(
+        &self,
+        client: RequestId,
+        tenant: TenantId,
+        command: DurableCommand,
+    ) -> Result<(), RequestError> {
+        match self.try_send(
+            self.log_group(tenant),
+            EngineRequest::new(client, tenant, command),
+        ) {
+            None => Ok(()),
+            Some(_) => Err(INBOX_FULL),
+        }
+    }
+
+    /// Queues a catalog change. Fails if the catalog's inbox is full.
+    pub(crate) fn send_to_catalog(
+        &self,
+        client: RequestId,
+        tenant: TenantId,
+        op: CatalogOp,
+    ) -> Result<(), RequestError> {
+        let request = CatalogRequest::new(client, tenant, op);
+        self.catalog.try_send(request).map_err(|_| INBOX_FULL)
+    }
+
+    /// Queues a request, or returns it if the inbox is full. A request for a log group that does
+    /// not exist is dropped: only the release of an invalid lease id can name one.
+    pub(crate) fn try_send(
+        &self,
+        log_group: LogGroup,
+        request: EngineRequest,
+    ) -> Option<EngineRequest> {
+        match self.inboxes.get(log_group)?.try_send(request) {
+            Ok(()) => None,
+            Err(TrySendError::Full(request)) => Some(request),
+            Err(TrySendError::Disconnected(_)) => {
+                unreachable!("the engine outlives the shard cores")
+            }
+        }
+    }
+}

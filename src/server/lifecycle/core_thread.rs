@@ -1,0 +1,182 @@
+//! The thread of one shard core. It runs tasks that accept connections, process deadlines and
+//! receive frames from the mesh (the channels between threads), and drains requests at shutdown.
+
+use std::future::{Future, poll_fn};
+use std::io;
+use std::net::TcpListener;
+use std::os::unix::net::UnixStream;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::Sender;
+use std::task::Poll;
+
+use crate::net::listener::{ConnectionCount, listen};
+use crate::net::{Connections, Settings};
+use crate::runtime::{self, IoChoice, RuntimeError, WakeReceiver};
+use crate::server::request::handler::{HandlerParts, RequestHandler};
+use crate::server::request::offload::OffloadThreads;
+use crate::server::{Database, pinning};
+use crate::tls::ServerTls;
+use crate::types::{BufferBudgets, MonoTime};
+
+/// The arguments of [`run`].
+pub(crate) struct CoreParts {
+    pub(crate) io: IoChoice,
+    /// The CPU to pin the thread to, if any.
+    pub(crate) pin: Option<usize>,
+    /// This core's `SO_REUSEPORT` listener.
+    pub(crate) socket: TcpListener,
+    /// Becomes readable or is closed when shutdown begins.
+    pub(crate) stop: UnixStream,
+    pub(crate) settings: Settings,
+    pub(crate) budgets: BufferBudgets,
+    pub(crate) tls: Option<Arc<ServerTls>>,
+    /// Counts the connections of all cores.
+    pub(crate) count: ConnectionCount,
+    pub(crate) handler: HandlerParts,
+    /// Other threads write to this socket to wake the core.
+    pub(crate) wake_socket: UnixStream,
+    /// Number of cores that have not finished draining.
+    pub(crate) draining: Arc<AtomicUsize>,
+}
+
+/// Why a core failed to start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CoreError {
+    #[error(transparent)]
+    Runtime(#[from] RuntimeError),
+    #[error("failed to register a socket with the I/O driver: {0}")]
+    Descriptor(#[from] io::Error),
+    #[error("failed to start an offload thread: {0}")]
+    Offload(io::Error),
+}
+
+/// Runs a core on the calling thread until shutdown has been requested and all cores have drained.
+/// Sends on `started` once the core accepts connections.
+///
+/// # Errors
+/// The I/O driver is unavailable, or a socket cannot be registered with it.
+pub(crate) fn run(parts: CoreParts, started: Sender<()>) -> Result<(), CoreError> {
+    let (io, core) = (parts.io, parts.handler.core_id);
+    // Started before pinning, so that they can run on other CPUs.
+    let offload = OffloadThreads::start(core).map_err(CoreError::Offload)?;
+    if let Some(Err(err)) = parts.pin.map(|cpu| pinning::pin_current_thread(&[cpu])) {
+        tracing::warn!(core, "failed to pin the shard thread: {err}");
+    }
+    let counters = parts.handler.metrics.core(usize::from(core));
+    counters.register_current_thread();
+    runtime::run(io, |choice| {
+        if core == 0 {
+            tracing::info!(driver = %choice.driver, reason = choice.reason, "starting the shards");
+        }
+        serve(parts, offload, started)
+    })?
+}
+
+async fn serve(
+    parts: CoreParts,
+    offload: OffloadThreads,
+    started: Sender<()>,
+) -> Result<(), CoreError> {
+    let CoreParts {
+        io: _,
+        pin: _,
+        socket,
+        stop,
+        settings,
+        budgets,
+        tls,
+        count,
+        handler,
+        wake_socket,
+        draining,
+    } = parts;
+    let stop = WakeReceiver::new(stop)?;
+    let wake_socket = WakeReceiver::new(wake_socket)?;
+    let connections = Connections::new(handler.core_id, settings, budgets, |connections| {
+        RequestHandler::new(handler, offload, connections)
+    });
+    listen(socket, &connections, &count, tls)?;
+    if connections.service().status.get().database != Database::Off {
+        connections
+            .service()
+            .forwarders
+            .iter()
+            .try_for_each(|forwarder| forwarder.start())?;
+        connections.service().peers.start()?;
+    }
+    let for_timer = connections.clone();
+    runtime::spawn(async move { run_timer(for_timer.service()).await });
+    let for_mesh = connections.clone();
+    runtime::spawn(async move { run_mesh(for_mesh.service(), wake_socket).await });
+    // The receiver waits for the channel to close, and is gone only if startup has failed.
+    let _ = started.send(());
+    drop(started);
+    stop.wait().await?;
+    connections.stop();
+    connections.service().inbound.stop();
+    connections.service().end_long_polls();
+    connections.service().inbound.drained().await;
+    connections.drained().await;
+    connections.service().peers.close().await;
+    // Keep running, because requests on other cores may still need this shard.
+    draining.fetch_sub(1, Ordering::SeqCst);
+    connections.service().wake_all();
+    while draining.load(Ordering::SeqCst) > 0 {
+        connections.service().woken.notified().await;
+    }
+    Ok(())
+}
+
+/// Processes frames from other threads. When idle it busy-polls briefly before sleeping, because
+/// waking a core costs more than serving a request.
+async fn run_mesh(handler: &RequestHandler, receiver: WakeReceiver) {
+    // Reused across iterations, so the pending kernel read is not cancelled and resubmitted.
+    let mut wakeup = pin!(receiver.wait());
+    loop {
+        if handler.receive_frames() {
+            runtime::yield_now().await;
+        } else if handler.should_spin() {
+            runtime::poll_io().await;
+        } else if handler.try_sleep() {
+            let woken = poll_fn(|context| match wakeup.as_mut().poll(context) {
+                Poll::Ready(result) => Poll::Ready(Some(result)),
+                // Local activity also ends the sleep, to resume busy-polling.
+                Poll::Pending => handler.poll_activity(context).map(|()| None),
+            });
+            if let Some(result) = woken.await {
+                assert!(result.is_ok_and(|count| count > 0), "wake socket failed");
+                wakeup.set(receiver.wait());
+            }
+            handler.wake();
+        }
+    }
+}
+
+/// Calls [`RequestHandler::tick`] at each deadline.
+async fn run_timer(handler: &RequestHandler) {
+    loop {
+        let next = handler.tick();
+        if next <= runtime::now() {
+            // Each tick does bounded work. Let other tasks run before continuing.
+            runtime::yield_now().await;
+            continue;
+        }
+        let mut sleep = pin!(sleep_until(next));
+        poll_fn(|context| {
+            if handler.rearm_timer.poll_notified(context).is_ready() {
+                return Poll::Ready(());
+            }
+            sleep.as_mut().poll(context)
+        })
+        .await;
+    }
+}
+
+async fn sleep_until(deadline: MonoTime) {
+    if deadline == MonoTime::NEVER {
+        return std::future::pending().await;
+    }
+    runtime::sleep_until(deadline).await;
+}

@@ -1,0 +1,371 @@
+//! Starts and stops the engine and catalog threads, and connects them to the shard cores and to
+//! each other. An engine executes the durable commands of one log group (a set of tenants). The
+//! catalog stores ephemeral queue declarations, grants, policies and pause switches.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender, bounded};
+
+use super::worker_sink::WorkerSink;
+use crate::api::JsonResponse;
+use crate::catalog::api::change_response;
+use crate::catalog::{Catalog, CatalogConfig, CatalogRequest, GrantReply, PolicyChange, Shards};
+use crate::channel::MeshEndpoint;
+use crate::durable::engine::{Engine, EngineChannels, EngineConfig, EngineRequest, StartupEvent};
+use crate::ephemeral::api::read_options;
+use crate::ephemeral::registry::{OptionRules, QueueRegistry, QueueReservation, SharedQueue};
+use crate::ephemeral::routing;
+use crate::ephemeral::shard::reloads;
+use crate::ephemeral::types::{Command, Configure, Declaration, Grant, QueueRef, ShardMessage};
+use crate::limits::START_WAIT_MS;
+use crate::postgres::EmbeddedError;
+use crate::server::Status;
+use crate::server::core::frame::{Forwarded, Frame, WorkerReply};
+use crate::server::notifiers::CoreNotifiers;
+use crate::server::pinning::spawn_pinned;
+use crate::server::system::health;
+use crate::types::{
+    DEFAULT_PARTITION, PauseTarget, Policies, QueueName, RequestError, RequestId, ShutdownToken,
+    TenantId,
+};
+
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const STARTUP_EVENTS_MAX: usize = 16;
+
+pub(crate) struct EngineParts {
+    /// The settings and inbox of each log group's engine.
+    pub(crate) engines: Vec<(EngineConfig, Receiver<EngineRequest>)>,
+    pub(crate) catalog_inbox: Receiver<CatalogRequest>,
+    pub(crate) status: Arc<Status>,
+    /// CPU affinity of the threads and the embedded server. Empty means unrestricted.
+    pub(crate) cpus: Vec<usize>,
+    pub(crate) mesh: MeshEndpoint<Frame>,
+    pub(crate) notifiers: CoreNotifiers,
+    pub(crate) registry: Arc<QueueRegistry>,
+    /// Set just before the shard cores start.
+    pub(crate) serving: Arc<AtomicBool>,
+}
+
+/// The main thread's handle to the engine and catalog threads.
+#[derive(Debug)]
+pub(crate) struct EngineThread {
+    threads: Vec<JoinHandle<()>>,
+    startup_events: Receiver<StartupEvent>,
+    status: Arc<Status>,
+    shutdown: Arc<ShutdownToken>,
+    /// Dropping this ends the catalog, which closes the engine's wake channel and so ends it too.
+    exit: Sender<()>,
+}
+
+/// The result of waiting for the database at startup.
+#[derive(Debug)]
+pub(crate) enum StartupState {
+    Loaded,
+    /// The broker can start; the catalog is loaded once PostgreSQL becomes available.
+    Unavailable,
+    Cancelled,
+    DataDirUnusable(EmbeddedError),
+    Incompatible(String),
+}
+
+impl EngineThread {
+    pub(crate) fn start(parts: EngineParts) -> io::Result<EngineThread> {
+        let (startup_sender, startup_events) = bounded(STARTUP_EVENTS_MAX);
+        let (exit, exit_receiver) = bounded(0);
+        let (wake_engines, wakes): (_, Vec<_>) = parts.engines.iter().map(|_| bounded(1)).unzip();
+        let shutdown = Arc::new(ShutdownToken::default());
+        let sender = WorkerSink::new(parts.mesh, parts.notifiers);
+        let shards = ShardCores {
+            sender: sender.clone(),
+            registry: parts.registry,
+            serving: parts.serving,
+            status: Arc::clone(&parts.status),
+            wake_engines,
+        };
+        let (config, _) = &parts.engines[0];
+        let catalog_config = CatalogConfig {
+            endpoint: Arc::clone(&config.endpoint),
+            rules: config.rules,
+            status: Arc::clone(&parts.status.catalog),
+        };
+        let catalog = Catalog::new(
+            catalog_config,
+            parts.catalog_inbox,
+            Arc::clone(&shutdown),
+            shards,
+        );
+        let mut threads = vec![spawn_pinned("catalog", &parts.cpus, move || {
+            catalog.run(&exit_receiver)
+        })?];
+        for ((config, inbox), wake) in parts.engines.into_iter().zip(wakes) {
+            let channels = EngineChannels {
+                inbox,
+                wake,
+                startup_events: startup_sender.clone(),
+                shutdown: Arc::clone(&shutdown),
+            };
+            let replies = Box::new(sender.clone());
+            threads.push(spawn_pinned("engine", &parts.cpus, move || {
+                Engine::new(config, channels, replies).run()
+            })?);
+        }
+        Ok(EngineThread {
+            threads,
+            startup_events,
+            status: parts.status,
+            shutdown,
+            exit,
+        })
+    }
+
+    /// Waits up to [`START_WAIT_MS`] for the catalog to load, not counting the time that an
+    /// embedded server takes to start.
+    pub(crate) fn wait(
+        &self,
+        is_embedded: bool,
+        mut keep_waiting: impl FnMut() -> bool,
+    ) -> StartupState {
+        let timeout = Duration::from_millis(START_WAIT_MS);
+        let mut deadline = (!is_embedded).then(|| Instant::now() + timeout);
+        while keep_waiting() {
+            match self.startup_events.recv_timeout(STARTUP_POLL_INTERVAL) {
+                Ok(StartupEvent::EmbeddedFailed) => return StartupState::Unavailable,
+                Ok(StartupEvent::DataDirUnusable(err)) => {
+                    return StartupState::DataDirUnusable(err);
+                }
+                Ok(StartupEvent::Incompatible(reason)) => {
+                    return StartupState::Incompatible(reason);
+                }
+                Ok(StartupEvent::EmbeddedReady) => {
+                    deadline.get_or_insert_with(|| Instant::now() + timeout);
+                }
+                Err(_) if self.status.catalog.is_loaded() => return StartupState::Loaded,
+                Err(_) => {}
+            }
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return StartupState::Unavailable;
+            }
+        }
+        StartupState::Cancelled
+    }
+
+    /// Stops reconnects and background work. Requests are still served until [`Self::finish`].
+    pub(crate) fn begin_shutdown(&self) {
+        self.shutdown.cancel();
+    }
+
+    /// Joins the threads. Call this after the shard cores have stopped sending requests.
+    pub(crate) fn finish(self) {
+        self.begin_shutdown();
+        drop(self.exit);
+        for thread in self.threads {
+            thread.join().expect("a panic aborts the process");
+        }
+    }
+}
+
+/// Applies catalog changes to the shards, and pause switches to the engine as well.
+struct ShardCores {
+    sender: WorkerSink,
+    registry: Arc<QueueRegistry>,
+    serving: Arc<AtomicBool>,
+    status: Arc<Status>,
+    wake_engines: Vec<Sender<()>>,
+}
+
+impl ShardCores {
+    /// Sends a command to the queue's home shard, which applies commands in the order sent.
+    fn send_home(&self, client: RequestId, tenant: TenantId, command: Command<'static>) {
+        let queue = match &command {
+            Command::Configure(configure) => &configure.queue,
+            Command::Delete(queue) => queue,
+            other => unreachable!("not a catalog command: {other:?}"),
+        };
+        let shards = self.registry.config().shards;
+        let home = routing::owner(tenant, queue.as_str(), DEFAULT_PARTITION, shards);
+        let forwarded = Forwarded {
+            client,
+            tenant,
+            command,
+        };
+        self.sender
+            .mesh()
+            .send(home, Frame::Request(Box::new(forwarded)));
+    }
+
+    /// Tells the queue's shards to reload its options from the registry.
+    fn send_reloads(&self, queue: &SharedQueue) {
+        for (shard, queue) in reloads(queue, self.registry.config().shards) {
+            let frame = Frame::Shard(Box::new(ShardMessage::Reload(queue)));
+            self.sender.mesh().send(shard, frame);
+        }
+    }
+
+    /// Applies changed rules to a tenant's existing ephemeral queues.
+    fn rematch(&self, tenant: TenantId) {
+        let mut after: Option<Arc<str>> = None;
+        loop {
+            let (changed, last) = self.registry.rematch_page(tenant, after.as_deref());
+            changed.iter().for_each(|queue| self.send_reloads(queue));
+            self.sender.flush();
+            if last.is_none() {
+                return;
+            }
+            after = last;
+        }
+    }
+
+    fn set_ephemeral_enabled(&self, enabled: bool) {
+        if self.registry.paused() != enabled {
+            return;
+        }
+        self.registry.set_paused(!enabled);
+        tracing::info!(enabled, "ephemeral pause switch changed");
+        if !enabled && self.serving.load(Ordering::SeqCst) {
+            for shard in 0..self.registry.config().shards {
+                self.sender.mesh().send(shard, Frame::Pause);
+            }
+        }
+    }
+
+    fn wake_engines(&self) {
+        // If the channel is full, a wake-up is already pending.
+        for engine in &self.wake_engines {
+            let _ = engine.try_send(());
+        }
+    }
+}
+
+impl Shards for ShardCores {
+    fn read_declaration(
+        &self,
+        declaration: &Declaration,
+    ) -> Result<Configure<'static>, RequestError> {
+        crate::ephemeral::api::read_declaration(&declaration.queue, &declaration.options)
+    }
+
+    fn reserve(
+        &self,
+        tenant: TenantId,
+        queue: &str,
+    ) -> Result<Option<QueueReservation>, RequestError> {
+        self.registry.reserve_queue(tenant, queue)
+    }
+
+    fn declare(
+        &mut self,
+        client: RequestId,
+        tenant: TenantId,
+        configure: Configure<'static>,
+        reservation: Option<QueueReservation>,
+    ) {
+        if let Some(reservation) = reservation {
+            self.registry
+                .create_reserved(reservation, &configure.options);
+        }
+        self.send_home(client, tenant, Command::Configure(configure));
+    }
+
+    fn load(&mut self, declaration: Declaration, configure: Configure<'static>) {
+        let (tenant, queue) = (declaration.tenant, declaration.queue.as_str());
+        if self.serving.load(Ordering::SeqCst) {
+            // Go through the home shard to stay in order with commands already sent to it.
+            self.send_home(RequestId::NONE, tenant, Command::Configure(configure));
+        } else if let Err(err) = self.registry.load(tenant, queue, &configure.options) {
+            tracing::error!(%tenant, queue, ?err, "failed to load a declared queue");
+        } else if let Some(queue) = self.registry.peek(tenant, queue)
+            && queue.configuration().effective.expires_unused()
+        {
+            self.send_reloads(&queue);
+        }
+    }
+
+    fn remove(&mut self, client: RequestId, tenant: TenantId, queue: QueueName<'static>) {
+        self.send_home(client, tenant, Command::Delete(queue));
+    }
+
+    fn take_expired(&mut self) -> Vec<QueueRef> {
+        self.registry.take_expired()
+    }
+
+    fn set_grants(&mut self, grants: Vec<(TenantId, Grant)>) {
+        self.registry.set_grants(grants);
+    }
+
+    fn set_rules(&mut self, policies: &Arc<Policies>, default_options: &[(TenantId, String)]) {
+        self.status.durable.set_policies(Arc::clone(policies));
+        self.wake_engines();
+        let mut rules = OptionRules {
+            policies: Arc::clone(policies),
+            ..OptionRules::default()
+        };
+        for (tenant, text) in default_options {
+            match read_options(text) {
+                Ok(options) => {
+                    rules.defaults.insert(*tenant, options);
+                }
+                Err(err) => tracing::warn!(%tenant, %err, "ignoring invalid default options"),
+            }
+        }
+        for tenant in self.registry.update_rules(|_| rules.clone()) {
+            self.rematch(tenant);
+        }
+    }
+
+    fn reply_grants(&mut self, client: RequestId, reply: &GrantReply) {
+        self.sender.reply(client, JsonResponse::ok(reply).into());
+    }
+
+    fn reply_policy(&mut self, client: RequestId, change: &PolicyChange, had_effect: bool) {
+        let reply = change_response(change, had_effect)
+            .map_or_else(WorkerReply::Rejected, WorkerReply::Json);
+        self.sender.reply(client, reply);
+    }
+
+    fn set_enabled(&mut self, target: PauseTarget, enabled: bool) {
+        let mut pauses = self.status.durable.pauses();
+        match target {
+            PauseTarget::Ephemeral => return self.set_ephemeral_enabled(enabled),
+            PauseTarget::Push => pauses.pushes = !enabled,
+            PauseTarget::Pop => pauses.pops = !enabled,
+            PauseTarget::Kv => pauses.kv = !enabled,
+            PauseTarget::TimerScheduling => pauses.timer_scheduling = !enabled,
+            PauseTarget::TimerFiring => pauses.timer_firing = !enabled,
+        }
+        self.status.durable.set_pauses(pauses);
+        self.wake_engines();
+    }
+
+    fn on_loaded(&mut self) {
+        let durable = &self.status.durable;
+        durable.set_needs_ping(durable.pauses_loaded());
+        for engine in &self.status.engines[1..] {
+            engine.set_needs_ping(engine.term().is_some());
+        }
+        durable.set_pauses_loaded(true);
+        self.wake_engines();
+    }
+
+    fn reply_enabled(&mut self, client: RequestId, target: PauseTarget, enabled: bool) {
+        let reply = match target {
+            PauseTarget::Ephemeral => health::ephemeral_response(enabled, &self.status),
+            PauseTarget::Push | PauseTarget::Pop => health::maintenance_response(&self.status),
+            _ => health::kv_timers_response(&self.status),
+        };
+        if client != RequestId::NONE {
+            self.sender.reply(client, reply.into());
+        }
+    }
+
+    fn reject(&mut self, client: RequestId, error: RequestError) {
+        self.sender.reply(client, WorkerReply::Rejected(error));
+    }
+
+    fn flush(&mut self) -> bool {
+        self.sender.flush()
+    }
+}

@@ -1,0 +1,144 @@
+//! Signal handling for graceful shutdown. The main thread waits for SIGTERM or SIGINT, then drains
+//! requests under a [`DrainGuard`], which forces an exit on timeout or on a second signal.
+
+use std::io;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator;
+
+use super::fatal::Fatal;
+
+/// Receives SIGTERM and SIGINT.
+#[derive(Debug)]
+pub struct StopSignals {
+    signals: iterator::Signals,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopSignal {
+    Terminate,
+    Interrupt,
+}
+
+impl StopSignals {
+    /// Installs the handlers. Call this before listening, so that no signal can bypass the drain.
+    pub fn register() -> io::Result<StopSignals> {
+        Ok(StopSignals {
+            signals: iterator::Signals::new([SIGTERM, SIGINT])?,
+        })
+    }
+
+    /// Consumes a pending signal without blocking, and returns whether there was one.
+    pub fn take_pending(&mut self) -> bool {
+        self.signals.pending().next().is_some()
+    }
+
+    /// Blocks until a signal arrives. Returns `None` if cancelled through a [`WaitCanceller`].
+    pub fn wait(&mut self) -> Option<StopSignal> {
+        loop {
+            // Spurious wakeups are possible.
+            match self.signals.wait().next() {
+                Some(SIGTERM) => return Some(StopSignal::Terminate),
+                Some(SIGINT) => return Some(StopSignal::Interrupt),
+                Some(other) => unreachable!("signal {other} was not registered"),
+                None if self.signals.handle().is_closed() => return None,
+                None => {}
+            }
+        }
+    }
+
+    pub fn canceller(&self) -> WaitCanceller {
+        WaitCanceller(self.signals.handle())
+    }
+}
+
+/// Cancels [`StopSignals::wait`] from another thread.
+#[derive(Clone, Debug)]
+pub struct WaitCanceller(iterator::Handle);
+
+impl WaitCanceller {
+    pub fn cancel(&self) {
+        self.0.close();
+    }
+}
+
+/// A shutdown watchdog, disarmed when dropped.
+#[derive(Debug)]
+pub struct DrainGuard {
+    /// Dropping the sender stops the watchdog thread.
+    _done: mpsc::Sender<()>,
+    watchdog: Option<thread::JoinHandle<()>>,
+    handle: iterator::Handle,
+}
+
+impl DrainGuard {
+    /// Arms the watchdog: the process exits after `limit` or on the next signal.
+    pub fn start(mut signals: StopSignals, limit: Duration) -> io::Result<DrainGuard> {
+        let (done, finished) = mpsc::channel::<()>();
+        let handle = signals.signals.handle();
+        let watchdog = thread::Builder::new()
+            .name("drain-watchdog".into())
+            .spawn(move || {
+                if let Err(RecvTimeoutError::Timeout) = finished.recv_timeout(limit) {
+                    let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+                    Fatal::DrainTimeout { limit_ms }.exit();
+                }
+            })?;
+        thread::Builder::new()
+            .name("second-signal".into())
+            .spawn(move || {
+                // The iterator ends when the guard closes the handle.
+                if signals.signals.forever().next().is_some() {
+                    Fatal::SecondSignal.exit();
+                }
+            })?;
+        Ok(DrainGuard {
+            _done: done,
+            watchdog: Some(watchdog),
+            handle,
+        })
+    }
+
+    /// Disarms the watchdog and joins its thread.
+    pub fn finish(mut self) {
+        self.handle.close();
+        let watchdog = self.watchdog.take();
+        drop(self);
+        if let Some(watchdog) = watchdog {
+            watchdog.join().expect("the watchdog thread panicked");
+        }
+    }
+}
+
+impl Drop for DrainGuard {
+    fn drop(&mut self) {
+        self.handle.close();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // A single test, because signals are process-wide and parallel tests would interfere.
+    #[test]
+    fn receives_signals_and_disarms_watchdog() {
+        let mut signals = StopSignals::register().unwrap();
+        signal_hook::low_level::raise(SIGINT).unwrap();
+        assert_eq!(signals.wait(), Some(StopSignal::Interrupt));
+        signal_hook::low_level::raise(SIGTERM).unwrap();
+        assert_eq!(signals.wait(), Some(StopSignal::Terminate));
+        assert!(!signals.take_pending());
+        let canceller = signals.canceller();
+        let waiter = thread::spawn(move || signals.wait());
+        canceller.cancel();
+        assert_eq!(waiter.join().unwrap(), None);
+        let signals = StopSignals::register().unwrap();
+        DrainGuard::start(signals, Duration::from_secs(60))
+            .unwrap()
+            .finish();
+    }
+}

@@ -1,0 +1,54 @@
+//! Reports startup and shutdown to the log and to systemd.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use sd_notify::NotifyState;
+
+use crate::config::Config;
+use crate::server::lifecycle::shutdown::StopSignal;
+
+/// Call this once every shard accepts connections on `address`.
+pub(super) fn ready(config: &Config, address: SocketAddr) {
+    let dashboard = dashboard_url(address, config.server.tls.is_some());
+    tracing::info!(%address, version = env!("CARGO_PKG_VERSION"), %dashboard, "queen is listening");
+    notify_systemd(&[NotifyState::Ready, NotifyState::Status(&dashboard)]);
+}
+
+pub(super) fn stopping(signal: StopSignal) {
+    tracing::info!(?signal, "stopping");
+    notify_systemd(&[NotifyState::Stopping]);
+}
+
+/// Does nothing unless `NOTIFY_SOCKET` is set.
+fn notify_systemd(states: &[NotifyState<'_>]) {
+    if let Err(err) = sd_notify::notify(states) {
+        tracing::warn!("cannot notify systemd through NOTIFY_SOCKET: {err}");
+    }
+}
+
+/// Browsers refuse wildcard addresses, so those become the loopback address.
+fn dashboard_url(mut address: SocketAddr, has_tls: bool) -> String {
+    match address.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    let scheme = if has_tls { "https" } else { "http" };
+    format!("{scheme}://{address}/")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dashboard_url_has_no_wildcard() {
+        for (address, has_tls, url) in [
+            ("0.0.0.0:6632", false, "http://127.0.0.1:6632/"),
+            ("[::]:6632", false, "http://[::1]:6632/"),
+            ("10.0.0.7:443", true, "https://10.0.0.7:443/"),
+        ] {
+            assert_eq!(dashboard_url(address.parse().unwrap(), has_tls), url);
+        }
+    }
+}

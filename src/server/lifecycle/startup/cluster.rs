@@ -1,0 +1,87 @@
+//! Starts the heartbeat thread and connects the election to the durable engine.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::database::server_rules;
+use super::{Shared, os_error};
+use crate::cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
+use crate::config::Config;
+use crate::durable::engine;
+use crate::server::lifecycle::fatal::Fatal;
+use crate::server::pinning;
+use crate::types::Placement;
+
+/// After this long the broker starts serving without a role.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How long a change of the cluster's members or leaders waits for the catalog to poll the
+/// database.
+const CATALOG_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Joins the cluster. Returns when the role is known and a leader has started its term (acquired
+/// its fencing token), or when the first attempt at either has failed.
+pub(super) fn join(
+    config: &Config,
+    shared: &Shared,
+    listen_addr: SocketAddr,
+) -> Result<HeartbeatThread, Fatal> {
+    let (leaderships, status) = (shared.leaderships.clone(), Arc::clone(&shared.status));
+    let engine_health = Box::new(move || EngineHealth {
+        last_progress: leaderships
+            .iter()
+            .map(|engine| engine.last_progress())
+            .fold(Instant::now(), Instant::min),
+        error: status.engine_connection().error.clone(),
+    });
+    let leaderships = shared.leaderships.clone();
+    let on_role_change = Box::new(move |log_group: usize, role| {
+        leaderships[log_group].set_role(match role {
+            Role::Leader => engine::Role::Leader,
+            Role::Follower => engine::Role::Follower,
+            Role::Unknown => engine::Role::Unknown,
+        });
+    });
+    let (registry, status) = (Arc::clone(&shared.registry), Arc::clone(&shared.status));
+    let on_placement = Box::new(move |placement: Placement| {
+        // The previous owner of a queue may have declared it since the last poll.
+        if registry.has_peers() || placement.peers().next().is_some() {
+            status.catalog.sync(CATALOG_SYNC_TIMEOUT);
+        }
+        registry.set_placement(placement);
+    });
+    let heartbeat = HeartbeatConfig {
+        cluster: Arc::clone(&shared.cluster),
+        endpoint: Arc::clone(&shared.endpoint),
+        rules: server_rules(config),
+        listen_addr,
+        advertise_addr: config.server.advertise_addr.clone(),
+        uses_tls: config.server.tls.is_some(),
+        engine_health,
+        on_role_change,
+        on_placement,
+    };
+    let cpus = config.server.engine_cpus.clone();
+    let heartbeat =
+        HeartbeatThread::start(heartbeat, move || pinning::pin_or_warn(&cpus, "heartbeat"))
+            .map_err(os_error("starting the heartbeat thread"))?;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let awaits_term = || {
+        shared
+            .status
+            .engines
+            .iter()
+            .enumerate()
+            .any(|(log_group, status)| {
+                shared.cluster.role(log_group) == Role::Leader
+                    && status.term().is_none()
+                    && status.connection.get().error.is_none()
+            })
+    };
+    while (heartbeat.is_joining() || awaits_term()) && Instant::now() < deadline {
+        thread::sleep(JOIN_POLL_INTERVAL);
+    }
+    Ok(heartbeat)
+}

@@ -1,0 +1,268 @@
+//! Starts the threads that use PostgreSQL, translating [`Config`] into their settings.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::config::{Config, DatabaseChoice};
+
+use crate::durable::engine::{CacheLimits, DatabaseMode, DurableSettings, EngineConfig};
+use crate::durable::query::{QueryConfig, QueryPool};
+use crate::durable::retention::config::RetentionConfig;
+use crate::durable::spool::spooler::SpoolConfig;
+
+use crate::durable::storage::cipher::PayloadCipher;
+use crate::durable::types::StartPosition;
+use crate::limits;
+use crate::postgres::{
+    ConnectOptions, ConnectSettings, EmbeddedConfig, ServerRules, default_data_dir,
+    find_installations,
+};
+use crate::server::EngineHandle;
+use crate::server::lifecycle::engine_thread::{EngineParts, EngineThread, StartupState};
+use crate::server::lifecycle::fatal::Fatal;
+use crate::server::lifecycle::shutdown::StopSignals;
+use crate::server::lifecycle::worker_sink::WorkerSink;
+use crate::server::pinning::spawn_pinned;
+use crate::server::request::forwarding::replay_at_leader;
+use crate::types::ShutdownToken;
+
+use super::{Shared, os_error};
+
+/// The engines, the catalog and the query pool.
+pub(super) struct DatabaseThreads {
+    engine: EngineThread,
+    query_pool: QueryPool,
+    query_shutdown: Arc<ShutdownToken>,
+}
+
+impl DatabaseThreads {
+    /// Stops background work, rejects new queries and ends long polls. Replies are still delivered.
+    pub(super) fn begin_shutdown(&self) {
+        self.engine.begin_shutdown();
+        self.query_shutdown.cancel();
+    }
+
+    /// Joins the threads. Call this after the shard cores have drained.
+    pub(super) fn finish(self) {
+        self.query_shutdown.cancel();
+        self.query_pool.join();
+        self.engine.finish();
+    }
+}
+
+/// Starts the threads and stores their handles in `shared`. Returns `None` if there is no database.
+pub(super) fn start(
+    config: &Config,
+    shared: &mut Shared,
+) -> Result<Option<DatabaseThreads>, Fatal> {
+    let database = match &config.durable.choice {
+        DatabaseChoice::Off { reason, .. } => {
+            tracing::info!("durable queues are disabled: {reason}");
+            return Ok(None);
+        }
+        DatabaseChoice::Server(settings) => {
+            let options = connect_options(settings)?;
+            tracing::info!("using PostgreSQL at {options}");
+            DatabaseMode::External(Box::new(options))
+        }
+        DatabaseChoice::Embedded => DatabaseMode::Embedded(embedded_config(config)?),
+    };
+    let engines = engine_configs(config, shared, &database)?;
+    let (senders, inboxes): (_, Vec<_>) = engines
+        .iter()
+        .map(|_| crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX))
+        .unzip();
+    let (catalog, catalog_inbox) = crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX);
+    shared.engine_handle = Some(EngineHandle::new(
+        senders,
+        catalog,
+        Arc::clone(&shared.status),
+    ));
+    let query_shutdown = Arc::default();
+    let query_pool = start_query_pool(config, shared, &query_shutdown)?;
+    let parts = EngineParts {
+        engines: engines.into_iter().zip(inboxes).collect(),
+        catalog_inbox,
+        status: Arc::clone(&shared.status),
+        cpus: config.server.engine_cpus.clone(),
+        mesh: shared
+            .mesh_endpoints
+            .pop()
+            .expect("reserved in Shared::new"),
+        notifiers: shared.notifiers.clone(),
+        registry: Arc::clone(&shared.registry),
+        serving: Arc::clone(&shared.serving),
+    };
+    let engine = EngineThread::start(parts).map_err(os_error("starting the engine thread"))?;
+    Ok(Some(DatabaseThreads {
+        engine,
+        query_pool,
+        query_shutdown,
+    }))
+}
+
+/// Builds one engine configuration per log group (a set of tenants with one leader). The engine of
+/// group 0 finds or starts the PostgreSQL server, and publishes its address to all other threads.
+fn engine_configs(
+    config: &Config,
+    shared: &Shared,
+    database: &DatabaseMode,
+) -> Result<Vec<EngineConfig>, Fatal> {
+    let log_groups = config.durable.log_groups;
+    let spools = spool_config(config)
+        .split(log_groups)
+        .map_err(|error| Fatal::Configuration {
+            errors: vec![error],
+        })?;
+    let engine = |(log_group, spool): (usize, _)| {
+        let (cluster, endpoint) = (Arc::clone(&shared.cluster), Arc::clone(&shared.endpoint));
+        let (database, endpoint) = match log_group {
+            0 => (database.clone(), endpoint),
+            _ => (DatabaseMode::Shared(endpoint), Arc::default()),
+        };
+        EngineConfig {
+            log_group,
+            log_groups,
+            database,
+            rules: server_rules(config),
+            incarnation: shared.cluster.incarnation.clone(),
+            leadership: Arc::clone(&shared.leaderships[log_group]),
+            send_to_leader: Arc::new(move |body| replay_at_leader(&cluster, log_group, &body)),
+            status: Arc::clone(&shared.status.engines[log_group]),
+            settings: durable_settings(config, shared, log_group),
+            spool,
+            retention: retention_config(config),
+            endpoint,
+        }
+    };
+    Ok(spools.into_iter().enumerate().map(engine).collect())
+}
+
+fn start_query_pool(
+    config: &Config,
+    shared: &mut Shared,
+    shutdown: &Arc<ShutdownToken>,
+) -> Result<QueryPool, Fatal> {
+    let query = QueryConfig {
+        rules: server_rules(config),
+        endpoint: Arc::clone(&shared.endpoint),
+        engines: shared.status.engines.clone(),
+        shutdown: Arc::clone(shutdown),
+        cipher: cipher(config),
+    };
+    let mesh = shared
+        .mesh_endpoints
+        .pop()
+        .expect("reserved in Shared::new");
+    let sink = WorkerSink::new(mesh, shared.notifiers.clone());
+    // Keep slow queries off the shard CPUs.
+    let spawn = |name: String, run| spawn_pinned(&name, &config.server.engine_cpus, run);
+    let pool =
+        QueryPool::start(&query, sink, spawn).map_err(os_error("starting the database workers"))?;
+    shared.queries = Some(pool.handle());
+    Ok(pool)
+}
+
+/// Waits for the initial catalog load, so that declared queues exist before the listener opens.
+/// Returns `false` if a stop signal arrives first.
+pub(super) fn wait(
+    threads: &DatabaseThreads,
+    config: &Config,
+    signals: &mut StopSignals,
+) -> Result<bool, Fatal> {
+    let is_embedded = config.durable.choice == DatabaseChoice::Embedded;
+    match threads.engine.wait(is_embedded, || !signals.take_pending()) {
+        StartupState::Loaded => Ok(true),
+        StartupState::Unavailable => {
+            tracing::warn!("the database is unavailable; starting in degraded mode");
+            Ok(true)
+        }
+        StartupState::Cancelled => Ok(false),
+        StartupState::DataDirUnusable(err) => Err(Fatal::EmbeddedPostgres {
+            message: err.to_string(),
+        }),
+        StartupState::Incompatible(message) => Err(Fatal::IncompatibleDatabase { message }),
+    }
+}
+
+pub(super) fn server_rules(config: &Config) -> ServerRules {
+    ServerRules {
+        allow_fsync_off: config.durable.allow_fsync_off,
+        detect_pooler: false,
+    }
+}
+
+fn cipher(config: &Config) -> PayloadCipher {
+    let key = config.durable.encryption_key.as_ref();
+    key.map_or_else(PayloadCipher::default, |key| {
+        PayloadCipher::new(key.expose())
+    })
+}
+
+fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> DurableSettings {
+    let status = &shared.status.engines[log_group];
+    // A broker may lead every group, so the cache limits are divided among them.
+    let groups = config.durable.log_groups.0;
+    DurableSettings {
+        cipher: cipher(config),
+        responses: shared.budgets.responses.clone(),
+        pop_max_bytes: config.durable.pop_max_bytes,
+        state: config.durable.state_limits,
+        timer_tick_us: config.durable.timer_tick.as_micros() as i64,
+        ttl_tick_us: config.ephemeral.ttl_tick_ms as i64 * 1_000,
+        waiting: Arc::clone(&status.waiting_pops),
+        cache: CacheLimits {
+            metadata_bytes: config.durable.cache_bytes / 2 / groups,
+            segment_bytes: config.durable.cache_bytes / 2 / groups,
+            dedup_bytes: config.durable.dedup_cache_bytes / groups,
+        },
+        default_start: match config.durable.starts_at_oldest {
+            true => StartPosition::All,
+            false => StartPosition::New,
+        },
+    }
+}
+
+fn data_dir(config: &Config) -> PathBuf {
+    let configured = config.durable.data_dir.clone();
+    configured.unwrap_or_else(default_data_dir)
+}
+
+fn spool_config(config: &Config) -> SpoolConfig {
+    let durable = &config.durable;
+    let default_dir = || data_dir(config).join("spool");
+    SpoolConfig {
+        dir: durable.spool_dir.clone().unwrap_or_else(default_dir),
+        bytes_max: durable.spool_bytes_max,
+    }
+}
+
+fn retention_config(config: &Config) -> RetentionConfig {
+    RetentionConfig {
+        interval: config.durable.retention_interval,
+        rows_max: config.durable.retention_rows,
+        idle: config.durable.partition_idle,
+    }
+}
+
+pub(crate) fn connect_options(settings: &ConnectSettings) -> Result<ConnectOptions, Fatal> {
+    ConnectOptions::parse(settings).map_err(|errors| Fatal::Configuration { errors })
+}
+
+pub(crate) fn embedded_config(config: &Config) -> Result<EmbeddedConfig, Fatal> {
+    let fatal = |message: String| Fatal::EmbeddedPostgres { message };
+    let installations = find_installations(config.durable.pg_bin_dir.as_deref())
+        .map_err(|err| fatal(err.to_string()))?;
+    if installations.is_empty() {
+        return Err(fatal(
+            "the PostgreSQL binaries disappeared during startup; reinstall them".to_owned(),
+        ));
+    }
+    Ok(EmbeddedConfig::new(data_dir(config), installations))
+}
+
+/// Whether the binaries for embedded PostgreSQL are installed.
+pub(crate) fn has_postgres(bin_dir: Option<&Path>) -> Result<bool, String> {
+    let installations = find_installations(bin_dir).map_err(|err| err.to_string())?;
+    Ok(!installations.is_empty())
+}

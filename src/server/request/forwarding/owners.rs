@@ -1,0 +1,478 @@
+//! Relays ephemeral requests to the brokers that own their queues.
+//!
+//! A relay is a client request in progress, and has one part per broker: an exchange (acks, pushes
+//! and a pop in one request) is split by owner, and a queue listing goes to all brokers. Each part
+//! is an ordinary request with an HTTP response, even if it runs on this broker.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use hashbrown::HashMap;
+
+use super::{RELAY_STYLE, keep_if_expensive, payload};
+use crate::api::{ApiError, Request};
+use crate::cluster::{
+    Decoded, Host, OwnerHost, OwnerRequest, PeerError, PeerRequest, RemoteDelivery, Target,
+};
+use crate::ephemeral::api::listing::ListRequest;
+use crate::ephemeral::api::parts::{self, ExchangeLayout};
+use crate::ephemeral::api::write_response;
+use crate::ephemeral::registry::QueueRegistry;
+use crate::ephemeral::types::{Command, Exchange, Pop, Reply};
+use crate::net::{CallOutcome, Connections};
+use crate::runtime;
+use crate::server::request::delivery::UnsentDelivery;
+use crate::server::request::handler::{Handled, RequestHandler};
+use crate::server::request::offload::INLINE_BODY_BYTES_MAX;
+use crate::server::routing::router::{Call, Route};
+use crate::types::{
+    MemberNumber, MonoTime, Placement, PlacementKey, RequestError, RequestId, TenantId,
+};
+
+/// The result of a part whose pop would have had to wait after its client half-closed the
+/// connection.
+pub(crate) const NO_RESPONSE: &[u8] = b"HTTP/1.1 499 \r\n\r\n";
+
+/// A FIN that arrives more than this long after the start of a long poll counts as a disconnect. It
+/// looks the same as a half-close, but messages written to a client that has left would be lost.
+const HALF_CLOSE_WINDOW_MS: u64 = 500;
+
+/// The unfinished relays of one core.
+#[derive(Default)]
+pub(crate) struct Relays {
+    /// By the id of the first part. The other parts have the following ids.
+    pending: BTreeMap<u64, Relay>,
+    by_client: HashMap<RequestId, u64>,
+    next_id: u64,
+}
+
+struct Relay {
+    client: RequestId,
+    received_at: MonoTime,
+    merge: Merge,
+    /// One per part. Empty until it has arrived.
+    responses: Vec<Bytes>,
+    delivery: Option<UnsentDelivery>,
+    /// For a long poll, the empty reply to send if it is interrupted.
+    empty_pop: Option<Reply>,
+    /// The last part was rejected or its response was lost, so `empty_pop` replaces the error.
+    is_pop_interrupted: bool,
+}
+
+/// How to combine the responses of the parts into the client's response.
+enum Merge {
+    Single,
+    Exchange(ExchangeLayout),
+    Listing { limit: Option<u64> },
+}
+
+/// An ephemeral request, encoded for the brokers that it involves.
+pub(crate) struct Split<'a> {
+    merge: Merge,
+    /// The target, payload and decoded form of each part. The pop, if any, is in the last.
+    parts: Vec<(Target, Bytes, Decoded)>,
+    pub(crate) long_poll: Option<Pop<'a>>,
+    /// The last part also has acks or pushes.
+    has_writes_with_pop: bool,
+}
+
+impl<'a> Split<'a> {
+    #[inline(never)]
+    pub(crate) fn new(
+        registry: &QueueRegistry,
+        route: &Route,
+        request: &Request<'_>,
+        call: Call<'a>,
+    ) -> Result<Split<'a>, RequestError> {
+        let long_poll = match &call {
+            Call::Ephemeral(Command::Pop(pop))
+            | Call::Exchange(Exchange { pop: Some(pop), .. }) => pop.wait_ms.map(|_| pop.clone()),
+            _ => None,
+        };
+        let placement = registry.placement();
+        let key = |queue: &str| PlacementKey::new(request.tenant, queue);
+        let owner =
+            |queue: Option<&str>| queue.map_or(Target::Local, |queue| Target::Owner(key(queue)));
+
+        let mut has_writes_with_pop = false;
+        let (merge, parts) =
+            match call {
+                Call::Ephemeral(ref command) => (
+                    Merge::Single,
+                    vec![(
+                        owner(command.queue()),
+                        payload::encode(route.methods, request),
+                        keep_if_expensive(request, call),
+                    )],
+                ),
+                Call::Exchange(exchange) => {
+                    let layout =
+                        ExchangeLayout::new(&exchange, |queue| placement.remote_owner(key(queue)));
+                    let parts = layout.split(exchange, request.body.text)?.into_iter().map(
+                        |(part, body)| {
+                            has_writes_with_pop = !part.acks.is_empty() || !part.pushes.is_empty();
+                            let target = owner(part.queues().next());
+                            (
+                                target,
+                                payload::encode_with_body(route.methods, request, &body),
+                                keep_if_expensive(request, Call::Exchange(part)),
+                            )
+                        },
+                    );
+                    (Merge::Exchange(layout), parts.collect())
+                }
+                Call::Listing(ListRequest { limit, .. }) => {
+                    let (members, payload) = (
+                        placement.peers().map(Target::Member).chain([Target::Local]),
+                        payload::encode_with_body(route.methods, request, b""),
+                    );
+                    (
+                        Merge::Listing { limit },
+                        members
+                            .map(|target| (target, payload.clone(), None))
+                            .collect(),
+                    )
+                }
+                _ => unreachable!("only ephemeral calls are relayed"),
+            };
+        Ok(Split {
+            merge,
+            parts,
+            long_poll,
+            has_writes_with_pop,
+        })
+    }
+}
+
+/// Whether the call names an ephemeral queue of another broker.
+pub(crate) fn has_remote_queue(
+    registry: &QueueRegistry,
+    tenant: TenantId,
+    call: &Call<'_>,
+) -> bool {
+    let is_remote = |queue| !registry.owns(tenant, queue);
+    match call {
+        Call::Ephemeral(command) => command.queue().is_some_and(is_remote),
+        Call::Exchange(exchange) => exchange.queues().any(is_remote),
+        _ => false,
+    }
+}
+
+impl Relays {
+    /// Returns the relay of a part, and the part's index.
+    fn find(&mut self, id: u64) -> Option<(&mut Relay, usize)> {
+        let (first_id, relay) = self.pending.range_mut(..=id).next_back()?;
+        let index = (id - first_id) as usize;
+        (index < relay.responses.len()).then_some((relay, index))
+    }
+
+    fn remove(&mut self, client: RequestId) -> Option<(u64, Relay)> {
+        self.pending.remove_entry(&self.by_client.remove(&client)?)
+    }
+}
+
+impl Relay {
+    /// The id of the part with a long poll, unless it has completed.
+    fn waiting_pop(&self, first_id: u64) -> Option<u64> {
+        (self.empty_pop.is_some() && self.responses.last()?.is_empty())
+            .then(|| first_id + self.responses.len() as u64 - 1)
+    }
+
+    fn unfinished_parts(&self, first_id: u64) -> impl Iterator<Item = u64> {
+        (first_id..)
+            .zip(&self.responses)
+            .filter(|(_, response)| response.is_empty())
+            .map(|(id, _)| id)
+    }
+}
+
+impl Merge {
+    /// Returns the client's response. `pop` overrides the result of the pop.
+    fn apply(&self, mut responses: Vec<Bytes>, pop: Option<&Reply>) -> Bytes {
+        let mut out = BytesMut::new();
+        match (self, pop) {
+            _ if self.is_identity(&responses, pop) => return responses.swap_remove(0),
+            (Merge::Single, pop) => pop
+                .into_iter()
+                .for_each(|pop| write_response(None, pop, RELAY_STYLE, &mut out)),
+            (Merge::Exchange(layout), pop) => layout.merge(&responses, pop, RELAY_STYLE, &mut out),
+            (Merge::Listing { limit }, _) => {
+                parts::merge_listings(&responses, *limit, RELAY_STYLE, &mut out)
+            }
+        }
+        out.freeze()
+    }
+
+    /// Whether the only part's response can be sent to the client unchanged.
+    fn is_identity(&self, responses: &[Bytes], pop: Option<&Reply>) -> bool {
+        match (self, responses) {
+            (Merge::Single, _) => pop.is_none(),
+            (Merge::Exchange(_), [only]) => parts::status(only) == b"200",
+            _ => false,
+        }
+    }
+}
+
+impl RequestHandler {
+    /// Whether an ephemeral call cannot run on this broker right away.
+    #[inline(never)]
+    pub(crate) fn needs_relay(&self, tenant: TenantId, call: &Call<'_>, client: RequestId) -> bool {
+        let involves_peer = match call {
+            Call::Ephemeral(_) | Call::Exchange(_) => {
+                has_remote_queue(&self.registry, tenant, call)
+            }
+            Call::Listing(_) => client.is_direct(),
+            _ => return false,
+        };
+        involves_peer || self.peers.must_wait(client, None, runtime::now())
+    }
+
+    /// Submits each part to its broker. [`Self::complete_part`] sends the response.
+    #[inline(never)]
+    pub(crate) fn relay(&self, tenant: TenantId, split: Split<'_>, client: RequestId) -> Handled {
+        let Split {
+            merge,
+            parts,
+            long_poll,
+            has_writes_with_pop,
+        } = split;
+        let now = runtime::now();
+        let empty_pop = long_poll
+            .as_ref()
+            .map(|pop| Reply::Popped(self.core.borrow().shard().empty_pop(tenant, pop)));
+        let mut relays = self.relays.borrow_mut();
+        let first_id = relays.next_id;
+        relays.next_id += parts.len() as u64;
+        let last_id = relays.next_id - 1;
+        relays.by_client.insert(client, first_id);
+        relays.pending.insert(
+            first_id,
+            Relay {
+                client,
+                received_at: now,
+                merge,
+                responses: vec![Bytes::new(); parts.len()],
+                delivery: None,
+                empty_pop,
+                is_pop_interrupted: false,
+            },
+        );
+        drop(relays);
+
+        // An `autoAck` message is dropped if its queue has filled up by the time it is returned.
+        let is_safe_to_cancel =
+            !has_writes_with_pop && long_poll.as_ref().is_some_and(|pop| !pop.auto_ack);
+        let deadline = long_poll
+            .and_then(|pop| pop.wait_ms)
+            .map(|wait_ms| now.after_ms(wait_ms));
+        for (id, (target, payload, decoded)) in (first_id..).zip(parts) {
+            self.peers.submit(
+                OwnerRequest {
+                    id,
+                    client,
+                    target,
+                    payload,
+                    decoded,
+                    received_at: now,
+                    deadline: deadline.filter(|_| id == last_id),
+                    is_safe_to_cancel,
+                },
+                now,
+            );
+        }
+        self.counters.forwarded.add(1);
+        self.record_activity();
+        if deadline.is_some() {
+            // The pop may wait long after the pushes have been stored.
+            self.connections.release_body(client);
+            if self.connections.is_stopping() {
+                self.end_relayed_long_polls();
+            }
+        }
+        CallOutcome::Forwarded
+    }
+
+    /// Records the response to a part, and responds to the client after the last.
+    pub(super) fn complete_part(&self, id: u64, response: Bytes, delivery: Option<UnsentDelivery>) {
+        let mut relays = self.relays.borrow_mut();
+        let Some((relay, index)) = relays.find(id) else {
+            return delivery
+                .into_iter()
+                .for_each(|delivery| self.undo_delivery(delivery));
+        };
+        relay.responses[index] = response;
+        relay.delivery = relay.delivery.take().or(delivery);
+        if relay.responses.iter().any(Bytes::is_empty) {
+            return;
+        }
+        let client = relay.client;
+        let (_, relay) = relays.remove(client).expect("found above");
+        drop(relays);
+        if relay
+            .responses
+            .last()
+            .is_some_and(|last| last == NO_RESPONSE)
+        {
+            return self.connections.drop_request(client);
+        }
+        let Relay {
+            merge,
+            responses,
+            delivery,
+            ..
+        } = relay;
+        let pop = relay.empty_pop.filter(|_| relay.is_pop_interrupted);
+        let bytes = responses.iter().map(Bytes::len).sum();
+        if bytes <= INLINE_BODY_BYTES_MAX || merge.is_identity(&responses, pop.as_ref()) {
+            return self.respond_encoded(client, merge.apply(responses, pop.as_ref()), delivery);
+        }
+        self.respond_off_core(
+            client,
+            bytes,
+            move || (merge.apply(responses, pop.as_ref()), ()),
+            |()| delivery,
+        );
+    }
+
+    pub(super) fn fail_part(&self, id: u64, error: PeerError) {
+        if let Some((relay, index)) = self.relays.borrow_mut().find(id)
+            && index + 1 == relay.responses.len()
+        {
+            relay.is_pop_interrupted =
+                matches!(error, PeerError::Rejected | PeerError::OutcomeUnknown(_));
+        }
+        let error = match error {
+            PeerError::Overloaded => super::PEER_OVERLOADED,
+            PeerError::Rejected => RequestError::OwnerMoved,
+            PeerError::Unreachable => RequestError::ForwardFailed {
+                reason: "the queue's broker is unreachable and nothing has changed; retry, or see \
+                         GET /api/v1/cluster"
+                    .into(),
+            },
+            PeerError::OutcomeUnknown(reason) => RequestError::ForwardFailed {
+                reason: format!(
+                    "the queue's broker did not respond ({reason}); the request may have been executed"
+                ),
+            },
+        };
+        let mut response = BytesMut::new();
+        ApiError::from(error).write(RELAY_STYLE, &mut response);
+        self.complete_part(id, response.freeze(), None);
+    }
+
+    pub(crate) fn cancel_relay(&self, client: RequestId) {
+        let Some((first_id, relay)) = self.relays.borrow_mut().remove(client) else {
+            return;
+        };
+        relay
+            .unfinished_parts(first_id)
+            .for_each(|id| self.cancel_part(id));
+        if let Some(delivery) = relay.delivery {
+            self.undo_delivery(delivery);
+        }
+    }
+
+    /// Keeps the pop of a relay from waiting for messages.
+    pub(crate) fn half_close_relay(&self, client: RequestId) {
+        let (now, relays) = (runtime::now(), self.relays.borrow());
+        let Some(&first_id) = relays.by_client.get(&client) else {
+            return;
+        };
+        let relay = &relays.pending[&first_id];
+        let waiting_pop = relay.waiting_pop(first_id);
+        let has_left =
+            relay.empty_pop.is_some() && relay.received_at.after_ms(HALF_CLOSE_WINDOW_MS) < now;
+        drop(relays);
+        if has_left {
+            self.cancel_relay(client);
+            self.connections.drop_request(client);
+        } else if let Some(id) = waiting_pop {
+            self.peers.half_close(id);
+            self.core
+                .borrow_mut()
+                .on_half_close(now, RequestId::part(self.core_id, id));
+        }
+    }
+
+    fn cancel_part(&self, id: u64) {
+        self.peers.cancel(id);
+        self.core
+            .borrow_mut()
+            .cancel(runtime::now(), RequestId::part(self.core_id, id));
+    }
+
+    /// Ends the remote pops that are waiting, for shutdown.
+    pub(crate) fn end_relayed_long_polls(&self) {
+        let pop_part = |(first_id, relay): (&u64, &Relay)| relay.waiting_pop(*first_id);
+        let waiting = Vec::from_iter(self.relays.borrow().pending.iter().filter_map(pop_part));
+        for id in waiting {
+            self.cancel_part(id);
+            self.fail_part(
+                id,
+                PeerError::OutcomeUnknown("this broker is stopping".into()),
+            );
+        }
+    }
+
+    /// Writes this broker's part of a listing.
+    pub(super) fn list_owned(
+        &self,
+        tenant: TenantId,
+        request: &ListRequest,
+        out: &mut BytesMut,
+    ) -> Handled {
+        let page = self
+            .core
+            .borrow()
+            .shard()
+            .page(tenant, &parts::scan(request));
+        parts::write_listing(
+            page,
+            request.limit,
+            |queue| self.registry.owns(tenant, queue),
+            RELAY_STYLE,
+            out,
+        );
+        CallOutcome::Responded(None)
+    }
+}
+
+impl OwnerHost for Connections<RequestHandler> {
+    fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
+        self.service().registry.placement().remote_owner(key)
+    }
+
+    fn placement(&self) -> Arc<Placement> {
+        Arc::clone(&self.service().registry.placement())
+    }
+
+    fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded) {
+        self.execute(
+            RequestId::part(self.service().core_id, id),
+            request,
+            decoded,
+        );
+    }
+
+    fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>) {
+        self.service()
+            .complete_part(id, http, delivery.map(UnsentDelivery::Remote));
+        self.service().finish_iteration();
+    }
+
+    fn on_error(&self, id: u64, error: PeerError) {
+        self.service().fail_part(id, error);
+        self.service().finish_iteration();
+    }
+
+    fn discard_moved_queues(&self) -> bool {
+        let has_more = self
+            .service()
+            .core
+            .borrow_mut()
+            .discard_moved_queues(runtime::now());
+        self.service().finish_iteration();
+        has_more
+    }
+}

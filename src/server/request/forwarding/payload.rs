@@ -1,0 +1,88 @@
+//! Encodes a routed and authorized request for another broker.
+//!
+//! The payload is the route's methods, the tenant, the access level, the default pop timeout, three
+//! length-prefixed fields (subject, path, query) and the body. Headers are not included: the first
+//! broker has checked them.
+
+use bytes::{Buf, BufMut, Bytes};
+
+use crate::api::{BodyBytes, Request};
+use crate::auth::{Access, Principal};
+use crate::server::routing::router::{self, MethodSet, Route};
+use crate::types::TenantId;
+
+/// Room for the fixed-size fields and the length prefixes.
+const FIXED_BYTES: usize = 40;
+
+pub(crate) fn encode(methods: MethodSet, request: &Request<'_>) -> Bytes {
+    encode_with_body(methods, request, request.body.text)
+}
+
+pub(super) fn encode_with_body(methods: MethodSet, request: &Request<'_>, body: &[u8]) -> Bytes {
+    let subject = request.principal.subject();
+    let fields = [
+        subject.map_or(&[][..], |subject| subject.as_bytes()),
+        request.raw_path,
+        request.raw_query,
+    ];
+    let field_bytes: usize = fields.iter().map(|field| field.len()).sum();
+    let mut out = Vec::with_capacity(FIXED_BYTES + field_bytes + body.len());
+    out.put_u16(methods);
+    out.put_u128(request.tenant.as_u128());
+    out.put_u8(request.principal.level() as u8);
+    out.put_u64(request.pop_default_timeout_ms);
+    out.put_u8(subject.is_some().into());
+    for field in fields {
+        out.put_u32(field.len() as u32);
+        out.put_slice(field);
+    }
+    out.put_slice(body);
+    out.into()
+}
+
+/// Returns `None` if the payload is malformed or this broker has no such route.
+pub(crate) fn decode(mut payload: &[u8]) -> Option<(&'static Route, Request<'_>)> {
+    let methods = payload.try_get_u16().ok()?;
+    let tenant = TenantId::from_u128(payload.try_get_u128().ok()?);
+    let level = *Access::ALL.get(usize::from(payload.try_get_u8().ok()?))?;
+    let pop_default_timeout_ms = payload.try_get_u64().ok()?;
+    let has_subject = payload.try_get_u8().ok()? != 0;
+    let mut field = || {
+        let length = payload.try_get_u32().ok()?;
+        payload.split_off(..length as usize)
+    };
+    let (subject, raw_path, raw_query) = (str::from_utf8(field()?).ok()?, field()?, field()?);
+    let route = router::find_forwarded(methods, raw_path)?;
+    let request = Request {
+        tenant,
+        principal: Principal::new(level, has_subject.then(|| subject.into())),
+        pattern: route.pattern,
+        raw_path,
+        raw_query,
+        body: BodyBytes::borrowed(payload),
+        pop_default_timeout_ms,
+        head: None,
+    };
+    Some((route, request))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_complete_payloads_decode() {
+        let mut request = Request::for_test(
+            "/api/v1/pop/queue/{queue}",
+            "/api/v1/pop/queue/q?batch=2",
+            "",
+        );
+        request.principal = Principal::new(Access::Write, Some("alice".into()));
+        let payload = encode(router::GET, &request);
+        assert_eq!(
+            format!("{:?}", decode(&payload).unwrap().1),
+            format!("{request:?}")
+        );
+        assert!((0..payload.len()).all(|length| decode(&payload[..length]).is_none()));
+    }
+}

@@ -1,0 +1,50 @@
+//! Paces the requests that have no cached token, if authentication is enabled.
+//!
+//! Anyone can make a core verify a signature or render the metrics, which costs as much as a
+//! hundred requests. Such requests are therefore queued. Clients with a cached token share each
+//! event-loop iteration with at most one verification and one request without a token.
+
+use std::time::Duration;
+
+use crate::auth::TokenState;
+use crate::http::Head;
+use crate::net::Deferral;
+use crate::runtime::{self, TurnQueue};
+use crate::server::routing::router::Router;
+
+/// How long a token with an unknown key id waits for the key set to be reloaded.
+const RELOAD_WAIT_MS: u64 = 3_000;
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// First-in, first-out queues of one core's connections.
+#[derive(Default)]
+pub(crate) struct VerificationQueue {
+    /// Requests whose token must be verified.
+    turns: TurnQueue,
+    /// Requests without a token. They are queued separately, so that they do not delay new tokens.
+    anonymous_turns: TurnQueue,
+}
+
+impl VerificationQueue {
+    /// Returns a future that completes when the request may run, or `None` if it can run at once.
+    pub(crate) fn defer(&self, router: &Router, head: &Head<'_>) -> Option<Deferral> {
+        let authenticator = router.authenticator.as_ref()?;
+        let (queue, reload) = match authenticator.token_state(head) {
+            TokenState::Cached => return None,
+            TokenState::Missing if router.skips_authentication(head) => return None,
+            TokenState::Missing => (self.anonymous_turns.clone(), None),
+            TokenState::Unverified(token) => {
+                (self.turns.clone(), authenticator.reload_keys_for(token))
+            }
+        };
+        Some(Box::pin(async move {
+            if let Some(is_finished) = reload {
+                let deadline = runtime::now().after_ms(RELOAD_WAIT_MS);
+                while !is_finished() && runtime::now() < deadline {
+                    runtime::sleep(RELOAD_POLL_INTERVAL).await;
+                }
+            }
+            queue.take_turn().await;
+        }))
+    }
+}

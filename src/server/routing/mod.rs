@@ -1,0 +1,7 @@
+//! The route table, and what is derived from it: matching, authorization and the OpenAPI document.
+
+#[cfg(test)]
+mod durable_routes_test;
+mod openapi;
+pub(super) mod router;
+pub(super) mod routes;

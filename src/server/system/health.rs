@@ -1,0 +1,310 @@
+//! Routes about the broker itself: health, the status of the spool (pushes buffered on disk), and
+//! the switches that pause features for all tenants.
+//!
+//! They report in-memory state, so they also respond while PostgreSQL is unavailable.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::api::openapi::{Doc, Tag};
+use crate::api::unknown::{first_unknown_key, unknown_name};
+use crate::api::{ApiError, JsonResponse, Request};
+use crate::cluster::Role;
+use crate::server::request::handler::RequestHandler;
+use crate::server::{Database, Status};
+use crate::types::PauseTarget;
+
+#[derive(Serialize, JsonSchema)]
+struct Health<'a> {
+    status: &'static str,
+    database: &'static str,
+    /// Absent without a database.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    role: Option<&'static str>,
+    /// Why durable requests cannot be committed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'a str>,
+    engine: &'static str,
+    version: &'static str,
+    /// Messages in the spool, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    buffered: Option<u64>,
+}
+
+/// `GET /health`.
+pub(crate) fn health(handler: &RequestHandler) -> JsonResponse {
+    let mut state = handler.status.get();
+    state.reason = state.reason.or_else(|| {
+        handler
+            .forwarders
+            .iter()
+            .find_map(|forwarder| forwarder.degraded_reason())
+            .or_else(|| {
+                handler
+                    .peers
+                    .members()
+                    .into_iter()
+                    .find_map(|member| member.error)
+            })
+            .or_else(|| {
+                handler
+                    .status
+                    .engines
+                    .iter()
+                    .find_map(|engine| engine.spool_damage())
+            })
+    });
+    let (http_status, status) =
+        health_status(handler.connections.is_stopping(), state.is_degraded());
+    let health = Health {
+        status,
+        database: match state.database {
+            Database::Off => "off",
+            Database::Connected => "connected",
+            Database::Unavailable => "unavailable",
+        },
+        role: (state.database != Database::Off).then(|| match handler.cluster.overall_role() {
+            Role::Leader => "leader",
+            Role::Follower => "follower",
+            Role::Unknown => "unknown",
+        }),
+        reason: state.reason.as_deref(),
+        engine: "queen",
+        version: env!("CARGO_PKG_VERSION"),
+        buffered: Some(handler.status.spooled().0).filter(|&count| count > 0),
+    };
+    JsonResponse::new(http_status, &health)
+}
+
+/// A degraded broker still serves ephemeral queues and spools pushes, so it returns 200 to stay in
+/// the load balancer's rotation.
+fn health_status(stopping: bool, degraded: bool) -> (u16, &'static str) {
+    match (stopping, degraded) {
+        (true, _) => (503, "stopping"),
+        (false, true) => (200, "degraded"),
+        (false, false) => (200, "healthy"),
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct SpoolStatus {
+    /// Messages awaiting replay.
+    pending: u64,
+    bytes: u64,
+    /// Messages whose replay failed.
+    failed: u64,
+    db_healthy: bool,
+    worker: &'static str,
+}
+
+/// `GET /api/v1/status/buffers`.
+pub(crate) fn spool_status(handler: &RequestHandler) -> JsonResponse {
+    let state = handler.status.get();
+    let (pending, bytes) = handler.status.spooled();
+    JsonResponse::ok(&SpoolStatus {
+        pending,
+        bytes,
+        failed: handler.status.totals().spool_failures,
+        db_healthy: state.database == Database::Connected,
+        worker: match state.database {
+            Database::Off => "off",
+            Database::Connected if state.pushes_paused => "paused",
+            Database::Connected if pending > 0 => "replaying",
+            Database::Connected => "idle",
+            Database::Unavailable => "waiting",
+        },
+    })
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct EphemeralStatus {
+    ephemeral_enabled: bool,
+    /// Whether the switches are saved in the database, and so apply to all brokers.
+    mirrored: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct MaintenanceStatus {
+    maintenance_mode: bool,
+    pop_maintenance_mode: bool,
+    buffered_messages: u64,
+    /// Whether the switches are saved in the database, and so apply to all brokers.
+    mirrored: bool,
+}
+
+/// `GET /api/v1/system/ephemeral`.
+pub(crate) fn ephemeral_status(handler: &RequestHandler) -> JsonResponse {
+    ephemeral_response(!handler.registry.paused(), &handler.status)
+}
+
+pub(crate) fn ephemeral_response(enabled: bool, status: &Status) -> JsonResponse {
+    JsonResponse::ok(&EphemeralStatus {
+        ephemeral_enabled: enabled,
+        mirrored: status.get().mirrored,
+    })
+}
+
+/// `GET /api/v1/system/maintenance` and `GET /api/v1/system/maintenance/pop`.
+pub(crate) fn maintenance_status(handler: &RequestHandler) -> JsonResponse {
+    maintenance_response(&handler.status)
+}
+
+pub(crate) fn maintenance_response(status: &Status) -> JsonResponse {
+    let state = status.get();
+    JsonResponse::ok(&MaintenanceStatus {
+        maintenance_mode: state.pushes_paused,
+        pop_maintenance_mode: state.pops_paused,
+        buffered_messages: status.spooled().0,
+        mirrored: state.mirrored,
+    })
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Switch {
+    enabled: bool,
+}
+
+/// Decodes a POST to a pause switch. Returns `true` to resume `target` and `false` to pause it.
+pub(crate) fn decode_enabled(target: PauseTarget, request: &Request<'_>) -> Result<bool, ApiError> {
+    if !request.body.is_empty() {
+        // Report syntax errors with their position.
+        let body: &RawValue = request.json()?;
+        if let Some(key) = first_unknown_key(body.get(), &["enabled"]) {
+            return Err(ApiError::bad_request(unknown_name(
+                "field",
+                &key,
+                &["enabled"],
+            )));
+        }
+    }
+    let Switch { enabled } = request
+        .json()
+        .map_err(|_| ApiError::bad_request("enabled (boolean) is required"))?;
+    Ok(match target {
+        // On these routes, `enabled` refers to maintenance mode.
+        PauseTarget::Push | PauseTarget::Pop => !enabled,
+        _ => enabled,
+    })
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct KvTimersSwitches {
+    kv_enabled: Option<bool>,
+    timers_schedule_enabled: Option<bool>,
+    timers_fire_enabled: Option<bool>,
+    /// Only in responses.
+    #[serde(skip_deserializing)]
+    #[schemars(with = "Option<bool>", !skip_deserializing)]
+    mirrored: bool,
+}
+
+/// `GET /api/v1/system/kv-timers`.
+pub(crate) fn kv_timers_status(handler: &RequestHandler) -> JsonResponse {
+    kv_timers_response(&handler.status)
+}
+
+pub(crate) fn kv_timers_response(status: &Status) -> JsonResponse {
+    let pauses = status.durable.pauses();
+    JsonResponse::ok(&KvTimersSwitches {
+        kv_enabled: Some(!pauses.kv),
+        timers_schedule_enabled: Some(!pauses.timer_scheduling),
+        timers_fire_enabled: Some(!pauses.timer_firing),
+        mirrored: status.get().mirrored,
+    })
+}
+
+/// Decodes `POST /api/v1/system/kv-timers`. Omitted switches keep their state.
+pub(crate) fn decode_kv_timers(
+    request: &Request<'_>,
+) -> Result<Vec<(PauseTarget, bool)>, ApiError> {
+    let body: KvTimersSwitches = request.json()?;
+    let switches = [
+        (PauseTarget::Kv, body.kv_enabled),
+        (PauseTarget::TimerScheduling, body.timers_schedule_enabled),
+        (PauseTarget::TimerFiring, body.timers_fire_enabled),
+    ];
+    let changes = Vec::from_iter(
+        switches
+            .into_iter()
+            .filter_map(|(target, enabled)| Some((target, enabled?))),
+    );
+    if changes.is_empty() {
+        return Err(ApiError::bad_request(
+            "set kvEnabled, timersScheduleEnabled or timersFireEnabled",
+        ));
+    }
+    Ok(changes)
+}
+
+pub(crate) const HEALTH: Doc = Doc::new(Tag::System, "Get health")
+    .returns::<Health<'_>>()
+    .or_status(503, "The broker is stopping");
+pub(crate) const STATUS: Doc = Doc::new(Tag::System, "Get broker status")
+    .note("An alias of `/health`.")
+    .returns::<Health<'_>>()
+    .or_status(503, "The broker is stopping");
+pub(crate) const SPOOL: Doc =
+    Doc::new(Tag::System, "Get the spool status").returns::<SpoolStatus>();
+pub(crate) const EPHEMERAL: Doc =
+    Doc::new(Tag::System, "Get the ephemeral switch").returns::<EphemeralStatus>();
+pub(crate) const SET_EPHEMERAL: Doc = Doc::new(Tag::System, "Set the ephemeral switch")
+    .body::<Switch>()
+    .returns::<EphemeralStatus>();
+pub(crate) const MAINTENANCE: Doc =
+    Doc::new(Tag::System, "Get push maintenance mode").returns::<MaintenanceStatus>();
+pub(crate) const SET_MAINTENANCE: Doc = Doc::new(Tag::System, "Set push maintenance mode")
+    .body::<Switch>()
+    .returns::<MaintenanceStatus>();
+pub(crate) const POP_MAINTENANCE: Doc =
+    Doc::new(Tag::System, "Get pop maintenance mode").returns::<MaintenanceStatus>();
+pub(crate) const SET_POP_MAINTENANCE: Doc = Doc::new(Tag::System, "Set pop maintenance mode")
+    .body::<Switch>()
+    .returns::<MaintenanceStatus>();
+pub(crate) const KV_TIMERS: Doc =
+    Doc::new(Tag::System, "Get the KV and timer switches").returns::<KvTimersSwitches>();
+pub(crate) const SET_KV_TIMERS: Doc = Doc::new(Tag::System, "Set the KV and timer switches")
+    .body::<KvTimersSwitches>()
+    .returns::<KvTimersSwitches>();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn health_is_503_only_while_stopping() {
+        assert_eq!(health_status(false, false), (200, "healthy"));
+        assert_eq!(health_status(false, true), (200, "degraded"));
+        assert_eq!(health_status(true, false), (503, "stopping"));
+    }
+
+    #[test]
+    fn pause_requires_one_boolean() {
+        let decode = |body| {
+            decode_enabled(PauseTarget::Ephemeral, &Request::for_test("", "", body))
+                .map_err(|err| err.message)
+        };
+        assert_eq!(decode(r#"{"enabled":true}"#), Ok(true));
+        assert_eq!(decode(r#" {"enabled": false } "#), Ok(false));
+        for body in [
+            "",
+            "{}",
+            r#"{"enabled":null}"#,
+            r#"{"enabled":1}"#,
+            r#"{"enabled":"true"}"#,
+            r#"{"enabled":true,"enabled":true}"#,
+            "[true]",
+        ] {
+            assert_eq!(
+                decode(body).unwrap_err(),
+                "enabled (boolean) is required",
+                "{body}"
+            );
+        }
+        assert!(decode(r#"{"enabled":true"#).unwrap_err().contains("line 1"));
+    }
+}

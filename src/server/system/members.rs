@@ -1,0 +1,24 @@
+//! `GET /api/v1/cluster`: the members, as seen from this broker.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::api::JsonResponse;
+use crate::api::openapi::{Doc, Tag};
+use crate::cluster::MemberStatus;
+use crate::server::request::handler::RequestHandler;
+
+#[derive(Serialize, JsonSchema)]
+struct ClusterMembers {
+    /// Oldest first. Empty without a database.
+    members: Vec<MemberStatus>,
+}
+
+pub(crate) fn list(handler: &RequestHandler) -> JsonResponse {
+    JsonResponse::ok(&ClusterMembers {
+        members: handler.peers.members(),
+    })
+}
+
+pub(crate) const DOC: Doc =
+    Doc::new(Tag::System, "List the brokers of the cluster").returns::<ClusterMembers>();

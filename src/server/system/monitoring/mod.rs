@@ -1,0 +1,50 @@
+//! The metrics routes, and the two threads that sample values for them.
+//!
+//! The routes read only memory, so they are fast and also respond while PostgreSQL is unavailable.
+
+mod backlog;
+pub(crate) mod history;
+pub(crate) mod prometheus;
+pub(crate) mod summary;
+
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use arc_swap::ArcSwap;
+
+use crate::durable::query::QueryHandle;
+use crate::ephemeral::registry::QueueRegistry;
+use crate::metrics::{History, MetricsRegistry};
+use crate::server::{Status, pinning};
+
+/// The parts of the broker that the threads sample.
+#[derive(Clone)]
+pub(crate) struct Sources {
+    pub(crate) metrics: MetricsRegistry,
+    pub(crate) registry: Arc<QueueRegistry>,
+    pub(crate) status: Arc<Status>,
+    pub(crate) queries: Option<QueryHandle>,
+}
+
+/// The sampled values, shared by all cores.
+#[derive(Debug, Default)]
+pub struct Monitor {
+    history: Mutex<History<history::BrokerLoad>>,
+    backlog: ArcSwap<backlog::Sample>,
+    last_scrape: Mutex<Option<Instant>>,
+}
+
+impl Monitor {
+    /// Starts the threads on `cpus`. They only read, so they run until the process exits.
+    pub(crate) fn start(sources: &Sources, cpus: &[usize]) -> io::Result<Arc<Monitor>> {
+        let monitor = Arc::new(Monitor::default());
+        let spawn = |name, run: fn(&Monitor, &Sources)| {
+            let (monitor, sources) = (Arc::clone(&monitor), sources.clone());
+            pinning::spawn_pinned(name, cpus, move || run(&monitor, &sources))
+        };
+        spawn("history", history::run)?;
+        spawn("backlog", backlog::run)?;
+        Ok(monitor)
+    }
+}

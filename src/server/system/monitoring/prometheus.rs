@@ -1,0 +1,379 @@
+//! Renders the Prometheus metrics. A new metric also needs a row in `docs/monitoring.md` and a step
+//! in the test `every_metric_moves`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::backlog::{OTHER_QUEUES, Sample, TopQueues};
+use crate::api::openapi::{Doc, Tag};
+use crate::api::{ApiError, Request};
+use crate::durable::stats::sampler::Backlog;
+use crate::limits::QUEUE_SERIES_MAX;
+use crate::metrics::{
+    CoreCounters, Distribution, Exposition, Family, Labels, MetricsRegistry, ProcessStats, Totals,
+    Value, lock,
+};
+use crate::server::routing::router::LocalResponse;
+use crate::server::routing::routes::ROUTES;
+use crate::server::{Database, RequestHandler, Status};
+use crate::types::{BufferBudgets, RequestTag, TenantId};
+
+const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The labels that identify a queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QueueLabels {
+    Hidden,
+    Queue,
+    TenantAndQueue,
+}
+
+/// `GET /metrics/prometheus`. It needs no token, so it names queues only if anyone can list them.
+pub(crate) fn public(handler: &RequestHandler, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
+    let is_open = !handler.router.tenancy && handler.router.authenticator.is_none();
+    Ok(render(
+        handler,
+        if is_open {
+            QueueLabels::Queue
+        } else {
+            QueueLabels::Hidden
+        },
+    ))
+}
+
+/// `GET /api/v1/system/metrics`: like [`public`], but always names tenants and queues.
+pub(crate) fn detailed(
+    handler: &RequestHandler,
+    _: &Request<'_>,
+) -> Result<LocalResponse, ApiError> {
+    let tenancy = handler.router.tenancy;
+    Ok(render(
+        handler,
+        if tenancy {
+            QueueLabels::TenantAndQueue
+        } else {
+            QueueLabels::Queue
+        },
+    ))
+}
+
+fn render(handler: &RequestHandler, naming: QueueLabels) -> LocalResponse {
+    *lock(&handler.monitor.last_scrape) = Some(Instant::now());
+    let (mut out, totals) = (Exposition::default(), handler.metrics.totals());
+    requests(&mut out, &handler.metrics, &totals);
+    long_polls(&mut out, handler, &totals, naming);
+    ephemeral(&mut out, handler, &totals);
+    expiry(&mut out, &totals, &handler.status);
+    durable(&mut out, &handler.status);
+    engines(&mut out, &handler.status);
+    backlog(&mut out, &handler.monitor.backlog.load(), naming);
+    cores(&mut out, &handler.metrics);
+    buffers(&mut out, handler.connections.budgets());
+    process(&mut out, &handler.metrics, &totals);
+    LocalResponse {
+        content_type: OPENMETRICS,
+        body: out.into_text().into(),
+    }
+}
+
+fn requests(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
+    out.counter("queen_requests", "HTTP requests received")
+        .value(totals.requests);
+    out.counter(
+        "queen_requests_rejected",
+        "Responses with a 4xx or 5xx status",
+    )
+    .value(totals.rejected);
+    let routes = ROUTES
+        .iter()
+        .map(|route| (route.index(), route.method(), route.pattern));
+    let routes = routes.chain([(RequestTag::UNMATCHED.route, "other", "other")]);
+    let per_core = |index| {
+        metrics
+            .cores()
+            .iter()
+            .filter_map(move |core| core.responses.route(index))
+    };
+
+    let family = out.counter("queen_http_responses", "Responses by route and status");
+    for (index, method, route) in routes.clone() {
+        let mut counts = BTreeMap::<_, u64>::new();
+        for (status, count) in per_core(index).flat_map(|stats| stats.statuses()) {
+            *counts.entry(status).or_default() += count;
+        }
+        for (status, count) in counts {
+            family.series(
+                &[("method", &method), ("route", &route), ("status", &status)],
+                count,
+            );
+        }
+    }
+    let family = out.histogram(
+        "queen_http_request_duration_seconds",
+        "Time to respond, except for waiting long polls",
+    );
+    for (index, method, route) in routes {
+        let durations = Distribution::of_durations(per_core(index).map(|stats| &stats.duration_us));
+        if durations.count() > 0 {
+            family.series(&[("method", &method), ("route", &route)], durations);
+        }
+    }
+}
+
+fn long_polls(
+    out: &mut Exposition,
+    handler: &RequestHandler,
+    totals: &Totals,
+    naming: QueueLabels,
+) {
+    let family = out.gauge(
+        "queen_parked_long_polls",
+        "Long polls waiting for a message",
+    );
+    let mut others = totals.parked;
+    if naming == QueueLabels::Queue {
+        let declared = handler
+            .registry
+            .declared(TenantId::DEFAULT, QUEUE_SERIES_MAX);
+        for queue in declared
+            .iter()
+            .filter(|queue| &**queue.name() != OTHER_QUEUES)
+        {
+            let waiters = queue.waiters();
+            family.series(&[("queue", &format!("eph:{}", queue.name()))], waiters);
+            // The values are not read atomically, so their sum may exceed the total.
+            others = others.saturating_sub(waiters);
+        }
+    }
+    family.series(&[("queue", &"eph:*")], others);
+    family.series(&[("queue", &OTHER_QUEUES)], handler.status.waiting());
+}
+
+fn ephemeral(out: &mut Exposition, handler: &RequestHandler, totals: &Totals) {
+    let registry = &handler.registry;
+    out.counter("queen_ephemeral_messages", "Messages by operation")
+        .series(&[("verb", &"pushed")], totals.pushed)
+        .series(&[("verb", &"popped")], totals.popped)
+        .series(&[("verb", &"acked")], totals.acked);
+    out.counter("queen_ephemeral_dropped", "Messages dropped unconsumed")
+        .series(&[("cause", &"bounds")], totals.dropped_bounds)
+        .series(&[("cause", &"ttl")], totals.dropped_ttl)
+        .series(&[("cause", &"retry")], totals.dropped_retry);
+    out.counter(
+        "queen_ephemeral_forwarded",
+        "Requests forwarded to the owning broker",
+    )
+    .value(totals.forwarded);
+    out.counter(
+        "queen_ephemeral_wipes",
+        "Partitions emptied because they moved to another broker",
+    )
+    .value(handler.registry.wiped_partitions());
+    out.gauge("queen_ephemeral_bytes", "Payload bytes in memory")
+        .value(registry.broker().used());
+    out.gauge(
+        "queen_ephemeral_overhead_bytes",
+        "Estimated memory use, excluding payloads",
+    )
+    .value(registry.overhead().used_bytes());
+    out.gauge("queen_ephemeral_limit_bytes", "Limit on payload bytes")
+        .value(registry.config().broker_bytes);
+    out.gauge("queen_ephemeral_queues", "Declared and implicit queues")
+        .value(registry.queue_count() as u64);
+}
+
+fn expiry(out: &mut Exposition, totals: &Totals, status: &Status) {
+    let durable = status.totals().messages;
+    let family = out.counter("queen_expired", "Messages that reached their TTL");
+    for (class, action, count) in [
+        ("ephemeral", "dropped", totals.dropped_ttl),
+        ("durable", "dlq", durable.expired.dlq as u64),
+        ("durable", "forwarded", durable.expired.forwarded as u64),
+        ("durable", "dropped", durable.expired.dropped as u64),
+    ] {
+        family.series(&[("class", &class), ("action", &action)], count);
+    }
+    out.counter("queen_queues_expired", "Unused queues deleted")
+        .series(&[("class", &"ephemeral")], totals.queues_expired)
+        .series(&[("class", &"durable")], durable.queues_expired);
+    out.counter("queen_ephemeral_groups_expired", "Unused groups deleted")
+        .value(totals.groups_expired);
+}
+
+fn durable(out: &mut Exposition, status: &Status) {
+    let (totals, state) = (status.totals(), status.get());
+    out.gauge("queen_database_up", "1 while connected to PostgreSQL")
+        .value(u64::from(state.database == Database::Connected));
+    out.gauge("queen_degraded", "1 while the database is unusable")
+        .value(u64::from(state.is_degraded()));
+    out.counter("queen_durable_pushed", "Messages stored")
+        .value(totals.messages.pushed);
+    out.counter("queen_durable_popped", "Messages delivered")
+        .value(totals.messages.popped);
+    out.counter("queen_durable_settled", "Messages that a cursor has passed")
+        .value(totals.messages.settled);
+    out.gauge("queen_durable_spooled", "Messages in the disk spool")
+        .value(status.spooled().0);
+    out.counter("queen_engine_sessions", "Database sessions opened")
+        .value(totals.sessions);
+    out.counter("queen_catalog_transactions", "Catalog commits")
+        .value(totals.transactions);
+    out.counter("queen_catalog_changes", "Changes in catalog commits")
+        .value(totals.changes);
+}
+
+fn engines(out: &mut Exposition, status: &Status) {
+    let engines = || status.engines.iter();
+    let sizes = Distribution::of_counts(engines().map(|engine| &engine.batch_requests));
+    out.counter("queen_engine_transactions", "Batches committed")
+        .value(sizes.count());
+    out.histogram("queen_engine_batch_requests", "Requests per batch")
+        .value(sizes);
+    out.histogram("queen_engine_commit_duration_seconds", "Time per commit")
+        .value(Distribution::of_durations(
+            engines().map(|engine| &engine.commit_us),
+        ));
+    out.counter("queen_leader_changes", "Terms started by this broker")
+        .value(
+            engines()
+                .map(|engine| engine.terms_started.get())
+                .sum::<u64>(),
+        );
+    let family = out.gauge("queen_leader", "1 while this broker leads the log group");
+    if status.get().database != Database::Off {
+        for (log_group, engine) in engines().enumerate() {
+            family.series(
+                &[("log_group", &log_group)],
+                u64::from(engine.term().is_some()),
+            );
+        }
+    }
+}
+
+fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
+    let all = [
+        ("durable", &sample.durable),
+        ("ephemeral", &sample.ephemeral),
+    ];
+    let durable = &all[..1];
+    let family = out.gauge("queen_queue_depth", "Stored messages");
+    add_queues(family, &all, naming, |queue| queue.depth);
+    let family = out.gauge("queen_queue_lag", "Backlog of the slowest consumer group");
+    add_queues(family, &all, naming, |queue| queue.lag);
+    let family = out.gauge("queen_queue_oldest_age_seconds", "Age of the backlog");
+    add_queues(family, durable, naming, |queue| queue.oldest_age);
+    let family = out.gauge("queen_queue_dead_letters", "Stored dead letters");
+    add_queues(family, durable, naming, |queue| queue.dead_letters);
+
+    let family = out.gauge("queen_timer_lag_seconds", "Delay of the earliest due timer");
+    if let Some(lag) = sample.timer_lag {
+        family.value(lag);
+    }
+    let family = out.gauge(
+        "queen_database_oldest_transaction_seconds",
+        "Age of the oldest transaction that holds back VACUUM",
+    );
+    if let Some(age) = sample.oldest_transaction {
+        family.value(age);
+    }
+}
+
+fn add_queues<V: Into<Value>>(
+    family: &mut Family,
+    classes: &[(&str, &Option<TopQueues>)],
+    naming: QueueLabels,
+    read: fn(&Backlog) -> V,
+) {
+    for (class, queues) in classes {
+        let Some(queues) = queues else { continue };
+        for (tenant, name, backlog) in queues.named() {
+            let labels: &Labels<'_> = &[("class", class), ("queue", name), ("tenant", tenant)];
+            match naming {
+                QueueLabels::Hidden => break,
+                QueueLabels::Queue => family.series(&labels[..2], read(backlog)),
+                QueueLabels::TenantAndQueue => family.series(labels, read(backlog)),
+            };
+        }
+        let rest = if naming == QueueLabels::Hidden {
+            &queues.total
+        } else {
+            &queues.others
+        };
+        family.series(&[("class", class), ("queue", &OTHER_QUEUES)], read(rest));
+    }
+}
+
+fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
+    let cores = || metrics.cores().iter().enumerate();
+    let fill = |family: &mut Family, read: fn(&CoreCounters) -> u64| {
+        for (number, core) in cores() {
+            family.series(&[("core", &number)], read(core));
+        }
+    };
+    let family = out.counter("queen_core_requests", "HTTP requests received");
+    fill(family, |core| core.requests.get());
+    let family = out.counter("queen_core_iterations", "Event-loop iterations");
+    fill(family, |core| core.iterations.get());
+    let family = out.counter("queen_core_hops", "Frames sent to other cores");
+    fill(family, |core| core.frames_sent.get());
+    let family = out.gauge("queen_core_connections", "Open connections");
+    fill(family, |core| core.connections.get());
+    let family = out.gauge("queen_core_parked_long_polls", "Waiting long polls");
+    fill(family, |core| core.parked.get());
+    let family = out.gauge(
+        "queen_core_channel_overflow_frames",
+        "Outgoing frames waiting because a channel is full",
+    );
+    fill(family, |core| core.overflow_frames.get());
+
+    let family = out.counter("queen_core_busy_seconds", "CPU time of the core's thread");
+    for (number, core) in cores() {
+        family.series(&[("core", &number)], core.cpu_time());
+    }
+    let family = out.gauge(
+        "queen_core_channel_frames",
+        "Frames sent but not yet received",
+    );
+    for (number, core) in cores() {
+        for (from, sender) in cores().filter(|(from, _)| *from != number) {
+            family.series(
+                &[("core", &number), ("from", &from)],
+                sender.queued_for(core),
+            );
+        }
+    }
+}
+
+fn buffers(out: &mut Exposition, budgets: &BufferBudgets) {
+    let family = out.gauge(
+        "queen_buffer_bytes",
+        "Large request bodies and unsent responses",
+    );
+    for (name, budget) in [
+        ("requests", &budgets.requests),
+        ("responses", &budgets.responses),
+    ] {
+        family.series(&[("budget", &name)], budget.used_bytes() as u64);
+    }
+}
+
+fn process(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
+    let process = ProcessStats::read();
+    out.counter("queen_connections_accepted", "Connections accepted")
+        .value(totals.accepted);
+    out.gauge("queen_connections", "Open connections")
+        .value(totals.connections);
+    out.gauge("queen_uptime_seconds", "Time since startup")
+        .value(metrics.uptime().as_secs());
+    out.gauge("process_resident_memory_bytes", "Resident memory")
+        .value(process.resident_bytes);
+    out.counter("process_cpu_seconds", "User and system CPU time")
+        .value(Duration::from_secs_f64(
+            process.cpu_user_s + process.cpu_system_s,
+        ));
+}
+
+pub(crate) const PUBLIC: Doc =
+    Doc::new(Tag::System, "Get Prometheus metrics").returns_text("application/openmetrics-text");
+pub(crate) const DETAILED: Doc = Doc::new(Tag::System, "Get Prometheus metrics with names")
+    .returns_text("application/openmetrics-text");

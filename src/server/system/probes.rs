@@ -1,0 +1,39 @@
+//! Liveness and readiness probes for orchestrators. Neither waits for PostgreSQL.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::api::JsonResponse;
+use crate::api::openapi::{Doc, Tag};
+use crate::server::Database;
+use crate::server::request::handler::RequestHandler;
+
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Probe {
+    /// `alive`, `starting`, `ready` or `stopping`.
+    status: &'static str,
+}
+
+/// `GET /livez`. Always 200: a restart cannot repair the database, and loses ephemeral messages.
+pub(crate) fn live(_: &RequestHandler) -> JsonResponse {
+    JsonResponse::ok(&Probe { status: "alive" })
+}
+
+/// `GET /readyz`. 503 until the catalog (stored declarations and settings) has been loaded once,
+/// which halts a rollout with wrong database settings. A later outage affects all brokers, which
+/// must stay in the load balancer's rotation to buffer pushes on disk.
+pub(crate) fn ready(handler: &RequestHandler) -> JsonResponse {
+    let (http_status, status) = if handler.connections.is_stopping() {
+        (503, "stopping")
+    } else if handler.status.catalog.is_loaded() || handler.status.get().database == Database::Off {
+        (200, "ready")
+    } else {
+        (503, "starting")
+    };
+    JsonResponse::new(http_status, &Probe { status })
+}
+
+pub(crate) const LIVE: Doc = Doc::new(Tag::System, "Check liveness").returns::<Probe>();
+pub(crate) const READY: Doc = Doc::new(Tag::System, "Check readiness")
+    .returns::<Probe>()
+    .or_status(503, "The broker is starting or stopping");

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use queen::channel::{MeshEndpoint, mesh};
 use queen::ephemeral::registry::QueueRegistry;
 use queen::ephemeral::shard::Shard;
-use queen::ephemeral::types::{Exchange, Exchanged, Pop, Push, Reply};
+use queen::ephemeral::types::{Exchange, Pop, Push};
 use queen::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
 use queen::server::ShardCore;
-use queen::server::core::exchange::ExchangeOutcome;
+use queen::server::core::Delivery;
 use queen::types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId, cores_of};
 
 use crate::harness::{PAYLOAD, registry_config, shard_settings};
@@ -110,18 +110,13 @@ impl ManyCores {
             generation: 0,
         };
         let outcome = self.cores[core].exchange(now, client, TenantId::DEFAULT, exchange, None);
-        assert!(!matches!(outcome, ExchangeOutcome::Ready(_)));
+        assert!(outcome.ready().is_none());
         let mut awake = 1 << core;
         while let Some(index) = cores_of(awake).next() {
             let core = &mut self.cores[usize::from(index)];
             while core.receive_next(now) {}
             while let Some(completion) = core.next_completion() {
-                if let Reply::Exchanged(exchanged) = completion.reply
-                    && let Exchanged {
-                        pop: Some(Reply::Popped(popped)),
-                        ..
-                    } = *exchanged
-                {
+                if let Some(Delivery::Ephemeral(popped)) = completion.response.into_delivery() {
                     self.received += popped.messages.len();
                 }
             }

@@ -23,12 +23,9 @@ mod system;
 #[doc(hidden)]
 pub mod testing;
 
-pub use core::durable::DurableOutcome;
 pub use core::engine_handle::EngineHandle;
-pub use core::exchange::ExchangeOutcome;
-pub use core::{Completion, Outcome, ShardCore};
+pub use core::{Completion, Outcome, Response, ShardCore};
 pub use lifecycle::{fatal, shutdown, startup};
 pub use notifiers::CoreNotifiers;
 pub use pinning::usable_cpus;
-pub use request::handler::RequestHandler;
 pub use status::{Database, State, Status, Totals};

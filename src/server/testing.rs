@@ -9,7 +9,8 @@ use crate::durable::types::SpoolReplay;
 use crate::ephemeral::api::exchange;
 use crate::ephemeral::api::parts::{ExchangeLayout, merge_listings};
 use crate::http::Head;
-use crate::server::request::forwarding::{RELAY_STYLE, payload};
+use crate::server::request::forwarding::payload;
+use crate::server::request::respond::RELAY_STYLE;
 use crate::server::routing::router::{POST, Routed, Router};
 use crate::server::routing::routes::{ROUTES, SPOOL_REPLAY_PATH};
 

@@ -38,7 +38,7 @@ pub use policy::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueueClas
 pub(crate) use rate::Bucket;
 pub use rate::RateLimit;
 pub use reply_sink::ReplySink;
-pub use request_id::{PeerSlot, RequestId, RequestTag};
+pub use request_id::{Origin, PeerSlot, RequestId, RequestTag};
 pub use shutdown::ShutdownToken;
 pub use spelling::closest_name;
 pub use state_limits::StateLimits;

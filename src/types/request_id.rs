@@ -25,9 +25,24 @@ impl PeerSlot {
     }
 }
 
+/// Where a request came from, and so where its response goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A client's connection.
+    Connection,
+    /// Another broker, which forwarded it over a peer link.
+    Peer,
+    /// One broker's part of a request that may involve several brokers, with the part's number.
+    Part(u64),
+    /// An ack, push or pop in an exchange, with its sequence number on the core.
+    SubRequest(u64),
+    /// The broker itself, which needs no response.
+    Internal,
+}
+
 /// Identifies one request on one connection.
 ///
-/// Requests that have no client connection of their own use reserved values of `connection`.
+/// Requests of any other [`Origin`] use reserved values of `connection` or `core`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId {
     /// The shard core that owns the connection.
@@ -49,15 +64,22 @@ impl RequestId {
         generation: 0,
     };
 
-    /// The `connection` of requests that another broker has forwarded over a peer link.
     const PEER_LINK: u32 = u32::MAX;
-    /// The `connection` of this broker's part of a request that involves several brokers.
     const PART: u32 = u32::MAX - 1;
-    /// The `connection` of the operations in an exchange, a request that combines acks, pushes and
-    /// a pop.
-    pub const SUB_REQUEST: u32 = u32::MAX - 2;
+    const SUB_REQUEST: u32 = u32::MAX - 2;
 
-    /// Identifies this broker's part of a request that involves several brokers.
+    #[inline]
+    pub const fn origin(self) -> Origin {
+        match self.connection {
+            Self::PEER_LINK => Origin::Peer,
+            Self::PART => Origin::Part(self.request),
+            Self::SUB_REQUEST => Origin::SubRequest(self.request),
+            _ if self.core == Self::NONE.core => Origin::Internal,
+            _ => Origin::Connection,
+        }
+    }
+
+    /// See [`Origin::Part`].
     pub const fn part(core: u16, request: u64) -> RequestId {
         RequestId {
             core,
@@ -67,9 +89,14 @@ impl RequestId {
         }
     }
 
-    /// Whether the request is neither forwarded by another broker nor created by [`Self::part`].
-    pub const fn is_direct(self) -> bool {
-        self.connection < Self::PART
+    /// See [`Origin::SubRequest`].
+    pub const fn sub_request(core: u16, sequence: u64) -> RequestId {
+        RequestId {
+            core,
+            connection: Self::SUB_REQUEST,
+            request: sequence,
+            generation: 0,
+        }
     }
 
     /// Identifies a request that another broker forwarded to this core. `generation` comes from
@@ -85,7 +112,7 @@ impl RequestId {
 
     /// Whether the request was forwarded by another broker.
     pub const fn is_forwarded(self) -> bool {
-        self.connection == Self::PEER_LINK
+        matches!(self.origin(), Origin::Peer)
     }
 
     /// Makes [`Self::peer`] of a sub-request return the broker that forwarded its `exchange`, if

@@ -236,7 +236,7 @@ fn full_channel_does_not_affect_unrelated_queues() {
     let local = names.find(|name| home_of(name) == 0).expect("valid name");
     let remote = names.find(|name| home_of(name) == 1).expect("valid name");
     let remote_push = || push(&remote, DEFAULT_PARTITION, "1");
-    assert!(matches!(serve(remote_push()), Outcome::Forwarded));
+    assert!(matches!(serve(remote_push()), Outcome::Pending));
     let full = serve(remote_push()).reply();
     assert!(
         matches!(full, Some(Reply::Rejected(RequestError::Overloaded { .. }))),

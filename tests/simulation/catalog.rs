@@ -97,7 +97,7 @@ impl Harness {
         };
         let call = Call::Command(command);
         let submitted = call.submit(&mut self.cores[core], MonoTime::ZERO, client, TENANT);
-        if submitted.reply().is_none() {
+        if submitted.ready().is_none() {
             self.open.insert(client);
         }
         self.drain(core);

@@ -1,11 +1,11 @@
 //! Submits requests to a core and takes their replies, as the request handler does. Every reply
-//! goes through the production encoder, which panics if it lacks the command that it must echo.
+//! goes through the production encoder.
 
 use bytes::BytesMut;
-use queen::ephemeral::api::write_response;
-use queen::ephemeral::types::{Command, Exchange, Exchanged, Popped, Reply};
+use queen::ephemeral::api::Response;
+use queen::ephemeral::types::{Command, Exchange, Reply};
 use queen::http::ResponseStyle;
-use queen::server::{ExchangeOutcome, Outcome, ShardCore};
+use queen::server::{Outcome, ShardCore};
 use queen::types::{MonoTime, RequestId, TenantId};
 
 const STYLE: ResponseStyle = ResponseStyle {
@@ -22,16 +22,9 @@ pub(crate) enum Call<'a> {
 }
 
 #[derive(Debug)]
-pub(crate) enum Submitted {
-    Ready(Reply),
-    Parked,
-    Forwarded,
-}
-
-#[derive(Debug)]
-pub(crate) struct DeferredReply {
+pub(crate) struct DeferredReply<T = Response<'static>> {
     pub(crate) client: RequestId,
-    pub(crate) reply: Reply,
+    pub(crate) reply: T,
 }
 
 impl Call<'_> {
@@ -55,26 +48,12 @@ impl Call<'_> {
         now: MonoTime,
         client: RequestId,
         tenant: TenantId,
-    ) -> Submitted {
-        match self {
-            Call::Command(command) => match core.command(now, client, tenant, command) {
-                Outcome::Ready { reply, command } => {
-                    encode(Some(&command), &reply);
-                    Submitted::Ready(reply)
-                }
-                Outcome::Parked => Submitted::Parked,
-                Outcome::Forwarded => Submitted::Forwarded,
-            },
-            Call::Exchange(exchange) => match core.exchange(now, client, tenant, exchange, None) {
-                ExchangeOutcome::Ready(exchanged) => {
-                    let reply = exchange_reply(exchanged);
-                    encode(None, &reply);
-                    Submitted::Ready(reply)
-                }
-                ExchangeOutcome::Parked => Submitted::Parked,
-                ExchangeOutcome::Forwarded => Submitted::Forwarded,
-            },
-        }
+    ) -> Outcome<Response<'static>> {
+        let outcome = match self {
+            Call::Command(command) => core.command(now, client, tenant, command),
+            Call::Exchange(exchange) => core.exchange(now, client, tenant, exchange, None),
+        };
+        outcome.map(check_encoding)
     }
 }
 
@@ -84,57 +63,33 @@ impl<'a> From<Command<'a>> for Call<'a> {
     }
 }
 
-impl Submitted {
-    pub(crate) fn reply(self) -> Option<Reply> {
-        match self {
-            Submitted::Ready(reply) => Some(reply),
-            Submitted::Parked | Submitted::Forwarded => None,
-        }
-    }
-}
-
 /// Takes a core's oldest deferred reply. A cancelled request may or may not have one.
 pub(crate) fn next_reply(core: &mut ShardCore) -> Option<DeferredReply> {
     let completion = core.next_completion()?;
-    encode(completion.command.as_ref(), &completion.reply);
+    let queen::server::Response::Ephemeral(response) = completion.response else {
+        panic!("not an ephemeral response");
+    };
     Some(DeferredReply {
-        client: completion.client,
-        reply: completion.reply,
+        client: completion.request_id,
+        reply: check_encoding(response),
     })
 }
 
-/// Splits the reply to an exchange into those of its commands. Any other reply is the only item.
-pub(crate) fn parts_of(reply: Reply) -> Vec<Reply> {
-    let Reply::Exchanged(exchanged) = reply else {
-        return vec![reply];
+/// Returns the shard's reply to each command of a request.
+pub(crate) fn parts_of(response: Response<'_>) -> Vec<Reply> {
+    let Response::Exchanged(exchanged) = response else {
+        return Vec::from_iter(response.into_reply());
     };
-    let acks = exchanged.acks.into_iter().map(|(_, reply)| reply);
-    acks.chain(exchanged.pushes).chain(exchanged.pop).collect()
+    let parts = exchanged.acks.into_iter().chain(exchanged.pushes);
+    parts.chain(exchanged.pop).flat_map(parts_of).collect()
 }
 
-/// Returns the messages to requeue if the reply has no client.
-pub(crate) fn popped_in(reply: Reply) -> Option<Popped> {
-    match parts_of(reply).pop()? {
-        Reply::Popped(popped) if !popped.messages.is_empty() => Some(popped),
-        _ => None,
+fn check_encoding(response: Response<'_>) -> Response<'static> {
+    // Listings are streamed.
+    if !matches!(&response, Response::Admin(admin) if matches!(admin.1, Reply::Queues(_))) {
+        let mut http = BytesMut::new();
+        response.write(STYLE, &mut http);
+        assert!(http.starts_with(b"HTTP/1.1 "), "{http:?}");
     }
-}
-
-fn exchange_reply(exchanged: Exchanged<'_>) -> Reply {
-    let acks = exchanged.acks.into_iter();
-    Reply::Exchanged(Box::new(Exchanged {
-        acks: acks.map(|(ack, reply)| (ack.into_owned(), reply)).collect(),
-        pushes: exchanged.pushes,
-        pop: exchanged.pop,
-    }))
-}
-
-fn encode(command: Option<&Command<'_>>, reply: &Reply) {
-    // `Gone` has no response, and listings are streamed.
-    if matches!(reply, Reply::Gone | Reply::Queues(_)) {
-        return;
-    }
-    let mut response = BytesMut::new();
-    write_response(command, reply, STYLE, &mut response);
-    assert!(response.starts_with(b"HTTP/1.1 "), "{response:?}");
+    response.into_owned()
 }

@@ -51,6 +51,16 @@ const DURABLE_LAYERS: &[&str] = &[
     "types",
 ];
 
+/// The layers of `server`, likewise.
+const SERVER_LAYERS: &[&str] = &[
+    "lifecycle testing",
+    "request",
+    "routing",
+    "system",
+    "core EngineHandle ShardCore",
+    "status notifiers pinning CoreNotifiers Database Status",
+];
+
 /// Exceptions to the rules above: commands carry admin operations, which build their own responses.
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("durable::types", "durable::admin::AdminOp"),
@@ -63,15 +73,16 @@ fn is_within(path: &str, module: &str) -> bool {
         .is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
-/// The child of `durable` that contains a path, and its layer.
-fn durable_layer(path: &str) -> Option<(&str, usize)> {
-    let name = path.strip_prefix("durable::")?.split("::").next()?;
-    let layer = DURABLE_LAYERS
+/// The child of `parent` that contains a path, and its position in `layers`.
+fn layer<'a>(parent: &str, layers: &[&str], path: &'a str) -> Option<(&'a str, usize)> {
+    let child = path.strip_prefix(parent)?.strip_prefix("::")?;
+    let name = child.split("::").next()?;
+    let layer = layers
         .iter()
         .position(|names| names.split(' ').any(|one| one == name));
     Some((
         name,
-        layer.unwrap_or_else(|| panic!("durable::{name} has no layer")),
+        layer.unwrap_or_else(|| panic!("{parent}::{name} has no layer")),
     ))
 }
 
@@ -83,8 +94,12 @@ fn may_import(module: &str, path: &str) -> bool {
         return true;
     }
 
-    if let Some(((from, high), (to, low))) = durable_layer(module).zip(durable_layer(path)) {
-        return from == to || high < low;
+    for (parent, layers) in [("durable", DURABLE_LAYERS), ("server", SERVER_LAYERS)] {
+        if let Some((from, high)) = layer(parent, layers, module)
+            && let Some((to, low)) = layer(parent, layers, path)
+        {
+            return from == to || high < low;
+        }
     }
     let rules: Vec<_> = RULES
         .iter()
@@ -199,6 +214,7 @@ fn rules_apply_to_nested_modules() {
         ("durable::engine", "durable::storage::Store", true),
         ("durable::storage::commit", "durable::engine", false),
         ("durable::dlq", "durable::groups", false),
+        ("server::system::health", "server::request::handler", false),
         ("durable::dlq::api::list", "api::Request", true),
         ("durable::dlq::replay", "api::Request", false),
         ("durable::queue", "ephemeral::types", false),

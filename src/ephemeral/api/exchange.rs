@@ -13,13 +13,13 @@ use serde_json::value::RawValue;
 
 use super::ack::{self, AckBody};
 use super::push::{self, PushBody};
-use super::{group_name, partition_name, pop, queue_name, schema};
+use super::{Exchanged, Response, group_name, partition_name, pop, queue_name, schema};
 use crate::api::json::{Fields, Items, NullableText, Object, Text, parse_object, required, store};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::write_json::{put, put_number};
 use crate::api::{ApiError, BodyBytes, strict_json, write_json_response};
 use crate::auth::Access;
-use crate::ephemeral::types::{Command, Exchange, Exchanged, Pop, Reply};
+use crate::ephemeral::types::{Exchange, Pop};
 use crate::http::ResponseStyle;
 use crate::limits;
 use crate::types::{GroupName, RequestError};
@@ -240,36 +240,38 @@ fn clamped(number: &Number, min: u64, max: u64) -> Option<u64> {
 pub(crate) fn write_response(exchanged: &Exchanged<'_>, style: ResponseStyle, out: &mut BytesMut) {
     write_json_response(200, style, out, |out| {
         put(out, "{\"acks\":[");
-        for (index, (command, reply)) in exchanged.acks.iter().enumerate() {
+        for (index, reply) in exchanged.acks.iter().enumerate() {
             put(out, if index > 0 { "," } else { "" });
-            write_sub_response(Some(command), reply, out);
+            write_sub_response(reply, out);
         }
         put(out, "],\"pushes\":[");
         for (index, reply) in exchanged.pushes.iter().enumerate() {
             put(out, if index > 0 { "," } else { "" });
-            write_sub_response(None, reply, out);
+            write_sub_response(reply, out);
         }
         put(out, "],\"pop\":");
         match &exchanged.pop {
             None => put(out, "null"),
-            Some(reply) => write_sub_response(None, reply, out),
+            Some(reply) => write_sub_response(reply, out),
         }
         put(out, "}");
     });
 }
 
-pub(super) fn write_sub_response(command: Option<&Command<'_>>, reply: &Reply, out: &mut BytesMut) {
-    match (reply, command) {
-        (Reply::Pushed(pushed), _) => with_status(201, out, |out| push::write_body(pushed, out)),
-        (Reply::Popped(popped), _) => with_status(200, out, |out| pop::write_body(popped, out)),
-        (Reply::Acked(outcomes), Some(Command::Ack(ack))) => {
-            with_status(200, out, |out| ack::write_body(&ack.acks, outcomes, out))
+pub(super) fn write_sub_response(response: &Response<'_>, out: &mut BytesMut) {
+    match response {
+        Response::Pushed(pushed) => with_status(201, out, |out| push::write_body(pushed, out)),
+        Response::Popped(popped) => with_status(200, out, |out| pop::write_body(popped, out)),
+        Response::Acked(acks, outcomes) => {
+            with_status(200, out, |out| ack::write_body(acks, outcomes, out))
         }
-        (Reply::Rejected(err), _) => {
+        Response::Rejected(err) => {
             let err = ApiError::from(err.clone());
             with_status(err.status(), out, |out| err.write_embedded(out));
         }
-        _ => panic!("unexpected reply to a sub-request: {reply:?}"),
+        Response::Exchanged(_) | Response::Admin(_) | Response::Gone => {
+            unreachable!("not the response to a sub-request")
+        }
     }
 }
 

@@ -15,11 +15,11 @@ use super::{bad_request, schema};
 use crate::api::openapi::{Doc, Tag};
 use crate::api::write_json::{put, put_member, put_text};
 use crate::api::{JSON, Request};
-use crate::ephemeral::types::{Command, DropCounts, ListQueues, QueuePage, QueueRow, Tier};
+use crate::ephemeral::types::{DropCounts, ListQueues, QueuePage, QueueRow, Tier};
 use crate::http::{
     ResponseHead, ResponseStyle, end_streamed_response, start_streamed_response, write_chunk,
 };
-use crate::types::{RequestError, RequestId, TenantId};
+use crate::types::{RequestError, TenantId};
 
 const PAGE_ROWS: u64 = 256;
 /// The assumed upper bound on the JSON size of one queue.
@@ -58,7 +58,6 @@ pub(crate) fn decode(request: &Request<'_>) -> Result<ListRequest, RequestError>
 /// The state of a listing between pages.
 #[derive(Debug)]
 pub struct Listing {
-    pub(crate) request_id: RequestId,
     pub(crate) tenant: TenantId,
     remaining: ListRequest,
     writer: ListWriter,
@@ -67,28 +66,26 @@ pub struct Listing {
 impl Listing {
     /// Writes the response head and the start of the body.
     pub(crate) fn begin(
-        request_id: RequestId,
         tenant: TenantId,
         request: ListRequest,
         style: ResponseStyle,
         out: &mut BytesMut,
     ) -> Listing {
         Listing {
-            request_id,
             tenant,
             remaining: request,
             writer: ListWriter::begin(style, out),
         }
     }
 
-    /// Returns the command that fetches the next page, sized to fit in `bytes_max` of response.
-    pub(crate) fn next_command(&self, bytes_max: usize) -> Command<'_> {
+    /// Selects the next page, sized to fit in `bytes_max` of response.
+    pub(crate) fn next_page(&self, bytes_max: usize) -> ListQueues<'_> {
         let limit = self.remaining.limit.unwrap_or(u64::MAX);
-        Command::Queues(ListQueues {
+        ListQueues {
             after: self.remaining.after.as_deref().map(Cow::Borrowed),
             prefix: Cow::Borrowed(&self.remaining.prefix),
             limit: limit.min(PAGE_ROWS).min((bytes_max / ROW_BYTES_MAX) as u64) as u32,
-        })
+        }
     }
 
     /// Writes a page. Returns `false` once the response is complete.
@@ -203,11 +200,9 @@ mod tests {
     fn pages_shrink_to_fit_the_response_budget() {
         let request = decode(&Request::for_test("/", "/", "")).unwrap();
         let (style, out) = (ResponseStyle::CLOSING, &mut BytesMut::new());
-        let listing = Listing::begin(RequestId::NONE, TenantId::DEFAULT, request, style, out);
+        let listing = Listing::begin(TenantId::DEFAULT, request, style, out);
         for (bytes_max, rows) in [(usize::MAX, 256), (crate::limits::UNBUDGETED_BYTES, 8)] {
-            assert!(
-                matches!(listing.next_command(bytes_max), Command::Queues(page) if page.limit == rows)
-            );
+            assert_eq!(listing.next_page(bytes_max).limit, rows);
         }
     }
 }

@@ -15,9 +15,11 @@ pub(crate) mod parts;
 pub(crate) mod pop;
 pub(crate) mod push;
 pub(crate) mod reset;
+mod response;
 pub(crate) mod schema;
 
 pub use configure::{read_declaration, read_options};
+pub use response::{Exchanged, NO_RESPONSE, Response};
 
 use std::borrow::Cow;
 
@@ -27,56 +29,8 @@ use serde_json::value::RawValue;
 use crate::api::timestamp::put_timestamp;
 use crate::api::ttl::{FieldError, TTL};
 use crate::api::write_json::put;
-use crate::api::{ApiError, Request, write_json_response};
-use crate::ephemeral::types::{Command, Reply};
-use crate::http::ResponseStyle;
+use crate::api::{ApiError, Request};
 use crate::types::{GroupName, MonoTime, PartitionName, QueueName, RequestError};
-
-/// Appends the HTTP response for `reply`. Listings are streamed by [`listing::Listing`] instead.
-///
-/// Most responses echo parts of `command`. It may be `None` for pushes, pops, exchanges and errors.
-///
-/// # Panics
-/// If `reply` does not belong to `command`.
-pub fn write_response(
-    command: Option<&Command<'_>>,
-    reply: &Reply,
-    style: ResponseStyle,
-    out: &mut BytesMut,
-) {
-    match (reply, command) {
-        (Reply::Pushed(pushed), _) => {
-            write_json_response(201, style, out, |out| push::write_body(pushed, out))
-        }
-        (Reply::Popped(popped), _) => {
-            write_json_response(200, style, out, |out| pop::write_body(popped, out))
-        }
-        (Reply::Acked(outcomes), Some(Command::Ack(ack))) => {
-            write_json_response(200, style, out, |out| {
-                ack::write_body(&ack.acks, outcomes, out)
-            })
-        }
-        (Reply::Exchanged(exchanged), _) => exchange::write_response(exchanged, style, out),
-        (Reply::Configured { effective, durable }, Some(Command::Configure(command))) => {
-            configure::response(command, effective, *durable).write(style, out)
-        }
-        (Reply::Reset { dropped }, Some(Command::Reset(queue))) => {
-            reset::response(queue.as_str(), *dropped).write(style, out)
-        }
-        (Reply::Deleted { deleted, declared }, Some(Command::Delete(queue))) => {
-            delete::response(queue.as_str(), *deleted, *declared).write(style, out)
-        }
-        (Reply::GroupDeleted { deleted }, Some(Command::DeleteGroup { queue, group })) => {
-            delete_group::response(queue.as_str(), group.as_str(), *deleted).write(style, out)
-        }
-        (Reply::Depth(depth), Some(Command::Depth { queue, group })) => {
-            let group = group.as_ref().map(GroupName::as_str);
-            depth::response(queue.as_str(), group, depth).write(style, out);
-        }
-        (Reply::Rejected(err), _) => ApiError::from(err.clone()).write(style, out),
-        _ => panic!("reply {reply:?} does not match command {command:?}"),
-    }
-}
 
 /// Appends the `expiresAt` member of a push response or a popped message.
 #[inline]

@@ -13,7 +13,7 @@ use super::exchange::write_sub_response;
 use super::listing::{ListRequest, QueueView};
 use crate::api::write_json::put;
 use crate::api::{JsonResponse, write_json_response};
-use crate::ephemeral::types::{Exchange, ListQueues, QueuePage, Reply};
+use crate::ephemeral::types::{Exchange, ListQueues, QueuePage};
 use crate::http::{ResponseStyle, relay_response, response_head_len};
 use crate::types::RequestError;
 
@@ -100,7 +100,7 @@ impl ExchangeLayout {
     pub(crate) fn merge(
         &self,
         responses: &[Bytes],
-        pop: Option<&Reply>,
+        pop: Option<&super::Response<'_>>,
         style: ResponseStyle,
         out: &mut BytesMut,
     ) {
@@ -124,7 +124,7 @@ impl ExchangeLayout {
             put_results(out, &self.pushes);
             put(out, "],\"pop\":");
             match pop {
-                Some(reply) => write_sub_response(None, reply, out),
+                Some(reply) => write_sub_response(reply, out),
                 None if self.has_pop => put_results(out, &[self.parts - 1]),
                 None => put(out, "null"),
             }
@@ -184,7 +184,7 @@ struct MergedListing<'a> {
     next_after: Option<String>,
 }
 
-/// Selects the page to pass to [`write_listing`].
+/// Selects the page to pass to [`listing_part`].
 pub(crate) fn scan(request: &ListRequest) -> ListQueues<'_> {
     ListQueues {
         after: request.after.as_deref().map(Cow::Borrowed),
@@ -193,14 +193,12 @@ pub(crate) fn scan(request: &ListRequest) -> ListQueues<'_> {
     }
 }
 
-/// Writes this broker's part of a listing: the queues in `page` that it owns.
-pub(crate) fn write_listing(
+/// Returns this broker's part of a listing: the queues in `page` that it owns.
+pub(crate) fn listing_part(
     page: QueuePage,
     limit: Option<u64>,
     is_owned: impl Fn(&str) -> bool,
-    style: ResponseStyle,
-    out: &mut BytesMut,
-) {
+) -> JsonResponse {
     let mut part = ListingPart {
         rows: page
             .rows
@@ -216,7 +214,7 @@ pub(crate) fn write_listing(
             .map(|row| row.queue.to_string()),
     };
     part.truncate(limit);
-    JsonResponse::ok(&part).write(style, out);
+    JsonResponse::ok(&part)
 }
 
 /// Writes the rows up to the last name that every broker has examined, or the first error.

@@ -9,10 +9,11 @@ use serde_json::{Value, json};
 use super::*;
 use crate::ephemeral::api::listing::ListWriter;
 use crate::ephemeral::types::{
-    Ack, AckItem, AckOutcome, AckStatus, Configure, Delivered, Depth, DropCounts, EffectiveOptions,
-    GroupDepth, Incarnation, MessageTtl, PartitionDepth, Policy, Popped, Pushed, QueueOptions,
-    QueueRow, Tier, WindowBuffer,
+    Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Delivered, Depth, DropCounts,
+    EffectiveOptions, GroupDepth, Incarnation, MessageTtl, PartitionDepth, Policy, Popped, Pushed,
+    QueueOptions, QueueRow, Reply, Tier, WindowBuffer,
 };
+use crate::http::ResponseStyle;
 use crate::types::{MonoTime, TenantId};
 
 const STYLE: ResponseStyle = ResponseStyle {
@@ -49,9 +50,13 @@ fn ack_command<'a>(acks: &[AckItem<'a>]) -> Command<'a> {
     })
 }
 
-fn response(command: Option<&Command<'_>>, reply: &Reply) -> (u16, String) {
+fn response(command: &Command<'_>, reply: Reply) -> (u16, String) {
+    encode(&Response::new(command.clone(), reply))
+}
+
+fn encode(response: &Response<'_>) -> (u16, String) {
     let mut out = BytesMut::new();
-    write_response(command, reply, STYLE, &mut out);
+    response.write(STYLE, &mut out);
     let text = std::str::from_utf8(&out).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
@@ -79,7 +84,7 @@ fn row(queue: &str) -> QueueRow {
 
 #[test]
 fn pushed() {
-    let (status, body) = response(None, &Reply::Pushed(Pushed::without_ttl(2)));
+    let (status, body) = encode(&Response::Pushed(Pushed::without_ttl(2)));
     assert_eq!(
         (status, body.as_str()),
         (201, r#"{"pushed":2,"expiresAt":null}"#)
@@ -116,7 +121,7 @@ fn popped() {
         delivered("room-7", r#"{ "n" : 1.0, "n":1e400}"#),
         delivered("a\"b:\\c", "null"),
     ];
-    let (status, body) = response(None, &Reply::Popped(popped));
+    let (status, body) = encode(&Response::Popped(popped));
     assert_eq!(status, 200);
     let created_at = json!(crate::api::timestamp::Timestamp(
         MonoTime::ZERO.to_unix_us()
@@ -147,7 +152,7 @@ fn ack_results_echo_ids() {
         AckOutcome::Acked,
         AckOutcome::Stale,
     ];
-    let (status, body) = response(Some(&ack_command(&acks)), &Reply::Acked(outcomes));
+    let (status, body) = response(&ack_command(&acks), Reply::Acked(outcomes));
     assert_eq!(status, 200);
     assert_eq!(
         body,
@@ -155,7 +160,7 @@ fn ack_results_echo_ids() {
          {\"id\":\"\\u0001\\\"\",\"outcome\":\"unknown\"},{\"id\":\"\",\"outcome\":\"acked\"},\
          {\"id\":\"x\",\"outcome\":\"stale\"}]}"
     );
-    let (_, body) = response(Some(&ack_command(&[])), &Reply::Acked(Vec::new()));
+    let (_, body) = response(&ack_command(&[]), Reply::Acked(Vec::new()));
     assert_eq!(body, r#"{"results":[]}"#);
 }
 
@@ -167,13 +172,13 @@ fn missing_outcome_panics() {
         status: AckStatus::Retry,
         attempts: None,
     }];
-    response(Some(&ack_command(&acks)), &Reply::Acked(Vec::new()));
+    response(&ack_command(&acks), Reply::Acked(Vec::new()));
 }
 
 #[test]
 #[should_panic(expected = "does not match")]
 fn mismatched_command_panics() {
-    response(None, &Reply::Reset { dropped: 1 });
+    response(&Command::Delete(name("q")), Reply::Reset { dropped: 1 });
 }
 
 #[test]
@@ -184,12 +189,11 @@ fn configure_reports_sent_and_effective_options() {
         options_as_sent: r#"{ "maxLength":1000 }"#.into(),
         stored: false,
     });
-    let command = Some(&configure);
     let reply = Reply::Configured {
         effective: OPTIONS,
         durable: false,
     };
-    let (status, body) = response(command, &reply);
+    let (status, body) = response(&configure, reply);
     assert_eq!(status, 201);
     let start = "{\"queue\":\"a\\\"b\",\"options\":{ \"maxLength\":1000 },\"declared\":true,\
                  \"durable\":false,\"effective\":{";
@@ -218,7 +222,7 @@ fn configure_reports_sent_and_effective_options() {
         },
         durable: true,
     };
-    let body: Value = serde_json::from_str(&response(command, &reply).1).unwrap();
+    let body: Value = serde_json::from_str(&response(&configure, reply).1).unwrap();
     assert_eq!(body["durable"], true);
     assert_eq!(body["effective"]["ttlSeconds"], 1.5);
     assert_eq!(body["effective"]["ttlMs"], 1_500);
@@ -228,8 +232,8 @@ fn configure_reports_sent_and_effective_options() {
 #[test]
 fn reset_and_deleted() {
     let (status, body) = response(
-        Some(&Command::Reset(name("presence"))),
-        &Reply::Reset { dropped: 4 },
+        &Command::Reset(name("presence")),
+        Reply::Reset { dropped: 4 },
     );
     assert_eq!(status, 200);
     assert_eq!(body, r#"{"queue":"presence","dropped":4}"#);
@@ -237,7 +241,7 @@ fn reset_and_deleted() {
         deleted: true,
         declared: false,
     };
-    let (status, body) = response(Some(&Command::Delete(name("reply/42"))), &reply);
+    let (status, body) = response(&Command::Delete(name("reply/42")), reply);
     assert_eq!(status, 200);
     assert_eq!(
         body,
@@ -247,41 +251,43 @@ fn reset_and_deleted() {
 
 #[test]
 fn depth() {
-    let reply = Reply::Depth(Box::new(Depth {
-        tier: Tier::Implicit,
-        pending: 3,
-        partitions_pending: 1,
-        bytes: 12,
-        drops: DropCounts {
-            bounds: 1,
-            ttl: 2,
-            retry: 3,
-        },
-        waiting: 9,
-        partitions: vec![
-            PartitionDepth {
-                partition: Arc::from("a"),
-                pending: 3,
-                bytes: 12,
-            },
-            PartitionDepth {
-                partition: Arc::from("b"),
-                pending: 0,
-                bytes: 0,
-            },
-        ],
-        groups: vec![GroupDepth {
-            group: Arc::from("widget"),
+    let reply = || {
+        Reply::Depth(Box::new(Depth {
+            tier: Tier::Implicit,
             pending: 3,
-            skipped: 4,
-        }],
-        charge: Default::default(),
-    }));
+            partitions_pending: 1,
+            bytes: 12,
+            drops: DropCounts {
+                bounds: 1,
+                ttl: 2,
+                retry: 3,
+            },
+            waiting: 9,
+            partitions: vec![
+                PartitionDepth {
+                    partition: Arc::from("a"),
+                    pending: 3,
+                    bytes: 12,
+                },
+                PartitionDepth {
+                    partition: Arc::from("b"),
+                    pending: 0,
+                    bytes: 0,
+                },
+            ],
+            groups: vec![GroupDepth {
+                group: Arc::from("widget"),
+                pending: 3,
+                skipped: 4,
+            }],
+            charge: Default::default(),
+        }))
+    };
     let command = Command::Depth {
         queue: name("q"),
         group: None,
     };
-    let (status, body) = response(Some(&command), &reply);
+    let (status, body) = response(&command, reply());
     assert_eq!(status, 200);
     assert_eq!(
         body,
@@ -296,7 +302,7 @@ fn depth() {
         queue: name("q"),
         group: GroupName::new(r#"w"1"#).ok(),
     };
-    let body: Value = serde_json::from_str(&response(Some(&command), &reply).1).unwrap();
+    let body: Value = serde_json::from_str(&response(&command, reply()).1).unwrap();
     assert_eq!(body["group"], r#"w"1"#);
 }
 
@@ -372,11 +378,6 @@ fn head_omits_body() {
         ..STYLE
     };
     let mut out = BytesMut::new();
-    write_response(
-        None,
-        &Reply::Pushed(Pushed::without_ttl(1)),
-        style,
-        &mut out,
-    );
+    Response::Pushed(Pushed::without_ttl(1)).write(style, &mut out);
     assert!(out.ends_with(b"\r\n\r\n"));
 }

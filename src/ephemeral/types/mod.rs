@@ -13,8 +13,8 @@ pub use message_id::{GENERATIONS_PER_OWNERSHIP, Incarnation, MessageId};
 pub use message_ttl::MessageTtl;
 pub use options::{EffectiveOptions, Policy, QueueOptions, WindowBuffer};
 pub use reply::{
-    AckOutcome, Delivered, Depth, DropCounts, Exchanged, GroupDepth, PartitionDepth, Popped,
-    Pushed, QueuePage, QueueRow, Reply, Tier,
+    AckOutcome, Delivered, Depth, DropCounts, GroupDepth, PartitionDepth, Popped, Pushed,
+    QueuePage, QueueRow, Reply, Tier,
 };
 pub use request::{Ack, AckItem, AckStatus, Command, Configure, Exchange, ListQueues, Pop, Push};
 pub use shard_message::{

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{Command, EffectiveOptions, Incarnation, MessageTtl, QueueOptions, QueueRef};
+use super::{EffectiveOptions, Incarnation, MessageTtl, QueueOptions, QueueRef};
 use crate::types::{Charge, MonoTime, RequestError, TenantId};
 
-/// The result of a [`Command`].
+/// The result of a [`Command`](super::Command).
 #[derive(Debug)]
 pub enum Reply {
     Pushed(Pushed),
@@ -37,7 +37,6 @@ pub enum Reply {
     },
     Queues(QueuePage),
     Depth(Box<Depth>),
-    Exchanged(Box<Exchanged<'static>>),
     Rejected(RequestError),
     /// Internal: a long poll found the other shards empty and must be parked again.
     Missed,
@@ -64,15 +63,6 @@ impl Pushed {
             expires_at: MonoTime::NEVER,
         }
     }
-}
-
-/// The replies to the sub-requests of an exchange, in request order.
-#[derive(Debug)]
-pub struct Exchanged<'a> {
-    /// Each command is kept because the response echoes its message ids.
-    pub acks: Vec<(Command<'a>, Reply)>,
-    pub pushes: Vec<Reply>,
-    pub pop: Option<Reply>,
 }
 
 /// The messages of one pop, with the state needed to requeue them if the response is not delivered.

@@ -6,36 +6,19 @@ use std::collections::VecDeque;
 
 use uuid::Uuid;
 
-use super::ShardCore;
 use super::frame::WorkerReply;
 use super::in_flight::{PendingDurable, PendingRequest};
+use super::{Completion, Outcome, Response, ShardCore};
 use crate::api::ErrorEnvelope;
 use crate::durable::api::DurableContext;
 use crate::durable::engine::EngineRequest;
 use crate::durable::storage::lease_id::lease_log_group;
 use crate::durable::types::{Command, Popped, Reply as DurableReply};
+use crate::server::Status;
 use crate::types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
 
 const PENDING_NOTIFICATIONS_MAX: usize = 4_096;
 const NOTIFY_RETRY_MS: u64 = 20;
-
-/// The deferred reply to a request that a worker thread executed.
-#[derive(Debug)]
-pub struct WorkerCompletion {
-    pub(crate) client: RequestId,
-    pub(crate) reply: WorkerReply,
-    pub(crate) context: DurableContext,
-}
-
-/// The immediate result of submitting a durable command.
-#[derive(Debug)]
-pub enum DurableOutcome {
-    Ready(WorkerReply),
-    /// Sent to the engine as a long poll.
-    Parked,
-    /// Sent to the engine, which replies after committing the batch that contains it.
-    Forwarded,
-}
 
 /// Lease releases and cancellations to resend because the engine inbox was full.
 #[derive(Debug, Default)]
@@ -70,7 +53,7 @@ impl ShardCore {
         client: RequestId,
         tenant: TenantId,
         mut command: Command,
-    ) -> DurableOutcome {
+    ) -> Outcome<Response<'static>> {
         match &mut command {
             Command::Push(items) if items.is_empty() => {
                 return ready(DurableReply::Pushed(vec![]));
@@ -90,7 +73,10 @@ impl ShardCore {
         };
 
         if let Err(err) = engine.send(client, tenant, command) {
-            return DurableOutcome::Ready(WorkerReply::Rejected(err));
+            return Outcome::Ready(Response::Worker(
+                WorkerReply::Rejected(err),
+                pending.context,
+            ));
         }
         self.durable_pushes[pending.log_group] += usize::from(pending.is_push);
         let before = self
@@ -98,9 +84,9 @@ impl ShardCore {
             .insert(client, PendingRequest::Durable(pending));
         assert!(before.is_none(), "duplicate request id");
         if is_long_poll {
-            DurableOutcome::Parked
+            Outcome::Parked
         } else {
-            DurableOutcome::Forwarded
+            Outcome::Pending
         }
     }
 
@@ -119,15 +105,10 @@ impl ShardCore {
             Some(PendingRequest::Query(envelope)) => DurableContext::Errors(envelope),
             _ => DurableContext::Plain,
         };
-        self.worker_completions.push_back(WorkerCompletion {
-            client,
-            reply,
-            context,
+        self.completions.push_back(Completion {
+            request_id: client,
+            response: Response::Worker(reply, context),
         });
-    }
-
-    pub fn next_worker_completion(&mut self) -> Option<WorkerCompletion> {
-        self.worker_completions.pop_front()
     }
 
     /// Cancels a long poll. If the engine has already leased messages for it, they are released
@@ -174,10 +155,10 @@ impl ShardCore {
                 claims: Vec::new(),
                 conflation: None,
             };
-            self.worker_completions.push_back(WorkerCompletion {
-                client,
-                reply: DurableReply::Popped(Box::new(empty)).into(),
-                context: pending.context,
+            let reply = DurableReply::Popped(Box::new(empty)).into();
+            self.completions.push_back(Completion {
+                request_id: client,
+                response: Response::Worker(reply, pending.context),
             });
         }
     }
@@ -208,13 +189,14 @@ impl ShardCore {
     }
 }
 
-fn ready(reply: DurableReply) -> DurableOutcome {
-    DurableOutcome::Ready(reply.into())
+fn ready(reply: DurableReply) -> Outcome<Response<'static>> {
+    Outcome::Ready(Response::Worker(reply.into(), DurableContext::Plain))
 }
 
 /// The error for a request that needs PostgreSQL on a broker without a database.
-pub(crate) fn no_database(reason: Option<&str>) -> RequestError {
-    let reason = reason.unwrap_or("the database is disabled");
+pub(crate) fn no_database(status: &Status) -> RequestError {
+    let reason = status.get().reason;
+    let reason = reason.as_deref().unwrap_or("the database is disabled");
     RequestError::DurableUnavailable {
         reason: format!("durable queues need PostgreSQL: {reason}"),
         outcome_unknown: false,
@@ -234,7 +216,6 @@ mod tests {
     use crate::ephemeral::shard::{Shard, ShardSettings};
     use crate::ephemeral::types::Incarnation;
     use crate::server::EngineHandle;
-    use crate::server::Status;
     use crate::server::core::frame::{Frame, ReplyFrame};
 
     const TENANT: TenantId = TenantId::from_u128(5);
@@ -308,8 +289,15 @@ mod tests {
         })
     }
 
+    fn context_of(completion: Completion) -> DurableContext {
+        match completion.response {
+            Response::Worker(_, context) => context,
+            other => panic!("not a worker's reply: {other:?}"),
+        }
+    }
+
     impl Fixture {
-        fn submit(&mut self, request: u64, command: Command) -> DurableOutcome {
+        fn submit(&mut self, request: u64, command: Command) -> Outcome<Response<'static>> {
             self.core.durable(client(request), TENANT, command)
         }
 
@@ -320,37 +308,28 @@ mod tests {
         }
 
         /// Replies as the engine would.
-        fn reply(&mut self, request: u64, reply: DurableReply) -> Option<WorkerCompletion> {
+        fn reply(&mut self, request: u64, reply: DurableReply) -> Option<Completion> {
             let frame = ReplyFrame {
                 client: client(request),
                 reply: reply.into(),
             };
             self.engine.reply(0, Frame::WorkerReply(Box::new(frame)));
             assert!(self.core.receive_next(MonoTime::ZERO));
-            self.core.next_worker_completion()
+            self.core.next_completion()
         }
     }
 
     #[test]
     fn reply_carries_response_context() {
         let mut fixture = fixture(4);
-        assert!(matches!(
-            fixture.submit(1, pop(None)),
-            DurableOutcome::Forwarded
-        ));
+        assert!(matches!(fixture.submit(1, pop(None)), Outcome::Pending));
         assert!(matches!(fixture.sent(), (to, Command::Pop(_)) if to == client(1)));
-        assert!(matches!(
-            fixture.submit(2, pop(None)),
-            DurableOutcome::Forwarded
-        ));
-        assert!(matches!(
-            fixture.submit(3, pop(Some(5))),
-            DurableOutcome::Parked
-        ));
+        assert!(matches!(fixture.submit(2, pop(None)), Outcome::Pending));
+        assert!(matches!(fixture.submit(3, pop(Some(5))), Outcome::Parked));
         assert_eq!(fixture.core.in_flight_count(), 3);
         let completion = fixture.reply(1, DurableReply::Acked(Vec::new())).unwrap();
         assert_eq!(
-            completion.context,
+            context_of(completion),
             DurableContext::Pop {
                 autopilot: None,
                 conflation: None
@@ -363,10 +342,7 @@ mod tests {
     fn empty_batches_skip_the_engine() {
         let mut fixture = fixture(1);
         for command in [Command::Push(Vec::new()), Command::Ack(Vec::new())] {
-            assert!(matches!(
-                fixture.submit(1, command),
-                DurableOutcome::Ready(_)
-            ));
+            assert!(matches!(fixture.submit(1, command), Outcome::Ready(_)));
         }
         assert!(fixture.inbox.is_empty());
     }
@@ -374,11 +350,10 @@ mod tests {
     #[test]
     fn full_inbox_rejects_request() {
         let mut fixture = fixture(1);
-        assert!(matches!(
-            fixture.submit(1, pop(None)),
-            DurableOutcome::Forwarded
-        ));
-        let DurableOutcome::Ready(WorkerReply::Rejected(err)) = fixture.submit(2, pop(None)) else {
+        assert!(matches!(fixture.submit(1, pop(None)), Outcome::Pending));
+        let Outcome::Ready(Response::Worker(WorkerReply::Rejected(err), _)) =
+            fixture.submit(2, pop(None))
+        else {
             panic!("the inbox should be full");
         };
         assert!(matches!(err, RequestError::Overloaded { .. }));
@@ -427,9 +402,9 @@ mod tests {
         fixture.submit(1, pop(Some(5)));
         fixture.submit(2, pop(None));
         fixture.core.stop(MonoTime::ZERO);
-        let completion = fixture.core.next_worker_completion().unwrap();
+        let completion = fixture.core.next_completion().unwrap();
         assert_eq!(
-            (completion.client, completion.context),
+            (completion.request_id, context_of(completion)),
             (
                 client(1),
                 DurableContext::Pop {
@@ -438,11 +413,8 @@ mod tests {
                 }
             )
         );
-        assert!(fixture.core.next_worker_completion().is_none());
-        assert!(matches!(
-            fixture.submit(3, pop(Some(5))),
-            DurableOutcome::Forwarded
-        ));
+        assert!(fixture.core.next_completion().is_none());
+        assert!(matches!(fixture.submit(3, pop(Some(5))), Outcome::Pending));
         let sent: Vec<Command> = (0..4).map(|_| fixture.sent().1).collect();
         let [
             Command::Pop(_),

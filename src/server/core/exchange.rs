@@ -9,20 +9,14 @@ use std::ops::Range;
 use hashbrown::HashMap;
 use slab::Slab;
 
-use super::{Completion, Outcome, ShardCore};
+use super::{Outcome, ShardCore};
+use crate::ephemeral::api::{Exchanged, Response};
 use crate::ephemeral::routing;
-use crate::ephemeral::types::{Ack, Command, Exchange, Exchanged, Pop, Popped, Reply};
-use crate::types::{DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
+use crate::ephemeral::types::{Ack, Command, Exchange, Pop};
+use crate::types::{DEFAULT_PARTITION, MonoTime, Origin, RequestError, RequestId, TenantId};
 
-/// The immediate result of submitting an exchange.
-#[derive(Debug)]
-pub enum ExchangeOutcome<'a> {
-    Ready(Exchanged<'a>),
-    /// Only the pop is unfinished, and it is parked on this core.
-    Parked,
-    /// At least one sub-request is waiting for another core.
-    Forwarded,
-}
+/// A response, and the request that it belongs to.
+type Addressed = (RequestId, Response<'static>);
 
 /// The position of a sub-request's reply in the response.
 #[derive(Clone, Copy, Debug)]
@@ -47,9 +41,9 @@ enum PopState {
 struct PendingExchange {
     client: RequestId,
     tenant: TenantId,
-    acks: Vec<Option<(Command<'static>, Reply)>>,
-    pushes: Vec<Option<Reply>>,
-    pop: Option<Reply>,
+    acks: Vec<Option<Response<'static>>>,
+    pushes: Vec<Option<Response<'static>>>,
+    pop: Option<Response<'static>>,
     pop_state: PopState,
     /// Sequence numbers of the sub-requests, excluding a deferred pop.
     sub_requests: Range<u64>,
@@ -71,7 +65,7 @@ pub(crate) struct Exchanges {
     starting_after: Option<u64>,
     /// Completions for the starting exchange, buffered until it is registered. Starting one
     /// sub-request can complete an earlier one.
-    early: Vec<Completion>,
+    early: Vec<Addressed>,
     /// Exchanges whose deferred pop can now start.
     pub(crate) ready_pops: Vec<usize>,
 }
@@ -79,43 +73,36 @@ pub(crate) struct Exchanges {
 impl Exchanges {
     fn next_id(&mut self, core: u16) -> RequestId {
         self.last_sequence += 1;
-        RequestId {
-            core,
-            connection: RequestId::SUB_REQUEST,
-            request: self.last_sequence,
-            generation: 0,
-        }
+        RequestId::sub_request(core, self.last_sequence)
     }
 
     /// Records a sub-request's completion, and returns the exchange's completion if it was the
     /// last.
     ///
     /// Other completions pass through. That includes those of a cancelled exchange: the caller
-    /// finds no connection for them and requeues their messages.
-    pub(crate) fn gather(&mut self, completion: Completion) -> Option<Completion> {
-        if completion.client.connection != RequestId::SUB_REQUEST {
-            return Some(completion);
-        }
-        let id = completion.client.request;
+    /// requeues their messages.
+    pub(crate) fn gather(
+        &mut self,
+        client: RequestId,
+        response: Response<'static>,
+    ) -> Option<Addressed> {
+        let Origin::SubRequest(id) = client.origin() else {
+            return Some((client, response));
+        };
         if self.starting_after.is_some_and(|before| id > before) {
-            self.early.push(completion);
+            self.early.push((client, response));
             return None;
         }
         let Some((key, position)) = self.sub_requests.remove(&id) else {
-            return Some(completion);
+            return Some((client, response));
         };
         let exchange = &mut self.pending[key];
         match position {
-            SubRequestIndex::Ack(index) => {
-                let command = completion
-                    .command
-                    .expect("ack completions carry their command");
-                exchange.acks[index] = Some((command, completion.reply));
-            }
-            SubRequestIndex::Push(index) => exchange.pushes[index] = Some(completion.reply),
+            SubRequestIndex::Ack(index) => exchange.acks[index] = Some(response),
+            SubRequestIndex::Push(index) => exchange.pushes[index] = Some(response),
             SubRequestIndex::Pop => {
                 exchange.pop_state = PopState::Done;
-                exchange.pop = Some(completion.reply);
+                exchange.pop = Some(response);
             }
         }
         exchange.remaining -= 1;
@@ -129,16 +116,16 @@ impl Exchanges {
         }
     }
 
-    fn finish(&mut self, key: usize) -> Completion {
+    fn finish(&mut self, key: usize) -> Addressed {
         let exchange = self.pending.remove(key);
         self.by_client.remove(&exchange.client);
-        let reply = match exchange.pop {
+        let response = match exchange.pop {
             // As for a standalone pop, a half-closed client gets no response.
-            Some(Reply::Gone) => Reply::Gone,
+            Some(Response::Gone) => Response::Gone,
             pop => {
                 let acks = exchange.acks.into_iter();
                 let pushes = exchange.pushes.into_iter();
-                Reply::Exchanged(Box::new(Exchanged {
+                Response::Exchanged(Box::new(Exchanged {
                     acks: acks.map(|ack| ack.expect("all acks completed")).collect(),
                     pushes: pushes
                         .map(|push| push.expect("all pushes completed"))
@@ -147,11 +134,7 @@ impl Exchanges {
                 }))
             }
         };
-        Completion {
-            client: exchange.client,
-            reply,
-            command: None,
-        }
+        (exchange.client, response)
     }
 
     fn running_pop(&self, client: RequestId) -> Option<RequestId> {
@@ -169,9 +152,9 @@ impl Exchanges {
 
 /// An exchange whose sub-requests are being started. It still borrows from the HTTP request.
 struct StartingExchange<'a> {
-    acks: Vec<Option<(Command<'a>, Reply)>>,
-    pushes: Vec<Option<Reply>>,
-    pop: Option<Reply>,
+    acks: Vec<Option<Response<'a>>>,
+    pushes: Vec<Option<Response<'static>>>,
+    pop: Option<Response<'static>>,
     pop_state: PopState,
     /// Sub-requests that did not complete immediately.
     pending: Vec<(RequestId, SubRequestIndex)>,
@@ -195,7 +178,7 @@ impl ShardCore {
         tenant: TenantId,
         exchange: Exchange<'a>,
         rejection: Option<&RequestError>,
-    ) -> ExchangeOutcome<'a> {
+    ) -> Outcome<Response<'a>> {
         let mut starting = StartingExchange {
             acks: Vec::with_capacity(exchange.acks.len()),
             pushes: Vec::with_capacity(exchange.pushes.len()),
@@ -218,21 +201,20 @@ impl ShardCore {
             let may_be_overtaken = is_pop_queue(ack.queue.as_str())
                 && !self.shares_channel(tenant, &ack, exchange.pop.as_ref());
             let id = self.exchanges.next_id(self.core);
-            let done = match self.run_sub_request(now, id, tenant, Command::Ack(ack), rejection) {
-                Outcome::Ready { reply, command } => Some((command, reply)),
-                Outcome::Parked | Outcome::Forwarded => {
-                    starting.pending.push((id, SubRequestIndex::Ack(index)));
-                    defer_pop |= may_be_overtaken;
-                    None
-                }
-            };
+            let done = self
+                .run_sub_request(now, id, tenant, Command::Ack(ack), rejection)
+                .ready();
+            if done.is_none() {
+                starting.pending.push((id, SubRequestIndex::Ack(index)));
+                defer_pop |= may_be_overtaken;
+            }
             starting.acks.push(done);
         }
         for (index, push) in exchange.pushes.into_iter().enumerate() {
             let is_pop_queue = is_pop_queue(push.queue.as_str());
             let id = self.exchanges.next_id(self.core);
             let reply = self.run_sub_request(now, id, tenant, Command::Push(push), rejection);
-            let reply = reply.reply();
+            let reply = reply.ready().map(Response::into_owned);
             if reply.is_none() {
                 starting.pending.push((id, SubRequestIndex::Push(index)));
                 defer_pop |= is_pop_queue;
@@ -269,7 +251,7 @@ impl ShardCore {
     ) {
         let id = self.exchanges.next_id(self.core).with_peer_of(client);
         match self.run_sub_request(now, id, tenant, Command::Pop(pop), rejection) {
-            Outcome::Ready { reply, .. } => starting.pop = Some(reply),
+            Outcome::Ready(response) => starting.pop = Some(response.into_owned()),
             outcome => {
                 starting.is_parked =
                     matches!(outcome, Outcome::Parked) && starting.pending.is_empty();
@@ -284,19 +266,15 @@ impl ShardCore {
         now: MonoTime,
         id: RequestId,
         tenant: TenantId,
-        mut command: Command<'a>,
+        command: Command<'a>,
         rejection: Option<&RequestError>,
-    ) -> Outcome<'a> {
+    ) -> Outcome<Response<'a>> {
         // Empty pushes skip admission, as on the push route.
         let is_empty_push = matches!(&command, Command::Push(push) if push.payloads.is_empty());
         if let Some(err) = rejection.filter(|_| !is_empty_push) {
-            let reply = Reply::Rejected(err.clone());
-            return Outcome::Ready { reply, command };
+            return Outcome::Ready(Response::Rejected(err.clone()));
         }
-        if let Some(reply) = self.prepare(now, tenant, &mut command) {
-            return Outcome::Ready { reply, command };
-        }
-        self.command(now, id, tenant, command)
+        self.submit(now, id, tenant, command)
     }
 
     fn finish_or_register<'a>(
@@ -304,16 +282,15 @@ impl ShardCore {
         client: RequestId,
         tenant: TenantId,
         starting: StartingExchange<'a>,
-    ) -> ExchangeOutcome<'a> {
+    ) -> Outcome<Response<'a>> {
         let before = self.exchanges.starting_after.take();
         if starting.is_done() {
-            return ExchangeOutcome::Ready(Exchanged {
+            return Outcome::Ready(Response::Exchanged(Box::new(Exchanged {
                 acks: starting.acks.into_iter().flatten().collect(),
                 pushes: starting.pushes.into_iter().flatten().collect(),
                 pop: starting.pop,
-            });
+            })));
         }
-        let owned = |(command, reply): (Command<'_>, Reply)| (command.into_owned(), reply);
         let deferred = usize::from(matches!(starting.pop_state, PopState::Deferred(_)));
         let is_parked = starting.is_parked;
         let key = self.exchanges.pending.insert(PendingExchange {
@@ -322,7 +299,7 @@ impl ShardCore {
             acks: starting
                 .acks
                 .into_iter()
-                .map(|ack| ack.map(owned))
+                .map(|ack| ack.map(Response::into_owned))
                 .collect(),
             pushes: starting.pushes,
             pop: starting.pop,
@@ -338,13 +315,13 @@ impl ShardCore {
         }
         let before = self.exchanges.by_client.insert(client, key);
         assert!(before.is_none(), "duplicate request id");
-        for completion in std::mem::take(&mut self.exchanges.early) {
-            self.complete(completion);
+        for (id, response) in std::mem::take(&mut self.exchanges.early) {
+            self.complete(id, response);
         }
         if is_parked {
-            ExchangeOutcome::Parked
+            Outcome::Parked
         } else {
-            ExchangeOutcome::Forwarded
+            Outcome::Pending
         }
     }
 
@@ -369,12 +346,8 @@ impl ShardCore {
             let rejection = self.registry.admits(tenant).err();
             let outcome =
                 self.run_sub_request(now, id, tenant, Command::Pop(pop), rejection.as_ref());
-            if let Outcome::Ready { reply, .. } = outcome {
-                self.complete(Completion {
-                    client: id,
-                    reply,
-                    command: None,
-                });
+            if let Outcome::Ready(response) = outcome {
+                self.complete(id, response);
             } else if half_closed {
                 self.half_close_exchange(now, client);
             }
@@ -399,9 +372,7 @@ impl ShardCore {
             }
             PopState::Done | PopState::Deferred(_) => {}
         }
-        if let Some(Reply::Popped(popped)) = exchange.pop
-            && !popped.messages.is_empty()
-        {
+        if let Some(popped) = exchange.pop.and_then(Response::into_popped) {
             self.requeue(now, popped);
         }
         true
@@ -419,21 +390,9 @@ impl ShardCore {
                 self.on_half_close(now, id);
             } else if self.shard().is_parked(id) {
                 self.cancel(now, id);
-                self.complete(Completion {
-                    client: id,
-                    reply: Reply::Gone,
-                    command: None,
-                });
+                self.complete(id, Response::Gone);
             }
         }
         true
-    }
-}
-
-/// Returns the messages that an exchange popped, if any.
-pub(crate) fn popped_by(exchanged: Exchanged<'_>) -> Option<Popped> {
-    match exchanged.pop {
-        Some(Reply::Popped(popped)) if !popped.messages.is_empty() => Some(popped),
-        _ => None,
     }
 }

@@ -1,13 +1,8 @@
 //! Messages on the channels between threads. Large contents are boxed to keep the slots small.
 
-use bytes::BytesMut;
-use uuid::Uuid;
-
 use crate::api::JsonResponse;
-use crate::durable::api::{DurableContext, put_error, put_reply};
 use crate::durable::types::Reply as DurableReply;
 use crate::ephemeral::types::{Command, Popped, Reply, ShardMessage};
-use crate::http::ResponseStyle;
 use crate::types::{RequestError, RequestId, TenantId};
 
 /// A message to a shard core.
@@ -55,25 +50,6 @@ pub enum WorkerReply {
     Durable(DurableReply),
     Json(JsonResponse),
     Rejected(RequestError),
-}
-
-impl WorkerReply {
-    /// Appends the HTTP response.
-    pub(crate) fn write(&self, context: &DurableContext, style: ResponseStyle, out: &mut BytesMut) {
-        match self {
-            WorkerReply::Durable(reply) => put_reply(context, reply, style, out),
-            WorkerReply::Json(response) => response.write(style, out),
-            WorkerReply::Rejected(err) => put_error(context, err, style, out),
-        }
-    }
-
-    /// The lease to release if this reply cannot be delivered.
-    pub(crate) fn lease_id(&self) -> Option<Uuid> {
-        match self {
-            WorkerReply::Durable(DurableReply::Popped(popped)) => popped.lease_id,
-            _ => None,
-        }
-    }
 }
 
 impl From<DurableReply> for WorkerReply {

@@ -4,7 +4,8 @@ use hashbrown::HashMap;
 
 use crate::api::ErrorEnvelope;
 use crate::durable::api::DurableContext;
-use crate::ephemeral::types::{Ack, AckOutcome, Command, Pop, Reply};
+use crate::ephemeral::api::Response;
+use crate::ephemeral::types::{Ack, AckItem, AckOutcome, Command, Pop, Reply};
 use crate::types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
 
 #[derive(Debug)]
@@ -60,7 +61,7 @@ impl LongPoll {
 /// Reassembles the results of an ack request that was split across shards.
 #[derive(Debug)]
 pub(crate) struct SplitAcks {
-    command: Command<'static>,
+    acks: Vec<AckItem<'static>>,
     outcomes: Vec<AckOutcome>,
     /// Each shard, with the indices of its acks in the request.
     parts: Vec<(u16, Vec<usize>)>,
@@ -100,7 +101,7 @@ impl SplitAcks {
             remaining: parts.len(),
             parts,
             rejection: None,
-            command: Command::Ack(ack),
+            acks: ack.acks,
         };
         (pending, requests)
     }
@@ -116,19 +117,18 @@ impl SplitAcks {
                 }
             }
             Reply::Rejected(err) => self.rejection = Some(err),
-            other => panic!("unexpected reply to an ack: {other:?}"),
+            _ => unreachable!("unexpected reply to an ack"),
         }
         self.remaining -= 1;
         self.remaining == 0
     }
 
-    /// Returns the combined reply and the original command.
-    pub(crate) fn finish(self) -> (Reply, Command<'static>) {
-        let reply = match self.rejection {
-            Some(err) => Reply::Rejected(err),
-            None => Reply::Acked(self.outcomes),
-        };
-        (reply, self.command)
+    /// Returns the response to the whole request.
+    pub(crate) fn finish(self) -> Response<'static> {
+        match self.rejection {
+            Some(err) => Response::Rejected(err),
+            None => Response::Acked(self.acks, self.outcomes),
+        }
     }
 }
 
@@ -160,12 +160,12 @@ mod tests {
         assert!(!pending.join(0, Reply::Acked(vec![AckOutcome::Stale])));
         let from_shard_1 = vec![AckOutcome::Acked, AckOutcome::Redelivered];
         assert!(pending.join(1, Reply::Acked(from_shard_1)));
-        let (reply, _) = pending.finish();
+        let response = pending.finish();
         let expected = [
             AckOutcome::Acked,
             AckOutcome::Stale,
             AckOutcome::Redelivered,
         ];
-        assert!(matches!(reply, Reply::Acked(outcomes) if outcomes == expected));
+        assert!(matches!(response, Response::Acked(_, outcomes) if outcomes == expected));
     }
 }

@@ -14,12 +14,14 @@ pub mod exchange;
 pub mod frame;
 mod in_flight;
 mod policies;
+mod response;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::catalog::CatalogOp;
 use crate::channel::MeshEndpoint;
+use crate::ephemeral::api::Response as EphemeralResponse;
 use crate::ephemeral::registry::QueueRegistry;
 use crate::ephemeral::routing;
 use crate::ephemeral::routing::ShardTarget;
@@ -27,46 +29,12 @@ use crate::ephemeral::shard::{Effect, Shard, Statistics};
 use crate::ephemeral::types::{Command, Pop, Popped, Pushed, Reply, ShardMessage};
 use crate::types::{LogGroups, MonoTime, PauseTarget, RequestError, RequestId, TenantId, cores_of};
 use batch::Batches;
-use durable::{PendingNotifications, WorkerCompletion};
+use durable::PendingNotifications;
 use engine_handle::EngineHandle;
 use exchange::Exchanges;
 use frame::{Forwarded, Frame, ReplyFrame};
 use in_flight::{InFlightRequests, LongPoll, PendingRequest, SplitAcks};
-
-/// The deferred reply to an ephemeral request from one of this core's connections.
-#[derive(Debug)]
-pub struct Completion {
-    pub client: RequestId,
-    /// [`Reply::Gone`] ends the request without a response.
-    pub reply: Reply,
-    /// The command, if the response echoes parts of it.
-    pub command: Option<Command<'static>>,
-}
-
-/// The immediate result of submitting a command.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "short-lived stack value, and the large variant is the common one"
-)]
-#[derive(Debug)]
-pub enum Outcome<'a> {
-    /// The command is returned because the response may echo parts of it.
-    Ready { reply: Reply, command: Command<'a> },
-    /// A long poll is waiting on this core. The reply comes from [`ShardCore::next_completion`].
-    Parked,
-    /// Another thread is involved. The reply comes from [`ShardCore::next_completion`].
-    Forwarded,
-}
-
-impl Outcome<'_> {
-    /// Returns the reply if it is ready.
-    pub fn reply(self) -> Option<Reply> {
-        match self {
-            Outcome::Ready { reply, .. } => Some(reply),
-            Outcome::Parked | Outcome::Forwarded => None,
-        }
-    }
-}
+pub use response::{Completion, Delivery, Outcome, Response};
 
 /// A shard, its channels to the other threads, and the unfinished requests of its connections.
 #[derive(Debug)]
@@ -89,13 +57,16 @@ pub struct ShardCore {
     /// Scratch buffer, reused to avoid allocation.
     effects: Vec<Effect>,
     completions: VecDeque<Completion>,
-    worker_completions: VecDeque<WorkerCompletion>,
     stopping: bool,
 }
 
-const SHARD_OVERLOADED: Reply = Reply::Rejected(RequestError::Overloaded {
+const SHARD_OVERLOADED: RequestError = RequestError::Overloaded {
     text: "shard overloaded; retry shortly",
-});
+};
+
+fn rejected<'a>(err: RequestError) -> Outcome<EphemeralResponse<'a>> {
+    Outcome::Ready(EphemeralResponse::Rejected(err))
+}
 
 impl ShardCore {
     /// Creates a core without a database; see [`ShardCore::with_engine`].
@@ -115,7 +86,6 @@ impl ShardCore {
             missed: VecDeque::new(),
             effects: Vec::new(),
             completions: VecDeque::new(),
-            worker_completions: VecDeque::new(),
             stopping: false,
         }
     }
@@ -129,8 +99,32 @@ impl ShardCore {
         }
     }
 
-    /// Runs a command from one of this core's connections, or forwards it to its owner. Call
-    /// [`ShardCore::prepare`] first.
+    /// Like [`ShardCore::command`], but first charges a push to the tenant's rate limit, and
+    /// disables long polling during shutdown.
+    #[inline]
+    pub fn submit<'a>(
+        &mut self,
+        now: MonoTime,
+        client: RequestId,
+        tenant: TenantId,
+        mut command: Command<'a>,
+    ) -> Outcome<EphemeralResponse<'a>> {
+        match &mut command {
+            Command::Push(push) if push.payloads.is_empty() => {
+                return Outcome::Ready(EphemeralResponse::Pushed(Pushed::without_ttl(0)));
+            }
+            Command::Push(push) => {
+                if let Err(err) = self.shard.charge(now, tenant, push.payloads.len() as u64) {
+                    return rejected(err);
+                }
+            }
+            Command::Pop(pop) if self.stopping => pop.wait_ms = None,
+            _ => {}
+        }
+        self.command(now, client, tenant, command)
+    }
+
+    /// Runs a command from one of this core's connections, or forwards it to its owner.
     ///
     /// This may also complete other requests, such as a long poll that a push satisfies.
     pub fn command<'a>(
@@ -139,7 +133,7 @@ impl ShardCore {
         client: RequestId,
         tenant: TenantId,
         command: Command<'a>,
-    ) -> Outcome<'a> {
+    ) -> Outcome<EphemeralResponse<'a>> {
         if self.needs_catalog(tenant, &command) {
             if let Command::Configure(configure) = &command
                 && let Some(queue) = self.registry.peek(tenant, configure.queue.as_str())
@@ -172,21 +166,20 @@ impl ShardCore {
         client: RequestId,
         tenant: TenantId,
         command: Command<'a>,
-    ) -> Outcome<'a> {
+    ) -> Outcome<EphemeralResponse<'a>> {
         let op = match command.clone().into_owned() {
             Command::Configure(configure) => CatalogOp::Declare(configure),
             Command::Delete(queue) => CatalogOp::Remove(queue),
-            other => panic!("not a catalog command: {other:?}"),
+            _ => unreachable!("not a catalog command"),
         };
         if let Err(err) = self.send_to_catalog(client, tenant, op) {
-            let reply = Reply::Rejected(err);
-            return Outcome::Ready { reply, command };
+            return rejected(err);
         }
         let before = self
             .in_flight
             .insert(client, PendingRequest::Command(command.into_owned()));
         assert!(before.is_none(), "duplicate request id");
-        Outcome::Forwarded
+        Outcome::Pending
     }
 
     fn send_to_catalog(
@@ -230,17 +223,16 @@ impl ShardCore {
         client: RequestId,
         tenant: TenantId,
         mut command: Command<'a>,
-    ) -> Outcome<'a> {
+    ) -> Outcome<EphemeralResponse<'a>> {
         if self.any_channel_full(tenant, &command) {
-            let reply = SHARD_OVERLOADED;
-            return Outcome::Ready { reply, command };
+            return rejected(SHARD_OVERLOADED);
         }
         self.shard
             .apply(now, client, tenant, &mut command, &mut self.effects);
         let current_reply = self.dispatch_effects(Some(client));
         self.run_deferred(now);
         if let Some(reply) = current_reply {
-            return Outcome::Ready { reply, command };
+            return Outcome::Ready(EphemeralResponse::new(command, reply));
         }
         // A pop on one partition never leaves this shard, so it needs no in-flight entry.
         let stays_local = matches!(&command, Command::Pop(pop) if pop.partition.is_some());
@@ -250,7 +242,7 @@ impl ShardCore {
         if self.shard.is_parked(client) {
             Outcome::Parked
         } else {
-            Outcome::Forwarded
+            Outcome::Pending
         }
     }
 
@@ -270,17 +262,16 @@ impl ShardCore {
         client: RequestId,
         tenant: TenantId,
         command: Command<'a>,
-    ) -> Outcome<'a> {
+    ) -> Outcome<EphemeralResponse<'a>> {
         if !self.mesh.has_capacity(owner) {
-            let reply = SHARD_OVERLOADED;
-            return Outcome::Ready { reply, command };
+            return rejected(SHARD_OVERLOADED);
         }
         let owned = command.into_owned();
         if !matches!(owned, Command::Push(_)) {
             self.track_in_flight(now, owner, client, tenant, owned.clone());
         }
         self.send_request(owner, client, tenant, owned);
-        Outcome::Forwarded
+        Outcome::Pending
     }
 
     /// Saves the state needed to encode a deferred reply, or to cancel or repeat a long poll.
@@ -319,17 +310,16 @@ impl ShardCore {
         client: RequestId,
         tenant: TenantId,
         command: Command<'a>,
-    ) -> Outcome<'a> {
+    ) -> Outcome<EphemeralResponse<'a>> {
         let Command::Ack(ack) = command else {
-            panic!("only acks can be split: {command:?}");
+            unreachable!("only acks can be split");
         };
         let (core, shards) = (self.core, self.shards);
         let queue = ack.queue.as_str().to_owned();
         let owner = |id: &str| routing::owner_of_id(tenant, &queue, id, shards);
         let full = |id: &str| owner(id) != core && !self.mesh.has_capacity(owner(id));
         if ack.acks.iter().any(|item| full(&item.id)) {
-            let (reply, command) = (SHARD_OVERLOADED, Command::Ack(ack));
-            return Outcome::Ready { reply, command };
+            return rejected(SHARD_OVERLOADED);
         }
         let (pending, parts) = SplitAcks::split(ack.into_owned(), owner);
         self.in_flight.insert(client, PendingRequest::Acks(pending));
@@ -343,7 +333,7 @@ impl ShardCore {
                 self.send_request(owner, client, tenant, part);
             }
         }
-        Outcome::Forwarded
+        Outcome::Pending
     }
 
     /// Processes a frame from another thread.
@@ -417,7 +407,7 @@ impl ShardCore {
             Some(Reply::Rejected(err))
         } else {
             self.any_channel_full(tenant, &command)
-                .then_some(SHARD_OVERLOADED)
+                .then_some(Reply::Rejected(SHARD_OVERLOADED))
         };
         match rejection {
             Some(reply) => self.effects.push(Effect::Reply { client, reply }),
@@ -481,31 +471,32 @@ impl ShardCore {
             self.missed.push_back(client);
             return;
         }
-        let (reply, command) = match self.in_flight.remove(&client) {
+        let response = match self.in_flight.remove(&client) {
             Some(PendingRequest::Acks(mut parts)) => {
                 if !parts.join(from, reply) {
                     self.in_flight.insert(client, PendingRequest::Acks(parts));
                     return;
                 }
-                let (reply, command) = parts.finish();
-                (reply, Some(command))
+                parts.finish()
             }
-            Some(PendingRequest::Command(command)) => (reply, Some(command)),
-            Some(
-                PendingRequest::LongPoll(_) | PendingRequest::Durable(_) | PendingRequest::Query(_),
-            )
-            | None => (reply, None),
+            Some(PendingRequest::Command(command)) => EphemeralResponse::new(command, reply),
+            _ => match EphemeralResponse::standalone(reply) {
+                Ok(response) => response,
+                // Its command is no longer kept, so the request has been cancelled.
+                Err(_) => return,
+            },
         };
-        self.complete(Completion {
-            client,
-            reply,
-            command,
-        });
+        self.complete(client, response);
     }
 
-    /// Queues a completion, or adds it to the exchange that it belongs to.
-    fn complete(&mut self, completion: Completion) {
-        self.completions.extend(self.exchanges.gather(completion));
+    /// Queues a completion, or adds the response to the exchange that it belongs to.
+    fn complete(&mut self, client: RequestId, response: EphemeralResponse<'static>) {
+        if let Some((request_id, response)) = self.exchanges.gather(client, response) {
+            self.completions.push_back(Completion {
+                request_id,
+                response: Response::Ephemeral(response),
+            });
+        }
     }
 
     /// Runs follow-up work that cannot start while effects are being dispatched.
@@ -559,33 +550,6 @@ impl ShardCore {
         self.run(|shard, effects| shard.apply(now, client, tenant, &mut command, effects));
     }
 
-    /// Applies the checks that precede routing: charges a push to the tenant's rate limit, and
-    /// disables long polling during shutdown.
-    ///
-    /// Returns a reply if the command must not run, because it is rate-limited or an empty push.
-    pub fn prepare(
-        &mut self,
-        now: MonoTime,
-        tenant: TenantId,
-        command: &mut Command<'_>,
-    ) -> Option<Reply> {
-        match command {
-            Command::Push(push) if push.payloads.is_empty() => {
-                Some(Reply::Pushed(Pushed::without_ttl(0)))
-            }
-            Command::Push(push) => {
-                let messages = push.payloads.len() as u64;
-                let charged = self.shard.charge(now, tenant, messages);
-                charged.err().map(Reply::Rejected)
-            }
-            Command::Pop(pop) if self.stopping => {
-                pop.wait_ms = None;
-                None
-            }
-            _ => None,
-        }
-    }
-
     /// Frees some of the queues that have moved between brokers. Returns `false` if none is left.
     pub(crate) fn discard_moved_queues(&mut self, now: MonoTime) -> bool {
         for _ in 0..crate::limits::DUE_STEP_MAX {
@@ -623,15 +587,10 @@ impl ShardCore {
             .min()
     }
 
-    /// Cancels an unfinished request whose client has disconnected.
+    /// Cancels an unfinished request whose client has disconnected. Work that has started continues,
+    /// and may still produce a completion, whose messages the caller must requeue.
     pub fn cancel(&mut self, now: MonoTime, client: RequestId) {
         if self.cancel_exchange(now, client) {
-            return;
-        }
-        // These commands run to completion, and their reply cannot be encoded without them.
-        if let Some(PendingRequest::Command(_) | PendingRequest::Acks(_)) =
-            self.in_flight.get(&client)
-        {
             return;
         }
         match self.in_flight.remove(&client) {
@@ -706,7 +665,7 @@ impl ShardCore {
         self.run_deferred(now);
     }
 
-    /// Takes the oldest completed ephemeral request.
+    /// Takes the oldest completed request.
     pub fn next_completion(&mut self) -> Option<Completion> {
         self.completions.pop_front()
     }
@@ -724,6 +683,10 @@ impl ShardCore {
 
     pub fn wake(&mut self) {
         self.mesh.wake();
+    }
+
+    pub fn shards(&self) -> u16 {
+        self.shards
     }
 
     pub fn mesh(&self) -> &MeshEndpoint<Frame> {

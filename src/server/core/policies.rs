@@ -3,23 +3,22 @@
 
 use std::sync::Arc;
 
-use super::ShardCore;
-use crate::api::JsonResponse;
+use super::{Outcome, Response, ShardCore};
 use crate::catalog::api::{PolicyRequest, change_response, read_response};
 use crate::catalog::{CatalogOp, GrantOp};
 use crate::ephemeral::registry::OptionRules;
 use crate::types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl ShardCore {
-    /// Reads or changes a tenant's policies. Returns `None` if the catalog will reply. Without a
-    /// database, policies are kept in memory.
+    /// Reads or changes a tenant's policies. Without a database, they are kept in memory.
     pub(crate) fn policies(
         &mut self,
         now: MonoTime,
         client: RequestId,
         tenant: TenantId,
         request: PolicyRequest,
-    ) -> Result<Option<JsonResponse>, RequestError> {
+    ) -> Result<Outcome<Response<'static>>, RequestError> {
+        let ready = |response| Outcome::Ready(Response::Json(response));
         match (request, &self.engine) {
             (PolicyRequest::Read(_), Some(engine)) if !engine.is_catalog_loaded() => {
                 Err(RequestError::DurableUnavailable {
@@ -29,11 +28,11 @@ impl ShardCore {
                 })
             }
             (PolicyRequest::Read(name), _) => {
-                read_response(self.registry.policies().of(tenant), name.as_deref()).map(Some)
+                read_response(self.registry.policies().of(tenant), name.as_deref()).map(ready)
             }
             (PolicyRequest::Change(change), Some(engine)) => engine
                 .send_to_catalog(client, tenant, CatalogOp::Policy(change))
-                .map(|()| None),
+                .map(|()| Outcome::Pending),
             (PolicyRequest::Change(change), None) => {
                 // Fails if this tenant is new and would exceed the limit on tenants.
                 self.registry.tenant(tenant)?;
@@ -49,7 +48,7 @@ impl ShardCore {
                 });
                 self.run(|shard, effects| shard.rematch(now, tenant, effects));
                 self.run_deferred(now);
-                change_response(&change, had_effect).map(Some)
+                change_response(&change, had_effect).map(ready)
             }
         }
     }

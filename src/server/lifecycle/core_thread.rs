@@ -1,24 +1,22 @@
 //! The thread of one shard core. It runs tasks that accept connections, process deadlines and
 //! receive frames from the mesh (the channels between threads), and drains requests at shutdown.
 
-use std::future::{Future, poll_fn};
 use std::io;
 use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
-use std::task::Poll;
 
 use crate::net::listener::{ConnectionCount, listen};
 use crate::net::{Connections, Settings};
 use crate::runtime::{self, IoChoice, RuntimeError, WakeReceiver};
+use crate::server::request::event_loop::{run_mesh, run_timer};
 use crate::server::request::handler::{HandlerParts, RequestHandler};
 use crate::server::request::offload::OffloadThreads;
 use crate::server::{Database, pinning};
 use crate::tls::ServerTls;
-use crate::types::{BufferBudgets, MonoTime};
+use crate::types::BufferBudgets;
 
 /// The arguments of [`run`].
 pub(crate) struct CoreParts {
@@ -122,61 +120,9 @@ async fn serve(
     connections.service().peers.close().await;
     // Keep running, because requests on other cores may still need this shard.
     draining.fetch_sub(1, Ordering::SeqCst);
-    connections.service().wake_all();
+    connections.service().event_loop.wake_all_cores();
     while draining.load(Ordering::SeqCst) > 0 {
-        connections.service().woken.notified().await;
+        connections.service().event_loop.woken.notified().await;
     }
     Ok(())
-}
-
-/// Processes frames from other threads. When idle it busy-polls briefly before sleeping, because
-/// waking a core costs more than serving a request.
-async fn run_mesh(handler: &RequestHandler, receiver: WakeReceiver) {
-    // Reused across iterations, so the pending kernel read is not cancelled and resubmitted.
-    let mut wakeup = pin!(receiver.wait());
-    loop {
-        if handler.receive_frames() {
-            runtime::yield_now().await;
-        } else if handler.should_spin() {
-            runtime::poll_io().await;
-        } else if handler.try_sleep() {
-            let woken = poll_fn(|context| match wakeup.as_mut().poll(context) {
-                Poll::Ready(result) => Poll::Ready(Some(result)),
-                // Local activity also ends the sleep, to resume busy-polling.
-                Poll::Pending => handler.poll_activity(context).map(|()| None),
-            });
-            if let Some(result) = woken.await {
-                assert!(result.is_ok_and(|count| count > 0), "wake socket failed");
-                wakeup.set(receiver.wait());
-            }
-            handler.wake();
-        }
-    }
-}
-
-/// Calls [`RequestHandler::tick`] at each deadline.
-async fn run_timer(handler: &RequestHandler) {
-    loop {
-        let next = handler.tick();
-        if next <= runtime::now() {
-            // Each tick does bounded work. Let other tasks run before continuing.
-            runtime::yield_now().await;
-            continue;
-        }
-        let mut sleep = pin!(sleep_until(next));
-        poll_fn(|context| {
-            if handler.rearm_timer.poll_notified(context).is_ready() {
-                return Poll::Ready(());
-            }
-            sleep.as_mut().poll(context)
-        })
-        .await;
-    }
-}
-
-async fn sleep_until(deadline: MonoTime) {
-    if deadline == MonoTime::NEVER {
-        return std::future::pending().await;
-    }
-    runtime::sleep_until(deadline).await;
 }

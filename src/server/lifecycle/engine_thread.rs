@@ -183,7 +183,7 @@ impl ShardCores {
         let queue = match &command {
             Command::Configure(configure) => &configure.queue,
             Command::Delete(queue) => queue,
-            other => unreachable!("not a catalog command: {other:?}"),
+            _ => unreachable!("not a catalog command"),
         };
         let shards = self.registry.config().shards;
         let home = routing::owner(tenant, queue.as_str(), DEFAULT_PARTITION, shards);

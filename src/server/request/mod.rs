@@ -1,9 +1,19 @@
 //! The path of a request through one shard core.
+//!
+//! ```text
+//! client -> handler ---+-> execute -> core ... event_loop -> respond -> client or peer
+//! peer -> forwarding --+
+//! ```
+//!
+//! `handler` routes and decodes a client's request, and passes it to `forwarding` if another broker
+//! must run it. `execute` starts it on this broker. Its result, whether immediate or picked up later
+//! by `event_loop`, leaves through `respond`.
 
-mod admin_calls;
-mod delivery;
+pub(super) mod event_loop;
+mod execute;
 pub(super) mod forwarding;
 pub(super) mod handler;
 pub(super) mod offload;
-pub(super) mod streamed;
+pub(super) mod respond;
+mod streamed;
 mod verification;

@@ -2,10 +2,13 @@
 
 use bytes::{Bytes, BytesMut};
 
+use super::handler::Handled;
 use crate::ephemeral::api::listing::Listing;
-use crate::http::{ResponseHead, ResponseStyle, write_head};
+use crate::http::{ResponseHead, ResponseStyle, insert_header, write_head, write_response};
 use crate::limits::UNBUDGETED_BYTES;
 use crate::net::CallOutcome;
+use crate::server::system::LocalResponse;
+use crate::server::system::dashboard::{self, Asset};
 
 /// Size of a piece. Together with the HTTP head, it is small enough to be exempt from the response
 /// budget, the limit on the memory of unsent responses.
@@ -13,19 +16,42 @@ const PIECE_BYTES: usize = UNBUDGETED_BYTES - 1_024;
 
 /// The unwritten part of a response.
 #[derive(Debug)]
-pub enum Streamed {
+pub(crate) enum Streamed {
     Listing(Listing),
     Body(Bytes),
 }
 
+/// Starts the response with a file of the dashboard.
+pub(super) fn begin_asset(asset: &Asset, style: ResponseStyle, out: &mut BytesMut) -> Handled {
+    let start = out.len();
+    let outcome = begin_public(asset.content_type, asset.content.into(), style, out);
+    insert_header(out, start, dashboard::HEADERS);
+    outcome
+}
+
+/// Starts the response of a `Handler::Local` route. Only a public one is written in pieces.
+pub(super) fn begin_local(
+    response: LocalResponse,
+    is_public: bool,
+    style: ResponseStyle,
+    out: &mut BytesMut,
+) -> Handled {
+    if is_public {
+        return begin_public(response.content_type, response.body, style, out);
+    }
+    let head = ResponseHead::new(200, response.content_type, style);
+    write_response(out, &head, |out| out.extend_from_slice(&response.body));
+    CallOutcome::Responded(None)
+}
+
 /// Starts a 200 response for a route that needs no token. It is written in pieces, so that
 /// anonymous clients cannot exhaust the response budget.
-pub(crate) fn begin_public<D>(
+fn begin_public(
     content_type: &'static str,
     mut body: Bytes,
     mut style: ResponseStyle,
     out: &mut BytesMut,
-) -> CallOutcome<D, Streamed> {
+) -> Handled {
     if body.len() > PIECE_BYTES && !style.head_only {
         style.keep_alive = style.keeps_alive_after_stream();
     }
@@ -41,7 +67,7 @@ pub(crate) fn begin_public<D>(
 }
 
 /// Returns `false` after the last piece.
-pub(crate) fn write_piece(body: &mut Bytes, out: &mut BytesMut) -> bool {
+pub(super) fn write_piece(body: &mut Bytes, out: &mut BytesMut) -> bool {
     out.extend_from_slice(&body.split_to(body.len().min(PIECE_BYTES)));
     !body.is_empty()
 }

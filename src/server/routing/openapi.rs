@@ -8,16 +8,16 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
-use super::router::{LocalResponse, Route};
+use super::router::Route;
 use super::routes::ROUTES;
 use crate::api::openapi::{Doc, Tag};
 use crate::api::{ApiError, ErrorBody, JSON, Request};
 use crate::auth::TENANT_HEADER;
-use crate::server::RequestHandler;
+use crate::server::system::{BrokerView, LocalResponse};
 
 pub(crate) const DOC: Doc = Doc::new(Tag::System, "Get the OpenAPI document").returns::<Value>();
 
-pub(crate) fn get(_: &RequestHandler, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
+pub(crate) fn get(_: &BrokerView<'_>, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
     static BODY: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
     Ok(LocalResponse::json(BODY.clone()))
 }

@@ -5,11 +5,9 @@
 
 use std::sync::LazyLock;
 
-use bytes::Bytes;
-
 use super::routes::{PEER_ROUTES, ROUTES};
 use crate::api::openapi::Doc;
-use crate::api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JSON, JsonResponse, Request};
+use crate::api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JsonResponse, Request};
 use crate::auth::{
     self, Access, AuthError, Authenticator, LinkRisk, OriginPolicy, Principal, TenantError,
 };
@@ -19,12 +17,12 @@ use crate::durable::query::Query;
 use crate::durable::types::Command as DurableCommand;
 use crate::ephemeral::api::listing::{self, ListRequest};
 use crate::ephemeral::api::{exchange, push};
-use crate::ephemeral::types::{Command, Exchange};
+use crate::ephemeral::types::{Ack, Command, Exchange, Pop, Push};
 use crate::http::{Head, Method, ParseError};
 use crate::limits::UNBUDGETED_BYTES;
-use crate::server::request::handler::RequestHandler;
 use crate::server::system::dashboard::{self, Asset};
 use crate::server::system::health;
+use crate::server::system::{BrokerView, LocalResponse};
 use crate::types::{PauseTarget, RequestError, RequestTag, TenantId};
 
 /// Routes below this path affect all tenants, so tokens that are bound to one cannot use them.
@@ -74,7 +72,7 @@ pub(crate) enum Handler {
     /// Reads or changes the grants of all tenants through the catalog.
     Grants(fn(&Request<'_>) -> Result<GrantOp, ApiError>),
     /// Reports this broker's own state, from the connection's core.
-    System(fn(&RequestHandler) -> JsonResponse),
+    System(fn(&BrokerView<'_>) -> JsonResponse),
     /// Like `System`, for a route that reads its request or does not respond with JSON.
     Local(LocalHandler),
     /// Pauses or resumes the target for all tenants.
@@ -89,22 +87,7 @@ pub(crate) enum Handler {
 
 type QueryHandler = fn(&Request<'_>) -> Result<Box<dyn Query>, ApiError>;
 
-type LocalHandler = fn(&RequestHandler, &Request<'_>) -> Result<LocalResponse, ApiError>;
-
-/// A 200 response.
-pub(crate) struct LocalResponse {
-    pub(crate) content_type: &'static str,
-    pub(crate) body: Bytes,
-}
-
-impl LocalResponse {
-    pub(crate) fn json(body: Bytes) -> LocalResponse {
-        LocalResponse {
-            content_type: JSON,
-            body,
-        }
-    }
-}
+type LocalHandler = fn(&BrokerView<'_>, &Request<'_>) -> Result<LocalResponse, ApiError>;
 
 /// A decoded request, ready to execute.
 pub(crate) enum Call<'a> {
@@ -115,7 +98,7 @@ pub(crate) enum Call<'a> {
     Query(Box<dyn Query>, ErrorEnvelope),
     Policies(PolicyRequest),
     Grants(Box<GrantOp>),
-    System(fn(&RequestHandler) -> JsonResponse),
+    System(fn(&BrokerView<'_>) -> JsonResponse),
     Local(LocalHandler),
     /// Resumes (`true`) or pauses (`false`) one or more targets.
     SetEnabled(Vec<(PauseTarget, bool)>),
@@ -133,6 +116,28 @@ impl Call<'_> {
             Call::Durable(DurableCommand::Pop(pop)) => pop.wait_ms.is_some(),
             Call::Query(query, _) => query.is_long_poll(),
             _ => false,
+        }
+    }
+
+    /// Copies what is borrowed from the request.
+    pub(crate) fn into_owned(self) -> Call<'static> {
+        match self {
+            Call::Ephemeral(command) => Call::Ephemeral(command.into_owned()),
+            Call::Exchange(Exchange { acks, pushes, pop }) => Call::Exchange(Exchange {
+                acks: acks.into_iter().map(Ack::into_owned).collect(),
+                pushes: pushes.into_iter().map(Push::into_owned).collect(),
+                pop: pop.map(Pop::into_owned),
+            }),
+            Call::Listing(listing) => Call::Listing(listing),
+            Call::Durable(command) => Call::Durable(command),
+            Call::Query(query, envelope) => Call::Query(query, envelope),
+            Call::Policies(request) => Call::Policies(request),
+            Call::Grants(op) => Call::Grants(op),
+            Call::System(handler) => Call::System(handler),
+            Call::Local(handler) => Call::Local(handler),
+            Call::SetEnabled(switches) => Call::SetEnabled(switches),
+            Call::Asset(asset) => Call::Asset(asset),
+            Call::PeerLink => Call::PeerLink,
         }
     }
 }
@@ -328,6 +333,12 @@ fn find(method: Method, path: &[u8]) -> Option<&'static Route> {
     ROUTES
         .iter()
         .find(|route| route.methods & bit(method) != 0 && route.matches(path))
+}
+
+/// The index, method and pattern of each route, with which the metrics label it.
+pub(crate) fn labels() -> Vec<(u8, &'static str, &'static str)> {
+    let label = |route: &Route| (route.index(), route.method(), route.pattern);
+    ROUTES.iter().map(label).collect()
 }
 
 /// The metrics tag of a request that is rejected before it reaches its handler.

@@ -7,11 +7,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use super::BrokerView;
 use crate::api::openapi::{Doc, Tag};
 use crate::api::unknown::{first_unknown_key, unknown_name};
 use crate::api::{ApiError, JsonResponse, Request};
 use crate::cluster::Role;
-use crate::server::request::handler::RequestHandler;
 use crate::server::{Database, Status};
 use crate::types::PauseTarget;
 
@@ -33,30 +33,29 @@ struct Health<'a> {
 }
 
 /// `GET /health`.
-pub(crate) fn health(handler: &RequestHandler) -> JsonResponse {
-    let mut state = handler.status.get();
+pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
+    let mut state = broker.status.get();
     state.reason = state.reason.or_else(|| {
-        handler
+        broker
             .forwarders
             .iter()
             .find_map(|forwarder| forwarder.degraded_reason())
             .or_else(|| {
-                handler
+                broker
                     .peers
                     .members()
                     .into_iter()
                     .find_map(|member| member.error)
             })
             .or_else(|| {
-                handler
+                broker
                     .status
                     .engines
                     .iter()
                     .find_map(|engine| engine.spool_damage())
             })
     });
-    let (http_status, status) =
-        health_status(handler.connections.is_stopping(), state.is_degraded());
+    let (http_status, status) = health_status(broker.is_stopping, state.is_degraded());
     let health = Health {
         status,
         database: match state.database {
@@ -64,7 +63,7 @@ pub(crate) fn health(handler: &RequestHandler) -> JsonResponse {
             Database::Connected => "connected",
             Database::Unavailable => "unavailable",
         },
-        role: (state.database != Database::Off).then(|| match handler.cluster.overall_role() {
+        role: (state.database != Database::Off).then(|| match broker.cluster.overall_role() {
             Role::Leader => "leader",
             Role::Follower => "follower",
             Role::Unknown => "unknown",
@@ -72,7 +71,7 @@ pub(crate) fn health(handler: &RequestHandler) -> JsonResponse {
         reason: state.reason.as_deref(),
         engine: "queen",
         version: env!("CARGO_PKG_VERSION"),
-        buffered: Some(handler.status.spooled().0).filter(|&count| count > 0),
+        buffered: Some(broker.status.spooled().0).filter(|&count| count > 0),
     };
     JsonResponse::new(http_status, &health)
 }
@@ -100,13 +99,13 @@ struct SpoolStatus {
 }
 
 /// `GET /api/v1/status/buffers`.
-pub(crate) fn spool_status(handler: &RequestHandler) -> JsonResponse {
-    let state = handler.status.get();
-    let (pending, bytes) = handler.status.spooled();
+pub(crate) fn spool_status(broker: &BrokerView<'_>) -> JsonResponse {
+    let state = broker.status.get();
+    let (pending, bytes) = broker.status.spooled();
     JsonResponse::ok(&SpoolStatus {
         pending,
         bytes,
-        failed: handler.status.totals().spool_failures,
+        failed: broker.status.totals().spool_failures,
         db_healthy: state.database == Database::Connected,
         worker: match state.database {
             Database::Off => "off",
@@ -137,8 +136,8 @@ struct MaintenanceStatus {
 }
 
 /// `GET /api/v1/system/ephemeral`.
-pub(crate) fn ephemeral_status(handler: &RequestHandler) -> JsonResponse {
-    ephemeral_response(!handler.registry.paused(), &handler.status)
+pub(crate) fn ephemeral_status(broker: &BrokerView<'_>) -> JsonResponse {
+    ephemeral_response(!broker.registry.paused(), broker.status)
 }
 
 pub(crate) fn ephemeral_response(enabled: bool, status: &Status) -> JsonResponse {
@@ -149,8 +148,8 @@ pub(crate) fn ephemeral_response(enabled: bool, status: &Status) -> JsonResponse
 }
 
 /// `GET /api/v1/system/maintenance` and `GET /api/v1/system/maintenance/pop`.
-pub(crate) fn maintenance_status(handler: &RequestHandler) -> JsonResponse {
-    maintenance_response(&handler.status)
+pub(crate) fn maintenance_status(broker: &BrokerView<'_>) -> JsonResponse {
+    maintenance_response(broker.status)
 }
 
 pub(crate) fn maintenance_response(status: &Status) -> JsonResponse {
@@ -204,8 +203,8 @@ struct KvTimersSwitches {
 }
 
 /// `GET /api/v1/system/kv-timers`.
-pub(crate) fn kv_timers_status(handler: &RequestHandler) -> JsonResponse {
-    kv_timers_response(&handler.status)
+pub(crate) fn kv_timers_status(broker: &BrokerView<'_>) -> JsonResponse {
+    kv_timers_response(broker.status)
 }
 
 pub(crate) fn kv_timers_response(status: &Status) -> JsonResponse {

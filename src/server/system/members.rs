@@ -3,10 +3,10 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::BrokerView;
 use crate::api::JsonResponse;
 use crate::api::openapi::{Doc, Tag};
 use crate::cluster::MemberStatus;
-use crate::server::request::handler::RequestHandler;
 
 #[derive(Serialize, JsonSchema)]
 struct ClusterMembers {
@@ -14,9 +14,9 @@ struct ClusterMembers {
     members: Vec<MemberStatus>,
 }
 
-pub(crate) fn list(handler: &RequestHandler) -> JsonResponse {
+pub(crate) fn list(broker: &BrokerView<'_>) -> JsonResponse {
     JsonResponse::ok(&ClusterMembers {
-        members: handler.peers.members(),
+        members: broker.peers.members(),
     })
 }
 

@@ -6,3 +6,52 @@ pub(super) mod health;
 pub(super) mod members;
 pub(super) mod monitoring;
 pub(super) mod probes;
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::Status;
+use crate::api::JSON;
+use crate::cluster::{Cluster, Forwarder, Peers};
+use crate::durable::query::QueryHandle;
+use crate::ephemeral::registry::QueueRegistry;
+use crate::metrics::MetricsRegistry;
+use crate::types::BufferBudgets;
+use monitoring::Monitor;
+
+/// What these routes may read of the broker, as seen from the core that serves the request.
+pub(crate) struct BrokerView<'a> {
+    pub(crate) status: &'a Status,
+    pub(crate) registry: &'a QueueRegistry,
+    pub(crate) cluster: &'a Cluster,
+    /// This core's links to the leaders, by log group.
+    pub(crate) forwarders: &'a [Rc<Forwarder>],
+    /// This core's links to the other brokers.
+    pub(crate) peers: &'a Peers,
+    /// `None` without a database.
+    pub(crate) queries: Option<&'a QueryHandle>,
+    pub(crate) metrics: &'a MetricsRegistry,
+    pub(crate) monitor: &'a Monitor,
+    pub(crate) budgets: &'a BufferBudgets,
+    /// Returns the index, method and pattern of each route.
+    pub(crate) route_labels: fn() -> Vec<(u8, &'static str, &'static str)>,
+    pub(crate) is_stopping: bool,
+    pub(crate) has_tenancy: bool,
+    pub(crate) has_authentication: bool,
+}
+
+/// A 200 response.
+pub(crate) struct LocalResponse {
+    pub(crate) content_type: &'static str,
+    pub(crate) body: Bytes,
+}
+
+impl LocalResponse {
+    pub(crate) fn json(body: Bytes) -> LocalResponse {
+        LocalResponse {
+            content_type: JSON,
+            body,
+        }
+    }
+}

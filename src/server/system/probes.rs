@@ -3,10 +3,10 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::BrokerView;
 use crate::api::JsonResponse;
 use crate::api::openapi::{Doc, Tag};
 use crate::server::Database;
-use crate::server::request::handler::RequestHandler;
 
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct Probe {
@@ -15,17 +15,17 @@ pub(crate) struct Probe {
 }
 
 /// `GET /livez`. Always 200: a restart cannot repair the database, and loses ephemeral messages.
-pub(crate) fn live(_: &RequestHandler) -> JsonResponse {
+pub(crate) fn live(_: &BrokerView<'_>) -> JsonResponse {
     JsonResponse::ok(&Probe { status: "alive" })
 }
 
 /// `GET /readyz`. 503 until the catalog (stored declarations and settings) has been loaded once,
 /// which halts a rollout with wrong database settings. A later outage affects all brokers, which
 /// must stay in the load balancer's rotation to buffer pushes on disk.
-pub(crate) fn ready(handler: &RequestHandler) -> JsonResponse {
-    let (http_status, status) = if handler.connections.is_stopping() {
+pub(crate) fn ready(broker: &BrokerView<'_>) -> JsonResponse {
+    let (http_status, status) = if broker.is_stopping {
         (503, "stopping")
-    } else if handler.status.catalog.is_loaded() || handler.status.get().database == Database::Off {
+    } else if broker.status.catalog.is_loaded() || broker.status.get().database == Database::Off {
         (200, "ready")
     } else {
         (503, "starting")

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use queen::ephemeral::api::Response;
 use queen::ephemeral::types::{
     Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Exchange, Policy, Pop, Push,
     QueueOptions, Reply, WindowBuffer,
@@ -13,7 +14,7 @@ use queen::types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
 use super::cores::{Mesh, MeshConfig};
 use super::hops::config;
 use crate::random::Random;
-use crate::requests::{Call, DeferredReply, next_reply, popped_in};
+use crate::requests::{Call, DeferredReply, next_reply};
 
 const PARTITIONS: usize = 9_000;
 const VISITS_PER_EVENT_MAX: u64 = 2_600;
@@ -23,7 +24,7 @@ struct Driver {
     requests: u64,
     /// Requests that await a reply.
     open: BTreeSet<RequestId>,
-    replies: HashMap<u64, Reply>,
+    replies: HashMap<u64, Response<'static>>,
 }
 
 fn queue() -> QueueName<'static> {
@@ -145,7 +146,7 @@ impl Driver {
         while let Some(DeferredReply { client, reply }) = next_reply(core) {
             if self.open.remove(&client) {
                 self.replies.insert(client.request, reply);
-            } else if let Some(popped) = popped_in(reply) {
+            } else if let Some(popped) = reply.into_popped() {
                 core.requeue(self.mesh.now, popped);
             }
         }
@@ -156,7 +157,7 @@ impl Driver {
         let (id, now, mut reply) = (self.next_id(), self.mesh.now, None);
         self.open.insert(id);
         self.event(0, |core| {
-            reply = call.into().submit(core, now, id, TenantId::DEFAULT).reply()
+            reply = call.into().submit(core, now, id, TenantId::DEFAULT).ready()
         });
         if let Some(reply) = reply {
             self.open.remove(&id);
@@ -187,11 +188,11 @@ impl Driver {
     }
 
     fn wait_until_stored(&mut self, exchange: u64) {
-        let Reply::Exchanged(reply) = self.wait(exchange) else {
+        let Response::Exchanged(reply) = self.wait(exchange) else {
             panic!("the exchange failed")
         };
         for push in reply.pushes {
-            assert!(matches!(push, Reply::Pushed(_)), "{push:?}");
+            assert!(matches!(push, Response::Pushed(_)), "{push:?}");
         }
     }
 
@@ -204,7 +205,7 @@ impl Driver {
         }
     }
 
-    fn wait(&mut self, request: u64) -> Reply {
+    fn wait(&mut self, request: u64) -> Response<'static> {
         for _ in 0..10_000 {
             match self.replies.remove(&request) {
                 Some(reply) => return reply,
@@ -229,7 +230,7 @@ impl Driver {
 
     fn call(&mut self, command: Command<'_>) -> Reply {
         let request = self.submit(command);
-        self.wait(request)
+        self.wait(request).into_reply().expect("one command")
     }
 
     /// Pops until the first empty reply, and returns the number of messages.
@@ -323,7 +324,7 @@ fn reset_and_delete_keep_later_pushes() {
         // This partition sorts last, so the sweep has not reached it.
         driver.call(Command::Push(push(999)));
         assert_eq!(driver.drain("a"), 1);
-        match driver.wait(request) {
+        match driver.wait(request).into_reply().unwrap() {
             Reply::Reset { dropped } => assert_eq!(dropped as usize, PARTITIONS),
             reply => assert!(matches!(reply, Reply::Deleted { deleted: true, .. })),
         }
@@ -350,7 +351,7 @@ fn one_push_evicts_a_large_queue_in_slices() {
         assert!(
             pushes
                 .into_iter()
-                .all(|push| matches!(driver.wait(push), Reply::Pushed(_)))
+                .all(|push| matches!(driver.wait(push), Response::Pushed(_)))
         );
         assert_eq!(driver.drain("a"), 2);
         driver.delete_frees_everything();
@@ -385,7 +386,7 @@ fn one_push_serves_many_groups_in_slices() {
     assert!(driver.replies.len() < 10);
     for pop in pops {
         assert!(
-            matches!(driver.wait(pop), Reply::Popped(popped) if popped.messages.len() == 2_000)
+            matches!(driver.wait(pop), Response::Popped(popped) if popped.messages.len() == 2_000)
         );
     }
     driver.delete_frees_everything();
@@ -401,10 +402,10 @@ fn an_exchange_updates_many_groups_in_slices() {
         ..Exchange::default()
     });
     assert_eq!(driver.mesh.registry.broker().used(), 16);
-    let Reply::Exchanged(reply) = driver.wait(exchange) else {
+    let Response::Exchanged(reply) = driver.wait(exchange) else {
         panic!("the exchange failed")
     };
-    assert!(matches!(reply.pop, Some(Reply::Popped(popped)) if popped.messages.len() == 64));
+    assert!(matches!(reply.pop, Some(Response::Popped(popped)) if popped.messages.len() == 64));
     driver.delete_frees_everything();
 }
 

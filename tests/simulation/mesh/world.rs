@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use queen::ephemeral::api::Response;
 use queen::ephemeral::types::{
     AckOutcome, AckStatus, Command, Depth, EffectiveOptions, Popped, Pushed, Reply, ShardMessage,
 };
+use queen::server::Outcome;
 use queen::server::core::frame::{Forwarded, Frame};
-use queen::types::{MonoTime, RequestError, RequestId, TenantId};
+use queen::types::{MonoTime, Origin, RequestError, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
 use super::generations::{QueueHistory, QueueTracker};
 use super::history::{History, PartitionKey, PopOrigin};
 use crate::ensure;
-use crate::requests::{Call, DeferredReply, Submitted, next_reply, parts_of, popped_in};
+use crate::requests::{Call, DeferredReply, next_reply, parts_of};
 
 type CheckResult = Result<(), String>;
 
@@ -258,11 +260,11 @@ impl World {
         self.log(|| format!("{} at {core}: {call:?}", self.clients));
         let now = self.mesh.now_of(core);
         match call.submit(&mut self.mesh.cores[core], now, client, tenant) {
-            Submitted::Ready(reply) => self.check_parts(&pending, reply, true)?,
-            Submitted::Parked => {
+            Outcome::Ready(reply) => self.check_parts(&pending, reply, true)?,
+            Outcome::Parked => {
                 self.open.insert(client, pending);
             }
-            Submitted::Forwarded => {
+            Outcome::Pending => {
                 pending.forwarded = true;
                 self.open.insert(client, pending);
             }
@@ -294,7 +296,7 @@ impl World {
         let Some(pending) = self.open.remove(&client) else {
             return self.discard_reply(client, reply);
         };
-        if !matches!(reply, Reply::Gone) {
+        if !matches!(reply, Response::Gone) {
             return self.check_parts(&pending, reply, false);
         }
         ensure!(
@@ -308,13 +310,14 @@ impl World {
 
     /// Requeues the messages of a reply that has no client. The history ignores such replies,
     /// because a core may discard them itself.
-    fn discard_reply(&mut self, client: RequestId, reply: Reply) -> CheckResult {
+    fn discard_reply(&mut self, client: RequestId, reply: Response<'_>) -> CheckResult {
         ensure!(
-            self.disconnected.contains_key(&client) || self.is_sub_request(client),
+            self.disconnected.contains_key(&client)
+                || matches!(client.origin(), Origin::SubRequest(_)),
             "{client:?} is completed twice: {reply:?}"
         );
         self.log(|| format!("    discarded for {client:?}: {reply:?}"));
-        if let Some(popped) = popped_in(reply) {
+        if let Some(popped) = reply.into_popped() {
             let core = usize::from(client.core);
             let now = self.mesh.now_of(core);
             self.mesh.cores[core].requeue(now, popped);
@@ -322,13 +325,13 @@ impl World {
         Ok(())
     }
 
-    /// Whether a core made up this id for a command of an exchange.
-    fn is_sub_request(&self, client: RequestId) -> bool {
-        client.connection > self.clients
-    }
-
     /// Validates and records the reply to each command of a request.
-    fn check_parts(&mut self, pending: &Request, reply: Reply, immediate: bool) -> CheckResult {
+    fn check_parts(
+        &mut self,
+        pending: &Request,
+        reply: Response<'_>,
+        immediate: bool,
+    ) -> CheckResult {
         let replies = parts_of(reply);
         ensure!(
             replies.len() == pending.kind.parts().len(),
@@ -539,7 +542,7 @@ impl World {
             }
             Command::Pop(pop) if pop.since.is_some() => {
                 // The remaining timeout of a resubmitted pop starts when it arrives.
-                let is_sub_request = self.is_sub_request(request.client);
+                let is_sub_request = matches!(request.client.origin(), Origin::SubRequest(_));
                 for (client, pending) in &mut self.open {
                     let is_exchange = matches!(pending.kind, Kind::Exchange(_));
                     if *client == request.client || (is_sub_request && is_exchange) {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use queen::channel::MeshEndpoint;
+use queen::ephemeral::api::Response;
 use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen::ephemeral::shard::{Shard, ShardSettings};
 use queen::ephemeral::types::{
@@ -66,7 +67,7 @@ pub(crate) struct Simulation {
     pub(crate) last_client: Option<RequestId>,
     registry: Arc<QueueRegistry>,
     core: ShardCore,
-    replies: VecDeque<DeferredReply>,
+    replies: VecDeque<DeferredReply<Reply>>,
     clients: u32,
     /// Whether deadlines are overdue and will be processed by the next command.
     late: bool,
@@ -181,7 +182,7 @@ impl Simulation {
         }
     }
 
-    fn next_reply(&mut self) -> Option<DeferredReply> {
+    fn next_reply(&mut self) -> Option<DeferredReply<Reply>> {
         let DeferredReply { client, reply } = next_reply(&mut self.core)?;
         let reply = only_part(reply);
         Some(DeferredReply { client, reply })
@@ -249,7 +250,7 @@ impl Simulation {
             Call::Command(command)
         };
         let submitted = call.submit(&mut self.core, self.now, client, tenant);
-        let reply = submitted.reply().map(only_part);
+        let reply = submitted.ready().map(only_part);
         self.log(|| format!("    {reply:?}"));
         self.collect_replies();
         self.model.advance(self.now);
@@ -718,7 +719,7 @@ impl Simulation {
 }
 
 /// The exchanges of this simulation have one command.
-fn only_part(reply: Reply) -> Reply {
+fn only_part(reply: Response<'_>) -> Reply {
     let [part] = parts_of(reply).try_into().expect("one reply");
     part
 }

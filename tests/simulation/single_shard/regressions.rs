@@ -154,8 +154,8 @@ impl Core {
     fn take_replies(&mut self) -> Vec<(RequestId, Vec<String>)> {
         self.core.shard().check();
         let replies = std::iter::from_fn(|| self.core.next_completion());
-        let texts = replies.map(|completion| match completion.reply {
-            Reply::Popped(popped) => (completion.client, texts(&popped)),
+        let texts = replies.map(|completion| match completion.response.into_reply() {
+            Some(Reply::Popped(popped)) => (completion.request_id, texts(&popped)),
             other => panic!("{other:?}"),
         });
         texts.collect()

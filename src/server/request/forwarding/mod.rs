@@ -9,37 +9,29 @@
 mod owners;
 pub(crate) mod payload;
 
-pub(crate) use owners::{NO_RESPONSE, Relays, Split, has_remote_queue};
+pub(super) use owners::{Relays, Split, has_remote_queue};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use uuid::Uuid;
 
-use super::delivery::UnsentDelivery;
-use super::handler::{Handled, RequestHandler};
+use super::execute::Execution;
+use super::handler::RequestHandler;
 use super::offload;
 use crate::api::{ApiError, BodyBytes, ErrorKind, Request};
 use crate::auth::Principal;
 use crate::cluster::{
-    Cluster, Decoded, ForwardError, Forwarder, Host, PeerError, PeerRequest, PeerResponse,
-    Preparation, RequestKind, Role, SpoolState,
+    Cluster, Decoded, ForwardError, Forwarder, Host, PeerRequest, PeerResponse, Preparation,
+    RequestKind, Role, SpoolState,
 };
 use crate::durable::types::Command;
 use crate::ephemeral::registry::QueueRegistry;
-use crate::ephemeral::types::Command as EphemeralCommand;
-use crate::http::{self, ResponseHead, ResponseStyle};
-use crate::net::{CallOutcome, Connections, Service};
+use crate::ephemeral::types::{Command as EphemeralCommand, Exchange};
+use crate::http;
+use crate::net::{Connections, Service};
+use crate::server::core::{Delivery, Outcome, Response};
 use crate::server::routing::router::{Call, POST, Route};
 use crate::server::routing::routes::SPOOL_REPLAY_PATH;
 use crate::types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId};
-
-/// The HTTP version and header options for responses that are encoded away from their connection.
-/// [`http::relay_response`] can convert this style to any other.
-pub(crate) const RELAY_STYLE: ResponseStyle = ResponseStyle {
-    http_1_0: false,
-    keep_alive: true,
-    head_only: false,
-    cors: false,
-};
 
 const PEER_OVERLOADED: RequestError = RequestError::Overloaded {
     text: "too much data is in transit between brokers; retry shortly",
@@ -91,7 +83,7 @@ impl RequestHandler {
         tenant: TenantId,
         request: LeaderRequest,
         client: RequestId,
-    ) -> Handled {
+    ) -> Outcome<Response<'static>> {
         let LeaderRequest {
             kind,
             payload,
@@ -100,23 +92,21 @@ impl RequestHandler {
         let is_long_poll = kind == RequestKind::LongPoll;
         self.forwarder(tenant)
             .submit(client, kind, payload, decoded);
-        self.record_activity();
+        self.event_loop.record_activity();
         if !is_long_poll {
-            return CallOutcome::Forwarded;
+            return Outcome::Pending;
         }
         if self.connections.is_stopping() {
             self.end_forwarded_long_polls();
         }
-        CallOutcome::Parked
+        Outcome::Parked
     }
 
     pub(crate) fn end_forwarded_long_polls(&self) {
         for forwarder in &self.forwarders {
             for client in forwarder.long_polls() {
                 forwarder.cancel(client);
-                self.respond(client, None, |style, out| {
-                    http::write_response(out, &ResponseHead::new(204, "", style), |_| ());
-                });
+                self.responder().send(client, Response::NoContent);
             }
         }
     }
@@ -127,9 +117,7 @@ impl RequestHandler {
         &self,
         request: &Request<'_>,
         client: RequestId,
-        style: ResponseStyle,
-        out: &mut BytesMut,
-    ) -> Handled {
+    ) -> Outcome<Response<'static>> {
         let Some(handshake) = request
             .head
             .and_then(|head| self.cluster.authenticate(head))
@@ -138,14 +126,8 @@ impl RequestHandler {
                 status: 403,
                 code: "forbidden",
             };
-            return self.reject(
-                ApiError::new(
-                    kind,
-                    "this route is reserved for the brokers of this cluster",
-                ),
-                style,
-                out,
-            );
+            let message = "this route is reserved for the brokers of this cluster";
+            return Outcome::error(ApiError::new(kind, message));
         };
         // The peer may have joined since the last heartbeat.
         self.cluster.refresh();
@@ -153,142 +135,60 @@ impl RequestHandler {
             Ok(socket) => self.inbound.accept(socket, handshake),
             Err(err) => tracing::warn!("failed to accept a peer link: {err}"),
         }
-        CallOutcome::Forwarded
+        Outcome::Pending
     }
 
-    /// Completes a deferred durable request from a client or a peer. If the requester has left, the
-    /// lease is released, so [`Self::finish_iteration`] must follow if there is one.
-    pub(crate) fn respond(
-        &self,
-        client: RequestId,
-        lease_id: Option<Uuid>,
-        write: impl FnOnce(ResponseStyle, &mut BytesMut),
-    ) {
-        let mut delivery = UnsentDelivery::from_lease(lease_id);
-        if !client.is_direct() {
-            let mut out = BytesMut::new();
-            write(RELAY_STYLE, &mut out);
-            return self.respond_encoded(client, out.freeze(), delivery);
+    /// Whether a request that was routed to this broker belongs on another one by now.
+    fn is_misrouted(&self, tenant: TenantId, call: &Call<'_>, client: RequestId) -> bool {
+        if let Call::Durable(_) | Call::Query(..) = call {
+            let role = self.cluster.role(self.cluster.log_groups.of(tenant));
+            return client.is_forwarded() && role != Role::Leader;
         }
-        self.connections.respond(client, |style, out| {
-            write(style, out);
-            delivery.take()
-        });
-        if let Some(delivery) = delivery {
-            self.undo_delivery(delivery);
+        let has_moved = self.needs_relay(tenant, call, client);
+        if has_moved {
+            self.cluster.refresh();
         }
+        has_moved
     }
+}
 
-    /// Like [`Self::respond`], for a response in [`RELAY_STYLE`].
-    pub(crate) fn respond_encoded(
-        &self,
-        client: RequestId,
-        mut http: Bytes,
-        mut delivery: Option<UnsentDelivery>,
-    ) {
-        if client.is_direct() {
-            let body = (http.len() > offload::INLINE_BODY_BYTES_MAX)
-                .then(|| http.split_off(http::response_head_len(&http)));
-            self.connections.respond_shared(client, body, |style, out| {
-                http::relay_response(out, &http, style);
-                delivery.take()
-            });
-            return delivery
-                .into_iter()
-                .for_each(|delivery| self.undo_delivery(delivery));
-        }
-        if !client.is_forwarded() {
-            return self.complete_part(client.request, http, delivery);
-        }
-        let lease_id = delivery.as_ref().map(|delivery| match delivery {
-            UnsentDelivery::Durable { lease_id } => *lease_id,
-            _ => Uuid::from_u64_pair(1, client.request),
-        });
-        let accepted = self
-            .inbound
-            .respond(client, PeerResponse { http, lease_id });
-        match delivery.zip(lease_id) {
-            Some((delivery, _)) if !accepted => self.undo_delivery(delivery),
-            Some((delivery @ UnsentDelivery::Ephemeral(_), lease_id)) => {
-                let connections = self.connections.clone();
-                self.inbound.on_release(client, lease_id, move || {
-                    connections.service().requeue(delivery)
-                });
-            }
-            _ => {}
-        }
-    }
-
-    /// Starts a request that arrived as a [`PeerRequest`].
-    fn execute_decoded(
-        &self,
-        client: RequestId,
-        call: Result<(TenantId, Call<'_>), ApiError>,
-        waited_ms: u32,
-    ) {
-        let leads = |tenant| self.cluster.role(self.cluster.log_groups.of(tenant)) == Role::Leader;
-        let mut response = BytesMut::new();
-        let deduct_wait = |wait_ms: &mut Option<u64>| {
-            *wait_ms = wait_ms.and_then(|ms| ms.checked_sub(waited_ms.into()))
-        };
-        let outcome = match call {
-            Ok((tenant, call)) if self.needs_relay(tenant, &call, client) => {
-                self.cluster.refresh();
-                return match client.is_forwarded() {
-                    true => self.inbound.reject(client),
-                    false => self.fail_part(client.request, PeerError::Rejected),
-                };
-            }
-            Ok((tenant, Call::Ephemeral(mut command))) => {
-                if let EphemeralCommand::Pop(pop) = &mut command {
-                    deduct_wait(&mut pop.wait_ms);
-                }
-                self.call_ephemeral(tenant, command, client, RELAY_STYLE, &mut response)
-            }
-            Ok((tenant, Call::Exchange(mut exchange))) => {
-                if let Some(pop) = &mut exchange.pop {
-                    deduct_wait(&mut pop.wait_ms);
-                }
-                self.call_exchange(tenant, exchange, client, RELAY_STYLE, &mut response)
-            }
-            Ok((tenant, Call::Listing(listing))) => {
-                self.list_owned(tenant, &listing, &mut response)
-            }
-            Ok((tenant, _)) if client.is_forwarded() && !leads(tenant) => {
-                return self.inbound.reject(client);
-            }
-            Ok((tenant, Call::Durable(mut command))) => {
-                if let Command::Pop(pop) = &mut command {
-                    deduct_wait(&mut pop.wait_ms);
-                }
-                self.call_durable(tenant, command, client, RELAY_STYLE, &mut response)
-            }
-            Ok((tenant, Call::Query(query, envelope))) => {
-                self.call_query(tenant, query, envelope, client, RELAY_STYLE, &mut response)
-            }
-            Ok(_) => self.reject(unsupported(), RELAY_STYLE, &mut response),
-            Err(err) => self.reject(err, RELAY_STYLE, &mut response),
-        };
-        if let CallOutcome::Responded(delivery) = outcome {
-            let may_requeue = delivery.is_some();
-            self.respond_encoded(client, response.freeze(), delivery);
-            if may_requeue {
-                self.finish_iteration();
-            }
-        }
-    }
+/// Shortens a long poll by the time that it has already waited on another broker.
+fn deduct_wait(call: &mut Call<'_>, waited_ms: u32) {
+    let wait_ms = match call {
+        Call::Ephemeral(EphemeralCommand::Pop(pop))
+        | Call::Exchange(Exchange { pop: Some(pop), .. }) => &mut pop.wait_ms,
+        Call::Durable(Command::Pop(pop)) => &mut pop.wait_ms,
+        _ => return,
+    };
+    *wait_ms = wait_ms.and_then(|ms| ms.checked_sub(waited_ms.into()));
 }
 
 impl Host for Connections<RequestHandler> {
     fn execute(&self, client: RequestId, request: &PeerRequest, decoded: Decoded) {
         let handler = self.service();
+        let responder = handler.responder();
         let call = match decoded {
             Some(call) => *call
                 .downcast::<DecodedPayload>()
                 .expect("created by this module"),
             None => decode(&handler.registry, &request.payload),
         };
-        handler.execute_decoded(client, call, request.waited_ms);
+        let (tenant, mut call) = match call {
+            Ok(call) => call,
+            Err(err) => return responder.send(client, Response::Error(err)),
+        };
+        if handler.is_misrouted(tenant, &call, client) {
+            return responder.reject_misrouted(client);
+        }
+        deduct_wait(&mut call, request.waited_ms);
+        let execution = Execution {
+            handler,
+            request_id: client,
+            tenant,
+        };
+        if let Outcome::Ready(response) = execution.start(call) {
+            responder.send(client, response);
+        }
     }
 
     fn prepare(&self, request: &PeerRequest) -> Option<Preparation> {
@@ -313,17 +213,17 @@ impl Host for Connections<RequestHandler> {
     }
 
     fn release(&self, lease_id: Uuid) {
-        self.service().release_locally(lease_id);
+        self.service()
+            .with_core(|core, now| core.release(now, lease_id));
     }
 
     fn relay(&self, client: RequestId, response: PeerResponse) {
-        let handler = self.service();
-        handler.respond_encoded(
-            client,
-            response.http,
-            UnsentDelivery::from_lease(response.lease_id),
-        );
-        handler.finish_iteration();
+        let delivery = response
+            .lease_id
+            .map(|lease_id| Delivery::Durable { lease_id }.into());
+        self.service()
+            .responder()
+            .send_encoded(client, response.http, delivery);
     }
 
     fn fail(&self, client: RequestId, payload: &[u8], error: ForwardError) {
@@ -344,7 +244,8 @@ impl Host for Connections<RequestHandler> {
             err = err.with_envelope(route.envelope);
         }
         self.service()
-            .respond(client, None, |style, out| err.write(style, out));
+            .responder()
+            .send(client, Response::Error(err));
     }
 
     fn budgets(&self) -> BufferBudgets {
@@ -358,7 +259,7 @@ impl Host for Connections<RequestHandler> {
         // concurrent with this core's, so there is no order to preserve.
         if handler.status.durable.pauses().pushes {
             SpoolState::Paused
-        } else if handler.has_pushes_in_flight(log_group)
+        } else if handler.event_loop.core().has_pushes_in_flight(log_group)
             || (engine.spooled().0 > 0 && engine.spooled_partitions.contains_any(partitions))
         {
             SpoolState::Draining
@@ -373,13 +274,17 @@ pub(crate) fn decode<'a>(
     payload: &'a [u8],
 ) -> Result<(TenantId, Call<'a>), ApiError> {
     let (route, request) = payload::decode(payload).ok_or_else(unsupported)?;
-    Ok((
-        request.tenant,
-        route.decode(&request, |tenant| registry.admits(tenant))?,
-    ))
+    match route.decode(&request, |tenant| registry.admits(tenant))? {
+        call @ (Call::Ephemeral(_)
+        | Call::Exchange(_)
+        | Call::Listing(_)
+        | Call::Durable(_)
+        | Call::Query(..)) => Ok((request.tenant, call)),
+        _ => Err(unsupported()),
+    }
 }
 
-fn unsupported() -> ApiError {
+pub(super) fn unsupported() -> ApiError {
     ApiError::new(
         ErrorKind::NoSuchRoute,
         "another broker does not support this request; upgrade all brokers to the same version",

@@ -10,29 +10,26 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 
-use super::{RELAY_STYLE, keep_if_expensive, payload};
-use crate::api::{ApiError, Request};
+use super::{keep_if_expensive, payload};
+use crate::api::Request;
 use crate::cluster::{
     Decoded, Host, OwnerHost, OwnerRequest, PeerError, PeerRequest, RemoteDelivery, Target,
 };
 use crate::ephemeral::api::listing::ListRequest;
 use crate::ephemeral::api::parts::{self, ExchangeLayout};
-use crate::ephemeral::api::write_response;
+use crate::ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
 use crate::ephemeral::registry::QueueRegistry;
-use crate::ephemeral::types::{Command, Exchange, Pop, Reply};
-use crate::net::{CallOutcome, Connections};
+use crate::ephemeral::types::{Command, Exchange, Pop};
+use crate::net::Connections;
 use crate::runtime;
-use crate::server::request::delivery::UnsentDelivery;
-use crate::server::request::handler::{Handled, RequestHandler};
+use crate::server::core::{Response, ShardCore};
+use crate::server::request::handler::RequestHandler;
 use crate::server::request::offload::INLINE_BODY_BYTES_MAX;
+use crate::server::request::respond::{RELAY_STYLE, Responder, UnsentDelivery};
 use crate::server::routing::router::{Call, Route};
 use crate::types::{
-    MemberNumber, MonoTime, Placement, PlacementKey, RequestError, RequestId, TenantId,
+    MemberNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
 };
-
-/// The result of a part whose pop would have had to wait after its client half-closed the
-/// connection.
-pub(crate) const NO_RESPONSE: &[u8] = b"HTTP/1.1 499 \r\n\r\n";
 
 /// A FIN that arrives more than this long after the start of a long poll counts as a disconnect. It
 /// looks the same as a half-close, but messages written to a client that has left would be lost.
@@ -55,7 +52,7 @@ struct Relay {
     responses: Vec<Bytes>,
     delivery: Option<UnsentDelivery>,
     /// For a long poll, the empty reply to send if it is interrupted.
-    empty_pop: Option<Reply>,
+    empty_pop: Option<EphemeralResponse<'static>>,
     /// The last part was rejected or its response was lost, so `empty_pop` replaces the error.
     is_pop_interrupted: bool,
 }
@@ -185,17 +182,37 @@ impl Relay {
             .filter(|(_, response)| response.is_empty())
             .map(|(id, _)| id)
     }
+
+    /// Merges the responses of all parts and sends the result.
+    fn respond(self, responder: Responder<'_>) {
+        let Relay {
+            client,
+            merge,
+            mut responses,
+            delivery,
+            ..
+        } = self;
+        if let Some(gone) = responses.pop_if(|last| *last == NO_RESPONSE) {
+            return responder.send_encoded(client, gone, delivery);
+        }
+        let pop = self.empty_pop.filter(|_| self.is_pop_interrupted);
+        let bytes = responses.iter().map(Bytes::len).sum();
+        if bytes <= INLINE_BODY_BYTES_MAX || merge.is_identity(&responses, pop.as_ref()) {
+            return responder.send_encoded(client, merge.apply(responses, pop.as_ref()), delivery);
+        }
+        let encode = move || (merge.apply(responses, pop.as_ref()), None);
+        responder.send_off_core(client, bytes, bytes, delivery, encode);
+    }
 }
 
 impl Merge {
     /// Returns the client's response. `pop` overrides the result of the pop.
-    fn apply(&self, mut responses: Vec<Bytes>, pop: Option<&Reply>) -> Bytes {
+    fn apply(&self, mut responses: Vec<Bytes>, pop: Option<&EphemeralResponse<'_>>) -> Bytes {
         let mut out = BytesMut::new();
         match (self, pop) {
             _ if self.is_identity(&responses, pop) => return responses.swap_remove(0),
-            (Merge::Single, pop) => pop
-                .into_iter()
-                .for_each(|pop| write_response(None, pop, RELAY_STYLE, &mut out)),
+            (Merge::Single, Some(pop)) => pop.write(RELAY_STYLE, &mut out),
+            (Merge::Single, None) => return responses.swap_remove(0),
             (Merge::Exchange(layout), pop) => layout.merge(&responses, pop, RELAY_STYLE, &mut out),
             (Merge::Listing { limit }, _) => {
                 parts::merge_listings(&responses, *limit, RELAY_STYLE, &mut out)
@@ -205,7 +222,7 @@ impl Merge {
     }
 
     /// Whether the only part's response can be sent to the client unchanged.
-    fn is_identity(&self, responses: &[Bytes], pop: Option<&Reply>) -> bool {
+    fn is_identity(&self, responses: &[Bytes], pop: Option<&EphemeralResponse<'_>>) -> bool {
         match (self, responses) {
             (Merge::Single, _) => pop.is_none(),
             (Merge::Exchange(_), [only]) => parts::status(only) == b"200",
@@ -222,7 +239,7 @@ impl RequestHandler {
             Call::Ephemeral(_) | Call::Exchange(_) => {
                 has_remote_queue(&self.registry, tenant, call)
             }
-            Call::Listing(_) => client.is_direct(),
+            Call::Listing(_) => client.origin() == Origin::Connection,
             _ => return false,
         };
         involves_peer || self.peers.must_wait(client, None, runtime::now())
@@ -230,7 +247,7 @@ impl RequestHandler {
 
     /// Submits each part to its broker. [`Self::complete_part`] sends the response.
     #[inline(never)]
-    pub(crate) fn relay(&self, tenant: TenantId, split: Split<'_>, client: RequestId) -> Handled {
+    pub(crate) fn relay(&self, tenant: TenantId, split: Split<'_>, client: RequestId) {
         let Split {
             merge,
             parts,
@@ -238,9 +255,9 @@ impl RequestHandler {
             has_writes_with_pop,
         } = split;
         let now = runtime::now();
-        let empty_pop = long_poll
-            .as_ref()
-            .map(|pop| Reply::Popped(self.core.borrow().shard().empty_pop(tenant, pop)));
+        let empty_pop = long_poll.as_ref().map(|pop| {
+            EphemeralResponse::Popped(self.event_loop.core().shard().empty_pop(tenant, pop))
+        });
         let mut relays = self.relays.borrow_mut();
         let first_id = relays.next_id;
         relays.next_id += parts.len() as u64;
@@ -282,7 +299,7 @@ impl RequestHandler {
             );
         }
         self.counters.forwarded.add(1);
-        self.record_activity();
+        self.event_loop.record_activity();
         if deadline.is_some() {
             // The pop may wait long after the pushes have been stored.
             self.connections.release_body(client);
@@ -290,52 +307,35 @@ impl RequestHandler {
                 self.end_relayed_long_polls();
             }
         }
-        CallOutcome::Forwarded
     }
 
-    /// Records the response to a part, and responds to the client after the last.
-    pub(super) fn complete_part(&self, id: u64, response: Bytes, delivery: Option<UnsentDelivery>) {
+    /// Records the response to a part, and responds to the client after the last. Returns
+    /// `delivery` if the part is no longer awaited.
+    pub(crate) fn complete_part(
+        &self,
+        id: u64,
+        response: Bytes,
+        delivery: Option<UnsentDelivery>,
+    ) -> Option<UnsentDelivery> {
         let mut relays = self.relays.borrow_mut();
-        let Some((relay, index)) = relays.find(id) else {
-            return delivery
-                .into_iter()
-                .for_each(|delivery| self.undo_delivery(delivery));
+        let is_awaited = |(relay, index): &(&mut Relay, usize)| relay.responses[*index].is_empty();
+        let Some((relay, index)) = relays.find(id).filter(is_awaited) else {
+            return delivery;
         };
         relay.responses[index] = response;
         relay.delivery = relay.delivery.take().or(delivery);
         if relay.responses.iter().any(Bytes::is_empty) {
-            return;
+            return None;
         }
         let client = relay.client;
         let (_, relay) = relays.remove(client).expect("found above");
         drop(relays);
-        if relay
-            .responses
-            .last()
-            .is_some_and(|last| last == NO_RESPONSE)
-        {
-            return self.connections.drop_request(client);
-        }
-        let Relay {
-            merge,
-            responses,
-            delivery,
-            ..
-        } = relay;
-        let pop = relay.empty_pop.filter(|_| relay.is_pop_interrupted);
-        let bytes = responses.iter().map(Bytes::len).sum();
-        if bytes <= INLINE_BODY_BYTES_MAX || merge.is_identity(&responses, pop.as_ref()) {
-            return self.respond_encoded(client, merge.apply(responses, pop.as_ref()), delivery);
-        }
-        self.respond_off_core(
-            client,
-            bytes,
-            move || (merge.apply(responses, pop.as_ref()), ()),
-            |()| delivery,
-        );
+        relay.respond(self.responder());
+        None
     }
 
-    pub(super) fn fail_part(&self, id: u64, error: PeerError) {
+    /// Completes a part with an error.
+    pub(crate) fn fail_part(&self, id: u64, error: PeerError) {
         if let Some((relay, index)) = self.relays.borrow_mut().find(id)
             && index + 1 == relay.responses.len()
         {
@@ -356,9 +356,8 @@ impl RequestHandler {
                 ),
             },
         };
-        let mut response = BytesMut::new();
-        ApiError::from(error).write(RELAY_STYLE, &mut response);
-        self.complete_part(id, response.freeze(), None);
+        let part = RequestId::part(self.core_id, id);
+        self.responder().send(part, Response::Error(error.into()));
     }
 
     pub(crate) fn cancel_relay(&self, client: RequestId) {
@@ -368,9 +367,7 @@ impl RequestHandler {
         relay
             .unfinished_parts(first_id)
             .for_each(|id| self.cancel_part(id));
-        if let Some(delivery) = relay.delivery {
-            self.undo_delivery(delivery);
-        }
+        self.responder().requeue(relay.delivery);
     }
 
     /// Keeps the pop of a relay from waiting for messages.
@@ -386,20 +383,19 @@ impl RequestHandler {
         drop(relays);
         if has_left {
             self.cancel_relay(client);
-            self.connections.drop_request(client);
+            let gone = Response::Ephemeral(EphemeralResponse::Gone);
+            self.responder().send(client, gone);
         } else if let Some(id) = waiting_pop {
             self.peers.half_close(id);
-            self.core
-                .borrow_mut()
-                .on_half_close(now, RequestId::part(self.core_id, id));
+            let part = RequestId::part(self.core_id, id);
+            self.with_core(|core, now| core.on_half_close(now, part));
         }
     }
 
     fn cancel_part(&self, id: u64) {
         self.peers.cancel(id);
-        self.core
-            .borrow_mut()
-            .cancel(runtime::now(), RequestId::part(self.core_id, id));
+        let part = RequestId::part(self.core_id, id);
+        self.with_core(|core, now| core.cancel(now, part));
     }
 
     /// Ends the remote pops that are waiting, for shutdown.
@@ -413,28 +409,6 @@ impl RequestHandler {
                 PeerError::OutcomeUnknown("this broker is stopping".into()),
             );
         }
-    }
-
-    /// Writes this broker's part of a listing.
-    pub(super) fn list_owned(
-        &self,
-        tenant: TenantId,
-        request: &ListRequest,
-        out: &mut BytesMut,
-    ) -> Handled {
-        let page = self
-            .core
-            .borrow()
-            .shard()
-            .page(tenant, &parts::scan(request));
-        parts::write_listing(
-            page,
-            request.limit,
-            |queue| self.registry.owns(tenant, queue),
-            RELAY_STYLE,
-            out,
-        );
-        CallOutcome::Responded(None)
     }
 }
 
@@ -456,23 +430,17 @@ impl OwnerHost for Connections<RequestHandler> {
     }
 
     fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>) {
-        self.service()
-            .complete_part(id, http, delivery.map(UnsentDelivery::Remote));
-        self.service().finish_iteration();
+        let handler = self.service();
+        let part = RequestId::part(handler.core_id, id);
+        let delivery = delivery.map(UnsentDelivery::Remote);
+        handler.responder().send_encoded(part, http, delivery);
     }
 
     fn on_error(&self, id: u64, error: PeerError) {
         self.service().fail_part(id, error);
-        self.service().finish_iteration();
     }
 
     fn discard_moved_queues(&self) -> bool {
-        let has_more = self
-            .service()
-            .core
-            .borrow_mut()
-            .discard_moved_queues(runtime::now());
-        self.service().finish_iteration();
-        has_more
+        self.service().with_core(ShardCore::discard_moved_queues)
     }
 }

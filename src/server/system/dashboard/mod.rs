@@ -2,22 +2,18 @@
 //!
 //! The files are public. The page calls the ordinary API with the token that its user enters.
 
-use bytes::BytesMut;
-
 use crate::api::{ApiError, ErrorKind, Request};
-use crate::http::{ResponseStyle, insert_header};
-use crate::server::request::handler::Handled;
-use crate::server::request::streamed::begin_public;
 
-const HEADERS: &str = "content-security-policy: default-src 'none'; script-src 'self'; style-src 'self'; \
+/// The headers of every file, without the final line break.
+pub(crate) const HEADERS: &str = "content-security-policy: default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'\r\n\
     x-content-type-options: nosniff\r\n\
     cache-control: no-cache";
 
 pub(crate) struct Asset {
     name: &'static str,
-    content_type: &'static str,
-    content: &'static str,
+    pub(crate) content_type: &'static str,
+    pub(crate) content: &'static str,
 }
 
 macro_rules! assets {
@@ -44,13 +40,4 @@ pub(crate) fn find(request: &Request<'_>) -> Result<&'static Asset, ApiError> {
         .iter()
         .find(|asset| asset.name == name)
         .ok_or_else(|| ApiError::new(ErrorKind::NoSuchRoute, "no such file"))
-}
-
-impl Asset {
-    pub(crate) fn write(&self, style: ResponseStyle, out: &mut BytesMut) -> Handled {
-        let start = out.len();
-        let outcome = begin_public(self.content_type, self.content.into(), style, out);
-        insert_header(out, start, HEADERS);
-        outcome
-    }
 }

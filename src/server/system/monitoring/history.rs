@@ -14,8 +14,7 @@ use crate::auth::AuthError;
 use crate::metrics::{
     Interval, Latencies, MessageRates, ProcessStats, lock, per_second, unix_now_us,
 };
-use crate::server::RequestHandler;
-use crate::server::routing::router::LocalResponse;
+use crate::server::system::{BrokerView, LocalResponse};
 
 /// Rates are averages over the bucket. Other values are from its end.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
@@ -168,14 +167,14 @@ struct Replica<'a> {
 
 /// `GET /api/v1/analytics/system-metrics`. The series cover all tenants.
 pub(crate) fn system_metrics(
-    handler: &RequestHandler,
+    broker: &BrokerView<'_>,
     request: &Request<'_>,
 ) -> Result<LocalResponse, ApiError> {
     if request.principal.tenant().is_some() {
         return Err(AuthError::BoundToTenant.into());
     }
     let window = parse_window(request)?;
-    let history = lock(&handler.monitor.history);
+    let history = lock(&broker.monitor.history);
     let time_series = Vec::from_iter(window.starts_us().filter_map(|start_us| {
         let values = history.get(window.interval, start_us)?.clone();
         Some(Point {
@@ -187,7 +186,7 @@ pub(crate) fn system_metrics(
     let response = SystemMetrics {
         header: SeriesHeader::new(window, time_series.len()),
         replicas: [Replica {
-            id: &handler.cluster.incarnation,
+            id: &broker.cluster.incarnation,
             time_series,
         }],
     };

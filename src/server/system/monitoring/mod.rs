@@ -29,7 +29,7 @@ pub(crate) struct Sources {
 
 /// The sampled values, shared by all cores.
 #[derive(Debug, Default)]
-pub struct Monitor {
+pub(crate) struct Monitor {
     history: Mutex<History<history::BrokerLoad>>,
     backlog: ArcSwap<backlog::Sample>,
     last_scrape: Mutex<Option<Instant>>,

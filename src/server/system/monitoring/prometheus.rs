@@ -13,9 +13,8 @@ use crate::metrics::{
     CoreCounters, Distribution, Exposition, Family, Labels, MetricsRegistry, ProcessStats, Totals,
     Value, lock,
 };
-use crate::server::routing::router::LocalResponse;
-use crate::server::routing::routes::ROUTES;
-use crate::server::{Database, RequestHandler, Status};
+use crate::server::system::{BrokerView, LocalResponse};
+use crate::server::{Database, Status};
 use crate::types::{BufferBudgets, RequestTag, TenantId};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -29,10 +28,10 @@ enum QueueLabels {
 }
 
 /// `GET /metrics/prometheus`. It needs no token, so it names queues only if anyone can list them.
-pub(crate) fn public(handler: &RequestHandler, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
-    let is_open = !handler.router.tenancy && handler.router.authenticator.is_none();
+pub(crate) fn public(broker: &BrokerView<'_>, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
+    let is_open = !broker.has_tenancy && !broker.has_authentication;
     Ok(render(
-        handler,
+        broker,
         if is_open {
             QueueLabels::Queue
         } else {
@@ -43,12 +42,12 @@ pub(crate) fn public(handler: &RequestHandler, _: &Request<'_>) -> Result<LocalR
 
 /// `GET /api/v1/system/metrics`: like [`public`], but always names tenants and queues.
 pub(crate) fn detailed(
-    handler: &RequestHandler,
+    broker: &BrokerView<'_>,
     _: &Request<'_>,
 ) -> Result<LocalResponse, ApiError> {
-    let tenancy = handler.router.tenancy;
+    let tenancy = broker.has_tenancy;
     Ok(render(
-        handler,
+        broker,
         if tenancy {
             QueueLabels::TenantAndQueue
         } else {
@@ -57,26 +56,27 @@ pub(crate) fn detailed(
     ))
 }
 
-fn render(handler: &RequestHandler, naming: QueueLabels) -> LocalResponse {
-    *lock(&handler.monitor.last_scrape) = Some(Instant::now());
-    let (mut out, totals) = (Exposition::default(), handler.metrics.totals());
-    requests(&mut out, &handler.metrics, &totals);
-    long_polls(&mut out, handler, &totals, naming);
-    ephemeral(&mut out, handler, &totals);
-    expiry(&mut out, &totals, &handler.status);
-    durable(&mut out, &handler.status);
-    engines(&mut out, &handler.status);
-    backlog(&mut out, &handler.monitor.backlog.load(), naming);
-    cores(&mut out, &handler.metrics);
-    buffers(&mut out, handler.connections.budgets());
-    process(&mut out, &handler.metrics, &totals);
+fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
+    *lock(&broker.monitor.last_scrape) = Some(Instant::now());
+    let (mut out, totals) = (Exposition::default(), broker.metrics.totals());
+    requests(&mut out, broker, &totals);
+    long_polls(&mut out, broker, &totals, naming);
+    ephemeral(&mut out, broker, &totals);
+    expiry(&mut out, &totals, broker.status);
+    durable(&mut out, broker.status);
+    engines(&mut out, broker.status);
+    backlog(&mut out, &broker.monitor.backlog.load(), naming);
+    cores(&mut out, broker.metrics);
+    buffers(&mut out, broker.budgets);
+    process(&mut out, broker.metrics, &totals);
     LocalResponse {
         content_type: OPENMETRICS,
         body: out.into_text().into(),
     }
 }
 
-fn requests(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
+fn requests(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
+    let metrics = broker.metrics;
     out.counter("queen_requests", "HTTP requests received")
         .value(totals.requests);
     out.counter(
@@ -84,9 +84,7 @@ fn requests(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
         "Responses with a 4xx or 5xx status",
     )
     .value(totals.rejected);
-    let routes = ROUTES
-        .iter()
-        .map(|route| (route.index(), route.method(), route.pattern));
+    let routes = (broker.route_labels)().into_iter();
     let routes = routes.chain([(RequestTag::UNMATCHED.route, "other", "other")]);
     let per_core = |index| {
         metrics
@@ -120,19 +118,14 @@ fn requests(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
     }
 }
 
-fn long_polls(
-    out: &mut Exposition,
-    handler: &RequestHandler,
-    totals: &Totals,
-    naming: QueueLabels,
-) {
+fn long_polls(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals, naming: QueueLabels) {
     let family = out.gauge(
         "queen_parked_long_polls",
         "Long polls waiting for a message",
     );
     let mut others = totals.parked;
     if naming == QueueLabels::Queue {
-        let declared = handler
+        let declared = broker
             .registry
             .declared(TenantId::DEFAULT, QUEUE_SERIES_MAX);
         for queue in declared
@@ -146,11 +139,11 @@ fn long_polls(
         }
     }
     family.series(&[("queue", &"eph:*")], others);
-    family.series(&[("queue", &OTHER_QUEUES)], handler.status.waiting());
+    family.series(&[("queue", &OTHER_QUEUES)], broker.status.waiting());
 }
 
-fn ephemeral(out: &mut Exposition, handler: &RequestHandler, totals: &Totals) {
-    let registry = &handler.registry;
+fn ephemeral(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
+    let registry = broker.registry;
     out.counter("queen_ephemeral_messages", "Messages by operation")
         .series(&[("verb", &"pushed")], totals.pushed)
         .series(&[("verb", &"popped")], totals.popped)
@@ -168,7 +161,7 @@ fn ephemeral(out: &mut Exposition, handler: &RequestHandler, totals: &Totals) {
         "queen_ephemeral_wipes",
         "Partitions emptied because they moved to another broker",
     )
-    .value(handler.registry.wiped_partitions());
+    .value(broker.registry.wiped_partitions());
     out.gauge("queen_ephemeral_bytes", "Payload bytes in memory")
         .value(registry.broker().used());
     out.gauge(

@@ -9,8 +9,7 @@ use crate::api::write_json::thousandths;
 use crate::api::{ApiError, JsonResponse, Request};
 use crate::durable::query::{PoolUsage, QueryHandle};
 use crate::metrics::ProcessStats;
-use crate::server::RequestHandler;
-use crate::server::routing::router::LocalResponse;
+use crate::server::system::{BrokerView, LocalResponse};
 
 /// Counters are totals since startup, over both storage classes.
 #[derive(Serialize, JsonSchema)]
@@ -58,7 +57,7 @@ struct CpuMetrics {
 
 /// Returns the summary, or Prometheus text if `Accept` lists a text format and not JSON.
 pub(crate) fn metrics(
-    handler: &RequestHandler,
+    broker: &BrokerView<'_>,
     request: &Request<'_>,
 ) -> Result<LocalResponse, ApiError> {
     let accepts = |media_type: &str| {
@@ -68,27 +67,27 @@ pub(crate) fn metrics(
     if (accepts("text/plain") || accepts("application/openmetrics-text"))
         && !accepts("application/json")
     {
-        return prometheus::public(handler, request);
+        return prometheus::public(broker, request);
     }
-    Ok(LocalResponse::json(summary(handler).body))
+    Ok(LocalResponse::json(summary(broker).body))
 }
 
-fn summary(handler: &RequestHandler) -> JsonResponse {
-    let totals = handler.metrics.totals();
+fn summary(broker: &BrokerView<'_>) -> JsonResponse {
+    let totals = broker.metrics.totals();
     let process = ProcessStats::read();
-    let database = handler.status.totals().messages;
+    let database = broker.status.totals().messages;
     JsonResponse::ok(&Metrics {
-        uptime_s: handler.metrics.uptime().as_secs(),
+        uptime_s: broker.metrics.uptime().as_secs(),
         requests: RequestMetrics {
             total: totals.requests,
-            rate: thousandths((handler.metrics.request_rate() * 1_000.0) as u64),
+            rate: thousandths((broker.metrics.request_rate() * 1_000.0) as u64),
         },
         messages: MessageMetrics {
             pushed: totals.pushed + database.pushed,
             popped: totals.popped + database.popped,
             acked: totals.acked + database.settled,
             dropped: totals.dropped_bounds + totals.dropped_ttl + totals.dropped_retry,
-            held_bytes: handler.registry.broker().used(),
+            held_bytes: broker.registry.broker().used(),
         },
         memory: MemoryMetrics {
             rss: process.resident_bytes,
@@ -97,11 +96,7 @@ fn summary(handler: &RequestHandler) -> JsonResponse {
             user: (process.cpu_user_s * 1e6) as u64,
             system: (process.cpu_system_s * 1e6) as u64,
         },
-        database: handler
-            .queries
-            .as_ref()
-            .map(QueryHandle::usage)
-            .unwrap_or_default(),
+        database: broker.queries.map(QueryHandle::usage).unwrap_or_default(),
     })
 }
 

@@ -11,6 +11,7 @@ use queen::types::{GroupName, MonoTime, PartitionName, QueueName, RequestError, 
 
 use crate::mesh::cores::{Mesh, MeshConfig};
 use crate::mesh::hops::{TENANT, config};
+use crate::requests::next_reply;
 
 pub(super) const QUEUE: &str = "q0";
 const START_MS: u64 = 1_000;
@@ -258,10 +259,12 @@ impl Script {
         self.largest_step = self
             .largest_step
             .max(core.statistics().dropped.ttl - before);
-        while let Some(completion) = core.next_completion() {
+        while let Some(deferred) = next_reply(core) {
             self.unanswered -= 1;
-            self.replies
-                .push_back((completion.client, completion.reply));
+            self.replies.push_back((
+                deferred.client,
+                deferred.reply.into_reply().expect("one command"),
+            ));
         }
         result
     }

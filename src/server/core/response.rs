@@ -1,0 +1,168 @@
+//! The result of a request, from the moment it is known until it is encoded.
+
+use bytes::BytesMut;
+use uuid::Uuid;
+
+use super::frame::WorkerReply;
+use crate::api::{ApiError, JsonResponse};
+use crate::durable::api::{DurableContext, put_error, put_reply};
+use crate::durable::types::Reply as DurableReply;
+use crate::ephemeral::api::Response as EphemeralResponse;
+use crate::ephemeral::types::{Popped, Reply};
+use crate::http::{self, ResponseHead, ResponseStyle};
+use crate::limits::NAME_BYTES_MAX;
+use crate::types::RequestId;
+
+/// Estimated size of the result for one pushed or acknowledged message, excluding echoed names.
+const RESULT_BYTES: usize = 160;
+
+/// The immediate result of starting a request.
+#[derive(Debug)]
+pub enum Outcome<T> {
+    Ready(T),
+    /// A long poll is waiting for messages. A [`Completion`] follows.
+    Parked,
+    /// Another thread or broker is executing the request. A [`Completion`] follows.
+    Pending,
+}
+
+impl<T> Outcome<T> {
+    #[inline]
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> Outcome<U> {
+        match self {
+            Outcome::Ready(response) => Outcome::Ready(convert(response)),
+            Outcome::Parked => Outcome::Parked,
+            Outcome::Pending => Outcome::Pending,
+        }
+    }
+
+    #[inline]
+    pub fn ready(self) -> Option<T> {
+        match self {
+            Outcome::Ready(response) => Some(response),
+            Outcome::Parked | Outcome::Pending => None,
+        }
+    }
+}
+
+impl Outcome<EphemeralResponse<'_>> {
+    /// Returns the shard's reply to a command if it is ready.
+    pub fn reply(self) -> Option<Reply> {
+        self.ready()?.into_reply()
+    }
+}
+
+impl Outcome<Response<'_>> {
+    pub fn error(err: impl Into<ApiError>) -> Self {
+        Outcome::Ready(Response::Error(err.into()))
+    }
+}
+
+/// The response to a request that was not ready at once. Its client may have left meanwhile.
+#[derive(Debug)]
+pub struct Completion {
+    pub request_id: RequestId,
+    pub response: Response<'static>,
+}
+
+/// A result with everything that is needed to encode it.
+#[derive(Debug)]
+pub enum Response<'a> {
+    Ephemeral(EphemeralResponse<'a>),
+    /// From the engine, the catalog or a query worker.
+    Worker(WorkerReply, DurableContext),
+    Json(JsonResponse),
+    Error(ApiError),
+    NoContent,
+}
+
+/// The messages in a response, to be requeued if it does not reach the client.
+#[derive(Debug)]
+pub enum Delivery {
+    Ephemeral(Popped),
+    Durable { lease_id: Uuid },
+}
+
+impl Response<'_> {
+    /// Appends the HTTP response, and returns the messages in it.
+    #[inline]
+    pub fn write(self, style: ResponseStyle, out: &mut BytesMut) -> Option<Delivery> {
+        match &self {
+            Response::Ephemeral(response) => response.write(style, out),
+            Response::Worker(WorkerReply::Durable(reply), context) => {
+                put_reply(context, reply, style, out);
+            }
+            Response::Worker(WorkerReply::Rejected(err), context) => {
+                put_error(context, err, style, out);
+            }
+            Response::Worker(WorkerReply::Json(response), _) | Response::Json(response) => {
+                response.write(style, out);
+            }
+            Response::Error(err) => err.write(style, out),
+            Response::NoContent => {
+                http::write_response(out, &ResponseHead::new(204, "", style), |_| ());
+            }
+        }
+        self.into_delivery()
+    }
+
+    #[inline]
+    pub fn into_delivery(self) -> Option<Delivery> {
+        match self {
+            Response::Ephemeral(response) => response.into_popped().map(Delivery::Ephemeral),
+            Response::Worker(WorkerReply::Durable(DurableReply::Popped(popped)), _) => {
+                let lease_id = popped.lease_id?;
+                Some(Delivery::Durable { lease_id })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the shard's reply, if this is the response to one ephemeral command.
+    pub fn into_reply(self) -> Option<Reply> {
+        match self {
+            Response::Ephemeral(response) => response.into_reply(),
+            _ => None,
+        }
+    }
+
+    /// Copies what is borrowed from the request.
+    pub fn into_owned(self) -> Response<'static> {
+        match self {
+            Response::Ephemeral(response) => Response::Ephemeral(response.into_owned()),
+            Response::Worker(reply, context) => Response::Worker(reply, context),
+            Response::Json(response) => Response::Json(response),
+            Response::Error(err) => Response::Error(err),
+            Response::NoContent => Response::NoContent,
+        }
+    }
+
+    /// Estimates the cost of [`Self::write`], in bytes copied.
+    #[inline]
+    pub fn cost_bytes(&self) -> usize {
+        match self {
+            Response::Ephemeral(response) => response.cost_bytes(),
+            Response::Worker(WorkerReply::Durable(reply), _) => durable_reply_bytes(reply),
+            Response::Worker(WorkerReply::Json(response), _) => response.body.len(),
+            _ => 0,
+        }
+    }
+}
+
+fn durable_reply_bytes(reply: &DurableReply) -> usize {
+    match reply {
+        DurableReply::Popped(popped) => popped.charge.bytes(),
+        DurableReply::Pushed(outcomes) => outcomes
+            .iter()
+            .map(|push| RESULT_BYTES + push.queue.len() + push.transaction_id.len())
+            .sum(),
+        DurableReply::Acked(outcomes) => outcomes
+            .iter()
+            .map(|ack| RESULT_BYTES + ack.transaction_id.len())
+            .sum(),
+        DurableReply::Transaction(outcome) => {
+            outcome.result.as_ref().map_or(0, Vec::len) * (RESULT_BYTES + NAME_BYTES_MAX)
+        }
+        _ => 0,
+    }
+}

@@ -1,0 +1,224 @@
+//! Drives the [`ShardCore`]. Requests, frames from other threads and deadlines all reach it through
+//! this module, which then sends the resulting responses and wakes the threads that have new frames.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::task::{Context, Poll};
+
+use super::handler::RequestHandler;
+use crate::metrics::CoreCounters;
+use crate::runtime::{self, Notify, WakeReceiver};
+use crate::server::core::ShardCore;
+use crate::server::notifiers::CoreNotifiers;
+use crate::types::{MonoTime, cores_of};
+
+/// Frames that a core processes before it yields to its own connections.
+const FRAMES_STEP_MAX: usize = 256;
+/// Time after which a core yields even with fewer frames, because one can carry 10,000 messages.
+const FRAMES_STEP_MS: u64 = 1;
+
+/// A core, and the state that decides when its thread sleeps.
+pub(crate) struct EventLoop {
+    core: RefCell<ShardCore>,
+    /// Set while completions are being sent, which can cause further input to the core.
+    is_flushing: Cell<bool>,
+    notifiers: CoreNotifiers,
+    /// How long the core busy-polls after its last event before it sleeps. 0 disables this.
+    spin_us: u64,
+    last_event: Cell<MonoTime>,
+    /// Wakes [`run_mesh`], so that it resumes busy-polling after local activity.
+    activity: Notify,
+    /// The deadline that [`run_timer`] is sleeping until.
+    timer_deadline: Cell<MonoTime>,
+    /// Wakes [`run_timer`] when an earlier deadline appears.
+    rearm_timer: Notify,
+    /// Notified when the core leaves its sleep.
+    pub(crate) woken: Notify,
+}
+
+impl EventLoop {
+    pub(super) fn new(core: ShardCore, notifiers: CoreNotifiers, spin_us: u64) -> EventLoop {
+        EventLoop {
+            core: RefCell::new(core),
+            is_flushing: Cell::new(false),
+            notifiers,
+            spin_us,
+            last_event: Cell::new(MonoTime::ZERO),
+            activity: Notify::new(),
+            timer_deadline: Cell::new(MonoTime::NEVER),
+            rearm_timer: Notify::new(),
+            woken: Notify::new(),
+        }
+    }
+
+    /// Borrows the core for reading. Changes go through [`RequestHandler::with_core`].
+    pub(super) fn core(&self) -> Ref<'_, ShardCore> {
+        self.core.borrow()
+    }
+
+    /// Restarts the busy-poll window.
+    pub(super) fn record_activity(&self) {
+        if self.spin_us > 0 {
+            self.last_event.set(runtime::now());
+            self.activity.notify();
+        }
+    }
+
+    pub(crate) fn wake_all_cores(&self) {
+        self.notifiers.wake_all();
+    }
+
+    /// Whether the busy-poll window after the last event is still open.
+    fn should_spin(&self) -> bool {
+        self.spin_us > 0 && {
+            let idle = runtime::now().since(self.last_event.get());
+            idle.as_micros() < u128::from(self.spin_us)
+        }
+    }
+
+    /// Ready after local activity. Never ready if busy-polling is disabled.
+    fn poll_activity(&self, context: &mut Context<'_>) -> Poll<()> {
+        if self.spin_us == 0 {
+            return Poll::Pending;
+        }
+        self.activity.poll_notified(context)
+    }
+}
+
+impl RequestHandler {
+    /// Passes an input to the core, and then acts on everything that it caused.
+    #[inline(always)]
+    pub(super) fn with_core<T>(&self, input: impl FnOnce(&mut ShardCore, MonoTime) -> T) -> T {
+        let output = input(&mut self.event_loop.core.borrow_mut(), runtime::now());
+        flush(self);
+        output
+    }
+}
+
+/// Sends the completed responses, wakes other cores, updates the counters and re-arms the timer.
+fn flush(handler: &RequestHandler) {
+    let event_loop = &handler.event_loop;
+    // The outer call also covers this input. Recursion could nest once per closed connection.
+    if event_loop.is_flushing.replace(true) {
+        return;
+    }
+    let next_completion = || event_loop.core.borrow_mut().next_completion();
+    let mut written_bytes = 0;
+    while let Some(completion) = next_completion() {
+        handler.responder().complete(completion, &mut written_bytes);
+    }
+    event_loop.is_flushing.set(false);
+    event_loop.record_activity();
+
+    let mut core = event_loop.core.borrow_mut();
+    event_loop.notifiers.wake(core.flush());
+    publish_counters(&mut core, &handler.counters);
+    if let Some(deadline) = core.next_deadline()
+        && deadline < event_loop.timer_deadline.get()
+    {
+        event_loop.timer_deadline.set(deadline);
+        event_loop.rearm_timer.notify();
+    }
+}
+
+/// Copies the core's statistics into the atomics that the metrics routes read.
+fn publish_counters(core: &mut ShardCore, counters: &CoreCounters) {
+    let totals = core.statistics();
+    counters.iterations.add(1);
+    counters.pushed.set(totals.pushed);
+    counters.popped.set(totals.popped);
+    counters.acked.set(totals.acked);
+    counters.dropped_bounds.set(totals.dropped.bounds);
+    counters.dropped_ttl.set(totals.dropped.ttl);
+    counters.dropped_retry.set(totals.dropped.retry);
+    counters.queues_expired.set(totals.queues_expired);
+    counters.groups_expired.set(totals.groups_expired);
+    counters.parked.set(core.parked() as u64);
+    let shards = core.shards();
+    let mesh = core.mesh_mut();
+    counters.frames_sent.set(mesh.sent());
+    counters.overflow_frames.set(mesh.overflow_len() as u64);
+    for other in cores_of(mesh.take_changed()).filter(|&other| other < shards) {
+        let index = usize::from(other);
+        counters.sent_to(index).set(mesh.sent_to(other));
+        counters.received_from(index).set(mesh.received_from(other));
+    }
+}
+
+/// Processes frames from other threads. When idle it busy-polls briefly before sleeping, because
+/// waking a core costs more than serving a request.
+pub(crate) async fn run_mesh(handler: &RequestHandler, receiver: WakeReceiver) {
+    let event_loop = &handler.event_loop;
+    let try_sleep = || event_loop.core.borrow_mut().try_sleep();
+    // Reused across iterations, so the pending kernel read is not cancelled and resubmitted.
+    let mut wakeup = pin!(receiver.wait());
+    loop {
+        if receive_frames(handler) {
+            runtime::yield_now().await;
+        } else if event_loop.should_spin() {
+            runtime::poll_io().await;
+        } else if try_sleep() {
+            let woken = poll_fn(|context| match wakeup.as_mut().poll(context) {
+                Poll::Ready(result) => Poll::Ready(Some(result)),
+                // Local activity also ends the sleep, to resume busy-polling.
+                Poll::Pending => event_loop.poll_activity(context).map(|()| None),
+            });
+            if let Some(result) = woken.await {
+                assert!(result.is_ok_and(|count| count > 0), "wake socket failed");
+                wakeup.set(receiver.wait());
+            }
+            event_loop.core.borrow_mut().wake();
+            event_loop.woken.notify();
+        }
+    }
+}
+
+/// Processes frames within a count and time budget. Returns `true` if the budget ran out.
+fn receive_frames(handler: &RequestHandler) -> bool {
+    let core = &handler.event_loop.core;
+    let mut now = runtime::now();
+    let end = now.after_ms(FRAMES_STEP_MS);
+    let mut remaining = FRAMES_STEP_MAX;
+    while remaining > 0 && now <= end && core.borrow_mut().receive_next(now) {
+        remaining -= 1;
+        now = runtime::now();
+    }
+    // A wake-up without frames can mean that a full channel now has space for our overflow.
+    if remaining < FRAMES_STEP_MAX || core.borrow().mesh().overflow_len() > 0 {
+        flush(handler);
+    }
+    remaining == 0 || now > end
+}
+
+/// Processes the core's deadlines as they expire.
+pub(crate) async fn run_timer(handler: &RequestHandler) {
+    let event_loop = &handler.event_loop;
+    loop {
+        // This task is awake, so suppress notifications to it.
+        event_loop.timer_deadline.set(MonoTime::ZERO);
+        handler.with_core(ShardCore::tick);
+        let next = event_loop.core().next_deadline().unwrap_or(MonoTime::NEVER);
+        event_loop.timer_deadline.set(next);
+        if next <= runtime::now() {
+            // Each tick does bounded work. Let other tasks run before continuing.
+            runtime::yield_now().await;
+            continue;
+        }
+        let mut sleep = pin!(sleep_until(next));
+        poll_fn(|context| {
+            if event_loop.rearm_timer.poll_notified(context).is_ready() {
+                return Poll::Ready(());
+            }
+            sleep.as_mut().poll(context)
+        })
+        .await;
+    }
+}
+
+async fn sleep_until(deadline: MonoTime) {
+    if deadline == MonoTime::NEVER {
+        return std::future::pending().await;
+    }
+    runtime::sleep_until(deadline).await;
+}

@@ -1,0 +1,123 @@
+//! Starts a decoded request on this broker. `handler` calls this for clients, and `forwarding` for
+//! other brokers. Both pass the outcome to `respond`.
+
+use super::forwarding::unsupported;
+use super::handler::RequestHandler;
+use crate::api::{ApiError, ErrorEnvelope};
+use crate::durable::api::DurableContext;
+use crate::durable::query::Query;
+use crate::ephemeral::api::listing::ListRequest;
+use crate::ephemeral::api::parts;
+use crate::ephemeral::types::Exchange;
+use crate::server::core::durable::no_database;
+use crate::server::core::frame::WorkerReply;
+use crate::server::core::{Outcome, Response, ShardCore};
+use crate::server::routing::router::Call;
+use crate::server::system::health;
+use crate::types::{PauseTarget, RequestId, TenantId};
+
+/// A request that is about to run on this broker.
+pub(super) struct Execution<'h> {
+    pub(super) handler: &'h RequestHandler,
+    pub(super) request_id: RequestId,
+    pub(super) tenant: TenantId,
+}
+
+impl Execution<'_> {
+    #[inline(always)]
+    pub(super) fn start(self, call: Call<'_>) -> Outcome<Response<'_>> {
+        let Execution {
+            handler,
+            request_id,
+            tenant,
+        } = self;
+        match call {
+            Call::Ephemeral(command) => handler
+                .with_core(|core, now| core.submit(now, request_id, tenant, command))
+                .map(Response::Ephemeral),
+            Call::Exchange(exchange) => self.exchange(exchange),
+            Call::Listing(listing) => self.list_owned(&listing),
+            Call::Durable(command) if !handler.event_loop.core().has_engine() => {
+                let rejection = WorkerReply::Rejected(no_database(&handler.status));
+                Outcome::Ready(Response::Worker(rejection, DurableContext::of(&command)))
+            }
+            Call::Durable(command) => {
+                handler.with_core(|core, _| core.durable(request_id, tenant, command))
+            }
+            Call::Query(query, envelope) => self.query(query, envelope),
+            Call::Policies(request) => handler
+                .with_core(|core, now| core.policies(now, request_id, tenant, request))
+                .unwrap_or_else(Outcome::error),
+            Call::Grants(op) => match handler.event_loop.core().grants(request_id, op) {
+                Ok(()) => Outcome::Pending,
+                Err(err) => Outcome::error(err),
+            },
+            Call::SetEnabled(switches) => self.set_enabled(&switches),
+            Call::System(report) => Outcome::Ready(Response::Json(report(&handler.view()))),
+            // These need a client's connection, so `handler` serves them itself.
+            Call::Local(_) | Call::Asset(_) | Call::PeerLink => Outcome::error(unsupported()),
+        }
+    }
+
+    #[inline]
+    fn exchange(self, exchange: Exchange<'_>) -> Outcome<Response<'_>> {
+        let handler = self.handler;
+        let pop = exchange.pop.as_ref();
+        if pop.is_some_and(|pop| pop.wait_ms.is_some()) {
+            // The pop may wait long after the pushes have been stored.
+            handler.connections.release_body(self.request_id);
+        }
+        let rejection = handler.registry.admits(self.tenant).err();
+        let rejection = rejection.as_ref();
+        handler
+            .with_core(|core, now| {
+                core.exchange(now, self.request_id, self.tenant, exchange, rejection)
+            })
+            .map(Response::Ephemeral)
+    }
+
+    /// Returns this broker's part of a listing that spans the cluster.
+    fn list_owned(self, request: &ListRequest) -> Outcome<Response<'static>> {
+        let core = self.handler.event_loop.core();
+        let page = core.shard().page(self.tenant, &parts::scan(request));
+        let is_owned = |queue: &str| self.handler.registry.owns(self.tenant, queue);
+        let part = parts::listing_part(page, request.limit, is_owned);
+        Outcome::Ready(Response::Json(part))
+    }
+
+    fn query(self, query: Box<dyn Query>, envelope: ErrorEnvelope) -> Outcome<Response<'static>> {
+        let handler = self.handler;
+        let submitted = match &handler.queries {
+            Some(queries) => queries.submit(self.request_id, self.tenant, query),
+            None => Err(no_database(&handler.status)),
+        };
+        if let Err(err) = submitted {
+            return Outcome::error(ApiError::from(err).with_envelope(envelope));
+        }
+        handler.with_core(|core, _| core.track_query(self.request_id, envelope));
+        Outcome::Pending
+    }
+
+    /// Changes pause switches. Without a database, only ephemeral queues can be paused, and only on
+    /// this broker.
+    fn set_enabled(self, switches: &[(PauseTarget, bool)]) -> Outcome<Response<'static>> {
+        let handler = self.handler;
+        let sent = handler
+            .event_loop
+            .core()
+            .set_enabled(self.request_id, switches);
+        match (sent, switches) {
+            (Some(Ok(())), _) => Outcome::Pending,
+            (Some(Err(err)), _) => Outcome::error(err),
+            (None, &[(PauseTarget::Ephemeral, enabled)]) => {
+                handler.registry.set_paused(!enabled);
+                if !enabled {
+                    handler.with_core(ShardCore::reject_all_waiters);
+                }
+                let response = health::ephemeral_response(enabled, &handler.status);
+                Outcome::Ready(Response::Json(response))
+            }
+            (None, _) => Outcome::error(no_database(&handler.status)),
+        }
+    }
+}

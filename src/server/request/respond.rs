@@ -1,0 +1,303 @@
+//! The one path by which a response leaves: to a client's connection, to the broker that forwarded
+//! the request, or into a response that several brokers contribute to.
+//!
+//! The requester may have left at any time. Messages in a response that nobody receives are
+//! requeued without costing a delivery attempt.
+
+use bytes::{Bytes, BytesMut};
+use uuid::Uuid;
+
+use super::handler::{Handled, RequestHandler};
+use super::offload::INLINE_BODY_BYTES_MAX;
+use crate::cluster::{PeerError, PeerResponse, RemoteDelivery};
+use crate::durable::storage::lease_id::lease_log_group;
+use crate::ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
+use crate::http::{self, ResponseStyle};
+use crate::limits::UNBUDGETED_BYTES;
+use crate::net::CallOutcome;
+use crate::runtime;
+use crate::server::core::frame::WorkerReply;
+use crate::server::core::{Completion, Delivery, Outcome, Response};
+use crate::types::{Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId};
+
+/// The HTTP version and header options for responses that are encoded away from their connection.
+/// [`http::relay_response`] can convert this style to any other.
+pub(crate) const RELAY_STYLE: ResponseStyle = ResponseStyle {
+    http_1_0: false,
+    keep_alive: true,
+    head_only: false,
+    cors: false,
+};
+
+/// Larger responses are encoded on an offload thread. This limit is higher than the one for bodies,
+/// because encoding is mostly copying.
+const INLINE_RESPONSE_BYTES_MAX: usize = 2 << 20;
+
+/// Larger undelivered responses are requeued later, one per event-loop iteration, because thousands
+/// of connections can close in one iteration.
+const INLINE_REQUEUE_MESSAGES_MAX: usize = 128;
+
+/// The messages of a response whose last byte has not been written to the socket.
+#[derive(Debug)]
+pub(crate) enum UnsentDelivery {
+    Local(Delivery),
+    /// Ephemeral messages from a queue on another broker.
+    Remote(RemoteDelivery),
+}
+
+impl From<Delivery> for UnsentDelivery {
+    /// Releases the messages' share of the response budget, which now counts the encoded response.
+    #[inline]
+    fn from(mut delivery: Delivery) -> UnsentDelivery {
+        if let Delivery::Ephemeral(popped) = &mut delivery {
+            popped.charge = Charge::NONE;
+        }
+        UnsentDelivery::Local(delivery)
+    }
+}
+
+/// Sends the responses of one core.
+#[derive(Clone, Copy)]
+pub(super) struct Responder<'a> {
+    pub(super) handler: &'a RequestHandler,
+}
+
+impl Responder<'_> {
+    /// Writes the immediate result of a client's request to its connection's buffer.
+    #[inline(always)]
+    pub(super) fn write(
+        self,
+        request_id: RequestId,
+        outcome: Outcome<Response<'_>>,
+        style: ResponseStyle,
+        out: &mut BytesMut,
+    ) -> Handled {
+        match outcome {
+            Outcome::Ready(response) if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX => {
+                self.send_large(request_id, response);
+                CallOutcome::Forwarded
+            }
+            Outcome::Ready(response) => {
+                CallOutcome::Responded(response.write(style, out).map(UnsentDelivery::from))
+            }
+            Outcome::Parked => CallOutcome::Parked,
+            Outcome::Pending => CallOutcome::Forwarded,
+        }
+    }
+
+    /// Sends one of the completions of an event, and adds its size to `written_bytes`. Once that
+    /// total is too high, large responses wait for later iterations of the event loop: a single
+    /// push can complete the long polls of thousands of groups.
+    pub(super) fn complete(self, completion: Completion, written_bytes: &mut usize) {
+        let Completion {
+            request_id,
+            mut response,
+        } = completion;
+        // Only queries have large replies of this kind, and they change nothing.
+        if let Response::Worker(reply, _) = &mut response
+            && let WorkerReply::Json(json) = reply
+            && json.body.len() > self.allowed_bytes(request_id)
+        {
+            *reply = WorkerReply::Rejected(RESPONSE_BUDGET_FULL);
+        }
+        let bytes = response.cost_bytes();
+        if bytes > INLINE_RESPONSE_BYTES_MAX {
+            self.send_large(request_id, response);
+        } else if bytes > UNBUDGETED_BYTES && *written_bytes > INLINE_RESPONSE_BYTES_MAX {
+            self.run_in_turn(move |responder| responder.send_small(request_id, response));
+        } else {
+            *written_bytes += bytes;
+            self.send_small(request_id, response);
+        }
+    }
+
+    /// Sends a response to the origin of its request.
+    pub(super) fn send(self, request_id: RequestId, response: Response<'_>) {
+        if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX {
+            self.send_large(request_id, response);
+        } else {
+            self.send_small(request_id, response);
+        }
+    }
+
+    fn send_small(self, request_id: RequestId, response: Response<'_>) {
+        let connections = &self.handler.connections;
+        match (request_id.origin(), response) {
+            (Origin::Connection, Response::Ephemeral(EphemeralResponse::Gone)) => {
+                connections.drop_request(request_id);
+            }
+            (Origin::Connection, response) => {
+                let mut unsent = Some(response);
+                connections.respond(request_id, |style, out| {
+                    unsent.take()?.write(style, out).map(UnsentDelivery::from)
+                });
+                let undelivered = unsent.and_then(Response::into_delivery);
+                self.requeue(undelivered.map(UnsentDelivery::from));
+            }
+            (Origin::Peer, Response::Worker(WorkerReply::Rejected(RequestError::NotLeader), _)) => {
+                self.reject_misrouted(request_id);
+            }
+            (_, response) => {
+                let (http, delivery) = encode(response, 0);
+                self.send_encoded(request_id, http, delivery.map(UnsentDelivery::from));
+            }
+        }
+    }
+
+    #[cold]
+    fn send_large(self, request_id: RequestId, response: Response<'_>) {
+        let cost_bytes = response.cost_bytes();
+        // Popped messages and depth reports already count against the response budget.
+        let is_charged = matches!(response, Response::Ephemeral(_));
+        let bytes = if is_charged { 0 } else { cost_bytes };
+        let response = response.into_owned();
+        let job = move || encode(response, bytes);
+        self.send_off_core(request_id, cost_bytes, bytes, None, job);
+    }
+
+    /// Runs `encode` on an offload thread and sends the response that it returns, which must be in
+    /// [`RELAY_STYLE`]. Meanwhile `charged_bytes` count against the response budget. `delivery` has
+    /// the messages of the response, unless `encode` returns them.
+    pub(super) fn send_off_core(
+        self,
+        request_id: RequestId,
+        cost_bytes: usize,
+        charged_bytes: usize,
+        delivery: Option<UnsentDelivery>,
+        encode: impl FnOnce() -> (Bytes, Option<Delivery>) + Send + 'static,
+    ) {
+        let connections = self.handler.connections.clone();
+        let charge = connections.budgets().responses.charge(charged_bytes);
+        runtime::spawn(async move {
+            let handler = connections.service();
+            let (http, encoded) = handler.offload.for_bytes(cost_bytes).run(encode).await;
+            let delivery = delivery.or(encoded.map(UnsentDelivery::from));
+            handler.responder().send_encoded(request_id, http, delivery);
+            drop(charge);
+        });
+    }
+
+    /// Sends a response in [`RELAY_STYLE`], which contains the messages of `delivery`.
+    pub(super) fn send_encoded(
+        self,
+        request_id: RequestId,
+        http: Bytes,
+        delivery: Option<UnsentDelivery>,
+    ) {
+        self.handler.event_loop.record_activity();
+        let undelivered = match request_id.origin() {
+            Origin::Connection => self.write_to_client(request_id, http, delivery),
+            Origin::Peer => self.send_to_peer(request_id, http, delivery),
+            Origin::Part(part) => self.handler.complete_part(part, http, delivery),
+            // The core handles a sub-request itself, unless its exchange has been cancelled.
+            Origin::SubRequest(_) | Origin::Internal => delivery,
+        };
+        self.requeue(undelivered);
+    }
+
+    /// Returns `delivery` if the connection has closed.
+    fn write_to_client(
+        self,
+        request_id: RequestId,
+        mut http: Bytes,
+        mut delivery: Option<UnsentDelivery>,
+    ) -> Option<UnsentDelivery> {
+        let connections = &self.handler.connections;
+        if http == NO_RESPONSE {
+            connections.drop_request(request_id);
+            return delivery;
+        }
+        let is_large = http.len() > INLINE_BODY_BYTES_MAX;
+        let body = is_large.then(|| http.split_off(http::response_head_len(&http)));
+        connections.respond_shared(request_id, body, |style, out| {
+            http::relay_response(out, &http, style);
+            delivery.take()
+        });
+        delivery
+    }
+
+    /// Returns `delivery` if the peer no longer waits for the response. Otherwise the peer reports
+    /// later, under a lease id, whether its client has received the messages.
+    fn send_to_peer(
+        self,
+        request_id: RequestId,
+        http: Bytes,
+        delivery: Option<UnsentDelivery>,
+    ) -> Option<UnsentDelivery> {
+        let inbound = &self.handler.inbound;
+        let ephemeral_lease_id = Uuid::from_u64_pair(1, request_id.request);
+        let lease_id = delivery.as_ref().map(|delivery| match delivery {
+            UnsentDelivery::Local(Delivery::Durable { lease_id }) => *lease_id,
+            _ => ephemeral_lease_id,
+        });
+        if !inbound.respond(request_id, PeerResponse { http, lease_id }) {
+            return delivery;
+        }
+        if lease_id == Some(ephemeral_lease_id) {
+            let connections = self.handler.connections.clone();
+            let requeue = move || connections.service().responder().requeue(delivery);
+            inbound.on_release(request_id, ephemeral_lease_id, requeue);
+        }
+        None
+    }
+
+    /// Reports that a request was not executed, because this broker is not its leader or owner.
+    pub(super) fn reject_misrouted(self, request_id: RequestId) {
+        match request_id.origin() {
+            Origin::Peer => self.handler.inbound.reject(request_id),
+            Origin::Part(part) => self.handler.fail_part(part, PeerError::Rejected),
+            Origin::Connection | Origin::SubRequest(_) | Origin::Internal => {
+                self.send(request_id, Response::Error(RequestError::OwnerMoved.into()));
+            }
+        }
+    }
+
+    /// Makes messages available again, because their response did not reach the client.
+    pub(super) fn requeue(self, delivery: Option<UnsentDelivery>) {
+        let handler = self.handler;
+        match delivery {
+            None => {}
+            Some(UnsentDelivery::Remote(delivery)) => delivery.release(),
+            Some(UnsentDelivery::Local(Delivery::Durable { lease_id })) => {
+                let forwarder = handler.forwarders.get(lease_log_group(lease_id));
+                if !forwarder.is_some_and(|forwarder| forwarder.release(lease_id)) {
+                    handler.with_core(|core, now| core.release(now, lease_id));
+                }
+            }
+            Some(UnsentDelivery::Local(Delivery::Ephemeral(popped))) => {
+                let is_large = popped.messages.len() > INLINE_REQUEUE_MESSAGES_MAX;
+                let requeue = |responder: Responder<'_>| {
+                    let handler = responder.handler;
+                    handler.with_core(|core, now| core.requeue(now, popped));
+                };
+                if is_large {
+                    self.run_in_turn(requeue);
+                } else {
+                    requeue(self);
+                }
+            }
+        }
+    }
+
+    fn allowed_bytes(self, request_id: RequestId) -> usize {
+        let budget = &self.handler.connections.budgets().responses;
+        budget.allowed_bytes_for(request_id.peer())
+    }
+
+    /// Runs `work` later. Each iteration of the event loop runs one such call.
+    fn run_in_turn(self, work: impl FnOnce(Responder<'_>) + 'static) {
+        let connections = self.handler.connections.clone();
+        runtime::spawn(async move {
+            let handler = connections.service();
+            handler.deliveries.take_turn().await;
+            work(handler.responder());
+        });
+    }
+}
+
+/// Encodes a response in [`RELAY_STYLE`].
+fn encode(response: Response<'_>, capacity_bytes: usize) -> (Bytes, Option<Delivery>) {
+    let mut out = BytesMut::with_capacity(capacity_bytes);
+    let delivery = response.write(RELAY_STYLE, &mut out);
+    (out.freeze(), delivery)
+}

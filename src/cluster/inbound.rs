@@ -37,12 +37,71 @@ pub struct Inbound {
 /// One inbound link and its unfinished requests.
 struct Peer {
     link: Rc<Link>,
-    /// By request id: whether the client has half-closed its connection.
-    in_flight: RefCell<HashMap<u64, bool>>,
+    in_flight: RefCell<InFlight>,
     /// By client connection: a request that another thread is decoding, and those that follow it.
     backlogs: RefCell<HashMap<u32, VecDeque<(RequestId, PeerRequest)>>>,
     /// By lease id: the action that requeues ephemeral messages if the peer cannot deliver them.
     requeues: RefCell<HashMap<Uuid, Box<dyn FnOnce()>>>,
+}
+
+/// The unfinished requests of one link.
+///
+/// The host knows each by a number that is never reused. The peer's id is not suitable, because
+/// the peer could use it again while the host is still working on a cancelled request.
+#[derive(Default)]
+struct InFlight {
+    by_number: HashMap<u64, InboundRequest>,
+    numbers_by_id: HashMap<u64, u64>,
+    last_number: u64,
+}
+
+struct InboundRequest {
+    id: u64,
+    is_half_closed: bool,
+}
+
+impl InFlight {
+    /// Returns the request's number, or `None` if `id` is already in flight.
+    fn insert(&mut self, id: u64) -> Option<u64> {
+        self.last_number += 1;
+        self.numbers_by_id.try_insert(id, self.last_number).ok()?;
+        let request = InboundRequest {
+            id,
+            is_half_closed: false,
+        };
+        self.by_number.insert(self.last_number, request);
+        Some(self.last_number)
+    }
+
+    /// Removes a request and returns its id.
+    fn complete(&mut self, number: u64) -> Option<u64> {
+        let id = self.by_number.remove(&number)?.id;
+        self.numbers_by_id.remove(&id);
+        Some(id)
+    }
+
+    /// Removes a request and returns its number.
+    fn cancel(&mut self, id: u64) -> Option<u64> {
+        let number = self.numbers_by_id.remove(&id)?;
+        self.by_number.remove(&number);
+        Some(number)
+    }
+
+    /// Marks a request as half-closed and returns its number.
+    fn half_close(&mut self, id: u64) -> Option<u64> {
+        let number = *self.numbers_by_id.get(&id)?;
+        self.by_number.get_mut(&number)?.is_half_closed = true;
+        Some(number)
+    }
+
+    fn contains(&self, number: u64) -> bool {
+        self.by_number.contains_key(&number)
+    }
+
+    fn is_half_closed(&self, number: u64) -> bool {
+        let request = self.by_number.get(&number);
+        request.is_some_and(|request| request.is_half_closed)
+    }
 }
 
 impl Peer {
@@ -58,7 +117,7 @@ impl Peer {
     async fn execute_backlog(self: Rc<Self>, connection: u32, host: Rc<dyn Host>) {
         let next = || self.backlogs.borrow_mut().get_mut(&connection)?.pop_front();
         while let Some((request_id, request)) = next() {
-            let is_awaited = || self.in_flight.borrow().contains_key(&request_id.request);
+            let is_awaited = || self.in_flight.borrow().contains(request_id.request);
             let decoded = match host.prepare(&request) {
                 Some(preparation) if is_awaited() => preparation.await,
                 _ => None,
@@ -66,7 +125,7 @@ impl Peer {
             if is_awaited() {
                 host.execute(request_id, &request, decoded);
             }
-            if self.in_flight.borrow().get(&request_id.request) == Some(&true) {
+            if self.in_flight.borrow().is_half_closed(request_id.request) {
                 host.on_half_close(request_id);
             }
         }
@@ -98,8 +157,7 @@ impl Inbound {
 
     /// Sends the response to a forwarded request. Returns `false` if it is no longer awaited.
     pub fn respond(&self, request_id: RequestId, response: PeerResponse) -> bool {
-        let id = request_id.request;
-        self.complete(request_id, &Frame::Response { id, response })
+        self.complete(request_id, |id| Frame::Response { id, response })
     }
 
     /// Registers `requeue` to run if the lease that [`Self::respond`] has just sent is released.
@@ -117,8 +175,7 @@ impl Inbound {
 
     /// Returns a request to its sender for rerouting. It must not have been executed.
     pub fn reject(&self, request_id: RequestId) {
-        let id = request_id.request;
-        self.complete(request_id, &Frame::Rejected { id });
+        self.complete(request_id, |id| Frame::Rejected { id });
     }
 
     /// Rejects further requests and asks the peers to disconnect. If this side closed the links, a
@@ -138,22 +195,19 @@ impl Inbound {
         }
     }
 
-    fn complete(&self, request_id: RequestId, frame: &Frame) -> bool {
+    fn complete(&self, request_id: RequestId, frame_for: impl FnOnce(u64) -> Frame) -> bool {
         if let Some(peer) = self.peers.borrow().get(&request_id.generation)
-            && peer
-                .in_flight
-                .borrow_mut()
-                .remove(&request_id.request)
-                .is_some()
+            && let Some(id) = peer.in_flight.borrow_mut().complete(request_id.request)
             && peer.link.is_open()
         {
-            if let Frame::Response { id, response } = frame
+            let frame = frame_for(id);
+            if let Frame::Response { response, .. } = &frame
                 && response.lease_id.is_some()
                 && response.http.len() > CHUNK_BYTES
             {
-                peer.link.send(&Frame::Announce { id: *id });
+                peer.link.send(&Frame::Announce { id });
             }
-            peer.link.send(frame);
+            peer.link.send(&frame);
             return true;
         }
         false
@@ -177,9 +231,9 @@ impl Inbound {
         tracing::debug!(reason, "inbound peer link closed");
 
         self.peers.borrow_mut().remove(&generation);
-        for id in peer.in_flight.take().into_keys() {
+        for number in peer.in_flight.take().by_number.into_keys() {
             self.host
-                .cancel(RequestId::forwarded(self.core, generation, id));
+                .cancel(RequestId::forwarded(self.core, generation, number));
         }
         for lease_id in peer.link.take_unsent_leases() {
             self.release(&peer, lease_id);
@@ -210,33 +264,37 @@ impl Inbound {
     }
 
     fn on_frame(&self, peer: &Rc<Peer>, generation: u64, frame: Frame) -> io::Result<()> {
-        let request_id = |id| RequestId::forwarded(self.core, generation, id);
+        let request_id = |number| RequestId::forwarded(self.core, generation, number);
         match frame {
             Frame::Request { id, request } => {
-                if peer.in_flight.borrow_mut().insert(id, false).is_some() {
+                let Some(number) = peer.in_flight.borrow_mut().insert(id) else {
                     return Err(frame::protocol_error());
-                }
+                };
                 if self.stopping.get() {
-                    self.reject(request_id(id));
+                    self.reject(request_id(number));
                 } else if peer.link.is_congested(0) {
                     // Large responses are limited by the response budget instead.
-                    self.host
-                        .fail(request_id(id), &request.payload, ForwardError::Overloaded);
+                    self.host.fail(
+                        request_id(number),
+                        &request.payload,
+                        ForwardError::Overloaded,
+                    );
                 } else {
-                    self.execute_in_order(peer, request_id(id), request);
+                    self.execute_in_order(peer, request_id(number), request);
                 }
             }
             Frame::Cancel { id } => {
-                if peer.in_flight.borrow_mut().remove(&id).is_some() {
-                    self.host.cancel(request_id(id));
+                let cancelled = peer.in_flight.borrow_mut().cancel(id);
+                if let Some(number) = cancelled {
+                    self.host.cancel(request_id(number));
                     peer.link.send(&Frame::Rejected { id });
                 }
             }
             Frame::HalfClose { id } => {
-                if let Some(is_half_closed) = peer.in_flight.borrow_mut().get_mut(&id) {
-                    *is_half_closed = true;
+                let half_closed = peer.in_flight.borrow_mut().half_close(id);
+                if let Some(number) = half_closed {
+                    self.host.on_half_close(request_id(number));
                 }
-                self.host.on_half_close(request_id(id));
             }
             Frame::GetView => {
                 let json = serde_json::to_vec(&self.cluster.state().view.as_deref())?;
@@ -264,6 +322,7 @@ mod tests {
     use crate::types::{BufferBudgets, LogGroup, LogGroups, PeerSlot};
 
     /// Decodes a request that has a payload until its connection's entry in `decoded` is notified.
+    #[derive(Default)]
     struct FakeHost {
         decoded: Rc<[Notify; 3]>,
         executed: RefCell<Vec<u64>>,
@@ -309,25 +368,54 @@ mod tests {
         }
     }
 
-    #[test]
-    fn decoding_delays_only_its_own_connection() {
+    /// Returns an `Inbound` with one link, of generation 0, and the listener that keeps it open.
+    fn connect(host: &Rc<FakeHost>) -> (Rc<Inbound>, Rc<Peer>, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let stream = Stream::from_std(socket).unwrap();
+        let peer = Peer::new(Link::new(stream, host.budgets(), PeerSlot::of(1)).unwrap());
+        let cluster = Arc::new(Cluster::new(String::new(), LogGroups(1)));
+        let inbound = Inbound::new(0, cluster, Rc::clone(host) as _);
+        inbound.peers.borrow_mut().insert(0, Rc::clone(&peer));
+        (inbound, peer, listener)
+    }
+
+    #[test]
+    fn late_response_does_not_complete_a_request_that_reuses_the_id() {
         let test = async {
-            let host = Rc::new(FakeHost {
-                decoded: Rc::new([(); 3].map(|()| Notify::new())),
-                executed: RefCell::default(),
-            });
-            let cluster = Arc::new(Cluster::new(String::new(), LogGroups(1)));
-            let inbound = Inbound::new(0, cluster, Rc::clone(&host) as _);
-            let peer = Peer::new(
-                Link::new(
-                    Stream::from_std(socket).unwrap(),
-                    host.budgets(),
-                    PeerSlot::of(1),
-                )
-                .unwrap(),
-            );
+            let host = Rc::default();
+            let (inbound, peer, _listener) = connect(&host);
+            let request = || Frame::Request {
+                id: 7,
+                request: PeerRequest {
+                    payload: "".into(),
+                    waited_ms: 0,
+                    connection: 0,
+                },
+            };
+            for frame in [request(), Frame::Cancel { id: 7 }, request()] {
+                inbound.on_frame(&peer, 0, frame).unwrap();
+            }
+
+            let respond = |number| {
+                let response = PeerResponse {
+                    http: "".into(),
+                    lease_id: None,
+                };
+                inbound.respond(RequestId::forwarded(0, 0, number), response)
+            };
+            let executed = host.take_executed().await;
+            assert!(!respond(executed[0]));
+            assert!(respond(executed[1]));
+        };
+        runtime::run(IoChoice::Epoll, |_| test).unwrap();
+    }
+
+    #[test]
+    fn decoding_delays_only_its_own_connection() {
+        let test = async {
+            let host = Rc::default();
+            let (inbound, peer, _listener) = connect(&host);
             let receive = |id, connection, payload: &'static str| {
                 let request = PeerRequest {
                     payload: payload.into(),

@@ -313,7 +313,10 @@ impl Forwarder {
                 continue;
             }
             let mut requests = self.requests.borrow_mut();
-            let pending = &requests.pending[&request_id];
+            // The host may have cancelled it while completing an earlier request.
+            let Some(pending) = requests.pending.get(&request_id) else {
+                continue;
+            };
             let request = PeerRequest {
                 payload: pending.payload.clone(),
                 connection: request_id.connection,
@@ -471,4 +474,59 @@ fn same_connection(request_id: RequestId) -> RangeInclusive<RequestId> {
         ..request_id
     };
     numbered(0)..=numbered(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Weak;
+
+    use super::*;
+    use crate::cluster::{PeerResponse, Preparation};
+    use crate::types::{BufferBudgets, LogGroups};
+
+    /// Cancels request 1 when a request fails.
+    struct CancellingHost(Weak<Forwarder>);
+
+    impl Host for CancellingHost {
+        fn fail(&self, _: RequestId, _: &[u8], _: ForwardError) {
+            assert!(self.0.upgrade().unwrap().cancel(RequestId::part(0, 1)));
+        }
+
+        fn execute(&self, _: RequestId, _: &PeerRequest, _: Decoded) {}
+        fn cancel(&self, _: RequestId) {}
+        fn on_half_close(&self, _: RequestId) {}
+        fn release(&self, _: Uuid) {}
+        fn relay(&self, _: RequestId, _: PeerResponse) {}
+
+        fn prepare(&self, _: &PeerRequest) -> Option<Preparation> {
+            None
+        }
+
+        fn budgets(&self) -> BufferBudgets {
+            BufferBudgets::default()
+        }
+
+        fn spool_state(&self, _: LogGroup, _: &[u64]) -> SpoolState {
+            SpoolState::Empty
+        }
+    }
+
+    #[test]
+    fn host_may_cancel_a_queued_request_from_a_callback() {
+        let cluster = Arc::new(Cluster::new(String::new(), LogGroups(1)));
+        cluster.publish(&State {
+            heartbeat_error: Some("no database".to_owned()),
+            ..State::default()
+        });
+        let forwarder = Rc::new_cyclic(|forwarder| {
+            let host = Rc::new(CancellingHost(Weak::clone(forwarder)));
+            Rc::into_inner(Forwarder::new(cluster, 0, host)).unwrap()
+        });
+        for request in 0..2 {
+            let request_id = RequestId::part(0, request);
+            forwarder.submit(request_id, RequestKind::Other, Bytes::new(), None);
+        }
+        forwarder.dispatch_queue();
+        assert!(!forwarder.is_active());
+    }
 }

@@ -14,7 +14,8 @@ use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::handshake;
 use super::link::Link;
 use super::view::{Member, View};
-use crate::runtime::{self, Notifier, WakeReceiver};
+use crate::http::response_head_len;
+use crate::runtime::{self, Notifier, Stream, WakeReceiver};
 use crate::types::{BufferBudgets, MonoTime, PeerSlot, RequestId};
 
 /// How long a retired link waits for outstanding responses.
@@ -96,8 +97,12 @@ impl Outbound {
             })?;
         done.wait().await?;
         let socket = result.try_recv().map_err(io::Error::other)??;
+        Outbound::new(peer, socket.into_stream()?, budgets)
+    }
+
+    fn new(peer: Member, stream: Stream, budgets: BufferBudgets) -> io::Result<Rc<Outbound>> {
         Ok(Rc::new(Outbound {
-            link: Link::new(socket.into_stream()?, budgets, PeerSlot::of(peer.number))?,
+            link: Link::new(stream, budgets, PeerSlot::of(peer.number))?,
             peer,
             in_flight: RefCell::default(),
             cancelled: RefCell::default(),
@@ -186,13 +191,18 @@ impl Outbound {
             reason,
             "outbound peer link closed"
         );
-        for request_id in self.in_flight.take().into_values() {
+        // One at a time, because `report` may cancel the others.
+        let ids = Vec::from_iter(self.in_flight.borrow().keys().copied());
+        for request_id in ids.into_iter().filter_map(|id| self.take(id)) {
             report(request_id, ForwardOutcome::Unknown(reason.clone()));
         }
     }
 
     fn on_frame(&self, frame: Frame, report: impl Fn(RequestId, ForwardOutcome)) -> io::Result<()> {
         match frame {
+            Frame::Response { response, .. } if !has_http_head(&response.http) => {
+                return Err(frame::protocol_error());
+            }
             Frame::Response { id, response } => match (self.take(id), response.lease_id) {
                 (Some(request_id), _) => report(request_id, ForwardOutcome::Responded(response)),
                 (None, Some(lease_id)) => {
@@ -227,6 +237,82 @@ impl Outbound {
             && self.cancelled.borrow().is_empty()
         {
             self.link.close_after_flush();
+        }
+    }
+}
+
+/// Anything else would leave the client waiting for a response.
+fn has_http_head(response: &[u8]) -> bool {
+    response.starts_with(b"HTTP/1.1 ")
+        && response[..response_head_len(response)].ends_with(b"\r\n\r\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::{Shutdown, TcpListener, TcpStream};
+
+    use bytes::BytesMut;
+
+    use super::*;
+    use crate::runtime::IoChoice;
+
+    /// Sends requests 0 and 1 to a peer that writes `input` and then closes the link.
+    fn run_link(input: &[u8], report: impl Fn(&Outbound, RequestId, ForwardOutcome)) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut remote, _) = listener.accept().unwrap();
+        remote.write_all(input).unwrap();
+        remote.shutdown(Shutdown::Write).unwrap();
+        let peer = Member {
+            incarnation: String::new(),
+            address: String::new(),
+            version: String::new(),
+            number: 1,
+        };
+        let test = async {
+            let stream = Stream::from_std(socket).unwrap();
+            let outbound = Outbound::new(peer, stream, BufferBudgets::default()).unwrap();
+            for id in 0..2 {
+                let request = PeerRequest {
+                    payload: "".into(),
+                    waited_ms: 0,
+                    connection: 0,
+                };
+                outbound.send(id, RequestId::part(0, id), request);
+            }
+            outbound
+                .run(|request_id, outcome| report(&outbound, request_id, outcome))
+                .await;
+        };
+        runtime::run(IoChoice::Epoll, |_| test).unwrap();
+    }
+
+    #[test]
+    fn request_cancelled_while_the_link_closes_has_no_outcome() {
+        let outcomes = Cell::new(0);
+        run_link(b"", |outbound, request_id, _| {
+            outcomes.set(outcomes.get() + 1);
+            outbound.cancel(1 - request_id.request);
+        });
+        assert_eq!(outcomes.get(), 1);
+    }
+
+    #[test]
+    fn response_that_is_not_http_closes_the_link() {
+        for http in ["", "{}", "HTTP/1.1 200 OK\r\n"] {
+            let response = PeerResponse {
+                http: http.into(),
+                lease_id: None,
+            };
+            let mut input = BytesMut::new();
+            Frame::Response { id: 0, response }.encode(&mut input);
+            let unknown = Cell::new(0);
+            run_link(&input, |_, _, outcome| {
+                let is_unknown = matches!(outcome, ForwardOutcome::Unknown(_));
+                unknown.set(unknown.get() + u32::from(is_unknown));
+            });
+            assert_eq!(unknown.get(), 2, "{http:?}");
         }
     }
 }

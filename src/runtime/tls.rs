@@ -155,7 +155,10 @@ impl TlsStream {
             input = BytesMut::with_capacity(capacity);
         }
         let (result, input) = self.plain.read(input, capacity).await;
-        self.session.borrow_mut().input = input;
+        let mut session = self.session.borrow_mut();
+        session.input = input;
+        // A clone of this stream may have received and consumed input meanwhile.
+        session.consumed = 0;
         result
     }
 
@@ -271,5 +274,43 @@ impl Write for BlockingStream {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, TcpListener};
+
+    use super::*;
+    use crate::runtime::{self, IoChoice, Notify};
+
+    /// A peer link that is requested behind an unfinished request shares its session with the HTTP
+    /// connection, and both read.
+    #[test]
+    fn clones_can_read_concurrently() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut remote, _) = listener.accept().unwrap();
+        let test = async {
+            let session = crate::tls::unverified_session(Ipv4Addr::LOCALHOST.into()).unwrap();
+            let stream = Stream::from_std(socket).unwrap().with_tls(session.into());
+            let has_read = Rc::new(Notify::new());
+            for clone in [stream.try_clone().unwrap(), stream] {
+                let has_read = Rc::clone(&has_read);
+                runtime::spawn(async move {
+                    let (result, _) = clone.read(BytesMut::with_capacity(1), 1).await;
+                    assert_eq!(result.unwrap_err().kind(), ErrorKind::Interrupted);
+                    has_read.notify();
+                });
+            }
+            runtime::yield_now().await;
+
+            // The start of a record, in two parts of which the second is shorter.
+            for part in [&[HANDSHAKE_RECORD, 3, 3, 0, 100][..], &[0]] {
+                remote.write_all(part).unwrap();
+                has_read.notified().await;
+            }
+        };
+        runtime::run(IoChoice::Epoll, |_| test).unwrap();
     }
 }

@@ -74,8 +74,8 @@ impl Placement {
     pub fn keeps(&self, next: &Placement, key: PlacementKey) -> bool {
         let is_uncontested = self.local.is_none_or(|local| {
             next.local == self.local
-                && (self.last_joined + 1..=next.last_joined)
-                    .all(|member| key.score(member) < key.score(local))
+                && (self.last_joined..next.last_joined)
+                    .all(|previous| key.score(previous + 1) < key.score(local))
         });
         is_uncontested && self.owns(key) && next.owns(key)
     }
@@ -115,5 +115,11 @@ mod tests {
             assert_eq!(before.keeps(&after, key), missed.owns(key));
             assert!(!before.keeps(&rejoined, key));
         }
+    }
+
+    #[test]
+    fn largest_member_number_does_not_overflow() {
+        let placement = view(&[1], 1, MemberNumber::MAX);
+        assert!(keys().all(|key| placement.keeps(&placement, key)));
     }
 }

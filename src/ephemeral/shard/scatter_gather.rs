@@ -155,7 +155,7 @@ impl Shard {
             (Reply::Reset { dropped }, ShardOpResult::Dropped(more)) => *dropped += more,
             (Reply::Depth(depth), ShardOpResult::Depth(other)) => depth.merge(*other),
             (_, ShardOpResult::Done) => {}
-            (reply, result) => panic!("cannot merge {result:?} into {reply:?}"),
+            _ => panic!("a shard's result does not match the command"),
         }
         gather.remaining -= 1;
         if gather.remaining == 0 {

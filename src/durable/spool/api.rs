@@ -52,13 +52,61 @@ fn decode_replay(mut body: &[u8]) -> Option<SpoolReplay> {
         to,
         entries: entries
             .iter()
-            .map(|field| SpoolEntry::read(field))
+            .map(|field| SpoolEntry::read(field).filter(is_replayable))
             .collect::<Option<_>>()?,
         rejection: (!rejection.is_empty()).then(|| String::from_utf8_lossy(rejection).into()),
     })
 }
 
+/// Whether an entry meets the assumptions of the planner. The sender decrypts its entries, and an
+/// encrypted one would be stored as plain text and fail an assertion in every pop. The excluded
+/// times and offset could overflow.
+fn is_replayable(entry: &SpoolEntry) -> bool {
+    !entry.record.encrypted
+        && entry.record.created_us >= 0
+        && entry.planned_offset != Some(i64::MAX)
+}
+
 pub(crate) fn decode_result(body: &[u8]) -> Result<SpoolReplayResult, String> {
     serde_json::from_slice(body)
         .map_err(|error| format!("invalid response from the leader: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::durable::spool::test::entry;
+
+    fn is_accepted(change: fn(&mut SpoolEntry)) -> bool {
+        let mut changed = entry(1);
+        change(&mut changed);
+        let body = encode_replay(&SpoolReplay {
+            spool_id: Uuid::nil(),
+            from: 0,
+            to: 2,
+            entries: vec![entry(0), changed],
+            rejection: None,
+        });
+        decode_replay(&body).is_some()
+    }
+
+    #[test]
+    fn replay_accepts_ordinary_entries() {
+        assert!(is_accepted(|_| {}));
+    }
+
+    #[test]
+    fn replay_rejects_encrypted_entries() {
+        assert!(!is_accepted(|entry| entry.record.encrypted = true));
+    }
+
+    #[test]
+    fn replay_rejects_times_before_1970() {
+        assert!(!is_accepted(|entry| entry.record.created_us = i64::MIN));
+    }
+
+    #[test]
+    fn replay_rejects_the_largest_offset() {
+        assert!(!is_accepted(|entry| entry.planned_offset = Some(i64::MAX)));
+    }
 }

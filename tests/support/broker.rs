@@ -21,8 +21,6 @@ use super::poll::{eventually, eventually_within, step};
 use super::queue::{Queue, metrics_sample, unique};
 use super::setup::Setup;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_queen");
-
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The documented upper limit on graceful shutdown.
@@ -34,6 +32,11 @@ const PORT_ATTEMPTS: usize = 10;
 pub(crate) const EXIT_ADDRESS_IN_USE: i32 = 69;
 
 pub(crate) const EXIT_DRIVER_UNAVAILABLE: i32 = 72;
+
+/// The broker of this build, unless `QUEEN_TEST_BROKER` names another.
+fn binary() -> PathBuf {
+    std::env::var_os("QUEEN_TEST_BROKER").map_or(env!("CARGO_BIN_EXE_queen").into(), PathBuf::from)
+}
 
 /// Environment variables and user account for a broker process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +98,7 @@ impl BrokerBuilder {
     /// may not have access to Cargo's target directory.
     pub(crate) fn run_as(mut self, id: u32, dir: &Path) -> BrokerBuilder {
         let program = dir.join("queen");
-        copy(Path::new(BINARY), &program);
+        copy(&binary(), &program);
         let mode = std::fs::Permissions::from_mode(0o755);
         std::fs::set_permissions(&program, mode).expect("set permissions");
         self.account = Some(Account { id, program });
@@ -158,10 +161,10 @@ impl BrokerBuilder {
     fn spawn_in(&self, port: u16, dir: Arc<TempDataDir>) -> Broker {
         super::tls::register(port, self.settings.contains_key("QUEEN_TLS_CERT"));
         let mut command = match &self.account {
-            None if self.wrapper.is_empty() => Command::new(BINARY),
+            None if self.wrapper.is_empty() => Command::new(binary()),
             None => {
                 let mut command = Command::new(&self.wrapper[0]);
-                command.args(&self.wrapper[1..]).arg(BINARY);
+                command.args(&self.wrapper[1..]).arg(binary());
                 command
             }
             Some(account) => {

@@ -11,6 +11,7 @@ cargo_test=(cargo test --workspace --no-fail-fast --locked)
 cargo test --workspace --locked --no-run
 
 step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test durable kills
+step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test durable random_api
 step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
 
 step "Debian package" bash tests/package.sh

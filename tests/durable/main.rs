@@ -19,6 +19,7 @@ mod outage;
 mod paused;
 mod pops;
 mod python_sdk;
+mod random_api;
 mod reads;
 mod replication;
 mod restarts;

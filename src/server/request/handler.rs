@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::event_loop::EventLoop;
 use super::execute::Execution;
-use super::forwarding::{LeaderRequest, Relays, Split};
+use super::forwarding::{ClusterHost, LeaderRequest, Relays, Split};
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
 use super::streamed::{self, Streamed};
@@ -94,25 +94,22 @@ impl RequestHandler {
         offload: OffloadThreads,
         connections: &Connections<RequestHandler>,
     ) -> RequestHandler {
+        let host = || Rc::new(ClusterHost(connections.clone()));
         RequestHandler {
             event_loop: EventLoop::new(parts.core, parts.notifiers, parts.spin_us),
             registry: parts.registry,
             status: parts.status,
-            forwarders: Vec::from_iter(parts.cluster.log_groups.all().map(|log_group| {
-                Forwarder::new(
-                    Arc::clone(&parts.cluster),
-                    log_group,
-                    Rc::new(connections.clone()),
-                )
-            })),
-            core_id: parts.core_id,
-            peers: Peers::new(Arc::clone(&parts.cluster), Rc::new(connections.clone())),
-            relays: RefCell::default(),
-            inbound: Inbound::new(
-                parts.core_id,
-                Arc::clone(&parts.cluster),
-                Rc::new(connections.clone()),
+            forwarders: Vec::from_iter(
+                parts
+                    .cluster
+                    .log_groups
+                    .all()
+                    .map(|log_group| Forwarder::new(Arc::clone(&parts.cluster), log_group, host())),
             ),
+            core_id: parts.core_id,
+            peers: Peers::new(Arc::clone(&parts.cluster), host()),
+            relays: RefCell::default(),
+            inbound: Inbound::new(parts.core_id, Arc::clone(&parts.cluster), host()),
             cluster: parts.cluster,
             queries: parts.queries,
             connections: connections.clone(),

@@ -163,9 +163,18 @@ fn deduct_wait(call: &mut Call<'_>, waited_ms: u32) {
     *wait_ms = wait_ms.and_then(|ms| ms.checked_sub(waited_ms.into()));
 }
 
-impl Host for Connections<RequestHandler> {
+/// One core's request handler, as the cluster's links see it.
+pub(super) struct ClusterHost(pub(super) Connections<RequestHandler>);
+
+impl ClusterHost {
+    fn handler(&self) -> &RequestHandler {
+        self.0.service()
+    }
+}
+
+impl Host for ClusterHost {
     fn execute(&self, client: RequestId, request: &PeerRequest, decoded: Decoded) {
-        let handler = self.service();
+        let handler = self.handler();
         let responder = handler.responder();
         let call = match decoded {
             Some(call) => *call
@@ -194,7 +203,8 @@ impl Host for Connections<RequestHandler> {
     fn prepare(&self, request: &PeerRequest) -> Option<Preparation> {
         payload::decode(&request.payload)
             .filter(|(_, request)| offload::is_expensive(request.raw_path, request.body.text))?;
-        let (connections, payload) = (self.clone(), request.payload.clone());
+        let connections = self.0.clone();
+        let payload = request.payload.clone();
         Some(Box::pin(async move {
             let call = connections
                 .service()
@@ -205,15 +215,15 @@ impl Host for Connections<RequestHandler> {
     }
 
     fn cancel(&self, client: RequestId) {
-        self.service().cancel(client);
+        self.handler().cancel(client);
     }
 
     fn on_half_close(&self, client: RequestId) {
-        self.service().on_half_close(client);
+        self.handler().on_half_close(client);
     }
 
     fn release(&self, lease_id: Uuid) {
-        self.service()
+        self.handler()
             .with_core(|core, now| core.release(now, lease_id));
     }
 
@@ -221,7 +231,7 @@ impl Host for Connections<RequestHandler> {
         let delivery = response
             .lease_id
             .map(|lease_id| Delivery::Durable { lease_id }.into());
-        self.service()
+        self.handler()
             .responder()
             .send_encoded(client, response.http, delivery);
     }
@@ -243,17 +253,17 @@ impl Host for Connections<RequestHandler> {
         if let Some((route, _)) = payload::decode(payload) {
             err = err.with_envelope(route.envelope);
         }
-        self.service()
+        self.handler()
             .responder()
             .send(client, Response::Error(err));
     }
 
     fn budgets(&self) -> BufferBudgets {
-        Connections::budgets(self).clone()
+        self.0.budgets().clone()
     }
 
     fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState {
-        let handler = self.service();
+        let handler = self.handler();
         let engine = &handler.status.engines[log_group];
         // The engine counts a spooled push before it replies. Pushes in flight on other cores are
         // concurrent with this core's, so there is no order to preserve.

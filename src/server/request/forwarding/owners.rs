@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 
-use super::{keep_if_expensive, payload};
+use super::{ClusterHost, keep_if_expensive, payload};
 use crate::api::Request;
 use crate::cluster::{
     Decoded, Host, OwnerHost, OwnerRequest, PeerError, PeerRequest, RemoteDelivery, Target,
@@ -20,7 +20,6 @@ use crate::ephemeral::api::parts::{self, ExchangeLayout};
 use crate::ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
 use crate::ephemeral::registry::QueueRegistry;
 use crate::ephemeral::types::{Command, Exchange, Pop};
-use crate::net::Connections;
 use crate::runtime;
 use crate::server::core::{Response, ShardCore};
 use crate::server::request::handler::RequestHandler;
@@ -412,35 +411,35 @@ impl RequestHandler {
     }
 }
 
-impl OwnerHost for Connections<RequestHandler> {
+impl OwnerHost for ClusterHost {
     fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
-        self.service().registry.placement().remote_owner(key)
+        self.handler().registry.placement().remote_owner(key)
     }
 
     fn placement(&self) -> Arc<Placement> {
-        Arc::clone(&self.service().registry.placement())
+        Arc::clone(&self.handler().registry.placement())
     }
 
     fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded) {
         self.execute(
-            RequestId::part(self.service().core_id, id),
+            RequestId::part(self.handler().core_id, id),
             request,
             decoded,
         );
     }
 
     fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>) {
-        let handler = self.service();
+        let handler = self.handler();
         let part = RequestId::part(handler.core_id, id);
         let delivery = delivery.map(UnsentDelivery::Remote);
         handler.responder().send_encoded(part, http, delivery);
     }
 
     fn on_error(&self, id: u64, error: PeerError) {
-        self.service().fail_part(id, error);
+        self.handler().fail_part(id, error);
     }
 
     fn discard_moved_queues(&self) -> bool {
-        self.service().with_core(ShardCore::discard_moved_queues)
+        self.handler().with_core(ShardCore::discard_moved_queues)
     }
 }

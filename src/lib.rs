@@ -3,31 +3,39 @@
 //!
 //! `docs/architecture.md` has the code map and the import rules.
 
-pub mod catalog;
-pub mod durable;
-pub mod ephemeral;
-pub mod limits;
-
-pub mod cli;
-pub mod cluster;
-pub mod config;
-pub mod tls;
-pub mod types;
-
-pub mod runtime;
-
-pub mod http;
-
-pub mod net;
-
-pub mod auth;
-
+#[path = "api/lib.rs"]
 pub mod api;
-
+#[path = "auth/lib.rs"]
+pub mod auth;
+#[path = "catalog/lib.rs"]
+pub mod catalog;
+#[path = "channel/lib.rs"]
 pub mod channel;
-
-pub mod postgres;
-
-pub mod server;
-
+#[path = "cli/lib.rs"]
+pub mod cli;
+#[path = "cluster/lib.rs"]
+pub mod cluster;
+#[path = "config/lib.rs"]
+pub mod config;
+#[path = "durable/lib.rs"]
+pub mod durable;
+#[path = "ephemeral/lib.rs"]
+pub mod ephemeral;
+#[path = "http/lib.rs"]
+pub mod http;
+#[path = "metrics/lib.rs"]
 pub mod metrics;
+#[path = "net/lib.rs"]
+pub mod net;
+#[path = "postgres/lib.rs"]
+pub mod postgres;
+#[path = "runtime/lib.rs"]
+pub mod runtime;
+#[path = "server/lib.rs"]
+pub mod server;
+#[path = "types/lib.rs"]
+pub mod types;
+#[path = "types/limits.rs"]
+pub mod limits;
+#[path = "types/tls.rs"]
+pub mod tls;

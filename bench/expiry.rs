@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::shard::{Shard, ShardSettings};
-use queen::ephemeral::types::{Command, Incarnation, Pop, Push};
-use queen::types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId};
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::shard::{Shard, ShardSettings};
+use queen_ephemeral::types::{Command, Incarnation, Pop, Push};
+use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
 const TTL_MS: u64 = 10_000;
 

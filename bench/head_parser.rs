@@ -8,8 +8,8 @@ use std::hint::black_box;
 
 use criterion::{Criterion, Throughput};
 use heads::HEADS;
-use queen::http::{FieldSlots, HeadScan, ParsedHead, parse_head};
-use queen::limits;
+use queen_http::{FieldSlots, HeadScan, ParsedHead, parse_head};
+use queen_types::limits;
 
 fn main() {
     let mut criterion = Criterion::default().configure_from_args();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
 use harness::{DECLARED, Harness, id_of};
-use queen::ephemeral::types::{Policy, QueueOptions};
+use queen_ephemeral::types::{Policy, QueueOptions};
 
 /// Maximum queue depth during a measurement.
 const QUEUE_DEPTH: u64 = 1_000;

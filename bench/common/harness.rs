@@ -4,13 +4,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::shard::{Effect, Shard, ShardSettings};
-use queen::ephemeral::types::{
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::shard::{Effect, Shard, ShardSettings};
+use queen_ephemeral::types::{
     Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Incarnation, MessageId, Pop, Push,
     Pushed, QueueOptions, Reply,
 };
-use queen::types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId};
+use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
 const INCARNATION: Incarnation = Incarnation(0x1a2b_3c4d_5e6f_7a8b);
 

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queen::channel::{MeshEndpoint, mesh};
-use queen::ephemeral::registry::QueueRegistry;
-use queen::ephemeral::shard::Shard;
-use queen::ephemeral::types::{Exchange, Pop, Push};
-use queen::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
-use queen::server::ShardCore;
-use queen::server::core::Delivery;
-use queen::types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId, cores_of};
+use queen_channel::{MeshEndpoint, mesh};
+use queen_ephemeral::registry::QueueRegistry;
+use queen_ephemeral::shard::Shard;
+use queen_ephemeral::types::{Exchange, Pop, Push};
+use queen_types::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
+use queen_server::ShardCore;
+use queen_server::core::Delivery;
+use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId, cores_of};
 
 use crate::harness::{PAYLOAD, registry_config, shard_settings};
 

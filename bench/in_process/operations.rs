@@ -3,12 +3,12 @@
 
 use std::hint::black_box;
 
-use queen::channel::{MeshEndpoint, mesh};
-use queen::ephemeral::types::{Command, Policy, Push, Pushed, QueueOptions, Reply};
-use queen::http::{FieldSlots, HeadScan, ParsedHead, parse_head};
-use queen::limits;
-use queen::server::core::frame::{Forwarded, Frame, ReplyFrame};
-use queen::types::{PartitionName, QueueName, RequestId, TenantId};
+use queen_channel::{MeshEndpoint, mesh};
+use queen_ephemeral::types::{Command, Policy, Push, Pushed, QueueOptions, Reply};
+use queen_http::{FieldSlots, HeadScan, ParsedHead, parse_head};
+use queen_types::limits;
+use queen_server::core::frame::{Forwarded, Frame, ReplyFrame};
+use queen_types::{PartitionName, QueueName, RequestId, TenantId};
 
 use crate::harness::{DECLARED, Harness, Target, id_of};
 use crate::heads::HEADS;

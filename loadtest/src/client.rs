@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use queen::runtime::BlockingStream;
+use queen_runtime::BlockingStream;
 
 use crate::LoadError;
 use crate::protocol::{Http, Protocol};
@@ -45,7 +45,7 @@ impl BlockingClient {
     /// Connects with a full TLS handshake, and accepts any certificate.
     pub fn open_tls(address: SocketAddr) -> Result<BlockingClient, LoadError> {
         let mut client = BlockingClient::open(address)?;
-        client.stream.tls = Some(queen::tls::unverified_session(address.ip())?);
+        client.stream.tls = Some(queen_types::tls::unverified_session(address.ip())?);
         Ok(client)
     }
 

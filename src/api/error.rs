@@ -8,12 +8,12 @@ use uuid::Uuid;
 use super::JSON;
 use super::ttl::FieldError;
 use super::write_json::put_json;
-use crate::auth::{AuthError, OriginError};
-use crate::http::{ParseError, ResponseHead, ResponseStyle, write_response};
-use crate::types::RequestError;
+use queen_auth::{AuthError, OriginError};
+use queen_http::{ParseError, ResponseHead, ResponseStyle, write_response};
+use queen_types::RequestError;
 
 /// SDKs look for these words in the `error` of a transaction that had no effect.
-pub(crate) const ROLLED_BACK: &str = "the transaction was rolled back";
+pub const ROLLED_BACK: &str = "the transaction was rolled back";
 
 /// An error response, by default `{"error": message, "code": code}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ pub enum ErrorEnvelope {
 #[derive(Default, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "Error")]
-pub(crate) struct ErrorBody<'a> {
+pub struct ErrorBody<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     transaction_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -151,7 +151,7 @@ impl ApiError {
 
     /// Appends only the body, for embedding in another response. A `retryAfter` field replaces the
     /// `Retry-After` header.
-    pub(crate) fn write_embedded(&self, out: &mut BytesMut) {
+    pub fn write_embedded(&self, out: &mut BytesMut) {
         put_json(
             out,
             &ErrorBody {

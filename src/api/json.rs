@@ -14,15 +14,15 @@ use serde_json::value::RawValue;
 
 use super::BodyBytes;
 use super::unknown::unknown_name;
-use crate::limits::BATCH_ITEMS_MAX;
-use crate::types::RequestError;
+use queen_types::limits::BATCH_ITEMS_MAX;
+use queen_types::RequestError;
 
 /// Error messages are truncated to this length because they can quote client input.
 const ERROR_CHARS_MAX: usize = 200;
 const EXCERPT_CHARS_MAX: usize = 64;
 
 /// A JSON object with a fixed set of keys. Other keys are rejected.
-pub(crate) trait Fields<'a>: Default {
+pub trait Fields<'a>: Default {
     /// Describes the object in error messages.
     const NAME: &'static str;
     const KEYS: &'static [&'static str];
@@ -39,12 +39,12 @@ pub(crate) trait Fields<'a>: Default {
 }
 
 /// Like [`parse_body`], with the error type of the ephemeral routes.
-pub(crate) fn parse_object<'a, F: Fields<'a>>(body: BodyBytes<'a>) -> Result<F, RequestError> {
+pub fn parse_object<'a, F: Fields<'a>>(body: BodyBytes<'a>) -> Result<F, RequestError> {
     parse_body(body).map_err(RequestError::bad_request)
 }
 
 /// Parses a request body that consists of one object. The error is a message for the client.
-pub(crate) fn parse_body<'a, F: Fields<'a>>(body: BodyBytes<'a>) -> Result<F, String> {
+pub fn parse_body<'a, F: Fields<'a>>(body: BodyBytes<'a>) -> Result<F, String> {
     let text = body.as_str()?;
     parse_text(text).map_err(|error| format!("the body is not valid: {}", describe(&error)))
 }
@@ -57,7 +57,7 @@ fn parse_text<'a, F: Fields<'a>>(text: &'a str) -> Result<F, serde_json::Error> 
 }
 
 /// Truncates client input for quoting in an error message.
-pub(crate) fn excerpt(text: &str) -> String {
+pub fn excerpt(text: &str) -> String {
     match text.char_indices().nth(EXCERPT_CHARS_MAX) {
         None => text.to_owned(),
         Some((end, _)) => format!("{}...", &text[..end]),
@@ -65,7 +65,7 @@ pub(crate) fn excerpt(text: &str) -> String {
 }
 
 /// Formats an error, truncating long messages but keeping the line and column.
-pub(crate) fn describe(error: &serde_json::Error) -> String {
+pub fn describe(error: &serde_json::Error) -> String {
     let text = error.to_string();
     match text.char_indices().nth(ERROR_CHARS_MAX) {
         None => text,
@@ -79,7 +79,7 @@ pub(crate) fn describe(error: &serde_json::Error) -> String {
 }
 
 /// Stores a field's value, rejecting a duplicate key.
-pub(crate) fn store<T, E: Error>(slot: &mut Option<T>, key: &str, value: T) -> Result<(), E> {
+pub fn store<T, E: Error>(slot: &mut Option<T>, key: &str, value: T) -> Result<(), E> {
     if slot.is_some() {
         return Err(E::custom(format_args!("duplicate key {key:?}")));
     }
@@ -87,14 +87,14 @@ pub(crate) fn store<T, E: Error>(slot: &mut Option<T>, key: &str, value: T) -> R
     Ok(())
 }
 
-pub(crate) fn required<T>(slot: Option<T>, key: &str) -> Result<T, RequestError> {
+pub fn required<T>(slot: Option<T>, key: &str) -> Result<T, RequestError> {
     slot.ok_or_else(|| RequestError::bad_request(format!("{key} is required")))
 }
 
 /// Wraps a visitor that accepts no strings, so that its type error quotes only an excerpt. Use it
 /// with `deserialize_any`. `serde_json` would quote the whole string, and escaping can make that
 /// six times as long as the body.
-pub(crate) struct NoString<V>(pub(crate) V);
+pub struct NoString<V>(pub V);
 
 macro_rules! forward_visit {
     ($($method:ident($($value:ident: $type:ty)?))*) => {$(
@@ -130,7 +130,7 @@ impl<'a, V: Visitor<'a>> Visitor<'a> for NoString<V> {
 }
 
 /// Reads an object into `F`, rejecting unknown keys.
-pub(crate) struct Object<F>(pub(crate) PhantomData<F>);
+pub struct Object<F>(pub PhantomData<F>);
 
 impl<'a, F: Fields<'a>> DeserializeSeed<'a> for Object<F> {
     type Value = F;
@@ -189,7 +189,7 @@ impl<'a, F: Fields<'a>> Visitor<'a> for Key<F> {
 }
 
 /// Reads a string, borrowing it unless it has escapes. Holds the JSON key, for error messages.
-pub(crate) struct Text(pub(crate) &'static str);
+pub struct Text(pub &'static str);
 
 impl<'a> DeserializeSeed<'a> for Text {
     type Value = Cow<'a, str>;
@@ -216,7 +216,7 @@ impl<'a> Visitor<'a> for Text {
 }
 
 /// Reads a string or null.
-pub(crate) struct NullableText(pub(crate) &'static str);
+pub struct NullableText(pub &'static str);
 
 impl<'a> DeserializeSeed<'a> for NullableText {
     type Value = Option<Cow<'a, str>>;
@@ -248,7 +248,7 @@ impl<'a> Visitor<'a> for NullableText {
 
 /// Like [`NullableText`], but replaces unpaired surrogates with U+FFFD. They appear when a client
 /// truncates diagnostic text in UTF-16.
-pub(crate) struct LossyText(pub(crate) &'static str);
+pub struct LossyText(pub &'static str);
 
 impl<'a> DeserializeSeed<'a> for LossyText {
     type Value = Option<Cow<'a, str>>;
@@ -281,11 +281,11 @@ impl Visitor<'_> for LossyText {
 }
 
 /// Reads an array of at most `max` objects.
-pub(crate) struct Items<F, T> {
-    pub(crate) key: &'static str,
-    pub(crate) max: usize,
+pub struct Items<F, T> {
+    pub key: &'static str,
+    pub max: usize,
     /// Converts each object. The error completes a message such as `acks[3] has no id`.
-    pub(crate) finish: fn(F) -> Result<T, &'static str>,
+    pub finish: fn(F) -> Result<T, &'static str>,
 }
 
 impl<'a, F: Fields<'a>, T> DeserializeSeed<'a> for Items<F, T> {

@@ -6,23 +6,23 @@
 //! helpers in `json` and `write_json`, which avoid allocation.
 
 mod error;
-pub(crate) mod json;
-pub(crate) mod nesting;
+pub mod json;
+pub mod nesting;
 mod object_writer;
-pub(crate) mod openapi;
+pub mod openapi;
 mod request;
 mod response;
-pub(crate) mod series;
-pub(crate) mod strict_json;
+pub mod series;
+pub mod strict_json;
 pub mod timestamp;
 pub mod ttl;
-pub(crate) mod unknown;
-pub(crate) mod write_json;
+pub mod unknown;
+pub mod write_json;
 
 pub use error::{ApiError, ErrorEnvelope, ErrorKind, OperationError};
-pub(crate) use error::{ErrorBody, ROLLED_BACK};
-pub(crate) use object_writer::ObjectWriter;
+pub use error::{ErrorBody, ROLLED_BACK};
+pub use object_writer::{ObjectWriter};
 pub use request::{BodyBytes, Request};
-pub(crate) use request::{query_flag, query_values};
+pub use request::{query_flag, query_values};
 pub use response::JsonResponse;
-pub(crate) use response::{JSON, write_json_response};
+pub use response::{JSON, write_json_response};

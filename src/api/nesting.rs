@@ -1,7 +1,7 @@
 //! Checks JSON nesting depth without parsing or recursion.
 
 /// Whether arrays and objects in `json` are nested more than `max` levels deep.
-pub(crate) fn is_deeper_than(json: &str, max: usize) -> bool {
+pub fn is_deeper_than(json: &str, max: usize) -> bool {
     let bytes = json.as_bytes();
     // Fast path: most payloads have fewer than `max` opening brackets in total.
     if bytes.len() <= max

@@ -7,18 +7,18 @@ use super::JsonResponse;
 use super::write_json::{put, put_json, put_text};
 
 /// Appends fields to the object that is open at the end of the buffer.
-pub(crate) struct ObjectWriter<'a>(pub(crate) &'a mut BytesMut);
+pub struct ObjectWriter<'a>(pub &'a mut BytesMut);
 
 impl ObjectWriter<'_> {
     /// Appends a complete object.
-    pub(crate) fn write(out: &mut BytesMut, fields: impl FnOnce(&mut ObjectWriter<'_>)) {
+    pub fn write(out: &mut BytesMut, fields: impl FnOnce(&mut ObjectWriter<'_>)) {
         put(out, "{");
         fields(&mut ObjectWriter(out));
         put(out, "}");
     }
 
     /// Builds a 200 response.
-    pub(crate) fn response(fields: impl FnOnce(&mut ObjectWriter<'_>)) -> JsonResponse {
+    pub fn response(fields: impl FnOnce(&mut ObjectWriter<'_>)) -> JsonResponse {
         let mut body = BytesMut::with_capacity(256);
         ObjectWriter::write(&mut body, fields);
         JsonResponse {
@@ -27,13 +27,13 @@ impl ObjectWriter<'_> {
         }
     }
 
-    pub(crate) fn field(&mut self, name: &str, value: impl Serialize) {
+    pub fn field(&mut self, name: &str, value: impl Serialize) {
         self.raw(name, "");
         put_json(self.0, &value);
     }
 
     /// Appends a field whose value is already JSON text.
-    pub(crate) fn raw(&mut self, name: &str, json: &str) {
+    pub fn raw(&mut self, name: &str, json: &str) {
         put(self.0, if self.0.ends_with(b"{") { "" } else { "," });
         put_text(self.0, name);
         put(self.0, ":");
@@ -41,7 +41,7 @@ impl ObjectWriter<'_> {
     }
 
     /// Appends an array with one object per item.
-    pub(crate) fn objects<T>(
+    pub fn objects<T>(
         &mut self,
         name: &str,
         items: impl IntoIterator<Item = T>,

@@ -8,7 +8,7 @@ pub(crate) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
 /// The sections of the API reference, in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(crate) enum Tag {
+pub enum Tag {
     #[serde(rename = "Ephemeral queues")]
     Ephemeral,
     #[serde(rename = "Durable queues")]
@@ -30,25 +30,25 @@ pub(crate) enum Tag {
 }
 
 /// The parameters, body and response of a route. The route table has its path and access level.
-pub(crate) struct Doc {
-    pub(crate) tag: Tag,
+pub struct Doc {
+    pub tag: Tag,
     /// A unique imperative phrase, from which the operation id is derived.
-    pub(crate) summary: &'static str,
-    pub(crate) note: &'static str,
+    pub summary: &'static str,
+    pub note: &'static str,
     /// The structs whose fields are the query parameters.
-    pub(crate) queries: [Option<SchemaFn>; 2],
+    pub queries: [Option<SchemaFn>; 2],
     /// The schema, and whether the body is required.
-    pub(crate) body: Option<(SchemaFn, bool)>,
-    pub(crate) status: u16,
+    pub body: Option<(SchemaFn, bool)>,
+    pub status: u16,
     /// A further status and its meaning; see [`Doc::or_status`].
-    pub(crate) other_status: Option<(u16, &'static str)>,
-    pub(crate) response: Option<SchemaFn>,
+    pub other_status: Option<(u16, &'static str)>,
+    pub response: Option<SchemaFn>,
     /// The media type of a response that is not JSON.
-    pub(crate) text_type: Option<&'static str>,
+    pub text_type: Option<&'static str>,
 }
 
 impl Doc {
-    pub(crate) const fn new(tag: Tag, summary: &'static str) -> Doc {
+    pub const fn new(tag: Tag, summary: &'static str) -> Doc {
         Doc {
             tag,
             summary,
@@ -62,45 +62,45 @@ impl Doc {
         }
     }
 
-    pub(crate) const fn note(self, note: &'static str) -> Doc {
+    pub const fn note(self, note: &'static str) -> Doc {
         Doc { note, ..self }
     }
 
     /// Adds the fields of `T` as query parameters. May be called twice.
-    pub(crate) const fn query<T: JsonSchema>(mut self) -> Doc {
+    pub const fn query<T: JsonSchema>(mut self) -> Doc {
         assert!(self.queries[0].is_none());
         self.queries = [self.queries[1], Some(T::json_schema)];
         self
     }
 
-    pub(crate) const fn body<T: JsonSchema>(mut self) -> Doc {
+    pub const fn body<T: JsonSchema>(mut self) -> Doc {
         self.body = Some((SchemaGenerator::subschema_for::<T>, true));
         self
     }
 
-    pub(crate) const fn optional_body<T: JsonSchema>(mut self) -> Doc {
+    pub const fn optional_body<T: JsonSchema>(mut self) -> Doc {
         self.body = Some((SchemaGenerator::subschema_for::<T>, false));
         self
     }
 
-    pub(crate) const fn returns<T: JsonSchema>(mut self) -> Doc {
+    pub const fn returns<T: JsonSchema>(mut self) -> Doc {
         self.response = Some(SchemaGenerator::subschema_for::<T>);
         self
     }
 
     /// Like [`Doc::returns`], with status 201.
-    pub(crate) const fn creates<T: JsonSchema>(mut self) -> Doc {
+    pub const fn creates<T: JsonSchema>(mut self) -> Doc {
         self.status = 201;
         self.returns::<T>()
     }
 
-    pub(crate) const fn returns_text(mut self, media_type: &'static str) -> Doc {
+    pub const fn returns_text(mut self, media_type: &'static str) -> Doc {
         self.text_type = Some(media_type);
         self
     }
 
     /// Adds a status that has the same body as a success, or none if it is 204.
-    pub(crate) const fn or_status(mut self, status: u16, meaning: &'static str) -> Doc {
+    pub const fn or_status(mut self, status: u16, meaning: &'static str) -> Doc {
         self.other_status = Some((status, meaning));
         self
     }
@@ -109,8 +109,7 @@ impl Doc {
 // The schema of a value that is either an `A` or a `B`.
 #[derive(JsonSchema)]
 #[schemars(untagged, inline)]
-#[expect(dead_code, reason = "only the schema is used")]
-pub(crate) enum Or<A, B> {
+pub enum Or<A, B> {
     First(A),
     Second(B),
 }
@@ -118,8 +117,7 @@ pub(crate) enum Or<A, B> {
 // The schema of a list that is sent either as an array or as `{"operations": [...]}`.
 #[derive(JsonSchema)]
 #[schemars(untagged, inline)]
-#[expect(dead_code, reason = "only the schema is used")]
-pub(crate) enum Batch<T> {
+pub enum Batch<T> {
     Bare(Vec<T>),
     Wrapped { operations: Vec<T> },
 }

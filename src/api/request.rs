@@ -7,9 +7,9 @@ use serde::Deserialize;
 
 use super::unknown::{field_names, unknown_name};
 use super::{ApiError, strict_json};
-use crate::auth::Principal;
-use crate::http::{Head, ParseError, decode_path_segment, form_pairs};
-use crate::types::TenantId;
+use queen_auth::Principal;
+use queen_http::{Head, ParseError, decode_path_segment, form_pairs};
+use queen_types::TenantId;
 
 /// A routed and authorized request. It borrows from the connection's read buffer.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub struct Request<'a> {
     /// The broker's timeout for long polls that do not specify one.
     pub pop_default_timeout_ms: u64,
     /// The request line and headers. `None` for requests that are sent between brokers.
-    pub(crate) head: Option<&'a Head<'a>>,
+    pub head: Option<&'a Head<'a>>,
 }
 
 impl<'a> Request<'a> {
@@ -133,7 +133,7 @@ impl<'a> Request<'a> {
 /// Returns the values of `keys` in a query string. Other keys are errors.
 ///
 /// Hot routes use this instead of [`Request::query`]: it allocates only for values with escapes.
-pub(crate) fn query_values<'a, const COUNT: usize>(
+pub fn query_values<'a, const COUNT: usize>(
     query: &'a [u8],
     keys: [&str; COUNT],
 ) -> Result<[Option<Cow<'a, str>>; COUNT], String> {
@@ -152,7 +152,7 @@ pub(crate) fn query_values<'a, const COUNT: usize>(
 
 /// Parses a boolean parameter, which is false if it is absent.
 #[inline]
-pub(crate) fn query_flag(key: &str, text: Option<&str>) -> Result<bool, String> {
+pub fn query_flag(key: &str, text: Option<&str>) -> Result<bool, String> {
     let Some(text) = text else {
         return Ok(false);
     };
@@ -173,7 +173,7 @@ fn malformed(part: &str, err: ParseError) -> String {
 /// A request body with its transfer framing removed.
 #[derive(Clone, Copy, Debug)]
 pub struct BodyBytes<'a> {
-    pub(crate) text: &'a [u8],
+    pub text: &'a [u8],
     owned: Option<&'a Bytes>,
 }
 
@@ -197,7 +197,7 @@ impl<'a> BodyBytes<'a> {
 
     /// Returns the body as text, or an error message if it is empty or not UTF-8.
     #[inline]
-    pub(crate) fn as_str(&self) -> Result<&'a str, String> {
+    pub fn as_str(&self) -> Result<&'a str, String> {
         if self.is_empty() {
             return Err("a JSON body is required".to_owned());
         }
@@ -213,7 +213,7 @@ impl<'a> BodyBytes<'a> {
     ///
     /// The allocation is shared only if the payload fills at least half of it, so that a small
     /// message never keeps a large buffer alive.
-    pub(crate) fn share_or_copy(&self, payload: &str) -> Bytes {
+    pub fn share_or_copy(&self, payload: &str) -> Bytes {
         const SHARED_BYTES_MIN: usize = 4 * 1024;
         match self.owned {
             Some(body) if payload.len() >= SHARED_BYTES_MIN && payload.len() >= body.len() / 2 => {

@@ -3,9 +3,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
 
-use crate::http::{ResponseHead, ResponseStyle, write_response};
+use queen_http::{ResponseHead, ResponseStyle, write_response};
 
-pub(crate) const JSON: &str = "application/json";
+pub const JSON: &str = "application/json";
 
 /// A serialized response. Worker threads build it, so the connection's core only copies bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl JsonResponse {
 }
 
 /// Appends an HTTP response whose body `write_body` encodes in place, without allocating.
-pub(crate) fn write_json_response(
+pub fn write_json_response(
     status: u16,
     style: ResponseStyle,
     out: &mut BytesMut,

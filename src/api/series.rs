@@ -5,10 +5,10 @@ use serde::{Deserialize, Serialize};
 
 use super::timestamp::{Timestamp, parse_timestamp};
 use super::{ApiError, Request};
-use crate::metrics::{Interval, Window, unix_now_us};
+use queen_metrics::{Interval, Window, unix_now_us};
 
 #[derive(Deserialize, JsonSchema)]
-pub(crate) struct SeriesParams {
+pub struct SeriesParams {
     /// Only buckets that start after this ISO 8601 time.
     from: Option<String>,
     /// Only buckets that start at or before this ISO 8601 time.
@@ -18,7 +18,7 @@ pub(crate) struct SeriesParams {
 }
 
 /// Parses `from`, `to` and `interval`.
-pub(crate) fn parse_window(request: &Request<'_>) -> Result<Window, ApiError> {
+pub fn parse_window(request: &Request<'_>) -> Result<Window, ApiError> {
     let params: SeriesParams = request.query()?;
     let parse = |key, text: Option<String>| {
         let text = text.filter(|text| !text.is_empty());
@@ -28,7 +28,7 @@ pub(crate) fn parse_window(request: &Request<'_>) -> Result<Window, ApiError> {
     Ok(Window::new(params.interval, from_us, to_us, unix_now_us()))
 }
 
-pub(crate) fn parse_time_us(key: &str, text: &str) -> Result<i64, ApiError> {
+pub fn parse_time_us(key: &str, text: &str) -> Result<i64, ApiError> {
     parse_timestamp(text).ok_or_else(|| {
         ApiError::bad_request(format!(
             "{key} must be an ISO 8601 time such as 2026-01-31T12:00:00.000Z"
@@ -38,7 +38,7 @@ pub(crate) fn parse_time_us(key: &str, text: &str) -> Result<i64, ApiError> {
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct SeriesHeader {
+pub struct SeriesHeader {
     time_range: TimeRange,
     /// Rounded down.
     bucket_minutes: i64,
@@ -53,7 +53,7 @@ struct TimeRange {
 }
 
 impl SeriesHeader {
-    pub(crate) fn new(window: Window, point_count: usize) -> SeriesHeader {
+    pub fn new(window: Window, point_count: usize) -> SeriesHeader {
         let bucket_seconds = window.interval.width_us() / 1_000_000;
         SeriesHeader {
             time_range: TimeRange {
@@ -70,9 +70,9 @@ impl SeriesHeader {
 /// One bucket of a series.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "{T}Point")]
-pub(crate) struct Point<T> {
+pub struct Point<T> {
     /// The start of the bucket.
-    pub(crate) timestamp: Timestamp,
+    pub timestamp: Timestamp,
     #[serde(flatten)]
-    pub(crate) values: T,
+    pub values: T,
 }

@@ -14,20 +14,20 @@ use serde::de::{Deserialize, DeserializeSeed, Deserializer, Error, MapAccess, Se
 use super::json::{NoString, Text, describe, excerpt};
 use super::nesting::is_deeper_than;
 use super::unknown::unknown_name;
-use crate::limits::{BATCH_ITEMS_MAX, NESTING_MAX};
+use queen_types::limits::{BATCH_ITEMS_MAX, NESTING_MAX};
 
 /// Extra nesting allowed for the request's own objects and arrays around a payload.
 const ENVELOPE_LEVELS: usize = 4;
 
 /// Parses `text`. The error message names `subject` and the path of the offending field.
-pub(crate) fn parse<'a, T: Deserialize<'a>>(subject: &str, text: &'a str) -> Result<T, String> {
+pub fn parse<'a, T: Deserialize<'a>>(subject: &str, text: &'a str) -> Result<T, String> {
     parse_with(subject, text, |json| {
         serde_path_to_error::deserialize(Strict(json))
     })
 }
 
 /// Like [`parse`], for a type that reads only some keys of an object. The caller checks the others.
-pub(crate) fn parse_subset<'a, T: Deserialize<'a>>(
+pub fn parse_subset<'a, T: Deserialize<'a>>(
     subject: &str,
     text: &'a str,
 ) -> Result<T, String> {
@@ -69,7 +69,7 @@ fn parse_with<'a, T>(
 }
 
 /// Applies the rules of [`parse`] to one value of a hand-written decoder.
-pub(crate) fn next_value<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
+pub fn next_value<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
     map: &mut A,
 ) -> Result<T, A::Error> {
     map.next_value_seed(Strict(PhantomData))

@@ -27,7 +27,7 @@ impl Serialize for Timestamp {
 }
 
 /// Appends a JSON string such as `"2026-01-31T12:00:00.000Z"`, clamped to the years 0 to 9999.
-pub(crate) fn put_timestamp(out: &mut BytesMut, time_us: i64) {
+pub fn put_timestamp(out: &mut BytesMut, time_us: i64) {
     out.put_slice(&format_quoted(time_us));
 }
 
@@ -65,7 +65,7 @@ fn write_digits(field: &mut [u8], value: impl Into<i16>) {
 ///
 /// The zone is `Z`, `±hh`, `±hhmm` or `±hh:mm` and defaults to UTC. A space may replace the `T`.
 /// Digits beyond microseconds are dropped.
-pub(crate) fn parse_timestamp(text: &str) -> Option<i64> {
+pub fn parse_timestamp(text: &str) -> Option<i64> {
     let (date, rest) = text.split_at_checked(10)?;
     let (time, zone) = rest.split_at(rest.find(['Z', 'z', '+', '-']).unwrap_or(rest.len()));
     let (time, excess) = time

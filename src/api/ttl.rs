@@ -5,8 +5,8 @@ use serde_json::value::RawValue;
 
 use super::json::excerpt;
 use super::{ApiError, ErrorKind};
-use crate::limits::TTL_MS_MAX;
-use crate::types::RequestError;
+use queen_types::limits::TTL_MS_MAX;
+use queen_types::RequestError;
 
 /// An invalid field. It converts to a 400 response of either storage class.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,7 +126,7 @@ impl DurationField {
 }
 
 /// A JSON value interpreted as an unsigned integer.
-pub(crate) enum Unsigned {
+pub enum Unsigned {
     Absent,
     Value(u64),
     Negative,
@@ -135,7 +135,7 @@ pub(crate) enum Unsigned {
 
 impl Unsigned {
     /// `text` must be well-formed JSON without surrounding whitespace.
-    pub(crate) fn read(text: &str) -> Unsigned {
+    pub fn read(text: &str) -> Unsigned {
         if text == "null" {
             return Unsigned::Absent;
         }

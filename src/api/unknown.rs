@@ -6,11 +6,11 @@ use serde::de::value::Error;
 use serde::de::{Deserialize, Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
 
 use super::json::excerpt;
-use crate::types::closest_name;
+use queen_types::closest_name;
 
 /// Returns the error message for a `name` that is not in `known`. `noun` is, for example, "field".
 #[cold]
-pub(crate) fn unknown_name(noun: &str, name: &str, known: &[&str]) -> String {
+pub fn unknown_name(noun: &str, name: &str, known: &[&str]) -> String {
     let has_payload = known.contains(&"payload");
     let advice = match (name, closest_name(name, known.iter().copied())) {
         ("data", _) if has_payload => "send the message as \"payload\"".to_owned(),
@@ -29,7 +29,7 @@ pub(crate) fn unknown_name(noun: &str, name: &str, known: &[&str]) -> String {
 }
 
 /// Returns the first key of a JSON object that is not in `known`, or `None` for invalid JSON.
-pub(crate) fn first_unknown_key(json: &str, known: &[&str]) -> Option<String> {
+pub fn first_unknown_key(json: &str, known: &[&str]) -> Option<String> {
     serde_json::Deserializer::from_str(json)
         .deserialize_map(KnownKeys(known))
         .ok()?
@@ -56,7 +56,7 @@ impl<'de> Visitor<'de> for KnownKeys<'_> {
 }
 
 /// The keys of a struct that derives `Deserialize`. Empty if it has a flattened field.
-pub(crate) fn field_names<'de, T: Deserialize<'de>>() -> &'static [&'static str] {
+pub fn field_names<'de, T: Deserialize<'de>>() -> &'static [&'static str] {
     let mut names = FieldNames(&[]);
     let _ = T::deserialize(&mut names);
     names.0

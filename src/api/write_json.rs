@@ -11,12 +11,12 @@ pub(crate) fn put_json(out: &mut BytesMut, value: &impl Serialize) {
 }
 
 /// Appends `text` verbatim.
-pub(crate) fn put(out: &mut BytesMut, text: &str) {
+pub fn put(out: &mut BytesMut, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
 /// Appends `text` as a JSON string (RFC 8259 section 7).
-pub(crate) fn put_text(out: &mut BytesMut, text: &str) {
+pub fn put_text(out: &mut BytesMut, text: &str) {
     put(out, "\"");
     put(out, &escape(text));
     put(out, "\"");
@@ -24,7 +24,7 @@ pub(crate) fn put_text(out: &mut BytesMut, text: &str) {
 
 /// Returns `text` with JSON escapes but without quotes. Allocates only if it needs any.
 #[inline(always)]
-pub(crate) fn escape(text: &str) -> Cow<'_, str> {
+pub fn escape(text: &str) -> Cow<'_, str> {
     let needs_escape = |byte: u8| byte < 0x20 || byte == b'"' || byte == b'\\';
     // `fold` has no early exit, so unlike `any` it is vectorized.
     if !text
@@ -42,16 +42,16 @@ fn add_escapes(text: &str) -> String {
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-pub(crate) fn put_number(out: &mut BytesMut, value: u64) {
+pub fn put_number(out: &mut BytesMut, value: u64) {
     out.put_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
-pub(crate) fn put_signed(out: &mut BytesMut, value: i64) {
+pub fn put_signed(out: &mut BytesMut, value: i64) {
     out.put_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
 /// Appends a hexadecimal number in lower case, without leading zeros.
-pub(crate) fn put_hex(out: &mut BytesMut, value: u64) {
+pub fn put_hex(out: &mut BytesMut, value: u64) {
     let mut digits = [0_u8; 16];
     let mut start = digits.len();
     let mut rest = value;
@@ -67,7 +67,7 @@ pub(crate) fn put_hex(out: &mut BytesMut, value: u64) {
 }
 
 /// Returns `value / 1000` as a JSON number, without a fraction if it is whole: `1.5`, `30`.
-pub(crate) fn thousandths(value: u64) -> serde_json::Number {
+pub fn thousandths(value: u64) -> serde_json::Number {
     if value.is_multiple_of(1_000) {
         return (value / 1_000).into();
     }
@@ -76,14 +76,14 @@ pub(crate) fn thousandths(value: u64) -> serde_json::Number {
 
 /// Appends `,"key":` and a number. `key` needs no escaping.
 #[inline]
-pub(crate) fn put_member(out: &mut BytesMut, key: &str, value: u64) {
+pub fn put_member(out: &mut BytesMut, key: &str, value: u64) {
     put(out, ",\"");
     put(out, key);
     put(out, "\":");
     put_number(out, value);
 }
 
-pub(crate) fn put_flag(out: &mut BytesMut, value: bool) {
+pub fn put_flag(out: &mut BytesMut, value: bool) {
     put(out, if value { "true" } else { "false" });
 }
 

@@ -13,8 +13,8 @@ pub use keys::{KeyStore, Keys};
 pub use origin::{LinkRisk, OriginError, OriginPolicy};
 pub use token::{AuthError, Authenticator, Principal, TokenState, TokenVerifier};
 
-use crate::http::Head;
-use crate::types::TenantId;
+use queen_http::Head;
+use queen_types::TenantId;
 
 /// Names the tenant when tenancy is enabled.
 pub const TENANT_HEADER: &str = "x-queen-tenant";
@@ -52,7 +52,7 @@ pub fn tenant(head: &Head<'_>, tenancy: bool) -> Result<TenantId, TenantError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::{FieldSlots, HeadScan, ParsedHead, parse_head};
+    use queen_http::{FieldSlots, HeadScan, ParsedHead, parse_head};
 
     fn tenant_of(fields: &str, tenancy: bool) -> Result<TenantId, TenantError> {
         let bytes = format!("GET / HTTP/1.1\r\nhost: a\r\n{fields}\r\n");

@@ -1,7 +1,7 @@
 //! Keeps web pages from using a visitor's browser to reach the broker, by cross-site requests or by
 //! DNS rebinding. It relies on headers that pages cannot forge.
 
-use crate::http::Head;
+use queen_http::Head;
 
 /// The web origins and `Host` names that may use the broker.
 #[derive(Clone, Debug, Default)]

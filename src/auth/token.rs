@@ -11,9 +11,9 @@ use serde_json::{Map, Value};
 
 use super::access::Access;
 use super::keys::KeyStore;
-use crate::http::Head;
-use crate::limits;
-use crate::types::{TenantId, TokenSettings};
+use queen_http::Head;
+use queen_types::limits;
+use queen_types::{TenantId, TokenSettings};
 
 /// Capacity of each core's cache of verified tokens.
 const CACHED_TOKENS_MAX: usize = 1_024;

@@ -4,8 +4,8 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header}
 use serde_json::json;
 
 use super::*;
-use crate::auth::token_vectors::TOKENS;
-use crate::http::{FieldSlots, HeadScan, ParsedHead, parse_head};
+use crate::token_vectors::TOKENS;
+use queen_http::{FieldSlots, HeadScan, ParsedHead, parse_head};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const NOW_S: u64 = 1_800_000_000;
@@ -297,7 +297,7 @@ fn only_the_configured_algorithm_is_accepted() {
             _ => DecodingKey::from_ed_pem(pem),
         };
         let key = key.expect("a key");
-        assert!(crate::types::is_valid_jwt_key(algorithm, &key));
+        assert!(queen_types::is_valid_jwt_key(algorithm, &key));
         let mut settings = settings();
         settings.algorithm = algorithm;
         let auth = auth_with(settings, key);

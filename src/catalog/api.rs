@@ -8,15 +8,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::PolicyChange;
-use crate::api::json::excerpt;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::ttl::{FieldError, QUEUE_EXPIRES, TTL};
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::types::{
+use queen_api::json::excerpt;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::ttl::{FieldError, QUEUE_EXPIRES, TTL};
+use queen_api::{ApiError, JsonResponse, Request};
+use queen_types::{
     NamePattern, PolicyClass, PolicyDefinition, QueueName, QueuePolicy, RequestError,
 };
 
-pub(crate) enum PolicyRequest {
+pub enum PolicyRequest {
     /// Reads the policy with this name, or all.
     Read(Option<String>),
     Change(Box<PolicyChange>),
@@ -66,13 +66,13 @@ fn view(policy: &QueuePolicy) -> PolicyView<'_> {
     }
 }
 
-pub(crate) fn get(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
+pub fn get(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     Ok(PolicyRequest::Read(
         request.optional_param("name")?.map(String::from),
     ))
 }
 
-pub(crate) fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
+pub fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     request.reject_query()?;
     let (name, body): (_, PolicyBody<'_>) = (name_in_path(request)?, request.json()?);
     if body.name.is_some_and(|sent| sent != name) {
@@ -90,7 +90,7 @@ pub(crate) fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     Ok(PolicyRequest::Change(Box::new(PolicyChange::Put(policy))))
 }
 
-pub(crate) fn delete(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
+pub fn delete(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     request.reject_query()?;
     let name = name_in_path(request)?;
     Ok(PolicyRequest::Change(Box::new(PolicyChange::Delete {
@@ -124,7 +124,7 @@ fn read_definition(fields: &BTreeMap<String, &RawValue>) -> Result<PolicyDefinit
     Ok(definition)
 }
 
-pub(crate) fn read_response(
+pub fn read_response(
     policies: &[QueuePolicy],
     name: Option<&str>,
 ) -> Result<JsonResponse, RequestError> {
@@ -140,7 +140,7 @@ pub(crate) fn read_response(
     ))
 }
 
-pub(crate) fn change_response(
+pub fn change_response(
     change: &PolicyChange,
     had_effect: bool,
 ) -> Result<JsonResponse, RequestError> {
@@ -154,10 +154,10 @@ pub(crate) fn change_response(
     }
 }
 
-pub(crate) const LIST: Doc = Doc::new(Tag::Policies, "List policies").returns::<PolicyList<'_>>();
-pub(crate) const GET: Doc = Doc::new(Tag::Policies, "Get a policy").returns::<PolicyView<'_>>();
-pub(crate) const PUT: Doc = Doc::new(Tag::Policies, "Set a policy")
+pub const LIST: Doc = Doc::new(Tag::Policies, "List policies").returns::<PolicyList<'_>>();
+pub const GET: Doc = Doc::new(Tag::Policies, "Get a policy").returns::<PolicyView<'_>>();
+pub const PUT: Doc = Doc::new(Tag::Policies, "Set a policy")
     .body::<PolicyBody<'_>>()
     .returns::<PolicyView<'_>>();
-pub(crate) const DELETE: Doc =
+pub const DELETE: Doc =
     Doc::new(Tag::Policies, "Delete a policy").returns::<DeletedPolicy<'_>>();

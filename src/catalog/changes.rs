@@ -7,10 +7,10 @@ use tokio_postgres::{Client, Error, Row, Statement};
 use uuid::Uuid;
 
 use super::PolicyRow;
-use crate::ephemeral::types::{Declaration, Grant};
-use crate::postgres::timeout::Timeout;
-use crate::postgres::{SnapshotReader, snapshot};
-use crate::types::{PauseTarget, TenantId};
+use queen_ephemeral::types::{Declaration, Grant};
+use queen_postgres::timeout::Timeout;
+use queen_postgres::{SnapshotReader, snapshot};
+use queen_types::{PauseTarget, TenantId};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {

@@ -7,10 +7,10 @@ use tokio_postgres::Statement;
 use super::changes::{Changes, ReadStatements};
 use super::store::{StoreItem, WriteStatements};
 use super::{GrantOp, GrantReply, PolicyChange};
-use crate::limits::{SESSION_LOAD_STALL_MS, SESSION_STATEMENT_MS};
-use crate::postgres::timeout::Timeout;
-use crate::postgres::{DbError, Session};
-use crate::types::{PauseTarget, TenantId};
+use queen_types::limits::{SESSION_LOAD_STALL_MS, SESSION_STATEMENT_MS};
+use queen_postgres::timeout::Timeout;
+use queen_postgres::{DbError, Session};
+use queen_types::{PauseTarget, TenantId};
 
 /// How long tombstones, the records of deleted queue declarations, are kept. A broker that has not
 /// polled for this long may have to reload the whole catalog.

@@ -7,8 +7,8 @@ use serde_json::Value;
 use tokio_postgres::{Client, Error, Row};
 
 use super::changes::{grant_of, tenant_of};
-use crate::ephemeral::types::Grant;
-use crate::types::TenantId;
+use queen_ephemeral::types::Grant;
+use queen_types::TenantId;
 
 #[derive(Clone, Debug)]
 pub enum GrantOp {

@@ -8,7 +8,7 @@
 //! effect (`write`), and polls a revision counter for changes by other brokers or by SQL (`sync`).
 //! The statements are in `connection`, `changes` and `store`.
 
-pub(crate) mod api;
+pub mod api;
 mod changes;
 mod connection;
 mod grant;
@@ -36,11 +36,11 @@ pub use self::shards::Shards;
 pub use self::status::CatalogStatus;
 pub use self::store::StoreItem;
 use self::sync::Declared;
-use crate::limits::{POLL_MS, SESSION_STATEMENT_MS, WRITE_RETRY_MS};
-use crate::postgres::{
+use queen_types::limits::{POLL_MS, SESSION_STATEMENT_MS, WRITE_RETRY_MS};
+use queen_postgres::{
     ActiveEndpoint, Backoff, ConnectOptions, DbError, EndpointState, ServerRules, Session,
 };
-use crate::types::{Policies, ShutdownToken, TenantId};
+use queen_types::{Policies, ShutdownToken, TenantId};
 
 const WRITE_TIMEOUT: Duration = Duration::from_millis(SESSION_STATEMENT_MS);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);

@@ -5,8 +5,8 @@ use tokio_postgres::{Client, Error, Row};
 
 use super::changes::{limit_of, tenant_of};
 use super::store::LOCK;
-use crate::limits::POLICIES_MAX;
-use crate::types::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueuePolicy, TenantId};
+use queen_types::limits::POLICIES_MAX;
+use queen_types::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueuePolicy, TenantId};
 
 #[derive(Clone, Debug)]
 pub enum PolicyChange {

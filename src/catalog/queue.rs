@@ -8,9 +8,9 @@ use crossbeam_channel::{Receiver, select};
 
 use super::status::SyncRequest;
 use super::{CatalogStatus, GrantOp, PolicyChange, Shards};
-use crate::ephemeral::types::Configure;
-use crate::limits::{ENGINE_FLUSH_MS, ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
-use crate::types::{PauseTarget, QueueName, RequestError, RequestId, ShutdownToken, TenantId};
+use queen_ephemeral::types::Configure;
+use queen_types::limits::{ENGINE_FLUSH_MS, ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
+use queen_types::{PauseTarget, QueueName, RequestError, RequestId, ShutdownToken, TenantId};
 
 pub(super) const OUTCOME_UNKNOWN_SUFFIX: &str = "; the write may or may not have been committed";
 
@@ -18,7 +18,7 @@ pub(super) const OUTCOME_UNKNOWN_SUFFIX: &str = "; the write may or may not have
 /// within 5 s.
 const START_DEADLINE_MS: u64 = 2_400;
 const _: () = assert!(
-    START_DEADLINE_MS + crate::limits::SESSION_STATEMENT_MS + crate::postgres::CANCEL_TIMEOUT_MS
+    START_DEADLINE_MS + queen_types::limits::SESSION_STATEMENT_MS + queen_postgres::CANCEL_TIMEOUT_MS
         < 5_000
 );
 const _: () = assert!(ENGINE_QUEUE_TIMEOUT_MS < START_DEADLINE_MS);

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use super::{GrantReply, PolicyChange};
-use crate::ephemeral::registry::QueueReservation;
-use crate::ephemeral::types::{Configure, Declaration, Grant, QueueRef};
-use crate::types::{PauseTarget, Policies, QueueName, RequestError, RequestId, TenantId};
+use queen_ephemeral::registry::QueueReservation;
+use queen_ephemeral::types::{Configure, Declaration, Grant, QueueRef};
+use queen_types::{PauseTarget, Policies, QueueName, RequestError, RequestId, TenantId};
 
 /// Implemented by the server on top of the shard channels and the queue registry. Never blocks.
 pub trait Shards {

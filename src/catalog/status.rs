@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
-use crate::postgres::ConnectionStatus;
+use queen_postgres::ConnectionStatus;
 
 /// A request to poll the database now. The catalog drops it afterwards, which wakes the requester.
 pub(super) type SyncRequest = Sender<()>;
@@ -48,7 +48,7 @@ impl CatalogStatus {
         self.mirrored.load(Relaxed)
     }
 
-    pub(crate) fn set_mirrored(&self, mirrored: bool) {
+    pub fn set_mirrored(&self, mirrored: bool) {
         self.mirrored.store(mirrored, Relaxed);
     }
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use tokio_postgres::{Client, Error, Statement};
 use uuid::Uuid;
 
-use crate::ephemeral::types::Declaration;
-use crate::types::TenantId;
+use queen_ephemeral::types::Declaration;
+use queen_types::TenantId;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreItem {

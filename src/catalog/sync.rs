@@ -6,9 +6,9 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 
 use super::{Catalog, Changes, Shards};
-use crate::ephemeral::types::Declaration;
-use crate::postgres::DbError;
-use crate::types::{Policies, QueueName, RequestId, TenantId};
+use queen_ephemeral::types::Declaration;
+use queen_postgres::DbError;
+use queen_types::{Policies, QueueName, RequestId, TenantId};
 
 /// The options of the declarations already applied, by tenant and queue.
 #[derive(Debug, Default)]

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use super::queue::OUTCOME_UNKNOWN_SUFFIX;
 use super::{Catalog, CatalogOp, CatalogRequest, Shards, StoreItem, WRITE_TIMEOUT};
-use crate::ephemeral::registry::QueueReservation;
-use crate::ephemeral::types::{Configure, Declaration};
-use crate::postgres::DbError;
-use crate::types::{QueueName, RequestError, TenantId};
+use queen_ephemeral::registry::QueueReservation;
+use queen_ephemeral::types::{Configure, Declaration};
+use queen_postgres::DbError;
+use queen_types::{QueueName, RequestError, TenantId};
 
 /// A write is retried on a new connection only if it failed this quickly, so that its client gets a
 /// reply within 5 s.

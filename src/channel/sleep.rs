@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 
-use crate::types::cores_of;
+use queen_types::cores_of;
 
 /// One core's flags. Aligned to two cache lines because CPUs prefetch lines in pairs.
 #[derive(Debug, Default)]

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use super::signals::Signals;
 use super::{CliError, CliResult, output};
-use crate::config::{Config, DatabaseChoice};
-use crate::postgres::{
+use queen_config::{Config, DatabaseChoice};
+use queen_postgres::{
     ConnectOptions, EmbeddedError, EmbeddedPostgres, address_in, choose_installation, lacks_cluster,
 };
-use crate::server::startup::{connect_options, embedded_config};
+use queen_server::startup::{connect_options, embedded_config};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

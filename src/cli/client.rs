@@ -30,7 +30,7 @@ pub(super) fn escape(text: &str) -> PercentEncode<'_> {
 impl Client {
     pub(super) fn new(options: Options) -> Client {
         Client {
-            agent: crate::tls::http_client(&options.url, TIMEOUT),
+            agent: queen_types::tls::http_client(&options.url, TIMEOUT),
             options,
         }
     }

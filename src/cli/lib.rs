@@ -21,9 +21,9 @@ use clap::{CommandFactory, Parser};
 
 use self::args::{Cli, Command};
 use self::client::Client;
-use crate::config::{self, Config, ConfigError, Host};
-use crate::server::fatal::{self, Fatal};
-use crate::server::{self, startup};
+use queen_config::{self as config, Config, ConfigError, Host};
+use queen_server::fatal::{self, Fatal};
+use queen_server::{self as server, startup};
 
 /// Why a command failed. `docs/cli.md` lists the exit codes.
 #[derive(Debug, thiserror::Error)]

@@ -12,7 +12,7 @@ use serde_json::value::{RawValue, to_raw_value};
 
 use super::args::Options;
 use super::{CliError, CliResult, json};
-use crate::limits::NAME_BYTES_MAX;
+use queen_types::limits::NAME_BYTES_MAX;
 
 const CELL_CHARS_MAX: usize = 80;
 

@@ -9,7 +9,7 @@ use super::frame::{self, Decoder, Frame, PeerRequest};
 use super::link::{CHUNK_BYTES, SILENCE_TIMEOUT};
 use super::view::{Member, View};
 use super::{CONNECT_TIMEOUT, Cluster, NO_LEADER, handshake};
-use crate::types::LogGroup;
+use queen_types::LogGroup;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -11,8 +11,8 @@
 use hashbrown::HashMap;
 
 use super::frame::Frame;
-use crate::limits::UNBUDGETED_BYTES;
-use crate::types::{BufferBudget, Charge, PeerSlot};
+use queen_types::limits::UNBUDGETED_BYTES;
+use queen_types::{BufferBudget, Charge, PeerSlot};
 
 /// The outstanding credits of one link, in both directions.
 pub(super) struct Credits {
@@ -69,7 +69,7 @@ fn large_response(frame: &Frame) -> Option<(u64, usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::PeerResponse;
+    use crate::PeerResponse;
 
     #[test]
     fn only_responses_to_clients_delay_credits() {

@@ -30,8 +30,8 @@ use super::link::CHUNK_BYTES;
 use super::outbound::{ForwardOutcome, Outbound};
 use super::view::State;
 use super::{Cluster, Decoded, ForwardError, Host, NO_LEADER, PeerRequest, Role, SpoolState};
-use crate::runtime::{self, Notify};
-use crate::types::{LogGroup, MonoTime, RequestId};
+use queen_runtime::{self as runtime, Notify};
+use queen_types::{LogGroup, MonoTime, RequestId};
 
 /// How long a request waits for a usable leader. Covers the election after a shutdown or a crash.
 const REROUTE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -481,8 +481,8 @@ mod tests {
     use std::rc::Weak;
 
     use super::*;
-    use crate::cluster::{PeerResponse, Preparation};
-    use crate::types::{BufferBudgets, LogGroups};
+    use crate::{PeerResponse, Preparation};
+    use queen_types::{BufferBudgets, LogGroups};
 
     /// Cancels request 1 when a request fails.
     struct CancellingHost(Weak<Forwarder>);

@@ -24,10 +24,10 @@ use ring::hmac;
 use ring::rand::{self, SystemRandom};
 
 use super::view::{Member, View};
-use crate::http::Head;
-use crate::runtime::{BlockingStream, Stream};
-use crate::tls;
-use crate::types::{MemberNumber, PeerSlot};
+use queen_http::Head;
+use queen_runtime::{BlockingStream, Stream};
+use queen_types::tls;
+use queen_types::{MemberNumber, PeerSlot};
 
 /// The route on which a broker accepts peer links.
 pub const PEER_PATH: &str = "/internal/v1/peer";

@@ -20,8 +20,8 @@ use super::detector::{FAILURE_TIMEOUT, FailureDetector};
 use super::store::{Commit, MembershipStore, Report, Snapshot};
 use super::view::{Member, State, View};
 use super::{Cluster, Role, blocking, handshake};
-use crate::postgres::{ActiveEndpoint, ConnectOptions, DbError, ServerRules};
-use crate::types::{LogGroup, Placement};
+use queen_postgres::{ActiveEndpoint, ConnectOptions, DbError, ServerRules};
+use queen_types::{LogGroup, Placement};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 

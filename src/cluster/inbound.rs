@@ -16,8 +16,8 @@ use uuid::Uuid;
 use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::link::{CHUNK_BYTES, Link};
 use super::{Cluster, ForwardError, Handshake, Host};
-use crate::runtime::{self, Stream};
-use crate::types::RequestId;
+use queen_runtime::{self as runtime, Stream};
+use queen_types::RequestId;
 
 /// How long shutdown waits for peers to collect their responses and disconnect.
 const DRAIN_TIMEOUT_MS: u64 = 3_000;
@@ -317,9 +317,9 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::cluster::{Decoded, Preparation, SpoolState};
-    use crate::runtime::{IoChoice, Notify};
-    use crate::types::{BufferBudgets, LogGroup, LogGroups, PeerSlot};
+    use crate::{Decoded, Preparation, SpoolState};
+    use queen_runtime::{IoChoice, Notify};
+    use queen_types::{BufferBudgets, LogGroup, LogGroups, PeerSlot};
 
     /// Decodes a request that has a payload until its connection's entry in `decoded` is notified.
     #[derive(Default)]

@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::types::{BufferBudgets, LogGroup, RequestId};
+use queen_types::{BufferBudgets, LogGroup, RequestId};
 
 pub use forwarder::{Forwarder, RequestKind};
 pub use frame::{PeerRequest, PeerResponse};

@@ -15,8 +15,8 @@ use uuid::Uuid;
 
 use super::credits::Credits;
 use super::frame::{self, Decoder, Frame};
-use crate::runtime::{self, Notify, Stream};
-use crate::types::{BufferBudget, BufferBudgets, Charge, MonoTime, PeerSlot};
+use queen_runtime::{self as runtime, Notify, Stream};
+use queen_types::{BufferBudget, BufferBudgets, Charge, MonoTime, PeerSlot};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -331,7 +331,7 @@ impl SendQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::PeerRequest;
+    use crate::PeerRequest;
 
     #[test]
     fn large_frames_leave_room_for_small_ones() {

@@ -14,9 +14,9 @@ use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::handshake;
 use super::link::Link;
 use super::view::{Member, View};
-use crate::http::response_head_len;
-use crate::runtime::{self, Notifier, Stream, WakeReceiver};
-use crate::types::{BufferBudgets, MonoTime, PeerSlot, RequestId};
+use queen_http::response_head_len;
+use queen_runtime::{self as runtime, Notifier, Stream, WakeReceiver};
+use queen_types::{BufferBudgets, MonoTime, PeerSlot, RequestId};
 
 /// How long a retired link waits for outstanding responses.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -255,7 +255,7 @@ mod tests {
     use bytes::BytesMut;
 
     use super::*;
-    use crate::runtime::IoChoice;
+    use queen_runtime::IoChoice;
 
     /// Sends requests 0 and 1 to a peer that writes `input` and then closes the link.
     fn run_link(input: &[u8], report: impl Fn(&Outbound, RequestId, ForwardOutcome)) {

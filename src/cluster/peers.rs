@@ -20,8 +20,8 @@ use serde::Serialize;
 use super::outbound::{ForwardOutcome, Outbound, RemoteDelivery};
 use super::view::{Member, View};
 use super::{Cluster, Decoded, Host, PeerRequest};
-use crate::runtime::{self, Notify};
-use crate::types::{
+use queen_runtime::{self as runtime, Notify};
+use queen_types::{
     Charge, LogGroup, MemberNumber, MonoTime, PeerSlot, Placement, PlacementKey, RequestId,
 };
 

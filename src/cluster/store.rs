@@ -15,9 +15,9 @@ use tokio_postgres::{Row, Statement};
 
 use super::handshake::Secret;
 use super::view::{Member, View};
-use crate::postgres::timeout::Timeout;
-use crate::postgres::{ConnectOptions, DbError, ServerRules, Session};
-use crate::types::{LogGroup, Placement};
+use queen_postgres::timeout::Timeout;
+use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
+use queen_types::{LogGroup, Placement};
 
 /// Shorter than the failure timeout, so that a broker can replace a dead connection in time.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use super::frame::Decoder;
 use super::handshake::{Handshake, Secret};
 use super::view::View;
-use crate::http::Head;
+use queen_http::Head;
 
 /// Decodes a stream up to its first error, and encodes the frames again.
 pub fn reencode_frames<'a>(reads: impl IntoIterator<Item = &'a [u8]>) -> BytesMut {

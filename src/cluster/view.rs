@@ -12,9 +12,9 @@ use arc_swap::{ArcSwap, Guard};
 use serde::{Deserialize, Serialize};
 
 use super::handshake::{Handshake, Secret};
-use crate::http::Head;
-use crate::runtime::{self, Notifier, WakeReceiver};
-use crate::types::{LogGroup, LogGroups, MemberNumber, MonoTime, Placement};
+use queen_http::Head;
+use queen_runtime::{self as runtime, Notifier, WakeReceiver};
+use queen_types::{LogGroup, LogGroups, MemberNumber, MonoTime, Placement};
 
 /// A broker that has joined the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -80,7 +80,7 @@ impl CgroupLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, Host};
+    use crate::{Config, Host};
 
     fn read(groups: &str, files: &[(&str, &str)]) -> (Option<usize>, Option<u64>) {
         let limits = CgroupLimits::read(|path| match path.strip_prefix("/sys/fs/cgroup") {
@@ -155,7 +155,7 @@ mod tests {
             budget(256 << 20, &["--ephemeral-max-bytes=99999999"]),
             99_999_999
         );
-        let names = crate::config::parse::setting_names();
+        let names = crate::parse::setting_names();
         assert!(
             MEMORY_DIVISORS
                 .iter()

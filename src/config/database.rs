@@ -7,7 +7,7 @@ use super::Host;
 use super::parse::Loader;
 use super::secret::EncryptionKey;
 use super::settings::{PostgresArgs, Settings, TenancyArgs};
-use crate::types::{ConnectSettings, LogGroups, StateLimits};
+use queen_types::{ConnectSettings, LogGroups, StateLimits};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DurableConfig {
@@ -189,8 +189,8 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::load::tests;
-    use crate::config::{Config, ConfigError};
+    use crate::load::tests;
+    use crate::{Config, ConfigError};
 
     type Environment<'a> = &'a [(&'a str, &'a str)];
 

@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn configuration_docs_are_current() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
         let page = fs::read_to_string(path).unwrap();
         let (intro, rest) = page.split_once("-->\n").expect("start marker");
         let (_, notes) = rest.split_once("<!--").expect("end marker");

@@ -7,7 +7,7 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use super::parse::Loader;
 use super::secret::Secret;
 use super::settings::JwtArgs;
-use crate::types::{TokenSettings, is_valid_jwt_key};
+use queen_types::{TokenSettings, is_valid_jwt_key};
 
 /// Accepted values of `JWT_ALGORITHM`.
 pub(super) const ALGORITHMS: [&str; 12] = [
@@ -195,7 +195,7 @@ fn hash_bytes(algorithm: Algorithm) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::load::tests::{errors, load};
+    use crate::load::tests::{errors, load};
 
     const ED_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
         MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";

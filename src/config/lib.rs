@@ -24,7 +24,7 @@ pub use secret::{EncryptionKey, Secret};
 
 use std::net::IpAddr;
 
-use crate::tls::CertificateFiles;
+use queen_types::tls::CertificateFiles;
 
 /// The validated, immutable configuration. See `docs/configuration.md` for each setting.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use super::{
     CgroupLimits, Config, DatabaseChoice, EphemeralConfig, IoChoice, ServerConfig, TenancyConfig,
     help,
 };
-use crate::tls::CertificateFiles;
+use queen_types::tls::CertificateFiles;
 
 /// Default of `QUEEN_SPIN_US` when shards are pinned.
 const SPIN_US_PINNED: u64 = 50;
@@ -261,9 +261,9 @@ pub(super) mod tests {
     use std::os::unix::ffi::OsStringExt;
 
     use super::*;
-    use crate::config::parse::setting_names;
+    use crate::parse::setting_names;
 
-    pub(in crate::config) fn load_on(
+    pub(crate) fn load_on(
         host: &Host<'_>,
         arguments: &[&str],
         environment: &[(&str, &str)],
@@ -276,7 +276,7 @@ pub(super) mod tests {
         Config::load(arguments, variable, host)
     }
 
-    pub(in crate::config) fn load(
+    pub(crate) fn load(
         arguments: &[&str],
         environment: &[(&str, &str)],
     ) -> Result<Config, ConfigError> {
@@ -298,7 +298,7 @@ pub(super) mod tests {
         assert_eq!(result, Err(ConfigError::Invalid(errors)));
     }
 
-    pub(in crate::config) fn errors(
+    pub(crate) fn errors(
         arguments: &[&str],
         environment: &[(&str, &str)],
     ) -> Vec<String> {

@@ -1,7 +1,7 @@
 //! Chooses the number of shards (event loop threads), and assigns CPUs to them and to the engine
 //! (the thread that runs durable queues). Makes no system calls.
 
-use crate::limits::SHARDS_MAX;
+use queen_types::limits::SHARDS_MAX;
 
 /// The value of `QUEEN_PIN`.
 #[derive(Clone, Debug, PartialEq, Eq)]

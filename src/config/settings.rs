@@ -13,7 +13,7 @@ use tracing_subscriber::filter::{EnvFilter, LevelFilter};
 use super::jwt::ALGORITHMS;
 use super::pinning::Pin;
 use super::secret::{EncryptionKey, Secret};
-use crate::limits;
+use queen_types::limits;
 
 /// Pairs of an environment variable and the alias that is read if it is unset.
 pub(super) const ENV_ALIASES: &[(&str, &str)] = &[
@@ -244,7 +244,7 @@ pub(super) struct StateArgs {
 pub(super) struct DurableArgs {
     /// Number of durable leaders that share the tenants. Fixed when the database is created.
     #[arg(long, env = "QUEEN_LOG_GROUPS", default_value = "1")]
-    #[arg(value_parser = integer(1, crate::types::LogGroups::MAX))]
+    #[arg(value_parser = integer(1, queen_types::LogGroups::MAX))]
     pub log_groups: u64,
 
     /// Use a database: an external PostgreSQL server if one is configured, otherwise an embedded

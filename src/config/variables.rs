@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use super::Config;
 use super::parse::setting_names;
-use crate::types::closest_name;
+use queen_types::closest_name;
 
 /// Prefixes that belong to clients, test scripts and Kubernetes service links.
 const FOREIGN_PREFIXES: &[&str] = &[

@@ -13,9 +13,9 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use super::storage::{Params, Store};
-use crate::api::JsonResponse;
-use crate::postgres::DbError;
-use crate::types::TenantId;
+use queen_api::JsonResponse;
+use queen_postgres::DbError;
+use queen_types::TenantId;
 
 /// A validated admin request. It has no access to the engine's cache.
 pub trait AdminOp: Debug + Send + Sync {

@@ -6,9 +6,9 @@ use super::queue::api::pop::Autopilot;
 use super::queue::api::{ack, configure, extend, pop, push, put_objects};
 use super::types::{Command, Reply};
 use super::{dlq, kv, locks, streams, timers, transaction};
-use crate::api::{ApiError, ErrorEnvelope, write_json_response};
-use crate::http::ResponseStyle;
-use crate::types::RequestError;
+use queen_api::{ApiError, ErrorEnvelope, write_json_response};
+use queen_http::ResponseStyle;
+use queen_types::RequestError;
 
 /// The parts of a request that the shard keeps for encoding the response, after the command itself
 /// has moved to the engine.
@@ -50,7 +50,7 @@ impl DurableContext {
 }
 
 /// Appends the HTTP response for `reply`.
-pub(crate) fn put_reply(
+pub fn put_reply(
     context: &DurableContext,
     reply: &Reply,
     style: ResponseStyle,
@@ -90,13 +90,13 @@ pub(crate) fn put_reply(
         Reply::Configured(configured) => configure::response(configured).write(style, out),
         Reply::Extended(extended) => extend::response(extended).write(style, out),
         Reply::Replayed(outcome) => dlq::api::replay::response(outcome).write(style, out),
-        Reply::SpoolReplayed(result) => crate::api::JsonResponse::ok(result).write(style, out),
+        Reply::SpoolReplayed(result) => queen_api::JsonResponse::ok(result).write(style, out),
         Reply::Admin(response) => response.write(style, out),
     }
 }
 
 /// Appends the HTTP error response for a rejected command.
-pub(crate) fn put_error(
+pub fn put_error(
     context: &DurableContext,
     err: &RequestError,
     style: ResponseStyle,

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::*;
-use crate::durable::queue::api::ack::ack_error_message;
-use crate::durable::types::*;
+use crate::queue::api::ack::ack_error_message;
+use crate::types::*;
 
 const STYLE: ResponseStyle = ResponseStyle {
     http_1_0: false,

@@ -3,8 +3,8 @@
 use hashlink::LinkedHashMap;
 
 use super::types::ExpiredCounts;
-use crate::metrics::{History, Interval, MessageRates, Window};
-use crate::types::TenantId;
+use queen_metrics::{History, Interval, MessageRates, Window};
+use queen_types::TenantId;
 
 /// Counts of durable messages, and of queues deleted for being unused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl std::ops::AddAssign for Traffic {
 }
 
 impl Traffic {
-    pub(crate) fn by_verb(self) -> [u64; 3] {
+    pub fn by_verb(self) -> [u64; 3] {
         [self.pushed, self.popped, self.settled]
     }
 }
@@ -39,8 +39,8 @@ const TENANTS_MAX: usize = 4_096;
 
 /// The totals since startup, and each tenant's history.
 #[derive(Debug, Default)]
-pub(crate) struct Meter {
-    pub(crate) total: Traffic,
+pub struct Meter {
+    pub total: Traffic,
     tenants: LinkedHashMap<TenantId, TenantHistory>,
 }
 

@@ -9,9 +9,9 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use hashbrown::HashMap;
 
 use super::meter::{Meter, Traffic};
-use crate::metrics::{LocalCounter, LocalHistogram, lock};
-use crate::postgres::ConnectionStatus;
-use crate::types::{LogGroups, Policies, TenantId};
+use queen_metrics::{LocalCounter, LocalHistogram, lock};
+use queen_postgres::ConnectionStatus;
+use queen_types::{LogGroups, Policies, TenantId};
 
 /// The operator's pause switches for durable queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl<K> Default for SharedCounts<K> {
 }
 
 impl<K: Eq + Hash> SharedCounts<K> {
-    pub(crate) fn count(&self, key: &K) -> usize {
+    pub fn count(&self, key: &K) -> usize {
         lock(&self.0).get(key).copied().unwrap_or(0)
     }
 
@@ -59,7 +59,7 @@ impl<K: Eq + Hash> SharedCounts<K> {
         keys.iter().any(|key| counts.contains_key(key))
     }
 
-    pub(crate) fn add(&self, key: K, change: isize) {
+    pub fn add(&self, key: K, change: isize) {
         let mut counts = lock(&self.0);
         let count = counts.remove(&key).unwrap_or(0);
         let count = count.saturating_add_signed(change);
@@ -72,11 +72,11 @@ impl<K: Eq + Hash> SharedCounts<K> {
 #[derive(Debug, Default)]
 pub struct EngineStatus {
     pub connection: ConnectionStatus,
-    pub(crate) meter: Mutex<Meter>,
+    pub meter: Mutex<Meter>,
     /// Commit latency. Like `batch_requests`, it excludes the periodic commits of an idle leader.
-    pub(crate) commit_us: LocalHistogram,
-    pub(crate) batch_requests: LocalHistogram,
-    pub(crate) terms_started: LocalCounter,
+    pub commit_us: LocalHistogram,
+    pub batch_requests: LocalHistogram,
+    pub terms_started: LocalCounter,
     pub waiting_pops: Arc<WaitingPops>,
     pub spooled_partitions: Arc<SpooledPartitions>,
     /// Shared by the engines of all log groups, as are `pauses_loaded` and `policies`.
@@ -151,21 +151,21 @@ impl EngineStatus {
 
     /// Whether the stored switches were read since the engine last connected. Until then it serves
     /// nothing, so that it cannot replay the spool or deliver messages during a pause.
-    pub(crate) fn pauses_loaded(&self) -> bool {
+    pub fn pauses_loaded(&self) -> bool {
         self.pauses_loaded.load(Acquire)
     }
 
-    pub(crate) fn set_pauses_loaded(&self, loaded: bool) {
+    pub fn set_pauses_loaded(&self, loaded: bool) {
         self.pauses_loaded.store(loaded, Release);
     }
 
     /// Whether the catalog has reconnected while the engine has not. PostgreSQL may then have
     /// restarted, so the engine must test its connection before it commits again.
-    pub(crate) fn needs_ping(&self) -> bool {
+    pub fn needs_ping(&self) -> bool {
         self.needs_ping.load(Acquire)
     }
 
-    pub(crate) fn set_needs_ping(&self, needed: bool) {
+    pub fn set_needs_ping(&self, needed: bool) {
         self.needs_ping.store(needed, Release);
     }
 

@@ -4,8 +4,8 @@
 //! computes the same result without coordination. The owner of the `Default` partition is the
 //! queue's *home shard*. It serves wildcard pops and coordinates whole-queue commands.
 
-use crate::ephemeral::types::{Ack, Command, MessageId};
-use crate::types::{DEFAULT_PARTITION, TenantId};
+use crate::types::{Ack, Command, MessageId};
+use queen_types::{DEFAULT_PARTITION, TenantId};
 
 /// Where a command must run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,8 +97,8 @@ mod tests {
     use std::borrow::Cow;
 
     use super::*;
-    use crate::ephemeral::types::{AckItem, AckStatus, Pop, Push};
-    use crate::types::{GroupName, PartitionName, QueueName};
+    use crate::types::{AckItem, AckStatus, Pop, Push};
+    use queen_types::{GroupName, PartitionName, QueueName};
 
     fn queue() -> QueueName<'static> {
         QueueName::new("q").expect("a name")

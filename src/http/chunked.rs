@@ -4,7 +4,7 @@ use bytes::BytesMut;
 
 use super::ParseError;
 use super::octets::{TOKEN, VALUE, hex_value, is_blank};
-use crate::limits;
+use queen_types::limits;
 
 /// Hex digits in a 64-bit chunk size.
 const SIZE_DIGITS_MAX: u8 = 16;

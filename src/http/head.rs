@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::ParseError;
-use crate::limits;
+use queen_types::limits;
 
 /// The method of a request, case-sensitive (RFC 9110 section 9.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use super::octets::{
 };
 use super::simd::{self, Run};
 use super::{ParseError, target};
-use crate::limits;
+use queen_types::limits;
 
 /// The reason a parse stopped before the end of the head.
 enum Stop {

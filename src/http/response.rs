@@ -421,7 +421,7 @@ mod tests {
         assert!(head.ends_with("\r\ntransfer-encoding: chunked"), "{head}");
         assert!(!head.contains("content-length"));
         let mut decoded = BytesMut::new();
-        let mut decoder = crate::http::ChunkedDecoder::new(1_000);
+        let mut decoder = crate::ChunkedDecoder::new(1_000);
         let progress = decoder.decode(body.as_bytes(), &mut decoded).unwrap();
         assert!(progress.complete);
         assert_eq!(progress.consumed, body.len());

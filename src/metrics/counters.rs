@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::RequestStats;
 use super::process::thread_cpu_time;
-use crate::limits;
+use queen_types::limits;
 
 const CORES_MAX: usize = limits::CORES_MAX as usize;
 

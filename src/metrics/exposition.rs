@@ -131,7 +131,7 @@ impl Collector for Exposition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::LocalHistogram;
+    use crate::LocalHistogram;
 
     #[test]
     fn labels_are_escaped_and_buckets_are_cumulative() {

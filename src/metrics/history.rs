@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::types::MonoTime;
+use queen_types::MonoTime;
 
 /// Returns Unix time in microseconds, derived from the monotonic clock so that it never decreases.
 pub fn unix_now_us() -> i64 {

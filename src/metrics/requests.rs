@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use super::{CoreCounters, LocalCounter, LocalHistogram, lock};
-use crate::types::{MonoTime, RequestTag};
+use queen_types::{MonoTime, RequestTag};
 
 /// Requests per second, route and core that are all timed before sampling starts.
 const TIMED_PER_S: u32 = 200;
@@ -161,7 +161,7 @@ impl RequestRecorder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::MetricsRegistry;
+    use crate::MetricsRegistry;
 
     #[test]
     fn sampling_preserves_counts_and_spares_quiet_routes() {

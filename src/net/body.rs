@@ -6,9 +6,9 @@
 use bytes::{Bytes, BytesMut};
 
 use super::input::Input;
-use crate::http::{ChunkedDecoder, ParseError};
-use crate::limits::{MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
-use crate::types::Charge;
+use queen_http::{ChunkedDecoder, ParseError};
+use queen_types::limits::{MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
+use queen_types::Charge;
 
 const INITIAL_CAPACITY: usize = 64 * 1024;
 /// Maximum size of one read. A socket can hold megabytes, and copying them at once would delay

@@ -20,12 +20,12 @@ use super::listener::Permit;
 use super::pace::Pace;
 use super::registry::{HandleOf, Shared};
 use super::{Body, CallOutcome, Decoded, Deferral, Request, Service};
-use crate::http::{
-    self, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, ResponseStyle,
+use queen_http::{
+    self as http, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, ResponseStyle,
 };
-use crate::limits;
-use crate::runtime::{self, AcceptError};
-use crate::types::MonoTime;
+use queen_types::limits;
+use queen_runtime::{self as runtime, AcceptError};
+use queen_types::MonoTime;
 
 /// Consecutive reads that may complete without waiting before the task yields.
 const IMMEDIATE_READS_MAX: u32 = 8;
@@ -707,7 +707,7 @@ impl<S: Service> ConnectionTask<S> {
 }
 
 /// Parses a head that is known to be valid.
-pub(crate) fn parse_again<'a>(bytes: &'a [u8], slots: &'a mut FieldSlots) -> Head<'a> {
+pub fn parse_again<'a>(bytes: &'a [u8], slots: &'a mut FieldSlots) -> Head<'a> {
     match http::parse_head(bytes, &mut HeadScan::default(), slots) {
         ParsedHead::Complete { head, .. } => head,
         _ => unreachable!("the same head already parsed successfully"),

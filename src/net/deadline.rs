@@ -7,8 +7,8 @@ use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::runtime::Notify;
-use crate::types::MonoTime;
+use queen_runtime::Notify;
+use queen_types::MonoTime;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TimeoutKind {

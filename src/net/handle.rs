@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 
 use super::deadline::{ConnectionKey, Deadline, TimeoutKind};
 use super::outbox::Outbox;
-use crate::runtime::{Notify, Stream};
-use crate::types::{BufferBudget, MonoTime, RequestId};
+use queen_runtime::{Notify, Stream};
+use queen_types::{BufferBudget, MonoTime, RequestId};
 
 /// The event a connection task is suspended on, which determines how to interrupt it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

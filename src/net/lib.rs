@@ -22,10 +22,10 @@ use std::pin::Pin;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::http;
-use crate::types::{RequestId, RequestTag};
+use queen_http as http;
+use queen_types::{RequestId, RequestTag};
 
-pub(crate) use connection::parse_again;
+pub use connection::{parse_again};
 pub use port_holder::PortHolder;
 pub use registry::Connections;
 

@@ -4,7 +4,7 @@
 
 use bytes::BytesMut;
 
-use crate::runtime::{self, Stream};
+use queen_runtime::{self as runtime, Stream};
 
 /// Input discarded before the task yields.
 const STEP_BYTES: usize = 64 * 1024;

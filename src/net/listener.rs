@@ -14,10 +14,10 @@ use super::Service;
 use super::linger::linger;
 use super::port_holder::{self, PortHolder};
 use super::registry::Connections;
-use crate::http::{ParseError, ResponseStyle};
-use crate::limits;
-use crate::runtime::{self, Listener, Stream};
-use crate::tls::ServerTls;
+use queen_http::{ParseError, ResponseStyle};
+use queen_types::limits;
+use queen_runtime::{self as runtime, Listener, Stream};
+use queen_types::tls::ServerTls;
 
 /// How long startup waits for a port that is in use but has no visible owner.
 const PORT_RELEASE_MS: u64 = 2_000;

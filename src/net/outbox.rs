@@ -12,9 +12,9 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 
 use super::CallOutcome;
-use crate::http::ResponseStyle;
-use crate::limits;
-use crate::types::{BufferBudget, Charge, RequestTag};
+use queen_http::ResponseStyle;
+use queen_types::limits;
+use queen_types::{BufferBudget, Charge, RequestTag};
 
 /// Shared bodies (large bodies queued by reference) are copied and written in pieces of this size.
 const PIECE_BYTES: usize = 256 * 1024;

@@ -1,6 +1,6 @@
 //! The minimum transfer rate, which limits how long a client can occupy a buffer.
 
-use crate::types::MonoTime;
+use queen_types::MonoTime;
 
 /// The deadline of a transfer. Each byte postpones it by `1 / bytes_per_s` seconds, but never
 /// beyond one grace period from now, so a fast start does not allow a longer stall later.

@@ -19,10 +19,10 @@ use super::handle::{ConnectionHandle, WaitReason};
 use super::input::BufferPool;
 use super::listener::Permit;
 use super::{Service, Settings};
-use crate::http::{FieldSlots, ResponseStyle};
-use crate::limits;
-use crate::runtime::{self, Notify, Stream, TurnQueue};
-use crate::types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag};
+use queen_http::{FieldSlots, ResponseStyle};
+use queen_types::limits;
+use queen_runtime::{self as runtime, Notify, Stream, TurnQueue};
+use queen_types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag};
 
 /// How long shutdown waits for the first request of a new connection.
 const DRAIN_FIRST_REQUEST_MS: u64 = 250;

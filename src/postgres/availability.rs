@@ -15,7 +15,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 impl ConnectOptions {
     /// The longest time between two attempts at the same host, if no host responds.
-    pub(crate) fn reconnect_cycle(&self) -> Duration {
+    pub fn reconnect_cycle(&self) -> Duration {
         Duration::from_millis(CONNECT_TIMEOUT_MS * self.endpoints.len() as u64) + BACKOFF_MAX
     }
 }
@@ -27,7 +27,7 @@ impl ConnectOptions {
 pub struct ActiveEndpoint(ArcSwap<EndpointState>);
 
 #[derive(Clone, Debug, Default)]
-pub(crate) enum EndpointState {
+pub enum EndpointState {
     /// The first attempt since startup or a lost connection is in progress.
     #[default]
     Connecting,
@@ -39,18 +39,18 @@ pub(crate) enum EndpointState {
 }
 
 impl ActiveEndpoint {
-    pub(crate) fn state(&self) -> EndpointState {
+    pub fn state(&self) -> EndpointState {
         EndpointState::clone(&self.0.load())
     }
 
-    pub(crate) fn get(&self) -> Option<Arc<ConnectOptions>> {
+    pub fn get(&self) -> Option<Arc<ConnectOptions>> {
         match self.state() {
             EndpointState::Available(target) => Some(target),
             _ => None,
         }
     }
 
-    pub(crate) fn set(&self, state: EndpointState) {
+    pub fn set(&self, state: EndpointState) {
         self.0.store(Arc::new(state));
     }
 }
@@ -99,15 +99,15 @@ impl ConnectionStatus {
         self.connects.fetch_add(1, Ordering::Release);
     }
 
-    pub(crate) fn set_disconnected(&self, reason: &str) {
+    pub fn set_disconnected(&self, reason: &str) {
         self.set(false, Some(reason));
     }
 
-    pub(crate) fn write_failed(&self, reason: &str) {
+    pub fn write_failed(&self, reason: &str) {
         self.set(self.get().connected, Some(reason));
     }
 
-    pub(crate) fn write_succeeded(&self) {
+    pub fn write_succeeded(&self) {
         if self.get().connected {
             self.set(true, None);
         }
@@ -132,7 +132,7 @@ impl ConnectionStatus {
 
 /// Exponential backoff between connection attempts. The first attempt is immediate.
 #[derive(Debug)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     /// The earliest time for the next attempt.
     until: Instant,
     /// The wait that follows the next failure.
@@ -140,22 +140,22 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    pub(crate) fn new(now: Instant) -> Backoff {
+    pub fn new(now: Instant) -> Backoff {
         Backoff {
             until: now,
             delay: BACKOFF_MIN,
         }
     }
 
-    pub(crate) fn until(&self) -> Instant {
+    pub fn until(&self) -> Instant {
         self.until
     }
 
-    pub(crate) fn is_over(&self, now: Instant) -> bool {
+    pub fn is_over(&self, now: Instant) -> bool {
         self.until <= now
     }
 
-    pub(crate) fn failed(&mut self, now: Instant) {
+    pub fn failed(&mut self, now: Instant) {
         self.until = now + self.delay;
         self.delay = (self.delay * 2).min(BACKOFF_MAX);
     }

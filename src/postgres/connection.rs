@@ -21,11 +21,11 @@ use super::tls::SslMode;
 pub(super) const CONNECT_TIMEOUT_MS: u64 = 2_000;
 
 /// Time limit for sending a cancel request, or for reading a closed connection's final error.
-pub(crate) const CANCEL_TIMEOUT_MS: u64 = 300;
+pub const CANCEL_TIMEOUT_MS: u64 = 300;
 
 /// An authenticated connection.
-pub(crate) struct Connection {
-    pub(crate) client: Client,
+pub struct Connection {
+    pub client: Client,
     pub(super) endpoint: Endpoint,
     /// Drives the socket; its result is the reason the connection closed.
     pub(crate) io_task: JoinHandle<Result<(), Error>>,
@@ -36,7 +36,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Sends a best-effort cancel request over a separate connection.
-    pub(crate) async fn cancel(token: CancelToken, connector: Option<MakeRustlsConnect>) {
+    pub async fn cancel(token: CancelToken, connector: Option<MakeRustlsConnect>) {
         let result = match connector {
             Some(connector) => token.cancel_query(connector).await,
             None => token.cancel_query(NoTls).await,

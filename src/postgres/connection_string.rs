@@ -4,7 +4,7 @@
 #[derive(PartialEq, Eq)]
 pub(crate) struct Parameter {
     pub(crate) keyword: String,
-    pub(crate) value: String,
+    pub value: String,
 }
 
 type Parameters = Vec<Parameter>;

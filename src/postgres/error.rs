@@ -41,12 +41,12 @@ impl DbError {
         matches!(self, DbError::Connection { .. })
     }
 
-    pub(crate) fn connection(reason: impl Into<String>) -> DbError {
+    pub fn connection(reason: impl Into<String>) -> DbError {
         let reason = reason.into();
         DbError::Connection { reason }
     }
 
-    pub(crate) fn incompatible(reason: impl Into<String>) -> DbError {
+    pub fn incompatible(reason: impl Into<String>) -> DbError {
         let reason = reason.into();
         DbError::Incompatible { reason }
     }

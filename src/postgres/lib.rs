@@ -18,10 +18,10 @@ mod snapshot;
 pub mod timeout;
 mod tls;
 
-pub use crate::types::ConnectSettings;
+pub use queen_types::ConnectSettings;
 pub use availability::{ActiveEndpoint, ConnectionHealth, ConnectionStatus};
-pub(crate) use availability::{Backoff, EndpointState};
-pub(crate) use connection::CANCEL_TIMEOUT_MS;
+pub use availability::{Backoff, EndpointState};
+pub use connection::{CANCEL_TIMEOUT_MS};
 pub use embedded::{
     Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress, Started,
     Stopped, address_in, choose_installation, default_data_dir, find_installations, lacks_cluster,
@@ -30,4 +30,4 @@ pub use error::DbError;
 pub use options::ConnectOptions;
 pub use schema::Schema;
 pub use session::{ServerRules, Session};
-pub(crate) use snapshot::{SnapshotReader, snapshot};
+pub use snapshot::{SnapshotReader, snapshot};

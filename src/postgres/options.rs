@@ -12,7 +12,7 @@ use super::connection::CONNECT_TIMEOUT_MS;
 use super::connection_string;
 use super::embedded::Address;
 use super::tls::{Roots, SslMode, TlsOptions};
-use crate::types::ConnectSettings;
+use queen_types::ConnectSettings;
 
 const HOSTS_MAX: usize = 8;
 const KEEPALIVE_S: u64 = 5;
@@ -53,16 +53,16 @@ const FIXED_PARAMETERS: [(&str, &[&str]); 4] = [
 
 /// One entry of the host list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     /// A host name, IP address or Unix socket directory.
-    pub(crate) host: String,
+    pub host: String,
     /// libpq's `hostaddr`, which bypasses name resolution.
-    pub(crate) address: Option<IpAddr>,
-    pub(crate) port: u16,
+    pub address: Option<IpAddr>,
+    pub port: u16,
 }
 
 impl Endpoint {
-    pub(crate) fn is_socket(&self) -> bool {
+    pub fn is_socket(&self) -> bool {
         self.host.starts_with('/') && self.address.is_none()
     }
 }
@@ -79,8 +79,8 @@ impl fmt::Display for Endpoint {
 /// endpoints.
 #[derive(Clone)]
 pub struct ConnectOptions {
-    pub(crate) endpoints: Vec<Endpoint>,
-    pub(crate) tls: TlsOptions,
+    pub endpoints: Vec<Endpoint>,
+    pub tls: TlsOptions,
     /// The driver settings that all endpoints share, such as the credentials.
     config: Config,
 }
@@ -132,7 +132,7 @@ impl ConnectOptions {
 
     /// Returns these options as environment variables for PostgreSQL's own tools. Unlike
     /// command-line arguments, variables do not expose the password to other users.
-    pub(crate) fn libpq_environment(&self) -> Vec<(&'static str, String)> {
+    pub fn libpq_environment(&self) -> Vec<(&'static str, String)> {
         let list = |part: fn(&Endpoint) -> String| {
             Some(Vec::from_iter(self.endpoints.iter().map(part)).join(","))
         };

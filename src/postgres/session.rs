@@ -13,7 +13,7 @@ use super::pooler::reject_pooler;
 use super::schema::{CREATE_TIMEOUT_MS, Schema, check_server};
 use super::timeout::{Timeout, WaitError};
 use super::{ConnectOptions, DbError};
-use crate::limits::{SESSION_MARGIN_MS, SESSION_STATEMENT_MS};
+use queen_types::limits::{SESSION_MARGIN_MS, SESSION_STATEMENT_MS};
 
 const LOCK_TIMEOUT_MS: u64 = 1_500;
 const _: () = assert!(LOCK_TIMEOUT_MS < SESSION_STATEMENT_MS - SESSION_MARGIN_MS);
@@ -89,7 +89,7 @@ impl Session {
 
     /// Moves this session's endpoint to the front, so that further connections do not wait for the
     /// hosts that failed.
-    pub(crate) fn prefer_endpoint(&self, options: &mut ConnectOptions) {
+    pub fn prefer_endpoint(&self, options: &mut ConnectOptions) {
         options
             .endpoints
             .sort_by_key(|endpoint| *endpoint != self.connection.endpoint);
@@ -97,7 +97,7 @@ impl Session {
 
     /// Prepares a set of statements, which [`Session::run`] and [`Session::write`] pass to their
     /// closures.
-    pub(crate) fn prepare<S>(
+    pub fn prepare<S>(
         mut self,
         keep_waiting: &mut dyn FnMut() -> bool,
         prepare: impl AsyncFnOnce(&Client) -> Result<S, Error>,
@@ -119,12 +119,12 @@ impl Session {
 
 impl<S> Session<S> {
     /// Whether an error has made the session unusable.
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.close_reason.is_some()
     }
 
     /// Runs `work` in a transaction, committing on success and rolling back on error.
-    pub(crate) fn write<T>(
+    pub fn write<T>(
         &mut self,
         limit: Duration,
         work: impl AsyncFnOnce(&Client, &S) -> Result<T, Error>,
@@ -160,7 +160,7 @@ impl<S> Session<S> {
     /// Runs `work` with a timeout. On timeout or cancellation, the statement is cancelled and the
     /// session becomes unusable. A cancelled standby wait is also a connection error, because the
     /// commit may not survive a failover.
-    pub(crate) fn run<T>(
+    pub fn run<T>(
         &mut self,
         timeout: &Timeout,
         keep_waiting: &mut dyn FnMut() -> bool,

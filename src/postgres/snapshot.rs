@@ -4,10 +4,10 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Error, IsolationLevel, Row, Statement, Transaction};
 
 use super::timeout::Timeout;
-use crate::limits::LOAD_STEP_ROWS;
+use queen_types::limits::LOAD_STEP_ROWS;
 
 /// Begins a read-only transaction in which all statements see the same data.
-pub(crate) async fn snapshot(client: &mut Client) -> Result<Transaction<'_>, Error> {
+pub async fn snapshot(client: &mut Client) -> Result<Transaction<'_>, Error> {
     client
         .build_transaction()
         .isolation_level(IsolationLevel::RepeatableRead)
@@ -18,17 +18,17 @@ pub(crate) async fn snapshot(client: &mut Client) -> Result<Transaction<'_>, Err
 
 /// Reads query results in chunks within a `snapshot` transaction. It restarts the timeout after
 /// every chunk, so that only a stalled read times out.
-pub(crate) struct SnapshotReader<'a> {
+pub struct SnapshotReader<'a> {
     snapshot: &'a Transaction<'a>,
     timeout: &'a Timeout,
 }
 
 impl<'a> SnapshotReader<'a> {
-    pub(crate) fn new(snapshot: &'a Transaction<'a>, timeout: &'a Timeout) -> Self {
+    pub fn new(snapshot: &'a Transaction<'a>, timeout: &'a Timeout) -> Self {
         SnapshotReader { snapshot, timeout }
     }
 
-    pub(crate) async fn for_each(
+    pub async fn for_each(
         &self,
         statement: &Statement,
         params: &[&(dyn ToSql + Sync)],

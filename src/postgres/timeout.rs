@@ -10,42 +10,42 @@ use tokio::time::{Instant, timeout};
 const CANCEL_POLL_MS: u64 = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WaitError {
+pub enum WaitError {
     TimedOut,
     /// `keep_waiting` returned `false`.
     Cancelled,
 }
 
 /// Limits the duration of an operation or, with [`Timeout::reset`], the time without progress.
-pub(crate) struct Timeout {
+pub struct Timeout {
     limit: Duration,
     started: Cell<Instant>,
 }
 
 impl Timeout {
     /// Starts counting immediately.
-    pub(crate) fn new(limit: Duration) -> Timeout {
+    pub fn new(limit: Duration) -> Timeout {
         Timeout {
             limit,
             started: Cell::new(Instant::now()),
         }
     }
 
-    pub(crate) fn from_ms(limit_ms: u64) -> Timeout {
+    pub fn from_ms(limit_ms: u64) -> Timeout {
         Timeout::new(Duration::from_millis(limit_ms))
     }
 
     /// Restarts the countdown.
-    pub(crate) fn reset(&self) {
+    pub fn reset(&self) {
         self.started.set(Instant::now());
     }
 
-    pub(crate) fn limit(&self) -> Duration {
+    pub fn limit(&self) -> Duration {
         self.limit
     }
 
     /// Runs `work` until it completes, the timeout expires or `keep_waiting` returns `false`.
-    pub(crate) async fn run<T>(
+    pub async fn run<T>(
         &self,
         work: impl Future<Output = T>,
         keep_waiting: &mut dyn FnMut() -> bool,

@@ -13,11 +13,11 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::tls::{AnyCertificate, CertificatePolicy, verifier};
+use queen_types::tls::{AnyCertificate, CertificatePolicy, verifier};
 
 /// libpq's `sslmode`, ordered from weakest to strictest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum SslMode {
+pub enum SslMode {
     Disable,
     Allow,
     Prefer,
@@ -60,8 +60,8 @@ pub(crate) enum Roots {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TlsOptions {
-    pub(crate) mode: SslMode,
+pub struct TlsOptions {
+    pub mode: SslMode,
     pub(crate) roots: Roots,
     /// Paths of the client certificate and its private key.
     pub(crate) client_cert: Option<(PathBuf, PathBuf)>,
@@ -71,7 +71,7 @@ impl TlsOptions {
     /// Builds a connector. The files are read on every call, so certificates can be rotated without
     /// a restart.
     pub(crate) fn connector(&self) -> Result<MakeRustlsConnect, String> {
-        let provider = crate::tls::provider();
+        let provider = queen_types::tls::provider();
         let verifier = match self.trusted()? {
             None => verifier(AnyCertificate),
             Some(trusted) => verifier(TrustedRoots {

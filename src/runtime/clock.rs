@@ -1,6 +1,6 @@
 //! The process-wide monotonic clock.
 
-use crate::types::MonoTime;
+use queen_types::MonoTime;
 
 /// Returns the monotonic time, measured from [`MonoTime::origin`].
 pub fn now() -> MonoTime {

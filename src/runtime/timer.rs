@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::MonoTime;
+use queen_types::MonoTime;
 
 use super::{clock, driver};
 

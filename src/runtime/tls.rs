@@ -282,7 +282,7 @@ mod tests {
     use std::net::{Ipv4Addr, TcpListener};
 
     use super::*;
-    use crate::runtime::{self, IoChoice, Notify};
+    use crate::{self as runtime, IoChoice, Notify};
 
     /// A peer link that is requested behind an unfinished request shares its session with the HTTP
     /// connection, and both read.
@@ -292,7 +292,7 @@ mod tests {
         let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (mut remote, _) = listener.accept().unwrap();
         let test = async {
-            let session = crate::tls::unverified_session(Ipv4Addr::LOCALHOST.into()).unwrap();
+            let session = queen_types::tls::unverified_session(Ipv4Addr::LOCALHOST.into()).unwrap();
             let stream = Stream::from_std(socket).unwrap().with_tls(session.into());
             let has_read = Rc::new(Notify::new());
             for clone in [stream.try_clone().unwrap(), stream] {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::runtime::Notifier;
-use crate::types::cores_of;
+use queen_runtime::Notifier;
+use queen_types::cores_of;
 
 /// One [`Notifier`] per shard core, indexed by core number.
 #[derive(Clone, Debug)]

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use crate::catalog::CatalogStatus;
-use crate::durable::meter::Traffic;
-use crate::durable::status::EngineStatus;
-use crate::postgres::ConnectionHealth;
-use crate::types::LogGroups;
+use queen_catalog::CatalogStatus;
+use queen_durable::meter::Traffic;
+use queen_durable::status::EngineStatus;
+use queen_postgres::ConnectionHealth;
+use queen_types::LogGroups;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Database {

@@ -2,17 +2,17 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::api::{ApiError, BodyBytes, Request};
-use crate::auth::{Access, OriginPolicy, TENANT_HEADER};
-use crate::durable::spool::api::encode_replay;
-use crate::durable::types::SpoolReplay;
-use crate::ephemeral::api::exchange;
-use crate::ephemeral::api::parts::{ExchangeLayout, merge_listings};
-use crate::http::Head;
-use crate::server::request::forwarding::payload;
-use crate::server::request::respond::RELAY_STYLE;
-use crate::server::routing::router::{POST, Routed, Router};
-use crate::server::routing::routes::{ROUTES, SPOOL_REPLAY_PATH};
+use queen_api::{ApiError, BodyBytes, Request};
+use queen_auth::{Access, OriginPolicy, TENANT_HEADER};
+use queen_durable::spool::api::encode_replay;
+use queen_durable::types::SpoolReplay;
+use queen_ephemeral::api::exchange;
+use queen_ephemeral::api::parts::{ExchangeLayout, merge_listings};
+use queen_http::Head;
+use crate::request::forwarding::payload;
+use crate::request::respond::RELAY_STYLE;
+use crate::routing::router::{POST, Routed, Router};
+use crate::routing::routes::{ROUTES, SPOOL_REPLAY_PATH};
 
 /// The method, pattern and required access of every route.
 pub fn routes() -> impl Iterator<Item = (&'static str, &'static str, Option<Access>)> {

@@ -15,19 +15,19 @@ pub struct RateLimit {
 
 /// A token bucket stored as the time at which it will be full (generic cell rate algorithm).
 #[derive(Debug, Default)]
-pub(crate) struct Bucket {
+pub struct Bucket {
     full_at_us: AtomicU64,
 }
 
 impl Bucket {
     /// Refills the bucket. Needed when the limit changes, because the stored time depends on the
     /// rate.
-    pub(crate) fn fill(&self) {
+    pub fn fill(&self) {
         self.full_at_us.store(0, Ordering::Relaxed);
     }
 
     /// Takes `messages` tokens, capped at the burst size. On failure, returns the seconds to wait.
-    pub(crate) fn charge(&self, limit: RateLimit, messages: u64, now: MonoTime) -> Result<(), u64> {
+    pub fn charge(&self, limit: RateLimit, messages: u64, now: MonoTime) -> Result<(), u64> {
         let refill_us = |tokens: u64| tokens.saturating_mul(1_000_000).div_ceil(limit.per_second);
         let cost_us = refill_us(messages.min(limit.burst));
         let burst_us = refill_us(limit.burst);

@@ -25,13 +25,13 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
     deprecated,
     reason = "the recommended provider, which adds post-quantum algorithms, needs a C library"
 )]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// A blocking HTTP client for `url` that trusts the system's certificates, or those in
 /// `SSL_CERT_FILE`. It follows no redirects, and returns responses of any status.
-pub(crate) fn http_client(url: &str, timeout: Duration) -> Agent {
+pub fn http_client(url: &str, timeout: Duration) -> Agent {
     let roots = url
         .starts_with("https:")
         .then(|| rustls_native_certs::load_native_certs().certs);
@@ -153,7 +153,7 @@ pub fn unverified_session(server: IpAddr) -> io::Result<ClientConnection> {
 }
 
 /// Decides whether a server's certificate is acceptable.
-pub(crate) trait CertificatePolicy: Debug + Send + Sync + 'static {
+pub trait CertificatePolicy: Debug + Send + Sync + 'static {
     fn check(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -165,7 +165,7 @@ pub(crate) trait CertificatePolicy: Debug + Send + Sync + 'static {
 
 /// A policy that accepts every certificate.
 #[derive(Debug)]
-pub(crate) struct AnyCertificate;
+pub struct AnyCertificate;
 
 impl CertificatePolicy for AnyCertificate {
     fn check(
@@ -180,7 +180,7 @@ impl CertificatePolicy for AnyCertificate {
 }
 
 /// Applies `policy`, and checks that the server has the key of its certificate.
-pub(crate) fn verifier(policy: impl CertificatePolicy) -> Arc<dyn ServerCertVerifier> {
+pub fn verifier(policy: impl CertificatePolicy) -> Arc<dyn ServerCertVerifier> {
     Arc::new(Verifier {
         policy,
         algorithms: provider().signature_verification_algorithms,

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use bytes::Bytes;
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::shard::{Effect, Shard, ShardSettings};
-use queen::ephemeral::types::{
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::shard::{Effect, Shard, ShardSettings};
+use queen_ephemeral::types::{
     Command, Configure, Incarnation, Policy, Push, Pushed, QueueOptions, Reply,
 };
-use queen::types::{MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId};
+use queen_types::{MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId};
 use serde_json::{Value, json};
 
 use crate::support::{Broker, Client, Message, Queue, Response, each_builder, each_setup, encode};

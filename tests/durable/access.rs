@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use queen::auth::Access;
+use queen_auth::Access;
 use serde_json::{Value, json};
 
 use crate::fixture::{durable_broker, wait_until_drained};

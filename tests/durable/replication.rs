@@ -1,6 +1,6 @@
 //! Brokers on a primary with a synchronous standby: no success depends on unreplicated data.
 
-use queen::postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
+use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
 use serde_json::json;
 
 use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
-use queen::types::TenantId;
+use queen_types::TenantId;
 use serde_json::json;
 
 use crate::fixtures::{

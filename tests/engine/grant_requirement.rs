@@ -79,7 +79,7 @@ fn optional_grants_still_enforce_quotas() {
     queue.push(&[json!(1)]);
     database.execute(&format!(
         "INSERT INTO queen.ephemeral_grant (tenant, max_bytes) VALUES ('{}', 0)",
-        queen::types::TenantId::DEFAULT
+        queen_types::TenantId::DEFAULT
     ));
     eventually_within(WAIT_TIMEOUT, "the grant applies", || {
         queue.try_push(None, &[json!(1)]).status == 403
@@ -97,7 +97,7 @@ fn grants_can_be_required_without_tenancy() {
     response.assert_error(403, "feature_gated");
     database.execute(&format!(
         "INSERT INTO queen.ephemeral_grant (tenant) VALUES ('{}')",
-        queen::types::TenantId::DEFAULT
+        queen_types::TenantId::DEFAULT
     ));
     eventually_within(WAIT_TIMEOUT, "the grant applies", || {
         queue.try_push(None, &[json!(1)]).status == 201

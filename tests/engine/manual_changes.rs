@@ -30,7 +30,7 @@ fn bulk_sql_changes_are_applied() {
     database.execute(&format!(
         "INSERT INTO queen.ephemeral_queue (tenant, queue, options)
          SELECT '{}', 'many.' || number, '{{\"maxLength\": 7}}' FROM generate_series(1, 3000) AS number",
-        queen::types::TenantId::DEFAULT
+        queen_types::TenantId::DEFAULT
     ));
     eventually_within(WAIT_TIMEOUT, "all are declared", || count(&broker) == 3_001);
     assert!(has_option(&broker.queue_named("many.3000"), "maxLength", 7));

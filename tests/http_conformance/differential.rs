@@ -5,7 +5,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use queen::http::{FieldSlots, Head, HeadScan, Method, ParsedHead, Version, parse_head};
+use queen_http::{FieldSlots, Head, HeadScan, Method, ParsedHead, Version, parse_head};
 
 const CASES: u32 = 20_000;
 

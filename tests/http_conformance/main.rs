@@ -1,4 +1,4 @@
-//! HTTP/1.1 conformance of `queen::http`: test vectors split at every byte, and a differential test
+//! HTTP/1.1 conformance of `queen_http`: test vectors split at every byte, and a differential test
 //! against `httparse`.
 
 mod differential;
@@ -88,7 +88,7 @@ fn head_of(length: usize) -> Vec<u8> {
 fn head_size_limit() {
     let good = ["GET / - 1.1 keep-alive none"];
     let bad = ["431 header_too_large"];
-    let limit = queen::limits::HEAD_BYTES_MAX;
+    let limit = queen_types::limits::HEAD_BYTES_MAX;
     for (length, expected) in [(limit - 1, good), (limit, good), (limit + 1, bad)] {
         let head = head_of(length);
         assert_eq!(outcomes([head.as_slice()]), expected, "{length}");
@@ -124,7 +124,7 @@ fn header_count_limit() {
         head.extend_from_slice(b"\r\n");
         head
     };
-    let limit = queen::limits::HEAD_FIELDS_MAX;
+    let limit = queen_types::limits::HEAD_FIELDS_MAX;
     for (count, expected) in [
         (limit, "GET / - 1.1 keep-alive none"),
         (limit + 1, "431 header_too_large"),

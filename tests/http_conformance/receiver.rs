@@ -2,7 +2,7 @@
 //! text.
 
 use bytes::BytesMut;
-use queen::http::{
+use queen_http::{
     ChunkedDecoder, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, Version,
     parse_head,
 };

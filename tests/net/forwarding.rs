@@ -3,7 +3,7 @@
 use crate::client::{Client, get, post};
 use crate::server::{SETTINGS, SHORT_TIMEOUT_MS, Server, on_each_driver};
 
-use queen::net::Settings;
+use queen_net::Settings;
 
 fn wake(server: &Server, name: &str) {
     let woken = server.client().request(&get(&format!("/wake?{name}")));

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use queen::net::Settings;
+use queen_net::Settings;
 
 use crate::client::{get, post, uninterrupted};
 use crate::server::{SETTINGS, on_each_driver};

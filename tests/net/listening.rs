@@ -3,7 +3,7 @@
 use std::net::{TcpListener, TcpStream};
 use std::time::Instant;
 
-use queen::net::listener;
+use queen_net::listener;
 
 use crate::client::{Client, get, post};
 use crate::server::{SETTINGS, Server, on_each_driver};

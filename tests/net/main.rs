@@ -1,4 +1,4 @@
-//! Tests `queen::net` over real sockets on every I/O driver, using the stub service in
+//! Tests `queen_net` over real sockets on every I/O driver, using the stub service in
 //! `service.rs`.
 
 mod client;

@@ -7,9 +7,9 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use queen::net::listener::{self, ConnectionCount};
-use queen::net::{Connections, Settings};
-use queen::runtime::{self, IoChoice, RuntimeError, WakeReceiver};
+use queen_net::listener::{self, ConnectionCount};
+use queen_net::{Connections, Settings};
+use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
 
 use crate::client::Client;
 use crate::service::{Events, Log, TestService};

@@ -17,10 +17,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
-use queen::http::{self, ParseError, ResponseHead, ResponseStyle};
-use queen::net::{Body, CallOutcome, Connections, Request, Service};
-use queen::runtime;
-use queen::types::RequestId;
+use queen_http::{self as http, ParseError, ResponseHead, ResponseStyle};
+use queen_net::{Body, CallOutcome, Connections, Request, Service};
+use queen_runtime as runtime;
+use queen_types::RequestId;
 
 /// Service events, shared with the test thread.
 #[derive(Clone, Default)]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use queen::net::Settings;
+use queen_net::Settings;
 
 use crate::client::{Client, get, post};
 use crate::server::{SETTINGS, SHORT_TIMEOUT_MS, Server, on_each_driver};

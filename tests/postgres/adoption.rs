@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use postgres::Client;
-use queen::postgres::{EmbeddedError, EmbeddedPostgres, Started, Stopped};
+use queen_postgres::{EmbeddedError, EmbeddedPostgres, Started, Stopped};
 use rustix::process::Signal;
 
 use crate::data_dir::{

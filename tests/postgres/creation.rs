@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use queen::postgres::{EmbeddedError, Progress, Started, Stopped};
+use queen_postgres::{EmbeddedError, Progress, Started, Stopped};
 use rustix::process::{Pid, getpgid};
 
 use crate::data_dir::{

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use crate::data_dir::{DataDir, STOP_TIMEOUT, note, rows, start, try_start, write_row};
-use queen::postgres::{EmbeddedError, Started, Stopped};
+use queen_postgres::{EmbeddedError, Started, Stopped};
 
 #[test]
 fn reports_full_disk_and_recovers() {

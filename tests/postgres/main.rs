@@ -1,4 +1,4 @@
-//! Tests of `queen::postgres` against real PostgreSQL binaries: the embedded server's lifecycle,
+//! Tests of `queen_postgres` against real PostgreSQL binaries: the embedded server's lifecycle,
 //! and client sessions.
 
 #[path = "../support/data_dir.rs"]

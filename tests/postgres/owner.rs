@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-use queen::postgres::{EmbeddedConfig, EmbeddedPostgres, Progress};
+use queen_postgres::{EmbeddedConfig, EmbeddedPostgres, Progress};
 
 use crate::data_dir::{STOP_TIMEOUT, installations};
 

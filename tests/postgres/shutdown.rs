@@ -4,7 +4,7 @@ use std::fs;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use queen::postgres::{Started, Stopped};
+use queen_postgres::{Started, Stopped};
 use rustix::process::Signal;
 
 use crate::adoption::backend;

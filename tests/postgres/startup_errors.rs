@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::PathBuf;
 
-use queen::postgres::{EmbeddedConfig, EmbeddedError, EmbeddedPostgres, find_installations};
+use queen_postgres::{EmbeddedConfig, EmbeddedError, EmbeddedPostgres, find_installations};
 
 use crate::data_dir::{DataDir, installations, is_root, note, start, try_start};
 

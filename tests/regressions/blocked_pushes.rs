@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queen::channel;
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::routing;
-use queen::ephemeral::shard::{Effect, Shard};
-use queen::ephemeral::types::{Command, Configure, Policy, Push, Pushed, QueueOptions, Reply};
-use queen::limits;
-use queen::server::{Outcome, ShardCore};
-use queen::types::{
+use queen_channel as channel;
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::routing;
+use queen_ephemeral::shard::{Effect, Shard};
+use queen_ephemeral::types::{Command, Configure, Policy, Push, Pushed, QueueOptions, Reply};
+use queen_types::limits;
+use queen_server::{Outcome, ShardCore};
+use queen_types::{
     DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
 };
 

@@ -6,11 +6,11 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::routing;
-use queen::ephemeral::shard::{Effect, Shard, ShardSettings};
-use queen::ephemeral::types::{Command, Incarnation, Pop, Push, Pushed, Reply};
-use queen::types::{DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestId, TenantId};
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::routing;
+use queen_ephemeral::shard::{Effect, Shard, ShardSettings};
+use queen_ephemeral::types::{Command, Incarnation, Pop, Push, Pushed, Reply};
+use queen_types::{DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 use serde_json::{Value, json};
 
 use super::{pop_of, queue, registry_config};

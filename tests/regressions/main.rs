@@ -10,13 +10,13 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::shard::{Effect, Shard, ShardSettings};
-use queen::ephemeral::types::{
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::shard::{Effect, Shard, ShardSettings};
+use queen_ephemeral::types::{
     Configure, Incarnation, Policy, Pop, Push, Pushed, QueueOptions, Reply,
 };
-use queen::limits;
-use queen::types::{
+use queen_types::limits;
+use queen_types::{
     BufferBudget, GroupName, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -59,7 +59,7 @@ impl TestShard {
     fn apply(
         &mut self,
         ms: u64,
-        mut command: queen::ephemeral::types::Command<'_>,
+        mut command: queen_ephemeral::types::Command<'_>,
     ) -> Option<Reply> {
         self.now = MonoTime::ZERO.after_ms(ms);
         self.requests += 1;
@@ -92,7 +92,7 @@ impl TestShard {
     fn configure(&mut self, ms: u64, options: QueueOptions) {
         let reply = self.apply(
             ms,
-            queen::ephemeral::types::Command::Configure(Configure {
+            queen_ephemeral::types::Command::Configure(Configure {
                 queue: queue(),
                 options,
                 options_as_sent: Cow::Borrowed("{}"),
@@ -106,7 +106,7 @@ impl TestShard {
         let payloads = vec![Bytes::from_static(b"1"); count];
         self.apply(
             ms,
-            queen::ephemeral::types::Command::Push(Push {
+            queen_ephemeral::types::Command::Push(Push {
                 queue: queue(),
                 partition: PartitionName::new(partition).expect("valid name"),
                 payloads,
@@ -116,7 +116,7 @@ impl TestShard {
     }
 
     fn pop(&mut self, ms: u64, pop: Pop<'_>) -> Option<Reply> {
-        self.apply(ms, queen::ephemeral::types::Command::Pop(pop))
+        self.apply(ms, queen_ephemeral::types::Command::Pop(pop))
     }
 }
 
@@ -186,7 +186,7 @@ fn delete_during_expiry_leaves_no_timer() {
     };
     assert!(fixture.pop(1_600, waiting).is_none(), "the pop should park");
     // By now the lease has expired and a full step of messages is past its TTL.
-    let deleted = fixture.apply(2_600, queen::ephemeral::types::Command::Delete(queue()));
+    let deleted = fixture.apply(2_600, queen_ephemeral::types::Command::Delete(queue()));
     assert!(matches!(
         deleted,
         Some(Reply::Deleted { deleted: true, .. })
@@ -238,7 +238,7 @@ fn deleted_queue_leaves_no_timer() {
     for number in 0..10 {
         assert_eq!(popped(fixture.pop(number, pop_of("g"))), 0);
         assert!(fixture.shard.next_deadline().is_some());
-        let deleted = fixture.apply(number, queen::ephemeral::types::Command::Delete(queue()));
+        let deleted = fixture.apply(number, queen_ephemeral::types::Command::Delete(queue()));
         assert!(matches!(
             deleted,
             Some(Reply::Deleted { deleted: true, .. })
@@ -414,7 +414,7 @@ fn cursors_per_queue_are_limited() {
         matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))),
         "{reply:?}"
     );
-    fixture.apply(end_ms, queen::ephemeral::types::Command::Delete(queue()));
+    fixture.apply(end_ms, queen_ephemeral::types::Command::Delete(queue()));
     let mut effects = Vec::new();
     for _ in 0..2 * partitions {
         fixture.shard.run_due(fixture.now, &mut effects);
@@ -502,7 +502,7 @@ fn depth_reports_share_the_response_budget() {
     }
     let mut depth = || {
         let (queue, group) = (queue(), None);
-        shard.apply(0, queen::ephemeral::types::Command::Depth { queue, group })
+        shard.apply(0, queen_ephemeral::types::Command::Depth { queue, group })
     };
     let reports = [depth(), depth(), depth()];
     assert!(

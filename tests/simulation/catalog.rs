@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-use queen::api::JsonResponse;
-use queen::catalog::{CatalogOp, CatalogRequest};
-use queen::channel::{MeshEndpoint, mesh};
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::routing;
-use queen::ephemeral::shard::{Shard, ShardSettings};
-use queen::ephemeral::types::{Command, Configure, Incarnation, Push, QueueOptions, Tier};
-use queen::limits::ENGINE_REQUESTS_MAX;
-use queen::server::Status;
-use queen::server::core::frame::{Forwarded, Frame, ReplyFrame, WorkerReply};
-use queen::server::{EngineHandle, ShardCore};
-use queen::types::{DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestId, TenantId};
+use queen_api::JsonResponse;
+use queen_catalog::{CatalogOp, CatalogRequest};
+use queen_channel::{MeshEndpoint, mesh};
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::routing;
+use queen_ephemeral::shard::{Shard, ShardSettings};
+use queen_ephemeral::types::{Command, Configure, Incarnation, Push, QueueOptions, Tier};
+use queen_types::limits::ENGINE_REQUESTS_MAX;
+use queen_server::Status;
+use queen_server::core::frame::{Forwarded, Frame, ReplyFrame, WorkerReply};
+use queen_server::{EngineHandle, ShardCore};
+use queen_types::{DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
 use crate::random::Random;
 use crate::requests::{Call, DeferredReply, next_reply};
@@ -56,7 +56,7 @@ impl Harness {
             group_expires_ms: None,
             max_ttl_ms: None,
         }));
-        let status = Arc::new(Status::starting(queen::types::LogGroups(1)));
+        let status = Arc::new(Status::starting(queen_types::LogGroups(1)));
         status.catalog.connection.set_connected();
         let (sender, inbox) = crossbeam_channel::bounded(ENGINE_REQUESTS_MAX);
         let handle = EngineHandle::new(vec![crossbeam_channel::bounded(0).0], sender, status);

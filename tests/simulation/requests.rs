@@ -2,11 +2,11 @@
 //! goes through the production encoder.
 
 use bytes::BytesMut;
-use queen::ephemeral::api::Response;
-use queen::ephemeral::types::{Command, Exchange, Reply};
-use queen::http::ResponseStyle;
-use queen::server::{Outcome, ShardCore};
-use queen::types::{MonoTime, RequestId, TenantId};
+use queen_ephemeral::api::Response;
+use queen_ephemeral::types::{Command, Exchange, Reply};
+use queen_http::ResponseStyle;
+use queen_server::{Outcome, ShardCore};
+use queen_types::{MonoTime, RequestId, TenantId};
 
 const STYLE: ResponseStyle = ResponseStyle {
     http_1_0: false,
@@ -66,7 +66,7 @@ impl<'a> From<Command<'a>> for Call<'a> {
 /// Takes a core's oldest deferred reply. A cancelled request may or may not have one.
 pub(crate) fn next_reply(core: &mut ShardCore) -> Option<DeferredReply> {
     let completion = core.next_completion()?;
-    let queen::server::Response::Ephemeral(response) = completion.response else {
+    let queen_server::Response::Ephemeral(response) = completion.response else {
         panic!("not an ephemeral response");
     };
     Some(DeferredReply {

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use queen::runtime::BlockingStream;
+use queen_runtime::BlockingStream;
 use serde_json::Value;
 
 /// Longer than any long poll that a test waits out.

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use postgres::{Client, NoTls};
-use queen::postgres::{
+use queen_postgres::{
     Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress, Started,
     Stopped, find_installations,
 };

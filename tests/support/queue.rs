@@ -5,8 +5,8 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use queen::ephemeral::routing;
-use queen::types::{DEFAULT_PARTITION, MemberNumber, Placement, PlacementKey, TenantId};
+use queen_ephemeral::routing;
+use queen_types::{DEFAULT_PARTITION, MemberNumber, Placement, PlacementKey, TenantId};
 use serde_json::{Value, json};
 
 use super::client::{Client, Response, encode};

@@ -1,6 +1,6 @@
 //! At least one request for every row of the route table.
 
-use queen::auth::Access;
+use queen_auth::Access;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Sample {
@@ -30,7 +30,7 @@ pub(crate) fn listed() -> impl Iterator<Item = Sample> {
 
 /// One request per route, without a query or body. A route that needs either should also be listed.
 pub(crate) fn generated() -> impl Iterator<Item = Sample> {
-    queen::server::testing::routes().map(|(method, pattern, access)| {
+    queen_server::testing::routes().map(|(method, pattern, access)| {
         let segments = pattern.split('/').map(|segment| match segment {
             "{partitionId}" => "$PARTITION",
             "{leaseId}" => "$LEASE",

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use queen::tls::{CertificateFiles, unverified_session};
+use queen_types::tls::{CertificateFiles, unverified_session};
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 use rustls::ClientConnection;
 

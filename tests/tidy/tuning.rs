@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use queen::limits::{LISTEN_BACKLOG, SHARDS_MAX, SHUTDOWN_MS_MAX};
+use queen_types::limits::{LISTEN_BACKLOG, SHARDS_MAX, SHUTDOWN_MS_MAX};
 
 use crate::assert_none;
 use crate::source::project_root;

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use queen::postgres::{Address, EmbeddedPostgres, Installation, find_installations};
+use queen_postgres::{Address, EmbeddedPostgres, Installation, find_installations};
 use queen_loadtest::LoadError;
 use queen_loadtest::interrupt::Interrupt;
 

@@ -5,12 +5,12 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::{BufMut, BytesMut};
-use queen::http::{ParseError, ResponseHead, ResponseStyle, write_response};
-use queen::limits;
-use queen::net::listener::{ConnectionCount, bind, listen, probe};
-use queen::net::{CallOutcome, Connections, Request, Service, Settings};
-use queen::runtime::{self, IoChoice};
-use queen::types::RequestId;
+use queen_http::{ParseError, ResponseHead, ResponseStyle, write_response};
+use queen_types::limits;
+use queen_net::listener::{ConnectionCount, bind, listen, probe};
+use queen_net::{CallOutcome, Connections, Request, Service, Settings};
+use queen_runtime::{self as runtime, IoChoice};
+use queen_types::RequestId;
 use queen_loadtest::LoadError;
 
 #[derive(clap::Args)]

@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use queen::limits::PIPELINE_REQUESTS_MAX;
+use queen_types::limits::PIPELINE_REQUESTS_MAX;
 use queen_loadtest::client::BlockingClient;
 use queen_loadtest::interrupt::Interrupt;
 use queen_loadtest::report::Column::{Left, Right};

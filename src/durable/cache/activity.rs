@@ -6,10 +6,10 @@
 use hashbrown::HashMap;
 
 use super::{Cache, QueueKey};
-use crate::durable::status::PopSource;
-use crate::durable::storage::QueueRow;
-use crate::durable::types::PopTarget;
-use crate::types::TenantId;
+use crate::status::PopSource;
+use crate::storage::QueueRow;
+use crate::types::PopTarget;
+use queen_types::TenantId;
 
 /// Maximum number of namespace and task pairs to track. Clients choose them, so a bound is needed.
 const LABELS_MAX: usize = 4_096;
@@ -22,7 +22,7 @@ pub(crate) struct Activity {
     pops_paused: bool,
     /// Time of last use, by queue id. An expiry check removes the entry once the queue is gone or
     /// can no longer expire.
-    pub(crate) queues: HashMap<i64, i64>,
+    pub queues: HashMap<i64, i64>,
     /// Time of the last pop that selected queues by each namespace and task.
     labels: HashMap<PopSource, i64>,
 }

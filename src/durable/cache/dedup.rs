@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use crate::durable::storage::HashRow;
+use crate::storage::HashRow;
 
 /// A block's offsets are divided into up to 4,096 equal ranges, or *zones*. A slot holds a 20-bit
 /// fingerprint of an id and the number of its zone. A lookup compares about eight slots, which
@@ -177,7 +177,7 @@ impl Block {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::storage::hash_of;
+    use crate::storage::hash_of;
 
     fn hash(offset: i64) -> u64 {
         hash_of(&offset.to_le_bytes())

@@ -7,8 +7,8 @@ use hashbrown::HashMap;
 use hashlink::LinkedHashSet;
 
 use super::{Cache, CacheEntry, QueueKey, Signal};
-use crate::durable::storage::{DiscoveryRow, QueueName, Selector};
-use crate::types::TenantId;
+use crate::storage::{DiscoveryRow, QueueName, Selector};
+use queen_types::TenantId;
 
 /// Identifies a cached [`Discovery`]. Keys are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -18,13 +18,13 @@ pub(crate) struct DiscoveryKey(u64);
 #[derive(Debug)]
 pub(crate) struct Discovery {
     pub(crate) selector: Selector,
-    pub(crate) is_loaded: bool,
+    pub is_loaded: bool,
     /// `None` until the group first pops with this selector in subscription mode `new`.
     pub(crate) row: Option<DiscoveryRow>,
     /// Matching queues on which the group may still have to register.
     pub(crate) unvisited: VecDeque<Arc<str>>,
     /// Matching queues that may have messages, in the order in which they are served.
-    pub(crate) ready: LinkedHashSet<Arc<str>>,
+    pub ready: LinkedHashSet<Arc<str>>,
 }
 
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@
 //! the new entry inherits the unaffected ready sets.
 
 use super::{Cache, CachedQueue, Load, PartitionRef, QueueKey, Signal};
-use crate::durable::storage::{NewGroup, QueueName};
-use crate::types::TenantId;
+use crate::storage::{NewGroup, QueueName};
+use queen_types::TenantId;
 
 /// What a worker may have changed in a queue.
 #[derive(Clone, Copy, Debug)]

@@ -14,12 +14,12 @@ use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::{Cache, CacheEntry, CachedLease, CachedQueue, DiscoveryKey, PartitionRef, QueueKey};
-use crate::durable::storage::{
+use crate::storage::{
     BacklogPage, BacklogScan, CheckScan, CheckSubject, CursorRead, CursorState, DiscoveryLoad,
     DuePage, HashRow, LeasedCursor, OffsetRange, PartitionLookup, PartitionRow, QueueLoad,
     QueueName, READ_OFFSETS_MAX, SegmentLoad, SegmentRead, Selector, StateKey, StateRow, Store,
 };
-use crate::postgres::DbError;
+use queen_postgres::DbError;
 
 /// Maximum number of loads per job.
 const JOB_LOADS_MAX: i64 = 1_024;

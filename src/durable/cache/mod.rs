@@ -27,25 +27,26 @@ use roaring::RoaringTreemap;
 use uuid::Uuid;
 
 use self::activity::Activity;
-pub(crate) use self::activity::sources_of;
+pub(crate) use self::activity::{sources_of};
 use self::dedup::DedupIndex;
 use self::discovery::Discoveries;
-pub(crate) use self::discovery::DiscoveryKey;
-pub(crate) use self::invalidate::QueueChange;
-pub(crate) use self::load::{JOB_CURSORS_MAX, Load, LoadJob, Loaded};
+pub(crate) use self::discovery::{DiscoveryKey};
+pub(crate) use self::invalidate::{QueueChange};
+pub(crate) use self::load::{Loaded};
+pub(crate) use self::load::{JOB_CURSORS_MAX, Load, LoadJob};
 pub(crate) use self::queue::{CachedPartition, CachedQueue};
 use self::ready::ReadySet;
 use self::state::{ScanStart, StateRows};
-pub(crate) use self::usage::CacheEntry;
+pub(crate) use self::usage::{CacheEntry};
 pub use self::usage::CacheLimits;
 use self::usage::Usage;
 use super::types::DueKind;
-pub(crate) use crate::durable::storage::NO_GROUP_ID;
-use crate::durable::storage::{
+pub(crate) use crate::storage::{NO_GROUP_ID};
+use crate::storage::{
     CursorRead, CursorState, ExpiredOffsets, LeasedCursor, NewGroup, PartitionLookup, PartitionRow,
     QueueName, Segment, Selector,
 };
-use crate::types::{Policies, TenantId};
+use queen_types::{Policies, TenantId};
 
 /// Maximum number of cursors that one batch marks as ready because their lease or delay ended.
 const DUE_CURSORS_MAX: usize = 4_096;
@@ -60,8 +61,8 @@ pub(crate) struct QueueKey(u64);
 /// A partition of a cached queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct PartitionRef {
-    pub(crate) queue: QueueKey,
-    pub(crate) id: i64,
+    pub queue: QueueKey,
+    pub id: i64,
 }
 
 impl PartitionRef {
@@ -76,7 +77,7 @@ impl PartitionRef {
 /// A group's cursor in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct CursorRef {
-    pub(crate) partition: PartitionRef,
+    pub partition: PartitionRef,
     pub(crate) group_id: i64,
 }
 
@@ -95,26 +96,26 @@ pub(crate) enum Signal {
 #[derive(Debug)]
 pub(crate) struct CachedLease {
     /// Every cursor that the lease covers, and possibly some that it has released.
-    pub(crate) cursors: Vec<LeasedCursor>,
+    pub cursors: Vec<LeasedCursor>,
     unreleased: usize,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
-    pub(crate) usage: Usage,
+    pub usage: Usage,
     /// The next id for a queue, partition or group, and the next KV version.
-    pub(crate) next_id: i64,
+    pub next_id: i64,
     /// By `DueKind`: no row is due before this time, apart from those of a step in progress.
     pub(crate) next_due_us: [i64; 5],
     /// By `DueKind`.
     scan_starts: [ScanStart; 5],
-    pub(crate) activity: Activity,
-    pub(crate) policies: Arc<Policies>,
+    pub activity: Activity,
+    pub policies: Arc<Policies>,
     /// `policies` has been applied to the queues up to this id.
     pub(crate) policies_applied_to_id: i64,
     state: StateRows,
     /// Wake-ups for long polls, which the scheduler drains.
-    pub(crate) signals: Vec<Signal>,
+    pub signals: Vec<Signal>,
     pub(crate) leases: HashMap<Uuid, CachedLease>,
     /// The queues of partitions that were looked up by id; `None` if there is no such partition.
     pub(crate) partition_owners: HashMap<i64, Option<QueueName>>,

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use super::dedup::DedupIndex;
 use super::{Cache, CacheEntry, PartitionRef};
-use crate::durable::storage::{Segment, SegmentContent};
+use crate::storage::{Segment, SegmentContent};
 
 /// How long an index that exceeded the budget is not rebuilt.
 const DEDUP_FREEZE_US: i64 = 60_000_000;

@@ -6,8 +6,8 @@
 use hashbrown::HashMap;
 
 use super::{Cache, CacheEntry};
-use crate::durable::storage::{DueScan, StateKey, StateRow};
-use crate::durable::types::{DueKind, DueStep};
+use crate::storage::{DueScan, StateKey, StateRow};
+use crate::types::{DueKind, DueStep};
 
 #[derive(Debug, Default)]
 pub(super) struct StateRows {

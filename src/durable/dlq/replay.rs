@@ -1,17 +1,17 @@
 //! Plans replays, which move dead letters back into a queue. A worker first reads the dead letters.
 //! Each is then appended like an ordinary push, and deleted in the same commit.
 
-use crate::durable::admin::Scope;
-use crate::durable::queue::planner::{Plan, Planner};
-use crate::durable::queue::push::PushKey;
-use crate::durable::queue::task::{Step, Task, TaskKind};
-use crate::durable::storage::StoredDeadLetter;
-use crate::durable::storage::cipher::AssociatedData;
-use crate::durable::types::{
+use crate::admin::Scope;
+use crate::queue::planner::{Plan, Planner};
+use crate::queue::push::PushKey;
+use crate::queue::task::{Step, Task, TaskKind};
+use crate::storage::StoredDeadLetter;
+use crate::storage::cipher::AssociatedData;
+use crate::types::{
     BulkReplay, PayloadError, Record, Replay, ReplayOutcome, Replayed, is_intact, records,
     replay_transaction_id,
 };
-use crate::types::RequestError;
+use queen_types::RequestError;
 
 impl Planner<'_> {
     /// Skips unreadable dead letters, unless all are unreadable. Replays nothing if any destination

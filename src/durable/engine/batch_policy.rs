@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use hashbrown::HashSet;
 
 use super::EngineRequest;
-use crate::durable::status::SpooledPartitions;
-use crate::durable::types::{Command, Reply};
+use crate::status::SpooledPartitions;
+use crate::types::{Command, Reply};
 
 /// Up to this many messages are always committed together.
 const SMALL_BATCH_MESSAGES: usize = 32;
@@ -44,7 +44,7 @@ pub(crate) struct BatchPolicy {
 /// An instruction to wait until `requests` are queued in total or `until` is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CommitDelay {
-    pub(crate) requests: usize,
+    pub requests: usize,
     pub(crate) until: Instant,
 }
 
@@ -154,8 +154,8 @@ impl BatchPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::types::{Ack, AckStatus};
-    use crate::types::{RequestId, TenantId};
+    use crate::types::{Ack, AckStatus};
+    use queen_types::{RequestId, TenantId};
 
     fn request_for(command: Command) -> EngineRequest {
         EngineRequest::new(RequestId::NONE, TenantId::from_u128(1), command)

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use super::leader::Leader;
 use super::{DatabaseMode, Engine, Role, StartupEvent};
-use crate::durable::storage::{Storage, Term};
-use crate::limits::SHUTDOWN_MS_MAX;
-use crate::postgres::{
+use crate::storage::{Storage, Term};
+use queen_types::limits::SHUTDOWN_MS_MAX;
+use queen_postgres::{
     Backoff, ConnectOptions, DbError, EmbeddedConfig, EmbeddedError, EmbeddedPostgres,
     EndpointState, Progress, ServerRules, Session,
 };

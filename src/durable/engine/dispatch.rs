@@ -4,15 +4,15 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::ops::Range;
 
-use crate::durable::admin::{AdminContext, Scope};
-use crate::durable::queue::planner::{Plan, Planner};
-use crate::durable::queue::pop::PopOutcome;
-use crate::durable::queue::task::{Step, Task, TaskKind};
-use crate::durable::types::{
+use crate::admin::{AdminContext, Scope};
+use crate::queue::planner::{Plan, Planner};
+use crate::queue::pop::PopOutcome;
+use crate::queue::task::{Step, Task, TaskKind};
+use crate::types::{
     Ack, Command, DueKind, DueStep, LOCKS_NAMESPACE, Pop, PopTarget, PushItem, Reply,
     SpoolReplayResult, TransactionOp,
 };
-use crate::types::{RequestError, TenantId};
+use queen_types::{RequestError, TenantId};
 
 pub(super) enum Planned {
     /// The reply to send after the commit, if the command has one.

@@ -10,14 +10,14 @@ use super::scheduler::Scheduler;
 use super::ticker::Ticker;
 use super::workers::Workers;
 use super::{EngineConfig, EngineRequest};
-use crate::durable::retention::worker::RetentionWorker;
-use crate::durable::state::admission::Admission;
-use crate::durable::status::{EngineStatus, Pauses};
-use crate::durable::storage::{CLOCK_CHECKPOINT_US, Storage, Term, TermStart};
-use crate::durable::types::Command;
-use crate::metrics::{lock, unix_now_us};
-use crate::postgres::DbError;
-use crate::types::{RequestError, RequestId, TenantId};
+use crate::retention::worker::RetentionWorker;
+use crate::state::admission::Admission;
+use crate::status::{EngineStatus, Pauses};
+use crate::storage::{CLOCK_CHECKPOINT_US, Storage, Term, TermStart};
+use crate::types::Command;
+use queen_metrics::{lock, unix_now_us};
+use queen_postgres::DbError;
+use queen_types::{RequestError, RequestId, TenantId};
 
 /// An idle leader commits this often, so that it notices a new term or a stopped standby.
 const IDLE_COMMIT_US: i64 = 1_000_000;

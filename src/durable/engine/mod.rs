@@ -48,11 +48,11 @@ use super::spool::spooler::{SpoolConfig, Spooler};
 use super::status::EngineStatus;
 use super::storage::Storage;
 use super::types::Reply;
-use crate::postgres::{
+use queen_postgres::{
     ActiveEndpoint, Backoff, ConnectOptions, DbError, EmbeddedConfig, EmbeddedError,
     EmbeddedPostgres, ServerRules,
 };
-use crate::types::{LogGroup, LogGroups, ReplySink, ShutdownToken};
+use queen_types::{LogGroup, LogGroups, ReplySink, ShutdownToken};
 
 /// How often requests that cannot be served yet are checked again.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);

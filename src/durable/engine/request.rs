@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use crate::durable::types::Command;
-use crate::types::{RequestId, TenantId};
+use crate::types::Command;
+use queen_types::{RequestId, TenantId};
 
 #[derive(Debug)]
 pub struct EngineRequest {

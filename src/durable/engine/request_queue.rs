@@ -9,10 +9,10 @@ use crossbeam_channel::{Receiver, Select};
 use super::batch_policy::BatchPolicy;
 use super::responder::Responder;
 use super::{EngineRequest, Leadership};
-use crate::durable::status::SpooledPartitions;
-use crate::durable::types::Reply;
-use crate::limits::{ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
-use crate::types::ShutdownToken;
+use crate::status::SpooledPartitions;
+use crate::types::Reply;
+use queen_types::limits::{ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
+use queen_types::ShutdownToken;
 
 pub(super) struct RequestQueue {
     inbox: Receiver<EngineRequest>,

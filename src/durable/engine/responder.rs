@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{EngineConfig, EngineRequest, Leadership, Role};
-use crate::durable::spool::spooler::{PushToSpool, Spooler};
-use crate::durable::status::EngineStatus;
-use crate::durable::types::{Command, Reply};
-use crate::limits::ENGINE_FLUSH_MS;
-use crate::postgres::DbError;
-use crate::types::{ReplySink, RequestError, RequestId};
+use crate::spool::spooler::{PushToSpool, Spooler};
+use crate::status::EngineStatus;
+use crate::types::{Command, Reply};
+use queen_types::limits::ENGINE_FLUSH_MS;
+use queen_postgres::DbError;
+use queen_types::{ReplySink, RequestError, RequestId};
 
 pub(super) struct Responder {
     replies: Box<dyn ReplySink<Reply>>,

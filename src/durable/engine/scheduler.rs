@@ -20,16 +20,16 @@ use super::dispatch::{self, Planned, order_keys};
 use super::pacer::ExpiryPacer;
 use super::waiters::Waiters;
 use super::workers::{FinishedJob, Job, TaskJob};
-use crate::durable::admin::Scope;
-use crate::durable::cache::{Cache, CacheEntry, Load, LoadJob, Loaded, QueueChange};
-use crate::durable::queue::batch::{IdGenerator, PendingBatch};
-use crate::durable::queue::planner::{Blocked, DurableSettings, Needs, Planner};
-use crate::durable::queue::task::{Locks, Scratch, Step, TaskKind, Ticket};
-use crate::durable::storage::{QueueName, Timer};
-use crate::durable::types::{Command, DueKind, PopTarget, Reply};
-use crate::limits::DURABLE_WAIT_MS_MAX;
-use crate::postgres::DbError;
-use crate::types::{RequestError, RequestId, TenantId};
+use crate::admin::Scope;
+use crate::cache::{Cache, CacheEntry, Load, LoadJob, Loaded, QueueChange};
+use crate::queue::batch::{IdGenerator, PendingBatch};
+use crate::queue::planner::{Blocked, DurableSettings, Needs, Planner};
+use crate::queue::task::{Locks, Scratch, Step, TaskKind, Ticket};
+use crate::storage::{QueueName, Timer};
+use crate::types::{Command, DueKind, PopTarget, Reply};
+use queen_types::limits::DURABLE_WAIT_MS_MAX;
+use queen_postgres::DbError;
+use queen_types::{RequestError, RequestId, TenantId};
 
 /// With more requests than this in progress, excluding long polls, one that blocks is rejected.
 const BLOCKED_REQUESTS_MAX: usize = 16_384;

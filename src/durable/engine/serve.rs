@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use super::scheduler::RequestOutcome;
 use super::{Engine, EngineRequest};
-use crate::durable::types::{Command, Popped, Reply, SpoolReplayResult};
-use crate::postgres::DbError;
-use crate::types::{RequestError, RequestId};
+use crate::types::{Command, Popped, Reply, SpoolReplayResult};
+use queen_postgres::DbError;
+use queen_types::{RequestError, RequestId};
 
 /// With this many requests runnable, new ones stay in the inbox, which gives backpressure.
 const RUNNABLE_MAX: usize = 1_024;

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 
 use super::{Engine, Role};
-use crate::durable::spool::SpoolError;
-use crate::durable::spool::api::{decode_result, encode_replay};
-use crate::durable::types::{Command, SpoolReplay, SpoolReplayResult};
-use crate::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
+use crate::spool::SpoolError;
+use crate::spool::api::{decode_result, encode_replay};
+use crate::types::{Command, SpoolReplay, SpoolReplayResult};
+use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 

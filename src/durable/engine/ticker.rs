@@ -7,9 +7,9 @@
 
 use super::scheduler::{RequestOutcome, Scheduler};
 use super::{DurableSettings, EngineRequest};
-use crate::durable::types::{Command, DueKind, DueStep};
-use crate::postgres::DbError;
-use crate::types::{RequestId, TenantId};
+use crate::types::{Command, DueKind, DueStep};
+use queen_postgres::DbError;
+use queen_types::{RequestId, TenantId};
 
 /// Maximum number of rows per step.
 const STEP_ROWS: usize = 512;

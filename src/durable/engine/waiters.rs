@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use crate::durable::cache::Signal;
-use crate::durable::queue::subscribe::selector_of;
-use crate::durable::queue::task::Ticket;
-use crate::durable::status::{PopSource, WaitingPops};
-use crate::durable::storage::{QueueName, Selector};
-use crate::durable::types::{Pop, PopTarget};
-use crate::types::TenantId;
+use crate::cache::Signal;
+use crate::queue::subscribe::selector_of;
+use crate::queue::task::Ticket;
+use crate::status::{PopSource, WaitingPops};
+use crate::storage::{QueueName, Selector};
+use crate::types::{Pop, PopTarget};
+use queen_types::TenantId;
 
 /// Pops with the same key compete for the same messages.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

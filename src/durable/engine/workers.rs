@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, select_biased, unbounded};
 
-use crate::durable::cache::{LoadJob, Loaded};
-use crate::durable::queue::task::{Step, Task, TaskKind, Ticket};
-use crate::durable::storage::{Storage, Store, Term};
-use crate::postgres::DbError;
-use crate::types::TenantId;
+use crate::cache::{LoadJob, Loaded};
+use crate::queue::task::{Step, Task, TaskKind, Ticket};
+use crate::storage::{Storage, Store, Term};
+use queen_postgres::DbError;
+use queen_types::TenantId;
 
 const THREADS_PER_POOL: usize = 3;
 

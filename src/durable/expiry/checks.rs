@@ -4,13 +4,13 @@
 //! range of messages for expiry; see [`CheckSubject`]. It is deleted or rescheduled in the same
 //! commit as the changes that it causes.
 
-use crate::durable::cache::QueueKey;
-use crate::durable::queue::planner::{Blocked, Plan, Planner};
-use crate::durable::queue::task::Step;
-use crate::durable::storage::{BacklogPage, CheckSubject, DueScan, ExpiryCheck, Store};
-use crate::durable::types::{DueKind, DueStep};
-use crate::postgres::DbError;
-use crate::types::lower_limit;
+use crate::cache::QueueKey;
+use crate::queue::planner::{Blocked, Plan, Planner};
+use crate::queue::task::Step;
+use crate::storage::{BacklogPage, CheckSubject, DueScan, ExpiryCheck, Store};
+use crate::types::{DueKind, DueStep};
+use queen_postgres::DbError;
+use queen_types::lower_limit;
 
 /// How long checks are postponed after PostgreSQL has rejected their commit.
 const REJECTED_RETRY_US: i64 = 60_000_000;

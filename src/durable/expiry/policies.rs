@@ -8,12 +8,12 @@
 
 use std::sync::Arc;
 
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::task::Step;
-use crate::durable::storage::{QueueName, Store};
-use crate::durable::types::DueKind;
-use crate::postgres::DbError;
-use crate::types::{Policies, PolicyDefinition, QueueClass};
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::queue::task::Step;
+use crate::storage::{QueueName, Store};
+use crate::types::DueKind;
+use queen_postgres::DbError;
+use queen_types::{Policies, PolicyDefinition, QueueClass};
 
 impl Planner<'_> {
     /// Updates the outdated queues in the next page of `rows_max` rows.

@@ -1,13 +1,13 @@
 //! Schedules expiry checks before a *rewind*: an admin operation, such as a seek, that can make
 //! consumed messages pending again. Those messages may have outlived their TTL.
 
-use crate::durable::admin::{Rewind, Scope};
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::task::{Step, Task, TaskKind};
-use crate::durable::storage::{QueueName, Store};
-use crate::durable::types::QueueOptions;
-use crate::postgres::DbError;
-use crate::types::TenantId;
+use crate::admin::{Rewind, Scope};
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::queue::task::{Step, Task, TaskKind};
+use crate::storage::{QueueName, Store};
+use crate::types::QueueOptions;
+use queen_postgres::DbError;
+use queen_types::TenantId;
 
 impl Planner<'_> {
     /// Covers the named queue or, if there is none, all of the group's queues that use TTLs.

@@ -1,10 +1,10 @@
 //! `queueExpiresMs`: deletes a queue that no consumer has used for that long.
 
-use crate::durable::admin::Scope;
-use crate::durable::cache::sources_of;
-use crate::durable::queue::planner::{Plan, Planner};
-use crate::durable::queue::task::{Step, Task, TaskKind};
-use crate::durable::storage::QueueRow;
+use crate::admin::Scope;
+use crate::cache::sources_of;
+use crate::queue::planner::{Plan, Planner};
+use crate::queue::task::{Step, Task, TaskKind};
+use crate::storage::QueueRow;
 
 impl Planner<'_> {
     /// Deletes the queue on a worker if it has had no pop, long poll or lease for its expiry

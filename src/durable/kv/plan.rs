@@ -9,14 +9,14 @@ use std::sync::Arc;
 use rust_decimal::Decimal;
 
 use super::scan::PrefixScan;
-use crate::durable::queue::planner::{Blocked, Plan, Planner, collect_all};
-use crate::durable::storage::{StateKey, StateKind, StateRow};
-use crate::durable::types::{
+use crate::queue::planner::{Blocked, Plan, Planner, collect_all};
+use crate::storage::{StateKey, StateKind, StateRow};
+use crate::types::{
     FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
     KvWrite, PageRequest, Reply, parse_counter,
 };
-use crate::limits::KV_READ_BYTES_MAX;
-use crate::types::{Charge, RESPONSE_BUDGET_FULL, RequestError};
+use queen_types::limits::KV_READ_BYTES_MAX;
+use queen_types::{Charge, RESPONSE_BUDGET_FULL, RequestError};
 
 /// Maximum number of uncached keys that a request's `getMany` operations load at a time. The sizes
 /// of their values are unknown, so this limits what is loaded beyond the read budget.
@@ -27,9 +27,9 @@ pub(crate) type KvChanges = BTreeMap<StateKey, Option<KvRow>>;
 
 /// The writes and results of a request that has been evaluated but not yet applied.
 pub(crate) struct ValidatedKv {
-    pub(crate) changes: KvChanges,
+    pub changes: KvChanges,
     /// In request order.
-    pub(crate) results: Vec<KvResult>,
+    pub results: Vec<KvResult>,
     /// Whether memory for the values in `results` could be reserved from the response budget.
     fits_response_budget: bool,
 }

@@ -6,21 +6,21 @@ use std::sync::Arc;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::durable::queue::planner::{Plan, Planner};
-use crate::durable::queue::task::Step;
-use crate::durable::storage::{Params, kv_row_of};
-use crate::durable::types::{KvPage, PageRequest};
-use crate::limits::KV_READ_BYTES_MAX;
-use crate::postgres::DbError;
+use crate::queue::planner::{Plan, Planner};
+use crate::queue::task::Step;
+use crate::storage::{Params, kv_row_of};
+use crate::types::{KvPage, PageRequest};
+use queen_types::limits::KV_READ_BYTES_MAX;
+use queen_postgres::DbError;
 
 /// Rows that one statement examines. It exceeds every page size, so only expired rows that are not
 /// yet deleted can make a page take several steps.
 const STEP_ROWS: i64 = 2_048;
 
 pub(crate) struct PrefixScan {
-    pub(crate) namespace: Arc<str>,
-    pub(crate) prefix: Arc<str>,
-    pub(crate) page: PageRequest,
+    pub namespace: Arc<str>,
+    pub prefix: Arc<str>,
+    pub page: PageRequest,
 }
 
 impl PrefixScan {

@@ -1,8 +1,8 @@
 //! Deletes expired KV entries. Reads already ignore them, so this only frees space and quota.
 
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::task::Step;
-use crate::durable::types::{DueKind, DueStep};
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::queue::task::Step;
+use crate::types::{DueKind, DueStep};
 
 impl Planner<'_> {
     /// Reads a page of expired keys on a worker, and deletes them when the request is planned

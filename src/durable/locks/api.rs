@@ -6,13 +6,13 @@ mod schema;
 
 use serde_json::json;
 
-use crate::api::openapi::{Batch, Doc, Tag};
-use crate::api::{ApiError, JsonResponse, ObjectWriter, Request};
-use crate::auth::Access;
-use crate::durable::query::api::MicroTimestamp;
-use crate::durable::state::api::{LOCKS, Operation};
-use crate::durable::types::{Command, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome};
-use crate::limits::LOCK_SLOTS_MAX;
+use queen_api::openapi::{Batch, Doc, Tag};
+use queen_api::{ApiError, JsonResponse, ObjectWriter, Request};
+use queen_auth::Access;
+use crate::query::api::MicroTimestamp;
+use crate::state::api::{LOCKS, Operation};
+use crate::types::{Command, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome};
+use queen_types::limits::LOCK_SLOTS_MAX;
 
 const OPS_MAX: usize = 64;
 const REQUEST_SLOTS_MAX: usize = 4_096;
@@ -108,7 +108,7 @@ fn label(op: &Operation<'_>, field: &str, reason: &str) -> Result<Option<Box<str
     })
 }
 
-pub(in crate::durable) fn response(results: &[(LockOp, LockOutcome)]) -> JsonResponse {
+pub fn response(results: &[(LockOp, LockOutcome)]) -> JsonResponse {
     ObjectWriter::response(|body| {
         body.objects(
             "results",
@@ -170,7 +170,7 @@ fn put_result(object: &mut ObjectWriter<'_>, op: &LockOp, outcome: &LockOutcome)
     }
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::State, "Run lock operations")
+pub const DOC: Doc = Doc::new(Tag::State, "Run lock operations")
     .note("All operations except `get` need read-write access.")
     .body::<Batch<schema::LockOperation>>()
     .returns::<schema::LockResults>();

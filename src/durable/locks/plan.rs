@@ -5,15 +5,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::durable::kv::plan::KvChanges;
-use crate::durable::kv::scan::PrefixScan;
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::storage::{StateKey, StateKind};
-use crate::durable::types::{
+use crate::kv::plan::KvChanges;
+use crate::kv::scan::PrefixScan;
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::storage::{StateKey, StateKind};
+use crate::types::{
     KvRow, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, Reply,
 };
-use crate::limits::LOCK_SLOTS_MAX;
-use crate::types::RequestError;
+use queen_types::limits::LOCK_SLOTS_MAX;
+use queen_types::RequestError;
 
 /// The KV value of a permit.
 #[derive(Default, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
 //! Reading stored messages without consuming them: browsing, lookup by id and fetch by offset.
 
-pub(crate) mod api;
+pub mod api;
 mod store;

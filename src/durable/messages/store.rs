@@ -4,9 +4,9 @@
 use bytes::Bytes;
 use tokio_postgres::Row;
 
-use crate::durable::query::{QueryContext, QueryResult};
-use crate::durable::storage::hash_of;
-use crate::durable::types::{Record, records};
+use crate::query::{QueryContext, QueryResult};
+use crate::storage::hash_of;
+use crate::types::{Record, records};
 
 /// Candidate segments per round trip of a hash search. The first one nearly always matches.
 const HASH_SEARCH_BATCH: i64 = 4;

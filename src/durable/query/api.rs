@@ -8,11 +8,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-pub(crate) use crate::api::series::parse_time_us;
-use crate::api::unknown::field_names;
-use crate::api::{ApiError, ErrorKind, JsonResponse, Request};
-use crate::limits::{READ_OFFSET_MAX, READ_ROWS_MAX};
-use crate::types::{NameError, QueueName};
+pub(crate) use queen_api::series::{parse_time_us};
+use queen_api::unknown::field_names;
+use queen_api::{ApiError, ErrorKind, JsonResponse, Request};
+use queen_types::limits::{READ_OFFSET_MAX, READ_ROWS_MAX};
+use queen_types::{NameError, QueueName};
 
 /// An optional query-string value. An empty value counts as absent.
 ///
@@ -84,10 +84,10 @@ pub(crate) fn invalid_name(key: &str, err: NameError) -> ApiError {
 
 /// The requested page of a listing that is sorted by name.
 pub(crate) struct Page {
-    pub(crate) limit: i64,
+    pub limit: i64,
     pub(crate) offset: i64,
     /// Only names that sort after this one are listed.
-    pub(crate) after: Option<String>,
+    pub after: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -184,7 +184,7 @@ pub(crate) struct NextPage {
 /// The effective `limit` and `offset`, echoed in a response.
 #[derive(Clone, Copy, Serialize, JsonSchema)]
 pub(crate) struct Pagination {
-    pub(crate) limit: i64,
+    pub limit: i64,
     pub(crate) offset: i64,
 }
 
@@ -205,7 +205,7 @@ impl Pagination {
 /// Serializes as a JSON string. Used for ids, which are opaque to clients.
 #[derive(Clone, Copy, JsonSchema)]
 #[schemars(inline, with = "String", description = "")]
-pub(crate) struct AsString<T>(pub(crate) T);
+pub(crate) struct AsString<T>(pub T);
 
 impl<T: Display> Serialize for AsString<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -216,7 +216,7 @@ impl<T: Display> Serialize for AsString<T> {
 /// Stored JSON text, embedded verbatim. Invalid JSON (a row edited by hand) becomes `null`.
 #[derive(Clone, JsonSchema)]
 #[schemars(inline, with = "serde_json::Value", description = "")]
-pub(crate) struct RawJson(pub(crate) Bytes);
+pub(crate) struct RawJson(pub Bytes);
 
 impl Serialize for RawJson {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -229,8 +229,8 @@ impl Serialize for RawJson {
 /// Microseconds since the Unix epoch, serialized as ISO 8601 with exactly six fractional digits so
 /// that text order equals time order.
 #[derive(JsonSchema)]
-#[schemars(inline, with = "crate::api::timestamp::Timestamp", description = "")]
-pub(crate) struct MicroTimestamp(pub(crate) i64);
+#[schemars(inline, with = "queen_api::timestamp::Timestamp", description = "")]
+pub(crate) struct MicroTimestamp(pub i64);
 
 impl Serialize for MicroTimestamp {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -6,8 +6,8 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::metrics::lock;
-use crate::types::TenantId;
+use queen_metrics::lock;
+use queen_types::TenantId;
 
 const TTL: Duration = Duration::from_secs(5);
 const TOTAL_BYTES_MAX: usize = 64 * 1024 * 1024;

@@ -4,7 +4,7 @@
 //! the query on its own PostgreSQL connection and encodes the response, so a slow listing delays
 //! neither the engine nor a shard. Queries take no leases and move no cursors.
 
-pub(crate) mod api;
+pub mod api;
 mod cache;
 mod pool;
 mod session;
@@ -18,18 +18,18 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 pub use pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
-pub(crate) use worker::Worker;
+pub use worker::{Worker};
 
 use self::cache::{CacheKey, ResultCache};
 use self::session::ReadSession;
-use crate::api::JsonResponse;
-use crate::durable::status::{EngineStatus, PopSource};
-use crate::durable::storage::Params;
-use crate::durable::storage::cipher::{AssociatedData, PayloadCipher};
-use crate::durable::types::{PayloadError, QueueOptions, Record};
-use crate::metrics::{MessageRates, Window, lock, unix_now_us};
-use crate::postgres::DbError;
-use crate::types::{LogGroup, TenantId};
+use queen_api::JsonResponse;
+use crate::status::{EngineStatus, PopSource};
+use crate::storage::Params;
+use crate::storage::cipher::{AssociatedData, PayloadCipher};
+use crate::types::{PayloadError, QueueOptions, Record};
+use queen_metrics::{MessageRates, Window, lock, unix_now_us};
+use queen_postgres::DbError;
+use queen_types::{LogGroup, TenantId};
 
 /// Results that take less time than this to compute are not cached.
 const SLOW_QUERY: Duration = Duration::from_millis(250);

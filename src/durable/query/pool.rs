@@ -20,12 +20,12 @@ use serde::Serialize;
 
 use super::worker::Worker;
 use super::{Query, QueryOutcome};
-use crate::api::JsonResponse;
-use crate::durable::status::EngineStatus;
-use crate::durable::storage::cipher::PayloadCipher;
-use crate::limits::{FETCHES_WAITING_MAX, PENDING_QUERIES_MAX, QUERY_QUEUE_TIMEOUT_MS};
-use crate::postgres::{ActiveEndpoint, DbError, ServerRules};
-use crate::types::{
+use queen_api::JsonResponse;
+use crate::status::EngineStatus;
+use crate::storage::cipher::PayloadCipher;
+use queen_types::limits::{FETCHES_WAITING_MAX, PENDING_QUERIES_MAX, QUERY_QUEUE_TIMEOUT_MS};
+use queen_postgres::{ActiveEndpoint, DbError, ServerRules};
+use queen_types::{
     LogGroup, LogGroups, ReplySink, RequestError, RequestId, ShutdownToken, TenantId,
 };
 

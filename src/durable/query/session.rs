@@ -6,11 +6,11 @@ use std::sync::Arc;
 use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::{QueryConfig, QueryResult};
-use crate::durable::storage::Params;
-use crate::limits::{QUERY_STATEMENT_TIMEOUT_MS, SESSION_MARGIN_MS, SESSION_STATEMENT_MS};
-use crate::postgres::timeout::Timeout;
-use crate::postgres::{ConnectOptions, Session};
-use crate::types::{LogGroup, ShutdownToken};
+use crate::storage::Params;
+use queen_types::limits::{QUERY_STATEMENT_TIMEOUT_MS, SESSION_MARGIN_MS, SESSION_STATEMENT_MS};
+use queen_postgres::timeout::Timeout;
+use queen_postgres::{ConnectOptions, Session};
+use queen_types::{LogGroup, ShutdownToken};
 
 /// Every call blocks until it completes, times out or is interrupted by shutdown.
 pub(super) struct ReadSession {

@@ -8,13 +8,13 @@ use tokio_postgres::Row;
 use super::cache::ResultCache;
 use super::session::ReadSession;
 use super::{QueryConfig, QueryContext, QueryResult};
-use crate::postgres::{ConnectOptions, DbError};
-use crate::types::{LogGroup, TenantId};
+use queen_postgres::{ConnectOptions, DbError};
+use queen_types::{LogGroup, TenantId};
 
 /// After a failed connection attempt, queries fail immediately for this long.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-pub(crate) struct Worker {
+pub struct Worker {
     config: QueryConfig,
     cache: Arc<ResultCache<Arc<[Row]>>>,
     /// The endpoint that `session` and `connect_failure` refer to.
@@ -35,13 +35,13 @@ impl Worker {
     }
 
     /// Creates a worker outside the pool.
-    pub(crate) fn standalone(config: &QueryConfig) -> Worker {
+    pub fn standalone(config: &QueryConfig) -> Worker {
         Worker::new(config.clone(), Arc::default())
     }
 
     /// Runs `query` in a read-only transaction. Unless it read statistics, which may be stale, then
     /// confirms that this broker is still the leader, so that a replaced one returns no old data.
-    pub(crate) fn execute<T>(
+    pub fn execute<T>(
         &mut self,
         tenant: TenantId,
         query: impl FnOnce(&mut QueryContext<'_>) -> QueryResult<T>,

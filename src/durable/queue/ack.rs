@@ -10,25 +10,25 @@ use hashbrown::HashMap;
 use super::planner::{Plan, Planner, collect_all};
 use super::search::SearchExtent;
 use super::settle::{AckItem, FailedMessage, LeaseCheck, Settled, settle};
-use crate::durable::cache::{CursorRef, PartitionRef};
-use crate::durable::storage::cipher::AssociatedData;
-use crate::durable::storage::{CursorState, NewDeadLetter};
-use crate::durable::types::{
+use crate::cache::{CursorRef, PartitionRef};
+use crate::storage::cipher::AssociatedData;
+use crate::storage::{CursorState, NewDeadLetter};
+use crate::types::{
     Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter, transaction_ids,
 };
-use crate::limits::ACK_DEAD_LETTER_BYTES_MAX;
-use crate::types::RequestError;
+use queen_types::limits::ACK_DEAD_LETTER_BYTES_MAX;
+use queen_types::RequestError;
 
 /// The effects of a request's acks, not yet applied.
 pub(crate) struct ValidatedAcks {
     /// One per ack, in request order.
-    pub(crate) outcomes: Vec<AckOutcome>,
+    pub outcomes: Vec<AckOutcome>,
     pub(crate) updates: Vec<CursorUpdate>,
 }
 
 pub(crate) struct CursorUpdate {
-    pub(crate) cursor: CursorRef,
-    pub(crate) state: CursorState,
+    pub cursor: CursorRef,
+    pub state: CursorState,
     dead_letters: Vec<(FailedMessage, Record)>,
 }
 

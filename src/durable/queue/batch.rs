@@ -7,16 +7,16 @@ use hashbrown::HashMap;
 use hashlink::LinkedHashMap;
 use uuid::{Builder, Uuid};
 
-use crate::durable::cache::{Cache, PartitionRef, QueueKey};
-use crate::durable::meter::Traffic;
-use crate::durable::storage::cipher::{AssociatedData, PayloadCipher};
-use crate::durable::storage::{
+use crate::cache::{Cache, PartitionRef, QueueKey};
+use crate::meter::Traffic;
+use crate::storage::cipher::{AssociatedData, PayloadCipher};
+use crate::storage::{
     CheckSubject, ExpiryCheck, NewPartition, NewSegment, PartitionExpiry, Segment, SegmentContent,
     WriteSet, hash_of,
 };
-use crate::durable::types::{QueueTtl, Record, SegmentWriter};
+use crate::types::{QueueTtl, Record, SegmentWriter};
 
-use crate::types::TenantId;
+use queen_types::TenantId;
 
 /// Size limit for a segment's messages and hashes, which keeps its row within one PostgreSQL page.
 const SEGMENT_BYTES: usize = 8_080;
@@ -31,17 +31,17 @@ pub(super) const BATCH_EXPIRY_WORK: usize = 512;
 pub(super) const BYTES_PER_EXPIRY_WORK: usize = BATCH_BYTES / BATCH_EXPIRY_WORK;
 /// An upper bound on the messages that one batch appends, even if its last request is of maximum
 /// size.
-pub(crate) const BATCH_APPENDS_MAX: i64 = 2 * (BATCH_WORK + crate::limits::BATCH_ITEMS_MAX) as i64;
+pub(crate) const BATCH_APPENDS_MAX: i64 = 2 * (BATCH_WORK + queen_types::limits::BATCH_ITEMS_MAX) as i64;
 
 #[derive(Debug, Default)]
 pub(crate) struct PendingBatch {
     pub(crate) writes: WriteSet,
     /// Messages at the end of each partition that are not yet packed into `writes.segments`.
     pub(crate) unpacked: LinkedHashMap<PartitionRef, Vec<Record>>,
-    pub(crate) traffic: HashMap<TenantId, Traffic>,
-    pub(crate) bytes: usize,
+    pub traffic: HashMap<TenantId, Traffic>,
+    pub bytes: usize,
     /// Roughly the number of messages and partitions examined; limited by `BATCH_WORK`.
-    pub(crate) work: usize,
+    pub work: usize,
     pub(crate) expiry_work: usize,
     /// Partitions whose expired offsets are not yet in `writes`.
     pub(super) expired_partitions: BTreeSet<PartitionRef>,

@@ -1,8 +1,8 @@
 //! Plans `configure`: creates a queue or changes its options.
 
 use super::planner::{Plan, Planner, split_queue_name};
-use crate::durable::storage::QueueRow;
-use crate::durable::types::{Configure, Configured, OptionChange, QueueOptions};
+use crate::storage::QueueRow;
+use crate::types::{Configure, Configured, OptionChange, QueueOptions};
 
 impl Planner<'_> {
     pub(crate) fn configure(&mut self, configure: &Configure) -> Plan<Configured> {

@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::planner::{Plan, Planner};
 use super::read::Messages;
 use super::settle::Settled;
-use crate::durable::cache::{CursorRef, PartitionRef};
+use crate::cache::{CursorRef, PartitionRef};
 
 impl Planner<'_> {
     pub(crate) fn is_conflated(&self, cursor: CursorRef) -> bool {

@@ -5,8 +5,8 @@
 
 use super::planner::{Plan, Planner};
 use super::settle::{self, FailedMessage};
-use crate::durable::cache::CursorRef;
-use crate::durable::types::DeadLetterReason;
+use crate::cache::CursorRef;
+use crate::types::DeadLetterReason;
 
 impl Planner<'_> {
     /// Dead-letters the cursor's next message if it has reached the limit. Returns whether the next

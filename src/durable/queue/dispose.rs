@@ -6,10 +6,10 @@ use super::batch::BYTES_PER_EXPIRY_WORK;
 use super::planner::{Plan, Planner};
 use super::push::PushKey;
 use super::settle::FailedMessage;
-use crate::durable::cache::PartitionRef;
-use crate::durable::storage::cipher::AssociatedData;
-use crate::durable::storage::hash_of;
-use crate::durable::types::{DeadLetterReason, ExpiredCounts, OnExpired, QUEUE_MODE_GROUP, Record};
+use crate::cache::PartitionRef;
+use crate::storage::cipher::AssociatedData;
+use crate::storage::hash_of;
+use crate::types::{DeadLetterReason, ExpiredCounts, OnExpired, QUEUE_MODE_GROUP, Record};
 
 /// A longer chain of forwards is treated as a cycle.
 const FORWARDS_MAX: usize = 1_024;

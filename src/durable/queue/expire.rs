@@ -13,9 +13,9 @@ use std::ops::Range;
 use super::batch::BATCH_EXPIRY_WORK;
 use super::planner::{Blocked, Plan, Planner};
 use super::settle;
-use crate::durable::cache::{CursorRef, PartitionRef, QueueKey};
-use crate::durable::storage::{CheckSubject, ExpiredOffsets};
-use crate::durable::types::{DueKind, QueueTtl, Record};
+use crate::cache::{CursorRef, PartitionRef, QueueKey};
+use crate::storage::{CheckSubject, ExpiredOffsets};
+use crate::types::{DueKind, QueueTtl, Record};
 
 /// Maximum number of messages, and of bytes, to examine at a time.
 const STEP_OFFSETS: i64 = 256;

@@ -4,10 +4,10 @@
 use uuid::Uuid;
 
 use super::planner::{Plan, Planner, collect_all};
-use crate::durable::cache::{CacheEntry, CursorRef, Load};
-use crate::durable::storage::lease_id::lease_scope;
-use crate::durable::storage::{CursorState, LeasedCursor};
-use crate::durable::types::{Extend, Extended};
+use crate::cache::{CacheEntry, CursorRef, Load};
+use crate::storage::lease_id::lease_scope;
+use crate::storage::{CursorState, LeasedCursor};
+use crate::types::{Extend, Extended};
 
 impl Planner<'_> {
     /// Extends a lease that has not expired. A lease is never shortened.

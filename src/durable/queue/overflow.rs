@@ -7,9 +7,9 @@
 //! message that is neither expired nor consumed by all groups.
 
 use super::planner::{Blocked, Plan, Planner, collect_all};
-use crate::durable::cache::{Load, NO_GROUP_ID, PartitionRef, QueueKey};
-use crate::durable::storage::{BacklogScan, CheckScan, CheckSubject};
-use crate::durable::types::Record;
+use crate::cache::{Load, NO_GROUP_ID, PartitionRef, QueueKey};
+use crate::storage::{BacklogScan, CheckScan, CheckSubject};
+use crate::types::Record;
 
 /// Maximum number of partitions to load at a time.
 const STEP_PARTITIONS: usize = 256;

@@ -11,20 +11,20 @@ use std::sync::Arc;
 
 use super::batch::{IdGenerator, PendingBatch};
 use super::task::{Locks, Scratch, Step, Task, TaskKind, Ticket};
-use crate::durable::admin::Scope;
-use crate::durable::cache::{
+use crate::admin::Scope;
+use crate::cache::{
     Cache, CacheEntry, CacheLimits, CursorRef, JOB_CURSORS_MAX, Load, PartitionRef, QueueKey,
 };
-use crate::durable::meter::Traffic;
-use crate::durable::status::WaitingPops;
-use crate::durable::storage::cipher::PayloadCipher;
-use crate::durable::storage::{
+use crate::meter::Traffic;
+use crate::status::WaitingPops;
+use crate::storage::cipher::PayloadCipher;
+use crate::storage::{
     CheckSubject, CursorRead, CursorState, NewPartition, PartitionLookup, QueueName, QueueRow,
     Store, Timer,
 };
-use crate::durable::types::{ExpiredCounts, QueueOptions, StartPosition};
-use crate::postgres::DbError;
-use crate::types::{BufferBudget, PeerSlot, QueueClass, StateLimits, TenantId, log_group_of_id};
+use crate::types::{ExpiredCounts, QueueOptions, StartPosition};
+use queen_postgres::DbError;
+use queen_types::{BufferBudget, PeerSlot, QueueClass, StateLimits, TenantId, log_group_of_id};
 
 /// Broker settings that apply to all durable queues.
 #[derive(Clone, Debug)]
@@ -60,11 +60,11 @@ pub(crate) struct Needs {
     /// Cache misses for the workers to fetch.
     pub(crate) loads: Vec<Load>,
     /// The number of cursors requested by those `loads` that cover all groups of a partition.
-    pub(crate) cursors: usize,
+    pub cursors: usize,
     /// Loads that later requests will probably need. The request does not wait for them.
     pub(crate) prefetch: Vec<Load>,
     /// A task, and the tenant that its scope belongs to.
-    pub(crate) task: Option<(TenantId, Task)>,
+    pub task: Option<(TenantId, Task)>,
     /// An earlier request that must go first.
     pub(crate) predecessor: Option<Ticket>,
     /// The pop may expire no more messages, so it skips the partition instead of waiting.
@@ -75,17 +75,17 @@ pub(crate) struct Needs {
 
 /// The context of one attempt to plan one request. Each feature adds its operations to this type.
 pub(crate) struct Planner<'a> {
-    pub(crate) settings: &'a DurableSettings,
-    pub(crate) cache: &'a mut Cache,
-    pub(crate) batch: &'a mut PendingBatch,
+    pub settings: &'a DurableSettings,
+    pub cache: &'a mut Cache,
+    pub batch: &'a mut PendingBatch,
     pub(crate) ids: &'a mut IdGenerator,
     /// The queues and groups that running tasks have locked.
-    pub(crate) locks: &'a Locks,
+    pub locks: &'a Locks,
     pub(crate) scratch: &'a mut Scratch,
     pub(crate) needs: Needs,
-    pub(crate) tenant: TenantId,
+    pub tenant: TenantId,
     /// The broker that forwarded the request.
-    pub(crate) peer: Option<PeerSlot>,
+    pub peer: Option<PeerSlot>,
     /// Engine time of the batch, in Unix microseconds.
     pub(crate) now_us: i64,
     /// `false` while the operator has paused timer firing or pushes.

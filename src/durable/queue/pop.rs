@@ -13,13 +13,13 @@ use uuid::Uuid;
 use super::batch::BATCH_EXPIRY_WORK;
 use super::planner::{Blocked, Plan, Planner};
 use super::read::Messages;
-use crate::durable::cache::{CursorRef, Load, PartitionRef, QueueKey};
-use crate::durable::storage::lease_id::{LeaseScope, new_lease_id};
-use crate::durable::storage::{
+use crate::cache::{CursorRef, Load, PartitionRef, QueueKey};
+use crate::storage::lease_id::{LeaseScope, new_lease_id};
+use crate::storage::{
     BacklogScan, CursorState, LeasedCursor, PartitionLookup, SegmentRead,
 };
-use crate::durable::types::{PartitionClaim, Pop, PopTarget, Popped, STREAM_GROUP_PREFIX};
-use crate::types::{RESPONSE_BUDGET_FULL, RequestError};
+use crate::types::{PartitionClaim, Pop, PopTarget, Popped, STREAM_GROUP_PREFIX};
+use queen_types::{RESPONSE_BUDGET_FULL, RequestError};
 
 /// A pop stops searching after this many partitions whose next message cannot be read.
 const UNREADABLE_PARTITIONS_MAX: usize = 16;

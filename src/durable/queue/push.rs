@@ -9,25 +9,25 @@ use uuid::Uuid;
 use super::planner::{Plan, Planner, collect_all};
 use super::search::{FoundMessage, SearchExtent};
 use super::task::{Step, Task, TaskKind};
-use crate::durable::cache::{PartitionRef, QueueKey};
-use crate::durable::storage::hash_of;
-use crate::durable::types::{PushItem, PushOutcome, PushStatus, Record, Reply};
-use crate::types::{RequestError, TenantId};
+use crate::cache::{PartitionRef, QueueKey};
+use crate::storage::hash_of;
+use crate::types::{PushItem, PushOutcome, PushStatus, Record, Reply};
+use queen_types::{RequestError, TenantId};
 
 /// The destination and deduplication key of a message.
 #[derive(Clone, Copy)]
 pub(crate) struct PushKey<'a> {
-    pub(crate) tenant: TenantId,
-    pub(crate) queue: &'a str,
-    pub(crate) partition: &'a str,
-    pub(crate) transaction_id: &'a [u8],
+    pub tenant: TenantId,
+    pub queue: &'a str,
+    pub partition: &'a str,
+    pub transaction_id: &'a [u8],
 }
 
 /// A message whose partition is cached and whose transaction id has been looked up.
 #[derive(Clone, Copy)]
 pub(crate) struct ValidatedPush {
-    pub(crate) partition: PartitionRef,
-    pub(crate) duplicate: Option<Duplicate>,
+    pub partition: PartitionRef,
+    pub duplicate: Option<Duplicate>,
 }
 
 #[derive(Clone, Copy)]

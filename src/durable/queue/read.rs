@@ -6,11 +6,11 @@ use std::ops::Range;
 use hashbrown::HashSet;
 
 use super::planner::{Plan, Planner};
-use crate::durable::cache::{Load, PartitionRef};
-use crate::durable::storage::cipher::AssociatedData;
-use crate::durable::storage::{ExpiredOffsets, SegmentContent, SegmentRead};
-use crate::durable::types::{PayloadError, Record, SegmentSlice, SegmentWriter};
-use crate::types::RequestError;
+use crate::cache::{Load, PartitionRef};
+use crate::storage::cipher::AssociatedData;
+use crate::storage::{ExpiredOffsets, SegmentContent, SegmentRead};
+use crate::types::{PayloadError, Record, SegmentSlice, SegmentWriter};
+use queen_types::RequestError;
 
 /// Maximum number of messages to read ahead after a cache miss.
 const READ_AHEAD_OFFSETS: i64 = 512;
@@ -21,9 +21,9 @@ pub(crate) struct Messages {
     pub(crate) range: Range<i64>,
     pub(crate) slices: Vec<SegmentSlice>,
     /// Size of the segments that the slices refer to.
-    pub(crate) bytes: usize,
+    pub bytes: usize,
     /// Why the message at `range.end` cannot be read.
-    pub(crate) error: Option<PayloadError>,
+    pub error: Option<PayloadError>,
     is_encrypted: bool,
 }
 

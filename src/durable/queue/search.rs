@@ -13,13 +13,13 @@ use uuid::Uuid;
 
 use super::planner::{Blocked, Plan, Planner};
 use super::task::{Step, Task, TaskKind};
-use crate::durable::admin::Scope;
-use crate::durable::cache::{Load, PartitionRef};
-use crate::durable::storage::{
+use crate::admin::Scope;
+use crate::cache::{Load, PartitionRef};
+use crate::storage::{
     OffsetRange, READ_OFFSETS_MAX, Segment, SegmentRead, Store, hash_of,
 };
-use crate::durable::types::{Record, records_from, transaction_ids};
-use crate::postgres::DbError;
+use crate::types::{Record, records_from, transaction_ids};
+use queen_postgres::DbError;
 
 /// Longer ranges are left to a worker even if they are cached.
 const INLINE_SEARCH_OFFSETS_MAX: i64 = 256;

@@ -10,18 +10,18 @@ use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
-use crate::durable::storage::CursorState;
-use crate::durable::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
+use crate::storage::CursorState;
+use crate::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
 
 /// An ack whose transaction id has been resolved to an offset.
 #[derive(Clone, Debug)]
 pub(crate) struct AckItem<'a> {
     /// `None` if no message has the ack's transaction id.
     pub(crate) offset: Option<i64>,
-    pub(crate) status: AckStatus,
-    pub(crate) lease: LeaseCheck,
+    pub status: AckStatus,
+    pub lease: LeaseCheck,
     /// The consumer's error message.
-    pub(crate) error: Option<&'a str>,
+    pub error: Option<&'a str>,
 }
 
 /// The lease check that an ack requests.
@@ -56,7 +56,7 @@ impl LeaseCheck {
 /// The result of one ack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ItemResult {
-    pub(crate) error: Option<AckError>,
+    pub error: Option<AckError>,
     pub(crate) noop: bool,
     pub(crate) dead_lettered: bool,
 }
@@ -65,19 +65,19 @@ pub(crate) struct ItemResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FailedMessage {
     pub(crate) offset: i64,
-    pub(crate) error: String,
+    pub error: String,
     pub(crate) retries: i32,
-    pub(crate) reason: DeadLetterReason,
+    pub reason: DeadLetterReason,
 }
 
 /// The combined effect of a request's acks on one cursor.
 #[derive(Clone, Debug)]
 pub(crate) struct Settled {
-    pub(crate) state: CursorState,
+    pub state: CursorState,
     /// One per ack, in request order.
-    pub(crate) outcomes: Vec<ItemResult>,
+    pub outcomes: Vec<ItemResult>,
     /// In offset order.
-    pub(crate) failed: Vec<FailedMessage>,
+    pub failed: Vec<FailedMessage>,
     /// Whether the lease ends.
     pub(crate) released: bool,
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::pop::Selection;
 use super::task::{Step, Task, TaskKind};
-use crate::durable::admin::Scope;
-use crate::durable::cache::{DiscoveryKey, Load, PartitionRef, QueueKey};
-use crate::durable::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
-use crate::durable::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
-use crate::types::{QueueClass, TenantId};
+use crate::admin::Scope;
+use crate::cache::{DiscoveryKey, Load, PartitionRef, QueueKey};
+use crate::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
+use crate::types::{Pop, PopTarget, QUEUE_MODE_GROUP, StartPosition};
+use queen_types::{QueueClass, TenantId};
 
 /// Maximum number of cursors (one per partition) that a registration writes as part of a batch. A
 /// worker handles larger queues.

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::search::Searches;
-use crate::durable::admin::Scope;
-use crate::durable::cache::Cache;
-use crate::durable::storage::{
+use crate::admin::Scope;
+use crate::cache::Cache;
+use crate::storage::{
     BacklogPage, DeadLetterPage, DuePage, ExpiryCheck, QueueName, StateKey, Store, Timer,
 };
-use crate::durable::types::{KvPage, Reply};
-use crate::postgres::DbError;
-use crate::types::TenantId;
+use crate::types::{KvPage, Reply};
+use queen_postgres::DbError;
+use queen_types::TenantId;
 
 /// Numbers requests in arrival order.
 pub(crate) type Ticket = u64;
@@ -24,7 +24,7 @@ pub(crate) type Ticket = u64;
 pub(crate) struct Scratch {
     pub(crate) searches: Searches,
     /// The dead letters that a replay will move.
-    pub(crate) dead_letters: Option<DeadLetterPage>,
+    pub dead_letters: Option<DeadLetterPage>,
     /// The stored replay position of the disk spool.
     pub(crate) spool_position: Option<u64>,
     /// The results of KV prefix reads.
@@ -32,7 +32,7 @@ pub(crate) struct Scratch {
     pub(crate) expired_keys: Option<DuePage<(i64, StateKey)>>,
     /// The expiry checks that are due.
     pub(crate) checks: Option<Vec<(ExpiryCheck, BacklogPage)>>,
-    pub(crate) queues_expired: u64,
+    pub queues_expired: u64,
     /// When the request first found a queue full. It waits only for the expiry of messages that
     /// were due by then.
     pub(super) full_since_us: Option<i64>,
@@ -71,7 +71,7 @@ type StepFn = dyn FnMut(&mut dyn Store) -> Result<Step, DbError> + Send;
 /// Work whose `step` a worker calls until it returns something other than [`Step::Continue`]. It
 /// starts after the current batch has committed. Requests within its scope wait until it ends.
 pub(crate) struct Task {
-    pub(crate) kind: TaskKind,
+    pub kind: TaskKind,
     pub(crate) scope: Scope,
     pub(crate) step: Box<StepFn>,
 }

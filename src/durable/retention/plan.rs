@@ -2,9 +2,9 @@
 //! cache, and removes idle partitions. Each idle partition is first checked against the cache,
 //! because it may have been used since the scan.
 
-use crate::durable::cache::PartitionRef;
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::types::{RetentionStep, RetentionTarget};
+use crate::cache::PartitionRef;
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::types::{RetentionStep, RetentionTarget};
 
 impl Planner<'_> {
     pub(crate) fn apply_retention(&mut self, step: &RetentionStep) -> Plan<()> {

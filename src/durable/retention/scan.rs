@@ -6,10 +6,10 @@ use std::time::Duration;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::durable::storage::Store;
-use crate::durable::types::{RetentionStep, RetentionTarget};
-use crate::postgres::DbError;
-use crate::types::TenantId;
+use crate::storage::Store;
+use crate::types::{RetentionStep, RetentionTarget};
+use queen_postgres::DbError;
+use queen_types::TenantId;
 
 /// Partitions that one step examines.
 pub const STEP_PARTITIONS: i32 = 256;

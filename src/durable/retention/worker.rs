@@ -11,15 +11,15 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
 use super::config::RetentionConfig;
 use super::scan::{Scan, ScanKind};
-use crate::durable::storage::Term;
-use crate::durable::types::RetentionStep;
+use crate::storage::Term;
+use crate::types::RetentionStep;
 
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Handle of the retention thread. Dropping it ends the thread after its current step.
 pub(crate) struct RetentionWorker {
-    pub(crate) results: Receiver<RetentionStep>,
+    pub results: Receiver<RetentionStep>,
     _stop: Sender<()>,
 }
 

@@ -8,8 +8,8 @@
 use bytes::{Buf, BufMut, Bytes};
 use uuid::Uuid;
 
-use crate::api::{ApiError, Request};
-use crate::durable::types::{Command, SpoolEntry, SpoolReplay, SpoolReplayResult};
+use queen_api::{ApiError, Request};
+use crate::types::{Command, SpoolEntry, SpoolReplay, SpoolReplayResult};
 
 pub fn replay(request: &Request<'_>) -> Result<Command, ApiError> {
     let replay = decode_replay(request.body.text);
@@ -18,7 +18,7 @@ pub fn replay(request: &Request<'_>) -> Result<Command, ApiError> {
         .ok_or_else(|| ApiError::bad_request("malformed spool replay"))
 }
 
-pub(crate) fn encode_replay(replay: &SpoolReplay) -> Bytes {
+pub fn encode_replay(replay: &SpoolReplay) -> Bytes {
     let mut body = replay.spool_id.as_bytes().to_vec();
     body.put_u64(replay.from);
     body.put_u64(replay.to);
@@ -75,7 +75,7 @@ pub(crate) fn decode_result(body: &[u8]) -> Result<SpoolReplayResult, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::spool::test::entry;
+    use crate::spool::test::entry;
 
     fn is_accepted(change: fn(&mut SpoolEntry)) -> bool {
         let mut changed = entry(1);

@@ -2,13 +2,13 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::durable::types::{SegmentWriter, SpoolEntry, records};
-use crate::types::TenantId;
+use crate::types::{SegmentWriter, SpoolEntry, records};
+use queen_types::TenantId;
 
 impl SpoolEntry {
     /// Appends the planned offset (or -1), the tenant, the length-prefixed queue and partition
     /// names, and the message as a one-record segment.
-    pub(crate) fn write(&self, bytes: &mut Vec<u8>) {
+    pub fn write(&self, bytes: &mut Vec<u8>) {
         bytes.put_i64_le(self.planned_offset.unwrap_or(-1));
         bytes.put_u128_le(self.tenant.as_u128());
         for name in [&self.queue, &self.partition] {
@@ -22,7 +22,7 @@ impl SpoolEntry {
     }
 
     /// Decodes an entry. Returns `None` if it is truncated or malformed.
-    pub(crate) fn read(body: &[u8]) -> Option<SpoolEntry> {
+    pub fn read(body: &[u8]) -> Option<SpoolEntry> {
         let mut bytes = Bytes::copy_from_slice(body);
         let planned_offset = Some(bytes.try_get_i64_le().ok()?).filter(|offset| *offset >= 0);
         let tenant = TenantId::from_u128(bytes.try_get_u128_le().ok()?);
@@ -51,7 +51,7 @@ pub(crate) mod test {
     use uuid::Uuid;
 
     use super::*;
-    use crate::durable::types::Record;
+    use crate::types::Record;
 
     /// A temporary directory, removed on drop.
     #[derive(Debug)]

@@ -512,7 +512,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::durable::spool::test::{TempDir, entry};
+    use crate::spool::test::{TempDir, entry};
 
     /// Not zero, because a process forked by another test can briefly hold the lock.
     const LOCK_TIMEOUT: Duration = Duration::from_millis(LOCK_TIMEOUT_MS);

@@ -4,12 +4,12 @@
 //! The spool's *position*, the number of its first entry that is not yet stored, commits with the
 //! messages. Each entry is therefore stored once, however often it is sent.
 
-use crate::durable::queue::batch::BATCH_APPENDS_MAX;
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::push::PushKey;
-use crate::durable::queue::settle::FailedMessage;
-use crate::durable::queue::task::Step;
-use crate::durable::types::{DeadLetterReason, Record, SpoolEntry, SpoolReplay};
+use crate::queue::batch::BATCH_APPENDS_MAX;
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::queue::push::PushKey;
+use crate::queue::settle::FailedMessage;
+use crate::queue::task::Step;
+use crate::types::{DeadLetterReason, Record, SpoolEntry, SpoolReplay};
 
 /// The consumer group recorded for spooled messages that PostgreSQL rejects.
 const SPOOL_GROUP: &str = "__SPOOL__";

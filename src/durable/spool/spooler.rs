@@ -9,12 +9,12 @@ use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::{LOCK_TIMEOUT_MS, Spool, SpoolEntry, SpoolError};
-use crate::durable::status::SpooledPartitions;
-use crate::durable::storage::cipher::{AssociatedData, PayloadCipher};
-use crate::durable::types::{PushItem, PushOutcome, PushStatus, Reply};
-use crate::durable::types::{QueueTtl, SpoolReplay, partition_hash};
-use crate::limits::SPOOL_READ_ENTRIES;
-use crate::types::{LogGroups, TenantId};
+use crate::status::SpooledPartitions;
+use crate::storage::cipher::{AssociatedData, PayloadCipher};
+use crate::types::{PushItem, PushOutcome, PushStatus, Reply};
+use crate::types::{QueueTtl, SpoolReplay, partition_hash};
+use queen_types::limits::SPOOL_READ_ENTRIES;
+use queen_types::{LogGroups, TenantId};
 
 const REPLAY_BATCH_BYTES: usize = 8 * 1024 * 1024;
 
@@ -63,8 +63,8 @@ impl SpoolConfig {
 /// The messages of one push request.
 #[derive(Debug)]
 pub(crate) struct PushToSpool {
-    pub(crate) tenant: TenantId,
-    pub(crate) items: Vec<PushItem>,
+    pub tenant: TenantId,
+    pub items: Vec<PushItem>,
 }
 
 /// Tenant, queue, partition and transaction id.
@@ -411,7 +411,7 @@ fn wall_us() -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::spool::test::TempDir;
+    use crate::spool::test::TempDir;
 
     fn spooler(dir: &TempDir) -> Spooler {
         let config = SpoolConfig {

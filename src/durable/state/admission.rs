@@ -3,9 +3,9 @@
 
 use hashlink::LruCache;
 
-use crate::durable::status::Pauses;
-use crate::durable::types::{Command, KvOp, LockAction};
-use crate::types::{Bucket, MonoTime, RateLimit, RequestError, StateLimits, TenantId};
+use crate::status::Pauses;
+use crate::types::{Command, KvOp, LockAction};
+use queen_types::{Bucket, MonoTime, RateLimit, RequestError, StateLimits, TenantId};
 
 /// Beyond this many buckets, the least recently used one is reset.
 const BUCKETS_MAX: usize = 65_536;

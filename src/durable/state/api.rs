@@ -9,9 +9,9 @@ use std::ops::RangeInclusive;
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::api::json::{NoString, excerpt};
-use crate::api::unknown::unknown_name;
-use crate::api::{ApiError, ErrorKind, Request};
+use queen_api::json::{NoString, excerpt};
+use queen_api::unknown::unknown_name;
+use queen_api::{ApiError, ErrorKind, Request};
 
 const FIELDS_MAX: usize = 64;
 /// Longer arrays are cut to this length, which exceeds every limit that is checked afterwards.
@@ -51,7 +51,7 @@ impl Family {
     ) -> ApiError {
         let reason = format!("{}_{reason}", self.name).into();
         ApiError::new(
-            ErrorKind::Operation(Box::new(crate::api::OperationError {
+            ErrorKind::Operation(Box::new(queen_api::OperationError {
                 status,
                 code,
                 reason,

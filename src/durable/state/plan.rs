@@ -4,11 +4,11 @@
 //! A row must be read during validation before it can be written, because the totals depend on
 //! what it replaces.
 
-use crate::durable::cache::Load;
-use crate::durable::queue::planner::{Plan, Planner};
-use crate::durable::storage::{StateKey, StateRow, TenantUsage, Timer};
-use crate::durable::types::{DueKind, KvRow};
-use crate::types::{RequestError, TenantId};
+use crate::cache::Load;
+use crate::queue::planner::{Plan, Planner};
+use crate::storage::{StateKey, StateRow, TenantUsage, Timer};
+use crate::types::{DueKind, KvRow};
+use queen_types::{RequestError, TenantId};
 
 impl Planner<'_> {
     /// Returns a cached row. If it or the tenant's totals are not cached, requests a load and

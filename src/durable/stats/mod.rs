@@ -1,5 +1,5 @@
 //! Statistics of durable queues: listings, depth and tenant-wide totals, computed in SQL on request.
 
-pub(crate) mod api;
-pub(crate) mod sampler;
+pub mod api;
+pub mod sampler;
 mod store;

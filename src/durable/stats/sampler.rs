@@ -7,27 +7,27 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 use super::store::QueueSelector;
-use crate::durable::query::{QueryConfig, QueryResult, Worker};
-use crate::types::{LogGroup, LogGroups, TenantId};
+use crate::query::{QueryConfig, QueryResult, Worker};
+use queen_types::{LogGroup, LogGroups, TenantId};
 
 /// Queues per transaction, so that the sampler holds no snapshot for long.
 const PAGE_QUEUES: usize = 256;
 
 /// The gauges of one queue.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Backlog {
+pub struct Backlog {
     /// Stored messages.
-    pub(crate) depth: u64,
+    pub depth: u64,
     /// Messages that the slowest consumer group has not consumed.
-    pub(crate) lag: u64,
+    pub lag: u64,
     /// Age of the oldest of those.
-    pub(crate) oldest_age: Duration,
-    pub(crate) dead_letters: u64,
+    pub oldest_age: Duration,
+    pub dead_letters: u64,
 }
 
 /// Runs the sampling queries on its own connection, so that it never delays a client's query. All
 /// methods block.
-pub(crate) struct DatabaseSampler {
+pub struct DatabaseSampler {
     worker: Worker,
     log_groups: LogGroups,
     /// When each open transaction was first seen, by virtual transaction id.
@@ -39,7 +39,7 @@ fn duration(us: i64) -> Duration {
 }
 
 impl DatabaseSampler {
-    pub(crate) fn new(config: &QueryConfig) -> DatabaseSampler {
+    pub fn new(config: &QueryConfig) -> DatabaseSampler {
         DatabaseSampler {
             worker: Worker::standalone(config),
             log_groups: LogGroups(config.engines.len()),
@@ -48,7 +48,7 @@ impl DatabaseSampler {
     }
 
     /// The age of the oldest transaction that holds back VACUUM.
-    pub(crate) fn oldest_transaction(&mut self) -> QueryResult<Duration> {
+    pub fn oldest_transaction(&mut self) -> QueryResult<Duration> {
         let sql = include_str!("sql/open_transactions.sql");
         let rows = self
             .worker
@@ -66,7 +66,7 @@ impl DatabaseSampler {
 
     /// How long the earliest timer of a log group has been due. It reads from the start of the index,
     /// unlike the engine, so that it also reports a timer that the engine does not know about.
-    pub(crate) fn timer_lag(&mut self, log_group: LogGroup) -> QueryResult<Duration> {
+    pub fn timer_lag(&mut self, log_group: LogGroup) -> QueryResult<Duration> {
         let sql = "SELECT coalesce(queen.now_us() - min(due_us), 0) FROM queen.timer \
             WHERE log_group = queen.log_group()";
         self.worker
@@ -76,7 +76,7 @@ impl DatabaseSampler {
     }
 
     /// Visits every queue of a log group.
-    pub(crate) fn visit_queues(
+    pub fn visit_queues(
         &mut self,
         log_group: LogGroup,
         mut visit: impl FnMut(TenantId, &str, Backlog),

@@ -6,9 +6,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tokio_postgres::Row;
 
-use crate::durable::query::{QueryContext, QueryResult, queue_options};
-use crate::durable::storage::expired_counts_of;
-use crate::durable::types::{ExpiredCounts, QueueOptions};
+use crate::query::{QueryContext, QueryResult, queue_options};
+use crate::storage::expired_counts_of;
+use crate::types::{ExpiredCounts, QueueOptions};
 
 /// Message counts by state.
 #[derive(Clone, Copy, Default, Serialize, JsonSchema)]

@@ -21,8 +21,8 @@ use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use uuid::Uuid;
 
-use crate::durable::types::{PayloadError, Record};
-use crate::types::TenantId;
+use crate::types::{PayloadError, Record};
+use queen_types::TenantId;
 
 const FORMAT_VERSION: u8 = 1;
 const FINGERPRINT_BYTES: usize = 4;
@@ -52,7 +52,7 @@ impl fmt::Debug for PayloadCipher {
 
 /// A payload's storage location. Decryption requires the same value as encryption.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum AssociatedData<'a> {
+pub enum AssociatedData<'a> {
     /// In a partition. A dead letter keeps the location of the original message.
     Stored {
         partition_id: i64,

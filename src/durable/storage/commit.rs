@@ -11,8 +11,8 @@ use std::fmt::Write;
 use tokio_postgres::types::ToSql;
 
 use super::{NewGroup, Storage, WriteSet};
-use crate::durable::types::StartPosition;
-use crate::postgres::DbError;
+use crate::types::StartPosition;
+use queen_postgres::DbError;
 
 /// The write rate assumed when the timeout is extended for a large batch.
 const BYTES_PER_MS: usize = 16 * 1024;

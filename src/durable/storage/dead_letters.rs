@@ -6,10 +6,10 @@ use tokio_postgres::{Error, Row};
 use uuid::Uuid;
 
 use super::Store;
-use crate::durable::storage::replace_nul;
-use crate::durable::types::{DEFAULT_PARTITION, DeadLetterFilter, Replay};
-use crate::limits::{DLQ_BULK_BYTES_MAX, DLQ_BULK_ROWS_MAX};
-use crate::postgres::DbError;
+use crate::storage::replace_nul;
+use crate::types::{DEFAULT_PARTITION, DeadLetterFilter, Replay};
+use queen_types::limits::{DLQ_BULK_BYTES_MAX, DLQ_BULK_ROWS_MAX};
+use queen_postgres::DbError;
 
 /// Loaded dead letters, oldest first.
 #[derive(Clone, Debug, Default)]

@@ -9,9 +9,9 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use super::{BacklogPage, BacklogScan, DuePage, NO_GROUP_ID, NewPartition, QueueName, Store};
-use crate::durable::types::{DueKind, ExpiredCounts};
-use crate::postgres::DbError;
-use crate::types::TenantId;
+use crate::types::{DueKind, ExpiredCounts};
+use queen_postgres::DbError;
+use queen_types::TenantId;
 
 /// Maximum number of checks loaded at once when a full queue tries to free space before the sweep.
 const SCAN_CHECKS_MAX: usize = 1_024;

@@ -5,7 +5,7 @@
 
 use uuid::Uuid;
 
-use crate::types::{LogGroup, log_group_of_id};
+use queen_types::{LogGroup, log_group_of_id};
 
 const GROUP_BITS: u32 = 60;
 

@@ -11,9 +11,9 @@ use uuid::Uuid;
 use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
 use super::lease_id::lease_scope;
 use super::*;
-use crate::durable::types::DueKind;
-use crate::postgres::DbError;
-use crate::types::TenantId;
+use crate::types::DueKind;
+use queen_postgres::DbError;
+use queen_types::TenantId;
 
 /// Payload bytes after which a segment read stops.
 const READ_BYTES_MAX: i64 = 16 << 20;

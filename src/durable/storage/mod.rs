@@ -21,17 +21,17 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row, Statement};
 use uuid::Uuid;
 
-pub(crate) use self::commit::replace_nul;
-pub(crate) use self::dead_letters::filter_params;
+pub(crate) use self::commit::{replace_nul};
+pub(crate) use self::dead_letters::{filter_params};
 pub use self::dead_letters::{DeadLetterPage, StoredDeadLetter};
 pub use self::expiry::*;
 pub use self::rows::*;
 pub use self::state::*;
 pub use self::term::{CLOCK_CHECKPOINT_US, Term, TermStart};
-use crate::durable::types::{DueKind, Replay};
-use crate::postgres::timeout::Timeout;
-use crate::postgres::{DbError, Session};
-use crate::types::{LogGroup, LogGroups, TenantId};
+use crate::types::{DueKind, Replay};
+use queen_postgres::timeout::Timeout;
+use queen_postgres::{DbError, Session};
+use queen_types::{LogGroup, LogGroups, TenantId};
 
 /// Offsets that one bulk read covers, which bounds the time it occupies a worker.
 pub const READ_OFFSETS_MAX: i64 = 32_768;

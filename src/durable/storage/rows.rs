@@ -12,11 +12,11 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::{ExpiredOffsets, ExpiryCheck, PartitionExpiry, StateKey, TenantUsage, Timer};
-use crate::durable::types::{
+use crate::types::{
     DeadLetterReason, ExpiredCounts, KvRow, QueueOptions, StartPosition, StreamValue, is_intact,
     is_intact_plaintext,
 };
-use crate::types::TenantId;
+use queen_types::TenantId;
 
 /// The stored hash of a transaction id. The function must never change.
 pub fn hash_of(transaction_id: &[u8]) -> u64 {

@@ -10,9 +10,9 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use super::cipher::AssociatedData;
-use crate::durable::types::{KvRow, Lifetime, PayloadFormat, Record};
-use crate::postgres::DbError;
-use crate::types::TenantId;
+use crate::types::{KvRow, Lifetime, PayloadFormat, Record};
+use queen_postgres::DbError;
+use queen_types::TenantId;
 
 /// The table that a [`StateKey`] refers to. `sql/load/state.sql` depends on the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -111,7 +111,7 @@ impl TenantUsage {
     }
 
     /// Accounts for the replacement of one row with another.
-    pub(crate) fn replace(&mut self, old: &StateRow, new: &StateRow) {
+    pub fn replace(&mut self, old: &StateRow, new: &StateRow) {
         for (sign, row) in [(-1, old), (1, new)] {
             match row {
                 StateRow::Kv(row) => {
@@ -188,7 +188,7 @@ impl Timer {
         })
     }
 
-    pub(crate) fn summary(&self) -> StateRow {
+    pub fn summary(&self) -> StateRow {
         StateRow::Timer(TimerSummary {
             message_id: self.record.message_id,
             transaction_id: String::from_utf8_lossy(&self.record.transaction_id).into(),
@@ -198,7 +198,7 @@ impl Timer {
     }
 
     /// The location to which an encrypted payload is bound.
-    pub(crate) fn location(&self) -> AssociatedData<'_> {
+    pub fn location(&self) -> AssociatedData<'_> {
         AssociatedData::Timer {
             tenant: self.key.tenant,
             queue: &self.key.scope,

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{COMMIT_TIMEOUT_MS, Storage};
-use crate::postgres::timeout::Timeout;
-use crate::postgres::{ConnectOptions, DbError, ServerRules, Session};
-use crate::types::LogGroup;
+use queen_postgres::timeout::Timeout;
+use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
+use queen_types::LogGroup;
 
 /// A commit stores engine time (the leader's clock) if the stored value is older than this. The
 /// next term starts at least this much later than the stored value, so the clock never runs

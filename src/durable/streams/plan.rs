@@ -4,16 +4,16 @@
 //! input. A *claim* leases partitions that have no unread messages, so that one client can close
 //! their windows.
 
-use crate::durable::cache::{CursorRef, PartitionRef};
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::settle::{LeaseCheck, release};
-use crate::durable::storage::lease_id::{LeaseScope, new_lease_id};
-use crate::durable::storage::{CursorState, LeasedCursor, StreamKey};
-use crate::durable::types::{
+use crate::cache::{CursorRef, PartitionRef};
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::queue::settle::{LeaseCheck, release};
+use crate::storage::lease_id::{LeaseScope, new_lease_id};
+use crate::storage::{CursorState, LeasedCursor, StreamKey};
+use crate::types::{
     ClaimOutcome, ClaimResult, ClaimStatus, CommittedCycle, Cycle, CycleError, CycleLease,
     CycleOutcome, Reply, STREAM_GROUP_PREFIX, StreamClaim, TransactionOp, TransactionOpResult,
 };
-use crate::types::RequestError;
+use queen_types::RequestError;
 
 /// A partition of a query's source queue.
 struct Source {

@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 
 use hashbrown::HashSet;
 
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::push::{Duplicate, PushKey, ValidatedPush};
-use crate::durable::queue::settle::FailedMessage;
-use crate::durable::queue::task::Step;
-use crate::durable::storage::{StateRow, Timer};
-use crate::durable::types::{DeadLetterReason, DueKind, DueStep, PayloadError, Record};
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::queue::push::{Duplicate, PushKey, ValidatedPush};
+use crate::queue::settle::FailedMessage;
+use crate::queue::task::Step;
+use crate::storage::{StateRow, Timer};
+use crate::types::{DeadLetterReason, DueKind, DueStep, PayloadError, Record};
 
 /// The consumer group recorded for dead-lettered timers.
 const TIMER_GROUP: &str = "__timer__";

@@ -6,11 +6,11 @@
 use bytes::Bytes;
 
 use super::fire::push_key;
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::push::{PushKey, ValidatedPush};
-use crate::durable::storage::{StateKey, StateKind, StateRow, Timer};
-use crate::durable::types::{Lifetime, Record, Reply, Schedule, TimerAction, TimerOp, TimerResult};
-use crate::types::RequestError;
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::queue::push::{PushKey, ValidatedPush};
+use crate::storage::{StateKey, StateKind, StateRow, Timer};
+use crate::types::{Lifetime, Record, Reply, Schedule, TimerAction, TimerOp, TimerResult};
+use queen_types::RequestError;
 
 /// The timer changes and results of a request, not yet applied.
 #[derive(Default)]

@@ -10,21 +10,21 @@ use schemars::JsonSchema;
 use serde::de::{Error, MapAccess};
 use serde_json::value::RawValue;
 
-use crate::api::json::{Fields, NullableText, parse_body, store};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::write_json::{put, put_flag, put_text};
-use crate::api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, ROLLED_BACK, Request, strict_json};
-use crate::auth::{Access, Principal};
-use crate::durable::queue::api::ack::{AckFields, ack_error_message};
-use crate::durable::queue::api::push::{Item, items, reject_binary};
-use crate::durable::queue::api::validate::required;
-use crate::durable::queue::api::{put_expiry, put_index, put_objects, put_uuid};
-use crate::durable::types::{
+use queen_api::json::{Fields, NullableText, parse_body, store};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::write_json::{put, put_flag, put_text};
+use queen_api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, ROLLED_BACK, Request, strict_json};
+use queen_auth::{Access, Principal};
+use crate::queue::api::ack::{AckFields, ack_error_message};
+use crate::queue::api::push::{Item, items, reject_binary};
+use crate::queue::api::validate::required;
+use crate::queue::api::{put_expiry, put_index, put_objects, put_uuid};
+use crate::types::{
     AckError, Command, PushStatus, RollbackReason, Transaction, TransactionOp, TransactionOpResult,
     TransactionOutcome,
 };
-use crate::durable::{kv, timers};
-use crate::limits;
+use crate::{kv, timers};
+use queen_types::limits;
 
 /// Applies acks, pushes, KV operations and timer operations atomically.
 ///
@@ -257,7 +257,7 @@ impl<'a> Operation<'a> {
 }
 
 /// Writes the response body. A rollback also has status 200; clients check `success`.
-pub(in crate::durable) fn put_transaction(out: &mut BytesMut, outcome: &TransactionOutcome) {
+pub(crate) fn put_transaction(out: &mut BytesMut, outcome: &TransactionOutcome) {
     put(out, "{\"transactionId\":");
     put_uuid(out, &outcome.id);
     match &outcome.result {
@@ -323,7 +323,7 @@ fn put_result(out: &mut BytesMut, index: usize, result: &TransactionOpResult) {
 }
 
 /// Returns the `reason` and `error` of a rollback. Clients match the `QTXN` and `QDUP` prefixes.
-pub(in crate::durable) fn describe_rollback(err: &RollbackReason) -> (&'static str, String) {
+pub(crate) fn describe_rollback(err: &RollbackReason) -> (&'static str, String) {
     match err {
         RollbackReason::Ack {
             index,
@@ -358,7 +358,7 @@ pub(in crate::durable) fn describe_rollback(err: &RollbackReason) -> (&'static s
     }
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Run a transaction")
+pub const DOC: Doc = Doc::new(Tag::Durable, "Run a transaction")
     .note("Needs read-write access, unless it only schedules timers, with or without pushes.")
     .body::<TransactionBody<'_>>()
     .returns::<schema::TransactionResponse>();
@@ -366,8 +366,8 @@ pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Run a transaction")
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::queue::api::testing::assert_rejected;
-    use crate::durable::types::{Ack, AckStatus, PushItem};
+    use crate::queue::api::testing::assert_rejected;
+    use crate::types::{Ack, AckStatus, PushItem};
 
     fn transaction(body: &str) -> Result<Transaction, ApiError> {
         decode(BodyBytes::borrowed(body.as_bytes()), &Principal::UNCHECKED)

@@ -2,16 +2,16 @@
 //! pending commit. Every part is validated before any part is applied, so a rollback has nothing to
 //! undo.
 
-use crate::durable::kv::plan::ValidatedKv;
-use crate::durable::queue::ack::{CursorUpdate, ValidatedAcks};
-use crate::durable::queue::planner::{Plan, Planner, collect_all};
-use crate::durable::queue::push::{Duplicate, PushKey, ValidatedPush};
-use crate::durable::timers::plan::ValidatedTimers;
-use crate::durable::types::{
+use crate::kv::plan::ValidatedKv;
+use crate::queue::ack::{CursorUpdate, ValidatedAcks};
+use crate::queue::planner::{Plan, Planner, collect_all};
+use crate::queue::push::{Duplicate, PushKey, ValidatedPush};
+use crate::timers::plan::ValidatedTimers;
+use crate::types::{
     AckError, PushItem, Reply, RollbackReason, Transaction, TransactionOp, TransactionOpResult,
     TransactionOutcome,
 };
-use crate::types::RequestError;
+use queen_types::RequestError;
 
 /// One result per operation, or the reason for the rollback.
 type Executed = Result<Vec<TransactionOpResult>, RollbackReason>;

@@ -11,8 +11,8 @@ use super::{
     Cycle, DueStep, KvOp, Lifetime, LockOp, OptionChanges, Record, Replay, RetentionStep,
     SpoolReplay, StreamClaim, TimerOp,
 };
-use crate::durable::admin::AdminOp;
-use crate::types::{RequestId, TenantId};
+use crate::admin::AdminOp;
+use queen_types::{RequestId, TenantId};
 
 /// A request to the durable engine.
 #[derive(Debug)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Record;
-use crate::types::TenantId;
+use queen_types::TenantId;
 
 /// A message in the spool, the disk buffer for pushes that could not be committed.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use rust_decimal::Decimal;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::types::Charge;
+use queen_types::Charge;
 
 /// The KV namespace that holds lock permits, under the keys `<name>#<slot>`.
 pub const LOCKS_NAMESPACE: &str = "queen-locks";

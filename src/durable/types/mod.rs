@@ -13,7 +13,7 @@ mod stream;
 mod timer;
 mod ttl;
 
-pub use crate::types::PayloadError;
+pub use queen_types::PayloadError;
 pub use command::{
     Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, StartPosition,
     Transaction, TransactionOp, partition_hash,

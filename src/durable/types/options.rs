@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{ExpiryCutoff, OnExpired, QueueTtl};
-use crate::types::lower_limit;
+use queen_types::lower_limit;
 
 /// The effective options of a durable queue (see `docs/durable-queues.md`).
 ///

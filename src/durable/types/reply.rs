@@ -10,8 +10,8 @@ use super::{
     ClaimOutcome, CycleOutcome, FailedPrecondition, KvResult, LockOp, LockOutcome, QueueOptions,
     QueueTtl, Record, ReplayOutcome, SpoolReplayResult, TimerResult, records_from,
 };
-use crate::api::JsonResponse;
-use crate::types::Charge;
+use queen_api::JsonResponse;
+use queen_types::Charge;
 
 /// The result of a [`Command`](super::Command).
 #[derive(Debug)]

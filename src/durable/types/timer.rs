@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use uuid::Uuid;
 
-use crate::limits::TIMER_PAYLOAD_BYTES_MAX;
+use queen_types::limits::TIMER_PAYLOAD_BYTES_MAX;
 
 #[derive(Clone, Debug)]
 pub struct TimerOp {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{DEADLINE_STEP_MS, deadline_ms, lower_limit};
+use queen_types::{DEADLINE_STEP_MS, deadline_ms, lower_limit};
 
 /// The optional part of a stored message: its own TTL, and its history of failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

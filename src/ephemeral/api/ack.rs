@@ -7,13 +7,13 @@ use schemars::JsonSchema;
 use serde::de::MapAccess;
 
 use super::{group_name, queue_name, schema};
-use crate::api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::write_json::{put, put_text};
-use crate::api::{Request, strict_json};
-use crate::ephemeral::types::{Ack, AckItem, AckOutcome, AckStatus, Command};
-use crate::limits;
-use crate::types::{GroupName, RequestError};
+use queen_api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::write_json::{put, put_text};
+use queen_api::{Request, strict_json};
+use crate::types::{Ack, AckItem, AckOutcome, AckStatus, Command};
+use queen_types::limits;
+use queen_types::{GroupName, RequestError};
 
 /// A parsed body, before validation.
 #[derive(Default, JsonSchema)]
@@ -109,7 +109,7 @@ fn parse_status(status: Option<&str>) -> Result<AckStatus, &'static str> {
     }
 }
 
-pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     validate(parse_object(request.body)?).map(Command::Ack)
 }
 
@@ -138,15 +138,15 @@ pub(super) fn write_body(acks: &[AckItem<'_>], outcomes: &[AckOutcome], out: &mu
     put(out, "]}");
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Acknowledge ephemeral messages")
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Acknowledge ephemeral messages")
     .body::<AckBody<'_>>()
     .returns::<schema::EphemeralAcked>();
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::BodyBytes;
-    use crate::ephemeral::api::tests::bad_request_text;
+    use queen_api::BodyBytes;
+    use crate::api::tests::bad_request_text;
 
     fn ack(body: &str) -> Result<Ack<'_>, RequestError> {
         validate(parse_object(BodyBytes::borrowed(body.as_bytes()))?)

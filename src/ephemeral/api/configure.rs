@@ -10,15 +10,15 @@ use serde_json::value::RawValue;
 
 use super::options::OptionsView;
 use super::{bad_request, queue_name, read_ttl};
-use crate::api::json::{excerpt, required};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, Unsigned};
-use crate::api::{JsonResponse, Request, strict_json};
-use crate::ephemeral::types::{
+use queen_api::json::{excerpt, required};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, Unsigned};
+use queen_api::{JsonResponse, Request, strict_json};
+use crate::types::{
     Command, Configure, EffectiveOptions, Policy, QueueOptions, WindowBuffer,
 };
-use crate::limits;
-use crate::types::RequestError;
+use queen_types::limits;
+use queen_types::RequestError;
 
 const GROUP_EXPIRES: DurationField = DurationField {
     ms: "groupExpiresMs",
@@ -104,7 +104,7 @@ struct ConfigureResponse<'a> {
 }
 
 /// Decodes the requested options. The registry later clamps them to the broker's limits.
-pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     let body: ConfigureBody<'_> = request.json().map_err(bad_request)?;
     let queue = queue_name(required(body.queue, "queue")?)?;
     let text = body.options.map_or("{}", RawValue::get);
@@ -232,14 +232,14 @@ fn unknown_option(object: &str, key: &str) -> RequestError {
     FieldError::new(reason, key, rule).within(object).into()
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Configure an ephemeral queue")
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Configure an ephemeral queue")
     .body::<ConfigureBody<'_>>()
     .creates::<ConfigureResponse<'_>>();
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ephemeral::api::tests::bad_request_text;
+    use crate::api::tests::bad_request_text;
 
     fn configure(body: &str) -> Result<Configure<'_>, RequestError> {
         match decode(&Request::for_test("", "", body))? {

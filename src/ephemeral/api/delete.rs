@@ -4,10 +4,10 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::queue_in_path;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{JsonResponse, Request};
-use crate::ephemeral::types::Command;
-use crate::types::RequestError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{JsonResponse, Request};
+use crate::types::Command;
+use queen_types::RequestError;
 
 #[derive(Serialize, JsonSchema)]
 struct DeleteResponse<'a> {
@@ -16,7 +16,7 @@ struct DeleteResponse<'a> {
     declared: bool,
 }
 
-pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     request.reject_query().map_err(super::bad_request)?;
     queue_in_path(request).map(Command::Delete)
 }
@@ -29,5 +29,5 @@ pub(super) fn response(queue: &str, deleted: bool, declared: bool) -> JsonRespon
     })
 }
 
-pub(crate) const DOC: Doc =
+pub const DOC: Doc =
     Doc::new(Tag::Ephemeral, "Delete an ephemeral queue").returns::<DeleteResponse<'_>>();

@@ -4,11 +4,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{bad_request, group_name, queue_in_path};
-use crate::api::json::required;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{JsonResponse, Request};
-use crate::ephemeral::types::Command;
-use crate::types::RequestError;
+use queen_api::json::required;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{JsonResponse, Request};
+use crate::types::Command;
+use queen_types::RequestError;
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "DeletedEphemeralGroup")]
@@ -18,7 +18,7 @@ struct DeleteGroupResponse<'a> {
     deleted: bool,
 }
 
-pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     request.reject_query().map_err(bad_request)?;
     let queue = queue_in_path(request)?;
     let group = group_name(Some(request.param("group").map_err(bad_request)?))?;
@@ -36,5 +36,5 @@ pub(super) fn response(queue: &str, group: &str, deleted: bool) -> JsonResponse 
     })
 }
 
-pub(crate) const DOC: Doc =
+pub const DOC: Doc =
     Doc::new(Tag::Ephemeral, "Delete an ephemeral group").returns::<DeleteGroupResponse<'_>>();

@@ -6,10 +6,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{bad_request, group_name, queue_in_path};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{JsonResponse, Request};
-use crate::ephemeral::types::{Command, Depth, DropCounts, Tier};
-use crate::types::RequestError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{JsonResponse, Request};
+use crate::types::{Command, Depth, DropCounts, Tier};
+use queen_types::RequestError;
 
 #[derive(Deserialize, JsonSchema)]
 struct DepthParams {
@@ -48,14 +48,14 @@ struct GroupView<'a> {
     skipped: u64,
 }
 
-pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     let queue = queue_in_path(request)?;
     let params: DepthParams = request.query().map_err(bad_request)?;
     let group = group_name(params.group.map(Cow::Owned))?;
     Ok(Command::Depth { queue, group })
 }
 
-pub(crate) fn response(queue: &str, group: Option<&str>, depth: &Depth) -> JsonResponse {
+pub fn response(queue: &str, group: Option<&str>, depth: &Depth) -> JsonResponse {
     let partitions = depth.partitions.iter().map(|row| PartitionView {
         partition: &row.partition,
         pending: row.pending,
@@ -82,6 +82,6 @@ pub(crate) fn response(queue: &str, group: Option<&str>, depth: &Depth) -> JsonR
     })
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Get an ephemeral backlog")
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Get an ephemeral backlog")
     .query::<DepthParams>()
     .returns::<DepthResponse<'_>>();

@@ -14,15 +14,15 @@ use serde_json::value::RawValue;
 use super::ack::{self, AckBody};
 use super::push::{self, PushBody};
 use super::{Exchanged, Response, group_name, partition_name, pop, queue_name, schema};
-use crate::api::json::{Fields, Items, NullableText, Object, Text, parse_object, required, store};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::write_json::{put, put_number};
-use crate::api::{ApiError, BodyBytes, strict_json, write_json_response};
-use crate::auth::Access;
-use crate::ephemeral::types::{Exchange, Pop};
-use crate::http::ResponseStyle;
-use crate::limits;
-use crate::types::{GroupName, RequestError};
+use queen_api::json::{Fields, Items, NullableText, Object, Text, parse_object, required, store};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::write_json::{put, put_number};
+use queen_api::{ApiError, BodyBytes, strict_json, write_json_response};
+use queen_auth::Access;
+use crate::types::{Exchange, Pop};
+use queen_http::ResponseStyle;
+use queen_types::limits;
+use queen_types::{GroupName, RequestError};
 
 #[derive(Default, JsonSchema)]
 struct ExchangeBody<'a> {
@@ -145,7 +145,7 @@ fn type_error<E: Error>(key: &str, expected: &str) -> E {
 }
 
 /// Decodes an exchange. One invalid sub-request rejects the whole request before anything runs.
-pub(crate) fn decode(
+pub fn decode(
     body: BodyBytes<'_>,
     default_timeout_ms: u64,
 ) -> Result<Exchange<'_>, RequestError> {
@@ -176,7 +176,7 @@ pub(crate) fn decode(
 }
 
 /// Returns the lowest access level that permits every sub-request.
-pub(crate) fn access(exchange: &Exchange<'_>) -> Access {
+pub fn access(exchange: &Exchange<'_>) -> Access {
     if exchange.acks.is_empty() && exchange.pop.is_none() {
         Access::Write
     } else {
@@ -237,7 +237,7 @@ fn clamped(number: &Number, min: u64, max: u64) -> Option<u64> {
 }
 
 /// Appends the HTTP response. Its status is 200 even if sub-requests failed.
-pub(crate) fn write_response(exchanged: &Exchanged<'_>, style: ResponseStyle, out: &mut BytesMut) {
+pub fn write_response(exchanged: &Exchanged<'_>, style: ResponseStyle, out: &mut BytesMut) {
     write_json_response(200, style, out, |out| {
         put(out, "{\"acks\":[");
         for (index, reply) in exchanged.acks.iter().enumerate() {
@@ -285,7 +285,7 @@ fn with_status(status: u16, out: &mut BytesMut, write_body: impl FnOnce(&mut Byt
     out[start] = b',';
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Exchange ephemeral messages")
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Exchange ephemeral messages")
     .note("Acks, pushes and pops in one request. Acks and pops need read-write access.")
     .body::<ExchangeBody<'_>>()
     .returns::<schema::ExchangeResponse<'_>>();
@@ -293,7 +293,7 @@ pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Exchange ephemeral message
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ephemeral::api::tests::bad_request_text;
+    use crate::api::tests::bad_request_text;
 
     fn exchange(body: &str) -> Result<Exchange<'_>, RequestError> {
         decode(BodyBytes::borrowed(body.as_bytes()), 30_000)
@@ -314,7 +314,7 @@ mod tests {
         assert_eq!(pop.batch, 10_000);
         assert_eq!((pop.wait_ms, pop.auto_ack), (Some(5), true));
         assert!(pop.partition.is_none());
-        assert_eq!(pop.group.as_str(), crate::types::QUEUE_MODE_GROUP);
+        assert_eq!(pop.group.as_str(), queen_types::QUEUE_MODE_GROUP);
     }
 
     #[test]

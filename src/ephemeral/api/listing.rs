@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use super::options::{DeclaredOptionsView, OptionsView};
 use super::pop::clamped_param;
 use super::{bad_request, schema};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::write_json::{put, put_member, put_text};
-use crate::api::{JSON, Request};
-use crate::ephemeral::types::{DropCounts, ListQueues, QueuePage, QueueRow, Tier};
-use crate::http::{
+use queen_api::openapi::{Doc, Tag};
+use queen_api::write_json::{put, put_member, put_text};
+use queen_api::{JSON, Request};
+use crate::types::{DropCounts, ListQueues, QueuePage, QueueRow, Tier};
+use queen_http::{
     ResponseHead, ResponseStyle, end_streamed_response, start_streamed_response, write_chunk,
 };
-use crate::types::{RequestError, TenantId};
+use queen_types::{RequestError, TenantId};
 
 const PAGE_ROWS: u64 = 256;
 /// The assumed upper bound on the JSON size of one queue.
@@ -27,12 +27,12 @@ const ROW_BYTES_MAX: usize = 2_048;
 
 /// Selects the queues to list.
 #[derive(Debug)]
-pub(crate) struct ListRequest {
+pub struct ListRequest {
     /// Exclusive lower bound on the name.
-    pub(crate) after: Option<String>,
-    pub(crate) prefix: String,
+    pub after: Option<String>,
+    pub prefix: String,
     /// `None` lists all matching queues.
-    pub(crate) limit: Option<u64>,
+    pub limit: Option<u64>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -46,7 +46,7 @@ struct Params {
     limit: Option<String>,
 }
 
-pub(crate) fn decode(request: &Request<'_>) -> Result<ListRequest, RequestError> {
+pub fn decode(request: &Request<'_>) -> Result<ListRequest, RequestError> {
     let params: Params = request.query().map_err(bad_request)?;
     Ok(ListRequest {
         after: params.after.filter(|text| !text.is_empty()),
@@ -58,14 +58,14 @@ pub(crate) fn decode(request: &Request<'_>) -> Result<ListRequest, RequestError>
 /// The state of a listing between pages.
 #[derive(Debug)]
 pub struct Listing {
-    pub(crate) tenant: TenantId,
+    pub tenant: TenantId,
     remaining: ListRequest,
     writer: ListWriter,
 }
 
 impl Listing {
     /// Writes the response head and the start of the body.
-    pub(crate) fn begin(
+    pub fn begin(
         tenant: TenantId,
         request: ListRequest,
         style: ResponseStyle,
@@ -79,7 +79,7 @@ impl Listing {
     }
 
     /// Selects the next page, sized to fit in `bytes_max` of response.
-    pub(crate) fn next_page(&self, bytes_max: usize) -> ListQueues<'_> {
+    pub fn next_page(&self, bytes_max: usize) -> ListQueues<'_> {
         let limit = self.remaining.limit.unwrap_or(u64::MAX);
         ListQueues {
             after: self.remaining.after.as_deref().map(Cow::Borrowed),
@@ -89,7 +89,7 @@ impl Listing {
     }
 
     /// Writes a page. Returns `false` once the response is complete.
-    pub(crate) fn write_page(&mut self, page: &QueuePage, out: &mut BytesMut) -> bool {
+    pub fn write_page(&mut self, page: &QueuePage, out: &mut BytesMut) -> bool {
         self.writer.rows(&page.rows, out);
         if let Some(limit) = &mut self.remaining.limit {
             *limit -= page.rows.len() as u64;
@@ -188,7 +188,7 @@ impl ListWriter {
     }
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "List ephemeral queues")
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "List ephemeral queues")
     .query::<Params>()
     .returns::<schema::EphemeralQueueList<'_>>();
 
@@ -201,7 +201,7 @@ mod tests {
         let request = decode(&Request::for_test("/", "/", "")).unwrap();
         let (style, out) = (ResponseStyle::CLOSING, &mut BytesMut::new());
         let listing = Listing::begin(TenantId::DEFAULT, request, style, out);
-        for (bytes_max, rows) in [(usize::MAX, 256), (crate::limits::UNBUDGETED_BYTES, 8)] {
+        for (bytes_max, rows) in [(usize::MAX, 256), (queen_types::limits::UNBUDGETED_BYTES, 8)] {
             assert_eq!(listing.next_page(bytes_max).limit, rows);
         }
     }

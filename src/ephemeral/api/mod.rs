@@ -3,20 +3,20 @@
 //! Push, pop, ack and exchange are hot paths: they borrow from the request and encode directly into
 //! the output buffer. The other routes use serde derive.
 
-pub(crate) mod ack;
-pub(crate) mod configure;
-pub(crate) mod delete;
-pub(crate) mod delete_group;
-pub(crate) mod depth;
-pub(crate) mod exchange;
+pub mod ack;
+pub mod configure;
+pub mod delete;
+pub mod delete_group;
+pub mod depth;
+pub mod exchange;
 pub mod listing;
 mod options;
-pub(crate) mod parts;
-pub(crate) mod pop;
-pub(crate) mod push;
-pub(crate) mod reset;
+pub mod parts;
+pub mod pop;
+pub mod push;
+pub mod reset;
 mod response;
-pub(crate) mod schema;
+pub mod schema;
 
 pub use configure::{read_declaration, read_options};
 pub use response::{Exchanged, NO_RESPONSE, Response};
@@ -26,11 +26,11 @@ use std::borrow::Cow;
 use bytes::BytesMut;
 use serde_json::value::RawValue;
 
-use crate::api::timestamp::put_timestamp;
-use crate::api::ttl::{FieldError, TTL};
-use crate::api::write_json::put;
-use crate::api::{ApiError, Request};
-use crate::types::{GroupName, MonoTime, PartitionName, QueueName, RequestError};
+use queen_api::timestamp::put_timestamp;
+use queen_api::ttl::{FieldError, TTL};
+use queen_api::write_json::put;
+use queen_api::{ApiError, Request};
+use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestError};
 
 /// Appends the `expiresAt` member of a push response or a popped message.
 #[inline]

@@ -11,11 +11,11 @@ use serde_json::value::RawValue;
 
 use super::exchange::write_sub_response;
 use super::listing::{ListRequest, QueueView};
-use crate::api::write_json::put;
-use crate::api::{JsonResponse, write_json_response};
-use crate::ephemeral::types::{Exchange, ListQueues, QueuePage};
-use crate::http::{ResponseStyle, relay_response, response_head_len};
-use crate::types::RequestError;
+use queen_api::write_json::put;
+use queen_api::{JsonResponse, write_json_response};
+use crate::types::{Exchange, ListQueues, QueuePage};
+use queen_http::{ResponseStyle, relay_response, response_head_len};
+use queen_types::RequestError;
 
 /// The number of queues that each broker examines for one page of a listing.
 const SCAN_ROWS: u32 = 2_000;
@@ -35,7 +35,7 @@ struct RawExchange<'a> {
 type Part<'a, 'body> = (Exchange<'a>, Cow<'body, [u8]>);
 
 /// Records the part that contains each sub-request of an exchange. The pop is in the last part.
-pub(crate) struct ExchangeLayout {
+pub struct ExchangeLayout {
     parts: usize,
     acks: Vec<usize>,
     pushes: Vec<usize>,
@@ -44,7 +44,7 @@ pub(crate) struct ExchangeLayout {
 
 impl ExchangeLayout {
     /// Creates one part for each broker that owns a queue of the exchange.
-    pub(crate) fn new<Owner: PartialEq>(
+    pub fn new<Owner: PartialEq>(
         exchange: &Exchange<'_>,
         owner_of: impl Fn(&str) -> Owner,
     ) -> ExchangeLayout {
@@ -66,7 +66,7 @@ impl ExchangeLayout {
     }
 
     /// Splits an exchange and the body that it was decoded from.
-    pub(crate) fn split<'a, 'body>(
+    pub fn split<'a, 'body>(
         &self,
         exchange: Exchange<'a>,
         body: &'body [u8],
@@ -97,7 +97,7 @@ impl ExchangeLayout {
 
     /// Combines the responses of the parts into one. The error of a failed part is repeated for
     /// each of its sub-requests, and `pop` overrides the pop's result.
-    pub(crate) fn merge(
+    pub fn merge(
         &self,
         responses: &[Bytes],
         pop: Option<&super::Response<'_>>,
@@ -134,7 +134,7 @@ impl ExchangeLayout {
 }
 
 /// Returns the status code of an encoded HTTP response.
-pub(crate) fn status(response: &[u8]) -> &[u8] {
+pub fn status(response: &[u8]) -> &[u8] {
     response
         .split(|&byte| byte == b' ')
         .nth(1)
@@ -185,7 +185,7 @@ struct MergedListing<'a> {
 }
 
 /// Selects the page to pass to [`listing_part`].
-pub(crate) fn scan(request: &ListRequest) -> ListQueues<'_> {
+pub fn scan(request: &ListRequest) -> ListQueues<'_> {
     ListQueues {
         after: request.after.as_deref().map(Cow::Borrowed),
         prefix: Cow::Borrowed(&request.prefix),
@@ -194,7 +194,7 @@ pub(crate) fn scan(request: &ListRequest) -> ListQueues<'_> {
 }
 
 /// Returns this broker's part of a listing: the queues in `page` that it owns.
-pub(crate) fn listing_part(
+pub fn listing_part(
     page: QueuePage,
     limit: Option<u64>,
     is_owned: impl Fn(&str) -> bool,
@@ -218,7 +218,7 @@ pub(crate) fn listing_part(
 }
 
 /// Writes the rows up to the last name that every broker has examined, or the first error.
-pub(crate) fn merge_listings(
+pub fn merge_listings(
     responses: &[Bytes],
     limit: Option<u64>,
     style: ResponseStyle,

@@ -7,16 +7,16 @@ use bytes::{BufMut, BytesMut};
 
 use super::exchange::PopBody;
 use super::{group_name, partition_name, put_expires_at, queue_name, schema};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::timestamp::put_timestamp;
-use crate::api::write_json::{escape, put, put_hex, put_number};
-use crate::api::{Request, query_flag, query_values};
-use crate::ephemeral::types::{Command, Delivered, Pop, Popped};
-use crate::limits;
-use crate::types::{GroupName, RequestError};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::put_timestamp;
+use queen_api::write_json::{escape, put, put_hex, put_number};
+use queen_api::{Request, query_flag, query_values};
+use crate::types::{Command, Delivered, Pop, Popped};
+use queen_types::limits;
+use queen_types::{GroupName, RequestError};
 
 /// Decodes the query string. Numbers are clamped.
-pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     parse_query(request.raw_query, request.pop_default_timeout_ms).map(Command::Pop)
 }
 
@@ -169,14 +169,14 @@ pub(super) fn clamped_param(
     Ok(Some(number.clamp(*range.start(), *range.end())))
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Pop ephemeral messages")
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Pop ephemeral messages")
     .query::<PopBody<'_>>()
     .returns::<schema::EphemeralPopped>();
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ephemeral::api::tests::bad_request_text;
+    use crate::api::tests::bad_request_text;
 
     #[test]
     fn integers_are_clamped() {

@@ -8,15 +8,15 @@ use serde::de::MapAccess;
 use serde_json::value::RawValue;
 
 use super::{put_expires_at, queue_name, read_ttl, schema};
-use crate::api::BodyBytes;
-use crate::api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
-use crate::api::nesting::is_deeper_than;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::ttl::FieldError;
-use crate::api::write_json::{put, put_member, put_number};
-use crate::ephemeral::types::{Push, Pushed};
-use crate::limits;
-use crate::types::{PartitionName, RequestError};
+use queen_api::BodyBytes;
+use queen_api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
+use queen_api::nesting::is_deeper_than;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::ttl::FieldError;
+use queen_api::write_json::{put, put_member, put_number};
+use crate::types::{Push, Pushed};
+use queen_types::limits;
+use queen_types::{PartitionName, RequestError};
 
 /// A parsed body, before validation.
 #[derive(Default, JsonSchema)]
@@ -111,7 +111,7 @@ impl<'a> Fields<'a> for Message<'a> {
 }
 
 /// Decodes a push. Payloads are kept byte for byte as the client sent them.
-pub(crate) fn decode(body: BodyBytes<'_>) -> Result<Push<'_>, RequestError> {
+pub fn decode(body: BodyBytes<'_>) -> Result<Push<'_>, RequestError> {
     validate(parse_object(body)?, body)
 }
 
@@ -163,7 +163,7 @@ pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {
     put(out, "}");
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Push ephemeral messages")
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Push ephemeral messages")
     .body::<PushBody<'_>>()
     .creates::<schema::EphemeralPushed>();
 
@@ -174,7 +174,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::ephemeral::api::tests::bad_request_text;
+    use crate::api::tests::bad_request_text;
 
     fn push(body: &str) -> Result<Push<'_>, RequestError> {
         decode(BodyBytes::borrowed(body.as_bytes()))

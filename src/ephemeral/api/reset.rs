@@ -4,11 +4,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{bad_request, queue_name};
-use crate::api::json::required;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{JsonResponse, Request};
-use crate::ephemeral::types::Command;
-use crate::types::RequestError;
+use queen_api::json::required;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{JsonResponse, Request};
+use crate::types::Command;
+use queen_types::RequestError;
 
 #[derive(Deserialize, JsonSchema)]
 struct ResetBody {
@@ -22,7 +22,7 @@ struct ResetResponse<'a> {
     dropped: u64,
 }
 
-pub(crate) fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
+pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     let body: ResetBody = request.json().map_err(bad_request)?;
     queue_name(required(body.queue, "queue")?).map(Command::Reset)
 }
@@ -31,14 +31,14 @@ pub(super) fn response(queue: &str, dropped: u64) -> JsonResponse {
     JsonResponse::ok(&ResetResponse { queue, dropped })
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Ephemeral, "Empty an ephemeral queue")
+pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Empty an ephemeral queue")
     .body::<ResetBody>()
     .returns::<ResetResponse<'_>>();
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ephemeral::api::tests::bad_request_text;
+    use crate::api::tests::bad_request_text;
 
     #[test]
     fn requires_queue() {

@@ -3,10 +3,10 @@
 use bytes::BytesMut;
 
 use super::{ack, configure, delete, delete_group, depth, exchange, pop, push, reset};
-use crate::api::{ApiError, JsonResponse, write_json_response};
-use crate::ephemeral::types::{AckItem, AckOutcome, Command, Popped, Pushed, Reply};
-use crate::http::ResponseStyle;
-use crate::types::{GroupName, RequestError};
+use queen_api::{ApiError, JsonResponse, write_json_response};
+use crate::types::{AckItem, AckOutcome, Command, Popped, Pushed, Reply};
+use queen_http::ResponseStyle;
+use queen_types::{GroupName, RequestError};
 
 /// The encoding of [`Response::Gone`]. It passes between brokers, and never reaches a client.
 pub const NO_RESPONSE: &[u8] = b"HTTP/1.1 499 \r\n\r\n";

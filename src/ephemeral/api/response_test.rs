@@ -7,14 +7,14 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::ephemeral::api::listing::ListWriter;
-use crate::ephemeral::types::{
+use crate::api::listing::ListWriter;
+use crate::types::{
     Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Delivered, Depth, DropCounts,
     EffectiveOptions, GroupDepth, Incarnation, MessageTtl, PartitionDepth, Policy, Popped, Pushed,
     QueueOptions, QueueRow, Reply, Tier, WindowBuffer,
 };
-use crate::http::ResponseStyle;
-use crate::types::{MonoTime, TenantId};
+use queen_http::ResponseStyle;
+use queen_types::{MonoTime, TenantId};
 
 const STYLE: ResponseStyle = ResponseStyle {
     keep_alive: true,
@@ -123,7 +123,7 @@ fn popped() {
     ];
     let (status, body) = encode(&Response::Popped(popped));
     assert_eq!(status, 200);
-    let created_at = json!(crate::api::timestamp::Timestamp(
+    let created_at = json!(queen_api::timestamp::Timestamp(
         MonoTime::ZERO.to_unix_us()
     ));
     let times = format!(r#","createdAt":{created_at},"expiresAt":null"#);

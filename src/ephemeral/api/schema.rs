@@ -6,9 +6,9 @@ use schemars::JsonSchema;
 use serde_json::Value;
 
 use super::listing::QueueView;
-use crate::api::ErrorBody;
-use crate::api::openapi::Or;
-use crate::api::timestamp::Timestamp;
+use queen_api::ErrorBody;
+use queen_api::openapi::Or;
+use queen_api::timestamp::Timestamp;
 
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use arc_swap::ArcSwapOption;
 use hashbrown::HashMap;
 
-use crate::ephemeral::types::Grant;
-use crate::types::{RequestError, TenantId};
+use crate::types::Grant;
+use queen_types::{RequestError, TenantId};
 
 const OPEN: u8 = 0;
 /// State bit: the operator has paused all ephemeral queues.

@@ -1,7 +1,7 @@
 //! A queue's consumer groups, and the flags that wake their long polls across shards.
 //!
 //! A *wildcard pop* names no partition, so its messages may be on any shard. It waits on the
-//! queue's *home shard* (see [`crate::ephemeral::routing`]).
+//! queue's *home shard* (see [`crate::routing`]).
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
@@ -9,8 +9,8 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use smallvec::SmallVec;
 
 use super::{Overhead, lock};
-use crate::limits;
-use crate::types::{MonoTime, QUEUE_MODE_GROUP, RequestError};
+use queen_types::limits;
+use queen_types::{MonoTime, QUEUE_MODE_GROUP, RequestError};
 
 /// Cross-core state of a consumer group, used by wildcard pops to locate messages.
 ///

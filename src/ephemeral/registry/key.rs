@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::SharedQueue;
-use crate::types::TenantId;
+use queen_types::TenantId;
 
 /// An owned key. The name is shared with the queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

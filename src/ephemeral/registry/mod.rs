@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use arc_swap::ArcSwap;
 
-pub use crate::types::RateLimit;
+pub use queen_types::RateLimit;
 pub use budget::Budget;
 pub use groups::SharedGroup;
 pub use overhead::Overhead;
@@ -40,9 +40,9 @@ pub use shared::{Configuration, DropCause, QueueRemoved, SharedQueue, SharedTena
 
 use self::admission::AdmissionControl;
 use self::key::{Key, QueueByName, QueueKey};
-use crate::ephemeral::types::{EffectiveOptions, Grant, Policy, QueueOptions, QueueRef, Tier};
-use crate::limits;
-use crate::types::{RequestError, TenantId};
+use crate::types::{EffectiveOptions, Grant, Policy, QueueOptions, QueueRef, Tier};
+use queen_types::limits;
+use queen_types::{RequestError, TenantId};
 
 /// Limits and defaults of ephemeral queues, fixed at startup.
 #[derive(Clone, Copy, Debug)]
@@ -554,7 +554,7 @@ fn rows_per_stripe(limit: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::MonoTime;
+    use queen_types::MonoTime;
 
     pub(super) fn config() -> RegistryConfig {
         RegistryConfig {

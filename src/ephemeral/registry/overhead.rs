@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use crate::types::RequestError;
+use queen_types::RequestError;
 
 /// Keeps a broker with a very small payload limit usable.
 const LIMIT_BYTES_MIN: u64 = 8 << 20;

@@ -10,8 +10,8 @@ use arc_swap::{ArcSwap, Guard};
 
 use super::key::{Key, QueueByName};
 use super::{QueueRegistry, SharedQueue, lock};
-use crate::ephemeral::types::{GENERATIONS_PER_OWNERSHIP, QueueRef};
-use crate::types::{Placement, PlacementKey, TenantId, cores_of};
+use crate::types::{GENERATIONS_PER_OWNERSHIP, QueueRef};
+use queen_types::{Placement, PlacementKey, TenantId, cores_of};
 
 #[derive(Debug)]
 pub(super) struct Ownership {

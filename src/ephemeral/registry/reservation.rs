@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::key::{Key, QueueByName, QueueKey};
 use super::{QueueRegistry, QuotaCheck, SharedTenant, lock};
-use crate::ephemeral::types::{QueueOptions, Tier};
-use crate::types::{RequestError, TenantId};
+use crate::types::{QueueOptions, Tier};
+use queen_types::{RequestError, TenantId};
 
 /// Reserves quota for a queue while its declaration is written to the database, so that creating
 /// the queue cannot fail after the commit.
@@ -138,7 +138,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::ephemeral::registry::tests::{config, grant_with_max_queues};
+    use crate::registry::tests::{config, grant_with_max_queues};
 
     const TENANT: TenantId = TenantId::DEFAULT;
 

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{Configuration, QueueRegistry, SharedQueue, lock};
-use crate::ephemeral::types::{QueueOptions, Tier};
-use crate::types::{Policies, QueueClass, TenantId, lower_limit};
+use crate::types::{QueueOptions, Tier};
+use queen_types::{Policies, QueueClass, TenantId, lower_limit};
 
 const REMATCH_PAGE_QUEUES: usize = 256;
 

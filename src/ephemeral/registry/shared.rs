@@ -8,9 +8,9 @@ use arc_swap::{ArcSwap, Guard};
 use super::budget::Budget;
 use super::groups::{GroupList, SharedGroup};
 use super::overhead::Overhead;
-use crate::ephemeral::types::{DropCounts, EffectiveOptions, Grant, Policy, QueueOptions, Tier};
-use crate::types::{Bucket, RateLimit};
-use crate::types::{MonoTime, RequestError, TenantId};
+use crate::types::{DropCounts, EffectiveOptions, Grant, Policy, QueueOptions, Tier};
+use queen_types::{Bucket, RateLimit};
+use queen_types::{MonoTime, RequestError, TenantId};
 
 /// Why a message was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

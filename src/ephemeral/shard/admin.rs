@@ -10,12 +10,12 @@ use super::depth::DepthScan;
 use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter, WaiterId};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::ephemeral::registry::SharedQueue;
-use crate::ephemeral::types::{
+use crate::registry::SharedQueue;
+use crate::types::{
     Configure, Depth, ListQueues, QueuePage, QueueRow, Reply, ShardOp, Tier,
 };
-use crate::limits;
-use crate::types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId};
+use queen_types::limits;
+use queen_types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId};
 
 impl Shard {
     /// Declares a queue or replaces its options, keeping its messages.

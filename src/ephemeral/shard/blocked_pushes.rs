@@ -16,9 +16,9 @@ use super::deadlines::DeadlineKind;
 use super::expiry::SLICE_INTERVAL_MS;
 use super::name_index::{NameRef, QueueName};
 use super::{Effect, Shard};
-use crate::ephemeral::types::{Push, Reply};
-use crate::limits;
-use crate::types::{MonoTime, RequestError, RequestId, TenantId};
+use crate::types::{Push, Reply};
+use queen_types::limits;
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 /// Competing pushes can take the freed capacity, so retrying does not guarantee progress.
 const ATTEMPTS_MAX: u32 = 64;

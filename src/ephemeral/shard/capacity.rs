@@ -8,10 +8,10 @@
 //! request and blocks (see `blocked_pushes`).
 
 use super::{Effect, Shard};
-use crate::ephemeral::registry::QueueRemoved;
-use crate::ephemeral::types::{EffectiveOptions, EvictRequest, Policy, Push, ShardMessage};
-use crate::limits::EXPIRE_STEP_MAX;
-use crate::types::{MonoTime, RequestError, TenantId};
+use crate::registry::QueueRemoved;
+use crate::types::{EffectiveOptions, EvictRequest, Policy, Push, ShardMessage};
+use queen_types::limits::EXPIRE_STEP_MAX;
+use queen_types::{MonoTime, RequestError, TenantId};
 
 const TENANT_FULL: RequestError = RequestError::QuotaExceeded {
     text: "the tenant's payload byte quota is exhausted; consume messages, or reset or delete \

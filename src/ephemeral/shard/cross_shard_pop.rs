@@ -16,9 +16,9 @@
 use super::ring::TakeParams;
 use super::waiters::{Requester, RingSelector, WaiterId};
 use super::{Effect, Shard};
-use crate::ephemeral::types::{CrossShardPop, Delivered, Popped, QueueRef, Reply, ShardMessage};
-use crate::limits;
-use crate::types::{MonoTime, RESPONSE_BUDGET_FULL, cores_of};
+use crate::types::{CrossShardPop, Delivered, Popped, QueueRef, Reply, ShardMessage};
+use queen_types::limits;
+use queen_types::{MonoTime, RESPONSE_BUDGET_FULL, cores_of};
 
 /// Returns the first shard in the bitmask at or after `from`, wrapping around.
 fn next_shard_in(shards: u64, from: u16) -> Option<u16> {

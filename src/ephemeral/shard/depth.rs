@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::queue::LocalQueue;
 use super::ring::Ring;
-use crate::ephemeral::types::{Depth, GroupDepth, PartitionDepth};
-use crate::types::{Charge, QUEUE_MODE_GROUP};
+use crate::types::{Depth, GroupDepth, PartitionDepth};
+use queen_types::{Charge, QUEUE_MODE_GROUP};
 
 /// Accumulates a depth report, one ring at a time.
 #[derive(Debug)]

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use super::deadlines::{DeadlineKind, Entry};
 use super::{Effect, Shard};
-use crate::ephemeral::types::Tier;
-use crate::limits;
-use crate::types::MonoTime;
+use crate::types::Tier;
+use queen_types::limits;
+use queen_types::MonoTime;
 
 /// The pause after expiry has reached the work limit of one event. Without it, every request would
 /// have to wait for that much expiry.

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use crate::limits::EXPIRE_STEP_MAX;
+use queen_types::limits::EXPIRE_STEP_MAX;
 
 /// Collections that are waiting to be freed. Advancing an iterator drops one entry.
 #[derive(Default)]

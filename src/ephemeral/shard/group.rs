@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::garbage::Garbage;
 use super::leases::{Lease, Leases};
 use super::waiters::WaiterId;
-use crate::types::MonoTime;
+use queen_types::MonoTime;
 
 // Memory estimates for `Group::lease_bytes`, including spare capacity.
 const LEASE_BYTES: usize = 96;

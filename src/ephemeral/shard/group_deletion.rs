@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::queue::QueueGroup;
 use super::{Effect, Shard};
-use crate::ephemeral::types::{Popped, Reply, ShardOp};
-use crate::types::{MonoTime, RequestId, TenantId};
+use crate::types::{Popped, Reply, ShardOp};
+use queen_types::{MonoTime, RequestId, TenantId};
 
 impl Shard {
     /// Deletes a group with its cursors and leases. Its parked pops return empty.

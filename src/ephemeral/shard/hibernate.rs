@@ -14,8 +14,8 @@ use super::deadlines::DeadlineKind;
 use super::name_index::QueueKey;
 use super::queue::LocalQueue;
 use super::ring::{Ring, RingCheckpoint};
-use crate::ephemeral::registry::SharedQueue;
-use crate::types::MonoTime;
+use crate::registry::SharedQueue;
+use queen_types::MonoTime;
 
 #[derive(Debug)]
 pub(super) struct HibernatedQueue {

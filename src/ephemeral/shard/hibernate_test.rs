@@ -3,14 +3,14 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use crate::ephemeral::routing;
-use crate::ephemeral::shard::{Effect, ShardSettings};
-use crate::ephemeral::types::{
+use crate::registry::{QueueRegistry, RegistryConfig};
+use crate::routing;
+use crate::shard::{Effect, ShardSettings};
+use crate::types::{
     Command, Configure, Incarnation, Policy, Pop, Popped, Push, Pushed, QueueOptions, Reply,
     WindowBuffer,
 };
-use crate::types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
+use queen_types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
 
 const IDLE_MS: u64 = 300_000;
 const HOME_PARTITION: &str = "Default";

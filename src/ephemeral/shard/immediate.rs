@@ -10,9 +10,9 @@ use std::sync::Arc;
 use super::ring::TakeParams;
 use super::waiters::RingSelector;
 use super::{Effect, Shard};
-use crate::ephemeral::types::{AckStatus, Delivered, Popped, Reply, ShardMessage};
-use crate::limits;
-use crate::types::MonoTime;
+use crate::types::{AckStatus, Delivered, Popped, Reply, ShardMessage};
+use queen_types::limits;
+use queen_types::MonoTime;
 
 impl Shard {
     /// Completes a push of `count` messages to the ring in [`Shard::arriving`], whose local waiters

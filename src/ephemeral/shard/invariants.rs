@@ -6,7 +6,7 @@ use super::Shard;
 use super::deadlines::Entry;
 use super::name_index::QueueKey;
 use super::slots::LingerTotal;
-use crate::types::MonoTime;
+use queen_types::MonoTime;
 
 impl Shard {
     /// Verifies the shard's invariants by scanning all of its state.

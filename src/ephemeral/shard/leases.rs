@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use hashbrown::HashMap;
 
 use super::garbage::Garbage;
-use crate::types::MonoTime;
+use queen_types::MonoTime;
 
 /// Tables up to this capacity are kept until the ring is idle.
 const RETAINED_MAX: usize = 16;

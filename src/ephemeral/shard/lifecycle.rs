@@ -14,11 +14,11 @@ use super::queue::{LocalQueue, RingRef};
 use super::ring::{Changes, Ring, RingOptions};
 use super::slots::SlotState;
 use super::{Effect, Shard};
-use crate::ephemeral::registry::SharedQueue;
-use crate::ephemeral::routing;
-use crate::ephemeral::types::QueueRef;
-use crate::limits;
-use crate::types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId};
+use crate::registry::SharedQueue;
+use crate::routing;
+use crate::types::QueueRef;
+use queen_types::limits;
+use queen_types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId};
 
 impl Shard {
     /// Returns the key of an existing queue, creating local state for it on first use.

@@ -9,8 +9,8 @@
 use super::deadlines::DeadlineKind;
 use super::waiters::{Requester, RingSelector, Waiter, WaiterId};
 use super::{Effect, Shard};
-use crate::ephemeral::types::Reply;
-use crate::types::{MonoTime, RequestError, RequestId};
+use crate::types::Reply;
+use queen_types::{MonoTime, RequestError, RequestId};
 
 /// Up to this many entries of a ready list (`QueueGroup::ready`) are cheap to scan, so no attempt
 /// is made to avoid that.

@@ -101,10 +101,10 @@ use self::sweep::Sweeps;
 use self::unused::Unused;
 pub use self::unused::reloads;
 use self::waiters::Waiters;
-use crate::ephemeral::registry::{QueueRegistry, SharedTenant};
-use crate::ephemeral::types::{Command, DropCounts, Incarnation, Reply, ShardMessage};
-use crate::limits;
-use crate::types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
+use crate::registry::{QueueRegistry, SharedTenant};
+use crate::types::{Command, DropCounts, Incarnation, Reply, ShardMessage};
+use queen_types::limits;
+use queen_types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
 
 /// Lingering messages may use `QUEEN_EPHEMERAL_MAX_BYTES` divided by this, split across shards.
 const LINGER_DIVISOR: u64 = 16;

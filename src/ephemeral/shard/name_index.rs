@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use hashbrown::{DefaultHashBuilder, Equivalent, HashTable};
 
-use crate::ephemeral::registry::SharedQueue;
-use crate::types::TenantId;
+use crate::registry::SharedQueue;
+use queen_types::TenantId;
 
 /// An owned map key that can be looked up by [`NameRef`] without allocating.
 #[derive(Debug, PartialEq, Eq, Hash)]

@@ -11,9 +11,9 @@ use super::ring::{TakeLimits, TakeParams};
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter, WaiterId};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::ephemeral::types::{Delivered, Pop, Popped, Reply};
-use crate::limits;
-use crate::types::{Charge, MonoTime, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantId};
+use crate::types::{Delivered, Pop, Popped, Reply};
+use queen_types::limits;
+use queen_types::{Charge, MonoTime, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantId};
 
 impl Shard {
     /// Returns `None` if the reply is deferred because the pop was parked or forwarded.

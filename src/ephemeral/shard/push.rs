@@ -5,9 +5,9 @@
 
 use super::capacity::{CapacityRequest, ReserveOutcome};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::ephemeral::types::{MessageTtl, Push, Pushed, Reply};
-use crate::limits::EXPIRE_STEP_MAX;
-use crate::types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit};
+use crate::types::{MessageTtl, Push, Pushed, Reply};
+use queen_types::limits::EXPIRE_STEP_MAX;
+use queen_types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit};
 
 /// Maximum steps per event for updating cursors, at one step per push and consumer group. An
 /// exchange has up to 1,000 pushes; those beyond this limit wait for a later event.

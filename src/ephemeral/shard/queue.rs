@@ -10,9 +10,9 @@ use super::partitions::Partitions;
 use super::ring::Ring;
 use super::ring_index::RingIndex;
 use super::waiters::WaiterId;
-use crate::ephemeral::registry::{SharedGroup, SharedQueue};
-use crate::ephemeral::types::{EffectiveOptions, Policy, QueueRef, WindowBuffer};
-use crate::types::MonoTime;
+use crate::registry::{SharedGroup, SharedQueue};
+use crate::types::{EffectiveOptions, Policy, QueueRef, WindowBuffer};
+use queen_types::MonoTime;
 
 /// A weak reference to a ring. Slab keys are reused, so `serial` detects stale references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

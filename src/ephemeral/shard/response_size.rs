@@ -5,8 +5,8 @@
 //! because their space in the queue may have been reused.
 
 use super::Shard;
-use crate::ephemeral::types::{Delivered, Reply};
-use crate::types::{BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError};
+use crate::types::{Delivered, Reply};
+use queen_types::{BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError};
 
 /// Estimated size of a partition or group in a depth report, excluding its name.
 const DEPTH_ROW_BYTES: usize = 64;

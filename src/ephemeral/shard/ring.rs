@@ -25,9 +25,9 @@ use super::group::Group;
 use super::leases::Lease;
 use super::response_size::ResponseSize;
 use super::slots::{LingerTotal, SlotState, Slots};
-use crate::ephemeral::registry::{DropCause, QueueRegistry, SharedQueue};
-use crate::ephemeral::types::{AckOutcome, AckStatus, Delivered, DropCounts, EffectiveOptions};
-use crate::types::{MonoTime, PeerSlot};
+use crate::registry::{DropCause, QueueRegistry, SharedQueue};
+use crate::types::{AckOutcome, AckStatus, Delivered, DropCounts, EffectiveOptions};
+use queen_types::{MonoTime, PeerSlot};
 
 /// Removing a message updates every group. It costs one extra step per this many groups.
 const GROUPS_PER_REMOVAL_STEP: usize = 128;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::types::MonoTime;
+use queen_types::MonoTime;
 
 /// A time and a key into `Shard::rings`.
 type Entry = (MonoTime, u32);

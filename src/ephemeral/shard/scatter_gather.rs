@@ -10,12 +10,12 @@ use hashbrown::HashMap;
 
 use super::queue::queue_ref;
 use super::{Effect, Shard};
-use crate::ephemeral::registry::SharedQueue;
-use crate::ephemeral::routing;
-use crate::ephemeral::types::{
+use crate::registry::SharedQueue;
+use crate::routing;
+use crate::types::{
     Command, Configure, Depth, GroupDepth, QueueRef, Reply, ShardMessage, ShardOp, ShardOpResult,
 };
-use crate::types::{MonoTime, RequestError, RequestId, TenantId, cores_of};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId, cores_of};
 
 const PENDING_COMMANDS_MAX: usize = 4_096;
 

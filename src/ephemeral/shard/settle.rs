@@ -2,10 +2,10 @@
 //! not be sent.
 
 use super::{Effect, Shard};
-use crate::ephemeral::types::{
+use crate::types::{
     Ack, AckItem, AckOutcome, AckStatus, Delivered, MessageId, Popped, Reply,
 };
-use crate::types::{MonoTime, RequestError, TenantId};
+use queen_types::{MonoTime, RequestError, TenantId};
 
 impl Shard {
     /// Returns one outcome per ack, in order. Never creates a queue, group or partition.

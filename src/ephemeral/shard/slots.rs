@@ -18,8 +18,8 @@ use super::garbage::Garbage;
 use super::overhead::TTL_INDEX_BYTES;
 use super::segmented::SegmentedDeque;
 use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
-use crate::ephemeral::types::MessageTtl;
-use crate::types::MonoTime;
+use crate::types::MessageTtl;
+use queen_types::MonoTime;
 
 /// Memory per message in addition to the payload: the slot and allocator overhead.
 pub(super) const OVERHEAD_BYTES: u64 = size_of::<Slot>() as u64 + 16;
@@ -39,7 +39,7 @@ const LINGER_SLOTS_MAX: usize = 1_024;
 const _: () = assert!(LINGER_SLOTS_MAX.is_power_of_two());
 const _: () = assert!(CAPACITY_MIN.is_power_of_two() && CAPACITY_MIN <= LINGER_SLOTS_MAX);
 const _: () = assert!(size_of::<Slot>() <= 48);
-const _: () = assert!(crate::limits::GROUPS_MAX < u16::MAX as usize);
+const _: () = assert!(queen_types::limits::GROUPS_MAX < u16::MAX as usize);
 
 #[derive(Debug)]
 pub(super) struct Slot {

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use super::depth::DepthScan;
 use super::ring::Changes;
 use super::{Effect, Shard};
-use crate::ephemeral::types::{ShardOp, ShardOpResult};
-use crate::limits;
-use crate::types::MonoTime;
+use crate::types::{ShardOp, ShardOpResult};
+use queen_types::limits;
+use queen_types::MonoTime;
 
 /// The cost of visiting a ring, in the unit of [`limits::EXPIRE_STEP_MAX`].
 pub(super) const RING_STEPS: usize = 8;

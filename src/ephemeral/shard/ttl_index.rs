@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::MonoTime;
+use queen_types::MonoTime;
 
 pub(super) const BLOCK_SLOTS: u64 = u64::BITS as u64;
 

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use super::deadlines::DeadlineKind;
 use super::queue::queue_ref;
 use super::{Effect, Shard};
-use crate::ephemeral::registry::SharedQueue;
-use crate::ephemeral::routing;
-use crate::ephemeral::types::{QueueRef, ShardMessage, Tier};
-use crate::types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
+use crate::registry::SharedQueue;
+use crate::routing;
+use crate::types::{QueueRef, ShardMessage, Tier};
+use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
 
 /// An expiry period, and the time before which idleness does not count.
 #[derive(Clone, Copy, Debug, Default)]

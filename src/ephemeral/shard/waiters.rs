@@ -4,7 +4,7 @@
 use hashbrown::HashMap;
 
 use super::ring::TakeParams;
-use crate::types::{MonoTime, RequestId};
+use queen_types::{MonoTime, RequestId};
 
 /// Identifies a parked pop and orders it by (arrival time, serial). A pop that is resubmitted after
 /// an empty cross-shard attempt keeps its arrival time, and therefore its position.

@@ -1,6 +1,6 @@
 //! Ephemeral metadata persisted in PostgreSQL: queue declarations and tenant grants.
 
-use crate::types::TenantId;
+use queen_types::TenantId;
 
 /// The stored result of a `configure` request, from which a queue is recreated after a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]

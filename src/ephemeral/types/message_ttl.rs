@@ -1,7 +1,7 @@
 //! The compact form in which a message stores its own TTL.
 
-use crate::limits::TTL_MS_MAX;
-use crate::types::{DEADLINE_STEP_MS, MonoTime};
+use queen_types::limits::TTL_MS_MAX;
+use queen_types::{DEADLINE_STEP_MS, MonoTime};
 
 /// A message's own TTL, as the number of [`DEADLINE_STEP_MS`] intervals after the one in which it
 /// was pushed. At that resolution it fits into the padding of the stored message.

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{EffectiveOptions, Incarnation, MessageTtl, QueueOptions, QueueRef};
-use crate::types::{Charge, MonoTime, RequestError, TenantId};
+use queen_types::{Charge, MonoTime, RequestError, TenantId};
 
 /// The result of a [`Command`](super::Command).
 #[derive(Debug)]

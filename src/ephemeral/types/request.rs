@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use super::QueueOptions;
-use crate::types::{GroupName, MonoTime, PartitionName, QueueName};
+use queen_types::{GroupName, MonoTime, PartitionName, QueueName};
 
 /// A decoded and validated request.
 #[derive(Clone, Debug)]

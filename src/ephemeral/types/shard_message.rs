@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::{Depth, Popped};
-use crate::types::{RequestId, TenantId};
+use queen_types::{RequestId, TenantId};
 
 /// Identifies a queue across shards, and distinguishes it from earlier queues with the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]

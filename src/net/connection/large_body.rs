@@ -6,11 +6,11 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::{ConnectionTask, Disconnected, Step, parse_again};
-use crate::http::{FieldSlots, Head, ParseError, ResponseStyle};
-use crate::net::body::PendingBody;
-use crate::net::{Body, Decoded, Service};
-use crate::runtime;
-use crate::types::Charge;
+use queen_http::{FieldSlots, Head, ParseError, ResponseStyle};
+use crate::body::PendingBody;
+use crate::{Body, Decoded, Service};
+use queen_runtime as runtime;
+use queen_types::Charge;
 
 /// Longest interval between checks of a full request budget. It is polled because other cores can
 /// free space in it.

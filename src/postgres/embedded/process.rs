@@ -96,7 +96,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::postgres::embedded::deadline::wait_until;
+    use crate::embedded::deadline::wait_until;
 
     #[test]
     fn parses_names_with_parentheses() {

@@ -93,7 +93,7 @@ mod tests {
         let metadata = fs::symlink_metadata(&dir).unwrap();
         assert_eq!(metadata.permissions().mode() & 0o777, 0o700);
         assert_eq!(metadata.uid(), account.uid);
-        fs::write(socket_path(&dir, crate::postgres::embedded::PORT), "").unwrap();
+        fs::write(socket_path(&dir, crate::embedded::PORT), "").unwrap();
         remove(&dir, &account);
         assert!(!dir.exists());
     }

@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 use tokio_postgres::Client;
 
 use super::{MIGRATIONS, SCHEMA_SQL, classify, fingerprint, incompatible_schema};
-use crate::postgres::DbError;
-use crate::postgres::error::error_text;
+use crate::DbError;
+use crate::error::error_text;
 
 /// Lists the tables of the `queen` schema. It reads `pg_class` directly, because `to_regclass` may
 /// use a cache entry from before the wait for [`SCHEMA_LOCK`].
@@ -41,7 +41,7 @@ struct Script {
 }
 
 impl Schema {
-    pub(crate) fn current() -> &'static Schema {
+    pub fn current() -> &'static Schema {
         static CURRENT: LazyLock<Schema> = LazyLock::new(|| Schema::extended_by(&[]));
         &CURRENT
     }

@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn every_function_file_is_included() {
-        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/src/postgres/schema/functions");
+        let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/schema/functions");
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             let name = path.file_stem().unwrap().display();

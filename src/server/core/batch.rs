@@ -3,8 +3,8 @@
 
 use super::ShardCore;
 use super::frame::{Forwarded, Frame, ReplyFrame};
-use crate::ephemeral::types::{Command, Reply};
-use crate::types::{RequestId, TenantId, cores_of};
+use queen_ephemeral::types::{Command, Reply};
+use queen_types::{RequestId, TenantId, cores_of};
 
 /// The requests and replies collected for each core.
 #[derive(Debug)]

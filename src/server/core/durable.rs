@@ -9,13 +9,13 @@ use uuid::Uuid;
 use super::frame::WorkerReply;
 use super::in_flight::{PendingDurable, PendingRequest};
 use super::{Completion, Outcome, Response, ShardCore};
-use crate::api::ErrorEnvelope;
-use crate::durable::api::DurableContext;
-use crate::durable::engine::EngineRequest;
-use crate::durable::storage::lease_id::lease_log_group;
-use crate::durable::types::{Command, Popped, Reply as DurableReply};
-use crate::server::Status;
-use crate::types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
+use queen_api::ErrorEnvelope;
+use queen_durable::api::DurableContext;
+use queen_durable::engine::EngineRequest;
+use queen_durable::storage::lease_id::lease_log_group;
+use queen_durable::types::{Command, Popped, Reply as DurableReply};
+use crate::Status;
+use queen_types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
 
 const PENDING_NOTIFICATIONS_MAX: usize = 4_096;
 const NOTIFY_RETRY_MS: u64 = 20;
@@ -210,13 +210,13 @@ mod tests {
     use crossbeam_channel::Receiver;
 
     use super::*;
-    use crate::channel::{MeshEndpoint, mesh};
-    use crate::durable::types::{Pop, PopTarget};
-    use crate::ephemeral::registry::{QueueRegistry, RegistryConfig};
-    use crate::ephemeral::shard::{Shard, ShardSettings};
-    use crate::ephemeral::types::Incarnation;
-    use crate::server::EngineHandle;
-    use crate::server::core::frame::{Frame, ReplyFrame};
+    use queen_channel::{MeshEndpoint, mesh};
+    use queen_durable::types::{Pop, PopTarget};
+    use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+    use queen_ephemeral::shard::{Shard, ShardSettings};
+    use queen_ephemeral::types::Incarnation;
+    use crate::EngineHandle;
+    use crate::core::frame::{Frame, ReplyFrame};
 
     const TENANT: TenantId = TenantId::from_u128(5);
 
@@ -252,7 +252,7 @@ mod tests {
         let handle = EngineHandle::new(
             vec![sender],
             crossbeam_channel::bounded(0).0,
-            Arc::new(Status::starting(crate::types::LogGroups(1))),
+            Arc::new(Status::starting(queen_types::LogGroups(1))),
         );
         let mut endpoints = mesh(2, 4, 4);
         let engine = endpoints.pop().unwrap();

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Sender, TrySendError};
 
-use crate::catalog::{CatalogOp, CatalogRequest};
-use crate::durable::engine::EngineRequest;
-use crate::durable::types::Command as DurableCommand;
-use crate::ephemeral::registry::QueueRegistry;
-use crate::ephemeral::types::{Command, Tier};
-use crate::server::Status;
-use crate::types::{LogGroup, RequestError, RequestId, TenantId};
+use queen_catalog::{CatalogOp, CatalogRequest};
+use queen_durable::engine::EngineRequest;
+use queen_durable::types::Command as DurableCommand;
+use queen_ephemeral::registry::QueueRegistry;
+use queen_ephemeral::types::{Command, Tier};
+use crate::Status;
+use queen_types::{LogGroup, RequestError, RequestId, TenantId};
 
 const INBOX_FULL: RequestError = RequestError::Overloaded {
     text: "too many requests are waiting for the database; retry shortly",
@@ -76,7 +76,7 @@ impl EngineHandle {
     }
 
     /// Queues a durable command. Fails if the engine's inbox is full.
-    pub(crate) fn send(
+    pub fn send(
         &self,
         client: RequestId,
         tenant: TenantId,

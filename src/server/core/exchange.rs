@@ -10,10 +10,10 @@ use hashbrown::HashMap;
 use slab::Slab;
 
 use super::{Outcome, ShardCore};
-use crate::ephemeral::api::{Exchanged, Response};
-use crate::ephemeral::routing;
-use crate::ephemeral::types::{Ack, Command, Exchange, Pop};
-use crate::types::{DEFAULT_PARTITION, MonoTime, Origin, RequestError, RequestId, TenantId};
+use queen_ephemeral::api::{Exchanged, Response};
+use queen_ephemeral::routing;
+use queen_ephemeral::types::{Ack, Command, Exchange, Pop};
+use queen_types::{DEFAULT_PARTITION, MonoTime, Origin, RequestError, RequestId, TenantId};
 
 /// A response, and the request that it belongs to.
 type Addressed = (RequestId, Response<'static>);

@@ -1,9 +1,9 @@
 //! Messages on the channels between threads. Large contents are boxed to keep the slots small.
 
-use crate::api::JsonResponse;
-use crate::durable::types::Reply as DurableReply;
-use crate::ephemeral::types::{Command, Popped, Reply, ShardMessage};
-use crate::types::{RequestError, RequestId, TenantId};
+use queen_api::JsonResponse;
+use queen_durable::types::Reply as DurableReply;
+use queen_ephemeral::types::{Command, Popped, Reply, ShardMessage};
+use queen_types::{RequestError, RequestId, TenantId};
 
 /// A message to a shard core.
 #[derive(Debug)]

@@ -2,11 +2,11 @@
 
 use hashbrown::HashMap;
 
-use crate::api::ErrorEnvelope;
-use crate::durable::api::DurableContext;
-use crate::ephemeral::api::Response;
-use crate::ephemeral::types::{Ack, AckItem, AckOutcome, Command, Pop, Reply};
-use crate::types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
+use queen_api::ErrorEnvelope;
+use queen_durable::api::DurableContext;
+use queen_ephemeral::api::Response;
+use queen_ephemeral::types::{Ack, AckItem, AckOutcome, Command, Pop, Reply};
+use queen_types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
 
 #[derive(Debug)]
 pub(crate) enum PendingRequest {
@@ -37,9 +37,9 @@ pub(crate) struct LongPoll {
     pub(crate) core: u16,
     /// The request to resend after [`Reply::Missed`], which means that a search of the other shards
     /// found no messages. `None` if the pop names a partition, since it involves only one shard.
-    pub(crate) pop: Option<(TenantId, Pop<'static>)>,
+    pub pop: Option<(TenantId, Pop<'static>)>,
     /// Arrival time, preserved when the pop is resent.
-    pub(crate) since: MonoTime,
+    pub since: MonoTime,
     pub(crate) deadline: MonoTime,
     pub(crate) half_closed: bool,
 }
@@ -139,8 +139,8 @@ mod tests {
     use std::borrow::Cow;
 
     use super::*;
-    use crate::ephemeral::types::{AckItem, AckStatus};
-    use crate::types::{GroupName, QueueName};
+    use queen_ephemeral::types::{AckItem, AckStatus};
+    use queen_types::{GroupName, QueueName};
 
     #[test]
     fn outcomes_keep_request_order() {

@@ -19,15 +19,15 @@ mod response;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::catalog::CatalogOp;
-use crate::channel::MeshEndpoint;
-use crate::ephemeral::api::Response as EphemeralResponse;
-use crate::ephemeral::registry::QueueRegistry;
-use crate::ephemeral::routing;
-use crate::ephemeral::routing::ShardTarget;
-use crate::ephemeral::shard::{Effect, Shard, Statistics};
-use crate::ephemeral::types::{Command, Pop, Popped, Pushed, Reply, ShardMessage};
-use crate::types::{LogGroups, MonoTime, PauseTarget, RequestError, RequestId, TenantId, cores_of};
+use queen_catalog::CatalogOp;
+use queen_channel::MeshEndpoint;
+use queen_ephemeral::api::Response as EphemeralResponse;
+use queen_ephemeral::registry::QueueRegistry;
+use queen_ephemeral::routing;
+use queen_ephemeral::routing::ShardTarget;
+use queen_ephemeral::shard::{Effect, Shard, Statistics};
+use queen_ephemeral::types::{Command, Pop, Popped, Pushed, Reply, ShardMessage};
+use queen_types::{LogGroups, MonoTime, PauseTarget, RequestError, RequestId, TenantId, cores_of};
 use batch::Batches;
 use durable::PendingNotifications;
 use engine_handle::EngineHandle;
@@ -552,7 +552,7 @@ impl ShardCore {
 
     /// Frees some of the queues that have moved between brokers. Returns `false` if none is left.
     pub(crate) fn discard_moved_queues(&mut self, now: MonoTime) -> bool {
-        for _ in 0..crate::limits::DUE_STEP_MAX {
+        for _ in 0..queen_types::limits::DUE_STEP_MAX {
             let Some(queue) = self.registry.next_wiped(self.core) else {
                 return false;
             };

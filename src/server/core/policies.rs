@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use super::{Outcome, Response, ShardCore};
-use crate::catalog::api::{PolicyRequest, change_response, read_response};
-use crate::catalog::{CatalogOp, GrantOp};
-use crate::ephemeral::registry::OptionRules;
-use crate::types::{MonoTime, RequestError, RequestId, TenantId};
+use queen_catalog::api::{PolicyRequest, change_response, read_response};
+use queen_catalog::{CatalogOp, GrantOp};
+use queen_ephemeral::registry::OptionRules;
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl ShardCore {
     /// Reads or changes a tenant's policies. Without a database, they are kept in memory.
-    pub(crate) fn policies(
+    pub fn policies(
         &mut self,
         now: MonoTime,
         client: RequestId,
@@ -54,7 +54,7 @@ impl ShardCore {
     }
 
     /// Sends a grant request to the catalog, which replies to the client.
-    pub(crate) fn grants(&self, client: RequestId, op: Box<GrantOp>) -> Result<(), RequestError> {
+    pub fn grants(&self, client: RequestId, op: Box<GrantOp>) -> Result<(), RequestError> {
         let Some(engine) = &self.engine else {
             return Err(RequestError::DurableUnavailable {
                 reason: "grants need PostgreSQL; start the broker with a database".to_owned(),

@@ -4,14 +4,14 @@ use bytes::BytesMut;
 use uuid::Uuid;
 
 use super::frame::WorkerReply;
-use crate::api::{ApiError, JsonResponse};
-use crate::durable::api::{DurableContext, put_error, put_reply};
-use crate::durable::types::Reply as DurableReply;
-use crate::ephemeral::api::Response as EphemeralResponse;
-use crate::ephemeral::types::{Popped, Reply};
-use crate::http::{self, ResponseHead, ResponseStyle};
-use crate::limits::NAME_BYTES_MAX;
-use crate::types::RequestId;
+use queen_api::{ApiError, JsonResponse};
+use queen_durable::api::{DurableContext, put_error, put_reply};
+use queen_durable::types::Reply as DurableReply;
+use queen_ephemeral::api::Response as EphemeralResponse;
+use queen_ephemeral::types::{Popped, Reply};
+use queen_http::{self as http, ResponseHead, ResponseStyle};
+use queen_types::limits::NAME_BYTES_MAX;
+use queen_types::RequestId;
 
 /// Estimated size of the result for one pushed or acknowledged message, excluding echoed names.
 const RESULT_BYTES: usize = 160;

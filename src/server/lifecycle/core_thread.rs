@@ -8,30 +8,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
 
-use crate::net::listener::{ConnectionCount, listen};
-use crate::net::{Connections, Settings};
-use crate::runtime::{self, IoChoice, RuntimeError, WakeReceiver};
-use crate::server::request::event_loop::{run_mesh, run_timer};
-use crate::server::request::handler::{HandlerParts, RequestHandler};
-use crate::server::request::offload::OffloadThreads;
-use crate::server::{Database, pinning};
-use crate::tls::ServerTls;
-use crate::types::BufferBudgets;
+use queen_net::listener::{ConnectionCount, listen};
+use queen_net::{Connections, Settings};
+use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
+use crate::request::event_loop::{run_mesh, run_timer};
+use crate::request::handler::{HandlerParts, RequestHandler};
+use crate::request::offload::OffloadThreads;
+use crate::{Database, pinning};
+use queen_types::tls::ServerTls;
+use queen_types::BufferBudgets;
 
 /// The arguments of [`run`].
 pub(crate) struct CoreParts {
-    pub(crate) io: IoChoice,
+    pub io: IoChoice,
     /// The CPU to pin the thread to, if any.
     pub(crate) pin: Option<usize>,
     /// This core's `SO_REUSEPORT` listener.
     pub(crate) socket: TcpListener,
     /// Becomes readable or is closed when shutdown begins.
-    pub(crate) stop: UnixStream,
-    pub(crate) settings: Settings,
+    pub stop: UnixStream,
+    pub settings: Settings,
     pub(crate) budgets: BufferBudgets,
-    pub(crate) tls: Option<Arc<ServerTls>>,
+    pub tls: Option<Arc<ServerTls>>,
     /// Counts the connections of all cores.
-    pub(crate) count: ConnectionCount,
+    pub count: ConnectionCount,
     pub(crate) handler: HandlerParts,
     /// Other threads write to this socket to wake the core.
     pub(crate) wake_socket: UnixStream,

@@ -11,24 +11,24 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, bounded};
 
 use super::worker_sink::WorkerSink;
-use crate::api::JsonResponse;
-use crate::catalog::api::change_response;
-use crate::catalog::{Catalog, CatalogConfig, CatalogRequest, GrantReply, PolicyChange, Shards};
-use crate::channel::MeshEndpoint;
-use crate::durable::engine::{Engine, EngineChannels, EngineConfig, EngineRequest, StartupEvent};
-use crate::ephemeral::api::read_options;
-use crate::ephemeral::registry::{OptionRules, QueueRegistry, QueueReservation, SharedQueue};
-use crate::ephemeral::routing;
-use crate::ephemeral::shard::reloads;
-use crate::ephemeral::types::{Command, Configure, Declaration, Grant, QueueRef, ShardMessage};
-use crate::limits::START_WAIT_MS;
-use crate::postgres::EmbeddedError;
-use crate::server::Status;
-use crate::server::core::frame::{Forwarded, Frame, WorkerReply};
-use crate::server::notifiers::CoreNotifiers;
-use crate::server::pinning::spawn_pinned;
-use crate::server::system::health;
-use crate::types::{
+use queen_api::JsonResponse;
+use queen_catalog::api::change_response;
+use queen_catalog::{Catalog, CatalogConfig, CatalogRequest, GrantReply, PolicyChange, Shards};
+use queen_channel::MeshEndpoint;
+use queen_durable::engine::{Engine, EngineChannels, EngineConfig, EngineRequest, StartupEvent};
+use queen_ephemeral::api::read_options;
+use queen_ephemeral::registry::{OptionRules, QueueRegistry, QueueReservation, SharedQueue};
+use queen_ephemeral::routing;
+use queen_ephemeral::shard::reloads;
+use queen_ephemeral::types::{Command, Configure, Declaration, Grant, QueueRef, ShardMessage};
+use queen_types::limits::START_WAIT_MS;
+use queen_postgres::EmbeddedError;
+use crate::Status;
+use crate::core::frame::{Forwarded, Frame, WorkerReply};
+use crate::notifiers::CoreNotifiers;
+use crate::pinning::spawn_pinned;
+use crate::system::health;
+use queen_types::{
     DEFAULT_PARTITION, PauseTarget, Policies, QueueName, RequestError, RequestId, ShutdownToken,
     TenantId,
 };
@@ -40,7 +40,7 @@ pub(crate) struct EngineParts {
     /// The settings and inbox of each log group's engine.
     pub(crate) engines: Vec<(EngineConfig, Receiver<EngineRequest>)>,
     pub(crate) catalog_inbox: Receiver<CatalogRequest>,
-    pub(crate) status: Arc<Status>,
+    pub status: Arc<Status>,
     /// CPU affinity of the threads and the embedded server. Empty means unrestricted.
     pub(crate) cpus: Vec<usize>,
     pub(crate) mesh: MeshEndpoint<Frame>,
@@ -245,7 +245,7 @@ impl Shards for ShardCores {
         &self,
         declaration: &Declaration,
     ) -> Result<Configure<'static>, RequestError> {
-        crate::ephemeral::api::read_declaration(&declaration.queue, &declaration.options)
+        queen_ephemeral::api::read_declaration(&declaration.queue, &declaration.options)
     }
 
     fn reserve(

@@ -6,7 +6,7 @@ mod cluster;
 mod database;
 mod tls;
 
-pub(crate) use database::{connect_options, embedded_config, has_postgres};
+pub use database::{connect_options, embedded_config, has_postgres};
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -21,27 +21,27 @@ use self::database::DatabaseThreads;
 use super::core_thread::{self, CoreError, CoreParts};
 use super::fatal::Fatal;
 use super::shutdown::{DrainGuard, StopSignals, WaitCanceller};
-use crate::auth::{KeyStore, OriginPolicy, TokenVerifier};
-use crate::channel::{self, MeshEndpoint};
-use crate::cluster::Cluster;
-use crate::config::{self, Config, DatabaseChoice, JwtConfig, JwtKeys};
-use crate::durable::engine::Leadership;
-use crate::durable::query::QueryHandle;
-use crate::ephemeral::registry::{QueueRegistry, RateLimit, RegistryConfig};
-use crate::ephemeral::shard::{Shard, ShardSettings};
-use crate::ephemeral::types::Incarnation;
-use crate::limits;
-use crate::metrics::{self, MetricsRegistry};
-use crate::net::Settings;
-use crate::net::listener::{self, ConnectionCount, ListenError};
-use crate::postgres::ActiveEndpoint;
-use crate::runtime::{IoChoice, Notifier, RuntimeError};
-use crate::server::core::frame::Frame;
-use crate::server::request::handler::HandlerParts;
-use crate::server::system::monitoring::{Monitor, Sources};
-use crate::server::{CoreNotifiers, EngineHandle, ShardCore, Status};
-use crate::tls::ServerTls;
-use crate::types::{BufferBudget, BufferBudgets};
+use queen_auth::{KeyStore, OriginPolicy, TokenVerifier};
+use queen_channel::{self as channel, MeshEndpoint};
+use queen_cluster::Cluster;
+use queen_config::{self as config, Config, DatabaseChoice, JwtConfig, JwtKeys};
+use queen_durable::engine::Leadership;
+use queen_durable::query::QueryHandle;
+use queen_ephemeral::registry::{QueueRegistry, RateLimit, RegistryConfig};
+use queen_ephemeral::shard::{Shard, ShardSettings};
+use queen_ephemeral::types::Incarnation;
+use queen_types::limits;
+use queen_metrics::{self as metrics, MetricsRegistry};
+use queen_net::Settings;
+use queen_net::listener::{self, ConnectionCount, ListenError};
+use queen_postgres::ActiveEndpoint;
+use queen_runtime::{IoChoice, Notifier, RuntimeError};
+use crate::core::frame::Frame;
+use crate::request::handler::HandlerParts;
+use crate::system::monitoring::{Monitor, Sources};
+use crate::{CoreNotifiers, EngineHandle, ShardCore, Status};
+use queen_types::tls::ServerTls;
+use queen_types::{BufferBudget, BufferBudgets};
 
 /// Runs the broker until it has shut down gracefully.
 ///

@@ -3,10 +3,10 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::channel::MeshEndpoint;
-use crate::server::core::frame::{Frame, ReplyFrame, WorkerReply};
-use crate::server::notifiers::CoreNotifiers;
-use crate::types::{ReplySink, RequestError, RequestId};
+use queen_channel::MeshEndpoint;
+use crate::core::frame::{Frame, ReplyFrame, WorkerReply};
+use crate::notifiers::CoreNotifiers;
+use queen_types::{ReplySink, RequestError, RequestId};
 
 /// A mesh endpoint that several workers can share. An endpoint per worker would give every shard
 /// more channels to poll. Shards never take the lock.

@@ -7,11 +7,11 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 
 use super::handler::RequestHandler;
-use crate::metrics::CoreCounters;
-use crate::runtime::{self, Notify, WakeReceiver};
-use crate::server::core::ShardCore;
-use crate::server::notifiers::CoreNotifiers;
-use crate::types::{MonoTime, cores_of};
+use queen_metrics::CoreCounters;
+use queen_runtime::{self as runtime, Notify, WakeReceiver};
+use crate::core::ShardCore;
+use crate::notifiers::CoreNotifiers;
+use queen_types::{MonoTime, cores_of};
 
 /// Frames that a core processes before it yields to its own connections.
 const FRAMES_STEP_MAX: usize = 256;

@@ -3,18 +3,18 @@
 
 use super::forwarding::unsupported;
 use super::handler::RequestHandler;
-use crate::api::{ApiError, ErrorEnvelope};
-use crate::durable::api::DurableContext;
-use crate::durable::query::Query;
-use crate::ephemeral::api::listing::ListRequest;
-use crate::ephemeral::api::parts;
-use crate::ephemeral::types::Exchange;
-use crate::server::core::durable::no_database;
-use crate::server::core::frame::WorkerReply;
-use crate::server::core::{Outcome, Response, ShardCore};
-use crate::server::routing::router::Call;
-use crate::server::system::health;
-use crate::types::{PauseTarget, RequestId, TenantId};
+use queen_api::{ApiError, ErrorEnvelope};
+use queen_durable::api::DurableContext;
+use queen_durable::query::Query;
+use queen_ephemeral::api::listing::ListRequest;
+use queen_ephemeral::api::parts;
+use queen_ephemeral::types::Exchange;
+use crate::core::durable::no_database;
+use crate::core::frame::WorkerReply;
+use crate::core::{Outcome, Response, ShardCore};
+use crate::routing::router::Call;
+use crate::system::health;
+use queen_types::{PauseTarget, RequestId, TenantId};
 
 /// A request that is about to run on this broker.
 pub(super) struct Execution<'h> {

@@ -14,23 +14,23 @@ use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
 use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
-use crate::api::{ApiError, BodyBytes};
-use crate::auth::{Authenticator, OriginPolicy, TokenVerifier};
-use crate::cluster::{Cluster, Forwarder, Inbound, Peers};
-use crate::durable::query::QueryHandle;
-use crate::ephemeral::api::listing::Listing;
-use crate::ephemeral::registry::QueueRegistry;
-use crate::http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
-use crate::metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
-use crate::net::{Body, CallOutcome, Connections, Decoded, Deferral, Request, Service};
-use crate::runtime::{self, TurnQueue};
-use crate::server::Status;
-use crate::server::core::{Outcome, ShardCore};
-use crate::server::notifiers::CoreNotifiers;
-use crate::server::routing::router::{self, Call, Route, Routed, Router, rejected_tag};
-use crate::server::system::BrokerView;
-use crate::server::system::monitoring::Monitor;
-use crate::types::{RequestId, RequestTag};
+use queen_api::{ApiError, BodyBytes};
+use queen_auth::{Authenticator, OriginPolicy, TokenVerifier};
+use queen_cluster::{Cluster, Forwarder, Inbound, Peers};
+use queen_durable::query::QueryHandle;
+use queen_ephemeral::api::listing::Listing;
+use queen_ephemeral::registry::QueueRegistry;
+use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
+use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
+use queen_net::{Body, CallOutcome, Connections, Decoded, Deferral, Request, Service};
+use queen_runtime::{self as runtime, TurnQueue};
+use crate::Status;
+use crate::core::{Outcome, ShardCore};
+use crate::notifiers::CoreNotifiers;
+use crate::routing::router::{self, Call, Route, Routed, Router, rejected_tag};
+use crate::system::BrokerView;
+use crate::system::monitoring::Monitor;
+use queen_types::{RequestId, RequestTag};
 
 pub(super) type Handled = CallOutcome<UnsentDelivery, Streamed>;
 
@@ -38,7 +38,7 @@ pub(super) type Handled = CallOutcome<UnsentDelivery, Streamed>;
 pub(crate) struct HandlerParts {
     pub(crate) core: ShardCore,
     pub(crate) registry: Arc<QueueRegistry>,
-    pub(crate) status: Arc<Status>,
+    pub status: Arc<Status>,
     pub(crate) cluster: Arc<Cluster>,
     /// `None` without a database.
     pub(crate) queries: Option<QueryHandle>,
@@ -50,7 +50,7 @@ pub(crate) struct HandlerParts {
     /// Whether requests must carry the tenant header.
     pub(crate) tenancy: bool,
     /// `None` if authentication is disabled.
-    pub(crate) tokens: Option<Arc<TokenVerifier>>,
+    pub tokens: Option<Arc<TokenVerifier>>,
     pub(crate) origins: OriginPolicy,
     /// The timeout of long polls that do not specify one.
     pub(crate) pop_default_timeout_ms: u64,
@@ -63,7 +63,7 @@ pub(crate) struct RequestHandler {
     pub(crate) event_loop: EventLoop,
     pub(crate) core_id: u16,
     pub(crate) registry: Arc<QueueRegistry>,
-    pub(crate) status: Arc<Status>,
+    pub status: Arc<Status>,
     pub(crate) cluster: Arc<Cluster>,
     /// Send durable requests to the leader. Indexed by log group (a set of tenants with one
     /// leader).
@@ -74,7 +74,7 @@ pub(crate) struct RequestHandler {
     /// Receives the requests that other brokers forward.
     pub(crate) inbound: Rc<Inbound>,
     pub(crate) queries: Option<QueryHandle>,
-    pub(crate) connections: Connections<RequestHandler>,
+    pub connections: Connections<RequestHandler>,
     metrics: MetricsRegistry,
     monitor: Arc<Monitor>,
     pub(crate) counters: Arc<CoreCounters>,
@@ -223,7 +223,7 @@ impl RequestHandler {
     fn start(
         &self,
         route: &Route,
-        request: &crate::api::Request<'_>,
+        request: &queen_api::Request<'_>,
         call: Result<Call<'_>, ApiError>,
         request_id: RequestId,
         style: ResponseStyle,

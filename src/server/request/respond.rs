@@ -9,16 +9,16 @@ use uuid::Uuid;
 
 use super::handler::{Handled, RequestHandler};
 use super::offload::INLINE_BODY_BYTES_MAX;
-use crate::cluster::{PeerError, PeerResponse, RemoteDelivery};
-use crate::durable::storage::lease_id::lease_log_group;
-use crate::ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
-use crate::http::{self, ResponseStyle};
-use crate::limits::UNBUDGETED_BYTES;
-use crate::net::CallOutcome;
-use crate::runtime;
-use crate::server::core::frame::WorkerReply;
-use crate::server::core::{Completion, Delivery, Outcome, Response};
-use crate::types::{Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId};
+use queen_cluster::{PeerError, PeerResponse, RemoteDelivery};
+use queen_durable::storage::lease_id::lease_log_group;
+use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
+use queen_http::{self as http, ResponseStyle};
+use queen_types::limits::UNBUDGETED_BYTES;
+use queen_net::CallOutcome;
+use queen_runtime as runtime;
+use crate::core::frame::WorkerReply;
+use crate::core::{Completion, Delivery, Outcome, Response};
+use queen_types::{Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId};
 
 /// The HTTP version and header options for responses that are encoded away from their connection.
 /// [`http::relay_response`] can convert this style to any other.

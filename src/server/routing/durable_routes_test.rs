@@ -5,10 +5,10 @@ use serde_json::Value;
 
 use super::router::Call;
 use super::router::tests::{RULES, Rules, request};
-use crate::api::ApiError;
-use crate::durable::types::Command;
-use crate::http::ResponseStyle;
-use crate::types::TenantId;
+use queen_api::ApiError;
+use queen_durable::types::Command;
+use queen_http::ResponseStyle;
+use queen_types::TenantId;
 
 const TENANTS: Rules<'static> = Rules {
     tenancy: true,

@@ -6,24 +6,24 @@
 use std::sync::LazyLock;
 
 use super::routes::{PEER_ROUTES, ROUTES};
-use crate::api::openapi::Doc;
-use crate::api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JsonResponse, Request};
-use crate::auth::{
-    self, Access, AuthError, Authenticator, LinkRisk, OriginPolicy, Principal, TenantError,
+use queen_api::openapi::Doc;
+use queen_api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JsonResponse, Request};
+use queen_auth::{
+    self as auth, Access, AuthError, Authenticator, LinkRisk, OriginPolicy, Principal, TenantError,
 };
-use crate::catalog::GrantOp;
-use crate::catalog::api::PolicyRequest;
-use crate::durable::query::Query;
-use crate::durable::types::Command as DurableCommand;
-use crate::ephemeral::api::listing::{self, ListRequest};
-use crate::ephemeral::api::{exchange, push};
-use crate::ephemeral::types::{Ack, Command, Exchange, Pop, Push};
-use crate::http::{Head, Method, ParseError};
-use crate::limits::UNBUDGETED_BYTES;
-use crate::server::system::dashboard::{self, Asset};
-use crate::server::system::health;
-use crate::server::system::{BrokerView, LocalResponse};
-use crate::types::{PauseTarget, RequestError, RequestTag, TenantId};
+use queen_catalog::GrantOp;
+use queen_catalog::api::PolicyRequest;
+use queen_durable::query::Query;
+use queen_durable::types::Command as DurableCommand;
+use queen_ephemeral::api::listing::{self, ListRequest};
+use queen_ephemeral::api::{exchange, push};
+use queen_ephemeral::types::{Ack, Command, Exchange, Pop, Push};
+use queen_http::{Head, Method, ParseError};
+use queen_types::limits::UNBUDGETED_BYTES;
+use crate::system::dashboard::{self, Asset};
+use crate::system::health;
+use crate::system::{BrokerView, LocalResponse};
+use queen_types::{PauseTarget, RequestError, RequestTag, TenantId};
 
 /// Routes below this path affect all tenants, so tokens that are bound to one cannot use them.
 const BROKER_WIDE_PREFIX: &str = "/api/v1/system/";
@@ -38,7 +38,7 @@ pub(crate) struct Route {
     pub(crate) methods: MethodSet,
     /// A path in which `{name}` matches any one segment, and a final `{*name}` the rest of the
     /// path.
-    pub(crate) pattern: &'static str,
+    pub pattern: &'static str,
     /// The part of `pattern` before its first parameter.
     prefix: &'static str,
     /// `None` if the route needs no token.
@@ -46,7 +46,7 @@ pub(crate) struct Route {
     handler: Handler,
     body_bytes_max: usize,
     /// The JSON format of this route's tenant and validation errors.
-    pub(crate) envelope: ErrorEnvelope,
+    pub envelope: ErrorEnvelope,
     /// `None` if the route is not part of the API.
     pub(crate) doc: Option<&'static Doc>,
 }

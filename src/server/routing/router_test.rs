@@ -1,7 +1,7 @@
 //! Tests of the route table, and of the order of the tenant, admission and validation checks.
 
 use super::*;
-use crate::http::{FieldSlots, HeadScan, ParsedHead, parse_head};
+use queen_http::{FieldSlots, HeadScan, ParsedHead, parse_head};
 
 pub(crate) struct Rules<'a> {
     pub(crate) tenancy: bool,

@@ -10,26 +10,26 @@ use super::router::Handler::{
     PauseKvTimers, PeerLink, Policies, Query, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
-use crate::api::ErrorEnvelope;
-use crate::auth::Access::{Admin, Read, ReadWrite, Write};
-use crate::catalog::api as policies;
-use crate::cluster::PEER_PATH;
-use crate::durable::dlq::api as dlq;
-use crate::durable::groups::api as groups;
-use crate::durable::kv::api as kv;
-use crate::durable::locks::api as locks;
-use crate::durable::messages::api as messages;
-use crate::durable::queue::api as queue;
-use crate::durable::spool::api as spool;
-use crate::durable::stats::api as stats;
-use crate::durable::streams::api as streams;
-use crate::durable::timers::api as timers;
-use crate::durable::traces::api as traces;
-use crate::durable::transaction::api as transactions;
-use crate::ephemeral::api as ephemeral;
-use crate::server::system::monitoring::{history, prometheus, summary};
-use crate::server::system::{grants, health, members, probes};
-use crate::types::PauseTarget;
+use queen_api::ErrorEnvelope;
+use queen_auth::Access::{Admin, Read, ReadWrite, Write};
+use queen_catalog::api as policies;
+use queen_cluster::PEER_PATH;
+use queen_durable::dlq::api as dlq;
+use queen_durable::groups::api as groups;
+use queen_durable::kv::api as kv;
+use queen_durable::locks::api as locks;
+use queen_durable::messages::api as messages;
+use queen_durable::queue::api as queue;
+use queen_durable::spool::api as spool;
+use queen_durable::stats::api as stats;
+use queen_durable::streams::api as streams;
+use queen_durable::timers::api as timers;
+use queen_durable::traces::api as traces;
+use queen_durable::transaction::api as transactions;
+use queen_ephemeral::api as ephemeral;
+use crate::system::monitoring::{history, prometheus, summary};
+use crate::system::{grants, health, members, probes};
+use queen_types::PauseTarget;
 
 /// The first row that matches the method and path wins. Hot routes therefore come first, and a
 /// literal segment comes before a `{parameter}` in the same position.

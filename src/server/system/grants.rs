@@ -8,12 +8,12 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, Request};
-use crate::catalog::{DeletedGrant, GrantOp, GrantPage, StoredGrant};
-use crate::ephemeral::api::read_options;
-use crate::ephemeral::types::Grant;
-use crate::types::TenantId;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, Request};
+use queen_catalog::{DeletedGrant, GrantOp, GrantPage, StoredGrant};
+use queen_ephemeral::api::read_options;
+use queen_ephemeral::types::Grant;
+use queen_types::TenantId;
 
 const PAGE_GRANTS_MAX: usize = 1_000;
 

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::BrokerView;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::unknown::{first_unknown_key, unknown_name};
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::cluster::Role;
-use crate::server::{Database, Status};
-use crate::types::PauseTarget;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::unknown::{first_unknown_key, unknown_name};
+use queen_api::{ApiError, JsonResponse, Request};
+use queen_cluster::Role;
+use crate::{Database, Status};
+use queen_types::PauseTarget;
 
 #[derive(Serialize, JsonSchema)]
 struct Health<'a> {

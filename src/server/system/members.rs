@@ -4,9 +4,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::BrokerView;
-use crate::api::JsonResponse;
-use crate::api::openapi::{Doc, Tag};
-use crate::cluster::MemberStatus;
+use queen_api::JsonResponse;
+use queen_api::openapi::{Doc, Tag};
+use queen_cluster::MemberStatus;
 
 #[derive(Serialize, JsonSchema)]
 struct ClusterMembers {

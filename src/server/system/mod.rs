@@ -12,17 +12,17 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::Status;
-use crate::api::JSON;
-use crate::cluster::{Cluster, Forwarder, Peers};
-use crate::durable::query::QueryHandle;
-use crate::ephemeral::registry::QueueRegistry;
-use crate::metrics::MetricsRegistry;
-use crate::types::BufferBudgets;
+use queen_api::JSON;
+use queen_cluster::{Cluster, Forwarder, Peers};
+use queen_durable::query::QueryHandle;
+use queen_ephemeral::registry::QueueRegistry;
+use queen_metrics::MetricsRegistry;
+use queen_types::BufferBudgets;
 use monitoring::Monitor;
 
 /// What these routes may read of the broker, as seen from the core that serves the request.
 pub(crate) struct BrokerView<'a> {
-    pub(crate) status: &'a Status,
+    pub status: &'a Status,
     pub(crate) registry: &'a QueueRegistry,
     pub(crate) cluster: &'a Cluster,
     /// This core's links to the leaders, by log group.
@@ -44,7 +44,7 @@ pub(crate) struct BrokerView<'a> {
 /// A 200 response.
 pub(crate) struct LocalResponse {
     pub(crate) content_type: &'static str,
-    pub(crate) body: Bytes,
+    pub body: Bytes,
 }
 
 impl LocalResponse {

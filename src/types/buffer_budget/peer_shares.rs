@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{BufferBudget, Charge};
 use crate::limits::MEDIUM_BUFFER_BYTES;
-use crate::types::PeerSlot;
+use crate::PeerSlot;
 
 /// Creates the shares of a budget of `limit_bytes`, one per peer slot.
 pub(super) fn of(limit_bytes: usize) -> Arc<[BufferBudget]> {

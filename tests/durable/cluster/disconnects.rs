@@ -3,8 +3,8 @@
 //! The owner is stopped meanwhile, so it reads each request together with its cancellation, before
 //! another thread can reply.
 
-use queen::ephemeral::routing;
-use queen::types::TenantId;
+use queen_ephemeral::routing;
+use queen_types::TenantId;
 
 use super::*;
 use crate::support::eventually;

@@ -145,7 +145,7 @@ impl Document {
 fn every_route_is_described_under_a_unique_name() {
     let document = Document::fetch(&BrokerBuilder::any().start());
     let mut ids = BTreeSet::new();
-    for (method, pattern, _) in queen::server::testing::routes() {
+    for (method, pattern, _) in queen_server::testing::routes() {
         if !matches!(
             pattern.split('/').nth(1),
             Some("" | "dashboard" | "internal")

@@ -25,7 +25,7 @@ impl Routes {
     pub(super) fn fetch(broker: &Broker) -> Routes {
         let document = broker.plain_client().get("/openapi.json").expect(200);
         let mut features = BTreeMap::<String, Vec<Route>>::new();
-        for (method, pattern, _) in queen::server::testing::routes() {
+        for (method, pattern, _) in queen_server::testing::routes() {
             let operation = &document["paths"][pattern.replace('*', "")][method.to_lowercase()];
             let is_example =
                 |sample: &Sample| sample.method == method && matches(pattern, &sample.target);

@@ -102,7 +102,7 @@ pub(super) fn widen_ephemeral(address: SocketAddr, tenant: &Tenant) -> Option<()
         r#""messages":[{{"payload":"{}"}}]"#,
         tenant.marker
     ));
-    for pushes in pushes.chunks(queen::limits::EXCHANGE_SUB_REQUESTS_MAX) {
+    for pushes in pushes.chunks(queen_types::limits::EXCHANGE_SUB_REQUESTS_MAX) {
         let body = format!(r#"{{"pushes":[{}]}}"#, pushes.join(","));
         let response = call("POST /api/v1/ephemeral/exchange", &body)?;
         if response.text().contains("error") {

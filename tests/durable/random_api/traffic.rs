@@ -84,7 +84,7 @@ impl Traffic {
     /// A route that never succeeds in a long run needs an example in `requests.txt`.
     pub(super) fn print_coverage(&self) {
         let successes = self.successes.lock().unwrap();
-        let routes = queen::server::testing::routes().map(|(method, path, _)| (method, path));
+        let routes = queen_server::testing::routes().map(|(method, path, _)| (method, path));
         let missed = Vec::from_iter(routes.filter(|route| !successes.contains_key(route)));
         let total: u64 = successes.values().sum();
         eprintln!("{total} successful responses; none from {missed:?}");

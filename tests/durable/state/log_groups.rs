@@ -1,6 +1,6 @@
 //! Tenants spread over several durable leaders.
 
-use queen::types::LogGroups;
+use queen_types::LogGroups;
 
 use super::*;
 use crate::fixture::{wait_until_disconnected, wait_until_drained};

@@ -1,8 +1,8 @@
 //! The router and the path, query and body decoders of every route.
 
 use bytes::BytesMut;
-use queen::http::{ResponseStyle, response_head_len};
-use queen::server::testing::{decode_request, is_valid_payload};
+use queen_http::{ResponseStyle, response_head_len};
+use queen_server::testing::{decode_request, is_valid_payload};
 
 use crate::http::with_head;
 use crate::{Check, requests};

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header};
-use queen::auth::{Access, Authenticator, KeyStore, Keys, TokenVerifier};
-use queen::durable::spool;
-use queen::durable::types::{PayloadFormat, Record, SegmentWriter, records, transaction_ids};
-use queen::ephemeral::types::MessageId;
-use queen::postgres::{ConnectOptions, ConnectSettings};
-use queen::types::TokenSettings;
+use queen_auth::{Access, Authenticator, KeyStore, Keys, TokenVerifier};
+use queen_durable::spool;
+use queen_durable::types::{PayloadFormat, Record, SegmentWriter, records, transaction_ids};
+use queen_ephemeral::types::MessageId;
+use queen_postgres::{ConnectOptions, ConnectSettings};
+use queen_types::TokenSettings;
 use serde_json::Value;
 
 use crate::Check;

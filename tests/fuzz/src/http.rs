@@ -1,13 +1,13 @@
-//! Fuzz targets for the parsers in `queen::http`.
+//! Fuzz targets for the parsers in `queen_http`.
 
 use std::borrow::Cow;
 
 use bytes::BytesMut;
-use queen::http::{
+use queen_http::{
     ChunkedDecoder, FieldSlots, Framing, Head, HeadScan, Method, ParseError, ParsedHead, Version,
     decode_path_segment, form_pairs, parse_head,
 };
-use queen::limits;
+use queen_types::limits;
 
 use crate::Check;
 

@@ -1,13 +1,13 @@
 //! The peer protocol: the handshake, frames, forwarded requests, spool replays, views and responses.
 
 use bytes::BytesMut;
-use queen::cluster::testing::{accepts_hello, is_valid_view, reencode_frames};
-use queen::durable::types::{SpoolEntry, SpoolReplay};
-use queen::http::{ResponseStyle, relay_response};
-use queen::server::testing::{
+use queen_cluster::testing::{accepts_hello, is_valid_view, reencode_frames};
+use queen_durable::types::{SpoolEntry, SpoolReplay};
+use queen_http::{ResponseStyle, relay_response};
+use queen_server::testing::{
     decode_request, is_valid_payload, merge_responses, spool_replay_payload,
 };
-use queen::types::TenantId;
+use queen_types::TenantId;
 
 use crate::http::with_head;
 use crate::{Check, api, formats};

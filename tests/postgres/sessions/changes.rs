@@ -1,9 +1,9 @@
 //! Polling the catalog for changes made by other brokers or directly in SQL.
 
-use queen::catalog::CatalogStore;
-use queen::catalog::{Changes, StoreItem};
-use queen::ephemeral::types::Grant;
-use queen::types::{PauseTarget, TenantId};
+use queen_catalog::CatalogStore;
+use queen_catalog::{Changes, StoreItem};
+use queen_ephemeral::types::Grant;
+use queen_types::{PauseTarget, TenantId};
 
 use super::server::{Server, TIMEOUT};
 use super::store::{TENANT, declare, declared, remove};

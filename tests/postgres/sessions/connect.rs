@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use queen::postgres::{ConnectOptions, ConnectSettings, ServerRules, Session};
+use queen_postgres::{ConnectOptions, ConnectSettings, ServerRules, Session};
 
 use super::server::{
     PASSWORD, RULES, Server, TIMEOUT, catalog, connection_error, incompatible_error,

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
 
-use queen::postgres::{ConnectOptions, ConnectSettings, Session};
+use queen_postgres::{ConnectOptions, ConnectSettings, Session};
 use tracing_subscriber::fmt::MakeWriter;
 
 use super::server::{Database, PASSWORD, RULES, Server, TIMEOUT, catalog, connection_error};

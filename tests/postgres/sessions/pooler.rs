@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use queen::postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
+use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
 
 use super::server::{RULES, Server};
 use crate::poll::eventually_within;

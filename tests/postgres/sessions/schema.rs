@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use queen::postgres::{DbError, Schema, Session};
+use queen_postgres::{DbError, Schema, Session};
 
 use super::server::{Database, RULES, Server, connection_error, incompatible_error};
 use crate::poll::eventually;

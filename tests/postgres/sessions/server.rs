@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use postgres::{Client, NoTls};
-use queen::catalog::CatalogStore;
-use queen::postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
+use queen_catalog::CatalogStore;
+use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
 use rustix::process::Signal;
 
 use super::tls::Certificates;

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use queen::catalog::CatalogStore;
-use queen::catalog::StoreItem;
-use queen::ephemeral::types::Declaration;
-use queen::postgres::DbError;
-use queen::types::{PauseTarget, TenantId};
+use queen_catalog::CatalogStore;
+use queen_catalog::StoreItem;
+use queen_ephemeral::types::Declaration;
+use queen_postgres::DbError;
+use queen_types::{PauseTarget, TenantId};
 
 use super::server::{Database, Server, TIMEOUT, connection_error, retryable_error};
 

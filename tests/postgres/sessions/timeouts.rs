@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use queen::catalog::CatalogStore;
-use queen::postgres::DbError;
-use queen::types::PauseTarget;
+use queen_catalog::CatalogStore;
+use queen_postgres::DbError;
+use queen_types::PauseTarget;
 use rustix::process::Signal;
 
 use super::server::{Database, Server, TIMEOUT, connection_error};

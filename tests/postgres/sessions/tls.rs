@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use queen::postgres::{ConnectOptions, ConnectSettings, DbError, Session};
+use queen_postgres::{ConnectOptions, ConnectSettings, DbError, Session};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
 use super::server::{

@@ -4,7 +4,7 @@
 //! quiescence, the cores' statistics show whether that has happened. The audit makes allowances only
 //! if it has, and only for the groups that were involved.
 
-use queen::types::MonoTime;
+use queen_types::MonoTime;
 
 use super::generations::Name;
 use super::world::PopParams;

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use queen::channel::mesh;
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::shard::{Shard, ShardSettings};
-use queen::ephemeral::types::Incarnation;
-use queen::server::ShardCore;
-use queen::server::core::frame::Frame;
-use queen::types::MonoTime;
+use queen_channel::mesh;
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::shard::{Shard, ShardSettings};
+use queen_ephemeral::types::Incarnation;
+use queen_server::ShardCore;
+use queen_server::core::frame::Frame;
+use queen_types::MonoTime;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MeshConfig {
@@ -58,7 +58,7 @@ impl Mesh {
             max_ttl_ms: None,
         }));
         let endpoints = mesh(config.cores, config.request_slots, config.reply_slots);
-        let core = |port: queen::channel::MeshEndpoint<_>| {
+        let core = |port: queen_channel::MeshEndpoint<_>| {
             let settings = ShardSettings {
                 incarnation: Incarnation(config.incarnation),
                 shard: port.core(),

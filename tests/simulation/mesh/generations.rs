@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use queen::ephemeral::registry::{QueueRegistry, SharedQueue};
-use queen::ephemeral::types::DropCounts;
-use queen::types::TenantId;
+use queen_ephemeral::registry::{QueueRegistry, SharedQueue};
+use queen_ephemeral::types::DropCounts;
+use queen_types::TenantId;
 
 use super::history::GROUPS;
 use crate::ensure;

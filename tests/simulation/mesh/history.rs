@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use queen::ephemeral::shard::Statistics;
-use queen::ephemeral::types::{AckOutcome, AckStatus, Popped};
-use queen::types::{MonoTime, TenantId};
+use queen_ephemeral::shard::Statistics;
+use queen_ephemeral::types::{AckOutcome, AckStatus, Popped};
+use queen_types::{MonoTime, TenantId};
 
 use super::abandoned::{AbandonedPops, UnseenDeliveries};
 use crate::ensure;

@@ -1,9 +1,9 @@
 //! Counts cross-core hops per command, and checks that a stalled core does not delay the others.
 
-use queen::ephemeral::routing;
-use queen::ephemeral::types::{Ack, AckItem, AckStatus, Command, MessageId, Push};
-use queen::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
-use queen::types::{DEFAULT_PARTITION, GroupName, PartitionName, QueueName, TenantId};
+use queen_ephemeral::routing;
+use queen_ephemeral::types::{Ack, AckItem, AckStatus, Command, MessageId, Push};
+use queen_types::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
+use queen_types::{DEFAULT_PARTITION, GroupName, PartitionName, QueueName, TenantId};
 
 use super::cores::MeshConfig;
 use super::history::{GROUPS, PartitionKey};
@@ -103,7 +103,7 @@ impl World {
                     .id
                     .expect("delivered");
                 let incarnation =
-                    queen::ephemeral::types::Incarnation(self.mesh.config.incarnation);
+                    queen_ephemeral::types::Incarnation(self.mesh.config.incarnation);
                 let id = MessageId {
                     incarnation,
                     partition,

@@ -4,12 +4,12 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queen::ephemeral::api::Response;
-use queen::ephemeral::types::{
+use queen_ephemeral::api::Response;
+use queen_ephemeral::types::{
     Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Exchange, Policy, Pop, Push,
     QueueOptions, Reply, WindowBuffer,
 };
-use queen::types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
+use queen_types::{GroupName, PartitionName, QueueName, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
 use super::hops::config;
@@ -134,7 +134,7 @@ impl Driver {
     }
 
     /// Runs one event, and checks how many rings it visits.
-    fn event(&mut self, core: usize, run: impl FnOnce(&mut queen::server::ShardCore)) {
+    fn event(&mut self, core: usize, run: impl FnOnce(&mut queen_server::ShardCore)) {
         let core = &mut self.mesh.cores[core];
         let before = core.shard().ring_visits();
         run(core);

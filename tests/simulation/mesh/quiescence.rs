@@ -1,7 +1,7 @@
 //! Checks that apply at quiescence, when no frame is in flight, and at the end of a run.
 
-use queen::ephemeral::types::{Command, Depth, Pop, WindowBuffer};
-use queen::types::{GroupName, PartitionName, QueueName};
+use queen_ephemeral::types::{Command, Depth, Pop, WindowBuffer};
+use queen_types::{GroupName, PartitionName, QueueName};
 
 use super::generations::{Generation, Name};
 use super::history::GROUPS;

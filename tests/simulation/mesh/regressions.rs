@@ -1,7 +1,7 @@
 //! Minimal reproductions of bugs found by the multi-core simulation.
 
-use queen::ephemeral::types::{Command, Configure, QueueOptions, WindowBuffer};
-use queen::types::{GroupName, QueueName};
+use queen_ephemeral::types::{Command, Configure, QueueOptions, WindowBuffer};
+use queen_types::{GroupName, QueueName};
 
 use super::cores::MeshConfig;
 use super::hops::{QUEUES, TENANT, config, other_core, owner, pop_params, remote_partition, world};

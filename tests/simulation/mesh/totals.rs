@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use queen::ephemeral::shard::Statistics;
-use queen::types::TenantId;
+use queen_ephemeral::shard::Statistics;
+use queen_types::TenantId;
 
 use super::world::World;
 use crate::ensure;

@@ -1,11 +1,11 @@
 //! Generates a seed's multi-core workload: client requests, frame delivery order, stalls and
 //! delays.
 
-use queen::ephemeral::types::{
+use queen_ephemeral::types::{
     Ack, AckItem, AckStatus, Command, Configure, ListQueues, MessageId, Policy, Push, QueueOptions,
     WindowBuffer,
 };
-use queen::types::{DEADLINE_STEP_MS, GroupName, PartitionName, QueueName, RequestId, TenantId};
+use queen_types::{DEADLINE_STEP_MS, GroupName, PartitionName, QueueName, RequestId, TenantId};
 
 use super::cores::MeshConfig;
 use super::generations::Name;
@@ -562,7 +562,7 @@ impl Workload {
     }
 
     fn ack_item(&self, target: AckTarget) -> AckItem<'static> {
-        let incarnation = queen::ephemeral::types::Incarnation(self.world.mesh.config.incarnation);
+        let incarnation = queen_ephemeral::types::Incarnation(self.world.mesh.config.incarnation);
         let (id, status) = match target {
             AckTarget::Malformed => ("e:zz:not:an:id".to_owned(), AckStatus::Completed),
             AckTarget::Foreign => (

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use queen::ephemeral::api::Response;
-use queen::ephemeral::types::{
+use queen_ephemeral::api::Response;
+use queen_ephemeral::types::{
     AckOutcome, AckStatus, Command, Depth, EffectiveOptions, Popped, Pushed, Reply, ShardMessage,
 };
-use queen::server::Outcome;
-use queen::server::core::frame::{Forwarded, Frame};
-use queen::types::{MonoTime, Origin, RequestError, RequestId, TenantId};
+use queen_server::Outcome;
+use queen_server::core::frame::{Forwarded, Frame};
+use queen_types::{MonoTime, Origin, RequestError, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
 use super::generations::{QueueHistory, QueueTracker};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use queen::ephemeral::registry::QueueRegistry;
-use queen::ephemeral::shard::Statistics;
-use queen::ephemeral::types::{Depth, GroupDepth, PartitionDepth, QueuePage};
-use queen::types::{MonoTime, QUEUE_MODE_GROUP, TenantId};
+use queen_ephemeral::registry::QueueRegistry;
+use queen_ephemeral::shard::Statistics;
+use queen_ephemeral::types::{Depth, GroupDepth, PartitionDepth, QueuePage};
+use queen_types::{MonoTime, QUEUE_MODE_GROUP, TenantId};
 
 use super::model::{Model, Phase, Queue, Ring, State, Waiter};
 use super::settlement::window_threshold;

@@ -3,16 +3,16 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use queen::channel::MeshEndpoint;
-use queen::ephemeral::api::Response;
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::shard::{Shard, ShardSettings};
-use queen::ephemeral::types::{
+use queen_channel::MeshEndpoint;
+use queen_ephemeral::api::Response;
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::shard::{Shard, ShardSettings};
+use queen_ephemeral::types::{
     Ack, AckItem, AckStatus, Command, Configure, Incarnation, ListQueues, MessageId, Pop, Popped,
     Push, Pushed, QueueOptions, Reply,
 };
-use queen::server::ShardCore;
-use queen::types::{
+use queen_server::ShardCore;
+use queen_types::{
     GroupName, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
 };
 
@@ -205,7 +205,7 @@ impl Simulation {
         tenant: TenantId,
         name: &str,
         group: Option<&str>,
-    ) -> Result<queen::ephemeral::types::Depth, String> {
+    ) -> Result<queen_ephemeral::types::Depth, String> {
         let command = Command::Depth {
             queue: QueueName::new(name).expect("a name"),
             group: group.map(|group| GroupName::new(group).expect("a name")),
@@ -724,8 +724,8 @@ fn only_part(reply: Response<'_>) -> Reply {
     part
 }
 
-fn clone_of(msg: &queen::ephemeral::types::Delivered) -> queen::ephemeral::types::Delivered {
-    queen::ephemeral::types::Delivered {
+fn clone_of(msg: &queen_ephemeral::types::Delivered) -> queen_ephemeral::types::Delivered {
+    queen_ephemeral::types::Delivered {
         partition: Arc::clone(&msg.partition),
         payload: msg.payload.clone(),
         ..*msg

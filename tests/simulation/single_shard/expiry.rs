@@ -1,7 +1,7 @@
 //! Time in the model: TTL expiry, lease expiry and eligibility for idle collection.
 
-use queen::ephemeral::types::Tier;
-use queen::types::MonoTime;
+use queen_ephemeral::types::Tier;
+use queen_types::MonoTime;
 
 use super::model::{Message, Model, Phase, Queue, Ring, State};
 

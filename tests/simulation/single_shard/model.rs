@@ -4,9 +4,9 @@
 //! outcomes are allowed, it checks that the broker chose one of them and adopts that choice.
 
 use bytes::Bytes;
-use queen::ephemeral::shard::Statistics;
-use queen::ephemeral::types::{DropCounts, EffectiveOptions, Policy, QueueOptions, Tier};
-use queen::types::{MonoTime, RequestError, RequestId, TenantId};
+use queen_ephemeral::shard::Statistics;
+use queen_ephemeral::types::{DropCounts, EffectiveOptions, Policy, QueueOptions, Tier};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Config {

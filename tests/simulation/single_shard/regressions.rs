@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queen::channel::MeshEndpoint;
-use queen::ephemeral::registry::{QueueRegistry, RegistryConfig};
-use queen::ephemeral::shard::{Shard, ShardSettings};
-use queen::ephemeral::types::{
+use queen_channel::MeshEndpoint;
+use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
+use queen_ephemeral::shard::{Shard, ShardSettings};
+use queen_ephemeral::types::{
     Ack, AckItem, AckStatus, Command, Configure, Incarnation, MessageId, Pop, Popped, Push,
     QueueOptions, Reply, WindowBuffer,
 };
-use queen::server::ShardCore;
-use queen::types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId};
+use queen_server::ShardCore;
+use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
 const INCARNATION: Incarnation = Incarnation(7);
 const LINGER_MS: u64 = 2_000;

@@ -1,6 +1,6 @@
 //! Validates pop replies against the model and applies them to it.
 
-use queen::ephemeral::types::{Delivered, Popped};
+use queen_ephemeral::types::{Delivered, Popped};
 
 use super::model::{Lease, Message, Model, Phase, Queue, Ring, State, Waiter};
 use crate::ensure;

@@ -1,7 +1,7 @@
 //! Acks, requeues and long polls in the model.
 
-use queen::ephemeral::types::{AckOutcome, AckStatus, Delivered, Popped};
-use queen::types::{MonoTime, RequestId, TenantId};
+use queen_ephemeral::types::{AckOutcome, AckStatus, Delivered, Popped};
+use queen_types::{MonoTime, RequestId, TenantId};
 
 use super::expiry::LeaseOutcome;
 use super::model::{Model, Phase, Queue, Ring, State, Waiter};

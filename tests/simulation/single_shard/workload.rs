@@ -1,8 +1,8 @@
 //! Generates a seed's single-shard workload: a random configuration and sequence of actions.
 
 use bytes::Bytes;
-use queen::ephemeral::types::{AckStatus, Policy, QueueOptions, WindowBuffer};
-use queen::types::{QUEUE_MODE_GROUP, TenantId};
+use queen_ephemeral::types::{AckStatus, Policy, QueueOptions, WindowBuffer};
+use queen_types::{QUEUE_MODE_GROUP, TenantId};
 
 use super::driver::{PopParams, Received, Simulation};
 use super::model::{Config, Coverage};

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use postgres::{Client, NoTls};
-use queen::postgres::{Address, EmbeddedConfig, EmbeddedPostgres, address_in};
+use queen_postgres::{Address, EmbeddedConfig, EmbeddedPostgres, address_in};
 use queen_loadtest::LoadError;
 use queen_loadtest::interrupt::Interrupt;
 use queen_loadtest::server::{Server, print_log_tail};

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use queen::types::TenantId;
+use queen_types::TenantId;
 use queen_loadtest::client::BlockingClient;
 use queen_loadtest::load::Load;
 use queen_loadtest::report::Goal;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use postgres::NoTls;
-use queen::postgres::{EmbeddedConfig, EmbeddedPostgres};
+use queen_postgres::{EmbeddedConfig, EmbeddedPostgres};
 use queen_loadtest::interrupt::Interrupt;
 use queen_loadtest::{LoadError, pin};
 use rustix::process::{Pid, Signal, kill_process, setpriority_process};

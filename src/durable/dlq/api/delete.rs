@@ -4,13 +4,13 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::filter;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::admin::{AdminContext, AdminOp, Scope};
-use crate::durable::queue::api::{message_not_found, validate};
-use crate::durable::storage::{filter_params, replace_nul};
-use crate::durable::types::{Command, DeadLetterFilter, MessageAddress};
-use crate::postgres::DbError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::queue::api::{message_not_found, validate};
+use crate::storage::{filter_params, replace_nul};
+use crate::types::{Command, DeadLetterFilter, MessageAddress};
+use queen_postgres::DbError;
 
 /// `DELETE /api/v1/dlq`: deletes the oldest matching dead letters, up to a per-request limit.
 pub fn purge(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -95,9 +95,9 @@ impl AdminOp for DeleteMessage {
     }
 }
 
-pub(crate) const PURGE: Doc = Doc::new(Tag::DeadLetters, "Delete dead letters")
+pub const PURGE: Doc = Doc::new(Tag::DeadLetters, "Delete dead letters")
     .note("Handles the oldest 1,000 matches. Repeat the request while `more` is true.")
     .query::<filter::FilterParams<bool>>()
     .returns::<PurgeResponse>();
-pub(crate) const MESSAGE: Doc = Doc::new(Tag::DeadLetters, "Delete the dead letters of a message")
+pub const MESSAGE: Doc = Doc::new(Tag::DeadLetters, "Delete the dead letters of a message")
     .returns::<DeleteMessageResponse<'_>>();

@@ -6,10 +6,10 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::api::series::parse_time_us;
-use crate::api::{ApiError, Request};
-use crate::durable::queue::api::validate;
-use crate::durable::types::DeadLetterFilter;
+use queen_api::series::parse_time_us;
+use queen_api::{ApiError, Request};
+use crate::queue::api::validate;
+use crate::types::DeadLetterFilter;
 
 /// `Flag` is `bool` in a JSON body and `String` in a query string.
 #[derive(Deserialize, JsonSchema)]
@@ -75,7 +75,7 @@ impl<Flag> FilterParams<Flag> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::queue::api::testing::{assert_rejected, with_request};
+    use crate::queue::api::testing::{assert_rejected, with_request};
 
     #[test]
     fn query_and_body_are_equivalent() {
@@ -129,7 +129,7 @@ mod tests {
         let long = format!("queue={}", "x".repeat(513));
         assert_eq!(
             with_request(&long, "", decode).unwrap_err().kind,
-            crate::api::ErrorKind::NameTooLong
+            queen_api::ErrorKind::NameTooLong
         );
     }
 }

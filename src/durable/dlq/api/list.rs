@@ -6,13 +6,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
-use crate::api::openapi::{Doc, Tag};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::query::api::{AsString, Pagination, Param, RawJson};
-use crate::durable::query::{self, Query, QueryContext, QueryResult};
-use crate::durable::types::{Record, records};
-use crate::limits::READ_BYTES_MAX;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::query::api::{AsString, Pagination, Param, RawJson};
+use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::types::{Record, records};
+use queen_types::limits::READ_BYTES_MAX;
 
 const LIMIT_DEFAULT: i64 = 100;
 
@@ -81,7 +81,7 @@ struct Params {
 ///
 /// `from` (inclusive) and `to` (exclusive) filter on the failure time. A page ends early once it
 /// reaches [`READ_BYTES_MAX`].
-pub(crate) fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let params: Params = request.query()?;
     let queue = params.queue.name("queue")?;
     let group = params.consumer_group.name("consumerGroup")?;
@@ -161,6 +161,6 @@ fn decode_row<'a>(
     }))
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::DeadLetters, "List dead letters")
+pub const DOC: Doc = Doc::new(Tag::DeadLetters, "List dead letters")
     .query::<Params>()
     .returns::<DeadLetterList<'_>>();

@@ -2,5 +2,5 @@
 
 pub mod delete;
 mod filter;
-pub(crate) mod list;
+pub mod list;
 pub mod replay;

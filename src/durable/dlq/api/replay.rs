@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::filter;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::queue::api::{message_not_found, validate};
-use crate::durable::types::{Command, Replay, ReplayOutcome, Replayed, replay_transaction_id};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::queue::api::{message_not_found, validate};
+use crate::types::{Command, Replay, ReplayOutcome, Replayed, replay_transaction_id};
 
 /// `POST /api/v1/dlq/replay`: replays the oldest matching dead letters, up to a per-request limit.
 pub fn replay_matching(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -84,7 +84,7 @@ struct BulkReplayResponse {
 }
 
 /// Builds the response for any of the three routes.
-pub(in crate::durable) fn response(outcome: &ReplayOutcome) -> JsonResponse {
+pub fn response(outcome: &ReplayOutcome) -> JsonResponse {
     match outcome {
         ReplayOutcome::One(replayed) => single_response(replayed),
         ReplayOutcome::Bulk(totals) => JsonResponse::ok(&BulkReplayResponse {
@@ -134,22 +134,22 @@ fn single_response(replayed: &Replayed) -> JsonResponse {
     })
 }
 
-pub(crate) const MATCHING: Doc = Doc::new(Tag::DeadLetters, "Replay dead letters")
+pub const MATCHING: Doc = Doc::new(Tag::DeadLetters, "Replay dead letters")
     .note("Handles the oldest 1,000 matches. Repeat the request while `more` is true.")
     .body::<filter::FilterParams<bool>>()
     .returns::<BulkReplayResponse>();
-pub(crate) const BY_ID: Doc = Doc::new(Tag::DeadLetters, "Replay a dead letter")
+pub const BY_ID: Doc = Doc::new(Tag::DeadLetters, "Replay a dead letter")
     .optional_body::<Destination>()
     .returns::<ReplayResponse<'_>>();
-pub(crate) const MESSAGE: Doc = Doc::new(Tag::DeadLetters, "Retry a message")
+pub const MESSAGE: Doc = Doc::new(Tag::DeadLetters, "Retry a message")
     .note("Replays its newest dead letter.")
     .returns::<ReplayResponse<'_>>();
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::queue::api::testing::{assert_rejected, with_request};
-    use crate::durable::types::{BulkReplay, MessageAddress};
+    use crate::queue::api::testing::{assert_rejected, with_request};
+    use crate::types::{BulkReplay, MessageAddress};
 
     #[test]
     fn decodes_destination() {

@@ -2,8 +2,8 @@
 
 use super::failures::Lock;
 use super::*;
-use crate::durable::admin::Scope;
-use crate::durable::cache::JOB_CURSORS_MAX;
+use crate::admin::Scope;
+use crate::cache::JOB_CURSORS_MAX;
 
 const LARGE: usize = 100_000;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::durable::storage::Store;
+use crate::storage::Store;
 
 /// Parses paths as [`item`] does, each with an optional TTL: `a:300 b`.
 fn push_with_ttls(paths: &str) -> Command {

@@ -1,9 +1,9 @@
 //! Failed commits, unreadable data, and admin writes that overlap other requests.
 
 use super::*;
-use crate::api::JsonResponse;
-use crate::durable::admin::{AdminContext, AdminOp, Scope};
-use crate::durable::cache::Load;
+use queen_api::JsonResponse;
+use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::cache::Load;
 
 pub(super) fn statement_error(retryable: bool) -> Result<(), DbError> {
     Err(DbError::Statement {

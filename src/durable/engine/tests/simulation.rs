@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::failures::{Lock, lock_queue, statement_error};
 use super::*;
-use crate::durable::admin::Scope;
+use crate::admin::Scope;
 
 #[derive(Default)]
 struct Model {

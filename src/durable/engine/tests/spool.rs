@@ -1,8 +1,8 @@
 //! Deduplication during a spool replay, and the order of pushes that are about to be spooled.
 
 use super::*;
-use crate::durable::engine::batch_policy::BatchPolicy;
-use crate::durable::status::SpooledPartitions;
+use crate::engine::batch_policy::BatchPolicy;
+use crate::status::SpooledPartitions;
 
 const WINDOW_MS: i64 = 3_600_000;
 

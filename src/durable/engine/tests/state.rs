@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::failures::{lock_queue, statement_error};
 use super::*;
-use crate::durable::queue::task::TaskKind;
+use crate::queue::task::TaskKind;
 
 const DAY_MS: i64 = 86_400_000;
 

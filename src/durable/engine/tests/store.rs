@@ -6,10 +6,10 @@ use std::sync::Arc;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::durable::storage::*;
-use crate::durable::types::{DueKind, KvRow, Replay, StartPosition};
-use crate::postgres::DbError;
-use crate::types::TenantId;
+use crate::storage::*;
+use crate::types::{DueKind, KvRow, Replay, StartPosition};
+use queen_postgres::DbError;
+use queen_types::TenantId;
 
 type DbResult<T> = Result<T, DbError>;
 

@@ -3,12 +3,12 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::admin::{AdminContext, AdminOp, Rewind, Scope};
-use crate::durable::queue::api::validate;
-use crate::durable::types::Command;
-use crate::postgres::DbError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::admin::{AdminContext, AdminOp, Rewind, Scope};
+use crate::queue::api::validate;
+use crate::types::Command;
+use queen_postgres::DbError;
 
 /// Deletes the group from all queues.
 pub fn delete_group(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -102,17 +102,17 @@ impl AdminOp for DeleteGroup {
     }
 }
 
-pub(crate) const EVERYWHERE: Doc = Doc::new(Tag::Groups, "Delete a group")
+pub const EVERYWHERE: Doc = Doc::new(Tag::Groups, "Delete a group")
     .query::<DeleteGroupParams>()
     .returns::<DeleteGroupResponse<'_>>();
-pub(crate) const FROM_QUEUE: Doc = Doc::new(Tag::Groups, "Delete a group from a queue")
+pub const FROM_QUEUE: Doc = Doc::new(Tag::Groups, "Delete a group from a queue")
     .query::<DeleteGroupParams>()
     .returns::<DeleteGroupResponse<'_>>();
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::queue::api::testing::{assert_rejected, with_request};
+    use crate::queue::api::testing::{assert_rejected, with_request};
 
     #[test]
     fn delete_metadata_defaults_to_true() {

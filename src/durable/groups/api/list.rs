@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::api::openapi::{Doc, Tag};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::query::api::{AsString, OffsetQuery, Pagination, Param, parse_name};
-use crate::durable::query::{self, Query, QueryResult};
-use crate::durable::types::QUEUE_MODE_GROUP;
-use crate::limits::READ_GROUPS_MAX;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::query::api::{AsString, OffsetQuery, Pagination, Param, parse_name};
+use crate::query::{self, Query, QueryResult};
+use crate::types::QUEUE_MODE_GROUP;
+use queen_types::limits::READ_GROUPS_MAX;
 
 /// A group with more time lag than this has the state `Lagging`.
 const LAGGING_STATE_S: i64 = 300;
@@ -53,7 +53,7 @@ struct GroupParams {
 }
 
 /// `GET /api/v1/consumer-groups`: an array with one entry per group and queue.
-pub(crate) fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (page, params) = Pagination::with_filter::<GroupParams>(request, READ_GROUPS_MAX)?;
     let queue = params.queue.name("queue")?;
     Ok(query::boxed(move |context| {
@@ -120,7 +120,7 @@ struct LagParams {
 
 /// `GET /api/v1/consumer-groups/lagging`: an array of the (group, partition) pairs whose time lag
 /// exceeds `minLagSeconds`, largest first.
-pub(crate) fn lagging(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn lagging(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (page, params) = Pagination::with_filter::<LagParams>(request, READ_GROUPS_MAX)?;
     let min_lag_s = params
         .min_lag_seconds
@@ -176,7 +176,7 @@ struct CursorView<'a> {
 
 /// `GET /api/v1/consumer-groups/{group}`: the group's cursors, in an object keyed by queue name. An
 /// unknown group yields `{}`.
-pub(crate) fn cursors(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn cursors(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let group = parse_name("consumerGroup", &request.param("group")?)?;
     let page = request.query::<OffsetQuery>()?.resolve(READ_GROUPS_MAX)?;
     Ok(query::boxed(move |context| {
@@ -217,14 +217,14 @@ fn last_consumed_at(row: &Row) -> QueryResult<Option<Timestamp>> {
     Ok(settled_us.filter(|&time_us| time_us > 0).map(Timestamp))
 }
 
-pub(crate) const GROUPS: Doc = Doc::new(Tag::Groups, "List consumer groups")
+pub const GROUPS: Doc = Doc::new(Tag::Groups, "List consumer groups")
     .query::<GroupParams>()
     .query::<OffsetQuery>()
     .returns::<Vec<GroupSummary<'_>>>();
-pub(crate) const LAGGING: Doc = Doc::new(Tag::Groups, "List lagging cursors")
+pub const LAGGING: Doc = Doc::new(Tag::Groups, "List lagging cursors")
     .query::<LagParams>()
     .query::<OffsetQuery>()
     .returns::<Vec<PartitionLag<'_>>>();
-pub(crate) const CURSORS: Doc = Doc::new(Tag::Groups, "List the cursors of a group")
+pub const CURSORS: Doc = Doc::new(Tag::Groups, "List the cursors of a group")
     .query::<OffsetQuery>()
     .returns::<BTreeMap<&str, QueueCursors<'_>>>();

@@ -1,6 +1,6 @@
 //! HTTP handlers for `/api/v1/consumer-groups`.
 
 pub mod delete;
-pub(crate) mod list;
+pub mod list;
 pub mod seek;
 pub mod subscription;

@@ -8,13 +8,13 @@ use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use crate::api::openapi::{Doc, Tag};
-use crate::api::series::parse_time_us;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::admin::{AdminContext, AdminOp, Rewind, Scope};
-use crate::durable::queue::api::validate;
-use crate::durable::types::{Command, DueKind};
-use crate::postgres::DbError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::series::parse_time_us;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::admin::{AdminContext, AdminOp, Rewind, Scope};
+use crate::queue::api::validate;
+use crate::types::{Command, DueKind};
+use queen_postgres::DbError;
 
 /// Seeks in all partitions of the queue.
 pub fn seek_queue(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -166,11 +166,11 @@ impl AdminOp for Seek {
     }
 }
 
-pub(crate) const QUEUE: Doc = Doc::new(Tag::Groups, "Seek in a queue")
+pub const QUEUE: Doc = Doc::new(Tag::Groups, "Seek in a queue")
     .note("Moves the cursors, ends leases and clears failure counts. Send exactly one field.")
     .body::<SeekBody>()
     .returns::<SeekResponse<'_>>();
-pub(crate) const PARTITION: Doc = Doc::new(Tag::Groups, "Seek in a partition")
+pub const PARTITION: Doc = Doc::new(Tag::Groups, "Seek in a partition")
     .note("Without a body, seeks to the end.")
     .optional_body::<SeekBody>()
     .returns::<SeekResponse<'_>>();
@@ -178,7 +178,7 @@ pub(crate) const PARTITION: Doc = Doc::new(Tag::Groups, "Seek in a partition")
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::queue::api::testing::{assert_rejected, with_request};
+    use crate::queue::api::testing::{assert_rejected, with_request};
 
     fn target(partition: Option<&str>, body: &str) -> Result<SeekTarget, ApiError> {
         let partition = partition.map(Into::into);

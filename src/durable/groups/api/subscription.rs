@@ -5,13 +5,13 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::openapi::{Doc, Tag};
-use crate::api::series::parse_time_us;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::admin::{AdminContext, AdminOp, Scope};
-use crate::durable::queue::api::validate;
-use crate::durable::types::Command;
-use crate::postgres::DbError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::series::parse_time_us;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::queue::api::validate;
+use crate::types::Command;
+use queen_postgres::DbError;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -66,7 +66,7 @@ impl AdminOp for SetSubscription {
     }
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Groups, "Set a start position")
+pub const DOC: Doc = Doc::new(Tag::Groups, "Set a start position")
     .note("Applies when the group is next reset.")
     .body::<SubscriptionBody>()
     .returns::<SubscriptionResponse<'_>>();
@@ -74,7 +74,7 @@ pub(crate) const DOC: Doc = Doc::new(Tag::Groups, "Set a start position")
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::queue::api::testing::{assert_rejected, with_request};
+    use crate::queue::api::testing::{assert_rejected, with_request};
 
     #[test]
     fn requires_valid_timestamp() {

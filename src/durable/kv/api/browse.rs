@@ -6,21 +6,21 @@ use serde::Deserialize;
 use super::request::{namespace, optional_key, page_request};
 use super::response::put_row;
 use super::schema;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, ObjectWriter, Request};
-use crate::durable::kv::scan::PrefixScan;
-use crate::durable::query::api::Param;
-use crate::durable::query::{self, Query};
-use crate::durable::state::api::KV;
-use crate::durable::types::KvPage;
-use crate::limits::KV_READ_BYTES_MAX;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, ObjectWriter, Request};
+use crate::kv::scan::PrefixScan;
+use crate::query::api::Param;
+use crate::query::{self, Query};
+use crate::state::api::KV;
+use crate::types::KvPage;
+use queen_types::limits::KV_READ_BYTES_MAX;
 
 const NAMESPACES_PER_PAGE: usize = 1_000;
 
 /// `POST /api/v1/resources/kv/list`: a page of a namespace's keys, optionally filtered by prefix.
 /// `includeExpired` adds the expired rows that are not yet deleted. A request examines a bounded
 /// number of rows, so a truncated page can be short or empty.
-pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let body = KV.object(KV.body(request)?.get(), String::new())?;
     body.reject_unknown(&[
         "namespace",
@@ -77,7 +77,7 @@ struct Params {
 }
 
 /// `GET /api/v1/resources/kv/namespaces`: namespaces with their row counts, paged by `after`.
-pub(crate) fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let after = request
         .query::<Params>()?
         .after
@@ -108,10 +108,10 @@ pub(crate) fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiErr
     }))
 }
 
-pub(crate) const LIST: Doc = Doc::new(Tag::State, "List keys")
+pub const LIST: Doc = Doc::new(Tag::State, "List keys")
     .note("A truncated page can be short or empty while many expired keys await deletion.")
     .body::<schema::KvListBody>()
     .returns::<schema::KvList>();
-pub(crate) const NAMESPACES: Doc = Doc::new(Tag::State, "List KV namespaces")
+pub const NAMESPACES: Doc = Doc::new(Tag::State, "List KV namespaces")
     .query::<Params>()
     .returns::<schema::KvNamespaceList>();

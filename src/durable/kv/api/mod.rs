@@ -1,6 +1,6 @@
 //! The HTTP routes of the KV store.
 
-pub(crate) mod browse;
+pub mod browse;
 pub mod request;
-pub(in crate::durable) mod response;
-pub(crate) mod schema;
+pub mod response;
+pub mod schema;

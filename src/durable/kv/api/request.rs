@@ -7,15 +7,15 @@ use rust_decimal::Decimal;
 use serde_json::value::RawValue;
 
 use super::schema;
-use crate::api::openapi::{Batch, Doc, Or, Tag};
-use crate::api::{ApiError, Request};
-use crate::auth::Access;
-use crate::durable::queue::api::validate::check_nesting;
-use crate::durable::state::api::{KV, Operation, page_limit};
-use crate::durable::types::{
+use queen_api::openapi::{Batch, Doc, Or, Tag};
+use queen_api::{ApiError, Request};
+use queen_auth::Access;
+use crate::queue::api::validate::check_nesting;
+use crate::state::api::{KV, Operation, page_limit};
+use crate::types::{
     Command, Increment, KvAction, KvOp, LOCKS_NAMESPACE, PageRequest, parse_counter,
 };
-use crate::limits::{KEY_BYTES_MAX, KV_VALUE_BYTES_MAX};
+use queen_types::limits::{KEY_BYTES_MAX, KV_VALUE_BYTES_MAX};
 
 const OP_NAMES: [&str; 8] = [
     "get",
@@ -89,7 +89,7 @@ fn single(request: &Request<'_>, name: &'static str) -> Result<Command, ApiError
 }
 
 /// Decodes the `kv` array of a transaction.
-pub(in crate::durable) fn in_transaction(array: &RawValue) -> Result<Vec<KvOp>, ApiError> {
+pub(crate) fn in_transaction(array: &RawValue) -> Result<Vec<KvOp>, ApiError> {
     let operations = KV.operations(array, "kv", TRANSACTION_OPS_MAX)?;
     for op in &operations {
         if op.required_text("op", "unknown_op")? == "getPrefix" {
@@ -347,16 +347,16 @@ fn value(op: &Operation<'_>, namespace: &str) -> Result<Arc<str>, ApiError> {
     Ok(compact.into())
 }
 
-pub(crate) const BATCH: Doc = Doc::new(Tag::State, "Run KV operations")
+pub const BATCH: Doc = Doc::new(Tag::State, "Run KV operations")
     .note("Writes need read-write access.")
     .body::<Batch<schema::KvOperation>>()
     .returns::<schema::KvResults>();
-pub(crate) const GET: Doc = Doc::new(Tag::State, "Get a key")
+pub const GET: Doc = Doc::new(Tag::State, "Get a key")
     .note("The version is also returned as `ETag`.")
     .returns::<schema::KvResult>();
-pub(crate) const PUT: Doc = Doc::new(Tag::State, "Set a key")
+pub const PUT: Doc = Doc::new(Tag::State, "Set a key")
     .body::<schema::KvPut>()
     .returns::<Or<schema::KvResult, schema::KvResults>>();
-pub(crate) const DELETE: Doc = Doc::new(Tag::State, "Delete a key")
+pub const DELETE: Doc = Doc::new(Tag::State, "Delete a key")
     .optional_body::<schema::KvCondition>()
     .returns::<Or<schema::KvResult, schema::KvResults>>();

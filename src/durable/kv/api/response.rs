@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use crate::api::{ObjectWriter, write_json_response};
-use crate::durable::query::api::MicroTimestamp;
-use crate::durable::types::{FailedPrecondition, KvOutcome, KvResult, KvRow, KvWrite};
-use crate::http::{ResponseStyle, insert_header};
+use queen_api::{ObjectWriter, write_json_response};
+use crate::query::api::MicroTimestamp;
+use crate::types::{FailedPrecondition, KvOutcome, KvResult, KvRow, KvWrite};
+use queen_http::{ResponseStyle, insert_header};
 
 /// Appends the HTTP response. A single-key route returns its result without the `results` array.
-pub(in crate::durable) fn put_response(
+pub(crate) fn put_response(
     results: &Result<Vec<KvResult>, Box<FailedPrecondition>>,
     is_single: bool,
     style: ResponseStyle,
@@ -38,7 +38,7 @@ pub(in crate::durable) fn put_response(
 }
 
 /// Writes the fields that describe a `required` operation that was not applied.
-pub(in crate::durable) fn put_failure(body: &mut ObjectWriter<'_>, failure: &FailedPrecondition) {
+pub(crate) fn put_failure(body: &mut ObjectWriter<'_>, failure: &FailedPrecondition) {
     body.field("ok", false);
     body.field("failedIndex", failure.index);
     if let KvOutcome::Conditional(write) = &failure.result.outcome {
@@ -51,7 +51,7 @@ fn put_indexed(object: &mut ObjectWriter<'_>, (index, result): (usize, &KvResult
     put_result(object, result);
 }
 
-pub(in crate::durable) fn put_result(object: &mut ObjectWriter<'_>, result: &KvResult) {
+pub(crate) fn put_result(object: &mut ObjectWriter<'_>, result: &KvResult) {
     object.field("op", result.name);
     match &result.outcome {
         KvOutcome::Read(row) => {

@@ -5,8 +5,8 @@
 use schemars::JsonSchema;
 use serde_json::Value;
 
-use crate::api::timestamp::Timestamp;
-use crate::durable::types::KvConflict;
+use queen_api::timestamp::Timestamp;
+use crate::types::KvConflict;
 
 #[derive(JsonSchema)]
 pub(crate) struct KvOperation {

@@ -13,18 +13,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::api::openapi::{Doc, Tag};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::messages::store::{
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::messages::store::{
     LocatedMessage, Segment, SegmentKey, find_message, read_segments,
 };
-use crate::durable::query::api::{AsString, Param, RawJson, error_response};
-use crate::durable::query::{self, Query, QueryContext, QueryResult, queue_options};
-use crate::durable::queue::api::OptionsView;
-use crate::durable::storage::{ExpiredOffsets, hash_of};
-use crate::durable::types::{PayloadError, QUEUE_MODE_GROUP, QueueOptions};
-use crate::limits::{MESSAGES_SCAN_MAX, READ_BYTES_MAX};
+use crate::query::api::{AsString, Param, RawJson, error_response};
+use crate::query::{self, Query, QueryContext, QueryResult, queue_options};
+use crate::queue::api::OptionsView;
+use crate::storage::{ExpiredOffsets, hash_of};
+use crate::types::{PayloadError, QUEUE_MODE_GROUP, QueueOptions};
+use queen_types::limits::{MESSAGES_SCAN_MAX, READ_BYTES_MAX};
 
 const LIMIT_DEFAULT: i64 = 200;
 /// Without `from`, a listing covers the last hour.
@@ -64,7 +64,7 @@ struct Position {
 ///
 /// At most [`MESSAGES_SCAN_MAX`] messages are scanned, so a `status` filter can miss older matches.
 /// A page ends early once it reaches [`READ_BYTES_MAX`].
-pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let filter = MessageFilter::parse(request)?;
     Ok(query::boxed(move |context| {
         let from_us = match filter.from_us {
@@ -272,7 +272,7 @@ struct DeadLetter {
 /// `GET /api/v1/messages/{partitionId}/{transactionId}`: the newest message with that id.
 ///
 /// Responds with 404 if it is neither stored nor dead-lettered, and 500 if its payload is unreadable.
-pub(crate) fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let partition_id: Option<i64> = request.param("partitionId")?.parse().ok();
     let transaction_id = request.param("transactionId")?.to_string();
     Ok(query::boxed(move |context| {
@@ -650,11 +650,11 @@ impl<'a> MessageView<'a> {
     }
 }
 
-pub(crate) const LIST: Doc = Doc::new(Tag::Messages, "List messages")
+pub const LIST: Doc = Doc::new(Tag::Messages, "List messages")
     .note("Searches the newest 2,000 messages in the range, newest first.")
     .query::<Params>()
     .returns::<MessageList<'_>>();
-pub(crate) const GET: Doc = Doc::new(Tag::Messages, "Get a message").returns::<MessageDetail<'_>>();
+pub const GET: Doc = Doc::new(Tag::Messages, "Get a message").returns::<MessageDetail<'_>>();
 
 #[cfg(test)]
 mod tests {

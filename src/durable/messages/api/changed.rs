@@ -5,11 +5,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{EntryError, check_entry_count};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::query::api::{AsString, MicroTimestamp, parse_name, parse_time_us};
-use crate::durable::query::{self, Query, QueryContext, QueryResult};
-use crate::limits::{READ_ROWS_MAX, SAFE_TIME_MS};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::query::api::{AsString, MicroTimestamp, parse_name, parse_time_us};
+use crate::query::{self, Query, QueryContext, QueryResult};
+use queen_types::limits::{READ_ROWS_MAX, SAFE_TIME_MS};
 
 /// A page cursor is this prefix and a partition name. The prefix makes invalid cursors detectable.
 const CURSOR_PREFIX: &str = "name:";
@@ -72,7 +72,7 @@ struct ChangedPartition {
 }
 
 /// Returns one page of partitions, sorted by name, for each entry of the request.
-pub(crate) fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let entries = validate(request.json()?)?;
     Ok(query::boxed(move |context| {
         // The clock is read first: `safe_time` must not be later than any page's snapshot.
@@ -155,7 +155,7 @@ fn load_page<'a>(context: &mut QueryContext<'_>, entry: &'a Entry) -> QueryResul
     Ok(page)
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Messages, "List changed partitions")
+pub const DOC: Doc = Doc::new(Tag::Messages, "List changed partitions")
     .body::<Body>()
     .returns::<Response<'_>>();
 

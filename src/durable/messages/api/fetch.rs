@@ -12,13 +12,13 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::{EntryError, check_entry_count};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::messages::store::{Segment, SegmentKey, array_index, read_segments};
-use crate::durable::query::api::{MicroTimestamp, RawJson, parse_name};
-use crate::durable::query::{Query, QueryContext, QueryOutcome, QueryResult};
-use crate::durable::types::{DEFAULT_PARTITION, PayloadError, is_intact};
-use crate::limits::{FETCH_WAIT_MS_MAX, READ_BYTES_MAX};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::messages::store::{Segment, SegmentKey, array_index, read_segments};
+use crate::query::api::{MicroTimestamp, RawJson, parse_name};
+use crate::query::{Query, QueryContext, QueryOutcome, QueryResult};
+use crate::types::{DEFAULT_PARTITION, PayloadError, is_intact};
+use queen_types::limits::{FETCH_WAIT_MS_MAX, READ_BYTES_MAX};
 
 const ENTRY_BYTES_DEFAULT: i64 = 1024 * 1024;
 /// Segments examined per request, divided evenly among its entries.
@@ -117,7 +117,7 @@ struct ReadableEntry {
 }
 
 /// Returns the records of each entry in request order, waiting up to `maxWaitMs` for `minBytes`.
-pub(crate) fn records(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn records(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     Ok(Box::new(validate(request.json()?)?))
 }
 
@@ -324,7 +324,7 @@ impl<'a> EntryResponse<'a> {
     }
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Messages, "Fetch messages by offset")
+pub const DOC: Doc = Doc::new(Tag::Messages, "Fetch messages by offset")
     .body::<Body>()
     .returns::<Response<'_>>();
 

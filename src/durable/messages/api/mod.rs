@@ -1,15 +1,15 @@
 //! Routes that read stored messages without consuming them: listing and lookup (`browse`), reading
 //! by offset (`fetch`), and finding recently written partitions (`changed`).
 
-pub(crate) mod browse;
-pub(crate) mod changed;
-pub(crate) mod fetch;
+pub mod browse;
+pub mod changed;
+pub mod fetch;
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::api::ApiError;
-use crate::limits::READ_ENTRIES_MAX;
+use queen_api::ApiError;
+use queen_types::limits::READ_ENTRIES_MAX;
 
 /// The failure of one entry of a multi-entry request. The response status is still 200.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]

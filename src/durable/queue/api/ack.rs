@@ -11,15 +11,15 @@ use serde_json::value::RawValue;
 use super::push::items;
 use super::validate::{group, partition_id, required};
 use super::{put_index, schema};
-use crate::api::json::{Fields, LossyText, NullableText, parse_body, store};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::write_json::{put, put_flag, put_member, put_text};
-use crate::api::{ApiError, BodyBytes, Request};
-use crate::durable::query::api::invalid_name;
-use crate::durable::storage::replace_nul;
-use crate::durable::types::{Ack, AckError, AckOutcome, AckStatus, Command};
-use crate::limits;
-use crate::types::NameError;
+use queen_api::json::{Fields, LossyText, NullableText, parse_body, store};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::write_json::{put, put_flag, put_member, put_text};
+use queen_api::{ApiError, BodyBytes, Request};
+use crate::query::api::invalid_name;
+use crate::storage::replace_nul;
+use crate::types::{Ack, AckError, AckOutcome, AckStatus, Command};
+use queen_types::limits;
+use queen_types::NameError;
 
 /// Responds with 200 and a one-element array, even if the ack is rejected.
 pub fn ack(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -35,9 +35,9 @@ pub fn ack_batch(request: &Request<'_>) -> Result<Command, ApiError> {
 /// null.
 #[derive(Default, JsonSchema)]
 #[schemars(rename = "Ack", rename_all = "camelCase")]
-pub(in crate::durable) struct AckFields<'a> {
+pub(crate) struct AckFields<'a> {
     #[schemars(with = "String")]
-    pub(in crate::durable) transaction_id: Option<Option<Cow<'a, str>>>,
+    pub transaction_id: Option<Option<Cow<'a, str>>>,
     #[schemars(with = "String")]
     partition_id: Option<&'a RawValue>,
     /// `completed` (the default), `failed`, `retry` or `dlq`.
@@ -123,7 +123,7 @@ fn decode_batch(body: BodyBytes<'_>) -> Result<Vec<Ack>, ApiError> {
 
 impl AckFields<'_> {
     /// Validates the ack. `field_path` expands a key to its full path for error messages.
-    pub(in crate::durable) fn validate(
+    pub(crate) fn validate(
         self,
         default_group: Option<&str>,
         field_path: impl Fn(&str) -> String,
@@ -151,7 +151,7 @@ impl AckFields<'_> {
     }
 }
 
-pub(in crate::durable) fn parse_status(
+pub(crate) fn parse_status(
     status: Option<&str>,
     field: impl FnOnce() -> String,
 ) -> Result<AckStatus, ApiError> {
@@ -174,7 +174,7 @@ fn sanitize_error(text: &str) -> Box<str> {
 }
 
 /// Writes the fields of one element of the response array.
-pub(in crate::durable) fn put_acked(out: &mut BytesMut, index: usize, outcome: &AckOutcome) {
+pub(crate) fn put_acked(out: &mut BytesMut, index: usize, outcome: &AckOutcome) {
     put_index(out, index);
     put(out, ",\"transactionId\":");
     put_text(out, &outcome.transaction_id);
@@ -197,7 +197,7 @@ pub(in crate::durable) fn put_acked(out: &mut BytesMut, index: usize, outcome: &
 }
 
 /// SDKs match parts of these messages: "lease", "committed", "unresolv" and "consumer not found".
-pub(in crate::durable) fn ack_error_message(err: AckError) -> &'static str {
+pub(crate) fn ack_error_message(err: AckError) -> &'static str {
     match err {
         AckError::Lease => "invalid or expired lease",
         AckError::Committed => "the message is already committed",
@@ -209,18 +209,18 @@ pub(in crate::durable) fn ack_error_message(err: AckError) -> &'static str {
     }
 }
 
-pub(crate) const ONE: Doc = Doc::new(Tag::Durable, "Acknowledge a message")
+pub const ONE: Doc = Doc::new(Tag::Durable, "Acknowledge a message")
     .body::<AckFields<'_>>()
     .returns::<Vec<schema::AckResult>>();
-pub(crate) const BATCH: Doc = Doc::new(Tag::Durable, "Acknowledge messages")
+pub const BATCH: Doc = Doc::new(Tag::Durable, "Acknowledge messages")
     .body::<BatchBody<'_>>()
     .returns::<Vec<schema::AckResult>>();
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::ErrorKind;
-    use crate::durable::queue::api::testing::assert_rejected;
+    use queen_api::ErrorKind;
+    use crate::queue::api::testing::assert_rejected;
 
     fn decode_ack(body: &str) -> Result<Ack, ApiError> {
         let mut acks = decode(BodyBytes::borrowed(body.as_bytes()))?;

@@ -12,15 +12,15 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::{OptionsView, validate};
-use crate::api::json::excerpt;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, TTL};
-use crate::api::unknown::{field_names, first_unknown_key, unknown_name};
-use crate::api::{ApiError, ErrorKind, JsonResponse, Request, strict_json};
-use crate::durable::types::{
+use queen_api::json::excerpt;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, TTL};
+use queen_api::unknown::{field_names, first_unknown_key, unknown_name};
+use queen_api::{ApiError, ErrorKind, JsonResponse, Request, strict_json};
+use crate::types::{
     Command, Configure, Configured, OnExpired, OptionChange, OptionChanges,
 };
-use crate::limits::{self, DURABLE_SECONDS_MAX};
+use queen_types::limits::{self, DURABLE_SECONDS_MAX};
 
 const SINK_HOLD_SECONDS_MIN: u32 = 60;
 
@@ -403,7 +403,7 @@ struct EffectiveOptions<'a> {
     task: &'a str,
 }
 
-pub(in crate::durable) fn response(configured: &Configured) -> JsonResponse {
+pub fn response(configured: &Configured) -> JsonResponse {
     let (namespace, task) = (&*configured.namespace, &*configured.task);
     JsonResponse::ok(&ConfigureResponse {
         configured: true,
@@ -422,16 +422,16 @@ pub(in crate::durable) fn response(configured: &Configured) -> JsonResponse {
     })
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Configure a queue")
+pub const DOC: Doc = Doc::new(Tag::Durable, "Configure a queue")
     .body::<ConfigureBody>()
     .returns::<ConfigureResponse<'_>>();
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::ErrorKind;
-    use crate::durable::queue::api::testing::assert_rejected;
-    use crate::durable::types::OptionChange::{Keep, Reset, Set};
+    use queen_api::ErrorKind;
+    use crate::queue::api::testing::assert_rejected;
+    use crate::types::OptionChange::{Keep, Reset, Set};
 
     fn configure(body: &str) -> Result<Configure, ApiError> {
         decode(&Request::for_test("/", "/", body))

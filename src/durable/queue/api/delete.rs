@@ -6,11 +6,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::validate;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::admin::{AdminContext, AdminOp, Scope};
-use crate::durable::types::Command;
-use crate::postgres::DbError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::types::Command;
+use queen_postgres::DbError;
 
 /// Responds with 200 even if the queue does not exist.
 pub fn delete_queue(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -53,5 +53,5 @@ impl AdminOp for DeleteQueue {
     }
 }
 
-pub(crate) const DOC: Doc =
+pub const DOC: Doc =
     Doc::new(Tag::Durable, "Delete a queue").returns::<DeleteQueueResponse<'_>>();

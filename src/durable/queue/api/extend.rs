@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::validate;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::types::{Command, Extend, Extended};
-use crate::limits::DURABLE_SECONDS_MAX;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::types::{Command, Extend, Extended};
+use queen_types::limits::DURABLE_SECONDS_MAX;
 
 const DEFAULT_EXTENSION_S: u32 = 60;
 
@@ -44,7 +44,7 @@ struct ExtendResponse<'a> {
     lease_expires_at: Option<Timestamp>,
 }
 
-pub(in crate::durable) fn response(extended: &Extended) -> JsonResponse {
+pub fn response(extended: &Extended) -> JsonResponse {
     let deadline = extended.expires_us.map(Timestamp);
     JsonResponse::ok(&ExtendResponse {
         lease_id: &extended.lease_id,
@@ -56,7 +56,7 @@ pub(in crate::durable) fn response(extended: &Extended) -> JsonResponse {
     })
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Extend a lease")
+pub const DOC: Doc = Doc::new(Tag::Durable, "Extend a lease")
     .optional_body::<ExtendBody>()
     .returns::<ExtendResponse<'_>>();
 

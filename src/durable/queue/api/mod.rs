@@ -9,23 +9,23 @@ pub mod extend;
 mod options;
 pub mod pop;
 pub mod push;
-pub(crate) mod schema;
+pub mod schema;
 #[cfg(test)]
-pub(in crate::durable) mod testing;
-pub(in crate::durable) mod validate;
+pub mod testing;
+pub(crate) mod validate;
 
 use bytes::BytesMut;
 use serde_json::json;
 use uuid::{ContextV7, Timestamp, Uuid};
 
-pub(crate) use self::options::OptionsView;
-use crate::api::JsonResponse;
-use crate::api::timestamp::put_timestamp;
-use crate::api::write_json::{put, put_signed};
-use crate::durable::types::MessageAddress;
+pub(crate) use self::options::{OptionsView};
+use queen_api::JsonResponse;
+use queen_api::timestamp::put_timestamp;
+use queen_api::write_json::{put, put_signed};
+use crate::types::MessageAddress;
 
 /// The 404 response of the admin routes that address a single message.
-pub(in crate::durable) fn message_not_found(
+pub(crate) fn message_not_found(
     address: &MessageAddress,
     detail: &str,
 ) -> JsonResponse {
@@ -47,7 +47,7 @@ fn new_id() -> Uuid {
 }
 
 /// Writes a JSON array with one object per item.
-pub(in crate::durable) fn put_objects<T>(
+pub(crate) fn put_objects<T>(
     out: &mut BytesMut,
     items: &[T],
     put_fields: fn(&mut BytesMut, usize, &T),
@@ -61,12 +61,12 @@ pub(in crate::durable) fn put_objects<T>(
     put(out, "]");
 }
 
-pub(in crate::durable) fn put_index(out: &mut BytesMut, index: usize) {
+pub(crate) fn put_index(out: &mut BytesMut, index: usize) {
     put(out, "\"index\":");
     put_signed(out, index as i64);
 }
 
-pub(in crate::durable) fn put_expiry(out: &mut BytesMut, expires_us: Option<i64>) {
+pub(crate) fn put_expiry(out: &mut BytesMut, expires_us: Option<i64>) {
     put(out, ",\"expiresAt\":");
     match expires_us {
         Some(time_us) => put_timestamp(out, time_us),
@@ -74,7 +74,7 @@ pub(in crate::durable) fn put_expiry(out: &mut BytesMut, expires_us: Option<i64>
     }
 }
 
-pub(in crate::durable) fn put_uuid(out: &mut BytesMut, id: &Uuid) {
+pub(crate) fn put_uuid(out: &mut BytesMut, id: &Uuid) {
     let mut text = Uuid::encode_buffer();
     put(out, "\"");
     put(out, id.hyphenated().encode_lower(&mut text));

@@ -8,16 +8,16 @@ use bytes::{BufMut, BytesMut};
 
 use super::validate::{clamped_param, flag, group, name, path_name};
 use super::{put_expiry, put_uuid, schema};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::query_values;
-use crate::api::timestamp::{parse_timestamp, put_timestamp};
-use crate::api::write_json::{put, put_member, put_signed, put_text};
-use crate::api::{ApiError, Request, write_json_response};
-use crate::durable::types::{
+use queen_api::openapi::{Doc, Tag};
+use queen_api::query_values;
+use queen_api::timestamp::{parse_timestamp, put_timestamp};
+use queen_api::write_json::{put, put_member, put_signed, put_text};
+use queen_api::{ApiError, Request, write_json_response};
+use crate::types::{
     Command, PartitionClaim, Pop, PopTarget, Popped, QUEUE_MODE_GROUP, Record, StartPosition,
 };
-use crate::http::ResponseStyle;
-use crate::limits;
+use queen_http::ResponseStyle;
+use queen_types::limits;
 
 /// Pops from all queues that match the `namespace` and `task` parameters.
 pub fn pop_matching(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -207,7 +207,7 @@ pub struct Autopilot {
 }
 
 /// An empty pop is a 204, unless the response must report the group's conflation.
-pub(in crate::durable) fn write_response(
+pub fn write_response(
     popped: &Popped,
     autopilot: Option<Autopilot>,
     requested_conflation: Option<bool>,
@@ -331,16 +331,16 @@ fn put_utf8_lossy(out: &mut BytesMut, text: &[u8]) {
     put_text(out, &String::from_utf8_lossy(text));
 }
 
-pub(crate) const MATCHING: Doc = Doc::new(Tag::Durable, "Pop by namespace or task")
+pub const MATCHING: Doc = Doc::new(Tag::Durable, "Pop by namespace or task")
     .query::<schema::DiscoveryParams>()
     .query::<schema::PopParams>()
     .returns::<schema::PopResponse>()
     .or_status(204, "No message is available");
-pub(crate) const QUEUE: Doc = Doc::new(Tag::Durable, "Pop from a queue")
+pub const QUEUE: Doc = Doc::new(Tag::Durable, "Pop from a queue")
     .query::<schema::PopParams>()
     .returns::<schema::PopResponse>()
     .or_status(204, "No message is available");
-pub(crate) const PARTITION: Doc = Doc::new(Tag::Durable, "Pop from a partition")
+pub const PARTITION: Doc = Doc::new(Tag::Durable, "Pop from a partition")
     .query::<schema::PopParams>()
     .returns::<schema::PopResponse>()
     .or_status(204, "No message is available");
@@ -348,8 +348,8 @@ pub(crate) const PARTITION: Doc = Doc::new(Tag::Durable, "Pop from a partition")
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::ErrorKind;
-    use crate::durable::queue::api::testing::assert_rejected;
+    use queen_api::ErrorKind;
+    use crate::queue::api::testing::assert_rejected;
 
     fn pop(query: &str) -> Result<Pop, ApiError> {
         decode(Some(PopTarget::Queue("q".into())), query.as_bytes(), 30_000)

@@ -11,14 +11,14 @@ use uuid::Uuid;
 
 use super::validate::{check_nesting, name, partition, required};
 use super::{new_id, put_expiry, put_index, put_uuid, schema};
-use crate::api::json::{Fields, Items, NullableText, parse_body, store};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::ttl::{FieldError, TTL};
-use crate::api::unknown::unknown_name;
-use crate::api::write_json::{put, put_signed, put_text};
-use crate::api::{ApiError, BodyBytes, ErrorKind, Request};
-use crate::durable::types::{Command, PushItem, PushOutcome, PushStatus};
-use crate::limits;
+use queen_api::json::{Fields, Items, NullableText, parse_body, store};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::ttl::{FieldError, TTL};
+use queen_api::unknown::unknown_name;
+use queen_api::write_json::{put, put_signed, put_text};
+use queen_api::{ApiError, BodyBytes, ErrorKind, Request};
+use crate::types::{Command, PushItem, PushOutcome, PushStatus};
+use queen_types::limits;
 
 /// Content type of the SDKs' opt-in binary push format, which this broker does not support.
 const BINARY_PUSH: &str = "application/x-queen-push";
@@ -36,7 +36,7 @@ pub fn push(request: &Request<'_>) -> Result<Command, ApiError> {
 }
 
 /// Rejects the binary push format with 415 instead of a confusing JSON syntax error.
-pub(in crate::durable) fn reject_binary(request: &Request<'_>) -> Result<(), ApiError> {
+pub(crate) fn reject_binary(request: &Request<'_>) -> Result<(), ApiError> {
     let is_binary = |value: &[u8]| {
         let end = memchr::memchr(b';', value).unwrap_or(value.len());
         let media_type = value[..end].trim_ascii();
@@ -66,7 +66,7 @@ impl<'a> Fields<'a> for PushBody<'a> {
 }
 
 /// Deserializes an array of at most [`limits::BATCH_ITEMS_MAX`] items.
-pub(in crate::durable) fn items<T>(key: &'static str) -> Items<T, T> {
+pub fn items<T>(key: &'static str) -> Items<T, T> {
     Items {
         key,
         max: limits::BATCH_ITEMS_MAX,
@@ -78,7 +78,7 @@ pub(in crate::durable) fn items<T>(key: &'static str) -> Items<T, T> {
 /// JSON null.
 #[derive(Default, JsonSchema)]
 #[schemars(rename = "PushItem", rename_all = "camelCase")]
-pub(in crate::durable) struct Item<'a> {
+pub struct Item<'a> {
     #[schemars(with = "String", length(min = 1))]
     queue: Option<Option<Cow<'a, str>>>,
     /// Defaults to `Default`.
@@ -153,7 +153,7 @@ fn decode(body: BodyBytes<'_>) -> Result<Vec<PushItem>, ApiError> {
 
 impl<'a> Item<'a> {
     /// Sets the transaction id, for callers that parse that key themselves.
-    pub(in crate::durable) fn with_transaction_id(
+    pub(crate) fn with_transaction_id(
         self,
         text: Option<Option<Cow<'a, str>>>,
     ) -> Item<'a> {
@@ -166,7 +166,7 @@ impl<'a> Item<'a> {
     /// Adapts an item that a stream query emits. Returns `None` if its queue name is empty. An
     /// empty partition name selects the default partition, and `default_id` replaces a missing
     /// transaction id.
-    pub(in crate::durable) fn for_stream(
+    pub(crate) fn for_stream(
         mut self,
         default_id: Option<Cow<'a, str>>,
     ) -> Option<Item<'a>> {
@@ -177,7 +177,7 @@ impl<'a> Item<'a> {
 
     /// Validates the item and assigns its ids. `field_path` expands a key to its full path for
     /// error messages.
-    pub(in crate::durable) fn validate(
+    pub(crate) fn validate(
         self,
         body: BodyBytes<'a>,
         default_payload: &'static str,
@@ -222,7 +222,7 @@ impl<'a> Item<'a> {
 }
 
 /// Writes the fields of one element of the response array.
-pub(in crate::durable) fn put_pushed(out: &mut BytesMut, index: usize, outcome: &PushOutcome) {
+pub(crate) fn put_pushed(out: &mut BytesMut, index: usize, outcome: &PushOutcome) {
     put_index(out, index);
     put(out, ",\"message_id\":");
     put_uuid(out, &outcome.message_id);
@@ -244,7 +244,7 @@ pub(in crate::durable) fn put_pushed(out: &mut BytesMut, index: usize, outcome: 
     }
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Durable, "Push messages")
+pub const DOC: Doc = Doc::new(Tag::Durable, "Push messages")
     .body::<PushBody<'_>>()
     .creates::<Vec<schema::PushedMessage>>();
 
@@ -253,7 +253,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::durable::queue::api::testing::assert_rejected;
+    use crate::queue::api::testing::assert_rejected;
 
     fn push(body: &str) -> Result<Vec<PushItem>, ApiError> {
         decode(BodyBytes::borrowed(body.as_bytes()))

@@ -5,7 +5,7 @@
 use schemars::JsonSchema;
 use serde_json::Value;
 
-use crate::api::timestamp::Timestamp;
+use queen_api::timestamp::Timestamp;
 
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]

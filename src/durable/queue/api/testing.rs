@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use crate::api::{ApiError, ErrorKind, Request};
+use queen_api::{ApiError, ErrorKind, Request};
 
 /// Calls `decode` with a request whose `{group}` is `g` and whose `{queue}` is `q`.
 pub(crate) fn with_request<T>(

@@ -8,15 +8,15 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::api::nesting::is_deeper_than;
-use crate::api::{ApiError, Request, query_flag};
-use crate::durable::query::api::invalid_name;
-use crate::durable::types::{DEFAULT_PARTITION, MessageAddress, QUEUE_MODE_GROUP};
-use crate::limits;
-use crate::types::QueueName;
+use queen_api::nesting::is_deeper_than;
+use queen_api::{ApiError, Request, query_flag};
+use crate::query::api::invalid_name;
+use crate::types::{DEFAULT_PARTITION, MessageAddress, QUEUE_MODE_GROUP};
+use queen_types::limits;
+use queen_types::QueueName;
 
 /// Validates a name. `field` builds the field's path and is only called on error.
-pub(in crate::durable) fn name(
+pub(crate) fn name(
     text: Cow<'_, str>,
     field: impl FnOnce() -> String,
 ) -> Result<Box<str>, ApiError> {
@@ -27,7 +27,7 @@ pub(in crate::durable) fn name(
 }
 
 /// Validates a consumer group name; absent or empty selects the default group.
-pub(in crate::durable) fn group(
+pub(crate) fn group(
     text: Option<Cow<'_, str>>,
     field: impl FnOnce() -> String,
 ) -> Result<Box<str>, ApiError> {
@@ -38,7 +38,7 @@ pub(in crate::durable) fn group(
 }
 
 /// Validates a partition name; absent selects the default partition.
-pub(in crate::durable) fn partition(
+pub(crate) fn partition(
     text: Option<Cow<'_, str>>,
     field: impl FnOnce() -> String,
 ) -> Result<Box<str>, ApiError> {
@@ -48,7 +48,7 @@ pub(in crate::durable) fn partition(
     }
 }
 
-pub(in crate::durable) fn required<T>(
+pub(crate) fn required<T>(
     value: Option<T>,
     field: impl FnOnce() -> String,
 ) -> Result<T, ApiError> {
@@ -56,7 +56,7 @@ pub(in crate::durable) fn required<T>(
 }
 
 /// Returns the payload's text, or an error if it is nested too deeply for the SDKs to parse.
-pub(in crate::durable) fn check_nesting(
+pub(crate) fn check_nesting(
     payload: &RawValue,
     field: impl FnOnce() -> String,
 ) -> Result<&str, ApiError> {
@@ -71,7 +71,7 @@ pub(in crate::durable) fn check_nesting(
 
 /// Reads a required partition id from a JSON string or number. Anything but a decimal id gives
 /// `None`, which callers report as not found.
-pub(in crate::durable) fn partition_id(
+pub(crate) fn partition_id(
     raw: Option<&RawValue>,
     field: impl Fn() -> String,
 ) -> Result<Option<i64>, ApiError> {
@@ -92,7 +92,7 @@ pub(in crate::durable) fn partition_id(
 
 /// Parses an integer parameter. Values below the minimum are rejected; values above the maximum are
 /// clamped.
-pub(in crate::durable) fn clamped_param(
+pub(crate) fn clamped_param(
     key: &str,
     text: Option<Cow<'_, str>>,
     range: RangeInclusive<u64>,
@@ -111,12 +111,12 @@ pub(in crate::durable) fn clamped_param(
 }
 
 /// Parses a boolean parameter that defaults to false.
-pub(in crate::durable) fn flag(key: &str, text: Option<Cow<'_, str>>) -> Result<bool, ApiError> {
+pub(crate) fn flag(key: &str, text: Option<Cow<'_, str>>) -> Result<bool, ApiError> {
     query_flag(key, text.as_deref()).map_err(ApiError::bad_request)
 }
 
 /// Deserializes a body that the client may omit.
-pub(in crate::durable) fn optional_json<'a, T: Deserialize<'a> + Default>(
+pub(crate) fn optional_json<'a, T: Deserialize<'a> + Default>(
     request: &Request<'a>,
 ) -> Result<T, ApiError> {
     if request.body.is_empty() {
@@ -127,7 +127,7 @@ pub(in crate::durable) fn optional_json<'a, T: Deserialize<'a> + Default>(
 }
 
 /// Validates a name if it is present.
-pub(in crate::durable) fn optional_name(
+pub(crate) fn optional_name(
     field: &str,
     text: Option<String>,
 ) -> Result<Option<Box<str>>, ApiError> {
@@ -136,7 +136,7 @@ pub(in crate::durable) fn optional_name(
 }
 
 /// Validates the path parameter `param` as a name.
-pub(in crate::durable) fn path_name(
+pub(crate) fn path_name(
     request: &Request<'_>,
     param: &str,
 ) -> Result<Box<str>, ApiError> {
@@ -144,7 +144,7 @@ pub(in crate::durable) fn path_name(
 }
 
 /// Reads the `{partitionId}/{transactionId}` path parameters, which may be any text.
-pub(in crate::durable) fn message_address(
+pub(crate) fn message_address(
     request: &Request<'_>,
 ) -> Result<MessageAddress, ApiError> {
     let raw_partition_id = request.param("partitionId")?;
@@ -156,7 +156,7 @@ pub(in crate::durable) fn message_address(
 }
 
 /// Parses a database id, which consists of decimal digits only.
-pub(in crate::durable) fn parse_id(text: &str) -> Option<i64> {
+pub(crate) fn parse_id(text: &str) -> Option<i64> {
     let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| is_number)
 }

@@ -1,8 +1,8 @@
 //! Statistics routes under `/api/v1/resources`, `/status` and `/analytics`: per queue and partition
 //! (`queues`), and for a whole tenant (`overview`).
 
-pub(crate) mod overview;
-pub(crate) mod queues;
+pub mod overview;
+pub mod queues;
 
 /// Converts microseconds to seconds, rounded to milliseconds.
 fn seconds(duration_us: i64) -> f64 {

@@ -8,14 +8,14 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::seconds;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::series::{Point, SeriesHeader, SeriesParams, parse_window};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::query::api::{Page, PageQuery};
-use crate::durable::query::{self, Query, QueryContext, QueryResult};
-use crate::durable::stats::store::{Lag, MessageCounts, QueueSelector, QueueStats};
-use crate::metrics::{Interval, MessageRates, Window, unix_now_us};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::series::{Point, SeriesHeader, SeriesParams, parse_window};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::query::api::{Page, PageQuery};
+use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::stats::store::{Lag, MessageCounts, QueueSelector, QueueStats};
+use queen_metrics::{Interval, MessageRates, Window, unix_now_us};
 
 /// Totals over a set of queues.
 #[derive(Default, Serialize, JsonSchema)]
@@ -134,7 +134,7 @@ struct Throughput {
 }
 
 /// `GET /api/v1/resources/overview`: totals, lag and current throughput.
-pub(crate) fn get(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn get(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     Ok(query::boxed(|context| {
         let stats = TenantStats::load(context)?;
         let seconds_window = Window::new(Interval::Second, None, None, unix_now_us());
@@ -233,7 +233,7 @@ struct ErrorCounts {
 }
 
 /// `GET /api/v1/status`: queue, message, lease and failure counts.
-pub(crate) fn status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let window = parse_window(request)?;
     Ok(query::boxed(move |context| {
         let stats = TenantStats::load(context)?;
@@ -275,7 +275,7 @@ struct Analytics {
 }
 
 /// `GET /api/v1/status/analytics`: the tenant's message rates.
-pub(crate) fn analytics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn analytics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let window = parse_window(request)?;
     Ok(query::boxed(move |context| {
         Ok(JsonResponse::ok(&Analytics {
@@ -317,7 +317,7 @@ struct QueueActivity<'a> {
 }
 
 /// `GET /api/v1/analytics/worker-metrics`: leases and lag per queue.
-pub(crate) fn worker_metrics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn worker_metrics(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let window = parse_window(request)?;
     Ok(query::boxed(move |context| {
         let stats = TenantStats::load(context)?;
@@ -356,7 +356,7 @@ struct NamespaceTotals {
 }
 
 /// `GET /api/v1/resources/namespaces`: totals per namespace.
-pub(crate) fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let page = Page::parse(request, i64::MAX)?;
     Ok(query::boxed(move |context| {
         let namespaces = totals_by(context, &page, |queue| &queue.namespace)?
@@ -379,7 +379,7 @@ struct TaskTotals {
 }
 
 /// `GET /api/v1/resources/tasks`: totals per task.
-pub(crate) fn tasks(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn tasks(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let page = Page::parse(request, i64::MAX)?;
     Ok(query::boxed(move |context| {
         let tasks = totals_by(context, &page, |queue| &queue.task)?
@@ -415,7 +415,7 @@ struct Refreshed {
 }
 
 /// `POST /api/v1/stats/refresh`: discards the tenant's cached statistics on this broker.
-pub(crate) fn refresh(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn refresh(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     Ok(query::boxed(|context| {
         context.invalidate_cache();
         Ok(JsonResponse::ok(&Refreshed {
@@ -425,21 +425,21 @@ pub(crate) fn refresh(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     }))
 }
 
-pub(crate) const GET: Doc = Doc::new(Tag::Statistics, "Get totals and lag").returns::<Overview>();
-pub(crate) const NAMESPACES: Doc = Doc::new(Tag::Statistics, "List namespaces")
+pub const GET: Doc = Doc::new(Tag::Statistics, "Get totals and lag").returns::<Overview>();
+pub const NAMESPACES: Doc = Doc::new(Tag::Statistics, "List namespaces")
     .query::<PageQuery>()
     .returns::<NamespaceList>();
-pub(crate) const TASKS: Doc = Doc::new(Tag::Statistics, "List tasks")
+pub const TASKS: Doc = Doc::new(Tag::Statistics, "List tasks")
     .query::<PageQuery>()
     .returns::<TaskList>();
-pub(crate) const STATUS: Doc = Doc::new(Tag::Statistics, "Get totals and throughput")
+pub const STATUS: Doc = Doc::new(Tag::Statistics, "Get totals and throughput")
     .query::<SeriesParams>()
     .returns::<Status>();
-pub(crate) const ANALYTICS: Doc = Doc::new(Tag::Statistics, "Get message rates")
+pub const ANALYTICS: Doc = Doc::new(Tag::Statistics, "Get message rates")
     .query::<SeriesParams>()
     .returns::<Analytics>();
-pub(crate) const WORKER_METRICS: Doc = Doc::new(Tag::Statistics, "Get queue activity")
+pub const WORKER_METRICS: Doc = Doc::new(Tag::Statistics, "Get queue activity")
     .query::<SeriesParams>()
     .returns::<WorkerMetrics<'_>>();
-pub(crate) const REFRESH: Doc =
+pub const REFRESH: Doc =
     Doc::new(Tag::Statistics, "Clear cached statistics").returns::<Refreshed>();

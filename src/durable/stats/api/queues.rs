@@ -4,18 +4,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::seconds;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::query::api::{
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::query::api::{
     AsString, NextPage, Page, PageQuery, Pagination, Param, error_response, parse_name,
 };
-use crate::durable::query::{self, Query, QueryContext, QueryResult};
-use crate::durable::queue::api::OptionsView;
-use crate::durable::stats::store::{MessageCounts, QueueSelector, QueueStats};
-use crate::durable::storage::TenantUsage;
-use crate::durable::types::ExpiredCounts;
-use crate::limits::{READ_ROWS_MAX, TOP_PARTITIONS_OFFSET_MAX};
+use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::queue::api::OptionsView;
+use crate::stats::store::{MessageCounts, QueueSelector, QueueStats};
+use crate::storage::TenantUsage;
+use crate::types::ExpiredCounts;
+use queen_types::limits::{READ_ROWS_MAX, TOP_PARTITIONS_OFFSET_MAX};
 
 const TOP_PARTITIONS_LIMIT_DEFAULT: i64 = 610;
 
@@ -74,13 +74,13 @@ struct QueueList<'a> {
 }
 
 /// `GET /api/v1/resources/queues`: queues by name, filtered by `prefix`, `namespace` and `task`.
-pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     list_queues(request, true)
 }
 
 /// `GET /api/v1/status/queues`: the same queues as [`list`], without the tenant's KV and timer
 /// usage.
-pub(crate) fn list_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn list_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     list_queues(request, false)
 }
 
@@ -241,7 +241,7 @@ struct QueueDetail<'a> {
 }
 
 /// `GET /api/v1/resources/queues/{queue}`: a queue with its options and partitions.
-pub(crate) fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     query_queue(
         request,
         Page::parse(request, READ_ROWS_MAX)?,
@@ -280,7 +280,7 @@ struct QueueWithConfig<'a> {
 }
 
 /// `GET /api/v1/status/queues/{queue}`: like [`get`], with the queue in a nested object.
-pub(crate) fn get_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn get_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     query_queue(
         request,
         Page::parse(request, READ_ROWS_MAX)?,
@@ -331,7 +331,7 @@ struct DepthParams {
 }
 
 /// `GET /api/v1/resources/queues/{queue}/depth`: the backlog of `group`, or of the slowest group.
-pub(crate) fn depth(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn depth(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (page, params) = Page::with_filter::<DepthParams>(request, READ_ROWS_MAX)?;
     let group = params.group.name("group")?;
     query_queue(request, page, group.clone(), move |queue, page| {
@@ -397,7 +397,7 @@ struct TopParams {
 }
 
 /// `GET /api/v1/resources/partitions`: partitions by backlog, largest first.
-pub(crate) fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let params: TopParams = request.query()?;
     let queue = params.queue.name("queue")?;
     let limit = params.limit.limit(TOP_PARTITIONS_LIMIT_DEFAULT)?;
@@ -425,24 +425,24 @@ pub(crate) fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, Ap
     }))
 }
 
-pub(crate) const LIST: Doc = Doc::new(Tag::Statistics, "List queues")
+pub const LIST: Doc = Doc::new(Tag::Statistics, "List queues")
     .query::<ListParams>()
     .query::<PageQuery>()
     .returns::<QueueList<'_>>();
-pub(crate) const LIST_STATUS: Doc = Doc::new(Tag::Statistics, "List queues without usage")
+pub const LIST_STATUS: Doc = Doc::new(Tag::Statistics, "List queues without usage")
     .query::<ListParams>()
     .query::<PageQuery>()
     .returns::<QueueList<'_>>();
-pub(crate) const GET: Doc = Doc::new(Tag::Statistics, "Get a queue")
+pub const GET: Doc = Doc::new(Tag::Statistics, "Get a queue")
     .query::<PageQuery>()
     .returns::<QueueDetail<'_>>();
-pub(crate) const GET_STATUS: Doc = Doc::new(Tag::Statistics, "Get the status of a queue")
+pub const GET_STATUS: Doc = Doc::new(Tag::Statistics, "Get the status of a queue")
     .query::<PageQuery>()
     .returns::<QueueStatus<'_>>();
-pub(crate) const DEPTH: Doc = Doc::new(Tag::Statistics, "Get a backlog")
+pub const DEPTH: Doc = Doc::new(Tag::Statistics, "Get a backlog")
     .query::<DepthParams>()
     .query::<PageQuery>()
     .returns::<QueueDepth<'_>>();
-pub(crate) const TOP_PARTITIONS: Doc = Doc::new(Tag::Statistics, "List partitions by backlog")
+pub const TOP_PARTITIONS: Doc = Doc::new(Tag::Statistics, "List partitions by backlog")
     .query::<TopParams>()
     .returns::<TopPartitions<'_>>();

@@ -5,10 +5,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{id, nonempty_name};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::types::{ClaimOutcome, ClaimStatus, Command, StreamClaim};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::types::{ClaimOutcome, ClaimStatus, Command, StreamClaim};
 
 const LEASE_DEFAULT_S: u32 = 30;
 const LEASE_MAX_S: u32 = 600;
@@ -62,7 +62,7 @@ pub fn claim(request: &Request<'_>) -> Result<Command, ApiError> {
     }))
 }
 
-pub(in crate::durable) fn response(outcome: &ClaimOutcome) -> JsonResponse {
+pub fn response(outcome: &ClaimOutcome) -> JsonResponse {
     let partitions = outcome.partitions.iter().map(|result| {
         let (status, until_us) = match result.status {
             ClaimStatus::Claimed { until_us } => ("claimed", Some(until_us)),
@@ -89,6 +89,6 @@ pub(in crate::durable) fn response(outcome: &ClaimOutcome) -> JsonResponse {
     })
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Streams, "Lease idle partitions")
+pub const DOC: Doc = Doc::new(Tag::Streams, "Lease idle partitions")
     .body::<ClaimRequest>()
     .returns::<ClaimResponse<'_>>();

@@ -11,18 +11,18 @@ use serde_json::Number;
 use serde_json::value::RawValue;
 
 use super::{id, nonempty_name};
-use crate::api::json::{Fields, NullableText, parse_body, store};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, BodyBytes, JsonResponse, Request};
-use crate::durable::queue::api::ack::{ack_error_message, parse_status};
-use crate::durable::queue::api::push::Item;
-use crate::durable::queue::api::validate::{check_nesting, name};
-use crate::durable::transaction::api::describe_rollback;
-use crate::durable::types::{
+use queen_api::json::{Fields, NullableText, parse_body, store};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, BodyBytes, JsonResponse, Request};
+use crate::queue::api::ack::{ack_error_message, parse_status};
+use crate::queue::api::push::Item;
+use crate::queue::api::validate::{check_nesting, name};
+use crate::transaction::api::describe_rollback;
+use crate::types::{
     Ack, AckError, AckStatus, Command, Cycle, CycleError, CycleLease, CycleOutcome, PushItem,
     StreamValue, Transaction, TransactionOp,
 };
-use crate::limits::STREAM_KEY_BYTES_MAX;
+use queen_types::limits::STREAM_KEY_BYTES_MAX;
 
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct CycleRequest<'a> {
@@ -229,7 +229,7 @@ struct CycleAckResult {
     dlq: bool,
 }
 
-pub(in crate::durable) fn response(CycleOutcome { cycle, result }: &CycleOutcome) -> JsonResponse {
+pub fn response(CycleOutcome { cycle, result }: &CycleOutcome) -> JsonResponse {
     let [query_id, partition_id] = [cycle.query_id, cycle.partition_id]
         .map(|id| id.map(|id| id.to_string()).unwrap_or_default());
     let response = CycleResponse {
@@ -292,6 +292,6 @@ fn describe(error: &CycleError) -> (&'static str, String) {
     (code, text.to_owned())
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Streams, "Commit a stream cycle")
+pub const DOC: Doc = Doc::new(Tag::Streams, "Commit a stream cycle")
     .body::<CycleRequest<'_>>()
     .returns::<CycleResponse<'_>>();

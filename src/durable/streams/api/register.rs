@@ -6,12 +6,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::nonempty_name;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::admin::{AdminContext, AdminOp, Scope};
-use crate::durable::queue::api::validate::name;
-use crate::durable::types::Command;
-use crate::postgres::DbError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::queue::api::validate::name;
+use crate::types::Command;
+use queen_postgres::DbError;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 pub(crate) struct RegisterQuery {
@@ -95,6 +95,6 @@ impl AdminOp for RegisterQuery {
     }
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Streams, "Register a stream query")
+pub const DOC: Doc = Doc::new(Tag::Streams, "Register a stream query")
     .body::<RegisterQuery>()
     .returns::<RegisteredQuery<'_>>();

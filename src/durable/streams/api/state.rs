@@ -7,13 +7,13 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::id;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::query::{self, Query, QueryContext, QueryResult};
-use crate::durable::queue::api::validate::parse_id;
-use crate::limits::STREAM_STATE_READ_BYTES_MAX;
-use crate::postgres::DbError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::queue::api::validate::parse_id;
+use queen_types::limits::STREAM_STATE_READ_BYTES_MAX;
+use queen_postgres::DbError;
 
 const PARTITIONS_PER_PAGE: i64 = 1_000;
 
@@ -30,7 +30,7 @@ pub(crate) struct StreamStateFilter {
 }
 
 #[derive(Serialize, JsonSchema)]
-pub(crate) struct StreamState<'a> {
+pub struct StreamState<'a> {
     success: bool,
     rows: Vec<StreamStateRow<'a>>,
 }
@@ -44,7 +44,7 @@ struct StreamStateRow<'a> {
 
 /// `POST /streams/v1/state/get`: rows in key order. The protocol has no paging, so a result over
 /// [`STREAM_STATE_READ_BYTES_MAX`] is a 413 rather than truncated.
-pub(crate) fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let filter: StreamStateFilter = request.json()?;
     let (query_id, partition_id) = (
         id("query_id", &filter.query_id)?,
@@ -124,7 +124,7 @@ struct StreamPartition<'a> {
 
 /// `POST /streams/v1/state/partitions`: the partitions that have state, by id. An unknown query
 /// gets an empty list, because a 404 would make the SDKs stop using `/streams/v1/claim`.
-pub(crate) fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let filter: StreamPartitionFilter = request.json()?;
     let query_id = id("query_id", &filter.query_id)?;
     let after = filter
@@ -186,9 +186,9 @@ fn source_queue(
     Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
 }
 
-pub(crate) const GET: Doc = Doc::new(Tag::Streams, "Get stream state")
+pub const GET: Doc = Doc::new(Tag::Streams, "Get stream state")
     .body::<StreamStateFilter>()
     .returns::<StreamState<'_>>();
-pub(crate) const PARTITIONS: Doc = Doc::new(Tag::Streams, "List partitions with state")
+pub const PARTITIONS: Doc = Doc::new(Tag::Streams, "List partitions with state")
     .body::<StreamPartitionFilter>()
     .returns::<StreamPartitions<'_>>();

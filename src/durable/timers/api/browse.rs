@@ -5,17 +5,17 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::{key_param, queue_param, schema, timer_key};
-use crate::api::openapi::{Doc, Or, Tag};
-use crate::api::{ApiError, ObjectWriter, Request, query_values};
-use crate::durable::query::api::{AsString, MicroTimestamp, error_response};
-use crate::durable::query::{self, Query};
-use crate::durable::state::api::{TIMERS, page_limit};
-use crate::durable::storage::Timer;
+use queen_api::openapi::{Doc, Or, Tag};
+use queen_api::{ApiError, ObjectWriter, Request, query_values};
+use crate::query::api::{AsString, MicroTimestamp, error_response};
+use crate::query::{self, Query};
+use crate::state::api::{TIMERS, page_limit};
+use crate::storage::Timer;
 
 const COUNT_PREFIX_BYTES_MAX: usize = 128;
 
 /// `GET /api/v1/timers/{queue}/{timerKey}`: one timer, with its payload as it was scheduled.
-pub(crate) fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (queue, key) = (queue_param(request)?, key_param(request)?);
     Ok(query::boxed(move |context| {
         let sql = "SELECT * FROM queen.timer WHERE tenant = $1 AND queue = $2 AND key = $3";
@@ -49,7 +49,7 @@ pub(crate) fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 }
 
 /// `GET /api/v1/timers/{queue}`: a page of timers by key, or with `mode=count` their number.
-pub(crate) fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
+pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let queue = queue_param(request)?;
     let [mode, prefix, after, limit] =
         query_values(request.raw_query, ["mode", "prefix", "after", "limit"])
@@ -148,8 +148,8 @@ fn put_timer(object: &mut ObjectWriter<'_>, timer: &Timer) {
     object.field("updatedAt", MicroTimestamp(timer.updated_us));
 }
 
-pub(crate) const LIST: Doc = Doc::new(Tag::State, "List or count timers")
+pub const LIST: Doc = Doc::new(Tag::State, "List or count timers")
     .query::<schema::ListParams>()
     .returns::<Or<schema::TimerList, schema::TimerCount>>();
-pub(crate) const PEEK: Doc =
+pub const PEEK: Doc =
     Doc::new(Tag::State, "Get a timer").returns::<Or<schema::FoundTimer, schema::AbsentTimer>>();

@@ -1,16 +1,16 @@
 //! Routes under `/api/v1/timers`, which schedule, cancel and list delayed messages, and their
 //! shared validation.
 
-pub(crate) mod browse;
+pub mod browse;
 pub mod schedule;
-pub(crate) mod schema;
+pub mod schema;
 
 use std::sync::Arc;
 
-use crate::api::{ApiError, Request};
-use crate::durable::queue::api::validate;
-use crate::durable::state::api::TIMERS;
-use crate::limits::KEY_BYTES_MAX;
+use queen_api::{ApiError, Request};
+use crate::queue::api::validate;
+use crate::state::api::TIMERS;
+use queen_types::limits::KEY_BYTES_MAX;
 
 /// Validates a queue name, partition name or transaction id.
 fn name(text: String, field: String) -> Result<Box<str>, ApiError> {

@@ -6,18 +6,18 @@ use hashbrown::HashSet;
 use serde_json::value::RawValue;
 
 use super::{key_param, name, queue_param, schema, timer_key};
-use crate::api::openapi::{Batch, Doc, Tag};
-use crate::api::ttl::TTL;
-use crate::api::{ApiError, JsonResponse, ObjectWriter, Request, query_values};
-use crate::auth::{Access, Principal};
-use crate::durable::query::api::{AsString, MicroTimestamp};
-use crate::durable::queue::api::validate::check_nesting;
-use crate::durable::state::api::{Operation, TIMERS};
-use crate::durable::types::{
+use queen_api::openapi::{Batch, Doc, Tag};
+use queen_api::ttl::TTL;
+use queen_api::{ApiError, JsonResponse, ObjectWriter, Request, query_values};
+use queen_auth::{Access, Principal};
+use crate::query::api::{AsString, MicroTimestamp};
+use crate::queue::api::validate::check_nesting;
+use crate::state::api::{Operation, TIMERS};
+use crate::types::{
     Command, DEFAULT_PARTITION, DecompressError, PayloadFormat, Schedule, TimerAction, TimerOp,
     TimerResult,
 };
-use crate::limits::{TIMER_HORIZON_DAYS, TIMER_PAYLOAD_BYTES_MAX};
+use queen_types::limits::{TIMER_HORIZON_DAYS, TIMER_PAYLOAD_BYTES_MAX};
 
 const OPS_MAX: usize = 256;
 /// The payloads of a request may expand to this size, or to the size of the request if that is
@@ -83,7 +83,7 @@ pub fn cancel(request: &Request<'_>) -> Result<Command, ApiError> {
 }
 
 /// Decodes the `timers` array of a transaction.
-pub(in crate::durable) fn in_transaction(
+pub(crate) fn in_transaction(
     array: &RawValue,
     principal: &Principal,
 ) -> Result<Vec<TimerOp>, ApiError> {
@@ -231,14 +231,14 @@ fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError
 }
 
 /// The DELETE route returns its result without the `results` array.
-pub(in crate::durable) fn response(results: &[TimerResult], is_single: bool) -> JsonResponse {
+pub fn response(results: &[TimerResult], is_single: bool) -> JsonResponse {
     ObjectWriter::response(|body| match is_single {
         true => put_result(body, &results[0]),
         false => body.objects("results", results, put_result),
     })
 }
 
-pub(in crate::durable) fn put_result(object: &mut ObjectWriter<'_>, result: &TimerResult) {
+pub(crate) fn put_result(object: &mut ObjectWriter<'_>, result: &TimerResult) {
     let status = match (result.scheduled, result.was_pending) {
         (Some(_), false) => "scheduled",
         (Some(_), true) => "rescheduled",
@@ -256,10 +256,10 @@ pub(in crate::durable) fn put_result(object: &mut ObjectWriter<'_>, result: &Tim
     }
 }
 
-pub(crate) const BATCH: Doc = Doc::new(Tag::State, "Run timer operations")
+pub const BATCH: Doc = Doc::new(Tag::State, "Run timer operations")
     .note("Cancellations need read-write access.")
     .body::<Batch<schema::TimerOperation>>()
     .returns::<schema::TimerResults>();
-pub(crate) const CANCEL: Doc = Doc::new(Tag::State, "Cancel a timer")
+pub const CANCEL: Doc = Doc::new(Tag::State, "Cancel a timer")
     .query::<schema::CancelParams>()
     .returns::<schema::TimerResult>();

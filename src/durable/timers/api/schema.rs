@@ -4,7 +4,7 @@
 
 use schemars::JsonSchema;
 
-use crate::api::timestamp::Timestamp;
+use queen_api::timestamp::Timestamp;
 
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]

@@ -5,15 +5,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, ErrorKind, JsonResponse, Request};
-use crate::durable::admin::{AdminContext, AdminOp, Scope};
-use crate::durable::queue::api::{message_not_found, validate};
-use crate::durable::storage::hash_of;
-use crate::durable::storage::replace_nul;
-use crate::durable::types::{Command, MessageAddress};
-use crate::limits::{NAME_BYTES_MAX, TRACE_NAMES_MAX};
-use crate::postgres::DbError;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, ErrorKind, JsonResponse, Request};
+use crate::admin::{AdminContext, AdminOp, Scope};
+use crate::queue::api::{message_not_found, validate};
+use crate::storage::hash_of;
+use crate::storage::replace_nul;
+use crate::types::{Command, MessageAddress};
+use queen_types::limits::{NAME_BYTES_MAX, TRACE_NAMES_MAX};
+use queen_postgres::DbError;
 
 const DEFAULT_EVENT_TYPE: &str = "info";
 
@@ -149,7 +149,7 @@ impl AdminOp for RecordTrace {
     }
 }
 
-pub(crate) const DOC: Doc = Doc::new(Tag::Traces, "Record a trace")
+pub const DOC: Doc = Doc::new(Tag::Traces, "Record a trace")
     .note("A trace is an event that a client attaches to a message.")
     .body::<TraceBody<'_>>()
     .creates::<RecordTraceResponse>();
@@ -157,7 +157,7 @@ pub(crate) const DOC: Doc = Doc::new(Tag::Traces, "Record a trace")
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::queue::api::testing::{assert_rejected, with_request};
+    use crate::queue::api::testing::{assert_rejected, with_request};
 
     #[test]
     fn decodes_full_and_minimal_traces() {

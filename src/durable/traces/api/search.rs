@@ -6,15 +6,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
-use crate::api::openapi::{Doc, Tag};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::query::api::{AsString, RawJson};
-use crate::durable::query::{self, Query, QueryContext, QueryResult};
-use crate::durable::queue::api::validate;
-use crate::durable::storage::replace_nul;
-use crate::durable::types::records_from;
-use crate::limits::{TRACE_ROWS_DEFAULT, TRACE_ROWS_MAX, TRACE_SEGMENT_BYTES};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use crate::query::api::{AsString, RawJson};
+use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::queue::api::validate;
+use crate::storage::replace_nul;
+use crate::types::records_from;
+use queen_types::limits::{TRACE_ROWS_DEFAULT, TRACE_ROWS_MAX, TRACE_SEGMENT_BYTES};
 
 /// `GET /api/v1/traces/names`: one page of trace names, most recently used first.
 pub fn trace_names(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
@@ -214,19 +214,19 @@ fn message_payload(
         .map(|record| RawJson(record.payload)))
 }
 
-pub(crate) const NAMES: Doc = Doc::new(Tag::Traces, "List trace names")
+pub const NAMES: Doc = Doc::new(Tag::Traces, "List trace names")
     .query::<PageParams>()
     .returns::<NamesResponse<'_>>();
-pub(crate) const BY_NAME: Doc = Doc::new(Tag::Traces, "List traces by name")
+pub const BY_NAME: Doc = Doc::new(Tag::Traces, "List traces by name")
     .query::<PageParams>()
     .returns::<ByNameResponse<'_>>();
-pub(crate) const BY_MESSAGE: Doc =
+pub const BY_MESSAGE: Doc =
     Doc::new(Tag::Traces, "List the traces of a message").returns::<ByMessageResponse<'_>>();
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::durable::queue::api::testing::{assert_rejected, with_request};
+    use crate::queue::api::testing::{assert_rejected, with_request};
 
     #[test]
     fn decodes_pagination() {

@@ -5,9 +5,9 @@
 use schemars::JsonSchema;
 
 use super::{AckFields, Item};
-use crate::api::timestamp::Timestamp;
-use crate::durable::kv::api::schema::{KvFailure, KvResult};
-use crate::durable::timers::api::schema::TimerResult;
+use queen_api::timestamp::Timestamp;
+use crate::kv::api::schema::{KvFailure, KvResult};
+use crate::timers::api::schema::TimerResult;
 
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]

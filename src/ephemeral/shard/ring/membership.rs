@@ -5,9 +5,9 @@
 //! the message.
 
 use super::{Changes, Garbage, Ring, RingOptions};
-use crate::ephemeral::shard::group::Group;
-use crate::ephemeral::shard::queue::QueueGroup;
-use crate::types::lower_limit;
+use crate::shard::group::Group;
+use crate::shard::queue::QueueGroup;
+use queen_types::lower_limit;
 
 /// Checking this many groups costs one step, the unit of work that equals freeing one message.
 const GROUPS_PER_STEP: usize = 16;

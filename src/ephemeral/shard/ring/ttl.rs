@@ -2,10 +2,10 @@
 //! only the oldest has to be checked. Messages with their own TTL are found through `ttl_index`.
 
 use super::{Changes, Ring, RingOptions};
-use crate::ephemeral::shard::slots::{Slot, SlotState};
-use crate::ephemeral::shard::ttl_index::BLOCK_SLOTS;
-use crate::ephemeral::types::MessageTtl;
-use crate::types::MonoTime;
+use crate::shard::slots::{Slot, SlotState};
+use crate::shard::ttl_index::BLOCK_SLOTS;
+use crate::types::MessageTtl;
+use queen_types::MonoTime;
 
 impl Ring {
     #[inline]

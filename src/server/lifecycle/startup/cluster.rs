@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use super::database::server_rules;
 use super::{Shared, os_error};
-use crate::cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
-use crate::config::Config;
-use crate::durable::engine;
-use crate::server::lifecycle::fatal::Fatal;
-use crate::server::pinning;
-use crate::types::Placement;
+use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
+use queen_config::Config;
+use queen_durable::engine;
+use crate::lifecycle::fatal::Fatal;
+use crate::pinning;
+use queen_types::Placement;
 
 /// After this long the broker starts serving without a role.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,28 +3,28 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::config::{Config, DatabaseChoice};
+use queen_config::{Config, DatabaseChoice};
 
-use crate::durable::engine::{CacheLimits, DatabaseMode, DurableSettings, EngineConfig};
-use crate::durable::query::{QueryConfig, QueryPool};
-use crate::durable::retention::config::RetentionConfig;
-use crate::durable::spool::spooler::SpoolConfig;
+use queen_durable::engine::{CacheLimits, DatabaseMode, DurableSettings, EngineConfig};
+use queen_durable::query::{QueryConfig, QueryPool};
+use queen_durable::retention::config::RetentionConfig;
+use queen_durable::spool::spooler::SpoolConfig;
 
-use crate::durable::storage::cipher::PayloadCipher;
-use crate::durable::types::StartPosition;
-use crate::limits;
-use crate::postgres::{
+use queen_durable::storage::cipher::PayloadCipher;
+use queen_durable::types::StartPosition;
+use queen_types::limits;
+use queen_postgres::{
     ConnectOptions, ConnectSettings, EmbeddedConfig, ServerRules, default_data_dir,
     find_installations,
 };
-use crate::server::EngineHandle;
-use crate::server::lifecycle::engine_thread::{EngineParts, EngineThread, StartupState};
-use crate::server::lifecycle::fatal::Fatal;
-use crate::server::lifecycle::shutdown::StopSignals;
-use crate::server::lifecycle::worker_sink::WorkerSink;
-use crate::server::pinning::spawn_pinned;
-use crate::server::request::forwarding::replay_at_leader;
-use crate::types::ShutdownToken;
+use crate::EngineHandle;
+use crate::lifecycle::engine_thread::{EngineParts, EngineThread, StartupState};
+use crate::lifecycle::fatal::Fatal;
+use crate::lifecycle::shutdown::StopSignals;
+use crate::lifecycle::worker_sink::WorkerSink;
+use crate::pinning::spawn_pinned;
+use crate::request::forwarding::replay_at_leader;
+use queen_types::ShutdownToken;
 
 use super::{Shared, os_error};
 
@@ -245,11 +245,11 @@ fn retention_config(config: &Config) -> RetentionConfig {
     }
 }
 
-pub(crate) fn connect_options(settings: &ConnectSettings) -> Result<ConnectOptions, Fatal> {
+pub fn connect_options(settings: &ConnectSettings) -> Result<ConnectOptions, Fatal> {
     ConnectOptions::parse(settings).map_err(|errors| Fatal::Configuration { errors })
 }
 
-pub(crate) fn embedded_config(config: &Config) -> Result<EmbeddedConfig, Fatal> {
+pub fn embedded_config(config: &Config) -> Result<EmbeddedConfig, Fatal> {
     let fatal = |message: String| Fatal::EmbeddedPostgres { message };
     let installations = find_installations(config.durable.pg_bin_dir.as_deref())
         .map_err(|err| fatal(err.to_string()))?;
@@ -262,7 +262,7 @@ pub(crate) fn embedded_config(config: &Config) -> Result<EmbeddedConfig, Fatal> 
 }
 
 /// Whether the binaries for embedded PostgreSQL are installed.
-pub(crate) fn has_postgres(bin_dir: Option<&Path>) -> Result<bool, String> {
+pub fn has_postgres(bin_dir: Option<&Path>) -> Result<bool, String> {
     let installations = find_installations(bin_dir).map_err(|err| err.to_string())?;
     Ok(!installations.is_empty())
 }

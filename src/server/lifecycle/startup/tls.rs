@@ -7,8 +7,8 @@ use signal_hook::consts::SIGHUP;
 use signal_hook::iterator::Signals;
 
 use super::os_error;
-use crate::server::lifecycle::fatal::Fatal;
-use crate::tls::{CertificateFiles, ServerTls};
+use crate::lifecycle::fatal::Fatal;
+use queen_types::tls::{CertificateFiles, ServerTls};
 
 /// SIGHUP is handled even without TLS, so that reloading the service never terminates it.
 pub(super) fn start(files: Option<CertificateFiles>) -> Result<Option<Arc<ServerTls>>, Fatal> {

@@ -1,5 +1,5 @@
 //! Forwards requests to other brokers and executes theirs, by connecting the request handler to
-//! [`crate::cluster`]. Durable requests go to the leader, and ephemeral ones to the broker that
+//! [`queen_cluster`]. Durable requests go to the leader, and ephemeral ones to the broker that
 //! owns the queue (`owners`).
 //!
 //! A follower forwards every route with a `Durable` or `Query` handler. It runs the handler first,
@@ -17,21 +17,21 @@ use uuid::Uuid;
 use super::execute::Execution;
 use super::handler::RequestHandler;
 use super::offload;
-use crate::api::{ApiError, BodyBytes, ErrorKind, Request};
-use crate::auth::Principal;
-use crate::cluster::{
+use queen_api::{ApiError, BodyBytes, ErrorKind, Request};
+use queen_auth::Principal;
+use queen_cluster::{
     Cluster, Decoded, ForwardError, Forwarder, Host, PeerRequest, PeerResponse, Preparation,
     RequestKind, Role, SpoolState,
 };
-use crate::durable::types::Command;
-use crate::ephemeral::registry::QueueRegistry;
-use crate::ephemeral::types::{Command as EphemeralCommand, Exchange};
-use crate::http;
-use crate::net::{Connections, Service};
-use crate::server::core::{Delivery, Outcome, Response};
-use crate::server::routing::router::{Call, POST, Route};
-use crate::server::routing::routes::SPOOL_REPLAY_PATH;
-use crate::types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId};
+use queen_durable::types::Command;
+use queen_ephemeral::registry::QueueRegistry;
+use queen_ephemeral::types::{Command as EphemeralCommand, Exchange};
+use queen_http as http;
+use queen_net::{Connections, Service};
+use crate::core::{Delivery, Outcome, Response};
+use crate::routing::router::{Call, POST, Route};
+use crate::routing::routes::SPOOL_REPLAY_PATH;
+use queen_types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId};
 
 const PEER_OVERLOADED: RequestError = RequestError::Overloaded {
     text: "too much data is in transit between brokers; retry shortly",

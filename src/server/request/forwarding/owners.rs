@@ -11,22 +11,22 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 
 use super::{ClusterHost, keep_if_expensive, payload};
-use crate::api::Request;
-use crate::cluster::{
+use queen_api::Request;
+use queen_cluster::{
     Decoded, Host, OwnerHost, OwnerRequest, PeerError, PeerRequest, RemoteDelivery, Target,
 };
-use crate::ephemeral::api::listing::ListRequest;
-use crate::ephemeral::api::parts::{self, ExchangeLayout};
-use crate::ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
-use crate::ephemeral::registry::QueueRegistry;
-use crate::ephemeral::types::{Command, Exchange, Pop};
-use crate::runtime;
-use crate::server::core::{Response, ShardCore};
-use crate::server::request::handler::RequestHandler;
-use crate::server::request::offload::INLINE_BODY_BYTES_MAX;
-use crate::server::request::respond::{RELAY_STYLE, Responder, UnsentDelivery};
-use crate::server::routing::router::{Call, Route};
-use crate::types::{
+use queen_ephemeral::api::listing::ListRequest;
+use queen_ephemeral::api::parts::{self, ExchangeLayout};
+use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
+use queen_ephemeral::registry::QueueRegistry;
+use queen_ephemeral::types::{Command, Exchange, Pop};
+use queen_runtime as runtime;
+use crate::core::{Response, ShardCore};
+use crate::request::handler::RequestHandler;
+use crate::request::offload::INLINE_BODY_BYTES_MAX;
+use crate::request::respond::{RELAY_STYLE, Responder, UnsentDelivery};
+use crate::routing::router::{Call, Route};
+use queen_types::{
     MemberNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
 };
 

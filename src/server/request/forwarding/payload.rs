@@ -6,10 +6,10 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::api::{BodyBytes, Request};
-use crate::auth::{Access, Principal};
-use crate::server::routing::router::{self, MethodSet, Route};
-use crate::types::TenantId;
+use queen_api::{BodyBytes, Request};
+use queen_auth::{Access, Principal};
+use crate::routing::router::{self, MethodSet, Route};
+use queen_types::TenantId;
 
 /// Room for the fixed-size fields and the length prefixes.
 const FIXED_BYTES: usize = 40;

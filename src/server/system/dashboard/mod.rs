@@ -2,7 +2,7 @@
 //!
 //! The files are public. The page calls the ordinary API with the token that its user enters.
 
-use crate::api::{ApiError, ErrorKind, Request};
+use queen_api::{ApiError, ErrorKind, Request};
 
 /// The headers of every file, without the final line break.
 pub(crate) const HEADERS: &str = "content-security-policy: default-src 'none'; script-src 'self'; style-src 'self'; \

@@ -6,15 +6,15 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{Monitor, Sources};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::series::{Point, SeriesHeader, SeriesParams, parse_window};
-use crate::api::timestamp::Timestamp;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::auth::AuthError;
-use crate::metrics::{
+use queen_api::openapi::{Doc, Tag};
+use queen_api::series::{Point, SeriesHeader, SeriesParams, parse_window};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
+use queen_auth::AuthError;
+use queen_metrics::{
     Interval, Latencies, MessageRates, ProcessStats, lock, per_second, unix_now_us,
 };
-use crate::server::system::{BrokerView, LocalResponse};
+use crate::system::{BrokerView, LocalResponse};
 
 /// Rates are averages over the bucket. Other values are from its end.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]

@@ -13,17 +13,17 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 
-use crate::durable::query::QueryHandle;
-use crate::ephemeral::registry::QueueRegistry;
-use crate::metrics::{History, MetricsRegistry};
-use crate::server::{Status, pinning};
+use queen_durable::query::QueryHandle;
+use queen_ephemeral::registry::QueueRegistry;
+use queen_metrics::{History, MetricsRegistry};
+use crate::{Status, pinning};
 
 /// The parts of the broker that the threads sample.
 #[derive(Clone)]
 pub(crate) struct Sources {
     pub(crate) metrics: MetricsRegistry,
     pub(crate) registry: Arc<QueueRegistry>,
-    pub(crate) status: Arc<Status>,
+    pub status: Arc<Status>,
     pub(crate) queries: Option<QueryHandle>,
 }
 

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::backlog::{OTHER_QUEUES, Sample, TopQueues};
-use crate::api::openapi::{Doc, Tag};
-use crate::api::{ApiError, Request};
-use crate::durable::stats::sampler::Backlog;
-use crate::limits::QUEUE_SERIES_MAX;
-use crate::metrics::{
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, Request};
+use queen_durable::stats::sampler::Backlog;
+use queen_types::limits::QUEUE_SERIES_MAX;
+use queen_metrics::{
     CoreCounters, Distribution, Exposition, Family, Labels, MetricsRegistry, ProcessStats, Totals,
     Value, lock,
 };
-use crate::server::system::{BrokerView, LocalResponse};
-use crate::server::{Database, Status};
-use crate::types::{BufferBudgets, RequestTag, TenantId};
+use crate::system::{BrokerView, LocalResponse};
+use crate::{Database, Status};
+use queen_types::{BufferBudgets, RequestTag, TenantId};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 

@@ -4,12 +4,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::prometheus;
-use crate::api::openapi::{Doc, Tag};
-use crate::api::write_json::thousandths;
-use crate::api::{ApiError, JsonResponse, Request};
-use crate::durable::query::{PoolUsage, QueryHandle};
-use crate::metrics::ProcessStats;
-use crate::server::system::{BrokerView, LocalResponse};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::write_json::thousandths;
+use queen_api::{ApiError, JsonResponse, Request};
+use queen_durable::query::{PoolUsage, QueryHandle};
+use queen_metrics::ProcessStats;
+use crate::system::{BrokerView, LocalResponse};
 
 /// Counters are totals since startup, over both storage classes.
 #[derive(Serialize, JsonSchema)]

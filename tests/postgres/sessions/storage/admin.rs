@@ -1,10 +1,10 @@
 //! Admin operations against a real database: their responses and their effect on stored rows.
 
-use queen::api::{ApiError, Request};
-use queen::durable::admin::AdminContext;
+use queen_api::{ApiError, Request};
+use queen_durable::admin::AdminContext;
 
-use queen::durable::types::{Command, DeadLetterFilter, MessageAddress, Replay, records};
-use queen::durable::{dlq, groups, traces};
+use queen_durable::types::{Command, DeadLetterFilter, MessageAddress, Replay, records};
+use queen_durable::{dlq, groups, traces};
 
 use serde_json::{Value, json};
 
@@ -34,7 +34,7 @@ fn run(storage: &mut Storage, tenant: TenantId, command: Result<Command, ApiErro
 /// Deletes [`QUEUE`], checks the response and returns whether the queue existed.
 pub(super) fn delete_queue(storage: &mut Storage) -> bool {
     let request = Request::for_test("{queue}", QUEUE, "");
-    let command = queen::durable::queue::api::delete::delete_queue(&request);
+    let command = queen_durable::queue::api::delete::delete_queue(&request);
     let response = run(storage, TENANT, command);
     let existed = response.1["existed"] == true;
     let mut expected = json!({"deleted": existed, "existed": existed, "queue": QUEUE});

@@ -1,6 +1,6 @@
 //! The work of the scans for due timers, expired keys and expiry checks.
 
-use queen::durable::types::DueKind;
+use queen_durable::types::DueKind;
 
 use super::*;
 

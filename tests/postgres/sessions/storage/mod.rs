@@ -12,10 +12,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use queen::durable::storage::*;
-use queen::durable::types::{DeadLetterReason, QueueOptions, Record, SegmentWriter, StartPosition};
-use queen::postgres::{ConnectOptions, DbError};
-use queen::types::TenantId;
+use queen_durable::storage::*;
+use queen_durable::types::{DeadLetterReason, QueueOptions, Record, SegmentWriter, StartPosition};
+use queen_postgres::{ConnectOptions, DbError};
+use queen_types::TenantId;
 use uuid::Uuid;
 
 use super::server::{Database, RULES, Server};

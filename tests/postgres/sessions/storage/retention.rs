@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use queen::durable::retention::scan::{Scan, ScanKind};
-use queen::durable::types::RetentionStep;
+use queen_durable::retention::scan::{Scan, ScanKind};
+use queen_durable::types::RetentionStep;
 
 use super::admin::delete_queue;
 use super::*;

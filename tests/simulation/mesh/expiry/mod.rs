@@ -5,8 +5,8 @@ mod script;
 use std::iter::repeat_n;
 
 use bytes::Bytes;
-use queen::ephemeral::types::Reply;
-use queen::limits::{EXPIRE_STEP_MAX, GROUPS_MAX};
+use queen_ephemeral::types::Reply;
+use queen_types::limits::{EXPIRE_STEP_MAX, GROUPS_MAX};
 
 use self::script::{QUEUE, Script};
 use super::hops::remote_partition;

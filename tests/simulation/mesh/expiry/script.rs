@@ -3,11 +3,11 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
-use queen::ephemeral::api::read_declaration;
-use queen::ephemeral::types::{
+use queen_ephemeral::api::read_declaration;
+use queen_ephemeral::types::{
     Ack, AckItem, AckStatus, Command, Depth, MessageId, Pop, Push, Reply,
 };
-use queen::types::{GroupName, MonoTime, PartitionName, QueueName, RequestError, RequestId};
+use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestError, RequestId};
 
 use crate::mesh::cores::{Mesh, MeshConfig};
 use crate::mesh::hops::{TENANT, config};

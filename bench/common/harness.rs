@@ -34,7 +34,7 @@ pub(crate) const DECLARED: Target<'static> = Target {
 pub(crate) struct Harness {
     shard: Shard,
     now: MonoTime,
-    client: RequestId,
+    request_id: RequestId,
     effects: Vec<Effect>,
 }
 
@@ -45,7 +45,7 @@ impl Harness {
         let mut harness = Harness {
             shard: Shard::new(settings, directory),
             now: MonoTime::ZERO,
-            client: RequestId {
+            request_id: RequestId {
                 core: 0,
                 connection: 0,
                 request: 0,
@@ -66,11 +66,11 @@ impl Harness {
     /// Advances the clock by 1 µs, applies `command` and returns the last reply.
     fn apply(&mut self, mut command: Command<'_>) -> Option<Reply> {
         self.now = MonoTime::from_us(self.now.as_us() + 1);
-        self.client.request += 1;
+        self.request_id.request += 1;
         let tenant = TenantId::DEFAULT;
         self.shard.apply(
             self.now,
-            self.client,
+            self.request_id,
             tenant,
             &mut command,
             &mut self.effects,

@@ -8,9 +8,9 @@ use queen_channel::{MeshEndpoint, mesh};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::shard::Shard;
 use queen_ephemeral::types::{Exchange, Pop, Push};
-use queen_types::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
 use queen_server::ShardCore;
 use queen_server::core::Delivery;
+use queen_types::limits::{REPLY_CHANNEL_SLOTS, REQUEST_CHANNEL_SLOTS};
 use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, TenantId, cores_of};
 
 use crate::harness::{PAYLOAD, registry_config, shard_settings};
@@ -103,13 +103,13 @@ impl ManyCores {
             connection % self.cores.len(),
             MonoTime::from_us(self.requests),
         );
-        let client = RequestId {
+        let request_id = RequestId {
             core: core as u16,
             connection: 0,
             request: self.requests,
             generation: 0,
         };
-        let outcome = self.cores[core].exchange(now, client, TenantId::DEFAULT, exchange, None);
+        let outcome = self.cores[core].exchange(now, request_id, TenantId::DEFAULT, exchange, None);
         assert!(outcome.ready().is_none());
         let mut awake = 1 << core;
         while let Some(index) = cores_of(awake).next() {

@@ -6,8 +6,8 @@ use std::hint::black_box;
 use queen_channel::{MeshEndpoint, mesh};
 use queen_ephemeral::types::{Command, Policy, Push, Pushed, QueueOptions, Reply};
 use queen_http::{FieldSlots, HeadScan, ParsedHead, parse_head};
+use queen_server::core::frame::{Frame, ReplyFrame, ShardRequest};
 use queen_types::limits;
-use queen_server::core::frame::{Forwarded, Frame, ReplyFrame};
 use queen_types::{PartitionName, QueueName, RequestId, TenantId};
 
 use crate::harness::{DECLARED, Harness, Target, id_of};
@@ -56,11 +56,14 @@ pub(crate) fn all() -> Vec<Operation> {
             },
         ));
     }
-    for (client, head) in HEADS {
+    for (request_id, head) in HEADS {
         let ours = move || parse_queen(head);
-        operations.push(operation(&format!("head of {client}"), ours));
+        operations.push(operation(&format!("head of {request_id}"), ours));
         let theirs = move || parse_httparse(head);
-        operations.push(operation(&format!("head of {client}, httparse"), theirs));
+        operations.push(operation(
+            &format!("head of {request_id}, httparse"),
+            theirs,
+        ));
     }
     operations
 }
@@ -157,8 +160,8 @@ pub(crate) fn endpoint_pair() -> [MeshEndpoint<Frame>; 2] {
 
 /// Sends a request to core 1.
 pub(crate) fn send_request(endpoint: &mut MeshEndpoint<Frame>, request: u64) {
-    let forwarded = Forwarded {
-        client: RequestId {
+    let forwarded = ShardRequest {
+        request_id: RequestId {
             core: 0,
             connection: 0,
             request,
@@ -186,7 +189,7 @@ pub(crate) fn serve_request(endpoint: &mut MeshEndpoint<Frame>) -> bool {
         panic!("expected a request, got {frame:?}");
     };
     let reply = ReplyFrame {
-        client: forwarded.client,
+        request_id: forwarded.request_id,
         reply: Reply::Pushed(Pushed::without_ttl(1)),
     };
     endpoint.reply(from, Frame::Reply(Box::new(reply)));
@@ -199,7 +202,7 @@ pub(crate) fn receive_reply(endpoint: &mut MeshEndpoint<Frame>) -> Option<u64> {
     let (_, frame) = endpoint.receive()?;
     assert_eq!(endpoint.take_wakeups(), 0, "unexpected wake-up");
     match frame {
-        Frame::Reply(reply) => Some(reply.client.request),
+        Frame::Reply(reply) => Some(reply.request_id.request),
         other => panic!("expected a reply, got {other:?}"),
     }
 }

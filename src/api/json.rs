@@ -14,8 +14,8 @@ use serde_json::value::RawValue;
 
 use super::BodyBytes;
 use super::unknown::unknown_name;
-use queen_types::limits::BATCH_ITEMS_MAX;
 use queen_types::RequestError;
+use queen_types::limits::BATCH_ITEMS_MAX;
 
 /// Error messages are truncated to this length because they can quote client input.
 const ERROR_CHARS_MAX: usize = 200;

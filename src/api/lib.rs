@@ -21,7 +21,7 @@ pub mod write_json;
 
 pub use error::{ApiError, ErrorEnvelope, ErrorKind, OperationError};
 pub use error::{ErrorBody, ROLLED_BACK};
-pub use object_writer::{ObjectWriter};
+pub use object_writer::ObjectWriter;
 pub use request::{BodyBytes, Request};
 pub use request::{query_flag, query_values};
 pub use response::JsonResponse;

@@ -27,10 +27,7 @@ pub fn parse<'a, T: Deserialize<'a>>(subject: &str, text: &'a str) -> Result<T, 
 }
 
 /// Like [`parse`], for a type that reads only some keys of an object. The caller checks the others.
-pub fn parse_subset<'a, T: Deserialize<'a>>(
-    subject: &str,
-    text: &'a str,
-) -> Result<T, String> {
+pub fn parse_subset<'a, T: Deserialize<'a>>(subject: &str, text: &'a str) -> Result<T, String> {
     if !text.trim_start().starts_with('{') {
         return parse(subject, text);
     }
@@ -69,9 +66,7 @@ fn parse_with<'a, T>(
 }
 
 /// Applies the rules of [`parse`] to one value of a hand-written decoder.
-pub fn next_value<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
-    map: &mut A,
-) -> Result<T, A::Error> {
+pub fn next_value<'de, T: Deserialize<'de>, A: MapAccess<'de>>(map: &mut A) -> Result<T, A::Error> {
     map.next_value_seed(Strict(PhantomData))
 }
 

@@ -5,8 +5,8 @@ use serde_json::value::RawValue;
 
 use super::json::excerpt;
 use super::{ApiError, ErrorKind};
-use queen_types::limits::TTL_MS_MAX;
 use queen_types::RequestError;
+use queen_types::limits::TTL_MS_MAX;
 
 /// An invalid field. It converts to a 400 response of either storage class.
 #[derive(Clone, Debug, PartialEq, Eq)]

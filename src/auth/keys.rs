@@ -14,8 +14,8 @@ use jsonwebtoken::{Algorithm, DecodingKey};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use queen_types::tls;
 use queen_types::is_valid_jwt_key;
+use queen_types::tls;
 
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);

@@ -159,5 +159,4 @@ pub const GET: Doc = Doc::new(Tag::Policies, "Get a policy").returns::<PolicyVie
 pub const PUT: Doc = Doc::new(Tag::Policies, "Set a policy")
     .body::<PolicyBody<'_>>()
     .returns::<PolicyView<'_>>();
-pub const DELETE: Doc =
-    Doc::new(Tag::Policies, "Delete a policy").returns::<DeletedPolicy<'_>>();
+pub const DELETE: Doc = Doc::new(Tag::Policies, "Delete a policy").returns::<DeletedPolicy<'_>>();

@@ -7,9 +7,9 @@ use tokio_postgres::Statement;
 use super::changes::{Changes, ReadStatements};
 use super::store::{StoreItem, WriteStatements};
 use super::{GrantOp, GrantReply, PolicyChange};
-use queen_types::limits::{SESSION_LOAD_STALL_MS, SESSION_STATEMENT_MS};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{DbError, Session};
+use queen_types::limits::{SESSION_LOAD_STALL_MS, SESSION_STATEMENT_MS};
 use queen_types::{PauseTarget, TenantId};
 
 /// How long tombstones, the records of deleted queue declarations, are kept. A broker that has not

@@ -36,10 +36,10 @@ pub use self::shards::Shards;
 pub use self::status::CatalogStatus;
 pub use self::store::StoreItem;
 use self::sync::Declared;
-use queen_types::limits::{POLL_MS, SESSION_STATEMENT_MS, WRITE_RETRY_MS};
 use queen_postgres::{
     ActiveEndpoint, Backoff, ConnectOptions, DbError, EndpointState, ServerRules, Session,
 };
+use queen_types::limits::{POLL_MS, SESSION_STATEMENT_MS, WRITE_RETRY_MS};
 use queen_types::{Policies, ShutdownToken, TenantId};
 
 const WRITE_TIMEOUT: Duration = Duration::from_millis(SESSION_STATEMENT_MS);

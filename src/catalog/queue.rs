@@ -18,7 +18,9 @@ pub(super) const OUTCOME_UNKNOWN_SUFFIX: &str = "; the write may or may not have
 /// within 5 s.
 const START_DEADLINE_MS: u64 = 2_400;
 const _: () = assert!(
-    START_DEADLINE_MS + queen_types::limits::SESSION_STATEMENT_MS + queen_postgres::CANCEL_TIMEOUT_MS
+    START_DEADLINE_MS
+        + queen_types::limits::SESSION_STATEMENT_MS
+        + queen_postgres::CANCEL_TIMEOUT_MS
         < 5_000
 );
 const _: () = assert!(ENGINE_QUEUE_TIMEOUT_MS < START_DEADLINE_MS);
@@ -46,7 +48,7 @@ impl CatalogOp {
 
 #[derive(Clone, Debug)]
 pub struct CatalogRequest {
-    pub client: RequestId,
+    pub request_id: RequestId,
     pub tenant: TenantId,
     pub op: CatalogOp,
     sent_at: Instant,
@@ -55,9 +57,9 @@ pub struct CatalogRequest {
 }
 
 impl CatalogRequest {
-    pub fn new(client: RequestId, tenant: TenantId, op: CatalogOp) -> CatalogRequest {
+    pub fn new(request_id: RequestId, tenant: TenantId, op: CatalogOp) -> CatalogRequest {
         CatalogRequest {
-            client,
+            request_id,
             tenant,
             op,
             sent_at: Instant::now(),
@@ -188,16 +190,19 @@ impl<S: Shards> CatalogQueue<S> {
     pub(super) fn fail(&mut self, request: CatalogRequest, reason: String) {
         if let CatalogOp::SetEnabled { target, enabled } = request.op {
             self.set_enabled_locally(target, enabled);
-            self.shards.reply_enabled(request.client, target, enabled);
+            self.shards
+                .reply_enabled(request.request_id, target, enabled);
         } else if let CatalogOp::Policy(_) | CatalogOp::Grants(_) = request.op {
             let error = RequestError::DurableUnavailable {
                 outcome_unknown: reason.ends_with(OUTCOME_UNKNOWN_SUFFIX),
                 reason: format!("the database is unavailable: {reason}"),
             };
-            self.shards.reject(request.client, error);
+            self.shards.reject(request.request_id, error);
         } else {
-            self.shards
-                .reject(request.client, RequestError::CatalogUnavailable { reason });
+            self.shards.reject(
+                request.request_id,
+                RequestError::CatalogUnavailable { reason },
+            );
         }
     }
 

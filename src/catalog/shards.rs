@@ -23,10 +23,10 @@ pub trait Shards {
         queue: &str,
     ) -> Result<Option<QueueReservation>, RequestError>;
 
-    /// Applies a committed declaration and replies to `client`.
+    /// Applies a committed declaration and replies to `request_id`.
     fn declare(
         &mut self,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         configure: Configure<'static>,
         reservation: Option<QueueReservation>,
@@ -35,8 +35,8 @@ pub trait Shards {
     /// Applies a declaration read from the database, even if it exceeds the tenant's allowance.
     fn load(&mut self, declaration: Declaration, configure: Configure<'static>);
 
-    /// Deletes a queue whose declaration was removed and replies to `client`.
-    fn remove(&mut self, client: RequestId, tenant: TenantId, queue: QueueName<'static>);
+    /// Deletes a queue whose declaration was removed and replies to `request_id`.
+    fn remove(&mut self, request_id: RequestId, tenant: TenantId, queue: QueueName<'static>);
 
     /// Takes the declared queues that the shards have deleted because they were unused.
     fn take_expired(&mut self) -> Vec<QueueRef>;
@@ -47,9 +47,9 @@ pub trait Shards {
     /// Applies the policies, and the default options of grants, to existing and future queues.
     fn set_rules(&mut self, policies: &Arc<Policies>, default_options: &[(TenantId, String)]);
 
-    fn reply_grants(&mut self, client: RequestId, reply: &GrantReply);
+    fn reply_grants(&mut self, request_id: RequestId, reply: &GrantReply);
 
-    fn reply_policy(&mut self, client: RequestId, change: &PolicyChange, had_effect: bool);
+    fn reply_policy(&mut self, request_id: RequestId, change: &PolicyChange, had_effect: bool);
 
     /// Applies a pause switch on this broker.
     fn set_enabled(&mut self, target: PauseTarget, enabled: bool);
@@ -58,9 +58,9 @@ pub trait Shards {
     fn on_loaded(&mut self);
 
     /// Replies to a request that set a pause switch.
-    fn reply_enabled(&mut self, client: RequestId, target: PauseTarget, enabled: bool);
+    fn reply_enabled(&mut self, request_id: RequestId, target: PauseTarget, enabled: bool);
 
-    fn reject(&mut self, client: RequestId, error: RequestError);
+    fn reject(&mut self, request_id: RequestId, error: RequestError);
 
     /// Wakes the shards. Returns `true` if a full channel left messages unsent.
     fn flush(&mut self) -> bool;

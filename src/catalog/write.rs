@@ -81,7 +81,7 @@ impl<S: Shards> Catalog<S> {
             } => {
                 let removal = matches!(batch[0].op, CatalogOp::Remove(_));
                 self.queue.shards.reject(
-                    batch[0].client,
+                    batch[0].request_id,
                     RequestError::StoreFailed { removal, reason },
                 );
             }
@@ -105,7 +105,7 @@ impl<S: Shards> Catalog<S> {
                     request,
                     reservation,
                 }),
-                Err(err) => shards.reject(request.client, err),
+                Err(err) => shards.reject(request.request_id, err),
             }
         }
         accepted
@@ -114,7 +114,10 @@ impl<S: Shards> Catalog<S> {
     /// Passes a committed change to the shards, which apply it and reply.
     fn complete(&mut self, accepted: Accepted) {
         let CatalogRequest {
-            client, tenant, op, ..
+            request_id,
+            tenant,
+            op,
+            ..
         } = accepted.request;
         match op {
             CatalogOp::Declare(mut configure) => {
@@ -125,11 +128,11 @@ impl<S: Shards> Catalog<S> {
                 configure.stored = true;
                 self.queue
                     .shards
-                    .declare(client, tenant, configure, accepted.reservation);
+                    .declare(request_id, tenant, configure, accepted.reservation);
             }
             CatalogOp::Remove(queue) => {
                 self.declared.remove(tenant, queue.as_str());
-                self.queue.shards.remove(client, tenant, queue);
+                self.queue.shards.remove(request_id, tenant, queue);
             }
             CatalogOp::SetEnabled { .. } | CatalogOp::Policy(_) | CatalogOp::Grants(_) => {
                 unreachable!("not batched")
@@ -198,13 +201,13 @@ impl<S: Shards> Catalog<S> {
                     self.apply_commit();
                     self.queue
                         .shards
-                        .reply_policy(request.client, change, had_effect);
+                        .reply_policy(request.request_id, change, had_effect);
                 }),
             CatalogOp::Grants(op) => store.grants(op, WRITE_TIMEOUT).map(|reply| {
                 if request.op.is_write() {
                     self.apply_commit();
                 }
-                self.queue.shards.reply_grants(request.client, &reply);
+                self.queue.shards.reply_grants(request.request_id, &reply);
             }),
             _ => unreachable!("not a policy or grant request"),
         };
@@ -232,7 +235,7 @@ impl<S: Shards> Catalog<S> {
             self.save_switches();
             self.queue
                 .shards
-                .reply_enabled(request.client, target, enabled);
+                .reply_enabled(request.request_id, target, enabled);
         }
     }
 

@@ -7,8 +7,8 @@ use std::mem::take;
 use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
 use super::sleep::SleepState;
-use queen_types::limits::CORES_MAX;
 use queen_types::cores_of;
+use queen_types::limits::CORES_MAX;
 
 /// Capacity kept by an emptied overflow queue, so that one stall does not pin its peak memory.
 const OVERFLOW_RETAINED_FRAMES: usize = 64;

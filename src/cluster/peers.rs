@@ -76,7 +76,7 @@ pub enum PeerError {
 pub struct OwnerRequest {
     /// Unique on this core.
     pub id: u64,
-    pub client: RequestId,
+    pub request_id: RequestId,
     pub target: Target,
     pub payload: Bytes,
     pub decoded: Decoded,
@@ -183,21 +183,29 @@ impl Peers {
     }
 
     /// Whether a request for `owner`, where `None` is this broker, must wait in [`Self::submit`].
-    pub fn must_wait(&self, client: RequestId, owner: Option<MemberNumber>, now: MonoTime) -> bool {
+    pub fn must_wait(
+        &self,
+        request_id: RequestId,
+        owner: Option<MemberNumber>,
+        now: MonoTime,
+    ) -> bool {
         let waiting = self.waiting.borrow();
         // After a view change, an earlier request for this queue may be listed under its old owner.
         let follows = |owners: &HashSet<_>| {
             owners.contains(&owner) || !Arc::ptr_eq(&waiting.placement, &self.host.placement())
         };
         now > self.view_valid_until.get()
-            || waiting.owners.get(&client.connection).is_some_and(follows)
+            || waiting
+                .owners
+                .get(&request_id.connection)
+                .is_some_and(follows)
     }
 
     /// Accepts a request, to be completed through the [`OwnerHost`].
     pub fn submit(&self, request: OwnerRequest, now: MonoTime) {
         let OwnerRequest {
             id,
-            client,
+            request_id,
             deadline,
             is_safe_to_cancel,
             ..
@@ -207,14 +215,14 @@ impl Peers {
             Target::Member(member) => Some(member),
             Target::Local => None,
         };
-        if self.must_wait(client, member, now) {
+        if self.must_wait(request_id, member, now) {
             return self.wait(request, member, now);
         }
         let waited_ms = now.since(request.received_at).as_millis() as u32;
         let for_peer = |payload| PeerRequest {
             payload,
             waited_ms,
-            connection: client.connection,
+            connection: request_id.connection,
         };
         match member.map(|member| self.link(member)) {
             None => self
@@ -229,7 +237,7 @@ impl Peers {
                     id,
                     RequestId {
                         request: id,
-                        ..client
+                        ..request_id
                     },
                     for_peer(request.payload),
                 );
@@ -343,7 +351,7 @@ impl Peers {
         waiting.charges.extend(charge);
         waiting
             .owners
-            .entry(request.client.connection)
+            .entry(request.request_id.connection)
             .or_default()
             .insert(owner);
         waiting.requests.push(request);

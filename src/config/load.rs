@@ -298,10 +298,7 @@ pub(super) mod tests {
         assert_eq!(result, Err(ConfigError::Invalid(errors)));
     }
 
-    pub(crate) fn errors(
-        arguments: &[&str],
-        environment: &[(&str, &str)],
-    ) -> Vec<String> {
+    pub(crate) fn errors(arguments: &[&str], environment: &[(&str, &str)]) -> Vec<String> {
         match load(arguments, environment) {
             Err(ConfigError::Invalid(errors)) => errors,
             other => panic!("{other:?}"),

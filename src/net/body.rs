@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::input::Input;
 use queen_http::{ChunkedDecoder, ParseError};
-use queen_types::limits::{MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
 use queen_types::Charge;
+use queen_types::limits::{MEDIUM_BUFFER_BYTES, UNBUDGETED_BYTES};
 
 const INITIAL_CAPACITY: usize = 64 * 1024;
 /// Maximum size of one read. A socket can hold megabytes, and copying them at once would delay

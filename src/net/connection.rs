@@ -23,9 +23,9 @@ use super::{Body, CallOutcome, Decoded, Deferral, Request, Service};
 use queen_http::{
     self as http, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, ResponseStyle,
 };
-use queen_types::limits;
 use queen_runtime::{self as runtime, AcceptError};
 use queen_types::MonoTime;
+use queen_types::limits;
 
 /// Consecutive reads that may complete without waiting before the task yields.
 const IMMEDIATE_READS_MAX: u32 = 8;

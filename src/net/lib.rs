@@ -25,7 +25,7 @@ use bytes::{Bytes, BytesMut};
 use queen_http as http;
 use queen_types::{RequestId, RequestTag};
 
-pub use connection::{parse_again};
+pub use connection::parse_again;
 pub use port_holder::PortHolder;
 pub use registry::Connections;
 
@@ -139,7 +139,7 @@ pub enum CallOutcome<Delivery, StreamState> {
     /// Another thread is serving the request, to be completed by [`Connections::respond`]. Nothing
     /// was written. A client that half-closes still receives the response, unless the connection
     /// also has a parked request; see [`Service::on_half_close`].
-    Forwarded,
+    Pending,
 }
 
 /// A fully received request.

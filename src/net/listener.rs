@@ -15,8 +15,8 @@ use super::linger::linger;
 use super::port_holder::{self, PortHolder};
 use super::registry::Connections;
 use queen_http::{ParseError, ResponseStyle};
-use queen_types::limits;
 use queen_runtime::{self as runtime, Listener, Stream};
+use queen_types::limits;
 use queen_types::tls::ServerTls;
 
 /// How long startup waits for a port that is in use but has no visible owner.

@@ -266,7 +266,7 @@ impl<D, S> Outbox<D, S> {
                 self.complete(buffer, None, stream_state);
             }
             CallOutcome::Parked => self.defer(buffer, false),
-            CallOutcome::Forwarded => self.defer(buffer, true),
+            CallOutcome::Pending => self.defer(buffer, true),
         }
     }
 
@@ -586,7 +586,7 @@ mod tests {
     }
 
     fn forward(outbox: &mut TestOutbox) -> u64 {
-        defer(outbox, CallOutcome::Forwarded)
+        defer(outbox, CallOutcome::Pending)
     }
 
     fn defer(outbox: &mut TestOutbox, outcome: CallOutcome<char, ()>) -> u64 {
@@ -700,17 +700,17 @@ mod tests {
         let mut outbox = TestOutbox::new(BufferBudget::default());
         let buffer = outbox.begin_call(STYLE);
         assert!(respond_later(&mut outbox, 0, b"0", 'a'));
-        outbox.end_call(buffer, CallOutcome::Forwarded);
+        outbox.end_call(buffer, CallOutcome::Pending);
         assert_eq!(written(&mut outbox), b"0");
         let earlier = forward(&mut outbox);
         let buffer = outbox.begin_call(STYLE);
         assert!(respond_later(&mut outbox, buffer.request, b"2", 'c'));
         assert!(respond_later(&mut outbox, earlier, b"1", 'b'));
-        outbox.end_call(buffer, CallOutcome::Forwarded);
+        outbox.end_call(buffer, CallOutcome::Pending);
         assert_eq!(written(&mut outbox), b"12");
         let buffer = outbox.begin_call(STYLE);
         outbox.drop_request(buffer.request);
-        outbox.end_call(buffer, CallOutcome::Forwarded);
+        outbox.end_call(buffer, CallOutcome::Pending);
         assert!(outbox.is_aborted());
         assert!(outbox.tear_down().pending.is_empty());
     }

@@ -20,8 +20,8 @@ use super::input::BufferPool;
 use super::listener::Permit;
 use super::{Service, Settings};
 use queen_http::{FieldSlots, ResponseStyle};
-use queen_types::limits;
 use queen_runtime::{self as runtime, Notify, Stream, TurnQueue};
+use queen_types::limits;
 use queen_types::{BufferBudgets, Charge, MonoTime, RequestId, RequestTag};
 
 /// How long shutdown waits for the first request of a new connection.

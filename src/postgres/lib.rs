@@ -18,16 +18,16 @@ mod snapshot;
 pub mod timeout;
 mod tls;
 
-pub use queen_types::ConnectSettings;
 pub use availability::{ActiveEndpoint, ConnectionHealth, ConnectionStatus};
 pub use availability::{Backoff, EndpointState};
-pub use connection::{CANCEL_TIMEOUT_MS};
+pub use connection::CANCEL_TIMEOUT_MS;
 pub use embedded::{
     Address, EmbeddedConfig, EmbeddedError, EmbeddedPostgres, Installation, Progress, Started,
     Stopped, address_in, choose_installation, default_data_dir, find_installations, lacks_cluster,
 };
 pub use error::DbError;
 pub use options::ConnectOptions;
+pub use queen_types::ConnectSettings;
 pub use schema::Schema;
 pub use session::{ServerRules, Session};
 pub use snapshot::{SnapshotReader, snapshot};

@@ -2,6 +2,10 @@
 
 use bytes::{Bytes, BytesMut};
 
+use crate::request::forwarding::payload;
+use crate::request::respond::RELAY_STYLE;
+use crate::routing::router::{POST, Routed, Router};
+use crate::routing::routes::{ROUTES, SPOOL_REPLAY_PATH};
 use queen_api::{ApiError, BodyBytes, Request};
 use queen_auth::{Access, OriginPolicy, TENANT_HEADER};
 use queen_durable::spool::api::encode_replay;
@@ -9,10 +13,6 @@ use queen_durable::types::SpoolReplay;
 use queen_ephemeral::api::exchange;
 use queen_ephemeral::api::parts::{ExchangeLayout, merge_listings};
 use queen_http::Head;
-use crate::request::forwarding::payload;
-use crate::request::respond::RELAY_STYLE;
-use crate::routing::router::{POST, Routed, Router};
-use crate::routing::routes::{ROUTES, SPOOL_REPLAY_PATH};
 
 /// The method, pattern and required access of every route.
 pub fn routes() -> impl Iterator<Item = (&'static str, &'static str, Option<Access>)> {

@@ -37,7 +37,7 @@ pub use pause::PauseTarget;
 pub use payload_error::PayloadError;
 pub use placement::{MemberNumber, Placement, PlacementKey};
 pub use policy::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueueClass, QueuePolicy};
-pub use rate::{Bucket};
+pub use rate::Bucket;
 pub use rate::RateLimit;
 pub use reply_sink::ReplySink;
 pub use request_id::{Origin, PeerSlot, RequestId, RequestTag};

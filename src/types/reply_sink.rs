@@ -6,7 +6,7 @@ use super::{RequestError, RequestId};
 /// the receiver.
 pub trait ReplySink<T>: Send + 'static {
     /// Queues a reply. Replies to [`RequestId::NONE`] are discarded.
-    fn send(&mut self, client: RequestId, result: Result<T, RequestError>);
+    fn send(&mut self, request_id: RequestId, result: Result<T, RequestError>);
 
     /// Wakes the receivers. Returns `true` if a full channel left replies unsent, in which case the
     /// caller must flush again soon.

@@ -6,8 +6,8 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 
-use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 use queen_postgres::find_installations;
+use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 use serde_json::{Value, json};
 
 use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_disconnected, wait_until_drained};

@@ -1,7 +1,7 @@
 //! Stored policies, default options of grants, and the expiry of declared ephemeral queues.
 
-use queen_types::limits::POLICIES_MAX;
 use queen_types::TenantId;
+use queen_types::limits::POLICIES_MAX;
 use serde_json::json;
 
 use crate::fixtures::{

@@ -110,7 +110,7 @@ impl TestService {
             .borrow_mut()
             .push((name.to_owned(), request_id));
         self.log.update(|events| events.forwarded += 1);
-        CallOutcome::Forwarded
+        CallOutcome::Pending
     }
 
     fn forward_ms(&self, query: &str, request_id: RequestId) -> CallOutcome<usize, StreamState> {

@@ -8,8 +8,8 @@ use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::routing;
 use queen_ephemeral::shard::{Effect, Shard};
 use queen_ephemeral::types::{Command, Configure, Policy, Push, Pushed, QueueOptions, Reply};
-use queen_types::limits;
 use queen_server::{Outcome, ShardCore};
+use queen_types::limits;
 use queen_types::{
     DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestError, RequestId, TenantId,
 };
@@ -41,10 +41,10 @@ impl ShardPair {
 
     fn apply(&mut self, shard: usize, mut command: Command<'_>) {
         self.requests += 1;
-        let client = client(shard, self.requests);
+        let request_id = request_id(shard, self.requests);
         let effects = &mut self.effects[shard];
         let tenant = TenantId::DEFAULT;
-        self.shards[shard].apply(MonoTime::ZERO, client, tenant, &mut command, effects);
+        self.shards[shard].apply(MonoTime::ZERO, request_id, tenant, &mut command, effects);
     }
 
     /// Removes and returns a shard's pending replies, oldest first.
@@ -85,7 +85,7 @@ impl ShardPair {
     }
 }
 
-fn client(core: usize, request: u64) -> RequestId {
+fn request_id(core: usize, request: u64) -> RequestId {
     RequestId {
         core: core as u16,
         connection: 0,
@@ -226,7 +226,7 @@ fn full_channel_does_not_affect_unrelated_queues() {
         requests += 1;
         core.command(
             MonoTime::ZERO,
-            client(0, requests),
+            request_id(0, requests),
             TenantId::DEFAULT,
             command,
         )

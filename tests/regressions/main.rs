@@ -63,19 +63,27 @@ impl TestShard {
     ) -> Option<Reply> {
         self.now = MonoTime::ZERO.after_ms(ms);
         self.requests += 1;
-        let client = RequestId {
+        let request_id = RequestId {
             core: 0,
             connection: 0,
             request: self.requests,
             generation: 0,
         };
         let tenant = TenantId::DEFAULT;
-        self.shard
-            .apply(self.now, client, tenant, &mut command, &mut self.effects);
+        self.shard.apply(
+            self.now,
+            request_id,
+            tenant,
+            &mut command,
+            &mut self.effects,
+        );
         let mut own_reply = None;
         for effect in self.effects.drain(..) {
             match effect {
-                Effect::Reply { client: to, reply } if to == client => own_reply = Some(reply),
+                Effect::Reply {
+                    request_id: to,
+                    reply,
+                } if to == request_id => own_reply = Some(reply),
                 Effect::Reply { .. } => {}
                 Effect::Send { .. } => panic!("unexpected cross-shard message"),
             }

@@ -12,10 +12,10 @@ use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
 use queen_ephemeral::routing;
 use queen_ephemeral::shard::{Shard, ShardSettings};
 use queen_ephemeral::types::{Command, Configure, Incarnation, Push, QueueOptions, Tier};
-use queen_types::limits::ENGINE_REQUESTS_MAX;
 use queen_server::Status;
-use queen_server::core::frame::{Forwarded, Frame, ReplyFrame, WorkerReply};
+use queen_server::core::frame::{Frame, ReplyFrame, ShardRequest, WorkerReply};
 use queen_server::{EngineHandle, ShardCore};
+use queen_types::limits::ENGINE_REQUESTS_MAX;
 use queen_types::{DEFAULT_PARTITION, MonoTime, PartitionName, QueueName, RequestId, TenantId};
 
 use crate::random::Random;
@@ -89,32 +89,32 @@ impl Harness {
 
     fn submit(&mut self, core: usize, command: Command<'_>) {
         self.requests += 1;
-        let client = RequestId {
+        let request_id = RequestId {
             core: core as u16,
             connection: 1,
             request: self.requests,
             generation: 1,
         };
         let call = Call::Command(command);
-        let submitted = call.submit(&mut self.cores[core], MonoTime::ZERO, client, TENANT);
+        let submitted = call.submit(&mut self.cores[core], MonoTime::ZERO, request_id, TENANT);
         if submitted.ready().is_none() {
-            self.open.insert(client);
+            self.open.insert(request_id);
         }
         self.drain(core);
     }
 
-    fn cancel(&mut self, client: RequestId) {
-        self.open.remove(&client);
-        self.cancelled.insert(client);
-        let core = usize::from(client.core);
-        self.cores[core].cancel(MonoTime::ZERO, client);
+    fn cancel(&mut self, request_id: RequestId) {
+        self.open.remove(&request_id);
+        self.cancelled.insert(request_id);
+        let core = usize::from(request_id.core);
+        self.cores[core].cancel(MonoTime::ZERO, request_id);
         self.drain(core);
     }
 
     fn drain(&mut self, core: usize) {
-        while let Some(DeferredReply { client, .. }) = next_reply(&mut self.cores[core]) {
-            let was_awaited = self.open.remove(&client) || self.cancelled.remove(&client);
-            assert!(was_awaited, "{client:?} is completed twice");
+        while let Some(DeferredReply { request_id, .. }) = next_reply(&mut self.cores[core]) {
+            let was_awaited = self.open.remove(&request_id) || self.cancelled.remove(&request_id);
+            assert!(was_awaited, "{request_id:?} is completed twice");
         }
         let _ = self.cores[core].flush();
     }
@@ -157,27 +157,27 @@ impl Harness {
             CatalogOp::SetEnabled { enabled, .. } => {
                 self.registry.set_paused(!enabled);
                 let frame = Box::new(ReplyFrame {
-                    client: request.client,
+                    request_id: request.request_id,
                     reply: WorkerReply::Json(JsonResponse::ok(&enabled)),
                 });
                 self.engine
-                    .reply(request.client.core, Frame::WorkerReply(frame));
+                    .reply(request.request_id.core, Frame::WorkerReply(frame));
                 return true;
             }
         };
-        self.send_home(request.client, command);
+        self.send_home(request.request_id, command);
         true
     }
 
-    fn send_home(&mut self, client: RequestId, command: Command<'static>) {
+    fn send_home(&mut self, request_id: RequestId, command: Command<'static>) {
         let queue = match &command {
             Command::Configure(configure) => &configure.queue,
             Command::Delete(queue) => queue,
             other => panic!("{other:?}"),
         };
         let home = routing::owner(TENANT, queue.as_str(), DEFAULT_PARTITION, SHARDS);
-        let forwarded = Forwarded {
-            client,
+        let forwarded = ShardRequest {
+            request_id,
             tenant: TENANT,
             command,
         };
@@ -314,15 +314,15 @@ fn declare_and_delete_cost_three_hops() {
     ] {
         let mut harness = Harness::new();
         let home = routing::owner(TENANT, "a", DEFAULT_PARTITION, SHARDS);
-        let client = usize::from((home + 1) % SHARDS);
-        harness.submit(client, configure("a", 1));
+        let request_id = usize::from((home + 1) % SHARDS);
+        harness.submit(request_id, configure("a", 1));
         harness.run_until_idle();
         let sent = |harness: &Harness| {
             let cores = harness.cores.iter().map(|core| core.mesh().sent());
             harness.engine.sent() + cores.sum::<u64>()
         };
         let before = sent(&harness);
-        harness.submit(client, command);
+        harness.submit(request_id, command);
         harness.run_until_idle();
         // The first hop, to the catalog, uses a separate channel and is not counted.
         assert_eq!(sent(&harness) - before, 2);

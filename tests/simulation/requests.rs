@@ -23,7 +23,7 @@ pub(crate) enum Call<'a> {
 
 #[derive(Debug)]
 pub(crate) struct DeferredReply<T = Response<'static>> {
-    pub(crate) client: RequestId,
+    pub(crate) request_id: RequestId,
     pub(crate) reply: T,
 }
 
@@ -46,12 +46,12 @@ impl Call<'_> {
         self,
         core: &mut ShardCore,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
     ) -> Outcome<Response<'static>> {
         let outcome = match self {
-            Call::Command(command) => core.command(now, client, tenant, command),
-            Call::Exchange(exchange) => core.exchange(now, client, tenant, exchange, None),
+            Call::Command(command) => core.command(now, request_id, tenant, command),
+            Call::Exchange(exchange) => core.exchange(now, request_id, tenant, exchange, None),
         };
         outcome.map(check_encoding)
     }
@@ -70,7 +70,7 @@ pub(crate) fn next_reply(core: &mut ShardCore) -> Option<DeferredReply> {
         panic!("not an ephemeral response");
     };
     Some(DeferredReply {
-        client: completion.request_id,
+        request_id: completion.request_id,
         reply: check_encoding(response),
     })
 }

@@ -5,9 +5,9 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use queen_postgres::{Address, EmbeddedPostgres, Installation, find_installations};
 use queen_loadtest::LoadError;
 use queen_loadtest::interrupt::Interrupt;
+use queen_postgres::{Address, EmbeddedPostgres, Installation, find_installations};
 
 /// Time allowed for a clean shutdown before the server is killed.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);

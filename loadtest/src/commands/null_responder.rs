@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::{BufMut, BytesMut};
 use queen_http::{ParseError, ResponseHead, ResponseStyle, write_response};
-use queen_types::limits;
+use queen_loadtest::LoadError;
 use queen_net::listener::{ConnectionCount, bind, listen, probe};
 use queen_net::{CallOutcome, Connections, Request, Service, Settings};
 use queen_runtime::{self as runtime, IoChoice};
 use queen_types::RequestId;
-use queen_loadtest::LoadError;
+use queen_types::limits;
 
 #[derive(clap::Args)]
 pub(crate) struct Options {

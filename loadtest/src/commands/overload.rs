@@ -10,7 +10,6 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use queen_types::limits::PIPELINE_REQUESTS_MAX;
 use queen_loadtest::client::BlockingClient;
 use queen_loadtest::interrupt::Interrupt;
 use queen_loadtest::report::Column::{Left, Right};
@@ -18,6 +17,7 @@ use queen_loadtest::report::{self, Goal, Table, abbreviate, median};
 use queen_loadtest::response::read_response;
 use queen_loadtest::server::Server;
 use queen_loadtest::{LoadError, Rejected, build, control, wire};
+use queen_types::limits::PIPELINE_REQUESTS_MAX;
 
 use super::args::CommonArgs;
 

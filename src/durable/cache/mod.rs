@@ -27,21 +27,21 @@ use roaring::RoaringTreemap;
 use uuid::Uuid;
 
 use self::activity::Activity;
-pub(crate) use self::activity::{sources_of};
+pub(crate) use self::activity::sources_of;
 use self::dedup::DedupIndex;
 use self::discovery::Discoveries;
-pub(crate) use self::discovery::{DiscoveryKey};
-pub(crate) use self::invalidate::{QueueChange};
-pub(crate) use self::load::{Loaded};
+pub(crate) use self::discovery::DiscoveryKey;
+pub(crate) use self::invalidate::QueueChange;
+pub(crate) use self::load::Loaded;
 pub(crate) use self::load::{JOB_CURSORS_MAX, Load, LoadJob};
 pub(crate) use self::queue::{CachedPartition, CachedQueue};
 use self::ready::ReadySet;
 use self::state::{ScanStart, StateRows};
-pub(crate) use self::usage::{CacheEntry};
+pub(crate) use self::usage::CacheEntry;
 pub use self::usage::CacheLimits;
 use self::usage::Usage;
 use super::types::DueKind;
-pub(crate) use crate::storage::{NO_GROUP_ID};
+pub(crate) use crate::storage::NO_GROUP_ID;
 use crate::storage::{
     CursorRead, CursorState, ExpiredOffsets, LeasedCursor, NewGroup, PartitionLookup, PartitionRow,
     QueueName, Segment, Selector,

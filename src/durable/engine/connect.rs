@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use super::leader::Leader;
 use super::{DatabaseMode, Engine, Role, StartupEvent};
 use crate::storage::{Storage, Term};
-use queen_types::limits::SHUTDOWN_MS_MAX;
 use queen_postgres::{
     Backoff, ConnectOptions, DbError, EmbeddedConfig, EmbeddedError, EmbeddedPostgres,
     EndpointState, Progress, ServerRules, Session,
 };
+use queen_types::limits::SHUTDOWN_MS_MAX;
 
 /// Part of the shutdown deadline reserved for exiting after the embedded server has stopped.
 const EXIT_MARGIN_MS: u64 = 500;

@@ -8,7 +8,7 @@ use queen_types::{RequestId, TenantId};
 #[derive(Debug)]
 pub struct EngineRequest {
     /// The reply address.
-    pub client: RequestId,
+    pub request_id: RequestId,
     pub tenant: TenantId,
     pub command: Box<Command>,
     /// Start of the queue timeout, which includes time spent in the channel.
@@ -16,9 +16,9 @@ pub struct EngineRequest {
 }
 
 impl EngineRequest {
-    pub fn new(client: RequestId, tenant: TenantId, command: Command) -> EngineRequest {
+    pub fn new(request_id: RequestId, tenant: TenantId, command: Command) -> EngineRequest {
         EngineRequest {
-            client,
+            request_id,
             tenant,
             command: Box::new(command),
             sent_at: Instant::now(),
@@ -28,7 +28,7 @@ impl EngineRequest {
     /// Returns hashes of the partitions that the request pushes to, so that it can be ordered after
     /// spooled pushes to them. Empty for a forwarded request, which the sending broker orders.
     pub(super) fn local_partitions(&self) -> Vec<u64> {
-        match self.client.is_forwarded() {
+        match self.request_id.is_forwarded() {
             true => Vec::new(),
             false => self.command.pushed_partitions(self.tenant),
         }

@@ -11,8 +11,8 @@ use super::responder::Responder;
 use super::{EngineRequest, Leadership};
 use crate::status::SpooledPartitions;
 use crate::types::Reply;
-use queen_types::limits::{ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
 use queen_types::ShutdownToken;
+use queen_types::limits::{ENGINE_QUEUE_TIMEOUT_MS, ENGINE_REQUESTS_MAX};
 
 pub(super) struct RequestQueue {
     inbox: Receiver<EngineRequest>,

@@ -8,8 +8,8 @@ use super::{EngineConfig, EngineRequest, Leadership, Role};
 use crate::spool::spooler::{PushToSpool, Spooler};
 use crate::status::EngineStatus;
 use crate::types::{Command, Reply};
-use queen_types::limits::ENGINE_FLUSH_MS;
 use queen_postgres::DbError;
+use queen_types::limits::ENGINE_FLUSH_MS;
 use queen_types::{ReplySink, RequestError, RequestId};
 
 pub(super) struct Responder {
@@ -39,9 +39,9 @@ impl Responder {
         }
     }
 
-    pub(super) fn send(&mut self, client: RequestId, result: Result<Reply, RequestError>) {
-        if client != RequestId::NONE {
-            self.replies.send(client, result);
+    pub(super) fn send(&mut self, request_id: RequestId, result: Result<Reply, RequestError>) {
+        if request_id != RequestId::NONE {
+            self.replies.send(request_id, result);
         }
     }
 
@@ -49,8 +49,9 @@ impl Responder {
     /// forwarded push is returned to its sender, whose spool keeps it in order.
     pub(super) fn reject_or_spool(&mut self, request: EngineRequest, reason: &str) {
         let is_push = matches!(*request.command, Command::Push(_));
-        if request.client.is_forwarded() && (is_push || self.leadership.role() != Role::Leader) {
-            return self.send(request.client, Err(RequestError::NotLeader));
+        if request.request_id.is_forwarded() && (is_push || self.leadership.role() != Role::Leader)
+        {
+            return self.send(request.request_id, Err(RequestError::NotLeader));
         }
         self.fail(request, reason.to_owned(), false);
     }
@@ -67,9 +68,9 @@ impl Responder {
 
     fn fail(&mut self, request: EngineRequest, reason: String, outcome_unknown: bool) {
         match *request.command {
-            Command::Push(_) if !request.client.is_forwarded() => self.buffered.push(request),
+            Command::Push(_) if !request.request_id.is_forwarded() => self.buffered.push(request),
             _ => self.send(
-                request.client,
+                request.request_id,
                 Err(RequestError::DurableUnavailable {
                     reason,
                     outcome_unknown,
@@ -90,22 +91,22 @@ impl Responder {
             return;
         }
         self.buffered
-            .sort_by_key(|request| (request.sent_at, request.client));
+            .sort_by_key(|request| (request.sent_at, request.request_id));
         let split = |request: EngineRequest| {
             let (tenant, Command::Push(items)) = (request.tenant, *request.command) else {
                 unreachable!("only pushes are buffered");
             };
-            (request.client, PushToSpool { tenant, items })
+            (request.request_id, PushToSpool { tenant, items })
         };
         let (clients, pushes): (Vec<_>, Vec<_>) = self.buffered.drain(..).map(split).unzip();
         let results = self.spooler.accept(&pushes);
         self.status.set_spooled(self.spooler.size());
-        for ((client, result), push) in clients.into_iter().zip(results).zip(pushes) {
+        for ((request_id, result), push) in clients.into_iter().zip(results).zip(pushes) {
             let result = result.map_err(|reason| RequestError::DurableUnavailable {
                 reason: format!("pushes cannot be committed now, and {reason}"),
                 outcome_unknown: push.items.iter().any(|item| item.planned_offset.is_some()),
             });
-            self.send(client, result);
+            self.send(request_id, result);
         }
     }
 

@@ -27,8 +27,8 @@ use crate::queue::planner::{Blocked, DurableSettings, Needs, Planner};
 use crate::queue::task::{Locks, Scratch, Step, TaskKind, Ticket};
 use crate::storage::{QueueName, Timer};
 use crate::types::{Command, DueKind, PopTarget, Reply};
-use queen_types::limits::DURABLE_WAIT_MS_MAX;
 use queen_postgres::DbError;
+use queen_types::limits::DURABLE_WAIT_MS_MAX;
 use queen_types::{RequestError, RequestId, TenantId};
 
 /// With more requests than this in progress, excluding long polls, one that blocks is rejected.
@@ -177,10 +177,10 @@ impl Scheduler {
     pub(super) fn submit(&mut self, request: EngineRequest, now_us: i64) {
         self.cache.activity.set_time(now_us);
         let wait_ms = match &*request.command {
-            Command::Cancel { client } => {
+            Command::Cancel { request_id } => {
                 return drop(
                     self.long_polls
-                        .get(client)
+                        .get(request_id)
                         .copied()
                         .and_then(|ticket| self.remove(ticket)),
                 );
@@ -212,7 +212,8 @@ impl Scheduler {
 
     fn insert(&mut self, entry: Box<Entry>) {
         if matches!(&*entry.request.command, Command::Pop(pop) if pop.wait_ms.is_some()) {
-            self.long_polls.insert(entry.request.client, entry.ticket);
+            self.long_polls
+                .insert(entry.request.request_id, entry.ticket);
         }
         self.runnable.replace(entry.ticket);
         self.entries.insert(entry.ticket, entry);
@@ -226,7 +227,7 @@ impl Scheduler {
         for key in entry.order_keys.drain(..) {
             self.order.remove(&(key, ticket));
         }
-        self.long_polls.remove(&entry.request.client);
+        self.long_polls.remove(&entry.request.request_id);
         if let Command::Pop(pop) = &*entry.request.command {
             self.cache.record_pop(entry.request.tenant, &pop.target);
         }
@@ -295,7 +296,7 @@ impl Scheduler {
         let runnable = self.runnable.iter().filter_map(|one| self.entries.get(one));
         batch.has_clients = (batch.done.iter().map(|(entry, _)| entry))
             .chain(runnable)
-            .any(|entry| entry.request.client != RequestId::NONE);
+            .any(|entry| entry.request.request_id != RequestId::NONE);
         batch.planned_us = now_us;
         batch
             .pending
@@ -356,7 +357,7 @@ impl Scheduler {
             needs,
             fires_timers: self.fires_timers,
             tenant: entry.request.tenant,
-            peer: entry.request.client.peer(),
+            peer: entry.request.request_id.peer(),
             now_us,
         };
         let planned = dispatch::plan(

@@ -40,7 +40,7 @@ impl Engine {
         if self.shutdown.is_cancelled() {
             for request in leader.scheduler.take_long_polls() {
                 self.responder
-                    .send(request.client, reply_at_shutdown(&request));
+                    .send(request.request_id, reply_at_shutdown(&request));
             }
         }
         has_replied |= self.reply_to_completed();
@@ -69,7 +69,7 @@ impl Engine {
         if pauses.pops {
             for request in leader.scheduler.take_long_polls() {
                 self.responder
-                    .send(request.client, Err(RequestError::PopsPaused));
+                    .send(request.request_id, Err(RequestError::PopsPaused));
             }
         }
         let has_spool = self.responder.spooler.has_pending();
@@ -89,9 +89,9 @@ impl Engine {
                     self.responder.reject_or_spool(request, BEHIND_SPOOL);
                 } else if pauses.pops && matches!(*request.command, Command::Pop(_)) {
                     self.responder
-                        .send(request.client, Err(RequestError::PopsPaused));
+                        .send(request.request_id, Err(RequestError::PopsPaused));
                 } else if let Err(error) = leader.admit(&request, pauses) {
-                    self.responder.send(request.client, Err(error));
+                    self.responder.send(request.request_id, Err(error));
                 } else {
                     leader.submit(request);
                 }
@@ -158,7 +158,7 @@ impl Engine {
 
     fn reply(&mut self, request: EngineRequest, outcome: RequestOutcome) {
         let is_replay = matches!(*request.command, Command::ReplaySpool(_));
-        let is_own_replay = is_replay && request.client == RequestId::NONE;
+        let is_own_replay = is_replay && request.request_id == RequestId::NONE;
         let result = match outcome {
             RequestOutcome::Done(None) => return,
             RequestOutcome::Done(Some(result)) => result,
@@ -190,7 +190,7 @@ impl Engine {
                 if let Ok(reply) = &result {
                     self.queue.record_reply(reply);
                 }
-                self.responder.send(request.client, result);
+                self.responder.send(request.request_id, result);
             }
         }
     }
@@ -199,7 +199,7 @@ impl Engine {
 /// A local long poll ends empty. A forwarded one can continue at the next leader.
 fn reply_at_shutdown(request: &EngineRequest) -> Result<Reply, RequestError> {
     match &*request.command {
-        Command::Pop(pop) if !request.client.is_forwarded() => {
+        Command::Pop(pop) if !request.request_id.is_forwarded() => {
             Ok(Reply::Popped(Box::new(Popped {
                 charge: Default::default(),
                 queue: None,

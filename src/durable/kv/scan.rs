@@ -10,8 +10,8 @@ use crate::queue::planner::{Plan, Planner};
 use crate::queue::task::Step;
 use crate::storage::{Params, kv_row_of};
 use crate::types::{KvPage, PageRequest};
-use queen_types::limits::KV_READ_BYTES_MAX;
 use queen_postgres::DbError;
+use queen_types::limits::KV_READ_BYTES_MAX;
 
 /// Rows that one statement examines. It exceeds every page size, so only expired rows that are not
 /// yet deleted can make a page take several steps.

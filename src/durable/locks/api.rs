@@ -6,12 +6,12 @@ mod schema;
 
 use serde_json::json;
 
-use queen_api::openapi::{Batch, Doc, Tag};
-use queen_api::{ApiError, JsonResponse, ObjectWriter, Request};
-use queen_auth::Access;
 use crate::query::api::MicroTimestamp;
 use crate::state::api::{LOCKS, Operation};
 use crate::types::{Command, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome};
+use queen_api::openapi::{Batch, Doc, Tag};
+use queen_api::{ApiError, JsonResponse, ObjectWriter, Request};
+use queen_auth::Access;
 use queen_types::limits::LOCK_SLOTS_MAX;
 
 const OPS_MAX: usize = 64;

@@ -12,8 +12,8 @@ use crate::storage::{StateKey, StateKind};
 use crate::types::{
     KvRow, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, Reply,
 };
-use queen_types::limits::LOCK_SLOTS_MAX;
 use queen_types::RequestError;
+use queen_types::limits::LOCK_SLOTS_MAX;
 
 /// The KV value of a permit.
 #[derive(Default, Serialize, Deserialize)]

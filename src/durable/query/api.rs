@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 
-pub(crate) use queen_api::series::{parse_time_us};
+pub(crate) use queen_api::series::parse_time_us;
 use queen_api::unknown::field_names;
 use queen_api::{ApiError, ErrorKind, JsonResponse, Request};
 use queen_types::limits::{READ_OFFSET_MAX, READ_ROWS_MAX};

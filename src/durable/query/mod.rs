@@ -18,15 +18,15 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 pub use pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
-pub use worker::{Worker};
+pub use worker::Worker;
 
 use self::cache::{CacheKey, ResultCache};
 use self::session::ReadSession;
-use queen_api::JsonResponse;
 use crate::status::{EngineStatus, PopSource};
 use crate::storage::Params;
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::types::{PayloadError, QueueOptions, Record};
+use queen_api::JsonResponse;
 use queen_metrics::{MessageRates, Window, lock, unix_now_us};
 use queen_postgres::DbError;
 use queen_types::{LogGroup, TenantId};

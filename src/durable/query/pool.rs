@@ -20,11 +20,11 @@ use serde::Serialize;
 
 use super::worker::Worker;
 use super::{Query, QueryOutcome};
-use queen_api::JsonResponse;
 use crate::status::EngineStatus;
 use crate::storage::cipher::PayloadCipher;
-use queen_types::limits::{FETCHES_WAITING_MAX, PENDING_QUERIES_MAX, QUERY_QUEUE_TIMEOUT_MS};
+use queen_api::JsonResponse;
 use queen_postgres::{ActiveEndpoint, DbError, ServerRules};
+use queen_types::limits::{FETCHES_WAITING_MAX, PENDING_QUERIES_MAX, QUERY_QUEUE_TIMEOUT_MS};
 use queen_types::{
     LogGroup, LogGroups, ReplySink, RequestError, RequestId, ShutdownToken, TenantId,
 };

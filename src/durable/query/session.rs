@@ -7,9 +7,9 @@ use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::{QueryConfig, QueryResult};
 use crate::storage::Params;
-use queen_types::limits::{QUERY_STATEMENT_TIMEOUT_MS, SESSION_MARGIN_MS, SESSION_STATEMENT_MS};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, Session};
+use queen_types::limits::{QUERY_STATEMENT_TIMEOUT_MS, SESSION_MARGIN_MS, SESSION_STATEMENT_MS};
 use queen_types::{LogGroup, ShutdownToken};
 
 /// Every call blocks until it completes, times out or is interrupted by shutdown.

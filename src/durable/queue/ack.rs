@@ -13,11 +13,9 @@ use super::settle::{AckItem, FailedMessage, LeaseCheck, Settled, settle};
 use crate::cache::{CursorRef, PartitionRef};
 use crate::storage::cipher::AssociatedData;
 use crate::storage::{CursorState, NewDeadLetter};
-use crate::types::{
-    Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter, transaction_ids,
-};
-use queen_types::limits::ACK_DEAD_LETTER_BYTES_MAX;
+use crate::types::{Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter, transaction_ids};
 use queen_types::RequestError;
+use queen_types::limits::ACK_DEAD_LETTER_BYTES_MAX;
 
 /// The effects of a request's acks, not yet applied.
 pub(crate) struct ValidatedAcks {

@@ -31,7 +31,8 @@ pub(super) const BATCH_EXPIRY_WORK: usize = 512;
 pub(super) const BYTES_PER_EXPIRY_WORK: usize = BATCH_BYTES / BATCH_EXPIRY_WORK;
 /// An upper bound on the messages that one batch appends, even if its last request is of maximum
 /// size.
-pub(crate) const BATCH_APPENDS_MAX: i64 = 2 * (BATCH_WORK + queen_types::limits::BATCH_ITEMS_MAX) as i64;
+pub(crate) const BATCH_APPENDS_MAX: i64 =
+    2 * (BATCH_WORK + queen_types::limits::BATCH_ITEMS_MAX) as i64;
 
 #[derive(Debug, Default)]
 pub(crate) struct PendingBatch {

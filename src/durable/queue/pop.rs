@@ -15,9 +15,7 @@ use super::planner::{Blocked, Plan, Planner};
 use super::read::Messages;
 use crate::cache::{CursorRef, Load, PartitionRef, QueueKey};
 use crate::storage::lease_id::{LeaseScope, new_lease_id};
-use crate::storage::{
-    BacklogScan, CursorState, LeasedCursor, PartitionLookup, SegmentRead,
-};
+use crate::storage::{BacklogScan, CursorState, LeasedCursor, PartitionLookup, SegmentRead};
 use crate::types::{PartitionClaim, Pop, PopTarget, Popped, STREAM_GROUP_PREFIX};
 use queen_types::{RESPONSE_BUDGET_FULL, RequestError};
 

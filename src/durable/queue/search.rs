@@ -15,9 +15,7 @@ use super::planner::{Blocked, Plan, Planner};
 use super::task::{Step, Task, TaskKind};
 use crate::admin::Scope;
 use crate::cache::{Load, PartitionRef};
-use crate::storage::{
-    OffsetRange, READ_OFFSETS_MAX, Segment, SegmentRead, Store, hash_of,
-};
+use crate::storage::{OffsetRange, READ_OFFSETS_MAX, Segment, SegmentRead, Store, hash_of};
 use crate::types::{Record, records_from, transaction_ids};
 use queen_postgres::DbError;
 

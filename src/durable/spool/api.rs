@@ -8,8 +8,8 @@
 use bytes::{Buf, BufMut, Bytes};
 use uuid::Uuid;
 
-use queen_api::{ApiError, Request};
 use crate::types::{Command, SpoolEntry, SpoolReplay, SpoolReplayResult};
+use queen_api::{ApiError, Request};
 
 pub fn replay(request: &Request<'_>) -> Result<Command, ApiError> {
     let replay = decode_replay(request.body.text);

@@ -8,8 +8,8 @@ use uuid::Uuid;
 use super::Store;
 use crate::storage::replace_nul;
 use crate::types::{DEFAULT_PARTITION, DeadLetterFilter, Replay};
-use queen_types::limits::{DLQ_BULK_BYTES_MAX, DLQ_BULK_ROWS_MAX};
 use queen_postgres::DbError;
+use queen_types::limits::{DLQ_BULK_BYTES_MAX, DLQ_BULK_ROWS_MAX};
 
 /// Loaded dead letters, oldest first.
 #[derive(Clone, Debug, Default)]

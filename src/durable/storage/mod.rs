@@ -21,8 +21,8 @@ use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row, Statement};
 use uuid::Uuid;
 
-pub(crate) use self::commit::{replace_nul};
-pub(crate) use self::dead_letters::{filter_params};
+pub(crate) use self::commit::replace_nul;
+pub(crate) use self::dead_letters::filter_params;
 pub use self::dead_letters::{DeadLetterPage, StoredDeadLetter};
 pub use self::expiry::*;
 pub use self::rows::*;

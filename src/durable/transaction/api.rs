@@ -10,11 +10,6 @@ use schemars::JsonSchema;
 use serde::de::{Error, MapAccess};
 use serde_json::value::RawValue;
 
-use queen_api::json::{Fields, NullableText, parse_body, store};
-use queen_api::openapi::{Doc, Tag};
-use queen_api::write_json::{put, put_flag, put_text};
-use queen_api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, ROLLED_BACK, Request, strict_json};
-use queen_auth::{Access, Principal};
 use crate::queue::api::ack::{AckFields, ack_error_message};
 use crate::queue::api::push::{Item, items, reject_binary};
 use crate::queue::api::validate::required;
@@ -24,6 +19,11 @@ use crate::types::{
     TransactionOutcome,
 };
 use crate::{kv, timers};
+use queen_api::json::{Fields, NullableText, parse_body, store};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::write_json::{put, put_flag, put_text};
+use queen_api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, ROLLED_BACK, Request, strict_json};
+use queen_auth::{Access, Principal};
 use queen_types::limits;
 
 /// Applies acks, pushes, KV operations and timer operations atomically.

@@ -46,7 +46,7 @@ pub enum Command {
     /// Cancels a long poll whose client has disconnected. Neither this command nor the pop gets a
     /// reply.
     Cancel {
-        client: RequestId,
+        request_id: RequestId,
     },
     /// Moves dead letters back into a queue.
     Replay(Box<Replay>),

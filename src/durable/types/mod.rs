@@ -13,7 +13,6 @@ mod stream;
 mod timer;
 mod ttl;
 
-pub use queen_types::PayloadError;
 pub use command::{
     Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, StartPosition,
     Transaction, TransactionOp, partition_hash,
@@ -26,6 +25,7 @@ pub use kv::{
     KvWrite, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, parse_counter,
 };
 pub use options::{OptionChange, OptionChanges, QueueOptions};
+pub use queen_types::PayloadError;
 pub use replay::{
     BulkReplay, DeadLetterFilter, MessageAddress, Replay, ReplayOutcome, Replayed,
     replay_transaction_id,

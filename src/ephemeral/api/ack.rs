@@ -7,11 +7,11 @@ use schemars::JsonSchema;
 use serde::de::MapAccess;
 
 use super::{group_name, queue_name, schema};
+use crate::types::{Ack, AckItem, AckOutcome, AckStatus, Command};
 use queen_api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::{put, put_text};
 use queen_api::{Request, strict_json};
-use crate::types::{Ack, AckItem, AckOutcome, AckStatus, Command};
 use queen_types::limits;
 use queen_types::{GroupName, RequestError};
 
@@ -145,8 +145,8 @@ pub const DOC: Doc = Doc::new(Tag::Ephemeral, "Acknowledge ephemeral messages")
 #[cfg(test)]
 mod tests {
     use super::*;
-    use queen_api::BodyBytes;
     use crate::api::tests::bad_request_text;
+    use queen_api::BodyBytes;
 
     fn ack(body: &str) -> Result<Ack<'_>, RequestError> {
         validate(parse_object(BodyBytes::borrowed(body.as_bytes()))?)

@@ -4,9 +4,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::queue_in_path;
+use crate::types::Command;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{JsonResponse, Request};
-use crate::types::Command;
 use queen_types::RequestError;
 
 #[derive(Serialize, JsonSchema)]

@@ -4,10 +4,10 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{bad_request, group_name, queue_in_path};
+use crate::types::Command;
 use queen_api::json::required;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{JsonResponse, Request};
-use crate::types::Command;
 use queen_types::RequestError;
 
 #[derive(Serialize, JsonSchema)]

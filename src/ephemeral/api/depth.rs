@@ -6,9 +6,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{bad_request, group_name, queue_in_path};
+use crate::types::{Command, Depth, DropCounts, Tier};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{JsonResponse, Request};
-use crate::types::{Command, Depth, DropCounts, Tier};
 use queen_types::RequestError;
 
 #[derive(Deserialize, JsonSchema)]

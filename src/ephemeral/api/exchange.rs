@@ -14,12 +14,12 @@ use serde_json::value::RawValue;
 use super::ack::{self, AckBody};
 use super::push::{self, PushBody};
 use super::{Exchanged, Response, group_name, partition_name, pop, queue_name, schema};
+use crate::types::{Exchange, Pop};
 use queen_api::json::{Fields, Items, NullableText, Object, Text, parse_object, required, store};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::{put, put_number};
 use queen_api::{ApiError, BodyBytes, strict_json, write_json_response};
 use queen_auth::Access;
-use crate::types::{Exchange, Pop};
 use queen_http::ResponseStyle;
 use queen_types::limits;
 use queen_types::{GroupName, RequestError};
@@ -145,10 +145,7 @@ fn type_error<E: Error>(key: &str, expected: &str) -> E {
 }
 
 /// Decodes an exchange. One invalid sub-request rejects the whole request before anything runs.
-pub fn decode(
-    body: BodyBytes<'_>,
-    default_timeout_ms: u64,
-) -> Result<Exchange<'_>, RequestError> {
+pub fn decode(body: BodyBytes<'_>, default_timeout_ms: u64) -> Result<Exchange<'_>, RequestError> {
     let fields: ExchangeBody<'_> = parse_object(body)?;
     let acks = fields.acks.unwrap_or_default();
     let pushes = fields.pushes.unwrap_or_default();

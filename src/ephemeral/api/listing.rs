@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use super::options::{DeclaredOptionsView, OptionsView};
 use super::pop::clamped_param;
 use super::{bad_request, schema};
+use crate::types::{DropCounts, ListQueues, QueuePage, QueueRow, Tier};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::{put, put_member, put_text};
 use queen_api::{JSON, Request};
-use crate::types::{DropCounts, ListQueues, QueuePage, QueueRow, Tier};
 use queen_http::{
     ResponseHead, ResponseStyle, end_streamed_response, start_streamed_response, write_chunk,
 };
@@ -201,7 +201,10 @@ mod tests {
         let request = decode(&Request::for_test("/", "/", "")).unwrap();
         let (style, out) = (ResponseStyle::CLOSING, &mut BytesMut::new());
         let listing = Listing::begin(TenantId::DEFAULT, request, style, out);
-        for (bytes_max, rows) in [(usize::MAX, 256), (queen_types::limits::UNBUDGETED_BYTES, 8)] {
+        for (bytes_max, rows) in [
+            (usize::MAX, 256),
+            (queen_types::limits::UNBUDGETED_BYTES, 8),
+        ] {
             assert_eq!(listing.next_page(bytes_max).limit, rows);
         }
     }

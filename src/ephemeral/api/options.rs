@@ -4,8 +4,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Number;
 
-use queen_api::write_json::thousandths;
 use crate::types::{EffectiveOptions, Policy, QueueOptions, WindowBuffer};
+use queen_api::write_json::thousandths;
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

@@ -11,9 +11,9 @@ use serde_json::value::RawValue;
 
 use super::exchange::write_sub_response;
 use super::listing::{ListRequest, QueueView};
+use crate::types::{Exchange, ListQueues, QueuePage};
 use queen_api::write_json::put;
 use queen_api::{JsonResponse, write_json_response};
-use crate::types::{Exchange, ListQueues, QueuePage};
 use queen_http::{ResponseStyle, relay_response, response_head_len};
 use queen_types::RequestError;
 

@@ -7,11 +7,11 @@ use bytes::{BufMut, BytesMut};
 
 use super::exchange::PopBody;
 use super::{group_name, partition_name, put_expires_at, queue_name, schema};
+use crate::types::{Command, Delivered, Pop, Popped};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::put_timestamp;
 use queen_api::write_json::{escape, put, put_hex, put_number};
 use queen_api::{Request, query_flag, query_values};
-use crate::types::{Command, Delivered, Pop, Popped};
 use queen_types::limits;
 use queen_types::{GroupName, RequestError};
 

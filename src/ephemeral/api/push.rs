@@ -8,13 +8,13 @@ use serde::de::MapAccess;
 use serde_json::value::RawValue;
 
 use super::{put_expires_at, queue_name, read_ttl, schema};
+use crate::types::{Push, Pushed};
 use queen_api::BodyBytes;
 use queen_api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
 use queen_api::nesting::is_deeper_than;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::FieldError;
 use queen_api::write_json::{put, put_member, put_number};
-use crate::types::{Push, Pushed};
 use queen_types::limits;
 use queen_types::{PartitionName, RequestError};
 

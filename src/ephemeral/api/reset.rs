@@ -4,10 +4,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{bad_request, queue_name};
+use crate::types::Command;
 use queen_api::json::required;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{JsonResponse, Request};
-use crate::types::Command;
 use queen_types::RequestError;
 
 #[derive(Deserialize, JsonSchema)]

@@ -3,8 +3,8 @@
 use bytes::BytesMut;
 
 use super::{ack, configure, delete, delete_group, depth, exchange, pop, push, reset};
-use queen_api::{ApiError, JsonResponse, write_json_response};
 use crate::types::{AckItem, AckOutcome, Command, Popped, Pushed, Reply};
+use queen_api::{ApiError, JsonResponse, write_json_response};
 use queen_http::ResponseStyle;
 use queen_types::{GroupName, RequestError};
 

@@ -123,9 +123,7 @@ fn popped() {
     ];
     let (status, body) = encode(&Response::Popped(popped));
     assert_eq!(status, 200);
-    let created_at = json!(queen_api::timestamp::Timestamp(
-        MonoTime::ZERO.to_unix_us()
-    ));
+    let created_at = json!(queen_api::timestamp::Timestamp(MonoTime::ZERO.to_unix_us()));
     let times = format!(r#","createdAt":{created_at},"expiresAt":null"#);
     assert_eq!(body.matches(&times).count(), 2);
     assert_eq!(

@@ -30,10 +30,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use arc_swap::ArcSwap;
 
-pub use queen_types::RateLimit;
 pub use budget::Budget;
 pub use groups::SharedGroup;
 pub use overhead::Overhead;
+pub use queen_types::RateLimit;
 pub use reservation::QueueReservation;
 pub use rules::OptionRules;
 pub use shared::{Configuration, DropCause, QueueRemoved, SharedQueue, SharedTenant};

@@ -11,9 +11,7 @@ use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter, WaiterId};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::SharedQueue;
-use crate::types::{
-    Configure, Depth, ListQueues, QueuePage, QueueRow, Reply, ShardOp, Tier,
-};
+use crate::types::{Configure, Depth, ListQueues, QueuePage, QueueRow, Reply, ShardOp, Tier};
 use queen_types::limits;
 use queen_types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId};
 
@@ -22,7 +20,7 @@ impl Shard {
     pub(super) fn configure(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         configure: &Configure<'_>,
         effects: &mut Vec<Effect>,
@@ -46,7 +44,7 @@ impl Shard {
                 effective,
                 durable: configure.stored,
             };
-            return Ok(self.scatter(client, &shared, &ShardOp::Configure, reply, effects));
+            return Ok(self.scatter(request_id, &shared, &ShardOp::Configure, reply, effects));
         }
         Err(Shard::REMOVED_REPEATEDLY)
     }
@@ -102,7 +100,7 @@ impl Shard {
     pub(super) fn reset(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         name: &str,
         effects: &mut Vec<Effect>,
@@ -114,7 +112,7 @@ impl Shard {
         shared.touch(now);
         let dropped = self.reset_rings(now, queue);
         let reply = Reply::Reset { dropped };
-        self.scatter(client, &shared, &ShardOp::Reset, reply, effects)
+        self.scatter(request_id, &shared, &ShardOp::Reset, reply, effects)
     }
 
     /// Resets the queue's local rings and returns the number of messages dropped, or 0 if a sweep
@@ -143,7 +141,7 @@ impl Shard {
     pub(super) fn delete(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         name: &str,
         effects: &mut Vec<Effect>,
@@ -161,13 +159,13 @@ impl Shard {
         self.discard_dead_queue(now, queue, effects);
         if !deleted {
             // Another thread collected the queue, or replaced it because it moved.
-            return self.delete(now, client, tenant, name, effects);
+            return self.delete(now, request_id, tenant, name, effects);
         }
         let reply = Reply::Deleted {
             deleted: true,
             declared,
         };
-        self.scatter(client, &shared, &ShardOp::Delete, reply, effects)
+        self.scatter(request_id, &shared, &ShardOp::Delete, reply, effects)
     }
 
     /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.
@@ -258,7 +256,7 @@ impl Shard {
         if !self.registry.owns(tenant, name) {
             let reply = Reply::Popped(self.no_messages(tenant, name));
             return effects.push(Effect::Reply {
-                client: waiter.client,
+                request_id: waiter.request_id,
                 reply,
             });
         }
@@ -284,7 +282,7 @@ impl Shard {
         }
         let reply = Reply::Rejected(failure);
         effects.push(Effect::Reply {
-            client: waiter.client,
+            request_id: waiter.request_id,
             reply,
         });
     }
@@ -338,7 +336,7 @@ impl Shard {
     pub(super) fn depth(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         name: &str,
         group_filter: Option<&str>,
@@ -347,7 +345,7 @@ impl Shard {
         let Some(queue) = self.find_queue(now, tenant, name, effects) else {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
-        let charge = self.reserve_depth(client.peer(), queue)?;
+        let charge = self.reserve_depth(request_id.peer(), queue)?;
         let depth = Depth {
             charge,
             ..self.local_depth(now, queue, group_filter, effects)
@@ -357,7 +355,7 @@ impl Shard {
             group: group_filter.map(Arc::from),
         };
         let reply = Reply::Depth(Box::new(depth));
-        Ok(self.scatter(client, &shared, &op, reply, effects))
+        Ok(self.scatter(request_id, &shared, &op, reply, effects))
     }
 
     /// Returns the backlog of the local partitions together with the queue-wide counters. It is

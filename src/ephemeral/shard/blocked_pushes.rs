@@ -31,7 +31,7 @@ const _: () = assert!(RETRY_INTERVAL_MS < TIMEOUT_MS);
 
 #[derive(Debug)]
 struct BlockedPush {
-    client: RequestId,
+    request_id: RequestId,
     push: Push<'static>,
     needed: CapacityRequest,
     /// The push is rejected after this time, unless [`BlockedQueue::extended_until`] is later.
@@ -101,14 +101,14 @@ impl Shard {
         &mut self,
         now: MonoTime,
         tenant: TenantId,
-        client: RequestId,
+        request_id: RequestId,
         push: &mut Push<'_>,
         needed: CapacityRequest,
     ) {
         let blocked = BlockedQueue {
             tenant,
             name: push.queue.as_str().into(),
-            pushes: VecDeque::from([blocked_push(now, client, push, needed)]),
+            pushes: VecDeque::from([blocked_push(now, request_id, push, needed)]),
             retry_at: MonoTime::NEVER,
             is_postponed: needed.is_postponed,
             extended_until: now,
@@ -121,7 +121,7 @@ impl Shard {
         &mut self,
         now: MonoTime,
         token: u64,
-        client: RequestId,
+        request_id: RequestId,
         push: &mut Push<'_>,
     ) -> Result<(), RequestError> {
         let blocked = self
@@ -140,7 +140,7 @@ impl Shard {
         let needed = CapacityRequest::new(push, token);
         blocked
             .pushes
-            .push_back(blocked_push(now, client, push, needed));
+            .push_back(blocked_push(now, request_id, push, needed));
         Ok(())
     }
 
@@ -203,7 +203,7 @@ impl Shard {
                 }
             };
             effects.push(Effect::Reply {
-                client: first.client,
+                request_id: first.request_id,
                 reply,
             });
         }
@@ -233,7 +233,7 @@ fn retry_time(now: MonoTime, needed: &CapacityRequest) -> MonoTime {
 
 fn blocked_push(
     now: MonoTime,
-    client: RequestId,
+    request_id: RequestId,
     push: &mut Push<'_>,
     needed: CapacityRequest,
 ) -> BlockedPush {
@@ -244,7 +244,7 @@ fn blocked_push(
         ttls_ms: std::mem::take(&mut push.ttls_ms),
     };
     BlockedPush {
-        client,
+        request_id,
         push: detached.into_owned(),
         needed,
         deadline: now.after_ms(TIMEOUT_MS),

@@ -113,7 +113,7 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) {
         let message = ShardMessage::Pop(CrossShardPop {
-            client: requester.client,
+            request_id: requester.request_id,
             popped,
             batch: batch as u32,
             owners,
@@ -137,7 +137,7 @@ impl Shard {
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
         let (selector, take) = (waiter.selector, waiter.take_params());
         let requester = Requester {
-            client: waiter.client,
+            request_id: waiter.request_id,
             waits: waiter.waits,
             first,
         };
@@ -145,7 +145,7 @@ impl Shard {
             self.start_cross_shard_pop(now, selector, take, ready_mask, requester, effects)
         {
             effects.push(Effect::Reply {
-                client: waiter.client,
+                request_id: waiter.request_id,
                 reply,
             });
         }
@@ -164,7 +164,7 @@ impl Shard {
     ) {
         if messages.is_empty() && self.response_size.is_full {
             return effects.push(Effect::Reply {
-                client: requester.client,
+                request_id: requester.request_id,
                 reply: Reply::Rejected(RESPONSE_BUDGET_FULL),
             });
         }
@@ -178,7 +178,7 @@ impl Shard {
             return;
         }
         effects.push(Effect::Reply {
-            client: requester.client,
+            request_id: requester.request_id,
             reply: Reply::Popped(self.popped(selector, take, messages)),
         });
     }
@@ -196,10 +196,10 @@ impl Shard {
         if let Some(queue) = self.find_group_of(now, &pop.popped, effects) {
             self.queues[queue].shared.touch(now);
             self.mark_window_dirty(queue);
-            self.begin_take(pop.client.peer(), &pop.popped.messages);
+            self.begin_take(pop.request_id.peer(), &pop.popped.messages);
             self.take_local(now, queue, &mut pop);
             is_over_budget = self.response_size.is_full;
-            pop.popped.charge = self.charge_response(pop.client.peer(), &pop.popped.messages);
+            pop.popped.charge = self.charge_response(pop.request_id.peer(), &pop.popped.messages);
             windowed = self.queues[queue].has_window();
             let selector = RingSelector {
                 queue,
@@ -232,7 +232,7 @@ impl Shard {
         }
         let missed = pop.popped.messages.is_empty() && pop.waits;
         effects.push(Effect::Reply {
-            client: pop.client,
+            request_id: pop.request_id,
             reply: if pop.popped.messages.is_empty() && is_over_budget {
                 Reply::Rejected(RESPONSE_BUDGET_FULL)
             } else if missed {
@@ -254,7 +254,7 @@ impl Shard {
             group: *group,
             auto_ack: *auto_ack,
             batch: pop.batch as usize,
-            peer: pop.client.peer(),
+            peer: pop.request_id.peer(),
         };
         let before = messages.len();
         let youngest = Some(WaiterId::YOUNGEST);

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use super::deadlines::{DeadlineKind, Entry};
 use super::{Effect, Shard};
 use crate::types::Tier;
-use queen_types::limits;
 use queen_types::MonoTime;
+use queen_types::limits;
 
 /// The pause after expiry has reached the work limit of one event. Without it, every request would
 /// have to wait for that much expiry.

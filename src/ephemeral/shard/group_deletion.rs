@@ -13,7 +13,7 @@ impl Shard {
     pub(super) fn delete_group(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         queue: &str,
         group: &str,
@@ -32,7 +32,7 @@ impl Shard {
         }) > 0;
         self.sync_replaced_groups(now, queue, effects);
         self.scatter(
-            client,
+            request_id,
             &shared,
             &ShardOp::Configure,
             Reply::GroupDeleted { deleted },

@@ -127,7 +127,9 @@ impl Shards {
         }
         for effect in effects {
             match effect {
-                Effect::Reply { client, reply } => self.replies.push((client.connection, reply)),
+                Effect::Reply { request_id, reply } => {
+                    self.replies.push((request_id.connection, reply))
+                }
                 Effect::Send { shard: to, message } => {
                     let (now, mut effects) = (self.now(), Vec::new());
                     self.shards[usize::from(to)].on_message(now, shard, message, &mut effects);
@@ -139,7 +141,7 @@ impl Shards {
 
     fn command(&mut self, shard: u16, mut command: Command<'_>) -> RequestId {
         self.clients += 1;
-        let client = RequestId {
+        let request_id = RequestId {
             core: shard,
             connection: self.clients,
             request: 0,
@@ -147,19 +149,19 @@ impl Shards {
         };
         let (now, mut effects) = (self.now(), Vec::new());
         let tenant = TenantId::DEFAULT;
-        self.shards[usize::from(shard)].apply(now, client, tenant, &mut command, &mut effects);
+        self.shards[usize::from(shard)].apply(now, request_id, tenant, &mut command, &mut effects);
         self.run_effects(shard, effects);
-        client
+        request_id
     }
 
-    fn reply(&mut self, client: RequestId) -> Option<Reply> {
+    fn reply(&mut self, request_id: RequestId) -> Option<Reply> {
         let mut replies = self.replies.iter();
-        let at = replies.position(|&(connection, _)| connection == client.connection)?;
+        let at = replies.position(|&(connection, _)| connection == request_id.connection)?;
         Some(self.replies.remove(at).1)
     }
 
-    fn popped(&mut self, client: RequestId) -> Option<Popped> {
-        self.reply(client).map(|reply| match reply {
+    fn popped(&mut self, request_id: RequestId) -> Option<Popped> {
+        self.reply(request_id).map(|reply| match reply {
             Reply::Popped(popped) => popped,
             other => panic!("{other:?}"),
         })
@@ -172,8 +174,8 @@ impl Shards {
             payloads: vec![Bytes::from_static(text.as_bytes())],
             ttls_ms: Vec::new(),
         });
-        let client = self.command(self.owner(partition), push);
-        let reply = self.reply(client);
+        let request_id = self.command(self.owner(partition), push);
+        let reply = self.reply(request_id);
         assert!(matches!(
             reply,
             Some(Reply::Pushed(Pushed { count: 1, .. }))
@@ -195,8 +197,8 @@ impl Shards {
     }
 
     fn pop(&mut self, params: PopParams) -> Vec<String> {
-        let client = self.start_pop(params);
-        let popped = self.popped(client);
+        let request_id = self.start_pop(params);
+        let popped = self.popped(request_id);
         texts(&popped.expect("immediate reply"))
     }
 
@@ -207,15 +209,15 @@ impl Shards {
             options_as_sent: "{}".into(),
             stored: false,
         });
-        let client = self.command(self.home(), configure);
-        let reply = self.reply(client);
+        let request_id = self.command(self.home(), configure);
+        let reply = self.reply(request_id);
         assert!(matches!(reply, Some(Reply::Configured { .. })));
     }
 
     /// Returns whether the queue existed.
     fn delete(&mut self) -> bool {
-        let client = self.command(self.home(), Command::Delete(self.queue()));
-        match self.reply(client) {
+        let request_id = self.command(self.home(), Command::Delete(self.queue()));
+        match self.reply(request_id) {
             Some(Reply::Deleted { deleted, .. }) => deleted,
             other => panic!("{other:?}"),
         }
@@ -256,8 +258,8 @@ impl Shards {
 fn drained_queue_hibernates_and_wakes() {
     let mut shards = Shards::new(1, 0);
     let sequence = |shards: &mut Shards| {
-        let client = shards.start_pop(ANY);
-        let popped = shards.popped(client).expect("immediate reply");
+        let request_id = shards.start_pop(ANY);
+        let popped = shards.popped(request_id).expect("immediate reply");
         popped.messages[0].sequence
     };
     shards.push(HOME_PARTITION, "1");
@@ -311,18 +313,20 @@ fn queue_in_use_stays_active() {
 #[test]
 fn hibernates_after_last_waiter_leaves() {
     let leave: [fn(&mut Shards, RequestId); 3] = [
-        |shards, client| {
+        |shards, request_id| {
             shards.advance_to(10_000);
-            assert!(texts(&shards.popped(client).expect("pop timed out")).is_empty());
+            assert!(texts(&shards.popped(request_id).expect("pop timed out")).is_empty());
         },
-        |shards, client| {
-            shards.with_shard(0, |shard, now, effects| shard.cancel(now, client, effects))
+        |shards, request_id| {
+            shards.with_shard(0, |shard, now, effects| {
+                shard.cancel(now, request_id, effects)
+            })
         },
-        |shards, client| {
+        |shards, request_id| {
             shards.with_shard(0, |shard, now, effects| {
                 shard.reject_all_waiters(now, effects)
             });
-            assert!(matches!(shards.reply(client), Some(Reply::Rejected(_))));
+            assert!(matches!(shards.reply(request_id), Some(Reply::Rejected(_))));
         },
     ];
     for partition in [None, Some(HOME_PARTITION)] {
@@ -334,14 +338,14 @@ fn hibernates_after_last_waiter_leaves() {
                     assert_eq!(shards.pop(ANY), ["1"]);
                 }
                 let wait_ms = Some(10_000);
-                let client = shards.start_pop(PopParams {
+                let request_id = shards.start_pop(PopParams {
                     partition,
                     wait_ms,
                     ..ANY
                 });
                 shards.advance_to(9_000);
                 assert_eq!(shards.queues(0), (1, 0), "a request is waiting");
-                leave(&mut shards, client);
+                leave(&mut shards, request_id);
                 shards.advance_to(11_000);
                 assert_eq!(shards.queues(0), (0, 1));
             }
@@ -441,11 +445,11 @@ fn windowed_queue_hibernates_on_remote_shard() {
     });
     let wait_ms = Some(60_000);
     for texts in [["1", "2"], ["3", "4"]] {
-        let client = shards.start_pop(PopParams { wait_ms, ..ANY });
+        let request_id = shards.start_pop(PopParams { wait_ms, ..ANY });
         shards.push(partition, texts[0]);
-        assert!(shards.popped(client).is_none(), "window is still open");
+        assert!(shards.popped(request_id).is_none(), "window is still open");
         shards.push(partition, texts[1]);
-        let popped = shards.popped(client).expect("the window closes");
+        let popped = shards.popped(request_id).expect("the window closes");
         assert_eq!(self::texts(&popped), texts);
         shards.advance_to(shards.at_ms + 2_000);
         assert_eq!(shards.queues(remote), (0, 1));
@@ -516,13 +520,13 @@ fn group_added_during_hibernation_misses_nothing() {
     // The same applies to a pop parked on the home shard while the other shard hibernates.
     shards.advance_to(4_000);
     assert_eq!(shards.queues(remote), (0, 1));
-    let client = shards.start_pop(PopParams {
+    let request_id = shards.start_pop(PopParams {
         wait_ms: Some(60_000),
         ..late
     });
     shards.advance_to(6_000);
     shards.push(partition, "4");
-    assert_eq!(texts(&shards.popped(client).expect("woken")), ["4"]);
+    assert_eq!(texts(&shards.popped(request_id).expect("woken")), ["4"]);
     assert_eq!(shards.pop(ANY), ["4"]);
 }
 
@@ -532,8 +536,8 @@ fn group_behind_tail_receives_requeued_message() {
     let partition = shards.remote_partitions()[0];
     let home = shards.home();
     shards.push(HOME_PARTITION, "1");
-    let client = shards.start_pop(ANY);
-    let lost = shards.popped(client).expect("immediate reply");
+    let request_id = shards.start_pop(ANY);
+    let lost = shards.popped(request_id).expect("immediate reply");
     assert_eq!(texts(&lost), ["1"]);
     // Register a group whose cursor points at the lingering message, without consuming it.
     let late = PopParams {
@@ -567,14 +571,14 @@ fn waiters_survive_delete_of_hibernated_queue() {
             shards.advance_to(shards.at_ms + 2_000);
             assert_eq!(shards.queues(owner), (0, 1));
             let wait_ms = Some(60_000);
-            let client = shards.start_pop(PopParams { wait_ms, ..ANY });
+            let request_id = shards.start_pop(PopParams { wait_ms, ..ANY });
             for _ in 0..3 {
                 assert!(shards.delete());
-                assert!(shards.popped(client).is_none(), "pop stays parked");
+                assert!(shards.popped(request_id).is_none(), "pop stays parked");
                 shards.advance_to(shards.at_ms + 2_000);
             }
             shards.push(partition, "2");
-            assert_eq!(texts(&shards.popped(client).expect("woken")), ["2"]);
+            assert_eq!(texts(&shards.popped(request_id).expect("woken")), ["2"]);
             shards.advance_to(shards.at_ms + 2_000);
             assert!(shards.delete());
             let queues = shards
@@ -617,10 +621,10 @@ fn queue_churn_leaks_nothing() {
                     shards.start_pop(params);
                 }
                 11..13 => {
-                    let client = shards.start_pop(params);
+                    let request_id = shards.start_pop(params);
                     let owner = shards.owner(named.unwrap_or(HOME_PARTITION));
                     shards.with_shard(owner, |shard, now, effects| {
-                        shard.cancel(now, client, effects)
+                        shard.cancel(now, request_id, effects)
                     });
                 }
                 13 => {

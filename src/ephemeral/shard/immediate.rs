@@ -11,8 +11,8 @@ use super::ring::TakeParams;
 use super::waiters::RingSelector;
 use super::{Effect, Shard};
 use crate::types::{AckStatus, Delivered, Popped, Reply, ShardMessage};
-use queen_types::limits;
 use queen_types::MonoTime;
+use queen_types::limits;
 
 impl Shard {
     /// Completes a push of `count` messages to the ring in [`Shard::arriving`], whose local waiters
@@ -92,7 +92,7 @@ impl Shard {
             self.statistics.popped += batch.len() as u64;
             let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), batch));
             effects.push(Effect::Reply {
-                client: waiter.client,
+                request_id: waiter.request_id,
                 reply,
             });
         }

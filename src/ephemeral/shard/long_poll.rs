@@ -244,7 +244,7 @@ impl Shard {
         }
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
         let requester = Requester {
-            client: waiter.client,
+            request_id: waiter.request_id,
             waits: waiter.waits && waiter.deadline > now,
             first: None,
         };
@@ -430,7 +430,7 @@ impl Shard {
             return self.retry_if_interrupted(now, waiter_id);
         }
         let requester = Requester {
-            client: waiter.client,
+            request_id: waiter.request_id,
             waits: false,
             first: None,
         };
@@ -448,8 +448,8 @@ impl Shard {
     }
 
     /// Removes a parked pop without replying, because its client disconnected.
-    pub fn cancel(&mut self, now: MonoTime, client: RequestId, effects: &mut Vec<Effect>) {
-        let Some(waiter_id) = self.waiters.find_by_client(client) else {
+    pub fn cancel(&mut self, now: MonoTime, request_id: RequestId, effects: &mut Vec<Effect>) {
+        let Some(waiter_id) = self.waiters.find_by_request(request_id) else {
             return;
         };
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
@@ -458,11 +458,16 @@ impl Shard {
     }
 
     /// Ends a parked pop with [`Reply::Gone`] after its client half-closed the connection.
-    pub fn on_half_close(&mut self, now: MonoTime, client: RequestId, effects: &mut Vec<Effect>) {
-        if self.is_parked(client) {
-            self.cancel(now, client, effects);
+    pub fn on_half_close(
+        &mut self,
+        now: MonoTime,
+        request_id: RequestId,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.is_parked(request_id) {
+            self.cancel(now, request_id, effects);
             let reply = Reply::Gone;
-            effects.push(Effect::Reply { client, reply });
+            effects.push(Effect::Reply { request_id, reply });
         }
     }
 
@@ -483,7 +488,7 @@ impl Shard {
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
         let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), Vec::new()));
         effects.push(Effect::Reply {
-            client: waiter.client,
+            request_id: waiter.request_id,
             reply,
         });
     }
@@ -494,7 +499,7 @@ impl Shard {
             let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
             let reply = Reply::Rejected(RequestError::Paused);
             effects.push(Effect::Reply {
-                client: waiter.client,
+                request_id: waiter.request_id,
                 reply,
             });
         }

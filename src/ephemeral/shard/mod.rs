@@ -132,7 +132,7 @@ pub struct ShardSettings {
 #[derive(Debug)]
 pub enum Effect {
     /// Reply to a request. Pass a pop reply that cannot be delivered to [`Shard::requeue`].
-    Reply { client: RequestId, reply: Reply },
+    Reply { request_id: RequestId, reply: Reply },
     /// Send a message to another shard.
     Send { shard: u16, message: ShardMessage },
 }
@@ -260,7 +260,7 @@ impl Shard {
     pub fn apply(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         command: &mut Command<'_>,
         effects: &mut Vec<Effect>,
@@ -270,29 +270,38 @@ impl Shard {
             _ if self.has_too_many_commands(tenant, command) => {
                 Err(scatter_gather::TOO_MANY_COMMANDS)
             }
-            Command::Push(push) => self.push(now, client, tenant, push, effects),
-            Command::Pop(pop) => self.pop(now, client, tenant, pop, effects),
+            Command::Push(push) => self.push(now, request_id, tenant, push, effects),
+            Command::Pop(pop) => self.pop(now, request_id, tenant, pop, effects),
             Command::Ack(ack) => self.ack(now, tenant, ack, effects).map(Some),
             Command::Configure(configure) => {
-                self.configure(now, client, tenant, configure, effects)
+                self.configure(now, request_id, tenant, configure, effects)
             }
-            Command::Reset(queue) => Ok(self.reset(now, client, tenant, queue.as_str(), effects)),
-            Command::Delete(queue) => Ok(self.delete(now, client, tenant, queue.as_str(), effects)),
-            Command::DeleteGroup { queue, group } => {
-                Ok(self.delete_group(now, client, tenant, queue.as_str(), group.as_str(), effects))
+            Command::Reset(queue) => {
+                Ok(self.reset(now, request_id, tenant, queue.as_str(), effects))
             }
+            Command::Delete(queue) => {
+                Ok(self.delete(now, request_id, tenant, queue.as_str(), effects))
+            }
+            Command::DeleteGroup { queue, group } => Ok(self.delete_group(
+                now,
+                request_id,
+                tenant,
+                queue.as_str(),
+                group.as_str(),
+                effects,
+            )),
             Command::Queues(list) => Ok(Some(Reply::Queues(self.page(tenant, list)))),
             Command::Depth { queue, group } => {
                 let group = group.as_ref().map(|group| group.as_str());
-                self.depth(now, client, tenant, queue.as_str(), group, effects)
+                self.depth(now, request_id, tenant, queue.as_str(), group, effects)
             }
         };
         match result {
             Ok(None) => {}
-            Ok(Some(reply)) => effects.push(Effect::Reply { client, reply }),
+            Ok(Some(reply)) => effects.push(Effect::Reply { request_id, reply }),
             Err(err) => {
                 effects.push(Effect::Reply {
-                    client,
+                    request_id,
                     reply: Reply::Rejected(err),
                 });
             }
@@ -434,7 +443,7 @@ impl Shard {
     }
 
     /// Whether the request is a pop parked on this shard.
-    pub fn is_parked(&self, client: RequestId) -> bool {
-        self.waiters.find_by_client(client).is_some()
+    pub fn is_parked(&self, request_id: RequestId) -> bool {
+        self.waiters.find_by_request(request_id).is_some()
     }
 }

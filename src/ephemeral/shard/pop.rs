@@ -20,7 +20,7 @@ impl Shard {
     pub(super) fn pop(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         pop: &Pop<'_>,
         effects: &mut Vec<Effect>,
@@ -32,7 +32,7 @@ impl Shard {
         let (queue, group) = (pop.queue.as_str(), pop.group.as_str());
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(now, tenant, queue, group, partition, effects)?;
-            if let Some(result) = self.pop_from(now, client, selector, pop, effects) {
+            if let Some(result) = self.pop_from(now, request_id, selector, pop, effects) {
                 return Ok(result);
             }
         }
@@ -44,7 +44,7 @@ impl Shard {
     fn pop_from(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         selector: RingSelector,
         pop: &Pop<'_>,
         effects: &mut Vec<Effect>,
@@ -58,7 +58,7 @@ impl Shard {
             group: selector.group,
             auto_ack: pop.auto_ack,
             batch: pop.batch as usize,
-            peer: client.peer(),
+            peer: request_id.peer(),
         };
         let wait_ms = pop.wait_ms.unwrap_or(0);
         let windowed = pop.wait_ms.is_some() && self.queues[selector.queue].has_window();
@@ -66,7 +66,7 @@ impl Shard {
             let ready_mask = self.ready_remote_shards(selector);
             if ready_mask != 0 {
                 let requester = Requester {
-                    client,
+                    request_id,
                     waits: wait_ms > 0,
                     first: None,
                 };
@@ -83,7 +83,7 @@ impl Shard {
             }
         }
         let waiter = Waiter {
-            client,
+            request_id,
             selector,
             batch: pop.batch,
             auto_ack: pop.auto_ack,

@@ -53,7 +53,7 @@ impl Shard {
     pub(super) fn push(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         push: &mut Push<'_>,
         effects: &mut Vec<Effect>,
@@ -63,14 +63,14 @@ impl Shard {
         }
         // Do not overtake earlier pushes that are blocked.
         if let Some(token) = self.blocked.token(tenant, push.queue.as_str()) {
-            self.block_behind(now, token, client, push)?;
+            self.block_behind(now, token, request_id, push)?;
             return Ok(None);
         }
         let mut needed = CapacityRequest::new(push, self.blocked.next_token());
         match self.try_push(now, tenant, push, &mut needed, effects) {
             Ok(Some(pushed)) => Ok(Some(Reply::Pushed(pushed))),
             Ok(None) => {
-                self.block_push(now, tenant, client, push, needed);
+                self.block_push(now, tenant, request_id, push, needed);
                 Ok(None)
             }
             Err(err) => {

@@ -26,7 +26,7 @@ pub(super) const TOO_MANY_COMMANDS: RequestError = RequestError::Overloaded {
 /// A command awaiting results from other shards.
 #[derive(Debug)]
 struct ScatterGather {
-    client: RequestId,
+    request_id: RequestId,
     shared: Arc<SharedQueue>,
     /// Number of shards that have not replied yet.
     remaining: u32,
@@ -46,7 +46,7 @@ impl Shard {
     /// the local share needs no sweep.
     pub(super) fn scatter(
         &mut self,
-        client: RequestId,
+        request_id: RequestId,
         shared: &Arc<SharedQueue>,
         op: &ShardOp,
         reply: Reply,
@@ -59,11 +59,11 @@ impl Shard {
             .sweeps
             .defer(shared.generation(), op, self.settings.shard, token);
         if others == 0 && !is_deferred {
-            return Some(self.fit_response_budget(client.peer(), reply));
+            return Some(self.fit_response_budget(request_id.peer(), reply));
         }
         let queue = queue_ref(shared);
         let gather = ScatterGather {
-            client,
+            request_id,
             shared: Arc::clone(shared),
             remaining: others.count_ones() + u32::from(is_deferred),
             reply,
@@ -165,8 +165,8 @@ impl Shard {
                 depth.refresh_counters(&gather.shared);
             }
             effects.push(Effect::Reply {
-                client: gather.client,
-                reply: self.fit_response_budget(gather.client.peer(), gather.reply),
+                request_id: gather.request_id,
+                reply: self.fit_response_budget(gather.request_id.peer(), gather.reply),
             });
         }
     }

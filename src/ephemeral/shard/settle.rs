@@ -2,9 +2,7 @@
 //! not be sent.
 
 use super::{Effect, Shard};
-use crate::types::{
-    Ack, AckItem, AckOutcome, AckStatus, Delivered, MessageId, Popped, Reply,
-};
+use crate::types::{Ack, AckItem, AckOutcome, AckStatus, Delivered, MessageId, Popped, Reply};
 use queen_types::{MonoTime, RequestError, TenantId};
 
 impl Shard {

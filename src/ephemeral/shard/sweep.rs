@@ -13,8 +13,8 @@ use super::depth::DepthScan;
 use super::ring::Changes;
 use super::{Effect, Shard};
 use crate::types::{ShardOp, ShardOpResult};
-use queen_types::limits;
 use queen_types::MonoTime;
+use queen_types::limits;
 
 /// The cost of visiting a ring, in the unit of [`limits::EXPIRE_STEP_MAX`].
 pub(super) const RING_STEPS: usize = 8;

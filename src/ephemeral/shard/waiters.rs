@@ -14,7 +14,7 @@ pub(super) struct WaiterId(MonoTime, u64);
 /// A parked pop.
 #[derive(Debug)]
 pub(super) struct Waiter {
-    pub(super) client: RequestId,
+    pub(super) request_id: RequestId,
     pub(super) selector: RingSelector,
     pub(super) batch: u32,
     pub(super) auto_ack: bool,
@@ -53,7 +53,7 @@ pub(super) struct RingSelector {
 /// The request details needed to forward a pop to other shards.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Requester {
-    pub(super) client: RequestId,
+    pub(super) request_id: RequestId,
     /// Whether the pop resumes long polling if it finds nothing.
     pub(super) waits: bool,
     /// The shard to visit first; `None` uses round-robin order.
@@ -66,7 +66,7 @@ impl Waiter {
             group: self.selector.group,
             auto_ack: self.auto_ack,
             batch: self.batch as usize,
-            peer: self.client.peer(),
+            peer: self.request_id.peer(),
         }
     }
 }
@@ -77,7 +77,7 @@ const SHRINK_THRESHOLD: usize = 1_024;
 #[derive(Debug, Default)]
 pub(super) struct Waiters {
     by_serial: HashMap<u64, (WaiterId, Waiter)>,
-    by_client: HashMap<RequestId, WaiterId>,
+    by_request: HashMap<RequestId, WaiterId>,
     next: u64,
 }
 
@@ -88,18 +88,18 @@ impl Waiters {
     }
 
     pub(super) fn insert(&mut self, waiter_id: WaiterId, waiter: Waiter) {
-        let before = self.by_client.insert(waiter.client, waiter_id);
+        let before = self.by_request.insert(waiter.request_id, waiter_id);
         assert!(before.is_none(), "a request was parked twice");
         self.by_serial.insert(waiter_id.1, (waiter_id, waiter));
     }
 
     pub(super) fn remove(&mut self, waiter_id: WaiterId) -> Option<Waiter> {
         let (_, waiter) = self.by_serial.remove(&waiter_id.1)?;
-        self.by_client.remove(&waiter.client);
+        self.by_request.remove(&waiter.request_id);
         let capacity = self.by_serial.capacity();
         if capacity > SHRINK_THRESHOLD && self.by_serial.len() * 8 < capacity {
             self.by_serial.shrink_to(capacity / 4);
-            self.by_client.shrink_to(capacity / 4);
+            self.by_request.shrink_to(capacity / 4);
         }
         Some(waiter)
     }
@@ -118,8 +118,8 @@ impl Waiters {
         self.by_serial.get(&serial)
     }
 
-    pub(super) fn find_by_client(&self, client: RequestId) -> Option<WaiterId> {
-        self.by_client.get(&client).copied()
+    pub(super) fn find_by_request(&self, request_id: RequestId) -> Option<WaiterId> {
+        self.by_request.get(&request_id).copied()
     }
 
     /// Returns all waiter ids, oldest first.
@@ -160,12 +160,12 @@ mod tests {
         };
         let park = |connection| {
             let waiter_id = waiters.next_id(MonoTime::ZERO);
-            let client = RequestId {
+            let request_id = RequestId {
                 connection,
                 ..RequestId::NONE
             };
             let waiter = Waiter {
-                client,
+                request_id,
                 selector,
                 batch: 1,
                 auto_ack: false,
@@ -180,7 +180,7 @@ mod tests {
         for &waiter_id in &waiter_ids[10..] {
             assert!(waiters.remove(waiter_id).is_some());
         }
-        let kept = (waiters.by_serial.capacity(), waiters.by_client.capacity());
+        let kept = (waiters.by_serial.capacity(), waiters.by_request.capacity());
         assert!(kept.0.max(kept.1) <= 2 * SHRINK_THRESHOLD, "{kept:?}");
         assert_eq!(waiters.waiter_ids(), waiter_ids[..10]);
     }

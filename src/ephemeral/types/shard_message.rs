@@ -66,7 +66,7 @@ pub enum ShardMessage {
 /// A wildcard pop (one without a partition) that is collecting messages from several shards.
 #[derive(Debug)]
 pub struct CrossShardPop {
-    pub client: RequestId,
+    pub request_id: RequestId,
     /// The reply under construction, with the messages collected so far.
     pub popped: Popped,
     /// Maximum number of messages in the reply.

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::{ConnectionTask, Disconnected, Step, parse_again};
-use queen_http::{FieldSlots, Head, ParseError, ResponseStyle};
 use crate::body::PendingBody;
 use crate::{Body, Decoded, Service};
+use queen_http::{FieldSlots, Head, ParseError, ResponseStyle};
 use queen_runtime as runtime;
 use queen_types::Charge;
 

@@ -2,7 +2,7 @@
 //! replies they cause, into one channel frame per core.
 
 use super::ShardCore;
-use super::frame::{Forwarded, Frame, ReplyFrame};
+use super::frame::{Frame, ReplyFrame, ShardRequest};
 use queen_ephemeral::types::{Command, Reply};
 use queen_types::{RequestId, TenantId, cores_of};
 
@@ -13,7 +13,7 @@ pub(super) struct Batches {
     is_open: bool,
     /// Bitmask of the cores that have requests or replies.
     cores: u64,
-    by_core: Vec<(Vec<Forwarded>, Vec<ReplyFrame<Reply>>)>,
+    by_core: Vec<(Vec<ShardRequest>, Vec<ReplyFrame<Reply>>)>,
 }
 
 impl Batches {
@@ -48,12 +48,12 @@ impl ShardCore {
     pub(super) fn send_request(
         &mut self,
         owner: u16,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         command: Command<'static>,
     ) {
-        let request = Forwarded {
-            client,
+        let request = ShardRequest {
+            request_id,
             tenant,
             command,
         };
@@ -64,13 +64,17 @@ impl ShardCore {
         self.batches.by_core[usize::from(owner)].0.push(request);
     }
 
-    pub(super) fn send_reply(&mut self, client: RequestId, reply: Reply) {
-        let reply = ReplyFrame { client, reply };
+    pub(super) fn send_reply(&mut self, request_id: RequestId, reply: Reply) {
+        let reply = ReplyFrame { request_id, reply };
         if !self.batches.is_open {
-            return self.mesh.reply(client.core, Frame::Reply(Box::new(reply)));
+            return self
+                .mesh
+                .reply(request_id.core, Frame::Reply(Box::new(reply)));
         }
-        self.batches.cores |= 1 << client.core;
-        self.batches.by_core[usize::from(client.core)].1.push(reply);
+        self.batches.cores |= 1 << request_id.core;
+        self.batches.by_core[usize::from(request_id.core)]
+            .1
+            .push(reply);
     }
 
     pub(super) fn send_batches(&mut self) {

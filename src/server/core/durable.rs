@@ -9,12 +9,12 @@ use uuid::Uuid;
 use super::frame::WorkerReply;
 use super::in_flight::{PendingDurable, PendingRequest};
 use super::{Completion, Outcome, Response, ShardCore};
+use crate::Status;
 use queen_api::ErrorEnvelope;
 use queen_durable::api::DurableContext;
 use queen_durable::engine::EngineRequest;
 use queen_durable::storage::lease_id::lease_log_group;
 use queen_durable::types::{Command, Popped, Reply as DurableReply};
-use crate::Status;
 use queen_types::{LogGroup, MonoTime, RequestError, RequestId, TenantId};
 
 const PENDING_NOTIFICATIONS_MAX: usize = 4_096;
@@ -50,7 +50,7 @@ impl ShardCore {
     /// If there is no engine.
     pub fn durable(
         &mut self,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         mut command: Command,
     ) -> Outcome<Response<'static>> {
@@ -72,7 +72,7 @@ impl ShardCore {
             is_push: matches!(command, Command::Push(_)),
         };
 
-        if let Err(err) = engine.send(client, tenant, command) {
+        if let Err(err) = engine.send(request_id, tenant, command) {
             return Outcome::Ready(Response::Worker(
                 WorkerReply::Rejected(err),
                 pending.context,
@@ -81,7 +81,7 @@ impl ShardCore {
         self.durable_pushes[pending.log_group] += usize::from(pending.is_push);
         let before = self
             .in_flight
-            .insert(client, PendingRequest::Durable(pending));
+            .insert(request_id, PendingRequest::Durable(pending));
         assert!(before.is_none(), "duplicate request id");
         if is_long_poll {
             Outcome::Parked
@@ -91,13 +91,13 @@ impl ShardCore {
     }
 
     /// Records the JSON format for a query's errors, which is needed when its reply arrives.
-    pub(crate) fn track_query(&mut self, client: RequestId, envelope: ErrorEnvelope) {
+    pub(crate) fn track_query(&mut self, request_id: RequestId, envelope: ErrorEnvelope) {
         self.in_flight
-            .insert(client, PendingRequest::Query(envelope));
+            .insert(request_id, PendingRequest::Query(envelope));
     }
 
-    pub(super) fn on_worker_reply(&mut self, client: RequestId, reply: WorkerReply) {
-        let context = match self.in_flight.remove(&client) {
+    pub(super) fn on_worker_reply(&mut self, request_id: RequestId, reply: WorkerReply) {
+        let context = match self.in_flight.remove(&request_id) {
             Some(PendingRequest::Durable(pending)) => {
                 self.durable_pushes[pending.log_group] -= usize::from(pending.is_push);
                 pending.context
@@ -106,7 +106,7 @@ impl ShardCore {
             _ => DurableContext::Plain,
         };
         self.completions.push_back(Completion {
-            request_id: client,
+            request_id,
             response: Response::Worker(reply, context),
         });
     }
@@ -116,12 +116,12 @@ impl ShardCore {
     pub(crate) fn cancel_durable(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         pending: &PendingDurable,
     ) {
         self.durable_pushes[pending.log_group] -= usize::from(pending.is_push);
         if pending.is_long_poll {
-            self.notify_engine(now, pending.log_group, Command::Cancel { client });
+            self.notify_engine(now, pending.log_group, Command::Cancel { request_id });
         }
     }
 
@@ -140,13 +140,13 @@ impl ShardCore {
         let is_long_poll = |pending: &PendingRequest| matches!(pending, PendingRequest::Durable(pending) if pending.is_long_poll);
         let waiting: Vec<_> = self
             .in_flight
-            .extract_if(|client, pending| !client.is_forwarded() && is_long_poll(pending))
+            .extract_if(|request_id, pending| !request_id.is_forwarded() && is_long_poll(pending))
             .collect();
-        for (client, pending) in waiting {
+        for (request_id, pending) in waiting {
             let PendingRequest::Durable(pending) = pending else {
                 unreachable!("only durable requests were extracted");
             };
-            self.cancel_durable(now, client, &pending);
+            self.cancel_durable(now, request_id, &pending);
             let empty = Popped {
                 charge: Default::default(),
                 queue: None,
@@ -157,7 +157,7 @@ impl ShardCore {
             };
             let reply = DurableReply::Popped(Box::new(empty)).into();
             self.completions.push_back(Completion {
-                request_id: client,
+                request_id,
                 response: Response::Worker(reply, pending.context),
             });
         }
@@ -210,13 +210,13 @@ mod tests {
     use crossbeam_channel::Receiver;
 
     use super::*;
+    use crate::EngineHandle;
+    use crate::core::frame::{Frame, ReplyFrame};
     use queen_channel::{MeshEndpoint, mesh};
     use queen_durable::types::{Pop, PopTarget};
     use queen_ephemeral::registry::{QueueRegistry, RegistryConfig};
     use queen_ephemeral::shard::{Shard, ShardSettings};
     use queen_ephemeral::types::Incarnation;
-    use crate::EngineHandle;
-    use crate::core::frame::{Frame, ReplyFrame};
 
     const TENANT: TenantId = TenantId::from_u128(5);
 
@@ -265,7 +265,7 @@ mod tests {
         }
     }
 
-    fn client(request: u64) -> RequestId {
+    fn request_id(request: u64) -> RequestId {
         RequestId {
             core: 0,
             connection: 3,
@@ -298,19 +298,19 @@ mod tests {
 
     impl Fixture {
         fn submit(&mut self, request: u64, command: Command) -> Outcome<Response<'static>> {
-            self.core.durable(client(request), TENANT, command)
+            self.core.durable(request_id(request), TENANT, command)
         }
 
         /// Takes the next command from the engine's inbox.
         fn sent(&self) -> (RequestId, Command) {
             let queued = self.inbox.try_recv().unwrap();
-            (queued.client, *queued.command)
+            (queued.request_id, *queued.command)
         }
 
         /// Replies as the engine would.
         fn reply(&mut self, request: u64, reply: DurableReply) -> Option<Completion> {
             let frame = ReplyFrame {
-                client: client(request),
+                request_id: request_id(request),
                 reply: reply.into(),
             };
             self.engine.reply(0, Frame::WorkerReply(Box::new(frame)));
@@ -323,7 +323,7 @@ mod tests {
     fn reply_carries_response_context() {
         let mut fixture = fixture(4);
         assert!(matches!(fixture.submit(1, pop(None)), Outcome::Pending));
-        assert!(matches!(fixture.sent(), (to, Command::Pop(_)) if to == client(1)));
+        assert!(matches!(fixture.sent(), (to, Command::Pop(_)) if to == request_id(1)));
         assert!(matches!(fixture.submit(2, pop(None)), Outcome::Pending));
         assert!(matches!(fixture.submit(3, pop(Some(5))), Outcome::Parked));
         assert_eq!(fixture.core.in_flight_count(), 3);
@@ -365,15 +365,15 @@ mod tests {
         let mut fixture = fixture(4);
         fixture.submit(1, pop(Some(5)));
         fixture.sent();
-        fixture.core.cancel(MonoTime::ZERO, client(1));
+        fixture.core.cancel(MonoTime::ZERO, request_id(1));
         let (to, command) = fixture.sent();
         assert_eq!(to, RequestId::NONE);
-        assert!(matches!(command, Command::Cancel { client: gone } if gone == client(1)));
+        assert!(matches!(command, Command::Cancel { request_id: gone } if gone == request_id(1)));
         assert_eq!(fixture.core.in_flight_count(), 0);
         // Other pops are not cancelled; their lease is released when the reply arrives.
         fixture.submit(2, pop(None));
         fixture.sent();
-        fixture.core.cancel(MonoTime::ZERO, client(2));
+        fixture.core.cancel(MonoTime::ZERO, request_id(2));
         assert!(fixture.inbox.is_empty());
     }
 
@@ -406,7 +406,7 @@ mod tests {
         assert_eq!(
             (completion.request_id, context_of(completion)),
             (
-                client(1),
+                request_id(1),
                 DurableContext::Pop {
                     autopilot: None,
                     conflation: None

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Sender, TrySendError};
 
+use crate::Status;
 use queen_catalog::{CatalogOp, CatalogRequest};
 use queen_durable::engine::EngineRequest;
 use queen_durable::types::Command as DurableCommand;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command, Tier};
-use crate::Status;
 use queen_types::{LogGroup, RequestError, RequestId, TenantId};
 
 const INBOX_FULL: RequestError = RequestError::Overloaded {
@@ -78,13 +78,13 @@ impl EngineHandle {
     /// Queues a durable command. Fails if the engine's inbox is full.
     pub fn send(
         &self,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         command: DurableCommand,
     ) -> Result<(), RequestError> {
         match self.try_send(
             self.log_group(tenant),
-            EngineRequest::new(client, tenant, command),
+            EngineRequest::new(request_id, tenant, command),
         ) {
             None => Ok(()),
             Some(_) => Err(INBOX_FULL),
@@ -94,11 +94,11 @@ impl EngineHandle {
     /// Queues a catalog change. Fails if the catalog's inbox is full.
     pub(crate) fn send_to_catalog(
         &self,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         op: CatalogOp,
     ) -> Result<(), RequestError> {
-        let request = CatalogRequest::new(client, tenant, op);
+        let request = CatalogRequest::new(request_id, tenant, op);
         self.catalog.try_send(request).map_err(|_| INBOX_FULL)
     }
 

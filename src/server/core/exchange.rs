@@ -39,7 +39,7 @@ enum PopState {
 /// An exchange with unfinished sub-requests. Replies that have not arrived are `None`.
 #[derive(Debug)]
 struct PendingExchange {
-    client: RequestId,
+    request_id: RequestId,
     tenant: TenantId,
     acks: Vec<Option<Response<'static>>>,
     pushes: Vec<Option<Response<'static>>>,
@@ -57,7 +57,7 @@ struct PendingExchange {
 #[derive(Debug, Default)]
 pub(crate) struct Exchanges {
     pending: Slab<PendingExchange>,
-    by_client: HashMap<RequestId, usize>,
+    by_request: HashMap<RequestId, usize>,
     /// Maps an unfinished sub-request's sequence number to its exchange and position.
     sub_requests: HashMap<u64, (usize, SubRequestIndex)>,
     last_sequence: u64,
@@ -83,18 +83,18 @@ impl Exchanges {
     /// requeues their messages.
     pub(crate) fn gather(
         &mut self,
-        client: RequestId,
+        request_id: RequestId,
         response: Response<'static>,
     ) -> Option<Addressed> {
-        let Origin::SubRequest(id) = client.origin() else {
-            return Some((client, response));
+        let Origin::SubRequest(id) = request_id.origin() else {
+            return Some((request_id, response));
         };
         if self.starting_after.is_some_and(|before| id > before) {
-            self.early.push((client, response));
+            self.early.push((request_id, response));
             return None;
         }
         let Some((key, position)) = self.sub_requests.remove(&id) else {
-            return Some((client, response));
+            return Some((request_id, response));
         };
         let exchange = &mut self.pending[key];
         match position {
@@ -118,7 +118,7 @@ impl Exchanges {
 
     fn finish(&mut self, key: usize) -> Addressed {
         let exchange = self.pending.remove(key);
-        self.by_client.remove(&exchange.client);
+        self.by_request.remove(&exchange.request_id);
         let response = match exchange.pop {
             // As for a standalone pop, a half-closed client gets no response.
             Some(Response::Gone) => Response::Gone,
@@ -134,11 +134,11 @@ impl Exchanges {
                 }))
             }
         };
-        (exchange.client, response)
+        (exchange.request_id, response)
     }
 
-    fn running_pop(&self, client: RequestId) -> Option<RequestId> {
-        let key = self.by_client.get(&client)?;
+    fn running_pop(&self, request_id: RequestId) -> Option<RequestId> {
+        let key = self.by_request.get(&request_id)?;
         match self.pending[*key].pop_state {
             PopState::Running(id) => Some(id),
             PopState::Done | PopState::Deferred(_) => None,
@@ -174,7 +174,7 @@ impl ShardCore {
     pub fn exchange<'a>(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         exchange: Exchange<'a>,
         rejection: Option<&RequestError>,
@@ -224,10 +224,10 @@ impl ShardCore {
         match exchange.pop {
             None => {}
             Some(pop) if defer_pop => starting.pop_state = PopState::Deferred(pop.into_owned()),
-            Some(pop) => self.begin_pop(now, client, tenant, pop, rejection, &mut starting),
+            Some(pop) => self.begin_pop(now, request_id, tenant, pop, rejection, &mut starting),
         }
         self.send_batches();
-        self.finish_or_register(client, tenant, starting)
+        self.finish_or_register(request_id, tenant, starting)
     }
 
     /// Whether the pop starts on the shard that gets all of the acks, so that it cannot overtake
@@ -243,13 +243,13 @@ impl ShardCore {
     fn begin_pop(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         pop: Pop<'_>,
         rejection: Option<&RequestError>,
         starting: &mut StartingExchange<'_>,
     ) {
-        let id = self.exchanges.next_id(self.core).with_peer_of(client);
+        let id = self.exchanges.next_id(self.core).with_peer_of(request_id);
         match self.run_sub_request(now, id, tenant, Command::Pop(pop), rejection) {
             Outcome::Ready(response) => starting.pop = Some(response.into_owned()),
             outcome => {
@@ -279,7 +279,7 @@ impl ShardCore {
 
     fn finish_or_register<'a>(
         &mut self,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         starting: StartingExchange<'a>,
     ) -> Outcome<Response<'a>> {
@@ -294,7 +294,7 @@ impl ShardCore {
         let deferred = usize::from(matches!(starting.pop_state, PopState::Deferred(_)));
         let is_parked = starting.is_parked;
         let key = self.exchanges.pending.insert(PendingExchange {
-            client,
+            request_id,
             tenant,
             acks: starting
                 .acks
@@ -313,7 +313,7 @@ impl ShardCore {
                 .sub_requests
                 .insert(id.request, (key, position));
         }
-        let before = self.exchanges.by_client.insert(client, key);
+        let before = self.exchanges.by_request.insert(request_id, key);
         assert!(before.is_none(), "duplicate request id");
         for (id, response) in std::mem::take(&mut self.exchanges.early) {
             self.complete(id, response);
@@ -335,9 +335,9 @@ impl ShardCore {
             else {
                 continue;
             };
-            let (client, tenant) = (exchange.client, exchange.tenant);
+            let (request_id, tenant) = (exchange.request_id, exchange.tenant);
             let half_closed = exchange.half_closed;
-            let id = self.exchanges.next_id(self.core).with_peer_of(client);
+            let id = self.exchanges.next_id(self.core).with_peer_of(request_id);
             self.exchanges.pending[key].pop_state = PopState::Running(id);
             self.exchanges
                 .sub_requests
@@ -349,15 +349,15 @@ impl ShardCore {
             if let Outcome::Ready(response) = outcome {
                 self.complete(id, response);
             } else if half_closed {
-                self.half_close_exchange(now, client);
+                self.half_close_exchange(now, request_id);
             }
         }
     }
 
-    /// Cancels an exchange and requeues the messages of its pop. Returns `false` if `client` is not
+    /// Cancels an exchange and requeues the messages of its pop. Returns `false` if `request_id` is not
     /// a pending exchange.
-    pub(crate) fn cancel_exchange(&mut self, now: MonoTime, client: RequestId) -> bool {
-        let Some(key) = self.exchanges.by_client.remove(&client) else {
+    pub(crate) fn cancel_exchange(&mut self, now: MonoTime, request_id: RequestId) -> bool {
+        let Some(key) = self.exchanges.by_request.remove(&request_id) else {
             return false;
         };
         let exchange = self.exchanges.pending.remove(key);
@@ -378,14 +378,14 @@ impl ShardCore {
         true
     }
 
-    /// Stops the exchange's pop from waiting. Returns `false` if `client` is not a pending
+    /// Stops the exchange's pop from waiting. Returns `false` if `request_id` is not a pending
     /// exchange.
-    pub(crate) fn half_close_exchange(&mut self, now: MonoTime, client: RequestId) -> bool {
-        let Some(&key) = self.exchanges.by_client.get(&client) else {
+    pub(crate) fn half_close_exchange(&mut self, now: MonoTime, request_id: RequestId) -> bool {
+        let Some(&key) = self.exchanges.by_request.get(&request_id) else {
             return false;
         };
         self.exchanges.pending[key].half_closed = true;
-        if let Some(id) = self.exchanges.running_pop(client) {
+        if let Some(id) = self.exchanges.running_pop(request_id) {
             if self.is_in_flight(id) {
                 self.on_half_close(now, id);
             } else if self.shard().is_parked(id) {

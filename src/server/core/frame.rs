@@ -8,9 +8,9 @@ use queen_types::{RequestError, RequestId, TenantId};
 /// A message to a shard core.
 #[derive(Debug)]
 pub enum Frame {
-    Request(Box<Forwarded>),
+    Request(Box<ShardRequest>),
     /// Sub-requests of one exchange, in order.
-    Requests(Vec<Forwarded>),
+    Requests(Vec<ShardRequest>),
     /// The client of a forwarded long poll has disconnected.
     Cancel(RequestId),
     /// The client of a forwarded long poll has sent FIN, so the poll must stop waiting.
@@ -30,8 +30,8 @@ const _: () = assert!(size_of::<Frame>() <= 32);
 
 /// An ephemeral command, sent to the shard that owns its queue or partition.
 #[derive(Debug)]
-pub struct Forwarded {
-    pub client: RequestId,
+pub struct ShardRequest {
+    pub request_id: RequestId,
     pub tenant: TenantId,
     pub command: Command<'static>,
 }
@@ -39,7 +39,7 @@ pub struct Forwarded {
 /// A reply, sent to the core that owns the client's connection.
 #[derive(Debug)]
 pub struct ReplyFrame<T> {
-    pub client: RequestId,
+    pub request_id: RequestId,
     pub reply: T,
 }
 

@@ -19,6 +19,12 @@ mod response;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use batch::Batches;
+use durable::PendingNotifications;
+use engine_handle::EngineHandle;
+use exchange::Exchanges;
+use frame::{Frame, ReplyFrame, ShardRequest};
+use in_flight::{InFlightRequests, LongPoll, PendingRequest, SplitAcks};
 use queen_catalog::CatalogOp;
 use queen_channel::MeshEndpoint;
 use queen_ephemeral::api::Response as EphemeralResponse;
@@ -28,12 +34,6 @@ use queen_ephemeral::routing::ShardTarget;
 use queen_ephemeral::shard::{Effect, Shard, Statistics};
 use queen_ephemeral::types::{Command, Pop, Popped, Pushed, Reply, ShardMessage};
 use queen_types::{LogGroups, MonoTime, PauseTarget, RequestError, RequestId, TenantId, cores_of};
-use batch::Batches;
-use durable::PendingNotifications;
-use engine_handle::EngineHandle;
-use exchange::Exchanges;
-use frame::{Forwarded, Frame, ReplyFrame};
-use in_flight::{InFlightRequests, LongPoll, PendingRequest, SplitAcks};
 pub use response::{Completion, Delivery, Outcome, Response};
 
 /// A shard, its channels to the other threads, and the unfinished requests of its connections.
@@ -105,7 +105,7 @@ impl ShardCore {
     pub fn submit<'a>(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         mut command: Command<'a>,
     ) -> Outcome<EphemeralResponse<'a>> {
@@ -121,7 +121,7 @@ impl ShardCore {
             Command::Pop(pop) if self.stopping => pop.wait_ms = None,
             _ => {}
         }
-        self.command(now, client, tenant, command)
+        self.command(now, request_id, tenant, command)
     }
 
     /// Runs a command from one of this core's connections, or forwards it to its owner.
@@ -130,7 +130,7 @@ impl ShardCore {
     pub fn command<'a>(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         command: Command<'a>,
     ) -> Outcome<EphemeralResponse<'a>> {
@@ -141,15 +141,15 @@ impl ShardCore {
                 // The queue must not expire while the declaration is being committed.
                 queue.renew(now);
             }
-            return self.forward_to_catalog(client, tenant, command);
+            return self.forward_to_catalog(request_id, tenant, command);
         }
         match routing::route(tenant, &command, self.shards) {
             ShardTarget::Shard(owner) if owner != self.core => {
-                self.forward(now, owner, client, tenant, command)
+                self.forward(now, owner, request_id, tenant, command)
             }
-            ShardTarget::Split => self.split_acks(now, client, tenant, command),
+            ShardTarget::Split => self.split_acks(now, request_id, tenant, command),
             ShardTarget::Shard(_) | ShardTarget::Any => {
-                self.run_local(now, client, tenant, command)
+                self.run_local(now, request_id, tenant, command)
             }
         }
     }
@@ -163,7 +163,7 @@ impl ShardCore {
     /// which replies.
     fn forward_to_catalog<'a>(
         &mut self,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         command: Command<'a>,
     ) -> Outcome<EphemeralResponse<'a>> {
@@ -172,19 +172,19 @@ impl ShardCore {
             Command::Delete(queue) => CatalogOp::Remove(queue),
             _ => unreachable!("not a catalog command"),
         };
-        if let Err(err) = self.send_to_catalog(client, tenant, op) {
+        if let Err(err) = self.send_to_catalog(request_id, tenant, op) {
             return rejected(err);
         }
         let before = self
             .in_flight
-            .insert(client, PendingRequest::Command(command.into_owned()));
+            .insert(request_id, PendingRequest::Command(command.into_owned()));
         assert!(before.is_none(), "duplicate request id");
         Outcome::Pending
     }
 
     fn send_to_catalog(
         &self,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         op: CatalogOp,
     ) -> Result<(), RequestError> {
@@ -192,24 +192,24 @@ impl ShardCore {
             .engine
             .as_ref()
             .expect("the caller checked for an engine");
-        engine.send_to_catalog(client, tenant, op)
+        engine.send_to_catalog(request_id, tenant, op)
     }
 
     /// Sends changes of pause switches to the catalog. Only the last change gets a reply. Returns
     /// `None` if the broker has no database.
     pub fn set_enabled(
         &self,
-        client: RequestId,
+        request_id: RequestId,
         switches: &[(PauseTarget, bool)],
     ) -> Option<Result<(), RequestError>> {
         self.engine.as_ref()?;
-        let clients = std::iter::repeat_n(RequestId::NONE, switches.len() - 1).chain([client]);
+        let clients = std::iter::repeat_n(RequestId::NONE, switches.len() - 1).chain([request_id]);
         Some(
             clients
                 .zip(switches)
-                .try_for_each(|(client, &(target, enabled))| {
+                .try_for_each(|(request_id, &(target, enabled))| {
                     self.send_to_catalog(
-                        client,
+                        request_id,
                         TenantId::DEFAULT,
                         CatalogOp::SetEnabled { target, enabled },
                     )
@@ -220,7 +220,7 @@ impl ShardCore {
     fn run_local<'a>(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         mut command: Command<'a>,
     ) -> Outcome<EphemeralResponse<'a>> {
@@ -228,8 +228,8 @@ impl ShardCore {
             return rejected(SHARD_OVERLOADED);
         }
         self.shard
-            .apply(now, client, tenant, &mut command, &mut self.effects);
-        let current_reply = self.dispatch_effects(Some(client));
+            .apply(now, request_id, tenant, &mut command, &mut self.effects);
+        let current_reply = self.dispatch_effects(Some(request_id));
         self.run_deferred(now);
         if let Some(reply) = current_reply {
             return Outcome::Ready(EphemeralResponse::new(command, reply));
@@ -237,9 +237,9 @@ impl ShardCore {
         // A pop on one partition never leaves this shard, so it needs no in-flight entry.
         let stays_local = matches!(&command, Command::Pop(pop) if pop.partition.is_some());
         if (self.shards > 1 && !stays_local) || routing::whole_queue(&command).is_some() {
-            self.track_in_flight(now, self.core, client, tenant, command);
+            self.track_in_flight(now, self.core, request_id, tenant, command);
         }
-        if self.shard.is_parked(client) {
+        if self.shard.is_parked(request_id) {
             Outcome::Parked
         } else {
             Outcome::Pending
@@ -259,7 +259,7 @@ impl ShardCore {
         &mut self,
         now: MonoTime,
         owner: u16,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         command: Command<'a>,
     ) -> Outcome<EphemeralResponse<'a>> {
@@ -268,9 +268,9 @@ impl ShardCore {
         }
         let owned = command.into_owned();
         if !matches!(owned, Command::Push(_)) {
-            self.track_in_flight(now, owner, client, tenant, owned.clone());
+            self.track_in_flight(now, owner, request_id, tenant, owned.clone());
         }
-        self.send_request(owner, client, tenant, owned);
+        self.send_request(owner, request_id, tenant, owned);
         Outcome::Pending
     }
 
@@ -279,7 +279,7 @@ impl ShardCore {
         &mut self,
         now: MonoTime,
         core: u16,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         command: Command<'_>,
     ) {
@@ -299,7 +299,7 @@ impl ShardCore {
             }
             other => PendingRequest::Command(other.into_owned()),
         };
-        let before = self.in_flight.insert(client, pending);
+        let before = self.in_flight.insert(request_id, pending);
         assert!(before.is_none(), "duplicate request id");
     }
 
@@ -307,7 +307,7 @@ impl ShardCore {
     fn split_acks<'a>(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         command: Command<'a>,
     ) -> Outcome<EphemeralResponse<'a>> {
@@ -322,15 +322,16 @@ impl ShardCore {
             return rejected(SHARD_OVERLOADED);
         }
         let (pending, parts) = SplitAcks::split(ack.into_owned(), owner);
-        self.in_flight.insert(client, PendingRequest::Acks(pending));
+        self.in_flight
+            .insert(request_id, PendingRequest::Acks(pending));
         for (owner, part) in parts {
             let mut part = Command::Ack(part);
             if owner == core {
                 self.shard
-                    .apply(now, client, tenant, &mut part, &mut self.effects);
+                    .apply(now, request_id, tenant, &mut part, &mut self.effects);
                 self.dispatch_effects(None);
             } else {
-                self.send_request(owner, client, tenant, part);
+                self.send_request(owner, request_id, tenant, part);
             }
         }
         Outcome::Pending
@@ -348,19 +349,21 @@ impl ShardCore {
                 self.send_batches();
             }
             Frame::Replies(replies) => {
-                for ReplyFrame { client, reply } in replies {
-                    self.on_reply(from, client, reply);
+                for ReplyFrame { request_id, reply } in replies {
+                    self.on_reply(from, request_id, reply);
                 }
             }
-            Frame::Cancel(client) => self.run(|shard, effects| shard.cancel(now, client, effects)),
-            Frame::HalfClose(client) => {
-                self.run(|shard, effects| shard.on_half_close(now, client, effects))
+            Frame::Cancel(request_id) => {
+                self.run(|shard, effects| shard.cancel(now, request_id, effects))
+            }
+            Frame::HalfClose(request_id) => {
+                self.run(|shard, effects| shard.on_half_close(now, request_id, effects))
             }
             Frame::Requeue(popped) => {
                 self.run(|shard, effects| shard.requeue(now, *popped, effects));
             }
-            Frame::Reply(frame) => self.on_reply(from, frame.client, frame.reply),
-            Frame::WorkerReply(frame) => self.on_worker_reply(frame.client, frame.reply),
+            Frame::Reply(frame) => self.on_reply(from, frame.request_id, frame.reply),
+            Frame::WorkerReply(frame) => self.on_worker_reply(frame.request_id, frame.reply),
             Frame::Shard(message) => {
                 self.run(|shard, effects| shard.on_message(now, from, *message, effects));
             }
@@ -380,9 +383,9 @@ impl ShardCore {
 
     /// Runs a forwarded command. Senders numbered above the shards are worker threads; their
     /// commands are already committed and must not be rejected.
-    fn run_forwarded(&mut self, now: MonoTime, from: u16, request: Forwarded) {
-        let Forwarded {
-            client,
+    fn run_forwarded(&mut self, now: MonoTime, from: u16, request: ShardRequest) {
+        let ShardRequest {
+            request_id,
             tenant,
             mut command,
         } = request;
@@ -400,7 +403,8 @@ impl ShardCore {
             && self.needs_catalog(tenant, &command)
         {
             // The queue was declared after the sender checked.
-            let Err(err) = self.send_to_catalog(client, tenant, CatalogOp::Remove(queue.clone()))
+            let Err(err) =
+                self.send_to_catalog(request_id, tenant, CatalogOp::Remove(queue.clone()))
             else {
                 return;
             };
@@ -410,10 +414,10 @@ impl ShardCore {
                 .then_some(Reply::Rejected(SHARD_OVERLOADED))
         };
         match rejection {
-            Some(reply) => self.effects.push(Effect::Reply { client, reply }),
+            Some(reply) => self.effects.push(Effect::Reply { request_id, reply }),
             None => self
                 .shard
-                .apply(now, client, tenant, &mut command, &mut self.effects),
+                .apply(now, request_id, tenant, &mut command, &mut self.effects),
         }
         self.dispatch_effects(None);
     }
@@ -422,8 +426,8 @@ impl ShardCore {
     /// instead.
     fn dispatch_effects(&mut self, current: Option<RequestId>) -> Option<Reply> {
         // Most commands produce only their own reply.
-        if let [Effect::Reply { client, reply }] = &self.effects[..]
-            && Some(*client) == current
+        if let [Effect::Reply { request_id, reply }] = &self.effects[..]
+            && Some(*request_id) == current
             && !matches!(reply, Reply::Missed)
             && let Some(Effect::Reply { reply, .. }) = self.effects.pop()
         {
@@ -433,18 +437,18 @@ impl ShardCore {
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             match effect {
-                Effect::Reply { client, reply } if Some(client) == current => match reply {
-                    Reply::Missed => self.missed.push_back(client),
+                Effect::Reply { request_id, reply } if Some(request_id) == current => match reply {
+                    Reply::Missed => self.missed.push_back(request_id),
                     reply => {
                         assert!(current_reply.is_none(), "duplicate reply");
                         current_reply = Some(reply);
                     }
                 },
-                Effect::Reply { client, .. } if client == RequestId::NONE => {}
-                Effect::Reply { client, reply } if client.core == self.core => {
-                    self.on_reply(self.core, client, reply);
+                Effect::Reply { request_id, .. } if request_id == RequestId::NONE => {}
+                Effect::Reply { request_id, reply } if request_id.core == self.core => {
+                    self.on_reply(self.core, request_id, reply);
                 }
-                Effect::Reply { client, reply } => self.send_reply(client, reply),
+                Effect::Reply { request_id, reply } => self.send_reply(request_id, reply),
                 Effect::Send { shard, message } => self.send_message(shard, message),
             }
         }
@@ -466,15 +470,16 @@ impl ShardCore {
     }
 
     /// Handles a reply to one of this core's requests. Split acks complete with their last part.
-    fn on_reply(&mut self, from: u16, client: RequestId, reply: Reply) {
+    fn on_reply(&mut self, from: u16, request_id: RequestId, reply: Reply) {
         if matches!(reply, Reply::Missed) {
-            self.missed.push_back(client);
+            self.missed.push_back(request_id);
             return;
         }
-        let response = match self.in_flight.remove(&client) {
+        let response = match self.in_flight.remove(&request_id) {
             Some(PendingRequest::Acks(mut parts)) => {
                 if !parts.join(from, reply) {
-                    self.in_flight.insert(client, PendingRequest::Acks(parts));
+                    self.in_flight
+                        .insert(request_id, PendingRequest::Acks(parts));
                     return;
                 }
                 parts.finish()
@@ -486,12 +491,12 @@ impl ShardCore {
                 Err(_) => return,
             },
         };
-        self.complete(client, response);
+        self.complete(request_id, response);
     }
 
     /// Queues a completion, or adds the response to the exchange that it belongs to.
-    fn complete(&mut self, client: RequestId, response: EphemeralResponse<'static>) {
-        if let Some((request_id, response)) = self.exchanges.gather(client, response) {
+    fn complete(&mut self, request_id: RequestId, response: EphemeralResponse<'static>) {
+        if let Some((request_id, response)) = self.exchanges.gather(request_id, response) {
             self.completions.push_back(Completion {
                 request_id,
                 response: Response::Ephemeral(response),
@@ -511,8 +516,8 @@ impl ShardCore {
     /// Parks missed long polls again on their home shard, unless they have timed out or their
     /// client has left.
     fn retry_missed(&mut self, now: MonoTime) {
-        while let Some(client) = self.missed.pop_front() {
-            let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get(&client) else {
+        while let Some(request_id) = self.missed.pop_front() {
+            let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get(&request_id) else {
                 continue;
             };
             let (core, half_closed) = (wait.core, wait.half_closed);
@@ -526,11 +531,11 @@ impl ShardCore {
                 } else {
                     Reply::Popped(self.shard.empty_pop(tenant, &pop))
                 };
-                self.on_reply(self.core, client, reply);
+                self.on_reply(self.core, request_id, reply);
             } else if core == self.core {
-                self.park_again(now, client, tenant, pop);
+                self.park_again(now, request_id, tenant, pop);
             } else {
-                self.send_request(core, client, tenant, Command::Pop(pop));
+                self.send_request(core, request_id, tenant, Command::Pop(pop));
             }
         }
     }
@@ -538,16 +543,16 @@ impl ShardCore {
     fn park_again(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         pop: Pop<'static>,
     ) {
         if self.registry.paused() {
-            self.on_reply(self.core, client, Reply::Rejected(RequestError::Paused));
+            self.on_reply(self.core, request_id, Reply::Rejected(RequestError::Paused));
             return;
         }
         let mut command = Command::Pop(pop);
-        self.run(|shard, effects| shard.apply(now, client, tenant, &mut command, effects));
+        self.run(|shard, effects| shard.apply(now, request_id, tenant, &mut command, effects));
     }
 
     /// Frees some of the queues that have moved between brokers. Returns `false` if none is left.
@@ -589,34 +594,36 @@ impl ShardCore {
 
     /// Cancels an unfinished request whose client has disconnected. Work that has started continues,
     /// and may still produce a completion, whose messages the caller must requeue.
-    pub fn cancel(&mut self, now: MonoTime, client: RequestId) {
-        if self.cancel_exchange(now, client) {
+    pub fn cancel(&mut self, now: MonoTime, request_id: RequestId) {
+        if self.cancel_exchange(now, request_id) {
             return;
         }
-        match self.in_flight.remove(&client) {
+        match self.in_flight.remove(&request_id) {
             Some(PendingRequest::LongPoll(wait)) if wait.core != self.core => {
-                self.mesh.send(wait.core, Frame::Cancel(client));
+                self.mesh.send(wait.core, Frame::Cancel(request_id));
             }
-            Some(PendingRequest::Durable(pending)) => self.cancel_durable(now, client, &pending),
-            _ => self.run(|shard, effects| shard.cancel(now, client, effects)),
+            Some(PendingRequest::Durable(pending)) => {
+                self.cancel_durable(now, request_id, &pending)
+            }
+            _ => self.run(|shard, effects| shard.cancel(now, request_id, effects)),
         }
         self.run_deferred(now);
     }
 
     /// Ends a long poll early because its client has sent FIN. Other requests continue.
-    pub fn on_half_close(&mut self, now: MonoTime, client: RequestId) {
-        if self.half_close_exchange(now, client) {
+    pub fn on_half_close(&mut self, now: MonoTime, request_id: RequestId) {
+        if self.half_close_exchange(now, request_id) {
             return;
         }
         let mut core = self.core;
-        if let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get_mut(&client) {
+        if let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get_mut(&request_id) {
             wait.half_closed = true;
             core = wait.core;
         }
         if core == self.core {
-            self.run(|shard, effects| shard.on_half_close(now, client, effects));
+            self.run(|shard, effects| shard.on_half_close(now, request_id, effects));
         } else {
-            self.mesh.send(core, Frame::HalfClose(client));
+            self.mesh.send(core, Frame::HalfClose(request_id));
         }
         self.run_deferred(now);
     }
@@ -711,8 +718,8 @@ impl ShardCore {
         self.in_flight.len() + self.exchanges.len()
     }
 
-    fn is_in_flight(&self, client: RequestId) -> bool {
-        self.in_flight.contains_key(&client)
+    fn is_in_flight(&self, request_id: RequestId) -> bool {
+        self.in_flight.contains_key(&request_id)
     }
 
     pub fn shard(&self) -> &Shard {

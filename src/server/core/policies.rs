@@ -14,7 +14,7 @@ impl ShardCore {
     pub fn policies(
         &mut self,
         now: MonoTime,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         request: PolicyRequest,
     ) -> Result<Outcome<Response<'static>>, RequestError> {
@@ -31,7 +31,7 @@ impl ShardCore {
                 read_response(self.registry.policies().of(tenant), name.as_deref()).map(ready)
             }
             (PolicyRequest::Change(change), Some(engine)) => engine
-                .send_to_catalog(client, tenant, CatalogOp::Policy(change))
+                .send_to_catalog(request_id, tenant, CatalogOp::Policy(change))
                 .map(|()| Outcome::Pending),
             (PolicyRequest::Change(change), None) => {
                 // Fails if this tenant is new and would exceed the limit on tenants.
@@ -54,13 +54,13 @@ impl ShardCore {
     }
 
     /// Sends a grant request to the catalog, which replies to the client.
-    pub fn grants(&self, client: RequestId, op: Box<GrantOp>) -> Result<(), RequestError> {
+    pub fn grants(&self, request_id: RequestId, op: Box<GrantOp>) -> Result<(), RequestError> {
         let Some(engine) = &self.engine else {
             return Err(RequestError::DurableUnavailable {
                 reason: "grants need PostgreSQL; start the broker with a database".to_owned(),
                 outcome_unknown: false,
             });
         };
-        engine.send_to_catalog(client, TenantId::DEFAULT, CatalogOp::Grants(op))
+        engine.send_to_catalog(request_id, TenantId::DEFAULT, CatalogOp::Grants(op))
     }
 }

@@ -10,8 +10,8 @@ use queen_durable::types::Reply as DurableReply;
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::types::{Popped, Reply};
 use queen_http::{self as http, ResponseHead, ResponseStyle};
-use queen_types::limits::NAME_BYTES_MAX;
 use queen_types::RequestId;
+use queen_types::limits::NAME_BYTES_MAX;
 
 /// Estimated size of the result for one pushed or acknowledged message, excluding echoed names.
 const RESULT_BYTES: usize = 160;

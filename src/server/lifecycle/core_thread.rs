@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
 
-use queen_net::listener::{ConnectionCount, listen};
-use queen_net::{Connections, Settings};
-use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
 use crate::request::event_loop::{run_mesh, run_timer};
 use crate::request::handler::{HandlerParts, RequestHandler};
 use crate::request::offload::OffloadThreads;
 use crate::{Database, pinning};
-use queen_types::tls::ServerTls;
+use queen_net::listener::{ConnectionCount, listen};
+use queen_net::{Connections, Settings};
+use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
 use queen_types::BufferBudgets;
+use queen_types::tls::ServerTls;
 
 /// The arguments of [`run`].
 pub(crate) struct CoreParts {

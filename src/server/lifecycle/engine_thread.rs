@@ -11,6 +11,11 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, bounded};
 
 use super::worker_sink::WorkerSink;
+use crate::Status;
+use crate::core::frame::{Frame, ShardRequest, WorkerReply};
+use crate::notifiers::CoreNotifiers;
+use crate::pinning::spawn_pinned;
+use crate::system::health;
 use queen_api::JsonResponse;
 use queen_catalog::api::change_response;
 use queen_catalog::{Catalog, CatalogConfig, CatalogRequest, GrantReply, PolicyChange, Shards};
@@ -21,13 +26,8 @@ use queen_ephemeral::registry::{OptionRules, QueueRegistry, QueueReservation, Sh
 use queen_ephemeral::routing;
 use queen_ephemeral::shard::reloads;
 use queen_ephemeral::types::{Command, Configure, Declaration, Grant, QueueRef, ShardMessage};
-use queen_types::limits::START_WAIT_MS;
 use queen_postgres::EmbeddedError;
-use crate::Status;
-use crate::core::frame::{Forwarded, Frame, WorkerReply};
-use crate::notifiers::CoreNotifiers;
-use crate::pinning::spawn_pinned;
-use crate::system::health;
+use queen_types::limits::START_WAIT_MS;
 use queen_types::{
     DEFAULT_PARTITION, PauseTarget, Policies, QueueName, RequestError, RequestId, ShutdownToken,
     TenantId,
@@ -179,7 +179,7 @@ struct ShardCores {
 
 impl ShardCores {
     /// Sends a command to the queue's home shard, which applies commands in the order sent.
-    fn send_home(&self, client: RequestId, tenant: TenantId, command: Command<'static>) {
+    fn send_home(&self, request_id: RequestId, tenant: TenantId, command: Command<'static>) {
         let queue = match &command {
             Command::Configure(configure) => &configure.queue,
             Command::Delete(queue) => queue,
@@ -187,8 +187,8 @@ impl ShardCores {
         };
         let shards = self.registry.config().shards;
         let home = routing::owner(tenant, queue.as_str(), DEFAULT_PARTITION, shards);
-        let forwarded = Forwarded {
-            client,
+        let forwarded = ShardRequest {
+            request_id,
             tenant,
             command,
         };
@@ -258,7 +258,7 @@ impl Shards for ShardCores {
 
     fn declare(
         &mut self,
-        client: RequestId,
+        request_id: RequestId,
         tenant: TenantId,
         configure: Configure<'static>,
         reservation: Option<QueueReservation>,
@@ -267,7 +267,7 @@ impl Shards for ShardCores {
             self.registry
                 .create_reserved(reservation, &configure.options);
         }
-        self.send_home(client, tenant, Command::Configure(configure));
+        self.send_home(request_id, tenant, Command::Configure(configure));
     }
 
     fn load(&mut self, declaration: Declaration, configure: Configure<'static>) {
@@ -284,8 +284,8 @@ impl Shards for ShardCores {
         }
     }
 
-    fn remove(&mut self, client: RequestId, tenant: TenantId, queue: QueueName<'static>) {
-        self.send_home(client, tenant, Command::Delete(queue));
+    fn remove(&mut self, request_id: RequestId, tenant: TenantId, queue: QueueName<'static>) {
+        self.send_home(request_id, tenant, Command::Delete(queue));
     }
 
     fn take_expired(&mut self) -> Vec<QueueRef> {
@@ -316,14 +316,15 @@ impl Shards for ShardCores {
         }
     }
 
-    fn reply_grants(&mut self, client: RequestId, reply: &GrantReply) {
-        self.sender.reply(client, JsonResponse::ok(reply).into());
+    fn reply_grants(&mut self, request_id: RequestId, reply: &GrantReply) {
+        self.sender
+            .reply(request_id, JsonResponse::ok(reply).into());
     }
 
-    fn reply_policy(&mut self, client: RequestId, change: &PolicyChange, had_effect: bool) {
+    fn reply_policy(&mut self, request_id: RequestId, change: &PolicyChange, had_effect: bool) {
         let reply = change_response(change, had_effect)
             .map_or_else(WorkerReply::Rejected, WorkerReply::Json);
-        self.sender.reply(client, reply);
+        self.sender.reply(request_id, reply);
     }
 
     fn set_enabled(&mut self, target: PauseTarget, enabled: bool) {
@@ -350,19 +351,19 @@ impl Shards for ShardCores {
         self.wake_engines();
     }
 
-    fn reply_enabled(&mut self, client: RequestId, target: PauseTarget, enabled: bool) {
+    fn reply_enabled(&mut self, request_id: RequestId, target: PauseTarget, enabled: bool) {
         let reply = match target {
             PauseTarget::Ephemeral => health::ephemeral_response(enabled, &self.status),
             PauseTarget::Push | PauseTarget::Pop => health::maintenance_response(&self.status),
             _ => health::kv_timers_response(&self.status),
         };
-        if client != RequestId::NONE {
-            self.sender.reply(client, reply.into());
+        if request_id != RequestId::NONE {
+            self.sender.reply(request_id, reply.into());
         }
     }
 
-    fn reject(&mut self, client: RequestId, error: RequestError) {
-        self.sender.reply(client, WorkerReply::Rejected(error));
+    fn reject(&mut self, request_id: RequestId, error: RequestError) {
+        self.sender.reply(request_id, WorkerReply::Rejected(error));
     }
 
     fn flush(&mut self) -> bool {

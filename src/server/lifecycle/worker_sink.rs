@@ -3,9 +3,9 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use queen_channel::MeshEndpoint;
 use crate::core::frame::{Frame, ReplyFrame, WorkerReply};
 use crate::notifiers::CoreNotifiers;
+use queen_channel::MeshEndpoint;
 use queen_types::{ReplySink, RequestError, RequestId};
 
 /// A mesh endpoint that several workers can share. An endpoint per worker would give every shard
@@ -28,10 +28,10 @@ impl WorkerSink {
         self.mesh.lock().expect("a panic aborts the process")
     }
 
-    pub(crate) fn reply(&self, client: RequestId, reply: WorkerReply) {
-        if client != RequestId::NONE {
-            let frame = Frame::WorkerReply(Box::new(ReplyFrame { client, reply }));
-            self.mesh().reply(client.core, frame);
+    pub(crate) fn reply(&self, request_id: RequestId, reply: WorkerReply) {
+        if request_id != RequestId::NONE {
+            let frame = Frame::WorkerReply(Box::new(ReplyFrame { request_id, reply }));
+            self.mesh().reply(request_id.core, frame);
         }
     }
 
@@ -45,8 +45,11 @@ impl WorkerSink {
 }
 
 impl<T: Into<WorkerReply>> ReplySink<T> for WorkerSink {
-    fn send(&mut self, client: RequestId, result: Result<T, RequestError>) {
-        self.reply(client, result.map_or_else(WorkerReply::Rejected, T::into));
+    fn send(&mut self, request_id: RequestId, result: Result<T, RequestError>) {
+        self.reply(
+            request_id,
+            result.map_or_else(WorkerReply::Rejected, T::into),
+        );
     }
 
     fn flush(&mut self) -> bool {

@@ -7,10 +7,10 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 
 use super::handler::RequestHandler;
-use queen_metrics::CoreCounters;
-use queen_runtime::{self as runtime, Notify, WakeReceiver};
 use crate::core::ShardCore;
 use crate::notifiers::CoreNotifiers;
+use queen_metrics::CoreCounters;
+use queen_runtime::{self as runtime, Notify, WakeReceiver};
 use queen_types::{MonoTime, cores_of};
 
 /// Frames that a core processes before it yields to its own connections.

@@ -3,17 +3,17 @@
 
 use super::forwarding::unsupported;
 use super::handler::RequestHandler;
+use crate::core::durable::no_database;
+use crate::core::frame::WorkerReply;
+use crate::core::{Outcome, Response, ShardCore};
+use crate::routing::router::Call;
+use crate::system::health;
 use queen_api::{ApiError, ErrorEnvelope};
 use queen_durable::api::DurableContext;
 use queen_durable::query::Query;
 use queen_ephemeral::api::listing::ListRequest;
 use queen_ephemeral::api::parts;
 use queen_ephemeral::types::Exchange;
-use crate::core::durable::no_database;
-use crate::core::frame::WorkerReply;
-use crate::core::{Outcome, Response, ShardCore};
-use crate::routing::router::Call;
-use crate::system::health;
 use queen_types::{PauseTarget, RequestId, TenantId};
 
 /// A request that is about to run on this broker.

@@ -14,6 +14,12 @@ use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
 use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
+use crate::Status;
+use crate::core::{Outcome, ShardCore};
+use crate::notifiers::CoreNotifiers;
+use crate::routing::router::{self, Call, Route, Routed, Router, rejected_tag};
+use crate::system::BrokerView;
+use crate::system::monitoring::Monitor;
 use queen_api::{ApiError, BodyBytes};
 use queen_auth::{Authenticator, OriginPolicy, TokenVerifier};
 use queen_cluster::{Cluster, Forwarder, Inbound, Peers};
@@ -24,12 +30,6 @@ use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
 use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
 use queen_net::{Body, CallOutcome, Connections, Decoded, Deferral, Request, Service};
 use queen_runtime::{self as runtime, TurnQueue};
-use crate::Status;
-use crate::core::{Outcome, ShardCore};
-use crate::notifiers::CoreNotifiers;
-use crate::routing::router::{self, Call, Route, Routed, Router, rejected_tag};
-use crate::system::BrokerView;
-use crate::system::monitoring::Monitor;
 use queen_types::{RequestId, RequestTag};
 
 pub(super) type Handled = CallOutcome<UnsentDelivery, Streamed>;
@@ -208,7 +208,7 @@ impl RequestHandler {
                         self.deferred_tag.set(RequestTag::untimed(tag.route));
                     }
                     self.relay(request.tenant, split, request_id);
-                    return CallOutcome::Forwarded;
+                    return CallOutcome::Pending;
                 }
             },
         };
@@ -290,12 +290,14 @@ impl Service for RequestHandler {
         self.decode_off_core(head, body)
     }
 
-    fn call(&self, request: &Request<'_>, client: RequestId, out: &mut BytesMut) -> Handled {
+    fn call(&self, request: &Request<'_>, request_id: RequestId, out: &mut BytesMut) -> Handled {
         self.counters.requests.add(1);
         let (start, mut tag) = (out.len(), RequestTag::UNMATCHED);
-        let outcome = self.dispatch(request, client, &mut tag, out);
+        let outcome = self.dispatch(request, request_id, &mut tag, out);
         match &out[start..] {
-            [] => self.connections.set_tag(client, self.deferred_tag.get()),
+            [] => self
+                .connections
+                .set_tag(request_id, self.deferred_tag.get()),
             response => self.recorder.finish(tag, response),
         }
         outcome
@@ -341,21 +343,21 @@ impl Service for RequestHandler {
         listing.write_page(&page, out)
     }
 
-    fn cancel(&self, client: RequestId) {
+    fn cancel(&self, request_id: RequestId) {
         if self
             .forwarders
             .iter()
-            .any(|forwarder| forwarder.cancel(client))
+            .any(|forwarder| forwarder.cancel(request_id))
         {
             return;
         }
-        self.cancel_relay(client);
-        self.with_core(|core, now| core.cancel(now, client));
+        self.cancel_relay(request_id);
+        self.with_core(|core, now| core.cancel(now, request_id));
     }
 
-    fn on_half_close(&self, client: RequestId) {
-        self.half_close_relay(client);
-        self.with_core(|core, now| core.on_half_close(now, client));
+    fn on_half_close(&self, request_id: RequestId) {
+        self.half_close_relay(request_id);
+        self.with_core(|core, now| core.on_half_close(now, request_id));
     }
 
     fn connections_changed(&self, open: usize, accepted: u64) {

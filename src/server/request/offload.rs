@@ -9,11 +9,11 @@ use memchr::memmem;
 
 use super::forwarding::{self, DecodedPayload, LeaderRequest, Split, has_remote_queue};
 use super::handler::RequestHandler;
+use crate::routing::router::{Call, Routed};
 use queen_api::{ApiError, BodyBytes, Request};
 use queen_http::{FieldSlots, Framing};
 use queen_net::{Decoded, parse_again};
 use queen_runtime::OffloadThread;
-use crate::routing::router::{Call, Routed};
 
 /// Larger bodies are decoded on an offload thread.
 pub(crate) const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;

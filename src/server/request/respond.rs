@@ -9,15 +9,15 @@ use uuid::Uuid;
 
 use super::handler::{Handled, RequestHandler};
 use super::offload::INLINE_BODY_BYTES_MAX;
+use crate::core::frame::WorkerReply;
+use crate::core::{Completion, Delivery, Outcome, Response};
 use queen_cluster::{PeerError, PeerResponse, RemoteDelivery};
 use queen_durable::storage::lease_id::lease_log_group;
 use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
 use queen_http::{self as http, ResponseStyle};
-use queen_types::limits::UNBUDGETED_BYTES;
 use queen_net::CallOutcome;
 use queen_runtime as runtime;
-use crate::core::frame::WorkerReply;
-use crate::core::{Completion, Delivery, Outcome, Response};
+use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId};
 
 /// The HTTP version and header options for responses that are encoded away from their connection.
@@ -75,13 +75,13 @@ impl Responder<'_> {
         match outcome {
             Outcome::Ready(response) if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX => {
                 self.send_large(request_id, response);
-                CallOutcome::Forwarded
+                CallOutcome::Pending
             }
             Outcome::Ready(response) => {
                 CallOutcome::Responded(response.write(style, out).map(UnsentDelivery::from))
             }
             Outcome::Parked => CallOutcome::Parked,
-            Outcome::Pending => CallOutcome::Forwarded,
+            Outcome::Pending => CallOutcome::Pending,
         }
     }
 

@@ -3,12 +3,12 @@
 use bytes::{Bytes, BytesMut};
 
 use super::handler::Handled;
-use queen_ephemeral::api::listing::Listing;
-use queen_http::{ResponseHead, ResponseStyle, insert_header, write_head, write_response};
-use queen_types::limits::UNBUDGETED_BYTES;
-use queen_net::CallOutcome;
 use crate::system::LocalResponse;
 use crate::system::dashboard::{self, Asset};
+use queen_ephemeral::api::listing::Listing;
+use queen_http::{ResponseHead, ResponseStyle, insert_header, write_head, write_response};
+use queen_net::CallOutcome;
+use queen_types::limits::UNBUDGETED_BYTES;
 
 /// Size of a piece. Together with the HTTP head, it is small enough to be exempt from the response
 /// budget, the limit on the memory of unsent responses.

@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
+use crate::routing::router::Router;
 use queen_auth::TokenState;
 use queen_http::Head;
 use queen_net::Deferral;
 use queen_runtime::{self as runtime, TurnQueue};
-use crate::routing::router::Router;
 
 /// How long a token with an unknown key id waits for the key set to be reloaded.
 const RELOAD_WAIT_MS: u64 = 3_000;

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use super::router::Route;
 use super::routes::ROUTES;
+use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, ErrorBody, JSON, Request};
 use queen_auth::TENANT_HEADER;
-use crate::system::{BrokerView, LocalResponse};
 
 pub(crate) const DOC: Doc = Doc::new(Tag::System, "Get the OpenAPI document").returns::<Value>();
 

@@ -6,6 +6,9 @@
 use std::sync::LazyLock;
 
 use super::routes::{PEER_ROUTES, ROUTES};
+use crate::system::dashboard::{self, Asset};
+use crate::system::health;
+use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::Doc;
 use queen_api::{ApiError, BodyBytes, ErrorEnvelope, ErrorKind, JsonResponse, Request};
 use queen_auth::{
@@ -20,9 +23,6 @@ use queen_ephemeral::api::{exchange, push};
 use queen_ephemeral::types::{Ack, Command, Exchange, Pop, Push};
 use queen_http::{Head, Method, ParseError};
 use queen_types::limits::UNBUDGETED_BYTES;
-use crate::system::dashboard::{self, Asset};
-use crate::system::health;
-use crate::system::{BrokerView, LocalResponse};
 use queen_types::{PauseTarget, RequestError, RequestTag, TenantId};
 
 /// Routes below this path affect all tenants, so tokens that are bound to one cannot use them.

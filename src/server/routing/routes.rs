@@ -10,6 +10,8 @@ use super::router::Handler::{
     PauseKvTimers, PeerLink, Policies, Query, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
+use crate::system::monitoring::{history, prometheus, summary};
+use crate::system::{grants, health, members, probes};
 use queen_api::ErrorEnvelope;
 use queen_auth::Access::{Admin, Read, ReadWrite, Write};
 use queen_catalog::api as policies;
@@ -27,8 +29,6 @@ use queen_durable::timers::api as timers;
 use queen_durable::traces::api as traces;
 use queen_durable::transaction::api as transactions;
 use queen_ephemeral::api as ephemeral;
-use crate::system::monitoring::{history, prometheus, summary};
-use crate::system::{grants, health, members, probes};
 use queen_types::PauseTarget;
 
 /// The first row that matches the method and path wins. Hot routes therefore come first, and a

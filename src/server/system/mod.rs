@@ -12,13 +12,13 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::Status;
+use monitoring::Monitor;
 use queen_api::JSON;
 use queen_cluster::{Cluster, Forwarder, Peers};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::MetricsRegistry;
 use queen_types::BufferBudgets;
-use monitoring::Monitor;
 
 /// What these routes may read of the broker, as seen from the core that serves the request.
 pub(crate) struct BrokerView<'a> {

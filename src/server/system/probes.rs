@@ -4,9 +4,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::BrokerView;
+use crate::Database;
 use queen_api::JsonResponse;
 use queen_api::openapi::{Doc, Tag};
-use crate::Database;
 
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct Probe {

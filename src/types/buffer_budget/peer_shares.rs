@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use super::{BufferBudget, Charge};
-use crate::limits::MEDIUM_BUFFER_BYTES;
 use crate::PeerSlot;
+use crate::limits::MEDIUM_BUFFER_BYTES;
 
 /// Creates the shares of a budget of `limit_bytes`, one per peer slot.
 pub(super) fn of(limit_bytes: usize) -> Arc<[BufferBudget]> {

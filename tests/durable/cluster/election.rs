@@ -35,7 +35,10 @@ fn sigterm_hands_over_before_the_drain_ends() {
     assert_eq!(push(&pair.follower, 1), "queued");
     pair.leader.send_sigterm();
     // The incomplete request keeps the leader draining for this long.
-    assert_takes_over(&pair.follower, queen_types::limits::DRAIN_PARTIAL_MS / 1_000);
+    assert_takes_over(
+        &pair.follower,
+        queen_types::limits::DRAIN_PARTIAL_MS / 1_000,
+    );
     assert!(pair.leader.wait_for_exit().success());
     assert_eq!(consume(&pair.follower), [1]);
     assert_eq!(

@@ -102,8 +102,7 @@ impl World {
                 let (_, sequence) = self.history.messages[received.message]
                     .id
                     .expect("delivered");
-                let incarnation =
-                    queen_ephemeral::types::Incarnation(self.mesh.config.incarnation);
+                let incarnation = queen_ephemeral::types::Incarnation(self.mesh.config.incarnation);
                 let id = MessageId {
                     incarnation,
                     partition,

@@ -143,9 +143,9 @@ impl Driver {
             visits <= VISITS_PER_EVENT_MAX,
             "{visits} visits in one event"
         );
-        while let Some(DeferredReply { client, reply }) = next_reply(core) {
-            if self.open.remove(&client) {
-                self.replies.insert(client.request, reply);
+        while let Some(DeferredReply { request_id, reply }) = next_reply(core) {
+            if self.open.remove(&request_id) {
+                self.replies.insert(request_id.request, reply);
             } else if let Some(popped) = reply.into_popped() {
                 core.requeue(self.mesh.now, popped);
             }

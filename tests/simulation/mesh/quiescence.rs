@@ -114,7 +114,7 @@ impl World {
     /// Only blocked pushes and unexpired long polls may still be open.
     fn check_open(&mut self) -> CheckResult {
         let (now, paused) = (self.mesh.now, self.mesh.registry.paused());
-        for (client, request) in &mut self.open {
+        for (request_id, request) in &mut self.open {
             let quiesced_at = *request.quiesced_at.get_or_insert(now);
             let may_wait = match request.kind.pop() {
                 None => request.kind.has_push() && quiesced_at.after_ms(BLOCKED_MS) > now,
@@ -124,7 +124,7 @@ impl World {
                         && quiesced_at.after_ms(pop.wait_ms.unwrap_or(0)) > now
                 }
             };
-            ensure!(may_wait, "{client:?} is not completed: {request:?}");
+            ensure!(may_wait, "{request_id:?} is not completed: {request:?}");
         }
         let parked = self.parked();
         let waiting = self.waiting_pops().count();

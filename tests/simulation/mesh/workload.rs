@@ -289,9 +289,9 @@ impl Workload {
     fn step(&mut self) -> CheckResult {
         self.settle_in_flight()?;
         if !self.recent.is_empty() && self.random.chance(self.abandon_percent) {
-            let client = *self.random.pick(&self.recent);
+            let request_id = *self.random.pick(&self.recent);
             let action = *self.random.skewed(&[Action::Disconnect, Action::HalfClose]);
-            self.close(client, action)?;
+            self.close(request_id, action)?;
         }
         let sum = self.weights.iter().map(|(_, weight)| weight).sum();
         let mut drawn = self.random.below(sum);
@@ -397,8 +397,8 @@ impl Workload {
     }
 
     fn submit(&mut self, core: usize, name: Name, kind: Kind, call: Call<'_>) -> CheckResult {
-        let client = self.world.submit(core, name, kind, call)?;
-        self.recent.insert(0, client);
+        let request_id = self.world.submit(core, name, kind, call)?;
+        self.recent.insert(0, request_id);
         self.recent.truncate(RECENT_REQUESTS);
         Ok(())
     }
@@ -460,17 +460,17 @@ impl Workload {
         if clients.is_empty() {
             return Ok(());
         }
-        let client = *self.random.pick(&clients);
-        self.close(client, action)
+        let request_id = *self.random.pick(&clients);
+        self.close(request_id, action)
     }
 
-    fn close(&mut self, client: RequestId, action: Action) -> CheckResult {
-        if self.world.mesh.is_stalled(usize::from(client.core)) {
+    fn close(&mut self, request_id: RequestId, action: Action) -> CheckResult {
+        if self.world.mesh.is_stalled(usize::from(request_id.core)) {
             return Ok(());
         }
         match action {
-            Action::HalfClose => self.world.half_close(client),
-            _ => self.world.disconnect(client),
+            Action::HalfClose => self.world.half_close(request_id),
+            _ => self.world.disconnect(request_id),
         }
     }
 

@@ -7,7 +7,7 @@ use queen_ephemeral::types::{
     AckOutcome, AckStatus, Command, Depth, EffectiveOptions, Popped, Pushed, Reply, ShardMessage,
 };
 use queen_server::Outcome;
-use queen_server::core::frame::{Forwarded, Frame};
+use queen_server::core::frame::{Frame, ShardRequest};
 use queen_types::{MonoTime, Origin, RequestError, RequestId, TenantId};
 
 use super::cores::{Mesh, MeshConfig};
@@ -239,7 +239,7 @@ impl World {
         }
         self.step += 1;
         self.clients += 1;
-        let client = RequestId {
+        let request_id = RequestId {
             core: core as u16,
             connection: self.clients,
             request: 0,
@@ -259,18 +259,18 @@ impl World {
         let call = call.into();
         self.log(|| format!("{} at {core}: {call:?}", self.clients));
         let now = self.mesh.now_of(core);
-        match call.submit(&mut self.mesh.cores[core], now, client, tenant) {
+        match call.submit(&mut self.mesh.cores[core], now, request_id, tenant) {
             Outcome::Ready(reply) => self.check_parts(&pending, reply, true)?,
             Outcome::Parked => {
-                self.open.insert(client, pending);
+                self.open.insert(request_id, pending);
             }
             Outcome::Pending => {
                 pending.forwarded = true;
-                self.open.insert(client, pending);
+                self.open.insert(request_id, pending);
             }
         }
         self.end_iteration(core)?;
-        Ok(client)
+        Ok(request_id)
     }
 
     /// Collects a core's replies, delivers its wake-ups and polls the registry.
@@ -288,13 +288,13 @@ impl World {
     }
 
     fn on_deferred_reply(&mut self, core: usize, deferred: DeferredReply) -> CheckResult {
-        let DeferredReply { client, reply } = deferred;
+        let DeferredReply { request_id, reply } = deferred;
         ensure!(
-            usize::from(client.core) == core,
-            "{client:?} is not of core {core}"
+            usize::from(request_id.core) == core,
+            "{request_id:?} is not of core {core}"
         );
-        let Some(pending) = self.open.remove(&client) else {
-            return self.discard_reply(client, reply);
+        let Some(pending) = self.open.remove(&request_id) else {
+            return self.discard_reply(request_id, reply);
         };
         if !matches!(reply, Response::Gone) {
             return self.check_parts(&pending, reply, false);
@@ -310,15 +310,15 @@ impl World {
 
     /// Requeues the messages of a reply that has no client. The history ignores such replies,
     /// because a core may discard them itself.
-    fn discard_reply(&mut self, client: RequestId, reply: Response<'_>) -> CheckResult {
+    fn discard_reply(&mut self, request_id: RequestId, reply: Response<'_>) -> CheckResult {
         ensure!(
-            self.disconnected.contains_key(&client)
-                || matches!(client.origin(), Origin::SubRequest(_)),
-            "{client:?} is completed twice: {reply:?}"
+            self.disconnected.contains_key(&request_id)
+                || matches!(request_id.origin(), Origin::SubRequest(_)),
+            "{request_id:?} is completed twice: {reply:?}"
         );
-        self.log(|| format!("    discarded for {client:?}: {reply:?}"));
+        self.log(|| format!("    discarded for {request_id:?}: {reply:?}"));
         if let Some(popped) = reply.into_popped() {
-            let core = usize::from(client.core);
+            let core = usize::from(request_id.core);
             let now = self.mesh.now_of(core);
             self.mesh.cores[core].requeue(now, popped);
         }
@@ -533,19 +533,19 @@ impl World {
         Ok(true)
     }
 
-    fn on_request(&mut self, request: &Forwarded) {
+    fn on_request(&mut self, request: &ShardRequest) {
         match &request.command {
             Command::Delete(_) => {
-                let pending = self.open.get(&request.client);
-                let pending = pending.or_else(|| self.disconnected.get(&request.client));
+                let pending = self.open.get(&request.request_id);
+                let pending = pending.or_else(|| self.disconnected.get(&request.request_id));
                 self.queues.deleting = pending.map(|pending| (pending.tenant, pending.queue));
             }
             Command::Pop(pop) if pop.since.is_some() => {
                 // The remaining timeout of a resubmitted pop starts when it arrives.
-                let is_sub_request = matches!(request.client.origin(), Origin::SubRequest(_));
-                for (client, pending) in &mut self.open {
+                let is_sub_request = matches!(request.request_id.origin(), Origin::SubRequest(_));
+                for (request_id, pending) in &mut self.open {
                     let is_exchange = matches!(pending.kind, Kind::Exchange(_));
-                    if *client == request.client || (is_sub_request && is_exchange) {
+                    if *request_id == request.request_id || (is_sub_request && is_exchange) {
                         pending.quiesced_at = None;
                     }
                 }
@@ -563,22 +563,22 @@ impl World {
 
     /// Cancels a request. The handler may do so after the core has replied, if the response has not
     /// been encoded yet.
-    pub(crate) fn disconnect(&mut self, client: RequestId) -> CheckResult {
-        if self.disconnected.contains_key(&client) {
+    pub(crate) fn disconnect(&mut self, request_id: RequestId) -> CheckResult {
+        if self.disconnected.contains_key(&request_id) {
             return Ok(());
         }
         self.step += 1;
-        self.log(|| format!("{} disconnects", client.connection));
-        match self.open.remove(&client) {
+        self.log(|| format!("{} disconnects", request_id.connection));
+        match self.open.remove(&request_id) {
             Some(pending) => {
                 self.record_unknown_outcome(&pending);
-                self.disconnected.insert(client, pending);
+                self.disconnected.insert(request_id, pending);
             }
             None => self.cover("cancel after the reply"),
         }
-        let core = usize::from(client.core);
+        let core = usize::from(request_id.core);
         let now = self.mesh.now_of(core);
-        self.mesh.cores[core].cancel(now, client);
+        self.mesh.cores[core].cancel(now, request_id);
         self.end_iteration(core)
     }
 
@@ -597,18 +597,18 @@ impl World {
         }
     }
 
-    pub(crate) fn half_close(&mut self, client: RequestId) -> CheckResult {
-        let Some(pending) = self.open.get_mut(&client) else {
+    pub(crate) fn half_close(&mut self, request_id: RequestId) -> CheckResult {
+        let Some(pending) = self.open.get_mut(&request_id) else {
             return Ok(());
         };
         if !pending.forwarded {
-            return self.disconnect(client);
+            return self.disconnect(request_id);
         }
         pending.half_closed = true;
         let (core, now) = (pending.core, self.mesh.now_of(pending.core));
         self.step += 1;
-        self.log(|| format!("{} half-closes", client.connection));
-        self.mesh.cores[core].on_half_close(now, client);
+        self.log(|| format!("{} half-closes", request_id.connection));
+        self.mesh.cores[core].on_half_close(now, request_id);
         self.end_iteration(core)
     }
 

@@ -183,9 +183,9 @@ impl Simulation {
     }
 
     fn next_reply(&mut self) -> Option<DeferredReply<Reply>> {
-        let DeferredReply { client, reply } = next_reply(&mut self.core)?;
+        let DeferredReply { request_id, reply } = next_reply(&mut self.core)?;
         let reply = only_part(reply);
-        Some(DeferredReply { client, reply })
+        Some(DeferredReply { request_id, reply })
     }
 
     /// Mirrors the broker's idle collection in the model.
@@ -210,8 +210,11 @@ impl Simulation {
             queue: QueueName::new(name).expect("a name"),
             group: group.map(|group| GroupName::new(group).expect("a name")),
         };
-        let client = self.client();
-        let reply = self.core.command(self.now, client, tenant, command).reply();
+        let request_id = self.request_id();
+        let reply = self
+            .core
+            .command(self.now, request_id, tenant, command)
+            .reply();
         self.collect_replies();
         match reply {
             Some(Reply::Depth(depth)) => Ok(*depth),
@@ -219,7 +222,7 @@ impl Simulation {
         }
     }
 
-    fn client(&mut self) -> RequestId {
+    fn request_id(&mut self) -> RequestId {
         self.clients += 1;
         RequestId {
             core: 0,
@@ -236,9 +239,9 @@ impl Simulation {
         command: Command<'_>,
     ) -> Result<(RequestId, Option<Reply>), String> {
         let late = std::mem::take(&mut self.late);
-        let client = self.client();
-        self.log(|| format!("{tenant} {client:?} late {late}: {command:?}"));
-        self.last_client = Some(client);
+        let request_id = self.request_id();
+        self.log(|| format!("{tenant} {request_id:?} late {late}: {command:?}"));
+        self.last_client = Some(request_id);
         let fits_exchange = match &command {
             // An exchange does not pass an empty push to the shard.
             Command::Push(push) => !push.payloads.is_empty(),
@@ -249,7 +252,7 @@ impl Simulation {
         } else {
             Call::Command(command)
         };
-        let submitted = call.submit(&mut self.core, self.now, client, tenant);
+        let submitted = call.submit(&mut self.core, self.now, request_id, tenant);
         let reply = submitted.ready().map(only_part);
         self.log(|| format!("    {reply:?}"));
         self.collect_replies();
@@ -259,7 +262,7 @@ impl Simulation {
             self.model.reset_windows();
             self.accept_some(true)?;
         }
-        Ok((client, reply))
+        Ok((request_id, reply))
     }
 
     /// Applies deferred replies in order, stopping at the first that the model does not allow yet.
@@ -268,11 +271,11 @@ impl Simulation {
             let Reply::Popped(popped) = &completion.reply else {
                 return Err(format!("{completion:?} to a parked pop"));
             };
-            let client = completion.client;
-            let Ok(queue_id) = self.model.check_parked_reply(client, popped, lenient) else {
+            let request_id = completion.request_id;
+            let Ok(queue_id) = self.model.check_parked_reply(request_id, popped, lenient) else {
                 return Ok(());
             };
-            self.log(|| format!("    to {client:?}: {popped:?}"));
+            self.log(|| format!("    to {request_id:?}: {popped:?}"));
             self.settle_front(queue_id);
             self.model.update_windows();
         }
@@ -298,7 +301,7 @@ impl Simulation {
         {
             let err = self
                 .model
-                .check_parked_reply(completion.client, popped, lenient);
+                .check_parked_reply(completion.request_id, popped, lenient);
             return Err(format!("{}: {completion:?}", err.expect_err("not allowed")));
         }
         Ok(())
@@ -392,7 +395,7 @@ impl Simulation {
             since: None,
             auto_ack: params.auto_ack,
         });
-        let (client, reply) = self.command(params.tenant, command)?;
+        let (request_id, reply) = self.command(params.tenant, command)?;
         let queue = self.model.find_or_create(params.tenant, &params.queue);
         let group = self.model.register(queue, &params.group);
         let now = self.now;
@@ -406,7 +409,7 @@ impl Simulation {
         let queue_id = self.model.queues[queue].queue_id;
         if window || reply.is_none() {
             self.model.park(Waiter {
-                client,
+                request_id,
                 queue_id,
                 partition: params.partition.clone(),
                 group,
@@ -427,7 +430,7 @@ impl Simulation {
                 // Older waiters were served first.
                 self.accept_all(true)?;
                 if window {
-                    self.model.check_parked_reply(client, &popped, false)?;
+                    self.model.check_parked_reply(request_id, &popped, false)?;
                 } else {
                     self.check_immediate_pop(params, queue, group, &popped)?;
                 }
@@ -631,13 +634,13 @@ impl Simulation {
     }
 
     /// Cancels a request. This must change nothing unless it is a parked pop.
-    pub(crate) fn disconnect(&mut self, client: RequestId) -> CheckResult {
+    pub(crate) fn disconnect(&mut self, request_id: RequestId) -> CheckResult {
         self.run_overdue()?;
-        self.last_client.take_if(|last| *last == client);
-        self.log(|| format!("{client:?} disconnects"));
-        self.core.cancel(self.now, client);
+        self.last_client.take_if(|last| *last == request_id);
+        self.log(|| format!("{request_id:?} disconnects"));
+        self.core.cancel(self.now, request_id);
         self.collect_replies();
-        if let Some(at) = self.model.waiter(client) {
+        if let Some(at) = self.model.waiter(request_id) {
             self.model.step += 1;
             self.model.unpark(at);
         }
@@ -706,9 +709,9 @@ impl Simulation {
                 Reply::Rejected(RequestError::Paused) => !stops,
                 _ => false,
             };
-            let oldest = self.model.waiters.first().map(|waiter| waiter.client);
+            let oldest = self.model.waiters.first().map(|waiter| waiter.request_id);
             ensure!(
-                fits && oldest == Some(completion.client),
+                fits && oldest == Some(completion.request_id),
                 "{completion:?} to {oldest:?}"
             );
             self.model.unpark(0);

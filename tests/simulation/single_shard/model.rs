@@ -121,7 +121,7 @@ pub(crate) struct Queue {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Waiter {
-    pub(crate) client: RequestId,
+    pub(crate) request_id: RequestId,
     pub(crate) queue_id: u64,
     pub(crate) partition: Option<String>,
     pub(crate) group: usize,

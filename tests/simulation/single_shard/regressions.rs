@@ -53,7 +53,7 @@ impl Core {
         }
     }
 
-    fn client(&mut self) -> RequestId {
+    fn request_id(&mut self) -> RequestId {
         self.clients += 1;
         RequestId {
             core: 0,
@@ -64,9 +64,9 @@ impl Core {
     }
 
     fn command(&mut self, command: Command<'_>) -> Option<Reply> {
-        let client = self.client();
+        let request_id = self.request_id();
         self.core
-            .command(self.now, client, TenantId::DEFAULT, command)
+            .command(self.now, request_id, TenantId::DEFAULT, command)
             .reply()
     }
 

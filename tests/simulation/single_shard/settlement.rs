@@ -189,10 +189,10 @@ impl Model {
         self.waiters.push(waiter);
     }
 
-    pub(crate) fn waiter(&self, client: RequestId) -> Option<usize> {
+    pub(crate) fn waiter(&self, request_id: RequestId) -> Option<usize> {
         self.waiters
             .iter()
-            .position(|waiter| waiter.client == client)
+            .position(|waiter| waiter.request_id == request_id)
     }
 
     /// Removes a waiter. Waiting counts as use of the queue.
@@ -212,12 +212,12 @@ impl Model {
     /// Validates and applies the reply to a parked pop. Returns the queue's id.
     pub(crate) fn check_parked_reply(
         &mut self,
-        client: RequestId,
+        request_id: RequestId,
         popped: &Popped,
         lenient: bool,
     ) -> Result<u64, String> {
-        let Some(at) = self.waiter(client) else {
-            return Err(format!("{client:?} does not wait and was completed"));
+        let Some(at) = self.waiter(request_id) else {
+            return Err(format!("{request_id:?} does not wait and was completed"));
         };
         let waiter = self.waiters[at].clone();
         let consumer = Consumer {

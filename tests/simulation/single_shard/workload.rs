@@ -190,7 +190,7 @@ impl Workload {
         self.simulation.uses_exchange = self.random.chance(20);
         self.act(chosen)?;
         match self.simulation.last_client {
-            Some(client) if self.random.chance(5) => self.simulation.disconnect(client),
+            Some(request_id) if self.random.chance(5) => self.simulation.disconnect(request_id),
             _ => Ok(()),
         }
     }
@@ -252,8 +252,8 @@ impl Workload {
                 if clients.is_empty() {
                     return Ok(());
                 }
-                let client = self.random.pick(&clients).client;
-                self.simulation.disconnect(client)
+                let request_id = self.random.pick(&clients).request_id;
+                self.simulation.disconnect(request_id)
             }
             Action::Requeue => {
                 let in_flight = self.simulation.in_flight.len() as u64;

@@ -8,10 +8,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use postgres::{Client, NoTls};
-use queen_postgres::{Address, EmbeddedConfig, EmbeddedPostgres, address_in};
 use queen_loadtest::LoadError;
 use queen_loadtest::interrupt::Interrupt;
 use queen_loadtest::server::{Server, print_log_tail};
+use queen_postgres::{Address, EmbeddedConfig, EmbeddedPostgres, address_in};
 
 use crate::commands::embedded_postgres::{self, STOP_TIMEOUT};
 use crate::commands::temp_dir::TempDir;

@@ -4,11 +4,11 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use queen_types::TenantId;
 use queen_loadtest::client::BlockingClient;
 use queen_loadtest::load::Load;
 use queen_loadtest::report::Goal;
 use queen_loadtest::{LoadError, control};
+use queen_types::TenantId;
 
 use super::cluster::Cluster;
 use super::environment::db_error;

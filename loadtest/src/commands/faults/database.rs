@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use postgres::NoTls;
-use queen_postgres::{EmbeddedConfig, EmbeddedPostgres};
 use queen_loadtest::interrupt::Interrupt;
 use queen_loadtest::{LoadError, pin};
+use queen_postgres::{EmbeddedConfig, EmbeddedPostgres};
 use rustix::process::{Pid, Signal, kill_process, setpriority_process};
 
 use super::disk::Disk;

@@ -4,12 +4,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::filter;
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::admin::{AdminContext, AdminOp, Scope};
 use crate::queue::api::{message_not_found, validate};
 use crate::storage::{filter_params, replace_nul};
 use crate::types::{Command, DeadLetterFilter, MessageAddress};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_postgres::DbError;
 
 /// `DELETE /api/v1/dlq`: deletes the oldest matching dead letters, up to a per-request limit.

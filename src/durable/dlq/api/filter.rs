@@ -6,10 +6,10 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use queen_api::series::parse_time_us;
-use queen_api::{ApiError, Request};
 use crate::queue::api::validate;
 use crate::types::DeadLetterFilter;
+use queen_api::series::parse_time_us;
+use queen_api::{ApiError, Request};
 
 /// `Flag` is `bool` in a JSON body and `String` in a query string.
 #[derive(Deserialize, JsonSchema)]

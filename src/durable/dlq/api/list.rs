@@ -6,12 +6,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
-use queen_api::openapi::{Doc, Tag};
-use queen_api::timestamp::Timestamp;
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::query::api::{AsString, Pagination, Param, RawJson};
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::types::{Record, records};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::READ_BYTES_MAX;
 
 const LIMIT_DEFAULT: i64 = 100;

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::filter;
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::queue::api::{message_not_found, validate};
 use crate::types::{Command, Replay, ReplayOutcome, Replayed, replay_transaction_id};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
 
 /// `POST /api/v1/dlq/replay`: replays the oldest matching dead letters, up to a per-request limit.
 pub fn replay_matching(request: &Request<'_>) -> Result<Command, ApiError> {

@@ -1,9 +1,9 @@
 //! Failed commits, unreadable data, and admin writes that overlap other requests.
 
 use super::*;
-use queen_api::JsonResponse;
 use crate::admin::{AdminContext, AdminOp, Scope};
 use crate::cache::Load;
+use queen_api::JsonResponse;
 
 pub(super) fn statement_error(retryable: bool) -> Result<(), DbError> {
     Err(DbError::Statement {

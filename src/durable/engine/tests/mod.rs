@@ -106,7 +106,7 @@ impl Harness {
     fn submit(&mut self, command: Command) -> u64 {
         self.requests += 1;
         self.scheduler.submit(
-            EngineRequest::new(client(self.requests), self.tenant, command),
+            EngineRequest::new(request_id(self.requests), self.tenant, command),
             self.now_us,
         );
         self.requests
@@ -138,7 +138,7 @@ impl Harness {
             self.scheduler
                 .completed
                 .drain(..)
-                .map(|done| (done.0.client.request, done)),
+                .map(|done| (done.0.request_id.request, done)),
         );
     }
 
@@ -274,7 +274,7 @@ impl Harness {
     }
 }
 
-fn client(request: u64) -> RequestId {
+fn request_id(request: u64) -> RequestId {
     RequestId {
         request,
         ..RequestId::NONE

@@ -66,17 +66,20 @@ fn hash(partition: &str) -> u64 {
 /// Requests 1 and 2 share a partition with `a`, directly or not. The others are independent of it.
 fn mixed_requests() -> [EngineRequest; 5] {
     [
-        (client(1), push("a/1 b/1")),
-        (client(2), push("b/2")),
-        (client(3), push("c/3")),
-        (client(4), Command::Pop(pop("q/a"))),
+        (request_id(1), push("a/1 b/1")),
+        (request_id(2), push("b/2")),
+        (request_id(3), push("c/3")),
+        (request_id(4), Command::Pop(pop("q/a"))),
         (RequestId::forwarded(0, 0, 5), push("a/5")),
     ]
-    .map(|(client, command)| EngineRequest::new(client, TenantId::DEFAULT, command))
+    .map(|(request_id, command)| EngineRequest::new(request_id, TenantId::DEFAULT, command))
 }
 
 fn numbers(requests: impl IntoIterator<Item = EngineRequest>) -> Vec<u64> {
-    requests.into_iter().map(|one| one.client.request).collect()
+    requests
+        .into_iter()
+        .map(|one| one.request_id.request)
+        .collect()
 }
 
 #[test]

@@ -3,11 +3,11 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::admin::{AdminContext, AdminOp, Rewind, Scope};
 use crate::queue::api::validate;
 use crate::types::Command;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_postgres::DbError;
 
 /// Deletes the group from all queues.

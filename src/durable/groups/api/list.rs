@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use queen_api::openapi::{Doc, Tag};
-use queen_api::timestamp::Timestamp;
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::query::api::{AsString, OffsetQuery, Pagination, Param, parse_name};
 use crate::query::{self, Query, QueryResult};
 use crate::types::QUEUE_MODE_GROUP;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::READ_GROUPS_MAX;
 
 /// A group with more time lag than this has the state `Lagging`.

@@ -8,12 +8,12 @@ use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use queen_api::openapi::{Doc, Tag};
-use queen_api::series::parse_time_us;
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::admin::{AdminContext, AdminOp, Rewind, Scope};
 use crate::queue::api::validate;
 use crate::types::{Command, DueKind};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::series::parse_time_us;
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_postgres::DbError;
 
 /// Seeks in all partitions of the queue.

@@ -5,12 +5,12 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use queen_api::openapi::{Doc, Tag};
-use queen_api::series::parse_time_us;
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::admin::{AdminContext, AdminOp, Scope};
 use crate::queue::api::validate;
 use crate::types::Command;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::series::parse_time_us;
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_postgres::DbError;
 
 #[derive(Deserialize, JsonSchema)]

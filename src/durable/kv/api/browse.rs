@@ -6,13 +6,13 @@ use serde::Deserialize;
 use super::request::{namespace, optional_key, page_request};
 use super::response::put_row;
 use super::schema;
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, ObjectWriter, Request};
 use crate::kv::scan::PrefixScan;
 use crate::query::api::Param;
 use crate::query::{self, Query};
 use crate::state::api::KV;
 use crate::types::KvPage;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, ObjectWriter, Request};
 use queen_types::limits::KV_READ_BYTES_MAX;
 
 const NAMESPACES_PER_PAGE: usize = 1_000;

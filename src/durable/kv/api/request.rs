@@ -7,14 +7,14 @@ use rust_decimal::Decimal;
 use serde_json::value::RawValue;
 
 use super::schema;
-use queen_api::openapi::{Batch, Doc, Or, Tag};
-use queen_api::{ApiError, Request};
-use queen_auth::Access;
 use crate::queue::api::validate::check_nesting;
 use crate::state::api::{KV, Operation, page_limit};
 use crate::types::{
     Command, Increment, KvAction, KvOp, LOCKS_NAMESPACE, PageRequest, parse_counter,
 };
+use queen_api::openapi::{Batch, Doc, Or, Tag};
+use queen_api::{ApiError, Request};
+use queen_auth::Access;
 use queen_types::limits::{KEY_BYTES_MAX, KV_VALUE_BYTES_MAX};
 
 const OP_NAMES: [&str; 8] = [

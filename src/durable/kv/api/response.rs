@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use queen_api::{ObjectWriter, write_json_response};
 use crate::query::api::MicroTimestamp;
 use crate::types::{FailedPrecondition, KvOutcome, KvResult, KvRow, KvWrite};
+use queen_api::{ObjectWriter, write_json_response};
 use queen_http::{ResponseStyle, insert_header};
 
 /// Appends the HTTP response. A single-key route returns its result without the `results` array.

@@ -5,8 +5,8 @@
 use schemars::JsonSchema;
 use serde_json::Value;
 
-use queen_api::timestamp::Timestamp;
 use crate::types::KvConflict;
+use queen_api::timestamp::Timestamp;
 
 #[derive(JsonSchema)]
 pub(crate) struct KvOperation {

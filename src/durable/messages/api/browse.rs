@@ -13,17 +13,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use queen_api::openapi::{Doc, Tag};
-use queen_api::timestamp::Timestamp;
-use queen_api::{ApiError, JsonResponse, Request};
-use crate::messages::store::{
-    LocatedMessage, Segment, SegmentKey, find_message, read_segments,
-};
+use crate::messages::store::{LocatedMessage, Segment, SegmentKey, find_message, read_segments};
 use crate::query::api::{AsString, Param, RawJson, error_response};
 use crate::query::{self, Query, QueryContext, QueryResult, queue_options};
 use crate::queue::api::OptionsView;
 use crate::storage::{ExpiredOffsets, hash_of};
 use crate::types::{PayloadError, QUEUE_MODE_GROUP, QueueOptions};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::{MESSAGES_SCAN_MAX, READ_BYTES_MAX};
 
 const LIMIT_DEFAULT: i64 = 200;

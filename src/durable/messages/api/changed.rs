@@ -5,10 +5,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{EntryError, check_entry_count};
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::query::api::{AsString, MicroTimestamp, parse_name, parse_time_us};
 use crate::query::{self, Query, QueryContext, QueryResult};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::{READ_ROWS_MAX, SAFE_TIME_MS};
 
 /// A page cursor is this prefix and a partition name. The prefix makes invalid cursors detectable.

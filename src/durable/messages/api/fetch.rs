@@ -12,12 +12,12 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::{EntryError, check_entry_count};
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::messages::store::{Segment, SegmentKey, array_index, read_segments};
 use crate::query::api::{MicroTimestamp, RawJson, parse_name};
 use crate::query::{Query, QueryContext, QueryOutcome, QueryResult};
 use crate::types::{DEFAULT_PARTITION, PayloadError, is_intact};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::{FETCH_WAIT_MS_MAX, READ_BYTES_MAX};
 
 const ENTRY_BYTES_DEFAULT: i64 = 1024 * 1024;

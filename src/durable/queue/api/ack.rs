@@ -11,15 +11,15 @@ use serde_json::value::RawValue;
 use super::push::items;
 use super::validate::{group, partition_id, required};
 use super::{put_index, schema};
+use crate::query::api::invalid_name;
+use crate::storage::replace_nul;
+use crate::types::{Ack, AckError, AckOutcome, AckStatus, Command};
 use queen_api::json::{Fields, LossyText, NullableText, parse_body, store};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::{put, put_flag, put_member, put_text};
 use queen_api::{ApiError, BodyBytes, Request};
-use crate::query::api::invalid_name;
-use crate::storage::replace_nul;
-use crate::types::{Ack, AckError, AckOutcome, AckStatus, Command};
-use queen_types::limits;
 use queen_types::NameError;
+use queen_types::limits;
 
 /// Responds with 200 and a one-element array, even if the ack is rejected.
 pub fn ack(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -219,8 +219,8 @@ pub const BATCH: Doc = Doc::new(Tag::Durable, "Acknowledge messages")
 #[cfg(test)]
 mod tests {
     use super::*;
-    use queen_api::ErrorKind;
     use crate::queue::api::testing::assert_rejected;
+    use queen_api::ErrorKind;
 
     fn decode_ack(body: &str) -> Result<Ack, ApiError> {
         let mut acks = decode(BodyBytes::borrowed(body.as_bytes()))?;

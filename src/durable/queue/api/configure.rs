@@ -12,14 +12,12 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::{OptionsView, validate};
+use crate::types::{Command, Configure, Configured, OnExpired, OptionChange, OptionChanges};
 use queen_api::json::excerpt;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::{DurationField, FieldError, QUEUE_EXPIRES, TTL};
 use queen_api::unknown::{field_names, first_unknown_key, unknown_name};
 use queen_api::{ApiError, ErrorKind, JsonResponse, Request, strict_json};
-use crate::types::{
-    Command, Configure, Configured, OnExpired, OptionChange, OptionChanges,
-};
 use queen_types::limits::{self, DURABLE_SECONDS_MAX};
 
 const SINK_HOLD_SECONDS_MIN: u32 = 60;
@@ -429,9 +427,9 @@ pub const DOC: Doc = Doc::new(Tag::Durable, "Configure a queue")
 #[cfg(test)]
 mod tests {
     use super::*;
-    use queen_api::ErrorKind;
     use crate::queue::api::testing::assert_rejected;
     use crate::types::OptionChange::{Keep, Reset, Set};
+    use queen_api::ErrorKind;
 
     fn configure(body: &str) -> Result<Configure, ApiError> {
         decode(&Request::for_test("/", "/", body))

@@ -6,10 +6,10 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::validate;
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::admin::{AdminContext, AdminOp, Scope};
 use crate::types::Command;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_postgres::DbError;
 
 /// Responds with 200 even if the queue does not exist.
@@ -53,5 +53,4 @@ impl AdminOp for DeleteQueue {
     }
 }
 
-pub const DOC: Doc =
-    Doc::new(Tag::Durable, "Delete a queue").returns::<DeleteQueueResponse<'_>>();
+pub const DOC: Doc = Doc::new(Tag::Durable, "Delete a queue").returns::<DeleteQueueResponse<'_>>();

@@ -5,10 +5,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::validate;
+use crate::types::{Command, Extend, Extended};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
-use crate::types::{Command, Extend, Extended};
 use queen_types::limits::DURABLE_SECONDS_MAX;
 
 const DEFAULT_EXTENSION_S: u32 = 60;

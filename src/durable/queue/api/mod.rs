@@ -18,17 +18,14 @@ use bytes::BytesMut;
 use serde_json::json;
 use uuid::{ContextV7, Timestamp, Uuid};
 
-pub(crate) use self::options::{OptionsView};
+pub(crate) use self::options::OptionsView;
+use crate::types::MessageAddress;
 use queen_api::JsonResponse;
 use queen_api::timestamp::put_timestamp;
 use queen_api::write_json::{put, put_signed};
-use crate::types::MessageAddress;
 
 /// The 404 response of the admin routes that address a single message.
-pub(crate) fn message_not_found(
-    address: &MessageAddress,
-    detail: &str,
-) -> JsonResponse {
+pub(crate) fn message_not_found(address: &MessageAddress, detail: &str) -> JsonResponse {
     let body = json!({
         "success": false,
         "partitionId": address.raw_partition_id,

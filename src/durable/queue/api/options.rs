@@ -3,8 +3,8 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use queen_api::write_json::thousandths;
 use crate::types::{OnExpired, QueueOptions};
+use queen_api::write_json::thousandths;
 
 /// The protocol's nominal default for `retryDelay`, reported when the option is unset.
 const REPORTED_RETRY_DELAY_MS: u32 = 1_000;

@@ -8,14 +8,14 @@ use bytes::{BufMut, BytesMut};
 
 use super::validate::{clamped_param, flag, group, name, path_name};
 use super::{put_expiry, put_uuid, schema};
+use crate::types::{
+    Command, PartitionClaim, Pop, PopTarget, Popped, QUEUE_MODE_GROUP, Record, StartPosition,
+};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::query_values;
 use queen_api::timestamp::{parse_timestamp, put_timestamp};
 use queen_api::write_json::{put, put_member, put_signed, put_text};
 use queen_api::{ApiError, Request, write_json_response};
-use crate::types::{
-    Command, PartitionClaim, Pop, PopTarget, Popped, QUEUE_MODE_GROUP, Record, StartPosition,
-};
 use queen_http::ResponseStyle;
 use queen_types::limits;
 
@@ -348,8 +348,8 @@ pub const PARTITION: Doc = Doc::new(Tag::Durable, "Pop from a partition")
 #[cfg(test)]
 mod tests {
     use super::*;
-    use queen_api::ErrorKind;
     use crate::queue::api::testing::assert_rejected;
+    use queen_api::ErrorKind;
 
     fn pop(query: &str) -> Result<Pop, ApiError> {
         decode(Some(PopTarget::Queue("q".into())), query.as_bytes(), 30_000)

@@ -11,13 +11,13 @@ use uuid::Uuid;
 
 use super::validate::{check_nesting, name, partition, required};
 use super::{new_id, put_expiry, put_index, put_uuid, schema};
+use crate::types::{Command, PushItem, PushOutcome, PushStatus};
 use queen_api::json::{Fields, Items, NullableText, parse_body, store};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::ttl::{FieldError, TTL};
 use queen_api::unknown::unknown_name;
 use queen_api::write_json::{put, put_signed, put_text};
 use queen_api::{ApiError, BodyBytes, ErrorKind, Request};
-use crate::types::{Command, PushItem, PushOutcome, PushStatus};
 use queen_types::limits;
 
 /// Content type of the SDKs' opt-in binary push format, which this broker does not support.
@@ -153,10 +153,7 @@ fn decode(body: BodyBytes<'_>) -> Result<Vec<PushItem>, ApiError> {
 
 impl<'a> Item<'a> {
     /// Sets the transaction id, for callers that parse that key themselves.
-    pub(crate) fn with_transaction_id(
-        self,
-        text: Option<Option<Cow<'a, str>>>,
-    ) -> Item<'a> {
+    pub(crate) fn with_transaction_id(self, text: Option<Option<Cow<'a, str>>>) -> Item<'a> {
         Item {
             transaction_id: text,
             ..self
@@ -166,10 +163,7 @@ impl<'a> Item<'a> {
     /// Adapts an item that a stream query emits. Returns `None` if its queue name is empty. An
     /// empty partition name selects the default partition, and `default_id` replaces a missing
     /// transaction id.
-    pub(crate) fn for_stream(
-        mut self,
-        default_id: Option<Cow<'a, str>>,
-    ) -> Option<Item<'a>> {
+    pub(crate) fn for_stream(mut self, default_id: Option<Cow<'a, str>>) -> Option<Item<'a>> {
         self.transaction_id = Some(self.transaction_id.flatten().or(default_id));
         self.partition.take_if(|name| name.as_deref() == Some(""));
         (self.queue != Some(Some("".into()))).then_some(self)

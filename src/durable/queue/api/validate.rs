@@ -8,12 +8,12 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use queen_api::nesting::is_deeper_than;
-use queen_api::{ApiError, Request, query_flag};
 use crate::query::api::invalid_name;
 use crate::types::{DEFAULT_PARTITION, MessageAddress, QUEUE_MODE_GROUP};
-use queen_types::limits;
+use queen_api::nesting::is_deeper_than;
+use queen_api::{ApiError, Request, query_flag};
 use queen_types::QueueName;
+use queen_types::limits;
 
 /// Validates a name. `field` builds the field's path and is only called on error.
 pub(crate) fn name(
@@ -48,10 +48,7 @@ pub(crate) fn partition(
     }
 }
 
-pub(crate) fn required<T>(
-    value: Option<T>,
-    field: impl FnOnce() -> String,
-) -> Result<T, ApiError> {
+pub(crate) fn required<T>(value: Option<T>, field: impl FnOnce() -> String) -> Result<T, ApiError> {
     value.ok_or_else(|| ApiError::bad_request(format!("{} is required", field())))
 }
 
@@ -136,17 +133,12 @@ pub(crate) fn optional_name(
 }
 
 /// Validates the path parameter `param` as a name.
-pub(crate) fn path_name(
-    request: &Request<'_>,
-    param: &str,
-) -> Result<Box<str>, ApiError> {
+pub(crate) fn path_name(request: &Request<'_>, param: &str) -> Result<Box<str>, ApiError> {
     name(request.param(param)?, || param.to_owned())
 }
 
 /// Reads the `{partitionId}/{transactionId}` path parameters, which may be any text.
-pub(crate) fn message_address(
-    request: &Request<'_>,
-) -> Result<MessageAddress, ApiError> {
+pub(crate) fn message_address(request: &Request<'_>) -> Result<MessageAddress, ApiError> {
     let raw_partition_id = request.param("partitionId")?;
     Ok(MessageAddress {
         partition_id: parse_id(&raw_partition_id),

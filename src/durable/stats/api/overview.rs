@@ -8,13 +8,13 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::seconds;
+use crate::query::api::{Page, PageQuery};
+use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::stats::store::{Lag, MessageCounts, QueueSelector, QueueStats};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::series::{Point, SeriesHeader, SeriesParams, parse_window};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
-use crate::query::api::{Page, PageQuery};
-use crate::query::{self, Query, QueryContext, QueryResult};
-use crate::stats::store::{Lag, MessageCounts, QueueSelector, QueueStats};
 use queen_metrics::{Interval, MessageRates, Window, unix_now_us};
 
 /// Totals over a set of queues.

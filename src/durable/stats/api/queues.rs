@@ -4,9 +4,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::seconds;
-use queen_api::openapi::{Doc, Tag};
-use queen_api::timestamp::Timestamp;
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::query::api::{
     AsString, NextPage, Page, PageQuery, Pagination, Param, error_response, parse_name,
 };
@@ -15,6 +12,9 @@ use crate::queue::api::OptionsView;
 use crate::stats::store::{MessageCounts, QueueSelector, QueueStats};
 use crate::storage::TenantUsage;
 use crate::types::ExpiredCounts;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::{READ_ROWS_MAX, TOP_PARTITIONS_OFFSET_MAX};
 
 const TOP_PARTITIONS_LIMIT_DEFAULT: i64 = 610;

@@ -5,10 +5,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{id, nonempty_name};
+use crate::types::{ClaimOutcome, ClaimStatus, Command, StreamClaim};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
-use crate::types::{ClaimOutcome, ClaimStatus, Command, StreamClaim};
 
 const LEASE_DEFAULT_S: u32 = 30;
 const LEASE_MAX_S: u32 = 600;

@@ -11,9 +11,6 @@ use serde_json::Number;
 use serde_json::value::RawValue;
 
 use super::{id, nonempty_name};
-use queen_api::json::{Fields, NullableText, parse_body, store};
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, BodyBytes, JsonResponse, Request};
 use crate::queue::api::ack::{ack_error_message, parse_status};
 use crate::queue::api::push::Item;
 use crate::queue::api::validate::{check_nesting, name};
@@ -22,6 +19,9 @@ use crate::types::{
     Ack, AckError, AckStatus, Command, Cycle, CycleError, CycleLease, CycleOutcome, PushItem,
     StreamValue, Transaction, TransactionOp,
 };
+use queen_api::json::{Fields, NullableText, parse_body, store};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, BodyBytes, JsonResponse, Request};
 use queen_types::limits::STREAM_KEY_BYTES_MAX;
 
 #[derive(Deserialize, JsonSchema)]

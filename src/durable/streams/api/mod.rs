@@ -6,8 +6,8 @@ pub mod cycle;
 pub mod register;
 pub mod state;
 
-use queen_api::ApiError;
 use crate::queue::api::validate::{name, optional_name, parse_id};
+use queen_api::ApiError;
 
 /// Parses an id. Empty text is an error; other invalid text yields `None`, which matches nothing.
 fn id(field: &str, text: &str) -> Result<Option<i64>, ApiError> {

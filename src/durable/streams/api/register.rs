@@ -6,11 +6,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::nonempty_name;
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::admin::{AdminContext, AdminOp, Scope};
 use crate::queue::api::validate::name;
 use crate::types::Command;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_postgres::DbError;
 
 #[derive(Debug, Deserialize, JsonSchema)]

@@ -7,13 +7,13 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::id;
+use crate::query::{self, Query, QueryContext, QueryResult};
+use crate::queue::api::validate::parse_id;
 use queen_api::openapi::{Doc, Tag};
 use queen_api::timestamp::Timestamp;
 use queen_api::{ApiError, JsonResponse, Request};
-use crate::query::{self, Query, QueryContext, QueryResult};
-use crate::queue::api::validate::parse_id;
-use queen_types::limits::STREAM_STATE_READ_BYTES_MAX;
 use queen_postgres::DbError;
+use queen_types::limits::STREAM_STATE_READ_BYTES_MAX;
 
 const PARTITIONS_PER_PAGE: i64 = 1_000;
 

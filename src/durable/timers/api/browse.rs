@@ -5,12 +5,12 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::{key_param, queue_param, schema, timer_key};
-use queen_api::openapi::{Doc, Or, Tag};
-use queen_api::{ApiError, ObjectWriter, Request, query_values};
 use crate::query::api::{AsString, MicroTimestamp, error_response};
 use crate::query::{self, Query};
 use crate::state::api::{TIMERS, page_limit};
 use crate::storage::Timer;
+use queen_api::openapi::{Doc, Or, Tag};
+use queen_api::{ApiError, ObjectWriter, Request, query_values};
 
 const COUNT_PREFIX_BYTES_MAX: usize = 128;
 

@@ -7,9 +7,9 @@ pub mod schema;
 
 use std::sync::Arc;
 
-use queen_api::{ApiError, Request};
 use crate::queue::api::validate;
 use crate::state::api::TIMERS;
+use queen_api::{ApiError, Request};
 use queen_types::limits::KEY_BYTES_MAX;
 
 /// Validates a queue name, partition name or transaction id.

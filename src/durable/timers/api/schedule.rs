@@ -6,10 +6,6 @@ use hashbrown::HashSet;
 use serde_json::value::RawValue;
 
 use super::{key_param, name, queue_param, schema, timer_key};
-use queen_api::openapi::{Batch, Doc, Tag};
-use queen_api::ttl::TTL;
-use queen_api::{ApiError, JsonResponse, ObjectWriter, Request, query_values};
-use queen_auth::{Access, Principal};
 use crate::query::api::{AsString, MicroTimestamp};
 use crate::queue::api::validate::check_nesting;
 use crate::state::api::{Operation, TIMERS};
@@ -17,6 +13,10 @@ use crate::types::{
     Command, DEFAULT_PARTITION, DecompressError, PayloadFormat, Schedule, TimerAction, TimerOp,
     TimerResult,
 };
+use queen_api::openapi::{Batch, Doc, Tag};
+use queen_api::ttl::TTL;
+use queen_api::{ApiError, JsonResponse, ObjectWriter, Request, query_values};
+use queen_auth::{Access, Principal};
 use queen_types::limits::{TIMER_HORIZON_DAYS, TIMER_PAYLOAD_BYTES_MAX};
 
 const OPS_MAX: usize = 256;

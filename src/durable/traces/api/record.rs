@@ -5,15 +5,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, ErrorKind, JsonResponse, Request};
 use crate::admin::{AdminContext, AdminOp, Scope};
 use crate::queue::api::{message_not_found, validate};
 use crate::storage::hash_of;
 use crate::storage::replace_nul;
 use crate::types::{Command, MessageAddress};
-use queen_types::limits::{NAME_BYTES_MAX, TRACE_NAMES_MAX};
+use queen_api::openapi::{Doc, Tag};
+use queen_api::{ApiError, ErrorKind, JsonResponse, Request};
 use queen_postgres::DbError;
+use queen_types::limits::{NAME_BYTES_MAX, TRACE_NAMES_MAX};
 
 const DEFAULT_EVENT_TYPE: &str = "info";
 

@@ -6,14 +6,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 
-use queen_api::openapi::{Doc, Tag};
-use queen_api::timestamp::Timestamp;
-use queen_api::{ApiError, JsonResponse, Request};
 use crate::query::api::{AsString, RawJson};
 use crate::query::{self, Query, QueryContext, QueryResult};
 use crate::queue::api::validate;
 use crate::storage::replace_nul;
 use crate::types::records_from;
+use queen_api::openapi::{Doc, Tag};
+use queen_api::timestamp::Timestamp;
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::{TRACE_ROWS_DEFAULT, TRACE_ROWS_MAX, TRACE_SEGMENT_BYTES};
 
 /// `GET /api/v1/traces/names`: one page of trace names, most recently used first.

@@ -5,9 +5,9 @@
 use schemars::JsonSchema;
 
 use super::{AckFields, Item};
-use queen_api::timestamp::Timestamp;
 use crate::kv::api::schema::{KvFailure, KvResult};
 use crate::timers::api::schema::TimerResult;
+use queen_api::timestamp::Timestamp;
 
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]

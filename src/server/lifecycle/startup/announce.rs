@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use sd_notify::NotifyState;
 
-use queen_config::Config;
 use crate::lifecycle::shutdown::StopSignal;
+use queen_config::Config;
 
 /// Call this once every shard accepts connections on `address`.
 pub(super) fn ready(config: &Config, address: SocketAddr) {

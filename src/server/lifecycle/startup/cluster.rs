@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use super::database::server_rules;
 use super::{Shared, os_error};
+use crate::lifecycle::fatal::Fatal;
+use crate::pinning;
 use queen_cluster::{EngineHealth, HeartbeatConfig, HeartbeatThread, Role};
 use queen_config::Config;
 use queen_durable::engine;
-use crate::lifecycle::fatal::Fatal;
-use crate::pinning;
 use queen_types::Placement;
 
 /// After this long the broker starts serving without a role.

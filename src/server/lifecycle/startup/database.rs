@@ -10,13 +10,6 @@ use queen_durable::query::{QueryConfig, QueryPool};
 use queen_durable::retention::config::RetentionConfig;
 use queen_durable::spool::spooler::SpoolConfig;
 
-use queen_durable::storage::cipher::PayloadCipher;
-use queen_durable::types::StartPosition;
-use queen_types::limits;
-use queen_postgres::{
-    ConnectOptions, ConnectSettings, EmbeddedConfig, ServerRules, default_data_dir,
-    find_installations,
-};
 use crate::EngineHandle;
 use crate::lifecycle::engine_thread::{EngineParts, EngineThread, StartupState};
 use crate::lifecycle::fatal::Fatal;
@@ -24,7 +17,14 @@ use crate::lifecycle::shutdown::StopSignals;
 use crate::lifecycle::worker_sink::WorkerSink;
 use crate::pinning::spawn_pinned;
 use crate::request::forwarding::replay_at_leader;
+use queen_durable::storage::cipher::PayloadCipher;
+use queen_durable::types::StartPosition;
+use queen_postgres::{
+    ConnectOptions, ConnectSettings, EmbeddedConfig, ServerRules, default_data_dir,
+    find_installations,
+};
 use queen_types::ShutdownToken;
+use queen_types::limits;
 
 use super::{Shared, os_error};
 

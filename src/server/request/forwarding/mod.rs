@@ -17,6 +17,9 @@ use uuid::Uuid;
 use super::execute::Execution;
 use super::handler::RequestHandler;
 use super::offload;
+use crate::core::{Delivery, Outcome, Response};
+use crate::routing::router::{Call, POST, Route};
+use crate::routing::routes::SPOOL_REPLAY_PATH;
 use queen_api::{ApiError, BodyBytes, ErrorKind, Request};
 use queen_auth::Principal;
 use queen_cluster::{
@@ -28,9 +31,6 @@ use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command as EphemeralCommand, Exchange};
 use queen_http as http;
 use queen_net::{Connections, Service};
-use crate::core::{Delivery, Outcome, Response};
-use crate::routing::router::{Call, POST, Route};
-use crate::routing::routes::SPOOL_REPLAY_PATH;
 use queen_types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId};
 
 const PEER_OVERLOADED: RequestError = RequestError::Overloaded {
@@ -82,7 +82,7 @@ impl RequestHandler {
         &self,
         tenant: TenantId,
         request: LeaderRequest,
-        client: RequestId,
+        request_id: RequestId,
     ) -> Outcome<Response<'static>> {
         let LeaderRequest {
             kind,
@@ -91,7 +91,7 @@ impl RequestHandler {
         } = request;
         let is_long_poll = kind == RequestKind::LongPoll;
         self.forwarder(tenant)
-            .submit(client, kind, payload, decoded);
+            .submit(request_id, kind, payload, decoded);
         self.event_loop.record_activity();
         if !is_long_poll {
             return Outcome::Pending;
@@ -104,9 +104,9 @@ impl RequestHandler {
 
     pub(crate) fn end_forwarded_long_polls(&self) {
         for forwarder in &self.forwarders {
-            for client in forwarder.long_polls() {
-                forwarder.cancel(client);
-                self.responder().send(client, Response::NoContent);
+            for request_id in forwarder.long_polls() {
+                forwarder.cancel(request_id);
+                self.responder().send(request_id, Response::NoContent);
             }
         }
     }
@@ -116,7 +116,7 @@ impl RequestHandler {
     pub(crate) fn accept_peer(
         &self,
         request: &Request<'_>,
-        client: RequestId,
+        request_id: RequestId,
     ) -> Outcome<Response<'static>> {
         let Some(handshake) = request
             .head
@@ -131,7 +131,7 @@ impl RequestHandler {
         };
         // The peer may have joined since the last heartbeat.
         self.cluster.refresh();
-        match self.connections.upgrade(client) {
+        match self.connections.upgrade(request_id) {
             Ok(socket) => self.inbound.accept(socket, handshake),
             Err(err) => tracing::warn!("failed to accept a peer link: {err}"),
         }
@@ -139,12 +139,12 @@ impl RequestHandler {
     }
 
     /// Whether a request that was routed to this broker belongs on another one by now.
-    fn is_misrouted(&self, tenant: TenantId, call: &Call<'_>, client: RequestId) -> bool {
+    fn is_misrouted(&self, tenant: TenantId, call: &Call<'_>, request_id: RequestId) -> bool {
         if let Call::Durable(_) | Call::Query(..) = call {
             let role = self.cluster.role(self.cluster.log_groups.of(tenant));
-            return client.is_forwarded() && role != Role::Leader;
+            return request_id.is_forwarded() && role != Role::Leader;
         }
-        let has_moved = self.needs_relay(tenant, call, client);
+        let has_moved = self.needs_relay(tenant, call, request_id);
         if has_moved {
             self.cluster.refresh();
         }
@@ -173,7 +173,7 @@ impl ClusterHost {
 }
 
 impl Host for ClusterHost {
-    fn execute(&self, client: RequestId, request: &PeerRequest, decoded: Decoded) {
+    fn execute(&self, request_id: RequestId, request: &PeerRequest, decoded: Decoded) {
         let handler = self.handler();
         let responder = handler.responder();
         let call = match decoded {
@@ -184,19 +184,19 @@ impl Host for ClusterHost {
         };
         let (tenant, mut call) = match call {
             Ok(call) => call,
-            Err(err) => return responder.send(client, Response::Error(err)),
+            Err(err) => return responder.send(request_id, Response::Error(err)),
         };
-        if handler.is_misrouted(tenant, &call, client) {
-            return responder.reject_misrouted(client);
+        if handler.is_misrouted(tenant, &call, request_id) {
+            return responder.reject_misrouted(request_id);
         }
         deduct_wait(&mut call, request.waited_ms);
         let execution = Execution {
             handler,
-            request_id: client,
+            request_id,
             tenant,
         };
         if let Outcome::Ready(response) = execution.start(call) {
-            responder.send(client, response);
+            responder.send(request_id, response);
         }
     }
 
@@ -214,12 +214,12 @@ impl Host for ClusterHost {
         }))
     }
 
-    fn cancel(&self, client: RequestId) {
-        self.handler().cancel(client);
+    fn cancel(&self, request_id: RequestId) {
+        self.handler().cancel(request_id);
     }
 
-    fn on_half_close(&self, client: RequestId) {
-        self.handler().on_half_close(client);
+    fn on_half_close(&self, request_id: RequestId) {
+        self.handler().on_half_close(request_id);
     }
 
     fn release(&self, lease_id: Uuid) {
@@ -227,16 +227,16 @@ impl Host for ClusterHost {
             .with_core(|core, now| core.release(now, lease_id));
     }
 
-    fn relay(&self, client: RequestId, response: PeerResponse) {
+    fn relay(&self, request_id: RequestId, response: PeerResponse) {
         let delivery = response
             .lease_id
             .map(|lease_id| Delivery::Durable { lease_id }.into());
         self.handler()
             .responder()
-            .send_encoded(client, response.http, delivery);
+            .send_encoded(request_id, response.http, delivery);
     }
 
-    fn fail(&self, client: RequestId, payload: &[u8], error: ForwardError) {
+    fn fail(&self, request_id: RequestId, payload: &[u8], error: ForwardError) {
         let mut err = ApiError::from(match error {
             ForwardError::Overloaded => PEER_OVERLOADED,
             ForwardError::Unavailable(reason) => RequestError::DurableUnavailable {
@@ -255,7 +255,7 @@ impl Host for ClusterHost {
         }
         self.handler()
             .responder()
-            .send(client, Response::Error(err));
+            .send(request_id, Response::Error(err));
     }
 
     fn budgets(&self) -> BufferBudgets {

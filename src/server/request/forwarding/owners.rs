@@ -11,6 +11,11 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 
 use super::{ClusterHost, keep_if_expensive, payload};
+use crate::core::{Response, ShardCore};
+use crate::request::handler::RequestHandler;
+use crate::request::offload::INLINE_BODY_BYTES_MAX;
+use crate::request::respond::{RELAY_STYLE, Responder, UnsentDelivery};
+use crate::routing::router::{Call, Route};
 use queen_api::Request;
 use queen_cluster::{
     Decoded, Host, OwnerHost, OwnerRequest, PeerError, PeerRequest, RemoteDelivery, Target,
@@ -21,11 +26,6 @@ use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command, Exchange, Pop};
 use queen_runtime as runtime;
-use crate::core::{Response, ShardCore};
-use crate::request::handler::RequestHandler;
-use crate::request::offload::INLINE_BODY_BYTES_MAX;
-use crate::request::respond::{RELAY_STYLE, Responder, UnsentDelivery};
-use crate::routing::router::{Call, Route};
 use queen_types::{
     MemberNumber, MonoTime, Origin, Placement, PlacementKey, RequestError, RequestId, TenantId,
 };
@@ -39,12 +39,12 @@ const HALF_CLOSE_WINDOW_MS: u64 = 500;
 pub(crate) struct Relays {
     /// By the id of the first part. The other parts have the following ids.
     pending: BTreeMap<u64, Relay>,
-    by_client: HashMap<RequestId, u64>,
+    by_request: HashMap<RequestId, u64>,
     next_id: u64,
 }
 
 struct Relay {
-    client: RequestId,
+    request_id: RequestId,
     received_at: MonoTime,
     merge: Merge,
     /// One per part. Empty until it has arrived.
@@ -163,8 +163,9 @@ impl Relays {
         (index < relay.responses.len()).then_some((relay, index))
     }
 
-    fn remove(&mut self, client: RequestId) -> Option<(u64, Relay)> {
-        self.pending.remove_entry(&self.by_client.remove(&client)?)
+    fn remove(&mut self, request_id: RequestId) -> Option<(u64, Relay)> {
+        self.pending
+            .remove_entry(&self.by_request.remove(&request_id)?)
     }
 }
 
@@ -185,22 +186,26 @@ impl Relay {
     /// Merges the responses of all parts and sends the result.
     fn respond(self, responder: Responder<'_>) {
         let Relay {
-            client,
+            request_id,
             merge,
             mut responses,
             delivery,
             ..
         } = self;
         if let Some(gone) = responses.pop_if(|last| *last == NO_RESPONSE) {
-            return responder.send_encoded(client, gone, delivery);
+            return responder.send_encoded(request_id, gone, delivery);
         }
         let pop = self.empty_pop.filter(|_| self.is_pop_interrupted);
         let bytes = responses.iter().map(Bytes::len).sum();
         if bytes <= INLINE_BODY_BYTES_MAX || merge.is_identity(&responses, pop.as_ref()) {
-            return responder.send_encoded(client, merge.apply(responses, pop.as_ref()), delivery);
+            return responder.send_encoded(
+                request_id,
+                merge.apply(responses, pop.as_ref()),
+                delivery,
+            );
         }
         let encode = move || (merge.apply(responses, pop.as_ref()), None);
-        responder.send_off_core(client, bytes, bytes, delivery, encode);
+        responder.send_off_core(request_id, bytes, bytes, delivery, encode);
     }
 }
 
@@ -233,20 +238,25 @@ impl Merge {
 impl RequestHandler {
     /// Whether an ephemeral call cannot run on this broker right away.
     #[inline(never)]
-    pub(crate) fn needs_relay(&self, tenant: TenantId, call: &Call<'_>, client: RequestId) -> bool {
+    pub(crate) fn needs_relay(
+        &self,
+        tenant: TenantId,
+        call: &Call<'_>,
+        request_id: RequestId,
+    ) -> bool {
         let involves_peer = match call {
             Call::Ephemeral(_) | Call::Exchange(_) => {
                 has_remote_queue(&self.registry, tenant, call)
             }
-            Call::Listing(_) => client.origin() == Origin::Connection,
+            Call::Listing(_) => request_id.origin() == Origin::Connection,
             _ => return false,
         };
-        involves_peer || self.peers.must_wait(client, None, runtime::now())
+        involves_peer || self.peers.must_wait(request_id, None, runtime::now())
     }
 
     /// Submits each part to its broker. [`Self::complete_part`] sends the response.
     #[inline(never)]
-    pub(crate) fn relay(&self, tenant: TenantId, split: Split<'_>, client: RequestId) {
+    pub(crate) fn relay(&self, tenant: TenantId, split: Split<'_>, request_id: RequestId) {
         let Split {
             merge,
             parts,
@@ -261,11 +271,11 @@ impl RequestHandler {
         let first_id = relays.next_id;
         relays.next_id += parts.len() as u64;
         let last_id = relays.next_id - 1;
-        relays.by_client.insert(client, first_id);
+        relays.by_request.insert(request_id, first_id);
         relays.pending.insert(
             first_id,
             Relay {
-                client,
+                request_id,
                 received_at: now,
                 merge,
                 responses: vec![Bytes::new(); parts.len()],
@@ -286,7 +296,7 @@ impl RequestHandler {
             self.peers.submit(
                 OwnerRequest {
                     id,
-                    client,
+                    request_id,
                     target,
                     payload,
                     decoded,
@@ -301,7 +311,7 @@ impl RequestHandler {
         self.event_loop.record_activity();
         if deadline.is_some() {
             // The pop may wait long after the pushes have been stored.
-            self.connections.release_body(client);
+            self.connections.release_body(request_id);
             if self.connections.is_stopping() {
                 self.end_relayed_long_polls();
             }
@@ -326,8 +336,8 @@ impl RequestHandler {
         if relay.responses.iter().any(Bytes::is_empty) {
             return None;
         }
-        let client = relay.client;
-        let (_, relay) = relays.remove(client).expect("found above");
+        let request_id = relay.request_id;
+        let (_, relay) = relays.remove(request_id).expect("found above");
         drop(relays);
         relay.respond(self.responder());
         None
@@ -359,8 +369,8 @@ impl RequestHandler {
         self.responder().send(part, Response::Error(error.into()));
     }
 
-    pub(crate) fn cancel_relay(&self, client: RequestId) {
-        let Some((first_id, relay)) = self.relays.borrow_mut().remove(client) else {
+    pub(crate) fn cancel_relay(&self, request_id: RequestId) {
+        let Some((first_id, relay)) = self.relays.borrow_mut().remove(request_id) else {
             return;
         };
         relay
@@ -370,9 +380,9 @@ impl RequestHandler {
     }
 
     /// Keeps the pop of a relay from waiting for messages.
-    pub(crate) fn half_close_relay(&self, client: RequestId) {
+    pub(crate) fn half_close_relay(&self, request_id: RequestId) {
         let (now, relays) = (runtime::now(), self.relays.borrow());
-        let Some(&first_id) = relays.by_client.get(&client) else {
+        let Some(&first_id) = relays.by_request.get(&request_id) else {
             return;
         };
         let relay = &relays.pending[&first_id];
@@ -381,9 +391,9 @@ impl RequestHandler {
             relay.empty_pop.is_some() && relay.received_at.after_ms(HALF_CLOSE_WINDOW_MS) < now;
         drop(relays);
         if has_left {
-            self.cancel_relay(client);
+            self.cancel_relay(request_id);
             let gone = Response::Ephemeral(EphemeralResponse::Gone);
-            self.responder().send(client, gone);
+            self.responder().send(request_id, gone);
         } else if let Some(id) = waiting_pop {
             self.peers.half_close(id);
             let part = RequestId::part(self.core_id, id);

@@ -6,9 +6,9 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
+use crate::routing::router::{self, MethodSet, Route};
 use queen_api::{BodyBytes, Request};
 use queen_auth::{Access, Principal};
-use crate::routing::router::{self, MethodSet, Route};
 use queen_types::TenantId;
 
 /// Room for the fixed-size fields and the length prefixes.

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{Monitor, Sources};
+use crate::Status;
 use queen_durable::query::QueryResult;
 use queen_durable::stats::sampler::{Backlog, DatabaseSampler};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::Tier;
-use queen_types::limits::QUEUE_SERIES_MAX;
 use queen_metrics::lock;
-use crate::Status;
 use queen_types::TenantId;
+use queen_types::limits::QUEUE_SERIES_MAX;
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// A pass is followed by a pause this many times as long, which bounds the load at any scale.

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{Monitor, Sources};
+use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::series::{Point, SeriesHeader, SeriesParams, parse_window};
 use queen_api::timestamp::Timestamp;
@@ -14,7 +15,6 @@ use queen_auth::AuthError;
 use queen_metrics::{
     Interval, Latencies, MessageRates, ProcessStats, lock, per_second, unix_now_us,
 };
-use crate::system::{BrokerView, LocalResponse};
 
 /// Rates are averages over the bucket. Other values are from its end.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]

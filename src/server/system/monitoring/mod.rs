@@ -13,10 +13,10 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 
+use crate::{Status, pinning};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::{History, MetricsRegistry};
-use crate::{Status, pinning};
 
 /// The parts of the broker that the threads sample.
 #[derive(Clone)]

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::backlog::{OTHER_QUEUES, Sample, TopQueues};
+use crate::system::{BrokerView, LocalResponse};
+use crate::{Database, Status};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, Request};
 use queen_durable::stats::sampler::Backlog;
-use queen_types::limits::QUEUE_SERIES_MAX;
 use queen_metrics::{
     CoreCounters, Distribution, Exposition, Family, Labels, MetricsRegistry, ProcessStats, Totals,
     Value, lock,
 };
-use crate::system::{BrokerView, LocalResponse};
-use crate::{Database, Status};
+use queen_types::limits::QUEUE_SERIES_MAX;
 use queen_types::{BufferBudgets, RequestTag, TenantId};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

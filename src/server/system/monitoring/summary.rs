@@ -4,12 +4,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::prometheus;
+use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::thousandths;
 use queen_api::{ApiError, JsonResponse, Request};
 use queen_durable::query::{PoolUsage, QueryHandle};
 use queen_metrics::ProcessStats;
-use crate::system::{BrokerView, LocalResponse};
 
 /// Counters are totals since startup, over both storage classes.
 #[derive(Serialize, JsonSchema)]

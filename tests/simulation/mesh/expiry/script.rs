@@ -232,7 +232,7 @@ impl Script {
         self.requests += 1;
         self.unanswered += 1;
         let core = self.requests as usize % self.mesh.len();
-        let client = RequestId {
+        let request_id = RequestId {
             core: core as u16,
             connection: 0,
             request: self.requests,
@@ -240,14 +240,14 @@ impl Script {
         };
         let reply = self.event(core, |mesh| {
             mesh.cores[core]
-                .command(mesh.now, client, TENANT, command)
+                .command(mesh.now, request_id, TENANT, command)
                 .reply()
         });
         self.unanswered -= usize::from(reply.is_some());
         if self.settles {
             self.settle();
         }
-        let deferred = self.replies.iter().position(|(id, _)| *id == client);
+        let deferred = self.replies.iter().position(|(id, _)| *id == request_id);
         reply.or_else(|| Some(self.replies.remove(deferred?)?.1))
     }
 
@@ -262,7 +262,7 @@ impl Script {
         while let Some(deferred) = next_reply(core) {
             self.unanswered -= 1;
             self.replies.push_back((
-                deferred.client,
+                deferred.request_id,
                 deferred.reply.into_reply().expect("one command"),
             ));
         }

@@ -14,13 +14,7 @@ use queen_types::{GroupName, MonoTime, PartitionName, QueueName, RequestId, Tena
 const TTL_MS: u64 = 10_000;
 
 fn apply(shard: &mut Shard, now: MonoTime, mut command: Command<'_>) {
-    shard.apply(
-        now,
-        RequestId::NONE,
-        TenantId::DEFAULT,
-        &mut command,
-        &mut Vec::new(),
-    );
+    shard.apply(now, RequestId::NONE, TenantId::DEFAULT, &mut command, &mut Vec::new());
 }
 
 fn push(queue: &str, ttls_ms: Vec<Option<u64>>) -> Command<'_> {
@@ -84,19 +78,12 @@ fn main() {
     };
     let mut shard = Shard::new(settings, Arc::new(registry));
     for _ in 0..count {
-        apply(
-            &mut shard,
-            MonoTime::ZERO,
-            push("expiring", vec![Some(TTL_MS)]),
-        );
+        apply(&mut shard, MonoTime::ZERO, push("expiring", vec![Some(TTL_MS)]));
     }
-    let (before, _) = run_traffic(&mut shard, MonoTime::ZERO, |_, elapsed| {
-        elapsed.as_secs() > 0
-    });
+    let (before, _) = run_traffic(&mut shard, MonoTime::ZERO, |_, elapsed| elapsed.as_secs() > 0);
     let all_due = MonoTime::from_us(count).after_ms(TTL_MS);
-    let (during, duration) = run_traffic(&mut shard, all_due, |shard, _| {
-        shard.statistics().dropped.ttl == count
-    });
+    let (during, duration) =
+        run_traffic(&mut shard, all_due, |shard, _| shard.statistics().dropped.ttl == count);
     println!("{count} messages expired in {duration:.0?}");
     println!(
         "other traffic: {before:.0}/s before, {during:.0}/s during, ratio {:.2}",

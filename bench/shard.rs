@@ -42,9 +42,7 @@ fn time_pops(harness: &mut Harness, count: u64, auto_ack: bool) -> Duration {
 }
 
 fn time_acks(harness: &mut Harness, count: u64) -> Duration {
-    let ids: Vec<String> = (0..count)
-        .map(|_| id_of(harness.pop_one(DECLARED, false)))
-        .collect();
+    let ids: Vec<String> = (0..count).map(|_| id_of(harness.pop_one(DECLARED, false))).collect();
     let started = Instant::now();
     for id in &ids {
         harness.ack(black_box(id));
@@ -88,10 +86,7 @@ fn main() {
     group.bench_function("park_and_wake", |bencher| {
         let mut harness = Harness::new(QueueOptions::default());
         bencher.iter(|| {
-            assert!(
-                harness.pop(DECLARED, true, Some(30_000)).is_none(),
-                "the queue is empty"
-            );
+            assert!(harness.pop(DECLARED, true, Some(30_000)).is_none(), "the queue is empty");
             harness.push(DECLARED)
         });
     });

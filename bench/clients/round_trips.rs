@@ -65,9 +65,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let duration = Duration::from_secs_f64(seconds.parse()?);
     let start = Instant::now() + duration;
     let callers = (0..callers.parse()?).map(|_| caller(requester.clone(), start, start + duration));
-    println!(
-        "{:?}",
-        JoinSet::from_iter(callers).join_all().await.concat()
-    );
+    println!("{:?}", JoinSet::from_iter(callers).join_all().await.concat());
     Ok(())
 }

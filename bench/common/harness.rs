@@ -25,10 +25,7 @@ pub(crate) struct Target<'a> {
 }
 
 /// The queue declared by [`Harness::new`].
-pub(crate) const DECLARED: Target<'static> = Target {
-    queue: "presence",
-    partition: None,
-};
+pub(crate) const DECLARED: Target<'static> = Target { queue: "presence", partition: None };
 
 /// A shard with one declared queue.
 pub(crate) struct Harness {
@@ -45,12 +42,7 @@ impl Harness {
         let mut harness = Harness {
             shard: Shard::new(settings, directory),
             now: MonoTime::ZERO,
-            request_id: RequestId {
-                core: 0,
-                connection: 0,
-                request: 0,
-                generation: 0,
-            },
+            request_id: RequestId { core: 0, connection: 0, request: 0, generation: 0 },
             effects: Vec::new(),
         };
         let declared = harness.apply(Command::Configure(Configure {
@@ -68,13 +60,7 @@ impl Harness {
         self.now = MonoTime::from_us(self.now.as_us() + 1);
         self.request_id.request += 1;
         let tenant = TenantId::DEFAULT;
-        self.shard.apply(
-            self.now,
-            self.request_id,
-            tenant,
-            &mut command,
-            &mut self.effects,
-        );
+        self.shard.apply(self.now, self.request_id, tenant, &mut command, &mut self.effects);
         // A pop on many partitions may take several events.
         while self.effects.is_empty() && matches!(command, Command::Pop(Pop { wait_ms: None, .. }))
         {
@@ -147,10 +133,7 @@ impl Harness {
     pub(crate) fn push_many(&mut self, count: u64) {
         for _ in 0..count {
             let pushed = self.push(DECLARED);
-            assert!(matches!(
-                pushed,
-                Some(Reply::Pushed(Pushed { count: 1, .. }))
-            ));
+            assert!(matches!(pushed, Some(Reply::Pushed(Pushed { count: 1, .. }))));
         }
     }
 }
@@ -165,11 +148,7 @@ fn partition(name: &str) -> PartitionName<'_> {
 
 /// The id of a message in the `Default` partition.
 pub(crate) fn id_of(sequence: u64) -> String {
-    let id = MessageId {
-        incarnation: INCARNATION,
-        partition: "Default",
-        sequence,
-    };
+    let id = MessageId { incarnation: INCARNATION, partition: "Default", sequence };
     id.to_string()
 }
 

@@ -35,17 +35,9 @@ struct Iterations {
     heads: u32,
 }
 
-const FULL: Iterations = Iterations {
-    round_trips: 200_000,
-    pops: 20_000,
-    heads: 200_000,
-};
+const FULL: Iterations = Iterations { round_trips: 200_000, pops: 20_000, heads: 200_000 };
 
-const SMOKE: Iterations = Iterations {
-    round_trips: 100,
-    pops: 10,
-    heads: 10,
-};
+const SMOKE: Iterations = Iterations { round_trips: 100, pops: 10, heads: 10 };
 
 struct Row {
     name: String,
@@ -84,10 +76,7 @@ fn list() -> io::Result<bool> {
 
 fn count_frames() -> io::Result<bool> {
     let mut out = io::stdout().lock();
-    writeln!(
-        out,
-        "| Shards | Frames per round trip | Wake-ups |\n|--:|--:|--:|"
-    )?;
+    writeln!(out, "| Shards | Frames per round trip | Wake-ups |\n|--:|--:|--:|")?;
     for shards in SHARD_COUNTS {
         let mut cores = ManyCores::new(shards);
         let before = (cores.frames(), cores.wakeups);
@@ -150,12 +139,7 @@ fn check_goals(iterations: Iterations, enforce: bool) -> io::Result<bool> {
             true => "met",
             false => "MISSED",
         };
-        let Row {
-            name,
-            goal,
-            measured,
-            ..
-        } = row;
+        let Row { name, goal, measured, .. } = row;
         writeln!(out, "| {name} | {goal} | {measured} | {status} |")?;
     }
     Ok(!enforce || rows.iter().all(|row| row.is_met))
@@ -170,9 +154,7 @@ fn ratio(mut first: Work, mut second: Work, count: u32) -> f64 {
         }
         started.elapsed().as_secs_f64()
     };
-    let mut ratios: Vec<f64> = (0..ROUNDS)
-        .map(|_| time(&mut first) / time(&mut second))
-        .collect();
+    let mut ratios: Vec<f64> = (0..ROUNDS).map(|_| time(&mut first) / time(&mut second)).collect();
     ratios.sort_unstable_by(f64::total_cmp);
     ratios[ROUNDS / 2]
 }

@@ -35,10 +35,7 @@ impl ManyCores {
     pub(crate) fn new(shards: u16) -> ManyCores {
         let registry = Arc::new(QueueRegistry::new(registry_config(shards)));
         let core = |endpoint: MeshEndpoint<_>| {
-            let shard = Shard::new(
-                shard_settings(endpoint.core(), shards),
-                Arc::clone(&registry),
-            );
+            let shard = Shard::new(shard_settings(endpoint.core(), shards), Arc::clone(&registry));
             let mut core = ShardCore::new(endpoint, shard, Arc::clone(&registry));
             assert!(core.try_sleep());
             core
@@ -99,16 +96,9 @@ impl ManyCores {
             pop: Some(pop),
         };
         self.requests += 1;
-        let (core, now) = (
-            connection % self.cores.len(),
-            MonoTime::from_us(self.requests),
-        );
-        let request_id = RequestId {
-            core: core as u16,
-            connection: 0,
-            request: self.requests,
-            generation: 0,
-        };
+        let (core, now) = (connection % self.cores.len(), MonoTime::from_us(self.requests));
+        let request_id =
+            RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
         let outcome = self.cores[core].exchange(now, request_id, TenantId::DEFAULT, exchange, None);
         assert!(outcome.ready().is_none());
         let mut awake = 1 << core;

@@ -34,45 +34,30 @@ pub(crate) fn all() -> Vec<Operation> {
     let mut operations = vec![
         operation("push, dropping the oldest", push_dropping_oldest),
         operation("push, pop with autoAck", || push_pop(1)),
-        operation("push, pop with autoAck, over 10,000 inboxes", || {
-            push_pop(INBOXES)
-        }),
+        operation("push, pop with autoAck, over 10,000 inboxes", || push_pop(INBOXES)),
         operation("push, pop, ack", push_pop_ack),
         operation("park a pop and wake it", park_and_wake),
-        operation("push, pop of a named one of 10,000 partitions", || {
-            one_of_many_partitions(true)
-        }),
-        operation("push, pop without partition over 10,000", || {
-            one_of_many_partitions(false)
-        }),
+        operation("push, pop of a named one of 10,000 partitions", || one_of_many_partitions(true)),
+        operation("push, pop without partition over 10,000", || one_of_many_partitions(false)),
         operation("request and reply between cores", channel_round_trip),
     ];
     for shards in SHARD_COUNTS {
-        operations.push(operation(
-            &format!("exchange round trip, shards: {shards}"),
-            move || {
-                let mut cores = ManyCores::new(shards);
-                Box::new(move || cores.round_trip())
-            },
-        ));
+        operations.push(operation(&format!("exchange round trip, shards: {shards}"), move || {
+            let mut cores = ManyCores::new(shards);
+            Box::new(move || cores.round_trip())
+        }));
     }
     for (request_id, head) in HEADS {
         let ours = move || parse_queen(head);
         operations.push(operation(&format!("head of {request_id}"), ours));
         let theirs = move || parse_httparse(head);
-        operations.push(operation(
-            &format!("head of {request_id}, httparse"),
-            theirs,
-        ));
+        operations.push(operation(&format!("head of {request_id}, httparse"), theirs));
     }
     operations
 }
 
 fn operation(name: &str, prepare: impl Fn() -> Work + 'static) -> Operation {
-    Operation {
-        name: name.to_owned(),
-        prepare: Box::new(prepare),
-    }
+    Operation { name: name.to_owned(), prepare: Box::new(prepare) }
 }
 
 fn push_dropping_oldest() -> Work {
@@ -93,10 +78,7 @@ fn push_pop(inboxes: usize) -> Work {
     let mut work = move || {
         // A prime stride visits every queue, in a cache-unfriendly order.
         index = (index + 7_919) % names.len();
-        let inbox = Target {
-            queue: &names[index],
-            partition: None,
-        };
+        let inbox = Target { queue: &names[index], partition: None };
         harness.push(inbox);
         black_box(harness.pop_one(inbox, true));
     };
@@ -143,30 +125,18 @@ pub(crate) fn one_of_many_partitions(is_named: bool) -> Work {
 }
 
 fn in_partition(name: &str) -> Target<'_> {
-    Target {
-        partition: Some(name),
-        ..DECLARED
-    }
+    Target { partition: Some(name), ..DECLARED }
 }
 
 pub(crate) fn endpoint_pair() -> [MeshEndpoint<Frame>; 2] {
-    let endpoints = mesh(
-        2,
-        limits::REQUEST_CHANNEL_SLOTS,
-        limits::REPLY_CHANNEL_SLOTS,
-    );
+    let endpoints = mesh(2, limits::REQUEST_CHANNEL_SLOTS, limits::REPLY_CHANNEL_SLOTS);
     endpoints.try_into().expect("two cores")
 }
 
 /// Sends a request to core 1.
 pub(crate) fn send_request(endpoint: &mut MeshEndpoint<Frame>, request: u64) {
     let forwarded = ShardRequest {
-        request_id: RequestId {
-            core: 0,
-            connection: 0,
-            request,
-            generation: 0,
-        },
+        request_id: RequestId { core: 0, connection: 0, request, generation: 0 },
         tenant: TenantId::DEFAULT,
         command: Command::Push(Push {
             queue: QueueName::new("presence").expect("a valid name"),

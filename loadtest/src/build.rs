@@ -23,15 +23,10 @@ pub fn broker(explicit_path: Option<&Path>, feature: Option<&str>) -> Result<Pat
         .arg(manifest)
         .status()?;
     if !built.success() {
-        return Err(LoadError::other(
-            "could not build the broker; fix the build or pass --broker",
-        ));
+        return Err(LoadError::other("could not build the broker; fix the build or pass --broker"));
     }
     // This executable is in `<target>/<profile>/`.
     let executable = env::current_exe()?;
-    let target_dir = executable
-        .parent()
-        .and_then(Path::parent)
-        .unwrap_or(Path::new("target"));
+    let target_dir = executable.parent().and_then(Path::parent).unwrap_or(Path::new("target"));
     Ok(target_dir.join("release/queen"))
 }

@@ -32,10 +32,7 @@ impl BlockingClient {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(READ_TIMEOUT))?;
         Ok(BlockingClient {
-            stream: BlockingStream {
-                socket: stream,
-                tls: None,
-            },
+            stream: BlockingStream { socket: stream, tls: None },
             requests: Vec::new(),
             received: Vec::new(),
             consumed: 0,

@@ -35,12 +35,8 @@ pub fn enable_timestamps(stream: &TcpStream) -> io::Result<()> {
 pub fn receive(stream: &impl AsRawFd, bytes: &mut [u8]) -> io::Result<(usize, Option<KernelTime>)> {
     let mut control = nix::cmsg_space!(TimeSpec);
     let mut parts = [IoSliceMut::new(bytes)];
-    let message = recvmsg::<()>(
-        stream.as_raw_fd(),
-        &mut parts,
-        Some(&mut control),
-        MsgFlags::empty(),
-    )?;
+    let message =
+        recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
     let arrived_at = message.cmsgs()?.find_map(|part| match part {
         ControlMessageOwned::ScmTimestampns(time) => Some(KernelTime(Duration::from(time))),
         _ => None,

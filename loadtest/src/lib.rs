@@ -64,10 +64,7 @@ pub struct Rejected {
 impl Rejected {
     pub fn new(status: Option<u16>, text: &[u8]) -> Rejected {
         let prefix = &text[..text.len().min(300)];
-        Rejected {
-            status,
-            text: String::from_utf8_lossy(prefix).into_owned(),
-        }
+        Rejected { status, text: String::from_utf8_lossy(prefix).into_owned() }
     }
 }
 

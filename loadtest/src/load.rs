@@ -62,20 +62,14 @@ impl Load {
 
     #[must_use]
     pub fn unpipelined(&self) -> Load {
-        Load {
-            depth: 1,
-            ..self.clone()
-        }
+        Load { depth: 1, ..self.clone() }
     }
 
     /// Returns the load that consumes a prefilled queue. It has no warm-up, which would use up
     /// messages needed for the measurement.
     #[must_use]
     pub fn for_consuming(&self) -> Load {
-        Load {
-            warmup: Duration::ZERO,
-            ..self.unpipelined()
-        }
+        Load { warmup: Duration::ZERO, ..self.unpipelined() }
     }
 
     /// Returns the load that prefills the queue with `batch` messages per operation, rounded up to
@@ -107,9 +101,8 @@ impl Load {
         work: impl FnOnce(&[String]) -> Result<T, LoadError>,
     ) -> Result<T, LoadError> {
         let run = unique_name();
-        let queues: Vec<String> = (0..self.queues.max(1))
-            .map(|index| format!("load-{run}-{index}"))
-            .collect();
+        let queues: Vec<String> =
+            (0..self.queues.max(1)).map(|index| format!("load-{run}-{index}")).collect();
         for queue in &queues {
             control::configure(self.address, queue, options)?;
         }
@@ -126,9 +119,5 @@ pub fn unique_name() -> String {
     static RUNS: AtomicU64 = AtomicU64::new(0);
     let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     let run = RUNS.fetch_add(1, Ordering::Relaxed);
-    format!(
-        "{:x}-{:x}-{run}",
-        std::process::id(),
-        since_epoch.as_millis()
-    )
+    format!("{:x}-{:x}-{run}", std::process::id(), since_epoch.as_millis())
 }

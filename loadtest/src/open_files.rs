@@ -23,9 +23,6 @@ pub fn raise_limit(connections: usize) -> Result<(), LoadError> {
              fewer connections"
         )));
     }
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
-    };
+    let raised = Rlimit { current: limit.maximum, ..limit };
     Ok(setrlimit(Resource::Nofile, raised).map_err(io::Error::from)?)
 }

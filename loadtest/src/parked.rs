@@ -49,10 +49,7 @@ pub fn park(
 
 /// Appends a long poll on `inbox` that outlasts the measurement.
 pub fn long_poll(inbox: &str, out: &mut Vec<u8>) {
-    let mode = PopMode {
-        wait_ms: Some(WAIT_MS),
-        auto_ack: true,
-    };
+    let mode = PopMode { wait_ms: Some(WAIT_MS), auto_ack: true };
     wire::pop(inbox, mode, out);
 }
 
@@ -62,9 +59,7 @@ pub fn parked_pops(address: SocketAddr) -> Result<usize, LoadError> {
     wire::metrics(&mut text);
     let body = control::request(address, &text)?;
     let body = String::from_utf8_lossy(&body);
-    let series = body
-        .lines()
-        .filter(|line| line.starts_with("queen_core_parked_long_polls{"));
+    let series = body.lines().filter(|line| line.starts_with("queen_core_parked_long_polls{"));
     let counts = series.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok());
     Ok(counts.sum())
 }

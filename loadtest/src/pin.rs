@@ -11,9 +11,7 @@ pub fn usable_cpus() -> Vec<usize> {
     let Ok(mask) = sched_getaffinity(None) else {
         return Vec::new();
     };
-    (0..CpuSet::MAX_CPU)
-        .filter(|&cpu| mask.is_set(cpu))
-        .collect()
+    (0..CpuSet::MAX_CPU).filter(|&cpu| mask.is_set(cpu)).collect()
 }
 
 /// Pins the current thread. New threads and child processes inherit the affinity.

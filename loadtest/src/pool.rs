@@ -71,8 +71,7 @@ impl ConnectionPool {
             }
             let mut stream = TcpStream::from_std(stream);
             let interest = Interest::READABLE | Interest::WRITABLE;
-            poll.registry()
-                .register(&mut stream, Token(index), interest)?;
+            poll.registry().register(&mut stream, Token(index), interest)?;
             connections.push(Connection {
                 stream,
                 incoming: Vec::new(),
@@ -83,8 +82,7 @@ impl ConnectionPool {
             });
         }
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
-        poll.registry()
-            .register(&mut SourceFd(&timer.as_raw_fd()), TIMER, Interest::READABLE)?;
+        poll.registry().register(&mut SourceFd(&timer.as_raw_fd()), TIMER, Interest::READABLE)?;
         Ok(ConnectionPool {
             poll,
             events: Events::with_capacity(EVENTS_MAX),
@@ -136,10 +134,7 @@ impl ConnectionPool {
 
     fn set_timer(&self, timeout: Duration) -> io::Result<()> {
         let at = Timespec::try_from(timeout).map_err(io::Error::other)?;
-        let once = Itimerspec {
-            it_interval: Timespec::default(),
-            it_value: at,
-        };
+        let once = Itimerspec { it_interval: Timespec::default(), it_value: at };
         timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &once)?;
         Ok(())
     }
@@ -184,15 +179,10 @@ impl Connection {
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error.into()),
             };
-            let service_time = arrived_at
-                .zip(self.sent_at)
-                .map(|(arrived, sent)| arrived.since(sent));
+            let service_time =
+                arrived_at.zip(self.sent_at).map(|(arrived, sent)| arrived.since(sent));
             let mut handle = |response: P::Response<'_>, out: &mut Vec<u8>| {
-                let received = Received {
-                    connection: index,
-                    response,
-                    service_time,
-                };
+                let received = Received { connection: index, response, service_time };
                 on_response(received, out)
             };
             responses += if self.incoming.is_empty() {

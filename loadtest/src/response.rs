@@ -66,9 +66,7 @@ fn read_head(head: &[u8]) -> Result<(u16, Framing), ParseError> {
         };
         let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
         if name.eq_ignore_ascii_case(b"content-length") {
-            let length = std::str::from_utf8(value)
-                .ok()
-                .and_then(|text| text.parse().ok());
+            let length = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
             framing = Some(Framing::Length(length.ok_or(ParseError::Framing)?));
         } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
             if !value.eq_ignore_ascii_case(b"chunked") {
@@ -85,9 +83,7 @@ fn read_head(head: &[u8]) -> Result<(u16, Framing), ParseError> {
 }
 
 fn read_status(line: &[u8]) -> Result<u16, ParseError> {
-    let rest = line
-        .strip_prefix(b"HTTP/1.1 ")
-        .ok_or(ParseError::StatusLine)?;
+    let rest = line.strip_prefix(b"HTTP/1.1 ").ok_or(ParseError::StatusLine)?;
     let digits = rest.get(..3).ok_or(ParseError::StatusLine)?;
     let text = std::str::from_utf8(digits).map_err(|_| ParseError::StatusLine)?;
     text.parse().map_err(|_| ParseError::StatusLine)
@@ -126,11 +122,7 @@ fn read_chunks(
         };
         at += line_length + 2;
         if line_length == 0 {
-            return Ok(Some(Response {
-                status,
-                body: Cow::Owned(body),
-                length: at,
-            }));
+            return Ok(Some(Response { status, body: Cow::Owned(body), length: at }));
         }
     }
 }
@@ -155,11 +147,7 @@ mod tests {
             201,
             b"{\"pushed\":1}",
         ),
-        (
-            b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Length:0\r\n\r\n",
-            200,
-            b"",
-        ),
+        (b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Length:0\r\n\r\n", 200, b""),
         (b"HTTP/1.1 204 No Content\r\n\r\n", 204, b""),
         (
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n1A;x=y\r\n\
@@ -172,37 +160,23 @@ mod tests {
             200,
             b"\r\n",
         ),
-        (
-            b"HTTP/1.1 429 Too Many Requests\r\ncontent-length: 2\r\n\r\n{}",
-            429,
-            b"{}",
-        ),
+        (b"HTTP/1.1 429 Too Many Requests\r\ncontent-length: 2\r\n\r\n{}", 429, b"{}"),
     ];
 
     #[test]
     fn truncated_responses_are_incomplete() {
         for (bytes, status, body) in RESPONSES {
             for cut in 0..bytes.len() {
-                assert_eq!(
-                    read_response(&bytes[..cut]),
-                    Ok(None),
-                    "{status} cut at {cut}"
-                );
+                assert_eq!(read_response(&bytes[..cut]), Ok(None), "{status} cut at {cut}");
             }
             let whole = read_response(bytes).unwrap().unwrap();
-            assert_eq!(
-                (whole.status, &*whole.body, whole.length),
-                (status, body, bytes.len())
-            );
+            assert_eq!((whole.status, &*whole.body, whole.length), (status, body, bytes.len()));
         }
     }
 
     #[test]
     fn parses_pipelined_responses() {
-        let stream: Vec<u8> = RESPONSES
-            .iter()
-            .flat_map(|(bytes, ..)| bytes.to_vec())
-            .collect();
+        let stream: Vec<u8> = RESPONSES.iter().flat_map(|(bytes, ..)| bytes.to_vec()).collect();
         for cut in 0..stream.len() {
             let mut at = 0;
             let mut seen = 0;
@@ -222,14 +196,8 @@ mod tests {
             ("HTTP/1.0 200 OK\r\n\r\n".to_owned(), ParseError::StatusLine),
             ("HTTP/1.1 2\r\n\r\n".to_owned(), ParseError::StatusLine),
             ("HTTP/1.1 200 OK\r\n\r\n".to_owned(), ParseError::Framing),
-            (
-                "HTTP/1.1 200 OK\r\ncontent-length: x\r\n\r\n".to_owned(),
-                ParseError::Framing,
-            ),
-            (
-                "HTTP/1.1 200 OK\r\ntransfer-encoding: gzip\r\n\r\n".to_owned(),
-                ParseError::Framing,
-            ),
+            ("HTTP/1.1 200 OK\r\ncontent-length: x\r\n\r\n".to_owned(), ParseError::Framing),
+            ("HTTP/1.1 200 OK\r\ntransfer-encoding: gzip\r\n\r\n".to_owned(), ParseError::Framing),
             (format!("{head}\r\n"), ParseError::Chunk),
             (format!("{head}+1\r\n"), ParseError::Chunk),
             (format!("{head}1\r\nabc\r\n"), ParseError::Chunk),

@@ -98,10 +98,7 @@ pub fn run<W: Workload>(load: &Load, workload: &mut W) -> Result<Report, LoadErr
     let (consumers, scheduled) = (workload.consumers(), load.connections);
     assert!(scheduled > 0, "connections must be positive");
     assert!(load.depth > 0, "depth must be positive");
-    assert!(
-        load.depth == 1 || !load.kernel_timestamps,
-        "kernel timestamps require a depth of 1"
-    );
+    assert!(load.depth == 1 || !load.kernel_timestamps, "kernel timestamps require a depth of 1");
     assert!(
         workload.expects_response() || load.rate_per_s > 0.0,
         "fire-and-forget workloads require a rate"
@@ -114,16 +111,8 @@ pub fn run<W: Workload>(load: &Load, workload: &mut W) -> Result<Report, LoadErr
         workload,
         schedule: Schedule::new(load.rate_per_s, load.warmup, load.run_length),
         started: Instant::now(),
-        due: vec![
-            Due {
-                at_ns: 0,
-                measured: false
-            };
-            slots
-        ],
-        free: (0..slots)
-            .map(|index| Slot::spread(index, consumers, scheduled))
-            .collect(),
+        due: vec![Due { at_ns: 0, measured: false }; slots],
+        free: (0..slots).map(|index| Slot::spread(index, consumers, scheduled)).collect(),
         consumers,
         scheduled,
         in_flight: 0,
@@ -134,15 +123,12 @@ pub fn run<W: Workload>(load: &Load, workload: &mut W) -> Result<Report, LoadErr
         report: Report::default(),
     };
     for connection in 0..consumers {
-        run.workload
-            .start_consumer(connection, pool.outgoing(connection));
+        run.workload.start_consumer(connection, pool.outgoing(connection));
         pool.flush(connection)?;
     }
     run.event_loop(load, &mut pool)?;
     let mut report = run.report;
-    let measured_ns = run
-        .last_response_ns
-        .saturating_sub(run.schedule.warmup_ns());
+    let measured_ns = run.last_response_ns.saturating_sub(run.schedule.warmup_ns());
     report.elapsed = Duration::from_nanos(measured_ns);
     report.idle = load.spin.then_some(Duration::from_nanos(run.idle_ns));
     Ok(report)
@@ -184,8 +170,7 @@ impl<W: Workload> Run<'_, W> {
                 if !self.workload.expects_response() {
                     self.free.push_back(slot);
                 }
-                self.workload
-                    .send_batch(slot.connection, pool.outgoing(slot.connection));
+                self.workload.send_batch(slot.connection, pool.outgoing(slot.connection));
                 pool.flush(slot.connection)?;
             }
             let next_ns = self.schedule.next_ns(now_ns);
@@ -243,9 +228,7 @@ impl<W: Workload> Run<'_, W> {
         if due_ns >= self.schedule.warmup_ns() {
             self.in_flight_measured = self.in_flight_measured.saturating_sub(1);
             self.report.finished += 1;
-            self.report
-                .latency
-                .saturating_record(now_ns.saturating_sub(due_ns).max(1));
+            self.report.latency.saturating_record(now_ns.saturating_sub(due_ns).max(1));
         }
     }
 
@@ -253,18 +236,14 @@ impl<W: Workload> Run<'_, W> {
     /// latencies.
     fn record_timeouts(&mut self, now_ns: u64) {
         let waited_ns = now_ns.saturating_sub(self.last_due_ns).max(1);
-        self.report
-            .latency
-            .saturating_record_n(waited_ns, self.in_flight_measured);
+        self.report.latency.saturating_record_n(waited_ns, self.in_flight_measured);
         self.report.timed_out = self.in_flight_measured;
         if !self.schedule.is_open_loop() {
             return;
         }
         while let Some(due) = self.schedule.take(now_ns) {
             if due.measured {
-                self.report
-                    .latency
-                    .saturating_record((now_ns - due.at_ns).max(1));
+                self.report.latency.saturating_record((now_ns - due.at_ns).max(1));
                 self.report.timed_out += 1;
             }
         }
@@ -275,19 +254,13 @@ impl<W: Workload> Run<'_, W> {
         received: Received<'_, W::Protocol>,
         out: &mut Vec<u8>,
     ) -> Result<(), LoadError> {
-        let Received {
-            connection,
-            response,
-            service_time,
-        } = received;
+        let Received { connection, response, service_time } = received;
         let now_ns = self.now_ns();
         self.last_response_ns = now_ns;
         if now_ns >= self.schedule.warmup_ns() {
             self.report.responses += 1;
             if let Some(service_time) = service_time {
-                self.report
-                    .service_time
-                    .saturating_record(nanoseconds(service_time));
+                self.report.service_time.saturating_record(nanoseconds(service_time));
             }
         }
         match self.workload.on_response(connection, &response, out) {
@@ -303,8 +276,7 @@ impl<W: Workload> Run<'_, W> {
                 self.in_flight = self.in_flight.saturating_sub(1);
                 let measured = u64::from(self.due[slot].measured);
                 self.in_flight_measured = self.in_flight_measured.saturating_sub(measured);
-                self.report
-                    .record_rejection(W::Protocol::to_error(&response));
+                self.report.record_rejection(W::Protocol::to_error(&response));
                 self.reuse_slot(slot, now_ns, out);
             }
         }

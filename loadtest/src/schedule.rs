@@ -47,14 +47,7 @@ impl Schedule {
             RunLength::Time(duration) => (warmup_ns + nanoseconds(duration), u64::MAX),
             RunLength::Operations(operations) => (u64::MAX, operations),
         };
-        Schedule {
-            rate_per_s,
-            warmup_ns,
-            end_ns,
-            measured_max,
-            started: 0,
-            measured: 0,
-        }
+        Schedule { rate_per_s, warmup_ns, end_ns, measured_max, started: 0, measured: 0 }
     }
 
     pub fn warmup_ns(&self) -> u64 {
@@ -114,13 +107,7 @@ mod tests {
     fn open_loop_catches_up_after_stall() {
         let run_length = RunLength::Time(Duration::from_millis(10));
         let mut schedule = Schedule::new(1_000.0, Duration::from_millis(5), run_length);
-        assert_eq!(
-            schedule.take(0),
-            Some(Due {
-                at_ns: 0,
-                measured: false
-            })
-        );
+        assert_eq!(schedule.take(0), Some(Due { at_ns: 0, measured: false }));
         assert_eq!(schedule.take(999_999), None);
         let late: Vec<Due> = std::iter::from_fn(|| schedule.take(1_000_000_000)).collect();
         let at_ms: Vec<u64> = late.iter().map(|due| due.at_ns / 1_000_000).collect();
@@ -140,27 +127,9 @@ mod tests {
     #[test]
     fn closed_loop_stops_at_operation_count() {
         let mut schedule = Schedule::new(0.0, Duration::from_nanos(10), RunLength::Operations(2));
-        assert_eq!(
-            schedule.take(9),
-            Some(Due {
-                at_ns: 9,
-                measured: false
-            })
-        );
-        assert_eq!(
-            schedule.take(10),
-            Some(Due {
-                at_ns: 10,
-                measured: true
-            })
-        );
-        assert_eq!(
-            schedule.take(11),
-            Some(Due {
-                at_ns: 11,
-                measured: true
-            })
-        );
+        assert_eq!(schedule.take(9), Some(Due { at_ns: 9, measured: false }));
+        assert_eq!(schedule.take(10), Some(Due { at_ns: 10, measured: true }));
+        assert_eq!(schedule.take(11), Some(Due { at_ns: 11, measured: true }));
         assert_eq!(schedule.take(12), None);
     }
 }

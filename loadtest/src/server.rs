@@ -92,10 +92,7 @@ impl Server {
     /// accept connections within 20 s.
     pub fn spawn_at(address: SocketAddr, command: &mut Command) -> Result<Server, LoadError> {
         let started = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-        let mut server = Server {
-            child: started?,
-            address,
-        };
+        let mut server = Server { child: started?, address };
         if let Err(error) = server.wait_until_up() {
             // Shut down gracefully so that an embedded PostgreSQL stops too.
             server.shut_down();
@@ -177,17 +174,8 @@ impl Server {
     pub fn cpu_time(&self) -> Result<Duration, LoadError> {
         const CLOCK_TICK: Duration = Duration::from_millis(10);
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
-        let after_name = stat
-            .rsplit(')')
-            .next()
-            .unwrap_or_default()
-            .split_whitespace();
-        Ok(CLOCK_TICK
-            * after_name
-                .skip(11)
-                .take(2)
-                .flat_map(str::parse::<u32>)
-                .sum::<u32>())
+        let after_name = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+        Ok(CLOCK_TICK * after_name.skip(11).take(2).flat_map(str::parse::<u32>).sum::<u32>())
     }
 
     fn signal(&self, signal: Signal) -> Result<(), LoadError> {
@@ -205,10 +193,7 @@ impl Drop for Server {
 }
 
 fn without_database<'a>(command: &'a mut Command, io: &str) -> &'a mut Command {
-    command
-        .env("QUEEN_IO", io)
-        .env("QUEEN_DURABLE", "off")
-        .env("QUEEN_LOG", "warn")
+    command.env("QUEEN_IO", io).env("QUEEN_DURABLE", "off").env("QUEEN_LOG", "warn")
 }
 
 /// Prints the end of a broker's log to stderr, to help diagnose a failed run.

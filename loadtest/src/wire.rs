@@ -35,10 +35,7 @@ impl PushTemplate {
     /// Wraps a request of any protocol that contains a [`stamped_payload`].
     pub fn from_bytes(bytes: Vec<u8>) -> PushTemplate {
         let stamp_at = memmem::find(&bytes, STAMP_KEY).expect("payload contains a stamp");
-        PushTemplate {
-            bytes,
-            stamp_at: stamp_at + STAMP_KEY.len(),
-        }
+        PushTemplate { bytes, stamp_at: stamp_at + STAMP_KEY.len() }
     }
 
     /// Sets the stamp and returns the request.
@@ -62,10 +59,7 @@ const STAMP_KEY: &[u8] = br#""n":""#;
 
 /// Returns a JSON payload of exactly `payload_bytes` with a zero stamp.
 pub fn stamped_payload(payload_bytes: usize) -> String {
-    assert!(
-        payload_bytes >= PAYLOAD_BYTES_MIN,
-        "payload is too small for a stamp"
-    );
+    assert!(payload_bytes >= PAYLOAD_BYTES_MIN, "payload is too small for a stamp");
     let pad = "x".repeat(payload_bytes - PAYLOAD_BYTES_MIN);
     let stamp = "0".repeat(STAMP_DIGITS);
     let payload = format!(r#"{{"n":"{stamp}","pad":"{pad}"}}"#);
@@ -108,10 +102,7 @@ pub fn pop(queue: &str, mode: PopMode, out: &mut Vec<u8>) {
 }
 
 pub fn pop_batch(queue: &str, batch: u32, mode: PopMode, out: &mut Vec<u8>) {
-    append(
-        out,
-        format_args!("GET /api/v1/ephemeral/pop?queue={queue}&batch={batch}"),
-    );
+    append(out, format_args!("GET /api/v1/ephemeral/pop?queue={queue}&batch={batch}"));
     if let Some(wait_ms) = mode.wait_ms {
         append(out, format_args!("&wait=true&timeout={wait_ms}"));
     }
@@ -123,10 +114,7 @@ pub fn pop_batch(queue: &str, batch: u32, mode: PopMode, out: &mut Vec<u8>) {
 
 /// Appends the `"pop":{...}` field of an exchange.
 pub fn exchange_pop(queue: &str, batch: u32, mode: PopMode, out: &mut Vec<u8>) {
-    append(
-        out,
-        format_args!(r#""pop":{{"queue":"{queue}","batch":{batch}"#),
-    );
+    append(out, format_args!(r#""pop":{{"queue":"{queue}","batch":{batch}"#));
     if let Some(wait_ms) = mode.wait_ms {
         append(out, format_args!(r#","wait":true,"timeout":{wait_ms}"#));
     }
@@ -145,10 +133,7 @@ pub fn exchange(acks: &[u8], pushes: &[u8], pop: &[u8], out: &mut Vec<u8>) {
             _ => [key, bodies, b"],"],
         }
     }
-    let sections = [
-        section(br#""acks":["#, acks),
-        section(br#""pushes":["#, pushes),
-    ];
+    let sections = [section(br#""acks":["#, acks), section(br#""pushes":["#, pushes)];
     let lengths = sections.iter().flatten().map(|part| part.len());
     post("exchange", 2 + pop.len() + lengths.sum::<usize>(), out);
     out.push(b'{');
@@ -174,10 +159,7 @@ pub fn ack_body(queue: &str, ids: impl IntoIterator<Item = impl AsRef<str>>, out
     append(out, format_args!(r#"{{"queue":"{queue}","acks":["#));
     for (index, id) in ids.into_iter().enumerate() {
         let separator = if index == 0 { "" } else { "," };
-        append(
-            out,
-            format_args!(r#"{separator}{{"id":"{}"}}"#, id.as_ref()),
-        );
+        append(out, format_args!(r#"{separator}{{"id":"{}"}}"#, id.as_ref()));
     }
     out.extend_from_slice(b"]}");
 }
@@ -203,10 +185,7 @@ pub fn configure(queue: &str, options: &str, out: &mut Vec<u8>) {
 }
 
 pub fn delete(queue: &str, out: &mut Vec<u8>) {
-    append(
-        out,
-        format_args!("DELETE /api/v1/ephemeral/queue/{queue} HTTP/1.1\r\n{HEADERS}\r\n"),
-    );
+    append(out, format_args!("DELETE /api/v1/ephemeral/queue/{queue} HTTP/1.1\r\n{HEADERS}\r\n"));
 }
 
 pub fn health(out: &mut Vec<u8>) {
@@ -214,10 +193,7 @@ pub fn health(out: &mut Vec<u8>) {
 }
 
 pub fn metrics(out: &mut Vec<u8>) {
-    append(
-        out,
-        format_args!("GET /metrics/prometheus HTTP/1.1\r\n{HEADERS}\r\n"),
-    );
+    append(out, format_args!("GET /metrics/prometheus HTTP/1.1\r\n{HEADERS}\r\n"));
 }
 
 fn post(verb: &str, length: usize, out: &mut Vec<u8>) {
@@ -230,8 +206,7 @@ fn post(verb: &str, length: usize, out: &mut Vec<u8>) {
 }
 
 pub fn append(out: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
-    out.write_fmt(text)
-        .expect("writing to memory does not fail");
+    out.write_fmt(text).expect("writing to memory does not fail");
 }
 
 pub fn first_id(body: &[u8]) -> Option<&str> {
@@ -307,9 +282,7 @@ mod tests {
             let mut text = PushTemplate::new("q", payload_bytes, 1);
             for stamp in [0, 7, 1_234_567_890, u64::MAX] {
                 let body = body_of(text.stamped(stamp));
-                let payload = body
-                    .strip_prefix(r#"{"queue":"q","messages":[{"payload":"#)
-                    .unwrap();
+                let payload = body.strip_prefix(r#"{"queue":"q","messages":[{"payload":"#).unwrap();
                 let payload = payload.strip_suffix("}]}").unwrap();
                 assert_eq!(payload.len(), payload_bytes);
                 let response = format!(
@@ -326,21 +299,12 @@ mod tests {
     fn requests_are_framed() {
         let mut out = Vec::new();
         ack("q", "e:1:Default:4", &mut out);
-        assert_eq!(
-            body_of(&out),
-            r#"{"queue":"q","acks":[{"id":"e:1:Default:4"}]}"#
-        );
+        assert_eq!(body_of(&out), r#"{"queue":"q","acks":[{"id":"e:1:Default:4"}]}"#);
         out.clear();
         push_all("q", &[b"1", b"[]"], &mut out);
-        assert_eq!(
-            body_of(&out),
-            r#"{"queue":"q","messages":[{"payload":1},{"payload":[]}]}"#
-        );
+        assert_eq!(body_of(&out), r#"{"queue":"q","messages":[{"payload":1},{"payload":[]}]}"#);
         out.clear();
-        let mode = PopMode {
-            wait_ms: Some(5),
-            auto_ack: true,
-        };
+        let mode = PopMode { wait_ms: Some(5), auto_ack: true };
         let (mut acks, mut pushes, mut section) = (Vec::new(), Vec::new(), Vec::new());
         ack_body("q", ["a", "b"], &mut acks);
         push_body("r", &[b"1"], &mut pushes);
@@ -378,9 +342,7 @@ mod tests {
         assert_eq!(ids(popped(body)).collect::<Vec<&str>>(), ["c", "d"]);
         let inboxes: Vec<&str> = string_fields(popped(body), INBOX_KEY).collect();
         assert_eq!(inboxes, ["i", "j"]);
-        assert!(has_failed_sub_request(
-            br#"{"pushes":[{"status":429,"code":"x"}]}"#
-        ));
+        assert!(has_failed_sub_request(br#"{"pushes":[{"status":429,"code":"x"}]}"#));
         let mut payload = b"before".to_vec();
         inbox_payload("i", 40, &mut payload);
         assert_eq!(payload.len(), 40);

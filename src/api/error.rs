@@ -108,11 +108,7 @@ pub struct ErrorBody<'a> {
 
 impl ApiError {
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> ApiError {
-        ApiError {
-            kind,
-            message: message.into(),
-            envelope: ErrorEnvelope::Plain,
-        }
+        ApiError { kind, message: message.into(), envelope: ErrorEnvelope::Plain }
     }
 
     /// Creates a 400 `bad_request` error.
@@ -152,22 +148,12 @@ impl ApiError {
     /// Appends only the body, for embedding in another response. A `retryAfter` field replaces the
     /// `Retry-After` header.
     pub fn write_embedded(&self, out: &mut BytesMut) {
-        put_json(
-            out,
-            &ErrorBody {
-                retry_after: self.kind.retry_after_s(),
-                ..self.body()
-            },
-        );
+        put_json(out, &ErrorBody { retry_after: self.kind.retry_after_s(), ..self.body() });
     }
 
     fn body(&self) -> ErrorBody<'_> {
         let (_, code) = self.kind.status_and_code();
-        let mut body = ErrorBody {
-            error: &self.message,
-            code,
-            ..ErrorBody::default()
-        };
+        let mut body = ErrorBody { error: &self.message, code, ..ErrorBody::default() };
         let reason = match &self.kind {
             ErrorKind::Operation(err) => &err.reason,
             ErrorKind::Rejected(err)
@@ -201,16 +187,8 @@ impl ApiError {
                 detail: Some(&self.message),
                 ..body
             },
-            ErrorEnvelope::Stream => ErrorBody {
-                success: Some(false),
-                rows: Some([]),
-                ..body
-            },
-            ErrorEnvelope::Pop => ErrorBody {
-                success: Some(false),
-                messages: Some([]),
-                ..body
-            },
+            ErrorEnvelope::Stream => ErrorBody { success: Some(false), rows: Some([]), ..body },
+            ErrorEnvelope::Pop => ErrorBody { success: Some(false), messages: Some([]), ..body },
             ErrorEnvelope::Transaction => ErrorBody {
                 transaction_id: Some(Uuid::now_v7().to_string()),
                 success: Some(false),
@@ -239,13 +217,7 @@ impl From<AuthError> for ApiError {
 
 impl From<&ParseError> for ApiError {
     fn from(err: &ParseError) -> ApiError {
-        ApiError::new(
-            ErrorKind::Http {
-                status: err.status,
-                code: err.code,
-            },
-            err.text,
-        )
+        ApiError::new(ErrorKind::Http { status: err.status, code: err.code }, err.text)
     }
 }
 
@@ -277,10 +249,7 @@ impl ErrorKind {
                     (429, "rate_limited")
                 }
                 RequestError::StateQuotaExceeded { code, .. }
-                | RequestError::StatePaused {
-                    code,
-                    in_transaction: true,
-                } => (403, code),
+                | RequestError::StatePaused { code, in_transaction: true } => (403, code),
                 RequestError::StatePaused { code, .. } => (503, code),
                 RequestError::TimerEncryptedTwice { .. } => (400, "timers_bad_request"),
                 RequestError::TooManyLockHolders => (400, "locks_bad_request"),
@@ -290,10 +259,9 @@ impl ErrorKind {
                 }
                 RequestError::StoreFailed { removal: true, .. } => (500, "ephemeral_delete_failed"),
                 RequestError::StoreFailed { .. } => (500, "ephemeral_configure_failed"),
-                RequestError::DurableUnavailable {
-                    outcome_unknown: true,
-                    ..
-                } => (503, "outcome_unknown"),
+                RequestError::DurableUnavailable { outcome_unknown: true, .. } => {
+                    (503, "outcome_unknown")
+                }
                 RequestError::DurableUnavailable { .. } | RequestError::NotLeader => {
                     (503, "durable_unavailable")
                 }
@@ -324,10 +292,7 @@ impl ErrorKind {
                 | RequestError::Paused
                 | RequestError::NotLeader
                 | RequestError::StateRateLimited { .. }
-                | RequestError::StatePaused {
-                    in_transaction: false,
-                    ..
-                }
+                | RequestError::StatePaused { in_transaction: false, .. }
                 | RequestError::PopsPaused => Some(1),
                 _ => None,
             },
@@ -375,9 +340,7 @@ mod tests {
         assert_eq!(body["code"], code);
         assert!(!body["error"].as_str().unwrap().is_empty());
         assert_eq!(body.as_object().unwrap().len(), 2);
-        let line = head
-            .lines()
-            .find_map(|line| line.strip_prefix("retry-after: "));
+        let line = head.lines().find_map(|line| line.strip_prefix("retry-after: "));
         assert_eq!(line, retry_after);
     }
 
@@ -385,11 +348,8 @@ mod tests {
     fn client_errors_map_to_status_and_code() {
         let queue: Arc<str> = Arc::from("in\"box");
         let text = "x";
-        let full = RequestError::QueueFull {
-            queue: Arc::clone(&queue),
-            option: "maxLength",
-            limit: 2,
-        };
+        let full =
+            RequestError::QueueFull { queue: Arc::clone(&queue), option: "maxLength", limit: 2 };
         let too_large = RequestError::PushTooLarge {
             queue: Arc::clone(&queue),
             option: "maxBytes",
@@ -423,17 +383,11 @@ mod tests {
         let reason = || "x".to_owned();
         let unavailable = RequestError::CatalogUnavailable { reason: reason() };
         assert_response(unavailable, 503, "ephemeral_unavailable", None);
-        for (removal, code) in [
-            (false, "ephemeral_configure_failed"),
-            (true, "ephemeral_delete_failed"),
-        ] {
+        for (removal, code) in
+            [(false, "ephemeral_configure_failed"), (true, "ephemeral_delete_failed")]
+        {
             let reason = reason();
-            assert_response(
-                RequestError::StoreFailed { removal, reason },
-                500,
-                code,
-                None,
-            );
+            assert_response(RequestError::StoreFailed { removal, reason }, 500, code, None);
         }
     }
 
@@ -488,17 +442,9 @@ mod tests {
         assert!(head.starts_with("HTTP/1.1 413 "));
         assert_eq!(body["code"], ParseError::BODY_TOO_LARGE.code);
         for (kind, status, code) in [
-            (
-                ErrorKind::MethodNotImplemented,
-                501,
-                "method_not_implemented",
-            ),
+            (ErrorKind::MethodNotImplemented, 501, "method_not_implemented"),
             (ErrorKind::NoSuchRoute, 404, "no_such_route"),
-            (
-                ErrorKind::MethodNotAllowed { allow: "GET" },
-                405,
-                "method_not_allowed",
-            ),
+            (ErrorKind::MethodNotAllowed { allow: "GET" }, 405, "method_not_allowed"),
             (ErrorKind::BadRequest, 400, "bad_request"),
         ] {
             out.clear();

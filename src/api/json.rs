@@ -69,12 +69,9 @@ pub fn describe(error: &serde_json::Error) -> String {
     let text = error.to_string();
     match text.char_indices().nth(ERROR_CHARS_MAX) {
         None => text,
-        Some((end, _)) => format!(
-            "{}... at line {} column {}",
-            &text[..end],
-            error.line(),
-            error.column()
-        ),
+        Some((end, _)) => {
+            format!("{}... at line {} column {}", &text[..end], error.line(), error.column())
+        }
     }
 }
 

@@ -4,12 +4,7 @@
 pub fn is_deeper_than(json: &str, max: usize) -> bool {
     let bytes = json.as_bytes();
     // Fast path: most payloads have fewer than `max` opening brackets in total.
-    if bytes.len() <= max
-        || memchr::memchr2_iter(b'[', b'{', bytes)
-            .take(max + 1)
-            .count()
-            <= max
-    {
+    if bytes.len() <= max || memchr::memchr2_iter(b'[', b'{', bytes).take(max + 1).count() <= max {
         return false;
     }
     let mut depth = 0_usize;
@@ -53,14 +48,8 @@ mod tests {
         let nested = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
         assert!(!is_deeper_than(&nested(120), 120));
         assert!(is_deeper_than(&nested(121), 120));
-        assert!(!is_deeper_than(
-            &format!("[{}]", vec!["{}"; 500].join(",")),
-            2
-        ));
-        assert!(is_deeper_than(
-            &format!("[{}]", vec!["[{}]"; 500].join(",")),
-            2
-        ));
+        assert!(!is_deeper_than(&format!("[{}]", vec!["{}"; 500].join(",")), 2));
+        assert!(is_deeper_than(&format!("[{}]", vec!["[{}]"; 500].join(",")), 2));
         let string = format!("[\"{}\\\"{}\\\\\"]", "[".repeat(300), "{".repeat(300));
         assert!(!is_deeper_than(&string, 1));
         let object = format!("{}1{}", "{\"a\":".repeat(121), "}".repeat(121));

@@ -21,10 +21,7 @@ impl ObjectWriter<'_> {
     pub fn response(fields: impl FnOnce(&mut ObjectWriter<'_>)) -> JsonResponse {
         let mut body = BytesMut::with_capacity(256);
         ObjectWriter::write(&mut body, fields);
-        JsonResponse {
-            status: 200,
-            body: body.freeze(),
-        }
+        JsonResponse { status: 200, body: body.freeze() }
     }
 
     pub fn field(&mut self, name: &str, value: impl Serialize) {

@@ -38,9 +38,7 @@ impl<'a> Request<'a> {
     /// # Panics
     /// If the route's pattern has no such parameter.
     pub fn param(&self, name: &str) -> Result<Cow<'a, str>, ApiError> {
-        Ok(self
-            .optional_param(name)?
-            .expect("parameter is missing from the route pattern"))
+        Ok(self.optional_param(name)?.expect("parameter is missing from the route pattern"))
     }
 
     /// Like [`Request::param`], for a handler shared by routes with and without the parameter.
@@ -48,9 +46,7 @@ impl<'a> Request<'a> {
         let is_slash = |byte: &u8| *byte == b'/';
         let pattern = self.pattern.as_bytes().split(is_slash);
         // The last segment keeps its slashes, which only a `{*name}` can have matched.
-        let mut segments = pattern
-            .clone()
-            .zip(self.raw_path.splitn(pattern.count(), is_slash));
+        let mut segments = pattern.clone().zip(self.raw_path.splitn(pattern.count(), is_slash));
         let found = segments.find(
             |(pattern, _)| matches!(pattern, [b'{', inner @ .., b'}'] if inner == name.as_bytes()),
         );
@@ -62,9 +58,7 @@ impl<'a> Request<'a> {
 
     /// Returns the values of all headers with the given lowercase name.
     pub fn headers(&self, name: &'static str) -> impl Iterator<Item = &[u8]> {
-        self.head
-            .into_iter()
-            .flat_map(move |head| head.fields(name))
+        self.head.into_iter().flat_map(move |head| head.fields(name))
     }
 
     /// Deserializes the query string.
@@ -82,11 +76,7 @@ impl<'a> Request<'a> {
             // serde_urlencoded would silently replace invalid UTF-8.
             let (key, _) = pair.map_err(|err| ApiError::bad_request(malformed("query", err)))?;
             if !known.contains(&&*key) {
-                return Err(ApiError::bad_request(unknown_name(
-                    "parameter",
-                    &key,
-                    &known,
-                )));
+                return Err(ApiError::bad_request(unknown_name("parameter", &key, &known)));
             }
         }
         serde_urlencoded::from_bytes(self.raw_query)
@@ -95,9 +85,7 @@ impl<'a> Request<'a> {
 
     /// Checks that the query string has no parameters.
     pub fn reject_query(&self) -> Result<(), ApiError> {
-        query_values(self.raw_query, [])
-            .map(drop)
-            .map_err(ApiError::bad_request)
+        query_values(self.raw_query, []).map(drop).map_err(ApiError::bad_request)
     }
 
     /// Deserializes the JSON body.
@@ -185,10 +173,7 @@ impl<'a> BodyBytes<'a> {
 
     /// Wraps a body that has its own allocation, which a large payload can share.
     pub fn owned(body: &'a Bytes) -> BodyBytes<'a> {
-        BodyBytes {
-            text: body,
-            owned: Some(body),
-        }
+        BodyBytes { text: body, owned: Some(body) }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -202,10 +187,7 @@ impl<'a> BodyBytes<'a> {
             return Err("a JSON body is required".to_owned());
         }
         std::str::from_utf8(self.text).map_err(|err| {
-            format!(
-                "the body is not UTF-8: bad byte at offset {}",
-                err.valid_up_to()
-            )
+            format!("the body is not UTF-8: bad byte at offset {}", err.valid_up_to())
         })
     }
 

@@ -19,10 +19,7 @@ impl JsonResponse {
     /// If `body` cannot be represented as JSON, such as a map with non-string keys.
     pub fn new(status: u16, body: &impl Serialize) -> JsonResponse {
         let body = serde_json::to_vec(body).expect("response types serialize to JSON");
-        JsonResponse {
-            status,
-            body: body.into(),
-        }
+        JsonResponse { status, body: body.into() }
     }
 
     /// Creates a 200 response.

@@ -56,10 +56,7 @@ impl SeriesHeader {
     pub fn new(window: Window, point_count: usize) -> SeriesHeader {
         let bucket_seconds = window.interval.width_us() / 1_000_000;
         SeriesHeader {
-            time_range: TimeRange {
-                from: Timestamp(window.from_us),
-                to: Timestamp(window.to_us),
-            },
+            time_range: TimeRange { from: Timestamp(window.from_us), to: Timestamp(window.to_us) },
             bucket_minutes: bucket_seconds / 60,
             bucket_seconds,
             point_count,

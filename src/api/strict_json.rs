@@ -21,9 +21,7 @@ const ENVELOPE_LEVELS: usize = 4;
 
 /// Parses `text`. The error message names `subject` and the path of the offending field.
 pub fn parse<'a, T: Deserialize<'a>>(subject: &str, text: &'a str) -> Result<T, String> {
-    parse_with(subject, text, |json| {
-        serde_path_to_error::deserialize(Strict(json))
-    })
+    parse_with(subject, text, |json| serde_path_to_error::deserialize(Strict(json)))
 }
 
 /// Like [`parse`], for a type that reads only some keys of an object. The caller checks the others.
@@ -44,9 +42,7 @@ fn parse_with<'a, T>(
     ) -> Result<T, serde_path_to_error::Error<serde_json::Error>>,
 ) -> Result<T, String> {
     if is_deeper_than(text, NESTING_MAX + ENVELOPE_LEVELS) {
-        return Err(format!(
-            "{subject} is nested deeper than {NESTING_MAX} levels"
-        ));
+        return Err(format!("{subject} is nested deeper than {NESTING_MAX} levels"));
     }
     let invalid = |detail: String| format!("{subject} is not valid: {detail}");
     let mut deserializer = serde_json::Deserializer::from_str(text);
@@ -98,10 +94,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Strict<D> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        self.0.deserialize_any(NoString(ObjectOnly {
-            inner: visitor,
-            fields,
-        }))
+        self.0.deserialize_any(NoString(ObjectOnly { inner: visitor, fields }))
     }
 
     reject_strings! { Strict: deserialize_seq deserialize_map }
@@ -140,10 +133,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for ObjectOnly<V> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_map(ObjectOnly {
-            inner: map,
-            fields: self.fields,
-        })
+        self.inner.visit_map(ObjectOnly { inner: map, fields: self.fields })
     }
 }
 
@@ -257,10 +247,7 @@ mod tests {
     #[test]
     fn preserves_raw_values() {
         let node: Node = parse("body", r#"{"items":[{"raw":[1e400 ]}]}"#).unwrap();
-        assert_eq!(
-            node.items.unwrap()[0].raw.as_ref().unwrap().get(),
-            "[1e400 ]"
-        );
+        assert_eq!(node.items.unwrap()[0].raw.as_ref().unwrap().get(), "[1e400 ]");
     }
 
     #[test]
@@ -268,10 +255,7 @@ mod tests {
         let items = format!("{{\"items\":[{{}}{}", ",{}".repeat(BATCH_ITEMS_MAX - 1));
         assert!(parse::<Node>("body", &format!("{items}]}}")).is_ok());
         let message = parse::<Node>("body", &format!("{items},{{}},not read")).unwrap_err();
-        assert!(
-            message.contains("items: the array has more than 10000 items"),
-            "{message}"
-        );
+        assert!(message.contains("items: the array has more than 10000 items"), "{message}");
     }
 
     #[test]

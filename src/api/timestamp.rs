@@ -68,9 +68,7 @@ fn write_digits(field: &mut [u8], value: impl Into<i16>) {
 pub fn parse_timestamp(text: &str) -> Option<i64> {
     let (date, rest) = text.split_at_checked(10)?;
     let (time, zone) = rest.split_at(rest.find(['Z', 'z', '+', '-']).unwrap_or(rest.len()));
-    let (time, excess) = time
-        .split_at_checked("Thh:mm:ss.ffffff".len())
-        .unwrap_or((time, ""));
+    let (time, excess) = time.split_at_checked("Thh:mm:ss.ffffff".len()).unwrap_or((time, ""));
     // jiff accepts more than the API does: compact forms, offsets with seconds, and zone names.
     let is_supported = date.get(4..5) == Some("-")
         && (time.is_empty() || time.get(3..4) == Some(":"))
@@ -82,9 +80,7 @@ pub fn parse_timestamp(text: &str) -> Option<i64> {
     let offset_s = i64::from(pieces.to_numeric_offset().map_or(0, Offset::seconds));
     // jiff reads a leap second as second 59.
     let leap_s = i64::from(time.get(6..9) == Some(":60"));
-    let local = pieces
-        .date()
-        .to_datetime(pieces.time().unwrap_or(Time::midnight()));
+    let local = pieces.date().to_datetime(pieces.time().unwrap_or(Time::midnight()));
     let local_us = i64::try_from(local.duration_since(UNIX_EPOCH).as_micros()).ok()?;
     (offset_s.abs() < 86_400).then_some(local_us + (leap_s - offset_s) * 1_000_000)
 }

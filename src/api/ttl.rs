@@ -21,11 +21,7 @@ pub struct FieldError {
 
 impl FieldError {
     pub fn new(code: &'static str, field: impl Into<String>, problem: impl Into<String>) -> Self {
-        FieldError {
-            code,
-            field: field.into(),
-            problem: problem.into(),
-        }
+        FieldError { code, field: field.into(), problem: problem.into() }
     }
 
     /// Prepends the path of the enclosing object.
@@ -65,11 +61,8 @@ pub struct DurationField {
     pub zero_code: Option<&'static str>,
 }
 
-pub const TTL: DurationField = DurationField {
-    ms: "ttlMs",
-    seconds: "ttlSeconds",
-    zero_code: None,
-};
+pub const TTL: DurationField =
+    DurationField { ms: "ttlMs", seconds: "ttlSeconds", zero_code: None };
 
 pub const QUEUE_EXPIRES: DurationField = DurationField {
     ms: "queueExpiresMs",
@@ -87,10 +80,7 @@ impl DurationField {
         ms: Option<&RawValue>,
         seconds: Option<&RawValue>,
     ) -> Result<Option<u64>, FieldError> {
-        match (
-            self.read_one(self.ms, ms, 1)?,
-            self.read_one(self.seconds, seconds, 1_000)?,
-        ) {
+        match (self.read_one(self.ms, ms, 1)?, self.read_one(self.seconds, seconds, 1_000)?) {
             (Some(_), Some(_)) => Err(FieldError::new(
                 "ttl_conflict",
                 self.ms,
@@ -117,11 +107,7 @@ impl DurationField {
             (Unsigned::Negative, _) => ("ttl_negative", "non-negative".to_owned()),
             (Unsigned::NotInteger, _) => ("ttl_not_integer", "an integer".to_owned()),
         };
-        Err(FieldError::new(
-            code,
-            key,
-            format!("must be {rule}, not {}", excerpt(text)),
-        ))
+        Err(FieldError::new(code, key, format!("must be {rule}, not {}", excerpt(text))))
     }
 }
 

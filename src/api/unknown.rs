@@ -30,9 +30,7 @@ pub fn unknown_name(noun: &str, name: &str, known: &[&str]) -> String {
 
 /// Returns the first key of a JSON object that is not in `known`, or `None` for invalid JSON.
 pub fn first_unknown_key(json: &str, known: &[&str]) -> Option<String> {
-    serde_json::Deserializer::from_str(json)
-        .deserialize_map(KnownKeys(known))
-        .ok()?
+    serde_json::Deserializer::from_str(json).deserialize_map(KnownKeys(known)).ok()?
 }
 
 struct KnownKeys<'a>(&'a [&'a str]);

@@ -27,10 +27,7 @@ pub fn put_text(out: &mut BytesMut, text: &str) {
 pub fn escape(text: &str) -> Cow<'_, str> {
     let needs_escape = |byte: u8| byte < 0x20 || byte == b'"' || byte == b'\\';
     // `fold` has no early exit, so unlike `any` it is vectorized.
-    if !text
-        .bytes()
-        .fold(false, |found, byte| found | needs_escape(byte))
-    {
+    if !text.bytes().fold(false, |found, byte| found | needs_escape(byte)) {
         return Cow::Borrowed(text);
     }
     Cow::Owned(add_escapes(text))

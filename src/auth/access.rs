@@ -26,13 +26,8 @@ const _: () = {
 
 impl Access {
     /// All levels in declaration order. The protocol between brokers depends on this order.
-    pub const ALL: [Access; 5] = [
-        Access::Authenticated,
-        Access::Read,
-        Access::Write,
-        Access::ReadWrite,
-        Access::Admin,
-    ];
+    pub const ALL: [Access; 5] =
+        [Access::Authenticated, Access::Read, Access::Write, Access::ReadWrite, Access::Admin];
 
     /// Returns the lowest level that includes both.
     pub fn join(self, other: Access) -> Access {
@@ -97,11 +92,7 @@ mod tests {
                 assert!(both.includes(one) && both.includes(other));
                 for level in Access::ALL {
                     let includes = level.includes(one) && level.includes(other);
-                    assert_eq!(
-                        level.includes(both),
-                        includes,
-                        "{level:?}: {one:?} {other:?}"
-                    );
+                    assert_eq!(level.includes(both), includes, "{level:?}: {one:?} {other:?}");
                 }
             }
         }

@@ -43,9 +43,8 @@ impl Keys {
                 return None;
             }
             let jwk = Jwk::deserialize(key).ok()?;
-            let key = DecodingKey::from_jwk(&jwk)
-                .ok()
-                .filter(|key| is_valid_jwt_key(algorithm, key));
+            let key =
+                DecodingKey::from_jwk(&jwk).ok().filter(|key| is_valid_jwt_key(algorithm, key));
             if key.is_none() {
                 tracing::warn!(kid = ?jwk.common.key_id, "skipping a JWKS key that is too short or not for {algorithm:?}");
             }
@@ -60,9 +59,7 @@ impl Keys {
     pub(super) fn find(&self, id: Option<&str>) -> Option<&DecodingKey> {
         match &self.0[..] {
             [(only, key)] if only.is_none() || id.is_none() => Some(key),
-            keys => keys
-                .iter()
-                .find_map(|(other, key)| (other.as_deref() == id).then_some(key)),
+            keys => keys.iter().find_map(|(other, key)| (other.as_deref() == id).then_some(key)),
         }
     }
 }
@@ -151,11 +148,7 @@ impl KeyStore {
         loop {
             let requested = self.reloads_requested.load(Ordering::SeqCst);
             let is_requested = requested > self.reloads_served.load(Ordering::SeqCst);
-            let delay = if is_requested {
-                RELOAD_INTERVAL_MIN
-            } else {
-                interval
-            };
+            let delay = if is_requested { RELOAD_INTERVAL_MIN } else { interval };
             match delay.checked_sub(started.elapsed()) {
                 Some(remaining) => thread::park_timeout(remaining),
                 None => return requested,
@@ -199,11 +192,7 @@ fn fetch(location: &str) -> io::Result<Vec<u8>> {
         }
     };
     let mut document = Vec::new();
-    if reader
-        .take(DOCUMENT_BYTES_MAX + 1)
-        .read_to_end(&mut document)? as u64
-        > DOCUMENT_BYTES_MAX
-    {
+    if reader.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut document)? as u64 > DOCUMENT_BYTES_MAX {
         return Err(io::Error::other("the key set is larger than 1 MiB"));
     }
     Ok(document)
@@ -229,11 +218,7 @@ mod tests {
             (Algorithm::RS256, rsa(&[0x7f], "kid", "2047 bits"), 0),
             (Algorithm::RS256, rsa(&[0, 0, 0], "kid", "padded"), 0),
             (Algorithm::RS256, json!({"kty": "oct", "k": "AQAB"}), 0),
-            (
-                Algorithm::EdDSA,
-                json!({"kty": "OKP", "crv": "Ed25519", "x": "AQAB"}),
-                0,
-            ),
+            (Algorithm::EdDSA, json!({"kty": "OKP", "crv": "Ed25519", "x": "AQAB"}), 0),
             (Algorithm::EdDSA, json!(7), 0),
         ] {
             let document = json!({"keys": [key]}).to_string();

@@ -43,10 +43,7 @@ pub fn tenant(head: &Head<'_>, tenancy: bool) -> Result<TenantId, TenantError> {
     if values.next().is_some() {
         return Err(TenantError::Repeated);
     }
-    std::str::from_utf8(value)
-        .ok()
-        .and_then(TenantId::parse)
-        .ok_or(TenantError::Malformed)
+    std::str::from_utf8(value).ok().and_then(TenantId::parse).ok_or(TenantError::Malformed)
 }
 
 #[cfg(test)]
@@ -77,10 +74,7 @@ mod tests {
         let expected = TenantId::parse(uuid).unwrap();
         assert_eq!(tenant_of(&field, true), Ok(expected));
         assert_eq!(tenant_of("", true), Err(TenantError::Missing));
-        assert_eq!(
-            tenant_of(&field.repeat(2), true),
-            Err(TenantError::Repeated)
-        );
+        assert_eq!(tenant_of(&field.repeat(2), true), Err(TenantError::Repeated));
         for value in ["", "x", "\u{e9}", "018f4d3e-2b7c-7e0f-9d6e-0a1b2c3d4e5"] {
             let field = format!("x-queen-tenant: {value}\r\n");
             assert_eq!(tenant_of(&field, true), Err(TenantError::Malformed));

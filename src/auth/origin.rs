@@ -51,9 +51,7 @@ impl OriginPolicy {
 
     fn is_allowed_page(&self, head: &Head<'_>, risk: LinkRisk) -> bool {
         let origin = head.field("origin");
-        if origin.map_or(risk == LinkRisk::Harmless, |origin| {
-            is_listed(origin, &self.origins)
-        }) {
+        if origin.map_or(risk == LinkRisk::Harmless, |origin| is_listed(origin, &self.origins)) {
             return true;
         }
         // Unlike a comparison with `Host`, this also works behind a proxy that rewrites it.
@@ -70,12 +68,8 @@ impl OriginPolicy {
         // cannot change its user agent or add a token to it, so either one rules out such a
         // request.
         risk != LinkRisk::Consumes
-            || head
-                .field("authorization")
-                .is_some_and(|value| value.starts_with(b"Bearer "))
-            || !head
-                .field("user-agent")
-                .is_some_and(|agent| agent.starts_with(b"Mozilla/"))
+            || head.field("authorization").is_some_and(|value| value.starts_with(b"Bearer "))
+            || !head.field("user-agent").is_some_and(|agent| agent.starts_with(b"Mozilla/"))
     }
 }
 
@@ -83,10 +77,7 @@ impl OriginPolicy {
 /// that the attacker can register, which rules out IP addresses, names without a dot and
 /// `.localhost`.
 fn is_allowed_host(authority: &[u8], hosts: &[String]) -> bool {
-    let name = authority
-        .split(|&byte| byte == b':')
-        .next()
-        .unwrap_or_default();
+    let name = authority.split(|&byte| byte == b':').next().unwrap_or_default();
     let name = name.strip_suffix(b".").unwrap_or(name);
     let Some(dot) = name.iter().rposition(|&byte| byte == b'.') else {
         return true;
@@ -99,6 +90,5 @@ fn is_allowed_host(authority: &[u8], hosts: &[String]) -> bool {
 }
 
 fn is_listed(value: &[u8], list: &[String]) -> bool {
-    list.iter()
-        .any(|entry| entry == "*" || entry.as_bytes().eq_ignore_ascii_case(value))
+    list.iter().any(|entry| entry == "*" || entry.as_bytes().eq_ignore_ascii_case(value))
 }

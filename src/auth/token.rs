@@ -40,11 +40,7 @@ impl TokenVerifier {
             validation.set_issuer(&[issuer]);
             validation.required_spec_claims.insert("iss".to_owned());
         }
-        TokenVerifier {
-            settings,
-            keys,
-            validation,
-        }
+        TokenVerifier { settings, keys, validation }
     }
 
     /// Performs all checks that do not depend on the current time.
@@ -53,9 +49,7 @@ impl TokenVerifier {
             return Err(AuthError::TooLong);
         }
         let (keys, header) = (self.keys.current(), jsonwebtoken::decode_header(token)?);
-        let key = keys
-            .find(header.kid.as_deref())
-            .ok_or(AuthError::UnknownKey)?;
+        let key = keys.find(header.kid.as_deref()).ok_or(AuthError::UnknownKey)?;
         let claims: Map<String, Value> = jsonwebtoken::decode(token, key, &self.validation)?.claims;
         let subject = match claims.get("sub") {
             None | Some(Value::Null) => None,
@@ -64,12 +58,9 @@ impl TokenVerifier {
             }
             Some(_) => return Err(AuthError::Claim("sub")),
         };
-        let tenant = claims.get(&self.settings.tenant_claim).map(|claim| {
-            claim
-                .as_str()
-                .and_then(TenantId::parse)
-                .ok_or(AuthError::InvalidTenant)
-        });
+        let tenant = claims
+            .get(&self.settings.tenant_claim)
+            .map(|claim| claim.as_str().and_then(TenantId::parse).ok_or(AuthError::InvalidTenant));
         let role_claims = self.settings.role_claims.iter();
         let roles = role_claims.filter_map(|name| claims.get(name));
         Ok(VerifiedToken {
@@ -136,19 +127,12 @@ pub struct Principal {
 
 impl Principal {
     /// The principal of requests that are exempt from authentication.
-    pub const UNCHECKED: Principal = Principal {
-        level: Access::Admin,
-        subject: None,
-        tenant: None,
-    };
+    pub const UNCHECKED: Principal =
+        Principal { level: Access::Admin, subject: None, tenant: None };
 
     /// Restores a principal that another broker has authenticated.
     pub fn new(level: Access, subject: Option<Arc<str>>) -> Principal {
-        Principal {
-            level,
-            subject,
-            tenant: None,
-        }
+        Principal { level, subject, tenant: None }
     }
 
     /// The tenant to which the token is bound. Only the broker that received the request knows it.
@@ -275,11 +259,7 @@ pub struct Authenticator {
 
 impl Authenticator {
     pub fn new(verifier: Arc<TokenVerifier>) -> Authenticator {
-        Authenticator {
-            verifier,
-            verified: RefCell::default(),
-            keys_version: Cell::new(0),
-        }
+        Authenticator { verifier, verified: RefCell::default(), keys_version: Cell::new(0) }
     }
 
     /// Reports whether the request's token still needs a signature check, without performing it.

@@ -80,22 +80,10 @@ fn roles_are_combined() {
     for (mut claims, level) in [
         (json!({}), Access::Authenticated),
         (json!({"role": "read-only"}), Access::Read),
-        (
-            json!({"role": ["write-only", 5, "nonsense"]}),
-            Access::Write,
-        ),
-        (
-            json!({"roles": ["read-only", "write-only"]}),
-            Access::ReadWrite,
-        ),
-        (
-            json!({"role": "write-only", "roles": "read-only"}),
-            Access::ReadWrite,
-        ),
-        (
-            json!({"role": "ADMIN", "roles": {"admin": true}}),
-            Access::Authenticated,
-        ),
+        (json!({"role": ["write-only", 5, "nonsense"]}), Access::Write),
+        (json!({"roles": ["read-only", "write-only"]}), Access::ReadWrite),
+        (json!({"role": "write-only", "roles": "read-only"}), Access::ReadWrite),
+        (json!({"role": "ADMIN", "roles": {"admin": true}}), Access::Authenticated),
         (json!({"roles": ["admin"]}), Access::Admin),
     ] {
         claims["exp"] = json!(NOW_S + 60);
@@ -105,20 +93,11 @@ fn roles_are_combined() {
         // The second pass hits the cache.
         for _ in 0..2 {
             let caller = check(&auth, &token, level, 0).expect("authorized");
-            assert_eq!(
-                (caller.level, caller.subject.as_deref()),
-                (level, Some("me")),
-                "{claims}"
-            );
+            assert_eq!((caller.level, caller.subject.as_deref()), (level, Some("me")), "{claims}");
             let as_admin = check(&auth, &token, Access::Admin, 0);
             match level {
                 Access::Admin => assert_eq!(as_admin, Ok(caller)),
-                _ => assert_eq!(
-                    as_admin,
-                    Err(AuthError::Forbidden {
-                        needed: Access::Admin
-                    })
-                ),
+                _ => assert_eq!(as_admin, Err(AuthError::Forbidden { needed: Access::Admin })),
             }
         }
     }
@@ -129,15 +108,9 @@ fn public_routes_and_skip_paths_need_no_token() {
     let auth = auth();
     assert_eq!(authorize(&auth, "/", "", None, 0), Ok(Principal::UNCHECKED));
     let admin = Some(Access::Admin);
-    assert_eq!(
-        authorize(&auth, "/open", "", admin, 0),
-        Ok(Principal::UNCHECKED)
-    );
+    assert_eq!(authorize(&auth, "/open", "", admin, 0), Ok(Principal::UNCHECKED));
     for path in ["/open/", "/Open", "/ope", "/"] {
-        assert_eq!(
-            authorize(&auth, path, "", admin, 0),
-            Err(AuthError::Missing)
-        );
+        assert_eq!(authorize(&auth, path, "", admin, 0), Err(AuthError::Missing));
     }
 }
 
@@ -149,16 +122,8 @@ fn authorization_header_is_validated() {
     assert!(check(&format!("authorization: bearer   {token} \r\n")).is_ok());
     assert_eq!(check("x: y\r\n"), Err(AuthError::Missing));
     let twice = format!("authorization: Bearer {token}\r\n").repeat(2);
-    for malformed in [
-        &twice,
-        "authorization: Bearer\r\n",
-        "authorization: Bearer  \r\n",
-    ] {
-        assert_eq!(
-            check(malformed),
-            Err(AuthError::MalformedHeader),
-            "{malformed}"
-        );
+    for malformed in [&twice, "authorization: Bearer\r\n", "authorization: Bearer  \r\n"] {
+        assert_eq!(check(malformed), Err(AuthError::MalformedHeader), "{malformed}");
     }
     for other in ["", "Basic YTpi", token.as_str()] {
         let field = format!("authorization: {other}\r\n");
@@ -194,10 +159,7 @@ fn forged_tokens_are_rejected() {
     let token = signed(&claims);
     let (rest, signature) = token.rsplit_once('.').expect("three parts");
     // {"alg":"none"}
-    let none = format!(
-        "eyJhbGciOiJub25lIn0.{}.",
-        rest.split_once('.').expect("two parts").1
-    );
+    let none = format!("eyJhbGciOiJub25lIn0.{}.", rest.split_once('.').expect("two parts").1);
     assert!(check(&auth, &none, Access::Authenticated, 0).is_err());
     assert_eq!(err(&format!("{rest}.")), AuthError::Signature);
     assert_eq!(err(rest), AuthError::Malformed);
@@ -224,10 +186,7 @@ fn invalid_claims_are_rejected() {
         let err = error_for(&claims);
         // jsonwebtoken rejects a missing `exp` first, which maps to `Malformed`.
         let is_named = err == AuthError::Claim(name);
-        assert!(
-            is_named || (name, err) == ("exp", AuthError::Malformed),
-            "{claims}: {err:?}"
-        );
+        assert!(is_named || (name, err) == ("exp", AuthError::Malformed), "{claims}: {err:?}");
     }
     assert_eq!(error_for(&json!([])), AuthError::Malformed);
     let fraction = signed(&json!({"exp": NOW_S as f64 + 0.5, "sub": null}));
@@ -251,11 +210,8 @@ fn issuer_and_audience_must_match() {
     assert_eq!(err(wrong_issuer), Some(AuthError::WrongIssuer));
     let wrong_audience = json!({"iss": "us", "aud": "x"});
     assert_eq!(err(wrong_audience), Some(AuthError::WrongAudience));
-    for claims in [
-        json!({"iss": "us"}),
-        json!({"aud": "queen"}),
-        json!({"iss": 5, "aud": "queen"}),
-    ] {
+    for claims in [json!({"iss": "us"}), json!({"aud": "queen"}), json!({"iss": 5, "aud": "queen"})]
+    {
         assert_eq!(err(claims.clone()), Some(AuthError::Malformed), "{claims}");
     }
     // Both claims are ignored unless configured.

@@ -67,18 +67,14 @@ fn view(policy: &QueuePolicy) -> PolicyView<'_> {
 }
 
 pub fn get(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
-    Ok(PolicyRequest::Read(
-        request.optional_param("name")?.map(String::from),
-    ))
+    Ok(PolicyRequest::Read(request.optional_param("name")?.map(String::from)))
 }
 
 pub fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     request.reject_query()?;
     let (name, body): (_, PolicyBody<'_>) = (name_in_path(request)?, request.json()?);
     if body.name.is_some_and(|sent| sent != name) {
-        return Err(ApiError::bad_request(
-            "name must equal the name in the path, or be omitted",
-        ));
+        return Err(ApiError::bad_request("name must equal the name in the path, or be omitted"));
     }
     let policy = QueuePolicy {
         name,
@@ -93,9 +89,7 @@ pub fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
 pub fn delete(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     request.reject_query()?;
     let name = name_in_path(request)?;
-    Ok(PolicyRequest::Change(Box::new(PolicyChange::Delete {
-        name,
-    })))
+    Ok(PolicyRequest::Change(Box::new(PolicyChange::Delete { name })))
 }
 
 /// Policy names follow the rules of queue names.
@@ -130,14 +124,10 @@ pub fn read_response(
 ) -> Result<JsonResponse, RequestError> {
     let mut policies = policies.iter().map(view);
     let Some(name) = name else {
-        return Ok(JsonResponse::ok(&PolicyList {
-            policies: policies.collect(),
-        }));
+        return Ok(JsonResponse::ok(&PolicyList { policies: policies.collect() }));
     };
     let policy = policies.find(|policy| policy.name == name);
-    Ok(JsonResponse::ok(
-        &policy.ok_or(RequestError::PolicyNotFound)?,
-    ))
+    Ok(JsonResponse::ok(&policy.ok_or(RequestError::PolicyNotFound)?))
 }
 
 pub fn change_response(
@@ -147,16 +137,14 @@ pub fn change_response(
     match change {
         PolicyChange::Put(policy) if had_effect => Ok(JsonResponse::ok(&view(policy))),
         PolicyChange::Put(_) => Err(RequestError::TooManyPolicies),
-        PolicyChange::Delete { name } => Ok(JsonResponse::ok(&DeletedPolicy {
-            name,
-            deleted: had_effect,
-        })),
+        PolicyChange::Delete { name } => {
+            Ok(JsonResponse::ok(&DeletedPolicy { name, deleted: had_effect }))
+        }
     }
 }
 
 pub const LIST: Doc = Doc::new(Tag::Policies, "List policies").returns::<PolicyList<'_>>();
 pub const GET: Doc = Doc::new(Tag::Policies, "Get a policy").returns::<PolicyView<'_>>();
-pub const PUT: Doc = Doc::new(Tag::Policies, "Set a policy")
-    .body::<PolicyBody<'_>>()
-    .returns::<PolicyView<'_>>();
+pub const PUT: Doc =
+    Doc::new(Tag::Policies, "Set a policy").body::<PolicyBody<'_>>().returns::<PolicyView<'_>>();
 pub const DELETE: Doc = Doc::new(Tag::Policies, "Delete a policy").returns::<DeletedPolicy<'_>>();

@@ -97,9 +97,7 @@ impl ReadStatements {
                 let (changed, removed) = (&self.changed_queues, &self.removed_queues);
                 reader.for_each(changed, &[&since], &mut declare).await?;
                 let mut remove = |row: &Row| {
-                    changes
-                        .removed
-                        .push((tenant_of(row)?, row.try_get("queue")?));
+                    changes.removed.push((tenant_of(row)?, row.try_get("queue")?));
                     Ok(())
                 };
                 reader.for_each(removed, &[&since], &mut remove).await?;

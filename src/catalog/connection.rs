@@ -59,24 +59,17 @@ impl CatalogStore {
     ) -> Result<Option<Changes>, DbError> {
         if known.is_some() {
             let timeout = Timeout::from_ms(SESSION_STATEMENT_MS);
-            let current = self
-                .0
-                .run(&timeout, keep_waiting, async |connection, statements| {
-                    statements.read.revision(&connection.client).await
-                })?;
+            let current = self.0.run(&timeout, keep_waiting, async |connection, statements| {
+                statements.read.revision(&connection.client).await
+            })?;
             if Some(current) == known {
                 return Ok(None);
             }
         }
         let timeout = Timeout::from_ms(SESSION_LOAD_STALL_MS);
-        let changes = self
-            .0
-            .run(&timeout, keep_waiting, async |connection, statements| {
-                statements
-                    .read
-                    .load(&mut connection.client, known, &timeout)
-                    .await
-            })?;
+        let changes = self.0.run(&timeout, keep_waiting, async |connection, statements| {
+            statements.read.load(&mut connection.client, known, &timeout).await
+        })?;
         Ok(Some(changes))
     }
 
@@ -85,9 +78,8 @@ impl CatalogStore {
         if items.is_empty() {
             return Ok(());
         }
-        self.0.write(timeout, async |client, statements| {
-            statements.write.store(client, items).await
-        })
+        self.0
+            .write(timeout, async |client, statements| statements.write.store(client, items).await)
     }
 
     /// Returns whether the change had an effect.
@@ -97,14 +89,11 @@ impl CatalogStore {
         change: &PolicyChange,
         timeout: Duration,
     ) -> Result<bool, DbError> {
-        self.0.write(timeout, async |client, _| {
-            change.store(tenant, client).await
-        })
+        self.0.write(timeout, async |client, _| change.store(tenant, client).await)
     }
 
     pub fn grants(&mut self, op: &GrantOp, timeout: Duration) -> Result<GrantReply, DbError> {
-        self.0
-            .write(timeout, async |client, _| op.run(client).await)
+        self.0.write(timeout, async |client, _| op.run(client).await)
     }
 
     /// Sets a pause switch for all brokers.
@@ -115,9 +104,7 @@ impl CatalogStore {
         timeout: Duration,
     ) -> Result<(), DbError> {
         self.0.write(timeout, async |client, statements| {
-            client
-                .execute(&statements.switch, &[&target.name(), &enabled])
-                .await?;
+            client.execute(&statements.switch, &[&target.name(), &enabled]).await?;
             Ok(())
         })
     }
@@ -126,14 +113,10 @@ impl CatalogStore {
     pub fn purge_tombstones(&mut self, timeout: Duration) -> Result<(), DbError> {
         self.0.write(timeout, async |client, statements| {
             let retained_s = f64::from(TOMBSTONE_RETENTION_S);
-            if let Some(oldest) = client
-                .query_opt(&statements.is_purge_due, &[&retained_s])
-                .await?
+            if let Some(oldest) = client.query_opt(&statements.is_purge_due, &[&retained_s]).await?
                 && oldest.try_get("is_due")?
             {
-                client
-                    .execute(&statements.purge, &[&retained_s, &PURGE_ROWS_MAX])
-                    .await?;
+                client.execute(&statements.purge, &[&retained_s, &PURGE_ROWS_MAX]).await?;
             }
             Ok(())
         })
@@ -142,9 +125,7 @@ impl CatalogStore {
     /// Checks that the catalog is writable, with an update that changes nothing.
     pub fn probe_write(&mut self, timeout: Duration) -> Result<(), DbError> {
         self.0.write(timeout, async |client, _| {
-            client
-                .batch_execute("UPDATE queen.revision SET purged = purged")
-                .await
+            client.batch_execute("UPDATE queen.revision SET purged = purged").await
         })
     }
 }

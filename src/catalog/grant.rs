@@ -77,11 +77,7 @@ impl GrantOp {
                 let next_after = last.map(|grant| grant.tenant.clone());
                 Ok(GrantReply::Page(GrantPage { grants, next_after }))
             }
-            GrantOp::Put {
-                tenant,
-                grant,
-                default_options,
-            } => {
+            GrantOp::Put { tenant, grant, default_options } => {
                 let row = client
                     .query_one(
                         include_str!("sql/put_grant.sql"),

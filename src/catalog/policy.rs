@@ -27,12 +27,9 @@ impl PolicyChange {
         let own = policies.of(tenant);
         let has_effect = own.iter().any(|policy| policy.name == *name)
             || (added.is_some() && own.len() < POLICIES_MAX);
-        let all = policies.tenants().flat_map(|owner| {
-            policies
-                .of(owner)
-                .iter()
-                .map(move |policy| (owner, policy.clone()))
-        });
+        let all = policies
+            .tenants()
+            .flat_map(|owner| policies.of(owner).iter().map(move |policy| (owner, policy.clone())));
         let others = all.filter(|(owner, policy)| *owner != tenant || policy.name != *name);
         has_effect.then(|| others.chain(added).collect())
     }
@@ -43,9 +40,7 @@ impl PolicyChange {
         client.batch_execute(LOCK).await?;
         let rows = match self {
             PolicyChange::Delete { name } => {
-                client
-                    .execute(include_str!("sql/delete_policy.sql"), &[&tenant, name])
-                    .await?
+                client.execute(include_str!("sql/delete_policy.sql"), &[&tenant, name]).await?
             }
             PolicyChange::Put(policy) => {
                 let ttl_ms = policy.definition.message_ttl_ms.map(u64::cast_signed);

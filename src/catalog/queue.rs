@@ -58,13 +58,7 @@ pub struct CatalogRequest {
 
 impl CatalogRequest {
     pub fn new(request_id: RequestId, tenant: TenantId, op: CatalogOp) -> CatalogRequest {
-        CatalogRequest {
-            request_id,
-            tenant,
-            op,
-            sent_at: Instant::now(),
-            is_retry: false,
-        }
+        CatalogRequest { request_id, tenant, op, sent_at: Instant::now(), is_retry: false }
     }
 }
 
@@ -177,9 +171,7 @@ impl<S: Shards> CatalogQueue<S> {
 
     fn time_out(&mut self, request: CatalogRequest) {
         let reason = self.unavailable.as_deref();
-        let mut reason = reason
-            .unwrap_or("timed out waiting for PostgreSQL")
-            .to_owned();
+        let mut reason = reason.unwrap_or("timed out waiting for PostgreSQL").to_owned();
         if request.is_retry && request.op.is_write() {
             reason.push_str(OUTCOME_UNKNOWN_SUFFIX);
         }
@@ -190,8 +182,7 @@ impl<S: Shards> CatalogQueue<S> {
     pub(super) fn fail(&mut self, request: CatalogRequest, reason: String) {
         if let CatalogOp::SetEnabled { target, enabled } = request.op {
             self.set_enabled_locally(target, enabled);
-            self.shards
-                .reply_enabled(request.request_id, target, enabled);
+            self.shards.reply_enabled(request.request_id, target, enabled);
         } else if let CatalogOp::Policy(_) | CatalogOp::Grants(_) = request.op {
             let error = RequestError::DurableUnavailable {
                 outcome_unknown: reason.ends_with(OUTCOME_UNKNOWN_SUFFIX),
@@ -199,10 +190,7 @@ impl<S: Shards> CatalogQueue<S> {
             };
             self.shards.reject(request.request_id, error);
         } else {
-            self.shards.reject(
-                request.request_id,
-                RequestError::CatalogUnavailable { reason },
-            );
+            self.shards.reject(request.request_id, RequestError::CatalogUnavailable { reason });
         }
     }
 

@@ -77,21 +77,15 @@ impl WriteStatements {
     /// at every start do not increase the revision.
     pub(crate) async fn store(&self, client: &Client, items: &[StoreItem]) -> Result<(), Error> {
         // The last item for a queue wins.
-        let desired: BTreeMap<(TenantId, &str), Option<&str>> = items
-            .iter()
-            .map(|item| (item.key(), item.options()))
-            .collect();
+        let desired: BTreeMap<(TenantId, &str), Option<&str>> =
+            items.iter().map(|item| (item.key(), item.options())).collect();
         let mut input = Columns::default();
         for (&key, &options) in &desired {
             input.push(key, options);
         }
         client.execute(&self.lock, &[]).await?;
-        let rows = client
-            .query(
-                &self.compare,
-                &[&input.tenants, &input.queues, &input.options],
-            )
-            .await?;
+        let rows =
+            client.query(&self.compare, &[&input.tenants, &input.queues, &input.options]).await?;
         let mut is_same: Vec<Option<bool>> = vec![None; desired.len()];
         for row in &rows {
             let index: i64 = row.try_get("ordinal")?;
@@ -107,16 +101,11 @@ impl WriteStatements {
             }
         }
         if !removed.queues.is_empty() {
-            client
-                .execute(&self.remove, &[&removed.tenants, &removed.queues])
-                .await?;
+            client.execute(&self.remove, &[&removed.tenants, &removed.queues]).await?;
         }
         if !declared.queues.is_empty() {
             client
-                .execute(
-                    &self.declare,
-                    &[&declared.tenants, &declared.queues, &declared.options],
-                )
+                .execute(&self.declare, &[&declared.tenants, &declared.queues, &declared.options])
                 .await?;
         }
         Ok(())

@@ -72,9 +72,7 @@ impl<S: Shards> Catalog<S> {
         if policies != *self.policies {
             self.policies = Arc::new(policies);
         }
-        self.queue
-            .shards
-            .set_rules(&self.policies, &changes.default_options);
+        self.queue.shards.set_rules(&self.policies, &changes.default_options);
         let mut removed = changes.removed;
         if changes.complete {
             removed.extend(self.declared.missing_in(&changes.declared));
@@ -87,10 +85,7 @@ impl<S: Shards> Catalog<S> {
             }
         }
         for declaration in changes.declared {
-            if self
-                .expired
-                .contains(&(declaration.tenant, declaration.queue.clone()))
-            {
+            if self.expired.contains(&(declaration.tenant, declaration.queue.clone())) {
                 continue;
             }
             match self.queue.shards.read_declaration(&declaration) {

@@ -53,10 +53,7 @@ impl<S: Shards> Catalog<S> {
         if accepted.is_empty() {
             return;
         }
-        let items: Vec<StoreItem> = accepted
-            .iter()
-            .map(|entry| item_of(&entry.request))
-            .collect();
+        let items: Vec<StoreItem> = accepted.iter().map(|entry| item_of(&entry.request)).collect();
         let result = match &mut self.store {
             Some(store) => store.store(&items, WRITE_TIMEOUT),
             None => Err(DbError::connection("the connection was lost")),
@@ -67,23 +64,17 @@ impl<S: Shards> Catalog<S> {
         };
         let mut batch: Vec<_> = accepted.into_iter().map(|entry| entry.request).collect();
         match err {
-            DbError::Statement {
-                retryable: false, ..
-            } if batch.len() > 1 => {
+            DbError::Statement { retryable: false, .. } if batch.len() > 1 => {
                 // Bisect to isolate the request that fails, so that the others succeed.
                 let second_half = batch.split_off(batch.len() / 2);
                 self.commit(batch);
                 self.commit(second_half);
             }
-            DbError::Statement {
-                reason,
-                retryable: false,
-            } => {
+            DbError::Statement { reason, retryable: false } => {
                 let removal = matches!(batch[0].op, CatalogOp::Remove(_));
-                self.queue.shards.reject(
-                    batch[0].request_id,
-                    RequestError::StoreFailed { removal, reason },
-                );
+                self.queue
+                    .shards
+                    .reject(batch[0].request_id, RequestError::StoreFailed { removal, reason });
             }
             err => self.retry_or_reject(batch, err, started),
         }
@@ -101,10 +92,7 @@ impl<S: Shards> Catalog<S> {
                 _ => Ok(None),
             };
             match reserved {
-                Ok(reservation) => accepted.push(Accepted {
-                    request,
-                    reservation,
-                }),
+                Ok(reservation) => accepted.push(Accepted { request, reservation }),
                 Err(err) => shards.reject(request.request_id, err),
             }
         }
@@ -113,12 +101,7 @@ impl<S: Shards> Catalog<S> {
 
     /// Passes a committed change to the shards, which apply it and reply.
     fn complete(&mut self, accepted: Accepted) {
-        let CatalogRequest {
-            request_id,
-            tenant,
-            op,
-            ..
-        } = accepted.request;
+        let CatalogRequest { request_id, tenant, op, .. } = accepted.request;
         match op {
             CatalogOp::Declare(mut configure) => {
                 // The queue may have expired before or during the commit.
@@ -126,9 +109,7 @@ impl<S: Shards> Catalog<S> {
                 self.expired.remove(&(tenant, name_of(&configure.queue)));
                 self.declared.put(&declaration_of(tenant, &configure));
                 configure.stored = true;
-                self.queue
-                    .shards
-                    .declare(request_id, tenant, configure, accepted.reservation);
+                self.queue.shards.declare(request_id, tenant, configure, accepted.reservation);
             }
             CatalogOp::Remove(queue) => {
                 self.declared.remove(tenant, queue.as_str());
@@ -189,20 +170,16 @@ impl<S: Shards> Catalog<S> {
             return;
         };
         let Some(store) = &mut self.store else {
-            return self
-                .queue
-                .fail(request, "the connection was lost".to_owned());
+            return self.queue.fail(request, "the connection was lost".to_owned());
         };
         let started = Instant::now();
         let result = match &request.op {
-            CatalogOp::Policy(change) => store
-                .change_policy(request.tenant, change, WRITE_TIMEOUT)
-                .map(|had_effect| {
+            CatalogOp::Policy(change) => {
+                store.change_policy(request.tenant, change, WRITE_TIMEOUT).map(|had_effect| {
                     self.apply_commit();
-                    self.queue
-                        .shards
-                        .reply_policy(request.request_id, change, had_effect);
-                }),
+                    self.queue.shards.reply_policy(request.request_id, change, had_effect);
+                })
+            }
             CatalogOp::Grants(op) => store.grants(op, WRITE_TIMEOUT).map(|reply| {
                 if request.op.is_write() {
                     self.apply_commit();
@@ -233,9 +210,7 @@ impl<S: Shards> Catalog<S> {
             };
             self.queue.set_enabled_locally(target, enabled);
             self.save_switches();
-            self.queue
-                .shards
-                .reply_enabled(request.request_id, target, enabled);
+            self.queue.shards.reply_enabled(request.request_id, target, enabled);
         }
     }
 
@@ -249,9 +224,7 @@ impl<S: Shards> Catalog<S> {
             }
             self.queue.unsaved_switches.remove(&target);
             self.config.status.record_commit(1);
-            self.config
-                .status
-                .set_mirrored(self.queue.unsaved_switches.is_empty());
+            self.config.status.set_mirrored(self.queue.unsaved_switches.is_empty());
         }
     }
 }
@@ -260,10 +233,7 @@ fn item_of(request: &CatalogRequest) -> StoreItem {
     let tenant = request.tenant;
     match &request.op {
         CatalogOp::Declare(configure) => StoreItem::Declare(declaration_of(tenant, configure)),
-        CatalogOp::Remove(queue) => StoreItem::Remove {
-            tenant,
-            queue: name_of(queue),
-        },
+        CatalogOp::Remove(queue) => StoreItem::Remove { tenant, queue: name_of(queue) },
         CatalogOp::SetEnabled { .. } | CatalogOp::Policy(_) | CatalogOp::Grants(_) => {
             unreachable!("not batched")
         }

@@ -59,14 +59,8 @@ pub struct MeshEndpoint<T> {
 /// # Panics
 /// If `cores` is not in `1..=64` or a capacity is 0.
 pub fn mesh<T>(cores: u16, request_slots: usize, reply_slots: usize) -> Vec<MeshEndpoint<T>> {
-    assert!(
-        (1..=CORES_MAX).contains(&cores),
-        "invalid core count {cores}"
-    );
-    assert!(
-        request_slots > 0 && reply_slots > 0,
-        "channel capacity must be positive"
-    );
+    assert!((1..=CORES_MAX).contains(&cores), "invalid core count {cores}");
+    assert!(request_slots > 0 && reply_slots > 0, "channel capacity must be positive");
     let sleep_states = SleepState::for_cores(cores);
     let mut endpoints: Vec<MeshEndpoint<T>> = (0..cores)
         .zip(sleep_states)
@@ -131,9 +125,7 @@ impl<T> MeshEndpoint<T> {
         if !overflow.is_empty() {
             return Err(frame);
         }
-        producer
-            .push(frame)
-            .map_err(|PushError::Full(frame)| frame)?;
+        producer.push(frame).map_err(|PushError::Full(frame)| frame)?;
         self.pushed |= 1 << to;
         self.sleep_state.announce(to);
         self.count_sent(usize::from(to));
@@ -230,8 +222,7 @@ impl<T> MeshEndpoint<T> {
     /// Each sleeper is reported to only one endpoint, so the caller must wake it.
     #[must_use = "the returned cores must be woken"]
     pub fn take_wakeups(&mut self) -> u64 {
-        self.sleep_state
-            .claim_wakeups(take(&mut self.pushed), take(&mut self.popped))
+        self.sleep_state.claim_wakeups(take(&mut self.pushed), take(&mut self.popped))
     }
 
     /// Marks this core as sleeping, unless it can receive or flush a frame or has wake-ups to take.
@@ -266,10 +257,7 @@ impl<T> MeshEndpoint<T> {
 
     /// Number of frames ready to be received from `from`.
     pub fn queued(&self, from: u16) -> usize {
-        self.inbound
-            .iter()
-            .map(|consumers| consumers[usize::from(from)].slots())
-            .sum()
+        self.inbound.iter().map(|consumers| consumers[usize::from(from)].slots()).sum()
     }
 
     /// Number of frames in this endpoint's overflow queues.

@@ -12,9 +12,8 @@ use super::*;
 type Frame = (usize, u64);
 
 fn pair(request_slots: usize, reply_slots: usize) -> (MeshEndpoint<Frame>, MeshEndpoint<Frame>) {
-    let endpoints: [MeshEndpoint<Frame>; 2] = mesh(2, request_slots, reply_slots)
-        .try_into()
-        .expect("two endpoints");
+    let endpoints: [MeshEndpoint<Frame>; 2] =
+        mesh(2, request_slots, reply_slots).try_into().expect("two endpoints");
     endpoints.into()
 }
 
@@ -36,19 +35,13 @@ fn try_send_fails_when_full_or_overflowing() {
     let (mut left, mut right) = pair(2, 1);
     for number in 0..2 {
         assert!(left.has_capacity(1));
-        left.try_send(1, (REQUESTS, number))
-            .expect("channel has space");
+        left.try_send(1, (REQUESTS, number)).expect("channel has space");
     }
     assert!(!left.has_capacity(1));
-    let rejected = left
-        .try_send(1, (REQUESTS, 9))
-        .expect_err("channel is full");
+    let rejected = left.try_send(1, (REQUESTS, 9)).expect_err("channel is full");
     assert_eq!(rejected, (REQUESTS, 9));
     left.send(1, (REQUESTS, 2));
-    assert_eq!(
-        (left.sent(), left.overflow_len(), right.queued(0)),
-        (3, 1, 2)
-    );
+    assert_eq!((left.sent(), left.overflow_len(), right.queued(0)), (3, 1, 2));
 
     // The freed slot is reserved for the overflow frame.
     assert!(right.receive_from(0).is_some());
@@ -88,19 +81,12 @@ fn receive_is_round_robin_with_replies_first() {
         }
     }
     let frames = std::iter::from_fn(|| endpoints[2].receive());
-    let order: Vec<(u16, usize, u64)> = frames
-        .map(|(from, (kind, number))| (from, kind, number))
-        .collect();
+    let order: Vec<(u16, usize, u64)> =
+        frames.map(|(from, (kind, number))| (from, kind, number)).collect();
     let (first, second) = (REPLIES, REQUESTS);
     let from_both = |kind, number| [(0, kind, number), (1, kind, number)];
-    assert_eq!(
-        order[..4],
-        [from_both(first, 0), from_both(first, 1)].concat()
-    );
-    assert_eq!(
-        order[4..],
-        [from_both(second, 0), from_both(second, 1)].concat()
-    );
+    assert_eq!(order[..4], [from_both(first, 0), from_both(first, 1)].concat());
+    assert_eq!(order[4..], [from_both(second, 0), from_both(second, 1)].concat());
 }
 
 #[test]
@@ -116,16 +102,8 @@ fn sleeping_core_is_woken_once() {
     endpoints[0].send(2, (REQUESTS, 1));
     endpoints[1].reply(2, (REPLIES, 0));
     assert_eq!(endpoints[1].take_wakeups(), 1 << 2);
-    assert_eq!(
-        endpoints[0].take_wakeups(),
-        0,
-        "core 1 already took the wake-up"
-    );
-    assert_eq!(
-        endpoints[1].take_wakeups(),
-        0,
-        "wake-ups were already taken"
-    );
+    assert_eq!(endpoints[0].take_wakeups(), 0, "core 1 already took the wake-up");
+    assert_eq!(endpoints[1].take_wakeups(), 0, "wake-ups were already taken");
     endpoints[2].wake();
     assert_eq!(received(&mut endpoints[2]).len(), 2);
 }
@@ -174,13 +152,7 @@ impl TestCore {
         let counts = || [REQUESTS, REPLIES].map(|_| vec![0; usize::from(endpoint.cores())]);
         let (sent, received) = (counts(), counts());
         let random = (seed << 8) + u64::from(endpoint.core()) + 1;
-        TestCore {
-            endpoint,
-            random,
-            frames_each,
-            sent,
-            received,
-        }
+        TestCore { endpoint, random, frames_each, sent, received }
     }
 
     fn below(&mut self, bound: u64) -> u64 {
@@ -313,26 +285,19 @@ fn on_threads(endpoints: Vec<MeshEndpoint<Frame>>, body: fn(MeshEndpoint<Frame>,
     drop(done);
     for _ in all {
         while all_done.recv_timeout(Duration::from_secs(60)).is_err() {
-            assert!(
-                progress.swap(0, Ordering::Relaxed) > 0,
-                "a core hung or panicked"
-            );
+            assert!(progress.swap(0, Ordering::Relaxed) > 0, "a core hung or panicked");
         }
     }
 }
 
 #[test]
 fn two_threads_lose_no_frames_or_wakeups() {
-    on_threads(mesh(2, 1, 1), |endpoint, wakers| {
-        TestCore::new(endpoint, 1, 50_000).run(wakers)
-    });
+    on_threads(mesh(2, 1, 1), |endpoint, wakers| TestCore::new(endpoint, 1, 50_000).run(wakers));
 }
 
 #[test]
 fn three_threads_lose_no_frames_or_wakeups() {
-    on_threads(mesh(3, 2, 3), |endpoint, wakers| {
-        TestCore::new(endpoint, 2, 10_000).run(wakers)
-    });
+    on_threads(mesh(3, 2, 3), |endpoint, wakers| TestCore::new(endpoint, 2, 10_000).run(wakers));
 }
 
 /// Both cores spin a varying number of times before sleeping, so that going to sleep often races
@@ -371,10 +336,8 @@ fn random_schedules_deliver_all_frames() {
     for seed in 0..300 {
         let cores = 2 + (seed % 3) as u16;
         let endpoints = mesh(cores, 1 + (seed % 2) as usize, 1 + (seed % 5) as usize);
-        let mut nodes: Vec<TestCore> = endpoints
-            .into_iter()
-            .map(|endpoint| TestCore::new(endpoint, seed, 40))
-            .collect();
+        let mut nodes: Vec<TestCore> =
+            endpoints.into_iter().map(|endpoint| TestCore::new(endpoint, seed, 40)).collect();
         let mut awake = (1 << cores) - 1_u64;
         while awake != 0 {
             let nth = nodes[0].below(u64::from(awake.count_ones())) as usize;
@@ -386,9 +349,6 @@ fn random_schedules_deliver_all_frames() {
                 awake &= !(1 << core);
             }
         }
-        assert!(
-            nodes.iter().all(TestCore::is_done),
-            "seed {seed}: lost wake-up"
-        );
+        assert!(nodes.iter().all(TestCore::is_done), "seed {seed}: lost wake-up");
     }
 }

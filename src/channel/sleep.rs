@@ -31,10 +31,7 @@ pub(super) struct SleepState {
 impl SleepState {
     pub(super) fn for_cores(cores: u16) -> Vec<SleepState> {
         let flags: Arc<[CoreFlags]> = (0..cores).map(|_| CoreFlags::default()).collect();
-        let handle = |core| SleepState {
-            core: usize::from(core),
-            flags: Arc::clone(&flags),
-        };
+        let handle = |core| SleepState { core: usize::from(core), flags: Arc::clone(&flags) };
         (0..cores).map(handle).collect()
     }
 
@@ -54,9 +51,7 @@ impl SleepState {
 
     /// Tells `to` to look at its channels from this core.
     pub(super) fn announce(&self, to: u16) {
-        self.flags[usize::from(to)]
-            .senders
-            .fetch_or(1 << self.core, Ordering::Release);
+        self.flags[usize::from(to)].senders.fetch_or(1 << self.core, Ordering::Release);
     }
 
     /// Returns the bitmask of the cores that have announced frames since the last call.

@@ -39,9 +39,9 @@ impl Client {
     /// the `after` parameter of the next request. `path` must already contain a `?`.
     fn list(&self, path: &str, key: &str, columns: &[Column]) -> CliResult {
         let page = |after: Option<&str>| {
-            self.get(&after.map_or(path.to_owned(), |after| {
-                format!("{path}&after={}", escape(after))
-            }))
+            self.get(
+                &after.map_or(path.to_owned(), |after| format!("{path}&after={}", escape(after))),
+            )
         };
         self.list_pages(key, columns, page)
     }
@@ -77,11 +77,7 @@ impl Client {
     }
 
     pub(super) fn queue_path(&self, queue: &str) -> String {
-        let base = if self.options.ephemeral {
-            "ephemeral/queue"
-        } else {
-            "resources/queues"
-        };
+        let base = if self.options.ephemeral { "ephemeral/queue" } else { "resources/queues" };
         format!("{base}/{}", escape(queue))
     }
 
@@ -100,9 +96,7 @@ pub(super) fn elements(array: &Value) -> &[Value] {
 
 /// Formats an optional query parameter as `name=value`, or returns an empty string.
 fn filter(name: &str, value: Option<String>) -> String {
-    value
-        .map(|value| format!("{name}={}", escape(&value)))
-        .unwrap_or_default()
+    value.map(|value| format!("{name}={}", escape(&value))).unwrap_or_default()
 }
 
 pub(super) fn status(client: &Client) -> CliResult {
@@ -118,10 +112,7 @@ pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {
     let ephemeral = client.options.ephemeral;
     match command {
         QueueCommand::List { prefix } if ephemeral => client.list(
-            &format!(
-                "ephemeral/queues?limit={PAGE_ROWS}&{}",
-                filter("prefix", prefix)
-            ),
+            &format!("ephemeral/queues?limit={PAGE_ROWS}&{}", filter("prefix", prefix)),
             "queues",
             &[
                 ("QUEUE", "/queue"),
@@ -153,21 +144,13 @@ pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {
         }
         QueueCommand::Show { queue } => client.show(client.get(&client.queue_path(&queue))),
         QueueCommand::Configure { queue, settings } => {
-            let path = if ephemeral {
-                "ephemeral/configure"
-            } else {
-                "configure"
-            };
-            client.show(client.post(
-                path,
-                json!({"queue": queue, "options": Value::from_iter(settings)}),
-            ))
+            let path = if ephemeral { "ephemeral/configure" } else { "configure" };
+            client.show(
+                client.post(path, json!({"queue": queue, "options": Value::from_iter(settings)})),
+            )
         }
         QueueCommand::Delete { queue } => {
-            confirm(
-                &client.options,
-                &format!("delete {queue} with its messages"),
-            )?;
+            confirm(&client.options, &format!("delete {queue} with its messages"))?;
             client.remove(&client.queue_path(&queue), "deleted", "queue")
         }
     }
@@ -181,11 +164,7 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
             output::rows(
                 &client.options,
                 &depth["groups"],
-                &[
-                    ("GROUP", "/group"),
-                    ("PENDING", "/pending"),
-                    ("SKIPPED", "/skipped"),
-                ],
+                &[("GROUP", "/group"), ("PENDING", "/pending"), ("SKIPPED", "/skipped")],
             )
         }
         GroupCommand::List { queue } => client.list_by_offset(
@@ -199,27 +178,17 @@ pub(super) fn group(client: &Client, command: GroupCommand) -> CliResult {
                 ("LEASES", "/members"),
             ],
         ),
-        GroupCommand::Seek {
-            queue,
-            group,
-            position,
-        } => {
+        GroupCommand::Seek { queue, group, position } => {
             confirm(&client.options, &format!("move {group} to {position}"))?;
             let target = match position.as_str() {
                 "start" => json!({"offset": 0}),
                 "end" => json!({"toEnd": true}),
                 time => json!({"timestamp": time}),
             };
-            client.show(client.post(
-                &format!("{}/seek", client.group_path(&queue, &group)),
-                target,
-            ))
+            client.show(client.post(&format!("{}/seek", client.group_path(&queue, &group)), target))
         }
         GroupCommand::Delete { queue, group } => {
-            confirm(
-                &client.options,
-                &format!("delete {group} with its position"),
-            )?;
+            confirm(&client.options, &format!("delete {group} with its position"))?;
             client.remove(&client.group_path(&queue, &group), "deleted", "group")
         }
     }
@@ -244,10 +213,7 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
         }
         DlqCommand::Replay { queue } => ("POST", "dlq/replay", "replayed", queue),
         DlqCommand::Purge { queue } => {
-            confirm(
-                &client.options,
-                &format!("delete the dead letters of {queue}"),
-            )?;
+            confirm(&client.options, &format!("delete the dead letters of {queue}"))?;
             ("DELETE", "dlq", "deleted", queue)
         }
     };
@@ -311,12 +277,7 @@ pub(super) fn timer(client: &Client, command: TimerCommand) -> CliResult {
                 ("ERROR", "/lastError"),
             ],
         ),
-        TimerCommand::Schedule {
-            queue,
-            key,
-            delay,
-            payload,
-        } => {
+        TimerCommand::Schedule { queue, key, delay, payload } => {
             let timer = json!({
                 "op": "schedule", "queue": queue, "timerKey": key, "delayMs": delay.as_millis() as u64,
                 "txn": Uuid::now_v7().to_string(), "payload": BASE64_STANDARD.encode(payload.get()),
@@ -324,11 +285,9 @@ pub(super) fn timer(client: &Client, command: TimerCommand) -> CliResult {
             let response: Value = client.post("timers", json!([timer]))?;
             output::object(&client.options, &response["results"][0])
         }
-        TimerCommand::Cancel { queue, key } => client.remove(
-            &format!("timers/{}/{}", escape(&queue), escape(&key)),
-            "ok",
-            "timer",
-        ),
+        TimerCommand::Cancel { queue, key } => {
+            client.remove(&format!("timers/{}/{}", escape(&queue), escape(&key)), "ok", "timer")
+        }
     }
 }
 
@@ -346,14 +305,7 @@ pub(super) fn policy(client: &Client, command: PolicyCommand) -> CliResult {
                 ("EXPIRES (MS)", "/definition/expires"),
             ],
         ),
-        PolicyCommand::Set {
-            name,
-            pattern,
-            message_ttl,
-            expires,
-            class,
-            priority,
-        } => {
+        PolicyCommand::Set { name, pattern, message_ttl, expires, class, priority } => {
             let [ttl_ms, expires_ms] =
                 [message_ttl, expires].map(|time| time.map(|time| time.as_millis() as u64));
             let definition = json!({"message-ttl": ttl_ms, "expires": expires_ms});

@@ -22,12 +22,7 @@ pub(super) struct Cli {
 #[derive(Args, Clone)]
 pub(super) struct Options {
     /// The broker to connect to
-    #[arg(
-        long,
-        global = true,
-        env = "QUEEN_URL",
-        default_value = "http://127.0.0.1:6632"
-    )]
+    #[arg(long, global = true, env = "QUEEN_URL", default_value = "http://127.0.0.1:6632")]
     pub url: String,
     /// Bearer token. Prefer the variable, because other users can see flags
     #[arg(long, global = true, env = "QUEEN_TOKEN", hide_env_values = true)]
@@ -130,11 +125,7 @@ pub(super) enum GroupCommand {
     /// List groups with their lag
     List { queue: Option<String> },
     /// Move a durable group to `start`, `end` or an ISO 8601 time
-    Seek {
-        queue: String,
-        group: String,
-        position: String,
-    },
+    Seek { queue: String, group: String, position: String },
     /// Delete a group from a queue
     Delete { queue: String, group: String },
 }
@@ -152,10 +143,7 @@ pub(super) enum DlqCommand {
 #[derive(Subcommand)]
 pub(super) enum KvCommand {
     /// List the namespaces, or the keys of one
-    List {
-        namespace: Option<String>,
-        prefix: Option<String>,
-    },
+    List { namespace: Option<String>, prefix: Option<String> },
     /// Print a value
     Get { namespace: String, key: String },
     /// Write a value
@@ -312,8 +300,5 @@ pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
 /// Parses `NAME=VALUE`. A value that is not valid JSON is taken as a string.
 fn assignment(text: &str) -> Result<(String, Value), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    Ok((
-        name.to_owned(),
-        serde_json::from_str(value).unwrap_or_else(|_| value.into()),
-    ))
+    Ok((name.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
 }

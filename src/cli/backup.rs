@@ -34,26 +34,15 @@ pub(super) fn backup(config: &Config, path: &Path) -> CliResult {
     let mut partial = std::path::absolute(path)?;
     partial.as_mut_os_string().push(".partial");
     // The dump contains every payload and the cluster secret.
-    let file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&partial);
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&partial);
     let file =
         file.map_err(|error| failed(format!("cannot create {}: {error}", partial.display())))?;
     let dump = || {
-        let arguments = [
-            "--format=custom",
-            "--schema=queen",
-            "--exclude-table-data=queen.broker",
-        ];
+        let arguments = ["--format=custom", "--schema=queen", "--exclude-table-data=queen.broker"];
         let progress = output::progress("{spinner} {bytes} written, {elapsed}", 0);
-        database.run(
-            database
-                .command("pg_dump", &arguments)
-                .stdout(file.try_clone()?),
-            || progress.set_position(position(&file)),
-        )?;
+        database.run(database.command("pg_dump", &arguments).stdout(file.try_clone()?), || {
+            progress.set_position(position(&file))
+        })?;
         file.sync_all()?;
         check_unused()?;
         fs::rename(&partial, path)?;
@@ -67,22 +56,13 @@ pub(super) fn restore(config: &Config, path: &Path) -> CliResult {
         .map_err(|error| failed(format!("cannot open {}: {error}", path.display())))?;
     let database = Database::open(config, true)?;
     // The transaction starts with CREATE SCHEMA, so it cannot change existing data.
-    let arguments = [
-        "--single-transaction",
-        "--no-owner",
-        "--no-privileges",
-        "--dbname=",
-    ];
-    let progress = output::progress(
-        "{wide_bar} {bytes}/{total_bytes}, {elapsed}",
-        file.metadata()?.len(),
-    );
-    let restored = database.run(
-        database
-            .command("pg_restore", &arguments)
-            .stdin(file.try_clone()?),
-        || progress.set_position(position(&file)),
-    );
+    let arguments = ["--single-transaction", "--no-owner", "--no-privileges", "--dbname="];
+    let progress =
+        output::progress("{wide_bar} {bytes}/{total_bytes}, {elapsed}", file.metadata()?.len());
+    let restored = database
+        .run(database.command("pg_restore", &arguments).stdin(file.try_clone()?), || {
+            progress.set_position(position(&file))
+        });
     restored.map_err(|error| failed(format!("nothing was restored: {error} (a restore needs a complete backup, and a new data directory or a database without the queen schema)")))?;
     let mut psql = database.command("psql", &["--no-psqlrc", "--command", ADVANCE_IDS_SQL]);
     database.run(&mut psql, || ()).map_err(|error| failed(format!("the data was restored, but KV versions would repeat; run {ADVANCE_IDS_SQL} before you start a broker: {error}")))
@@ -157,12 +137,7 @@ impl Database {
                 .map_err(failed)?;
         }
         let options = ConnectOptions::for_embedded(&address_in(&data_dir).ok_or_else(missing)?);
-        Ok(Database {
-            options,
-            bin_dir,
-            _server: server,
-            signals,
-        })
+        Ok(Database { options, bin_dir, _server: server, signals })
     }
 
     fn command(&self, tool: &str, arguments: &[&str]) -> Command {
@@ -181,9 +156,7 @@ impl Database {
     fn run(&self, command: &mut Command, tick: impl Fn()) -> CliResult {
         let mut tool = command.spawn().map_err(|error| {
             let name = command.get_program().display();
-            failed(format!(
-                "cannot run {name}: {error}; install the PostgreSQL client tools"
-            ))
+            failed(format!("cannot run {name}: {error}; install the PostgreSQL client tools"))
         })?;
         let mut stderr = tool.stderr.take().expect("piped");
         let errors = thread::spawn(move || {

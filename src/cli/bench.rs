@@ -17,16 +17,12 @@ use super::{CliResult, output};
 const OPERATIONS: [&str; 3] = ["push", "pop", "ack"];
 
 pub(super) fn run(client: &Client, args: &BenchArgs) -> CliResult {
-    let progress = output::progress(
-        "{wide_bar} {human_pos}/{human_len} messages, {eta} left",
-        args.messages,
-    );
+    let progress =
+        output::progress("{wide_bar} {human_pos}/{human_len} messages, {eta} left", args.messages);
     let signals = Signals::catch()?;
     let connection = || {
-        let (client, queue) = (
-            Client::new(client.options.clone()),
-            format!("bench-{}", Uuid::new_v4()),
-        );
+        let (client, queue) =
+            (Client::new(client.options.clone()), format!("bench-{}", Uuid::new_v4()));
         let latencies = cycle(&client, &queue, args, &progress, &signals);
         let elapsed = progress.elapsed();
         let deleted = client.delete(&client.queue_path(&queue));
@@ -39,18 +35,12 @@ pub(super) fn run(client: &Client, args: &BenchArgs) -> CliResult {
             .map(|thread| thread.join().expect("a panic aborts"))
             .collect::<CliResult<Vec<_>>>()
     })?;
-    let elapsed = results
-        .iter()
-        .map(|(_, elapsed)| *elapsed)
-        .max()
-        .unwrap_or_default();
+    let elapsed = results.iter().map(|(_, elapsed)| *elapsed).max().unwrap_or_default();
     let rate = (progress.position() as f64 / elapsed.as_secs_f64()) as u64;
     drop(progress);
     let rows = OPERATIONS.iter().enumerate().map(|(index, operation)| {
-        let total: Histogram<u64> = results
-            .iter()
-            .map(|(latencies, _)| latencies[index].clone())
-            .sum();
+        let total: Histogram<u64> =
+            results.iter().map(|(latencies, _)| latencies[index].clone()).sum();
         let [p50, p99] = [0.5, 0.99].map(|quantile| total.value_at_quantile(quantile));
         json!({"operation": operation, "messagesPerSecond": rate, "p50Us": p50, "p99Us": p99})
     });
@@ -77,9 +67,8 @@ fn cycle(
     let mut latencies = OPERATIONS.map(|_| Histogram::new(2).expect("a valid precision"));
     let mut started = Instant::now();
     let mut record = |operation: usize| {
-        latencies[operation] += std::mem::replace(&mut started, Instant::now())
-            .elapsed()
-            .as_micros() as u64
+        latencies[operation] +=
+            std::mem::replace(&mut started, Instant::now()).elapsed().as_micros() as u64
     };
     while progress.position() < args.messages && !signals.interrupted() {
         client.push(queue, "Default", &batch)?;

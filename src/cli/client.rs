@@ -29,10 +29,7 @@ pub(super) fn escape(text: &str) -> PercentEncode<'_> {
 
 impl Client {
     pub(super) fn new(options: Options) -> Client {
-        Client {
-            agent: queen_types::tls::http_client(&options.url, TIMEOUT),
-            options,
-        }
+        Client { agent: queen_types::tls::http_client(&options.url, TIMEOUT), options }
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> CliResult<T> {
@@ -59,23 +56,14 @@ impl Client {
         path: &str,
         body: impl ToString,
     ) -> CliResult<T> {
-        Ok(serde_json::from_str(&self.send(
-            method,
-            path,
-            body.to_string(),
-        )?)?)
+        Ok(serde_json::from_str(&self.send(method, path, body.to_string())?)?)
     }
 
     fn send(&self, method: &str, path: &str, body: String) -> CliResult<String> {
         let url = self.options.url.trim_end_matches('/');
-        let prefix = if path.starts_with('/') {
-            ""
-        } else {
-            "/api/v1/"
-        };
-        let mut request = ureq::http::Request::builder()
-            .method(method)
-            .uri(format!("{url}{prefix}{path}"));
+        let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
+        let mut request =
+            ureq::http::Request::builder().method(method).uri(format!("{url}{prefix}{path}"));
         if let Some(token) = &self.options.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
@@ -92,11 +80,7 @@ impl Client {
             CliError::Unavailable(format!("no response from {url}: {error}; check QUEEN_URL"))
         };
         let mut response = self.agent.run(request).map_err(unreachable)?;
-        let text = response
-            .body_mut()
-            .with_config()
-            .read_to_string()
-            .map_err(unreachable)?;
+        let text = response.body_mut().with_config().read_to_string().map_err(unreachable)?;
         let error = match response.status().as_u16() {
             204 => return Ok("{}".to_owned()),
             200..300 => return Ok(text),
@@ -107,10 +91,7 @@ impl Client {
             _ => CliError::Failed,
         };
         let body: Value = serde_json::from_str(&text).unwrap_or_default();
-        let message = body["detail"]
-            .as_str()
-            .or(body["error"].as_str())
-            .unwrap_or(&text);
+        let message = body["detail"].as_str().or(body["error"].as_str()).unwrap_or(&text);
         Err(error(format!("{message} ({})", response.status())))
     }
 }

@@ -18,9 +18,7 @@ pub(super) fn members(json: &RawValue) -> Option<BTreeMap<String, &RawValue>> {
 /// Follows a JSON pointer through objects. Returns null if there is no such member.
 pub(super) fn at<'a>(json: &'a RawValue, pointer: &str) -> &'a RawValue {
     let mut names = pointer.split('/').skip(1);
-    names
-        .try_fold(json, |json, name| members(json)?.remove(name))
-        .unwrap_or(RawValue::NULL)
+    names.try_fold(json, |json, name| members(json)?.remove(name)).unwrap_or(RawValue::NULL)
 }
 
 /// Decodes the value at `pointer`. Returns `None` if it is not a valid `T`.

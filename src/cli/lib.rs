@@ -55,11 +55,7 @@ type CliResult<T = ()> = Result<T, CliError>;
 /// Runs the broker or a client command. On failure, exits with the error's exit code.
 pub fn main() {
     fatal::abort_on_panic();
-    let Err(error) = (if is_client_invocation() {
-        run(Cli::parse())
-    } else {
-        serve()
-    }) else {
+    let Err(error) = (if is_client_invocation() { run(Cli::parse()) } else { serve() }) else {
         return;
     };
     let code = match &error {
@@ -98,9 +94,7 @@ fn serve() -> CliResult {
 
 fn run(Cli { options, command }: Cli) -> CliResult {
     if options.ephemeral && command.rejects_ephemeral() {
-        return Err(CliError::Usage(
-            "--ephemeral does not apply to this command".to_owned(),
-        ));
+        return Err(CliError::Usage("--ephemeral does not apply to this command".to_owned()));
     }
     let client = &Client::new(options);
     // These commands read the broker's own environment variables.
@@ -133,10 +127,8 @@ fn run(Cli { options, command }: Cli) -> CliResult {
 
 /// Loads the broker's configuration. For `--help` or `--version`, prints the text and exits.
 fn load_config(arguments: impl Iterator<Item = OsString>) -> CliResult<Config> {
-    let usable_cpus = server::usable_cpus().map_err(|err| Fatal::System {
-        operation: "reading the CPU affinity mask",
-        err,
-    })?;
+    let usable_cpus = server::usable_cpus()
+        .map_err(|err| Fatal::System { operation: "reading the CPU affinity mask", err })?;
     let host = Host {
         cgroup: config::CgroupLimits::detect(),
         usable_cpus: &usable_cpus,

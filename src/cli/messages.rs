@@ -43,24 +43,17 @@ impl Client {
         partition: &str,
         payloads: &[Box<RawValue>],
     ) -> CliResult {
-        let target = format!(
-            r#""queue":{},"partition":{},"#,
-            json!(queue),
-            json!(partition)
-        );
+        let target = format!(r#""queue":{},"partition":{},"#, json!(queue), json!(partition));
         let items = |prefix: &str| {
             Vec::from_iter(
-                payloads
-                    .iter()
-                    .map(|payload| format!(r#"{{{prefix}"payload":{payload}}}"#)),
+                payloads.iter().map(|payload| format!(r#"{{{prefix}"payload":{payload}}}"#)),
             )
             .join(",")
         };
         match self.options.ephemeral {
-            true => self.post(
-                "ephemeral/push",
-                format!(r#"{{{target}"messages":[{}]}}"#, items("")),
-            ),
+            true => {
+                self.post("ephemeral/push", format!(r#"{{{target}"messages":[{}]}}"#, items("")))
+            }
             false => self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target))),
         }
         .map(drop::<Value>)
@@ -104,18 +97,12 @@ impl Client {
                 "ephemeral/ack",
                 json!({"queue": queue, "group": group, "acks": select(&["id"])}),
             )?;
-            elements(&response["results"])
-                .iter()
-                .all(|result| result["outcome"] == "acked")
+            elements(&response["results"]).iter().all(|result| result["outcome"] == "acked")
         } else {
             let acks = select(&["transactionId", "partitionId", "leaseId"]);
-            let response: Value = self.post(
-                "ack/batch",
-                json!({"consumerGroup": group, "acknowledgments": acks}),
-            )?;
-            elements(&response)
-                .iter()
-                .all(|result| result["success"] == true)
+            let response: Value =
+                self.post("ack/batch", json!({"consumerGroup": group, "acknowledgments": acks}))?;
+            elements(&response).iter().all(|result| result["success"] == true)
         };
         accepted.then_some(()).ok_or_else(|| {
             CliError::Failed(
@@ -128,9 +115,7 @@ impl Client {
         match self.options.json {
             true => output::json_line(&serde_json::value::to_raw_value(message)?),
             false => output::json_line(
-                message
-                    .get("data")
-                    .map_or(field(message, "payload"), |data| data),
+                message.get("data").map_or(field(message, "payload"), |data| data),
             ),
         }
     }
@@ -141,11 +126,7 @@ impl Client {
         let messages = self.pop(queue, group, limit.min(BATCH_MESSAGES), wait)?;
         if !messages.is_empty() {
             let printed = messages.iter().try_for_each(|message| self.print(message));
-            let status = if printed.is_ok() {
-                "completed"
-            } else {
-                "retry"
-            };
+            let status = if printed.is_ok() { "completed" } else { "retry" };
             printed.and(self.ack(queue, group, &messages, status))?;
         }
         Ok(messages.len())
@@ -155,9 +136,7 @@ impl Client {
 pub(super) fn push(client: &Client, args: &PushArgs) -> CliResult {
     let progress = output::progress("{spinner} {human_pos} messages, {per_sec}", 0);
     let send = |batch: &[Box<RawValue>]| {
-        client
-            .push(&args.queue, &args.partition, batch)
-            .map(|()| progress.inc(batch.len() as u64))
+        client.push(&args.queue, &args.partition, batch).map(|()| progress.inc(batch.len() as u64))
     };
     let result = match args.payload.as_slice() {
         [] => read_batches(send),
@@ -211,16 +190,11 @@ pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
     let (group, signals) = (format!("tail-{}", Uuid::new_v4()), Signals::catch()?);
     let mut result = Ok(());
     while left > 0 && result.is_ok() && !signals.interrupted() {
-        result = client
-            .consume(&args.queue, &group, left, TAIL_INTERVAL)
-            .map(|count| left -= count);
+        result =
+            client.consume(&args.queue, &group, left, TAIL_INTERVAL).map(|count| left -= count);
     }
     client.delete(&client.group_path(&args.queue, &group))?;
-    if signals.interrupted() {
-        Ok(())
-    } else {
-        result
-    }
+    if signals.interrupted() { Ok(()) } else { result }
 }
 
 /// Prints up to `left` messages of a durable queue. It polls for changed partitions and reads them
@@ -239,11 +213,7 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
             let [start, last] =
                 ["logStart", "lastOffset"].map(|key| partition[key].as_i64().unwrap_or(0));
             let offset = offsets.entry(partition["id"].clone()).or_insert(0);
-            *offset = if skips_stored {
-                last + 1
-            } else {
-                start.max(*offset)
-            };
+            *offset = if skips_stored { last + 1 } else { start.max(*offset) };
             if *offset <= last {
                 unread.push_back((
                     partition["name"].clone(),
@@ -261,10 +231,7 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
             for (index, ((name, mut range, id), Popped { messages })) in
                 zip(batch, entries).enumerate()
             {
-                messages
-                    .iter()
-                    .take(left)
-                    .try_for_each(|message| client.print(message))?;
+                messages.iter().take(left).try_for_each(|message| client.print(message))?;
                 left = left.saturating_sub(messages.len());
                 // The response size limit can leave any entry empty except the first. If the first
                 // is empty, its message is unreadable or was just removed, so skip it.

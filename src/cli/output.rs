@@ -44,23 +44,15 @@ pub(super) struct Rows<'a> {
 impl<'a> Rows<'a> {
     pub(super) fn new(options: &Options, columns: &'a [Column]) -> Rows<'a> {
         let mut table = Table::new();
-        table
-            .load_style(presets::NOTHING)
-            .set_header(columns.iter().map(|(heading, _)| heading));
-        Rows {
-            columns,
-            table: (!options.json).then_some(table),
-        }
+        table.load_style(presets::NOTHING).set_header(columns.iter().map(|(heading, _)| heading));
+        Rows { columns, table: (!options.json).then_some(table) }
     }
 
     /// Adds the elements of a JSON array, and returns their number.
     pub(super) fn add(&mut self, array: &RawValue) -> CliResult<usize> {
         let rows: Vec<&RawValue> = serde_json::from_str(array.get())?;
         for row in &rows {
-            let cells = self
-                .columns
-                .iter()
-                .map(|(_, pointer)| cell(json::at(row, pointer)));
+            let cells = self.columns.iter().map(|(_, pointer)| cell(json::at(row, pointer)));
             match &mut self.table {
                 Some(table) => _ = table.add_row(cells),
                 None => json_line(row)?,
@@ -122,9 +114,7 @@ pub(super) fn warn(message: impl ToString) {
 /// `indicatif` for the template syntax.
 pub(super) fn progress(template: &str, total: u64) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("templates are constants");
-    let bar = ProgressBar::new(total)
-        .with_style(style)
-        .with_finish(ProgressFinish::AndClear);
+    let bar = ProgressBar::new(total).with_style(style).with_finish(ProgressFinish::AndClear);
     bar.enable_steady_tick(Duration::from_millis(100));
     bar
 }

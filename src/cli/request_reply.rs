@@ -16,23 +16,17 @@ const POLL_MS: u128 = 30_000;
 const TTL_MARGIN_MS: u128 = 100;
 
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
-    let (inbox, timeout_ms) = (
-        format!("_inbox.{}", Uuid::new_v4()),
-        args.timeout.as_millis(),
-    );
+    let (inbox, timeout_ms) = (format!("_inbox.{}", Uuid::new_v4()), args.timeout.as_millis());
     let request = format!(
         r#"{{"id":1,"replyTo":"{inbox}","timeoutMs":{timeout_ms},"data":{}}}"#,
         args.payload
     );
     send(client, &args.queue, &request, timeout_ms)?;
     match receive(client, &inbox, timeout_ms)? {
-        None => Err(CliError::Unavailable(format!(
-            "no reply within {timeout_ms} ms"
-        ))),
-        Some(reply) if reply.contains_key("error") => Err(CliError::Failed(format!(
-            "the responder failed: {}",
-            reply["error"]
-        ))),
+        None => Err(CliError::Unavailable(format!("no reply within {timeout_ms} ms"))),
+        Some(reply) if reply.contains_key("error") => {
+            Err(CliError::Failed(format!("the responder failed: {}", reply["error"])))
+        }
         Some(reply) => output::json_line(field(&reply, "data")),
     }
 }
@@ -51,10 +45,8 @@ pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
             field(&request, "id"),
             args.payload.as_deref().unwrap_or(data)
         );
-        let timeout_ms = field(&request, "timeoutMs")
-            .get()
-            .parse::<u32>()
-            .map_or(POLL_MS, u128::from);
+        let timeout_ms =
+            field(&request, "timeoutMs").get().parse::<u32>().map_or(POLL_MS, u128::from);
         // An invalid or full inbox affects only this request. Other errors recur in `receive`.
         match send(client, &inbox, &reply, timeout_ms) {
             Ok(()) => left -= 1,

@@ -34,12 +34,8 @@ pub(super) fn issue(args: &TokenArgs, tenant: Option<&str>) -> CliResult {
     claims.retain(|_, value| !value.is_null());
     let token = variable("JWT_SECRET").and_then(|secret| {
         let header = Header::new(or("JWT_ALGORITHM", "HS256").to_uppercase().parse().ok()?);
-        jsonwebtoken::encode(
-            &header,
-            &claims,
-            &EncodingKey::from_secret(secret.as_bytes()).ok()?,
-        )
-        .ok()
+        jsonwebtoken::encode(&header, &claims, &EncodingKey::from_secret(secret.as_bytes()).ok()?)
+            .ok()
     });
     output::line(token.ok_or(CliError::Usage(
         "set JWT_SECRET; only HS256, HS384 and HS512 tokens can be signed".to_owned(),

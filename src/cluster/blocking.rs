@@ -20,22 +20,13 @@ impl Cluster {
     /// No other broker leads, or it did not respond. The request may have been executed.
     pub fn call_leader(&self, log_group: LogGroup, payload: Bytes) -> io::Result<Bytes> {
         let state = self.state().clone();
-        let (leader, view) = state
-            .remote_leader(log_group)
-            .ok_or_else(|| io::Error::other(NO_LEADER))?;
+        let (leader, view) =
+            state.remote_leader(log_group).ok_or_else(|| io::Error::other(NO_LEADER))?;
         let mut stream = handshake::dial(leader, view, CONNECT_TIMEOUT)?;
         stream.socket.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         stream.socket.set_write_timeout(Some(SILENCE_TIMEOUT))?;
-        let request = PeerRequest {
-            payload,
-            waited_ms: 0,
-            connection: 0,
-        };
-        call(
-            &mut stream,
-            &Frame::Request { id: 0, request },
-            RESPONSE_TIMEOUT,
-        )
+        let request = PeerRequest { payload, waited_ms: 0, connection: 0 };
+        call(&mut stream, &Frame::Request { id: 0, request }, RESPONSE_TIMEOUT)
     }
 }
 

@@ -26,18 +26,12 @@ pub(super) struct Credits {
 
 impl Credits {
     pub(super) fn new(budget: BufferBudget, peer: PeerSlot) -> Credits {
-        Credits {
-            budget,
-            peer,
-            awaited: HashMap::new(),
-            owed: Vec::new(),
-        }
+        Credits { budget, peer, awaited: HashMap::new(), owed: Vec::new() }
     }
 
     pub(super) fn on_send(&mut self, frame: &Frame) {
         if let Some((id, bytes)) = large_response(frame) {
-            self.awaited
-                .insert(id, self.budget.charge_for(Some(self.peer), bytes));
+            self.awaited.insert(id, self.budget.charge_for(Some(self.peer), bytes));
         }
     }
 
@@ -50,9 +44,7 @@ impl Credits {
 
     /// Takes the credits that can be returned now.
     pub(super) fn take_due(&mut self) -> Vec<Frame> {
-        let due = self
-            .owed
-            .extract_if(.., |(_, bytes)| self.budget.allows_ignoring_peers(*bytes));
+        let due = self.owed.extract_if(.., |(_, bytes)| self.budget.allows_ignoring_peers(*bytes));
         due.map(|(id, _)| Frame::Credit { id }).collect()
     }
 }
@@ -74,14 +66,8 @@ mod tests {
     #[test]
     fn only_responses_to_clients_delay_credits() {
         for bytes in [100_000, 2 << 20] {
-            let response = PeerResponse {
-                http: vec![0; bytes].into(),
-                lease_id: None,
-            };
-            let frame = |id| Frame::Response {
-                id,
-                response: response.clone(),
-            };
+            let response = PeerResponse { http: vec![0; bytes].into(), lease_id: None };
+            let frame = |id| Frame::Response { id, response: response.clone() };
             let budget = BufferBudget::new(1 << 20);
             let [mut inbound, mut outbound] =
                 [1, 2].map(|member| Credits::new(budget.clone(), PeerSlot::of(member)));

@@ -43,12 +43,7 @@ impl FailureDetector {
         };
         self.first_seen = counters
             .iter()
-            .map(|counter| {
-                (
-                    counter.clone(),
-                    *self.first_seen.get(counter).unwrap_or(&now),
-                )
-            })
+            .map(|counter| (counter.clone(), *self.first_seen.get(counter).unwrap_or(&now)))
             .collect();
         self.first_seen
             .iter()

@@ -160,17 +160,11 @@ impl Forwarder {
     ) {
         let share = if payload.len() > CHUNK_BYTES { 1 } else { 2 };
         if self.requests.borrow().bytes > share * PENDING_BYTES_MAX
-            || self
-                .link()
-                .is_some_and(|link| link.is_congested(payload.len()))
+            || self.link().is_some_and(|link| link.is_congested(payload.len()))
         {
-            return self
-                .host
-                .fail(request_id, &payload, ForwardError::Overloaded);
+            return self.host.fail(request_id, &payload, ForwardError::Overloaded);
         }
-        self.requests
-            .borrow_mut()
-            .insert(request_id, kind, payload, decoded);
+        self.requests.borrow_mut().insert(request_id, kind, payload, decoded);
         self.wake.notify();
     }
 
@@ -188,10 +182,8 @@ impl Forwarder {
     /// The pending long polls, which the server ends at shutdown.
     pub fn long_polls(&self) -> Vec<RequestId> {
         let requests = self.requests.borrow();
-        let polls = requests
-            .pending
-            .iter()
-            .filter(|(_, pending)| pending.kind == RequestKind::LongPoll);
+        let polls =
+            requests.pending.iter().filter(|(_, pending)| pending.kind == RequestKind::LongPoll);
         polls.map(|(&request_id, _)| request_id).collect()
     }
 
@@ -214,19 +206,12 @@ impl Forwarder {
         };
         self.connection.borrow().error.clone().or_else(|| {
             let error = state.leader_errors.get(&self.log_group)?;
-            Some(format!(
-                "the leader at {} cannot commit: {error}",
-                leader.address
-            ))
+            Some(format!("the leader at {} cannot commit: {error}", leader.address))
         })
     }
 
     fn link(&self) -> Option<Rc<Outbound>> {
-        self.connection
-            .borrow()
-            .link
-            .clone()
-            .filter(|link| link.accepts_requests())
+        self.connection.borrow().link.clone().filter(|link| link.accepts_requests())
     }
 
     async fn run(self: Rc<Self>) {
@@ -259,9 +244,7 @@ impl Forwarder {
     }
 
     async fn dial(self: Rc<Self>, state: Arc<State>) {
-        let (leader, view) = state
-            .remote_leader(self.log_group)
-            .expect("checked by the caller");
+        let (leader, view) = state.remote_leader(self.log_group).expect("checked by the caller");
         let next_attempt = runtime::now().after_ms(RECONNECT_INTERVAL_MS);
         let result = Outbound::connect(leader.clone(), Arc::clone(view), self.host.budgets()).await;
         self.connection.borrow_mut().error = result.as_ref().err().map(|error| {
@@ -289,11 +272,7 @@ impl Forwarder {
             }
             ForwardOutcome::Unknown(reason) => {
                 let pending = self.requests.borrow_mut().remove_executed(request_id);
-                self.host.fail(
-                    request_id,
-                    &pending.payload,
-                    ForwardError::OutcomeUnknown(reason),
-                );
+                self.host.fail(request_id, &pending.payload, ForwardError::OutcomeUnknown(reason));
             }
             ForwardOutcome::Rejected => {
                 self.requests.borrow_mut().requeue(request_id);
@@ -332,23 +311,15 @@ impl Forwarder {
                     link.send(sequence, request_id, request);
                 }
                 Action::ExecuteLocally if requests.keeps_order(request_id, None) => {
-                    let decoded = requests
-                        .remove(request_id)
-                        .and_then(|pending| pending.decoded);
+                    let decoded = requests.remove(request_id).and_then(|pending| pending.decoded);
                     drop(requests);
                     self.host.execute(request_id, &request, decoded);
                 }
                 Action::Fail => {
                     requests.remove(request_id);
                     drop(requests);
-                    let reason = self
-                        .degraded_reason()
-                        .unwrap_or_else(|| NO_LEADER.to_owned());
-                    self.host.fail(
-                        request_id,
-                        &request.payload,
-                        ForwardError::Unavailable(reason),
-                    );
+                    let reason = self.degraded_reason().unwrap_or_else(|| NO_LEADER.to_owned());
+                    self.host.fail(request_id, &request.payload, ForwardError::Unavailable(reason));
                 }
                 Action::Send(_) | Action::ExecuteLocally | Action::Wait => {
                     waiting_connections.insert(request_id.connection);
@@ -417,10 +388,7 @@ impl Requests {
 
     /// Takes a request off the queue and returns its sequence number.
     fn mark_sent(&mut self, request_id: RequestId, link: &Rc<Outbound>) -> u64 {
-        let pending = self
-            .pending
-            .get_mut(&request_id)
-            .expect("queued requests are pending");
+        let pending = self.pending.get_mut(&request_id).expect("queued requests are pending");
         pending.sent_on = Some(Rc::clone(link));
         self.queue.remove(&pending.sequence);
         pending.sequence
@@ -428,10 +396,7 @@ impl Requests {
 
     /// Returns a rejected request to its original place in the queue.
     fn requeue(&mut self, request_id: RequestId) {
-        let pending = self
-            .pending
-            .get_mut(&request_id)
-            .expect("sent requests are pending");
+        let pending = self.pending.get_mut(&request_id).expect("sent requests are pending");
         pending.sent_on = None;
         pending.first_rejected_at.get_or_insert_with(runtime::now);
         pending.resend_at = runtime::now().after_ms(RESEND_DELAY_MS);
@@ -447,9 +412,7 @@ impl Requests {
 
     /// Removes a request that the leader may have executed (rule 3).
     fn remove_executed(&mut self, request_id: RequestId) -> Pending {
-        for (_, earlier) in self
-            .pending
-            .range_mut(*same_connection(request_id).start()..request_id)
+        for (_, earlier) in self.pending.range_mut(*same_connection(request_id).start()..request_id)
         {
             earlier.overtaken = true;
         }
@@ -469,10 +432,7 @@ impl Requests {
 }
 
 fn same_connection(request_id: RequestId) -> RangeInclusive<RequestId> {
-    let numbered = |request| RequestId {
-        request,
-        ..request_id
-    };
+    let numbered = |request| RequestId { request, ..request_id };
     numbered(0)..=numbered(u64::MAX)
 }
 

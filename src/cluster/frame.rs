@@ -163,27 +163,13 @@ impl Frame {
                     http: bytes,
                 },
             },
-            REJECTED => Frame::Rejected {
-                id: bytes.try_get_u64()?,
-            },
-            CREDIT => Frame::Credit {
-                id: bytes.try_get_u64()?,
-            },
-            CANCEL => Frame::Cancel {
-                id: bytes.try_get_u64()?,
-            },
-            HALF_CLOSE => Frame::HalfClose {
-                id: bytes.try_get_u64()?,
-            },
-            ANNOUNCE => Frame::Announce {
-                id: bytes.try_get_u64()?,
-            },
-            RELEASE => Frame::Release {
-                lease_id: Uuid::from_u128(bytes.try_get_u128()?),
-            },
-            DELIVERED => Frame::Delivered {
-                lease_id: Uuid::from_u128(bytes.try_get_u128()?),
-            },
+            REJECTED => Frame::Rejected { id: bytes.try_get_u64()? },
+            CREDIT => Frame::Credit { id: bytes.try_get_u64()? },
+            CANCEL => Frame::Cancel { id: bytes.try_get_u64()? },
+            HALF_CLOSE => Frame::HalfClose { id: bytes.try_get_u64()? },
+            ANNOUNCE => Frame::Announce { id: bytes.try_get_u64()? },
+            RELEASE => Frame::Release { lease_id: Uuid::from_u128(bytes.try_get_u128()?) },
+            DELIVERED => Frame::Delivered { lease_id: Uuid::from_u128(bytes.try_get_u128()?) },
             GO_AWAY => Frame::GoAway,
             GET_VIEW => Frame::GetView,
             PING => Frame::Ping,
@@ -273,25 +259,12 @@ mod tests {
     #[test]
     fn frames_round_trip_byte_by_byte() {
         let lease_id = Uuid::from_u128(9);
-        let request = PeerRequest {
-            payload: "request".into(),
-            waited_ms: 7,
-            connection: 8,
-        };
-        let response = |lease_id| PeerResponse {
-            http: "response".into(),
-            lease_id,
-        };
+        let request = PeerRequest { payload: "request".into(), waited_ms: 7, connection: 8 };
+        let response = |lease_id| PeerResponse { http: "response".into(), lease_id };
         let frames = [
             Frame::Request { id: 1, request },
-            Frame::Response {
-                id: 2,
-                response: response(None),
-            },
-            Frame::Response {
-                id: 3,
-                response: response(Some(lease_id)),
-            },
+            Frame::Response { id: 2, response: response(None) },
+            Frame::Response { id: 3, response: response(Some(lease_id)) },
             Frame::Rejected { id: 4 },
             Frame::Cancel { id: 5 },
             Frame::Credit { id: 6 },
@@ -313,16 +286,8 @@ mod tests {
 
     #[test]
     fn malformed_frames_are_errors() {
-        for bytes in [
-            &[0, 0, 0, 0][..],
-            &[0, 0, 0, 1, 99],
-            &[0, 0, 0, 2, CANCEL, 1],
-            &[255; 4],
-        ] {
-            assert!(
-                Decoder::default().next(&mut bytes.into()).is_err(),
-                "{bytes:?}"
-            );
+        for bytes in [&[0, 0, 0, 0][..], &[0, 0, 0, 1, 99], &[0, 0, 0, 2, CANCEL, 1], &[255; 4]] {
+            assert!(Decoder::default().next(&mut bytes.into()).is_err(), "{bytes:?}");
         }
     }
 

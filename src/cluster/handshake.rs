@@ -56,9 +56,7 @@ impl Secret {
 }
 
 fn random<const N: usize>() -> [u8; N] {
-    rand::generate(&SystemRandom::new())
-        .expect("the system provides random bytes")
-        .expose()
+    rand::generate(&SystemRandom::new()).expect("the system provides random bytes").expose()
 }
 
 /// A handshake in progress.
@@ -83,12 +81,8 @@ impl Handshake {
     }
 
     fn verify(&self, step: &str, mac: &[u8]) -> io::Result<()> {
-        hmac::verify(
-            &self.key,
-            &[step.as_bytes(), &self.transcript].concat(),
-            mac,
-        )
-        .map_err(|_| io::Error::other("the peer does not know the cluster secret"))
+        hmac::verify(&self.key, &[step.as_bytes(), &self.transcript].concat(), mac)
+            .map_err(|_| io::Error::other("the peer does not know the cluster secret"))
     }
 
     /// Starts the listener's side, if `head` carries a valid hello for this incarnation.
@@ -98,15 +92,10 @@ impl Handshake {
         head: &Head<'_>,
     ) -> Option<Handshake> {
         let parse_hex = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
-        let hello: Vec<u8> = head
-            .field(HEADER)?
-            .chunks(2)
-            .map(parse_hex)
-            .collect::<Option<_>>()?;
+        let hello: Vec<u8> = head.field(HEADER)?.chunks(2).map(parse_hex).collect::<Option<_>>()?;
         let (nonce, mac) = hello.split_at_checked(NONCE_BYTES)?;
-        let dialer = head
-            .field(MEMBER_HEADER)
-            .and_then(|text| str::from_utf8(text).ok()?.parse().ok());
+        let dialer =
+            head.field(MEMBER_HEADER).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
         let handshake = Handshake::new(secret, incarnation, dialer.unwrap_or_default(), nonce);
         handshake.verify("hello", mac).ok()?;
         Some(handshake)
@@ -142,9 +131,7 @@ pub(super) fn dial(peer: &Member, view: &View, timeout: Duration) -> io::Result<
     let socket = connect(address, timeout)?;
     socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(timeout))?;
-    let tls = tls_address
-        .map(|_| tls::unverified_session(socket.peer_addr()?.ip()))
-        .transpose()?;
+    let tls = tls_address.map(|_| tls::unverified_session(socket.peer_addr()?.ip())).transpose()?;
     let mut stream = BlockingStream { socket, tls };
 
     let nonce = random::<NONCE_BYTES>();
@@ -159,16 +146,10 @@ pub(super) fn dial(peer: &Member, view: &View, timeout: Duration) -> io::Result<
     stream.write_all(request.as_bytes())?;
 
     if read::<{ SWITCHING_PROTOCOLS.len() }>(&mut stream)? != SWITCHING_PROTOCOLS {
-        return Err(io::Error::other(
-            "the process at that address rejected the handshake",
-        ));
+        return Err(io::Error::other("the process at that address rejected the handshake"));
     }
-    handshake
-        .transcript
-        .extend(read::<NONCE_BYTES>(&mut stream)?);
-    handshake
-        .transcript
-        .extend(stream.channel_binding()?.iter().flatten());
+    handshake.transcript.extend(read::<NONCE_BYTES>(&mut stream)?);
+    handshake.transcript.extend(stream.channel_binding()?.iter().flatten());
     handshake.verify("accept", &read::<MAC_BYTES>(&mut stream)?)?;
     stream.write_all(handshake.sign("confirm").as_ref())?;
     stream.socket.set_read_timeout(None)?;

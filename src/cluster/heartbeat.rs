@@ -137,10 +137,7 @@ struct Connection {
 
 impl Heartbeat {
     fn run(mut self) {
-        self.config
-            .cluster
-            .heartbeat_thread
-            .get_or_init(thread::current);
+        self.config.cluster.heartbeat_thread.get_or_init(thread::current);
         while !self.exiting.load(Ordering::Relaxed) {
             let result = self.take_connection().and_then(|mut connection| {
                 self.beat(&mut connection)?;
@@ -158,15 +155,9 @@ impl Heartbeat {
             {
                 self.adopt(view);
             }
-            self.config
-                .cluster
-                .heartbeat_attempts
-                .fetch_add(1, Ordering::Release);
+            self.config.cluster.heartbeat_attempts.fetch_add(1, Ordering::Release);
             let state = &self.state;
-            let is_alone = state
-                .view
-                .as_ref()
-                .is_some_and(|view| view.members.len() == 1)
+            let is_alone = state.view.as_ref().is_some_and(|view| view.members.len() == 1)
                 && state.heartbeat_error.is_none()
                 && state.leader_errors.is_empty();
             thread::park_timeout(if is_alone { LONE_INTERVAL } else { INTERVAL });
@@ -247,28 +238,17 @@ impl Heartbeat {
         self.peers_asked += 1;
 
         let mut view = result.ok().filter(|view| view.version > current.version)?;
-        let number = view
-            .members
-            .iter()
-            .find(is_local)
-            .map(|member| member.number);
+        let number = view.members.iter().find(is_local).map(|member| member.number);
         view.placement.local = number.or(current.placement.local);
         view.secret = current.secret.clone();
         Some(view)
     }
 
     fn report(&self) -> Report {
-        let EngineHealth {
-            last_progress,
-            error,
-        } = (self.config.engine_health)();
+        let EngineHealth { last_progress, error } = (self.config.engine_health)();
         let stalled = last_progress.elapsed() > FAILURE_TIMEOUT;
         let is_stopping = self.resigning.load(Ordering::Relaxed);
-        Report {
-            can_lead: !stalled && !is_stopping,
-            is_stopping,
-            error,
-        }
+        Report { can_lead: !stalled && !is_stopping, is_stopping, error }
     }
 
     /// Chooses a log group that has no working leader, or else one that evens out the load.
@@ -278,19 +258,15 @@ impl Heartbeat {
         }
         let (cluster, leaders) = (&self.config.cluster, &snapshot.view.leaders);
         let led_by = |incarnation: &str| {
-            leaders
-                .values()
-                .filter(|leader| leader.incarnation == incarnation)
-                .count()
+            leaders.values().filter(|leader| leader.incarnation == incarnation).count()
         };
         cluster
             .log_groups
             .all()
             .find(|&log_group| self.needs_new_leader(snapshot, log_group))
             .or_else(|| {
-                let (&log_group, busiest) = leaders
-                    .iter()
-                    .max_by_key(|(_, leader)| led_by(&leader.incarnation))?;
+                let (&log_group, busiest) =
+                    leaders.iter().max_by_key(|(_, leader)| led_by(&leader.incarnation))?;
                 let is_uneven = led_by(&busiest.incarnation) >= led_by(&cluster.incarnation) + 2;
                 (is_uneven && report.error.is_none()).then_some(log_group)
             })
@@ -338,11 +314,7 @@ impl Heartbeat {
     }
 
     fn advertised_address(&self, database: &ConnectOptions) -> String {
-        let prefix = if self.config.uses_tls {
-            handshake::TLS_PREFIX
-        } else {
-            ""
-        };
+        let prefix = if self.config.uses_tls { handshake::TLS_PREFIX } else { "" };
         let address = self.config.advertise_addr.clone().unwrap_or_else(|| {
             let mut address = self.config.listen_addr;
             if address.ip().is_unspecified() {
@@ -358,11 +330,7 @@ impl Heartbeat {
 
 /// Returns the members that have lost their database connection and whose process is certainly
 /// gone. One that is merely slow keeps its ephemeral queues until the failure timeout.
-fn crashed_members(
-    Snapshot {
-        view, disconnected, ..
-    }: &Snapshot,
-) -> Vec<String> {
+fn crashed_members(Snapshot { view, disconnected, .. }: &Snapshot) -> Vec<String> {
     let deadline = Instant::now() + PROBE_TIMEOUT;
     let is_replaced = |member: &Member| {
         view.members
@@ -383,14 +351,9 @@ fn crashed_members(
 /// for a Unix socket. Connecting a UDP socket only looks up the route.
 fn source_ip(wildcard: IpAddr, database: &ConnectOptions) -> Option<IpAddr> {
     let socket = UdpSocket::bind((wildcard, 0)).ok()?;
-    let mut endpoints = database
-        .endpoints
-        .iter()
-        .filter(|endpoint| !endpoint.is_socket());
+    let mut endpoints = database.endpoints.iter().filter(|endpoint| !endpoint.is_socket());
     endpoints.find_map(|endpoint| {
-        let host = endpoint
-            .address
-            .map_or_else(|| endpoint.host.clone(), |ip| ip.to_string());
+        let host = endpoint.address.map_or_else(|| endpoint.host.clone(), |ip| ip.to_string());
         socket.connect((host, endpoint.port)).ok()?;
         Some(socket.local_addr().ok()?.ip().to_canonical())
     })

@@ -65,10 +65,7 @@ impl InFlight {
     fn insert(&mut self, id: u64) -> Option<u64> {
         self.last_number += 1;
         self.numbers_by_id.try_insert(id, self.last_number).ok()?;
-        let request = InboundRequest {
-            id,
-            is_half_closed: false,
-        };
+        let request = InboundRequest { id, is_half_closed: false };
         self.by_number.insert(self.last_number, request);
         Some(self.last_number)
     }
@@ -224,16 +221,12 @@ impl Inbound {
             peer.link.send(&Frame::GoAway);
         }
 
-        let reason = peer
-            .link
-            .run(|frame| self.on_frame(&peer, generation, frame))
-            .await;
+        let reason = peer.link.run(|frame| self.on_frame(&peer, generation, frame)).await;
         tracing::debug!(reason, "inbound peer link closed");
 
         self.peers.borrow_mut().remove(&generation);
         for number in peer.in_flight.take().by_number.into_keys() {
-            self.host
-                .cancel(RequestId::forwarded(self.core, generation, number));
+            self.host.cancel(RequestId::forwarded(self.core, generation, number));
         }
         for lease_id in peer.link.take_unsent_leases() {
             self.release(&peer, lease_id);
@@ -257,9 +250,7 @@ impl Inbound {
         if self.host.prepare(&request).is_none() {
             return self.host.execute(request_id, &request, None);
         }
-        peer.backlogs
-            .borrow_mut()
-            .insert(connection, [(request_id, request)].into());
+        peer.backlogs.borrow_mut().insert(connection, [(request_id, request)].into());
         runtime::spawn(Rc::clone(peer).execute_backlog(connection, Rc::clone(&self.host)));
     }
 
@@ -274,11 +265,7 @@ impl Inbound {
                     self.reject(request_id(number));
                 } else if peer.link.is_congested(0) {
                     // Large responses are limited by the response budget instead.
-                    self.host.fail(
-                        request_id(number),
-                        &request.payload,
-                        ForwardError::Overloaded,
-                    );
+                    self.host.fail(request_id(number), &request.payload, ForwardError::Overloaded);
                 } else {
                     self.execute_in_order(peer, request_id(number), request);
                 }
@@ -298,10 +285,7 @@ impl Inbound {
             }
             Frame::GetView => {
                 let json = serde_json::to_vec(&self.cluster.state().view.as_deref())?;
-                let response = PeerResponse {
-                    http: json.into(),
-                    lease_id: None,
-                };
+                let response = PeerResponse { http: json.into(), lease_id: None };
                 peer.link.send(&Frame::Response { id: 0, response });
             }
             Frame::Release { lease_id } => self.release(peer, lease_id),
@@ -387,21 +371,14 @@ mod tests {
             let (inbound, peer, _listener) = connect(&host);
             let request = || Frame::Request {
                 id: 7,
-                request: PeerRequest {
-                    payload: "".into(),
-                    waited_ms: 0,
-                    connection: 0,
-                },
+                request: PeerRequest { payload: "".into(), waited_ms: 0, connection: 0 },
             };
             for frame in [request(), Frame::Cancel { id: 7 }, request()] {
                 inbound.on_frame(&peer, 0, frame).unwrap();
             }
 
             let respond = |number| {
-                let response = PeerResponse {
-                    http: "".into(),
-                    lease_id: None,
-                };
+                let response = PeerResponse { http: "".into(), lease_id: None };
                 inbound.respond(RequestId::forwarded(0, 0, number), response)
             };
             let executed = host.take_executed().await;
@@ -417,14 +394,8 @@ mod tests {
             let host = Rc::default();
             let (inbound, peer, _listener) = connect(&host);
             let receive = |id, connection, payload: &'static str| {
-                let request = PeerRequest {
-                    payload: payload.into(),
-                    waited_ms: 0,
-                    connection,
-                };
-                inbound
-                    .on_frame(&peer, 0, Frame::Request { id, request })
-                    .unwrap();
+                let request = PeerRequest { payload: payload.into(), waited_ms: 0, connection };
+                inbound.on_frame(&peer, 0, Frame::Request { id, request }).unwrap();
             };
 
             receive(1, 0, "large");

@@ -268,18 +268,12 @@ impl SendQueue {
     }
 
     fn is_congested(&self, bytes: usize) -> bool {
-        let lane_bytes = if bytes > CHUNK_BYTES {
-            self.bulk_bytes
-        } else {
-            self.small.len()
-        };
+        let lane_bytes = if bytes > CHUNK_BYTES { self.bulk_bytes } else { self.small.len() };
         lane_bytes > CONGESTED_BYTES || self.bytes() > SATURATED_BYTES
     }
 
     fn has_bulk(&self, connection: u32) -> bool {
-        self.bulk
-            .iter()
-            .any(|frame| frame.connection == Some(connection))
+        self.bulk.iter().any(|frame| frame.connection == Some(connection))
     }
 
     fn push(&mut self, connection: Option<u32>, frame: &Frame, charge: Charge) {
@@ -293,17 +287,11 @@ impl SendQueue {
             frame.encode_head(&mut head);
             let unsent = head.chain(frame.body().clone());
             self.bulk_bytes += unsent.remaining();
-            self.bulk.push_back(BulkFrame {
-                unsent,
-                connection,
-                lease_id,
-                _charge: charge,
-            });
+            self.bulk.push_back(BulkFrame { unsent, connection, lease_id, _charge: charge });
         } else {
             frame.encode(&mut self.small);
             self.small_leases.extend(lease_id);
-            self.small_charges
-                .extend((charge.bytes() > 0).then_some(charge));
+            self.small_charges.extend((charge.bytes() > 0).then_some(charge));
         }
     }
 
@@ -335,11 +323,8 @@ mod tests {
 
     #[test]
     fn large_frames_leave_room_for_small_ones() {
-        let request = PeerRequest {
-            payload: vec![0; CONGESTED_BYTES].into(),
-            waited_ms: 0,
-            connection: 1,
-        };
+        let request =
+            PeerRequest { payload: vec![0; CONGESTED_BYTES].into(), waited_ms: 0, connection: 1 };
         let (frame, mut queue) = (Frame::Request { id: 1, request }, SendQueue::default());
         for rejects_small in [false, false, false, false, true] {
             queue.push(Some(1), &frame, Charge::NONE);
@@ -350,11 +335,8 @@ mod tests {
 
     #[test]
     fn large_frame_delays_only_its_own_connection() {
-        let request = PeerRequest {
-            payload: vec![7; 20 * CHUNK_BYTES].into(),
-            waited_ms: 0,
-            connection: 1,
-        };
+        let request =
+            PeerRequest { payload: vec![7; 20 * CHUNK_BYTES].into(), waited_ms: 0, connection: 1 };
         let large = Frame::Request { id: 1, request };
         let (same, other) = (Frame::Cancel { id: 1 }, Frame::Cancel { id: 2 });
         let mut queue = SendQueue::default();

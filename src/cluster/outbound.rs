@@ -46,9 +46,7 @@ impl RemoteDelivery {
     /// Asks the broker that owns the queue to requeue the messages.
     pub fn release(mut self) {
         if let Some(link) = std::mem::take(&mut self.link).upgrade() {
-            link.send(&Frame::Release {
-                lease_id: self.lease_id,
-            });
+            link.send(&Frame::Release { lease_id: self.lease_id });
         }
     }
 }
@@ -56,9 +54,7 @@ impl RemoteDelivery {
 impl Drop for RemoteDelivery {
     fn drop(&mut self) {
         if let Some(link) = self.link.upgrade() {
-            link.send_later(&Frame::Delivered {
-                lease_id: self.lease_id,
-            });
+            link.send_later(&Frame::Delivered { lease_id: self.lease_id });
         }
     }
 }
@@ -89,12 +85,10 @@ impl Outbound {
         let done = WakeReceiver::new(socket)?;
         let (sender, result) = mpsc::channel();
         let target = peer.clone();
-        thread::Builder::new()
-            .name("peer-dial".into())
-            .spawn(move || {
-                let _ = sender.send(handshake::dial(&target, &view, CONNECT_TIMEOUT));
-                notifier.wake();
-            })?;
+        thread::Builder::new().name("peer-dial".into()).spawn(move || {
+            let _ = sender.send(handshake::dial(&target, &view, CONNECT_TIMEOUT));
+            notifier.wake();
+        })?;
         done.wait().await?;
         let socket = result.try_recv().map_err(io::Error::other)??;
         Outbound::new(peer, socket.into_stream()?, budgets)
@@ -127,23 +121,20 @@ impl Outbound {
     /// Sends a request under an `id` that is not in flight on this link.
     pub(super) fn send(&self, id: u64, request_id: RequestId, request: PeerRequest) {
         self.in_flight.borrow_mut().insert(id, request_id);
-        self.link
-            .send_ordered(request_id.connection, &Frame::Request { id, request });
+        self.link.send_ordered(request_id.connection, &Frame::Request { id, request });
     }
 
     /// Cancels a request. No outcome is reported for it.
     pub(super) fn cancel(&self, id: u64) {
         if let Some(request_id) = self.in_flight.borrow_mut().remove(&id) {
-            self.link
-                .send_ordered(request_id.connection, &Frame::Cancel { id });
+            self.link.send_ordered(request_id.connection, &Frame::Cancel { id });
             self.cancelled.borrow_mut().insert(id);
         }
     }
 
     pub(super) fn half_close(&self, id: u64) {
         if let Some(request_id) = self.in_flight.borrow().get(&id) {
-            self.link
-                .send_ordered(request_id.connection, &Frame::HalfClose { id });
+            self.link.send_ordered(request_id.connection, &Frame::HalfClose { id });
         }
     }
 
@@ -158,10 +149,7 @@ impl Outbound {
     }
 
     pub(super) fn delivery(&self, lease_id: Uuid) -> RemoteDelivery {
-        RemoteDelivery {
-            link: Rc::downgrade(&self.link),
-            lease_id,
-        }
+        RemoteDelivery { link: Rc::downgrade(&self.link), lease_id }
     }
 
     pub(super) fn release(&self, lease_id: Uuid) {
@@ -186,11 +174,7 @@ impl Outbound {
     /// Runs until the link closes, reporting one outcome per request.
     pub(super) async fn run(&self, report: impl Fn(RequestId, ForwardOutcome)) {
         let reason = self.link.run(|frame| self.on_frame(frame, &report)).await;
-        tracing::debug!(
-            peer = self.peer.address,
-            reason,
-            "outbound peer link closed"
-        );
+        tracing::debug!(peer = self.peer.address, reason, "outbound peer link closed");
         // One at a time, because `report` may cancel the others.
         let ids = Vec::from_iter(self.in_flight.borrow().keys().copied());
         for request_id in ids.into_iter().filter_map(|id| self.take(id)) {
@@ -206,8 +190,7 @@ impl Outbound {
             Frame::Response { id, response } => match (self.take(id), response.lease_id) {
                 (Some(request_id), _) => report(request_id, ForwardOutcome::Responded(response)),
                 (None, Some(lease_id)) => {
-                    self.may_overrun_until
-                        .set(runtime::now().after_ms(OVERRUN_PERIOD_MS));
+                    self.may_overrun_until.set(runtime::now().after_ms(OVERRUN_PERIOD_MS));
                     self.release(lease_id);
                 }
                 (None, None) => {}
@@ -274,16 +257,10 @@ mod tests {
             let stream = Stream::from_std(socket).unwrap();
             let outbound = Outbound::new(peer, stream, BufferBudgets::default()).unwrap();
             for id in 0..2 {
-                let request = PeerRequest {
-                    payload: "".into(),
-                    waited_ms: 0,
-                    connection: 0,
-                };
+                let request = PeerRequest { payload: "".into(), waited_ms: 0, connection: 0 };
                 outbound.send(id, RequestId::part(0, id), request);
             }
-            outbound
-                .run(|request_id, outcome| report(&outbound, request_id, outcome))
-                .await;
+            outbound.run(|request_id, outcome| report(&outbound, request_id, outcome)).await;
         };
         runtime::run(IoChoice::Epoll, |_| test).unwrap();
     }
@@ -301,10 +278,7 @@ mod tests {
     #[test]
     fn response_that_is_not_http_closes_the_link() {
         for http in ["", "{}", "HTTP/1.1 200 OK\r\n"] {
-            let response = PeerResponse {
-                http: http.into(),
-                lease_id: None,
-            };
+            let response = PeerResponse { http: http.into(), lease_id: None };
             let mut input = BytesMut::new();
             Frame::Response { id: 0, response }.encode(&mut input);
             let unknown = Cell::new(0);

@@ -195,21 +195,12 @@ impl Peers {
             owners.contains(&owner) || !Arc::ptr_eq(&waiting.placement, &self.host.placement())
         };
         now > self.view_valid_until.get()
-            || waiting
-                .owners
-                .get(&request_id.connection)
-                .is_some_and(follows)
+            || waiting.owners.get(&request_id.connection).is_some_and(follows)
     }
 
     /// Accepts a request, to be completed through the [`OwnerHost`].
     pub fn submit(&self, request: OwnerRequest, now: MonoTime) {
-        let OwnerRequest {
-            id,
-            request_id,
-            deadline,
-            is_safe_to_cancel,
-            ..
-        } = request;
+        let OwnerRequest { id, request_id, deadline, is_safe_to_cancel, .. } = request;
         let member = match request.target {
             Target::Owner(key) => self.host.remote_owner(key),
             Target::Member(member) => Some(member),
@@ -219,39 +210,20 @@ impl Peers {
             return self.wait(request, member, now);
         }
         let waited_ms = now.since(request.received_at).as_millis() as u32;
-        let for_peer = |payload| PeerRequest {
-            payload,
-            waited_ms,
-            connection: request_id.connection,
-        };
+        let for_peer =
+            |payload| PeerRequest { payload, waited_ms, connection: request_id.connection };
         match member.map(|member| self.link(member)) {
-            None => self
-                .host
-                .execute_part(id, &for_peer(request.payload), request.decoded),
+            None => self.host.execute_part(id, &for_peer(request.payload), request.decoded),
             Some(None) => self.wait(request, member, now),
             Some(Some(link)) if link.is_congested(request.payload.len()) => {
                 self.host.on_error(id, PeerError::Overloaded)
             }
             Some(Some(link)) => {
-                link.send(
-                    id,
-                    RequestId {
-                        request: id,
-                        ..request_id
-                    },
-                    for_peer(request.payload),
-                );
-                self.in_flight.borrow_mut().insert(
-                    id,
-                    InFlight {
-                        link,
-                        deadline,
-                        is_safe_to_cancel,
-                    },
-                );
-                self.deadlines
+                link.send(id, RequestId { request: id, ..request_id }, for_peer(request.payload));
+                self.in_flight
                     .borrow_mut()
-                    .extend(deadline.map(|at| (at, id)));
+                    .insert(id, InFlight { link, deadline, is_safe_to_cancel });
+                self.deadlines.borrow_mut().extend(deadline.map(|at| (at, id)));
             }
         }
     }
@@ -276,12 +248,13 @@ impl Peers {
 
     /// Closes the links for shutdown, after returning undelivered messages to their owners.
     pub async fn close(&self) {
-        let links = Vec::from_iter(self.connections.take().into_values().filter_map(
-            |connection| match connection {
-                Connection::Open(link) => Some(link),
-                _ => None,
-            },
-        ));
+        let links =
+            Vec::from_iter(self.connections.take().into_values().filter_map(|connection| {
+                match connection {
+                    Connection::Open(link) => Some(link),
+                    _ => None,
+                }
+            }));
         links.iter().for_each(|link| link.retire());
         while links.iter().any(|link| link.is_open()) {
             runtime::sleep(CLOSE_POLL_INTERVAL).await;
@@ -339,9 +312,7 @@ impl Peers {
         }
         let charge = owner.map_or(Some(Charge::NONE), |owner| {
             let requests = self.host.budgets().requests;
-            requests
-                .share(PeerSlot::of(owner))
-                .try_charge(request.payload.len())
+            requests.share(PeerSlot::of(owner)).try_charge(request.payload.len())
         });
         if charge.is_none() || self.waiting.borrow().bytes > WAITING_BYTES_MAX {
             return self.host.on_error(request.id, PeerError::Overloaded);
@@ -349,11 +320,7 @@ impl Peers {
         let mut waiting = self.waiting.borrow_mut();
         waiting.bytes += size_of::<OwnerRequest>() + request.payload.len();
         waiting.charges.extend(charge);
-        waiting
-            .owners
-            .entry(request.request_id.connection)
-            .or_default()
-            .insert(owner);
+        waiting.owners.entry(request.request_id.connection).or_default().insert(owner);
         waiting.requests.push(request);
         self.has_waiting.set(true);
     }
@@ -386,25 +353,15 @@ impl Peers {
             return;
         };
         let peers: HashSet<_> = view.placement.peers().collect();
-        for (_, connection) in self
-            .connections
-            .borrow_mut()
-            .extract_if(|member, _| !peers.contains(member))
+        for (_, connection) in
+            self.connections.borrow_mut().extract_if(|member, _| !peers.contains(member))
         {
             if let Connection::Open(link) = connection {
                 link.retire();
             }
         }
-        for member in view
-            .members
-            .iter()
-            .filter(|member| peers.contains(&member.number))
-        {
-            if self
-                .connections
-                .borrow_mut()
-                .try_insert(member.number, Connection::Dialing)
-                .is_ok()
+        for member in view.members.iter().filter(|member| peers.contains(&member.number)) {
+            if self.connections.borrow_mut().try_insert(member.number, Connection::Dialing).is_ok()
             {
                 runtime::spawn(Rc::clone(self).stay_connected(member.clone(), Arc::clone(&view)));
                 self.start_ticking.notify();
@@ -418,10 +375,7 @@ impl Peers {
         while self.connections.borrow().contains_key(&member.number) {
             let result =
                 Outbound::connect(member.clone(), Arc::clone(&view), self.host.budgets()).await;
-            match (
-                self.connections.borrow_mut().get_mut(&member.number),
-                &result,
-            ) {
+            match (self.connections.borrow_mut().get_mut(&member.number), &result) {
                 (None, _) => return,
                 (Some(connection), Ok(link)) => *connection = Connection::Open(Rc::clone(link)),
                 (Some(connection), Err(error)) => {
@@ -430,8 +384,7 @@ impl Peers {
             }
             if let Ok(link) = result {
                 self.retry_waiting();
-                link.run(|sent, outcome| self.on_outcome(&link, sent.request, outcome))
-                    .await;
+                link.run(|sent, outcome| self.on_outcome(&link, sent.request, outcome)).await;
                 self.cluster.refresh();
             }
             runtime::sleep(RECONNECT_INTERVAL).await;
@@ -467,9 +420,7 @@ impl Peers {
                 self.start_ticking.notified().await;
             }
             if runtime::now() > self.view_valid_until.get() {
-                self.cluster
-                    .refreshed(runtime::now().after_ms(REFRESH_TIMEOUT_MS))
-                    .await;
+                self.cluster.refreshed(runtime::now().after_ms(REFRESH_TIMEOUT_MS)).await;
             }
             self.view_valid_until.set(runtime::now().after_ms(PAUSE_MS));
             self.retry_waiting();
@@ -482,23 +433,13 @@ impl Peers {
         let is_due = |&&(deadline, id): &&(MonoTime, u64)| {
             let request = &self.in_flight.borrow()[&id];
             deadline.after_ms(OVERDUE_GRACE_MS) < now
-                && request
-                    .link
-                    .should_cancel(id, request.is_safe_to_cancel, now)
+                && request.link.should_cancel(id, request.is_safe_to_cancel, now)
         };
-        let overdue = Vec::from_iter(
-            self.deadlines
-                .borrow()
-                .range(..(now, 0))
-                .filter(is_due)
-                .copied(),
-        );
+        let overdue =
+            Vec::from_iter(self.deadlines.borrow().range(..(now, 0)).filter(is_due).copied());
         for (_, id) in overdue {
             self.cancel(id);
-            self.host.on_error(
-                id,
-                PeerError::OutcomeUnknown("the long poll timed out".into()),
-            );
+            self.host.on_error(id, PeerError::OutcomeUnknown("the long poll timed out".into()));
         }
     }
 }

@@ -83,11 +83,7 @@ impl MembershipStore {
                 remove: client.prepare(include_str!("sql/remove.sql")).await?,
             })
         })?;
-        Ok(MembershipStore {
-            session,
-            incarnation,
-            exiting,
-        })
+        Ok(MembershipStore { session, incarnation, exiting })
     }
 
     /// Returns `None` if this broker is not a member.
@@ -99,13 +95,7 @@ impl MembershipStore {
         let (me, replicated) = (self.incarnation.clone(), commit == Commit::Replicated);
         let rows = self.query(
             |all| &all.heartbeat,
-            &[
-                &me,
-                &report.can_lead,
-                &report.error,
-                &replicated,
-                &report.is_stopping,
-            ],
+            &[&me, &report.can_lead, &report.error, &replicated, &report.is_stopping],
         )?;
         let Some(first) = rows.first() else {
             return Ok(None);
@@ -142,9 +132,7 @@ impl MembershipStore {
             if member.incarnation == me {
                 snapshot.view.placement.local = Some(member.number);
             } else {
-                snapshot
-                    .counters
-                    .push((member.incarnation.clone(), row.try_get("heartbeats")?));
+                snapshot.counters.push((member.incarnation.clone(), row.try_get("heartbeats")?));
             }
             for log_group in row.try_get::<_, Vec<i32>>("log_groups")? {
                 let status = Report {
@@ -163,30 +151,24 @@ impl MembershipStore {
 
     pub(super) fn join(&mut self, address: &str) -> Result<(), DbError> {
         let (me, secret) = (self.incarnation.clone(), Secret::generate());
-        self.query(
-            |all| &all.join,
-            &[&me, &address, &secret.0, &env!("CARGO_PKG_VERSION")],
-        )
-        .map(drop)
+        self.query(|all| &all.join, &[&me, &address, &secret.0, &env!("CARGO_PKG_VERSION")])
+            .map(drop)
     }
 
     /// Takes the leadership, unless `view` is out of date.
     pub(super) fn elect_self(&mut self, view: &View, log_group: LogGroup) -> Result<(), DbError> {
         let me = self.incarnation.clone();
-        self.query(|all| &all.elect, &[&me, &view.version, &(log_group as i32)])
-            .map(drop)
+        self.query(|all| &all.elect, &[&me, &view.version, &(log_group as i32)]).map(drop)
     }
 
     /// Removes members, unless `view` is out of date.
     pub(super) fn evict(&mut self, view: &View, incarnations: &[String]) -> Result<(), DbError> {
-        self.query(|all| &all.remove, &[&incarnations, &view.version])
-            .map(drop)
+        self.query(|all| &all.remove, &[&incarnations, &view.version]).map(drop)
     }
 
     pub(super) fn leave(mut self) -> Result<(), DbError> {
         let me = vec![self.incarnation.clone()];
-        self.query(|all| &all.remove, &[&me, &None::<i64>])
-            .map(drop)
+        self.query(|all| &all.remove, &[&me, &None::<i64>]).map(drop)
     }
 
     fn query(
@@ -196,9 +178,8 @@ impl MembershipStore {
     ) -> Result<Vec<Row>, DbError> {
         let keep_waiting = &mut || !self.exiting.load(Ordering::Relaxed);
         let timeout = Timeout::new(STATEMENT_TIMEOUT);
-        self.session
-            .run(&timeout, keep_waiting, async |connection, statements| {
-                connection.client.query(statement(statements), params).await
-            })
+        self.session.run(&timeout, keep_waiting, async |connection, statements| {
+            connection.client.query(statement(statements), params).await
+        })
     }
 }

@@ -70,10 +70,7 @@ impl State {
 
     /// The leader, if it is another broker, and the view for connecting to it.
     pub(super) fn remote_leader(&self, log_group: LogGroup) -> Option<(&Member, &Arc<View>)> {
-        let view = self
-            .view
-            .as_ref()
-            .filter(|_| self.role(log_group) == Role::Follower)?;
+        let view = self.view.as_ref().filter(|_| self.role(log_group) == Role::Follower)?;
         Some((view.leaders.get(&log_group)?, view))
     }
 }
@@ -108,11 +105,7 @@ impl Cluster {
     /// A broker counts as a leader if it leads any log group.
     pub fn overall_role(&self) -> Role {
         let state = self.state();
-        if state.roles.contains(&Role::Leader) {
-            Role::Leader
-        } else {
-            state.role(0)
-        }
+        if state.roles.contains(&Role::Leader) { Role::Leader } else { state.role(0) }
     }
 
     /// Checks a request for [`PEER_PATH`](super::PEER_PATH). Returns `None` unless it was signed
@@ -145,21 +138,14 @@ impl Cluster {
     /// Returns a receiver, on the calling thread's runtime, that is woken by every state change.
     pub(super) fn subscribe(&self) -> io::Result<WakeReceiver> {
         let (notifier, socket) = Notifier::pair()?;
-        self.subscribers
-            .lock()
-            .expect("not poisoned")
-            .push(notifier);
+        self.subscribers.lock().expect("not poisoned").push(notifier);
         WakeReceiver::new(socket)
     }
 
     pub(super) fn publish(&self, state: &State) {
         if **self.state() != *state {
             self.state.store(Arc::new(state.clone()));
-            self.subscribers
-                .lock()
-                .expect("not poisoned")
-                .iter()
-                .for_each(Notifier::wake);
+            self.subscribers.lock().expect("not poisoned").iter().for_each(Notifier::wake);
         }
     }
 }

@@ -36,10 +36,7 @@ impl CgroupLimits {
 
     fn read(read_file: impl Fn(&Path) -> Option<String>) -> CgroupLimits {
         let (mut cpus, mut memory) = (Vec::new(), Vec::new());
-        for line in read_file("/proc/self/cgroup".as_ref())
-            .unwrap_or_default()
-            .lines()
-        {
+        for line in read_file("/proc/self/cgroup".as_ref()).unwrap_or_default().lines() {
             let [_, controllers, group] = Vec::from_iter(line.splitn(3, ':'))[..] else {
                 continue;
             };
@@ -47,11 +44,7 @@ impl CgroupLimits {
             for group in Path::new(group.trim_start_matches('/')).ancestors() {
                 let dir = Path::new("/sys/fs/cgroup").join(controllers).join(group);
                 let number = |file: &str, index| -> Option<u64> {
-                    read_file(&dir.join(file))?
-                        .split_whitespace()
-                        .nth(index)?
-                        .parse()
-                        .ok()
+                    read_file(&dir.join(file))?.split_whitespace().nth(index)?.parse().ok()
                 };
                 let quota = number("cpu.max", 0).zip(number("cpu.max", 1));
                 let quota =
@@ -118,10 +111,7 @@ mod tests {
     fn load(cpus: usize, memory_bytes: u64, flags: &[&str]) -> Config {
         let host = Host {
             usable_cpus: &Vec::from_iter(0..16),
-            cgroup: CgroupLimits {
-                cpus: Some(cpus),
-                memory_bytes: Some(memory_bytes),
-            },
+            cgroup: CgroupLimits { cpus: Some(cpus), memory_bytes: Some(memory_bytes) },
             has_postgres: &|_| Ok(false),
         };
         Config::load(["queen"].iter().chain(flags), |_| None, &host).unwrap()
@@ -151,15 +141,8 @@ mod tests {
         assert_eq!(budget(64 << 30, &[]), 256 << 20);
         assert_eq!(budget(256 << 20, &[]), 32 << 20);
         assert_eq!(budget(1, &[]), 4 << 20);
-        assert_eq!(
-            budget(256 << 20, &["--ephemeral-max-bytes=99999999"]),
-            99_999_999
-        );
+        assert_eq!(budget(256 << 20, &["--ephemeral-max-bytes=99999999"]), 99_999_999);
         let names = crate::parse::setting_names();
-        assert!(
-            MEMORY_DIVISORS
-                .iter()
-                .all(|(name, _)| names.contains(&name.to_string()))
-        );
+        assert!(MEMORY_DIVISORS.iter().all(|(name, _)| names.contains(&name.to_string())));
     }
 }

@@ -57,21 +57,11 @@ pub enum DatabaseChoice {
 }
 
 /// Setting any of these selects an external server.
-const SERVER_SETTINGS: [&str; 5] = [
-    "PG_HOST",
-    "PG_PORT",
-    "PG_USER",
-    "PG_PASSWORD",
-    "PG_DATABASE",
-];
+const SERVER_SETTINGS: [&str; 5] = ["PG_HOST", "PG_PORT", "PG_USER", "PG_PASSWORD", "PG_DATABASE"];
 
 /// These apply to an external server but do not select one.
-const TLS_SETTINGS: [&str; 4] = [
-    "PG_SSLMODE",
-    "PG_USE_SSL",
-    "PG_SSL_REJECT_UNAUTHORIZED",
-    "PG_SSLROOTCERT",
-];
+const TLS_SETTINGS: [&str; 4] =
+    ["PG_SSLMODE", "PG_USE_SSL", "PG_SSL_REJECT_UNAUTHORIZED", "PG_SSLROOTCERT"];
 
 impl Loader {
     pub(super) fn durable(&mut self, settings: &Settings, host: &Host<'_>) -> DurableConfig {
@@ -173,10 +163,7 @@ fn server_settings(args: &PostgresArgs) -> ConnectSettings {
         host: args.pg_host.clone(),
         port: args.pg_port.map(|port| port.to_string()),
         user: args.pg_user.clone(),
-        password: args
-            .pg_password
-            .as_ref()
-            .map(|secret| secret.expose().to_owned()),
+        password: args.pg_password.as_ref().map(|secret| secret.expose().to_owned()),
         database: args.pg_database.clone(),
         ssl_mode: ssl_mode.map(str::to_owned),
         ssl_root_cert,
@@ -199,11 +186,7 @@ mod tests {
         usable_cpus: &[usize],
         has_postgres: &dyn Fn(Option<&Path>) -> Result<bool, String>,
     ) -> Result<Config, ConfigError> {
-        let host = Host {
-            usable_cpus,
-            has_postgres,
-            ..Host::default()
-        };
+        let host = Host { usable_cpus, has_postgres, ..Host::default() };
         tests::load_on(&host, &[], environment)
     }
 
@@ -266,23 +249,14 @@ mod tests {
     #[test]
     fn embedded_postgres_reserves_a_cpu() {
         let config = load(&[], true);
-        assert_eq!(
-            (config.server.shards, &config.server.engine_cpus[..]),
-            (2, &[2, 3][..])
-        );
+        assert_eq!((config.server.shards, &config.server.engine_cpus[..]), (2, &[2, 3][..]));
         assert!(config.server.pinning.contains("the engine gets CPU 2-3"));
         for environment in [&[("PG_HOST", "h")][..], &[("QUEEN_DURABLE", "0")]] {
             let config = load(environment, true);
-            assert_eq!(
-                (config.server.shards, &config.server.engine_cpus[..]),
-                (3, &[3][..])
-            );
+            assert_eq!((config.server.shards, &config.server.engine_cpus[..]), (3, &[3][..]));
         }
         let few = load_on(&[], &[4, 5, 6], &|_| Ok(true)).unwrap();
-        assert_eq!(
-            (few.server.shards, &few.server.engine_cpus[..]),
-            (2, &[6][..])
-        );
+        assert_eq!((few.server.shards, &few.server.engine_cpus[..]), (2, &[6][..]));
     }
 
     #[test]
@@ -293,11 +267,7 @@ mod tests {
             Err("QUEEN_PG_BIN=/nowhere contains no initdb".to_owned())
         };
         let dir = ("QUEEN_PG_BIN", "/nowhere");
-        for other in [
-            ("QUEEN_DURABLE", "off"),
-            ("PG_USER", "u"),
-            ("DATABASE_URL", "x"),
-        ] {
+        for other in [("QUEEN_DURABLE", "off"), ("PG_USER", "u"), ("DATABASE_URL", "x")] {
             assert!(load_on(&[dir, other], &[0], &search).is_ok());
         }
         assert!(searched.borrow().is_empty());
@@ -357,10 +327,7 @@ mod tests {
             ("PG_SSLMODE", "require"),
         ];
         let config = load(&all, true);
-        assert_eq!(
-            config.warnings,
-            ["DATABASE_URL is set: PG_PASSWORD, PG_SSLMODE are ignored"]
-        );
+        assert_eq!(config.warnings, ["DATABASE_URL is set: PG_PASSWORD, PG_SSLMODE are ignored"]);
         let expected = ConnectSettings {
             database_url: Some("postgres://a:hunter2@h/d".to_owned()),
             ..ConnectSettings::default()
@@ -379,25 +346,16 @@ mod tests {
 
     #[test]
     fn passwords_are_never_printed() {
-        let secrets = [
-            ("DATABASE_URL", "postgres://a:hunter2@h/d"),
-            ("PG_PASSWORD", "hunter2"),
-        ];
+        let secrets = [("DATABASE_URL", "postgres://a:hunter2@h/d"), ("PG_PASSWORD", "hunter2")];
         let config = load(&secrets, true);
         assert!(!format!("{config:?}").contains("hunter2"));
         assert!(!config.warnings.concat().contains("hunter2"));
         let off = [&secrets[..], &[("QUEEN_DURABLE", "off")]].concat();
         let config = load(&off, true);
         assert!(!format!("{config:?}").contains("hunter2"));
-        let invalid = [
-            &secrets[..],
-            &[
-                ("PG_PORT", "0"),
-                ("PG_SSLMODE", "no"),
-                ("QUEEN_DURABLE", "?"),
-            ],
-        ]
-        .concat();
+        let invalid =
+            [&secrets[..], &[("PG_PORT", "0"), ("PG_SSLMODE", "no"), ("QUEEN_DURABLE", "?")]]
+                .concat();
         let found = errors(&invalid, true);
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(!found.concat().contains("hunter2"));
@@ -431,11 +389,7 @@ mod tests {
             let config = load(environment, found);
             assert_eq!(config.ephemeral.require_grant, required, "{environment:?}");
         }
-        for environment in [
-            &[ON][..],
-            &[ON, TENANCY],
-            &[ON, SERVER, ("QUEEN_DURABLE", "off")],
-        ] {
+        for environment in [&[ON][..], &[ON, TENANCY], &[ON, SERVER, ("QUEEN_DURABLE", "off")]] {
             let found = errors(environment, false);
             assert_eq!(found.len(), 1, "{found:?}");
             let start = "QUEEN_EPHEMERAL_REQUIRE_GRANT is on, but there is no database";
@@ -478,12 +432,7 @@ mod tests {
     fn default_subscription_mode() {
         let load =
             |mode: &str| load_on(&[("DEFAULT_SUBSCRIPTION_MODE", mode)], &[0], &|_| Ok(true));
-        for (mode, at_oldest) in [
-            ("", false),
-            ("new", false),
-            ("new-only", false),
-            ("ALL", true),
-        ] {
+        for (mode, at_oldest) in [("", false), ("new", false), ("new-only", false), ("ALL", true)] {
             let config = load(mode).unwrap();
             assert_eq!(config.durable.starts_at_oldest, at_oldest, "{mode}");
         }

@@ -18,9 +18,8 @@ pub(super) fn command() -> Command {
     let mut secrets = "Secrets (environment only, because other users can see flags):".to_owned();
     for arg in Settings::command().get_arguments() {
         let (names, help) = (env_names(arg).join(", "), description(arg));
-        let values = accepted_values(arg)
-            .map(|values| format!(" [values: {values}]"))
-            .unwrap_or_default();
+        let values =
+            accepted_values(arg).map(|values| format!(" [values: {values}]")).unwrap_or_default();
         if is_secret(arg) {
             secrets += &format!("\n  {names}\n          {help}{values}");
             continue;
@@ -39,10 +38,7 @@ pub(super) fn command() -> Command {
 }
 
 fn description(arg: &Arg) -> String {
-    format!(
-        "{}.",
-        arg.get_help().expect("every setting has a doc comment")
-    )
+    format!("{}.", arg.get_help().expect("every setting has a doc comment"))
 }
 
 /// Describes the values that a setting accepts, using its parser's error for an invalid value.
@@ -90,10 +86,7 @@ mod tests {
         if env::var("UPDATE_DOCS").is_ok_and(|value| value == "1") {
             fs::write(path, expected).unwrap();
         } else {
-            assert!(
-                page == expected,
-                "{path} is stale; rerun with UPDATE_DOCS=1"
-            );
+            assert!(page == expected, "{path} is stale; rerun with UPDATE_DOCS=1");
         }
     }
 }

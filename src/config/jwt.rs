@@ -16,10 +16,8 @@ pub(super) const ALGORITHMS: [&str; 12] = [
 ];
 
 /// PEM headers of public keys (RFC 7468 section 13 and RFC 8017 appendix A.1.1).
-const PUBLIC_KEY_HEADERS: [&str; 2] = [
-    "-----BEGIN PUBLIC KEY-----",
-    "-----BEGIN RSA PUBLIC KEY-----",
-];
+const PUBLIC_KEY_HEADERS: [&str; 2] =
+    ["-----BEGIN PUBLIC KEY-----", "-----BEGIN RSA PUBLIC KEY-----"];
 
 /// Settings that apply only when `JWT_ENABLED` is on.
 const JWT_SETTINGS: [&str; 13] = [
@@ -72,9 +70,7 @@ fn decoding_key(algorithm: Algorithm, key: &Secret) -> Option<DecodingKey> {
         family => {
             // Some environments cannot contain line breaks, so accept them escaped.
             let pem = key.expose().trim().replace("\\n", "\n");
-            let is_public = PUBLIC_KEY_HEADERS
-                .iter()
-                .any(|header| pem.starts_with(header));
+            let is_public = PUBLIC_KEY_HEADERS.iter().any(|header| pem.starts_with(header));
             let pem = is_public.then_some(pem.as_bytes())?;
             match family {
                 AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(pem).ok()?,
@@ -97,10 +93,7 @@ impl Loader {
         let algorithm = match args.jwt_algorithm.as_str() {
             _ if args.jwt_jwks_url.is_some() && !self.is_set("JWT_ALGORITHM") => Algorithm::RS256,
             "eddsa" => Algorithm::EdDSA,
-            name => name
-                .to_ascii_uppercase()
-                .parse()
-                .expect("listed in ALGORITHMS"),
+            name => name.to_ascii_uppercase().parse().expect("listed in ALGORITHMS"),
         };
         let tokens = TokenSettings {
             algorithm,
@@ -108,10 +101,7 @@ impl Loader {
             audience: args.jwt_audience.clone(),
             clock_skew: Duration::from_secs(args.jwt_clock_skew),
             skip_paths,
-            role_claims: [
-                args.jwt_roles_claim.clone(),
-                args.jwt_roles_array_claim.clone(),
-            ],
+            role_claims: [args.jwt_roles_claim.clone(), args.jwt_roles_array_claim.clone()],
             tenant_claim: args.jwt_tenant_claim.clone(),
             requires_tenant: tenancy && !args.jwt_trust_tenant_header,
         };
@@ -133,10 +123,7 @@ impl Loader {
             self.warnings
                 .push("JWT_JWKS_URL is not HTTPS, so the keys can be replaced in transit".into());
         }
-        Some(JwtKeys::Set {
-            location,
-            refresh: Duration::from_secs(args.jwt_jwks_refresh_s),
-        })
+        Some(JwtKeys::Set { location, refresh: Duration::from_secs(args.jwt_jwks_refresh_s) })
     }
 
     fn jwt_key(&mut self, args: &JwtArgs, algorithm: Algorithm) -> Option<Secret> {
@@ -146,10 +133,7 @@ impl Loader {
         };
         self.warn_ignored(&format!("JWT_ALGORITHM is {algorithm:?}"), &[unused]);
         let bytes = key.as_ref().map_or(0, |key| key.expose().len());
-        if key
-            .as_ref()
-            .is_none_or(|key| decoding_key(algorithm, key).is_none())
-        {
+        if key.as_ref().is_none_or(|key| decoding_key(algorithm, key).is_none()) {
             let size = if algorithm.family() == AlgorithmFamily::Rsa {
                 " of at least 2048 bits"
             } else {
@@ -167,10 +151,7 @@ impl Loader {
     }
 
     fn skip_paths(&mut self, text: &str) -> Vec<String> {
-        let paths = text
-            .split(',')
-            .map(str::trim)
-            .filter(|path| !path.is_empty());
+        let paths = text.split(',').map(str::trim).filter(|path| !path.is_empty());
         let paths: Vec<String> = paths.map(str::to_owned).collect();
         let is_exact = |path: &&String| path.starts_with('/') && !path.contains(['*', '?', ' ']);
         if let Some(path) = paths.iter().find(|path| !is_exact(path)) {
@@ -286,10 +267,7 @@ mod tests {
             }
         }
         let other = errors(&[], &[("JWT_ENABLED", "1"), ("JWT_ALGORITHM", "none")]);
-        assert!(
-            other[0].starts_with("JWT_ALGORITHM must be one of hs256"),
-            "{other:?}"
-        );
+        assert!(other[0].starts_with("JWT_ALGORITHM must be one of hs256"), "{other:?}");
         let short = "-----BEGIN PUBLIC KEY-----\nMCEwBQYDK2VwAxgAGb9ECWmEzf6FQbrBZ9w7lshQhqowtg==\n\
             -----END PUBLIC KEY-----";
         // Wrong key type, wrong curve, private key and short keys.
@@ -303,11 +281,8 @@ mod tests {
             ("eddsa", private.as_str()),
             ("eddsa", short),
         ] {
-            let environment = [
-                ("JWT_ENABLED", "1"),
-                ("JWT_ALGORITHM", algorithm_name),
-                ("JWT_PUBLIC_KEY", key),
-            ];
+            let environment =
+                [("JWT_ENABLED", "1"), ("JWT_ALGORITHM", algorithm_name), ("JWT_PUBLIC_KEY", key)];
             assert_eq!(errors(&[], &environment).len(), 1, "{algorithm_name}");
         }
         let paths = [
@@ -316,9 +291,6 @@ mod tests {
             ("JWT_SKIP_PATHS", "/api/v1/status,/api/*"),
         ];
         let errors = errors(&[], &paths);
-        assert!(
-            errors[0].contains("\"/api/*\" must be an exact path"),
-            "{errors:?}"
-        );
+        assert!(errors[0].contains("\"/api/*\" must be an exact path"), "{errors:?}");
     }
 }

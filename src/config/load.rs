@@ -38,11 +38,7 @@ pub struct Host<'a> {
 impl Default for Host<'_> {
     /// A machine with one CPU and no PostgreSQL.
     fn default() -> Self {
-        Host {
-            cgroup: CgroupLimits::default(),
-            usable_cpus: &[0],
-            has_postgres: &|_| Ok(false),
-        }
+        Host { cgroup: CgroupLimits::default(), usable_cpus: &[0], has_postgres: &|_| Ok(false) }
     }
 }
 
@@ -50,9 +46,7 @@ impl Host<'_> {
     /// The CPU quota, if it is below the number of usable CPUs. Those CPUs are then shared with
     /// other processes, and busy polling would use up the quota.
     fn cpu_quota(&self) -> Option<usize> {
-        self.cgroup
-            .cpus
-            .filter(|&cpus| cpus < self.usable_cpus.len())
+        self.cgroup.cpus.filter(|&cpus| cpus < self.usable_cpus.len())
     }
 }
 
@@ -65,25 +59,19 @@ impl Config {
         host: &Host<'_>,
     ) -> Result<Config, ConfigError> {
         assert!(!host.usable_cpus.is_empty());
-        let flags = help::command()
-            .try_get_matches_from(arguments)
-            .map_err(|error| {
-                if error.use_stderr() {
-                    let text = error.to_string();
-                    let text = text.trim_start_matches("error: ").trim_end();
-                    ConfigError::Invalid(vec![text.to_owned()])
-                } else {
-                    ConfigError::Help(error.to_string())
-                }
-            })?;
+        let flags = help::command().try_get_matches_from(arguments).map_err(|error| {
+            if error.use_stderr() {
+                let text = error.to_string();
+                let text = text.trim_start_matches("error: ").trim_end();
+                ConfigError::Invalid(vec![text.to_owned()])
+            } else {
+                ConfigError::Help(error.to_string())
+            }
+        })?;
         let mut loader = Loader::default();
         let settings = loader.parse(&flags, &environment, &host.cgroup);
         let config = loader.config(&settings, host);
-        if loader.errors.is_empty() {
-            Ok(config)
-        } else {
-            Err(ConfigError::Invalid(loader.errors))
-        }
+        if loader.errors.is_empty() { Ok(config) } else { Err(ConfigError::Invalid(loader.errors)) }
     }
 }
 
@@ -120,8 +108,7 @@ impl Loader {
                  full access; set JWT_ENABLED (see docs/security.md)", server.bind_addr));
         }
         if server.tls_cert.is_some() != server.tls_key.is_some() {
-            self.errors
-                .push("QUEEN_TLS_CERT and QUEEN_TLS_KEY must be set together".into());
+            self.errors.push("QUEEN_TLS_CERT and QUEEN_TLS_KEY must be set together".into());
         }
         let tls = server.tls_cert.clone().zip(server.tls_key.clone());
         ServerConfig {
@@ -193,8 +180,7 @@ impl Loader {
         };
         let errors = pinning::validate(&args.pin, shards, usable_cpus);
         for error in &errors {
-            self.errors
-                .push(format!("{} {error}", self.source("QUEEN_PIN")));
+            self.errors.push(format!("{} {error}", self.source("QUEEN_PIN")));
         }
         match shards {
             Some(shards) if args.pin == Pin::Auto && quota.is_some() => {
@@ -244,14 +230,8 @@ impl Loader {
 /// reach. The advertised host is always included, because other brokers use it.
 fn allowed_hosts(Settings { server, jwt, .. }: &Settings) -> Option<Vec<String>> {
     let is_unprotected = server.bind_addr.to_canonical().is_loopback() && !jwt.jwt_enabled;
-    let mut hosts = server
-        .allowed_hosts
-        .clone()
-        .or(is_unprotected.then(Vec::new))?;
-    let advertised = server
-        .advertise_addr
-        .as_ref()
-        .and_then(|address| address.rsplit_once(':'));
+    let mut hosts = server.allowed_hosts.clone().or(is_unprotected.then(Vec::new))?;
+    let advertised = server.advertise_addr.as_ref().and_then(|address| address.rsplit_once(':'));
     hosts.extend(advertised.map(|(host, _)| host.to_owned()));
     Some(hosts)
 }
@@ -280,10 +260,7 @@ pub(super) mod tests {
         arguments: &[&str],
         environment: &[(&str, &str)],
     ) -> Result<Config, ConfigError> {
-        let host = Host {
-            usable_cpus: &[0, 1, 2, 5],
-            ..Host::default()
-        };
+        let host = Host { usable_cpus: &[0, 1, 2, 5], ..Host::default() };
         load_on(&host, arguments, environment)
     }
 
@@ -363,11 +340,9 @@ pub(super) mod tests {
     #[test]
     fn open_port_without_authentication_warns() {
         let jwt = [("JWT_ENABLED", "on"), ("JWT_SECRET", &*"s".repeat(32))];
-        for (address, environment, warnings, checks_host) in [
-            ("::1", &[][..], 0, true),
-            ("0.0.0.0", &[], 1, false),
-            ("0.0.0.0", &jwt, 0, false),
-        ] {
+        for (address, environment, warnings, checks_host) in
+            [("::1", &[][..], 0, true), ("0.0.0.0", &[], 1, false), ("0.0.0.0", &jwt, 0, false)]
+        {
             let config = load(&["--bind-addr", address], environment).unwrap();
             assert_eq!(
                 (config.warnings.len(), config.server.allowed_hosts.is_some()),
@@ -375,24 +350,17 @@ pub(super) mod tests {
             );
         }
         assert_eq!(
-            errors(
-                &[
-                    "--cors-origins=https://a.example/",
-                    "--allowed-hosts=a.example:1"
-                ],
-                &[]
-            )
-            .len(),
+            errors(&["--cors-origins=https://a.example/", "--allowed-hosts=a.example:1"], &[])
+                .len(),
             2
         );
     }
 
     #[test]
     fn switches() {
-        for (texts, on) in [
-            (["1", "on", "TRUE", "yes"], true),
-            (["0", "off", "false", "no"], false),
-        ] {
+        for (texts, on) in
+            [(["1", "on", "TRUE", "yes"], true), (["0", "off", "false", "no"], false)]
+        {
             for text in texts {
                 let config = load(&["--tenancy-header", text], &[]).unwrap();
                 assert_eq!(config.tenancy.header, on, "{text}");
@@ -441,10 +409,7 @@ pub(super) mod tests {
         assert_eq!(as_many_as_cpus.shards, 4);
         assert_eq!(as_many_as_cpus.pins, [None; 4]);
         assert_eq!(server(&["--pin", "off"]).pins, [None; 3]);
-        assert_eq!(
-            server(&["--shards", "2", "--pin", "5,0-1"]).pins,
-            [Some(5), Some(0)]
-        );
+        assert_eq!(server(&["--shards", "2", "--pin", "5,0-1"]).pins, [Some(5), Some(0)]);
     }
 
     #[test]
@@ -454,10 +419,7 @@ pub(super) mod tests {
         assert_eq!(spin(&["--pin", "off"]), 0);
         assert_eq!(spin(&["--spin-us", "0"]), 0);
         assert_eq!(spin(&["--spin-us", "70", "--pin", "off"]), 70);
-        assert_eq!(
-            spin(&["--spin-us", "70", "--shards", "4", "--pin", "0-2,5"]),
-            70
-        );
+        assert_eq!(spin(&["--spin-us", "70", "--shards", "4", "--pin", "0-2,5"]), 70);
         let oversubscribed = load(&["--spin-us", "70", "--shards", "4"], &[]).unwrap();
         assert_eq!(oversubscribed.server.spin_us, 0);
         assert!(oversubscribed.warnings[0].ends_with("QUEEN_SPIN_US is ignored"));
@@ -466,35 +428,16 @@ pub(super) mod tests {
     #[test]
     fn rejects_invalid_shards_and_pins() {
         for (shards, pin, expected) in [
-            (
-                "64",
-                "auto",
-                &["QUEEN_SHARDS must be an integer from 1 to 62"][..],
-            ),
+            ("64", "auto", &["QUEEN_SHARDS must be an integer from 1 to 62"][..]),
             ("0", "0", &["QUEEN_SHARDS must be"]),
-            (
-                "2",
-                "all",
-                &["QUEEN_PIN must be auto, off, or a list of CPUs such as 0,2-5"],
-            ),
+            ("2", "all", &["QUEEN_PIN must be auto, off, or a list of CPUs such as 0,2-5"]),
             (
                 "3",
                 "0,1",
                 &["QUEEN_PIN lists 2 CPUs for 3 shards (QUEEN_SHARDS); usable CPUs: 0-2,5"],
             ),
-            (
-                "2",
-                "1,1",
-                &[
-                    "QUEEN_PIN lists CPU 1 more",
-                    "QUEEN_PIN lists 1 CPU for 2 shards",
-                ],
-            ),
-            (
-                "many",
-                "7",
-                &["QUEEN_SHARDS must be", "QUEEN_PIN lists unavailable CPU 7"],
-            ),
+            ("2", "1,1", &["QUEEN_PIN lists CPU 1 more", "QUEEN_PIN lists 1 CPU for 2 shards"]),
+            ("many", "7", &["QUEEN_SHARDS must be", "QUEEN_PIN lists unavailable CPU 7"]),
             ("", "0", &["QUEEN_PIN lists 1 CPU for 3 shards"]),
         ] {
             let found = errors(&[], &[("QUEEN_SHARDS", shards), ("QUEEN_PIN", pin)]);
@@ -551,15 +494,9 @@ pub(super) mod tests {
             assert!(help.contains(&name), "{name}");
         }
         assert!(help.contains("[default: 6632]") && help.contains("\nDurable queues:\n"));
-        let (flags, after) = help
-            .split_once("Secrets (environment only")
-            .expect("help has a secrets section");
-        for name in [
-            "DATABASE_URL",
-            "PG_PASSWORD",
-            "JWT_SECRET",
-            "QUEEN_ENCRYPTION_KEY",
-        ] {
+        let (flags, after) =
+            help.split_once("Secrets (environment only").expect("help has a secrets section");
+        for name in ["DATABASE_URL", "PG_PASSWORD", "JWT_SECRET", "QUEEN_ENCRYPTION_KEY"] {
             assert!(after.contains(&format!("\n  {name}\n")), "{after}");
         }
         assert!(!flags.contains("--database-url") && !flags.contains("--pg-password"));

@@ -12,10 +12,7 @@ const RESERVED_FILES: u64 = 128;
 pub fn raise_open_files_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
-        let raised = Rlimit {
-            current: limit.maximum,
-            maximum: limit.maximum,
-        };
+        let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
         // Containers may forbid this; the effective limit is read back below.
         let _ = setrlimit(Resource::Nofile, raised);
     }

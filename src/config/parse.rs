@@ -53,8 +53,7 @@ impl Loader {
                 }
                 Err(expected) => {
                     let excerpt: String = value.chars().take(80).collect();
-                    self.errors
-                        .push(format!("{source} must be {expected}, not {excerpt:?}"));
+                    self.errors.push(format!("{source} must be {expected}, not {excerpt:?}"));
                 }
             }
             self.sources.insert(env_names(arg)[0].to_owned(), source);
@@ -65,9 +64,8 @@ impl Loader {
                 lowered.join(", ")
             ));
         }
-        let matches = Settings::command()
-            .mut_args(|arg| arg.env(None))
-            .try_get_matches_from(valid_args);
+        let matches =
+            Settings::command().mut_args(|arg| arg.env(None)).try_get_matches_from(valid_args);
         matches
             .and_then(|matches| Settings::from_arg_matches(&matches))
             .expect("every value was validated")
@@ -86,8 +84,7 @@ impl Loader {
                 (Ok(value), _) if value.trim().is_empty() => {}
                 (Ok(value), None) => found = Some((name.to_owned(), value)),
                 (Ok(value), Some((primary, used))) if value != *used => {
-                    self.warnings
-                        .push(format!("{name} is ignored because {primary} is set"));
+                    self.warnings.push(format!("{name} is ignored because {primary} is set"));
                 }
                 (Ok(_), Some(_)) => {}
             }
@@ -107,15 +104,10 @@ impl Loader {
 
     /// Adds one warning that lists those of `names` that are set.
     pub(super) fn warn_ignored(&mut self, reason: &str, names: &[&str]) {
-        let ignored: Vec<&str> = names
-            .iter()
-            .copied()
-            .filter(|name| self.is_set(name))
-            .collect();
+        let ignored: Vec<&str> = names.iter().copied().filter(|name| self.is_set(name)).collect();
         if !ignored.is_empty() {
             let verb = if ignored.len() == 1 { "is" } else { "are" };
-            self.warnings
-                .push(format!("{reason}: {} {verb} ignored", ignored.join(", ")));
+            self.warnings.push(format!("{reason}: {} {verb} ignored", ignored.join(", ")));
         }
     }
 }
@@ -138,10 +130,7 @@ pub(super) fn validate(arg: &Arg, value: &str) -> Result<(), String> {
         .arg(arg.clone())
         .try_get_matches_from(["queen", &format!("{}={value}", flag_name(arg))])
         .map(drop)
-        .map_err(|err| {
-            err.source()
-                .map_or("non-empty".to_owned(), ToString::to_string)
-        })
+        .map_err(|err| err.source().map_or("non-empty".to_owned(), ToString::to_string))
 }
 
 pub(super) fn is_secret(arg: &Arg) -> bool {
@@ -149,32 +138,19 @@ pub(super) fn is_secret(arg: &Arg) -> bool {
 }
 
 fn flag_name(arg: &Arg) -> String {
-    format!(
-        "--{}",
-        arg.get_long().expect("every setting declares `long`")
-    )
+    format!("--{}", arg.get_long().expect("every setting declares `long`"))
 }
 
 /// The setting's environment variable, followed by its aliases.
 pub(super) fn env_names(arg: &Arg) -> Vec<&str> {
-    let name = arg
-        .get_env()
-        .and_then(|name| name.to_str())
-        .expect("every setting declares `env`");
+    let name = arg.get_env().and_then(|name| name.to_str()).expect("every setting declares `env`");
     let aliases = ENV_ALIASES.iter().filter(|(primary, _)| *primary == name);
-    [name]
-        .into_iter()
-        .chain(aliases.map(|(_, alias)| *alias))
-        .collect()
+    [name].into_iter().chain(aliases.map(|(_, alias)| *alias)).collect()
 }
 
 /// Names of all environment variables that the broker reads, including aliases.
 pub(super) fn setting_names() -> Vec<String> {
-    Settings::command()
-        .get_arguments()
-        .flat_map(env_names)
-        .map(str::to_owned)
-        .collect()
+    Settings::command().get_arguments().flat_map(env_names).map(str::to_owned).collect()
 }
 
 #[cfg(test)]
@@ -187,10 +163,7 @@ mod tests {
     fn flags_match_variable_names() {
         for arg in Settings::command().get_arguments() {
             let name = env_names(arg)[0].trim_start_matches("QUEEN_");
-            assert_eq!(
-                arg.get_long().unwrap(),
-                name.to_lowercase().replace('_', "-")
-            );
+            assert_eq!(arg.get_long().unwrap(), name.to_lowercase().replace('_', "-"));
         }
     }
 

@@ -129,11 +129,8 @@ pub(super) fn validate(pin: &Pin, shards: Option<u16>, usable_cpus: &[usize]) ->
     };
     let mut sorted = cpus.clone();
     sorted.sort_unstable();
-    let mut repeated: Vec<usize> = sorted
-        .windows(2)
-        .filter(|pair| pair[0] == pair[1])
-        .map(|pair| pair[0])
-        .collect();
+    let mut repeated: Vec<usize> =
+        sorted.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
     repeated.dedup();
     sorted.dedup();
     let distinct = sorted.len();
@@ -141,10 +138,7 @@ pub(super) fn validate(pin: &Pin, shards: Option<u16>, usable_cpus: &[usize]) ->
     let usable = cpu_list(usable_cpus);
     let mut errors = Vec::new();
     if !sorted.is_empty() {
-        errors.push(format!(
-            "lists unavailable CPU {}; usable CPUs: {usable}",
-            cpu_list(&sorted)
-        ));
+        errors.push(format!("lists unavailable CPU {}; usable CPUs: {usable}", cpu_list(&sorted)));
     }
     if !repeated.is_empty() {
         errors.push(format!(
@@ -262,11 +256,7 @@ mod tests {
         let all_cpus = plan(&all, 4, &usable);
         assert_eq!(all_cpus.pins, [Some(3), Some(0), Some(1), Some(2)]);
         assert!(all_cpus.engine_cpus.is_empty());
-        assert!(
-            all_cpus
-                .summary
-                .ends_with("the engine, which is not pinned")
-        );
+        assert!(all_cpus.summary.ends_with("the engine, which is not pinned"));
         let shorter = plan(&list(&[3, 0]), 2, &usable);
         assert_eq!(shorter.engine_cpus, [1, 2], "unlisted CPUs");
         let longer = plan(&list(&[3, 0, 2]), 2, &usable);

@@ -28,14 +28,7 @@ pub(super) const ENV_ALIASES: &[(&str, &str)] = &[
 
 const QUOTA_MAX: u64 = 1 << 50;
 const SECONDS_MAX: u64 = limits::TTL_MS_MAX / 1_000;
-const SSL_MODES: [&str; 6] = [
-    "disable",
-    "allow",
-    "prefer",
-    "require",
-    "verify-ca",
-    "verify-full",
-];
+const SSL_MODES: [&str; 6] = ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
 
 /// A boolean that takes a value. clap would turn a plain `bool` into a flag without one.
 type Switch = bool;
@@ -158,19 +151,11 @@ pub(super) struct EphemeralArgs {
     #[arg(value_parser = integer(0, QUOTA_MAX))]
     pub ephemeral_max_bytes: u64,
     /// Default and maximum for the total payload size of one queue.
-    #[arg(
-        long,
-        env = "QUEEN_EPHEMERAL_QUEUE_MAX_BYTES",
-        default_value = "16777216"
-    )]
+    #[arg(long, env = "QUEEN_EPHEMERAL_QUEUE_MAX_BYTES", default_value = "16777216")]
     #[arg(value_parser = integer(1, QUOTA_MAX))]
     pub ephemeral_queue_max_bytes: u64,
     /// Default and maximum for the number of messages in one queue.
-    #[arg(
-        long,
-        env = "QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH",
-        default_value = "10000"
-    )]
+    #[arg(long, env = "QUEEN_EPHEMERAL_QUEUE_MAX_LENGTH", default_value = "10000")]
     #[arg(value_parser = integer(1, 1 << 32))]
     pub ephemeral_queue_max_length: u64,
     /// Default lease duration.

@@ -25,9 +25,7 @@ impl Config {
         let settings = setting_names();
         for name in names.filter_map(|name| name.into_string().ok()) {
             if settings.contains(&name)
-                || FOREIGN_PREFIXES
-                    .iter()
-                    .any(|prefix| name.starts_with(prefix))
+                || FOREIGN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
             {
                 continue;
             }
@@ -39,8 +37,7 @@ impl Config {
                 }
                 _ => continue,
             };
-            self.warnings
-                .push(format!("{name} is not a setting and is ignored; {advice}"));
+            self.warnings.push(format!("{name} is not a setting and is ignored; {advice}"));
         }
     }
 }

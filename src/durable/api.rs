@@ -33,10 +33,9 @@ impl DurableContext {
     pub fn of(command: &Command) -> DurableContext {
         match command {
             Command::Pop(pop) => DurableContext::Pop {
-                autopilot: pop.autopilot.then_some(Autopilot {
-                    partitions: pop.partitions,
-                    batch: pop.batch,
-                }),
+                autopilot: pop
+                    .autopilot
+                    .then_some(Autopilot { partitions: pop.partitions, batch: pop.batch }),
                 conflation: pop.conflation,
             },
             &Command::Kv { is_single, .. } => DurableContext::Kv { is_single },
@@ -57,22 +56,19 @@ pub fn put_reply(
     out: &mut BytesMut,
 ) {
     match reply {
-        Reply::Pushed(outcomes) => write_json_response(201, style, out, |out| {
-            put_objects(out, outcomes, push::put_pushed)
-        }),
+        Reply::Pushed(outcomes) => {
+            write_json_response(201, style, out, |out| put_objects(out, outcomes, push::put_pushed))
+        }
         Reply::Popped(popped) => {
             let (autopilot, requested) = match *context {
-                DurableContext::Pop {
-                    autopilot,
-                    conflation,
-                } => (autopilot, conflation),
+                DurableContext::Pop { autopilot, conflation } => (autopilot, conflation),
                 _ => (None, None),
             };
             pop::write_response(popped, autopilot, requested, style, out);
         }
-        Reply::Acked(outcomes) => write_json_response(200, style, out, |out| {
-            put_objects(out, outcomes, ack::put_acked)
-        }),
+        Reply::Acked(outcomes) => {
+            write_json_response(200, style, out, |out| put_objects(out, outcomes, ack::put_acked))
+        }
         Reply::Transaction(outcome) => write_json_response(200, style, out, |out| {
             transaction::api::put_transaction(out, outcome)
         }),
@@ -109,9 +105,7 @@ pub fn put_error(
         DurableContext::Errors(envelope) => *envelope,
         DurableContext::Plain => ErrorEnvelope::Plain,
     };
-    ApiError::from(err.clone())
-        .with_envelope(envelope)
-        .write(style, out);
+    ApiError::from(err.clone()).with_envelope(envelope).write(style, out);
 }
 
 #[cfg(test)]

@@ -10,22 +10,15 @@ use super::*;
 use crate::queue::api::ack::ack_error_message;
 use crate::types::*;
 
-const STYLE: ResponseStyle = ResponseStyle {
-    http_1_0: false,
-    keep_alive: true,
-    head_only: false,
-    cors: false,
-};
+const STYLE: ResponseStyle =
+    ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
 
 const ID: Uuid = Uuid::from_u128(0x0192_0000_0000_7000_8000_0000_0000_0001);
 const ID_TEXT: &str = "01920000-0000-7000-8000-000000000001";
 const LEASE: Uuid = Uuid::from_u128(7);
 const LEASE_TEXT: &str = "00000000-0000-0000-0000-000000000007";
 
-const POP: DurableContext = DurableContext::Pop {
-    conflation: None,
-    autopilot: None,
-};
+const POP: DurableContext = DurableContext::Pop { conflation: None, autopilot: None };
 
 fn raw(context: &DurableContext, reply: Result<Reply, RequestError>) -> (u16, String, String) {
     let mut out = BytesMut::new();
@@ -132,10 +125,7 @@ fn popped(queue: Option<&str>, lease_id: Option<Uuid>, claims: Vec<PartitionClai
 
 #[test]
 fn encodes_pop_response() {
-    let claims = vec![
-        claim("p/1", 5, &[(10, 11, 13)]),
-        claim("p2", 6, &[(0, 0, 1)]),
-    ];
+    let claims = vec![claim("p/1", 5, &[(10, 11, 13)]), claim("p2", 6, &[(0, 0, 1)])];
     let (status, body) = response_with(&POP, popped(Some("orders"), Some(LEASE), claims));
     assert_eq!(status, 200);
     let message = |number: u8, offset: i64, partition: &str, partition_id: &str| {
@@ -201,10 +191,7 @@ fn empty_pop_has_no_body() {
 #[test]
 fn only_pop_errors_use_pop_envelope() {
     let unavailable = || {
-        Err(RequestError::DurableUnavailable {
-            reason: "no".to_owned(),
-            outcome_unknown: false,
-        })
+        Err(RequestError::DurableUnavailable { reason: "no".to_owned(), outcome_unknown: false })
     };
     let (status, head, body) = raw(&POP, unavailable());
     assert_eq!(status, 503);
@@ -272,11 +259,7 @@ fn encodes_ack_results() {
 #[test]
 fn encodes_lease_extension() {
     let extended = |renewed, expires_us| {
-        response(Reply::Extended(Extended {
-            lease_id: "l\"1".into(),
-            renewed,
-            expires_us,
-        }))
+        response(Reply::Extended(Extended { lease_id: "l\"1".into(), renewed, expires_us }))
     };
     let body = |success: bool, renewed: u32, time: Value| {
         json!({
@@ -301,10 +284,7 @@ fn encodes_configure_response() {
             queue: "n.t.x".into(),
             namespace: "n".into(),
             task: "t".into(),
-            options: QueueOptions {
-                priority: -1,
-                ..QueueOptions::default()
-            },
+            options: QueueOptions { priority: -1, ..QueueOptions::default() },
             unencrypted,
         })))
     };
@@ -361,19 +341,14 @@ fn encodes_committed_transaction() {
             status,
         },
     };
-    let acked = TransactionOpResult::Acked {
-        transaction_id: "u".into(),
-        dead_lettered: true,
-    };
+    let acked = TransactionOpResult::Acked { transaction_id: "u".into(), dead_lettered: true };
     let results = vec![
         pushed(PushStatus::Queued { offset: 1 }),
         acked,
         pushed(PushStatus::Duplicate { offset: 1 }),
     ];
-    let (status, body) = response(Reply::Transaction(Box::new(TransactionOutcome {
-        id: ID,
-        result: Ok(results),
-    })));
+    let (status, body) =
+        response(Reply::Transaction(Box::new(TransactionOutcome { id: ID, result: Ok(results) })));
     assert_eq!(status, 200);
     assert_eq!(
         body,
@@ -401,48 +376,22 @@ fn encodes_committed_transaction() {
 #[test]
 fn encodes_rollback_reason() {
     let rollback = |rollback| {
-        response(Reply::Transaction(Box::new(TransactionOutcome {
-            id: ID,
-            result: Err(rollback),
-        })))
+        response(Reply::Transaction(Box::new(TransactionOutcome { id: ID, result: Err(rollback) })))
     };
-    let ack = |reason| RollbackReason::Ack {
-        index: 3,
-        reason,
-        transaction_id: "t".into(),
-    };
-    let required = RollbackReason::Lease {
-        lease_id: "l".into(),
-    };
-    let duplicate = RollbackReason::Duplicate {
-        index: 0,
-        transaction_id: "t".into(),
-    };
+    let ack = |reason| RollbackReason::Ack { index: 3, reason, transaction_id: "t".into() };
+    let required = RollbackReason::Lease { lease_id: "l".into() };
+    let duplicate = RollbackReason::Duplicate { index: 0, transaction_id: "t".into() };
     for (err, reason, words) in [
         (ack(AckError::Lease), "rejected_ack", ["QTXN", "lease"]),
-        (
-            ack(AckError::Committed),
-            "rejected_ack",
-            ["QTXN", "committed"],
-        ),
-        (
-            ack(AckError::Unresolved),
-            "rejected_ack",
-            ["result 3", "unresolv"],
-        ),
+        (ack(AckError::Committed), "rejected_ack", ["QTXN", "committed"]),
+        (ack(AckError::Unresolved), "rejected_ack", ["result 3", "unresolv"]),
         (required, "rejected_ack", ["QTXN", "lease"]),
         (duplicate, "duplicate", ["QDUP", "already exists"]),
     ] {
         let (status, body) = rollback(err);
         assert_eq!(status, 200);
-        assert_eq!(
-            (&body["success"], &body["results"]),
-            (&json!(false), &json!([]))
-        );
-        assert_eq!(
-            (&body["transactionId"], &body["reason"]),
-            (&json!(ID_TEXT), &json!(reason))
-        );
+        assert_eq!((&body["success"], &body["results"]), (&json!(false), &json!([])));
+        assert_eq!((&body["transactionId"], &body["reason"]), (&json!(ID_TEXT), &json!(reason)));
         let error = body["error"].as_str().unwrap();
         assert!(words.iter().all(|word| error.contains(word)), "{error}");
     }

@@ -55,16 +55,13 @@ impl Meter {
     pub(crate) fn record(&mut self, tenant: TenantId, traffic: Traffic, now_us: i64) {
         self.total += traffic;
         // This also moves an existing entry to the back.
-        let history = self.tenants.entry(tenant).or_insert_with(|| TenantHistory {
-            since_us: now_us,
-            counts: History::default(),
-        });
+        let history = self
+            .tenants
+            .entry(tenant)
+            .or_insert_with(|| TenantHistory { since_us: now_us, counts: History::default() });
         for interval in Interval::ALL {
             let counts = history.counts.current(interval, now_us);
-            counts
-                .iter_mut()
-                .zip(traffic.by_verb())
-                .for_each(|(count, added)| *count += added);
+            counts.iter_mut().zip(traffic.by_verb()).for_each(|(count, added)| *count += added);
         }
         if self.tenants.len() > TENANTS_MAX {
             self.tenants.pop_front();
@@ -86,21 +83,10 @@ impl Meter {
         // A rate over less than a second would be misleading.
         let known = interval.start_us(history.since_us)..=now_us - Interval::Second.width_us();
         let point = |start_us| {
-            let counts = history
-                .counts
-                .get(interval, start_us)
-                .copied()
-                .unwrap_or_default();
-            (
-                start_us,
-                MessageRates::new(counts, interval.width_us().min(now_us - start_us)),
-            )
+            let counts = history.counts.get(interval, start_us).copied().unwrap_or_default();
+            (start_us, MessageRates::new(counts, interval.width_us().min(now_us - start_us)))
         };
-        window
-            .starts_us()
-            .filter(|start_us| known.contains(start_us))
-            .map(point)
-            .collect()
+        window.starts_us().filter(|start_us| known.contains(start_us)).map(point).collect()
     }
 }
 
@@ -111,10 +97,7 @@ mod tests {
     #[test]
     fn idle_buckets_are_zero_and_idle_tenants_are_evicted() {
         let (mut meter, now_us) = (Meter::default(), 150_000_000);
-        let traffic = Traffic {
-            pushed: 60,
-            ..Traffic::default()
-        };
+        let traffic = Traffic { pushed: 60, ..Traffic::default() };
         let tenant = |number: usize| TenantId::from_u128(number as u128);
         (0..TENANTS_MAX).for_each(|number| meter.record(tenant(number), traffic, 0));
         meter.record(tenant(0), traffic, now_us);

@@ -121,13 +121,7 @@ impl EngineStatus {
 
     pub fn set_pauses(&self, pauses: Pauses) {
         if *self.pauses.swap(Arc::new(pauses)) != pauses {
-            let Pauses {
-                pushes,
-                pops,
-                kv,
-                timer_scheduling,
-                timer_firing,
-            } = pauses;
+            let Pauses { pushes, pops, kv, timer_scheduling, timer_firing } = pauses;
             tracing::warn!(
                 pushes,
                 pops,

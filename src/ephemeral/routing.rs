@@ -58,10 +58,9 @@ pub fn route_acks(tenant: TenantId, ack: &Ack<'_>, shards: u16) -> ShardTarget {
     let queue = ack.queue.as_str();
     let id_owner = |id: &str| owner_of_id(tenant, queue, id, shards);
     let mut items = ack.acks.iter();
-    let first = items.next().map_or_else(
-        || owner(tenant, queue, DEFAULT_PARTITION, shards),
-        |item| id_owner(&item.id),
-    );
+    let first = items
+        .next()
+        .map_or_else(|| owner(tenant, queue, DEFAULT_PARTITION, shards), |item| id_owner(&item.id));
     if items.all(|item| id_owner(&item.id) == first) {
         ShardTarget::Shard(first)
     } else {
@@ -87,9 +86,9 @@ pub fn owner(tenant: TenantId, queue: &str, partition: &str, shards: u16) -> u16
 }
 
 fn fnv(hash: u64, bytes: &[u8]) -> u64 {
-    bytes.iter().fold(hash, |hash, &byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    })
+    bytes
+        .iter()
+        .fold(hash, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
 #[cfg(test)]
@@ -162,10 +161,7 @@ mod tests {
             assert_eq!(shard, owner(TenantId::DEFAULT, &queue, "Default", 4));
             counts[usize::from(shard)] += 1;
         }
-        assert!(
-            counts.iter().all(|&count| (800..1_200).contains(&count)),
-            "{counts:?}"
-        );
+        assert!(counts.iter().all(|&count| (800..1_200).contains(&count)), "{counts:?}");
     }
 
     #[test]

@@ -49,10 +49,7 @@ pub struct ChunkedProgress {
     pub complete: bool,
 }
 
-const SIZE_START: State = State::Size {
-    value: 0,
-    digits: 0,
-};
+const SIZE_START: State = State::Size { value: 0, digits: 0 };
 
 impl ChunkedDecoder {
     /// Creates a decoder that accepts at most `limit_bytes` of decoded data.
@@ -81,23 +78,15 @@ impl ChunkedDecoder {
         loop {
             match self.state {
                 State::Complete => {
-                    return Ok(ChunkedProgress {
-                        consumed: at,
-                        complete: true,
-                    });
+                    return Ok(ChunkedProgress { consumed: at, complete: true });
                 }
                 State::Failed(err) => return Err(err),
                 _ if at == input.len() => {
-                    return Ok(ChunkedProgress {
-                        consumed: at,
-                        complete: false,
-                    });
+                    return Ok(ChunkedProgress { consumed: at, complete: false });
                 }
                 State::Data { remaining } => {
                     let available = input.len() - at;
-                    let taken = usize::try_from(remaining)
-                        .unwrap_or(usize::MAX)
-                        .min(available);
+                    let taken = usize::try_from(remaining).unwrap_or(usize::MAX).min(available);
                     body.extend_from_slice(&input[at..at + taken]);
                     at += taken;
                     self.state = match remaining - taken as u64 {
@@ -157,10 +146,7 @@ impl ChunkedDecoder {
                 return Err(&ParseError::BODY_TOO_LARGE);
             }
             return match digits < SIZE_DIGITS_MAX {
-                true => Ok(State::Size {
-                    value,
-                    digits: digits + 1,
-                }),
+                true => Ok(State::Size { value, digits: digits + 1 }),
                 false => Err(&ParseError::BAD_CHUNK),
             };
         }
@@ -227,40 +213,18 @@ mod tests {
     #[test]
     fn stops_at_end_of_body() {
         let (progress, body) = decoded(5, b"3\r\nabc\r\n2;x\r\nde\r\n0\r\nT: v\r\n\r\nGET /");
-        assert_eq!(
-            progress,
-            Ok(ChunkedProgress {
-                consumed: 28,
-                complete: true
-            })
-        );
+        assert_eq!(progress, Ok(ChunkedProgress { consumed: 28, complete: true }));
         assert_eq!(&body[..], b"abcde");
     }
 
     #[test]
     fn size_limit_spans_chunks() {
-        assert_eq!(
-            decoded(5, b"3\r\nabc\r\n3").0,
-            Err(ParseError::BODY_TOO_LARGE)
-        );
+        assert_eq!(decoded(5, b"3\r\nabc\r\n3").0, Err(ParseError::BODY_TOO_LARGE));
         assert_eq!(decoded(0, b"1").0, Err(ParseError::BODY_TOO_LARGE));
-        assert!(
-            decoded(0, b"0\r\n\r\n")
-                .0
-                .is_ok_and(|progress| progress.complete)
-        );
+        assert!(decoded(0, b"0\r\n\r\n").0.is_ok_and(|progress| progress.complete));
         let unbounded = decoded(u64::MAX, b"ffffffffffffffff\r\nabc");
-        assert_eq!(
-            unbounded.0,
-            Ok(ChunkedProgress {
-                consumed: 21,
-                complete: false
-            })
-        );
-        assert_eq!(
-            decoded(u64::MAX, b"10000000000000000").0,
-            Err(ParseError::BODY_TOO_LARGE)
-        );
+        assert_eq!(unbounded.0, Ok(ChunkedProgress { consumed: 21, complete: false }));
+        assert_eq!(decoded(u64::MAX, b"10000000000000000").0, Err(ParseError::BODY_TOO_LARGE));
     }
 
     #[test]

@@ -83,11 +83,7 @@ impl<'a> ControlHeaders<'a> {
         if self.host.replace(value).is_some() {
             return Err(&ParseError::REPEATED_HOST);
         }
-        if is_authority(value) {
-            Ok(())
-        } else {
-            Err(&ParseError::BAD_HOST)
-        }
+        if is_authority(value) { Ok(()) } else { Err(&ParseError::BAD_HOST) }
     }
 
     #[inline(never)]
@@ -130,9 +126,7 @@ impl<'a> ControlHeaders<'a> {
             if !byte.is_ascii_digit() {
                 return Err(&ParseError::BAD_LENGTH);
             }
-            length = length
-                .saturating_mul(10)
-                .saturating_add(u64::from(byte - b'0'));
+            length = length.saturating_mul(10).saturating_add(u64::from(byte - b'0'));
         }
         if value.is_empty() {
             return Err(&ParseError::BAD_LENGTH);

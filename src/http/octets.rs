@@ -117,12 +117,9 @@ pub(super) fn eq_ignore_case<const N: usize>(text: &[u8], lower: &[u8; N]) -> bo
     let (text_words, text_rest) = text.as_chunks::<4>();
     let (lower_words, lower_rest) = lower.as_chunks::<4>();
     // Setting bit 0x20 folds case. The only false matches would be control characters.
-    let words = text_words
-        .iter()
-        .zip(lower_words)
-        .fold(0, |all, (text, lower)| {
-            all | ((u32::from_le_bytes(*text) | 0x2020_2020) ^ u32::from_le_bytes(*lower))
-        });
+    let words = text_words.iter().zip(lower_words).fold(0, |all, (text, lower)| {
+        all | ((u32::from_le_bytes(*text) | 0x2020_2020) ^ u32::from_le_bytes(*lower))
+    });
     let bytes = text_rest.iter().zip(lower_rest);
     words == 0 && bytes.fold(0, |all, (byte, lower)| all | ((byte | 0x20) ^ lower)) == 0
 }
@@ -178,19 +175,13 @@ mod tests {
     #[test]
     fn spans_match_scalar_scan() {
         type Span = fn(&[u8]) -> usize;
-        let spans: [(Span, &[bool; 256]); 3] = [
-            (token_span, &TOKEN),
-            (value_span, &VALUE),
-            (reg_name_span, &REG_NAME),
-        ];
+        let spans: [(Span, &[bool; 256]); 3] =
+            [(token_span, &TOKEN), (value_span, &VALUE), (reg_name_span, &REG_NAME)];
         for (scan, class) in spans {
             // Like the parser, resume when the scan stops early at a valid byte.
             let scan_all = |text: &[u8]| {
                 let mut length = scan(text);
-                while text
-                    .get(length)
-                    .is_some_and(|byte| class[usize::from(*byte)])
-                {
+                while text.get(length).is_some_and(|byte| class[usize::from(*byte)]) {
                     length += 1 + scan(&text[length + 1..]);
                 }
                 length

@@ -51,10 +51,7 @@ pub fn parse_head<'a>(
             ParsedHead::Bad(ParseError::HEAD_TOO_LARGE)
         }
         Err(Stop::Partial) => {
-            *scan = HeadScan {
-                searched: bytes.len(),
-                parsed: bytes.len(),
-            };
+            *scan = HeadScan { searched: bytes.len(), parsed: bytes.len() };
             ParsedHead::Partial
         }
     }
@@ -342,15 +339,9 @@ mod tests {
     fn scan_resets_after_complete_head() {
         let mut slots = FieldSlots::new();
         let mut scan = HeadScan::default();
-        assert!(matches!(
-            parse_head(&HEAD[..20], &mut scan, &mut slots),
-            ParsedHead::Partial
-        ));
+        assert!(matches!(parse_head(&HEAD[..20], &mut scan, &mut slots), ParsedHead::Partial));
         assert_ne!(scan, HeadScan::default());
-        assert!(matches!(
-            parse_head(HEAD, &mut scan, &mut slots),
-            ParsedHead::Complete { .. }
-        ));
+        assert!(matches!(parse_head(HEAD, &mut scan, &mut slots), ParsedHead::Complete { .. }));
         assert_eq!(scan, HeadScan::default());
     }
 
@@ -358,35 +349,14 @@ mod tests {
     fn invalid_line_is_rejected_under_any_fragmentation() {
         let lines = [
             ("GET /%zz HTTP/1.1\r\n", ParseError::BAD_ESCAPE),
-            (
-                "GET / HTTP/1.1\r\nHost: a\r\nX-O ne: 1\r\n",
-                ParseError::BAD_HEADER_NAME,
-            ),
-            (
-                "GET / HTTP/1.1\r\nHost: a\r\n: 1\r\n",
-                ParseError::BAD_HEADER_NAME,
-            ),
-            (
-                "GET / HTTP/1.1\r\nHost: a\r\n folded\r\n",
-                ParseError::FOLDED_HEADER,
-            ),
-            (
-                "GET / HTTP/1.1\r\nHost: a\r\nX: \x01\r\n",
-                ParseError::BAD_HEADER_VALUE,
-            ),
-            (
-                "GET / HTTP/1.1\r\nHost: a\r\nX: 1\ry\r\n",
-                ParseError::BAD_LINE_END,
-            ),
-            (
-                "GET / HTTP/1.1\r\nHost: a\r\nX: 1\n",
-                ParseError::BAD_LINE_END,
-            ),
+            ("GET / HTTP/1.1\r\nHost: a\r\nX-O ne: 1\r\n", ParseError::BAD_HEADER_NAME),
+            ("GET / HTTP/1.1\r\nHost: a\r\n: 1\r\n", ParseError::BAD_HEADER_NAME),
+            ("GET / HTTP/1.1\r\nHost: a\r\n folded\r\n", ParseError::FOLDED_HEADER),
+            ("GET / HTTP/1.1\r\nHost: a\r\nX: \x01\r\n", ParseError::BAD_HEADER_VALUE),
+            ("GET / HTTP/1.1\r\nHost: a\r\nX: 1\ry\r\n", ParseError::BAD_LINE_END),
+            ("GET / HTTP/1.1\r\nHost: a\r\nX: 1\n", ParseError::BAD_LINE_END),
             ("GET / HTTP/1.1\r\nHost: a b\r\n", ParseError::BAD_HOST),
-            (
-                "GET / HTTP/1.1\r\nContent-Length: -1\r\n",
-                ParseError::BAD_LENGTH,
-            ),
+            ("GET / HTTP/1.1\r\nContent-Length: -1\r\n", ParseError::BAD_LENGTH),
         ];
         for (text, expected) in lines {
             for piece in 1..=text.len() {
@@ -422,10 +392,6 @@ mod tests {
             ));
             passes += u32::from(scan.parsed != before);
         }
-        assert!(
-            passes <= usize::BITS,
-            "{passes} passes over {} bytes",
-            bytes.len()
-        );
+        assert!(passes <= usize::BITS, "{passes} passes over {} bytes", bytes.len());
     }
 }

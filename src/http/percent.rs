@@ -131,22 +131,13 @@ mod tests {
     #[test]
     fn form_decoding() {
         let expected = |list: &[(&str, &str)]| -> Result<Vec<(String, String)>, ParseError> {
-            Ok(list
-                .iter()
-                .map(|(key, value)| (key.to_string(), value.to_string()))
-                .collect())
+            Ok(list.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect())
         };
         assert_eq!(pairs(""), expected(&[]));
         assert_eq!(pairs("&&"), expected(&[]));
         assert_eq!(pairs("a=1&b=2"), expected(&[("a", "1"), ("b", "2")]));
-        assert_eq!(
-            pairs("a&=x&c="),
-            expected(&[("a", ""), ("", "x"), ("c", "")])
-        );
-        assert_eq!(
-            pairs("a=b=c&&d+e=%2B+%252B"),
-            expected(&[("a", "b=c"), ("d e", "+ %2B")])
-        );
+        assert_eq!(pairs("a&=x&c="), expected(&[("a", ""), ("", "x"), ("c", "")]));
+        assert_eq!(pairs("a=b=c&&d+e=%2B+%252B"), expected(&[("a", "b=c"), ("d e", "+ %2B")]));
         assert_eq!(pairs("a=%2&b=1"), Err(ParseError::BAD_ESCAPE));
         assert_eq!(pairs("%gg=1"), Err(ParseError::BAD_ESCAPE));
         assert_eq!(pairs("a=%ff"), Err(ParseError::BAD_ENCODING));
@@ -155,9 +146,6 @@ mod tests {
     #[test]
     fn plain_pairs_are_borrowed() {
         let pair = form_pairs(b"queue=inbox").next().unwrap().unwrap();
-        assert!(matches!(
-            pair,
-            (Cow::Borrowed("queue"), Cow::Borrowed("inbox"))
-        ));
+        assert!(matches!(pair, (Cow::Borrowed("queue"), Cow::Borrowed("inbox"))));
     }
 }

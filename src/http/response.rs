@@ -42,12 +42,8 @@ pub struct ResponseStyle {
 
 impl ResponseStyle {
     /// For a final error response when no request could be parsed.
-    pub const CLOSING: ResponseStyle = ResponseStyle {
-        http_1_0: false,
-        keep_alive: false,
-        head_only: false,
-        cors: false,
-    };
+    pub const CLOSING: ResponseStyle =
+        ResponseStyle { http_1_0: false, keep_alive: false, head_only: false, cors: false };
 
     pub fn of(head: &Head<'_>) -> ResponseStyle {
         ResponseStyle {
@@ -144,11 +140,8 @@ pub fn write_head(out: &mut BytesMut, head: &ResponseHead, body_bytes: usize) {
 
 /// Appends a complete `response` that has no `Connection` header, converted to `style`.
 pub fn relay_response(out: &mut BytesMut, response: &[u8], style: ResponseStyle) {
-    let response = if style.head_only {
-        &response[..response_head_len(response)]
-    } else {
-        response
-    };
+    let response =
+        if style.head_only { &response[..response_head_len(response)] } else { response };
     let status_line_len = memchr::memchr(b'\n', response).map_or(0, |index| index + 1);
     out.reserve(HEAD_RESERVE_BYTES + response.len());
     out.put_slice(&response[..status_line_len]);
@@ -203,10 +196,7 @@ pub fn write_chunk(
         return;
     }
     if !style.http_1_0 {
-        write_hexadecimal(
-            &mut out[chunk_start..chunk_start + CHUNK_DIGITS],
-            length as u64,
-        );
+        write_hexadecimal(&mut out[chunk_start..chunk_start + CHUNK_DIGITS], length as u64);
         out.put_slice(b"\r\n");
     }
 }
@@ -311,12 +301,8 @@ fn put_decimal(out: &mut BytesMut, value: u64) {
 mod tests {
     use super::*;
 
-    const KEEP_ALIVE: ResponseStyle = ResponseStyle {
-        http_1_0: false,
-        keep_alive: true,
-        head_only: false,
-        cors: false,
-    };
+    const KEEP_ALIVE: ResponseStyle =
+        ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
 
     fn head(status: u16, style: ResponseStyle) -> ResponseHead {
         ResponseHead::new(status, "application/json", style)
@@ -350,13 +336,7 @@ mod tests {
 
     #[test]
     fn no_content_response() {
-        let mut head = head(
-            204,
-            ResponseStyle {
-                keep_alive: false,
-                ..KEEP_ALIVE
-            },
-        );
+        let mut head = head(204, ResponseStyle { keep_alive: false, ..KEEP_ALIVE });
         head.allow = Some("GET, HEAD, OPTIONS");
         assert_eq!(
             written(&head, b"never written"),
@@ -366,38 +346,17 @@ mod tests {
 
     #[test]
     fn head_response_keeps_content_length() {
-        let text = written(
-            &head(
-                200,
-                ResponseStyle {
-                    head_only: true,
-                    ..KEEP_ALIVE
-                },
-            ),
-            b"12345",
-        );
+        let text = written(&head(200, ResponseStyle { head_only: true, ..KEEP_ALIVE }), b"12345");
         assert!(text.ends_with("content-length: 5\r\n\r\n"), "{text}");
     }
 
     #[test]
     fn retry_after_and_connection_headers() {
-        let mut head = head(
-            429,
-            ResponseStyle {
-                http_1_0: true,
-                ..KEEP_ALIVE
-            },
-        );
+        let mut head = head(429, ResponseStyle { http_1_0: true, ..KEEP_ALIVE });
         head.retry_after_s = Some(u64::MAX);
         let text = written(&head, b"{}");
-        assert!(
-            text.starts_with("HTTP/1.1 429 Too Many Requests\r\n"),
-            "{text}"
-        );
-        assert!(
-            text.contains("\r\nretry-after: 18446744073709551615\r\n"),
-            "{text}"
-        );
+        assert!(text.starts_with("HTTP/1.1 429 Too Many Requests\r\n"), "{text}");
+        assert!(text.contains("\r\nretry-after: 18446744073709551615\r\n"), "{text}");
         assert!(text.contains("\r\nconnection: keep-alive\r\n"), "{text}");
         head.style.keep_alive = false;
         assert!(written(&head, b"{}").contains("\r\nconnection: close\r\n"));
@@ -430,10 +389,7 @@ mod tests {
 
     #[test]
     fn http_1_0_stream_closes_connection() {
-        let style = ResponseStyle {
-            http_1_0: true,
-            ..KEEP_ALIVE
-        };
+        let style = ResponseStyle { http_1_0: true, ..KEEP_ALIVE };
         let (head, body) = streamed(style);
         assert!(head.ends_with("\r\nconnection: close"), "{head}");
         assert_eq!(body, "[1,2, and a good deal more]");
@@ -442,10 +398,7 @@ mod tests {
 
     #[test]
     fn streamed_head_response_has_no_body() {
-        let (_, body) = streamed(ResponseStyle {
-            head_only: true,
-            ..KEEP_ALIVE
-        });
+        let (_, body) = streamed(ResponseStyle { head_only: true, ..KEEP_ALIVE });
         assert_eq!(body, "");
     }
 }

@@ -127,9 +127,7 @@ mod portable {
 
     pub(super) fn stops(run: Run, chunk: &[u8; WIDTH]) -> u32 {
         let bits = chunk.iter().rev();
-        bits.fold(0, |stops, &byte| {
-            stops << 1 | u32::from(!is_in_run(run, byte))
-        })
+        bits.fold(0, |stops, &byte| stops << 1 | u32::from(!is_in_run(run, byte)))
     }
 
     fn is_in_run(run: Run, byte: u8) -> bool {

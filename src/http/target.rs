@@ -19,10 +19,7 @@ pub(super) fn split<'a>(
 ) -> Result<Target<'a>, &'static ParseError> {
     if method == Method::Connect {
         return match is_authority(target) {
-            true => Ok(Target {
-                path: target,
-                query: None,
-            }),
+            true => Ok(Target { path: target, query: None }),
             false => Err(&ParseError::BAD_TARGET),
         };
     }
@@ -31,10 +28,7 @@ pub(super) fn split<'a>(
         None => (target, None),
     };
     match hierarchy {
-        [b'/', ..] => Ok(Target {
-            path: hierarchy,
-            query,
-        }),
+        [b'/', ..] => Ok(Target { path: hierarchy, query }),
         b"*" if method == Method::Options && query.is_none() => Ok(Target { path: b"*", query }),
         _ => absolute(method, hierarchy, query),
     }
@@ -95,21 +89,12 @@ mod tests {
 
     #[test]
     fn authorities() {
-        for text in [
-            "",
-            "a",
-            "a:80",
-            "127.0.0.1:6632",
-            "[::1]",
-            "[::1]:80",
-            "a_b.c-d",
-            "a:",
-        ] {
+        for text in ["", "a", "a:80", "127.0.0.1:6632", "[::1]", "[::1]:80", "a_b.c-d", "a:"] {
             assert!(is_authority(text.as_bytes()), "{text}");
         }
-        for text in [
-            ":80", "a b", "a:b", "a@b", "[::1", "[]", "[x]", "a/b", "[::1]a", "a:1:2", "a%41",
-        ] {
+        for text in
+            [":80", "a b", "a:b", "a@b", "[::1", "[]", "[x]", "a/b", "[::1]a", "a:1:2", "a%41"]
+        {
             assert!(!is_authority(text.as_bytes()), "{text}");
         }
     }

@@ -93,11 +93,7 @@ pub struct CoreCounters {
 impl CoreCounters {
     fn new(core: usize, cores: usize) -> CoreCounters {
         assert!(core < cores);
-        CoreCounters {
-            core,
-            cores,
-            ..CoreCounters::default()
-        }
+        CoreCounters { core, cores, ..CoreCounters::default() }
     }
 
     /// Attributes the calling thread's CPU time to this core.
@@ -171,10 +167,7 @@ impl MetricsRegistry {
         assert!(cores > 0, "a broker has at least one core");
         assert!(cores <= CORES_MAX, "{cores} cores");
         let counters = |core| Arc::new(CoreCounters::new(core, cores));
-        MetricsRegistry {
-            cores: (0..cores).map(counters).collect(),
-            started: Instant::now(),
-        }
+        MetricsRegistry { cores: (0..cores).map(counters).collect(), started: Instant::now() }
     }
 
     pub fn core(&self, core: usize) -> &Arc<CoreCounters> {
@@ -214,11 +207,7 @@ impl MetricsRegistry {
     /// Mean requests per second since startup.
     pub fn request_rate(&self) -> f64 {
         let seconds = self.uptime().as_secs_f64();
-        if seconds > 0.0 {
-            self.totals().requests as f64 / seconds
-        } else {
-            0.0
-        }
+        if seconds > 0.0 { self.totals().requests as f64 / seconds } else { 0.0 }
     }
 }
 

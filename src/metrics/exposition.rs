@@ -58,9 +58,7 @@ impl Family {
     }
 
     pub fn series(&mut self, labels: &Labels<'_>, value: impl Into<Value>) -> &mut Family {
-        let labels = labels
-            .iter()
-            .map(|(name, value)| (*name, value.to_string()));
+        let labels = labels.iter().map(|(name, value)| (*name, value.to_string()));
         self.series.push((labels.collect(), value.into()));
         self
     }
@@ -81,12 +79,7 @@ impl Exposition {
     }
 
     fn add(&mut self, name: &'static str, help: &'static str, kind: MetricType) -> &mut Family {
-        self.0.push(Family {
-            name,
-            help,
-            kind,
-            series: Vec::new(),
-        });
+        self.0.push(Family { name, help, kind, series: Vec::new() });
         self.0.last_mut().expect("just added")
     }
 
@@ -142,9 +135,7 @@ mod tests {
         });
         let mut scrape = Exposition::default();
         scrape.counter("a", "").series(&[("queue", &"q\"\n")], 7);
-        scrape
-            .histogram("b", "")
-            .value(Distribution::of_durations(parts.iter()));
+        scrape.histogram("b", "").value(Distribution::of_durations(parts.iter()));
         let text = scrape.into_text();
         for expected in [
             r#"a_total{queue="q\"\n"} 7"#,
@@ -153,10 +144,7 @@ mod tests {
             r#"b_bucket{le="+Inf"} 6"#,
             "b_sum 3000.006",
         ] {
-            assert!(
-                text.lines().any(|line| line == expected),
-                "{expected}\n{text}"
-            );
+            assert!(text.lines().any(|line| line == expected), "{expected}\n{text}");
         }
     }
 }

@@ -21,7 +21,5 @@ pub use requests::{Latencies, RequestRecorder, RequestStats};
 
 /// Locks a mutex that protects statistics, which stay usable after a panic.
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -11,11 +11,7 @@ use tracing_subscriber::EnvFilter;
 /// The filter is invalid or a logger is already installed.
 pub fn init_logging(filter: &str, as_json: bool) -> Result<(), String> {
     let filter = EnvFilter::builder()
-        .parse(if filter.trim().is_empty() {
-            "info"
-        } else {
-            filter
-        })
+        .parse(if filter.trim().is_empty() { "info" } else { filter })
         .map_err(|err| format!("invalid log filter {filter:?}: {err}"))?;
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)

@@ -23,9 +23,7 @@ impl ProcessStats {
     }
 
     fn parse(stat: &str, status: &str) -> ProcessStats {
-        let resident_kib = status
-            .split_once("VmRSS:")
-            .map_or(0, |(_, rest)| parse_field(rest, 0));
+        let resident_kib = status.split_once("VmRSS:").map_or(0, |(_, rest)| parse_field(rest, 0));
         // The parenthesised command name may itself contain spaces and parentheses.
         let after_name = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
         let seconds = |field: usize| {
@@ -47,10 +45,7 @@ pub(super) fn thread_cpu_time(thread: u64) -> Duration {
 }
 
 fn parse_field(text: &str, field: usize) -> u64 {
-    text.split_ascii_whitespace()
-        .nth(field)
-        .and_then(|word| word.parse().ok())
-        .unwrap_or(0)
+    text.split_ascii_whitespace().nth(field).and_then(|word| word.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

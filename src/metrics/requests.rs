@@ -51,10 +51,7 @@ pub struct RequestStats {
 
 impl Default for RequestStats {
     fn default() -> RequestStats {
-        RequestStats {
-            routes: [const { OnceLock::new() }; ROUTES_MAX],
-            recent: Mutex::default(),
-        }
+        RequestStats { routes: [const { OnceLock::new() }; ROUTES_MAX], recent: Mutex::default() }
     }
 }
 
@@ -91,11 +88,7 @@ pub struct RequestRecorder {
 
 impl RequestRecorder {
     pub fn new(counters: Arc<CoreCounters>, clock: fn() -> MonoTime) -> RequestRecorder {
-        RequestRecorder {
-            counters,
-            samplers: std::array::from_fn(|_| Sampler::default()),
-            clock,
-        }
+        RequestRecorder { counters, samplers: std::array::from_fn(|_| Sampler::default()), clock }
     }
 
     /// Decides whether to time a request, and returns the tag to pass to [`Self::finish`].
@@ -112,28 +105,16 @@ impl RequestRecorder {
             sampler.timed.set(0);
         }
         sampler.timed.set(sampler.timed.get() + 1);
-        let weight = if sampler.timed.get() > TIMED_PER_S {
-            SAMPLE_WEIGHT
-        } else {
-            1
-        };
+        let weight = if sampler.timed.get() > TIMED_PER_S { SAMPLE_WEIGHT } else { 1 };
         sampler.skip.set(weight - 1);
-        RequestTag {
-            route,
-            weight,
-            started_us: now.as_us() as u32,
-        }
+        RequestTag { route, weight, started_us: now.as_us() as u32 }
     }
 
     /// Records a response, which must start with its status line.
     #[inline]
     pub fn finish(&self, tag: RequestTag, response: &[u8]) {
-        let digits = response
-            .get("HTTP/1.1 ".len().."HTTP/1.1 200".len())
-            .unwrap_or_default();
-        let status = digits
-            .iter()
-            .fold(0, |status, digit| 10 * status + usize::from(digit & 0xf));
+        let digits = response.get("HTTP/1.1 ".len().."HTTP/1.1 200".len()).unwrap_or_default();
+        let status = digits.iter().fold(0, |status, digit| 10 * status + usize::from(digit & 0xf));
         let stats = &self.counters.responses;
         let route = stats.routes[usize::from(tag.route)].get_or_init(|| {
             Box::new(RouteStats {
@@ -146,9 +127,7 @@ impl RequestRecorder {
             self.counters.rejected.add(1);
         }
         if tag.weight > 0 {
-            let duration_us = ((self.clock)().as_us() as u32)
-                .wrapping_sub(tag.started_us)
-                .into();
+            let duration_us = ((self.clock)().as_us() as u32).wrapping_sub(tag.started_us).into();
             route.duration_us.record(duration_us, tag.weight.into());
             // The core never waits: it drops a sample that coincides with `take_latencies`.
             if let Ok(mut recent) = stats.recent.try_lock() {
@@ -170,16 +149,8 @@ mod tests {
         let tags = Vec::from_iter((0..1_900).map(|_| recorder.begin(0)));
         assert_eq!(tags.iter().filter(|tag| tag.weight > 0).count(), 300);
         assert_eq!(recorder.begin(1).weight, 1);
-        tags.into_iter()
-            .for_each(|tag| recorder.finish(tag, b"HTTP/1.1 429 "));
-        assert!(
-            counters
-                .responses
-                .route(0)
-                .unwrap()
-                .statuses()
-                .eq([(429, 1_900)])
-        );
+        tags.into_iter().for_each(|tag| recorder.finish(tag, b"HTTP/1.1 429 "));
+        assert!(counters.responses.route(0).unwrap().statuses().eq([(429, 1_900)]));
         assert_eq!(counters.responses.take_latencies().0.len(), 1_900);
     }
 }

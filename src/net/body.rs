@@ -32,10 +32,7 @@ pub(super) struct PendingBody {
 #[derive(Debug)]
 enum BodyFraming {
     Length(usize),
-    Chunked {
-        decoder: ChunkedDecoder,
-        bytes_max: usize,
-    },
+    Chunked { decoder: ChunkedDecoder, bytes_max: usize },
 }
 
 impl PendingBody {
@@ -126,10 +123,7 @@ impl PendingBody {
         let remaining = length - self.bytes.len();
         assert!(remaining > 0);
         grow(&mut self.bytes, 1, length);
-        Some((
-            std::mem::take(&mut self.bytes),
-            remaining.min(READ_BYTES_MAX),
-        ))
+        Some((std::mem::take(&mut self.bytes), remaining.min(READ_BYTES_MAX)))
     }
 
     /// Returns the buffer taken by [`Self::lend`].
@@ -151,10 +145,7 @@ fn grow(bytes: &mut BytesMut, count: usize, length: usize) {
     if needed <= bytes.capacity() {
         return;
     }
-    let capacity = needed
-        .max(bytes.capacity() * 2)
-        .max(INITIAL_CAPACITY)
-        .min(length);
+    let capacity = needed.max(bytes.capacity() * 2).max(INITIAL_CAPACITY).min(length);
     assert!(capacity >= needed);
     let mut larger = BytesMut::with_capacity(capacity);
     larger.extend_from_slice(bytes);

@@ -125,11 +125,7 @@ impl<S: Service> ConnectionTask<S> {
         let tls = handle.stream.tls().ok_or(Disconnected)?;
         let end = handle.accepted_at.after_ms(core.settings.head_timeout_ms);
         handle.waiting.set(WaitReason::Handshake);
-        core.set_deadline(
-            handle,
-            TimeoutKind::Request,
-            end.min(core.drain_deadline(handle)),
-        );
+        core.set_deadline(handle, TimeoutKind::Request, end.min(core.drain_deadline(handle)));
         match tls.accept(&core.handshakes).await {
             Ok(()) => {
                 handle.waiting.set(WaitReason::Reading);
@@ -138,13 +134,9 @@ impl<S: Service> ConnectionTask<S> {
             Err(AcceptError::Io(error)) => tracing::debug!(%error, "TLS handshake failed"),
             Err(AcceptError::Plaintext) => {
                 let mut response = BytesMut::new();
-                core.service()
-                    .write_error(&TLS_REQUIRED, ResponseStyle::CLOSING, &mut response);
+                core.service().write_error(&TLS_REQUIRED, ResponseStyle::CLOSING, &mut response);
                 if tls.plain().write_all(response).await.0.is_ok() {
-                    linger(tls.plain(), core.pool.take(), || {
-                        handle.expired.get().is_some()
-                    })
-                    .await;
+                    linger(tls.plain(), core.pool.take(), || handle.expired.get().is_some()).await;
                 }
             }
         }
@@ -315,42 +307,23 @@ impl<S: Service> ConnectionTask<S> {
             outbox.begin_call(style)
         };
         let request_id = self.handle.request_id(buffer.request);
-        let request = Request {
-            head,
-            body,
-            style,
-            decoded: decoded.into(),
-        };
-        let outcome = self
-            .core
-            .service()
-            .call(&request, request_id, &mut buffer.bytes);
+        let request = Request { head, body, style, decoded: decoded.into() };
+        let outcome = self.core.service().call(&request, request_id, &mut buffer.bytes);
         self.handle.outbox.borrow_mut().end_call(buffer, outcome);
     }
 
     /// Queues an error as the connection's final response.
     fn reject(&self, err: &ParseError, style: ResponseStyle) -> Step {
-        let style = ResponseStyle {
-            keep_alive: false,
-            ..style
-        };
-        self.queue_final_response(style, |out| {
-            self.core.service().write_error(err, style, out)
-        })
+        let style = ResponseStyle { keep_alive: false, ..style };
+        self.queue_final_response(style, |out| self.core.service().write_error(err, style, out))
     }
 
     /// Asks the service to check the head before the body is read. Returns `true` if it rejected
     /// the request, in which case the connection's final response has been queued.
     fn rejected_before_body(&self, head: &Head<'_>, is_large: bool) -> bool {
-        let style = ResponseStyle {
-            keep_alive: false,
-            ..ResponseStyle::of(head)
-        };
+        let style = ResponseStyle { keep_alive: false, ..ResponseStyle::of(head) };
         let mut response = BytesMut::new();
-        let rejected = self
-            .core
-            .service()
-            .reject_before_body(head, is_large, style, &mut response);
+        let rejected = self.core.service().reject_before_body(head, is_large, style, &mut response);
         if rejected {
             self.queue_final_response(style, |out| out.extend_from_slice(&response));
         }
@@ -367,10 +340,7 @@ impl<S: Service> ConnectionTask<S> {
         let mut buffer = outbox.begin_call(style);
         drop(outbox);
         write(&mut buffer.bytes);
-        self.handle
-            .outbox
-            .borrow_mut()
-            .end_call(buffer, CallOutcome::Responded(None));
+        self.handle.outbox.borrow_mut().end_call(buffer, CallOutcome::Responded(None));
         Step::Progress
     }
 
@@ -406,15 +376,9 @@ impl<S: Service> ConnectionTask<S> {
                 return Ok(());
             };
             let before = bytes.len();
-            let more = self
-                .core
-                .service()
-                .write_next_chunk(&mut stream_state, &mut bytes);
+            let more = self.core.service().write_next_chunk(&mut stream_state, &mut bytes);
             let stream_state = more.then_some(stream_state);
-            self.handle
-                .outbox
-                .borrow_mut()
-                .end_chunk(stream_state, before, bytes);
+            self.handle.outbox.borrow_mut().end_chunk(stream_state, before, bytes);
             // Yield between chunks so that a fast reader cannot monopolise the core.
             self.handle.waiting.set(WaitReason::Writing);
             runtime::yield_now().await;
@@ -426,15 +390,11 @@ impl<S: Service> ConnectionTask<S> {
         let mut sent = 0;
         self.handle.waiting.set(WaitReason::Writing);
         let mut now = runtime::now();
-        let mut pace = Pace::start(
-            now,
-            limits::WRITE_STALL_MS,
-            self.core.settings.min_transfer_bytes_per_s,
-        );
+        let mut pace =
+            Pace::start(now, limits::WRITE_STALL_MS, self.core.settings.min_transfer_bytes_per_s);
         loop {
             let end = self.core.write_deadline(now).min(pace.deadline);
-            self.core
-                .set_deadline(&self.handle, TimeoutKind::Write, end);
+            self.core.set_deadline(&self.handle, TimeoutKind::Write, end);
             let (result, returned) = self.handle.stream.write(bytes, sent).await;
             bytes = returned;
             match result {
@@ -515,35 +475,22 @@ impl<S: Service> ConnectionTask<S> {
         let settings = &self.core.settings;
         let now = runtime::now();
         let (kind, at) = if self.in_body() {
-            let received = self
-                .body
-                .as_ref()
-                .map_or(self.input.unread(), |body| body.bytes())
-                .len();
-            let start = Pace::start(
-                now,
-                settings.head_timeout_ms,
-                settings.min_transfer_bytes_per_s,
-            );
+            let received =
+                self.body.as_ref().map_or(self.input.unread(), |body| body.bytes()).len();
+            let start =
+                Pace::start(now, settings.head_timeout_ms, settings.min_transfer_bytes_per_s);
             let (mut pace, before) = self.body_pace.unwrap_or((start, received));
             pace.record(now, received.saturating_sub(before));
             self.body_pace = Some((pace, received));
             (TimeoutKind::Request, pace.deadline)
         } else if self.handle.partial.get() {
             let since = self.head_started_at.unwrap_or(now);
-            (
-                TimeoutKind::Request,
-                since.after_ms(settings.head_timeout_ms),
-            )
+            (TimeoutKind::Request, since.after_ms(settings.head_timeout_ms))
         } else {
             (TimeoutKind::Idle, now.after_ms(settings.idle_timeout_ms))
         };
         let drain_deadline = self.core.drain_deadline(&self.handle);
-        if drain_deadline < at {
-            (TimeoutKind::Drain, drain_deadline)
-        } else {
-            (kind, at)
-        }
+        if drain_deadline < at { (TimeoutKind::Drain, drain_deadline) } else { (kind, at) }
     }
 
     /// Whether the partial request has a complete head.
@@ -615,9 +562,7 @@ impl<S: Service> ConnectionTask<S> {
             // The previous callback may have completed this request too.
             let is_pending = self.handle.outbox.borrow().is_pending(request);
             if is_pending {
-                self.core
-                    .service()
-                    .on_half_close(self.handle.request_id(request));
+                self.core.service().on_half_close(self.handle.request_id(request));
             }
         }
     }
@@ -697,8 +642,7 @@ impl<S: Service> ConnectionTask<S> {
         self.handle.waiting.set(WaitReason::Lingering);
         self.handle.expired.set(None);
         let end = runtime::now().after_ms(limits::LINGER_MS);
-        self.core
-            .set_deadline(&self.handle, TimeoutKind::Linger, end);
+        self.core.set_deadline(&self.handle, TimeoutKind::Linger, end);
         let buffer = self.core.pool.take();
         let handle = &self.handle;
         let buffer = linger(&handle.stream, buffer, || handle.expired.get().is_some()).await;

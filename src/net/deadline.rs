@@ -102,9 +102,7 @@ impl Deadlines {
     /// Time of the earliest entry, which may be stale, or `NEVER`.
     pub(super) fn next(&self) -> MonoTime {
         let entries = self.entries.borrow();
-        entries
-            .peek()
-            .map_or(MonoTime::NEVER, |Reverse((at, _))| *at)
+        entries.peek().map_or(MonoTime::NEVER, |Reverse((at, _))| *at)
     }
 
     /// Notified when [`Deadlines::next`] moves earlier.
@@ -163,10 +161,7 @@ impl Deadlines {
 mod tests {
     use super::*;
 
-    const KEY: ConnectionKey = ConnectionKey {
-        slot: 1,
-        generation: 2,
-    };
+    const KEY: ConnectionKey = ConnectionKey { slot: 1, generation: 2 };
 
     fn due(deadlines: &Deadlines, deadline: &Deadline, now_us: u64) -> Option<TimeoutKind> {
         let now = MonoTime::from_us(now_us);
@@ -198,10 +193,7 @@ mod tests {
         let live = Deadline::new();
         deadlines.set(KEY, &live, TimeoutKind::Idle, MonoTime::from_us(1_000_000));
         for generation in 3..100_000 {
-            let key = ConnectionKey {
-                slot: 2,
-                generation,
-            };
+            let key = ConnectionKey { slot: 2, generation };
             let at = MonoTime::from_us(generation);
             deadlines.set(key, &Deadline::new(), TimeoutKind::Idle, at);
             deadlines.compact(1, |key| (key == KEY).then(|| live.armed()));

@@ -79,11 +79,7 @@ impl Input {
                 bytes = pool.take();
             }
         }
-        let doubled = if bytes.len() == bytes.capacity() {
-            bytes.len() * 2
-        } else {
-            0
-        };
+        let doubled = if bytes.len() == bytes.capacity() { bytes.len() * 2 } else { 0 };
         let needed = needed.max(doubled);
         if needed > bytes.capacity() {
             bytes.reserve(needed - bytes.len());
@@ -129,10 +125,7 @@ mod tests {
     fn partial_request_is_compacted_and_grown() {
         let pool = BufferPool::default();
         let mut input = Input::default();
-        assert_eq!(
-            receive(&mut input, &pool, 0, &[7; READ_BYTES * 2]),
-            READ_BYTES
-        );
+        assert_eq!(receive(&mut input, &pool, 0, &[7; READ_BYTES * 2]), READ_BYTES);
         input.consume(READ_BYTES - 1);
         assert_eq!(input.unread(), [7]);
         assert_eq!(

@@ -56,16 +56,11 @@ pub enum ListenError {
     },
     /// For example, missing privileges or a non-local address.
     #[error("cannot listen on {address}: {source}")]
-    Other {
-        address: SocketAddr,
-        source: io::Error,
-    },
+    Other { address: SocketAddr, source: io::Error },
 }
 
 fn holder_suffix(holder: &Option<PortHolder>) -> String {
-    holder
-        .as_ref()
-        .map_or_else(String::new, |holder| format!(" by {holder}"))
+    holder.as_ref().map_or_else(String::new, |holder| format!(" by {holder}"))
 }
 
 /// Checks that `address` is free.
@@ -107,11 +102,7 @@ pub fn bind(address: SocketAddr, backlog: u32) -> Result<TcpListener, ListenErro
 }
 
 fn socket(address: SocketAddr, share_port: bool) -> io::Result<Socket> {
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::STREAM,
-        Some(Protocol::TCP),
-    )?;
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if share_port {
         socket.set_reuse_port(true)?;
@@ -121,10 +112,7 @@ fn socket(address: SocketAddr, share_port: bool) -> io::Result<Socket> {
 
 fn listen_error(address: SocketAddr, source: io::Error) -> ListenError {
     if source.kind() == io::ErrorKind::AddrInUse {
-        return ListenError::InUse {
-            address,
-            holder: port_holder::find(address.port()),
-        };
+        return ListenError::InUse { address, holder: port_holder::find(address.port()) };
     }
     ListenError::Other { address, source }
 }
@@ -144,11 +132,9 @@ impl ConnectionCount {
 
     /// Reserves a connection slot, or returns `None` if `maximum` connections are open.
     pub fn acquire(&self, maximum: usize) -> Option<Permit> {
-        let added = self
-            .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| {
-                (open < maximum).then_some(open + 1)
-            });
+        let added = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |open| {
+            (open < maximum).then_some(open + 1)
+        });
         added.ok().map(|_| Permit(Arc::clone(&self.0)))
     }
 }
@@ -175,11 +161,7 @@ pub fn listen<S: Service>(
     tls: Option<Arc<ServerTls>>,
 ) -> io::Result<()> {
     let listener = Listener::from_std(socket)?;
-    let acceptor = Acceptor {
-        connections: connections.clone(),
-        count: count.clone(),
-        tls,
-    };
+    let acceptor = Acceptor { connections: connections.clone(), count: count.clone(), tls };
     connections.core.add_aux_tasks(1);
     runtime::spawn(async move {
         acceptor.accept_until_stop(&listener).await;
@@ -203,13 +185,7 @@ impl<S: Service> Acceptor<S> {
             let readable = {
                 let mut readable = pin!(listener.readable());
                 std::future::poll_fn(|context| {
-                    if self
-                        .connections
-                        .core
-                        .stop_signal
-                        .poll_notified(context)
-                        .is_ready()
-                    {
+                    if self.connections.core.stop_signal.poll_notified(context).is_ready() {
                         return Poll::Ready(Ok(()));
                     }
                     readable.as_mut().poll(context)
@@ -328,9 +304,7 @@ fn is_connection_error(error: &io::Error) -> bool {
 fn set_options(socket: &TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let socket = SockRef::from(socket);
-    let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE_TIME)
-        .with_interval(KEEPALIVE_INTERVAL);
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL);
     socket.set_tcp_keepalive(&keepalive)?;
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
 }
@@ -355,10 +329,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let err = probe(address).unwrap_err();
         let text = err.to_string();
-        assert!(
-            text.contains(&format!("process {}", std::process::id())),
-            "{text}"
-        );
+        assert!(text.contains(&format!("process {}", std::process::id())), "{text}");
         bind(address, 16).unwrap();
     }
 }

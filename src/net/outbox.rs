@@ -74,11 +74,7 @@ pub(super) struct Outbox<D, S> {
 enum Slot<D, S> {
     /// No response yet. The request is either forwarded to another thread or parked (a long poll).
     /// Only forwarded requests survive a half-close.
-    Pending {
-        style: ResponseStyle,
-        forwarded: bool,
-        tag: RequestTag,
-    },
+    Pending { style: ResponseStyle, forwarded: bool, tag: RequestTag },
     /// Completed, but waiting for earlier responses.
     Ready(Box<QueuedResponse<D, S>>),
     /// Neither this request nor any later one receives a response.
@@ -172,15 +168,7 @@ impl<D, S> Outbox<D, S> {
 
     /// Whether any pending request is parked rather than forwarded.
     pub(super) fn has_parked(&self) -> bool {
-        let parked = |slot: &Slot<D, S>| {
-            matches!(
-                slot,
-                Slot::Pending {
-                    forwarded: false,
-                    ..
-                }
-            )
-        };
+        let parked = |slot: &Slot<D, S>| matches!(slot, Slot::Pending { forwarded: false, .. });
         self.slots.iter().any(parked)
     }
 
@@ -199,15 +187,8 @@ impl<D, S> Outbox<D, S> {
     }
 
     pub(super) fn is_forwarded(&self, request: u64) -> bool {
-        self.index(request).is_some_and(|index| {
-            matches!(
-                self.slots[index],
-                Slot::Pending {
-                    forwarded: true,
-                    ..
-                }
-            )
-        })
+        self.index(request)
+            .is_some_and(|index| matches!(self.slots[index], Slot::Pending { forwarded: true, .. }))
     }
 
     /// Numbers of the requests whose responses are not yet in `out`.
@@ -247,11 +228,7 @@ impl<D, S> Outbox<D, S> {
         assert!(self.slots.len() < limits::PIPELINE_REQUESTS_MAX);
         assert!(!self.lent);
         let request = self.request_count();
-        self.slots.push_back(Slot::Pending {
-            style,
-            forwarded: false,
-            tag: RequestTag::UNMATCHED,
-        });
+        self.slots.push_back(Slot::Pending { style, forwarded: false, tag: RequestTag::UNMATCHED });
         self.lend(request, style, self.slots.len() == 1)
     }
 
@@ -273,10 +250,7 @@ impl<D, S> Outbox<D, S> {
     /// Leaves a parked or forwarded request pending. The service may already have responded
     /// re-entrantly.
     fn defer(&mut self, buffer: ResponseBuffer, is_forwarded: bool) {
-        assert!(
-            buffer.bytes.len() == buffer.start,
-            "service wrote output for a deferred request"
-        );
+        assert!(buffer.bytes.len() == buffer.start, "service wrote output for a deferred request");
         if let Some(index) = self.index(buffer.request)
             && let Slot::Pending { forwarded, .. } = &mut self.slots[index]
         {
@@ -324,20 +298,9 @@ impl<D, S> Outbox<D, S> {
 
     fn lend(&mut self, request: u64, style: ResponseStyle, direct: bool) -> ResponseBuffer {
         let direct = direct && self.stream_state.is_none();
-        let bytes = if direct {
-            mem::take(&mut self.out)
-        } else {
-            BytesMut::new()
-        };
+        let bytes = if direct { mem::take(&mut self.out) } else { BytesMut::new() };
         self.lent |= direct;
-        ResponseBuffer {
-            request,
-            style,
-            start: bytes.len(),
-            bytes,
-            shared_body: None,
-            direct,
-        }
+        ResponseBuffer { request, style, start: bytes.len(), bytes, shared_body: None, direct }
     }
 
     fn restore_out(&mut self, bytes: BytesMut) {
@@ -390,8 +353,7 @@ impl<D, S> Outbox<D, S> {
     fn push_shared(&mut self, bytes: Bytes) {
         if !bytes.is_empty() {
             self.segment_bytes += self.out.len() + bytes.len();
-            self.segments
-                .extend([mem::take(&mut self.out).freeze(), bytes]);
+            self.segments.extend([mem::take(&mut self.out).freeze(), bytes]);
         }
     }
 
@@ -425,9 +387,7 @@ impl<D, S> Outbox<D, S> {
             if !matches!(self.slots.front(), Some(Slot::Ready(_))) {
                 return;
             }
-            let Some(Slot::Ready(response)) = self.slots.pop_front() else {
-                unreachable!()
-            };
+            let Some(Slot::Ready(response)) = self.slots.pop_front() else { unreachable!() };
             self.first += 1;
             self.slot_bytes -= response.bytes.len() + response.shared_body.len();
             self.queued_bytes += response.bytes.len() as u64;
@@ -482,11 +442,7 @@ impl<D, S> Outbox<D, S> {
     pub(super) fn mark_written(&mut self, count: usize) {
         self.written_bytes += count as u64;
         assert!(self.written_bytes <= self.queued_bytes);
-        while self
-            .deliveries
-            .front()
-            .is_some_and(|(end, _)| *end <= self.written_bytes)
-        {
+        while self.deliveries.front().is_some_and(|(end, _)| *end <= self.written_bytes) {
             self.deliveries.pop_front();
         }
     }
@@ -515,11 +471,8 @@ impl<D, S> Outbox<D, S> {
 
     /// Empties the outbox when the connection closes.
     pub(super) fn tear_down(&mut self) -> Unfinished<D> {
-        let mut deliveries: Vec<D> = self
-            .deliveries
-            .drain(..)
-            .map(|(_, delivery)| delivery)
-            .collect();
+        let mut deliveries: Vec<D> =
+            self.deliveries.drain(..).map(|(_, delivery)| delivery).collect();
         let mut pending = Vec::new();
         for (request, slot) in (self.first..).zip(self.slots.drain(..)) {
             match slot {
@@ -530,10 +483,7 @@ impl<D, S> Outbox<D, S> {
         }
         self.stream_state = None;
         self.sealed = true;
-        Unfinished {
-            pending,
-            deliveries,
-        }
+        Unfinished { pending, deliveries }
     }
 }
 
@@ -541,12 +491,8 @@ impl<D, S> Outbox<D, S> {
 mod tests {
     use super::*;
 
-    const STYLE: ResponseStyle = ResponseStyle {
-        http_1_0: false,
-        keep_alive: true,
-        head_only: false,
-        cors: false,
-    };
+    const STYLE: ResponseStyle =
+        ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
 
     type TestOutbox = Outbox<char, ()>;
 
@@ -725,11 +671,7 @@ mod tests {
         assert!(!outbox.accepts_requests());
         let mut outbox = TestOutbox::new(BufferBudget::default());
         park(&mut outbox);
-        respond_now(
-            &mut outbox,
-            &vec![0; limits::PIPELINE_RESPONSE_BYTES_MAX + 1],
-            'a',
-        );
+        respond_now(&mut outbox, &vec![0; limits::PIPELINE_RESPONSE_BYTES_MAX + 1], 'a');
         assert!(!outbox.accepts_requests());
     }
 }

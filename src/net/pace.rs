@@ -13,11 +13,7 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) fn start(now: MonoTime, grace_ms: u64, bytes_per_s: u64) -> Pace {
-        Pace {
-            deadline: now.after_ms(grace_ms),
-            grace_ms,
-            bytes_per_s,
-        }
+        Pace { deadline: now.after_ms(grace_ms), grace_ms, bytes_per_s }
     }
 
     pub(super) fn record(&mut self, now: MonoTime, bytes: usize) {

@@ -27,10 +27,7 @@ pub(super) fn find(port: u16) -> Option<PortHolder> {
     if inodes.is_empty() {
         return None;
     }
-    let targets: Vec<String> = inodes
-        .iter()
-        .map(|inode| format!("socket:[{inode}]"))
-        .collect();
+    let targets: Vec<String> = inodes.iter().map(|inode| format!("socket:[{inode}]")).collect();
     let mut holders = Vec::new();
     for process in fs::read_dir("/proc").ok()?.flatten() {
         let name = process.file_name();
@@ -41,13 +38,8 @@ pub(super) fn find(port: u16) -> Option<PortHolder> {
     }
     // A forked child shares the socket until it calls exec, so prefer the parent.
     let is_holder = |wanted: u32| holders.iter().any(|(pid, _)| *pid == wanted);
-    let mut roots = holders
-        .iter()
-        .filter(|(_, process)| !parent(process).is_some_and(is_holder));
-    roots.next().map(|(pid, process)| PortHolder {
-        pid: *pid,
-        command: command(process),
-    })
+    let mut roots = holders.iter().filter(|(_, process)| !parent(process).is_some_and(is_holder));
+    roots.next().map(|(pid, process)| PortHolder { pid: *pid, command: command(process) })
 }
 
 /// Reads the parent pid from `/proc/PID/stat`.
@@ -68,11 +60,7 @@ fn listening_inodes(port: u16) -> Vec<u64> {
 
 /// Inodes of the sockets that listen on `port` in the text of /proc/net/tcp.
 fn inodes_in(table: &str, port: u16) -> Vec<u64> {
-    table
-        .lines()
-        .skip(1)
-        .filter_map(|line| inode_in(line, port))
-        .collect()
+    table.lines().skip(1).filter_map(|line| inode_in(line, port)).collect()
 }
 
 fn inode_in(line: &str, port: u16) -> Option<u64> {
@@ -94,11 +82,7 @@ fn has_descriptor(process: &Path, targets: &[String]) -> bool {
     descriptors
         .flatten()
         .filter_map(|descriptor| fs::read_link(descriptor.path()).ok())
-        .any(|target| {
-            targets
-                .iter()
-                .any(|wanted| target.as_os_str() == wanted.as_str())
-        })
+        .any(|target| targets.iter().any(|wanted| target.as_os_str() == wanted.as_str()))
 }
 
 fn command(process: &Path) -> String {

@@ -67,9 +67,7 @@ pub(super) struct Shared<S: Service> {
 
 impl<S: Service> Clone for Connections<S> {
     fn clone(&self) -> Connections<S> {
-        Connections {
-            core: Rc::clone(&self.core),
-        }
+        Connections { core: Rc::clone(&self.core) }
     }
 }
 
@@ -102,9 +100,7 @@ impl<S: Service> Connections<S> {
             aux_tasks: Cell::new(0),
             drained: Notify::new(),
         };
-        let connections = Connections {
-            core: Rc::new(core),
-        };
+        let connections = Connections { core: Rc::new(core) };
         let service = build(&connections);
         assert!(connections.core.service.set(service).is_ok());
         connections
@@ -157,10 +153,7 @@ impl<S: Service> Connections<S> {
         let Some(handle) = self.handle_for(request_id) else {
             return false;
         };
-        let buffer = handle
-            .outbox
-            .borrow_mut()
-            .begin_response(request_id.request);
+        let buffer = handle.outbox.borrow_mut().begin_response(request_id.request);
         let Some(mut buffer) = buffer else {
             return false;
         };
@@ -168,8 +161,7 @@ impl<S: Service> Connections<S> {
         let start = buffer.bytes.len();
         let delivery = write(buffer.style, &mut buffer.bytes);
         if let Some(tag) = handle.outbox.borrow_mut().tag(request_id.request) {
-            self.service()
-                .on_deferred_response(*tag, &buffer.bytes[start..]);
+            self.service().on_deferred_response(*tag, &buffer.bytes[start..]);
         }
         handle.outbox.borrow_mut().end_response(buffer, delivery);
         handle.wake.notify();
@@ -204,18 +196,13 @@ impl<S: Service> Connections<S> {
     /// # Errors
     /// The connection has closed, or its descriptor cannot be duplicated.
     pub fn upgrade(&self, request_id: RequestId) -> io::Result<Stream> {
-        let handle = self
-            .handle_for(request_id)
-            .ok_or(io::ErrorKind::NotConnected)?;
+        let handle = self.handle_for(request_id).ok_or(io::ErrorKind::NotConnected)?;
         self.drop_request(request_id);
         handle.stream.try_clone()
     }
 
     fn handle_for(&self, request_id: RequestId) -> Option<Rc<HandleOf<S>>> {
-        assert!(
-            request_id.core == self.core.core_id,
-            "response routed to the wrong core"
-        );
+        assert!(request_id.core == self.core.core_id, "response routed to the wrong core");
         self.core.handle(ConnectionKey {
             slot: request_id.connection,
             generation: request_id.generation,
@@ -232,13 +219,8 @@ impl<S: Service> Connections<S> {
         let now = runtime::now();
         self.core.stopped_at.set(Some(now));
         self.core.stop_signal.notify();
-        let handles: Vec<_> = self
-            .core
-            .handles
-            .borrow()
-            .iter()
-            .map(|(_, handle)| handle.clone())
-            .collect();
+        let handles: Vec<_> =
+            self.core.handles.borrow().iter().map(|(_, handle)| handle.clone()).collect();
         for handle in handles {
             self.core.drain_connection(&handle, now);
         }
@@ -319,8 +301,7 @@ impl<S: Service> Shared<S> {
         entry.insert(Rc::clone(&handle));
         let open = handles.len();
         drop(handles);
-        self.service()
-            .connections_changed(open, self.next_generation.get());
+        self.service().connections_changed(open, self.next_generation.get());
         handle
     }
 
@@ -335,8 +316,7 @@ impl<S: Service> Shared<S> {
         });
         let open = handles.len();
         drop(handles);
-        self.service()
-            .connections_changed(open, self.next_generation.get());
+        self.service().connections_changed(open, self.next_generation.get());
         self.notify_if_drained();
     }
 
@@ -368,11 +348,7 @@ impl<S: Service> Shared<S> {
         let fresh = handle.outbox.borrow().request_count() == 0;
         match handle.waiting.get() {
             WaitReason::Reading if partial || fresh => {
-                self.set_deadline(
-                    handle,
-                    TimeoutKind::Drain,
-                    self.drain_deadline(handle).max(now),
-                );
+                self.set_deadline(handle, TimeoutKind::Drain, self.drain_deadline(handle).max(now));
             }
             // The in-flight read still returns data that has already arrived, which is served.
             WaitReason::Reading => handle.stream.shutdown_read(),
@@ -397,11 +373,8 @@ impl<S: Service> Shared<S> {
         let Some(stopped_at) = self.stopped_at.get() else {
             return MonoTime::NEVER;
         };
-        let grace_ms = if handle.partial.get() {
-            limits::DRAIN_PARTIAL_MS
-        } else {
-            DRAIN_FIRST_REQUEST_MS
-        };
+        let grace_ms =
+            if handle.partial.get() { limits::DRAIN_PARTIAL_MS } else { DRAIN_FIRST_REQUEST_MS };
         stopped_at.max(handle.accepted_at).after_ms(grace_ms)
     }
 

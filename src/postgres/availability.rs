@@ -75,10 +75,7 @@ impl Default for ConnectionStatus {
     fn default() -> Self {
         let error = Some(NOT_CONNECTED_YET.to_owned());
         ConnectionStatus {
-            health: ArcSwap::from_pointee(ConnectionHealth {
-                connected: false,
-                error,
-            }),
+            health: ArcSwap::from_pointee(ConnectionHealth { connected: false, error }),
             connects: AtomicU64::new(0),
         }
     }
@@ -125,8 +122,7 @@ impl ConnectionStatus {
             }
         }
         let error = error.map(str::to_owned);
-        self.health
-            .store(Arc::new(ConnectionHealth { connected, error }));
+        self.health.store(Arc::new(ConnectionHealth { connected, error }));
     }
 }
 
@@ -141,10 +137,7 @@ pub struct Backoff {
 
 impl Backoff {
     pub fn new(now: Instant) -> Backoff {
-        Backoff {
-            until: now,
-            delay: BACKOFF_MIN,
-        }
+        Backoff { until: now, delay: BACKOFF_MIN }
     }
 
     pub fn until(&self) -> Instant {

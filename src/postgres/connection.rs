@@ -42,10 +42,7 @@ impl Connection {
             None => token.cancel_query(NoTls).await,
         };
         if let Err(err) = result {
-            tracing::debug!(
-                err = error_text(&err),
-                "failed to send cancel request to PostgreSQL"
-            );
+            tracing::debug!(err = error_text(&err), "failed to send cancel request to PostgreSQL");
         }
     }
 
@@ -147,10 +144,7 @@ pub(crate) async fn connect(options: &ConnectOptions) -> Result<Connection, Stri
             endpoint_errors.join("; with the fallback TLS mode: ")
         ));
     }
-    Err(format!(
-        "cannot connect to PostgreSQL at {}",
-        errors.join("; at ")
-    ))
+    Err(format!("cannot connect to PostgreSQL at {}", errors.join("; at ")))
 }
 
 async fn try_connect(
@@ -161,12 +155,12 @@ async fn try_connect(
     let mut config = options.driver_config(endpoint);
     let connector = match transport {
         Transport::Plain => None,
-        Transport::Tls | Transport::TlsOrPlain => {
-            Some(options.tls.connector().map_err(|message| AttemptError {
-                message,
-                is_rejection: false,
-            })?)
-        }
+        Transport::Tls | Transport::TlsOrPlain => Some(
+            options
+                .tls
+                .connector()
+                .map_err(|message| AttemptError { message, is_rejection: false })?,
+        ),
     };
     config.ssl_mode(match transport {
         Transport::Plain => Encryption::Disable,
@@ -196,10 +190,9 @@ async fn try_connect(
             standby_wait_cancelled,
             connector,
         }),
-        Ok(Err(err)) => Err(AttemptError {
-            is_rejection: is_rejection(&err),
-            message: error_text(&err),
-        }),
+        Ok(Err(err)) => {
+            Err(AttemptError { is_rejection: is_rejection(&err), message: error_text(&err) })
+        }
         Err(_) => Err(AttemptError {
             message: format!("no response within {CONNECT_TIMEOUT_MS} ms"),
             is_rejection: false,

@@ -41,10 +41,7 @@ fn parse_url(rest: &str) -> Result<Parameters, &'static str> {
     let mut add = |keyword: &str, value: &str| -> Result<(), &'static str> {
         let value = percent_decode(value)?;
         if !value.is_empty() {
-            parameters.push(Parameter {
-                keyword: keyword.to_owned(),
-                value,
-            });
+            parameters.push(Parameter { keyword: keyword.to_owned(), value });
         }
         Ok(())
     };
@@ -67,9 +64,7 @@ fn parse_url(rest: &str) -> Result<Parameters, &'static str> {
     add("port", &ports)?;
     add("dbname", database.strip_prefix('/').unwrap_or(database))?;
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        let (keyword, value) = pair
-            .split_once('=')
-            .ok_or("has a query parameter without `=`")?;
+        let (keyword, value) = pair.split_once('=').ok_or("has a query parameter without `=`")?;
         match (percent_decode(keyword)?.as_str(), value) {
             // JDBC's equivalent of `sslmode=require`.
             ("ssl", "true") => add("sslmode", "require")?,
@@ -97,11 +92,8 @@ fn parse_hosts(text: &str) -> Result<(String, String), &'static str> {
         hosts.push(host);
         ports.push(port);
     }
-    let ports = if ports.iter().all(|port| port.is_empty()) {
-        String::new()
-    } else {
-        ports.join(",")
-    };
+    let ports =
+        if ports.iter().all(|port| port.is_empty()) { String::new() } else { ports.join(",") };
     Ok((hosts.join(","), ports))
 }
 
@@ -124,10 +116,7 @@ fn parse_pairs(text: &str) -> Result<Parameters, &'static str> {
             return Err(MISSING_EQUALS);
         }
         let (value, tail) = parse_value(tail.trim_start())?;
-        parameters.push(Parameter {
-            keyword: keyword.to_owned(),
-            value,
-        });
+        parameters.push(Parameter { keyword: keyword.to_owned(), value });
         rest = tail.trim_start();
     }
     parameters.retain(|entry| !entry.value.is_empty());
@@ -178,24 +167,12 @@ mod tests {
                 "postgres://u:s%40%2Fp%3A@h:1/d%20b",
                 "user=u|password=s@/p:|host=h|port=1|dbname=d b",
             ),
-            (
-                "postgres://u:a?b#c@h/d",
-                "user=u|password=a?b#c|host=h|dbname=d",
-            ),
+            ("postgres://u:a?b#c@h/d", "user=u|password=a?b#c|host=h|dbname=d"),
             ("postgres://a,b:2/d", "host=a,b|port=,2|dbname=d"),
-            (
-                "postgres://[2001:db8::1]:7/d",
-                "host=2001:db8::1|port=7|dbname=d",
-            ),
+            ("postgres://[2001:db8::1]:7/d", "host=2001:db8::1|port=7|dbname=d"),
             ("postgres://%2Fvar%2Frun/d", "host=/var/run|dbname=d"),
-            (
-                "postgres:///d?host=/tmp&port=9",
-                "dbname=d|host=/tmp|port=9",
-            ),
-            (
-                "postgres://h?sslmode=verify-full",
-                "host=h|sslmode=verify-full",
-            ),
+            ("postgres:///d?host=/tmp&port=9", "dbname=d|host=/tmp|port=9"),
+            ("postgres://h?sslmode=verify-full", "host=h|sslmode=verify-full"),
             ("postgres://h/?ssl=true", "host=h|sslmode=require"),
         ] {
             assert_eq!(normalized(url), expected, "{url}");
@@ -207,10 +184,7 @@ mod tests {
         for (text, expected) in [
             ("", ""),
             ("host=h port = 5 user= 'a b'", "host=h|port=5|user=a b"),
-            (
-                r"password='it\'s \\ me' dbname=x\ y",
-                r"password=it's \ me|dbname=x y",
-            ),
+            (r"password='it\'s \\ me' dbname=x\ y", r"password=it's \ me|dbname=x y"),
             ("password='' host=h", "host=h"),
         ] {
             assert_eq!(normalized(text), expected, "{text}");

@@ -63,24 +63,15 @@ impl DbError {
             let unsent = error.to_string().contains("error encoding")
                 || error.to_string().contains("error serializing");
             return match unsent {
-                true => DbError::Statement {
-                    reason,
-                    retryable: false,
-                },
+                true => DbError::Statement { reason, retryable: false },
                 false => DbError::Connection { reason },
             };
         };
         match classify(server_error.code().code()) {
             Kind::Connection => DbError::Connection { reason },
             _ if is_fatal(server_error) => DbError::Connection { reason },
-            Kind::Transient => DbError::Statement {
-                reason,
-                retryable: true,
-            },
-            Kind::Statement => DbError::Statement {
-                reason,
-                retryable: false,
-            },
+            Kind::Transient => DbError::Statement { reason, retryable: true },
+            Kind::Statement => DbError::Statement { reason, retryable: false },
         }
     }
 }
@@ -127,9 +118,8 @@ pub(crate) fn error_text(error: &Error) -> String {
     if let Some(server_error) = error.as_db_error() {
         let mut text = server_error.message().to_owned();
         // The detail of a constraint violation quotes the row, which may contain a payload.
-        let detail = server_error
-            .detail()
-            .filter(|_| !server_error.code().code().starts_with("23"));
+        let detail =
+            server_error.detail().filter(|_| !server_error.code().code().starts_with("23"));
         for extra in [detail, server_error.hint()].into_iter().flatten() {
             text.push_str(": ");
             text.push_str(extra);
@@ -153,9 +143,7 @@ mod tests {
 
     #[test]
     fn classifies_sqlstates() {
-        for code in [
-            "53100", "53200", "25006", "55P03", "57014", "40P01", "58030", "42501",
-        ] {
+        for code in ["53100", "53200", "25006", "55P03", "57014", "40P01", "58030", "42501"] {
             assert_eq!(classify(code), Kind::Transient, "{code}");
         }
         for code in ["57P01", "42P01", "3F000", "08006"] {

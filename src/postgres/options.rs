@@ -101,14 +101,9 @@ impl ConnectOptions {
             return Err(parser.errors);
         }
         if over_network && tls.mode != SslMode::Disable {
-            tls.connector()
-                .map_err(|err| vec![format!("TLS to PostgreSQL: {err}")])?;
+            tls.connector().map_err(|err| vec![format!("TLS to PostgreSQL: {err}")])?;
         }
-        Ok(ConnectOptions {
-            endpoints,
-            tls,
-            config,
-        })
+        Ok(ConnectOptions { endpoints, tls, config })
     }
 
     /// Options for the Unix socket of the embedded server.
@@ -121,11 +116,7 @@ impl ConnectOptions {
                 address: None,
                 port: address.port,
             }],
-            tls: TlsOptions {
-                mode: SslMode::Disable,
-                roots: Roots::Unverified,
-                client_cert: None,
-            },
+            tls: TlsOptions { mode: SslMode::Disable, roots: Roots::Unverified, client_cert: None },
             config,
         }
     }
@@ -152,37 +143,24 @@ impl ConnectOptions {
             ("PGHOST", list(|endpoint| endpoint.host.clone())),
             (
                 "PGHOSTADDR",
-                list(|endpoint| {
-                    endpoint
-                        .address
-                        .map(|ip| ip.to_string())
-                        .unwrap_or_default()
-                }),
+                list(|endpoint| endpoint.address.map(|ip| ip.to_string()).unwrap_or_default()),
             ),
             ("PGPORT", list(|endpoint| endpoint.port.to_string())),
             ("PGUSER", self.config.get_user().map(Into::into)),
             (
                 "PGPASSWORD",
-                self.config
-                    .get_password()
-                    .map(|bytes| String::from_utf8_lossy(bytes).into()),
+                self.config.get_password().map(|bytes| String::from_utf8_lossy(bytes).into()),
             ),
             ("PGDATABASE", self.config.get_dbname().map(Into::into)),
             ("PGOPTIONS", self.config.get_options().map(Into::into)),
             ("PGCHANNELBINDING", channel_binding.map(Into::into)),
             ("PGTARGETSESSIONATTRS", Some("read-write".to_owned())),
-            (
-                "PGSSLMODE",
-                Some(SslMode::NAMES[self.tls.mode as usize].to_owned()),
-            ),
+            ("PGSSLMODE", Some(SslMode::NAMES[self.tls.mode as usize].to_owned())),
             ("PGSSLROOTCERT", roots),
             ("PGSSLCERT", certificate.map(text)),
             ("PGSSLKEY", key.map(text)),
         ];
-        variables
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, value?)))
-            .collect()
+        variables.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
     /// The driver configuration for one endpoint.
@@ -253,19 +231,12 @@ impl<'a> OptionsParser<'a> {
                 Vec::new()
             }
         };
-        OptionsParser {
-            settings,
-            parameters,
-            has_url: url.is_some(),
-            errors,
-        }
+        OptionsParser { settings, parameters, has_url: url.is_some(), errors }
     }
 
     /// Removes all occurrences of a parameter and returns the last value.
     fn take(&mut self, keyword: &str) -> Option<String> {
-        let matching = self
-            .parameters
-            .extract_if(.., |param| param.keyword == keyword);
+        let matching = self.parameters.extract_if(.., |param| param.keyword == keyword);
         matching.last().map(|param| param.value)
     }
 
@@ -327,28 +298,15 @@ impl<'a> OptionsParser<'a> {
                     }
                 },
             };
-            let host = if host.is_empty() {
-                self.default_host()
-            } else {
-                host
-            };
-            endpoints.push(Endpoint {
-                host,
-                address,
-                port: port_of(index),
-            });
+            let host = if host.is_empty() { self.default_host() } else { host };
+            endpoints.push(Endpoint { host, address, port: port_of(index) });
         }
         endpoints
     }
 
     fn default_host(&self) -> String {
         let local = self.has_url && Path::new(DEFAULT_SOCKET_DIR).is_dir();
-        if local {
-            DEFAULT_SOCKET_DIR
-        } else {
-            "localhost"
-        }
-        .to_owned()
+        if local { DEFAULT_SOCKET_DIR } else { "localhost" }.to_owned()
     }
 
     fn ports(&mut self, input: &SettingValue) -> Vec<u16> {
@@ -395,11 +353,7 @@ impl<'a> OptionsParser<'a> {
             self.errors.push(text.to_owned());
         }
         let client_cert = self.client_certificate();
-        TlsOptions {
-            mode,
-            roots,
-            client_cert,
-        }
+        TlsOptions { mode, roots, client_cert }
     }
 
     fn client_certificate(&mut self) -> Option<(PathBuf, PathBuf)> {
@@ -502,10 +456,7 @@ mod tests {
     use super::*;
 
     fn from_url(text: &str) -> ConnectSettings {
-        ConnectSettings {
-            database_url: Some(text.to_owned()),
-            ..ConnectSettings::default()
-        }
+        ConnectSettings { database_url: Some(text.to_owned()), ..ConnectSettings::default() }
     }
 
     fn parse(settings: &ConnectSettings) -> ConnectOptions {
@@ -550,9 +501,7 @@ mod tests {
     fn pairs_hosts_with_ports() {
         let options = parse(&from_url("postgres://a,b:2,[::1]:3/d?sslmode=disable"));
         assert_eq!(options.to_string(), "a:5432, b:2, [::1]:3");
-        let options = parse(&from_url(
-            "host=a,/tmp port=9 hostaddr=127.0.0.1, sslmode=disable",
-        ));
+        let options = parse(&from_url("host=a,/tmp port=9 hostaddr=127.0.0.1, sslmode=disable"));
         assert_eq!(options.to_string(), "a:9, /tmp:9");
         assert!(!options.endpoints[0].is_socket() && options.endpoints[1].is_socket());
         assert_eq!(options.endpoints[0].address, "127.0.0.1".parse().ok());
@@ -566,29 +515,18 @@ mod tests {
             ("hostaddr=nowhere", "not an IP address"),
             ("port=0", "1 to 65535"),
             ("sslmode=maybe", "verify-full"),
-            (
-                "sslmode=require sslrootcert=system",
-                "requires sslmode=verify-full",
-            ),
+            ("sslmode=require sslrootcert=system", "requires sslmode=verify-full"),
             ("host=h sslrootcert=/nowhere/root.crt", "/nowhere/root.crt"),
-            (
-                "host=h sslcert=/nowhere/a.crt sslkey=/nowhere/a.key",
-                "/nowhere/a.",
-            ),
+            ("host=h sslcert=/nowhere/a.crt sslkey=/nowhere/a.key", "/nowhere/a."),
             ("target_session_attrs=primary", "read-write"),
             ("gssencmode=require", "gssencmode"),
             ("sslcrl=/etc/crl", "unsupported parameter"),
             ("passfile=/etc/pass", "unsupported parameter"),
         ] {
-            let errors = ConnectOptions::parse(&from_url(text))
-                .expect_err(text)
-                .join("\n");
+            let errors = ConnectOptions::parse(&from_url(text)).expect_err(text).join("\n");
             assert!(errors.contains(part), "{text}: {errors}");
         }
-        let settings = ConnectSettings {
-            ssl_mode: Some("maybe".to_owned()),
-            ..from_url("port=0")
-        };
+        let settings = ConnectSettings { ssl_mode: Some("maybe".to_owned()), ..from_url("port=0") };
         assert_eq!(ConnectOptions::parse(&settings).unwrap_err().len(), 2);
     }
 

@@ -35,10 +35,7 @@ pub(super) async fn reject_pooler(
 }
 
 async fn backend_pid(client: &Client) -> Option<i32> {
-    let messages = client
-        .simple_query("SELECT pg_catalog.pg_backend_pid()")
-        .await
-        .ok()?;
+    let messages = client.simple_query("SELECT pg_catalog.pg_backend_pid()").await.ok()?;
     messages.iter().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),
         _ => None,

@@ -79,20 +79,13 @@ impl Session {
             .map_err(|err| DbError::connection(format!("failed to create a runtime: {err}")))?;
         let connection = runtime.block_on(open(options, rules, schema, keep_waiting));
         let runtime = BackgroundRuntime(Some(runtime));
-        Ok(Session {
-            runtime,
-            connection: connection?,
-            statements: (),
-            close_reason: None,
-        })
+        Ok(Session { runtime, connection: connection?, statements: (), close_reason: None })
     }
 
     /// Moves this session's endpoint to the front, so that further connections do not wait for the
     /// hosts that failed.
     pub fn prefer_endpoint(&self, options: &mut ConnectOptions) {
-        options
-            .endpoints
-            .sort_by_key(|endpoint| *endpoint != self.connection.endpoint);
+        options.endpoints.sort_by_key(|endpoint| *endpoint != self.connection.endpoint);
     }
 
     /// Prepares a set of statements, which [`Session::run`] and [`Session::write`] pass to their
@@ -104,9 +97,7 @@ impl Session {
     ) -> Result<Session<S>, DbError> {
         let timeout = Timeout::from_ms(SESSION_STATEMENT_MS);
         let statements = self
-            .run(&timeout, keep_waiting, async |connection, ()| {
-                prepare(&connection.client).await
-            })
+            .run(&timeout, keep_waiting, async |connection, ()| prepare(&connection.client).await)
             .map_err(|err| DbError::connection(err.to_string()))?;
         Ok(Session {
             runtime: self.runtime,
@@ -139,11 +130,7 @@ impl<S> Session<S> {
             // Disable the server's timeout for COMMIT: if it interrupted a standby wait, the commit
             // would still report success. The client-side timeout remains.
             let end_result = match &result {
-                Ok(_) => {
-                    client
-                        .batch_execute("SET LOCAL statement_timeout = 0; COMMIT")
-                        .await
-                }
+                Ok(_) => client.batch_execute("SET LOCAL statement_timeout = 0; COMMIT").await,
                 Err(_) => client.batch_execute("ROLLBACK").await,
             };
             match (result, end_result) {
@@ -173,10 +160,7 @@ impl<S> Session<S> {
         let (connection, statements) = (&mut self.connection, &self.statements);
         let token = connection.client.cancel_token();
         let outcome = runtime.block_on(async {
-            match timeout
-                .run(work(connection, statements), keep_waiting)
-                .await
-            {
+            match timeout.run(work(connection, statements), keep_waiting).await {
                 Ok(Ok(_)) if connection.standby_wait_cancelled() => {
                     Err(DbError::connection(STANDBY_WAIT_CANCELLED))
                 }
@@ -188,9 +172,7 @@ impl<S> Session<S> {
                 Err(err) => {
                     let cancel = Connection::cancel(token, connection.connector.clone());
                     // Best effort: the session is abandoned either way.
-                    let _ = Timeout::from_ms(CANCEL_TIMEOUT_MS)
-                        .run(cancel, keep_waiting)
-                        .await;
+                    let _ = Timeout::from_ms(CANCEL_TIMEOUT_MS).run(cancel, keep_waiting).await;
                     Err(DbError::connection(match err {
                         WaitError::Cancelled => CANCELLED.to_owned(),
                         WaitError::TimedOut => {
@@ -289,10 +271,7 @@ async fn open(
 
 async fn apply_session_settings(client: &Client) -> Result<(), DbError> {
     let statement = (SESSION_STATEMENT_MS - SESSION_MARGIN_MS).to_string();
-    let (lock, idle) = (
-        LOCK_TIMEOUT_MS.to_string(),
-        IDLE_IN_TRANSACTION_TIMEOUT_MS.to_string(),
-    );
+    let (lock, idle) = (LOCK_TIMEOUT_MS.to_string(), IDLE_IN_TRANSACTION_TIMEOUT_MS.to_string());
     let connection_error = |error: Error| DbError::connection(error_text(&error));
     // Set this first: a very short server default can cancel any statement, including this one.
     // The caller's timeout bounds the retries.

@@ -25,10 +25,7 @@ pub struct Timeout {
 impl Timeout {
     /// Starts counting immediately.
     pub fn new(limit: Duration) -> Timeout {
-        Timeout {
-            limit,
-            started: Cell::new(Instant::now()),
-        }
+        Timeout { limit, started: Cell::new(Instant::now()) }
     }
 
     pub fn from_ms(limit_ms: u64) -> Timeout {

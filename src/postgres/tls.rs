@@ -28,14 +28,8 @@ pub enum SslMode {
 
 impl SslMode {
     /// The `sslmode` values, in the order of the variants.
-    pub(crate) const NAMES: [&str; 6] = [
-        "disable",
-        "allow",
-        "prefer",
-        "require",
-        "verify-ca",
-        "verify-full",
-    ];
+    pub(crate) const NAMES: [&str; 6] =
+        ["disable", "allow", "prefer", "require", "verify-ca", "verify-full"];
 
     pub(crate) fn parse(text: &str) -> Option<SslMode> {
         Some(match text {
@@ -175,8 +169,7 @@ impl CertificatePolicy for TrustedRoots {
     ) -> Result<(), Error> {
         // webpki checks the chain before the name, so a name error implies a valid chain.
         let Err(err) =
-            self.chain
-                .verify_server_cert(end_entity, intermediates, server_name, &[], now)
+            self.chain.verify_server_cert(end_entity, intermediates, server_name, &[], now)
         else {
             return Ok(());
         };

@@ -40,9 +40,7 @@ impl FromStr for IoChoice {
             "uring" => Ok(IoChoice::Uring),
             "epoll" => Ok(IoChoice::Epoll),
             "glommio" => Ok(IoChoice::Glommio),
-            _ => Err(format!(
-                "{text:?} must be one of auto, uring, epoll, glommio"
-            )),
+            _ => Err(format!("{text:?} must be one of auto, uring, epoll, glommio")),
         }
     }
 }
@@ -121,10 +119,7 @@ fn run_uring<F: Future>(
     reason: &str,
     main: impl FnOnce(&DriverSelection) -> F,
 ) -> Result<F::Output, RuntimeError> {
-    let choice = DriverSelection {
-        driver: Driver::Uring,
-        reason: reason.to_owned(),
-    };
+    let choice = DriverSelection { driver: Driver::Uring, reason: reason.to_owned() };
     let _guard = DriverGuard::enter(choice.driver);
     runtime.block_on(start(choice, main))
 }
@@ -137,10 +132,7 @@ fn run_epoll<F: Future>(
         .enable_timer()
         .build()
         .map_err(RuntimeError::Epoll)?;
-    let choice = DriverSelection {
-        driver: Driver::Epoll,
-        reason,
-    };
+    let choice = DriverSelection { driver: Driver::Epoll, reason };
     let _guard = DriverGuard::enter(choice.driver);
     runtime.block_on(start(choice, main))
 }
@@ -150,10 +142,7 @@ fn run_glommio<F: Future>(
     main: impl FnOnce(&DriverSelection) -> F,
 ) -> Result<F::Output, RuntimeError> {
     let executor = glommio::build().map_err(RuntimeError::Glommio)?;
-    let choice = DriverSelection {
-        driver: Driver::Glommio,
-        reason: "configured".to_owned(),
-    };
+    let choice = DriverSelection { driver: Driver::Glommio, reason: "configured".to_owned() };
     let _guard = DriverGuard::enter(choice.driver);
     executor.run(start(choice, main))
 }
@@ -185,15 +174,9 @@ async fn start<F: Future>(
 /// completion work until the thread enters the kernel, instead of interrupting it.
 fn build_uring() -> io::Result<Runtime<TimeDriver<IoUringDriver>>> {
     let mut flags = io_uring::IoUring::builder();
-    flags
-        .setup_coop_taskrun()
-        .setup_single_issuer()
-        .setup_defer_taskrun();
+    flags.setup_coop_taskrun().setup_single_issuer().setup_defer_taskrun();
     probe_operations(&flags)?;
-    RuntimeBuilder::<IoUringDriver>::new()
-        .uring_builder(flags)
-        .enable_timer()
-        .build()
+    RuntimeBuilder::<IoUringDriver>::new().uring_builder(flags).enable_timer().build()
 }
 
 /// Checks that io_uring is usable: a container may permit setup but block submission.
@@ -204,16 +187,9 @@ pub(super) fn probe_operations(flags: &io_uring::Builder) -> io::Result<()> {
     let mut probe = io_uring::Probe::new();
     ring.submitter().register_probe(&mut probe)?;
     ring.submit()?;
-    let needed = [
-        opcode::Recv::CODE,
-        opcode::Send::CODE,
-        opcode::PollAdd::CODE,
-        opcode::Close::CODE,
-    ];
-    if needed
-        .iter()
-        .all(|operation| probe.is_supported(*operation))
-    {
+    let needed =
+        [opcode::Recv::CODE, opcode::Send::CODE, opcode::PollAdd::CODE, opcode::Close::CODE];
+    if needed.iter().all(|operation| probe.is_supported(*operation)) {
         Ok(())
     } else {
         Err(io::Error::new(

@@ -168,11 +168,7 @@ pub(super) struct Readiness {
 impl Readiness {
     pub(super) fn new(descriptor: OwnedFd) -> io::Result<Readiness> {
         let watch = RefCell::new(watch(&descriptor)?);
-        Ok(Readiness {
-            descriptor,
-            watch,
-            needs_rearm: Cell::new(false),
-        })
+        Ok(Readiness { descriptor, watch, needs_rearm: Cell::new(false) })
     }
 
     pub(super) async fn readable(&self) -> io::Result<()> {

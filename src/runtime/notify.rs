@@ -14,10 +14,7 @@ pub struct Notify {
 
 impl Notify {
     pub const fn new() -> Notify {
-        Notify {
-            pending: Cell::new(false),
-            waiter: RefCell::new(None),
-        }
+        Notify { pending: Cell::new(false), waiter: RefCell::new(None) }
     }
 
     /// Stores a notification and wakes the waiter, if any.

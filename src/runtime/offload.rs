@@ -24,9 +24,7 @@ impl OffloadThread {
     /// The thread cannot be created.
     pub fn start(name: String) -> io::Result<OffloadThread> {
         let (jobs, queue) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
-        thread::Builder::new()
-            .name(name)
-            .spawn(move || queue.into_iter().for_each(|job| job()))?;
+        thread::Builder::new().name(name).spawn(move || queue.into_iter().for_each(|job| job()))?;
         Ok(OffloadThread { jobs })
     }
 
@@ -42,9 +40,7 @@ impl OffloadThread {
             let _ = sender.send(job());
             drop(signal);
         };
-        self.jobs
-            .send(Box::new(job))
-            .expect("the thread is running");
+        self.jobs.send(Box::new(job)).expect("the thread is running");
         if let Some(finished) = finished {
             let _ = finished.wait().await;
         }

@@ -31,10 +31,7 @@ pub(super) fn start() -> io::Result<()> {
     let (socket, peer) = UnixStream::pair()?;
     socket.set_nonblocking(true)?;
     let stream = monoio::net::UnixStream::from_std(socket)?;
-    WRITABLE.set(Some(Rc::new(Writable {
-        stream,
-        _peer: peer,
-    })));
+    WRITABLE.set(Some(Rc::new(Writable { stream, _peer: peer })));
     Ok(())
 }
 
@@ -57,8 +54,5 @@ pub async fn poll_io() {
         return std::future::pending().await;
     };
     let writable = socket.stream.writable(false).await;
-    assert!(
-        writable.is_ok(),
-        "polling the always-writable socket failed"
-    );
+    assert!(writable.is_ok(), "polling the always-writable socket failed");
 }

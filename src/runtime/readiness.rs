@@ -23,9 +23,7 @@ impl Readiness {
             Driver::Uring | Driver::Epoll => {
                 // The socket type is irrelevant for polling.
                 let socket = UnixStream::from(descriptor);
-                Ok(Readiness::Monoio(monoio::net::UnixStream::from_std(
-                    socket,
-                )?))
+                Ok(Readiness::Monoio(monoio::net::UnixStream::from_std(socket)?))
             }
             #[cfg(feature = "glommio")]
             Driver::Glommio => Ok(Readiness::Glommio(glommio::Readiness::new(descriptor)?)),

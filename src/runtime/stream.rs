@@ -53,11 +53,7 @@ impl Stream {
             #[cfg(feature = "glommio")]
             Driver::Glommio => Socket::Glommio(glommio::Socket::from_std(socket)),
         };
-        Ok(Stream {
-            socket,
-            descriptor,
-            poll_abandoned: Cell::new(false),
-        })
+        Ok(Stream { socket, descriptor, poll_abandoned: Cell::new(false) })
     }
 
     /// Encrypts all further reads and writes.
@@ -96,10 +92,7 @@ impl Stream {
     ///
     /// # Panics
     /// If `buffer` has no spare capacity.
-    #[expect(
-        clippy::await_holding_refcell_ref,
-        reason = "asserts one operation at a time"
-    )]
+    #[expect(clippy::await_holding_refcell_ref, reason = "asserts one operation at a time")]
     pub async fn read(
         &self,
         mut buffer: BytesMut,
@@ -124,10 +117,7 @@ impl Stream {
     }
 
     /// Writes once from `buffer[start..]` and returns the number of bytes written. Not cancel-safe.
-    #[expect(
-        clippy::await_holding_refcell_ref,
-        reason = "asserts one operation at a time"
-    )]
+    #[expect(clippy::await_holding_refcell_ref, reason = "asserts one operation at a time")]
     pub async fn write(&self, buffer: BytesMut, start: usize) -> (io::Result<usize>, BytesMut) {
         let end = buffer.len();
         assert!(start < end, "nothing to send");
@@ -163,10 +153,7 @@ impl Stream {
     }
 
     /// Waits for data, EOF or a socket error. Cancel-safe.
-    #[expect(
-        clippy::await_holding_refcell_ref,
-        reason = "asserts one operation at a time"
-    )]
+    #[expect(clippy::await_holding_refcell_ref, reason = "asserts one operation at a time")]
     pub async fn readable(&self) -> io::Result<()> {
         self.poll_abandoned.set(true);
         let readable = match &self.socket {
@@ -222,10 +209,7 @@ impl Drop for Stream {
 }
 
 impl AsFd for Stream {
-    #[expect(
-        unsafe_code,
-        reason = "the runtime's socket exposes only a raw descriptor"
-    )]
+    #[expect(unsafe_code, reason = "the runtime's socket exposes only a raw descriptor")]
     fn as_fd(&self) -> BorrowedFd<'_> {
         // SAFETY: `socket` owns the descriptor, is never replaced or taken out, and closes it only
         // when `self`, which the result borrows, is dropped.

@@ -53,22 +53,12 @@ struct Session {
 
 impl TlsStream {
     pub(super) fn new(plain: Stream, connection: Connection) -> TlsStream {
-        let session = Session {
-            connection,
-            input: BytesMut::new(),
-            consumed: 0,
-        };
-        TlsStream {
-            plain,
-            session: Rc::new(RefCell::new(session)),
-        }
+        let session = Session { connection, input: BytesMut::new(), consumed: 0 };
+        TlsStream { plain, session: Rc::new(RefCell::new(session)) }
     }
 
     pub(super) fn try_clone(&self) -> io::Result<TlsStream> {
-        Ok(TlsStream {
-            plain: self.plain.try_clone()?,
-            session: Rc::clone(&self.session),
-        })
+        Ok(TlsStream { plain: self.plain.try_clone()?, session: Rc::clone(&self.session) })
     }
 
     /// The underlying socket.
@@ -100,9 +90,7 @@ impl TlsStream {
     /// The handshake is incomplete.
     pub fn channel_binding(&self) -> io::Result<ChannelBinding> {
         let connection = &self.session.borrow().connection;
-        connection
-            .export_keying_material([0; _], BINDING_LABEL, None)
-            .map_err(io::Error::other)
+        connection.export_keying_material([0; _], BINDING_LABEL, None).map_err(io::Error::other)
     }
 
     /// Sends `close_notify` if that is possible without waiting. No write may be in flight.
@@ -145,11 +133,7 @@ impl TlsStream {
     /// Replaces the consumed ciphertext with one read from the socket.
     async fn receive(&self) -> io::Result<usize> {
         let mut input = self.session.borrow_mut().take_input();
-        let capacity = if input.len() < READ_BYTES {
-            READ_BYTES
-        } else {
-            BULK_BYTES
-        };
+        let capacity = if input.len() < READ_BYTES { READ_BYTES } else { BULK_BYTES };
         input.clear();
         if input.capacity() != capacity {
             input = BytesMut::with_capacity(capacity);
@@ -173,19 +157,14 @@ impl Session {
     /// input runs out first.
     fn decrypt(&mut self) -> io::Result<bool> {
         loop {
-            let state = self
-                .connection
-                .process_new_packets()
-                .map_err(io::Error::other)?;
+            let state = self.connection.process_new_packets().map_err(io::Error::other)?;
             if state.plaintext_bytes_to_read() > 0 || state.peer_has_closed() {
                 return Ok(true);
             }
             if self.consumed == self.input.len() {
                 return Ok(false);
             }
-            self.consumed += self
-                .connection
-                .read_tls(&mut &self.input[self.consumed..])?;
+            self.consumed += self.connection.read_tls(&mut &self.input[self.consumed..])?;
         }
     }
 
@@ -236,11 +215,7 @@ impl BlockingStream {
     pub fn channel_binding(&self) -> io::Result<Option<ChannelBinding>> {
         let export =
             |tls: &ClientConnection| tls.export_keying_material([0; _], BINDING_LABEL, None);
-        self.tls
-            .as_ref()
-            .map(export)
-            .transpose()
-            .map_err(io::Error::other)
+        self.tls.as_ref().map(export).transpose().map_err(io::Error::other)
     }
 
     /// Registers the connection with this thread's runtime.

@@ -21,9 +21,7 @@ impl Notifier {
     pub fn pair() -> io::Result<(Notifier, UnixStream)> {
         let (socket, receiver) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
-        let notifier = Notifier {
-            socket: Arc::new(socket),
-        };
+        let notifier = Notifier { socket: Arc::new(socket) };
         Ok((notifier, receiver))
     }
 
@@ -91,9 +89,7 @@ mod tests {
     fn clones_wake_the_same_receiver() {
         let (notifier, mut receiver) = Notifier::pair().expect("a socket pair");
         let clone = notifier.clone();
-        std::thread::spawn(move || clone.wake())
-            .join()
-            .expect("notifier thread");
+        std::thread::spawn(move || clone.wake()).join().expect("notifier thread");
         notifier.wake();
         let mut bytes = [0; 2];
         receiver.read_exact(&mut bytes).expect("two wake-ups");

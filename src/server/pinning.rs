@@ -13,9 +13,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 /// represent.
 pub fn usable_cpus() -> io::Result<Vec<usize>> {
     let mask = sched_getaffinity(None)?;
-    let cpus: Vec<usize> = (0..CpuSet::MAX_CPU)
-        .filter(|&cpu| mask.is_set(cpu))
-        .collect();
+    let cpus: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|&cpu| mask.is_set(cpu)).collect();
     assert!(!cpus.is_empty(), "empty affinity mask");
     Ok(cpus)
 }

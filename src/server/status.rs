@@ -111,10 +111,7 @@ impl Status {
             None if !engine.connected => (Database::Unavailable, engine.error.as_ref()),
             None if !catalog.connected => (Database::Unavailable, catalog.error.as_ref()),
             None if is_unverified => (Database::Unavailable, unverified.as_ref()),
-            None => (
-                Database::Connected,
-                engine.error.as_ref().or(catalog.error.as_ref()),
-            ),
+            None => (Database::Connected, engine.error.as_ref().or(catalog.error.as_ref())),
         };
         let pauses = self.durable.pauses();
         State {
@@ -129,10 +126,7 @@ impl Status {
 
     /// Number of spooled messages, and the size of the spool in bytes.
     pub fn spooled(&self) -> (u64, u64) {
-        (
-            self.sum(|engine| engine.spooled().0),
-            self.sum(|engine| engine.spooled().1),
-        )
+        (self.sum(|engine| engine.spooled().0), self.sum(|engine| engine.spooled().1))
     }
 
     /// Number of parked durable long polls.
@@ -142,9 +136,7 @@ impl Status {
 
     pub fn totals(&self) -> Totals {
         let mut messages = Traffic::default();
-        self.engines
-            .iter()
-            .for_each(|engine| messages += engine.traffic());
+        self.engines.iter().for_each(|engine| messages += engine.traffic());
         Totals {
             sessions: self.sum(|engine| engine.connection.connects())
                 + self.catalog.connection.connects(),

@@ -16,9 +16,7 @@ use queen_http::Head;
 
 /// The method, pattern and required access of every route.
 pub fn routes() -> impl Iterator<Item = (&'static str, &'static str, Option<Access>)> {
-    ROUTES
-        .iter()
-        .map(|route| (route.method(), route.pattern, route.access))
+    ROUTES.iter().map(|route| (route.method(), route.pattern, route.access))
 }
 
 /// Routes and decodes a request without executing it. Returns the payload that would forward it.
@@ -26,10 +24,7 @@ pub fn decode_request(head: &Head<'_>, body: &[u8]) -> Result<Option<Bytes>, Api
     let router = Router {
         tenancy: head.field(TENANT_HEADER).is_some(),
         authenticator: None,
-        origins: OriginPolicy {
-            origins: Vec::new(),
-            hosts: Some(Vec::new()),
-        },
+        origins: OriginPolicy { origins: Vec::new(), hosts: Some(Vec::new()) },
         pop_default_timeout_ms: 0,
     };
     let Routed::Matched(route, request) = router.route(head, BodyBytes::borrowed(body))? else {

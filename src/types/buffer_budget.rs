@@ -66,12 +66,7 @@ impl BufferBudget {
     }
 
     fn with_shares(limit_bytes: usize, peer_shares: Arc<[BufferBudget]>) -> BufferBudget {
-        let pool = |limit| {
-            Arc::new(Pool {
-                limit,
-                used: 0.into(),
-            })
-        };
+        let pool = |limit| Arc::new(Pool { limit, used: 0.into() });
         BufferBudget {
             medium: pool(limit_bytes / 4),
             general: pool(limit_bytes / 4 * 3),
@@ -118,11 +113,7 @@ impl BufferBudget {
         }
         let is_medium =
             bytes <= MEDIUM_BUFFER_BYTES && (self.medium.has_room() || !self.general.has_room());
-        let pool = if is_medium {
-            &self.medium
-        } else {
-            &self.general
-        };
+        let pool = if is_medium { &self.medium } else { &self.general };
         pool.used.fetch_add(bytes, Relaxed);
         Charge {
             entry: Some(Box::new(Entry {

@@ -21,8 +21,6 @@ pub struct ConnectSettings {
 impl fmt::Debug for ConnectSettings {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Omit all fields, as any of them might contain a misplaced password.
-        formatter
-            .debug_struct("ConnectSettings")
-            .finish_non_exhaustive()
+        formatter.debug_struct("ConnectSettings").finish_non_exhaustive()
     }
 }

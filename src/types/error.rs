@@ -37,12 +37,7 @@ pub enum RequestError {
         "the push needs {option} {requested} but queue {queue:?} is limited to {limit}, so it can \
          never fit and must not be retried; split it or configure a larger {option}"
     )]
-    PushTooLarge {
-        queue: Arc<str>,
-        option: &'static str,
-        limit: u64,
-        requested: u64,
-    },
+    PushTooLarge { queue: Arc<str>, option: &'static str, limit: u64, requested: u64 },
     /// The tenant has exhausted one of its ephemeral quotas.
     #[error("{text}")]
     QuotaExceeded { text: &'static str },
@@ -98,20 +93,13 @@ pub enum RequestError {
     PopsPaused,
     /// The tenant has reached a quota for KV entries or timers.
     #[error("the tenant has reached {setting} ({limit}); delete entries or raise the quota")]
-    StateQuotaExceeded {
-        code: &'static str,
-        setting: &'static str,
-        limit: u64,
-    },
+    StateQuotaExceeded { code: &'static str, setting: &'static str, limit: u64 },
     /// The tenant exceeds a rate limit of `StateLimits`.
     #[error("the tenant exceeds {setting}; retry after the delay in the Retry-After header")]
     StateRateLimited { setting: &'static str },
     /// KV or timer scheduling is paused. A transaction gets a status that SDKs do not retry.
     #[error("{code}: paused by the operator at /api/v1/system/kv-timers; retry later")]
-    StatePaused {
-        code: &'static str,
-        in_transaction: bool,
-    },
+    StatePaused { code: &'static str, in_transaction: bool },
     #[error("encrypted must not be set, because the broker encrypts queue {queue:?} itself")]
     TimerEncryptedTwice { queue: Arc<str> },
     #[error(
@@ -139,10 +127,6 @@ pub enum RequestError {
 impl RequestError {
     /// Creates a [`RequestError::BadRequest`] without a reason or field.
     pub fn bad_request(text: impl Into<String>) -> RequestError {
-        RequestError::BadRequest {
-            text: text.into(),
-            reason: None,
-            field: None,
-        }
+        RequestError::BadRequest { text: text.into(), reason: None, field: None }
     }
 }

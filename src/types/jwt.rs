@@ -49,7 +49,5 @@ pub fn is_valid_jwt_key(algorithm: Algorithm, key: &DecodingKey) -> bool {
 
 fn bit_length(big_endian: &[u8]) -> usize {
     let first = big_endian.iter().position(|&byte| byte != 0);
-    first.map_or(0, |at| {
-        (big_endian.len() - at) * 8 - big_endian[at].leading_zeros() as usize
-    })
+    first.map_or(0, |at| (big_endian.len() - at) * 8 - big_endian[at].leading_zeros() as usize)
 }

@@ -49,19 +49,12 @@ pub struct Placement {
 impl Placement {
     /// The owners other than this broker.
     pub fn peers(&self) -> impl Iterator<Item = MemberNumber> {
-        self.owners
-            .iter()
-            .copied()
-            .filter(|&member| Some(member) != self.local)
+        self.owners.iter().copied().filter(|&member| Some(member) != self.local)
     }
 
     /// Returns the member that owns the queue, or `None` if that is this broker.
     pub fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
-        let owner = self
-            .owners
-            .iter()
-            .copied()
-            .max_by_key(|&member| key.score(member));
+        let owner = self.owners.iter().copied().max_by_key(|&member| key.score(member));
         owner.filter(|_| owner != self.local)
     }
 
@@ -86,11 +79,7 @@ mod tests {
     use super::*;
 
     fn view(owners: &[MemberNumber], local: MemberNumber, last_joined: MemberNumber) -> Placement {
-        Placement {
-            owners: owners.to_vec(),
-            local: Some(local),
-            last_joined,
-        }
+        Placement { owners: owners.to_vec(), local: Some(local), last_joined }
     }
 
     fn keys() -> impl Iterator<Item = PlacementKey> {

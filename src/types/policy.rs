@@ -77,10 +77,10 @@ impl NamePattern {
         let builder = builder.unicode(false).nest_limit(32);
         match builder.size_limit(COMPILED_BYTES_MAX).build() {
             Ok(regex) => Ok(NamePattern(regex)),
-            Err(regex::Error::CompiledTooBig(_)) => Err(
-                "pattern is too complex; shorten it, or use + instead of counted repetitions"
-                    .to_owned(),
-            ),
+            Err(regex::Error::CompiledTooBig(_)) => {
+                Err("pattern is too complex; shorten it, or use + instead of counted repetitions"
+                    .to_owned())
+            }
             Err(err) => Err(format!("pattern is not valid: {err}")),
         }
     }

@@ -35,10 +35,7 @@ impl Bucket {
             let next = full_at_us.max(now.as_us()).saturating_add(cost_us);
             (next - now.as_us() <= burst_us).then_some(next)
         };
-        match self
-            .full_at_us
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, charged)
-        {
+        match self.full_at_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charged) {
             Ok(_) => Ok(()),
             Err(full_at_us) => {
                 let deficit_us = full_at_us.saturating_add(cost_us) - now.as_us() - burst_us;
@@ -54,10 +51,7 @@ mod tests {
 
     #[test]
     fn burst_then_rate() {
-        let limit = RateLimit {
-            per_second: 10,
-            burst: 20,
-        };
+        let limit = RateLimit { per_second: 10, burst: 20 };
         let bucket = Bucket::default();
         let start = MonoTime::from_us(5_000_000);
         assert_eq!(bucket.charge(limit, 20, start), Ok(()));
@@ -69,10 +63,7 @@ mod tests {
 
     #[test]
     fn oversized_batch_costs_one_burst() {
-        let limit = RateLimit {
-            per_second: 10,
-            burst: 20,
-        };
+        let limit = RateLimit { per_second: 10, burst: 20 };
         let bucket = Bucket::default();
         assert_eq!(bucket.charge(limit, 1_000, MonoTime::ZERO), Ok(()));
         assert_eq!(bucket.charge(limit, 1_000, MonoTime::ZERO), Err(2));

@@ -57,12 +57,8 @@ pub struct RequestId {
 
 impl RequestId {
     /// Marks an internal command, whose reply is discarded.
-    pub const NONE: RequestId = RequestId {
-        core: u16::MAX,
-        connection: 0,
-        request: 0,
-        generation: 0,
-    };
+    pub const NONE: RequestId =
+        RequestId { core: u16::MAX, connection: 0, request: 0, generation: 0 };
 
     const PEER_LINK: u32 = u32::MAX;
     const PART: u32 = u32::MAX - 1;
@@ -81,33 +77,18 @@ impl RequestId {
 
     /// See [`Origin::Part`].
     pub const fn part(core: u16, request: u64) -> RequestId {
-        RequestId {
-            core,
-            connection: Self::PART,
-            request,
-            generation: 0,
-        }
+        RequestId { core, connection: Self::PART, request, generation: 0 }
     }
 
     /// See [`Origin::SubRequest`].
     pub const fn sub_request(core: u16, sequence: u64) -> RequestId {
-        RequestId {
-            core,
-            connection: Self::SUB_REQUEST,
-            request: sequence,
-            generation: 0,
-        }
+        RequestId { core, connection: Self::SUB_REQUEST, request: sequence, generation: 0 }
     }
 
     /// Identifies a request that another broker forwarded to this core. `generation` comes from
     /// [`PeerSlot::link_generation`].
     pub const fn forwarded(core: u16, generation: u64, request: u64) -> RequestId {
-        RequestId {
-            core,
-            connection: Self::PEER_LINK,
-            request,
-            generation,
-        }
+        RequestId { core, connection: Self::PEER_LINK, request, generation }
     }
 
     /// Whether the request was forwarded by another broker.
@@ -149,10 +130,6 @@ impl RequestTag {
     pub const UNMATCHED: RequestTag = RequestTag::untimed(u8::MAX);
 
     pub const fn untimed(route: u8) -> RequestTag {
-        RequestTag {
-            route,
-            weight: 0,
-            started_us: 0,
-        }
+        RequestTag { route, weight: 0, started_us: 0 }
     }
 }

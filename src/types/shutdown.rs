@@ -21,10 +21,7 @@ impl ShutdownToken {
 
     /// Returns `limit` minus the time since shutdown began.
     pub fn remaining(&self, limit: Duration) -> Duration {
-        let elapsed = self
-            .cancelled_at
-            .get()
-            .map_or(Duration::ZERO, Instant::elapsed);
+        let elapsed = self.cancelled_at.get().map_or(Duration::ZERO, Instant::elapsed);
         limit.saturating_sub(elapsed)
     }
 }

@@ -18,9 +18,7 @@ impl TenantId {
 
     /// Parses a UUID in simple, hyphenated, braced or URN form.
     pub fn parse(text: &str) -> Option<TenantId> {
-        Uuid::try_parse(text)
-            .ok()
-            .map(|uuid| TenantId(uuid.as_u128()))
+        Uuid::try_parse(text).ok().map(|uuid| TenantId(uuid.as_u128()))
     }
 
     pub const fn from_u128(bits: u128) -> TenantId {

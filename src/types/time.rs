@@ -11,11 +11,7 @@ static ORIGIN: LazyLock<(Instant, u64)> = LazyLock::new(|| {
     let (now, unix) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed());
     let unix_us = unix.unwrap_or_default().as_micros() as u64;
     let excess_us = unix_us % (DEADLINE_STEP_MS * 1_000);
-    (
-        now.checked_sub(Duration::from_micros(excess_us))
-            .unwrap_or(now),
-        unix_us - excess_us,
-    )
+    (now.checked_sub(Duration::from_micros(excess_us)).unwrap_or(now), unix_us - excess_us)
 });
 
 /// Microseconds since the process started. Used for leases, deadlines and expiry; wall-clock time

@@ -32,13 +32,8 @@ pub fn provider() -> Arc<CryptoProvider> {
 /// A blocking HTTP client for `url` that trusts the system's certificates, or those in
 /// `SSL_CERT_FILE`. It follows no redirects, and returns responses of any status.
 pub fn http_client(url: &str, timeout: Duration) -> Agent {
-    let roots = url
-        .starts_with("https:")
-        .then(|| rustls_native_certs::load_native_certs().certs);
-    let roots = roots
-        .iter()
-        .flatten()
-        .map(|der| Certificate::from_der(der).to_owned());
+    let roots = url.starts_with("https:").then(|| rustls_native_certs::load_native_certs().certs);
+    let roots = roots.iter().flatten().map(|der| Certificate::from_der(der).to_owned());
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::from(roots))
         .unversioned_rustls_crypto_provider(provider());
@@ -75,9 +70,7 @@ impl CertificateFiles {
         let chain: Vec<_> = CertificateDer::pem_file_iter(&self.chain)
             .and_then(Iterator::collect)
             .map_err(|err| bad_chain(&err))?;
-        let leaf = chain
-            .first()
-            .ok_or_else(|| bad_chain(&"no certificate found"))?;
+        let leaf = chain.first().ok_or_else(|| bad_chain(&"no certificate found"))?;
         check_validity_period(leaf).map_err(|err| bad_chain(&err))?;
         let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|err| bad_key(&err))?;
         let mut config = ServerConfig::builder_with_provider(provider())
@@ -91,10 +84,7 @@ impl CertificateFiles {
 
 /// rustls checks the validity period before it looks for an issuer, so this needs no roots.
 fn check_validity_period(certificate: &CertificateDer<'_>) -> Result<(), Error> {
-    let (parsed, roots) = (
-        ParsedCertificate::try_from(certificate)?,
-        RootCertStore::empty(),
-    );
+    let (parsed, roots) = (ParsedCertificate::try_from(certificate)?, RootCertStore::empty());
     match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::now(), &[]) {
         Err(Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
             Err(CertificateError::Expired.into())
@@ -118,10 +108,7 @@ impl ServerTls {
     /// A file is unreadable or malformed, the certificate has expired or is not yet valid, or the
     /// key does not match it.
     pub fn load(files: CertificateFiles) -> Result<ServerTls, String> {
-        Ok(ServerTls {
-            config: files.server_config()?.into(),
-            files,
-        })
+        Ok(ServerTls { config: files.server_config()?.into(), files })
     }
 
     /// Reads the files again, for new connections.
@@ -129,9 +116,7 @@ impl ServerTls {
     /// # Errors
     /// As for [`Self::load`]. The previous certificate stays in use.
     pub fn reload(&self) -> Result<(), String> {
-        self.files
-            .server_config()
-            .map(|config| self.config.store(config))
+        self.files.server_config().map(|config| self.config.store(config))
     }
 
     /// Starts the session of a new connection.
@@ -181,10 +166,7 @@ impl CertificatePolicy for AnyCertificate {
 
 /// Applies `policy`, and checks that the server has the key of its certificate.
 pub fn verifier(policy: impl CertificatePolicy) -> Arc<dyn ServerCertVerifier> {
-    Arc::new(Verifier {
-        policy,
-        algorithms: provider().signature_verification_algorithms,
-    })
+    Arc::new(Verifier { policy, algorithms: provider().signature_verification_algorithms })
 }
 
 #[derive(Debug)]
@@ -202,8 +184,7 @@ impl<P: CertificatePolicy> ServerCertVerifier for Verifier<P> {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.policy
-            .check(end_entity, intermediates, server_name, now)?;
+        self.policy.check(end_entity, intermediates, server_name, now)?;
         Ok(ServerCertVerified::assertion())
     }
 

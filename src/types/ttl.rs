@@ -31,12 +31,7 @@ mod tests {
             (2_060, Some(50), None, Some(2_100)),
             (5_000, Some(99), None, Some(5_000)),
             (5_001, Some(99), None, Some(5_100)),
-            (
-                1_700_000_000_123,
-                None,
-                Some(1 << 31),
-                Some(1_702_147_483_700),
-            ),
+            (1_700_000_000_123, None, Some(1 << 31), Some(1_702_147_483_700)),
         ] {
             let ttl_ms = lower_limit(queue_ttl_ms, message_ttl_ms);
             assert_eq!(ttl_ms.map(|ttl_ms| deadline_ms(base_ms, ttl_ms)), expected);

@@ -63,10 +63,7 @@ fn sdk_requests_work_on_keep_alive_connection() {
             };
             // SDKs omit the partition key and allow a null payload.
             let push = format!(r#"{{"queue":"{name}","messages":[{{"payload":null}}]}}"#);
-            assert_eq!(
-                send_request("POST /api/v1/ephemeral/push", &push)["pushed"],
-                1
-            );
+            assert_eq!(send_request("POST /api/v1/ephemeral/push", &push)["pushed"], 1);
             // A minimal pop has only the queue parameter.
             let received = send_request(&format!("GET /api/v1/ephemeral/pop?queue={name}"), "");
             assert!(received["messages"][0]["payload"].is_null());
@@ -135,10 +132,7 @@ fn encoded_slash_is_part_of_name() {
         queue.push(&[json!(1)]);
         let target = format!("/api/v1/ephemeral/queue/{}", queue.name.replace('/', "%2F"));
         let body = broker.client().delete(&target).expect(200);
-        assert_eq!(
-            body,
-            json!({"queue": queue.name, "deleted": true, "declared": false})
-        );
+        assert_eq!(body, json!({"queue": queue.name, "deleted": true, "declared": false}));
     });
 }
 

@@ -37,12 +37,7 @@ fn assert_challenged(response: &Response, challenge: &str) {
 fn token_is_required_except_on_public_paths() {
     each_with_auth(|broker| {
         let mut client = broker.client();
-        for path in [
-            "/health",
-            "/metrics",
-            "/metrics/prometheus",
-            "/api/v1/ephemeral/queues",
-        ] {
+        for path in ["/health", "/metrics", "/metrics/prometheus", "/api/v1/ephemeral/queues"] {
             assert_eq!(client.get(path).status, 200, "{path}");
         }
         for path in [
@@ -56,12 +51,7 @@ fn token_is_required_except_on_public_paths() {
             assert_challenged(&client.get(path), "Bearer realm=\"queen\"");
         }
         // Authentication happens before the body is parsed.
-        for path in [
-            "ephemeral/push",
-            "ephemeral/exchange",
-            "push",
-            "transaction",
-        ] {
+        for path in ["ephemeral/push", "ephemeral/exchange", "push", "transaction"] {
             let response = client.post_raw(&format!("/api/v1/{path}"), b"{");
             assert_challenged(&response, "Bearer realm=\"queen\"");
         }
@@ -85,10 +75,7 @@ fn allowed(broker: &Broker, method: &str, path: &str, body: Option<&Value>) -> V
         }
         response.assert_error(403, "forbidden");
         let challenge = response.header("www-authenticate");
-        assert_eq!(
-            challenge,
-            Some("Bearer realm=\"queen\", error=\"insufficient_scope\"")
-        );
+        assert_eq!(challenge, Some("Bearer realm=\"queen\", error=\"insufficient_scope\""));
         false
     });
     roles
@@ -154,11 +141,9 @@ fn exchange_requires_access_for_every_sub_request() {
 #[test]
 fn unauthenticated_request_is_rejected_before_body() {
     each_with_auth(|broker| {
-        for framing in [
-            "content-length: 60000000",
-            "transfer-encoding: chunked",
-            "content-length: 5",
-        ] {
+        for framing in
+            ["content-length: 60000000", "transfer-encoding: chunked", "content-length: 5"]
+        {
             for expect in ["", "expect: 100-continue\r\n"] {
                 let mut client = broker.client();
                 let head = format!(
@@ -195,11 +180,9 @@ fn requests_without_a_valid_token_do_not_hold_up_other_connections() {
         let [mut attacker, mut bystander] = [(); 2].map(|()| client_of(&broker, "admin"));
         let pop = "/api/v1/ephemeral/pop?queue=q&autoAck=true";
         let push = json!({"queue": "q", "messages": [{"payload": 1}]});
-        for (path, header, status) in [
-            ("/x", "authorization: Bearer a.b.c\r\n", 401),
-            ("/x", "", 401),
-            ("/livez", "", 200),
-        ] {
+        for (path, header, status) in
+            [("/x", "authorization: Bearer a.b.c\r\n", 401), ("/x", "", 401), ("/livez", "", 200)]
+        {
             attacker.get(pop).expect(200);
             bystander.post("/api/v1/ephemeral/push", &push).expect(201);
 
@@ -242,13 +225,8 @@ fn tenant_claim_settings() {
             .set("JWT_TRUST_TENANT_HEADER", trust)
             .start();
         let statuses = tokens.clone().map(|claims| {
-            let client = broker
-                .plain_client()
-                .with_header("authorization", &bearer_with(claims));
-            client
-                .with_header("x-queen-tenant", &own)
-                .get("/api/v1/ephemeral/queues")
-                .status
+            let client = broker.plain_client().with_header("authorization", &bearer_with(claims));
+            client.with_header("x-queen-tenant", &own).get("/api/v1/ephemeral/queues").status
         });
         assert_eq!(statuses, expected, "tenancy {tenancy}, trust {trust}");
     }

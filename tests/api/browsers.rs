@@ -25,10 +25,7 @@ fn other_sites_cannot_push_consume_or_pause() {
     for (line, body) in [
         (POP, ""),
         ("OPTIONS /api/v1/push", ""),
-        (
-            "POST /api/v1/ephemeral/push",
-            r#"{"queue":"q","messages":[{"payload":2}]}"#,
-        ),
+        ("POST /api/v1/ephemeral/push", r#"{"queue":"q","messages":[{"payload":2}]}"#),
         ("POST /api/v1/system/ephemeral", r#"{"enabled":false}"#),
     ] {
         for headers in [
@@ -43,11 +40,7 @@ fn other_sites_cannot_push_consume_or_pause() {
             response.assert_error(403, "origin_not_allowed");
             assert_eq!(response.header("access-control-allow-origin"), None);
         }
-        for host in [
-            "evil.example:6632",
-            "127.0.0.1.evil.example",
-            "localhost.evil.example.",
-        ] {
+        for host in ["evil.example:6632", "127.0.0.1.evil.example", "localhost.evil.example."] {
             for headers in ["", &format!("origin: http://{host}")] {
                 send(&broker, line, host, headers, body).assert_error(403, "host_not_allowed");
             }
@@ -64,26 +57,14 @@ fn own_pages_clients_and_proxies_are_served() {
         (POP, "[::1]:6632", ""),
         (POP, "upstream", ""),
         (POP, "queen.localhost", ""),
-        (
-            POP,
-            LOCAL,
-            "user-agent: node|accept-language: *|sec-fetch-mode: cors",
-        ),
+        (POP, LOCAL, "user-agent: node|accept-language: *|sec-fetch-mode: cors"),
         (POP, LOCAL, "origin: http://localhost:6632"),
         (POP, "10.0.0.1", "referer: http://10.0.0.1/"),
-        (
-            POP,
-            "127.0.0.1",
-            "origin: https://proxy.example|sec-fetch-site: same-origin",
-        ),
+        (POP, "127.0.0.1", "origin: https://proxy.example|sec-fetch-site: same-origin"),
         ("GET /api/v1/ephemeral/queues", "10.0.0.1", BROWSER),
         ("GET /health", LOCAL, "sec-fetch-site: cross-site"),
     ] {
-        assert_eq!(
-            send(&broker, line, host, headers, "").status,
-            200,
-            "{host} {headers}"
-        );
+        assert_eq!(send(&broker, line, host, headers, "").status, 200, "{host} {headers}");
     }
     // HAProxy's default health check has no `Host`.
     let mut client = broker.plain_client();
@@ -106,16 +87,11 @@ fn listed_origins_and_hosts_are_admitted() {
     ] {
         let response = send(&broker, line, "Queen.example:443", headers, "");
         assert_eq!(
-            (
-                response.status,
-                response.header("access-control-allow-origin")
-            ),
+            (response.status, response.header("access-control-allow-origin")),
             (status, Some("*")),
             "{line}"
         );
-        let allowed = response
-            .header("access-control-allow-headers")
-            .unwrap_or_default();
+        let allowed = response.header("access-control-allow-headers").unwrap_or_default();
         assert_eq!(allowed.contains("authorization"), status == 204);
     }
     send(&broker, POP, LOCAL, "origin: http://b.example", "")

@@ -36,12 +36,7 @@ fn announce(broker: &Broker, request_line: &str, headers: &str, bytes: usize) ->
 
 /// Starts a push that uses up the budget for large bodies.
 fn occupy_request_budget(broker: &Broker) -> Client {
-    let client = announce(
-        broker,
-        &format!("POST {PUSH}"),
-        "expect: 100-continue\r\n",
-        16 * MIB,
-    );
+    let client = announce(broker, &format!("POST {PUSH}"), "expect: 100-continue\r\n", 16 * MIB);
     let mut interim = [0; 25];
     client.stream().read_exact(&mut interim).unwrap();
     assert!(interim.starts_with(b"HTTP/1.1 100"));
@@ -58,10 +53,7 @@ fn send_chunk(broker: &Broker, request_line: &str, bytes: usize) -> Client {
 
 #[test]
 fn bodies_of_failing_requests_are_not_read() {
-    let broker = BrokerBuilder::any()
-        .set("JWT_ENABLED", "on")
-        .set("JWT_SECRET", SECRET)
-        .start();
+    let broker = BrokerBuilder::any().set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).start();
     let token = |role| format!("authorization: {}\r\n", bearer(role, "ada"));
     for (request_line, headers, status) in [
         ("POST /unknown", "", 401),
@@ -96,12 +88,8 @@ fn large_bodies_wait_for_the_budget() {
     each_driver(|builder| {
         let broker = builder.set("QUEEN_HEAD_TIMEOUT_MS", 600_000).start();
         let (queue, holder) = (broker.queue("bodies"), occupy_request_budget(&broker));
-        let waiting = announce(
-            &broker,
-            &format!("POST {PUSH}"),
-            "expect: 100-continue\r\n",
-            16 * MIB,
-        );
+        let waiting =
+            announce(&broker, &format!("POST {PUSH}"), "expect: 100-continue\r\n", 16 * MIB);
         queue.push(&[json!(1)]);
         queue.push(&[json!("x".repeat(MIB / 2))]);
         assert!(waiting.is_reusable(), "admitted beyond the budget");
@@ -127,10 +115,9 @@ fn waiting_bodies_time_out_with_429() {
             .set("QUEEN_MIN_TRANSFER_BYTES_PER_S", 1)
             .start();
         let (mut holder, push) = (occupy_request_budget(&broker), format!("POST {PUSH}"));
-        for mut client in [
-            announce(&broker, &push, "", 2 * MIB),
-            send_chunk(&broker, &push, MIB + 1),
-        ] {
+        for mut client in
+            [announce(&broker, &push, "", 2 * MIB), send_chunk(&broker, &push, MIB + 1)]
+        {
             eventually_within(TIMEOUT, "the request is rejected", || {
                 holder.send_raw(b" ");
                 !client.is_reusable()
@@ -154,19 +141,14 @@ fn trickled_bodies_time_out() {
             assert_eq!(client.read().status, 408);
         };
         expect_timeout(occupy_request_budget(&broker), b" ");
-        expect_timeout(
-            send_chunk(&broker, &format!("POST {PUSH}"), 20_000),
-            b"\r\n1\r\n ",
-        );
+        expect_timeout(send_chunk(&broker, &format!("POST {PUSH}"), 20_000), b"\r\n1\r\n ");
         wait_until_released(&broker);
     });
 }
 
 #[test]
 fn trickled_small_bodies_time_out() {
-    let broker = BrokerBuilder::any()
-        .set("QUEEN_HEAD_TIMEOUT_MS", 2_000)
-        .start();
+    let broker = BrokerBuilder::any().set("QUEEN_HEAD_TIMEOUT_MS", 2_000).start();
     let push = format!("POST {PUSH}");
     let mut clients = [
         (announce(&broker, &push, "", 16_000), " "),
@@ -174,13 +156,8 @@ fn trickled_small_bodies_time_out() {
     ];
     eventually_within(TIMEOUT, "the requests time out", || {
         sleep(Duration::from_millis(50));
-        let waiting = clients
-            .iter_mut()
-            .filter(|(client, _)| client.is_reusable());
-        waiting
-            .map(|(client, drip)| client.try_send_raw(drip.as_bytes()))
-            .count()
-            == 0
+        let waiting = clients.iter_mut().filter(|(client, _)| client.is_reusable());
+        waiting.map(|(client, drip)| client.try_send_raw(drip.as_bytes())).count() == 0
     });
     for (client, _) in &mut clients {
         assert_eq!(client.read().status, 408);
@@ -190,18 +167,12 @@ fn trickled_small_bodies_time_out() {
 #[test]
 fn unread_public_responses_do_not_use_the_budget() {
     each_driver(|builder| {
-        let broker = builder
-            .set("JWT_ENABLED", "on")
-            .set("JWT_SECRET", SECRET)
-            .start();
+        let broker = builder.set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).start();
         for (path, count) in [("/openapi.json", 100), ("/dashboard/vendor/uplot.js", 300)] {
             let (expected, mut client) = (broker.client().get(path).body, broker.plain_client());
             client.send_raw(&client.request_bytes("GET", path, None).repeat(count));
             client.wait_for_response();
-            assert_eq!(
-                broker.sample(r#"queen_buffer_bytes{budget="responses"}"#),
-                0.0
-            );
+            assert_eq!(broker.sample(r#"queen_buffer_bytes{budget="responses"}"#), 0.0);
             assert!((0..count).all(|_| client.read().body == expected));
         }
     });
@@ -272,10 +243,7 @@ fn pop_without_reading(
     eventually_within(TIMEOUT, "the pops wait", || {
         !is_long_poll || queue.waiting() == GROUPS as u64
     });
-    queue.push_to(
-        partition,
-        &vec![json!("x".repeat(8_000_000 / count)); count],
-    );
+    queue.push_to(partition, &vec![json!("x".repeat(8_000_000 / count)); count]);
     let clients = parked.unwrap_or_else(start_pops);
     clients.iter().for_each(Client::wait_for_response);
 
@@ -284,10 +252,7 @@ fn pop_without_reading(
     assert_eq!(bystander.pop_payloads(""), [1]);
 
     let responses = Vec::from_iter(clients.into_iter().map(|mut client| client.read()));
-    let large = responses
-        .iter()
-        .filter(|response| response.body.len() > 2 * MIB)
-        .count();
+    let large = responses.iter().filter(|response| response.body.len() > 2 * MIB).count();
     assert!((1..=4).contains(&large), "{large} large responses");
     for (group, response) in responses.iter().enumerate() {
         let mut messages = Vec::new();
@@ -306,19 +271,10 @@ fn pop_without_reading(
 fn unread_responses_are_bounded_and_lose_nothing() {
     each_driver(|builder| {
         let broker = builder.start();
-        for (partition, count, is_long_poll) in [
-            ("Default", 1, true),
-            ("a", 1, true),
-            ("b", 1, false),
-            ("c", 20, false),
-        ] {
-            pop_without_reading(
-                &broker,
-                &broker.queue("unread"),
-                partition,
-                count,
-                is_long_poll,
-            );
+        for (partition, count, is_long_poll) in
+            [("Default", 1, true), ("a", 1, true), ("b", 1, false), ("c", 20, false)]
+        {
+            pop_without_reading(&broker, &broker.queue("unread"), partition, count, is_long_poll);
         }
     });
 }

@@ -14,17 +14,14 @@ use crate::support::{Broker, BrokerBuilder, Setup, eventually};
 /// Busy polling is enabled only for pinned shards.
 fn polling(setup: Setup, spin_us: u64) -> BrokerBuilder {
     let cpus: Vec<String> = (0..setup.shards).map(|cpu| cpu.to_string()).collect();
-    BrokerBuilder::new(setup)
-        .set("QUEEN_PIN", cpus.join(","))
-        .set("QUEEN_SPIN_US", spin_us)
+    BrokerBuilder::new(setup).set("QUEEN_PIN", cpus.join(",")).set("QUEEN_SPIN_US", spin_us)
 }
 
 /// The setups for which this machine has one CPU per shard.
 fn setups() -> Vec<Setup> {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let all = Setup::all().iter().copied();
-    all.filter(|setup| usize::from(setup.shards) <= cpus)
-        .collect()
+    all.filter(|setup| usize::from(setup.shards) <= cpus).collect()
 }
 
 fn busy_s(broker: &Broker, shards: u16) -> f64 {

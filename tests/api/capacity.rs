@@ -177,10 +177,7 @@ fn drop_oldest_evicts_across_partitions() {
         assert_eq!(queue.pop_payloads("partition=z&batch=9"), [json!("z1")]);
         queue.push_to("m", &[json!("m1")]);
         assert_eq!(queue.pop_payloads("partition=a&batch=9"), [json!("a1")]);
-        assert_eq!(
-            queue.pop_payloads("partition=m&batch=9"),
-            [json!("m0"), json!("m1")]
-        );
+        assert_eq!(queue.pop_payloads("partition=m&batch=9"), [json!("m0"), json!("m1")]);
         assert_eq!(queue.drops("bounds"), 2);
     });
 }

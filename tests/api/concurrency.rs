@@ -113,12 +113,7 @@ fn sample(client: &mut Client, name: &str, (length_max, bytes_max): (u64, u64), 
         assert!(within("depth", length_max), "{row}");
         assert!(within("bytes", bytes_max), "{row}");
         let depth = client.get(&depth).expect(200);
-        assert!(
-            depth["bytes"]
-                .as_u64()
-                .is_some_and(|held| held <= bytes_max),
-            "{depth}"
-        );
+        assert!(depth["bytes"].as_u64().is_some_and(|held| held <= bytes_max), "{depth}");
     }
 }
 
@@ -152,9 +147,8 @@ fn assert_exact(broker: &Broker, case: &Case) {
             (if case.consumed { CONSUMERS } else { 0 }, broker),
             move |number, client| consume(client, (name, number), stop, totals),
         );
-        let sampler = spawn_clients(scope, (1, broker), move |_, client| {
-            sample(client, name, caps, stop)
-        });
+        let sampler =
+            spawn_clients(scope, (1, broker), move |_, client| sample(client, name, caps, stop));
         let done = thread::Builder::new().spawn_scoped(scope, move || {
             join(producers);
         });
@@ -207,19 +201,9 @@ fn each_policy(name: &'static str, options: Value, (length_max, bytes_max): (u64
             for consumed in [false, true] {
                 let mut options = options.clone();
                 options["policy"] = json!(policy);
-                let case = Case {
-                    name,
-                    options,
-                    length_max,
-                    bytes_max,
-                    consumed,
-                };
+                let case = Case { name, options, length_max, bytes_max, consumed };
                 assert_exact(&broker, &case);
-                assert_eq!(
-                    broker.sample("queen_ephemeral_bytes"),
-                    0.0,
-                    "{policy} {consumed}"
-                );
+                assert_eq!(broker.sample("queen_ephemeral_bytes"), 0.0, "{policy} {consumed}");
             }
         }
     });
@@ -232,11 +216,7 @@ fn max_length_is_exact_under_concurrent_pushes() {
 
 #[test]
 fn max_bytes_is_exact_under_concurrent_pushes() {
-    each_policy(
-        "crowded-bytes",
-        json!({"maxBytes": 1_000}),
-        (u64::MAX, 1_000),
-    );
+    each_policy("crowded-bytes", json!({"maxBytes": 1_000}), (u64::MAX, 1_000));
 }
 
 #[test]
@@ -264,10 +244,7 @@ fn broker_budget_is_exact_under_concurrent_pushes() {
             let sampler = spawn_clients(scope, (1, &broker), move |_, client| {
                 while !stop.load(Ordering::Relaxed) {
                     let list = client.get("/api/v1/ephemeral/queues").expect(200);
-                    assert!(
-                        list["cellBytes"].as_u64().is_some_and(|held| held <= CAP),
-                        "{list}"
-                    );
+                    assert!(list["cellBytes"].as_u64().is_some_and(|held| held <= CAP), "{list}");
                 }
             });
             let done = scope.spawn(move || join(producers)).join();
@@ -276,10 +253,7 @@ fn broker_budget_is_exact_under_concurrent_pushes() {
             join(sampler);
             done.expect("producer threads");
         });
-        assert!(
-            totals.rejected.load(Ordering::Relaxed) > 0,
-            "the limit was never reached"
-        );
+        assert!(totals.rejected.load(Ordering::Relaxed) > 0, "the limit was never reached");
         let held: u64 = queues.iter().map(|queue| queue.held().0).sum();
         let dropped: u64 = queues.iter().map(|queue| queue.drops("bounds")).sum();
         assert_eq!(totals.pushed(), held + totals.popped() + dropped);
@@ -407,12 +381,7 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
     let mut request = 0;
     let mut serve = |mut command: Command<'_>| {
         request += 1;
-        let client = RequestId {
-            core: number,
-            connection: 0,
-            request,
-            generation: 0,
-        };
+        let client = RequestId { core: number, connection: 0, request, generation: 0 };
         let mut effects = Vec::new();
         let tenant = TenantId::DEFAULT;
         shard.apply(MonoTime::ZERO, client, tenant, &mut command, &mut effects);
@@ -421,11 +390,7 @@ fn drive_shard(number: u16, registry: &Arc<QueueRegistry>, policy: Policy) {
             other => panic!("{other:?}"),
         }
     };
-    let options = QueueOptions {
-        max_length: Some(12),
-        policy,
-        ..QueueOptions::default()
-    };
+    let options = QueueOptions { max_length: Some(12), policy, ..QueueOptions::default() };
     serve(Command::Configure(Configure {
         queue: queue(),
         options,

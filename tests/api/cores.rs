@@ -24,11 +24,7 @@ impl Fixture {
         let cores = broker.cores();
         let to_each = || (0..cores.count()).map(|core| cores.take(core)).collect();
         let (clients, scrapers) = (to_each(), to_each());
-        Fixture {
-            broker,
-            clients,
-            scrapers,
-        }
+        Fixture { broker, clients, scrapers }
     }
 
     fn metric(&self, family: &str, core: usize) -> u64 {
@@ -44,9 +40,7 @@ impl Fixture {
         let text = self.scrapers[0].get("/metrics/prometheus").text();
         let hops_of =
             |core| metrics_sample(&text, &format!("queen_core_hops_total{{core=\"{core}\"}}"));
-        (0..self.clients.len())
-            .map(|core| hops_of(core) as u64)
-            .sum()
+        (0..self.clients.len()).map(|core| hops_of(core) as u64).sum()
     }
 
     /// Runs `operation` [`RUNS`] times and asserts `hops` hops per run.
@@ -89,9 +83,7 @@ impl Fixture {
     }
 
     fn wait_until_parked(&self, core: usize) {
-        eventually("the pop is parked", || {
-            self.metric("queen_core_parked_long_polls", core) == 1
-        });
+        eventually("the pop is parked", || self.metric("queen_core_parked_long_polls", core) == 1);
     }
 }
 
@@ -127,9 +119,7 @@ fn local_request_costs_no_hops_and_remote_two() {
         let owner = fixture.owner(&queue, "p");
         for core in 0..fixture.clients.len() {
             let hops = if core == owner { 0 } else { 2 };
-            fixture.assert_hops(hops, |fixture| {
-                push(&mut fixture.clients[core], &queue, "p")
-            });
+            fixture.assert_hops(hops, |fixture| push(&mut fixture.clients[core], &queue, "p"));
             let mut popped = Vec::new();
             fixture.assert_hops(hops, |fixture| {
                 let response = fixture.clients[core].get(&pop_target(&queue, Some("p"), ""));
@@ -143,10 +133,7 @@ fn local_request_costs_no_hops_and_remote_two() {
                 assert_eq!(response.expect(200)["results"][0]["outcome"], "acked");
             });
         }
-        assert_eq!(
-            fixture.broker.sample("queen_ephemeral_forwarded_total"),
-            0.0
-        );
+        assert_eq!(fixture.broker.sample("queen_ephemeral_forwarded_total"), 0.0);
     });
 }
 
@@ -169,10 +156,7 @@ fn waking_parked_pop_costs_no_extra_hop() {
                 assert_eq!(Message::all(&fixture.clients[core].read()).len(), 1);
             });
         }
-        assert_eq!(
-            fixture.broker.sample("queen_ephemeral_forwarded_total"),
-            0.0
-        );
+        assert_eq!(fixture.broker.sample("queen_ephemeral_forwarded_total"), 0.0);
     });
 }
 
@@ -209,10 +193,7 @@ fn any_partition_pop_costs_at_most_three_hops() {
                 });
             }
         }
-        assert_eq!(
-            fixture.broker.sample("queen_ephemeral_forwarded_total"),
-            0.0
-        );
+        assert_eq!(fixture.broker.sample("queen_ephemeral_forwarded_total"), 0.0);
     });
 }
 
@@ -303,10 +284,7 @@ fn assert_parked_and_busy(fixture: &Fixture, (queue, owner): (&str, usize), star
         channels == [0.0, 0.0]
     });
     for core in 0..2 {
-        assert_eq!(
-            fixture.metric("queen_core_channel_overflow_frames", core),
-            0
-        );
+        assert_eq!(fixture.metric("queen_core_channel_overflow_frames", core), 0);
         assert!(fixture.metric("queen_core_connections", core) >= 1);
     }
 }

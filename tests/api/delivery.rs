@@ -235,10 +235,7 @@ fn redeliveries_precede_new_messages() {
         for message in [&popped[2], &popped[0]] {
             assert_eq!(queue.settle_one(None, &message.id, "retry"), "redelivered");
         }
-        assert_eq!(
-            queue.pop_payloads("batch=4"),
-            [json!(0), json!(2), json!(3)]
-        );
+        assert_eq!(queue.pop_payloads("batch=4"), [json!(0), json!(2), json!(3)]);
     });
 }
 
@@ -248,15 +245,7 @@ fn ack_status_aliases() {
         let queue = broker.queue("statuses");
         queue.push(&numbers(0..8));
         let popped = queue.pop("batch=8");
-        let statuses = [
-            "completed",
-            "success",
-            "acked",
-            "ok",
-            "retry",
-            "failed",
-            "dlq",
-        ];
+        let statuses = ["completed", "success", "acked", "ok", "retry", "failed", "dlq"];
         let acks: Vec<(&str, &str)> = popped
             .iter()
             .zip(statuses)

@@ -80,9 +80,7 @@ fn disconnect_is_detected_behind_pipelined_data() {
             for _ in 0..3 {
                 first.client().send("GET", "/health", None);
             }
-            first
-                .client()
-                .send_raw(b"POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: x\r\nconte");
+            first.client().send_raw(b"POST /api/v1/ephemeral/push HTTP/1.1\r\nhost: x\r\nconte");
             let mut next = queue.park(broker.client(), "group=g");
             let _open = disconnect(first.into_client(), kind);
             eventually("the disconnect is detected", || queue.waiting() == 1);
@@ -120,9 +118,7 @@ fn push_large_backlog(queue: &Queue) {
 fn pop_without_reading(broker: &Broker, queue: &Queue, query: &str) -> Client {
     let mut client = broker.client();
     client.send("GET", &queue.pop_target(query), None);
-    eventually("the messages are popped", || {
-        queue.depth_of("g")["pending"] == 0
-    });
+    eventually("the messages are popped", || queue.depth_of("g")["pending"] == 0);
     client
 }
 
@@ -136,9 +132,7 @@ fn undelivered_response_is_requeued() {
             push_large_backlog(&queue);
             let client = pop_without_reading(broker, &queue, &format!("batch=60&group=g{mode}"));
             client.reset();
-            eventually("the messages are requeued", || {
-                queue.depth_of("g")["pending"] == 60
-            });
+            eventually("the messages are requeued", || queue.depth_of("g")["pending"] == 60);
             let again = queue.pop("batch=60&group=g");
             assert_eq!(again.len(), 60);
             assert!(again.iter().all(|message| message.attempts == 1));
@@ -227,8 +221,6 @@ fn connection_gauge_drops_on_close() {
             broker.sample("queen_connections") >= f64::from(count)
         });
         drop(clients);
-        eventually("only the scraper is connected", || {
-            broker.sample("queen_connections") <= 1.0
-        });
+        eventually("only the scraper is connected", || broker.sample("queen_connections") <= 1.0);
     });
 }

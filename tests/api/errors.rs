@@ -55,10 +55,7 @@ fn malformed_ack_configure_and_reset_are_rejected() {
             ("ack", json!({"queue": "q", "acks": [{}]})),
             ("ack", json!({"queue": "q", "acks": ["e:1:p:1"]})),
             ("ack", json!({"queue": "q", "acks": [{"id": 1}]})),
-            (
-                "ack",
-                json!({"queue": "q", "acks": [{"id": "e:1:p:1", "status": 1}]}),
-            ),
+            ("ack", json!({"queue": "q", "acks": [{"id": "e:1:p:1", "status": 1}]})),
             ("ack", json!({"queue": "q", "group": 1, "acks": []})),
             ("ack", json!({"acks": []})),
             ("configure", json!({"options": {}})),
@@ -86,11 +83,7 @@ fn pop_requires_queue() {
         for target in ["/api/v1/ephemeral/pop", "/api/v1/ephemeral/pop?batch=1"] {
             let response = client.get(target);
             response.assert_error(400, "ephemeral_bad_request");
-            assert!(
-                response.text().contains("queue is required"),
-                "{}",
-                response.text()
-            );
+            assert!(response.text().contains("queue is required"), "{}", response.text());
         }
         let response = client.get("/api/v1/ephemeral/pop?queue=");
         response.assert_error(400, "ephemeral_bad_request");
@@ -120,11 +113,7 @@ fn connection_is_reusable_after_error() {
             client.send("POST", "/api/v1/ephemeral/push", Some(b"{"));
             client.read().assert_error(400, "ephemeral_bad_request");
             let body = json!({"queue": queue.name, "messages": [{"payload": 1}]});
-            client.send(
-                "POST",
-                "/api/v1/ephemeral/push",
-                Some(body.to_string().as_bytes()),
-            );
+            client.send("POST", "/api/v1/ephemeral/push", Some(body.to_string().as_bytes()));
             assert_eq!(client.read().status, 201);
         }
         assert_eq!(queue.held().0, 5);
@@ -134,23 +123,14 @@ fn connection_is_reusable_after_error() {
 #[test]
 fn rate_limit_sets_retry_after() {
     each_builder(|builder| {
-        let broker = builder
-            .set("QUEEN_EPHEMERAL_RATE", 5)
-            .set("QUEEN_EPHEMERAL_BURST", 20)
-            .start();
+        let broker =
+            builder.set("QUEEN_EPHEMERAL_RATE", 5).set("QUEEN_EPHEMERAL_BURST", 20).start();
         let queue = broker.queue("rate");
         queue.push(&numbers(0..20));
         let response = queue.try_push(None, &numbers(20..35));
         response.assert_error(429, "rate_limited");
-        let wait: u64 = response
-            .header("retry-after")
-            .expect("Retry-After")
-            .parse()
-            .unwrap();
-        assert!(
-            (2..=3).contains(&wait),
-            "15 messages at 5 a second: {wait} s"
-        );
+        let wait: u64 = response.header("retry-after").expect("Retry-After").parse().unwrap();
+        assert!((2..=3).contains(&wait), "15 messages at 5 a second: {wait} s");
         assert_eq!(queue.held().0, 20, "all or nothing");
         // Pops, acks and empty pushes are not limited.
         for _ in 0..30 {
@@ -175,11 +155,7 @@ fn oversized_batch_consumes_whole_burst() {
     // One write, so that the bucket has no time to refill between the pushes.
     let pushes = [50, 1].map(|count| {
         let body = json!({"queue": "burst", "messages": vec![json!({"payload": 1}); count]});
-        client.request_bytes(
-            "POST",
-            "/api/v1/ephemeral/push",
-            Some(body.to_string().as_bytes()),
-        )
+        client.request_bytes("POST", "/api/v1/ephemeral/push", Some(body.to_string().as_bytes()))
     });
     client.send_raw(&pushes.concat());
     assert_eq!(client.read().expect(201)["pushed"], 50);
@@ -207,9 +183,7 @@ fn only_depth_returns_404_for_missing_queue() {
         assert_eq!(queue.settle_one(None, "e:1:p:1", "completed"), "stale");
         assert_eq!(queue.reset(), 0);
         assert_eq!(queue.delete(), (false, false));
-        queue
-            .try_depth("")
-            .assert_error(404, "ephemeral_queue_not_found");
+        queue.try_depth("").assert_error(404, "ephemeral_queue_not_found");
         assert_eq!(queue.pop(""), []);
     });
 }

@@ -21,10 +21,7 @@ fn push(queue: &Queue, payload: Value) -> Value {
 
 fn ids(pop: &Value) -> Vec<Value> {
     let messages = pop["messages"].as_array().expect("messages");
-    messages
-        .iter()
-        .map(|message| json!({"id": message["id"]}))
-        .collect()
+    messages.iter().map(|message| json!({"id": message["id"]})).collect()
 }
 
 #[test]
@@ -45,10 +42,7 @@ fn sub_responses_match_standalone_routes() {
         assert_eq!(first["pop"]["status"], 200);
         assert_eq!(first["pop"]["queue"], jobs.name);
         let received = &first["pop"]["messages"];
-        assert_eq!(
-            (&received[0]["payload"], &received[1]["payload"]),
-            (&json!(1), &json!(3))
-        );
+        assert_eq!((&received[0]["payload"], &received[1]["payload"]), (&json!(1), &json!(3)));
         let acks = ids(&first["pop"]);
         let second = exchange(
             &mut client,
@@ -62,10 +56,7 @@ fn sub_responses_match_standalone_routes() {
         let outcome = |at: usize, of: usize| &second["acks"][at]["results"][of]["outcome"];
         assert_eq!(second["acks"][0]["status"], 200);
         assert_eq!(second["acks"][0]["results"][0]["id"], acks[0]["id"]);
-        assert_eq!(
-            (outcome(0, 0), outcome(1, 0)),
-            (&json!("acked"), &json!("acked"))
-        );
+        assert_eq!((outcome(0, 0), outcome(1, 0)), (&json!("acked"), &json!("acked")));
         assert_eq!(outcome(1, 1), "unknown");
         assert_eq!(second["pushes"], json!([]));
         assert_eq!(second["pop"], Value::Null);
@@ -110,9 +101,7 @@ fn request_reply_takes_one_call_per_side() {
         let wait =
             json!({"queue": requests.name, "group": "workers", "wait": true, "timeout": 20_000});
         let work = exchange(&mut responder, &json!({"pop": wait}));
-        let n = work["pop"]["messages"][0]["payload"]["n"]
-            .as_u64()
-            .expect("numeric value");
+        let n = work["pop"]["messages"][0]["payload"]["n"].as_u64().expect("numeric value");
         // Ack, reply and pop the next request in one call.
         let next = json!({
             "acks": [{"queue": requests.name, "group": "workers", "acks": ids(&work["pop"])}],
@@ -121,17 +110,11 @@ fn request_reply_takes_one_call_per_side() {
         });
         let response = exchange(&mut responder, &next);
         assert_eq!(response["acks"][0]["results"][0]["outcome"], "acked");
-        assert_eq!(
-            response["pushes"][0],
-            json!({"status": 201, "pushed": 1, "expiresAt": null})
-        );
+        assert_eq!(response["pushes"][0], json!({"status": 201, "pushed": 1, "expiresAt": null}));
         assert_eq!(response["pop"]["messages"], json!([]));
         let reply = requester.read().expect(200);
         assert_eq!(reply["pushes"][0]["status"], 201);
-        assert_eq!(
-            reply["pop"]["messages"][0]["payload"],
-            json!({"square": 144})
-        );
+        assert_eq!(reply["pop"]["messages"][0]["payload"], json!({"square": 144}));
     });
 }
 
@@ -148,16 +131,9 @@ fn sub_requests_fail_independently() {
             }),
         );
         let rejected = &response["pushes"][1];
-        assert_eq!(
-            (&rejected["status"], &rejected["code"]),
-            (&json!(429), &json!("queue_full"))
-        );
+        assert_eq!((&rejected["status"], &rejected["code"]), (&json!(429), &json!("queue_full")));
         assert_eq!(rejected["retryAfter"], 1);
-        assert!(
-            rejected["error"]
-                .as_str()
-                .is_some_and(|text| text.contains("full"))
-        );
+        assert!(rejected["error"].as_str().is_some_and(|text| text.contains("full")));
         assert_eq!(response["pushes"][2]["status"], 201);
         assert_eq!(response["pop"]["messages"][0]["payload"], 1);
     });
@@ -177,9 +153,7 @@ fn invalid_body_has_no_effect() {
             json!({"pushes": [good], "acks": [{"queue": ""}]}),
             json!({"pushes": vec![good.clone(); 1_001]}),
         ] {
-            client
-                .post(EXCHANGE, &body)
-                .assert_error(400, "ephemeral_bad_request");
+            client.post(EXCHANGE, &body).assert_error(400, "ephemeral_bad_request");
         }
         assert_eq!(queue.row(), None);
     });
@@ -196,9 +170,7 @@ fn disconnect_cancels_pop_but_keeps_pushes() {
                 "pop": {"queue": queue.name, "group": "g", "wait": true, "timeout": 30_000},
             });
             client.send("POST", EXCHANGE, Some(body.to_string().as_bytes()));
-            eventually("the pop is parked", || {
-                queue.row().is_some() && queue.waiting() == 1
-            });
+            eventually("the pop is parked", || queue.row().is_some() && queue.waiting() == 1);
             if reset {
                 client.reset();
             } else {
@@ -272,10 +244,7 @@ fn half_close_during_acks_ends_long_poll() {
             queue.push_to(&format!("p{number}"), &[json!(number)]);
         }
         let mut client = broker.client();
-        let popped = exchange(
-            &mut client,
-            &json!({"pop": {"queue": queue.name, "batch": 10}}),
-        );
+        let popped = exchange(&mut client, &json!({"pop": {"queue": queue.name, "batch": 10}}));
         // Duplicate acks have no effect but keep sub-requests pending on every core.
         let acks = vec![ids(&popped["pop"]); 300].concat();
         for _ in 0..20 {
@@ -300,18 +269,14 @@ fn pause_and_shutdown_complete_parked_exchange() {
         let mut client = broker.client();
         let long_poll = json!({"queue": queue.name, "wait": true, "timeout": 30_000});
         let mut parked = park(&broker, &queue, &long_poll);
-        client
-            .post("/api/v1/system/ephemeral", &json!({"enabled": false}))
-            .expect(200);
+        client.post("/api/v1/system/ephemeral", &json!({"enabled": false})).expect(200);
         let response = parked.read().expect(200);
         assert_eq!(response["pop"]["code"], "ephemeral_disabled");
         let body = json!({"pushes": [push(&queue, json!(1))], "pop": long_poll});
         let response = exchange(&mut client, &body);
         assert_eq!(response["pushes"][0]["status"], 503);
         assert_eq!(response["pop"]["status"], 503);
-        client
-            .post("/api/v1/system/ephemeral", &json!({"enabled": true}))
-            .expect(200);
+        client.post("/api/v1/system/ephemeral", &json!({"enabled": true})).expect(200);
         let mut parked = park(&broker, &queue, &long_poll);
         broker.send_sigterm();
         assert_eq!(parked.read().expect(200)["pop"]["messages"], json!([]));

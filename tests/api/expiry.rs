@@ -20,26 +20,15 @@ fn post(queue: &Queue, route: &str, members: &str) -> Response {
 
 /// Pops messages and returns `expiresAt` minus the rounded `createdAt` of each.
 fn pop_lifetimes_ms(queue: &Queue) -> Vec<Option<i64>> {
-    let ms = |time: &Value| {
-        Some(
-            time.as_str()?
-                .parse::<jiff::Timestamp>()
-                .unwrap()
-                .as_millisecond(),
-        )
-    };
+    let ms =
+        |time: &Value| Some(time.as_str()?.parse::<jiff::Timestamp>().unwrap().as_millisecond());
     let body = queue.get(&queue.pop_target("batch=9")).expect(200);
     let lifetime = |message: &Value| {
         Some(
             ms(message.get("expiresAt").unwrap())? - ms(&message["createdAt"]).unwrap() / 100 * 100,
         )
     };
-    body["messages"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(lifetime)
-        .collect()
+    body["messages"].as_array().unwrap().iter().map(lifetime).collect()
 }
 
 #[test]
@@ -54,10 +43,7 @@ fn message_ttl_overrides_request_ttl() {
             [Some(600_000), Some(4_294_967_300), None, Some(600_000)]
         );
         let first = &queue.get(&queue.pop_target("group=other")).expect(200)["messages"][0];
-        assert_eq!(
-            pushed,
-            json!({"pushed": 4, "expiresAt": first["expiresAt"]})
-        );
+        assert_eq!(pushed, json!({"pushed": 4, "expiresAt": first["expiresAt"]}));
     });
 }
 
@@ -70,10 +56,7 @@ fn zero_ttl_reaches_only_parked_pops() {
                 format!(r#""partition":"{partition}","messages":[{{"payload":1,"ttlMs":0}}]"#);
             assert_eq!(post(&queue, "push", &members).expect(201)["expired"], 1);
             let mut parked = queue.park(broker.client(), "autoAck=true");
-            assert_eq!(
-                post(&queue, "push", &members).expect(201).get("expired"),
-                None
-            );
+            assert_eq!(post(&queue, "push", &members).expect(201).get("expired"), None);
             assert_eq!(parked.message().payload, 1);
         }
         assert_eq!((queue.drops("ttl"), queue.held()), (4, (0, 0)));
@@ -108,28 +91,14 @@ fn invalid_values_change_nothing() {
         ("onExpired", "\"drop\"", "option_not_on_class"),
         ("x-message-ttl", "1", "unknown_option"),
     ];
-    for key in [
-        "ttlMs",
-        "ttlSeconds",
-        "queueExpiresMs",
-        "queueExpiresSeconds",
-        "groupExpiresMs",
-    ] {
+    for key in ["ttlMs", "ttlSeconds", "queueExpiresMs", "queueExpiresSeconds", "groupExpiresMs"] {
         cases.extend(
-            not_integers
-                .iter()
-                .chain(&out_of_range)
-                .map(|&(value, reason)| (key, value, reason)),
+            not_integers.iter().chain(&out_of_range).map(|&(value, reason)| (key, value, reason)),
         );
     }
     for (key, value, reason) in cases {
         let member = format!(r#""{key}":{value}"#);
-        check(
-            "configure",
-            format!(r#""options":{{{member}}}"#),
-            format!("options.{key}"),
-            reason,
-        );
+        check("configure", format!(r#""options":{{{member}}}"#), format!("options.{key}"), reason);
         if key.starts_with("ttl") {
             check(
                 "push",
@@ -154,17 +123,10 @@ fn broker_settings_cap_ttls_and_expire_groups() {
         broker.sample("queen_ephemeral_groups_expired_total") == 1.0
     });
     assert_eq!(queue.row().unwrap()["groups"], 0);
-    post(
-        &queue,
-        "push",
-        r#""messages":[{"payload":1},{"payload":2,"ttlSeconds":3600}]"#,
-    )
-    .expect(201);
+    post(&queue, "push", r#""messages":[{"payload":1},{"payload":2,"ttlSeconds":3600}]"#)
+        .expect(201);
     assert_eq!(pop_lifetimes_ms(&queue), [None, Some(600_000)]);
-    assert_eq!(
-        queue.configure(json!({"ttlSeconds": 3600}))["effective"]["ttlSeconds"],
-        600
-    );
+    assert_eq!(queue.configure(json!({"ttlSeconds": 3600}))["effective"]["ttlSeconds"], 600);
 }
 
 #[test]
@@ -173,13 +135,9 @@ fn deleting_a_group_unblocks_the_queue() {
         let queue = broker.queue("abandoned-group");
         queue.configure(json!({"maxLength": 3}));
         queue.pop("group=gone");
-        ["a", "b", "c"]
-            .iter()
-            .for_each(|partition| queue.push_to(partition, &numbers(0..1)));
+        ["a", "b", "c"].iter().for_each(|partition| queue.push_to(partition, &numbers(0..1)));
         assert_eq!(queue.pop("group=live&batch=3&autoAck=true").len(), 3);
-        queue
-            .try_push(None, &numbers(0..1))
-            .assert_error(429, "queue_full");
+        queue.try_push(None, &numbers(0..1)).assert_error(429, "queue_full");
         let path = format!("/api/v1/ephemeral/queues/{}/groups/gone", queue.name);
         for deleted in [true, false] {
             assert_eq!(
@@ -199,10 +157,7 @@ fn ack_must_match_its_attempt() {
         let id = queue.pop_one("").id;
         for (attempts, outcome) in [(2, "unknown"), (1, "acked")] {
             let members = format!(r#""acks":[{{"id":"{id}","attempts":{attempts}}}]"#);
-            assert_eq!(
-                post(&queue, "ack", &members).expect(200)["results"][0]["outcome"],
-                outcome
-            );
+            assert_eq!(post(&queue, "ack", &members).expect(200)["results"][0]["outcome"], outcome);
         }
     });
 }
@@ -220,19 +175,10 @@ fn expires_policy_frees_abandoned_inboxes() {
         };
         fill(300);
         let bystander = broker.queue("bystander");
-        let error = bystander
-            .try_push(None, &numbers(0..1))
-            .expect(503)
-            .to_string();
-        assert!(
-            error.contains("expires policy") && error.contains("message TTL"),
-            "{error}"
-        );
+        let error = bystander.try_push(None, &numbers(0..1)).expect(503).to_string();
+        assert!(error.contains("expires policy") && error.contains("message TTL"), "{error}");
         broker
-            .put_policy(
-                "inboxes",
-                &json!({"pattern": "^inbox\\.", "definition": {"expires": 50}}),
-            )
+            .put_policy("inboxes", &json!({"pattern": "^inbox\\.", "definition": {"expires": 50}}))
             .expect(200);
         let wait_for = |count: f64| {
             eventually_within(TIMEOUT, "the inboxes expire", || {
@@ -250,13 +196,7 @@ fn expires_policy_frees_abandoned_inboxes() {
 fn put_ttl_policy(broker: &Broker, name: &str, class: &str, priority: i32, ttl_ms: u64) {
     let policy = json!({"name": name, "pattern": "^job", "class": class, "priority": priority, "definition": {"message-ttl": ttl_ms}});
     assert_eq!(broker.put_policy(name, &policy).expect(200), policy);
-    assert_eq!(
-        broker
-            .client()
-            .get(&format!("/api/v1/policies/{name}"))
-            .expect(200),
-        policy
-    );
+    assert_eq!(broker.client().get(&format!("/api/v1/policies/{name}")).expect(200), policy);
 }
 
 #[test]
@@ -265,13 +205,8 @@ fn highest_priority_policy_and_lower_value_win() {
     let queues = ["job-declared", "job-implicit", "other-job"].map(|name| broker.queue(name));
     queues[0].configure(json!({"ttlMs": 500}));
     queues.iter().for_each(|queue| drop(queue.pop("")));
-    let ttls = || {
-        json!(
-            queues
-                .each_ref()
-                .map(|queue| queue.row().unwrap()["options"]["ttlMs"].take())
-        )
-    };
+    let ttls =
+        || json!(queues.each_ref().map(|queue| queue.row().unwrap()["options"]["ttlMs"].take()));
     put_ttl_policy(&broker, "low", "all", 0, 100);
     put_ttl_policy(&broker, "durable", "durable", 9, 1);
     assert_eq!(ttls(), json!([100, 100, null]));
@@ -279,14 +214,8 @@ fn highest_priority_policy_and_lower_value_win() {
     assert_eq!(ttls(), json!([500, 900, null]));
     for (name, deleted) in [("high", true), ("low", true), ("low", false)] {
         let path = format!("/api/v1/policies/{name}");
-        assert_eq!(
-            broker.client().delete(&path).expect(200)["deleted"],
-            deleted
-        );
-        broker
-            .client()
-            .get(&path)
-            .assert_error(404, "policy_not_found");
+        assert_eq!(broker.client().delete(&path).expect(200)["deleted"], deleted);
+        broker.client().get(&path).assert_error(404, "policy_not_found");
     }
     assert_eq!(ttls(), json!([500, null, null]));
 }
@@ -301,11 +230,7 @@ fn invalid_policies_are_rejected() {
         ("pattern", json!("\0"), "bad_request"),
         ("class", json!("quorum"), "bad_request"),
         ("name", json!("other"), "bad_request"),
-        (
-            "definition",
-            json!({"expires": 0}),
-            "queue_expires_too_small",
-        ),
+        ("definition", json!({"expires": 0}), "queue_expires_too_small"),
         ("definition", json!({"message-ttl": -1}), "ttl_negative"),
         ("definition", json!({"message-ttl": "5"}), "ttl_not_integer"),
         ("definition", json!({"max-length": 5}), "unknown_option"),
@@ -314,9 +239,6 @@ fn invalid_policies_are_rejected() {
         policy[key] = value;
         broker.put_policy("p", &policy).assert_error(400, code);
     }
-    assert_eq!(
-        broker.client().get("/api/v1/policies").expect(200),
-        json!({"policies": []})
-    );
+    assert_eq!(broker.client().get("/api/v1/policies").expect(200), json!({"policies": []}));
     broker.put_policy("p", &valid).expect(200);
 }

@@ -52,12 +52,8 @@ fn ungrouped_consumers_share_cursor() {
         assert_eq!(queue.pop_payloads("batch=2"), numbers(1..3));
         assert_eq!(queue.pop_payloads("batch=2"), numbers(3..5));
         let depth = queue.depth();
-        let groups: Vec<&Value> = depth["groups"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|row| &row["group"])
-            .collect();
+        let groups: Vec<&Value> =
+            depth["groups"].as_array().unwrap().iter().map(|row| &row["group"]).collect();
         assert_eq!(groups, ["__QUEUE_MODE__"]);
     });
 }

@@ -20,12 +20,8 @@ fn with_short_idle_timeout(test: impl Fn(&Broker) + Sync) {
 
 #[track_caller]
 fn assert_collected(queue: &Queue) {
-    eventually_within(COLLECTION_TIMEOUT, "the queue is collected", || {
-        queue.row().is_none()
-    });
-    queue
-        .try_depth("")
-        .assert_error(404, "ephemeral_queue_not_found");
+    eventually_within(COLLECTION_TIMEOUT, "the queue is collected", || queue.row().is_none());
+    queue.try_depth("").assert_error(404, "ephemeral_queue_not_found");
 }
 
 #[test]
@@ -69,10 +65,7 @@ fn polled_queue_is_kept() {
             let polled = Instant::now();
             assert_eq!(queue.pop("group=g"), []);
             let was_idle = || polled.elapsed() >= Duration::from_millis(900);
-            assert!(
-                queue.row().is_some() || was_idle(),
-                "collected while polled"
-            );
+            assert!(queue.row().is_some() || was_idle(), "collected while polled");
             step();
         }
         assert_collected(&queue);
@@ -114,9 +107,7 @@ fn empty_partitions_are_collected() {
 
 #[test]
 fn zero_idle_timeout_disables_collection() {
-    let never = BrokerBuilder::any()
-        .set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 0)
-        .start();
+    let never = BrokerBuilder::any().set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 0).start();
     let collecting = shared(BrokerBuilder::any().set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1));
     let kept = never.queue("never-collected");
     assert_eq!(kept.pop(""), []);

@@ -46,10 +46,7 @@ fn malformed_id_is_unknown() {
         ];
         let acks: Vec<(&str, &str)> = garbage.iter().map(|id| (*id, "completed")).collect();
         let outcomes = queue.settle(None, &acks);
-        assert!(
-            outcomes.iter().all(|outcome| outcome == "unknown"),
-            "{outcomes:?}"
-        );
+        assert!(outcomes.iter().all(|outcome| outcome == "unknown"), "{outcomes:?}");
     });
 }
 

@@ -22,10 +22,7 @@ fn new_key(id: &str) -> (Value, String) {
     header.kid = Some(id.to_owned());
     let key = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).unwrap();
     let token = jsonwebtoken::encode(&header, &json!({"exp": u32::MAX, "role": "admin"}), &key);
-    (
-        json!({"kty": "EC", "crv": "P-256", "kid": id, "x": x, "y": y}),
-        token.unwrap(),
-    )
+    (json!({"kty": "EC", "crv": "P-256", "kid": id, "x": x, "y": y}), token.unwrap())
 }
 
 fn with_key_set(location: impl ToString) -> BrokerBuilder {
@@ -37,9 +34,7 @@ fn with_key_set(location: impl ToString) -> BrokerBuilder {
 }
 
 fn status(broker: &Broker, token: &str) -> u16 {
-    let mut client = broker
-        .plain_client()
-        .with_header("authorization", &format!("Bearer {token}"));
+    let mut client = broker.plain_client().with_header("authorization", &format!("Bearer {token}"));
     client.get("/api/v1/system/ephemeral").status
 }
 
@@ -52,10 +47,7 @@ fn unknown_key_id_reloads_the_url_off_the_shard() {
     thread::spawn(move || {
         let mut keys = vec![&old_key];
         for mut socket in listener.incoming().flatten() {
-            BufReader::new(&socket)
-                .lines()
-                .map_while(Result::ok)
-                .find(String::is_empty);
+            BufReader::new(&socket).lines().map_while(Result::ok).find(String::is_empty);
             let _ = write!(socket, "HTTP/1.0 200 OK\r\n\r\n{}", json!({"keys": keys}));
             drop(socket);
             // Later fetches hang until the sender is dropped.
@@ -79,24 +71,15 @@ fn file_is_reloaded_and_removed_keys_are_revoked() {
     let publish = |keys: Value| fs::write(&path, json!({"keys": keys}).to_string()).unwrap();
     let builder = with_key_set(path.display()).set("JWT_JWKS_REFRESH_S", 1);
     publish(json!([]));
-    assert!(
-        builder
-            .start_expecting_failure(0)
-            .output
-            .contains("no signing key")
-    );
+    assert!(builder.start_expecting_failure(0).output.contains("no signing key"));
 
     publish(json!([old_key]));
     let broker = builder.start();
     publish(json!("invalid"));
-    eventually("a reload fails", || {
-        broker.output().contains("keeping the current keys")
-    });
+    eventually("a reload fails", || broker.output().contains("keeping the current keys"));
     assert_eq!(status(&broker, &old), 200);
 
     publish(json!([key]));
-    eventually("the cached token is rejected", || {
-        status(&broker, &old) == 401
-    });
+    eventually("the cached token is rejected", || status(&broker, &old) == 401);
     assert_eq!(status(&broker, &new), 200);
 }

@@ -59,9 +59,7 @@ fn small_pushes_do_not_overtake_large_ones() {
             client.send("POST", PUSH, Some(body.to_string().as_bytes()));
         }
         client.shutdown_write();
-        payloads
-            .iter()
-            .for_each(|_| assert_eq!(client.read().status, 201));
+        payloads.iter().for_each(|_| assert_eq!(client.read().status, 201));
         assert!(queue.pop_payloads("batch=9") == payloads);
     }
 }
@@ -75,15 +73,10 @@ fn long_depth_report_is_complete_and_sorted() {
             let push =
                 |name| json!({"queue": "q", "partition": name, "messages": [{"payload": 1}]});
             let body = json!({"pushes": Vec::from_iter(names.iter().map(push))});
-            broker
-                .client()
-                .post("/api/v1/ephemeral/exchange", &body)
-                .expect(200);
+            broker.client().post("/api/v1/ephemeral/exchange", &body).expect(200);
         }
         let queue = broker.queue_named("q");
-        let rows = names
-            .iter()
-            .map(|name| json!({"partition": name, "pending": 1, "bytes": 1}));
+        let rows = names.iter().map(|name| json!({"partition": name, "pending": 1, "bytes": 1}));
         assert!(queue.depth()["partitions"] == json!(Vec::from_iter(rows)));
         assert_eq!(queue.reset(), 3_000);
     }

@@ -15,17 +15,11 @@ fn queue_lifecycle() {
         });
         assert_eq!(queue.configure(options.clone())["options"], options);
 
-        let sent = [
-            json!({"user": "a", "typing": true}),
-            json!({"user": "b", "typing": false}),
-        ];
+        let sent = [json!({"user": "a", "typing": true}), json!({"user": "b", "typing": false})];
         queue.push_to("room-7", &sent);
 
         let row = queue.row().expect("queue is listed");
-        assert_eq!(
-            (&row["depth"], &row["tier"]),
-            (&json!(2), &json!("declared"))
-        );
+        assert_eq!((&row["depth"], &row["tier"]), (&json!(2), &json!("declared")));
         assert_eq!(queue.depth()["pending"], 2);
 
         let widget = "partition=room-7&batch=10&wait=true&timeout=2000&group=widget";
@@ -35,11 +29,7 @@ fn queue_lifecycle() {
         assert_eq!(queue.held(), (0, 0));
 
         let late = queue.pop("batch=10&group=audit");
-        assert_eq!(
-            payloads(&late),
-            sent,
-            "a group never seen before receives both again"
-        );
+        assert_eq!(payloads(&late), sent, "a group never seen before receives both again");
         assert!(late.iter().all(|message| message.partition == "room-7"));
         queue.ack(Some("audit"), &late);
 

@@ -25,14 +25,7 @@ fn listing_entry_has_all_fields() {
             "groups": 1, "drops": {"bounds": 0, "ttl": 0, "retry": 0}, "options": null,
         });
         assert_eq!(row, expected);
-        for key in [
-            "maxBytes",
-            "maxLength",
-            "policy",
-            "ttlSeconds",
-            "leaseSeconds",
-            "retryLimit",
-        ] {
+        for key in ["maxBytes", "maxLength", "policy", "ttlSeconds", "leaseSeconds", "retryLimit"] {
             assert!(!options[key].is_null(), "{key} in {options}");
         }
         assert_eq!(options["windowBuffer"], json!({"ms": 0, "count": 0}));
@@ -48,28 +41,19 @@ fn listing_supports_prefix_and_pagination() {
             let body = json!({"queue": format!("{prefix}/{letter}"), "messages": [{"payload": 1}]});
             client.post("/api/v1/ephemeral/push", &body).expect(201);
         }
-        let base = format!(
-            "/api/v1/ephemeral/queues?prefix={}",
-            encode(&format!("{prefix}/"))
-        );
+        let base = format!("/api/v1/ephemeral/queues?prefix={}", encode(&format!("{prefix}/")));
         let all = client.get(&base).expect(200);
-        let expected: Vec<String> = ["a", "b", "c", "d", "e"]
-            .map(|letter| format!("{prefix}/{letter}"))
-            .to_vec();
+        let expected: Vec<String> =
+            ["a", "b", "c", "d", "e"].map(|letter| format!("{prefix}/{letter}")).to_vec();
         assert_eq!(names(&all), expected);
         assert_eq!(all["count"], 5);
         assert!(all.get("nextAfter").is_none_or(Value::is_null), "{all}");
-        assert!(
-            all.get("truncated").is_none_or(|cut| cut == &json!(false)),
-            "{all}"
-        );
+        assert!(all.get("truncated").is_none_or(|cut| cut == &json!(false)), "{all}");
 
         let mut received = Vec::new();
         let mut after = String::new();
         loop {
-            let page = client
-                .get(&format!("{base}&limit=2&after={}", encode(&after)))
-                .expect(200);
+            let page = client.get(&format!("{base}&limit=2&after={}", encode(&after))).expect(200);
             let rows = names(&page);
             assert_eq!(page["count"], rows.len());
             received.extend(rows);
@@ -80,9 +64,7 @@ fn listing_supports_prefix_and_pagination() {
             assert_eq!(Some(&after), received.last(), "nextAfter is exclusive");
         }
         assert_eq!(received, expected);
-        let rest = client
-            .get(&format!("{base}&after={}", encode(&expected[2])))
-            .expect(200);
+        let rest = client.get(&format!("{base}&after={}", encode(&expected[2]))).expect(200);
         assert_eq!(names(&rest), expected[3..]);
     });
 }
@@ -145,9 +127,7 @@ fn http_1_0_listing_is_close_delimited() {
 fn reads_do_not_create_queue() {
     each_setup(|broker| {
         let queue = broker.queue("not-created");
-        queue
-            .try_depth("")
-            .assert_error(404, "ephemeral_queue_not_found");
+        queue.try_depth("").assert_error(404, "ephemeral_queue_not_found");
         assert_eq!(queue.row(), None);
     });
 }

@@ -15,10 +15,7 @@ fn timeout_returns_empty_batch() {
         let started = Instant::now();
         let response = queue.get(&queue.pop_target("wait=true&timeout=300"));
         let took = started.elapsed();
-        assert_eq!(
-            response.expect(200),
-            json!({"queue": queue.name, "messages": []})
-        );
+        assert_eq!(response.expect(200), json!({"queue": queue.name, "messages": []}));
         assert!(took >= Duration::from_millis(295), "{took:?}");
         // Well below the default timeout.
         assert!(took < Duration::from_secs(15), "{took:?}");
@@ -31,10 +28,7 @@ fn available_message_returns_immediately() {
         let queue = broker.queue("at-once");
         queue.push(&[json!(1)]);
         assert_eq!(queue.pop_payloads("wait=true&timeout=20000"), [json!(1)]);
-        assert_eq!(
-            queue.pop_payloads("wait=true&timeout=0"),
-            [] as [serde_json::Value; 0]
-        );
+        assert_eq!(queue.pop_payloads("wait=true&timeout=0"), [] as [serde_json::Value; 0]);
     });
 }
 
@@ -171,11 +165,7 @@ fn parked_pop_delays_only_pipelined_responses() {
         let mut parked = queue.park(broker.client(), "");
         let body = json!({"queue": watched.name, "messages": [{"payload": "at once"}]});
         let client = parked.client();
-        client.send(
-            "POST",
-            "/api/v1/ephemeral/push",
-            Some(body.to_string().as_bytes()),
-        );
+        client.send("POST", "/api/v1/ephemeral/push", Some(body.to_string().as_bytes()));
         client.send("GET", "/health", None);
         let received = watched.pop(UNTIL_WOKEN);
         assert_eq!(payloads(&received), [json!("at once")]);
@@ -195,11 +185,7 @@ fn pipelined_push_wakes_own_pop() {
         let mut parked = queue.park(broker.client(), "");
         let body = json!({"queue": queue.name, "messages": [{"payload": "mine"}]});
         let client = parked.client();
-        client.send(
-            "POST",
-            "/api/v1/ephemeral/push",
-            Some(body.to_string().as_bytes()),
-        );
+        client.send("POST", "/api/v1/ephemeral/push", Some(body.to_string().as_bytes()));
         assert_eq!(parked.message().payload, "mine");
         assert_eq!(parked.client().read().expect(201)["pushed"], 1);
     });

@@ -129,14 +129,9 @@ fn body_limit_is_enforced_before_reading() {
 /// Repeats an exchange until the broker rejects part of it. Returns the response.
 fn exchange_until_full(broker: &Broker, body: impl Fn(u64) -> Value) -> String {
     let mut client = broker.client();
-    let mut responses = (0..1_000).map(|round| {
-        client
-            .post("/api/v1/ephemeral/exchange", &body(round))
-            .text()
-    });
-    responses
-        .find(|text| text.contains("\"error\""))
-        .expect("a rejection")
+    let mut responses =
+        (0..1_000).map(|round| client.post("/api/v1/ephemeral/exchange", &body(round)).text());
+    responses.find(|text| text.contains("\"error\"")).expect("a rejection")
 }
 
 #[test]
@@ -150,42 +145,28 @@ fn overhead_counts_towards_the_broker_limit() {
         json!({"pop": {"queue": "q0", "group": format!("g{group}"), "batch": batch}})
     }
     type Case = (&'static str, fn(u64) -> Value);
-    let cases: [Case; 5] = [
-        ("messages", |_| pushes(1, 2_000, |_| (0, 0))),
-        ("partitions", |round| {
-            pushes(200, 1, |index| (0, round * 200 + index))
-        }),
-        ("queues", |round| {
-            pushes(200, 1, |index| (round * 200 + index, 0))
-        }),
-        ("groups", |round| {
-            if round == 0 {
-                pushes(1_000, 1, |index| (0, index))
-            } else {
-                pop(round, 1)
-            }
-        }),
-        ("leases", |round| {
-            if round == 0 {
-                pushes(1, 2_000, |_| (0, 0))
-            } else {
-                pop(round, 2_000)
-            }
-        }),
-    ];
+    let cases: [Case; 5] =
+        [
+            ("messages", |_| pushes(1, 2_000, |_| (0, 0))),
+            ("partitions", |round| pushes(200, 1, |index| (0, round * 200 + index))),
+            ("queues", |round| pushes(200, 1, |index| (round * 200 + index, 0))),
+            ("groups", |round| {
+                if round == 0 { pushes(1_000, 1, |index| (0, index)) } else { pop(round, 1) }
+            }),
+            (
+                "leases",
+                |round| {
+                    if round == 0 { pushes(1, 2_000, |_| (0, 0)) } else { pop(round, 2_000) }
+                },
+            ),
+        ];
     for (name, body) in cases {
         let broker = start_with_limit(Setup::all()[0], LIMIT);
         // Loads the code and the buffers, which are not part of the limit.
-        broker
-            .client()
-            .post("/api/v1/ephemeral/exchange", &pushes(1, 1, |_| (0, 0)))
-            .expect(200);
+        broker.client().post("/api/v1/ephemeral/exchange", &pushes(1, 1, |_| (0, 0))).expect(200);
         let before = broker.resident_bytes();
         let rejection = exchange_until_full(&broker, body);
-        assert!(
-            rejection.contains("QUEEN_EPHEMERAL_MAX_BYTES"),
-            "{name}: {rejection}"
-        );
+        assert!(rejection.contains("QUEEN_EPHEMERAL_MAX_BYTES"), "{name}: {rejection}");
         eventually_within(Duration::from_secs(20), name, || {
             rss_growth(&broker, before) < 3 * LIMIT
         });
@@ -216,11 +197,7 @@ fn parsing_costs_a_small_multiple_of_the_body() {
         ("/api/v1/transaction", r#"{"requiredLeases":[$]}"#, r#""a""#),
         ("/api/v1/ephemeral/exchange", r#"{"pushes":[$]}"#, &messages),
         ("/api/v1/ephemeral/exchange", r#"{"acks":[$]}"#, &acks),
-        (
-            "/api/v1/partitions/changed",
-            r#"{"entries":[$]}"#,
-            r#"{"queue":"q"}"#,
-        ),
+        ("/api/v1/partitions/changed", r#"{"entries":[$]}"#, r#"{"queue":"q"}"#),
         ("/api/v1/fetch", r#"{"entries":[{"partition":[$]}]}"#, "0"),
         ("/api/v1/traces", r#"{"traceNames":[$]}"#, r#""a""#),
         ("/streams/v1/claim", r#"{"partition_ids":[$]}"#, r#""1""#),

@@ -16,9 +16,7 @@ fn head_omits_body() {
             // A stray body would corrupt the next response.
             assert_eq!(client.get("/health").status, 200);
         }
-        let missing = broker
-            .client()
-            .request("HEAD", "/api/v1/ephemeral/queues/no/depth", None);
+        let missing = broker.client().request("HEAD", "/api/v1/ephemeral/queues/no/depth", None);
         assert_eq!(missing.status, 404);
     });
 }
@@ -50,10 +48,7 @@ fn options_lists_allowed_methods() {
             let response = broker.client().request("OPTIONS", target, None);
             assert_eq!(response.status, 204, "{target}");
             let allow = response.header("allow").expect("Allow");
-            assert!(
-                allow.contains(method) && allow.contains("OPTIONS"),
-                "{target}: {allow}"
-            );
+            assert!(allow.contains(method) && allow.contains("OPTIONS"), "{target}: {allow}");
         }
     });
 }
@@ -83,11 +78,9 @@ fn wrong_method_returns_405_with_allow() {
 #[test]
 fn unknown_method_is_501_and_unknown_path_404() {
     each_setup(|broker| {
-        for (method, target) in [
-            ("BREW", "/health"),
-            ("get", "/health"),
-            ("CONNECT", "localhost:80"),
-        ] {
+        for (method, target) in
+            [("BREW", "/health"), ("get", "/health"), ("CONNECT", "localhost:80")]
+        {
             let response = broker.client().request(method, target, None);
             assert_eq!(response.status, 501, "{method}");
         }

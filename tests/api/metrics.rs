@@ -35,10 +35,7 @@ fn all_families_are_exported_at_startup() {
         assert!(!parked.is_empty(), "{text}");
         assert!(parked.iter().all(|line| line.ends_with(" 0")), "{parked:?}");
         assert!(!text.contains("tenant"), "{text}");
-        for family in [
-            "queen_core_iterations_total",
-            "queen_core_busy_seconds_total",
-        ] {
+        for family in ["queen_core_iterations_total", "queen_core_busy_seconds_total"] {
             assert!(broker.sample(&format!("{family}{{core=\"0\"}}")) >= 0.0);
         }
         assert!(broker.sample("process_resident_memory_bytes") > 0.0);
@@ -58,17 +55,13 @@ fn counters_track_operations() {
         queue.settle_one(None, &popped[2].id, "retry");
         queue.settle_one(None, &popped[0].id, "completed");
         let verb = |verb: &str| {
-            broker.sample(&format!(
-                "queen_ephemeral_messages_total{{verb=\"{verb}\"}}"
-            ))
+            broker.sample(&format!("queen_ephemeral_messages_total{{verb=\"{verb}\"}}"))
         };
         assert_eq!(verb("pushed"), 5.0);
         assert_eq!(verb("popped"), 3.0);
         assert_eq!(verb("acked"), 2.0, "completed acks that found their lease");
         let cause = |cause: &str| {
-            broker.sample(&format!(
-                "queen_ephemeral_dropped_total{{cause=\"{cause}\"}}"
-            ))
+            broker.sample(&format!("queen_ephemeral_dropped_total{{cause=\"{cause}\"}}"))
         };
         assert_eq!(cause("bounds"), 1.0);
         assert_eq!(cause("retry"), 1.0);
@@ -110,9 +103,7 @@ fn per_core_metrics_sum_to_totals() {
     each_builder(|builder| {
         let broker = builder.start();
         let queue = broker.queue("cores");
-        let mut parked: Vec<_> = (0..8)
-            .map(|_| queue.park(broker.client(), "group=g"))
-            .collect();
+        let mut parked: Vec<_> = (0..8).map(|_| queue.park(broker.client(), "group=g")).collect();
         // A scrape is not an atomic snapshot, so retry.
         eventually("the sums agree", || {
             let text = broker.client().get("/metrics/prometheus").text();
@@ -141,9 +132,7 @@ fn sum(text: &str, family: &str) -> f64 {
     text.lines()
         .filter(of_family)
         .map(|line| {
-            let value = line
-                .rsplit_once(' ')
-                .and_then(|(_, text)| text.parse::<f64>().ok());
+            let value = line.rsplit_once(' ').and_then(|(_, text)| text.parse::<f64>().ok());
             value.unwrap_or_else(|| panic!("no number in {line}"))
         })
         .sum()
@@ -176,10 +165,7 @@ fn json_metrics_have_expected_fields() {
             "/database/waitingRequests",
         ] {
             let value = body.pointer(path);
-            assert!(
-                value.is_some_and(|value| value.is_number()),
-                "{path} in {body}"
-            );
+            assert!(value.is_some_and(|value| value.is_number()), "{path} in {body}");
         }
         assert!(body["messages"].is_object(), "{body}");
         assert!(body["memory"]["rss"].as_f64().unwrap() > 0.0);
@@ -198,18 +184,14 @@ fn responses_are_counted_and_waiting_is_not_timed() {
         broker.client().get("/api/v1/ephemeral/pop").expect(400);
         broker.client().get("/api/v1/missing").expect(404);
         let pop = r#"method="GET",route="/api/v1/ephemeral/pop""#;
-        for (labels, status, count) in [
-            (pop, 200, 9.0),
-            (pop, 400, 1.0),
-            (r#"method="other",route="other""#, 404, 1.0),
-        ] {
+        for (labels, status, count) in
+            [(pop, 200, 9.0), (pop, 400, 1.0), (r#"method="other",route="other""#, 404, 1.0)]
+        {
             let series = format!("queen_http_responses_total{{{labels},status=\"{status}\"}}");
             assert_eq!(broker.sample(&series), count, "{series}");
         }
         assert_eq!(
-            broker.sample(&format!(
-                "queen_http_request_duration_seconds_count{{{pop}}}"
-            )),
+            broker.sample(&format!("queen_http_request_duration_seconds_count{{{pop}}}")),
             9.0
         );
     });
@@ -241,27 +223,16 @@ fn history_works_without_a_database() {
     for interval in ["second", "minute", "hour"] {
         eventually("a point shows the load", || {
             broker.plain_client().post("/api/v1/ephemeral/push", &push);
-            series(&format!("interval={interval}"))
-                .as_array()
-                .unwrap()
-                .iter()
-                .any(|point| {
-                    let is_positive =
-                        |path| point.pointer(path).and_then(|value| value.as_f64()) > Some(0.0);
-                    let paths = [
-                        "/ephemeral/pushedPerSecond",
-                        "/latencyMs/p99",
-                        "/residentBytes",
-                    ];
-                    paths.into_iter().all(is_positive) && point["coreLoad"][1].is_number()
-                })
+            series(&format!("interval={interval}")).as_array().unwrap().iter().any(|point| {
+                let is_positive =
+                    |path| point.pointer(path).and_then(|value| value.as_f64()) > Some(0.0);
+                let paths = ["/ephemeral/pushedPerSecond", "/latencyMs/p99", "/residentBytes"];
+                paths.into_iter().all(is_positive) && point["coreLoad"][1].is_number()
+            })
         });
     }
     let first = series("interval=second")[0].take();
     let time = first["timestamp"].as_str().unwrap();
-    assert_eq!(
-        series(&format!("interval=second&to={time}")),
-        json!([first])
-    );
+    assert_eq!(series(&format!("interval=second&to={time}")), json!([first]));
     assert_ne!(series(&format!("interval=second&from={time}"))[0], first);
 }

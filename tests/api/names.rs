@@ -48,9 +48,7 @@ fn plus_decodes_to_space_only_in_query() {
         assert_eq!(body["queue"], name);
         assert_eq!(body["messages"][0]["payload"], 1);
         let target = format!("/api/v1/ephemeral/queues/{plus}/depth");
-        queue
-            .get(&target)
-            .assert_error(404, "ephemeral_queue_not_found");
+        queue.get(&target).assert_error(404, "ephemeral_queue_not_found");
     });
 }
 
@@ -102,10 +100,9 @@ fn name_length_is_limited_in_bytes() {
 fn empty_path_name_returns_400() {
     each_setup(|broker| {
         let mut client = broker.client();
-        for (method, target) in [
-            ("DELETE", "/api/v1/ephemeral/queue/"),
-            ("GET", "/api/v1/ephemeral/queues//depth"),
-        ] {
+        for (method, target) in
+            [("DELETE", "/api/v1/ephemeral/queue/"), ("GET", "/api/v1/ephemeral/queues//depth")]
+        {
             let response = client.request(method, target, None);
             response.assert_error(400, "ephemeral_bad_request");
             assert!(response.text().contains("empty"), "{}", response.text());

@@ -44,17 +44,10 @@ fn all_options_are_echoed_and_applied() {
 fn options_are_echoed_verbatim() {
     each_setup(|broker| {
         let queue = broker.queue("as-sent");
-        for options in [
-            json!({}),
-            json!({"maxLength": null}),
-            json!({"maxLength": 999_999_999}),
-        ] {
+        for options in [json!({}), json!({"maxLength": null}), json!({"maxLength": 999_999_999})] {
             assert_eq!(queue.configure(options.clone())["options"], options);
         }
-        for body in [
-            json!({"queue": queue.name}),
-            json!({"queue": queue.name, "options": null}),
-        ] {
+        for body in [json!({"queue": queue.name}), json!({"queue": queue.name, "options": null})] {
             let response = queue.post("/api/v1/ephemeral/configure", &body);
             assert_eq!(response.expect(201)["declared"], true);
         }
@@ -100,9 +93,7 @@ fn delete_reports_previous_state() {
         assert_eq!(queue.delete(), (true, true));
         assert_eq!(queue.delete(), (false, false));
         assert_eq!(queue.row(), None);
-        queue
-            .try_depth("")
-            .assert_error(404, "ephemeral_queue_not_found");
+        queue.try_depth("").assert_error(404, "ephemeral_queue_not_found");
 
         let implicit = broker.queue("delete-reports-implicit");
         implicit.push(&[json!(1)]);
@@ -142,10 +133,7 @@ fn implicit_queue_uses_defaults() {
         assert_eq!(row["tier"], "implicit");
         let mut options = row["options"].clone();
         for key in ["ttlMs", "queueExpiresMs", "groupExpiresMs"] {
-            assert_eq!(
-                options.as_object_mut().unwrap().remove(key),
-                Some(json!(null))
-            );
+            assert_eq!(options.as_object_mut().unwrap().remove(key), Some(json!(null)));
         }
         let expected = json!({
             "maxBytes": 16_777_216, "maxLength": 10_000, "policy": "reject", "ttlSeconds": 0,

@@ -18,11 +18,7 @@ fn push_uses_default_partition() {
         queue.post("/api/v1/ephemeral/push", &body).expect(201);
         let received = queue.pop("batch=9&partition=Default");
         assert_eq!(received.len(), 2);
-        assert!(
-            received
-                .iter()
-                .all(|message| message.partition == "Default")
-        );
+        assert!(received.iter().all(|message| message.partition == "Default"));
     });
 }
 
@@ -87,12 +83,8 @@ fn partitions_are_counted_and_listed_by_name() {
         }
         assert_eq!(queue.row().unwrap()["partitions"], 3);
         let depth = queue.depth();
-        let names: Vec<&Value> = depth["partitions"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|row| &row["partition"])
-            .collect();
+        let names: Vec<&Value> =
+            depth["partitions"].as_array().unwrap().iter().map(|row| &row["partition"]).collect();
         assert_eq!(names, ["a", "b", "c"]);
         assert_eq!(depth["partitionsPending"], 3);
         assert_eq!(depth["pending"], 3);

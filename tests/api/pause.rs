@@ -41,9 +41,7 @@ fn pause_rejects_requests_and_keeps_messages() {
         queue.configure(json!({}));
         queue.push(&[json!("kept")]);
         let mut client = broker.client();
-        client
-            .post(PAUSE_PATH, &json!({"enabled": false}))
-            .expect(200);
+        client.post(PAUSE_PATH, &json!({"enabled": false})).expect(200);
         assert_paused(&queue.try_push(None, &[json!(1)]));
         assert_paused(&queue.get(&queue.pop_target("")));
         assert_paused(&queue.get(&queue.pop_target("wait=true&timeout=5000")));
@@ -58,9 +56,7 @@ fn pause_rejects_requests_and_keeps_messages() {
         assert_paused(&client.delete(&target));
         assert_eq!(client.get("/health").status, 200);
         assert_eq!(client.get("/metrics/prometheus").status, 200);
-        client
-            .post(PAUSE_PATH, &json!({"enabled": true}))
-            .expect(200);
+        client.post(PAUSE_PATH, &json!({"enabled": true})).expect(200);
         assert_eq!(queue.pop_payloads(""), [json!("kept")]);
     });
 }
@@ -72,14 +68,10 @@ fn pause_rejects_parked_pops() {
         let mut anywhere = queue.park(broker.client(), "group=g");
         let mut fixed = queue.park(broker.client(), "partition=p");
         let mut client = broker.client();
-        client
-            .post(PAUSE_PATH, &json!({"enabled": false}))
-            .expect(200);
+        client.post(PAUSE_PATH, &json!({"enabled": false})).expect(200);
         assert_paused(&anywhere.response());
         assert_paused(&fixed.response());
-        client
-            .post(PAUSE_PATH, &json!({"enabled": true}))
-            .expect(200);
+        client.post(PAUSE_PATH, &json!({"enabled": true})).expect(200);
         queue.push(&[json!(1)]);
         assert_eq!(queue.pop_payloads("group=g"), [json!(1)]);
         // The connection remains usable.
@@ -91,11 +83,7 @@ fn pause_rejects_parked_pops() {
 fn enabled_must_be_boolean() {
     each_dedicated_broker(|broker| {
         let mut client = broker.client();
-        for body in [
-            json!({}),
-            json!({"enabled": "no"}),
-            json!({"enabled": null}),
-        ] {
+        for body in [json!({}), json!({"enabled": "no"}), json!({"enabled": null})] {
             let response = client.post(PAUSE_PATH, &body);
             assert_eq!(response.status, 400, "{body}");
             assert_eq!(response.json()["error"], "enabled (boolean) is required");

@@ -5,10 +5,8 @@ use serde_json::json;
 use crate::support::{Queue, each_setup};
 
 fn push_raw(queue: &Queue, payload: &str) -> crate::support::Response {
-    let body = format!(
-        "{{\"queue\":{},\"messages\":[{{\"payload\":{payload}}}]}}",
-        json!(queue.name)
-    );
+    let body =
+        format!("{{\"queue\":{},\"messages\":[{{\"payload\":{payload}}}]}}", json!(queue.name));
     push_body(queue, body.as_bytes())
 }
 
@@ -20,9 +18,7 @@ fn push_body(queue: &Queue, body: &[u8]) -> crate::support::Response {
 fn popped_text(queue: &Queue) -> String {
     let text = queue.get(&queue.pop_target("autoAck=true")).text();
     let (_, rest) = text.split_once("\"payload\":").expect("payload");
-    rest.strip_suffix("}]}")
-        .expect("payload is the last key")
-        .to_owned()
+    rest.strip_suffix("}]}").expect("payload is the last key").to_owned()
 }
 
 #[test]
@@ -123,20 +119,13 @@ fn invalid_json_is_rejected() {
             b"undefined",
         ];
         for payload in bad {
-            let mut body = format!(
-                "{{\"queue\":{},\"messages\":[{{\"payload\":",
-                json!(queue.name)
-            )
-            .into_bytes();
+            let mut body =
+                format!("{{\"queue\":{},\"messages\":[{{\"payload\":", json!(queue.name))
+                    .into_bytes();
             body.extend_from_slice(payload);
             body.extend_from_slice(b"}]}");
             let response = push_body(&queue, &body);
-            assert_eq!(
-                response.status,
-                400,
-                "{:?}",
-                String::from_utf8_lossy(payload)
-            );
+            assert_eq!(response.status, 400, "{:?}", String::from_utf8_lossy(payload));
             response.assert_error(400, "ephemeral_bad_request");
         }
         assert_eq!(queue.row(), None, "nothing was created");

@@ -107,10 +107,7 @@ fn port_conflict_error_names_holder() {
         let status = failure.status.and_then(|status| status.code());
         assert_eq!(status, Some(EXIT_ADDRESS_IN_USE), "{failure:?}");
         assert!(failure.output.contains(&port.to_string()), "{failure:?}");
-        assert!(
-            failure.output.contains(&broker.pid().to_string()),
-            "{failure:?}"
-        );
+        assert!(failure.output.contains(&broker.pid().to_string()), "{failure:?}");
         assert_eq!(broker.client().get("/health").status, 200);
     });
 }
@@ -153,17 +150,13 @@ fn invalid_settings_are_reported_together() {
 /// This process's CPU affinity, which brokers inherit.
 fn usable_cpus() -> Vec<usize> {
     let mask = sched_getaffinity(None).expect("CPU affinity");
-    (0..CpuSet::MAX_CPU)
-        .filter(|&cpu| mask.is_set(cpu))
-        .collect()
+    (0..CpuSet::MAX_CPU).filter(|&cpu| mask.is_set(cpu)).collect()
 }
 
 #[test]
 fn pinning_to_unavailable_cpu_is_rejected() {
     let usable = usable_cpus();
-    let unusable = (0..)
-        .find(|cpu| !usable.contains(cpu))
-        .expect("unavailable CPU");
+    let unusable = (0..).find(|cpu| !usable.contains(cpu)).expect("unavailable CPU");
     let failure = BrokerBuilder::any()
         .set("QUEEN_SHARDS", 1)
         .set("QUEEN_PIN", unusable)
@@ -171,10 +164,9 @@ fn pinning_to_unavailable_cpu_is_rejected() {
         .start_expecting_failure(free_port());
     let status = failure.status.and_then(|status| status.code());
     assert_eq!(status, Some(78), "{failure:?}");
-    for part in [
-        &format!("QUEEN_PIN lists unavailable CPU {unusable}; usable CPUs: "),
-        "QUEEN_TTL_TICK_MS",
-    ] {
+    for part in
+        [&format!("QUEEN_PIN lists unavailable CPU {unusable}; usable CPUs: "), "QUEEN_TTL_TICK_MS"]
+    {
         assert!(failure.output.contains(part), "{part} in {failure:?}");
     }
 }
@@ -187,9 +179,7 @@ fn allowed_cpus(broker: &Broker, thread: &str) -> Option<String> {
         .filter_map(Result::ok)
         .find(|task| read(task, "comm").is_some_and(|name| name.trim() == thread))?;
     let status = read(&task, "status")?;
-    let list = status
-        .lines()
-        .find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
     list.map(|list| list.trim().to_owned())
 }
 
@@ -202,17 +192,13 @@ fn pinning_sets_thread_affinity() {
         let broker = builder.clone().set("QUEEN_PIN", cpu).start();
         assert_eq!(allowed_cpus(&broker, "shard-0"), Some(cpu.to_string()));
         let expected = format!("1 shard pinned to CPU {cpu} (from QUEEN_PIN)");
-        eventually("the CPU placement is logged", || {
-            broker.output().contains(&expected)
-        });
+        eventually("the CPU placement is logged", || broker.output().contains(&expected));
         let others = allowed_cpus(&broker, "queen");
         broker.terminate();
         let unpinned = builder.set("QUEEN_PIN", "off").start();
         assert_eq!(allowed_cpus(&unpinned, "shard-0"), others);
         eventually("the CPU placement is logged", || {
-            unpinned
-                .output()
-                .contains("shards and engine are not pinned")
+            unpinned.output().contains("shards and engine are not pinned")
         });
     }
 }
@@ -242,12 +228,7 @@ fn glommio_requires_enough_locked_memory() {
     let status = output.status.code();
     assert_eq!(status, Some(EXIT_DRIVER_UNAVAILABLE), "{output:?}");
     let text = String::from_utf8_lossy(&output.stderr);
-    for part in [
-        "glommio",
-        "512 KiB of locked memory",
-        "limit is 64 KiB",
-        "ulimit -l",
-    ] {
+    for part in ["glommio", "512 KiB of locked memory", "limit is 64 KiB", "ulimit -l"] {
         assert!(text.contains(part), "{part} in {text}");
     }
 }
@@ -283,9 +264,7 @@ fn connection_limit_returns_503() {
         crate::support::eventually("connections are accepted again", || {
             let mut client = broker.plain_client();
             client.send("GET", "/health", None);
-            client
-                .try_read()
-                .is_ok_and(|response| response.status == 200)
+            client.try_read().is_ok_and(|response| response.status == 200)
         });
     });
 }

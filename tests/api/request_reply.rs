@@ -16,10 +16,7 @@ fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let wanted = limit.maximum.map_or(8_192, |maximum| maximum.min(8_192));
     if limit.current.is_some_and(|current| current < wanted) {
-        let raised = Rlimit {
-            current: Some(wanted),
-            maximum: limit.maximum,
-        };
+        let raised = Rlimit { current: Some(wanted), maximum: limit.maximum };
         setrlimit(Resource::Nofile, raised).expect("the limit of open files can be raised");
     }
 }
@@ -30,10 +27,7 @@ fn respond(broker: &Broker, requests: &Queue, count: usize) {
     while replied < count {
         let received =
             requests.pop("batch=100&autoAck=true&wait=true&timeout=5000&group=responders");
-        assert!(
-            !received.is_empty(),
-            "only {replied} of {count} requests came"
-        );
+        assert!(!received.is_empty(), "only {replied} of {count} requests came");
         for request in received {
             let body = json!({
                 "queue": request.payload["replyTo"],
@@ -49,9 +43,7 @@ fn respond(broker: &Broker, requests: &Queue, count: usize) {
 fn concurrent_inboxes_are_served_and_collected() {
     raise_file_limit();
     for &setup in Setup::all() {
-        let broker = BrokerBuilder::new(setup)
-            .set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1)
-            .start();
+        let broker = BrokerBuilder::new(setup).set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 1).start();
         let requests = broker.queue("requests");
         requests.configure(json!({}));
         let mut sender = broker.client();

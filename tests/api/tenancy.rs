@@ -17,9 +17,7 @@ fn each_with_tenants(test: impl Fn(&Broker) + Sync) {
 }
 
 fn queue_of(broker: &Broker, tenant: &str, name: &str) -> Queue {
-    broker
-        .queue_named(name)
-        .with_header("x-queen-tenant", tenant)
+    broker.queue_named(name).with_header("x-queen-tenant", tenant)
 }
 
 fn client_of(broker: &Broker, tenant: &str) -> Client {
@@ -85,12 +83,7 @@ fn header_is_required_and_must_be_uuid() {
 fn system_routes_need_no_tenant() {
     each_with_tenants(|broker| {
         let mut client = broker.client();
-        for target in [
-            "/health",
-            "/metrics",
-            "/metrics/prometheus",
-            "/api/v1/system/ephemeral",
-        ] {
+        for target in ["/health", "/metrics", "/metrics/prometheus", "/api/v1/system/ephemeral"] {
             assert_eq!(client.get(target).status, 200, "{target}");
         }
     });
@@ -124,10 +117,8 @@ fn header_is_ignored_without_tenancy() {
 #[test]
 fn tenant_limit_rejects_only_new_tenants() {
     each_builder(|builder| {
-        let broker = builder
-            .set("QUEEN_TENANCY_HEADER", "true")
-            .set("QUEEN_KV_MAX_TENANTS", 2)
-            .start();
+        let broker =
+            builder.set("QUEEN_TENANCY_HEADER", "true").set("QUEEN_KV_MAX_TENANTS", 2).start();
         let first = queue_of(&broker, FIRST, "q");
         let second = queue_of(&broker, SECOND, "q");
         first.push(&[json!(1)]);

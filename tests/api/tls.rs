@@ -29,11 +29,7 @@ fn curl_accepts(broker: &Broker, certificate: &Certificate, version: &str) -> bo
     let mut curl = Command::new("curl");
     curl.args(["--fail", "--noproxy", "*", "--tls-max", version, "--cacert"])
         .arg(&certificate.files.chain);
-    curl.arg(format!("https://{}/health", broker.address()))
-        .output()
-        .unwrap()
-        .status
-        .success()
+    curl.arg(format!("https://{}/health", broker.address())).output().unwrap().status.success()
 }
 
 /// Sends unencrypted bytes, and returns the input until the connection ends.
@@ -97,10 +93,7 @@ fn failed_handshakes_end_their_connection() {
             response.starts_with("HTTP/1.1 400") && response.contains("tls_required"),
             "{response}"
         );
-        assert_eq!(
-            send_raw(&broker, &[22, 3, 1, 0, 4, 1, 0, 0, 0])[0],
-            ALERT_RECORD
-        );
+        assert_eq!(send_raw(&broker, &[22, 3, 1, 0, 4, 1, 0, 0, 0])[0], ALERT_RECORD);
         assert!(send_raw(&broker, &[22, 3]).is_empty());
         assert!(broker.is_healthy());
     });
@@ -157,11 +150,7 @@ fn bad_certificate_fails_startup() {
     let (valid, expired, future) = (&valid.files, &expired.files, &future.files);
     for (chain, key, problem) in [
         (&valid.chain, &PathBuf::new(), "must be set together"),
-        (
-            &"missing.pem".into(),
-            &valid.key,
-            "QUEEN_TLS_CERT (missing.pem)",
-        ),
+        (&"missing.pem".into(), &valid.key, "QUEEN_TLS_CERT (missing.pem)"),
         (&valid.key, &valid.key, "no certificate found"),
         (&valid.chain, &expired.key, "QUEEN_TLS_KEY"),
         (&expired.chain, &expired.key, "Expired"),

@@ -107,9 +107,7 @@ fn lease_can_be_acked_after_ttl() {
         let queue = queue_with(broker, "span-ack", 20);
         queue.push(&[json!(1)]);
         let message = queue.pop_one("group=g");
-        eventually("depth and bytes drop at the deadline", || {
-            queue.held() == (0, 0)
-        });
+        eventually("depth and bytes drop at the deadline", || queue.held() == (0, 0));
         assert_eq!(queue.drops("ttl"), 0, "not counted while leased");
         let outcome = queue.settle_one(Some("g"), &message.id, "completed");
         assert_eq!(outcome, "acked");
@@ -144,9 +142,7 @@ fn lease_expiry_after_ttl_does_not_redeliver() {
         let message = queue.pop_one("group=g");
         sleep(PAST_TTL);
         assert_eq!(queue.drops("ttl"), 0, "the lease is live");
-        eventually("the drop is counted at the lease's end", || {
-            queue.drops("ttl") == 1
-        });
+        eventually("the drop is counted at the lease's end", || queue.drops("ttl") == 1);
         assert_eq!(queue.group("g")["skipped"], 1);
         assert_eq!(queue.pop("group=g"), []);
         let outcome = queue.settle_one(Some("g"), &message.id, "completed");
@@ -237,10 +233,7 @@ fn parked_pop_never_gets_expired_message() {
         queue.push(&[json!("old")]);
         queue.pop_one("group=g");
         let past_lease_ms = (TTL_S + 1) * 1_000 + 600;
-        assert_eq!(
-            queue.pop(&format!("group=g&wait=true&timeout={past_lease_ms}")),
-            []
-        );
+        assert_eq!(queue.pop(&format!("group=g&wait=true&timeout={past_lease_ms}")), []);
     });
 }
 

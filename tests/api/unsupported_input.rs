@@ -64,10 +64,7 @@ fn errors_name_the_cause_and_change_nothing() {
             (body != "-").then_some(body.as_bytes()),
         );
         let text = response.text().replace(['"', '\\'], "");
-        assert!(
-            response.status == 400 && text.contains(expected),
-            "{case}: {text}"
-        );
+        assert!(response.status == 400 && text.contains(expected), "{case}: {text}");
     }
     assert_eq!(queue.pop("batch=10").len(), 1);
 }
@@ -95,26 +92,13 @@ fn only_probes_and_metrics_ignore_unknown_parameters() {
 
 #[test]
 fn unknown_variables_cause_warnings() {
-    let names = [
-        "QUEEN_SHRADS",
-        "JWT_NONSENSE",
-        "DATABSE_URL",
-        "QUEEN_URL",
-        "SORT",
-    ];
+    let names = ["QUEEN_SHRADS", "JWT_NONSENSE", "DATABSE_URL", "QUEEN_URL", "SORT"];
     let broker = names
         .iter()
-        .fold(BrokerBuilder::any(), |builder, name| {
-            builder.set(name, "hunter2")
-        })
+        .fold(BrokerBuilder::any(), |builder, name| builder.set(name, "hunter2"))
         .start();
-    eventually("startup is logged", || {
-        broker.output().contains("listening")
-    });
+    eventually("startup is logged", || broker.output().contains("listening"));
     let output = broker.output();
-    assert_eq!(
-        names.map(|name| output.contains(name)),
-        [true, true, true, false, false]
-    );
+    assert_eq!(names.map(|name| output.contains(name)), [true, true, true, false, false]);
     assert!(output.contains("did you mean QUEEN_SHARDS?") && !output.contains("hunter2"));
 }

@@ -109,10 +109,7 @@ fn disconnect_during_window_costs_no_attempt() {
         drop(parked);
         crate::support::eventually("the messages are requeued", || {
             let received = queue.pop("batch=50&group=g&autoAck=true");
-            assert!(
-                received.iter().all(|message| message.attempts == 1),
-                "{received:?}"
-            );
+            assert!(received.iter().all(|message| message.attempts == 1), "{received:?}");
             received.len() == 2
         });
     });

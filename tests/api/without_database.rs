@@ -11,11 +11,7 @@ const REQUESTS: [(&str, &str, &str); 7] = [
     ("GET", "/api/v1/pop/queue/q?wait=true", ""),
     ("POST", "/api/v1/ack/batch", r#"{"acknowledgments":[]}"#),
     ("POST", "/api/v1/lease/x/extend", "{}"),
-    (
-        "POST",
-        "/api/v1/transaction",
-        r#"{"operations":[{"type":"push","queue":"q"}]}"#,
-    ),
+    ("POST", "/api/v1/transaction", r#"{"operations":[{"type":"push","queue":"q"}]}"#),
 ];
 
 #[test]

@@ -36,19 +36,13 @@ async fn wait_until_full(broker: &Broker, queue: &str) {
     let full = async {
         loop {
             // A queue that does not exist yet is not full.
-            if queen
-                .depth(queue)
-                .await
-                .is_ok_and(|depth| depth["pending"] == CAPACITY)
-            {
+            if queen.depth(queue).await.is_ok_and(|depth| depth["pending"] == CAPACITY) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), full)
-        .await
-        .expect("the queue fills up");
+    tokio::time::timeout(Duration::from_secs(10), full).await.expect("the queue fills up");
 }
 
 async fn drain(broker: &Broker, queue: &str) -> Vec<Value> {
@@ -107,12 +101,7 @@ async fn close_flushes_buffer() {
         let push = queen.ephemeral().push_many(&queue, 0..7).buffered(options);
         push.send().await.expect("buffered");
         queen.close().await.expect("flush buffer");
-        let batch = connect(&broker)
-            .ephemeral()
-            .pop(&queue)
-            .batch(10)
-            .send()
-            .await;
+        let batch = connect(&broker).ephemeral().pop(&queue).batch(10).send().await;
         assert_eq!(batch.expect("popped").len(), 7);
     }
 }

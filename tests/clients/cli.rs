@@ -37,12 +37,7 @@ impl Shell {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        child
-            .stdin
-            .take()
-            .unwrap()
-            .write_all(input.as_bytes())
-            .unwrap();
+        child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
         child
     }
 
@@ -64,9 +59,7 @@ impl Shell {
 }
 
 fn on_database(database: &Database) -> BrokerBuilder {
-    BrokerBuilder::any()
-        .set("QUEEN_DURABLE", "on")
-        .set("DATABASE_URL", database.url())
+    BrokerBuilder::any().set("QUEEN_DURABLE", "on").set("DATABASE_URL", database.url())
 }
 
 fn dead_letter(broker: &Broker, queue: &str, payload: &str) {
@@ -85,9 +78,7 @@ fn dead_letter(broker: &Broker, queue: &str, payload: &str) {
         messages: [Address; 1],
     }
     let response = client.get(&format!("/api/v1/pop/queue/{queue}"));
-    let Popped {
-        messages: [address],
-    } = serde_json::from_str(&response.text()).unwrap();
+    let Popped { messages: [address] } = serde_json::from_str(&response.text()).unwrap();
     let mut ack = json!(address);
     (ack["status"], ack["error"]) = (json!("dlq"), json!("bad\u{1b}input"));
     client.post("/api/v1/ack", &ack).expect(200);
@@ -103,34 +94,18 @@ fn messages_round_trip_in_both_classes() {
         Shell::at(&broker).run(&[
             (&format!("queue configure {queue} retryLimit=77"), 0, "77"),
             (&format!("push {queue} {exact}"), 0, "pushed"),
-            (
-                &format!("push {queue} --json < {lines}"),
-                0,
-                r#"{"pushed":2500}"#,
-            ),
+            (&format!("push {queue} --json < {lines}"), 0, r#"{"pushed":2500}"#),
             (&format!("push {queue} < \noops"), 2, "line 2 is not JSON"),
             (&format!("queue list {queue}"), 0, "2501"),
             (&format!("queue show {queue}"), 0, "2501"),
-            (
-                &format!("queue show {queue} --json"),
-                0,
-                r#""retryLimit":77"#,
-            ),
+            (&format!("queue show {queue} --json"), 0, r#""retryLimit":77"#),
             (&format!("pop {queue} -g workers"), 0, exact),
-            (
-                &format!("tail {queue} --from-start -n 2 --json"),
-                0,
-                r#""payload":0"#,
-            ),
+            (&format!("tail {queue} --from-start -n 2 --json"), 0, r#""payload":0"#),
             (&format!("pop {queue} -g workers -n 9999"), 0, &lines),
             (&format!("pop {queue} -g workers"), 3, "no messages"),
             (&format!("group list {queue}"), 0, "workers"),
             (&format!("group delete {queue} workers -y"), 0, "true"),
-            (
-                &format!("group delete {queue} workers -y"),
-                3,
-                "no such group",
-            ),
+            (&format!("group delete {queue} workers -y"), 3, "no such group"),
             (&format!("queue delete {queue}"), 2, "--yes"),
             (&format!("queue delete {queue} -y"), 0, "true"),
             (&format!("queue delete {queue} -y"), 3, "no such queue"),
@@ -173,11 +148,7 @@ fn admin_commands() {
         ("bench -n 200", 0, "P99"),
         ("bench -n 200 -e --json", 0, "messagesPerSecond"),
         ("completions bash", 0, "dlq"),
-        (
-            "policy set inboxes ^_inbox --class ephemeral --expires 1m",
-            0,
-            "",
-        ),
+        ("policy set inboxes ^_inbox --class ephemeral --expires 1m", 0, ""),
         ("policy list", 0, "60000"),
         ("policy delete inboxes", 0, "true"),
         (&format!("grant set {tenant} maxQueues=123"), 0, ""),
@@ -194,12 +165,7 @@ fn listings_are_complete_and_keep_payloads_exact() {
     let database = Server::start().database();
     let broker = on_database(&database).start();
     let shell = Shell::at(&broker);
-    for payload in [
-        r#""\ud83d""#,
-        r#"{"\ud83d":1}"#,
-        "1e999",
-        "12345678901234567890123",
-    ] {
+    for payload in [r#""\ud83d""#, r#"{"\ud83d":1}"#, "1e999", "12345678901234567890123"] {
         dead_letter(&broker, "odd", payload);
         let start = &payload[..5];
         shell.run(&[
@@ -224,10 +190,7 @@ fn listings_are_complete_and_keep_payloads_exact() {
     let items =
         (0..300).map(|n| json!({"queue": "large", "partition": format!("p{n}"), "payload": n}));
     let push = json!({"items": Value::from_iter(items)});
-    broker
-        .plain_client()
-        .post("/api/v1/push", &push)
-        .expect(201);
+    broker.plain_client().post("/api/v1/push", &push).expect(201);
     shell.run(&[(&format!("push large -p a < {large}\n{large}"), 0, "")]);
     let tail = shell.run(&[("tail large --from-start -n 305", 0, "")]);
     assert_eq!(BTreeSet::from_iter(tail.lines()).len(), 301);
@@ -236,9 +199,7 @@ fn listings_are_complete_and_keep_payloads_exact() {
 #[test]
 fn failed_output_and_oversized_input() {
     let database = Server::start().database();
-    let broker = on_database(&database)
-        .set("QUEEN_MAX_BODY_BYTES", 1 << 20)
-        .start();
+    let broker = on_database(&database).set("QUEEN_MAX_BODY_BYTES", 1 << 20).start();
     let shell = Shell::at(&broker);
     let oversized = json!("x".repeat(16 << 20));
     shell.run(&[(&format!("push q < {oversized}"), 2, "413")]);
@@ -253,15 +214,9 @@ fn failed_output_and_oversized_input() {
 
 #[test]
 fn request_and_reply_with_a_signed_token() {
-    let broker = BrokerBuilder::any()
-        .set("JWT_ENABLED", "on")
-        .set("JWT_SECRET", SECRET)
-        .start();
+    let broker = BrokerBuilder::any().set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).start();
     let mut shell = Shell::at(&broker);
-    shell.run(&[
-        ("request echo 1", 4, "401"),
-        ("token admin", 2, "JWT_SECRET"),
-    ]);
+    shell.run(&[("request echo 1", 4, "401"), ("token admin", 2, "JWT_SECRET")]);
     shell.0.push(("JWT_SECRET", SECRET.to_owned()));
     let token = shell.run(&[("token read-write", 0, ".")]);
     shell.0.push(("QUEEN_TOKEN", token.trim().to_owned()));
@@ -277,11 +232,7 @@ fn request_and_reply_with_a_signed_token() {
 /// From a running embedded database to a stopped one, and from there to an external one.
 #[test]
 fn backup_round_trip() {
-    let (source, copy, external) = (
-        DataDir::empty(),
-        DataDir::empty(),
-        Server::start().database(),
-    );
+    let (source, copy, external) = (DataDir::empty(), DataDir::empty(), Server::start().database());
     let embedded =
         |dir: &DataDir| Shell(vec![("QUEEN_DATA_DIR", dir.data().display().to_string())]);
     let [first, second] =
@@ -307,18 +258,14 @@ fn backup_round_trip() {
     ]);
     let write = |broker: &Broker| {
         let body = br#"{"value":1,"forever":true}"#;
-        let response = broker
-            .plain_client()
-            .request("PUT", "/api/v1/kv/n/fence", Some(body));
+        let response = broker.plain_client().request("PUT", "/api/v1/kv/n/fence", Some(body));
         response.expect(200)["version"].as_u64().unwrap()
     };
     let lost_version = write(&broker);
     fs::create_dir(copy.data()).unwrap();
     embedded(&copy).run(&[(&format!("backup {second}"), 1, "no database")]);
-    embedded(&copy).run(&[
-        (&format!("restore {first}"), 0, ""),
-        (&format!("backup {second}"), 0, ""),
-    ]);
+    embedded(&copy)
+        .run(&[(&format!("restore {first}"), 0, ""), (&format!("backup {second}"), 0, "")]);
     Shell(vec![("DATABASE_URL", external.url())]).run(&[(&format!("restore {second}"), 0, "")]);
     for broker in [broker, on_database(&external).start()] {
         let shell = Shell::at(&broker);
@@ -340,11 +287,7 @@ fn backup_uses_the_tools_of_the_cluster_version() {
     // `pg_config` prefers an installation of another version, which has no `pg_dump`.
     let other = data_dir.root().display().to_string();
     let version = "postgres (PostgreSQL) 99.1";
-    for (program, output) in [
-        ("pg_config", &*other),
-        ("initdb", ""),
-        ("postgres", version),
-    ] {
+    for (program, output) in [("pg_config", &*other), ("initdb", ""), ("postgres", version)] {
         let path = data_dir.root().join(program);
         fs::write(&path, format!("#!/bin/sh\necho '{output}'\n")).unwrap();
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
@@ -375,10 +318,7 @@ fn interrupted_backup_leaves_no_file_and_no_server() {
         .batch_execute("CREATE SCHEMA queen; CREATE TABLE queen.t (); COMMIT; BEGIN; LOCK queen.t")
         .unwrap();
     let file = data_dir.root().join("dump").display().to_string();
-    let shell = Shell(vec![(
-        "QUEEN_DATA_DIR",
-        data_dir.data().display().to_string(),
-    )]);
+    let shell = Shell(vec![("QUEEN_DATA_DIR", data_dir.data().display().to_string())]);
     let mut backup = shell.spawn(&format!("backup {file}"));
     eventually("pg_dump waits", || {
         let waiting = session.query("SELECT FROM pg_locks WHERE NOT granted", &[]);

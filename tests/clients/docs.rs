@@ -4,12 +4,7 @@
 //! after it is the expected output, in which `...` matches anything and whitespace is ignored. Each
 //! page gets a new broker and database, and its shell examples share their variables.
 
-#[allow(
-    dead_code,
-    unreachable_pub,
-    clippy::print_stdout,
-    reason = "a standalone program"
-)]
+#[allow(dead_code, unreachable_pub, clippy::print_stdout, reason = "a standalone program")]
 #[path = "docs_example.rs"]
 mod rust_example;
 
@@ -37,11 +32,7 @@ fn examples(page: &str) -> Vec<Example<'_>> {
             let Some(("text", output)) = blocks.next() else {
                 panic!("this example needs a `text` block with its output:\n{code}");
             };
-            examples.push(Example {
-                language,
-                code,
-                output,
-            });
+            examples.push(Example { language, code, output });
         }
     }
     examples
@@ -68,10 +59,7 @@ fn run(example: &Example<'_>, broker: &Broker, variables: &mut String) -> String
         "rust" => {
             assert_eq!(example.code, include_str!("docs_example.rs"));
             let runtime = tokio::runtime::Runtime::new().unwrap();
-            runtime
-                .block_on(rust_example::round_trip(&broker.url()))
-                .unwrap()
-                .to_string()
+            runtime.block_on(rust_example::round_trip(&broker.url())).unwrap().to_string()
         }
         "python" => interpret(&python(), &code),
         _ => {
@@ -100,9 +88,7 @@ fn interpret(interpreter: &Path, code: &str) -> String {
 fn examples_print_the_documented_output() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let docs = fs::read_dir(root.join("docs")).unwrap();
-    let paths = docs
-        .map(|entry| entry.unwrap().path())
-        .chain([root.join("README.md")]);
+    let paths = docs.map(|entry| entry.unwrap().path()).chain([root.join("README.md")]);
     let server = Server::start();
     let (mut count, mut failures) = (0, Vec::new());
     for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")) {
@@ -118,10 +104,7 @@ fn examples_print_the_documented_output() {
             broker.plain_client().get("/health").json()["status"] == "healthy"
         });
         eventually("the broker is listed as the leader", || {
-            broker
-                .members()
-                .iter()
-                .any(|member| member["leads"][0] == 0)
+            broker.members().iter().any(|member| member["leads"][0] == 0)
         });
         let mut variables = String::new();
         for example in examples {
@@ -129,9 +112,7 @@ fn examples_print_the_documented_output() {
             let actual = run(&example, &broker, &mut variables);
             let Example { code, output, .. } = example;
             if !output_matches(output, &actual) {
-                failures.push(format!(
-                    "{path:?}:\n{code}expected:\n{output}actual:\n{actual}"
-                ));
+                failures.push(format!("{path:?}:\n{code}expected:\n{output}actual:\n{actual}"));
             }
         }
     }

@@ -35,10 +35,7 @@ async fn read_back(queen: &Ephemeral, queue: &str) {
     let list = queen.queues().await.expect("listed");
     let rows = list["queues"].as_array().expect("queues");
     let row = rows.iter().find(|row| row["queue"] == queue).expect("row");
-    assert_eq!(
-        (&row["depth"], &row["tier"]),
-        (&json!(2), &json!("declared"))
-    );
+    assert_eq!((&row["depth"], &row["tier"]), (&json!(2), &json!("declared")));
     let depth = queen.depth(queue).await.expect("depth");
     assert_eq!(depth["pending"], 2);
 }
@@ -50,12 +47,8 @@ async fn queue_lifecycle() {
         let queue = &unique("rust/presence \u{1f600}");
         let sent = vec![json!({"user": "a"}), json!({"user": "b", "n": null})];
         declare(&queen, queue).await;
-        let pushed = queen
-            .push_many(queue, sent.clone())
-            .partition("room-7")
-            .send()
-            .await
-            .expect("pushed");
+        let pushed =
+            queen.push_many(queue, sent.clone()).partition("room-7").send().await.expect("pushed");
         assert_eq!(pushed.pushed, 2);
         read_back(&queen, queue).await;
 
@@ -72,21 +65,14 @@ async fn queue_lifecycle() {
             let batch = pop(group).send().await.expect("popped");
             assert_eq!(payloads(&batch), sent, "group {group}");
             let results = queen.ack(&batch).await.expect("acked");
-            assert!(
-                results
-                    .iter()
-                    .all(|result| result.outcome == EphemeralOutcome::Acked)
-            );
+            assert!(results.iter().all(|result| result.outcome == EphemeralOutcome::Acked));
         }
         queen.push(queue, 1).send().await.expect("pushed");
         assert_eq!(queen.reset(queue).await.expect("reset"), 1);
         let response = queen.delete(queue).await.expect("deleted");
         assert!(response.deleted && response.declared);
         let missing = queen.depth(queue).await.expect_err("no such queue");
-        assert!(
-            queen_mq::ephemeral::is_queue_not_found(&missing),
-            "{missing}"
-        );
+        assert!(queen_mq::ephemeral::is_queue_not_found(&missing), "{missing}");
     }
 }
 
@@ -107,18 +93,10 @@ async fn nack_redelivers_and_foreign_ids_are_stale() {
             queen_mq::EphemeralAck::new("nonsense").status(EphemeralStatus::Retry),
             queen_mq::EphemeralAck::new(second.messages[0].id.clone()),
         ];
-        let results = queen
-            .ack_ids(queue, entries)
-            .group("g")
-            .send()
-            .await
-            .expect("acked");
+        let results = queen.ack_ids(queue, entries).group("g").send().await.expect("acked");
         let outcomes: Vec<EphemeralOutcome> = results.iter().map(|result| result.outcome).collect();
-        let expected = [
-            EphemeralOutcome::Stale,
-            EphemeralOutcome::Unknown,
-            EphemeralOutcome::Acked,
-        ];
+        let expected =
+            [EphemeralOutcome::Stale, EphemeralOutcome::Unknown, EphemeralOutcome::Acked];
         assert_eq!(outcomes, expected);
     }
 }

@@ -26,7 +26,5 @@ fn ephemeral(broker: &Broker) -> Ephemeral {
 /// The shared broker of each setup.
 fn brokers() -> Vec<std::sync::Arc<Broker>> {
     let setups = Setup::all().iter();
-    setups
-        .map(|&setup| shared(BrokerBuilder::new(setup)))
-        .collect()
+    setups.map(|&setup| shared(BrokerBuilder::new(setup))).collect()
 }

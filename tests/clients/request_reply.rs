@@ -36,11 +36,7 @@ async fn respond(queen: Ephemeral, requests: String, count: usize) {
 async fn send_request(queen: Ephemeral, requests: String, number: usize) {
     let inbox = unique("rust-inbox");
     let request = json!({"replyTo": inbox, "n": number});
-    queen
-        .push(&requests, request)
-        .send()
-        .await
-        .expect("push request");
+    queen.push(&requests, request).send().await.expect("push request");
     let batch = queen
         .pop(&inbox)
         .wait(true)
@@ -77,22 +73,14 @@ async fn clients_on_all_cores_share_queue() {
         let served = || {
             let text = broker.metrics();
             let requests_on = |core| {
-                metrics_sample(
-                    &text,
-                    &format!("queen_core_requests_total{{core=\"{core}\"}}"),
-                )
+                metrics_sample(&text, &format!("queen_core_requests_total{{core=\"{core}\"}}"))
             };
-            (0..setup.shards)
-                .map(requests_on)
-                .fold(f64::INFINITY, f64::min)
+            (0..setup.shards).map(requests_on).fold(f64::INFINITY, f64::min)
         };
         let before = served();
         let mut opened = 0;
         while served() < before + 20.0 {
-            assert!(
-                opened < 1_000,
-                "the kernel leaves a core without connections"
-            );
+            assert!(opened < 1_000, "the kernel leaves a core without connections");
             opened += 1;
             // Each SDK client has its own connection pool.
             let (pusher, popper) = (ephemeral(&broker), ephemeral(&broker));
@@ -103,10 +91,7 @@ async fn clients_on_all_cores_share_queue() {
                 batch.messages[0].payload.clone()
             });
             let push = pusher.push("shared", opened);
-            push.partition(format!("p{}", opened % 5))
-                .send()
-                .await
-                .expect("pushed");
+            push.partition(format!("p{}", opened % 5)).send().await.expect("pushed");
             assert_eq!(parked.await.expect("message"), opened);
         }
         let crossed = broker.sample("queen_core_hops_total{core=\"0\"}") > 0.0;

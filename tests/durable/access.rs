@@ -68,16 +68,12 @@ struct Walk<'a> {
 
 impl Walk<'_> {
     fn client(&self, claims: Value) -> Client {
-        self.broker
-            .plain_client()
-            .with_header("authorization", &bearer_with(claims))
+        self.broker.plain_client().with_header("authorization", &bearer_with(claims))
     }
 
     fn send(&self, mut client: Client, method: &str, target: &str, body: &str) -> Response {
         let [target, body] = [target, body].map(|text| {
-            self.ids
-                .iter()
-                .fold(text.to_owned(), |text, (name, id)| text.replace(name, id))
+            self.ids.iter().fold(text.to_owned(), |text, (name, id)| text.replace(name, id))
         });
         let response = client.request(method, &target, Some(body.as_bytes()));
         let mismatches = self.openapi.mismatches(method, &target, &body, &response);
@@ -112,11 +108,7 @@ impl Walk<'_> {
         let send = |client| self.send(client, sample.method, &sample.target, sample.body);
         let status_for = |client| {
             let response = send(client);
-            assert!(
-                !response.text().contains(MARKER),
-                "{sample:?} leaks {}",
-                response.text()
-            );
+            assert!(!response.text().contains(MARKER), "{sample:?} leaks {}", response.text());
             assert!(
                 response.status != 500 && !(is_valid && response.status == 400),
                 "{sample:?}: {}",
@@ -135,11 +127,7 @@ impl Walk<'_> {
         for role in ["none", "read-only", "write-only", "read-write", "admin"] {
             let intruder = || self.client(json!({"role": role, "tenant": INTRUDER}));
             let is_allowed = Access::from_role(role).includes(needed) && !is_broker_wide;
-            assert_eq!(
-                status_for(intruder()) != 403,
-                is_allowed,
-                "{role} {sample:?}"
-            );
+            assert_eq!(status_for(intruder()) != 403, is_allowed, "{role} {sample:?}");
             assert_eq!(status_for(as_owner(intruder())), 403, "{role} {sample:?}");
             if role != "admin" {
                 let unbound = as_owner(self.client(json!({"role": role})));

@@ -27,23 +27,16 @@ fn roles_are_enforced_and_producer_is_recorded() {
     let mut alice = authenticated_client(&broker, "write-only", "alice \"a\"");
     alice.post("/api/v1/push", &push).expect(201);
     let transaction = json!({"operations": [{"type": "push", "items": [item]}]});
-    alice
-        .post("/api/v1/transaction", &transaction)
-        .assert_error(403, "forbidden");
+    alice.post("/api/v1/transaction", &transaction).assert_error(403, "forbidden");
     let mut bob = authenticated_client(&broker, "read-write", "bob");
     bob.post("/api/v1/transaction", &transaction).expect(200);
     let pop = format!("/api/v1/pop/queue/{queue}?batch=10&subscriptionMode=all");
     alice.get(&pop).assert_error(403, "forbidden");
     let popped = bob.get(&pop).expect(200);
     let messages = popped["messages"].as_array().unwrap();
-    let producers: Vec<&Value> = messages
-        .iter()
-        .map(|message| &message["producerSub"])
-        .collect();
+    let producers: Vec<&Value> = messages.iter().map(|message| &message["producerSub"]).collect();
     assert_eq!(producers, ["alice \"a\"", "bob"]);
     let delete = format!("/api/v1/resources/queues/{queue}");
     bob.delete(&delete).assert_error(403, "forbidden");
-    authenticated_client(&broker, "admin", "root")
-        .delete(&delete)
-        .expect(200);
+    authenticated_client(&broker, "admin", "root").delete(&delete).expect(200);
 }

@@ -21,18 +21,13 @@ fn assert_ends_on_time(option: &str, first_pop_status: u16) {
         wait_until_connected(&broker);
         let mut client = broker.plain_client();
         client
-            .post(
-                "/api/v1/configure",
-                &json!({"queue": "q", "options": {option: 2}}),
-            )
+            .post("/api/v1/configure", &json!({"queue": "q", "options": {option: 2}}))
             .expect(200);
         if !while_stopped {
             database.execute(SET_CLOCK_BACK);
         }
         let started = Instant::now();
-        client
-            .post("/api/v1/push", &json!({"items": [{"queue": "q"}]}))
-            .expect(201);
+        client.post("/api/v1/push", &json!({"items": [{"queue": "q"}]})).expect(201);
         assert_eq!(client.get("/api/v1/pop/queue/q").status, first_pop_status);
 
         broker.kill();
@@ -40,15 +35,10 @@ fn assert_ends_on_time(option: &str, first_pop_status: u16) {
             database.execute(SET_CLOCK_BACK);
         }
         let broker = broker.restart();
-        eventually_within(
-            Duration::from_secs(8),
-            "the message becomes available",
-            || broker.plain_client().get("/api/v1/pop/queue/q").status == 200,
-        );
-        assert!(
-            started.elapsed() > Duration::from_millis(1_900),
-            "{option} ended early"
-        );
+        eventually_within(Duration::from_secs(8), "the message becomes available", || {
+            broker.plain_client().get("/api/v1/pop/queue/q").status == 200
+        });
+        assert!(started.elapsed() > Duration::from_millis(1_900), "{option} ended early");
     }
 }
 

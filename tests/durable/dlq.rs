@@ -19,42 +19,25 @@ fn replay_appends_to_the_original_partition() {
     let (queue, dead_letters) = queue_with_dead_letters(&[7, 8]);
     let path = format!("messages/{}/retry", address(&dead_letters[0]));
     let response = queue.post_raw(&path, "").expect(200);
-    assert_eq!(
-        (&response["success"], &response["result"]),
-        (&json!(true), &json!("moved"))
-    );
-    assert_eq!(
-        (&response["queue"], &response["partition"]),
-        (&json!(queue.name), &json!("p"))
-    );
+    assert_eq!((&response["success"], &response["result"]), (&json!(true), &json!("moved")));
+    assert_eq!((&response["queue"], &response["partition"]), (&json!(queue.name), &json!("p")));
     assert_eq!(response["consumerGroup"], "g");
     assert_eq!(response["originalTransactionId"], "7");
     assert_eq!(response["dlqRowRemoved"], true);
     let id = response["dlqId"].as_str().unwrap().to_owned();
     let replayed = &response["replayedAs"];
     assert_eq!(replayed["transaction_id"], format!("dlq:{id}"));
-    assert_eq!(
-        (&replayed["status"], &replayed["offset"]),
-        (&json!("queued"), &json!(2))
-    );
+    assert_eq!((&replayed["status"], &replayed["offset"]), (&json!("queued"), &json!(2)));
     let messages = queue.pop("g", "batch=10");
     assert_eq!((messages.len(), &messages[0]["data"]), (1, &json!(7)));
     assert_eq!(messages[0]["id"], replayed["message_id"]);
     assert_eq!(messages[0]["transactionId"], replayed["transaction_id"]);
     // The replay removed the dead letter.
     let again = queue.post_raw(&path, "").expect(404);
-    assert_eq!(
-        (&again["error"], &again["success"]),
-        (&json!("Message not found"), &json!(false))
-    );
+    assert_eq!((&again["error"], &again["success"]), (&json!("Message not found"), &json!(false)));
     assert_eq!(again["transactionId"], "7");
-    let by_id = queue
-        .post(&format!("dlq/{id}/replay"), &json!({}))
-        .expect(404);
-    assert_eq!(
-        (&by_id["result"], &by_id["dlqId"]),
-        (&json!("gone"), &json!(id))
-    );
+    let by_id = queue.post(&format!("dlq/{id}/replay"), &json!({})).expect(404);
+    assert_eq!((&by_id["result"], &by_id["dlqId"]), (&json!("gone"), &json!(id)));
 }
 
 #[test]
@@ -67,15 +50,9 @@ fn replay_can_target_another_queue() {
     let id = listed["id"].as_str().unwrap();
     let body = json!({"queue": other.name, "partition": "q/1"});
     let response = queue.post(&format!("dlq/{id}/replay"), &body).expect(200);
-    assert_eq!(
-        (&response["queue"], &response["partition"]),
-        (&json!(other.name), &json!("q/1"))
-    );
+    assert_eq!((&response["queue"], &response["partition"]), (&json!(other.name), &json!("q/1")));
     let messages = other.pop("h", "batch=10");
-    assert_eq!(
-        (messages.len(), &messages[0]["partition"]),
-        (1, &json!("q/1"))
-    );
+    assert_eq!((messages.len(), &messages[0]["partition"]), (1, &json!("q/1")));
 }
 
 #[test]
@@ -84,24 +61,16 @@ fn unknown_dead_letter_is_not_found() {
     queue.push("p", &[1]);
     let live = queue.pop("g", "batch=1");
     let unknown = "00000000-0000-0000-0000-000000000000/1".to_owned();
-    for address in [
-        address(&live[0]),
-        unknown,
-        "99999999999999999999/1".to_owned(),
-    ] {
+    for address in [address(&live[0]), unknown, "99999999999999999999/1".to_owned()] {
         let response = queue.delete(&format!("messages/{address}")).expect(404);
         assert_eq!(
             (&response["error"], &response["code"]),
             (&json!("Message not found"), &json!("not_found"))
         );
-        queue
-            .post_raw(&format!("messages/{address}/retry"), "")
-            .expect(404);
+        queue.post_raw(&format!("messages/{address}/retry"), "").expect(404);
     }
     for id in ["0", "x", "-1", "9223372036854775807", "9223372036854775808"] {
-        queue
-            .post(&format!("dlq/{id}/replay"), &json!({}))
-            .expect(404);
+        queue.post(&format!("dlq/{id}/replay"), &json!({})).expect(404);
     }
     queue.ack("g", &live, "completed");
 }
@@ -111,10 +80,7 @@ fn delete_removes_the_dead_letter() {
     let (queue, dead_letters) = queue_with_dead_letters(&[7]);
     let path = format!("messages/{}", address(&dead_letters[0]));
     let response = queue.delete(&path).expect(200);
-    assert_eq!(
-        (&response["success"], &response["transactionId"]),
-        (&json!(true), &json!("7"))
-    );
+    assert_eq!((&response["success"], &response["transactionId"]), (&json!(true), &json!("7")));
     assert_eq!(response["partitionId"], dead_letters[0]["partitionId"]);
     queue.delete(&path).expect(404);
     queue.post_raw(&format!("{path}/retry"), "").expect(404);
@@ -141,10 +107,7 @@ fn bulk_replay_and_delete_apply_filters() {
     assert_eq!(queue.pop_numbers("g"), [1, 2, 3, 4, 5]);
     let path = format!("dlq?queue={}", encode(&queue.name));
     let deleted = queue.delete(&path).expect(200);
-    assert_eq!(
-        deleted,
-        json!({"success": true, "deleted": 5, "more": false})
-    );
+    assert_eq!(deleted, json!({"success": true, "deleted": 5, "more": false}));
     let deleted = queue.delete(&path).expect(200);
     assert_eq!(deleted["deleted"], 0);
 }
@@ -152,43 +115,16 @@ fn bulk_replay_and_delete_apply_filters() {
 #[test]
 fn empty_or_invalid_filters_are_rejected() {
     let (queue, dead_letters) = queue_with_dead_letters(&[1]);
-    for query in [
-        "",
-        "?queue=",
-        "?all=no",
-        "?from=yesterday",
-        "?queue=%01",
-        "?all=maybe",
-    ] {
-        queue
-            .delete(&format!("dlq{query}"))
-            .assert_error(400, "bad_request");
+    for query in ["", "?queue=", "?all=no", "?from=yesterday", "?queue=%01", "?all=maybe"] {
+        queue.delete(&format!("dlq{query}")).assert_error(400, "bad_request");
     }
-    for body in [
-        "",
-        "[]",
-        "{}",
-        "{\"all\":false}",
-        "{\"queue\":5}",
-        "{\"to\":\"soon\"}",
-    ] {
-        queue
-            .post_raw("dlq/replay", body)
-            .assert_error(400, "bad_request");
+    for body in ["", "[]", "{}", "{\"all\":false}", "{\"queue\":5}", "{\"to\":\"soon\"}"] {
+        queue.post_raw("dlq/replay", body).assert_error(400, "bad_request");
     }
-    for body in [
-        "[]",
-        "{\"queue\":\"\"}",
-        "{\"queue\":5}",
-        "{\"partition\":\"\\u0001\"}",
-    ] {
-        queue
-            .post_raw("dlq/0/replay", body)
-            .assert_error(400, "bad_request");
+    for body in ["[]", "{\"queue\":\"\"}", "{\"queue\":5}", "{\"partition\":\"\\u0001\"}"] {
+        queue.post_raw("dlq/0/replay", body).assert_error(400, "bad_request");
     }
-    queue
-        .delete(&format!("messages/{}", address(&dead_letters[0])))
-        .expect(200);
+    queue.delete(&format!("messages/{}", address(&dead_letters[0]))).expect(200);
 }
 
 #[test]
@@ -209,14 +145,9 @@ fn ack_batch_dead_letters_several_messages() {
     let outcomes = queue.post("ack/batch", &body).expect(200);
     for (index, dead) in [(0, true), (1, false), (2, true)] {
         let outcome = &outcomes[index];
-        assert_eq!(
-            (&outcome["success"], &outcome["dlq"]),
-            (&json!(true), &json!(dead))
-        );
+        assert_eq!((&outcome["success"], &outcome["dlq"]), (&json!(true), &json!(dead)));
     }
-    let dead_letters = queue
-        .get(&format!("dlq?queue={}", encode(&queue.name)))
-        .expect(200);
+    let dead_letters = queue.get(&format!("dlq?queue={}", encode(&queue.name))).expect(200);
     assert_eq!(dead_letters["total"], 2);
     assert_eq!(queue.pop_numbers("g"), [4]);
 }
@@ -224,12 +155,8 @@ fn ack_batch_dead_letters_several_messages() {
 #[test]
 fn queue_deletion_removes_dead_letters() {
     let (queue, dead_letters) = queue_with_dead_letters(&[1]);
-    queue
-        .delete(&format!("resources/queues/{}", encode(&queue.name)))
-        .expect(200);
-    queue
-        .post_raw(&format!("messages/{}/retry", address(&dead_letters[0])), "")
-        .expect(404);
+    queue.delete(&format!("resources/queues/{}", encode(&queue.name))).expect(200);
+    queue.post_raw(&format!("messages/{}/retry", address(&dead_letters[0])), "").expect(404);
 }
 
 #[test]
@@ -237,20 +164,11 @@ fn truncated_diagnostic_text_is_accepted() {
     let queue = Queue::configured(json!({}));
     let item = json!({"queue": queue.name, "transactionId": "t", "payload": 1});
     queue.post("push", &json!({"items": [item]})).expect(201);
-    let get = |path: &str| {
-        queue
-            .client()
-            .get(&format!("/api/v1/{path}{}", queue.name))
-            .expect(200)
-    };
-    let message = format!(
-        r#""transactionId":"t","partitionId":{}"#,
-        get("pop/queue/")["partitionId"]
-    );
+    let get = |path: &str| queue.client().get(&format!("/api/v1/{path}{}", queue.name)).expect(200);
+    let message =
+        format!(r#""transactionId":"t","partitionId":{}"#, get("pop/queue/")["partitionId"]);
     let text = r#""\ude00 \ud83d\ude00 \ud83d\n cut \ud83d""#;
-    queue
-        .post_raw("traces", &format!(r#"{{{message},"data":{text}}}"#))
-        .expect(201);
+    queue.post_raw("traces", &format!(r#"{{{message},"data":{text}}}"#)).expect(201);
     let acks = format!(r#"{{"acknowledgments":[{{{message},"status":"dlq","error":{text}}}]}}"#);
     queue.post_raw("ack/batch", &acks).expect(200);
     assert_eq!(

@@ -116,11 +116,7 @@ impl Deployment {
     fn spool_has_plaintext(&self) -> bool {
         let files = std::fs::read_dir(self.data_dir.data().join("spool")).unwrap();
         let mut bytes = files.map(|file| std::fs::read(file.unwrap().path()).unwrap());
-        bytes.any(|bytes| {
-            bytes
-                .windows(SECRET.len())
-                .any(|fragment| fragment == SECRET.as_bytes())
-        })
+        bytes.any(|bytes| bytes.windows(SECRET.len()).any(|fragment| fragment == SECRET.as_bytes()))
     }
 }
 
@@ -137,11 +133,7 @@ fn secret_payload(id: &str) -> Value {
 #[track_caller]
 fn assert_unreadable(response: &Response, code: &str, fragment: &str) {
     let body = response.json();
-    assert_eq!(
-        (response.status, &body["code"]),
-        (500, &json!(code)),
-        "{body}"
-    );
+    assert_eq!((response.status, &body["code"]), (500, &json!(code)), "{body}");
     let text = body["error"].as_str().unwrap();
     assert!(text.contains(fragment), "{text}");
 }
@@ -160,10 +152,7 @@ fn payloads_are_encrypted_and_readable_on_every_route() {
         "queue": env.queue, "partition": "p", "payload": secret_payload("d"), "transactionId": "d",
     });
     let transaction = json!({"operations": [{"type": "push", "items": [item]}]});
-    assert_eq!(
-        env.post("transaction", &transaction).expect(200)["success"],
-        true
-    );
+    assert_eq!(env.post("transaction", &transaction).expect(200)["success"], true);
     assert_eq!(env.pop_ids("early", "batch=2&autoAck=true"), ["a", "b"]);
     assert!(!env.database_has_plaintext());
 
@@ -173,16 +162,9 @@ fn payloads_are_encrypted_and_readable_on_every_route() {
     let popped = env.pop("g", "batch=4").expect(200);
     let message = &popped["messages"][0];
     assert_eq!(message["data"], secret_payload("a"));
-    let detail = env
-        .get(&format!("messages/{}", address(message)))
-        .expect(200);
-    assert_eq!(
-        (&detail["isEncrypted"], &detail["data"]),
-        (&json!(true), &secret_payload("a"))
-    );
-    let listing = env
-        .get(&format!("messages?queue={}", env.queue))
-        .expect(200);
+    let detail = env.get(&format!("messages/{}", address(message))).expect(200);
+    assert_eq!((&detail["isEncrypted"], &detail["data"]), (&json!(true), &secret_payload("a")));
+    let listing = env.get(&format!("messages?queue={}", env.queue)).expect(200);
     for row in listing["messages"].as_array().unwrap() {
         let id = row["transactionId"].as_str().unwrap();
         assert_eq!(
@@ -232,12 +214,8 @@ fn wrong_or_missing_key_consumes_nothing() {
     for (key, fragment) in [(OTHER_KEY, "another key"), ("", "this broker has no key")] {
         env.restart_and_wait(key);
         let code = "wrong_encryption_key";
-        for query in [
-            "batch=1",
-            "autoAck=true",
-            "wait=true&timeout=60000",
-            "batch=1&partitions=9",
-        ] {
+        for query in ["batch=1", "autoAck=true", "wait=true&timeout=60000", "batch=1&partitions=9"]
+        {
             let response = env.pop("g", query);
             assert_unreadable(&response, code, fragment);
             assert_eq!(response.json()["messages"], json!([]));
@@ -256,10 +234,7 @@ fn wrong_or_missing_key_consumes_nothing() {
         for path in ["messages", "dlq"] {
             let listing = env.get(&format!("{path}?queue={}", env.queue)).expect(200);
             let row = &listing["messages"][0];
-            assert_eq!(
-                (&row["data"], &row["payloadAvailable"]),
-                (&Value::Null, &json!(false))
-            );
+            assert_eq!((&row["data"], &row["payloadAvailable"]), (&Value::Null, &json!(false)));
         }
         // Unencrypted queues are unaffected.
         let plain = unique("plain");
@@ -289,11 +264,7 @@ fn pop_stops_before_an_unreadable_message() {
     assert_unreadable(&env.pop("g", "batch=9"), "wrong_encryption_key", "offset 0");
     env.restart_and_wait(KEY);
     assert_eq!(env.pop_ids("g", "batch=9&autoAck=true"), ["a"]);
-    assert_unreadable(
-        &env.pop("g", "batch=9&autoAck=true"),
-        "wrong_encryption_key",
-        "offset 1",
-    );
+    assert_unreadable(&env.pop("g", "batch=9&autoAck=true"), "wrong_encryption_key", "offset 1");
     assert_eq!(env.fetch(0)["records"].as_array().map(Vec::len), Some(1));
     assert_eq!(env.fetch(1)["error"], "WRONG_ENCRYPTION_KEY");
     env.restart_and_wait(OTHER_KEY);
@@ -365,8 +336,7 @@ fn cleared_encryption_flag_is_detected() {
     assert_eq!(env.fetch(0)["error"], "MESSAGE_DAMAGED");
     env.database.execute(flip);
     // Decryption depends on the record's flag, not on the queue's options.
-    env.database
-        .execute("UPDATE queen.durable_queue SET options = options - 'encryption'");
+    env.database.execute("UPDATE queen.durable_queue SET options = options - 'encryption'");
     env.restart_and_wait(KEY);
     assert_eq!(env.pop_ids("g", "autoAck=true"), ["a"]);
 }
@@ -386,9 +356,7 @@ fn spool_is_encrypted_and_waits_for_its_key() {
     env.database.server().restart();
     env.restart(OTHER_KEY);
     eventually_within(WAIT_TIMEOUT, "the key mismatch is logged", || {
-        env.broker
-            .output()
-            .contains("spool entry 0 is encrypted with another key")
+        env.broker.output().contains("spool entry 0 is encrypted with another key")
     });
     // New pushes are spooled behind the unreadable entries.
     assert_eq!(env.push("b"), "duplicate");

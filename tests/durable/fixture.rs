@@ -12,9 +12,7 @@ use crate::support::{
 pub(crate) const WAIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 pub(crate) fn durable_broker(database: &Database) -> BrokerBuilder {
-    BrokerBuilder::any()
-        .set("QUEEN_DURABLE", "on")
-        .set("DATABASE_URL", database.url())
+    BrokerBuilder::any().set("QUEEN_DURABLE", "on").set("DATABASE_URL", database.url())
 }
 
 /// Waits until the broker is healthy and connected to PostgreSQL.
@@ -54,9 +52,7 @@ impl Fixture {
     /// Starts a dedicated broker and database.
     pub(crate) fn start() -> Fixture {
         let database = Server::start().database();
-        let broker = durable_broker(&database)
-            .set("RETENTION_INTERVAL", 200)
-            .start();
+        let broker = durable_broker(&database).set("RETENTION_INTERVAL", 200).start();
         wait_until_connected(&broker);
         Fixture { broker, database }
     }
@@ -85,10 +81,7 @@ impl Queue {
     /// Creates the queue with these options.
     #[track_caller]
     pub(crate) fn configured(options: Value) -> Queue {
-        let queue = Queue {
-            fixture: Fixture::shared(),
-            name: unique("durable"),
-        };
+        let queue = Queue { fixture: Fixture::shared(), name: unique("durable") };
         let body = json!({"queue": queue.name, "options": options});
         queue.post("configure", &body).expect(200);
         queue
@@ -106,8 +99,7 @@ impl Queue {
 
     #[track_caller]
     pub(crate) fn post_raw(&self, path: &str, body: &str) -> Response {
-        self.client()
-            .post_raw(&format!("/api/v1/{path}"), body.as_bytes())
+        self.client().post_raw(&format!("/api/v1/{path}"), body.as_bytes())
     }
 
     #[track_caller]
@@ -151,10 +143,8 @@ impl Queue {
     #[track_caller]
     pub(crate) fn pop_numbers(&self, group: &str) -> Vec<u64> {
         let messages = self.pop(group, "batch=100");
-        let mut numbers: Vec<u64> = messages
-            .iter()
-            .map(|message| message["data"].as_u64().unwrap())
-            .collect();
+        let mut numbers: Vec<u64> =
+            messages.iter().map(|message| message["data"].as_u64().unwrap()).collect();
         numbers.sort_unstable();
         numbers
     }
@@ -169,12 +159,7 @@ impl Queue {
         };
         let acks: Vec<Value> = messages.iter().map(ack).collect();
         let body = json!({"acknowledgments": acks, "consumerGroup": group});
-        for outcome in self
-            .post("ack/batch", &body)
-            .expect(200)
-            .as_array()
-            .unwrap()
-        {
+        for outcome in self.post("ack/batch", &body).expect(200).as_array().unwrap() {
             assert_eq!(outcome["success"], true, "{outcome}");
         }
     }
@@ -203,11 +188,7 @@ impl Queue {
 
     /// The path of a group in this queue.
     pub(crate) fn group_path(&self, group: &str) -> String {
-        format!(
-            "consumer-groups/{}/queues/{}",
-            encode(group),
-            encode(&self.name)
-        )
+        format!("consumer-groups/{}/queues/{}", encode(group), encode(&self.name))
     }
 }
 

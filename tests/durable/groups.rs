@@ -11,10 +11,7 @@ use crate::support::{encode, eventually, unique};
 #[test]
 fn long_polls_are_counted_and_startup_is_not_degraded() {
     let queue = Queue::configured(json!({}));
-    let path = format!(
-        "/api/v1/pop/queue/{}?wait=true&timeout=30000",
-        encode(&queue.name)
-    );
+    let path = format!("/api/v1/pop/queue/{}?wait=true&timeout=30000", encode(&queue.name));
     let mut client = queue.client();
     client.send("GET", &path, None);
     let broker = &Fixture::shared().broker;
@@ -35,10 +32,7 @@ fn deleted_group_starts_over() {
         queue.push("b", &[3]);
         assert_eq!(queue.ack_all(&group), 3);
         assert!(queue.pop_numbers(&group).is_empty());
-        let path = format!(
-            "{}?deleteMetadata={delete_metadata}",
-            queue.group_path(&group)
-        );
+        let path = format!("{}?deleteMetadata={delete_metadata}", queue.group_path(&group));
         let response = queue.delete(&path).expect(200);
         assert_eq!(
             response,
@@ -68,13 +62,8 @@ fn group_is_deleted_from_all_queues() {
     );
     assert_eq!(one.pop_numbers(&group), [1]);
     assert_eq!(other.pop_numbers(&group), [1]);
-    let unknown = one
-        .delete(&format!("consumer-groups/{}", unique("unknown")))
-        .expect(200);
-    assert_eq!(
-        (&unknown["success"], &unknown["deletedPartitions"]),
-        (&json!(true), &json!(0))
-    );
+    let unknown = one.delete(&format!("consumer-groups/{}", unique("unknown"))).expect(200);
+    assert_eq!((&unknown["success"], &unknown["deletedPartitions"]), (&json!(true), &json!(0)));
 }
 
 #[track_caller]
@@ -124,10 +113,7 @@ fn partition_seek_leaves_other_partitions() {
     assert_eq!(queue.ack_all("g"), 4);
     let path = format!("{}/partitions/a%2F1/seek", queue.group_path("g"));
     let response = queue.post(&path, &json!({"offset": 0})).expect(200);
-    assert_eq!(
-        (&response["partitionName"], &response["updated"]),
-        (&json!("a/1"), &json!(true))
-    );
+    assert_eq!((&response["partitionName"], &response["updated"]), (&json!("a/1"), &json!(true)));
     assert_eq!(queue.pop_numbers("g"), [1, 2]);
     for body in ["", "{}"] {
         let response = queue.post_raw(&path, body).expect(200);
@@ -136,10 +122,7 @@ fn partition_seek_leaves_other_partitions() {
     assert!(queue.pop_numbers("g").is_empty());
     let missing = queue.group_path("g") + "/partitions/x/seek";
     let response = queue.post(&missing, &json!({})).expect(404);
-    assert_eq!(
-        (&response["success"], &response["updated"]),
-        (&json!(false), &json!(false))
-    );
+    assert_eq!((&response["success"], &response["updated"]), (&json!(false), &json!(false)));
 }
 
 #[test]
@@ -150,10 +133,7 @@ fn seek_wakes_a_long_poll() {
     thread::scope(|scope| {
         let waiting = scope.spawn(|| {
             let started = Instant::now();
-            (
-                queue.pop("g", "batch=1&wait=true&timeout=20000").len(),
-                started.elapsed(),
-            )
+            (queue.pop("g", "batch=1&wait=true&timeout=20000").len(), started.elapsed())
         });
         // The pop must get the message whether or not it has parked yet.
         seek(&queue, "g", &json!({"offset": 0}));
@@ -189,15 +169,10 @@ fn invalid_seeks_change_nothing() {
         let path = format!("consumer-groups/g/queues/{}/seek", encode(name));
         let response = queue.post(&path, &json!({"toEnd": true})).expect(404);
         assert_eq!(response["error"], "Queue not found or has no partitions");
-        assert_eq!(
-            (&response["success"], &response["queueName"]),
-            (&json!(false), &json!(name))
-        );
+        assert_eq!((&response["success"], &response["queueName"]), (&json!(false), &json!(name)));
     }
     let long = format!("consumer-groups/{}/queues/q/seek", "x".repeat(513));
-    queue
-        .post(&long, &json!({"toEnd": true}))
-        .assert_error(400, "name_too_long");
+    queue.post(&long, &json!({"toEnd": true})).assert_error(400, "name_too_long");
     let path = format!("{}?deleteMetadata=maybe", queue.group_path("g"));
     queue.delete(&path).assert_error(400, "bad_request");
 }
@@ -210,20 +185,14 @@ fn subscription_update_keeps_the_cursors() {
     assert_eq!(queue.ack_all(&group), 1);
     let path = format!("consumer-groups/{}/subscription", encode(&group));
     let time = "2026-01-31T12:00:00.123456+01:00";
-    let response = queue
-        .post(&path, &json!({"subscriptionTimestamp": time}))
-        .expect(200);
+    let response = queue.post(&path, &json!({"subscriptionTimestamp": time})).expect(200);
     assert_eq!(
         response,
         json!({"success": true, "consumerGroup": group, "newTimestamp": time, "rowsUpdated": 1})
     );
     assert!(queue.pop_numbers(&group).is_empty());
-    for body in [
-        "",
-        "{}",
-        "{\"subscriptionTimestamp\":5}",
-        "{\"subscriptionTimestamp\":\"soon\"}",
-    ] {
+    for body in ["", "{}", "{\"subscriptionTimestamp\":5}", "{\"subscriptionTimestamp\":\"soon\"}"]
+    {
         queue.post_raw(&path, body).assert_error(400, "bad_request");
     }
 }

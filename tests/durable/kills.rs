@@ -92,10 +92,7 @@ impl Workload {
                 }
                 match self.request(&mut connection, "POST", "/api/v1/push", Some(&body)) {
                     Some((201, response)) => {
-                        let status = response[0]["status"]
-                            .as_str()
-                            .unwrap_or_default()
-                            .to_owned();
+                        let status = response[0]["status"].as_str().unwrap_or_default().to_owned();
                         let known = ["queued", "duplicate", "buffered"];
                         assert!(known.contains(&&*status), "{response}");
                         break;
@@ -104,10 +101,7 @@ impl Workload {
                     Some((status, response)) => panic!("{status}: {response}"),
                 }
             }
-            self.pushed
-                .lock()
-                .unwrap()
-                .insert(partition.clone(), count + 1);
+            self.pushed.lock().unwrap().insert(partition.clone(), count + 1);
         }
     }
 
@@ -150,11 +144,7 @@ impl Workload {
                 let done = outcomes.iter().filter(|outcome| outcome["success"] == true);
                 let ids = done.map(|outcome| outcome["transactionId"].as_str().unwrap().to_owned());
                 for id in ids {
-                    self.acked
-                        .lock()
-                        .unwrap()
-                        .entry(id)
-                        .or_insert_with(Instant::now);
+                    self.acked.lock().unwrap().entry(id).or_insert_with(Instant::now);
                 }
             }
         }
@@ -211,9 +201,7 @@ fn acknowledged_writes_survive_kill() {
     };
     let (database, data_dir) = (Server::start().database(), DataDir::empty());
     let builder = durable_broker(&database);
-    let mut broker = builder
-        .set("QUEEN_DATA_DIR", data_dir.data().display())
-        .start();
+    let mut broker = builder.set("QUEEN_DATA_DIR", data_dir.data().display()).start();
     wait_until_drained(&broker);
     let workload = Workload::default();
     *workload.address.lock().unwrap() = Some(broker.address());
@@ -261,16 +249,9 @@ fn acknowledged_writes_survive_kill() {
         let lag = broker.plain_client().get("/api/v1/consumer-groups").json();
         let rows = lag.as_array().into_iter().flatten();
         let rows = rows.filter(|row| row["name"] == "workers");
-        all > 0
-            && rows
-                .map(|row| row["totalLag"].as_u64().unwrap_or(0))
-                .sum::<u64>()
-                == 0
+        all > 0 && rows.map(|row| row["totalLag"].as_u64().unwrap_or(0)).sum::<u64>() == 0
     });
     for id in acked.keys() {
-        assert!(
-            !remaining.contains(id),
-            "{id} was redelivered after its ack"
-        );
+        assert!(!remaining.contains(id), "{id} was redelivered after its ack");
     }
 }

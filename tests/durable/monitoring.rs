@@ -41,11 +41,7 @@ fn post(client: &mut Client, path: &str, body: Value) {
 
 /// Leaves queue `q` with one dead letter and two unconsumed messages.
 fn use_durable_queue(client: &mut Client) {
-    post(
-        client,
-        "push",
-        json!({"items": vec![json!({"queue": "q"}); 3]}),
-    );
+    post(client, "push", json!({"items": vec![json!({"queue": "q"}); 3]}));
     let message = &client.get("/api/v1/pop/queue/q?batch=1").expect(200)["messages"][0];
     let ack = json!({"transactionId": message["transactionId"], "partitionId": message["partitionId"], "status": "dlq"});
     post(client, "ack", ack);
@@ -65,18 +61,10 @@ fn use_ephemeral_queues(client: &mut Client) {
 /// Lets a queue and a group expire, and a timer become late.
 fn start_deadlines(client: &mut Client) {
     for option in ["queueExpiresMs", "groupExpiresMs"] {
-        post(
-            client,
-            "ephemeral/configure",
-            json!({"queue": option, "options": {option: 1_000}}),
-        );
+        post(client, "ephemeral/configure", json!({"queue": option, "options": {option: 1_000}}));
         client.get(&format!("/api/v1/ephemeral/pop?queue={option}&group=g"));
     }
-    post(
-        client,
-        "system/kv-timers",
-        json!({"timersFireEnabled": false}),
-    );
+    post(client, "system/kv-timers", json!({"timersFireEnabled": false}));
     let timer = json!({"op": "schedule", "queue": "t", "timerKey": "k", "delayMs": 1, "txn": "t", "payload": ""});
     post(client, "timers", json!([timer]));
 }
@@ -115,10 +103,7 @@ impl Unmoved<'_> {
     /// Repeats `action` until all metrics have moved, except those of later steps.
     fn wait(&mut self, later: &[&str], mut action: impl FnMut()) {
         let (Unmoved(broker, initial), exempt) = (self, [later, &NOT_DRIVEN].concat());
-        while let Some(name) = initial
-            .keys()
-            .find(|name| !exempt.contains(&name.as_str()))
-            .cloned()
+        while let Some(name) = initial.keys().find(|name| !exempt.contains(&name.as_str())).cloned()
         {
             eventually_within(SAMPLE_TIMEOUT, &format!("{name} moves"), || {
                 action();
@@ -139,45 +124,28 @@ fn every_metric_moves() {
     wait_until_idle(&broker, &database);
     let mut unmoved = Unmoved(&broker, family_sums(&broker));
     let on_restart = ["queen_engine_sessions", "queen_leader_changes"];
-    let on_outage = [
-        "queen_database_up",
-        "queen_degraded",
-        "queen_leader",
-        "queen_durable_spooled",
-    ];
+    let on_outage =
+        ["queen_database_up", "queen_degraded", "queen_leader", "queen_durable_spooled"];
     let on_join = ["queen_ephemeral_forwarded", "queen_ephemeral_wipes"];
 
-    let (client, mut waiter, mut session) = (
-        &mut broker.plain_client(),
-        broker.plain_client(),
-        database.client(),
-    );
+    let (client, mut waiter, mut session) =
+        (&mut broker.plain_client(), broker.plain_client(), database.client());
     use_durable_queue(client);
     use_ephemeral_queues(client);
     start_deadlines(client);
     client.get("/api/v1/missing");
     let _uploads = [(); 8].map(|()| start_upload(&broker));
-    waiter.send(
-        "GET",
-        "/api/v1/ephemeral/pop?queue=w&wait=true&timeout=300000",
-        None,
-    );
-    session
-        .batch_execute("BEGIN; SELECT txid_current()")
-        .unwrap();
+    waiter.send("GET", "/api/v1/ephemeral/pop?queue=w&wait=true&timeout=300000", None);
+    session.batch_execute("BEGIN; SELECT txid_current()").unwrap();
     unmoved.wait(&[&on_outage[..], &on_restart, &on_join].concat(), || ());
     for (gauge, count) in [("lag", 2), ("dead_letters", 1)] {
         let sample = format!("queen_queue_{gauge}{{class=\"durable\",queue=\"q\"}} {count}\n");
-        eventually_within(SAMPLE_TIMEOUT, &sample, || {
-            broker.metrics().contains(&sample)
-        });
+        eventually_within(SAMPLE_TIMEOUT, &sample, || broker.metrics().contains(&sample));
     }
 
     database.server().stop();
     let push = json!({"items": [{"queue": "q"}]});
-    unmoved.wait(&[on_restart, on_join].concat(), || {
-        _ = client.post("/api/v1/push", &push)
-    });
+    unmoved.wait(&[on_restart, on_join].concat(), || _ = client.post("/api/v1/push", &push));
     database.server().restart();
     unmoved.wait(&on_join, || ());
     use_ephemeral_queues(client);
@@ -219,29 +187,20 @@ fn many_queues_are_searchable_and_their_series_capped() {
         ("q_", "q_%!\\", 1),
         ("q_%25!%5C", "q_%!\\", 1),
     ] {
-        let page = client
-            .get(&format!("/api/v1/resources/queues?prefix={query}"))
-            .expect(200);
+        let page = client.get(&format!("/api/v1/resources/queues?prefix={query}")).expect(200);
         assert_eq!(page["queues"][0]["name"], first);
         assert_eq!(page["queues"].as_array().unwrap().len(), count);
     }
     for queue in ["q000", "z"] {
-        client
-            .get(&format!("/api/v1/pop/queue/{queue}"))
-            .expect(200);
-        let groups = client
-            .get(&format!("/api/v1/consumer-groups?queue={queue}"))
-            .expect(200);
+        client.get(&format!("/api/v1/pop/queue/{queue}")).expect(200);
+        let groups = client.get(&format!("/api/v1/consumer-groups?queue={queue}")).expect(200);
         assert_eq!(groups[0]["queueName"], queue);
     }
     eventually_within(SAMPLE_TIMEOUT, "all queues are sampled", || {
         family_sums(&fixture.broker)["queen_queue_depth"] == 303.0
     });
     let text = fixture.broker.metrics();
-    assert_eq!(
-        text.matches("queen_queue_depth{class=\"durable\"").count(),
-        201
-    );
+    assert_eq!(text.matches("queen_queue_depth{class=\"durable\"").count(), 201);
     assert!(text.contains("queen_queue_depth{class=\"durable\",queue=\"z\"} 2\n"));
 }
 
@@ -249,16 +208,12 @@ fn many_queues_are_searchable_and_their_series_capped() {
 fn series_and_queue_names_are_private_to_the_tenant() {
     let database = Server::start().database();
     let builder = durable_broker(&database).set("QUEEN_TENANCY_HEADER", "on");
-    let broker = builder
-        .set("JWT_ENABLED", "on")
-        .set("JWT_SECRET", SECRET)
-        .start();
+    let broker = builder.set("JWT_ENABLED", "on").set("JWT_SECRET", SECRET).start();
     wait_until_connected(&broker);
     let tenants = [1, 2].map(|number| uuid::Uuid::from_u128(number << 64).to_string());
     let login = |token: String| broker.plain_client().with_header("authorization", &token);
-    let [mut owner, mut other] = tenants
-        .each_ref()
-        .map(|id| login(bearer_with(json!({"role": "admin", "tenant": id}))));
+    let [mut owner, mut other] =
+        tenants.each_ref().map(|id| login(bearer_with(json!({"role": "admin", "tenant": id}))));
     use_durable_queue(&mut owner);
     for (path, key) in [
         ("status", "throughput"),
@@ -269,12 +224,7 @@ fn series_and_queue_names_are_private_to_the_tenant() {
         eventually_within(SAMPLE_TIMEOUT, "the series has the messages", || {
             let body = owner.get(&path).expect(200);
             let sum = |rate: &str| -> f64 {
-                body[key]
-                    .as_array()
-                    .unwrap()
-                    .iter()
-                    .filter_map(|point| point[rate].as_f64())
-                    .sum()
+                body[key].as_array().unwrap().iter().filter_map(|point| point[rate].as_f64()).sum()
             };
             ["pushedPerSecond", "poppedPerSecond", "ackedPerSecond"].map(sum) == [3.0, 1.0, 1.0]
         });
@@ -283,16 +233,11 @@ fn series_and_queue_names_are_private_to_the_tenant() {
     for path in ["/api/v1/analytics/system-metrics", "/api/v1/system/metrics"] {
         other.get(path).assert_error(403, "forbidden");
     }
-    let named = format!(
-        "queen_queue_lag{{class=\"durable\",queue=\"q\",tenant=\"{}\"}} 2\n",
-        tenants[0]
-    );
+    let named =
+        format!("queen_queue_lag{{class=\"durable\",queue=\"q\",tenant=\"{}\"}} 2\n", tenants[0]);
     let mut operator = login(bearer("admin", "operator"));
     eventually_within(SAMPLE_TIMEOUT, &named, || {
-        operator
-            .get("/api/v1/system/metrics")
-            .text()
-            .contains(&named)
+        operator.get("/api/v1/system/metrics").text().contains(&named)
     });
     let public = broker.metrics();
     assert!(public.contains("queen_queue_lag{class=\"durable\",queue=\"*\"} 2\n"));

@@ -33,12 +33,7 @@ impl Deployment {
     fn start() -> Deployment {
         let (database, data_dir) = (Server::start().database(), DataDir::empty());
         let broker = broker(&database, &data_dir);
-        let env = Deployment {
-            database,
-            data_dir,
-            broker,
-            queue: unique("outage"),
-        };
+        let env = Deployment { database, data_dir, broker, queue: unique("outage") };
         wait_until_drained(&env.broker);
         env
     }
@@ -49,11 +44,8 @@ impl Deployment {
         let item = json!({
             "queue": self.queue, "partition": "p", "payload": id, "transactionId": id,
         });
-        let response = self
-            .broker
-            .plain_client()
-            .post("/api/v1/push", &json!({"items": [item]}))
-            .expect(201);
+        let response =
+            self.broker.plain_client().post("/api/v1/push", &json!({"items": [item]})).expect(201);
         let text = |key: &str| response[0][key].as_str().unwrap().to_owned();
         (text("status"), text("message_id"))
     }
@@ -102,34 +94,23 @@ fn missing_postgres_binaries_degrade_health() {
     // Hide every installation in a private mount namespace.
     let mut script = String::new();
     for installation in find_installations(None).unwrap() {
-        script += &format!(
-            "mount --bind /dev/null {:?} && ",
-            installation.dir().join("postgres")
-        );
+        script += &format!("mount --bind /dev/null {:?} && ", installation.dir().join("postgres"));
     }
     script += "exec \"$0\"";
     let wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", &script];
-    let trial = Command::new(wrapper[0])
-        .args(&wrapper[1..])
-        .arg("true")
-        .output();
+    let trial = Command::new(wrapper[0]).args(&wrapper[1..]).arg("true").output();
     if !trial.is_ok_and(|output| output.status.success()) {
         return note("missing PostgreSQL binaries were not tested: no user namespaces");
     }
     let health = |durable: &str| {
-        let broker = BrokerBuilder::any()
-            .wrapped_in(&wrapper)
-            .set("QUEEN_DURABLE", durable)
-            .start();
+        let broker =
+            BrokerBuilder::any().wrapped_in(&wrapper).set("QUEEN_DURABLE", durable).start();
         broker.plain_client().get("/health").expect(200)
     };
     assert_eq!(health("off")["status"], "healthy");
     let degraded = health("on");
     assert_eq!(degraded["status"], "degraded");
-    assert!(
-        degraded["reason"].to_string().contains("QUEEN_PG_BIN"),
-        "{degraded}"
-    );
+    assert!(degraded["reason"].to_string().contains("QUEEN_PG_BIN"), "{degraded}");
 }
 
 #[test]
@@ -147,10 +128,7 @@ fn spooled_pushes_are_replayed_in_order() {
     assert_eq!((&*status, &message_id), ("duplicate", &expected[2].1));
     let mut client = env.broker.plain_client();
     let counts = client.get("/api/v1/status/buffers").expect(200);
-    assert_eq!(
-        (&counts["pending"], &counts["dbHealthy"]),
-        (&json!(3), &json!(false))
-    );
+    assert_eq!((&counts["pending"], &counts["dbHealthy"]), (&json!(3), &json!(false)));
     let pop = client.get(&format!("/api/v1/pop/queue/{}", env.queue));
     assert_eq!((pop.status, pop.header("retry-after")), (503, Some("1")));
     let transaction = json!({"operations": [{"type": "push", "queue": env.queue, "payload": 1}]});
@@ -257,17 +235,14 @@ fn long_spool_is_fully_replayed_after_restart() {
     wait_until_drained(&env.broker);
     env.database.server().stop_immediately();
     wait_until_disconnected(&env.broker);
-    let ids: Vec<String> = (0..2 * SPOOL_READ_ENTRIES + 1)
-        .map(|number| number.to_string())
-        .collect();
+    let ids: Vec<String> =
+        (0..2 * SPOOL_READ_ENTRIES + 1).map(|number| number.to_string()).collect();
     let items: Vec<Value> = ids
         .iter()
         .map(|id| json!({"queue": env.queue, "partition": "p", "payload": 1, "transactionId": id}))
         .collect();
     let mut client = env.broker.plain_client();
-    let pushed = client
-        .post("/api/v1/push", &json!({"items": items}))
-        .expect(201);
+    let pushed = client.post("/api/v1/push", &json!({"items": items})).expect(201);
     assert_eq!(pushed[0]["status"], "buffered");
     env.database.server().restart();
     wait_until_drained(&env.broker);
@@ -281,10 +256,7 @@ const POP_MAINTENANCE: &str = "/api/v1/system/maintenance/pop";
 
 #[track_caller]
 fn set_maintenance(broker: &Broker, path: &str, enabled: bool) -> Value {
-    broker
-        .plain_client()
-        .post(path, &json!({"enabled": enabled}))
-        .expect(200)
+    broker.plain_client().post(path, &json!({"enabled": enabled})).expect(200)
 }
 
 #[test]
@@ -328,10 +300,7 @@ fn pop_maintenance_applies_to_all_brokers() {
     eventually_within(WAIT_TIMEOUT, "the pop is parked", || {
         env.broker.sample("queen_parked_long_polls{queue=\"*\"}") == 1.0
     });
-    assert_eq!(
-        set_maintenance(&env.broker, POP_MAINTENANCE, true)["popMaintenanceMode"],
-        true
-    );
+    assert_eq!(set_maintenance(&env.broker, POP_MAINTENANCE, true)["popMaintenanceMode"], true);
     for rejected in [waiting.read(), env.broker.plain_client().get(&pop)] {
         assert_eq!(rejected.expect(503)["code"], "pop_maintenance");
         assert_eq!(rejected.header("retry-after"), Some("1"));
@@ -340,14 +309,9 @@ fn pop_maintenance_applies_to_all_brokers() {
     // A change during an outage applies locally at once, and on other brokers after recovery.
     env.database.server().stop_immediately();
     wait_until_disconnected(&env.broker);
-    assert_eq!(
-        set_maintenance(&env.broker, POP_MAINTENANCE, false)["mirrored"],
-        false
-    );
+    assert_eq!(set_maintenance(&env.broker, POP_MAINTENANCE, false)["mirrored"], false);
     env.database.server().restart();
-    eventually_within(WAIT_TIMEOUT, "pops resume", || {
-        other.plain_client().get(&pop).status == 200
-    });
+    eventually_within(WAIT_TIMEOUT, "pops resume", || other.plain_client().get(&pop).status == 200);
 }
 
 /// Makes PostgreSQL reject every message that contains "poison".
@@ -369,10 +333,7 @@ fn rejected_push_does_not_fail_its_batch() {
         client.request_bytes("POST", "/api/v1/push", Some(body.as_bytes()))
     });
     client.send_raw(&pipelined.concat());
-    assert_eq!(
-        pipelined.map(|_| client.read().status),
-        [201, 201, 500, 201]
-    );
+    assert_eq!(pipelined.map(|_| client.read().status), [201, 201, 500, 201]);
     assert_eq!(ids(env.consume("g")), ["a", "b", "c"]);
 }
 
@@ -391,11 +352,8 @@ fn rejected_spool_entry_is_dead_lettered() {
     assert_eq!(client.get("/api/v1/status/buffers").json()["failed"], 1);
     let dead_letters = client.get("/api/v1/dlq").expect(200);
     assert_eq!(dead_letters["messages"][0]["data"], "poison");
-    env.database
-        .execute("ALTER TABLE queen.durable_segment DROP CONSTRAINT no_poison");
-    client
-        .post("/api/v1/dlq/replay", &json!({"consumerGroup": "__SPOOL__"}))
-        .expect(200);
+    env.database.execute("ALTER TABLE queen.durable_segment DROP CONSTRAINT no_poison");
+    client.post("/api/v1/dlq/replay", &json!({"consumerGroup": "__SPOOL__"})).expect(200);
     assert_eq!(env.consume("g").len(), 1);
 }
 
@@ -405,10 +363,7 @@ fn consumers_are_served_while_a_spool_is_replayed() {
     set_maintenance(&env.broker, PUSH_MAINTENANCE, true);
     let body = json!({"items": vec![json!({"queue": env.queue}); SPOOL_READ_ENTRIES]});
     for _ in 0..5 {
-        env.broker
-            .plain_client()
-            .post("/api/v1/push", &body)
-            .expect(201);
+        env.broker.plain_client().post("/api/v1/push", &body).expect(201);
     }
     // Slow down the replay so that the pop arrives during it.
     env.database.execute(
@@ -420,26 +375,19 @@ fn consumers_are_served_while_a_spool_is_replayed() {
     env.database.execute("DELETE FROM queen.switch");
     env.broker = broker(&env.database, &env.data_dir);
     let health = env.broker.plain_client().get("/health").json();
-    assert!(
-        health["buffered"].as_u64() > Some(0),
-        "the spool size must be reported at startup"
-    );
+    assert!(health["buffered"].as_u64() > Some(0), "the spool size must be reported at startup");
     let during_replay = env.consume("g").len();
     assert!(during_replay < 5 * SPOOL_READ_ENTRIES);
     wait_until_drained(&env.broker);
-    assert_eq!(
-        during_replay + env.consume("g").len(),
-        5 * SPOOL_READ_ENTRIES
-    );
+    assert_eq!(during_replay + env.consume("g").len(), 5 * SPOOL_READ_ENTRIES);
 }
 
 #[test]
 fn full_spool_rejects_new_pushes() {
     let mut env = Deployment::start();
     env.broker.terminate();
-    env.broker = builder(&env.database, &env.data_dir)
-        .set("QUEEN_SPOOL_MAX_BYTES", 1 << 20)
-        .start();
+    env.broker =
+        builder(&env.database, &env.data_dir).set("QUEEN_SPOOL_MAX_BYTES", 1 << 20).start();
     env.database.server().stop_immediately();
     wait_until_disconnected(&env.broker);
     let body = json!({"items": [{"queue": env.queue, "payload": "x".repeat(600_000)}]});
@@ -465,8 +413,7 @@ fn replay_pauses_after_repeated_rejections() {
     eventually_within(WAIT_TIMEOUT, "health is degraded", || {
         env.broker.plain_client().get("/health").json()["status"] == "degraded"
     });
-    env.database
-        .execute("ALTER TABLE queen.durable_segment DROP CONSTRAINT no_poison");
+    env.database.execute("ALTER TABLE queen.durable_segment DROP CONSTRAINT no_poison");
     wait_until_drained(&env.broker);
     assert_eq!(env.consume("g").len(), 2);
 }
@@ -480,8 +427,7 @@ fn pipelined_push_follows_one_whose_load_failed() {
     wait_until_drained(&env.broker);
     // Loads of the partition fail with a lock timeout until the first push has been spooled.
     let mut lock = env.database.client();
-    lock.batch_execute("BEGIN; LOCK queen.durable_partition")
-        .unwrap();
+    lock.batch_execute("BEGIN; LOCK queen.durable_partition").unwrap();
     let mut client = env.broker.plain_client();
     let pipelined = ["b", "c"].map(|id| {
         let item = json!({"queue": env.queue, "partition": "p", "transactionId": id});

@@ -14,10 +14,7 @@ fn long_poll_honours_min_pop_wait_time() {
     let started = Instant::now();
     assert_eq!(queue.pop("g", "batch=10&wait=true&timeout=30000").len(), 1);
     assert!(started.elapsed() >= Duration::from_millis(400));
-    assert!(
-        started.elapsed() < Duration::from_secs(25),
-        "the pop must return before its timeout"
-    );
+    assert!(started.elapsed() < Duration::from_secs(25), "the pop must return before its timeout");
 }
 
 #[test]
@@ -40,16 +37,12 @@ fn autopilot_reports_its_limits() {
 fn default_subscription_mode_applies() {
     let database = Server::start().database();
     for (mode, expected) in [("all", 200), ("new", 204)] {
-        let broker = durable_broker(&database)
-            .set("DEFAULT_SUBSCRIPTION_MODE", mode)
-            .start();
+        let broker = durable_broker(&database).set("DEFAULT_SUBSCRIPTION_MODE", mode).start();
         wait_until_connected(&broker);
         let mut client = broker.plain_client();
         let queue = unique("start");
         let item = json!({"queue": queue, "payload": 1});
-        client
-            .post("/api/v1/push", &json!({"items": [item]}))
-            .expect(201);
+        client.post("/api/v1/push", &json!({"items": [item]})).expect(201);
         let path = format!("/api/v1/pop/queue/{queue}?consumerGroup=g");
         assert_eq!(client.get(&path).status, expected, "{mode}");
         let explicit = format!("/api/v1/pop/queue/{queue}?consumerGroup=h&subscriptionMode=all");
@@ -66,17 +59,11 @@ fn oversized_push_has_no_retry_after() {
         queue.post("push", &json!({"items": items}))
     };
     let oversized = push(&["1", "2", "3", "4"]);
-    assert_eq!(
-        (oversized.status, oversized.header("retry-after")),
-        (429, None)
-    );
+    assert_eq!((oversized.status, oversized.header("retry-after")), (429, None));
     let body = oversized.json();
     assert_eq!(body["code"], "queue_full");
     let text = body["error"].as_str().unwrap();
-    assert!(
-        text.contains("it can never fit and must not be retried"),
-        "{text}"
-    );
+    assert!(text.contains("it can never fit and must not be retried"), "{text}");
     push(&["1", "2"]).expect(201);
     let full = push(&["3", "4"]);
     assert_eq!((full.status, full.header("retry-after")), (429, Some("1")));
@@ -88,10 +75,9 @@ fn oversized_push_has_no_retry_after() {
 fn fetch_rejects_zero_max_bytes() {
     let queue = Queue::configured(json!({}));
     let entry = |bytes: u64| json!({"queue": queue.name, "offset": 0, "maxBytes": bytes});
-    for body in [
-        json!({"entries": [entry(1), entry(0)]}),
-        json!({"entries": [entry(1)], "maxBytes": 0}),
-    ] {
+    for body in
+        [json!({"entries": [entry(1), entry(0)]}), json!({"entries": [entry(1)], "maxBytes": 0})]
+    {
         let rejected = queue.post("fetch", &body).expect(400);
         assert_eq!(rejected["code"], "bad_request");
         let text = rejected["error"].as_str().unwrap();
@@ -107,20 +93,14 @@ fn namespace_pop_sees_new_queues_from_the_start() {
         let item = json!({"queue": format!("{namespace}.{task}"), "payload": task});
         queue.post("push", &json!({"items": [item]})).expect(201);
     };
-    let pop = || {
-        queue.get(&format!(
-            "pop?namespace={namespace}&consumerGroup=g&autoAck=true"
-        ))
-    };
+    let pop = || queue.get(&format!("pop?namespace={namespace}&consumerGroup=g&autoAck=true"));
     push("before");
     assert_eq!(pop().status, 204);
     push("between");
     assert_eq!(pop().expect(200)["messages"][0]["data"], "between");
     // Deleting the group from one queue restarts it at that queue's end and affects no other.
     push("later");
-    queue
-        .delete(&format!("consumer-groups/g/queues/{namespace}.between"))
-        .expect(200);
+    queue.delete(&format!("consumer-groups/g/queues/{namespace}.between")).expect(200);
     assert_eq!(pop().expect(200)["messages"][0]["data"], "later");
     assert_eq!(pop().status, 204);
 }

@@ -19,24 +19,17 @@ fn python() -> PathBuf {
 
 fn command(program: &str, broker: &Broker) -> Command {
     let mut command = Command::new(python());
-    command
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(program))
-        .arg(broker.url());
+    command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(program)).arg(broker.url());
     command
 }
 
 /// Runs a program, which must succeed, and returns its output.
 #[track_caller]
 fn run(program: &str, broker: &Broker) -> String {
-    let output = command(program, broker)
-        .output()
-        .expect("`bash tests/all.sh` installs the client");
+    let output =
+        command(program, broker).output().expect("`bash tests/all.sh` installs the client");
     let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success(),
-        "{stdout}{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
     stdout.into_owned()
 }
 
@@ -45,9 +38,7 @@ fn python_sdk_works() {
     let server = Server::start();
     for shards in [1, 2] {
         let database = server.database();
-        let broker = durable_broker(&database)
-            .set("QUEEN_SHARDS", shards)
-            .start();
+        let broker = durable_broker(&database).set("QUEEN_SHARDS", shards).start();
         wait_until_connected(&broker);
         for program in ["tests/clients/durable.py", "tests/clients/state.py"] {
             assert!(run(program, &broker).ends_with("ok\n"), "{program}");
@@ -64,17 +55,11 @@ fn booking_example_works() {
 
 #[test]
 fn streams_are_exact_across_kills() {
-    let Fixture {
-        broker: leader,
-        database,
-    } = Fixture::start();
+    let Fixture { broker: leader, database } = Fixture::start();
     let follower = durable_broker(&database).start();
     let mut client = follower.plain_client();
     client
-        .post(
-            "/api/v1/configure",
-            &json!({"queue": "source", "options": {"leaseTime": 2}}),
-        )
+        .post("/api/v1/configure", &json!({"queue": "source", "options": {"leaseTime": 2}}))
         .expect(200);
     // Peeks at a sink through a new consumer group.
     let read = |queue: &str, key: &str| -> Vec<u64> {
@@ -91,9 +76,7 @@ fn streams_are_exact_across_kills() {
     };
     let items =
         Vec::from_iter((0..=1_000).map(|n| json!({"queue": "source", "payload": {"n": n}})));
-    client
-        .post("/api/v1/push", &json!({"items": items}))
-        .expect(201);
+    client.post("/api/v1/push", &json!({"items": items})).expect(201);
     for windows in [4, 20, 40] {
         // The runner exits when its input closes, should this test fail.
         let mut runner = command("tests/clients/stream_runner.py", &follower)
@@ -113,8 +96,5 @@ fn streams_are_exact_across_kills() {
         runner.wait().unwrap();
     }
     assert_eq!(read("copies", "n"), Vec::from_iter(0..=1_000));
-    assert_eq!(
-        read("sums", "sum"),
-        Vec::from_iter((0..40).map(|window| 625 * window + 300))
-    );
+    assert_eq!(read("sums", "sum"), Vec::from_iter((0..40).map(|window| 625 * window + 300)));
 }

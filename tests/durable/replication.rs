@@ -22,21 +22,13 @@ fn unreplicated_message_is_not_reported_as_duplicate() {
     brokers.iter().for_each(wait_until_drained);
     let mut clients = brokers.each_ref().map(|broker| broker.plain_client());
     let items = |id: &str| json!([{"queue": "q", "transactionId": id, "payload": id}]);
-    clients[0]
-        .post("/api/v1/push", &json!({"items": items("first")}))
-        .expect(201);
+    clients[0].post("/api/v1/push", &json!({"items": items("first")})).expect(201);
 
     let transaction = json!({"operations": [{"type": "push", "items": items("second")}]});
     standby.server().kill_all();
-    clients[0]
-        .post("/api/v1/transaction", &transaction)
-        .assert_error(503, "outcome_unknown");
+    clients[0].post("/api/v1/transaction", &transaction).assert_error(503, "outcome_unknown");
     eventually_within(WAIT_TIMEOUT, "the commit is visible on the primary", || {
-        primary
-            .client()
-            .execute("SELECT FROM queen.durable_segment", &[])
-            .unwrap()
-            == 2
+        primary.client().execute("SELECT FROM queen.durable_segment", &[]).unwrap() == 2
     });
     for client in clients.iter_mut().rev() {
         for path in [POP, "/api/v1/pop/queue/empty"] {
@@ -54,11 +46,7 @@ fn unreplicated_message_is_not_reported_as_duplicate() {
     let _new_standby = standby.start_standby();
     brokers.iter().for_each(wait_until_drained);
     let popped = clients[1].get(POP).expect(200);
-    let payloads = popped["messages"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|message| &message["data"]);
+    let payloads = popped["messages"].as_array().unwrap().iter().map(|message| &message["data"]);
     assert_eq!(Vec::from_iter(payloads), ["first", "second"]);
 }
 
@@ -72,18 +60,12 @@ fn stopped_standby_degrades_an_idle_broker() {
 
     standby.server().stop();
     eventually_within(WAIT_TIMEOUT, "health names the standby", || {
-        health()["reason"]
-            .as_str()
-            .is_some_and(|reason| reason.contains("standby"))
+        health()["reason"].as_str().is_some_and(|reason| reason.contains("standby"))
     });
     // Reconnecting succeeds without a standby, but must not make the broker look healthy.
     let mut database = primary.client();
-    let mut term = || {
-        database
-            .query_one("SELECT number FROM queen.term", &[])
-            .unwrap()
-            .get::<_, i64>(0)
-    };
+    let mut term =
+        || database.query_one("SELECT number FROM queen.term", &[]).unwrap().get::<_, i64>(0);
     for _ in 0..2 {
         let previous = term();
         eventually_within(WAIT_TIMEOUT, "the broker retries its barrier", || {
@@ -99,14 +81,8 @@ fn stopped_standby_degrades_an_idle_broker() {
 fn no_session_is_opened_on_a_standby() {
     let primary = Server::start().database();
     let open = |url: String| {
-        let settings = ConnectSettings {
-            database_url: Some(url),
-            ..ConnectSettings::default()
-        };
-        let rules = ServerRules {
-            allow_fsync_off: true,
-            detect_pooler: false,
-        };
+        let settings = ConnectSettings { database_url: Some(url), ..ConnectSettings::default() };
+        let rules = ServerRules { allow_fsync_off: true, detect_pooler: false };
         let options = ConnectOptions::parse(&settings).unwrap();
         Session::open(&options, &rules, &mut || true)
     };

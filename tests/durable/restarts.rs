@@ -18,11 +18,8 @@ impl SeededQueue {
     /// leases 3.
     #[track_caller]
     fn create(broker: &Broker) -> SeededQueue {
-        let mut seeded = SeededQueue {
-            queue: unique("survivor"),
-            first_id: Value::Null,
-            leased: Value::Null,
-        };
+        let mut seeded =
+            SeededQueue { queue: unique("survivor"), first_id: Value::Null, leased: Value::Null };
         let options = json!({"leaseTime": 300, "retryLimit": 7});
         let configure = json!({"queue": seeded.queue, "options": options});
         post(broker, "configure", &configure).expect(200);
@@ -86,10 +83,7 @@ impl SeededQueue {
     fn assert_unchanged(&self, broker: &Broker) {
         let listed = get(broker, &format!("resources/queues/{}", self.queue)).expect(200);
         let options = &listed["options"];
-        assert_eq!(
-            (&options["leaseTime"], &options["retryLimit"]),
-            (&json!(300), &json!(7))
-        );
+        assert_eq!((&options["leaseTime"], &options["retryLimit"]), (&json!(300), &json!(7)));
         let group_query = "consumerGroup=g&subscriptionMode=all&partitions=10&autoAck=true";
         assert_eq!(
             numbers(&self.pop(broker, group_query)),
@@ -100,10 +94,7 @@ impl SeededQueue {
         assert_eq!(numbers(&self.pop(broker, group_query)), [4]);
         let dead_letters = get(broker, &format!("dlq?queue={}", self.queue)).expect(200);
         assert_eq!(dead_letters["total"], 1, "{dead_letters}");
-        assert_eq!(
-            dead_letters["messages"][0]["transactionId"], "2",
-            "{dead_letters}"
-        );
+        assert_eq!(dead_letters["messages"][0]["transactionId"], "2", "{dead_letters}");
         let repeated = self.push(broker, "p", 1);
         assert_eq!(
             (&repeated["status"], &repeated["message_id"]),

@@ -7,19 +7,12 @@ use crate::support::{encode, eventually_within};
 
 /// Returns the sorted `(transaction id, error)` pairs in the queue's DLQ.
 fn dead_letters(queue: &Queue) -> Vec<(String, String)> {
-    let listed = queue
-        .get(&format!("dlq?queue={}", encode(&queue.name)))
-        .expect(200);
+    let listed = queue.get(&format!("dlq?queue={}", encode(&queue.name))).expect(200);
     let messages = listed["messages"].as_array().unwrap();
     let text = |message: &Value, key: &str| message[key].as_str().unwrap().to_owned();
     let mut dead_letters: Vec<(String, String)> = messages
         .iter()
-        .map(|message| {
-            (
-                text(message, "transactionId"),
-                text(message, "errorMessage"),
-            )
-        })
+        .map(|message| (text(message, "transactionId"), text(message, "errorMessage")))
         .collect();
     dead_letters.sort();
     dead_letters
@@ -27,9 +20,8 @@ fn dead_letters(queue: &Queue) -> Vec<(String, String)> {
 
 /// Returns the sorted transaction ids of the stored messages.
 fn listed(queue: &Queue) -> Vec<String> {
-    let listed = queue
-        .get(&format!("messages?queue={}&limit=100", encode(&queue.name)))
-        .expect(200);
+    let listed =
+        queue.get(&format!("messages?queue={}&limit=100", encode(&queue.name))).expect(200);
     let messages = listed["messages"].as_array().unwrap();
     let id = |message: &Value| message["transactionId"].as_str().unwrap().to_owned();
     let mut ids: Vec<String> = messages.iter().map(id).collect();
@@ -51,14 +43,10 @@ fn pop_skips_any_number_of_expired_messages() {
         let path = format!("dlq?queue={}&consumerGroup={group}", encode(&queue.name));
         queue.get(&path).expect(200)["total"] == 2_500
     };
-    eventually_within(WAIT_TIMEOUT, "all messages expire", || {
-        is_expired_for("first")
-    });
+    eventually_within(WAIT_TIMEOUT, "all messages expire", || is_expired_for("first"));
     assert!(queue.pop("late", "").is_empty());
     assert_eq!(
-        queue
-            .get(&format!("dlq?queue={}", encode(&queue.name)))
-            .expect(200)["total"],
+        queue.get(&format!("dlq?queue={}", encode(&queue.name))).expect(200)["total"],
         2_500
     );
 }
@@ -98,11 +86,7 @@ fn retention_removes_only_consumed_messages() {
     queue.ack("slow", &first, "completed");
     assert_eq!(first.len(), 2);
     let partition = &first[0]["partition"];
-    assert!(
-        first
-            .iter()
-            .all(|message| &message["partition"] == partition)
-    );
+    assert!(first.iter().all(|message| &message["partition"] == partition));
     queue.ack_all("fast");
     let consumed = |message: &Value| message["transactionId"].as_str().unwrap().to_owned();
     let consumed: Vec<String> = first.iter().map(consumed).collect();
@@ -112,9 +96,7 @@ fn retention_removes_only_consumed_messages() {
         .into_iter()
         .filter(|id| *id == "6" || !consumed.iter().any(|other| other == id))
         .collect();
-    eventually_within(WAIT_TIMEOUT, "consumed messages are removed", || {
-        listed(&queue) == kept
-    });
+    eventually_within(WAIT_TIMEOUT, "consumed messages are removed", || listed(&queue) == kept);
     // Both new and existing groups continue with the retained messages.
     let retained: Vec<u64> = kept.iter().map(|id| id.parse().unwrap()).collect();
     assert_eq!(queue.pop_numbers("late"), retained);

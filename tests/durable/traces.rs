@@ -19,32 +19,20 @@ fn traces_are_found_by_message_and_by_name() {
     let messages = queue.pop("g", "batch=2");
     let name = unique("a name/1");
     for message in &messages {
-        let response = queue
-            .post("traces", &trace(message, json!([name])))
-            .expect(201);
+        let response = queue.post("traces", &trace(message, json!([name]))).expect(201);
         assert_eq!(response["success"], true);
         assert!(response["traceId"].is_string(), "{response}");
     }
-    queue
-        .post("traces", &trace(&messages[0], Value::Null))
-        .expect(201);
-    let found = queue
-        .get(&format!("traces/{}", address(&messages[0])))
-        .expect(200);
+    queue.post("traces", &trace(&messages[0], Value::Null)).expect(201);
+    let found = queue.get(&format!("traces/{}", address(&messages[0]))).expect(200);
     let rows = found["traces"].as_array().unwrap();
     assert_eq!(rows.len(), 2);
     assert_eq!(
         (&rows[0]["event_type"], &rows[0]["data"]),
         (&json!("step"), &json!({"n": [1, null]}))
     );
-    assert_eq!(
-        (&rows[0]["consumer_group"], &rows[0]["worker_id"]),
-        (&json!("g"), &Value::Null)
-    );
-    assert_eq!(
-        (&rows[0]["trace_names"], &rows[1]["trace_names"]),
-        (&json!([name]), &json!([]))
-    );
+    assert_eq!((&rows[0]["consumer_group"], &rows[0]["worker_id"]), (&json!("g"), &Value::Null));
+    assert_eq!((&rows[0]["trace_names"], &rows[1]["trace_names"]), (&json!([name]), &json!([])));
     let by_name = format!("traces/by-name/{}?limit=1&offset=1", encode(&name));
     let found = queue.get(&by_name).expect(200);
     assert_eq!(
@@ -52,22 +40,13 @@ fn traces_are_found_by_message_and_by_name() {
         (&json!(2), &json!({"limit": 1, "offset": 1}))
     );
     let row = &found["traces"][0];
-    assert_eq!(
-        (&row["transaction_id"], &row["message_payload"]),
-        (&json!("41"), &json!(41))
-    );
-    assert_eq!(
-        (&row["queue_name"], &row["partition_name"]),
-        (&json!(queue.name), &json!("p"))
-    );
+    assert_eq!((&row["transaction_id"], &row["message_payload"]), (&json!("41"), &json!(41)));
+    assert_eq!((&row["queue_name"], &row["partition_name"]), (&json!(queue.name), &json!("p")));
     assert_eq!(row["partition_id"], messages[0]["partitionId"]);
     let names = queue.get("traces/names?limit=1000").expect(200);
     let names = names["trace_names"].as_array().unwrap();
     let summary = names.iter().find(|row| row["trace_name"] == *name).unwrap();
-    assert_eq!(
-        (&summary["trace_count"], &summary["message_count"]),
-        (&json!(2), &json!(2))
-    );
+    assert_eq!((&summary["trace_count"], &summary["message_count"]), (&json!(2), &json!(2)));
     assert!(summary["last_seen"].as_str().unwrap().ends_with('Z'));
 }
 
@@ -97,20 +76,10 @@ fn trace_includes_the_payload_for_any_group() {
 fn unknown_messages_and_invalid_requests() {
     let queue = Queue::configured(json!({}));
     let unknown = json!({"transactionId": "t", "partitionId": "no number"});
-    assert_eq!(
-        queue.get("traces/no%20number/t").expect(200),
-        json!({"traces": []})
-    );
-    let response = queue
-        .post("traces", &trace(&unknown, Value::Null))
-        .expect(404);
-    assert_eq!(
-        (&response["success"], &response["code"]),
-        (&json!(false), &json!("not_found"))
-    );
-    let none = queue
-        .get(&format!("traces/by-name/{}", unique("nothing")))
-        .expect(200);
+    assert_eq!(queue.get("traces/no%20number/t").expect(200), json!({"traces": []}));
+    let response = queue.post("traces", &trace(&unknown, Value::Null)).expect(404);
+    assert_eq!((&response["success"], &response["code"]), (&json!(false), &json!("not_found")));
+    let none = queue.get(&format!("traces/by-name/{}", unique("nothing"))).expect(200);
     assert_eq!((&none["traces"], &none["total"]), (&json!([]), &json!(0)));
     for body in [
         "",
@@ -120,14 +89,10 @@ fn unknown_messages_and_invalid_requests() {
         "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"data\":1,\"traceNames\":\"x\"}",
         "{\"transactionId\":\"t\",\"partitionId\":\"1\",\"data\":1,\"eventType\":5}",
     ] {
-        queue
-            .post_raw("traces", body)
-            .assert_error(400, "bad_request");
+        queue.post_raw("traces", body).assert_error(400, "bad_request");
     }
     for query in ["limit=0", "limit=x", "offset=-1"] {
-        queue
-            .get(&format!("traces/names?{query}"))
-            .assert_error(400, "bad_request");
+        queue.get(&format!("traces/names?{query}")).assert_error(400, "bad_request");
     }
 }
 
@@ -137,19 +102,11 @@ fn queue_deletion_removes_traces() {
     queue.push("p", &[1]);
     let messages = queue.pop("g", "batch=1");
     let name = unique("gone");
-    queue
-        .post("traces", &trace(&messages[0], json!([name])))
-        .expect(201);
-    queue
-        .delete(&format!("resources/queues/{}", encode(&queue.name)))
-        .expect(200);
-    let found = queue
-        .get(&format!("traces/{}", address(&messages[0])))
-        .expect(200);
+    queue.post("traces", &trace(&messages[0], json!([name]))).expect(201);
+    queue.delete(&format!("resources/queues/{}", encode(&queue.name))).expect(200);
+    let found = queue.get(&format!("traces/{}", address(&messages[0]))).expect(200);
     assert_eq!(found["traces"], json!([]));
-    let found = queue
-        .get(&format!("traces/by-name/{}", encode(&name)))
-        .expect(200);
+    let found = queue.get(&format!("traces/by-name/{}", encode(&name))).expect(200);
     assert_eq!(found["total"], 0);
 }
 
@@ -163,9 +120,7 @@ fn without_dedup_only_leased_messages_are_located() {
         let mut body = trace(&messages[1], json!([name]));
         body["consumerGroup"] = json!(group);
         queue.post("traces", &body).expect(201);
-        let found = queue
-            .get(&format!("traces/by-name/{}", encode(&name)))
-            .expect(200);
+        let found = queue.get(&format!("traces/by-name/{}", encode(&name))).expect(200);
         assert_eq!(found["traces"][0]["message_payload"], payload, "{group}");
     }
 }
@@ -174,25 +129,15 @@ fn without_dedup_only_leased_messages_are_located() {
 fn searches_verify_message_tenant_and_queue() {
     // This test edits rows directly, so it needs its own database.
     let fixture = Fixture::start();
-    let get = |path: &str| {
-        fixture
-            .broker
-            .plain_client()
-            .get(&format!("/api/v1/{path}"))
-            .expect(200)
-    };
+    let get =
+        |path: &str| fixture.broker.plain_client().get(&format!("/api/v1/{path}")).expect(200);
     let post =
         |path: &str, body: Value| fixture.broker.plain_client().post(path, &body).expect(201);
     let sql = |sql: &str| fixture.database.client().batch_execute(sql).unwrap();
     let items = ["a", "b"].map(|id| json!({"queue": "q", "transactionId": id, "payload": id}));
     post("/api/v1/push", json!({"items": items}));
     let partition_id = get("pop/queue/q")["partitionId"].take();
-    for (id, names) in [
-        ("a", &["x", "y"][..]),
-        ("a", &["x"]),
-        ("b", &["x"]),
-        ("unknown", &["x"]),
-    ] {
+    for (id, names) in [("a", &["x", "y"][..]), ("a", &["x"]), ("b", &["x"]), ("unknown", &["x"])] {
         let body = json!({
             "partitionId": partition_id, "transactionId": id, "traceNames": names, "data": "\0",
         });
@@ -202,10 +147,7 @@ fn searches_verify_message_tenant_and_queue() {
 
     let found = get("traces/by-name/x");
     let rows = found["traces"].as_array().unwrap();
-    let payloads: Vec<_> = rows
-        .iter()
-        .map(|row| row["message_payload"].as_str())
-        .collect();
+    let payloads: Vec<_> = rows.iter().map(|row| row["message_payload"].as_str()).collect();
     assert_eq!(payloads, [None, None, Some("a"), Some("a")]);
     let oldest = json!({
         "id": "1", "transaction_id": "a", "partition_id": partition_id, "queue_name": "q",

@@ -27,11 +27,7 @@ impl Pair {
         let (first, second) = (builder(&database).start(), builder(&database).start());
         first.wait_for_members(2);
         second.wait_for_members(2);
-        Arc::new(Pair {
-            first,
-            second,
-            database,
-        })
+        Arc::new(Pair { first, second, database })
     }
 
     pub(crate) fn shared() -> Arc<Pair> {
@@ -70,10 +66,7 @@ impl Pair {
     /// Returns a handle on each broker for the same unique queue name.
     pub(crate) fn queues(&self, name: &str) -> (Queue, Queue) {
         let name = unique(name);
-        (
-            self.first.queue_named(&name),
-            self.second.queue_named(&name),
-        )
+        (self.first.queue_named(&name), self.second.queue_named(&name))
     }
 }
 
@@ -102,20 +95,15 @@ fn declaration_changes_propagate() {
 fn next_owner_has_the_latest_declarations() {
     let pair = Pair::start(broker_on);
     let [changed, removed] = [(); 2].map(|()| pair.second.queue_named(&name_with_owners(1, 2, 2)));
-    let is_copied = |queue: &Queue| {
-        pair.second
-            .metrics()
-            .contains(&format!("\"eph:{}\"", queue.name))
-    };
+    let is_copied =
+        |queue: &Queue| pair.second.metrics().contains(&format!("\"eph:{}\"", queue.name));
     for queue in [&changed, &removed] {
         declare(queue, json!({"maxLength": 7}));
         eventually_within(WAIT_TIMEOUT, "the declaration arrives", || is_copied(queue));
     }
     declare(&changed, json!({"maxLength": 8}));
     assert_eq!(removed.delete(), (true, true));
-    eventually_within(WAIT_TIMEOUT, "the deletion arrives", || {
-        !is_copied(&removed)
-    });
+    eventually_within(WAIT_TIMEOUT, "the deletion arrives", || !is_copied(&removed));
 
     pair.first.terminate();
     pair.second.wait_for_members(1);
@@ -133,14 +121,8 @@ fn remote_delete_affects_only_that_queue() {
     };
     let removed = queue_of(&pair.first, "remote-delete", TENANT);
     declare(&removed, json!({"maxLength": 7}));
-    declare(
-        &queue_of(&pair.first, "remote-delete", OTHER),
-        json!({"maxLength": 8}),
-    );
-    declare(
-        &queue_of(&pair.first, "remote-delete-kept", TENANT),
-        json!({"maxLength": 9}),
-    );
+    declare(&queue_of(&pair.first, "remote-delete", OTHER), json!({"maxLength": 8}));
+    declare(&queue_of(&pair.first, "remote-delete-kept", TENANT), json!({"maxLength": 9}));
 
     let on_second = queue_of(&pair.second, "remote-delete", TENANT);
     let others = queue_of(&pair.second, "remote-delete", OTHER);
@@ -166,10 +148,7 @@ fn remote_delete_affects_only_that_queue() {
     }
     // The name can be reused for an implicit queue.
     on_second.push(&[json!("implicit")]);
-    assert_eq!(
-        on_second.row().expect("queue is listed")["tier"],
-        "implicit"
-    );
+    assert_eq!(on_second.row().expect("queue is listed")["tier"], "implicit");
 }
 
 #[test]
@@ -228,9 +207,7 @@ fn sql_changes_propagate() {
         wait_for_option(&broker.queue_named(&renamed), "maxLength", 8);
         wait_until_unlisted(&broker.queue_named(name));
     }
-    pair.database.execute(&format!(
-        "DELETE FROM queen.ephemeral_queue WHERE queue = '{renamed}'"
-    ));
+    pair.database.execute(&format!("DELETE FROM queen.ephemeral_queue WHERE queue = '{renamed}'"));
     for broker in [&pair.first, &pair.second] {
         wait_until_unlisted(&broker.queue_named(&renamed));
     }
@@ -254,8 +231,7 @@ fn invalid_rows_do_not_affect_other_queues() {
     }
     let body = crate::fixtures::health(&pair.first);
     assert_eq!(body["status"], "healthy", "{body}");
-    pair.database
-        .execute("DELETE FROM queen.ephemeral_queue WHERE queue = E'line\\nbreak'");
+    pair.database.execute("DELETE FROM queen.ephemeral_queue WHERE queue = E'line\\nbreak'");
     declare(&invalid, json!({"maxLength": 8}));
     assert_eq!(invalid.delete(), (true, true));
 }

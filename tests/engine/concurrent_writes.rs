@@ -29,11 +29,7 @@ fn stored(pair: &Pair, queue: &str) -> Option<u64> {
 fn run_concurrently(pair: &Pair, name: &str, change: impl Fn(&Queue, u64) + Sync) {
     thread::scope(|scope| {
         for client in 0..CLIENTS {
-            let broker: &Broker = if client % 2 == 0 {
-                &pair.first
-            } else {
-                &pair.second
-            };
+            let broker: &Broker = if client % 2 == 0 { &pair.first } else { &pair.second };
             let change = &change;
             scope.spawn(move || {
                 let queue = broker.queue_named(name);
@@ -51,11 +47,7 @@ fn assert_converged(pair: &Pair, name: &str) -> Option<u64> {
     let on_second = pair.second.queue_named(name);
     let mut last = (None, None, None);
     eventually_within(WAIT_TIMEOUT, "both brokers and the table agree", || {
-        last = (
-            length_of(on_first.row()),
-            length_of(on_second.row()),
-            stored(pair, name),
-        );
+        last = (length_of(on_first.row()), length_of(on_second.row()), stored(pair, name));
         last.0 == last.1 && last.1 == last.2
     });
     last.2
@@ -97,11 +89,8 @@ fn acknowledged_declaration_is_never_reverted() {
     let (on_first, on_second) = pair.queues("monotonic");
     for length in 1..=30 {
         // Polling the other broker's older write must not overwrite this one.
-        let (one, other) = if length % 2 == 0 {
-            (&on_first, &on_second)
-        } else {
-            (&on_second, &on_first)
-        };
+        let (one, other) =
+            if length % 2 == 0 { (&on_first, &on_second) } else { (&on_second, &on_first) };
         one.configure(json!({"maxLength": length}));
         assert_eq!(length_of(one.row()), Some(length));
         other.configure(json!({"maxLength": 1_000 + length}));

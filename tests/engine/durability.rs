@@ -76,9 +76,7 @@ fn assert_persisted(broker: &Broker, database: &Database, acknowledged: &Acknowl
         let queue = broker.queue_named(name);
         let sql = "SELECT options FROM queen.ephemeral_queue WHERE queue = $1";
         let row = database.client().query_opt(sql, &[&name]);
-        let stored = row
-            .expect("query result")
-            .map(|row| row.get::<_, String>(0));
+        let stored = row.expect("query result").map(|row| row.get::<_, String>(0));
         let expected = length.map(|length| format!(r#"{{"maxLength":{length}}}"#));
         assert_eq!(stored, expected, "{name} in the database");
         match length {
@@ -94,20 +92,12 @@ fn acknowledged_declarations_survive_kill() {
         AsyncCommitServerKilled, BrokerKilled, BrokerStopped, ServerKilled, ServerStopped,
     };
     in_parallel(
-        &[
-            BrokerKilled,
-            BrokerStopped,
-            ServerKilled,
-            ServerStopped,
-            AsyncCommitServerKilled,
-        ],
+        &[BrokerKilled, BrokerStopped, ServerKilled, ServerStopped, AsyncCommitServerKilled],
         |&failure| {
             let database = dedicated_database();
             if failure == AsyncCommitServerKilled {
                 let name = database.name();
-                database.execute(&format!(
-                    "ALTER DATABASE {name} SET synchronous_commit = off"
-                ));
+                database.execute(&format!("ALTER DATABASE {name} SET synchronous_commit = off"));
             }
             let broker = broker_on(&database).start();
             let (count, stop) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -130,9 +120,7 @@ fn acknowledged_declarations_survive_kill() {
                 }
                 stop.store(true, Ordering::Relaxed);
                 let acknowledged = clients.into_iter().map(|client| client.join());
-                acknowledged
-                    .map(|acknowledged| acknowledged.expect("clean completion"))
-                    .collect()
+                acknowledged.map(|acknowledged| acknowledged.expect("clean completion")).collect()
             });
             let broker = match failure {
                 BrokerKilled | BrokerStopped => broker.restart(),
@@ -146,11 +134,7 @@ fn acknowledged_declarations_survive_kill() {
             for acknowledged in &acknowledged {
                 assert_persisted(&broker, &database, acknowledged);
             }
-            assert!(
-                acknowledged
-                    .iter()
-                    .any(|acknowledged| !acknowledged.is_empty())
-            );
+            assert!(acknowledged.iter().any(|acknowledged| !acknowledged.is_empty()));
         },
     );
 }

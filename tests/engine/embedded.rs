@@ -45,11 +45,7 @@ fn assert_stops(broker: &Broker, data_dir: &DataDir) {
     let pid = postmaster(data_dir);
     let started_at = Instant::now();
     broker.terminate();
-    assert!(
-        started_at.elapsed() < STOP_TIMEOUT,
-        "{:?}",
-        started_at.elapsed()
-    );
+    assert!(started_at.elapsed() < STOP_TIMEOUT, "{:?}", started_at.elapsed());
     assert!(!is_alive(pid), "the server is stopped with the broker");
 }
 
@@ -140,9 +136,7 @@ fn killed_server_is_restarted() {
         configure(&queue, json!({"maxLength": 8}));
         wait_until_stored(&queue, &json!({"maxLength": 9}));
         // The write may have used a backend that briefly outlived its postmaster.
-        eventually("another server runs", || {
-            data_dir.postmaster().is_some_and(|now| now != pid)
-        });
+        eventually("another server runs", || data_dir.postmaster().is_some_and(|now| now != pid));
         wait_until_connected(&broker);
     });
     assert_stops(&broker, &data_dir);
@@ -189,14 +183,10 @@ fn spool_is_replayed_after_broker_kill() {
         let children = crate::support::data_dir::children_of(pid);
         children.into_iter().chain([pid]).collect::<Vec<u32>>()
     };
-    server_pids()
-        .into_iter()
-        .for_each(|pid| signal(pid, Signal::STOP));
+    server_pids().into_iter().for_each(|pid| signal(pid, Signal::STOP));
     assert_eq!(push(&broker, 2), "buffered");
     broker.kill();
-    server_pids()
-        .into_iter()
-        .for_each(|pid| signal(pid, Signal::CONT));
+    server_pids().into_iter().for_each(|pid| signal(pid, Signal::CONT));
     broker = broker.restart();
     eventually_within(WAIT_TIMEOUT, "the spool is replayed", || {
         let health = health(&broker);
@@ -221,20 +211,14 @@ fn hung_server_does_not_block_shutdown() {
         let children = crate::support::data_dir::children_of(pid);
         children.into_iter().chain([pid]).collect::<Vec<u32>>()
     };
-    server_pids()
-        .into_iter()
-        .for_each(|pid| signal(pid, Signal::STOP));
+    server_pids().into_iter().for_each(|pid| signal(pid, Signal::STOP));
     configure(&queue, json!({"maxLength": 8}));
     wait_until_degraded(&broker);
     assert_serves(&broker.queue("served"));
-    server_pids()
-        .into_iter()
-        .for_each(|pid| signal(pid, Signal::CONT));
+    server_pids().into_iter().for_each(|pid| signal(pid, Signal::CONT));
     wait_until_stored(&queue, &json!({"maxLength": 9}));
     wait_until_connected(&broker);
-    server_pids()
-        .into_iter()
-        .for_each(|pid| signal(pid, Signal::STOP));
+    server_pids().into_iter().for_each(|pid| signal(pid, Signal::STOP));
     assert_stops(&broker, &data_dir);
 }
 
@@ -260,9 +244,7 @@ fn locked_data_dir_error_names_holder() {
 #[test]
 fn durable_off_creates_no_data_dir() {
     let data_dir = DataDir::empty();
-    let broker = embedded_broker(&data_dir)
-        .set("QUEEN_DURABLE", "off")
-        .start();
+    let broker = embedded_broker(&data_dir).set("QUEEN_DURABLE", "off").start();
     assert_eq!(health(&broker)["database"], "off");
     let body = broker.queue("volatile").configure(json!({}));
     assert_eq!(body["durable"], false, "{body}");

@@ -26,9 +26,7 @@ fn unusual_names_round_trip() {
     let mut declared = Vec::new();
     for name in names {
         let body = json!({"queue": name, "options": {"maxLength": 7}});
-        let response = broker
-            .plain_client()
-            .post("/api/v1/ephemeral/configure", &body);
+        let response = broker.plain_client().post("/api/v1/ephemeral/configure", &body);
         // Name validation rejects some of these before they reach the database.
         if response.status == 400 {
             response.assert_error(400, "ephemeral_bad_request");
@@ -41,10 +39,7 @@ fn unusual_names_round_trip() {
     broker.kill();
     let broker = broker.restart();
     for name in declared {
-        assert!(
-            has_option(&broker.queue_named(name), "maxLength", 7),
-            "{name}"
-        );
+        assert!(has_option(&broker.queue_named(name), "maxLength", 7), "{name}");
         let target = format!("/api/v1/ephemeral/queue/{}", encode(name));
         let body = broker.plain_client().delete(&target).expect(200);
         assert_eq!(body["declared"], true, "{name}");
@@ -60,9 +55,7 @@ fn nul_in_name_returns_400() {
     let database = database();
     let broker = broker_on(&database).start();
     let body = br#"{"queue":"a\u0000b","options":{}}"#;
-    let response = broker
-        .plain_client()
-        .post_raw("/api/v1/ephemeral/configure", body);
+    let response = broker.plain_client().post_raw("/api/v1/ephemeral/configure", body);
     response.assert_error(400, "ephemeral_bad_request");
     declare(&broker.queue("fine"), json!({}));
 }
@@ -73,10 +66,7 @@ fn oversized_options_cause_no_server_error() {
     let broker = broker_on(&database).start();
     let queue = broker.queue("wide");
     let space = " ".repeat(1_000_000);
-    let body = format!(
-        r#"{{"queue":"{}","options":{{{space}"maxLength":7}}}}"#,
-        queue.name
-    );
+    let body = format!(r#"{{"queue":"{}","options":{{{space}"maxLength":7}}}}"#, queue.name);
     let response = queue.post_raw("/api/v1/ephemeral/configure", body.as_bytes());
     if response.status == 201 {
         let name = queue.name.clone();

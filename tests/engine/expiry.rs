@@ -12,18 +12,13 @@ use crate::support::queue::numbers;
 use crate::support::{Broker, BrokerBuilder, Database, eventually_within};
 
 fn policy_count(broker: &Broker) -> usize {
-    broker.client().get("/api/v1/policies").expect(200)["policies"]
-        .as_array()
-        .unwrap()
-        .len()
+    broker.client().get("/api/v1/policies").expect(200)["policies"].as_array().unwrap().len()
 }
 
 #[track_caller]
 fn wait_for_declarations(database: &Database, count: usize) {
     eventually_within(WAIT_TIMEOUT, "expired declarations are deleted", || {
-        let rows = database
-            .client()
-            .query("SELECT FROM queen.ephemeral_queue", &[]);
+        let rows = database.client().query("SELECT FROM queen.ephemeral_queue", &[]);
         rows.unwrap().len() == count
     });
 }
@@ -44,19 +39,14 @@ fn policies_reach_all_brokers_and_survive_restarts() {
     let policy = json!({"pattern": "^jobs$", "definition": {"message-ttl": 500}});
     first.put_policy("jobs", &policy).expect(200);
     assert_eq!(policy_count(&first), 1);
-    eventually_within(WAIT_TIMEOUT, "the policy arrives", || {
-        policy_count(&second) == 1
-    });
+    eventually_within(WAIT_TIMEOUT, "the policy arrives", || policy_count(&second) == 1);
     wait_for_option(&second.queue_named("jobs"), "ttlMs", 500);
     first.terminate();
     second.terminate();
     let broker = broker_on(&database).start();
     let queue = broker.queue_named("jobs");
     wait_for_option(&queue, "ttlMs", 500);
-    assert_eq!(
-        broker.client().delete("/api/v1/policies/jobs").expect(200)["deleted"],
-        true
-    );
+    assert_eq!(broker.client().delete("/api/v1/policies/jobs").expect(200)["deleted"], true);
     assert!(has_option(&queue, "ttlMs", 900));
 }
 
@@ -68,9 +58,7 @@ fn policy_count_is_limited() {
         for name in (0..POLICIES_MAX).chain([0]) {
             broker.put_policy(&name.to_string(), &policy).expect(200);
         }
-        broker
-            .put_policy("more", &policy)
-            .assert_error(403, "policy_quota_exceeded");
+        broker.put_policy("more", &policy).assert_error(403, "policy_quota_exceeded");
         assert_eq!(policy_count(&broker), POLICIES_MAX);
     }
 }
@@ -78,9 +66,7 @@ fn policy_count_is_limited() {
 #[test]
 fn untouched_declaration_expires_after_restart() {
     let database = database();
-    let broker = broker_on(&database)
-        .set("QUEEN_EPHEMERAL_MAX_TTL_S", 60)
-        .start();
+    let broker = broker_on(&database).set("QUEEN_EPHEMERAL_MAX_TTL_S", 60).start();
     declare(&broker.queue_named("unused"), json!({}));
     declare(&broker.queue_named("kept"), json!({"ttlSeconds": 3_600}));
     broker.terminate();
@@ -104,9 +90,7 @@ fn expiry_while_disconnected_keeps_the_declaration() {
     let allow = |allowed| {
         let name = database.name();
         let admin = database.server().database();
-        admin.execute(&format!(
-            "ALTER DATABASE {name} ALLOW_CONNECTIONS {allowed}"
-        ));
+        admin.execute(&format!("ALTER DATABASE {name} ALLOW_CONNECTIONS {allowed}"));
     };
     allow(false);
     client
@@ -137,9 +121,7 @@ fn late_removal_of_an_expired_declaration_spares_the_next_queue() {
         (queue, lease)
     });
     let mut lock_holder = database.client();
-    lock_holder
-        .batch_execute("BEGIN; LOCK TABLE queen.ephemeral_queue IN EXCLUSIVE MODE")
-        .unwrap();
+    lock_holder.batch_execute("BEGIN; LOCK TABLE queen.ephemeral_queue IN EXCLUSIVE MODE").unwrap();
     for (queue, lease) in leases {
         queue.ack(None, &lease);
         wait_until_unlisted(queue);
@@ -172,12 +154,8 @@ fn implicit_queues_use_the_default_options_of_the_grant() {
     eventually_within(WAIT_TIMEOUT, "the defaults apply", || {
         old.row().unwrap()["options"]["maxLength"] == 2
     });
-    new.try_push(None, &numbers(0..3))
-        .assert_error(429, "queue_full");
+    new.try_push(None, &numbers(0..3)).assert_error(429, "queue_full");
     (0..6).for_each(|partition| new.push_to(&partition.to_string(), &numbers(0..1)));
-    assert_eq!(
-        (new.drops("bounds"), &new.depth()["tier"]),
-        (4, &json!("implicit"))
-    );
+    assert_eq!((new.drops("bounds"), &new.depth()["tier"]), (4, &json!("implicit")));
     assert!(has_option(&declared, "maxLength", 10_000));
 }

@@ -98,13 +98,7 @@ fn excess_stored_tenants_do_not_block_startup() {
         let queue = queue_of(&broker, "q", tenant);
         queue.try_push(None, &[json!(1)]).status == 201
     };
-    assert_eq!(
-        [TENANT, OTHER]
-            .iter()
-            .filter(|tenant| served(tenant))
-            .count(),
-        1
-    );
+    assert_eq!([TENANT, OTHER].iter().filter(|tenant| served(tenant)).count(), 1);
 }
 
 #[test]
@@ -203,9 +197,8 @@ fn reports_connection_limit_and_recovers() {
     let database = database();
     let login = format!("{}_limited", database.name());
     let name = database.name();
-    database.execute(&format!(
-        "CREATE ROLE {login} LOGIN; GRANT CREATE ON DATABASE {name} TO {login}"
-    ));
+    database
+        .execute(&format!("CREATE ROLE {login} LOGIN; GRANT CREATE ON DATABASE {name} TO {login}"));
     let builder = broker_on(&database).set(DATABASE_URL, database.url_with_login(&login));
     let broker = builder.start();
     declare(&broker.queue("before"), json!({}));

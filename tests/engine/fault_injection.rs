@@ -32,11 +32,7 @@ impl Fixture {
         let queue = broker.queue("declared");
         declare(&queue, json!({"maxLength": 7}));
         let declared = queue.name.clone();
-        Fixture {
-            broker,
-            database,
-            declared,
-        }
+        Fixture { broker, database, declared }
     }
 
     /// Runs `event` under traffic, then verifies that writes succeed again.
@@ -49,11 +45,7 @@ impl Fixture {
             wait_until_connected(&self.broker);
         });
         let sql = "SELECT options FROM queen.ephemeral_queue WHERE queue = $1";
-        let row = self
-            .database
-            .client()
-            .query_one(sql, &[&self.declared])
-            .expect("stored row");
+        let row = self.database.client().query_one(sql, &[&self.declared]).expect("stored row");
         assert_eq!(row.get::<_, String>(0), r#"{"maxLength":9}"#);
         let next = self.broker.queue("next");
         declare(&next, json!({}));
@@ -100,10 +92,7 @@ fn hung_postmaster_does_not_affect_open_sessions() {
     fixture.inject(|queue| {
         fixture.database.server().hang_postmaster();
         configure(queue, json!({"maxLength": 8})).expect(201);
-        assert_eq!(
-            crate::fixtures::health(&fixture.broker)["status"],
-            "healthy"
-        );
+        assert_eq!(crate::fixtures::health(&fixture.broker)["status"], "healthy");
         fixture.database.server().resume();
     });
 }
@@ -174,11 +163,7 @@ fn reconnects_after_kill_without_data_loss() {
         fixture.database.server().restart();
     });
     let sql = "SELECT options FROM queen.ephemeral_queue WHERE queue = $1";
-    let row = fixture
-        .database
-        .client()
-        .query_one(sql, &[&before.name])
-        .expect("stored row");
+    let row = fixture.database.client().query_one(sql, &[&before.name]).expect("stored row");
     assert_eq!(row.get::<_, String>(0), r#"{"maxLength":5}"#);
 }
 
@@ -228,12 +213,9 @@ fn concurrent_pause_requests_time_out_on_lock() {
         let body = json!({"enabled": enabled});
         within_timeout("switch", || client.post("/api/v1/system/ephemeral", &body)).expect(200)
     };
-    in_parallel(
-        &[false, true, false, true, false, true, false],
-        |&enabled| {
-            assert_eq!(switch(enabled)["mirrored"], false);
-        },
-    );
+    in_parallel(&[false, true, false, true, false, true, false], |&enabled| {
+        assert_eq!(switch(enabled)["mirrored"], false);
+    });
     lock_holder.batch_execute("ROLLBACK").expect("roll back");
     eventually_within(WAIT_TIMEOUT, "the pause flag is persisted", || {
         switch(true)["mirrored"] == true
@@ -277,12 +259,7 @@ fn idle_session_timeout_is_overridden() {
     // The engine reconnects first, then the catalog.
     eventually_within(WAIT_TIMEOUT, "the engine reconnects", || {
         let body = json!({"queue": "durable"});
-        fixture
-            .broker
-            .plain_client()
-            .post("/api/v1/configure", &body)
-            .status
-            == 200
+        fixture.broker.plain_client().post("/api/v1/configure", &body).status == 200
     });
     wait_until_stored(&fixture.broker.queue("again"), &json!({}));
     let opened = || fixture.broker.sample("queen_engine_sessions_total");
@@ -300,9 +277,7 @@ fn read_only_database_reports_degraded() {
     fixture.inject(|queue| {
         let name = database.name();
         // Applies only to new sessions, so force a reconnect.
-        database.execute(&format!(
-            "ALTER DATABASE {name} SET default_transaction_read_only = on"
-        ));
+        database.execute(&format!("ALTER DATABASE {name} SET default_transaction_read_only = on"));
         terminate_sessions(database);
         assert_unavailable(&configure(queue, json!({"maxLength": 8})));
         // Until the engine has reconnected, the reason is its terminated session.
@@ -312,9 +287,7 @@ fn read_only_database_reports_degraded() {
         let mut client = database.client();
         let reset = format!("ALTER DATABASE {name} RESET default_transaction_read_only");
         for statement in ["SET default_transaction_read_only = off", &reset] {
-            client
-                .batch_execute(statement)
-                .expect("disable read-only mode");
+            client.batch_execute(statement).expect("disable read-only mode");
         }
         terminate_sessions(database);
     });

@@ -67,10 +67,7 @@ fn broker_data_dirs_are_isolated_and_removed() {
     database.server().stop_immediately();
     for broker in &brokers {
         let items = json!({"items": [{"queue": "orders", "payload": 1}]});
-        let pushed = broker
-            .plain_client()
-            .post("/api/v1/push", &items)
-            .expect(201);
+        let pushed = broker.plain_client().post("/api/v1/push", &items).expect(201);
         assert_eq!(pushed[0]["status"], "buffered", "{}", broker.output());
         assert!(broker.data_dir().join("spool/lock").exists());
     }
@@ -90,25 +87,15 @@ fn broker_data_dirs_are_isolated_and_removed() {
 fn idle_backend_is_suspended_without_locks() {
     let database = dedicated_database();
     let (mut client, mut observer) = (database.client(), database.client());
-    let pid: i32 = client
-        .query_one("SELECT pg_backend_pid()", &[])
-        .unwrap()
-        .get(0);
+    let pid: i32 = client.query_one("SELECT pg_backend_pid()", &[]).unwrap().get(0);
     // Ends with the server. `execute` uses the extended protocol, as the engine does.
     std::thread::spawn(move || {
-        while client
-            .execute("SELECT pg_advisory_xact_lock(1), pg_sleep(0.02)", &[])
-            .is_ok()
-        {
+        while client.execute("SELECT pg_advisory_xact_lock(1), pg_sleep(0.02)", &[]).is_ok() {
             step();
         }
     });
-    let mut is_locked = || {
-        observer
-            .execute("SELECT WHERE pg_try_advisory_xact_lock(1)", &[])
-            .unwrap()
-            == 0
-    };
+    let mut is_locked =
+        || observer.execute("SELECT WHERE pg_try_advisory_xact_lock(1)", &[]).unwrap() == 0;
     for _ in 0..10 {
         eventually("the lock is taken", &mut is_locked);
         suspend_idle_backend(pid.unsigned_abs());

@@ -93,10 +93,7 @@ pub(crate) fn wait_until_disconnected(broker: &Broker) -> String {
         last = health(broker);
         last["database"] == "unavailable"
     };
-    assert!(
-        poll_until(WAIT_TIMEOUT, condition),
-        "not disconnected: {last}"
-    );
+    assert!(poll_until(WAIT_TIMEOUT, condition), "not disconnected: {last}");
     reason
 }
 
@@ -155,9 +152,7 @@ pub(crate) fn has_option(queue: &Queue, option: &str, value: u64) -> bool {
 
 #[track_caller]
 pub(crate) fn wait_for_option(queue: &Queue, option: &str, value: u64) {
-    eventually_within(WAIT_TIMEOUT, "the declaration applies", || {
-        has_option(queue, option, value)
-    });
+    eventually_within(WAIT_TIMEOUT, "the declaration applies", || has_option(queue, option, value));
 }
 
 #[track_caller]
@@ -197,11 +192,7 @@ pub(crate) fn terminate_sessions(database: &Database) {
 pub(crate) fn terminate_sessions_with(client: &mut postgres::Client, database: &Database) {
     for pid in database.sessions() {
         let terminate = "SELECT pg_terminate_backend($1)";
-        client
-            .query_one(terminate, &[&pid.cast_signed()])
-            .expect("query result");
-        eventually_within(WAIT_TIMEOUT, "the session ends", || {
-            !database.sessions().contains(&pid)
-        });
+        client.query_one(terminate, &[&pid.cast_signed()]).expect("query result");
+        eventually_within(WAIT_TIMEOUT, "the session ends", || !database.sessions().contains(&pid));
     }
 }

@@ -61,10 +61,7 @@ fn reports_full_disk_and_recovers() {
             let mut written = (0..16).map(|_| client.batch_execute(logs));
             written.any(|written| written.is_err())
         });
-        for response in [
-            configure(&declared, json!({"maxLength": 9})),
-            delete(&declared),
-        ] {
+        for response in [configure(&declared, json!({"maxLength": 9})), delete(&declared)] {
             if response.status >= 300 {
                 assert_unavailable(&response);
             }

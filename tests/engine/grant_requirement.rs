@@ -26,9 +26,7 @@ fn unloaded_grants_return_503() {
     let database = dedicated_database();
     let builder = broker_on(&database).set(TENANCY, true);
     builder.clone().start().terminate();
-    database.execute(&format!(
-        "INSERT INTO queen.ephemeral_grant (tenant) VALUES ('{TENANT}')"
-    ));
+    database.execute(&format!("INSERT INTO queen.ephemeral_grant (tenant) VALUES ('{TENANT}')"));
     database.server().stop();
     let broker = builder.start();
     wait_until_disconnected(&broker);

@@ -37,10 +37,7 @@ fn changes_apply_at_once_and_reach_other_brokers() {
     let broker = builder.clone().start();
     wait_until_connected(&broker);
     let push = |broker: &Broker, name| {
-        broker
-            .queue_named(name)
-            .with_header("x-queen-tenant", &id)
-            .try_push(None, &[json!(1)])
+        broker.queue_named(name).with_header("x-queen-tenant", &id).try_push(None, &[json!(1)])
     };
     push(&broker, "a").assert_error(403, "feature_gated");
 
@@ -61,10 +58,7 @@ fn changes_apply_at_once_and_reach_other_brokers() {
     let second = builder.start();
     wait_until_connected(&second);
     broker.wait_for_members(2);
-    assert_eq!(
-        list(&second, "").expect(200),
-        json!({"grants": [unlimited]})
-    );
+    assert_eq!(list(&second, "").expect(200), json!({"grants": [unlimited]}));
     put(&second, &id, &json!({"enabled": false})).expect(200);
     eventually_within(WAIT_TIMEOUT, "the first broker rejects the tenant", || {
         push(&broker, "b").status == 403
@@ -72,10 +66,7 @@ fn changes_apply_at_once_and_reach_other_brokers() {
 
     put(&second, &id, &unlimited).expect(200);
     for deleted in [true, false] {
-        assert_eq!(
-            delete(&second, &id).expect(200),
-            json!({"tenant": id, "deleted": deleted})
-        );
+        assert_eq!(delete(&second, &id).expect(200), json!({"tenant": id, "deleted": deleted}));
         push(&second, "b").assert_error(403, "feature_gated");
     }
 }
@@ -98,10 +89,7 @@ fn listing_is_paged() {
         let page = list(&broker, &query).expect(200);
         let grants = page["grants"].as_array().expect("an array");
         assert!(
-            grants
-                .iter()
-                .map(|grant| grant["tenant"].clone())
-                .eq(numbers.map(tenant)),
+            grants.iter().map(|grant| grant["tenant"].clone()).eq(numbers.map(tenant)),
             "{query}"
         );
         assert_eq!(page["nextAfter"], json!(next_after.map(tenant)), "{query}");
@@ -118,10 +106,7 @@ fn invalid_requests_change_nothing() {
         (send(json!({"maxQueue": 1})), "maxQueues"),
         (send(json!({"maxBytes": -1})), "maxBytes"),
         (send(json!({"maxQueues": u64::MAX})), "maxQueues"),
-        (
-            send(json!({"maxMessagesPerSecond": 0})),
-            "maxMessagesPerSecond",
-        ),
+        (send(json!({"maxMessagesPerSecond": 0})), "maxMessagesPerSecond"),
         (send(json!({"tenant": tenant(8)})), "path"),
         (send(json!({"defaultOptions": []})), "defaultOptions"),
         (send(json!({"defaultOptions": {"policy": "\0"}})), "policy"),

@@ -21,18 +21,13 @@ impl Fixture {
         shared(&SHARED, || {
             let database = database();
             // Enabling tenancy makes grants required by default.
-            let broker = broker_on(&database)
-                .set("QUEEN_TENANCY_HEADER", true)
-                .start();
+            let broker = broker_on(&database).set("QUEEN_TENANCY_HEADER", true).start();
             Arc::new(Fixture { broker, database })
         })
     }
 
     fn tenant(&self) -> Tenant<'_> {
-        Tenant {
-            fixture: self,
-            id: uuid::Uuid::new_v4().to_string(),
-        }
+        Tenant { fixture: self, id: uuid::Uuid::new_v4().to_string() }
     }
 }
 
@@ -138,10 +133,7 @@ fn byte_quota_is_enforced() {
     // Each payload is 30 bytes including quotes.
     assert_eq!(pushed, 6);
     rejected.assert_error(403, "ephemeral_quota_exceeded");
-    let text = rejected.json()["error"]
-        .as_str()
-        .expect("error message")
-        .to_owned();
+    let text = rejected.json()["error"].as_str().expect("error message").to_owned();
     assert!(text.contains("quota"), "{text}");
     assert!(!text.contains("the queue"), "{text}");
     assert_eq!(rejected.header("retry-after"), None);
@@ -163,12 +155,8 @@ fn queue_quota_counts_declared_and_implicit_queues() {
     declare(&queues[0], json!({}));
     queues[1].push(&[json!(1)]);
     declare(&queues[2], json!({}));
-    let over_quota_requests = || {
-        [
-            queues[3].try_push(None, &[json!(1)]),
-            queues[3].try_configure(json!({})),
-        ]
-    };
+    let over_quota_requests =
+        || [queues[3].try_push(None, &[json!(1)]), queues[3].try_configure(json!({}))];
     for rejected in over_quota_requests() {
         rejected.assert_error(403, "ephemeral_quota_exceeded");
     }
@@ -181,16 +169,8 @@ fn queue_quota_counts_declared_and_implicit_queues() {
         rejected.assert_error(403, "ephemeral_quota_exceeded");
     }
     let stored = "SELECT count(*) FROM queen.ephemeral_queue WHERE tenant::text = $1";
-    let row = fixture
-        .database
-        .client()
-        .query_one(stored, &[&tenant.id])
-        .expect("count");
-    assert_eq!(
-        row.get::<_, i64>(0),
-        3,
-        "rejected queues must not be stored"
-    );
+    let row = fixture.database.client().query_one(stored, &[&tenant.id]).expect("count");
+    assert_eq!(row.get::<_, i64>(0), 3, "rejected queues must not be stored");
 }
 
 #[test]
@@ -214,9 +194,7 @@ fn queue_quota_is_exact_under_concurrency() {
             })
             .collect();
         let statuses = clients.into_iter().map(|client| client.join());
-        statuses
-            .map(|status| status.expect("client thread"))
-            .collect()
+        statuses.map(|status| status.expect("client thread")).collect()
     });
     let granted = statuses.iter().filter(|&&status| status == 201).count();
     let rejected = statuses.iter().filter(|&&status| status == 403).count();
@@ -271,9 +249,7 @@ fn quotas_are_per_tenant() {
     limited.queue("q").push(&[json!(1)]);
     let payload: Value = json!("x".repeat(1_000));
     for number in 0..5 {
-        unlimited
-            .queue(&format!("q{number}"))
-            .push(std::slice::from_ref(&payload));
+        unlimited.queue(&format!("q{number}")).push(std::slice::from_ref(&payload));
     }
     let response = limited.queue("q").try_push(None, &[payload]);
     response.assert_error(403, "ephemeral_quota_exceeded");

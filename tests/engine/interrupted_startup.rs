@@ -30,11 +30,7 @@ fn wait_for_output(broker: &Broker, text: &str) {
 fn assert_stops_promptly(broker: &Broker) {
     let started_at = Instant::now();
     broker.terminate();
-    assert!(
-        started_at.elapsed() < STOP_TIMEOUT,
-        "{:?}",
-        started_at.elapsed()
-    );
+    assert!(started_at.elapsed() < STOP_TIMEOUT, "{:?}", started_at.elapsed());
 }
 
 #[test]
@@ -43,9 +39,7 @@ fn shutdown_during_initdb_cleans_up() {
     let broker = embedded_broker(&data_dir).set("QUEEN_LOG", "debug").spawn();
     wait_for_output(&broker, "initdb: ");
     assert_stops_promptly(&broker);
-    eventually_within(WAIT_TIMEOUT, "initdb exits", || {
-        processes_using(data_dir.root()).is_empty()
-    });
+    eventually_within(WAIT_TIMEOUT, "initdb exits", || processes_using(data_dir.root()).is_empty());
     assert_eq!(data_dir.unfinished(), Vec::<std::path::PathBuf>::new());
 
     let broker = embedded_broker(&data_dir).set("QUEEN_LOG", "debug").spawn();
@@ -74,9 +68,8 @@ fn shutdown_interrupts_connect_retries() {
 /// Each unresponsive host would cost a full connect timeout.
 #[test]
 fn shutdown_interrupts_host_fallback() {
-    let hosts: Vec<TcpListener> = (0..8)
-        .map(|_| TcpListener::bind("127.0.0.1:0").expect("bind port"))
-        .collect();
+    let hosts: Vec<TcpListener> =
+        (0..8).map(|_| TcpListener::bind("127.0.0.1:0").expect("bind port")).collect();
     let addresses = hosts.iter().map(|host| {
         let address = host.local_addr().expect("local address");
         address.to_string()
@@ -97,14 +90,10 @@ fn shutdown_interrupts_schema_lock_wait() {
     let broker = broker_on(&database).spawn();
     let waits = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted \
                  AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
-    eventually_within(
-        WAIT_TIMEOUT,
-        "the session waits for the schema lock",
-        || {
-            let row = database.client().query_one(waits, &[]);
-            row.expect("count").get::<_, i64>(0) == 1
-        },
-    );
+    eventually_within(WAIT_TIMEOUT, "the session waits for the schema lock", || {
+        let row = database.client().query_one(waits, &[]);
+        row.expect("count").get::<_, i64>(0) == 1
+    });
     assert_stops_promptly(&broker);
 }
 

@@ -12,9 +12,7 @@ use crate::support::queue::numbers;
 use crate::support::{Broker, eventually_within};
 
 fn count(broker: &Broker) -> u64 {
-    let list = broker
-        .plain_client()
-        .get("/api/v1/ephemeral/queues?limit=1");
+    let list = broker.plain_client().get("/api/v1/ephemeral/queues?limit=1");
     let list = list.expect(200);
     assert!(list["count"].is_u64(), "{list}");
     let whole = broker.plain_client().get("/api/v1/ephemeral/queues");
@@ -80,18 +78,14 @@ fn dropped_schema_is_recreated() {
     declare(&queue, json!({"maxLength": 7}));
     database.execute("DROP SCHEMA queen CASCADE");
     let implicit = broker.queue("implicit");
-    eventually_within(
-        WAIT_TIMEOUT,
-        "the broker detects the dropped schema",
-        || {
-            implicit.push(&numbers(0..1));
-            implicit.reset();
-            let degraded = health(&broker)["status"] == "degraded";
-            let exists_sql = "SELECT to_regclass('queen.ephemeral_queue') IS NOT NULL";
-            let row = database.client().query_one(exists_sql, &[]);
-            degraded || row.expect("query result").get(0)
-        },
-    );
+    eventually_within(WAIT_TIMEOUT, "the broker detects the dropped schema", || {
+        implicit.push(&numbers(0..1));
+        implicit.reset();
+        let degraded = health(&broker)["status"] == "degraded";
+        let exists_sql = "SELECT to_regclass('queen.ephemeral_queue') IS NOT NULL";
+        let row = database.client().query_one(exists_sql, &[]);
+        degraded || row.expect("query result").get(0)
+    });
     wait_until_connected(&broker);
     wait_until_stored(&queue, &json!({"maxLength": 8}));
     let next = broker_on(&database).start();
@@ -105,9 +99,7 @@ fn long_read_transaction_does_not_block_writes() {
     let broker = broker_on(&database).start();
     declare(&broker.queue("declared"), json!({}));
     let mut reader = database.client();
-    reader
-        .batch_execute("BEGIN; SELECT * FROM queen.ephemeral_queue")
-        .expect("snapshot");
+    reader.batch_execute("BEGIN; SELECT * FROM queen.ephemeral_queue").expect("snapshot");
     let queue = broker.queue("meanwhile");
     declare(&queue, json!({"maxLength": 7}));
     assert_eq!(queue.delete(), (true, true));
@@ -137,11 +129,7 @@ fn failing_declaration_does_not_fail_its_batch() {
         let response = client.read();
         if name.starts_with("poison") {
             response.assert_error(500, "ephemeral_configure_failed");
-            assert!(
-                response.text().contains("not this one"),
-                "{}",
-                response.text()
-            );
+            assert!(response.text().contains("not this one"), "{}", response.text());
             assert_eq!(broker.queue_named(name).row(), None);
         } else {
             response.expect(201);

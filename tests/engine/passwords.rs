@@ -50,9 +50,7 @@ fn with_trace_logging(builder: BrokerBuilder) -> BrokerBuilder {
 
 #[track_caller]
 fn assert_no_password(text: &str) {
-    let line = text
-        .lines()
-        .find(|line| FRAGMENTS.iter().any(|fragment| line.contains(fragment)));
+    let line = text.lines().find(|line| FRAGMENTS.iter().any(|fragment| line.contains(fragment)));
     assert_eq!(line, None);
 }
 
@@ -68,10 +66,8 @@ fn assert_no_leak(broker: &Broker) {
 fn successful_login_does_not_leak_password() {
     let database = database();
     let user = login(&database);
-    let builders = [
-        with_url(&database, &user, PASSWORD),
-        with_pg_variables(&database, &user, PASSWORD),
-    ];
+    let builders =
+        [with_url(&database, &user, PASSWORD), with_pg_variables(&database, &user, PASSWORD)];
     for builder in builders {
         let broker = with_trace_logging(builder).start();
         broker.wait_for_members(1);
@@ -85,10 +81,7 @@ fn successful_login_does_not_leak_password() {
 fn failed_login_does_not_leak_password() {
     let database = database();
     let user = login(&database);
-    let builders = [
-        with_url(&database, &user, WRONG),
-        with_pg_variables(&database, &user, WRONG),
-    ];
+    let builders = [with_url(&database, &user, WRONG), with_pg_variables(&database, &user, WRONG)];
     in_parallel(&builders, |builder| {
         let broker = with_trace_logging(builder.clone()).start();
         let reason = wait_until_degraded(&broker);

@@ -29,10 +29,7 @@ fn pause_state(enabled: bool, mirrored: bool) -> Value {
 }
 
 fn push_status(broker: &Broker) -> u16 {
-    broker
-        .queue_named("paused")
-        .try_push(None, &[json!(1)])
-        .status
+    broker.queue_named("paused").try_push(None, &[json!(1)]).status
 }
 
 #[track_caller]
@@ -42,9 +39,7 @@ fn wait_for(broker: &Broker, enabled: bool) {
     });
     let expected = if enabled { 201 } else { 503 };
     // After a resume, the queue's owner may be the last to know.
-    eventually_within(WAIT_TIMEOUT, "pushes follow the state", || {
-        push_status(broker) == expected
-    });
+    eventually_within(WAIT_TIMEOUT, "pushes follow the state", || push_status(broker) == expected);
 }
 
 #[test]
@@ -117,9 +112,7 @@ fn pause_during_outage_is_persisted_on_reconnect() {
     wait_until_disconnected(&first);
     wait_until_disconnected(&second);
     assert_eq!(set(&first, false), pause_state(false, false));
-    second
-        .queue_named(&name_with_owners(2, 1, 2))
-        .push(&[json!(1)]);
+    second.queue_named(&name_with_owners(2, 1, 2)).push(&[json!(1)]);
     database.server().restart();
     wait_for(&first, false);
     wait_for(&second, false);

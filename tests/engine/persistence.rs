@@ -92,9 +92,7 @@ fn implicit_queues_never_survive() {
         next.wait_for_members(1);
         let queue = next.queue_named(&name);
         assert_eq!(listed(&queue), Vec::<Value>::new());
-        queue
-            .try_depth("")
-            .assert_error(404, "ephemeral_queue_not_found");
+        queue.try_depth("").assert_error(404, "ephemeral_queue_not_found");
         assert_eq!(queue.pop("group=g"), []);
     });
 }
@@ -155,11 +153,8 @@ fn declarations_are_restored_per_tenant() {
         .set("QUEEN_TENANCY_HEADER", true)
         .set("QUEEN_EPHEMERAL_REQUIRE_GRANT", false)
         .start();
-    let queue_of = |broker: &Broker, tenant| {
-        broker
-            .queue_named("same")
-            .with_header(TENANT_HEADER, tenant)
-    };
+    let queue_of =
+        |broker: &Broker, tenant| broker.queue_named("same").with_header(TENANT_HEADER, tenant);
     declare(&queue_of(&broker, FIRST), json!({"maxLength": 7}));
     declare(&queue_of(&broker, SECOND), json!({"maxLength": 8}));
     broker.terminate();
@@ -184,10 +179,7 @@ fn options_are_stored_verbatim() {
     let before = queue.row().expect("queue is listed");
     broker.terminate();
     let next = broker.restart();
-    let after = next
-        .queue_named(&queue.name)
-        .row()
-        .expect("queue is listed");
+    let after = next.queue_named(&queue.name).row().expect("queue is listed");
     assert_eq!(after["options"], before["options"]);
 }
 

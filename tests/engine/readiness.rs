@@ -31,9 +31,7 @@ fn readiness_waits_for_the_first_connection_only() {
     let broker = broker_on(&database).start();
     assert_eq!(probe(&broker), [200, 503]);
     database.server().restart();
-    eventually_within(WAIT_TIMEOUT, "the broker is ready", || {
-        probe(&broker) == [200, 200]
-    });
+    eventually_within(WAIT_TIMEOUT, "the broker is ready", || probe(&broker) == [200, 200]);
     database.server().stop();
     wait_until_disconnected(&broker);
     assert_eq!(probe(&broker), [200, 200]);
@@ -44,9 +42,7 @@ fn startup_is_reported_to_systemd_and_briefly_to_the_log() {
     let data_dir = DataDir::with_cluster();
     let path = data_dir.root().join("notify");
     let systemd = UnixDatagram::bind(&path).expect("bind socket");
-    systemd
-        .set_read_timeout(Some(4 * WAIT_TIMEOUT))
-        .expect("set timeout");
+    systemd.set_read_timeout(Some(4 * WAIT_TIMEOUT)).expect("set timeout");
     let receive = || {
         let mut buffer = [0; 256];
         let length = systemd.recv(&mut buffer).expect("a notification");
@@ -61,15 +57,10 @@ fn startup_is_reported_to_systemd_and_briefly_to_the_log() {
     assert_eq!(probe(&broker)[0], 200);
 
     let ending = format!("dashboard={}/\n", broker.url());
-    eventually_within(WAIT_TIMEOUT, "the URL is logged", || {
-        broker.output().contains(&ending)
-    });
+    eventually_within(WAIT_TIMEOUT, "the URL is logged", || broker.output().contains(&ending));
     let output = broker.output();
     let (startup, _) = output.split_once(&ending).expect("checked above");
-    assert!(
-        startup.contains("driver=") && startup.matches(" INFO ").count() <= 12,
-        "{output}"
-    );
+    assert!(startup.contains("driver=") && startup.matches(" INFO ").count() <= 12, "{output}");
 
     broker.terminate();
     assert_eq!(receive(), "STOPPING=1\n");

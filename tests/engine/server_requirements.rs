@@ -18,19 +18,14 @@ fn assert_startup_fails(builder: &BrokerBuilder, fragments: &[&str]) {
     let status = failure.status.and_then(|status| status.code());
     assert_eq!(status, Some(EXIT_INCOMPATIBLE_DATABASE), "{failure:?}");
     for fragment in fragments {
-        assert!(
-            failure.output.contains(fragment),
-            "{fragment} in {failure:?}"
-        );
+        assert!(failure.output.contains(fragment), "{fragment} in {failure:?}");
     }
 }
 
 /// Asserts that health and log mention `fragment` while implicit queues keep working.
 #[track_caller]
 fn assert_degraded(broker: &Broker, fragment: &str) {
-    eventually("health reports the error", || {
-        wait_until_degraded(broker).contains(fragment)
-    });
+    eventually("health reports the error", || wait_until_degraded(broker).contains(fragment));
     eventually("the error is logged", || broker.output().contains(fragment));
     let queue = broker.queue("served");
     assert_serves(&queue);
@@ -82,9 +77,7 @@ fn rows(database: &Database) -> i64 {
 fn non_utf8_database_fails_startup() {
     let database = database();
     let other = format!("{}_latin", database.name());
-    database.execute(&format!(
-        "CREATE DATABASE {other} ENCODING 'LATIN1' TEMPLATE template0"
-    ));
+    database.execute(&format!("CREATE DATABASE {other} ENCODING 'LATIN1' TEMPLATE template0"));
     let url = database.url().replace(database.name(), &other);
     let builder = broker_on(&database).set("DATABASE_URL", url);
     assert_startup_fails(&builder, &["UTF8", "LATIN1"]);

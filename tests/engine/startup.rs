@@ -90,13 +90,9 @@ fn concurrent_brokers_start_on_empty_database() {
     let database = database();
     let builder = broker_on(&database);
     let brokers: Vec<Broker> = thread::scope(|scope| {
-        let starts: Vec<_> = (0..4)
-            .map(|_| scope.spawn(|| builder.clone().start()))
-            .collect();
+        let starts: Vec<_> = (0..4).map(|_| scope.spawn(|| builder.clone().start())).collect();
         let brokers = starts.into_iter().map(|start| start.join());
-        brokers
-            .map(|broker| broker.expect("successful start"))
-            .collect()
+        brokers.map(|broker| broker.expect("successful start")).collect()
     });
     brokers.iter().for_each(|broker| broker.wait_for_members(4));
     let first = brokers[0].queue("together");
@@ -120,11 +116,7 @@ fn starts_degraded_when_database_is_down() {
 
     let started_at = Instant::now();
     let broker = builder.start();
-    assert!(
-        started_at.elapsed() < LISTEN_TIMEOUT,
-        "{:?}",
-        started_at.elapsed()
-    );
+    assert!(started_at.elapsed() < LISTEN_TIMEOUT, "{:?}", started_at.elapsed());
     wait_until_disconnected(&broker);
     let implicit = broker.queue("implicit");
     assert_serves(&implicit);
@@ -174,11 +166,7 @@ fn starts_degraded_when_database_hangs() {
     database.server().hang();
     let started_at = Instant::now();
     let broker = builder.start();
-    assert!(
-        started_at.elapsed() < LISTEN_TIMEOUT,
-        "{:?}",
-        started_at.elapsed()
-    );
+    assert!(started_at.elapsed() < LISTEN_TIMEOUT, "{:?}", started_at.elapsed());
     wait_until_disconnected(&broker);
     let queue = broker.queue("hanging");
     assert_serves(&queue);
@@ -192,16 +180,10 @@ fn starts_degraded_when_database_hangs() {
 fn starts_degraded_when_schema_creation_is_blocked() {
     let database = database();
     let mut other_session = database.client();
-    other_session
-        .batch_execute("BEGIN; CREATE SCHEMA queen")
-        .expect("create schema");
+    other_session.batch_execute("BEGIN; CREATE SCHEMA queen").expect("create schema");
     let started_at = Instant::now();
     let broker = broker_on(&database).start();
-    assert!(
-        started_at.elapsed() < LISTEN_TIMEOUT,
-        "{:?}",
-        started_at.elapsed()
-    );
+    assert!(started_at.elapsed() < LISTEN_TIMEOUT, "{:?}", started_at.elapsed());
     wait_until_disconnected(&broker);
     let queue = broker.queue("early");
     for _ in 0..3 {

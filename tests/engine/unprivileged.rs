@@ -33,9 +33,7 @@ fn runs_embedded_postgres() {
     let data_dir = with_fsync_cluster(DataDir::in_memory("data"));
     chown_recursive(data_dir.data());
     let binary_dir = DataDir::empty();
-    let broker = embedded_broker(&data_dir)
-        .run_as(USER_ID, binary_dir.root())
-        .start();
+    let broker = embedded_broker(&data_dir).run_as(USER_ID, binary_dir.root()).start();
     wait_until_connected(&broker);
     let queue = broker.queue("ordinary");
     declare(&queue, json!({"maxLength": 7}));

@@ -32,20 +32,12 @@ fn ephemeral_requests(queue: &str, partition: &str) -> Vec<Request> {
     let ack = json!({"queue": queue, "group": "g", "acks": [{"id": format!("e:1:{partition}:1")}, {"id": "e:1:Default:1"}]});
     let pop = json!({"queue": queue, "group": "g", "wait": true, "timeout": 100});
     vec![
-        post(
-            "ephemeral/exchange",
-            json!({"acks": [ack], "pushes": [push], "pop": pop}),
-        ),
+        post("ephemeral/exchange", json!({"acks": [ack], "pushes": [push], "pop": pop})),
         post("ephemeral/push", push),
         post("ephemeral/ack", ack),
-        post(
-            "ephemeral/configure",
-            json!({"queue": queue, "options": {"maxLength": 100}}),
-        ),
+        post("ephemeral/configure", json!({"queue": queue, "options": {"maxLength": 100}})),
         post("ephemeral/reset", json!({"queue": queue})),
-        get(format!(
-            "ephemeral/pop?queue={queue}&group=g&wait=true&timeout=100"
-        )),
+        get(format!("ephemeral/pop?queue={queue}&group=g&wait=true&timeout=100")),
         get(format!("ephemeral/queues/{queue}/depth")),
         get("ephemeral/queues".to_owned()),
         delete(format!("ephemeral/queues/{queue}/groups/g")),
@@ -57,10 +49,7 @@ fn durable_requests(queue: &str) -> Vec<Request> {
     let group = format!("consumer-groups/scratch/queues/{queue}");
     vec![
         post("push", json!({"items": [{"queue": queue, "payload": 1}]})),
-        post(
-            "configure",
-            json!({"queue": queue, "options": {"leaseTime": 1}}),
-        ),
+        post("configure", json!({"queue": queue, "options": {"leaseTime": 1}})),
         post(&format!("{group}/seek"), json!({"toEnd": true})),
         get(format!(
             "pop/queue/{queue}?consumerGroup=scratch&subscriptionMode=all&wait=true&timeout=100"

@@ -30,11 +30,7 @@ impl Cluster {
         let primary = Server::start().database();
         let standby = primary.start_standby();
         let nodes = std::array::from_fn(|_| Node::start(&primary));
-        let cluster = Cluster {
-            nodes,
-            primary,
-            standby,
-        };
+        let cluster = Cluster { nodes, primary, standby };
         cluster.wait_until_drained();
         cluster
     }
@@ -54,14 +50,10 @@ impl Cluster {
     /// Waits until each broker is healthy and has an empty spool.
     pub(crate) fn wait_until_drained(&self) {
         for (index, node) in self.nodes.iter().enumerate() {
-            eventually_within(
-                RECOVERY_TIMEOUT,
-                &format!("broker {index} recovers"),
-                || {
-                    let health = node.health();
-                    health["status"] == "healthy" && health.get("buffered").is_none()
-                },
-            );
+            eventually_within(RECOVERY_TIMEOUT, &format!("broker {index} recovers"), || {
+                let health = node.health();
+                health["status"] == "healthy" && health.get("buffered").is_none()
+            });
         }
     }
 }
@@ -73,17 +65,10 @@ impl Node {
         let broker = BrokerBuilder::any()
             .set("QUEEN_DURABLE", "on")
             .set("DATABASE_URL", database.proxy_url(to_database.port))
-            .set(
-                "QUEEN_ADVERTISE_ADDR",
-                format!("127.0.0.1:{}", from_peers.port),
-            )
+            .set("QUEEN_ADVERTISE_ADDR", format!("127.0.0.1:{}", from_peers.port))
             .start();
         from_peers.set_target(broker.address().port());
-        Node {
-            broker,
-            to_database,
-            from_peers,
-        }
+        Node { broker, to_database, from_peers }
     }
 
     fn health(&self) -> Value {

@@ -26,11 +26,7 @@ pub(crate) fn declare_queues(broker: &Broker) {
     for queue in (0..QUEUES).map(queue_name) {
         let body = json!({"queue": queue, "options": {"leaseSeconds": LEASE.as_secs()}});
         eventually_within(RECOVERY_TIMEOUT, "the queue is declared", || {
-            broker
-                .plain_client()
-                .post("/api/v1/ephemeral/configure", &body)
-                .status
-                == 201
+            broker.plain_client().post("/api/v1/ephemeral/configure", &body).status == 201
         });
     }
 }
@@ -65,11 +61,7 @@ fn push(session: &mut Session<'_>, broker: usize, queue: &str) -> u64 {
     let (call, outcome) = if session.rng.bool() {
         session.request(broker, "ephemeral/push", Some(body))
     } else {
-        session.request(
-            broker,
-            "ephemeral/exchange",
-            Some(json!({"pushes": [body]})),
-        )
+        session.request(broker, "ephemeral/exchange", Some(json!({"pushes": [body]})))
     };
     let succeeded = match outcome {
         Outcome::Success(response) => match response["pushes"][0]["code"].as_str() {
@@ -81,19 +73,14 @@ fn push(session: &mut Session<'_>, broker: usize, queue: &str) -> u64 {
         Outcome::Unknown => None,
     };
     let mut history = session.workload.history();
-    history
-        .ephemeral(queue, partition)
-        .pushes
-        .insert(payload, EphemeralPush { call, succeeded });
+    history.ephemeral(queue, partition).pushes.insert(payload, EphemeralPush { call, succeeded });
     payload
 }
 
 /// Returns the delivered payloads.
 fn pop_and_ack(session: &mut Session<'_>, broker: usize, queue: &str) -> Vec<u64> {
-    let path = format!(
-        "ephemeral/pop?queue={queue}&batch=50&wait={}&timeout=100",
-        session.rng.bool()
-    );
+    let path =
+        format!("ephemeral/pop?queue={queue}&batch=50&wait={}&timeout=100", session.rng.bool());
     let (call, Outcome::Success(body)) = session.request(broker, &path, None) else {
         return Vec::new();
     };
@@ -103,10 +90,7 @@ fn pop_and_ack(session: &mut Session<'_>, broker: usize, queue: &str) -> Vec<u64
     // Some leases are left to expire, so that they span faults.
     if !messages.is_empty() && session.rng.u8(..10) > 0 {
         let acks = Vec::from_iter(messages.iter().map(|message| json!({"id": message["id"]})));
-        let (broker, body) = (
-            session.rng.usize(..BROKERS),
-            json!({"queue": queue, "acks": acks}),
-        );
+        let (broker, body) = (session.rng.usize(..BROKERS), json!({"queue": queue, "acks": acks}));
         if let (_, Outcome::Success(response)) =
             session.request(broker, "ephemeral/ack", Some(body))
         {
@@ -129,10 +113,7 @@ fn pop_and_ack(session: &mut Session<'_>, broker: usize, queue: &str) -> Vec<u64
             payload: message["payload"].as_u64().unwrap(),
             acked_at: is_acked.then(|| session.workload.now()),
         };
-        history
-            .ephemeral(queue, partition)
-            .deliveries
-            .push(delivery);
+        history.ephemeral(queue, partition).deliveries.push(delivery);
         payloads.push(delivery.payload);
     }
     payloads

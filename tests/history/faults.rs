@@ -37,12 +37,8 @@ pub(crate) const REQUIRED: [Fault; 6] = [
     Fault::DelayCommit,
     Fault::PromoteStandby,
 ];
-const OTHERS: [Fault; 4] = [
-    Fault::TerminateBroker,
-    Fault::IsolateBroker,
-    Fault::CrashPrimary,
-    Fault::FreezeStandby,
-];
+const OTHERS: [Fault; 4] =
+    [Fault::TerminateBroker, Fault::IsolateBroker, Fault::CrashPrimary, Fault::FreezeStandby];
 
 /// Longer than the 5 s after which a silent broker is evicted.
 const LONG_FAULT_MS: u64 = 8_000;
@@ -52,9 +48,7 @@ pub(crate) fn schedule(mut rng: Rng) -> impl Iterator<Item = Fault> {
     let mut all = [&REQUIRED[..], &OTHERS].concat();
     rng.shuffle(&mut all[..REQUIRED.len()]);
     rng.shuffle(&mut all[REQUIRED.len()..]);
-    all.clone()
-        .into_iter()
-        .chain(std::iter::repeat_with(move || all[rng.usize(..all.len())]))
+    all.clone().into_iter().chain(std::iter::repeat_with(move || all[rng.usize(..all.len())]))
 }
 
 pub(crate) struct Injector<'a> {
@@ -145,29 +139,21 @@ impl Injector<'_> {
         self.cluster.nodes[old_leader].to_database.set_blocked(true);
         session.ack(&lease);
         drop(paused);
-        eventually_within(
-            RECOVERY_TIMEOUT,
-            "the next leader advances the cursor",
-            || self.workload.has_acked_beyond(&lease),
-        );
+        eventually_within(RECOVERY_TIMEOUT, "the next leader advances the cursor", || {
+            self.workload.has_acked_beyond(&lease)
+        });
 
         // The successor's cache would mask the damage, so force a third term to load the cursor.
         let successor = self.cluster.leader();
         self.cluster.nodes[successor].kill();
-        self.cluster.nodes[old_leader]
-            .to_database
-            .set_blocked(false);
+        self.cluster.nodes[old_leader].to_database.set_blocked(false);
         self.cluster.nodes[successor].restart();
     }
 
     /// Fails over while the primary has unreplicated commits. In half of the cases the old primary
     /// keeps running, so that for a while the brokers disagree about which server to use.
     fn promote_standby(&mut self) {
-        let Cluster {
-            nodes,
-            primary,
-            standby,
-        } = &mut *self.cluster;
+        let Cluster { nodes, primary, standby } = &mut *self.cluster;
         if self.rng.bool() {
             standby.server().stop_immediately();
             sleep_up_to(&mut self.rng, 3_000);

@@ -33,11 +33,7 @@ use crate::workload::Workload;
 
 fn setting(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
-    Some(
-        value
-            .parse()
-            .unwrap_or_else(|_| panic!("{name} must be an integer")),
-    )
+    Some(value.parse().unwrap_or_else(|_| panic!("{name} must be an integer")))
 }
 
 #[test]
@@ -60,17 +56,8 @@ fn guarantees_hold_under_random_faults() {
             if index >= faults::REQUIRED.len() && workload.now() >= duration {
                 break;
             }
-            eprintln!(
-                "{:7.1?} {}; next: {fault:?}",
-                workload.now(),
-                workload.history()
-            );
-            Injector {
-                cluster: &mut cluster,
-                workload: &workload,
-                rng: rng.fork(),
-            }
-            .inject(fault);
+            eprintln!("{:7.1?} {}; next: {fault:?}", workload.now(), workload.history());
+            Injector { cluster: &mut cluster, workload: &workload, rng: rng.fork() }.inject(fault);
         }
     });
     cluster.wait_until_drained();
@@ -86,8 +73,5 @@ fn guarantees_hold_under_random_faults() {
             same_rule[0].detail
         );
     }
-    assert!(
-        violations.is_empty(),
-        "the history is invalid; QUEEN_HISTORY_SEED={seed}"
-    );
+    assert!(violations.is_empty(), "the history is invalid; QUEEN_HISTORY_SEED={seed}");
 }

@@ -85,11 +85,7 @@ pub(crate) struct Ack {
 impl Delivery {
     /// The offset after the last message.
     pub(crate) fn end_offset(&self) -> usize {
-        self.messages
-            .last()
-            .expect("deliveries are not empty")
-            .offset
-            + 1
+        self.messages.last().expect("deliveries are not empty").offset + 1
     }
 
     pub(crate) fn successful_ack(&self) -> Option<Ack> {
@@ -99,9 +95,7 @@ impl Delivery {
 
 impl History {
     pub(crate) fn ephemeral(&mut self, queue: &str, partition: &str) -> &mut EphemeralHistory {
-        self.ephemeral
-            .entry(format!("{queue}/{partition}"))
-            .or_default()
+        self.ephemeral.entry(format!("{queue}/{partition}")).or_default()
     }
 
     pub(crate) fn partition(&mut self, name: &str) -> &mut PartitionHistory {
@@ -113,11 +107,7 @@ impl fmt::Display for History {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [mut stored, mut spooled, mut failed, mut acks] = [0; 4];
         for partition in self.partitions.values() {
-            acks += partition
-                .deliveries
-                .iter()
-                .filter_map(Delivery::successful_ack)
-                .count();
+            acks += partition.deliveries.iter().filter_map(Delivery::successful_ack).count();
             for push in &partition.pushes {
                 match push.outcome {
                     PushOutcome::Stored { .. } => stored += 1,
@@ -126,11 +116,8 @@ impl fmt::Display for History {
                 }
             }
         }
-        let ephemeral: usize = self
-            .ephemeral
-            .values()
-            .map(|partition| partition.deliveries.len())
-            .sum();
+        let ephemeral: usize =
+            self.ephemeral.values().map(|partition| partition.deliveries.len()).sum();
         write!(
             formatter,
             "{stored} pushes stored, {spooled} spooled, {failed} failed; {acks} acks; {ephemeral} ephemeral deliveries"

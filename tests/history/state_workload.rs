@@ -26,13 +26,8 @@ pub(crate) const ROUTES: [&str; 4] = ["kv", "locks", "timers", "transaction"];
 pub(crate) const MAX_TIMER_DELAY_MS: u64 = 1_000;
 
 /// Each of these runs in a loop, once per broker.
-pub(crate) const OPERATIONS: [fn(&mut Session<'_>); 5] = [
-    update_key,
-    hold_lock,
-    use_timer,
-    receive_timers,
-    process_input,
-];
+pub(crate) const OPERATIONS: [fn(&mut Session<'_>); 5] =
+    [update_key, hold_lock, use_timer, receive_timers, process_input];
 
 fn update_key(session: &mut Session<'_>) {
     let key = format!("k{}", session.rng.u8(..2));
@@ -41,14 +36,7 @@ fn update_key(session: &mut Session<'_>) {
     };
     session.think();
     let expect = session.rng.bool().then_some(current.version);
-    access_key(
-        session,
-        &key,
-        Some(Put {
-            value: unique_number(),
-            expect,
-        }),
-    );
+    access_key(session, &key, Some(Put { value: unique_number(), expect }));
 }
 
 fn access_key(session: &mut Session<'_>, key: &str, put: Option<Put>) -> Option<KvResult> {
@@ -66,9 +54,7 @@ fn access_key(session: &mut Session<'_>, key: &str, put: Option<Put>) -> Option<
         value: number(&result["value"]),
     });
     let keys = &mut session.workload.history().state.keys;
-    keys.entry(key.to_owned())
-        .or_default()
-        .push(KvOperation { call, put, result });
+    keys.entry(key.to_owned()).or_default().push(KvOperation { call, put, result });
     result
 }
 
@@ -87,11 +73,7 @@ fn hold_lock(session: &mut Session<'_>) {
         let release = json!({"op": "release", "name": "lock", "token": token});
         execute(session, "locks", &release).0.start
     });
-    let grant = Grant {
-        call,
-        token,
-        released,
-    };
+    let grant = Grant { call, token, released };
     session.workload.history().state.grants.push(grant);
 }
 
@@ -134,17 +116,11 @@ fn random_delay_ms(session: &mut Session<'_>) -> u64 {
 }
 
 fn receive_timers(session: &mut Session<'_>) {
-    let messages = pop(
-        session,
-        TIMER_QUEUE,
-        "batch=100&autoAck=true&wait=true&timeout=300",
-    );
+    let messages = pop(session, TIMER_QUEUE, "batch=100&autoAck=true&wait=true&timeout=300");
     let now = session.workload.now();
     let received = &mut session.workload.history().state.received;
     for message in messages.iter().flatten() {
-        received
-            .entry(text(&message["transactionId"]).to_owned())
-            .or_insert(now);
+        received.entry(text(&message["transactionId"]).to_owned()).or_insert(now);
     }
 }
 
@@ -162,12 +138,7 @@ fn process_input(session: &mut Session<'_>) {
         Some([]) => {
             // Partitions are replaced often, so that an abandoned lease blocks few messages.
             let item = push_item(INPUT_QUEUE, unique_number() / 50, &unique_id());
-            send(
-                session,
-                session.broker,
-                "push",
-                Some(json!({"items": [item]})),
-            );
+            send(session, session.broker, "push", Some(json!({"items": [item]})));
         }
         None => {}
     }
@@ -198,21 +169,10 @@ fn transact(
     });
     let (_, response) = send(session, broker, "transaction", Some(body));
     let committed = response.map(|response| response["success"] == true);
-    assert!(
-        !fail_precondition || committed != Some(true),
-        "{id} ignored its precondition"
-    );
-    let transaction = Transaction {
-        id,
-        input: text(&input["transactionId"]).to_owned(),
-        committed,
-    };
-    session
-        .workload
-        .history()
-        .state
-        .transactions
-        .push(transaction);
+    assert!(!fail_precondition || committed != Some(true), "{id} ignored its precondition");
+    let transaction =
+        Transaction { id, input: text(&input["transactionId"]).to_owned(), committed };
+    session.workload.history().state.transactions.push(transaction);
     committed == Some(true)
 }
 
@@ -230,12 +190,7 @@ pub(crate) fn finish(session: &mut Session<'_>) {
         false
     });
     eventually_within(RECOVERY_TIMEOUT, "all timers fire", || {
-        let (_, page) = send(
-            session,
-            session.broker,
-            &format!("timers/{TIMER_QUEUE}"),
-            None,
-        );
+        let (_, page) = send(session, session.broker, &format!("timers/{TIMER_QUEUE}"), None);
         page.is_some_and(|page| page["rows"] == json!([]))
     });
     let mut stored = FinalState {
@@ -248,9 +203,7 @@ pub(crate) fn finish(session: &mut Session<'_>) {
     while !scan["after"].is_null() {
         let page = read_kv(session, &scan);
         let rows = page["rows"].as_array().unwrap();
-        stored
-            .markers
-            .extend(rows.iter().map(|row| text(&row["key"]).to_owned()));
+        stored.markers.extend(rows.iter().map(|row| text(&row["key"]).to_owned()));
         scan["after"] = page["nextAfter"].clone();
     }
 

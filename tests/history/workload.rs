@@ -60,10 +60,7 @@ impl Workload {
             let window_s = if queue == DEDUP_QUEUE { 86_400 } else { 0 };
             let options = json!({"dedupWindowSeconds": window_s, "leaseTime": LEASE.as_secs(), "retryLimit": 1_000});
             let body = json!({"queue": queue, "options": options});
-            brokers[0]
-                .plain_client()
-                .post("/api/v1/configure", &body)
-                .expect(200);
+            brokers[0].plain_client().post("/api/v1/configure", &body).expect(200);
         }
         ephemeral_workload::declare_queues(brokers[0]);
         Workload {
@@ -189,10 +186,7 @@ impl<'a> Session<'a> {
 
     fn produce(&mut self, queue: &str) {
         let count = self.rng.u64(1..=3);
-        let first = self
-            .workload
-            .next_message
-            .fetch_add(count, Ordering::Relaxed);
+        let first = self.workload.next_message.fetch_add(count, Ordering::Relaxed);
         let items = Vec::from_iter((first..first + count).map(|number| {
             let index = number / MESSAGES_PER_NEW_PARTITION + self.rng.u64(..ACTIVE_PARTITIONS);
             let (partition, id) = (format!("{queue}-{index}"), format!("m{number:09}"));
@@ -206,11 +200,7 @@ impl<'a> Session<'a> {
     }
 
     fn consume(&mut self, queue: &str) {
-        let query = format!(
-            "batch={}&wait={}&timeout=300",
-            self.rng.u8(1..20),
-            self.rng.bool()
-        );
+        let query = format!("batch={}&wait={}&timeout=300", self.rng.u8(1..20), self.rng.bool());
         // Some leases are left to expire, so that they span faults.
         if let Some(lease) = self.pop(queue, &query)
             && self.rng.u8(..100) > 0
@@ -236,16 +226,8 @@ impl<'a> Session<'a> {
                 Outcome::Rejected => PushOutcome::Rejected,
                 Outcome::Unknown => PushOutcome::Unknown,
             };
-            let push = Push {
-                call,
-                id: id.to_owned(),
-                outcome,
-            };
-            self.workload
-                .history()
-                .partition(text(&item["partition"]))
-                .pushes
-                .push(push);
+            let push = Push { call, id: id.to_owned(), outcome };
+            self.workload.history().partition(text(&item["partition"])).pushes.push(push);
         }
         matches!(response, Outcome::Success(_))
     }
@@ -259,32 +241,19 @@ impl<'a> Session<'a> {
         };
         let messages = body["messages"].as_array()?.clone();
         let partition = text(&messages.first()?["partition"]).to_owned();
-        let parsed = messages
-            .iter()
-            .map(|message| parse_message(message, "data"))
-            .collect();
+        let parsed = messages.iter().map(|message| parse_message(message, "data")).collect();
         let mut history = self.workload.history();
         let deliveries = &mut history.partition(&partition).deliveries;
-        deliveries.push(Delivery {
-            call,
-            messages: parsed,
-            ack: None,
-        });
-        Some(Lease {
-            partition,
-            delivery: deliveries.len() - 1,
-            messages,
-        })
+        deliveries.push(Delivery { call, messages: parsed, ack: None });
+        Some(Lease { partition, delivery: deliveries.len() - 1, messages })
     }
 
     /// Leases one message of a partition that will keep receiving pushes.
     pub(crate) fn push_and_pop(&mut self) -> Lease {
         let oldest =
             self.workload.next_message.load(Ordering::Relaxed) / MESSAGES_PER_NEW_PARTITION;
-        let source = format!(
-            "{PLAIN_QUEUE}/partition/{PLAIN_QUEUE}-{}",
-            oldest + ACTIVE_PARTITIONS - 1
-        );
+        let source =
+            format!("{PLAIN_QUEUE}/partition/{PLAIN_QUEUE}-{}", oldest + ACTIVE_PARTITIONS - 1);
         let mut lease = None;
         eventually_within(RECOVERY_TIMEOUT, "a message is delivered", || {
             self.produce(PLAIN_QUEUE);
@@ -325,11 +294,7 @@ impl<'a> Session<'a> {
                 return false;
             };
             let records = page["entries"][0]["records"].as_array().unwrap();
-            log.extend(
-                records
-                    .iter()
-                    .map(|record| parse_message(record, "payload")),
-            );
+            log.extend(records.iter().map(|record| parse_message(record, "payload")));
             records.is_empty()
         });
         log
@@ -344,14 +309,7 @@ impl<'a> Session<'a> {
     ) -> (Call, Outcome) {
         let start = self.workload.now();
         let outcome = self.exchange(broker, path, body);
-        (
-            Call {
-                broker,
-                start,
-                end: self.workload.now(),
-            },
-            outcome,
-        )
+        (Call { broker, start, end: self.workload.now() }, outcome)
     }
 
     /// Sends a request to a path below `/api/v1/`, and disconnects without waiting for the response.
@@ -365,19 +323,13 @@ impl<'a> Session<'a> {
 
     /// Closes, half-closes or resets the connection. Returns it if a response can still arrive.
     fn abandon(&mut self, client: Client) -> Option<Client> {
-        sleep(Duration::from_micros(
-            self.rng.u64(..=ABANDON_DELAY_US_MAX) >> self.rng.u8(..12),
-        ));
+        sleep(Duration::from_micros(self.rng.u64(..=ABANDON_DELAY_US_MAX) >> self.rng.u8(..12)));
         match self.rng.u8(..3) {
             0 => drop(client),
             1 => client.reset(),
             // This fails if the broker has been killed.
             _ => {
-                return client
-                    .stream()
-                    .shutdown(Shutdown::Write)
-                    .ok()
-                    .map(|()| client);
+                return client.stream().shutdown(Shutdown::Write).ok().map(|()| client);
             }
         }
         None
@@ -440,8 +392,5 @@ fn offset(object: &Value) -> Option<usize> {
 
 fn parse_message(message: &Value, payload_key: &str) -> Message {
     assert_eq!(message[payload_key], message["transactionId"]);
-    Message {
-        offset: offset(message).unwrap(),
-        id: text(&message["transactionId"]).to_owned(),
-    }
+    Message { offset: offset(message).unwrap(), id: text(&message["transactionId"]).to_owned() }
 }

@@ -9,9 +9,8 @@ use queen_http::{FieldSlots, Head, HeadScan, Method, ParsedHead, Version, parse_
 
 const CASES: u32 = 20_000;
 
-const METHODS: [&str; 11] = [
-    "GET", "GET", "POST", "POST", "DELETE", "HEAD", "OPTIONS", "CONNECT", "PUT", "PURGE", "get",
-];
+const METHODS: [&str; 11] =
+    ["GET", "GET", "POST", "POST", "DELETE", "HEAD", "OPTIONS", "CONNECT", "PUT", "PURGE", "get"];
 
 const TARGETS: [&str; 10] = [
     "/",
@@ -26,9 +25,8 @@ const TARGETS: [&str; 10] = [
     "/%4",
 ];
 
-const VERSIONS: [&str; 6] = [
-    "HTTP/1.1", "HTTP/1.1", "HTTP/1.1", "HTTP/1.0", "HTTP/2.0", "HTTP/1.2",
-];
+const VERSIONS: [&str; 6] =
+    ["HTTP/1.1", "HTTP/1.1", "HTTP/1.1", "HTTP/1.0", "HTTP/2.0", "HTTP/1.2"];
 
 const NAMES: [&str; 12] = [
     "Accept",
@@ -115,30 +113,15 @@ fn value() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn field() -> impl Strategy<Value = Vec<u8>> {
-    (
-        select(&NAMES[..]),
-        select(&["", " ", " \t"][..]),
-        value(),
-        select(&LINE_ENDS[..]),
+    (select(&NAMES[..]), select(&["", " ", " \t"][..]), value(), select(&LINE_ENDS[..])).prop_map(
+        |(name, blank, value, line_end)| {
+            [name.as_bytes(), b":", blank.as_bytes(), &value, line_end.as_bytes()].concat()
+        },
     )
-        .prop_map(|(name, blank, value, line_end)| {
-            [
-                name.as_bytes(),
-                b":",
-                blank.as_bytes(),
-                &value,
-                line_end.as_bytes(),
-            ]
-            .concat()
-        })
 }
 
 fn head() -> impl Strategy<Value = Vec<u8>> {
-    let line = (
-        select(&METHODS[..]),
-        select(&TARGETS[..]),
-        select(&VERSIONS[..]),
-    );
+    let line = (select(&METHODS[..]), select(&TARGETS[..]), select(&VERSIONS[..]));
     let host = prop_oneof![8 => Just("Host: a\r\n"), 1 => Just("")];
     let mutations = prop_oneof![Just(Vec::new()), vec(mutation(), 0..4)];
     (line, host, vec(field(), 0..6), mutations).prop_map(|(line, host, fields, mutations)| {
@@ -146,9 +129,7 @@ fn head() -> impl Strategy<Value = Vec<u8>> {
         let mut head = format!("{method} {target} {version}\r\n{host}").into_bytes();
         head.extend(fields.concat());
         head.extend_from_slice(b"\r\n");
-        mutations
-            .iter()
-            .for_each(|mutation| apply(&mut head, mutation));
+        mutations.iter().for_each(|mutation| apply(&mut head, mutation));
         head
     })
 }
@@ -170,10 +151,7 @@ fn method_of(text: &str) -> Method {
 
 /// Strips the scheme and host, leaving the path and query.
 fn origin_form(target: &str) -> String {
-    let Some((_, rest)) = target
-        .split_once("://")
-        .filter(|_| !target.starts_with('/'))
-    else {
+    let Some((_, rest)) = target.split_once("://").filter(|_| !target.starts_with('/')) else {
         return target.to_owned();
     };
     match rest.find(['/', '?']) {
@@ -185,11 +163,7 @@ fn origin_form(target: &str) -> String {
 
 fn compare(ours: &Head<'_>, theirs: &httparse::Request<'_, '_>) -> Result<(), TestCaseError> {
     prop_assert_eq!(ours.method, method_of(theirs.method.unwrap_or_default()));
-    let version = if ours.version == Version::Http10 {
-        0
-    } else {
-        1
-    };
+    let version = if ours.version == Version::Http10 { 0 } else { 1 };
     prop_assert_eq!(Some(version), theirs.version);
     let mut target = ours.path.to_vec();
     if let Some(query) = ours.query {
@@ -205,11 +179,8 @@ fn compare(ours: &Head<'_>, theirs: &httparse::Request<'_, '_>) -> Result<(), Te
     prop_assert_eq!(target, expected.into_bytes());
     let our_fields: Vec<_> = ours.all_fields().collect();
     let trim = |field: &httparse::Header<'_>| field.value.trim_ascii().to_vec();
-    let their_fields: Vec<_> = theirs
-        .headers
-        .iter()
-        .map(|field| (field.name.as_bytes(), trim(field)))
-        .collect();
+    let their_fields: Vec<_> =
+        theirs.headers.iter().map(|field| (field.name.as_bytes(), trim(field))).collect();
     prop_assert_eq!(our_fields.len(), their_fields.len());
     for ((name, value), (their_name, their_value)) in our_fields.iter().zip(&their_fields) {
         prop_assert_eq!(name, their_name);
@@ -241,11 +212,7 @@ fn check(input: &[u8]) -> Result<bool, TestCaseError> {
 
 #[test]
 fn accepted_heads_match_httparse() {
-    let config = Config {
-        cases: CASES,
-        failure_persistence: None,
-        ..Config::default()
-    };
+    let config = Config { cases: CASES, failure_persistence: None, ..Config::default() };
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut runner = TestRunner::new_with_rng(config, rng);
     let accepted = std::cell::Cell::new(0);

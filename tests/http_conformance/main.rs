@@ -28,12 +28,7 @@ fn check(vector: &Vector) {
     let context = |how: &str| format!("{}:{}: {how}", vector.file, vector.line);
     assert_eq!(outcomes([input]), vector.expected, "{}", context("whole"));
     let bytes = input.chunks(1);
-    assert_eq!(
-        outcomes(bytes),
-        vector.expected,
-        "{}",
-        context("byte by byte")
-    );
+    assert_eq!(outcomes(bytes), vector.expected, "{}", context("byte by byte"));
     for cut in 0..=input.len() {
         let context = context(&format!("cut at {cut}"));
         let (front, back) = input.split_at(cut);
@@ -68,9 +63,7 @@ fn valid_vectors_can_be_pipelined() {
                 continue;
             }
             vector.input.extend_from_slice(follower);
-            vector
-                .expected
-                .push("GET /follower - 1.1 keep-alive none".to_owned());
+            vector.expected.push("GET /follower - 1.1 keep-alive none".to_owned());
             check(&vector);
         }
     }
@@ -93,20 +86,8 @@ fn head_size_limit() {
         let head = head_of(length);
         assert_eq!(outcomes([head.as_slice()]), expected, "{length}");
         assert_eq!(outcomes(head.chunks(1)), expected, "{length} byte by byte");
-        for cut in [
-            1,
-            length / 2,
-            length - 5,
-            length - 4,
-            length - 3,
-            length - 2,
-            length - 1,
-        ] {
-            assert_eq!(
-                outcomes([&head[..cut], &head[cut..]]),
-                expected,
-                "{length} cut at {cut}"
-            );
+        for cut in [1, length / 2, length - 5, length - 4, length - 3, length - 2, length - 1] {
+            assert_eq!(outcomes([&head[..cut], &head[cut..]]), expected, "{length} cut at {cut}");
         }
     }
     // Rejected as soon as the limit is reached, without waiting for the end of the head.
@@ -125,17 +106,12 @@ fn header_count_limit() {
         head
     };
     let limit = queen_types::limits::HEAD_FIELDS_MAX;
-    for (count, expected) in [
-        (limit, "GET / - 1.1 keep-alive none"),
-        (limit + 1, "431 header_too_large"),
-    ] {
+    for (count, expected) in
+        [(limit, "GET / - 1.1 keep-alive none"), (limit + 1, "431 header_too_large")]
+    {
         let head = with_fields(count);
         for cut in 0..head.len() {
-            assert_eq!(
-                outcomes([&head[..cut], &head[cut..]]),
-                [expected],
-                "{count} cut at {cut}"
-            );
+            assert_eq!(outcomes([&head[..cut], &head[cut..]]), [expected], "{count} cut at {cut}");
         }
     }
 }
@@ -153,10 +129,7 @@ fn control_bytes_are_rejected() {
             let mut head = template.to_vec();
             head[position] = byte;
             let got = outcomes([head.as_slice(), b"\r\n\r\n"]);
-            assert!(
-                got[0].starts_with("400 "),
-                "byte {byte} at {position}: {got:?}"
-            );
+            assert!(got[0].starts_with("400 "), "byte {byte} at {position}: {got:?}");
         }
     }
 }

@@ -42,16 +42,8 @@ fn describe(head: &Head<'_>) -> String {
         "{} {} {query} {} {} {framing}{}",
         format!("{:?}", head.method).to_uppercase(),
         head.path.escape_ascii(),
-        if head.version == Version::Http10 {
-            "1.0"
-        } else {
-            "1.1"
-        },
-        if head.keep_alive {
-            "keep-alive"
-        } else {
-            "close"
-        },
+        if head.version == Version::Http10 { "1.0" } else { "1.1" },
+        if head.keep_alive { "keep-alive" } else { "close" },
         if head.expect_continue { " expect" } else { "" },
     )
 }
@@ -134,11 +126,7 @@ impl Receiver {
     }
 
     fn end_body(&mut self, body: &[u8]) {
-        self.outcomes.push(
-            format!("body {}", body.escape_ascii())
-                .trim_end()
-                .to_owned(),
-        );
+        self.outcomes.push(format!("body {}", body.escape_ascii()).trim_end().to_owned());
         self.stage = Stage::Head;
     }
 

@@ -54,10 +54,7 @@ fn unescape(text: &str) -> Vec<u8> {
     let mut rest = text;
     while let Some((plain, escaped)) = rest.split_once('\\') {
         bytes.extend_from_slice(plain.as_bytes());
-        let kind = escaped
-            .chars()
-            .next()
-            .expect("a backslash escapes something");
+        let kind = escaped.chars().next().expect("a backslash escapes something");
         rest = &escaped[1..];
         match kind {
             'r' => bytes.push(b'\r'),

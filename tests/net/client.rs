@@ -43,10 +43,7 @@ impl Client {
         let socket = TcpStream::connect(address).unwrap();
         socket.set_nodelay(true).unwrap();
         socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
-        Client {
-            socket,
-            received: Vec::new(),
-        }
+        Client { socket, received: Vec::new() }
     }
 
     pub(crate) fn send(&mut self, bytes: &[u8]) {
@@ -63,11 +60,7 @@ impl Client {
         let mut piece = vec![0; 64 * 1024];
         while !is_enough(&self.received) {
             let count = uninterrupted(|| self.socket.read(&mut piece)).unwrap();
-            assert!(
-                count > 0,
-                "closed after {:?}",
-                self.received.escape_ascii().to_string()
-            );
+            assert!(count > 0, "closed after {:?}", self.received.escape_ascii().to_string());
             self.received.extend_from_slice(&piece[..count]);
         }
     }
@@ -84,9 +77,7 @@ impl Client {
     pub(crate) fn response(&mut self) -> Response {
         let head = self.head();
         let status = head[9..12].parse().unwrap();
-        let length = head
-            .lines()
-            .find_map(|line| line.strip_prefix("content-length:"));
+        let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
         let length: usize = length.expect("a length").trim().parse().unwrap();
         self.fill(|bytes| bytes.len() >= length);
         let body = self.received.drain(..length).collect();
@@ -111,9 +102,7 @@ impl Client {
 
     /// Asserts that no data arrives within 20 ms.
     pub(crate) fn assert_silent(&mut self) {
-        self.socket
-            .set_read_timeout(Some(Duration::from_millis(20)))
-            .unwrap();
+        self.socket.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
         let error = uninterrupted(|| self.socket.read(&mut [0])).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::WouldBlock);
         self.socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
@@ -125,8 +114,6 @@ impl Client {
 
     /// Closes the connection with RST.
     pub(crate) fn reset(self) {
-        socket2::SockRef::from(&self.socket)
-            .set_linger(Some(Duration::ZERO))
-            .unwrap();
+        socket2::SockRef::from(&self.socket).set_linger(Some(Duration::ZERO)).unwrap();
     }
 }

@@ -135,9 +135,7 @@ fn socket_is_released_while_client_stays_open() {
         assert_eq!(server.client().request(&get("/wake?a")).body, b"yes");
         assert_eq!(client.response().body, b"woken");
         client.assert_closed();
-        server.wait_until("the connection is closed", |_| {
-            !server_socket_is_open(&client)
-        });
+        server.wait_until("the connection is closed", |_| !server_socket_is_open(&client));
     });
 }
 

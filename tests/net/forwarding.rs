@@ -15,9 +15,7 @@ fn send_and_half_close(server: &Server, requests: &[Vec<u8>], names: &[&str]) ->
     let mut client = server.client();
     client.send(&requests.concat());
     client.half_close();
-    server.wait_until("the half-close is reported", |events| {
-        events.half_closed == names
-    });
+    server.wait_until("the half-close is reported", |events| events.half_closed == names);
     client
 }
 
@@ -36,9 +34,8 @@ fn mixed_responses_keep_request_order() {
         ];
         client.send(&[requests.concat(), post("/echo", b"3")].concat());
         assert_eq!(client.response().body, b"1");
-        server.wait_until("the timer has fired", |events| {
-            events.calls == 7 && events.forwarded == 2
-        });
+        server
+            .wait_until("the timer has fired", |events| events.calls == 7 && events.forwarded == 2);
         wake(server, "c");
         wake(server, "b");
         client.assert_silent();
@@ -80,14 +77,10 @@ fn half_closed_client_receives_responses() {
         let mut client = server.client();
         let (a, b) = (get("/forward?a"), get("/forward?b"));
         client.send(&[post("/echo", b"1"), a, post("/echo", b"2"), b].concat());
-        server.wait_until("both requests are forwarded", |events| {
-            events.forwarded == 2
-        });
+        server.wait_until("both requests are forwarded", |events| events.forwarded == 2);
         assert_eq!(client.response().body, b"1");
         client.half_close();
-        server.wait_until("the half-close is reported", |events| {
-            events.half_closed == ["a", "b"]
-        });
+        server.wait_until("the half-close is reported", |events| events.half_closed == ["a", "b"]);
         client.assert_silent();
         wake(server, "b");
         client.assert_silent();
@@ -162,12 +155,7 @@ fn on_half_close_can_respond() {
 #[test]
 fn dropped_request_closes_after_earlier_responses() {
     on_each_driver(SETTINGS, |server| {
-        let requests = [
-            get("/forward?a"),
-            get("/forward?b"),
-            get("/big?100"),
-            get("/forward?c"),
-        ];
+        let requests = [get("/forward?a"), get("/forward?b"), get("/big?100"), get("/forward?c")];
         let mut client = send_and_half_close(server, &requests, &["a", "b", "c"]);
         assert_eq!(server.client().request(&get("/drop?b")).body, b"yes");
         client.assert_silent();
@@ -187,11 +175,8 @@ fn dropped_request_closes_after_earlier_responses() {
 #[test]
 fn on_half_close_can_drop_request() {
     on_each_driver(SETTINGS, |server| {
-        let requests = [
-            post("/echo", b"1"),
-            get("/forward?drop_self"),
-            get("/forward?respond_all"),
-        ];
+        let requests =
+            [post("/echo", b"1"), get("/forward?drop_self"), get("/forward?respond_all")];
         let mut client = send_and_half_close(server, &requests, &["drop_self", "respond_all"]);
         assert_eq!(client.response().body, b"1");
         client.assert_closed();
@@ -207,18 +192,13 @@ fn reset_cancels_forwarded_requests() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
         client.send(&[get("/forward?a"), get("/big?100"), get("/forward?b")].concat());
-        server.wait_until("both requests are forwarded", |events| {
-            events.forwarded == 2
-        });
+        server.wait_until("both requests are forwarded", |events| events.forwarded == 2);
         client.reset();
         server.wait_until("both requests are cancelled", |events| {
             events.cancelled == 2 && events.open == 0
         });
         let events = server.log.get();
-        assert_eq!(
-            (&events.requeued[..], events.half_closed.len()),
-            (&[100][..], 0)
-        );
+        assert_eq!((&events.requeued[..], events.half_closed.len()), (&[100][..], 0));
     });
 }
 
@@ -239,10 +219,9 @@ fn reset_after_half_close_is_detected_on_write() {
 #[test]
 fn half_close_with_parked_request_cancels_all() {
     on_each_driver(SETTINGS, |server| {
-        for (round, requests) in (1..).zip([
-            [get("/forward?a"), get("/park?b")],
-            [get("/park?b"), get("/forward?a")],
-        ]) {
+        for (round, requests) in
+            (1..).zip([[get("/forward?a"), get("/park?b")], [get("/park?b"), get("/forward?a")]])
+        {
             let mut client = server.client();
             client.send(&requests.concat());
             client.half_close();
@@ -258,9 +237,7 @@ fn half_close_with_parked_request_cancels_all() {
         server.wait_until("one is parked", |events| events.parked == 1);
         wake(server, "b");
         client.half_close();
-        server.wait_until("the half-close is reported", |events| {
-            events.half_closed == ["a"]
-        });
+        server.wait_until("the half-close is reported", |events| events.half_closed == ["a"]);
         wake(server, "a");
         assert_eq!(client.response().body, b"woken");
         assert_eq!(client.response().body, b"woken");
@@ -393,22 +370,11 @@ fn shutdown_waits_for_forwarded_responses() {
     on_each_driver(SETTINGS, |server| {
         let (mut open, mut half) = (server.client(), server.client());
         let (mut idle, mut waker) = (server.client(), server.client());
-        open.send(
-            &[
-                get("/forward?a"),
-                post("/echo", b"behind"),
-                get("/forward?b"),
-            ]
-            .concat(),
-        );
+        open.send(&[get("/forward?a"), post("/echo", b"behind"), get("/forward?b")].concat());
         half.send(&get("/forward?c"));
         half.half_close();
-        server.wait_until("the half-close is reported", |events| {
-            events.half_closed == ["c"]
-        });
-        let wakes = ["a", "b", "c"]
-            .map(|name| get(&format!("/wake?{name}")))
-            .concat();
+        server.wait_until("the half-close is reported", |events| events.half_closed == ["c"]);
+        let wakes = ["a", "b", "c"].map(|name| get(&format!("/wake?{name}"))).concat();
         waker.send(&[get("/echo"), wakes[..5].to_vec()].concat());
         assert_eq!(waker.response().status, 200);
         assert_eq!(idle.request(&get("/echo")).status, 200);

@@ -22,17 +22,7 @@ fn request_can_arrive_byte_by_byte() {
 fn bodies_of_all_sizes_round_trip() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
-        for size in [
-            1,
-            3_000,
-            4_096,
-            9_000,
-            16_000,
-            17_000,
-            65_536,
-            200_000,
-            8 * 1024 * 1024,
-        ] {
+        for size in [1, 3_000, 4_096, 9_000, 16_000, 17_000, 65_536, 200_000, 8 * 1024 * 1024] {
             let body: Vec<u8> = (0..size).map(|at| at as u8).collect();
             let requests = [post("/echo", &body), post("/echo", b"behind")].concat();
             let mut writer = client.socket.try_clone().unwrap();
@@ -75,10 +65,7 @@ fn oversized_body_is_rejected_early() {
         client.send(b"POST /echo HTTP/1.1\r\nhost: test\r\nexpect: 100-continue\r\n");
         client.send(b"content-length: 99999999999\r\n\r\n");
         let response = client.response();
-        assert_eq!(
-            (response.status, &response.body[..]),
-            (413, &b"body_too_large"[..])
-        );
+        assert_eq!((response.status, &response.body[..]), (413, &b"body_too_large"[..]));
         assert!(response.head.contains("connection: close"));
         // The lingering close drains this data, so that no RST destroys the response.
         client.send(&[0; 100_000]);

@@ -17,19 +17,14 @@ fn slow_reader_applies_backpressure() {
         let (count, requests) = (1_000_000, 200);
         let mut writer = client.socket.try_clone().unwrap();
         let writing = std::thread::spawn(move || {
-            writer
-                .write_all(&get(&format!("/big?{count}")).repeat(requests))
-                .unwrap();
+            writer.write_all(&get(&format!("/big?{count}")).repeat(requests)).unwrap();
         });
         let mut reader = client.socket.try_clone().unwrap();
         let (mut received, mut piece) = (0, vec![0; 256 * 1024]);
         while received < count * requests {
             received += uninterrupted(|| reader.read(&mut piece)).unwrap();
             let produced = server.log.get().calls * count;
-            assert!(
-                produced <= received + IN_FLIGHT_MAX,
-                "{produced} for {received}"
-            );
+            assert!(produced <= received + IN_FLIGHT_MAX, "{produced} for {received}");
         }
         writing.join().unwrap();
     });
@@ -69,10 +64,7 @@ fn queued_response_bytes_are_limited() {
 
 #[test]
 fn connection_limit_returns_503() {
-    let settings = Settings {
-        max_connections: 2,
-        ..SETTINGS
-    };
+    let settings = Settings { max_connections: 2, ..SETTINGS };
     on_each_driver(settings, |server| {
         let (mut first, mut second) = (server.client(), server.client());
         assert_eq!(first.request(&get("/echo")).status, 200);
@@ -80,10 +72,7 @@ fn connection_limit_returns_503() {
         let mut third = server.client();
         third.send(&get("/echo"));
         let response = third.response();
-        assert_eq!(
-            (response.status, &response.body[..]),
-            (503, &b"too_many_connections"[..])
-        );
+        assert_eq!((response.status, &response.body[..]), (503, &b"too_many_connections"[..]));
         assert!(response.head.contains("connection: close"));
         third.assert_closed();
         drop(first);

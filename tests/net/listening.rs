@@ -110,10 +110,7 @@ fn shutdown_closes_the_listener() {
         client.assert_closed();
         let start = Instant::now();
         while TcpStream::connect(server.address).is_ok() {
-            assert!(
-                start.elapsed() < crate::server::TEST_TIMEOUT,
-                "still listening"
-            );
+            assert!(start.elapsed() < crate::server::TEST_TIMEOUT, "still listening");
         }
     });
 }

@@ -23,12 +23,7 @@ fn pipelined_responses_keep_order() {
 fn parked_request_delays_later_responses() {
     on_each_driver(SETTINGS, |server| {
         let mut client = server.client();
-        let requests = [
-            post("/echo", b"1"),
-            get("/park?a"),
-            post("/echo", b"2"),
-            get("/park?b"),
-        ];
+        let requests = [post("/echo", b"1"), get("/park?a"), post("/echo", b"2"), get("/park?b")];
         client.send(&[requests.concat(), post("/echo", b"3")].concat());
         assert_eq!(client.response().body, b"1");
         server.wait_until("all requests are dispatched", |events| events.calls == 5);
@@ -66,10 +61,7 @@ fn streamed_response_keeps_order() {
         assert!(client.head().contains("transfer-encoding: chunked"));
         client.half_close();
         let rest = client.read_to_end();
-        assert_eq!(
-            rest.iter().filter(|byte| **byte == b'#').count(),
-            30 * CHUNK_BYTES
-        );
+        assert_eq!(rest.iter().filter(|byte| **byte == b'#').count(), 30 * CHUNK_BYTES);
         assert!(rest.ends_with(b"after"), "{}", rest.len());
     });
 }

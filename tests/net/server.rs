@@ -96,13 +96,7 @@ impl Server {
             }
         });
         start.recv().unwrap()?;
-        Ok(Server {
-            address,
-            log,
-            control,
-            snapshots,
-            thread: Some(thread),
-        })
+        Ok(Server { address, log, control, snapshots, thread: Some(thread) })
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -119,10 +113,7 @@ impl Server {
             if expected(&events) {
                 return;
             }
-            assert!(
-                Instant::now() < end,
-                "timed out waiting until {description}: {events:?}"
-            );
+            assert!(Instant::now() < end, "timed out waiting until {description}: {events:?}");
             std::thread::sleep(Duration::from_millis(2));
         }
     }

@@ -106,9 +106,7 @@ impl TestService {
     }
 
     fn forward(&self, name: &str, request_id: RequestId) -> CallOutcome<usize, StreamState> {
-        self.forwarded
-            .borrow_mut()
-            .push((name.to_owned(), request_id));
+        self.forwarded.borrow_mut().push((name.to_owned(), request_id));
         self.log.update(|events| events.forwarded += 1);
         CallOutcome::Pending
     }
@@ -147,9 +145,8 @@ impl TestService {
     /// Asserts that a finished request can be neither dropped again nor responded to.
     fn assert_not_pending(&self, request_id: RequestId) {
         self.connections.drop_request(request_id);
-        let responded = self
-            .connections
-            .respond(request_id, |_, _| unreachable!("request is not pending"));
+        let responded =
+            self.connections.respond(request_id, |_, _| unreachable!("request is not pending"));
         assert!(!responded);
     }
 
@@ -167,9 +164,7 @@ fn take(
     matches: impl Fn(&str, RequestId) -> bool,
 ) -> Option<RequestId> {
     let mut requests = requests.borrow_mut();
-    let position = requests
-        .iter()
-        .position(|(name, request_id)| matches(name, *request_id))?;
+    let position = requests.iter().position(|(name, request_id)| matches(name, *request_id))?;
     Some(requests.remove(position).1)
 }
 
@@ -207,9 +202,7 @@ impl Service for TestService {
                 CallOutcome::Responded(None)
             }
             b"/park" => {
-                self.parked
-                    .borrow_mut()
-                    .push((query.to_owned(), request_id));
+                self.parked.borrow_mut().push((query.to_owned(), request_id));
                 self.log.update(|events| events.parked += 1);
                 CallOutcome::Parked
             }
@@ -270,9 +263,7 @@ impl Service for TestService {
         let log = self.log.clone();
         runtime::spawn(async move { log.update(|events| events.consecutive_chunks = 0) });
         let chunk_bytes = stream_state.chunk_bytes;
-        http::write_chunk(out, stream_state.style, |out| {
-            out.put_bytes(b'#', chunk_bytes)
-        });
+        http::write_chunk(out, stream_state.style, |out| out.put_bytes(b'#', chunk_bytes));
         true
     }
 
@@ -294,8 +285,7 @@ impl Service for TestService {
             .iter()
             .find_map(|(name, forwarded)| (*forwarded == request_id).then(|| name.clone()))
             .expect("on_half_close called for an unknown request");
-        self.log
-            .update(|events| events.half_closed.push(name.clone()));
+        self.log.update(|events| events.half_closed.push(name.clone()));
         match name.as_str() {
             "respond_all" => self.respond_to_forwarded(),
             "drop_self" => assert!(self.drop_request(&name)),

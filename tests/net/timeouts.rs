@@ -9,10 +9,7 @@ use crate::server::{SETTINGS, SHORT_TIMEOUT_MS, Server, on_each_driver};
 
 const TIMEOUT: Duration = Duration::from_millis(SHORT_TIMEOUT_MS);
 
-const SHORT_TIMEOUT: Settings = Settings {
-    head_timeout_ms: SHORT_TIMEOUT_MS,
-    ..SETTINGS
-};
+const SHORT_TIMEOUT: Settings = Settings { head_timeout_ms: SHORT_TIMEOUT_MS, ..SETTINGS };
 
 #[test]
 fn slow_head_is_408() {
@@ -22,13 +19,8 @@ fn slow_head_is_408() {
         let start = Instant::now();
         let mut sent = 0;
         // The timeout covers the whole head, so trickling bytes does not extend it.
-        let request = b"GET /echo HTTP/1.1\r\n"
-            .iter()
-            .chain(std::iter::repeat(&b'a'));
-        client
-            .socket
-            .set_read_timeout(Some(Duration::from_millis(5)))
-            .unwrap();
+        let request = b"GET /echo HTTP/1.1\r\n".iter().chain(std::iter::repeat(&b'a'));
+        client.socket.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
         for byte in request {
             client.send(&[*byte]);
             sent += 1;
@@ -39,10 +31,7 @@ fn slow_head_is_408() {
         }
         assert!(sent > 1);
         let response = client.response();
-        assert_eq!(
-            (response.status, &response.body[..]),
-            (408, &b"request_timeout"[..])
-        );
+        assert_eq!((response.status, &response.body[..]), (408, &b"request_timeout"[..]));
         assert!(start.elapsed() >= TIMEOUT);
         server.wait_until("the connection is closed", |events| events.open == 0);
     });
@@ -119,10 +108,7 @@ fn stalled_body_is_408() {
 
 #[test]
 fn body_at_the_minimum_rate_may_take_longer_than_the_timeout() {
-    let settings = Settings {
-        min_transfer_bytes_per_s: 1,
-        ..SHORT_TIMEOUT
-    };
+    let settings = Settings { min_transfer_bytes_per_s: 1, ..SHORT_TIMEOUT };
     on_each_driver(settings, |server| {
         let mut client = server.client();
         let request = post("/echo", &[b'b'; 12]);
@@ -156,10 +142,7 @@ fn timeout_response_waits_for_parked_request() {
 
 #[test]
 fn idle_timeout_spares_parked_connections() {
-    let settings = Settings {
-        idle_timeout_ms: SHORT_TIMEOUT_MS,
-        ..SETTINGS
-    };
+    let settings = Settings { idle_timeout_ms: SHORT_TIMEOUT_MS, ..SETTINGS };
     on_each_driver(settings, |server| {
         let (mut idle, mut parked, mut fresh) = (server.client(), server.client(), server.client());
         let start = Instant::now();

@@ -162,11 +162,8 @@ fn stale_pid_file_does_not_kill_unrelated_process() {
     let mut unrelated = command.spawn().expect("sleep runs");
     let file = data_dir.cluster().join("postmaster.pid");
     let cluster_path = data_dir.cluster();
-    let text = format!(
-        "{}\n{}\n1700000000\n5432\n/tmp\n\n",
-        unrelated.id(),
-        cluster_path.display()
-    );
+    let text =
+        format!("{}\n{}\n1700000000\n5432\n/tmp\n\n", unrelated.id(), cluster_path.display());
     fs::write(&file, text).expect("access file");
     let mut cluster = data_dir.open();
     let started = try_start(&mut cluster);

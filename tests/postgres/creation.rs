@@ -17,11 +17,7 @@ use crate::owner::Owner;
 use crate::poll::eventually_within;
 
 fn mode(path: &Path) -> u32 {
-    fs::metadata(path)
-        .expect("path exists")
-        .permissions()
-        .mode()
-        & 0o777
+    fs::metadata(path).expect("path exists").permissions().mode() & 0o777
 }
 
 #[test]
@@ -36,15 +32,10 @@ fn cluster_is_created_and_survives_restart() {
         ControlFlow::Continue(())
     });
     assert_eq!(started.expect("create cluster"), Started::Created);
-    for part in [
-        "creating an embedded PostgreSQL",
-        "creating subdirectories",
-        "starting PostgreSQL",
-    ] {
-        assert!(
-            steps.iter().any(|step| step.contains(part)),
-            "{part}: {steps:?}"
-        );
+    for part in
+        ["creating an embedded PostgreSQL", "creating subdirectories", "starting PostgreSQL"]
+    {
+        assert!(steps.iter().any(|step| step.contains(part)), "{part}: {steps:?}");
     }
     let address = cluster.address().expect("server address");
     let mut client = connect(&address);
@@ -62,13 +53,8 @@ fn cluster_is_created_and_survives_restart() {
     drop(client);
     assert_eq!(mode(&data_dir.cluster()), 0o700);
     assert_eq!(mode(&address.socket_dir), 0o700);
-    let owner = fs::metadata(&address.socket_dir)
-        .expect("path exists")
-        .uid();
-    assert_eq!(
-        fs::metadata(data_dir.cluster()).expect("path exists").uid(),
-        owner
-    );
+    let owner = fs::metadata(&address.socket_dir).expect("path exists").uid();
+    assert_eq!(fs::metadata(data_dir.cluster()).expect("path exists").uid(), owner);
     assert_ne!(owner, 0, "PostgreSQL does not run as root");
     if !is_root() {
         assert_eq!(owner, rustix::process::geteuid().as_raw());
@@ -173,8 +159,5 @@ fn large_log_is_rotated() {
     assert!(fs::metadata(&log).expect("open log").len() < 1024 * 1024);
     assert_eq!(mode(&log), 0o600);
     let old = data_dir.data().join("postgres.log.1");
-    assert_eq!(
-        fs::metadata(old).expect("the old log").len(),
-        9 * 1024 * 1024
-    );
+    assert_eq!(fs::metadata(old).expect("the old log").len(), 9 * 1024 * 1024);
 }

@@ -29,12 +29,7 @@ impl Owner {
     pub(crate) fn spawn(data: &Path) -> Owner {
         let binary = std::env::current_exe().expect("test binary path");
         let mut child = Command::new(binary)
-            .args([
-                "--exact",
-                "owner::child_main",
-                "--nocapture",
-                "--test-threads=1",
-            ])
+            .args(["--exact", "owner::child_main", "--nocapture", "--test-threads=1"])
             .env(DATA_DIR_VARIABLE, data)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

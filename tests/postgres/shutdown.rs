@@ -22,9 +22,7 @@ fn open_sessions_do_not_block_stop() {
     start(&mut cluster);
     write_row(&cluster);
     let mut client = connect(&cluster.address().expect("server address"));
-    client
-        .batch_execute("BEGIN; INSERT INTO kept VALUES (2)")
-        .expect("transaction");
+    client.batch_execute("BEGIN; INSERT INTO kept VALUES (2)").expect("transaction");
     assert_eq!(cluster.stop(STOP_TIMEOUT), Stopped::Fast);
     assert!(client.batch_execute("COMMIT").is_err());
     assert_eq!(start(&mut cluster), Started::Started);
@@ -44,15 +42,8 @@ fn stop_escalates_for_hung_backend() {
     let timeout = Duration::from_secs(4);
     let started_at = Instant::now();
     let stopped = cluster.stop(timeout);
-    assert!(
-        started_at.elapsed() < timeout + MARGIN,
-        "{:?}",
-        started_at.elapsed()
-    );
-    assert!(
-        matches!(stopped, Stopped::Immediate | Stopped::Killed),
-        "{stopped:?}"
-    );
+    assert!(started_at.elapsed() < timeout + MARGIN, "{:?}", started_at.elapsed());
+    assert!(matches!(stopped, Stopped::Immediate | Stopped::Killed), "{stopped:?}");
     wait_for_process_exit(session);
     assert_eq!(start(&mut cluster), Started::Started);
     assert_eq!(rows(&cluster), 1);
@@ -70,11 +61,7 @@ fn stop_kills_hung_postmaster() {
     let timeout = Duration::from_secs(3);
     let started_at = Instant::now();
     assert_eq!(cluster.stop(timeout), Stopped::Killed);
-    assert!(
-        started_at.elapsed() < timeout + MARGIN,
-        "{:?}",
-        started_at.elapsed()
-    );
+    assert!(started_at.elapsed() < timeout + MARGIN, "{:?}", started_at.elapsed());
     wait_for_process_exit(pid);
     assert_eq!(start(&mut cluster), Started::Started);
     assert_eq!(rows(&cluster), 1);

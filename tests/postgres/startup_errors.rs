@@ -34,15 +34,9 @@ fn version_mismatch_is_rejected() {
     let data_dir = DataDir::with_cluster();
     fs::write(data_dir.cluster().join("PG_VERSION"), "9.6\n").expect("version");
     let err = open_error(data_dir.config());
-    assert!(
-        matches!(err, EmbeddedError::VersionMismatch { .. }),
-        "{err:?}"
-    );
+    assert!(matches!(err, EmbeddedError::VersionMismatch { .. }), "{err:?}");
     let text = err.to_string();
-    assert!(
-        text.contains("PostgreSQL 9.6") && text.contains("QUEEN_PG_BIN"),
-        "{text}"
-    );
+    assert!(text.contains("PostgreSQL 9.6") && text.contains("QUEEN_PG_BIN"), "{text}");
 }
 
 #[test]
@@ -55,10 +49,7 @@ fn start_failure_includes_server_log() {
     let err = try_start(&mut cluster).expect_err("start should fail");
     assert!(matches!(err, EmbeddedError::StartFailed { .. }), "{err:?}");
     let message = err.to_string();
-    assert!(
-        message.contains("no_such_setting") && message.contains("postgres.log"),
-        "{message}"
-    );
+    assert!(message.contains("no_such_setting") && message.contains("postgres.log"), "{message}");
     assert_eq!(cluster.address(), None);
     fs::write(&conf, text).expect("access postgresql.conf");
     start(&mut cluster);
@@ -71,9 +62,7 @@ fn cluster_permissions_are_repaired() {
     fs::set_permissions(data_dir.cluster(), open).expect("set permissions");
     let mut cluster = data_dir.open();
     start(&mut cluster);
-    let mode = fs::metadata(data_dir.cluster())
-        .expect("stat cluster")
-        .mode();
+    let mode = fs::metadata(data_dir.cluster()).expect("stat cluster").mode();
     assert_eq!(mode & 0o777, 0o700);
 }
 
@@ -93,10 +82,7 @@ fn symlinked_log_is_rejected() {
 fn uncreatable_data_dir_is_reported() {
     let data_dir = DataDir::empty();
     fs::write(data_dir.data(), "a file").expect("access file");
-    let err = open_error(EmbeddedConfig::new(
-        data_dir.data().join("deeper"),
-        installations(),
-    ));
+    let err = open_error(EmbeddedConfig::new(data_dir.data().join("deeper"), installations()));
     assert!(matches!(err, EmbeddedError::Io { .. }), "{err:?}");
     assert!(err.to_string().contains("QUEEN_DATA_DIR"), "{err}");
 }
@@ -125,10 +111,7 @@ fn inaccessible_parent_directory_is_reported() {
         }
         other => panic!("{other:?}"),
     }
-    assert!(
-        text.contains("QUEEN_DATA_DIR") && text.contains("/closed; grant access"),
-        "{text}"
-    );
+    assert!(text.contains("QUEEN_DATA_DIR") && text.contains("/closed; grant access"), "{text}");
     fs::set_permissions(&closed, fs::Permissions::from_mode(0o711)).expect("set permissions");
     drop(data_dir.open());
 }

@@ -50,9 +50,8 @@ impl ShardPair {
     /// Removes and returns a shard's pending replies, oldest first.
     fn replies(&mut self, shard: usize) -> Vec<Reply> {
         let effects = std::mem::take(&mut self.effects[shard]);
-        let (replies, rest) = effects
-            .into_iter()
-            .partition(|effect| matches!(effect, Effect::Reply { .. }));
+        let (replies, rest) =
+            effects.into_iter().partition(|effect| matches!(effect, Effect::Reply { .. }));
         self.effects[shard] = rest;
         let replies: Vec<Effect> = replies;
         let reply = |effect| match effect {
@@ -86,12 +85,7 @@ impl ShardPair {
 }
 
 fn request_id(core: usize, request: u64) -> RequestId {
-    RequestId {
-        core: core as u16,
-        connection: 0,
-        request,
-        generation: 0,
-    }
+    RequestId { core: core as u16, connection: 0, request, generation: 0 }
 }
 
 fn push(queue: &str, partition: &str, payload: &'static str) -> Command<'static> {
@@ -112,17 +106,9 @@ fn partition_of(queue: &str, shard: usize) -> String {
 
 /// Creates a full `dropOldest` queue whose only message is on shard `holder`.
 fn full_queue(pair: &mut ShardPair, holder: usize) {
-    let home = usize::from(routing::owner(
-        TenantId::DEFAULT,
-        QUEUE,
-        DEFAULT_PARTITION,
-        2,
-    ));
-    let options = QueueOptions {
-        max_length: Some(1),
-        policy: Policy::DropOldest,
-        ..QueueOptions::default()
-    };
+    let home = usize::from(routing::owner(TenantId::DEFAULT, QUEUE, DEFAULT_PARTITION, 2));
+    let options =
+        QueueOptions { max_length: Some(1), policy: Policy::DropOldest, ..QueueOptions::default() };
     pair.apply(
         home,
         Command::Configure(Configure {
@@ -141,29 +127,20 @@ fn full_queue(pair: &mut ShardPair, holder: usize) {
 /// push was rejected after a message had already been evicted for it.
 #[test]
 fn blocked_push_keeps_its_reservation() {
-    let mut pair = ShardPair::new(RegistryConfig {
-        broker_bytes: 2,
-        queue_bytes: 2,
-        ..registry_config(2)
-    });
+    let mut pair =
+        ShardPair::new(RegistryConfig { broker_bytes: 2, queue_bytes: 2, ..registry_config(2) });
     full_queue(&mut pair, 1);
     pair.apply(0, push(QUEUE, &partition_of(QUEUE, 0), "2"));
     assert!(pair.replies(0).is_empty(), "the push should block");
     pair.apply(0, push("other", &partition_of("other", 0), "3"));
     let rejected = pair.replies(0).pop();
     assert!(
-        matches!(
-            rejected,
-            Some(Reply::Rejected(RequestError::Unavailable { .. }))
-        ),
+        matches!(rejected, Some(Reply::Rejected(RequestError::Unavailable { .. }))),
         "{rejected:?}"
     );
     pair.deliver();
     let stored = pair.replies(0).pop();
-    assert!(
-        matches!(stored, Some(Reply::Pushed(Pushed { count: 1, .. }))),
-        "{stored:?}"
-    );
+    assert!(matches!(stored, Some(Reply::Pushed(Pushed { count: 1, .. }))), "{stored:?}");
 }
 
 /// A short scheduling stall rejected a push after a message had been evicted for it.
@@ -191,19 +168,13 @@ fn blocked_pushes_are_limited() {
     pair.apply(0, push(QUEUE, &partition, "2"));
     let rejected = pair.replies(0).pop();
     assert!(
-        matches!(
-            rejected,
-            Some(Reply::Rejected(RequestError::Overloaded { .. }))
-        ),
+        matches!(rejected, Some(Reply::Rejected(RequestError::Overloaded { .. }))),
         "{rejected:?}"
     );
     // They resume in order, a limited number per step, each evicting its predecessor.
     pair.deliver();
     let mut stored = pair.replies(0).len();
-    while let Some(next) = pair.shards[0]
-        .next_deadline()
-        .filter(|at| *at == MonoTime::ZERO)
-    {
+    while let Some(next) = pair.shards[0].next_deadline().filter(|at| *at == MonoTime::ZERO) {
         pair.shards[0].run_due(next, &mut pair.effects[0]);
         let more = pair.replies(0).len();
         assert!(more <= limits::BLOCKED_STEP_MAX, "{more} in one step");
@@ -224,12 +195,7 @@ fn full_channel_does_not_affect_unrelated_queues() {
     let mut requests = 0;
     let mut serve = |command| {
         requests += 1;
-        core.command(
-            MonoTime::ZERO,
-            request_id(0, requests),
-            TenantId::DEFAULT,
-            command,
-        )
+        core.command(MonoTime::ZERO, request_id(0, requests), TenantId::DEFAULT, command)
     };
     let home_of = |name: &str| routing::owner(TenantId::DEFAULT, name, DEFAULT_PARTITION, 2);
     let mut names = (0..).map(|number| format!("q{number}"));
@@ -238,20 +204,12 @@ fn full_channel_does_not_affect_unrelated_queues() {
     let remote_push = || push(&remote, DEFAULT_PARTITION, "1");
     assert!(matches!(serve(remote_push()), Outcome::Pending));
     let full = serve(remote_push()).reply();
-    assert!(
-        matches!(full, Some(Reply::Rejected(RequestError::Overloaded { .. }))),
-        "{full:?}"
-    );
+    assert!(matches!(full, Some(Reply::Rejected(RequestError::Overloaded { .. }))), "{full:?}");
     assert!(matches!(
         serve(push(&local, DEFAULT_PARTITION, "1")).reply(),
         Some(Reply::Pushed(Pushed { count: 1, .. }))
     ));
-    let reset = serve(Command::Reset(
-        QueueName::new(local.as_str()).expect("valid name"),
-    ));
+    let reset = serve(Command::Reset(QueueName::new(local.as_str()).expect("valid name")));
     let reset = reset.reply();
-    assert!(
-        matches!(reset, Some(Reply::Reset { dropped: 1 })),
-        "{reset:?}"
-    );
+    assert!(matches!(reset, Some(Reply::Reset { dropped: 1 })), "{reset:?}");
 }

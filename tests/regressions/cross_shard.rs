@@ -61,16 +61,8 @@ fn ready_flag_may_clear_during_pop() {
     let mut shard = shard_of_two(home, &registry);
     let mut effects = Vec::new();
     let mut pop = |request| {
-        let pop = Pop {
-            wait_ms: Some(1_000),
-            ..pop_of("g")
-        };
-        let client = RequestId {
-            core: home,
-            connection: 0,
-            request,
-            generation: 0,
-        };
+        let pop = Pop { wait_ms: Some(1_000), ..pop_of("g") };
+        let client = RequestId { core: home, connection: 0, request, generation: 0 };
         let (tenant, mut command) = (TenantId::DEFAULT, Command::Pop(pop));
         shard.apply(MonoTime::ZERO, client, tenant, &mut command, &mut effects);
         shard.cancel(MonoTime::ZERO, client, &mut effects);
@@ -116,10 +108,7 @@ fn window_counts_messages_left_on_other_shards() {
 #[test]
 fn window_change_releases_remote_messages() {
     let broker = broker();
-    for (number, changed) in [window(0, 2), window(300, 20), json!({})]
-        .into_iter()
-        .enumerate()
-    {
+    for (number, changed) in [window(0, 2), window(300, 20), json!({})].into_iter().enumerate() {
         let (queue, partitions) = spread_queue(&broker, &format!("changed-{number}"));
         queue.configure(window(0, 10));
         queue.push_to(&partitions[0], &[json!(1), json!(2), json!(3)]);
@@ -139,12 +128,7 @@ fn pop_waiting(client: &mut Client, queue: &Queue, query: &str) -> usize {
 
 /// Pushes `payloads`, resets the queue and returns the push reply.
 fn push_and_reset(shard: &mut Shard, partition: &str, payloads: Vec<Bytes>) -> Reply {
-    let client = RequestId {
-        core: 0,
-        connection: 0,
-        request: 0,
-        generation: 0,
-    };
+    let client = RequestId { core: 0, connection: 0, request: 0, generation: 0 };
     let push = Push {
         queue: queue(),
         partition: PartitionName::new(partition).expect("valid name"),
@@ -153,13 +137,7 @@ fn push_and_reset(shard: &mut Shard, partition: &str, payloads: Vec<Bytes>) -> R
     };
     let mut effects = Vec::new();
     let mut run = |mut command| {
-        shard.apply(
-            MonoTime::ZERO,
-            client,
-            TenantId::DEFAULT,
-            &mut command,
-            &mut effects,
-        );
+        shard.apply(MonoTime::ZERO, client, TenantId::DEFAULT, &mut command, &mut effects);
     };
     run(Command::Push(push));
     run(Command::Reset(QueueName::new("q").expect("valid name")));
@@ -191,10 +169,7 @@ fn rejected_push_does_not_reserve_capacity() {
     let payload = Bytes::from(vec![b'1'; 100]);
     for _ in 0..300_000 {
         let reply = push_and_reset(&mut small, "small", vec![payload.clone()]);
-        assert!(
-            matches!(reply, Reply::Pushed(Pushed { count: 1, .. })),
-            "{reply:?}"
-        );
+        assert!(matches!(reply, Reply::Pushed(Pushed { count: 1, .. })), "{reply:?}");
     }
     drop(running);
     other.join().expect("the other shard's thread");

@@ -63,27 +63,16 @@ impl TestShard {
     ) -> Option<Reply> {
         self.now = MonoTime::ZERO.after_ms(ms);
         self.requests += 1;
-        let request_id = RequestId {
-            core: 0,
-            connection: 0,
-            request: self.requests,
-            generation: 0,
-        };
+        let request_id =
+            RequestId { core: 0, connection: 0, request: self.requests, generation: 0 };
         let tenant = TenantId::DEFAULT;
-        self.shard.apply(
-            self.now,
-            request_id,
-            tenant,
-            &mut command,
-            &mut self.effects,
-        );
+        self.shard.apply(self.now, request_id, tenant, &mut command, &mut self.effects);
         let mut own_reply = None;
         for effect in self.effects.drain(..) {
             match effect {
-                Effect::Reply {
-                    request_id: to,
-                    reply,
-                } if to == request_id => own_reply = Some(reply),
+                Effect::Reply { request_id: to, reply } if to == request_id => {
+                    own_reply = Some(reply)
+                }
                 Effect::Reply { .. } => {}
                 Effect::Send { .. } => panic!("unexpected cross-shard message"),
             }
@@ -172,33 +161,18 @@ fn popped(reply: Option<Reply>) -> usize {
 #[test]
 fn delete_during_expiry_leaves_no_timer() {
     let mut fixture = TestShard::new();
-    fixture.configure(
-        0,
-        QueueOptions {
-            ttl_ms: Some(2_000),
-            ..QueueOptions::default()
-        },
-    );
+    fixture.configure(0, QueueOptions { ttl_ms: Some(2_000), ..QueueOptions::default() });
     assert_eq!(popped(fixture.pop(0, pop_of("slow"))), 0);
     fixture.push(0, "p", limits::EXPIRE_STEP_MAX);
-    let quick = || Pop {
-        auto_ack: true,
-        ..pop_of("quick")
-    };
+    let quick = || Pop { auto_ack: true, ..pop_of("quick") };
     while popped(fixture.pop(1, quick())) > 0 {}
     fixture.push(1_500, "p", 1);
     assert_eq!(popped(fixture.pop(1_500, pop_of("quick"))), 1);
-    let waiting = Pop {
-        wait_ms: Some(60_000),
-        ..pop_of("quick")
-    };
+    let waiting = Pop { wait_ms: Some(60_000), ..pop_of("quick") };
     assert!(fixture.pop(1_600, waiting).is_none(), "the pop should park");
     // By now the lease has expired and a full step of messages is past its TTL.
     let deleted = fixture.apply(2_600, queen_ephemeral::types::Command::Delete(queue()));
-    assert!(matches!(
-        deleted,
-        Some(Reply::Deleted { deleted: true, .. })
-    ));
+    assert!(matches!(deleted, Some(Reply::Deleted { deleted: true, .. })));
     fixture.run_due(1_000_000);
     fixture.shard.check();
     assert_eq!(fixture.shard.next_deadline(), None);
@@ -208,13 +182,7 @@ fn delete_during_expiry_leaves_no_timer() {
 #[test]
 fn expiry_work_per_iteration_is_limited() {
     let mut fixture = TestShard::new();
-    fixture.configure(
-        0,
-        QueueOptions {
-            ttl_ms: Some(1_000),
-            ..QueueOptions::default()
-        },
-    );
+    fixture.configure(0, QueueOptions { ttl_ms: Some(1_000), ..QueueOptions::default() });
     let partitions = 3 * limits::DUE_STEP_MAX;
     for number in 0..partitions {
         fixture.push(0, &format!("p{number}"), 1);
@@ -223,10 +191,7 @@ fn expiry_work_per_iteration_is_limited() {
         fixture.run_due(2_000);
         let dropped = fixture.shard.statistics().dropped.ttl as usize;
         assert_eq!(dropped, iteration * limits::DUE_STEP_MAX);
-        let due = fixture
-            .shard
-            .next_deadline()
-            .is_some_and(|at| at <= fixture.now);
+        let due = fixture.shard.next_deadline().is_some_and(|at| at <= fixture.now);
         assert_eq!(due, iteration < 3);
     }
     // The limit also applies to many messages in a few rings.
@@ -247,10 +212,7 @@ fn deleted_queue_leaves_no_timer() {
         assert_eq!(popped(fixture.pop(number, pop_of("g"))), 0);
         assert!(fixture.shard.next_deadline().is_some());
         let deleted = fixture.apply(number, queen_ephemeral::types::Command::Delete(queue()));
-        assert!(matches!(
-            deleted,
-            Some(Reply::Deleted { deleted: true, .. })
-        ));
+        assert!(matches!(deleted, Some(Reply::Deleted { deleted: true, .. })));
         assert_eq!(fixture.shard.next_deadline(), None);
     }
 }
@@ -260,18 +222,12 @@ fn deleted_queue_leaves_no_timer() {
 #[test]
 fn expired_message_is_not_requeued() {
     let mut fixture = TestShard::new();
-    let options = |ttl_ms| QueueOptions {
-        ttl_ms,
-        lease_ms: Some(60_000),
-        ..QueueOptions::default()
-    };
+    let options =
+        |ttl_ms| QueueOptions { ttl_ms, lease_ms: Some(60_000), ..QueueOptions::default() };
     fixture.configure(0, options(Some(1_000)));
     assert_eq!(popped(fixture.pop(0, pop_of("keeps"))), 0);
     fixture.push(0, "p", 1);
-    let settled = Pop {
-        auto_ack: true,
-        ..pop_of("vanishes")
-    };
+    let settled = Pop { auto_ack: true, ..pop_of("vanishes") };
     let Some(Reply::Popped(undelivered)) = fixture.pop(1, settled) else {
         panic!("expected a pop reply");
     };
@@ -280,9 +236,7 @@ fn expired_message_is_not_requeued() {
     fixture.run_due(1_200);
     fixture.configure(1_300, options(None));
     fixture.now = MonoTime::ZERO.after_ms(1_400);
-    fixture
-        .shard
-        .requeue(fixture.now, undelivered, &mut fixture.effects);
+    fixture.shard.requeue(fixture.now, undelivered, &mut fixture.effects);
     fixture.shard.check();
     assert_eq!(popped(fixture.pop(1_500, pop_of("vanishes"))), 0);
     // Both groups missed it, but it counts as one drop, when the last lease expires.
@@ -295,25 +249,16 @@ fn expired_message_is_not_requeued() {
 /// or, given spare capacity, delivered to the group that had skipped it.
 #[test]
 fn dropped_message_is_not_requeued_or_recounted() {
-    let drop_oldest = QueueOptions {
-        max_length: Some(1),
-        policy: Policy::DropOldest,
-        ..QueueOptions::default()
-    };
-    let short_lived = QueueOptions {
-        ttl_ms: Some(1_000),
-        ..QueueOptions::default()
-    };
+    let drop_oldest =
+        QueueOptions { max_length: Some(1), policy: Policy::DropOldest, ..QueueOptions::default() };
+    let short_lived = QueueOptions { ttl_ms: Some(1_000), ..QueueOptions::default() };
     for (options, by_bounds) in [(drop_oldest, true), (short_lived, false)] {
         for has_capacity in [false, true] {
             let mut fixture = TestShard::new();
             fixture.configure(0, options);
             assert_eq!(popped(fixture.pop(0, pop_of("slow"))), 0);
             fixture.push(0, "p", 1);
-            let settled = Pop {
-                auto_ack: true,
-                ..pop_of("vanishes")
-            };
+            let settled = Pop { auto_ack: true, ..pop_of("vanishes") };
             let Some(Reply::Popped(undelivered)) = fixture.pop(1, settled) else {
                 panic!("expected a pop reply");
             };
@@ -328,21 +273,11 @@ fn dropped_message_is_not_requeued_or_recounted() {
             };
             fixture.configure(1_300, after);
             fixture.now = MonoTime::ZERO.after_ms(1_400);
-            fixture
-                .shard
-                .requeue(fixture.now, undelivered, &mut fixture.effects);
+            fixture.shard.requeue(fixture.now, undelivered, &mut fixture.effects);
             fixture.shard.check();
             let dropped = fixture.shard.statistics().dropped;
-            assert_eq!(
-                dropped.bounds,
-                u64::from(by_bounds),
-                "has_capacity: {has_capacity}"
-            );
-            assert_eq!(
-                dropped.ttl,
-                u64::from(!by_bounds),
-                "has_capacity: {has_capacity}"
-            );
+            assert_eq!(dropped.bounds, u64::from(by_bounds), "has_capacity: {has_capacity}");
+            assert_eq!(dropped.ttl, u64::from(!by_bounds), "has_capacity: {has_capacity}");
             let left = usize::from(by_bounds);
             for group in ["slow", "vanishes"] {
                 assert_eq!(
@@ -360,11 +295,7 @@ fn dropped_message_is_not_requeued_or_recounted() {
 #[test]
 fn requeue_wakes_every_eligible_group() {
     let mut fixture = TestShard::with_linger(0);
-    let one_of = |group, auto_ack| Pop {
-        batch: 1,
-        auto_ack,
-        ..pop_of(group)
-    };
+    let one_of = |group, auto_ack| Pop { batch: 1, auto_ack, ..pop_of(group) };
     assert_eq!(popped(fixture.pop(0, pop_of("first"))), 0);
     fixture.push(0, "p", 2);
     assert_eq!(popped(fixture.pop(1, one_of("first", false))), 1);
@@ -374,14 +305,9 @@ fn requeue_wakes_every_eligible_group() {
     assert_eq!(undelivered.messages.len(), 1);
     // The new group starts at the leased message, the only one left.
     assert_eq!(popped(fixture.pop(3, pop_of("late"))), 1);
-    let waiting = Pop {
-        wait_ms: Some(10_000),
-        ..pop_of("late")
-    };
+    let waiting = Pop { wait_ms: Some(10_000), ..pop_of("late") };
     assert!(fixture.pop(4, waiting).is_none(), "the pop should park");
-    fixture
-        .shard
-        .requeue(fixture.now, undelivered, &mut fixture.effects);
+    fixture.shard.requeue(fixture.now, undelivered, &mut fixture.effects);
     fixture.shard.check();
     let woken = fixture.effects.drain(..).map(|effect| match effect {
         Effect::Reply { reply, .. } => popped(Some(reply)),
@@ -404,41 +330,23 @@ fn cursors_per_queue_are_limited() {
     let end_ms = partitions as u64;
     for ms in 0..end_ms {
         let reply = fixture.push(ms, &format!("p{ms}"), 1);
-        assert!(
-            matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))),
-            "{reply:?}"
-        );
+        assert!(matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))), "{reply:?}");
     }
     let reply = fixture.push(end_ms, "one too many", 1);
     assert!(
-        matches!(
-            reply,
-            Some(Reply::Rejected(RequestError::QuotaExceeded { .. }))
-        ),
+        matches!(reply, Some(Reply::Rejected(RequestError::QuotaExceeded { .. }))),
         "{reply:?}"
     );
     let reply = fixture.push(end_ms, "p0", 1);
-    assert!(
-        matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))),
-        "{reply:?}"
-    );
+    assert!(matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))), "{reply:?}");
     fixture.apply(end_ms, queen_ephemeral::types::Command::Delete(queue()));
     let mut effects = Vec::new();
     for _ in 0..2 * partitions {
         fixture.shard.run_due(fixture.now, &mut effects);
     }
-    assert!(matches!(
-        effects[..],
-        [Effect::Reply {
-            reply: Reply::Deleted { .. },
-            ..
-        }]
-    ));
+    assert!(matches!(effects[..], [Effect::Reply { reply: Reply::Deleted { .. }, .. }]));
     let reply = fixture.push(end_ms, "one too many", 1);
-    assert!(
-        matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))),
-        "{reply:?}"
-    );
+    assert!(matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))), "{reply:?}");
 }
 
 /// Writing a log line to a closed stderr crashed the process.
@@ -478,18 +386,13 @@ fn reply_channel_overflow_is_flushed() {
     while clients.len() * POPS_PER_CLIENT < 4 * limits::REPLY_CHANNEL_SLOTS {
         let mut client = broker.client();
         client.set_read_timeout(std::time::Duration::from_secs(20));
-        client.send_raw(
-            &client
-                .request_bytes("GET", &target, None)
-                .repeat(POPS_PER_CLIENT),
-        );
+        client.send_raw(&client.request_bytes("GET", &target, None).repeat(POPS_PER_CLIENT));
         clients.push(client);
         let parked = (clients.len() * POPS_PER_CLIENT) as u64;
         eventually("all pops are parked", || queue.waiting() == parked);
     }
-    let payloads: Vec<serde_json::Value> = (0..clients.len() * POPS_PER_CLIENT)
-        .map(Into::into)
-        .collect();
+    let payloads: Vec<serde_json::Value> =
+        (0..clients.len() * POPS_PER_CLIENT).map(Into::into).collect();
     queue.push_to("Default", &payloads);
     for client in &mut clients {
         for _ in 0..POPS_PER_CLIENT {
@@ -513,15 +416,8 @@ fn depth_reports_share_the_response_budget() {
         shard.apply(0, queen_ephemeral::types::Command::Depth { queue, group })
     };
     let reports = [depth(), depth(), depth()];
-    assert!(
-        reports
-            .iter()
-            .all(|reply| matches!(reply, Some(Reply::Depth(_))))
-    );
-    assert!(matches!(
-        depth(),
-        Some(Reply::Rejected(RequestError::Overloaded { .. }))
-    ));
+    assert!(reports.iter().all(|reply| matches!(reply, Some(Reply::Depth(_)))));
+    assert!(matches!(depth(), Some(Reply::Rejected(RequestError::Overloaded { .. }))));
     drop(reports);
     assert_eq!(budget.used_bytes(), 0);
 }

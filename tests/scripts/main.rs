@@ -62,11 +62,7 @@ fn text(output: &Output) -> (String, String) {
 fn run(command: &mut Command, status: i32) -> (String, String) {
     let output = command.output().expect("spawn timeout");
     let (stdout, stderr) = text(&output);
-    assert_eq!(
-        output.status.code(),
-        Some(status),
-        "{command:?}:\n{stdout}{stderr}"
-    );
+    assert_eq!(output.status.code(), Some(status), "{command:?}:\n{stdout}{stderr}");
     (stdout, stderr)
 }
 
@@ -82,24 +78,16 @@ fn scenarios(tool: &str, extension: &str) -> BTreeSet<String> {
 }
 
 fn every_scenario() -> Vec<(&'static str, String)> {
-    let for_tool = |tool, extension| {
-        scenarios(tool, extension)
-            .into_iter()
-            .map(move |name| (tool, name))
-    };
-    for_tool("wrk", ".lua")
-        .chain(for_tool("k6", ".js"))
-        .collect()
+    let for_tool =
+        |tool, extension| scenarios(tool, extension).into_iter().map(move |name| (tool, name));
+    for_tool("wrk", ".lua").chain(for_tool("k6", ".js")).collect()
 }
 
 #[track_caller]
 fn assert_scripts_pass(tool: &'static str) {
     for (_, name) in every_scenario().iter().filter(|(other, _)| *other == tool) {
         let (stdout, _) = run(&mut scenario(tool, name, &["--tiny"]), 0);
-        assert!(
-            stdout.ends_with(&format!("\nok: {tool} {name}\n")),
-            "{stdout}"
-        );
+        assert!(stdout.ends_with(&format!("\nok: {tool} {name}\n")), "{stdout}");
         assert!(stdout.starts_with("broker: process "), "{stdout}");
     }
 }
@@ -128,17 +116,11 @@ fn scenarios_are_listed_and_documented() {
     };
     for (tool, name) in all {
         let command = format!("bash loadtest/run.sh {tool} {name}");
-        let listed = list
-            .lines()
-            .map(parse_line)
-            .find(|(listed, _)| *listed == command);
+        let listed = list.lines().map(parse_line).find(|(listed, _)| *listed == command);
         let (_, description) = listed.unwrap_or_else(|| panic!("{command} in {list}"));
         assert!(!description.is_empty(), "{command} has no description");
         let is_documented = docs.lines().any(|line| parse_line(line).0 == command);
-        assert!(
-            is_documented,
-            "{command} is missing from docs/benchmarks.md"
-        );
+        assert!(is_documented, "{command} is missing from docs/benchmarks.md");
     }
 }
 
@@ -150,10 +132,7 @@ fn rejected_request_fails_run() {
         command.env("QUEEN_EPHEMERAL_MAX_BYTES", "1");
         let (stdout, stderr) = run(&mut command, 1);
         assert!(stdout.contains("503"), "{stdout}{stderr}");
-        assert!(
-            stderr.ends_with(&format!("\nFAILED: {tool} {name}\n")),
-            "{stderr}"
-        );
+        assert!(stderr.ends_with(&format!("\nFAILED: {tool} {name}\n")), "{stderr}");
     }
 }
 
@@ -219,10 +198,7 @@ fn interrupt(tool: &str, name: &str, kind: Signal) {
     let mut stderr = String::new();
     let mut stream = child.stderr.take().expect("stderr is piped");
     stream.read_to_string(&mut stderr).expect("read stderr");
-    assert!(
-        stderr.ends_with(&format!("FAILED: {tool} {name}\n")),
-        "{stderr}"
-    );
+    assert!(stderr.ends_with(&format!("FAILED: {tool} {name}\n")), "{stderr}");
 }
 
 #[test]

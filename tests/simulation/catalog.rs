@@ -89,12 +89,8 @@ impl Harness {
 
     fn submit(&mut self, core: usize, command: Command<'_>) {
         self.requests += 1;
-        let request_id = RequestId {
-            core: core as u16,
-            connection: 1,
-            request: self.requests,
-            generation: 1,
-        };
+        let request_id =
+            RequestId { core: core as u16, connection: 1, request: self.requests, generation: 1 };
         let call = Call::Command(command);
         let submitted = call.submit(&mut self.cores[core], MonoTime::ZERO, request_id, TENANT);
         if submitted.ready().is_none() {
@@ -143,12 +139,8 @@ impl Harness {
             CatalogOp::Policy(_) | CatalogOp::Grants(_) => panic!("not part of the workload"),
             CatalogOp::Declare(configure) => {
                 let length = configure.options.max_length.expect("given");
-                self.stored
-                    .insert(configure.queue.as_str().to_owned(), length);
-                Command::Configure(Configure {
-                    stored: true,
-                    ..configure
-                })
+                self.stored.insert(configure.queue.as_str().to_owned(), length);
+                Command::Configure(Configure { stored: true, ..configure })
             }
             CatalogOp::Remove(queue) => {
                 self.stored.remove(queue.as_str());
@@ -160,8 +152,7 @@ impl Harness {
                     request_id: request.request_id,
                     reply: WorkerReply::Json(JsonResponse::ok(&enabled)),
                 });
-                self.engine
-                    .reply(request.request_id.core, Frame::WorkerReply(frame));
+                self.engine.reply(request.request_id.core, Frame::WorkerReply(frame));
                 return true;
             }
         };
@@ -176,11 +167,7 @@ impl Harness {
             other => panic!("{other:?}"),
         };
         let home = routing::owner(TENANT, queue.as_str(), DEFAULT_PARTITION, SHARDS);
-        let forwarded = ShardRequest {
-            request_id,
-            tenant: TENANT,
-            command,
-        };
+        let forwarded = ShardRequest { request_id, tenant: TENANT, command };
         self.engine.send(home, Frame::Request(Box::new(forwarded)));
         let _ = self.engine.take_wakeups();
     }
@@ -195,11 +182,7 @@ impl Harness {
                     moved |= self.deliver(core, from);
                 }
             }
-            let waiting: usize = self
-                .cores
-                .iter()
-                .map(|core| core.mesh().overflow_len())
-                .sum();
+            let waiting: usize = self.cores.iter().map(|core| core.mesh().overflow_len()).sum();
             if !moved && waiting == 0 && self.engine.overflow_len() == 0 {
                 return;
             }
@@ -211,10 +194,7 @@ impl Harness {
 fn configure(queue: &'static str, length: u64) -> Command<'static> {
     Command::Configure(Configure {
         queue: QueueName::new(queue).expect("a name"),
-        options: QueueOptions {
-            max_length: Some(length),
-            ..QueueOptions::default()
-        },
+        options: QueueOptions { max_length: Some(length), ..QueueOptions::default() },
         options_as_sent: format!("{{\"maxLength\":{length}}}").into(),
         stored: false,
     })
@@ -237,10 +217,7 @@ fn step(harness: &mut Harness, random: &mut Random) {
             let length = 1 + random.below(100);
             harness.submit(core, configure(queue, length));
         }
-        1 => harness.submit(
-            core,
-            Command::Delete(QueueName::new(queue).expect("a name")),
-        ),
+        1 => harness.submit(core, Command::Delete(QueueName::new(queue).expect("a name"))),
         2 => {
             let partition = ["Default", "p", "q", "r"][random.below(4) as usize];
             harness.submit(core, push(queue, partition));
@@ -256,10 +233,7 @@ fn step(harness: &mut Harness, random: &mut Random) {
                 unreachable!("a configure")
             };
             let stored = true;
-            let command = Command::Configure(Configure {
-                stored,
-                ..configure
-            });
+            let command = Command::Configure(Configure { stored, ..configure });
             harness.send_home(RequestId::NONE, command);
         }
         5 if !harness.open.is_empty() && random.chance(30) => {
@@ -289,11 +263,7 @@ fn run(seed: u64) {
             let configuration = shared.configuration();
             (configuration.tier == Tier::Declared).then_some(configuration.effective.max_length)
         });
-        assert_eq!(
-            declared,
-            harness.stored.get(queue).copied(),
-            "seed {seed}: {queue}"
-        );
+        assert_eq!(declared, harness.stored.get(queue).copied(), "seed {seed}: {queue}");
     }
     for core in &harness.cores {
         core.shard().check();
@@ -308,10 +278,7 @@ fn queues_converge_to_last_commit() {
 
 #[test]
 fn declare_and_delete_cost_three_hops() {
-    for command in [
-        configure("a", 7),
-        Command::Delete(QueueName::new("a").expect("a name")),
-    ] {
+    for command in [configure("a", 7), Command::Delete(QueueName::new("a").expect("a name"))] {
         let mut harness = Harness::new();
         let home = routing::owner(TENANT, "a", DEFAULT_PARTITION, SHARDS);
         let request_id = usize::from((home + 1) % SHARDS);

@@ -8,12 +8,8 @@ use queen_http::ResponseStyle;
 use queen_server::{Outcome, ShardCore};
 use queen_types::{MonoTime, RequestId, TenantId};
 
-const STYLE: ResponseStyle = ResponseStyle {
-    http_1_0: false,
-    keep_alive: true,
-    head_only: false,
-    cors: false,
-};
+const STYLE: ResponseStyle =
+    ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
 
 #[derive(Debug)]
 pub(crate) enum Call<'a> {
@@ -69,10 +65,7 @@ pub(crate) fn next_reply(core: &mut ShardCore) -> Option<DeferredReply> {
     let queen_server::Response::Ephemeral(response) = completion.response else {
         panic!("not an ephemeral response");
     };
-    Some(DeferredReply {
-        request_id: completion.request_id,
-        reply: check_encoding(response),
-    })
+    Some(DeferredReply { request_id: completion.request_id, reply: check_encoding(response) })
 }
 
 /// Returns the shard's reply to each command of a request.

@@ -65,11 +65,7 @@ impl BrokerBuilder {
         // Tests that need PostgreSQL opt in.
         settings.insert("QUEEN_DURABLE".into(), "off".into());
         settings.insert("RUST_BACKTRACE".into(), "1".into());
-        BrokerBuilder {
-            settings,
-            account: None,
-            wrapper: Vec::new(),
-        }
+        BrokerBuilder { settings, account: None, wrapper: Vec::new() }
     }
 
     /// Defaults for tests that do not depend on the I/O driver or shard count.
@@ -78,9 +74,7 @@ impl BrokerBuilder {
     }
 
     pub(crate) fn shards(&self) -> u16 {
-        self.settings["QUEEN_SHARDS"]
-            .parse()
-            .expect("numeric value")
+        self.settings["QUEEN_SHARDS"].parse().expect("numeric value")
     }
 
     /// Sets an environment variable.
@@ -117,10 +111,11 @@ impl BrokerBuilder {
     pub(crate) fn try_start(&self) -> Result<Broker, StartFailure> {
         for _ in 0..PORT_ATTEMPTS {
             match self.start_on(free_port()) {
-                Err(StartFailure {
-                    status: Some(status),
-                    ..
-                }) if status.code() == Some(EXIT_ADDRESS_IN_USE) => continue,
+                Err(StartFailure { status: Some(status), .. })
+                    if status.code() == Some(EXIT_ADDRESS_IN_USE) =>
+                {
+                    continue;
+                }
                 outcome => return outcome,
             }
         }
@@ -142,10 +137,7 @@ impl BrokerBuilder {
         eventually("broker output reaches EOF", || {
             broker.collectors.iter().all(JoinHandle::is_finished)
         });
-        StartFailure {
-            status: Some(status),
-            output: broker.output(),
-        }
+        StartFailure { status: Some(status), output: broker.output() }
     }
 
     /// Starts a broker without waiting for it to become healthy.
@@ -298,17 +290,9 @@ impl Broker {
     fn wait_until_healthy(&self) -> Result<(), StartFailure> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            let exited = self
-                .child
-                .lock()
-                .unwrap()
-                .try_wait()
-                .expect("wait for child");
+            let exited = self.child.lock().unwrap().try_wait().expect("wait for child");
             if exited.is_some() || Instant::now() > deadline {
-                return Err(StartFailure {
-                    status: exited,
-                    output: self.output(),
-                });
+                return Err(StartFailure { status: exited, output: self.output() });
             }
             if self.is_healthy() {
                 return Ok(());
@@ -365,9 +349,7 @@ impl Broker {
         Client::try_connect(self.address).is_ok_and(|mut client| {
             let request = client.request_bytes("GET", "/health", None);
             client.try_send_raw(&request).is_ok()
-                && client
-                    .try_read()
-                    .is_ok_and(|response| response.status == 200)
+                && client.try_read().is_ok_and(|response| response.status == 200)
         })
     }
 
@@ -405,12 +387,7 @@ impl Broker {
     pub(crate) fn wait_for_exit(&self) -> ExitStatus {
         let mut status = None;
         eventually_within(STOP_TIMEOUT, "the broker exits", || {
-            status = self
-                .child
-                .lock()
-                .unwrap()
-                .try_wait()
-                .expect("wait for child");
+            status = self.child.lock().unwrap().try_wait().expect("wait for child");
             status.is_some()
         });
         status.expect("exit status")
@@ -459,16 +436,10 @@ impl Broker {
     fn memory_bytes(&self, field: &str) -> u64 {
         let status =
             std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("read /proc");
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix(field))
-            .expect("a line for the field");
-        let kilobytes: u64 = line
-            .trim()
-            .trim_end_matches("kB")
-            .trim()
-            .parse()
-            .expect("numeric value");
+        let line =
+            status.lines().find_map(|line| line.strip_prefix(field)).expect("a line for the field");
+        let kilobytes: u64 =
+            line.trim().trim_end_matches("kB").trim().parse().expect("numeric value");
         kilobytes * 1024
     }
 
@@ -489,10 +460,7 @@ impl Broker {
 
 impl Drop for Broker {
     fn drop(&mut self) {
-        let child = self
-            .child
-            .get_mut()
-            .unwrap_or_else(|poison| poison.into_inner());
+        let child = self.child.get_mut().unwrap_or_else(|poison| poison.into_inner());
         let running = matches!(child.try_wait(), Ok(None));
         if running {
             // Fails only if the process has just exited.

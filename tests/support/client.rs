@@ -106,9 +106,7 @@ impl Client {
     }
 
     pub(crate) fn set_read_timeout(&self, timeout: Duration) {
-        self.stream()
-            .set_read_timeout(Some(timeout))
-            .expect("set timeout");
+        self.stream().set_read_timeout(Some(timeout)).expect("set timeout");
     }
 
     pub(crate) fn request_bytes(&self, method: &str, target: &str, body: Option<&[u8]>) -> Vec<u8> {
@@ -151,8 +149,7 @@ impl Client {
             self.closing = false;
         }
         self.send(method, target, body);
-        self.read_for(method)
-            .unwrap_or_else(|err| panic!("{method} {target}: {err}"))
+        self.read_for(method).unwrap_or_else(|err| panic!("{method} {target}: {err}"))
     }
 
     #[track_caller]
@@ -186,10 +183,7 @@ impl Client {
 
     /// Blocks until a response starts to arrive, without reading it.
     pub(crate) fn wait_for_response(&self) {
-        assert_eq!(
-            uninterrupted(|| self.stream().peek(&mut [0])).expect("response"),
-            1
-        );
+        assert_eq!(uninterrupted(|| self.stream().peek(&mut [0])).expect("response"), 1);
     }
 
     /// Blocks for input and returns whether it is EOF with no unread data.
@@ -211,17 +205,13 @@ impl Client {
 
     /// Half-closes the connection (FIN).
     pub(crate) fn shutdown_write(&self) {
-        self.stream()
-            .shutdown(Shutdown::Write)
-            .expect("configure socket");
+        self.stream().shutdown(Shutdown::Write).expect("configure socket");
     }
 
     /// Aborts the connection (RST).
     pub(crate) fn reset(self) {
         let socket = socket2::Socket::from(self.stream.socket);
-        socket
-            .set_linger(Some(Duration::ZERO))
-            .expect("configure socket");
+        socket.set_linger(Some(Duration::ZERO)).expect("configure socket");
     }
 
     fn fill(&mut self) -> io::Result<bool> {
@@ -246,9 +236,7 @@ impl Client {
                 continue;
             }
             let header_is = |name: &str, expected: &str| {
-                response
-                    .header(name)
-                    .is_some_and(|value| value.eq_ignore_ascii_case(expected))
+                response.header(name).is_some_and(|value| value.eq_ignore_ascii_case(expected))
             };
             self.closing = header_is("connection", "close");
             if method == "HEAD" || response.status == 204 || response.status == 304 {
@@ -257,9 +245,7 @@ impl Client {
             response.body = if header_is("transfer-encoding", "chunked") {
                 self.read_chunks()?
             } else {
-                let length = response
-                    .header("content-length")
-                    .expect("Content-Length header");
+                let length = response.header("content-length").expect("Content-Length header");
                 self.take(length.parse().expect("valid length"))?
             };
             return Ok(response);
@@ -283,11 +269,7 @@ impl Client {
             // Whitespace around a value has no meaning (RFC 9110 section 5.5).
             headers.push((name.to_ascii_lowercase(), value.trim().to_owned()));
         }
-        Ok(Response {
-            status,
-            headers,
-            body: Vec::new(),
-        })
+        Ok(Response { status, headers, body: Vec::new() })
     }
 
     fn read_chunks(&mut self) -> io::Result<Vec<u8>> {
@@ -339,8 +321,5 @@ fn open(address: SocketAddr) -> io::Result<BlockingStream> {
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
-    Ok(BlockingStream {
-        socket: stream,
-        tls: super::tls::session(address),
-    })
+    Ok(BlockingStream { socket: stream, tls: super::tls::session(address) })
 }

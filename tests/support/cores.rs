@@ -26,11 +26,7 @@ pub(crate) struct CorePool {
 impl CorePool {
     pub(crate) fn new(address: SocketAddr, shards: u16) -> Arc<CorePool> {
         let idle = (0..shards).map(|_| Mutex::default()).collect();
-        Arc::new(CorePool {
-            address,
-            idle,
-            probing: Mutex::default(),
-        })
+        Arc::new(CorePool { address, idle, probing: Mutex::default() })
     }
 
     pub(crate) fn count(&self) -> usize {

@@ -40,18 +40,13 @@ pub(crate) fn is_root() -> bool {
 /// Reports a skipped check, bypassing the test harness's output capture.
 pub(crate) fn note(text: &str) {
     let line = format!("NOTE: {text}\n");
-    std::io::stderr()
-        .write_all(line.as_bytes())
-        .expect("stderr");
+    std::io::stderr().write_all(line.as_bytes()).expect("stderr");
 }
 
 pub(crate) fn installations() -> Vec<Installation> {
     let given = std::env::var_os("QUEEN_PG_BIN").map(PathBuf::from);
     let found = find_installations(given.as_deref()).expect("valid QUEEN_PG_BIN");
-    assert!(
-        !found.is_empty(),
-        "PostgreSQL is not installed; run tests/all.sh to install it"
-    );
+    assert!(!found.is_empty(), "PostgreSQL is not installed; run tests/all.sh to install it");
     found
 }
 
@@ -88,11 +83,7 @@ impl DataDir {
         let has_space = statvfs(parent).is_ok_and(|system| {
             system.f_bavail.saturating_mul(system.f_frsize) >= MIN_TMPFS_FREE_BYTES
         });
-        if has_space {
-            DataDir::new_in(parent, name)
-        } else {
-            DataDir::named(name)
-        }
+        if has_space { DataDir::new_in(parent, name) } else { DataDir::named(name) }
     }
 
     fn new_in(parent: &Path, name: &str) -> DataDir {
@@ -100,11 +91,7 @@ impl DataDir {
         fs::create_dir(&root).expect("access directory");
         fs::set_permissions(&root, fs::Permissions::from_mode(0o755)).expect("set permissions");
         let data = root.join(name);
-        DataDir {
-            root,
-            data,
-            is_mounted: false,
-        }
+        DataDir { root, data, is_mounted: false }
     }
 
     pub(crate) fn copy_template_cluster(&self) {
@@ -123,10 +110,7 @@ impl DataDir {
 
     pub(crate) fn resize(&self, size: &str) {
         let options = format!("remount,size={size}");
-        assert!(
-            run("mount", &["-o", &options], &self.data),
-            "remount failed"
-        );
+        assert!(run("mount", &["-o", &options], &self.data), "remount failed");
     }
 
     /// Fills the file system completely and returns the path of the filler file.
@@ -183,9 +167,7 @@ impl DataDir {
     /// SIGQUIT comes first so that PostgreSQL can release its shared memory.
     fn stop_processes(&self) {
         let quit = |pid: &u32| {
-            children_of(*pid)
-                .iter()
-                .for_each(|&child| signal(child, Signal::CONT));
+            children_of(*pid).iter().for_each(|&child| signal(child, Signal::CONT));
             signal(*pid, Signal::CONT);
             signal(*pid, Signal::QUIT);
         };
@@ -295,11 +277,8 @@ fn template() -> PathBuf {
     // memory is removed with the cluster directory.
     let conf = data_dir.cluster().join("postgresql.conf");
     let text = fs::read_to_string(&conf).expect("access postgresql.conf");
-    fs::write(
-        &conf,
-        format!("{text}\nfsync = off\ndynamic_shared_memory_type = mmap\n"),
-    )
-    .expect("access postgresql.conf");
+    fs::write(&conf, format!("{text}\nfsync = off\ndynamic_shared_memory_type = mmap\n"))
+        .expect("access postgresql.conf");
     let mut staging = cached.clone().into_os_string();
     staging.push(format!("-{}", uuid::Uuid::new_v4()));
     copy(&data_dir.cluster(), Path::new(&staging));

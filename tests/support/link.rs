@@ -32,11 +32,7 @@ impl Link {
     pub(crate) fn start() -> Arc<Link> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let link = Arc::new(Link {
-            port,
-            state: Mutex::default(),
-            unblocked: Condvar::new(),
-        });
+        let link = Arc::new(Link { port, state: Mutex::default(), unblocked: Condvar::new() });
         let acceptor = Arc::clone(&link);
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -77,14 +73,7 @@ impl Link {
 
     /// Closes all connections and discards their data.
     pub(crate) fn cut(&self) {
-        for socket in self
-            .state
-            .lock()
-            .unwrap()
-            .sockets
-            .iter()
-            .filter_map(Weak::upgrade)
-        {
+        for socket in self.state.lock().unwrap().sockets.iter().filter_map(Weak::upgrade) {
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
@@ -94,16 +83,12 @@ impl Link {
         if state.is_blocked {
             return Ok(());
         }
-        let server = Arc::new(TcpStream::connect((
-            Ipv4Addr::LOCALHOST,
-            state.target_port,
-        ))?);
+        let server = Arc::new(TcpStream::connect((Ipv4Addr::LOCALHOST, state.target_port))?);
         let client = Arc::new(client);
         state.sockets.retain(|socket| socket.strong_count() > 0);
-        for (source, target, is_response) in [
-            (client.clone(), server.clone(), false),
-            (server, client, true),
-        ] {
+        for (source, target, is_response) in
+            [(client.clone(), server.clone(), false), (server, client, true)]
+        {
             target.set_nodelay(true)?;
             state.sockets.push(Arc::downgrade(&source));
             let link = Arc::clone(self);
@@ -123,12 +108,9 @@ impl Link {
             }
             let count = source.read(&mut buffer[..piece_bytes]).unwrap_or(0);
             self.state.lock().unwrap().is_saturated |= rate.is_some() && count == piece_bytes;
-            drop(
-                self.unblocked
-                    .wait_while(self.state.lock().unwrap(), |state| {
-                        state.is_blocked || (is_response && state.blocks_responses)
-                    }),
-            );
+            drop(self.unblocked.wait_while(self.state.lock().unwrap(), |state| {
+                state.is_blocked || (is_response && state.blocks_responses)
+            }));
             if count == 0 || target.write_all(&buffer[..count]).is_err() {
                 let _ = target.shutdown(Shutdown::Write);
                 return;

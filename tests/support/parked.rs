@@ -61,10 +61,7 @@ impl ParkedPop {
         match self.client.try_read() {
             Ok(response) => panic!("unexpected response: {}", response.text()),
             Err(err) => assert!(
-                matches!(
-                    err.kind(),
-                    io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
-                ),
+                matches!(err.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut),
                 "{err}"
             ),
         }

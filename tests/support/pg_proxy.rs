@@ -96,9 +96,7 @@ impl Drop for PgProxy {
 
 impl Gate {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .unwrap_or_else(|poison| poison.into_inner())
+        self.state.lock().unwrap_or_else(|poison| poison.into_inner())
     }
 
     fn open(&self, change: impl FnOnce(&mut State)) {
@@ -144,10 +142,7 @@ fn proxy_connection(broker: TcpStream, server_port: u16, gate: &Arc<Gate>) -> io
         state.generation
     };
     // The client's startup message has no type byte.
-    let directions = [
-        (0, broker.try_clone()?, server.try_clone()?),
-        (1, server, broker),
-    ];
+    let directions = [(0, broker.try_clone()?, server.try_clone()?), (1, server, broker)];
     let is_engine = Arc::new(AtomicBool::new(false));
     for (tag_len, mut source, mut target) in directions {
         let (gate, is_engine) = (Arc::clone(gate), Arc::clone(&is_engine));

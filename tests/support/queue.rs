@@ -27,11 +27,8 @@ pub(crate) fn name_with_owners(
 ) -> String {
     let owner_without = |name: &str, absent| {
         let owners = (1..=members).filter(|&member| member != absent).collect();
-        Placement {
-            owners,
-            ..Placement::default()
-        }
-        .remote_owner(PlacementKey::new(TenantId::DEFAULT, name))
+        Placement { owners, ..Placement::default() }
+            .remote_owner(PlacementKey::new(TenantId::DEFAULT, name))
     };
     std::iter::repeat_with(|| unique("q"))
         .find(|name| {
@@ -66,10 +63,7 @@ impl Message {
 }
 
 pub(crate) fn payloads(messages: &[Message]) -> Vec<Value> {
-    messages
-        .iter()
-        .map(|message| message.payload.clone())
-        .collect()
+    messages.iter().map(|message| message.payload.clone()).collect()
 }
 
 /// The integers `range` as payloads.
@@ -185,10 +179,8 @@ impl Queue {
 
     #[track_caller]
     pub(crate) fn try_push(&self, partition: Option<&str>, payloads: &[Value]) -> Response {
-        let messages: Vec<Value> = payloads
-            .iter()
-            .map(|payload| json!({"payload": payload}))
-            .collect();
+        let messages: Vec<Value> =
+            payloads.iter().map(|payload| json!({"payload": payload})).collect();
         let mut body = json!({"queue": self.name, "messages": messages});
         if let Some(partition) = partition {
             body["partition"] = json!(partition);
@@ -199,10 +191,7 @@ impl Queue {
     /// Builds a pop request target. `query` contains further parameters, already percent-encoded.
     pub(crate) fn pop_target(&self, query: &str) -> String {
         let separator = if query.is_empty() { "" } else { "&" };
-        format!(
-            "/api/v1/ephemeral/pop?queue={}{separator}{query}",
-            encode(&self.name)
-        )
+        format!("/api/v1/ephemeral/pop?queue={}{separator}{query}", encode(&self.name))
     }
 
     #[track_caller]
@@ -231,10 +220,8 @@ impl Queue {
     /// Acknowledges `(id, status)` pairs and returns their outcomes.
     #[track_caller]
     pub(crate) fn settle(&self, group: Option<&str>, statuses: &[(&str, &str)]) -> Vec<String> {
-        let acks: Vec<Value> = statuses
-            .iter()
-            .map(|(id, status)| json!({"id": id, "status": status}))
-            .collect();
+        let acks: Vec<Value> =
+            statuses.iter().map(|(id, status)| json!({"id": id, "status": status})).collect();
         let mut body = json!({"queue": self.name, "acks": acks});
         if let Some(group) = group {
             body["group"] = json!(group);
@@ -259,15 +246,10 @@ impl Queue {
     /// Completes leased messages and asserts that each outcome is `acked`.
     #[track_caller]
     pub(crate) fn ack(&self, group: Option<&str>, messages: &[Message]) {
-        let statuses: Vec<(&str, &str)> = messages
-            .iter()
-            .map(|message| (message.id.as_str(), "completed"))
-            .collect();
+        let statuses: Vec<(&str, &str)> =
+            messages.iter().map(|message| (message.id.as_str(), "completed")).collect();
         let outcomes = self.settle(group, &statuses);
-        assert!(
-            outcomes.iter().all(|outcome| outcome == "acked"),
-            "{outcomes:?}"
-        );
+        assert!(outcomes.iter().all(|outcome| outcome == "acked"), "{outcomes:?}");
     }
 
     #[track_caller]
@@ -306,8 +288,7 @@ impl Queue {
 
     #[track_caller]
     pub(crate) fn depth_of(&self, group: &str) -> Value {
-        self.try_depth(&format!("?group={}", encode(group)))
-            .expect(200)
+        self.try_depth(&format!("?group={}", encode(group))).expect(200)
     }
 
     /// Returns the group's entry in the depth response.

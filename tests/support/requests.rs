@@ -13,18 +13,11 @@ pub(crate) struct Sample {
 
 /// The requests in `requests.txt`.
 pub(crate) fn listed() -> impl Iterator<Item = Sample> {
-    let lines = include_str!("requests.txt")
-        .lines()
-        .filter(|line| !line.starts_with('#'));
+    let lines = include_str!("requests.txt").lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| {
         let mut parts = line.splitn(4, ' ');
         let [role, method, target, body] = [(); 4].map(|()| parts.next().unwrap_or_default());
-        Sample {
-            access: Some(Access::from_role(role)),
-            method,
-            target: target.to_owned(),
-            body,
-        }
+        Sample { access: Some(Access::from_role(role)), method, target: target.to_owned(), body }
     })
 }
 
@@ -39,11 +32,6 @@ pub(crate) fn generated() -> impl Iterator<Item = Sample> {
             _ if segment.starts_with('{') => "victim",
             _ => segment,
         });
-        Sample {
-            access,
-            method,
-            target: Vec::from_iter(segments).join("/"),
-            body: "",
-        }
+        Sample { access, method, target: Vec::from_iter(segments).join("/"), body: "" }
     })
 }

@@ -15,12 +15,8 @@ pub(crate) enum RestartKind {
     Failover,
 }
 
-pub(crate) const RESTART_KINDS: [RestartKind; 4] = [
-    RestartKind::CleanExit,
-    RestartKind::Crash,
-    RestartKind::Deploy,
-    RestartKind::Failover,
-];
+pub(crate) const RESTART_KINDS: [RestartKind; 4] =
+    [RestartKind::CleanExit, RestartKind::Crash, RestartKind::Deploy, RestartKind::Failover];
 
 /// A broker that is about to be replaced.
 #[derive(Debug)]

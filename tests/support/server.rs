@@ -77,10 +77,7 @@ impl Server {
         server.launch();
         server.wait_until_ready();
         let group = "CREATE ROLE with_password";
-        server
-            .superuser("postgres")
-            .batch_execute(group)
-            .expect("create role");
+        server.superuser("postgres").batch_execute(group).expect("create role");
         Arc::new(server)
     }
 
@@ -146,18 +143,10 @@ impl Server {
                 if self.accepts_connections() {
                     return;
                 }
-                assert!(
-                    Instant::now() < deadline,
-                    "server start timed out: {}",
-                    self.log()
-                );
+                assert!(Instant::now() < deadline, "server start timed out: {}", self.log());
                 step();
             }
-            assert!(
-                Instant::now() < deadline,
-                "server start timed out: {}",
-                self.log()
-            );
+            assert!(Instant::now() < deadline, "server start timed out: {}", self.log());
             step();
         }
     }
@@ -206,10 +195,7 @@ impl Server {
         let create = format!("CREATE DATABASE {name}");
         let mut client = self.superuser("postgres");
         client.batch_execute(&create).expect("create database");
-        Database {
-            server: Arc::clone(self),
-            name,
-        }
+        Database { server: Arc::clone(self), name }
     }
 
     fn try_connect(&self, database: &str) -> Result<Client, postgres::Error> {
@@ -234,9 +220,7 @@ impl Server {
     /// Turns a standby into a primary. Its commits block until it has a standby of its own.
     #[track_caller]
     pub(crate) fn promote(&self) {
-        let row = self
-            .superuser("postgres")
-            .query_one("SELECT pg_promote()", &[]);
+        let row = self.superuser("postgres").query_one("SELECT pg_promote()", &[]);
         assert!(row.unwrap().get::<_, bool>(0), "promotion timed out");
     }
 
@@ -300,10 +284,7 @@ impl Drop for Server {
         if std::thread::panicking() {
             eprintln!("--- log of the server\n{}---", self.log());
         }
-        let child = self
-            .child
-            .get_mut()
-            .unwrap_or_else(|poison| poison.into_inner());
+        let child = self.child.get_mut().unwrap_or_else(|poison| poison.into_inner());
         let Some(child) = child.as_mut() else {
             return;
         };
@@ -370,10 +351,7 @@ impl Database {
 
     /// A `DATABASE_URL` that connects through a proxy on a loopback port.
     pub(crate) fn proxy_url(&self, port: u16) -> String {
-        format!(
-            "postgres://{SUPERUSER}@127.0.0.1:{port}/{}?sslmode=disable",
-            self.name
-        )
+        format!("postgres://{SUPERUSER}@127.0.0.1:{port}/{}?sslmode=disable", self.name)
     }
 
     /// Starts a synchronous standby of the server, and returns its copy of this database.
@@ -388,13 +366,7 @@ impl Database {
         chown(data_dir.data(), Some(uid), Some(gid)).unwrap();
         let primary = format!("host=127.0.0.1 port={} user={SUPERUSER}", self.server.port);
         let backup = Command::new(bin_dir_for(&self.server.data_dir).join("pg_basebackup"))
-            .args([
-                "--checkpoint=fast",
-                "--write-recovery-conf",
-                "-d",
-                &primary,
-                "-D",
-            ])
+            .args(["--checkpoint=fast", "--write-recovery-conf", "-d", &primary, "-D"])
             .arg(data_dir.cluster())
             .uid(uid)
             .gid(gid)
@@ -419,10 +391,7 @@ impl Database {
             let query = "SELECT FROM pg_stat_replication WHERE sync_state = 'sync'";
             client.execute(query, &[]).unwrap() == 1
         });
-        Database {
-            server,
-            name: self.name.clone(),
-        }
+        Database { server, name: self.name.clone() }
     }
 
     pub(crate) fn socket_url(&self) -> String {

@@ -68,9 +68,7 @@ impl Driver {
                     "NOTE: skipped the {} driver: unavailable on this machine\n",
                     self.name()
                 );
-                std::io::stderr()
-                    .write_all(note.as_bytes())
-                    .expect("stderr");
+                std::io::stderr().write_all(note.as_bytes()).expect("stderr");
                 false
             }
         }
@@ -130,10 +128,8 @@ pub(crate) fn each_builder(test: impl Fn(BrokerBuilder) + Sync) {
 pub(crate) fn in_parallel<T: Sync + std::fmt::Debug>(cases: &[T], test: impl Fn(&T) + Sync) {
     thread::scope(|scope| {
         let test = &test;
-        let runs: Vec<_> = cases
-            .iter()
-            .map(|case| (case, scope.spawn(move || test(case))))
-            .collect();
+        let runs: Vec<_> =
+            cases.iter().map(|case| (case, scope.spawn(move || test(case)))).collect();
         let failed: Vec<&T> = runs
             .into_iter()
             .filter_map(|(case, run)| run.join().is_err().then_some(case))

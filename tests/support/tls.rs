@@ -37,10 +37,7 @@ impl Certificate {
 
     pub(crate) fn valid_between(first_year: i32, last_year: i32) -> Certificate {
         let dir = std::env::temp_dir().join(format!("queen-test-{}", uuid::Uuid::new_v4()));
-        let files = CertificateFiles {
-            chain: dir.join("cert.pem"),
-            key: dir.join("key.pem"),
-        };
+        let files = CertificateFiles { chain: dir.join("cert.pem"), key: dir.join("key.pem") };
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(["localhost".into(), "127.0.0.1".into()]).unwrap();
         params.not_before = date_time_ymd(first_year, 1, 1);

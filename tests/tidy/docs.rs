@@ -11,9 +11,7 @@ fn read(path: &str) -> String {
 }
 
 fn pages_and_sources() -> (Vec<File>, Vec<File>) {
-    files()
-        .into_iter()
-        .partition(|file| file.path.ends_with(".md"))
+    files().into_iter().partition(|file| file.path.ends_with(".md"))
 }
 
 fn identifiers(text: &str) -> impl Iterator<Item = &str> {
@@ -23,35 +21,22 @@ fn identifiers(text: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn readme_is_short() {
     let words = read("README.md").split_whitespace().count();
-    assert!(
-        words <= 1_200,
-        "the README has {words} words; move details to docs/"
-    );
+    assert!(words <= 1_200, "the README has {words} words; move details to docs/");
 }
 
 #[test]
 fn code_map_names_every_module() {
     let (page, files) = (read("docs/architecture.md"), files());
-    let modules = files
-        .iter()
-        .filter_map(|file| file.path.strip_prefix("src/")?.split_once('/'));
-    let missing = modules
-        .map(|(name, _)| format!("{name}/"))
-        .filter(|name| !page.contains(name));
-    assert_none(
-        "missing from docs/architecture.md",
-        &Vec::from_iter(BTreeSet::from_iter(missing)),
-    );
+    let modules = files.iter().filter_map(|file| file.path.strip_prefix("src/")?.split_once('/'));
+    let missing = modules.map(|(name, _)| format!("{name}/")).filter(|name| !page.contains(name));
+    assert_none("missing from docs/architecture.md", &Vec::from_iter(BTreeSet::from_iter(missing)));
 }
 
 /// Covers settings, metrics, error codes and test names.
 #[test]
 fn documented_identifiers_exist() {
     let (pages, sources) = pages_and_sources();
-    let known: BTreeSet<&str> = sources
-        .iter()
-        .flat_map(|file| identifiers(&file.text))
-        .collect();
+    let known: BTreeSet<&str> = sources.iter().flat_map(|file| identifiers(&file.text)).collect();
     let mut violations = Vec::new();
     for page in pages {
         let is_ours = |name: &&str| {
@@ -61,9 +46,7 @@ fn documented_identifiers_exist() {
         };
         let is_known =
             |name: &&str| known.contains(name) || known.contains(name.trim_end_matches("_total"));
-        let unknown = identifiers(&page.text)
-            .filter(is_ours)
-            .filter(|name| !is_known(name));
+        let unknown = identifiers(&page.text).filter(is_ours).filter(|name| !is_known(name));
         violations.extend(unknown.map(|name| format!("{}: {name}", page.path)));
     }
     assert_none("documented but not in the code", &violations);
@@ -74,25 +57,18 @@ fn links_and_references_resolve() {
     let (pages, sources) = pages_and_sources();
     let mut targets = Vec::new();
     for page in &pages {
-        let links = page
-            .text
-            .split("](")
-            .skip(1)
-            .filter_map(|rest| rest.split([')', '#']).next());
+        let links = page.text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
         let local = links.filter(|link| !link.contains("://"));
         targets.extend(local.map(|link| (page, Path::new(&page.path).with_file_name(link))));
     }
     for file in &sources {
-        let words = file
-            .text
-            .split(|c: char| !c.is_alphanumeric() && !"/-.".contains(c));
+        let words = file.text.split(|c: char| !c.is_alphanumeric() && !"/-.".contains(c));
         let paths = words.map(|word| word.trim_end_matches('.'));
         let references = paths.filter(|path| path.starts_with("docs/") && path.ends_with(".md"));
         targets.extend(references.map(|path| (file, path.into())));
     }
     targets.retain(|(_, target)| !project_root().join(target).exists());
-    let broken = targets
-        .iter()
-        .map(|(file, target)| format!("{}: {}", file.path, target.display()));
+    let broken =
+        targets.iter().map(|(file, target)| format!("{}: {}", file.path, target.display()));
     assert_none("broken links", &Vec::from_iter(broken));
 }

@@ -69,28 +69,19 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 ];
 
 fn is_within(path: &str, module: &str) -> bool {
-    path.strip_prefix(module)
-        .is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
+    path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
 /// The child of `parent` that contains a path, and its position in `layers`.
 fn layer<'a>(parent: &str, layers: &[&str], path: &'a str) -> Option<(&'a str, usize)> {
     let child = path.strip_prefix(parent)?.strip_prefix("::")?;
     let name = child.split("::").next()?;
-    let layer = layers
-        .iter()
-        .position(|names| names.split(' ').any(|one| one == name));
-    Some((
-        name,
-        layer.unwrap_or_else(|| panic!("{parent}::{name} has no layer")),
-    ))
+    let layer = layers.iter().position(|names| names.split(' ').any(|one| one == name));
+    Some((name, layer.unwrap_or_else(|| panic!("{parent}::{name} has no layer"))))
 }
 
 fn may_import(module: &str, path: &str) -> bool {
-    if EXCEPTIONS
-        .iter()
-        .any(|(from, to)| is_within(module, from) && path == *to)
-    {
+    if EXCEPTIONS.iter().any(|(from, to)| is_within(module, from) && path == *to) {
         return true;
     }
 
@@ -101,19 +92,10 @@ fn may_import(module: &str, path: &str) -> bool {
             return from == to || high < low;
         }
     }
-    let rules: Vec<_> = RULES
-        .iter()
-        .filter(|(name, _)| is_within(module, name))
-        .collect();
-    let (own, _) = rules
-        .last()
-        .unwrap_or_else(|| panic!("{module} has no import rule"));
+    let rules: Vec<_> = RULES.iter().filter(|(name, _)| is_within(module, name)).collect();
+    let (own, _) = rules.last().unwrap_or_else(|| panic!("{module} has no import rule"));
     let mut allowed = vec![*own, "types", "limits", "tls"];
-    allowed.extend(
-        rules
-            .iter()
-            .flat_map(|(_, imports)| imports.split_whitespace()),
-    );
+    allowed.extend(rules.iter().flat_map(|(_, imports)| imports.split_whitespace()));
     if module.split("::").any(|name| name == "api") {
         allowed.extend(["api", "http", "auth"]);
     }
@@ -156,10 +138,7 @@ fn is_identifier_char(c: char) -> bool {
 /// The absolute form of every `crate::` and `super::` path in a module's code.
 fn imported_paths(module: &str, code: &str) -> Vec<String> {
     let mut paths = Vec::new();
-    for (at, _) in code
-        .match_indices("crate::")
-        .chain(code.match_indices("super::"))
-    {
+    for (at, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
         let before = &code[..at];
         if !before.ends_with(|c| is_identifier_char(c) || c == ':') && !before.ends_with("pub(in ")
         {
@@ -176,10 +155,7 @@ fn modules_follow_the_import_rules() {
         let Some(name) = file.path.strip_prefix("src/") else {
             continue;
         };
-        let module = name
-            .trim_end_matches(".rs")
-            .trim_end_matches("/mod")
-            .replace('/', "::");
+        let module = name.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
         // Unit tests may drive a module through a higher layer.
         if ["lib", "main"].contains(&&*module)
             || module.ends_with("_test")
@@ -189,9 +165,8 @@ fn modules_follow_the_import_rules() {
         }
         let code = file.code();
         let code = code.split("mod tests {").next().unwrap_or_default();
-        let forbidden = imported_paths(&module, code)
-            .into_iter()
-            .filter(|path| !may_import(&module, path));
+        let forbidden =
+            imported_paths(&module, code).into_iter().filter(|path| !may_import(&module, path));
         violations.extend(forbidden.map(|path| format!("{}: {path}", file.path)));
     }
     assert_none("forbidden imports", &violations);
@@ -202,10 +177,7 @@ fn nested_and_relative_paths_are_resolved() {
     let code = code_of(
         "use crate::{http, a::{self, B as C,}}; use super::super::d; my_crate::no(); // crate::e",
     );
-    assert_eq!(
-        imported_paths("x::y::z", &code),
-        ["http", "a", "a::B", "x::d"]
-    );
+    assert_eq!(imported_paths("x::y::z", &code), ["http", "a", "a::B", "x::d"]);
 }
 
 #[test]

@@ -11,9 +11,5 @@ mod words;
 /// Reports all violations of a rule at once.
 #[track_caller]
 fn assert_none(rule: &str, violations: &[String]) {
-    assert!(
-        violations.is_empty(),
-        "{rule}:\n  {}",
-        violations.join("\n  ")
-    );
+    assert!(violations.is_empty(), "{rule}:\n  {}", violations.join("\n  "));
 }

@@ -118,10 +118,7 @@ fn occurrences(word: &str, allowed: &[&str]) -> Vec<String> {
 
 #[test]
 fn unsafe_code_is_confined() {
-    assert_none(
-        "unsafe code outside the listed files",
-        &occurrences("unsafe", &UNSAFE_FILES),
-    );
+    assert_none("unsafe code outside the listed files", &occurrences("unsafe", &UNSAFE_FILES));
     for path in UNSAFE_FILES {
         let file = rust_files().into_iter().find(|file| file.path == path);
         let used = file.is_some_and(|file| file.code().contains("unsafe"));
@@ -166,11 +163,8 @@ fn source_files_have_module_docs() {
         let is_source = file.path.starts_with("src/") && !file.path.ends_with("_test.rs");
         is_source && !file.text.starts_with("//! ")
     };
-    let violations: Vec<String> = rust_files()
-        .iter()
-        .filter(undocumented)
-        .map(|file| file.path.clone())
-        .collect();
+    let violations: Vec<String> =
+        rust_files().iter().filter(undocumented).map(|file| file.path.clone()).collect();
     assert_none("a file does not begin with //!", &violations);
 }
 

@@ -3,14 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const GENERATED_DIRS: [&str; 6] = [
-    ".git",
-    "target",
-    "queen-data",
-    ".venv",
-    "node_modules",
-    "__pycache__",
-];
+const GENERATED_DIRS: [&str; 6] =
+    [".git", "target", "queen-data", ".venv", "node_modules", "__pycache__"];
 
 #[derive(Debug)]
 pub(crate) struct File {
@@ -60,9 +54,7 @@ pub(crate) fn rust_files() -> Vec<File> {
 }
 
 fn read(path: &PathBuf) -> File {
-    let relative = path
-        .strip_prefix(project_root())
-        .expect("below the repository root");
+    let relative = path.strip_prefix(project_root()).expect("below the repository root");
     File {
         path: relative.to_str().expect("names are UTF-8").to_owned(),
         text: fs::read_to_string(path).unwrap_or_default(),
@@ -98,9 +90,7 @@ fn line_end(bytes: &[u8], from: usize) -> usize {
 }
 
 fn find(bytes: &[u8], from: usize, needle: &[u8]) -> usize {
-    let found = bytes[from..]
-        .windows(needle.len())
-        .position(|window| window == needle);
+    let found = bytes[from..].windows(needle.len()).position(|window| window == needle);
     found.map_or(bytes.len(), |offset| from + offset)
 }
 
@@ -136,10 +126,7 @@ fn string_end(bytes: &[u8], from: usize) -> usize {
 }
 
 fn hashes(bytes: &[u8], from: usize) -> usize {
-    bytes[from..]
-        .iter()
-        .take_while(|byte| **byte == b'#')
-        .count()
+    bytes[from..].iter().take_while(|byte| **byte == b'#').count()
 }
 
 fn starts_raw_string(bytes: &[u8], at: usize) -> bool {
@@ -162,9 +149,8 @@ fn character_end(bytes: &[u8], from: usize) -> usize {
     if bytes.get(from + 1) == Some(&b'\\') {
         return find(bytes, from + 3, b"'") + 1;
     }
-    let character = std::str::from_utf8(&bytes[from + 1..])
-        .ok()
-        .and_then(|rest| rest.chars().next());
+    let character =
+        std::str::from_utf8(&bytes[from + 1..]).ok().and_then(|rest| rest.chars().next());
     match character {
         Some(one) if bytes.get(from + 1 + one.len_utf8()) == Some(&b'\'') => {
             from + 2 + one.len_utf8()
@@ -177,10 +163,7 @@ fn character_end(bytes: &[u8], from: usize) -> usize {
 fn comments_and_literals_are_blanked_out() {
     let text =
         "a /* x /* y */ z */ b // c\n\"d\\\"{\" 'e' '\\'' &'f g r#\"h\"{\"# br\"i\" '\u{e9}' j";
-    let words: Vec<String> = code_of(text)
-        .split_whitespace()
-        .map(str::to_owned)
-        .collect();
+    let words: Vec<String> = code_of(text).split_whitespace().map(str::to_owned).collect();
     assert_eq!(words, ["a", "b", "&", "f", "g", "b", "j"]);
     assert_eq!(code_of(text).matches('\n').count(), 1);
 }

@@ -41,12 +41,7 @@ fn stdout_of(output: &Output, status: i32) -> String {
 #[test]
 fn every_setting_has_a_comment() {
     let mut violations = Vec::new();
-    for name in [
-        "queen.service",
-        "sysctl.conf",
-        "limits.conf",
-        "postgresql.conf",
-    ] {
+    for name in ["queen.service", "sysctl.conf", "limits.conf", "postgresql.conf"] {
         let mut before = "";
         let text = text(name);
         for (number, line) in text.lines().enumerate() {
@@ -93,10 +88,7 @@ fn limits_match_the_broker() {
     let check = text("check.sh");
     assert!(check.contains(&format!("backlog={LISTEN_BACKLOG} ")));
     let unit_data = value(&unit, "Environment=QUEEN_DATA_DIR");
-    assert_eq!(
-        unit_data,
-        format!("/var/lib/{}", value(&unit, "StateDirectory="))
-    );
+    assert_eq!(unit_data, format!("/var/lib/{}", value(&unit, "StateDirectory=")));
 }
 
 /// The CPUs of a list such as `0,2-5`.
@@ -125,10 +117,8 @@ fn the_core_maps_add_up() {
         assert!(shards <= usize::from(SHARDS_MAX), "{row}");
         assert_eq!(pin[..shards], cpus(shard_cpus), "{row}");
         assert_eq!(pin[shards..], cpus(cells[2]), "{row}");
-        let all: BTreeSet<u32> = cells[1..cells.len() - 2]
-            .iter()
-            .flat_map(|cell| cpus(cell))
-            .collect();
+        let all: BTreeSet<u32> =
+            cells[1..cells.len() - 2].iter().flat_map(|cell| cpus(cell)).collect();
         assert!(all.into_iter().eq(0..cores), "a core is left out: {row}");
     }
     assert_eq!(maps, 8);
@@ -286,28 +276,16 @@ fn misconfigured_host() -> FakeHost {
         ("sys/class/net/eth0/device/msi_irqs/41", "msix"),
         ("sys/class/net/eth0/queues/rx-0/rps_cpus", "3,ffffffff"),
         ("sys/class/net/lo/queues/rx-0/rps_cpus", "0"),
-        (
-            "sys/kernel/mm/transparent_hugepage/enabled",
-            "[always] madvise never",
-        ),
-        (
-            "sys/kernel/mm/transparent_hugepage/defrag",
-            "[always] defer madvise never",
-        ),
+        ("sys/kernel/mm/transparent_hugepage/enabled", "[always] madvise never"),
+        ("sys/kernel/mm/transparent_hugepage/defrag", "[always] defer madvise never"),
         ("sys/devices/system/node/node0/cpulist", "0-16"),
         ("sys/devices/system/node/node1/cpulist", "17-33"),
-        (
-            "sys/devices/system/clocksource/clocksource0/current_clocksource",
-            "hpet",
-        ),
+        ("sys/devices/system/clocksource/clocksource0/current_clocksource", "hpet"),
         ("proc/sys/kernel/numa_balancing", "1"),
         ("proc/sys/kernel/osrelease", "6.12.1-x"),
         ("proc/sys/kernel/io_uring_disabled", "2"),
         ("proc/sys/vm/swappiness", "60"),
-        (
-            "proc/swaps",
-            "Filename Type Size Used Priority\n/dev/a partition 9 1 -2",
-        ),
+        ("proc/swaps", "Filename Type Size Used Priority\n/dev/a partition 9 1 -2"),
         ("proc/sys/net/core/somaxconn", "128"),
         ("proc/sys/net/ipv4/tcp_syncookies", "0"),
         ("proc/sys/net/ipv4/tcp_max_syn_backlog", "256"),

@@ -17,32 +17,22 @@ fn parts(name: &str) -> Vec<String> {
         }
         previous_lower = c.is_lowercase() || c.is_numeric();
         if c != '_' {
-            parts
-                .last_mut()
-                .expect("never empty")
-                .extend(c.to_lowercase());
+            parts.last_mut().expect("never empty").extend(c.to_lowercase());
         }
     }
     parts
 }
 
 fn is_vague(name: &str) -> bool {
-    parts(name)
-        .iter()
-        .any(|part| VAGUE.contains(&part.as_str()))
+    parts(name).iter().any(|part| VAGUE.contains(&part.as_str()))
 }
 
 #[test]
 fn no_file_has_a_vague_name() {
     let vague = |path: &String| {
-        path.split('/')
-            .any(|part| is_vague(part.split('.').next().unwrap_or(part)))
+        path.split('/').any(|part| is_vague(part.split('.').next().unwrap_or(part)))
     };
-    let violations: Vec<String> = files()
-        .into_iter()
-        .map(|file| file.path)
-        .filter(vague)
-        .collect();
+    let violations: Vec<String> = files().into_iter().map(|file| file.path).filter(vague).collect();
     assert_none("vague file names", &violations);
 }
 

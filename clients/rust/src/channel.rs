@@ -82,16 +82,8 @@ impl State {
         payload: Vec<u8>,
         expires_at: Instant,
     ) {
-        self.outbox.insert(
-            id,
-            Message {
-                id,
-                queue,
-                payload,
-                expires_at,
-                isolation: Isolation::Batched,
-            },
-        );
+        self.outbox
+            .insert(id, Message { id, queue, payload, expires_at, isolation: Isolation::Batched });
     }
 
     fn settle(&mut self, id: u64, outcome: Outcome) {
@@ -205,10 +197,7 @@ impl Channel {
         loop {
             let (has_work, may_stop) = {
                 let state = self.state();
-                (
-                    self.has_work(&state, primary),
-                    state.closing && state.permits == 0,
-                )
+                (self.has_work(&state, primary), state.closing && state.permits == 0)
             };
             if !has_work {
                 if may_stop {
@@ -261,10 +250,7 @@ impl Channel {
 
     fn encode(&self, pushes: &[Vec<Message>], demand: usize) -> io::Result<Vec<u8>> {
         let bytes = pushes.iter().flatten().map(|item| item.payload.len() + 32);
-        let (mut out, now) = (
-            Vec::with_capacity(256 + bytes.sum::<usize>()),
-            Instant::now(),
-        );
+        let (mut out, now) = (Vec::with_capacity(256 + bytes.sum::<usize>()), Instant::now());
         out.extend(br#"{"pushes":["#);
         for messages in pushes {
             out.extend(br#"{"queue":"#);
@@ -304,11 +290,7 @@ impl Channel {
     ) -> Result<(), Error> {
         let (pushes, demand) = self.update(|state| {
             let (pushes, may_pop) = state.take_batch();
-            let demand = if primary && may_pop {
-                self.demand(state)
-            } else {
-                0
-            };
+            let demand = if primary && may_pop { self.demand(state) } else { 0 };
             state.polling |= demand > 0;
             (pushes, demand)
         });
@@ -317,13 +299,7 @@ impl Channel {
         }
         let body = self.encode(&pushes, demand).expect("writes to memory");
         let response = connection.request("POST", "exchange", &body).await;
-        let has_envelopes = !matches!(
-            self.role,
-            Role::Consumer {
-                has_envelopes: false,
-                ..
-            }
-        );
+        let has_envelopes = !matches!(self.role, Role::Consumer { has_envelopes: false, .. });
         let response = response.and_then(|body| {
             wire::parse_exchange(body, has_envelopes)
                 .filter(|it| it.pushes.len() == pushes.len() && it.pop.is_some() == (demand > 0))

@@ -107,8 +107,7 @@ impl Client {
                 state.enqueue(id, inbox, reply, expires_at);
             });
         };
-        self.consume(queue, None, concurrency, Box::new(deliver))
-            .await
+        self.consume(queue, None, concurrency, Box::new(deliver)).await
     }
 
     /// Returns once the subscriber is registered, so it receives every later message.
@@ -136,11 +135,7 @@ impl Client {
             return Err(Error::invalid("concurrency must be at least 1"));
         }
         let source = format!(r#""queue":{},"group":{}"#, json!(queue), json!(group));
-        let role = Role::Consumer {
-            capacity,
-            has_envelopes: group.is_none(),
-            deliver,
-        };
+        let role = Role::Consumer { capacity, has_envelopes: group.is_none(), deliver };
         let channel = Channel::new(role, source);
         let (starting, started) = oneshot::channel();
         channel.state().starting = Some(starting);

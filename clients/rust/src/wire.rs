@@ -67,10 +67,7 @@ pub(crate) fn parse_exchange(body: &[u8], has_envelopes: bool) -> Option<Exchang
         payload: if has_envelopes {
             decode(Some(payload)).unwrap_or_default()
         } else {
-            Envelope {
-                data: Some(payload),
-                ..Envelope::default()
-            }
+            Envelope { data: Some(payload), ..Envelope::default() }
         },
     };
     let pop = pop.map(|part| Part {
@@ -91,11 +88,9 @@ impl<Payload> Part<Payload> {
             (_, "outcome_unknown" | "ephemeral_forward_failed") => {
                 Err(Error::OutcomeUnknown(self.error.clone()))
             }
-            (status, code) => Err(Error::Rejected {
-                status,
-                code: code.to_owned(),
-                message: self.error.clone(),
-            }),
+            (status, code) => {
+                Err(Error::Rejected { status, code: code.to_owned(), message: self.error.clone() })
+            }
         }
     }
 }

@@ -56,15 +56,11 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
         interrupt: Interrupt::install()?,
     };
     let mut cluster = Cluster::new(&launcher, None)?;
-    cluster
-        .settings
-        .extend([("QUEEN_SHARDS", "1".into()), ("QUEEN_SPIN_US", "0".into())]);
+    cluster.settings.extend([("QUEEN_SHARDS", "1".into()), ("QUEEN_SPIN_US", "0".into())]);
     let start = |role| start_on(&[cpus.server], cpus.load, || cluster.start_broker(role));
     let brokers = [start("leader")?, start("follower")?];
     let nats = start_nats_pair(&program, cpus)?;
-    launcher
-        .interrupt
-        .wait_until(Instant::now() + SETTLE_TIME)?;
+    launcher.interrupt.wait_until(Instant::now() + SETTLE_TIME)?;
 
     let benchmark = Benchmark {
         options,
@@ -94,12 +90,9 @@ impl Benchmark<'_> {
         &self,
         round: impl Fn() -> Result<[f64; N], LoadError>,
     ) -> Result<[f64; N], LoadError> {
-        let rounds = (0..self.options.common.rounds)
-            .map(|_| round())
-            .collect::<Result<Vec<_>, _>>()?;
-        Ok(std::array::from_fn(|index| {
-            median(rounds.iter().map(|round| round[index]).collect())
-        }))
+        let rounds =
+            (0..self.options.common.rounds).map(|_| round()).collect::<Result<Vec<_>, _>>()?;
+        Ok(std::array::from_fn(|index| median(rounds.iter().map(|round| round[index]).collect())))
     }
 
     fn hop_table(&self) -> Result<String, LoadError> {
@@ -110,46 +103,40 @@ impl Benchmark<'_> {
             Right("CPU of the owner"),
             Right("CPU of the other broker"),
         ]);
-        self.load(self.brokers[0].address, 1)
-            .with_queues(EVICTING_OPTIONS, |queues| {
-                let [first, second] = self.brokers;
-                let before = forwarded(first)?;
-                scenario::push_in(&self.load(first.address, 1), 1, queues)?;
-                let [owner, other] = if forwarded(first)? == before {
-                    [first, second]
-                } else {
-                    [second, first]
-                };
-                for connections in [1, 64] {
-                    for (label, entry) in [("Local", owner), ("Forwarded", other)] {
-                        // The CPU time of a warm-up could not be separated.
-                        let load = Load {
-                            warmup: Duration::ZERO,
-                            ..self.load(entry.address, connections)
-                        };
-                        let values = self.medians(|| {
-                            let before = [owner.cpu_time()?, other.cpu_time()?];
-                            let report = scenario::push_in(&load, 1, queues)?.ensure_success()?;
-                            let per_push =
-                                |cpu: Duration| cpu.as_secs_f64() * 1e6 / report.finished as f64;
-                            Ok([
-                                report.latency_us(50.0),
-                                per_push(owner.cpu_time()? - before[0]),
-                                per_push(other.cpu_time()? - before[1]),
-                            ])
-                        })?;
-                        let [p50, owner_cpu, other_cpu] = values.map(|us| format!("{us:.1} µs"));
-                        table.row([
-                            label.to_owned(),
-                            connections.to_string(),
-                            p50,
-                            owner_cpu,
-                            other_cpu,
-                        ]);
-                    }
+        self.load(self.brokers[0].address, 1).with_queues(EVICTING_OPTIONS, |queues| {
+            let [first, second] = self.brokers;
+            let before = forwarded(first)?;
+            scenario::push_in(&self.load(first.address, 1), 1, queues)?;
+            let [owner, other] =
+                if forwarded(first)? == before { [first, second] } else { [second, first] };
+            for connections in [1, 64] {
+                for (label, entry) in [("Local", owner), ("Forwarded", other)] {
+                    // The CPU time of a warm-up could not be separated.
+                    let load =
+                        Load { warmup: Duration::ZERO, ..self.load(entry.address, connections) };
+                    let values = self.medians(|| {
+                        let before = [owner.cpu_time()?, other.cpu_time()?];
+                        let report = scenario::push_in(&load, 1, queues)?.ensure_success()?;
+                        let per_push =
+                            |cpu: Duration| cpu.as_secs_f64() * 1e6 / report.finished as f64;
+                        Ok([
+                            report.latency_us(50.0),
+                            per_push(owner.cpu_time()? - before[0]),
+                            per_push(other.cpu_time()? - before[1]),
+                        ])
+                    })?;
+                    let [p50, owner_cpu, other_cpu] = values.map(|us| format!("{us:.1} µs"));
+                    table.row([
+                        label.to_owned(),
+                        connections.to_string(),
+                        p50,
+                        owner_cpu,
+                        other_cpu,
+                    ]);
                 }
-                Ok(())
-            })?;
+            }
+            Ok(())
+        })?;
         Ok(table.finish())
     }
 
@@ -185,11 +172,7 @@ impl Benchmark<'_> {
                 } else {
                     scenario::exchange(
                         &across(self.brokers),
-                        ExchangeOptions {
-                            responders,
-                            batch: 64,
-                            acked: false,
-                        },
+                        ExchangeOptions { responders, batch: 64, acked: false },
                     )?
                 })?;
                 let nats = value(nats::request_reply(&nats_load, responders)?)?;
@@ -214,10 +197,6 @@ fn forwarded(broker: &Server) -> Result<u64, LoadError> {
     )?;
     String::from_utf8_lossy(&page)
         .lines()
-        .find_map(|line| {
-            line.strip_prefix("queen_ephemeral_forwarded_total ")?
-                .parse()
-                .ok()
-        })
+        .find_map(|line| line.strip_prefix("queen_ephemeral_forwarded_total ")?.parse().ok())
         .ok_or_else(|| LoadError::other("the broker does not report forwarded requests"))
 }

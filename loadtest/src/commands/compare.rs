@@ -109,15 +109,11 @@ struct Throughput {
 
 fn throughput(options: &Options, servers: &Servers) -> Result<Vec<Throughput>, LoadError> {
     let pushes: ScenarioPair = (|load| scenario::push(load, 1), BaselineKind::Push);
-    let cycles: ScenarioPair = (
-        |load| scenario::cycle(load, CycleAck::Ack),
-        BaselineKind::Cycle,
-    );
+    let cycles: ScenarioPair = (|load| scenario::cycle(load, CycleAck::Ack), BaselineKind::Cycle);
     let mut rows = Vec::new();
-    for (operation, goal, run_broker) in [
-        ("push", Some(PUSH_GOAL), pushes),
-        ("push, pop, ack", None, cycles),
-    ] {
+    for (operation, goal, run_broker) in
+        [("push", Some(PUSH_GOAL), pushes), ("push, pop, ack", None, cycles)]
+    {
         for &connections in &options.connections {
             rows.push((operation, goal, run_broker, connections, Vec::new()));
         }
@@ -131,24 +127,22 @@ fn throughput(options: &Options, servers: &Servers) -> Result<Vec<Throughput>, L
             measured.push(servers.round(round, broker, baseline)?);
         }
     }
-    let lines = rows
-        .iter()
-        .map(|(operation, goal, _, connections, measured)| {
-            let medians_of = |metric: fn(&Report) -> f64| medians(measured, metric);
-            let (baseline, broker, ratio) = medians_of(Report::responses_per_s);
-            let (baseline_idle, broker_idle, _) =
-                medians_of(|report| report.idle_fraction().unwrap_or(0.0));
-            Throughput {
-                operation,
-                connections: *connections,
-                goal: *goal,
-                baseline,
-                broker,
-                ratio,
-                baseline_idle,
-                broker_idle,
-            }
-        });
+    let lines = rows.iter().map(|(operation, goal, _, connections, measured)| {
+        let medians_of = |metric: fn(&Report) -> f64| medians(measured, metric);
+        let (baseline, broker, ratio) = medians_of(Report::responses_per_s);
+        let (baseline_idle, broker_idle, _) =
+            medians_of(|report| report.idle_fraction().unwrap_or(0.0));
+        Throughput {
+            operation,
+            connections: *connections,
+            goal: *goal,
+            baseline,
+            broker,
+            ratio,
+            baseline_idle,
+            broker_idle,
+        }
+    });
     Ok(lines.collect())
 }
 
@@ -226,15 +220,10 @@ fn delivery(options: &Options, servers: &Servers) -> Result<String, LoadError> {
 
 /// Returns the medians of the baseline, the broker and their per-round ratio.
 fn medians(measured: &[Round], metric: impl Fn(&Report) -> f64) -> (f64, f64, f64) {
-    let baseline = measured
-        .iter()
-        .map(|round| metric(&round.baseline))
-        .collect();
+    let baseline = measured.iter().map(|round| metric(&round.baseline)).collect();
     let broker = measured.iter().map(|round| metric(&round.broker)).collect();
-    let ratio = measured
-        .iter()
-        .map(|round| metric(&round.broker) / metric(&round.baseline))
-        .collect();
+    let ratio =
+        measured.iter().map(|round| metric(&round.broker) / metric(&round.baseline)).collect();
     (median(baseline), median(broker), median(ratio))
 }
 

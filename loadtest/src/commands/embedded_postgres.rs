@@ -17,9 +17,7 @@ pub(crate) fn installations() -> Result<Vec<Installation>, LoadError> {
     let bin_dir = std::env::var_os("QUEEN_PG_BIN").map(PathBuf::from);
     match find_installations(bin_dir.as_deref()).map_err(io::Error::other)? {
         installations if !installations.is_empty() => Ok(installations),
-        _ => Err(LoadError::other(
-            "PostgreSQL not found; install it or set QUEEN_PG_BIN",
-        )),
+        _ => Err(LoadError::other("PostgreSQL not found; install it or set QUEEN_PG_BIN")),
     }
 }
 

@@ -66,9 +66,7 @@ struct NullResponder;
 impl NullResponder {
     fn respond(status: u16, style: ResponseStyle, out: &mut BytesMut) {
         let head = ResponseHead::new(status, "application/json", style);
-        write_response(out, &head, |out| {
-            out.put_slice(b"{\"pushed\":1,\"expiresAt\":null}")
-        });
+        write_response(out, &head, |out| out.put_slice(b"{\"pushed\":1,\"expiresAt\":null}"));
     }
 }
 

@@ -82,10 +82,7 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
     let mut held_back = rate;
     for ((status, code), &count) in &generator.responses {
         let per_s = count as f64 / duration.as_secs_f64();
-        row(
-            &format!("Responses {status} {code}, per s"),
-            abbreviate(per_s),
-        );
+        row(&format!("Responses {status} {code}, per s"), abbreviate(per_s));
         held_back -= per_s;
     }
     row("Held back by backpressure, per s", abbreviate(held_back));
@@ -93,21 +90,14 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
         "Peak RSS in the first quarter, and later",
         format!("{early_mib:.0} MiB, {late_mib:.0} MiB"),
     );
-    row(
-        "Median latency before, and after",
-        format!("{before_us:.0} µs, {after_us:.0} µs"),
-    );
+    row("Median latency before, and after", format!("{before_us:.0} µs, {after_us:.0} µs"));
     row("Time to recover", format!("{recovery_ms:.0} ms"));
     report::print(&table.finish())?;
     let failures = [
         Goal::AtMost(1.1).failure("peak RSS", late_mib / early_mib, "x the first quarter"),
         Goal::AtMost(1_000.0).failure("time to recover", recovery_ms, "ms"),
     ];
-    Ok(failures
-        .into_iter()
-        .flatten()
-        .filter(|_| !options.no_verdict)
-        .collect())
+    Ok(failures.into_iter().flatten().filter(|_| !options.no_verdict).collect())
 }
 
 fn latency_us(client: &mut BlockingClient) -> Result<f64, LoadError> {
@@ -168,11 +158,7 @@ impl Generator<'_> {
     /// Waits for the response to every request that was sent.
     fn drain(&mut self) -> Result<(), LoadError> {
         let started = Instant::now();
-        while self
-            .connections
-            .iter()
-            .any(|connection| connection.in_flight > 0)
-        {
+        while self.connections.iter().any(|connection| connection.in_flight > 0) {
             if started.elapsed() > RECOVERY_TIMEOUT {
                 return Err(LoadError::other("some requests received no response"));
             }
@@ -206,13 +192,7 @@ impl Connection {
         socket.set_nonblocking(true)?;
         let mut request = Vec::new();
         wire::push_all(queue, &[&b"1"[..]; MESSAGES_PER_PUSH], &mut request);
-        Ok(Connection {
-            socket,
-            request,
-            input: Vec::new(),
-            output: Vec::new(),
-            in_flight: 0,
-        })
+        Ok(Connection { socket, request, input: Vec::new(), output: Vec::new(), in_flight: 0 })
     }
 
     fn send(&mut self, due: usize) -> io::Result<()> {
@@ -235,17 +215,12 @@ impl Connection {
         }
         let mut consumed = 0;
         while let Some(response) = read_response(&self.input[consumed..])? {
-            let code = match (
-                response.status,
-                wire::string_field(&response.body, br#""code":""#),
-            ) {
+            let code = match (response.status, wire::string_field(&response.body, br#""code":""#)) {
                 (201, _) => "accepted",
                 (429, Some(code)) => code,
                 (status, _) => return Err(Rejected::new(Some(status), &response.body).into()),
             };
-            *responses
-                .entry((response.status, code.to_owned()))
-                .or_default() += 1;
+            *responses.entry((response.status, code.to_owned())).or_default() += 1;
             consumed += response.length;
             self.in_flight -= 1;
         }

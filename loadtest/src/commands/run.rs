@@ -103,12 +103,7 @@ struct LoadArgs {
     #[arg(long, global = true, default_value_t = 0.0)]
     rate: f64,
     /// Measurement duration in seconds.
-    #[arg(
-        long,
-        global = true,
-        default_value_t = 10.0,
-        conflicts_with = "requests"
-    )]
+    #[arg(long, global = true, default_value_t = 10.0, conflicts_with = "requests")]
     duration_s: f64,
     /// Measure this many operations instead of a duration.
     #[arg(long, global = true)]
@@ -151,11 +146,7 @@ fn run_scenario(scenario: &Scenario, load: &Load) -> Result<Report, LoadError> {
         Scenario::Cycle { auto_ack: true } => scenario::cycle(load, CycleAck::AutoAck),
         Scenario::Delivery { parked } => scenario::delivery(load, parked.max(load.queues)),
         Scenario::Pop { batch, ack } => scenario::pop(load, batch, ack),
-        Scenario::Exchange {
-            responders,
-            batch,
-            auto_ack,
-        } => {
+        Scenario::Exchange { responders, batch, auto_ack } => {
             let options = ExchangeOptions {
                 responders: responders.max(load.queues),
                 batch,
@@ -164,20 +155,9 @@ fn run_scenario(scenario: &Scenario, load: &Load) -> Result<Report, LoadError> {
             scenario::exchange(load, options)
         }
         Scenario::Baseline { of } => scenario::baseline(load, of),
-        Scenario::Inboxes {
-            responders,
-            requests_per_inbox,
-            pipelined,
-        } => {
+        Scenario::Inboxes { responders, requests_per_inbox, pipelined } => {
             let responders = responders.max(load.queues);
-            scenario::inboxes(
-                load,
-                InboxOptions {
-                    responders,
-                    requests_per_inbox,
-                    pipelined,
-                },
-            )
+            scenario::inboxes(load, InboxOptions { responders, requests_per_inbox, pipelined })
         }
     }
 }
@@ -190,15 +170,11 @@ fn load(load_args: &LoadArgs) -> Result<Load, LoadError> {
         return Err(invalid_input("--rate must be 0 or more"));
     }
     if load_args.connections == 0 || load_args.queues == 0 || load_args.depth == 0 {
-        return Err(invalid_input(
-            "--connections, --queues and --depth must be at least 1",
-        ));
+        return Err(invalid_input("--connections, --queues and --depth must be at least 1"));
     }
     if load_args.payload_bytes < wire::PAYLOAD_BYTES_MIN {
         let min = wire::PAYLOAD_BYTES_MIN;
-        return Err(invalid_input(&format!(
-            "--payload-bytes must be at least {min}"
-        )));
+        return Err(invalid_input(&format!("--payload-bytes must be at least {min}")));
     }
     let address = resolve(&load_args.address)?;
     Ok(Load {

@@ -82,11 +82,8 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
             let (operation, spin_us) = (row.operation, row.spin_us);
             eprintln!("round {round}: {operation:?}, QUEEN_SPIN_US={spin_us}");
             let brokers = brokers.iter().find(|brokers| brokers.spin_us == spin_us);
-            let servers = &brokers
-                .expect("brokers were started for every spin value")
-                .servers;
-            row.rounds
-                .push(measure_all(options, operation, servers, round)?);
+            let servers = &brokers.expect("brokers were started for every spin value").servers;
+            row.rounds.push(measure_all(options, operation, servers, round)?);
         }
     }
     text += &tables(&rows, &runtimes);
@@ -113,22 +110,13 @@ fn start(broker: &Path, io: &str, spin_us: u64, cpus: Cpus) -> Result<Server, Lo
 
 fn empty_rows(options: &Options) -> Vec<Row> {
     let loops = |operation: fn(usize) -> Operation| {
-        options
-            .connections
-            .iter()
-            .map(move |&count| operation(count))
+        options.connections.iter().map(move |&count| operation(count))
     };
     let pushes = loops(|connections| Operation::Push { connections });
     let cycles = loops(|connections| Operation::Cycle { connections });
-    let operations = pushes.chain(cycles).chain([Operation::Delivery {
-        parked: options.parked,
-    }]);
+    let operations = pushes.chain(cycles).chain([Operation::Delivery { parked: options.parked }]);
     let rows = operations.flat_map(|operation| {
-        options.spin_us.iter().map(move |&spin_us| Row {
-            operation,
-            spin_us,
-            rounds: Vec::new(),
-        })
+        options.spin_us.iter().map(move |&spin_us| Row { operation, spin_us, rounds: Vec::new() })
     });
     rows.collect()
 }
@@ -192,16 +180,8 @@ fn tables(rows: &[Row], runtimes: &[&str]) -> String {
 fn new_table(count_title: &str, unit: &str, runtimes: &[&str]) -> Table {
     let base = runtimes[0];
     let mut titles = vec![format!("{base}, {unit}")];
-    titles.extend(
-        runtimes[1..]
-            .iter()
-            .map(|other| format!("{other} : {base}")),
-    );
-    let mut columns = vec![
-        Left("Operation"),
-        Right(count_title),
-        Right("`QUEEN_SPIN_US`"),
-    ];
+    titles.extend(runtimes[1..].iter().map(|other| format!("{other} : {base}")));
+    let mut columns = vec![Left("Operation"), Right(count_title), Right("`QUEEN_SPIN_US`")];
     columns.extend(titles.iter().map(|title| Right(title)));
     Table::new(columns)
 }

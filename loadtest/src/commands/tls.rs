@@ -34,44 +34,23 @@ struct Case {
     reconnects: bool,
 }
 
-const SMALL: Case = Case {
-    label: "128 bytes",
-    payload_bytes: 128,
-    pipeline: 1,
-    reconnects: false,
-};
+const SMALL: Case = Case { label: "128 bytes", payload_bytes: 128, pipeline: 1, reconnects: false };
 
 const CASES: [Case; 4] = [
     SMALL,
-    Case {
-        label: "128 bytes, 64 pipelined",
-        pipeline: 64,
-        ..SMALL
-    },
-    Case {
-        label: "64 KiB",
-        payload_bytes: 64 * 1024,
-        ..SMALL
-    },
-    Case {
-        label: "128 bytes on a new connection",
-        reconnects: true,
-        ..SMALL
-    },
+    Case { label: "128 bytes, 64 pipelined", pipeline: 64, ..SMALL },
+    Case { label: "64 KiB", payload_bytes: 64 * 1024, ..SMALL },
+    Case { label: "128 bytes on a new connection", reconnects: true, ..SMALL },
 ];
 
 pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
     let program = build::broker(options.common.broker.as_deref(), None)?;
     let (dir, cpus) = (TempDir::new("tls")?, options.common.cpus()?);
     let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -out cert -keyout key";
-    let openssl = Command::new("openssl")
-        .args(arguments.split(' '))
-        .current_dir(dir.path())
-        .output();
+    let openssl =
+        Command::new("openssl").args(arguments.split(' ')).current_dir(dir.path()).output();
     if !openssl.is_ok_and(|output| output.status.success()) {
-        return Err(LoadError::other(
-            "could not create a certificate; install openssl",
-        ));
+        return Err(LoadError::other("could not create a certificate; install openssl"));
     }
     let path = |name| dir.path().join(name).display().to_string();
     // Busy polling would count as CPU time.
@@ -95,18 +74,12 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
         let mut rounds = Vec::new();
         for _ in 0..options.common.rounds {
             rounds.push(
-                [
-                    case.measure(&plain, false, duration)?,
-                    case.measure(&tls, true, duration)?,
-                ]
-                .concat(),
+                [case.measure(&plain, false, duration)?, case.measure(&tls, true, duration)?]
+                    .concat(),
             );
         }
         let cell = |column: usize| {
-            format!(
-                "{:.1} µs",
-                median(rounds.iter().map(|round| round[column]).collect())
-            )
+            format!("{:.1} µs", median(rounds.iter().map(|round| round[column]).collect()))
         };
         table.row([case.label.to_owned(), cell(0), cell(1), cell(2), cell(3)]);
     }
@@ -122,11 +95,7 @@ impl Case {
         uses_tls: bool,
         duration: Duration,
     ) -> Result<[f64; 2], LoadError> {
-        let open = if uses_tls {
-            BlockingClient::open_tls
-        } else {
-            BlockingClient::open
-        };
+        let open = if uses_tls { BlockingClient::open_tls } else { BlockingClient::open };
         let mut client = open(server.address)?;
         client.run(
             1,
@@ -139,11 +108,7 @@ impl Case {
             if self.reconnects {
                 client = open(server.address)?;
             }
-            client.run(
-                self.pipeline,
-                |_, out| out.extend_from_slice(push.stamped(0)),
-                |_| (),
-            )?;
+            client.run(self.pipeline, |_, out| out.extend_from_slice(push.stamped(0)), |_| ())?;
             count += self.pipeline;
         }
         Ok([started.elapsed(), server.cpu_time()? - cpu_before]

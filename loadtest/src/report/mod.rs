@@ -134,9 +134,6 @@ mod tests {
     fn table_renders_markdown() {
         let mut table = Table::new([Column::Left("Idle"), Column::Right("Rate")]);
         table.row([percent(0.5), abbreviate(1.2e6)]);
-        assert_eq!(
-            table.finish(),
-            "| Idle | Rate |\n|---|--:|\n| 50 % | 1.20 M |\n"
-        );
+        assert_eq!(table.finish(), "| Idle | Rate |\n|---|--:|\n| 50 % | 1.20 M |\n");
     }
 }

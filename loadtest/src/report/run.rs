@@ -107,25 +107,11 @@ impl Report {
 
     /// Writes a human-readable summary.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        writeln!(
-            out,
-            "finished    {} ({:.0}/s)",
-            self.finished,
-            self.finished_per_s()
-        )?;
-        writeln!(
-            out,
-            "responses   {} ({:.0}/s)",
-            self.responses,
-            self.responses_per_s()
-        )?;
+        writeln!(out, "finished    {} ({:.0}/s)", self.finished, self.finished_per_s())?;
+        writeln!(out, "responses   {} ({:.0}/s)", self.responses, self.responses_per_s())?;
         writeln!(out, "measured    {:.3} s", self.elapsed.as_secs_f64())?;
         for percentile in [50.0, 90.0, 99.0, 99.9, 99.99] {
-            writeln!(
-                out,
-                "p{percentile:<10} {:.1} us",
-                self.latency_us(percentile)
-            )?;
+            writeln!(out, "p{percentile:<10} {:.1} us", self.latency_us(percentile))?;
         }
         writeln!(out, "max         {:.1} us", self.latency.max() as f64 / 1e3)?;
         if let Some(share) = self.idle_fraction() {
@@ -167,20 +153,11 @@ impl Report {
             writeln!(out)?;
         }
         let (mean_us, deviation_us) = (latency.mean() / 1e3, latency.stdev() / 1e3);
-        writeln!(
-            out,
-            "#[Mean    = {mean_us:>12.3}, StdDeviation   = {deviation_us:>12.3}]"
-        )?;
+        writeln!(out, "#[Mean    = {mean_us:>12.3}, StdDeviation   = {deviation_us:>12.3}]")?;
         let (max_us, count) = (latency.max() as f64 / 1e3, latency.len());
-        writeln!(
-            out,
-            "#[Max     = {max_us:>12.3}, Total count    = {count:>12}]"
-        )?;
+        writeln!(out, "#[Max     = {max_us:>12.3}, Total count    = {count:>12}]")?;
         let (buckets, sub_buckets) = (latency.buckets(), latency.distinct_values());
-        writeln!(
-            out,
-            "#[Buckets = {buckets:>12}, Distinct values = {sub_buckets:>11}]"
-        )
+        writeln!(out, "#[Buckets = {buckets:>12}, Distinct values = {sub_buckets:>11}]")
     }
 }
 
@@ -201,18 +178,11 @@ mod tests {
         let mut out = Vec::new();
         report.write_percentiles(&mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
-        let rows: Vec<&str> = text
-            .lines()
-            .skip(2)
-            .filter(|line| !line.starts_with('#'))
-            .collect();
+        let rows: Vec<&str> = text.lines().skip(2).filter(|line| !line.starts_with('#')).collect();
         let last: Vec<&str> = rows.last().unwrap().split_whitespace().collect();
         assert_eq!(last[1..], ["1.000000000000", "1000"]);
         assert!(last[0].parse::<f64>().unwrap() >= 1_000.0);
-        let middle = rows
-            .iter()
-            .find(|row| row.contains(" 0.500000000000 "))
-            .unwrap();
+        let middle = rows.iter().find(|row| row.contains(" 0.500000000000 ")).unwrap();
         let median_us: f64 = middle.split_whitespace().next().unwrap().parse().unwrap();
         assert!((499.0..=502.0).contains(&median_us), "{median_us}");
     }

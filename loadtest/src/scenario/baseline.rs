@@ -26,21 +26,10 @@ const ID: &str = "e:1a2b3c4d5e6f7a8b:Default:268435456";
 
 /// One operation has the same requests as in the imitated scenario.
 pub fn baseline(load: &Load, of: BaselineKind) -> Result<Report, LoadError> {
-    let mut requests = vec![
-        PushTemplate::new(QUEUE, load.payload_bytes, 1)
-            .stamped(0)
-            .to_vec(),
-    ];
+    let mut requests = vec![PushTemplate::new(QUEUE, load.payload_bytes, 1).stamped(0).to_vec()];
     if of == BaselineKind::Cycle {
         let (mut pop, mut ack) = (Vec::new(), Vec::new());
-        wire::pop(
-            QUEUE,
-            PopMode {
-                wait_ms: None,
-                auto_ack: false,
-            },
-            &mut pop,
-        );
+        wire::pop(QUEUE, PopMode { wait_ms: None, auto_ack: false }, &mut pop);
         wire::ack(QUEUE, ID, &mut ack);
         requests.extend([pop, ack]);
     }
@@ -73,8 +62,7 @@ impl Workload for Baseline {
 
     fn begin(&mut self, slot: Slot, _: u64, out: &mut Vec<u8>) {
         self.sent[slot.index] = 0;
-        self.send(slot, out)
-            .expect("an operation has at least one request");
+        self.send(slot, out).expect("an operation has at least one request");
     }
 
     fn on_response(

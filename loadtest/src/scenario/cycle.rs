@@ -24,10 +24,7 @@ pub fn cycle(load: &Load, ack: CycleAck) -> Result<Report, LoadError> {
 
 /// Runs cycles on existing queues, which must be empty.
 pub fn cycle_in(load: &Load, queues: &[String], ack: CycleAck) -> Result<Report, LoadError> {
-    let mode = PopMode {
-        wait_ms: None,
-        auto_ack: ack == CycleAck::AutoAck,
-    };
+    let mode = PopMode { wait_ms: None, auto_ack: ack == CycleAck::AutoAck };
     let mut cycles = Cycles {
         queues: queues.to_vec(),
         pushes: Vec::new(),
@@ -37,9 +34,7 @@ pub fn cycle_in(load: &Load, queues: &[String], ack: CycleAck) -> Result<Report,
         ack,
     };
     for queue in queues {
-        cycles
-            .pushes
-            .push(PushTemplate::new(queue, load.payload_bytes, 1));
+        cycles.pushes.push(PushTemplate::new(queue, load.payload_bytes, 1));
         let mut pop = Vec::new();
         wire::pop(queue, mode, &mut pop);
         cycles.pops.push(pop);

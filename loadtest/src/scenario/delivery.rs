@@ -14,20 +14,11 @@ use crate::wire::{self, PopMode, PushTemplate};
 pub fn delivery(load: &Load, parked: usize) -> Result<Report, LoadError> {
     assert!(parked >= load.queues, "each queue needs a consumer");
     load.with_queues("{}", |queues| {
-        let mode = PopMode {
-            wait_ms: Some(LONG_POLL_MS),
-            auto_ack: true,
-        };
-        let mut deliveries = Deliveries {
-            parked,
-            pushes: Vec::new(),
-            pops: Vec::new(),
-            next_queue: 0,
-        };
+        let mode = PopMode { wait_ms: Some(LONG_POLL_MS), auto_ack: true };
+        let mut deliveries =
+            Deliveries { parked, pushes: Vec::new(), pops: Vec::new(), next_queue: 0 };
         for queue in queues {
-            deliveries
-                .pushes
-                .push(PushTemplate::new(queue, load.payload_bytes, 1));
+            deliveries.pushes.push(PushTemplate::new(queue, load.payload_bytes, 1));
             let mut pop = Vec::new();
             wire::pop(queue, mode, &mut pop);
             deliveries.pops.push(pop);

@@ -36,10 +36,7 @@ pub fn exchange(load: &Load, options: ExchangeOptions) -> Result<Report, LoadErr
             Request::new(queue, &payload, &inbox)
         });
         let requests = requests.collect();
-        let mode = PopMode {
-            wait_ms: Some(LONG_POLL_MS),
-            auto_ack: !options.acked,
-        };
+        let mode = PopMode { wait_ms: Some(LONG_POLL_MS), auto_ack: !options.acked };
         let pops = queues.iter().map(|queue| {
             let mut sub_request = Vec::new();
             wire::exchange_pop(queue, options.batch, mode, &mut sub_request);
@@ -80,10 +77,7 @@ struct Request {
 
 impl Request {
     fn new(queue: &str, payload: &[u8], inbox: &str) -> Request {
-        let mode = PopMode {
-            wait_ms: Some(LONG_POLL_MS),
-            auto_ack: true,
-        };
+        let mode = PopMode { wait_ms: Some(LONG_POLL_MS), auto_ack: true };
         let (mut push, mut sub_request) = (Vec::new(), Vec::new());
         wire::push_body(queue, &[payload], &mut push);
         wire::exchange_pop(inbox, 1, mode, &mut sub_request);

@@ -22,14 +22,8 @@ pub struct InboxOptions {
 
 /// Runs `load.connections` requesters. One operation is a request and its reply.
 pub fn inboxes(load: &Load, inboxes: InboxOptions) -> Result<Report, LoadError> {
-    assert!(
-        inboxes.responders >= load.queues,
-        "each queue needs a responder"
-    );
-    assert!(
-        inboxes.requests_per_inbox > 0,
-        "requests_per_inbox must be positive"
-    );
+    assert!(inboxes.responders >= load.queues, "each queue needs a responder");
+    assert!(inboxes.requests_per_inbox > 0, "requests_per_inbox must be positive");
     load.with_queues("{}", |queues| {
         let mut polls = Vec::new();
         for queue in queues {
@@ -60,10 +54,7 @@ pub fn inboxes(load: &Load, inboxes: InboxOptions) -> Result<Report, LoadError> 
     })
 }
 
-const LONG_POLL: PopMode = PopMode {
-    wait_ms: Some(LONG_POLL_MS),
-    auto_ack: true,
-};
+const LONG_POLL: PopMode = PopMode { wait_ms: Some(LONG_POLL_MS), auto_ack: true };
 
 struct RequestReply {
     queues: Vec<String>,
@@ -94,11 +85,7 @@ impl RequestReply {
         out: &mut Vec<u8>,
     ) -> Step {
         let poll = connection % self.polls.len();
-        let expected = if self.responders[connection] {
-            201
-        } else {
-            200
-        };
+        let expected = if self.responders[connection] { 201 } else { 200 };
         if response.status != expected {
             return Step::Fatal;
         }

@@ -21,12 +21,7 @@ const ID_KEY: &str = r#""payload":{"id":"#;
 /// and its reply.
 pub fn multiplexed(load: &Load) -> Result<Report, LoadError> {
     let callers = load.connections;
-    let load = Load {
-        connections: 1,
-        depth: callers,
-        queues: 2,
-        ..load.clone()
-    };
+    let load = Load { connections: 1, depth: callers, queues: 2, ..load.clone() };
     load.with_queues("{}", |queues| {
         let (service, inbox) = (&queues[0], &queues[1]);
         let reply = format!(r#""data":"{}""#, "x".repeat(load.payload_bytes));
@@ -56,10 +51,7 @@ struct Side {
 
 impl Side {
     fn new(source: &str, destination: &str, fields: &str, callers: usize) -> Side {
-        let mode = PopMode {
-            wait_ms: Some(LONG_POLL_MS),
-            auto_ack: true,
-        };
+        let mode = PopMode { wait_ms: Some(LONG_POLL_MS), auto_ack: true };
         let mut pop = Vec::new();
         wire::exchange_pop(source, callers as u32, mode, &mut pop);
         let message = |id| format!(r#"{{"ttlMs":30000,{ID_KEY}{id},{fields}}}}}"#);

@@ -19,9 +19,7 @@ impl Pipeline {
 
     /// Removes and returns the slot of the oldest outstanding request.
     pub(super) fn on_response(&mut self, connection: usize) -> Slot {
-        let index = self.0[connection]
-            .pop_front()
-            .expect("response without a request");
+        let index = self.0[connection].pop_front().expect("response without a request");
         Slot { index, connection }
     }
 }

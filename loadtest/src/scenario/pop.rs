@@ -31,10 +31,7 @@ pub fn pop(load: &Load, batch: u32, ack_mode: AckMode) -> Result<Report, LoadErr
     load.with_queues("{}", |queues| {
         push_in(&prefill, FILL_BATCH as usize, queues)?.ensure_success()?;
         let queue = &queues[0];
-        let mode = PopMode {
-            wait_ms: None,
-            auto_ack: ack_mode == AckMode::AutoAck,
-        };
+        let mode = PopMode { wait_ms: None, auto_ack: ack_mode == AckMode::AutoAck };
         let mut pop = Vec::new();
         match ack_mode {
             AckMode::Exchange => wire::exchange_pop(queue, batch, mode, &mut pop),
@@ -114,10 +111,6 @@ impl Workload for Pops {
             count += 1;
         }
         ids.truncate(count);
-        if count == self.batch {
-            Step::Finished(connection)
-        } else {
-            Step::Rejected(connection)
-        }
+        if count == self.batch { Step::Finished(connection) } else { Step::Rejected(connection) }
     }
 }

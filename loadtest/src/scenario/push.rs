@@ -29,10 +29,8 @@ fn push_to(load: &Load, batch: usize, options: &str) -> Result<Report, LoadError
 
 /// Pushes to existing queues.
 pub fn push_in(load: &Load, batch: usize, queues: &[String]) -> Result<Report, LoadError> {
-    let requests = queues
-        .iter()
-        .map(|queue| PushTemplate::new(queue, load.payload_bytes, batch))
-        .collect();
+    let requests =
+        queues.iter().map(|queue| PushTemplate::new(queue, load.payload_bytes, batch)).collect();
     let order = Pipeline::new(load.connections);
     run(load, &mut Pushes { requests, order })
 }
@@ -53,10 +51,6 @@ impl Workload for Pushes {
 
     fn on_response(&mut self, connection: usize, response: &Response<'_>, _: &mut Vec<u8>) -> Step {
         let slot = self.order.on_response(connection).index;
-        if response.status == 201 {
-            Step::Finished(slot)
-        } else {
-            Step::Rejected(slot)
-        }
+        if response.status == 201 { Step::Finished(slot) } else { Step::Rejected(slot) }
     }
 }

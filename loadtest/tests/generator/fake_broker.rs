@@ -35,10 +35,7 @@ struct State {
 pub(crate) fn start(faults: FaultPlan) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let broker = Arc::new(Broker {
-        faults,
-        ..Broker::default()
-    });
+    let broker = Arc::new(Broker { faults, ..Broker::default() });
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let (stream, broker) = (stream.unwrap(), Arc::clone(&broker));
@@ -69,10 +66,7 @@ fn serve(broker: &Broker, mut stream: TcpStream) -> io::Result<()> {
         }
         let (status, body) = response;
         let text = if number.is_multiple_of(2) {
-            format!(
-                "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}",
-                body.len()
-            )
+            format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}", body.len())
         } else {
             let (first, last) = body.split_at(body.len() / 2);
             let (a, b) = (first.len(), last.len());
@@ -92,11 +86,7 @@ fn split_request(bytes: &[u8]) -> Option<(String, String, usize)> {
     let length = head.split("content-length: ").nth(1);
     let length = length.map_or(0, |rest| rest.lines().next().unwrap().parse().unwrap());
     let body = rest.get(..length)?;
-    Some((
-        head.lines().next()?.to_owned(),
-        body.to_owned(),
-        head.len() + 4 + length,
-    ))
+    Some((head.lines().next()?.to_owned(), body.to_owned(), head.len() + 4 + length))
 }
 
 impl Broker {
@@ -116,10 +106,7 @@ impl Broker {
         let verb = target.trim_start_matches("/api/v1/ephemeral/");
         let response = match verb.split(['?', '/']).next().unwrap() {
             "push"
-                if self
-                    .faults
-                    .reject_every
-                    .is_some_and(|every| number.is_multiple_of(every)) =>
+                if self.faults.reject_every.is_some_and(|every| number.is_multiple_of(every)) =>
             {
                 (429, r#"{"error":"full","code":"queue_full"}"#.to_owned())
             }
@@ -134,23 +121,14 @@ impl Broker {
                 (201, r#"{"pushed":1}"#.to_owned())
             }
             "pop" => (200, self.pop(target)),
-            "ack" => (
-                200,
-                r#"{"results":[{"id":"x","outcome":"acked"}]}"#.to_owned(),
-            ),
+            "ack" => (200, r#"{"results":[{"id":"x","outcome":"acked"}]}"#.to_owned()),
             _ => (200, "{}".to_owned()),
         };
         (number, response)
     }
 
     fn pop(&self, target: &str) -> String {
-        let queue = target
-            .split("queue=")
-            .nth(1)
-            .unwrap()
-            .split('&')
-            .next()
-            .unwrap();
+        let queue = target.split("queue=").nth(1).unwrap().split('&').next().unwrap();
         let wait = target.split("timeout=").nth(1);
         let wait_ms = wait.map_or(0, |rest| rest.split('&').next().unwrap().parse().unwrap());
         let deadline = Instant::now() + Duration::from_millis(wait_ms);

@@ -49,9 +49,8 @@ impl Activity {
     }
 
     pub(crate) fn last_used_us(&self, queue: &QueueRow) -> i64 {
-        let discoveries = sources_of(queue)
-            .into_iter()
-            .filter_map(|source| self.labels.get(&source));
+        let discoveries =
+            sources_of(queue).into_iter().filter_map(|source| self.labels.get(&source));
         discoveries
             .chain(self.queues.get(&queue.id))
             .copied()
@@ -83,17 +82,14 @@ impl Cache {
             PopTarget::Discovery { namespace, task } => {
                 let [namespace, task] =
                     [namespace, task].map(|label| label.as_deref().unwrap_or("").into());
-                self.activity
-                    .record_discovery(PopSource::Labels(tenant, namespace, task));
+                self.activity.record_discovery(PopSource::Labels(tenant, namespace, task));
             }
         }
     }
 
     pub(crate) fn record_use(&mut self, key: QueueKey) {
-        if let Some(row) = self.queues[&key]
-            .row
-            .as_ref()
-            .filter(|row| row.options.expires_ms().is_some())
+        if let Some(row) =
+            self.queues[&key].row.as_ref().filter(|row| row.options.expires_ms().is_some())
         {
             self.activity.queues.insert(row.id, self.activity.now_us);
         }

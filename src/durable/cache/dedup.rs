@@ -56,13 +56,9 @@ impl DedupIndex {
     /// Indexes the next message. Returns whether the index allocated memory.
     pub(super) fn append(&mut self, hash: u64, created_us: i64) -> bool {
         let offset = self.range.end;
-        let is_full = self
-            .blocks
-            .back()
-            .is_none_or(|last| last.range.end <= offset);
+        let is_full = self.blocks.back().is_none_or(|last| last.range.end <= offset);
         if is_full {
-            self.blocks
-                .push_back(Block::new(offset..offset + self.next_block_ids()));
+            self.blocks.push_back(Block::new(offset..offset + self.next_block_ids()));
         }
         let block = self.blocks.back_mut().expect("a block has capacity");
         block.insert(hash, offset, created_us);
@@ -76,11 +72,7 @@ impl DedupIndex {
         for row in rows.iter().rev() {
             let wanted = start..self.range.start;
             for (offset, hash) in row.entries().rev().filter(|(at, _)| wanted.contains(at)) {
-                if self
-                    .blocks
-                    .front()
-                    .is_none_or(|first| offset < first.range.start)
-                {
+                if self.blocks.front().is_none_or(|first| offset < first.range.start) {
                     let end = self.range.start;
                     let first = (end - self.next_block_ids()).clamp(0, start);
                     self.blocks.push_front(Block::new(first..end));
@@ -118,11 +110,7 @@ impl DedupIndex {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        let slots: usize = self
-            .blocks
-            .iter()
-            .map(|block| size_of_val(&*block.slots))
-            .sum();
+        let slots: usize = self.blocks.iter().map(|block| size_of_val(&*block.slots)).sum();
         size_of::<DedupIndex>() + self.blocks.capacity() * size_of::<Block>() + slots
     }
 }
@@ -130,11 +118,7 @@ impl DedupIndex {
 impl Block {
     fn new(range: Range<i64>) -> Block {
         let slots = ((range.end - range.start) as usize * 4).div_ceil(3);
-        Block {
-            range,
-            newest_us: i64::MIN,
-            slots: vec![0; slots].into(),
-        }
+        Block { range, newest_us: i64::MIN, slots: vec![0; slots].into() }
     }
 
     fn zone_len(&self) -> i64 {
@@ -144,10 +128,7 @@ impl Block {
     /// The fingerprint of a hash, and the slots to probe for it.
     fn probe(&self, hash: u64) -> (u32, impl Iterator<Item = usize> + use<>) {
         let first = (((hash >> 32) * self.slots.len() as u64) >> 32) as usize;
-        (
-            (hash as u32 >> ZONE_BITS).max(1),
-            (first..self.slots.len()).chain(0..first),
-        )
+        ((hash as u32 >> ZONE_BITS).max(1), (first..self.slots.len()).chain(0..first))
     }
 
     fn insert(&mut self, hash: u64, offset: i64, created_us: i64) {
@@ -161,10 +142,7 @@ impl Block {
 
     fn find(&self, hash: u64, zones: &mut Vec<Range<i64>>) {
         let (fingerprint, probe) = self.probe(hash);
-        for value in probe
-            .map(|slot| self.slots[slot])
-            .take_while(|&value| value != 0)
-        {
+        for value in probe.map(|slot| self.slots[slot]).take_while(|&value| value != 0) {
             if value >> ZONE_BITS == fingerprint {
                 let zone = i64::from(value % (1 << ZONE_BITS));
                 let start = self.range.start + zone * self.zone_len();
@@ -184,10 +162,7 @@ mod tests {
     }
 
     fn contains(index: &DedupIndex, offset: i64) -> bool {
-        index
-            .candidates(hash(offset))
-            .iter()
-            .any(|zone| zone.contains(&offset))
+        index.candidates(hash(offset)).iter().any(|zone| zone.contains(&offset))
     }
 
     #[test]
@@ -198,11 +173,7 @@ mod tests {
             let hashes = (base_offset..base_offset + 1_000).flat_map(|at| hash(at).to_le_bytes());
             index.prepend(
                 base_offset,
-                &[HashRow {
-                    base_offset,
-                    created_us: 0,
-                    hashes: hashes.collect(),
-                }],
+                &[HashRow { base_offset, created_us: 0, hashes: hashes.collect() }],
             );
             for _ in 0..1_000 {
                 index.append(hash(index.range.end), 0);

@@ -35,11 +35,7 @@ impl Cache {
             self.announce_uncached_queue(&queue);
         }
         self.loads_in_flight.remove(&Load::Queue(queue.clone()));
-        self.signals.push(Signal::Queue {
-            queue,
-            partition: None,
-            group: None,
-        });
+        self.signals.push(Signal::Queue { queue, partition: None, group: None });
     }
 
     /// Updates a group's ready set after its cursors may have moved back: adds the affected
@@ -62,10 +58,7 @@ impl Cache {
     /// Invalidates a group in one queue or in all of them.
     pub(crate) fn invalidate_group(&mut self, tenant: TenantId, group: &str, queue: Option<&str>) {
         self.remove_discoveries_of(tenant, group);
-        let change = QueueChange::Group {
-            name: group,
-            partition: None,
-        };
+        let change = QueueChange::Group { name: group, partition: None };
         match queue.map(Into::into) {
             Some(name) => self.invalidate_queue(QueueName { tenant, name }, change),
             None => {
@@ -81,8 +74,7 @@ impl Cache {
         change: QueueChange<'_>,
         matches: impl Fn(&CachedQueue) -> bool,
     ) {
-        self.loads_in_flight
-            .retain(|load, _| !matches!(load, Load::Queue(_)));
+        self.loads_in_flight.retain(|load, _| !matches!(load, Load::Queue(_)));
         let queues = self.queue_keys.get(&tenant).into_iter().flatten();
         let affected = queues.filter(|(_, key)| matches(&self.queues[*key]));
         for name in affected.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
@@ -112,12 +104,9 @@ impl Cache {
             self.set_deadline(partition.cursor(group_id), Some(time_us));
         }
         if stale.has_coarse_deadlines {
-            let moved = self
-                .coarse_deadlines
-                .extract_if(.., |at, _| at.1 == stale_key);
+            let moved = self.coarse_deadlines.extract_if(.., |at, _| at.1 == stale_key);
             for ((time_us, _, group_id), partition_ids) in Vec::from_iter(moved) {
-                self.coarse_deadlines
-                    .insert((time_us, key, group_id), partition_ids);
+                self.coarse_deadlines.insert((time_us, key, group_id), partition_ids);
             }
             self.queue_mut(key).has_coarse_deadlines = true;
         }

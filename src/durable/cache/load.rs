@@ -69,18 +69,8 @@ impl Load {
     /// The key under which concurrent requests share this load.
     pub(crate) fn key(&self) -> Load {
         match *self {
-            Load::Segments(read) => Load::Segments(SegmentRead {
-                required_end: 0,
-                end: 0,
-                ..read
-            }),
-            Load::Checks(queue, scan) => Load::Checks(
-                queue,
-                CheckScan {
-                    until_us: 0,
-                    ..scan
-                },
-            ),
+            Load::Segments(read) => Load::Segments(SegmentRead { required_end: 0, end: 0, ..read }),
+            Load::Checks(queue, scan) => Load::Checks(queue, CheckScan { until_us: 0, ..scan }),
             _ => self.clone(),
         }
     }
@@ -161,10 +151,7 @@ impl Cache {
             let weight = load.weight(self);
             if *capacity < weight {
                 (*index, *capacity) = (jobs.len(), READ_OFFSETS_MAX);
-                jobs.push(LoadJob {
-                    id: self.next_key(),
-                    loads: Vec::new(),
-                });
+                jobs.push(LoadJob { id: self.next_key(), loads: Vec::new() });
             }
             *capacity -= weight;
             self.loads_in_flight.insert(key, jobs[*index].id);
@@ -204,20 +191,12 @@ impl Cache {
                     self.insert_segment(read.partition_id, segment);
                 }
             }
-            (
-                Load::Hashes(OffsetRange {
-                    partition_id,
-                    start,
-                    end,
-                }),
-                Loaded::Hashes(rows),
-            ) => {
+            (Load::Hashes(OffsetRange { partition_id, start, end }), Loaded::Hashes(rows)) => {
                 if let Some(index) = self.dedup.get_mut(&partition_id)
                     && index.range.start == end
                 {
                     index.prepend(start, &rows);
-                    self.usage
-                        .charge(CacheEntry::Dedup { partition_id }, index.memory_bytes());
+                    self.usage.charge(CacheEntry::Dedup { partition_id }, index.memory_bytes());
                 }
             }
             (Load::Backlog(key, scan), Loaded::Backlog(page)) => {
@@ -226,9 +205,7 @@ impl Cache {
                     && queue.ready_set(scan.group_id).scan_after == Some(scan.after)
                 {
                     let ready = queue.ready_set(scan.group_id);
-                    page.partition_ids
-                        .into_iter()
-                        .for_each(|id| ready.insert(id));
+                    page.partition_ids.into_iter().for_each(|id| ready.insert(id));
                     ready.scan_after = page.continue_after;
                     queue.measure_ready_sets();
                 }
@@ -257,12 +234,8 @@ impl Cache {
             let key = QueueKey(self.next_key());
             let stale = self.queue_key(tenant, &name);
             let stale = stale.map(|stale| (stale, self.remove_queue(stale)));
-            self.queue_keys
-                .entry(tenant)
-                .or_default()
-                .insert(Arc::clone(&name), key);
-            self.queues
-                .insert(key, Box::new(CachedQueue::new(tenant, name, load)));
+            self.queue_keys.entry(tenant).or_default().insert(Arc::clone(&name), key);
+            self.queues.insert(key, Box::new(CachedQueue::new(tenant, name, load)));
             if let Some((stale_key, stale)) = stale {
                 self.inherit_readiness(key, stale_key, stale);
             }
@@ -307,20 +280,12 @@ impl Cache {
 
     fn set_owner(&mut self, partition_id: i64, owner: Option<QueueName>) {
         let bytes = owner.as_ref().map_or(0, |queue| queue.name.len());
-        self.usage
-            .charge(CacheEntry::PartitionOwner { partition_id }, bytes);
+        self.usage.charge(CacheEntry::PartitionOwner { partition_id }, bytes);
         self.partition_owners.insert(partition_id, owner);
     }
 
     pub(crate) fn insert_lease(&mut self, lease_id: Uuid, cursors: Vec<LeasedCursor>) {
-        self.usage
-            .charge(CacheEntry::Lease(lease_id), size_of_val(&*cursors));
-        self.leases.insert(
-            lease_id,
-            CachedLease {
-                unreleased: cursors.len(),
-                cursors,
-            },
-        );
+        self.usage.charge(CacheEntry::Lease(lease_id), size_of_val(&*cursors));
+        self.leases.insert(lease_id, CachedLease { unreleased: cursors.len(), cursors });
     }
 }

@@ -67,10 +67,7 @@ pub(crate) struct PartitionRef {
 
 impl PartitionRef {
     pub(crate) fn cursor(self, group_id: i64) -> CursorRef {
-        CursorRef {
-            partition: self,
-            group_id,
-        }
+        CursorRef { partition: self, group_id }
     }
 }
 
@@ -180,15 +177,12 @@ impl Cache {
     }
 
     pub(crate) fn find_queue(&self, tenant: TenantId, name: &str) -> Option<QueueKey> {
-        self.queue_key(tenant, name)
-            .filter(|key| !self.queues[key].is_stale)
+        self.queue_key(tenant, name).filter(|key| !self.queues[key].is_stale)
     }
 
     pub(crate) fn find_partition(&self, id: i64) -> Option<PartitionRef> {
         let queue = *self.partition_queues.get(&id)?;
-        self.queues
-            .contains_key(&queue)
-            .then_some(PartitionRef { queue, id })
+        self.queues.contains_key(&queue).then_some(PartitionRef { queue, id })
     }
 
     pub(crate) fn queue(&self, key: QueueKey) -> &CachedQueue {
@@ -205,9 +199,7 @@ impl Cache {
 
     pub(crate) fn partition_mut(&mut self, partition: PartitionRef) -> &mut CachedPartition {
         let partitions = &mut self.queue_mut(partition.queue).partitions;
-        partitions
-            .get_mut(&partition.id)
-            .expect("the partition is cached")
+        partitions.get_mut(&partition.id).expect("the partition is cached")
     }
 
     pub(crate) fn cursor(&self, cursor: CursorRef) -> CursorState {
@@ -216,35 +208,26 @@ impl Cache {
 
     /// Updates the queue's size in the memory accounting.
     fn charge_queue(&mut self, key: QueueKey) {
-        self.usage
-            .charge(CacheEntry::Queue(key), self.queues[&key].memory_bytes());
+        self.usage.charge(CacheEntry::Queue(key), self.queues[&key].memory_bytes());
     }
 
     pub(crate) fn insert_group(&mut self, key: QueueKey, group: &NewGroup) {
         let queue = self.queue_mut(key);
         queue.group_ids.insert(group.name.clone(), group.id);
         queue.group_names.insert(group.id, group.name.clone());
-        queue
-            .conflated_groups
-            .extend(group.conflation.then_some(group.id));
+        queue.conflated_groups.extend(group.conflation.then_some(group.id));
         queue.backlog = None;
         queue.ready_sets.remove(&NO_GROUP_ID);
         self.charge_queue(key);
     }
 
     fn insert_partition(&mut self, key: QueueKey, row: PartitionRow, exists: bool) -> PartitionRef {
-        let partition = PartitionRef {
-            queue: key,
-            id: row.id,
-        };
+        let partition = PartitionRef { queue: key, id: row.id };
         let cached = CachedPartition::new(row, exists);
-        self.usage
-            .charge(CacheEntry::Partition(partition), cached.memory_bytes());
+        self.usage.charge(CacheEntry::Partition(partition), cached.memory_bytes());
         self.partition_queues.insert(partition.id, key);
         let queue = self.queue_mut(key);
-        queue
-            .partition_ids
-            .insert(cached.name.clone(), partition.id);
+        queue.partition_ids.insert(cached.name.clone(), partition.id);
         queue.partitions.insert(partition.id, cached);
         partition
     }
@@ -255,30 +238,22 @@ impl Cache {
         queue: QueueKey,
         name: Arc<str>,
     ) -> PartitionRef {
-        let row = PartitionRow {
-            id: self.allocate_id(),
-            name,
-            ..PartitionRow::default()
-        };
+        let row = PartitionRow { id: self.allocate_id(), name, ..PartitionRow::default() };
         self.insert_partition(queue, row, false)
     }
 
     /// Records that retention removed a partition's messages before `first_offset`.
     pub(crate) fn trim_partition(&mut self, id: i64, first_offset: i64) {
         if let Some(partition) = self.find_partition(id) {
-            self.queue_mut(partition.queue)
-                .update_partition(id, |cached| {
-                    cached.first_offset = cached
-                        .first_offset
-                        .max(first_offset.min(cached.next_offset));
-                });
+            self.queue_mut(partition.queue).update_partition(id, |cached| {
+                cached.first_offset = cached.first_offset.max(first_offset.min(cached.next_offset));
+            });
         }
     }
 
     /// The first unexpired offset that some group has not consumed.
     pub(crate) fn backlog_start(&self, partition: PartitionRef) -> i64 {
-        self.partition(partition)
-            .backlog_start(self.queue(partition.queue).group_ids.len())
+        self.partition(partition).backlog_start(self.queue(partition.queue).group_ids.len())
     }
 
     pub(crate) fn update_expired(
@@ -294,10 +269,8 @@ impl Cache {
             change(expired);
             expired.compact(cached.first_offset, slowest);
         });
-        self.usage.charge(
-            CacheEntry::Partition(partition),
-            self.partition(partition).memory_bytes(),
-        );
+        self.usage
+            .charge(CacheEntry::Partition(partition), self.partition(partition).memory_bytes());
     }
 
     pub(crate) fn set_policies(&mut self, policies: Arc<Policies>) {
@@ -309,14 +282,9 @@ impl Cache {
 
     /// Changes a cursor, and schedules it for the time at which it can next be popped.
     pub(crate) fn set_cursor(&mut self, cursor: CursorRef, state: CursorState) {
-        let CursorRef {
-            partition,
-            group_id,
-        } = cursor;
-        if let Some(released) = self
-            .cursor(cursor)
-            .lease_id
-            .filter(|id| Some(*id) != state.lease_id)
+        let CursorRef { partition, group_id } = cursor;
+        if let Some(released) =
+            self.cursor(cursor).lease_id.filter(|id| Some(*id) != state.lease_id)
             && let Some(lease) = self.leases.get_mut(&released)
         {
             lease.unreleased = lease.unreleased.saturating_sub(1);
@@ -337,14 +305,8 @@ impl Cache {
 
     /// Sets or clears the time at which a cursor becomes ready.
     pub(crate) fn set_deadline(&mut self, cursor: CursorRef, time_us: Option<i64>) {
-        let CursorRef {
-            partition,
-            group_id,
-        } = cursor;
-        let queue = self
-            .queues
-            .get_mut(&partition.queue)
-            .expect("the queue is cached");
+        let CursorRef { partition, group_id } = cursor;
+        let queue = self.queues.get_mut(&partition.queue).expect("the queue is cached");
         if let Some(previous_us) = queue.ready_at_us.remove(&(group_id, partition.id)) {
             self.deadlines.remove(&(previous_us, cursor));
         }
@@ -357,10 +319,7 @@ impl Cache {
                 queue.has_coarse_deadlines = true;
                 let rounded_us = time_us + (-time_us).rem_euclid(COARSE_DEADLINE_US);
                 let key = (rounded_us, partition.queue, group_id);
-                self.coarse_deadlines
-                    .entry(key)
-                    .or_default()
-                    .insert(partition.id as u64);
+                self.coarse_deadlines.entry(key).or_default().insert(partition.id as u64);
             }
             None => {}
         }
@@ -376,10 +335,8 @@ impl Cache {
     /// Marks the cursors whose lease or delay has ended as ready.
     pub(crate) fn advance_to(&mut self, now_us: i64) {
         self.activity.set_time(now_us);
-        while let Some(due) = self
-            .coarse_deadlines
-            .first_entry()
-            .filter(|entry| entry.key().0 <= now_us)
+        while let Some(due) =
+            self.coarse_deadlines.first_entry().filter(|entry| entry.key().0 <= now_us)
         {
             let ((_, key, group_id), partition_ids) = due.remove_entry();
             if let Some(queue) = self.queues.get_mut(&key) {
@@ -430,11 +387,7 @@ impl Cache {
             queue: queue.qualified_name(),
             // A pop that waits on a partition pins it, so no pop waits on one that is not cached.
             partition: partition_id.map(|id| {
-                queue
-                    .partitions
-                    .get(&id)
-                    .map(|one| one.name.clone())
-                    .unwrap_or_default()
+                queue.partitions.get(&id).map(|one| one.name.clone()).unwrap_or_default()
             }),
             group: group_id.and_then(|id| queue.group_names.get(&id).cloned()),
         });
@@ -465,13 +418,9 @@ impl Cache {
         let queue = self.queues.remove(&key).expect("the queue is cached");
         for (&(group_id, id), &time_us) in &queue.ready_at_us {
             let partition = PartitionRef { queue: key, id };
-            self.deadlines
-                .remove(&(time_us, partition.cursor(group_id)));
+            self.deadlines.remove(&(time_us, partition.cursor(group_id)));
         }
-        let keys = self
-            .queue_keys
-            .get_mut(&queue.tenant)
-            .expect("the tenant has a queue");
+        let keys = self.queue_keys.get_mut(&queue.tenant).expect("the tenant has a queue");
         keys.remove(&queue.name);
         if keys.is_empty() {
             self.queue_keys.remove(&queue.tenant);
@@ -486,12 +435,8 @@ impl Cache {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
-        let CachedPartition {
-            name,
-            exists,
-            cursors,
-            ..
-        } = queue.partitions.remove(&id).expect("it was charged");
+        let CachedPartition { name, exists, cursors, .. } =
+            queue.partitions.remove(&id).expect("it was charged");
         queue.partition_ids.remove(&name);
         if queue.partitions.len() < queue.partitions.capacity() / 8 {
             queue.partitions.shrink_to_fit();
@@ -499,21 +444,14 @@ impl Cache {
         }
         if exists {
             queue.is_complete = false;
-            for lookup in [
-                PartitionLookup::Id(id),
-                PartitionLookup::Name {
-                    queue_id: queue.id(),
-                    name,
-                },
-            ] {
+            for lookup in
+                [PartitionLookup::Id(id), PartitionLookup::Name { queue_id: queue.id(), name }]
+            {
                 self.loads_in_flight.remove(&Load::Partition(key, lookup));
             }
             // Only a cached cursor can have changed.
             for group_id in cursors.iter().map(|cursor| Some(cursor.0)).chain([None]) {
-                let read = CursorRead {
-                    partition_id: id,
-                    group_id,
-                };
+                let read = CursorRead { partition_id: id, group_id };
                 self.loads_in_flight.remove(&Load::Cursors(key, read));
             }
         }
@@ -558,10 +496,7 @@ impl Cache {
             CacheEntry::State(id) => self.remove_state(id),
             CacheEntry::Discovery(key) => self.remove_discovery(key),
             CacheEntry::Lease(lease_id) => drop(self.leases.remove(&lease_id)),
-            CacheEntry::Segment {
-                partition_id,
-                base_offset,
-            } => {
+            CacheEntry::Segment { partition_id, base_offset } => {
                 self.segments.remove(&(partition_id, base_offset));
             }
             CacheEntry::Dedup { partition_id } => {

@@ -95,11 +95,7 @@ impl CachedQueue {
             tenant,
             name,
             row: load.queue,
-            group_ids: load
-                .groups
-                .iter()
-                .map(|(id, name)| (name.clone(), *id))
-                .collect(),
+            group_ids: load.groups.iter().map(|(id, name)| (name.clone(), *id)).collect(),
             group_names: load.groups.into_iter().collect(),
             conflated_groups: load.conflated_groups.into_iter().collect(),
             stream_queries: load.stream_queries,
@@ -127,10 +123,7 @@ impl CachedQueue {
     }
 
     pub(crate) fn qualified_name(&self) -> QueueName {
-        QueueName {
-            tenant: self.tenant,
-            name: self.name.clone(),
-        }
+        QueueName { tenant: self.tenant, name: self.name.clone() }
     }
 
     pub(crate) fn options(&self) -> &QueueOptions {
@@ -151,12 +144,7 @@ impl CachedQueue {
     pub(crate) fn count_backlog(&mut self) -> Option<i64> {
         if self.backlog.is_none() && self.can_scan_inline() {
             let groups = self.group_ids.len();
-            self.backlog = Some(
-                self.partitions
-                    .values()
-                    .map(|one| one.backlog(groups))
-                    .sum(),
-            );
+            self.backlog = Some(self.partitions.values().map(|one| one.backlog(groups)).sum());
         }
         self.backlog
     }
@@ -164,10 +152,7 @@ impl CachedQueue {
     /// Changes a cached partition and keeps the backlog count exact. A change that affects the count
     /// requires all cursors.
     pub(crate) fn update_partition(&mut self, id: i64, change: impl FnOnce(&mut CachedPartition)) {
-        let partition = self
-            .partitions
-            .get_mut(&id)
-            .expect("the partition is cached");
+        let partition = self.partitions.get_mut(&id).expect("the partition is cached");
         let Some(backlog) = self.backlog.as_mut().filter(|_| partition.has_all_cursors) else {
             return change(partition);
         };
@@ -186,9 +171,7 @@ impl CachedQueue {
             for ready in self.ready_sets.values_mut() {
                 match std::mem::take(&mut ready.appends_seen) {
                     0 => ready.insert_all(&all),
-                    seen => self.append_log[seen..]
-                        .iter()
-                        .for_each(|&id| ready.insert(id)),
+                    seen => self.append_log[seen..].iter().for_each(|&id| ready.insert(id)),
                 }
             }
             self.append_log.clear();
@@ -229,8 +212,7 @@ impl CachedQueue {
     /// Takes over the ready sets of the groups that still exist.
     pub(super) fn inherit_ready_sets(&mut self, stale: CachedQueue) {
         (self.ready_sets, self.append_log) = (stale.ready_sets, stale.append_log);
-        self.ready_sets
-            .retain(|group_id, _| self.group_names.contains_key(group_id));
+        self.ready_sets.retain(|group_id, _| self.group_names.contains_key(group_id));
         self.measure_ready_sets();
     }
 
@@ -324,9 +306,7 @@ impl CachedPartition {
     }
 
     pub(crate) fn is_expired(&self, offset: i64) -> bool {
-        self.expired
-            .as_ref()
-            .is_some_and(|expired| expired.contains(offset))
+        self.expired.as_ref().is_some_and(|expired| expired.contains(offset))
     }
 
     pub(crate) fn positions(&self) -> impl Iterator<Item = i64> {
@@ -346,9 +326,7 @@ impl CachedPartition {
     pub(super) fn backlog_start(&self, groups: usize) -> i64 {
         assert!(self.has_all_cursors, "validation loaded them");
         let slowest = self.slowest(groups);
-        self.expired
-            .as_ref()
-            .map_or(slowest, |expired| expired.skip(slowest))
+        self.expired.as_ref().map_or(slowest, |expired| expired.skip(slowest))
     }
 
     /// Counts the unexpired messages that at least one group has not consumed.
@@ -356,10 +334,7 @@ impl CachedPartition {
         let start = self.backlog_start(groups);
         self.next_offset
             - start
-            - self
-                .expired
-                .as_ref()
-                .map_or(0, |expired| expired.holes_from(start))
+            - self.expired.as_ref().map_or(0, |expired| expired.holes_from(start))
     }
 
     pub(super) fn memory_bytes(&self) -> usize {

@@ -49,10 +49,7 @@ impl ReadySet {
 
     /// Partition ids in the order in which they are served.
     pub(crate) fn iter(&self) -> impl Iterator<Item = i64> {
-        self.current_round
-            .iter()
-            .chain(&self.next_round)
-            .map(|id| id as i64)
+        self.current_round.iter().chain(&self.next_round).map(|id| id as i64)
     }
 
     pub(super) fn memory_bytes(&self) -> usize {

@@ -20,16 +20,12 @@ const DEDUP_KEEP_US: i64 = 10_000_000;
 impl Cache {
     pub(crate) fn insert_segment(&mut self, partition_id: i64, segment: Segment) {
         let base_offset = segment.range.start;
-        let entry = CacheEntry::Segment {
-            partition_id,
-            base_offset,
-        };
+        let entry = CacheEntry::Segment { partition_id, base_offset };
         if segment.content == SegmentContent::Corrupt {
             // A repair of the row should take effect at once.
             self.transient.push(entry);
         }
-        self.usage
-            .charge(entry, segment.payload.len() + size_of::<Segment>());
+        self.usage.charge(entry, segment.payload.len() + size_of::<Segment>());
         self.segments.insert((partition_id, base_offset), segment);
     }
 
@@ -40,10 +36,7 @@ impl Cache {
         if id != partition_id || offset >= segment.range.end {
             return None;
         }
-        self.usage.touch(CacheEntry::Segment {
-            partition_id,
-            base_offset,
-        });
+        self.usage.touch(CacheEntry::Segment { partition_id, base_offset });
         Some(segment)
     }
 
@@ -72,10 +65,7 @@ impl Cache {
         now_us: i64,
     ) -> &DedupIndex {
         let cached = &self.queues[&partition.queue].partitions[&partition.id];
-        let index = self
-            .dedup
-            .entry(partition.id)
-            .or_insert_with(|| DedupIndex::new(-1, 0));
+        let index = self.dedup.entry(partition.id).or_insert_with(|| DedupIndex::new(-1, 0));
         // An index falls behind while its queue has deduplication turned off.
         let mut resized = index.range.end != cached.next_offset;
         if resized {
@@ -87,9 +77,7 @@ impl Cache {
         while index.kept_until_us <= now_us && index.drop_block_before(now_us - window_us) {
             resized = true;
         }
-        let entry = CacheEntry::Dedup {
-            partition_id: partition.id,
-        };
+        let entry = CacheEntry::Dedup { partition_id: partition.id };
         if resized {
             self.usage.charge(entry, index.memory_bytes());
         }
@@ -109,8 +97,7 @@ impl Cache {
             && index.range.end == offset
             && index.append(hash, created_us)
         {
-            self.usage
-                .charge(CacheEntry::Dedup { partition_id }, index.memory_bytes());
+            self.usage.charge(CacheEntry::Dedup { partition_id }, index.memory_bytes());
         }
     }
 

@@ -38,21 +38,15 @@ impl Cache {
 
     /// Replaces a cached row, and returns the previous one.
     pub(crate) fn replace_state(&mut self, key: &StateKey, row: StateRow) -> StateRow {
-        let (id, cached) = self
-            .state
-            .rows
-            .get_mut(key)
-            .expect("validation loaded the row");
-        self.usage
-            .charge(CacheEntry::State(*id), memory_bytes(key, &row));
+        let (id, cached) = self.state.rows.get_mut(key).expect("validation loaded the row");
+        self.usage.charge(CacheEntry::State(*id), memory_bytes(key, &row));
         std::mem::replace(cached, row)
     }
 
     pub(super) fn install_state(&mut self, key: StateKey, row: StateRow) {
         if !self.state.rows.contains_key(&key) {
             let id = self.next_key();
-            self.usage
-                .charge(CacheEntry::State(id), memory_bytes(&key, &row));
+            self.usage.charge(CacheEntry::State(id), memory_bytes(&key, &row));
             self.state.keys.insert(id, key.clone());
             self.state.rows.insert(key, (id, row));
         }
@@ -82,11 +76,7 @@ impl Cache {
     pub(crate) fn begin_scan(&mut self, step: &DueStep, now_us: i64) -> DueScan {
         let start = &mut self.scan_starts[step.kind as usize];
         start.written_us = i64::MAX;
-        DueScan {
-            from_us: start.from_us,
-            now_us,
-            rows_max: step.rows_max,
-        }
+        DueScan { from_us: start.from_us, now_us, rows_max: step.rows_max }
     }
 
     /// Records that the scan found no row that is due before `first_due_us`.

@@ -65,16 +65,9 @@ pub(crate) struct Usage {
 
 impl Usage {
     pub(super) fn new(limits: CacheLimits) -> Usage {
-        let limits = [
-            limits.metadata_bytes,
-            limits.segment_bytes,
-            limits.dedup_bytes,
-        ];
+        let limits = [limits.metadata_bytes, limits.segment_bytes, limits.dedup_bytes];
         Usage {
-            pools: limits.map(|limit_bytes| Pool {
-                limit_bytes,
-                ..Pool::default()
-            }),
+            pools: limits.map(|limit_bytes| Pool { limit_bytes, ..Pool::default() }),
             pins: HashMap::new(),
             touched: Vec::new(),
         }

@@ -22,21 +22,14 @@ impl Planner<'_> {
     ) -> Plan<Result<ReplayOutcome, RequestError>> {
         let Some(page) = self.scratch.dead_letters.clone() else {
             let (tenant, replay) = (self.tenant, replay.clone());
-            return self.spawn(Task::new(
-                TaskKind::Read,
-                Scope::DeadLetters,
-                move |store| {
-                    let page = store.find_dead_letters(tenant, &replay)?;
-                    Ok(Step::resume(|_, scratch| scratch.dead_letters = Some(page)))
-                },
-            ));
+            return self.spawn(Task::new(TaskKind::Read, Scope::DeadLetters, move |store| {
+                let page = store.find_dead_letters(tenant, &replay)?;
+                Ok(Step::resume(|_, scratch| scratch.dead_letters = Some(page)))
+            }));
         };
         let (mut readable, mut errors) = (Vec::new(), Vec::new());
         for mut entry in page.rows {
-            if let Replay::ById {
-                queue, partition, ..
-            } = replay
-            {
+            if let Replay::ById { queue, partition, .. } = replay {
                 entry.queue = queue.clone().unwrap_or(entry.queue);
                 entry.partition = partition.clone().unwrap_or(entry.partition);
             }
@@ -48,27 +41,23 @@ impl Planner<'_> {
         if readable.is_empty() && !errors.is_empty() {
             return Ok(Err(errors.swap_remove(0)));
         }
-        Ok(self
-            .move_dead_letters(readable)?
-            .map(|mut moved| match replay {
-                Replay::Newest(address) => moved.pop().map_or(
-                    ReplayOutcome::MessageNotFound(address.clone()),
-                    ReplayOutcome::One,
-                ),
-                Replay::ById { raw_id, .. } => moved.pop().map_or(
-                    ReplayOutcome::IdNotFound(raw_id.clone()),
-                    ReplayOutcome::One,
-                ),
-                Replay::Matching(_) => {
-                    let duplicates = moved.iter().filter(|one| one.duplicate).count() as u64;
-                    ReplayOutcome::Bulk(BulkReplay {
-                        moved: moved.len() as u64 - duplicates,
-                        duplicates,
-                        unreadable: errors.len() as u64,
-                        more: page.more,
-                    })
-                }
-            }))
+        Ok(self.move_dead_letters(readable)?.map(|mut moved| match replay {
+            Replay::Newest(address) => moved
+                .pop()
+                .map_or(ReplayOutcome::MessageNotFound(address.clone()), ReplayOutcome::One),
+            Replay::ById { raw_id, .. } => {
+                moved.pop().map_or(ReplayOutcome::IdNotFound(raw_id.clone()), ReplayOutcome::One)
+            }
+            Replay::Matching(_) => {
+                let duplicates = moved.iter().filter(|one| one.duplicate).count() as u64;
+                ReplayOutcome::Bulk(BulkReplay {
+                    moved: moved.len() as u64 - duplicates,
+                    duplicates,
+                    unreadable: errors.len() as u64,
+                    more: page.more,
+                })
+            }
+        }))
     }
 
     /// Returns the plaintext record. Its ciphertext is bound to the original partition and offset.
@@ -111,26 +100,17 @@ impl Planner<'_> {
         if let Some(error) = self.check_max_size(&pushes) {
             return Ok(Err(error));
         }
-        self.batch
-            .writes
-            .replayed_dead_letters
-            .extend(entries.iter().map(|(entry, _)| entry.id));
-        let results = self
-            .append_all(&pushes, records)
-            .into_iter()
-            .zip(pushes)
-            .zip(entries);
-        Ok(Ok(Vec::from_iter(results.map(
-            |((appended, push), (entry, original))| Replayed {
-                dead_letter_id: entry.id,
-                queue: entry.queue,
-                partition: entry.partition,
-                group: entry.group,
-                transaction_id: String::from_utf8_lossy(&original.transaction_id).into(),
-                message_id: appended.message_id,
-                offset: appended.offset,
-                duplicate: push.duplicate.is_some(),
-            },
-        ))))
+        self.batch.writes.replayed_dead_letters.extend(entries.iter().map(|(entry, _)| entry.id));
+        let results = self.append_all(&pushes, records).into_iter().zip(pushes).zip(entries);
+        Ok(Ok(Vec::from_iter(results.map(|((appended, push), (entry, original))| Replayed {
+            dead_letter_id: entry.id,
+            queue: entry.queue,
+            partition: entry.partition,
+            group: entry.group,
+            transaction_id: String::from_utf8_lossy(&original.transaction_id).into(),
+            message_id: appended.message_id,
+            offset: appended.offset,
+            duplicate: push.duplicate.is_some(),
+        }))))
     }
 }

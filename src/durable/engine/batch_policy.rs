@@ -68,10 +68,7 @@ impl BatchPolicy {
 
     /// Removes the next batch from the front of the queue.
     pub(crate) fn take(&mut self, queue: &mut VecDeque<EngineRequest>) -> Vec<EngineRequest> {
-        let share = self
-            .messages_in_flight(queue)
-            .div_ceil(2)
-            .max(SMALL_BATCH_MESSAGES);
+        let share = self.messages_in_flight(queue).div_ceil(2).max(SMALL_BATCH_MESSAGES);
         let mut taken = 0;
         let mut batch = Vec::new();
         while taken < share

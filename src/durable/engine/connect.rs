@@ -98,12 +98,8 @@ impl Engine {
             Ok(Some(start)) => {
                 let log_group = self.config.log_group;
                 tracing::info!(log_group, term = start.number, "leading the durable class");
-                let term = Term {
-                    log_group,
-                    number: start.number,
-                    options,
-                    rules: self.config.rules,
-                };
+                let term =
+                    Term { log_group, number: start.number, options, rules: self.config.rules };
                 self.leader = Some(Leader::new(&self.config, term, start));
                 self.config.status.set_term(Some(start.number));
                 return self.mark_available();
@@ -126,9 +122,7 @@ impl Engine {
     fn connect_failed(&mut self, err: ConnectError) {
         let reason = err.to_string();
         self.disconnect(&reason);
-        self.config
-            .endpoint
-            .set(EndpointState::Unavailable(reason.clone()));
+        self.config.endpoint.set(EndpointState::Unavailable(reason.clone()));
         self.queue.unavailable = Some(reason);
         self.queue.expire_queued(&mut self.responder);
         self.responder.flush();

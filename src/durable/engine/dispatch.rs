@@ -34,16 +34,10 @@ pub(super) fn plan(
         Command::Pop(pop) => match planner.pop(pop, wait_us.clone())? {
             PopOutcome::Done(popped) => popped.map(|popped| Reply::Popped(Box::new(popped))),
             PopOutcome::Empty => {
-                return Ok(Planned::Parked {
-                    until_us: wait_us.end,
-                    left_messages: false,
-                });
+                return Ok(Planned::Parked { until_us: wait_us.end, left_messages: false });
             }
             PopOutcome::Filling { until_us } => {
-                return Ok(Planned::Parked {
-                    until_us,
-                    left_messages: true,
-                });
+                return Ok(Planned::Parked { until_us, left_messages: true });
             }
         },
         Command::Ack(acks) => planner.ack(acks)?.map(Reply::Acked),
@@ -57,12 +51,12 @@ pub(super) fn plan(
         Command::Configure(configure) => {
             Ok(Reply::Configured(Box::new(planner.configure(configure)?)))
         }
-        Command::Replay(replay) => planner
-            .replay_dead_letters(replay)?
-            .map(|outcome| Reply::Replayed(Box::new(outcome))),
-        Command::ReplaySpool(replay) => Ok(Reply::SpoolReplayed(SpoolReplayResult::Position(
-            planner.replay_spool(replay)?,
-        ))),
+        Command::Replay(replay) => {
+            planner.replay_dead_letters(replay)?.map(|outcome| Reply::Replayed(Box::new(outcome)))
+        }
+        Command::ReplaySpool(replay) => {
+            Ok(Reply::SpoolReplayed(SpoolReplayResult::Position(planner.replay_spool(replay)?)))
+        }
         Command::Admin(op) => {
             if let Some(rewind) = op.rewind() {
                 planner.prepare_admin_rewind(rewind)?;
@@ -70,12 +64,7 @@ pub(super) fn plan(
             let (op, tenant, now_us) = (op.clone(), planner.tenant, planner.now_us);
             let new_id = planner.prepare_scope(&op.scope())?;
             return planner.spawn(Task::new(TaskKind::Write, op.scope(), move |store| {
-                let response = op.run(&mut AdminContext {
-                    store,
-                    tenant,
-                    now_us,
-                    new_id,
-                })?;
+                let response = op.run(&mut AdminContext { store, tenant, now_us, new_id })?;
                 Ok(Step::Reply(Reply::Admin(response)))
             }));
         }
@@ -121,23 +110,14 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
         }
         Command::Cycle(cycle) => {
             let state = key((tenant, cycle.query_id, cycle.partition_id));
-            cycle
-                .transaction
-                .operations
-                .iter()
-                .map(of_operation)
-                .chain([state])
-                .collect()
+            cycle.transaction.operations.iter().map(of_operation).chain([state]).collect()
         }
-        Command::Pop(Pop {
-            target: PopTarget::Partition { queue, partition },
-            ..
-        }) => vec![key((tenant, queue, partition))],
+        Command::Pop(Pop { target: PopTarget::Partition { queue, partition }, .. }) => {
+            vec![key((tenant, queue, partition))]
+        }
         Command::ReplaySpool(replay) => {
-            let partitions = replay
-                .entries
-                .iter()
-                .map(|one| key((one.tenant, &one.queue, &one.partition)));
+            let partitions =
+                replay.entries.iter().map(|one| key((one.tenant, &one.queue, &one.partition)));
             partitions.chain([key(replay.spool_id)]).collect()
         }
         Command::Replay(_) => dead_letters(),
@@ -145,21 +125,11 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
         _ => Vec::new(),
     };
     let (kv, locks, timers) = command.state_ops();
-    keys.extend(kv.iter().flat_map(|op| {
-        op.keys()
-            .iter()
-            .map(|name| kv_key(tenant, &op.namespace, name))
-    }));
     keys.extend(
-        locks
-            .iter()
-            .map(|op| kv_key(tenant, LOCKS_NAMESPACE, &op.name)),
+        kv.iter().flat_map(|op| op.keys().iter().map(|name| kv_key(tenant, &op.namespace, name))),
     );
-    keys.extend(
-        timers
-            .iter()
-            .map(|op| key((tenant, "timer", &op.queue, &op.key))),
-    );
+    keys.extend(locks.iter().map(|op| kv_key(tenant, LOCKS_NAMESPACE, &op.name)));
+    keys.extend(timers.iter().map(|op| key((tenant, "timer", &op.queue, &op.key))));
     keys.dedup();
     keys
 }
@@ -167,9 +137,7 @@ pub(super) fn order_keys(tenant: TenantId, command: &Command) -> Vec<u64> {
 /// The order key of a KV entry. All permits of a lock (named `lock#...`) share the lock's key, so
 /// that a release cannot overtake a write that the lock guards.
 fn kv_key(tenant: TenantId, namespace: &str, name: &str) -> u64 {
-    let lock = name
-        .split_once('#')
-        .filter(|_| namespace == LOCKS_NAMESPACE);
+    let lock = name.split_once('#').filter(|_| namespace == LOCKS_NAMESPACE);
     key((tenant, "kv", namespace, lock.map_or(name, |(lock, _)| lock)))
 }
 

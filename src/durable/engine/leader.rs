@@ -61,13 +61,9 @@ impl Leader {
     pub(super) fn register_wakeups<'a>(&'a self, select: &mut Select<'a>) -> Instant {
         select.recv(self.workers.readiness());
         select.recv(&self.retention.results);
-        let ticks_us = self
-            .tickers
-            .iter()
-            .map(|ticker| ticker.deadline_us(&self.scheduler));
-        let due_us = ticks_us
-            .chain(self.scheduler.next_deadline_us())
-            .fold(self.idle_commit_us, i64::min);
+        let ticks_us = self.tickers.iter().map(|ticker| ticker.deadline_us(&self.scheduler));
+        let due_us =
+            ticks_us.chain(self.scheduler.next_deadline_us()).fold(self.idle_commit_us, i64::min);
         self.start.instant + Duration::from_micros((due_us - self.start.time_us).max(0) as u64)
     }
 
@@ -77,8 +73,7 @@ impl Leader {
         request: &EngineRequest,
         pauses: Pauses,
     ) -> Result<(), RequestError> {
-        self.admission
-            .admit(request.tenant, &request.command, pauses, self.now_us())
+        self.admission.admit(request.tenant, &request.command, pauses, self.now_us())
     }
 
     pub(super) fn submit(&mut self, request: EngineRequest) {
@@ -87,11 +82,7 @@ impl Leader {
 
     /// Submits a command that the broker itself issues.
     pub(super) fn submit_internal(&mut self, command: Command) {
-        self.submit(EngineRequest::new(
-            RequestId::NONE,
-            TenantId::DEFAULT,
-            command,
-        ));
+        self.submit(EngineRequest::new(RequestId::NONE, TenantId::DEFAULT, command));
     }
 
     /// Takes the results of the workers. After an error the term must end.
@@ -140,22 +131,16 @@ impl Leader {
                 self.checkpoint_us = clock_us;
             }
             if committed.is_ok() && has_work {
-                status
-                    .commit_us
-                    .record(started.elapsed().as_micros() as u64, 1);
+                status.commit_us.record(started.elapsed().as_micros() as u64, 1);
                 status.batch_requests.record(batch.requests() as u64, 1);
             }
         }
         for (tenant, added) in batch.pending.traffic.drain().filter(|_| committed.is_ok()) {
             lock(&status.meter).record(tenant, added, unix_now_us());
         }
-        self.scheduler
-            .finish(batch, committed.as_ref().copied(), self.now_us());
+        self.scheduler.finish(batch, committed.as_ref().copied(), self.now_us());
         self.finish_steps(now_us);
-        self.scheduler
-            .jobs
-            .drain(..)
-            .for_each(|job| self.workers.submit(job));
+        self.scheduler.jobs.drain(..).for_each(|job| self.workers.submit(job));
         committed.map(|()| self.checkpoint_us >= now_us)
     }
 }

@@ -24,10 +24,7 @@ pub struct Leadership {
 
 impl Default for Leadership {
     fn default() -> Leadership {
-        Leadership {
-            state: Mutex::new((Role::Unknown, Instant::now())),
-            changed: bounded(1),
-        }
+        Leadership { state: Mutex::new((Role::Unknown, Instant::now())), changed: bounded(1) }
     }
 }
 

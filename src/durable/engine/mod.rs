@@ -197,10 +197,7 @@ impl Engine {
             self.spool_pushes();
             self.responder.flush();
         }
-        let waiting = self
-            .leader
-            .as_ref()
-            .map_or(0, |leader| leader.scheduler.waiting_pops());
+        let waiting = self.leader.as_ref().map_or(0, |leader| leader.scheduler.waiting_pops());
         self.config.status.set_waiting(waiting);
         if self.housekeeping_at.elapsed() >= HOUSEKEEPING_INTERVAL {
             self.housekeeping();
@@ -217,11 +214,7 @@ impl Engine {
     fn wait(&mut self) -> bool {
         self.queue.receive();
         if self.queue.is_empty() || !self.can_serve_all() {
-            let interval = if self.queue.is_empty() {
-                IDLE_INTERVAL
-            } else {
-                QUEUE_POLL_INTERVAL
-            };
+            let interval = if self.queue.is_empty() { IDLE_INTERVAL } else { QUEUE_POLL_INTERVAL };
             let mut deadline = self.responder.next_flush(Instant::now() + interval);
             let mut select = Select::new();
             select.recv(&self.wake);

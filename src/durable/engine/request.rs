@@ -17,12 +17,7 @@ pub struct EngineRequest {
 
 impl EngineRequest {
     pub fn new(request_id: RequestId, tenant: TenantId, command: Command) -> EngineRequest {
-        EngineRequest {
-            request_id,
-            tenant,
-            command: Box::new(command),
-            sent_at: Instant::now(),
-        }
+        EngineRequest { request_id, tenant, command: Box::new(command), sent_at: Instant::now() }
     }
 
     /// Returns hashes of the partitions that the request pushes to, so that it can be ordered after

@@ -65,8 +65,7 @@ impl RequestQueue {
         {
             self.requests.push_back(request);
         }
-        self.policy
-            .record_delay(self.requests.len() >= delay.requests);
+        self.policy.record_delay(self.requests.len() >= delay.requests);
     }
 
     pub(super) fn take_batch(&mut self) -> Vec<EngineRequest> {
@@ -78,8 +77,7 @@ impl RequestQueue {
     }
 
     pub(super) fn record_reply(&mut self, reply: &Reply) {
-        self.policy
-            .record_reply(reply, self.requests.len() + self.inbox.len());
+        self.policy.record_reply(reply, self.requests.len() + self.inbox.len());
     }
 
     pub(super) fn finish_batch(&mut self, started: Instant) {
@@ -91,10 +89,9 @@ impl RequestQueue {
         self.receive();
         let (timeout, reason) = match &self.unavailable {
             Some(reason) => (Duration::ZERO, reason.as_str()),
-            None => (
-                Duration::from_millis(ENGINE_QUEUE_TIMEOUT_MS),
-                "timed out waiting for PostgreSQL",
-            ),
+            None => {
+                (Duration::from_millis(ENGINE_QUEUE_TIMEOUT_MS), "timed out waiting for PostgreSQL")
+            }
         };
         let is_overdue = |request: &EngineRequest| request.sent_at.elapsed() >= timeout;
         while self.requests.front().is_some_and(is_overdue)

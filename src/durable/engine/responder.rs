@@ -59,11 +59,7 @@ impl Responder {
     /// Handles a request that may have been committed. A local push is spooled, and replay stores
     /// it at most once. A forwarded one is not, because its client's next push would overtake it.
     pub(super) fn report_unknown(&mut self, request: EngineRequest, error: &DbError) {
-        self.fail(
-            request,
-            format!("{error}; the write may or may not have been committed"),
-            true,
-        );
+        self.fail(request, format!("{error}; the write may or may not have been committed"), true);
     }
 
     fn fail(&mut self, request: EngineRequest, reason: String, outcome_unknown: bool) {
@@ -71,10 +67,7 @@ impl Responder {
             Command::Push(_) if !request.request_id.is_forwarded() => self.buffered.push(request),
             _ => self.send(
                 request.request_id,
-                Err(RequestError::DurableUnavailable {
-                    reason,
-                    outcome_unknown,
-                }),
+                Err(RequestError::DurableUnavailable { reason, outcome_unknown }),
             ),
         }
     }
@@ -90,8 +83,7 @@ impl Responder {
         if self.buffered.is_empty() {
             return;
         }
-        self.buffered
-            .sort_by_key(|request| (request.sent_at, request.request_id));
+        self.buffered.sort_by_key(|request| (request.sent_at, request.request_id));
         let split = |request: EngineRequest| {
             let (tenant, Command::Push(items)) = (request.tenant, *request.command) else {
                 unreachable!("only pushes are buffered");

@@ -168,10 +168,7 @@ impl Scheduler {
             return Some(0);
         }
         let timer_us = self.timers.first().map(|(time_us, _)| *time_us);
-        timer_us
-            .into_iter()
-            .chain(self.cache.next_deadline_us())
-            .min()
+        timer_us.into_iter().chain(self.cache.next_deadline_us()).min()
     }
 
     pub(super) fn submit(&mut self, request: EngineRequest, now_us: i64) {
@@ -179,10 +176,7 @@ impl Scheduler {
         let wait_ms = match &*request.command {
             Command::Cancel { request_id } => {
                 return drop(
-                    self.long_polls
-                        .get(request_id)
-                        .copied()
-                        .and_then(|ticket| self.remove(ticket)),
+                    self.long_polls.get(request_id).copied().and_then(|ticket| self.remove(ticket)),
                 );
             }
             Command::Pop(pop) => pop.wait_ms.unwrap_or(0).min(DURABLE_WAIT_MS_MAX),
@@ -212,8 +206,7 @@ impl Scheduler {
 
     fn insert(&mut self, entry: Box<Entry>) {
         if matches!(&*entry.request.command, Command::Pop(pop) if pop.wait_ms.is_some()) {
-            self.long_polls
-                .insert(entry.request.request_id, entry.ticket);
+            self.long_polls.insert(entry.request.request_id, entry.ticket);
         }
         self.runnable.replace(entry.ticket);
         self.entries.insert(entry.ticket, entry);
@@ -239,8 +232,7 @@ impl Scheduler {
 
     fn complete(&mut self, ticket: Ticket, outcome: RequestOutcome) {
         let entry = self.remove(ticket);
-        self.completed
-            .extend(entry.map(|entry| (entry.request, outcome)));
+        self.completed.extend(entry.map(|entry| (entry.request, outcome)));
     }
 
     fn wake(&mut self, tickets: impl IntoIterator<Item = Ticket>) {
@@ -267,10 +259,7 @@ impl Scheduler {
     /// Plans runnable requests, and the long polls that they wake, until the batch is full.
     pub(super) fn plan(&mut self, now_us: i64) -> Batch {
         self.cache.advance_to(now_us);
-        while let Some(&(_, ticket)) = self
-            .timers
-            .first()
-            .filter(|(time_us, _)| *time_us <= now_us)
+        while let Some(&(_, ticket)) = self.timers.first().filter(|(time_us, _)| *time_us <= now_us)
         {
             self.set_timer(ticket, None);
             self.wake([ticket]);
@@ -298,9 +287,7 @@ impl Scheduler {
             .chain(runnable)
             .any(|entry| entry.request.request_id != RequestId::NONE);
         batch.planned_us = now_us;
-        batch
-            .pending
-            .seal(&mut self.cache, &self.settings.cipher, now_us);
+        batch.pending.seal(&mut self.cache, &self.settings.cipher, now_us);
         if self.cache.next_id != self.stored_next_id
             && (batch.needs_commit() || !batch.tasks.is_empty())
         {
@@ -315,11 +302,7 @@ impl Scheduler {
         }
         loop {
             let ticket = *self.runnable.front()?;
-            if self
-                .entries
-                .get(&ticket)
-                .is_some_and(|entry| entry.running_task.is_none())
-            {
+            if self.entries.get(&ticket).is_some_and(|entry| entry.running_task.is_none()) {
                 return Some(ticket);
             }
             self.runnable.pop_front();
@@ -333,16 +316,12 @@ impl Scheduler {
         }
         let request = &self.entries[&ticket].request;
         let keys = order_keys(request.tenant, &request.command).into_iter();
-        keys.filter_map(|key| Some(self.order.range((key, 0)..(key, ticket)).next_back()?.1))
-            .max()
+        keys.filter_map(|key| Some(self.order.range((key, 0)..(key, ticket)).next_back()?.1)).max()
     }
 
     /// Tries to plan one request, which then finishes, parks or blocks.
     fn attempt(&mut self, ticket: Ticket, batch: &mut Batch, now_us: i64) {
-        let needs = Needs {
-            predecessor: self.predecessor(ticket),
-            ..Needs::default()
-        };
+        let needs = Needs { predecessor: self.predecessor(ticket), ..Needs::default() };
         let entry = self.entries.get_mut(&ticket).expect("it is runnable");
         self.cache.usage.unpin(std::mem::take(&mut entry.pins));
         let rows_before = batch.pending.writes.rows();
@@ -360,11 +339,8 @@ impl Scheduler {
             peer: entry.request.request_id.peer(),
             now_us,
         };
-        let planned = dispatch::plan(
-            &mut planner,
-            &mut entry.request.command,
-            entry.wait_us.clone(),
-        );
+        let planned =
+            dispatch::plan(&mut planner, &mut entry.request.command, entry.wait_us.clone());
         planner.trim_overflowed();
         let mut needs = planner.needs;
         batch.loads.extend_from_slice(&needs.loads);
@@ -375,15 +351,11 @@ impl Scheduler {
                 for timers in needs.deferred_timers {
                     self.submit_timers(timers, now_us);
                 }
-                return batch.done.extend(
-                    self.remove(ticket)
-                        .map(|entry| (entry, RequestOutcome::Done(reply))),
-                );
+                return batch
+                    .done
+                    .extend(self.remove(ticket).map(|entry| (entry, RequestOutcome::Done(reply))));
             }
-            Ok(Planned::Parked {
-                until_us,
-                left_messages,
-            }) => {
+            Ok(Planned::Parked { until_us, left_messages }) => {
                 if let Command::Pop(pop) = &*entry.request.command {
                     // These entries hold the deadlines and subscriptions that will wake the pop.
                     entry.pins = self.cache.usage.pin_touched(|one| match one {
@@ -424,40 +396,27 @@ impl Scheduler {
         // A pop waits for earlier pushes to its partition, but does not delay later ones.
         if entry.order_keys.is_empty() && !matches!(*request.command, Command::Pop(_)) {
             entry.order_keys = order_keys(request.tenant, &request.command);
-            self.order
-                .extend(entry.order_keys.iter().map(|&key| (key, ticket)));
+            self.order.extend(entry.order_keys.iter().map(|&key| (key, ticket)));
         }
         let search = entry
             .scratch
             .searches
             .take_task()
             .filter(|_| needs.loads.is_empty() && needs.predecessor.is_none());
-        if let Some((tenant, task)) = needs
-            .task
-            .take()
-            .or(search.map(|task| (request.tenant, task)))
+        if let Some((tenant, task)) =
+            needs.task.take().or(search.map(|task| (request.tenant, task)))
         {
             entry.running_task = Some(task.kind);
             batch.contributors.replace(ticket);
             self.locks.set(tenant, &task.scope, Some(ticket));
-            batch.tasks.push(TaskJob {
-                ticket,
-                tenant,
-                task,
-            });
+            batch.tasks.push(TaskJob { ticket, tenant, task });
         } else if let Some(predecessor) = needs.predecessor {
-            self.blocked
-                .entry(Event::Released(predecessor))
-                .or_default()
-                .insert(ticket);
+            self.blocked.entry(Event::Released(predecessor)).or_default().insert(ticket);
         } else if needs.loads.is_empty() {
             batch.yielded.push(ticket);
         } else {
             for load in needs.loads {
-                self.blocked
-                    .entry(Event::Loaded(load.key()))
-                    .or_default()
-                    .insert(ticket);
+                self.blocked.entry(Event::Loaded(load.key())).or_default().insert(ticket);
             }
         }
         self.set_timer(ticket, Some(deadline_us));
@@ -475,52 +434,26 @@ impl Scheduler {
             return self.roll_back(batch, error, now_us);
         }
         let has_expiry = batch.pending.expiry_work > 0;
-        self.pacer
-            .record(batch.planned_us..now_us, batch.has_clients, has_expiry);
+        self.pacer.record(batch.planned_us..now_us, batch.has_clients, has_expiry);
         self.stored_next_id = batch.pending.writes.next_id.unwrap_or(self.stored_next_id);
-        self.completed.extend(
-            batch
-                .done
-                .into_iter()
-                .map(|(entry, outcome)| (entry.request, outcome)),
-        );
+        self.completed
+            .extend(batch.done.into_iter().map(|(entry, outcome)| (entry.request, outcome)));
         self.cache.enforce_limits(now_us);
         batch.loads.append(&mut batch.prefetch);
-        self.jobs.extend(
-            self.cache
-                .start_loads(batch.loads)
-                .into_iter()
-                .map(Job::Load),
-        );
+        self.jobs.extend(self.cache.start_loads(batch.loads).into_iter().map(Job::Load));
         self.jobs.extend(batch.tasks.into_iter().map(Job::Task));
     }
 
     /// Discards the cache, which contains the failed writes, and plans every request again.
     fn roll_back(&mut self, batch: Batch, error: &DbError, now_us: i64) {
         // If one request caused the error, bisection finds it and lets the others succeed.
-        let is_permanent = matches!(
-            error,
-            DbError::Statement {
-                retryable: false,
-                ..
-            }
-        );
-        let retry_requests_max = if is_permanent {
-            batch.requests() / 2
-        } else {
-            0
-        };
+        let is_permanent = matches!(error, DbError::Statement { retryable: false, .. });
+        let retry_requests_max = if is_permanent { batch.requests() / 2 } else { 0 };
         for job in batch.tasks {
             self.end_task(&job);
         }
         let mut members = Vec::from_iter(batch.contributors);
-        if matches!(
-            error,
-            DbError::Statement {
-                retryable: true,
-                ..
-            }
-        ) {
+        if matches!(error, DbError::Statement { retryable: true, .. }) {
             // Loads start only after a successful commit, so fail the blocked requests too.
             let is_due =
                 |entry: &Entry| entry.running_task.is_none() && entry.wait_us.end <= now_us;
@@ -534,8 +467,7 @@ impl Scheduler {
         }
         for (mut entry, _) in batch.done {
             if error.outcome_unknown() {
-                self.completed
-                    .push((entry.request, RequestOutcome::Unknown(error.clone())));
+                self.completed.push((entry.request, RequestOutcome::Unknown(error.clone())));
                 continue;
             }
             if let Command::Push(items) = &mut *entry.request.command {
@@ -546,10 +478,7 @@ impl Scheduler {
             self.insert(entry);
         }
         members.sort_unstable();
-        for ticket in members
-            .into_iter()
-            .filter(|_| matches!(error, DbError::Statement { .. }))
-        {
+        for ticket in members.into_iter().filter(|_| matches!(error, DbError::Statement { .. })) {
             match self.entries.get_mut(&ticket) {
                 Some(entry) if retry_requests_max > 0 => {
                     entry.batch_requests_max = retry_requests_max
@@ -559,9 +488,7 @@ impl Scheduler {
         }
         self.cache.clear(self.settings.cache);
         self.blocked.clear();
-        self.entries
-            .values_mut()
-            .for_each(|entry| entry.pins.clear());
+        self.entries.values_mut().for_each(|entry| entry.pins.clear());
         self.runnable = self.tickets().into_iter().collect();
     }
 
@@ -583,11 +510,7 @@ impl Scheduler {
             }
         };
         self.end_task(&job);
-        let TaskJob {
-            ticket,
-            tenant,
-            task,
-        } = job;
+        let TaskJob { ticket, tenant, task } = job;
         let is_write = task.kind == TaskKind::Write;
         if is_write {
             self.invalidate(tenant, task.scope);
@@ -615,11 +538,7 @@ impl Scheduler {
         match scope {
             Scope::None | Scope::DeadLetters => {}
             Scope::Queue(name) => cache.invalidate_queue(named(name), QueueChange::All),
-            Scope::Cursors {
-                queue,
-                group,
-                partition,
-            } => {
+            Scope::Cursors { queue, group, partition } => {
                 // A seek stores expiry checks.
                 cache.note_due(DueKind::ExpiredMessages, 0);
                 let (name, partition) = (&*group, partition.as_deref());
@@ -638,10 +557,7 @@ impl Scheduler {
     fn finish_load(&mut self, job: LoadJob, result: Result<Vec<Loaded>, DbError>) {
         let mut woken = BTreeSet::new();
         for (index, load) in job.loads.iter().enumerate() {
-            let tickets = self
-                .blocked
-                .remove(&Event::Loaded(load.key()))
-                .unwrap_or_default();
+            let tickets = self.blocked.remove(&Event::Loaded(load.key())).unwrap_or_default();
             match result.as_ref().map(|results| &results[index]) {
                 Err(error) | Ok(Loaded::Queue(Err(error))) => {
                     for ticket in tickets {
@@ -673,10 +589,7 @@ impl Scheduler {
     /// Removes all long polls.
     pub(super) fn take_long_polls(&mut self) -> Vec<EngineRequest> {
         let tickets = Vec::from_iter(self.long_polls.values().copied());
-        tickets
-            .into_iter()
-            .filter_map(|ticket| Some(self.remove(ticket)?.request))
-            .collect()
+        tickets.into_iter().filter_map(|ticket| Some(self.remove(ticket)?.request)).collect()
     }
 
     /// Removes the local requests that push to one of `partitions`, and in turn those that share a

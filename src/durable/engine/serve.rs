@@ -32,15 +32,14 @@ impl Engine {
         };
         let committed = match leader.run_batch(storage, &self.config.status) {
             // The replay isolates the rejected entry, and reports it if that does not help.
-            Err(DbError::Statement {
-                retryable: false, ..
-            }) if self.replay.in_flight.is_some() => Ok(false),
+            Err(DbError::Statement { retryable: false, .. }) if self.replay.in_flight.is_some() => {
+                Ok(false)
+            }
             result => result,
         };
         if self.shutdown.is_cancelled() {
             for request in leader.scheduler.take_long_polls() {
-                self.responder
-                    .send(request.request_id, reply_at_shutdown(&request));
+                self.responder.send(request.request_id, reply_at_shutdown(&request));
             }
         }
         has_replied |= self.reply_to_completed();
@@ -68,8 +67,7 @@ impl Engine {
         cache.activity.set_pops_paused(pauses.pops);
         if pauses.pops {
             for request in leader.scheduler.take_long_polls() {
-                self.responder
-                    .send(request.request_id, Err(RequestError::PopsPaused));
+                self.responder.send(request.request_id, Err(RequestError::PopsPaused));
             }
         }
         let has_spool = self.responder.spooler.has_pending();
@@ -88,8 +86,7 @@ impl Engine {
                 } else if has_spool && spooled.contains_any(&request.local_partitions()) {
                     self.responder.reject_or_spool(request, BEHIND_SPOOL);
                 } else if pauses.pops && matches!(*request.command, Command::Pop(_)) {
-                    self.responder
-                        .send(request.request_id, Err(RequestError::PopsPaused));
+                    self.responder.send(request.request_id, Err(RequestError::PopsPaused));
                 } else if let Err(error) = leader.admit(&request, pauses) {
                     self.responder.send(request.request_id, Err(error));
                 } else {
@@ -162,13 +159,12 @@ impl Engine {
         let result = match outcome {
             RequestOutcome::Done(None) => return,
             RequestOutcome::Done(Some(result)) => result,
-            RequestOutcome::Failed(DbError::Statement {
-                reason,
-                retryable: false,
-            }) => match is_replay {
-                true => Ok(Reply::SpoolReplayed(SpoolReplayResult::Rejected(reason))),
-                false => Err(RequestError::DurableFailed { reason }),
-            },
+            RequestOutcome::Failed(DbError::Statement { reason, retryable: false }) => {
+                match is_replay {
+                    true => Ok(Reply::SpoolReplayed(SpoolReplayResult::Rejected(reason))),
+                    false => Err(RequestError::DurableFailed { reason }),
+                }
+            }
             RequestOutcome::Failed(error) | RequestOutcome::Unknown(error) if is_own_replay => {
                 return self.finish_replay_step(Err(error.to_string()));
             }

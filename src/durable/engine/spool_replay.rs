@@ -74,10 +74,8 @@ impl Engine {
         if let Some(leader) = &mut self.leader {
             leader.submit_internal(Command::ReplaySpool(step));
         } else {
-            let (send, responses) = (
-                self.config.send_to_leader.clone(),
-                self.replay.responses.0.clone(),
-            );
+            let (send, responses) =
+                (self.config.send_to_leader.clone(), self.replay.responses.0.clone());
             let thread = std::thread::Builder::new().name("spool-replay".into());
             thread.spawn(move || drop(responses.send(send(encode_replay(&step)))))?;
         }
@@ -87,10 +85,7 @@ impl Engine {
     /// A step whose outcome is unknown can be repeated, because the leader checks its position.
     pub(super) fn finish_replay_step(&mut self, result: Result<SpoolReplayResult, String>) {
         let (replay, spooler) = (&mut self.replay, &mut self.responder.spooler);
-        let (entries, rejection) = (
-            replay.in_flight.take().unwrap_or(0),
-            replay.rejection.take(),
-        );
+        let (entries, rejection) = (replay.in_flight.take().unwrap_or(0), replay.rejection.take());
         let handled = result.and_then(|result| match result {
             SpoolReplayResult::Position(position) => {
                 if std::mem::take(&mut replay.is_stuck) {
@@ -106,9 +101,7 @@ impl Engine {
                 } else {
                     replay.consecutive_rejections = 0;
                 }
-                spooler
-                    .set_position(position)
-                    .map_err(|error| error.to_string())
+                spooler.set_position(position).map_err(|error| error.to_string())
             }
             SpoolReplayResult::Rejected(_) if entries > 1 => {
                 replay.step_entries = entries / 2;

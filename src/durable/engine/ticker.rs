@@ -37,11 +37,7 @@ impl Ticker {
             (DueKind::ExpiredKeys, SWEEP_INTERVAL_US),
         ]
         .map(|(kind, interval_us)| Ticker {
-            next_step: DueStep {
-                kind,
-                rows_max: STEP_ROWS,
-                rejection: None,
-            },
+            next_step: DueStep { kind, rows_max: STEP_ROWS, rejection: None },
             interval_us,
             started_us: 0,
             not_before_us: 0,
@@ -61,10 +57,8 @@ impl Ticker {
             (self.started_us, self.not_before_us) = (now_us, i64::MAX);
             scheduler.cache.next_due_us[self.next_step.kind as usize] = i64::MAX;
             let command = Command::Due(self.next_step.clone());
-            scheduler.submit(
-                EngineRequest::new(RequestId::NONE, TenantId::DEFAULT, command),
-                now_us,
-            );
+            scheduler
+                .submit(EngineRequest::new(RequestId::NONE, TenantId::DEFAULT, command), now_us);
         }
     }
 
@@ -73,10 +67,8 @@ impl Ticker {
     pub(super) fn finish(&mut self, scheduler: &mut Scheduler, now_us: i64) {
         let step = &mut self.next_step;
         let is_own = |request: &EngineRequest| matches!(&*request.command, Command::Due(other) if other.kind == step.kind);
-        let Some((_, outcome)) = scheduler
-            .completed
-            .extract_if(.., |(request, _)| is_own(request))
-            .next()
+        let Some((_, outcome)) =
+            scheduler.completed.extract_if(.., |(request, _)| is_own(request)).next()
         else {
             return;
         };
@@ -89,10 +81,7 @@ impl Ticker {
             return;
         }
         (*next_due_us, self.not_before_us) = (0, now_us + RETRY_US);
-        if let RequestOutcome::Failed(DbError::Statement {
-            reason,
-            retryable: false,
-        }) = outcome
+        if let RequestOutcome::Failed(DbError::Statement { reason, retryable: false }) = outcome
             && !was_rejection
         {
             // Smaller steps isolate the row that PostgreSQL rejects, so that it alone is postponed.

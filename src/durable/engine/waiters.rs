@@ -48,10 +48,7 @@ impl Key {
 
 impl Waiters {
     pub(super) fn new(counts: Arc<WaitingPops>) -> Waiters {
-        Waiters {
-            counts,
-            ..Waiters::default()
-        }
+        Waiters { counts, ..Waiters::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -60,10 +57,7 @@ impl Waiters {
 
     pub(super) fn insert(&mut self, ticket: Ticket, tenant: TenantId, pop: &Pop) {
         let named = |queue: &str, partition: Option<&str>| Key::Queue {
-            queue: QueueName {
-                tenant,
-                name: queue.into(),
-            },
+            queue: QueueName { tenant, name: queue.into() },
             partition: partition.map(Arc::from),
             group: (*pop.group).into(),
         };
@@ -83,10 +77,7 @@ impl Waiters {
 
     /// The next pop with the same key.
     pub(super) fn successor(&self, ticket: Ticket) -> Option<Ticket> {
-        self.by_key[self.keys.get(&ticket)?]
-            .range(ticket + 1..)
-            .next()
-            .copied()
+        self.by_key[self.keys.get(&ticket)?].range(ticket + 1..).next().copied()
     }
 
     pub(super) fn remove(&mut self, ticket: Ticket) {
@@ -106,11 +97,7 @@ impl Waiters {
             return Vec::new();
         }
         let (queue, partition, group) = match signal {
-            Signal::Queue {
-                queue,
-                partition,
-                group,
-            } => (queue, partition, group),
+            Signal::Queue { queue, partition, group } => (queue, partition, group),
             Signal::Discovery(selector) => {
                 let tickets = self.by_key.get(&Key::Discovery(selector));
                 return Vec::from_iter(tickets.and_then(BTreeSet::first).copied());

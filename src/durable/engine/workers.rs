@@ -76,17 +76,8 @@ fn pool_of_load(job: &LoadJob) -> usize {
 
 impl Workers {
     pub(super) fn new(term: Arc<Term>) -> Workers {
-        let pools = [(); 3].map(|()| Pool {
-            jobs: unbounded(),
-            threads: 0,
-            in_flight: 0,
-        });
-        Workers {
-            term,
-            pools,
-            finished: unbounded(),
-            stop: unbounded(),
-        }
+        let pools = [(); 3].map(|()| Pool { jobs: unbounded(), threads: 0, in_flight: 0 });
+        Workers { term, pools, finished: unbounded(), stop: unbounded() }
     }
 
     pub(super) fn submit(&mut self, job: Job) {
@@ -103,10 +94,7 @@ impl Workers {
                 finished: self.finished.0.clone(),
                 stop: self.stop.1.clone(),
             };
-            match std::thread::Builder::new()
-                .name("db-worker".into())
-                .spawn(|| worker.run())
-            {
+            match std::thread::Builder::new().name("db-worker".into()).spawn(|| worker.run()) {
                 Ok(_) => pool.threads += 1,
                 Err(error) => tracing::error!("cannot start a database worker: {error}"),
             }
@@ -145,16 +133,10 @@ impl Worker {
                 recv(self.jobs.1) -> job => job.expect("the worker has a sender"),
             };
             // Nothing has been sent, so a failure to connect is not an unknown outcome.
-            let store = self
-                .term
-                .connect(&mut storage)
-                .map_err(|error| match error {
-                    DbError::Fenced => error,
-                    _ => DbError::Statement {
-                        reason: error.to_string(),
-                        retryable: true,
-                    },
-                });
+            let store = self.term.connect(&mut storage).map_err(|error| match error {
+                DbError::Fenced => error,
+                _ => DbError::Statement { reason: error.to_string(), retryable: true },
+            });
             // Sending fails only after the term has ended.
             match job.run(store.map(|store| store as &mut dyn Store)) {
                 FinishedJob::Task(job, Ok(Step::Continue)) => {

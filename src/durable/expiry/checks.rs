@@ -50,43 +50,23 @@ impl Planner<'_> {
                     Err(Blocked) => return true,
                 },
             };
-            self.batch
-                .writes
-                .checks
-                .entry(check.clone())
-                .or_insert(false);
+            self.batch.writes.checks.entry(check.clone()).or_insert(false);
             if let Some(due_us) = next_us {
                 self.cache.note_due(step.kind, due_us);
                 if due_us <= self.now_us {
                     self.cache.note_backlog(step.kind);
                 }
-                self.batch.writes.checks.insert(
-                    ExpiryCheck {
-                        due_us,
-                        ..check.clone()
-                    },
-                    true,
-                );
+                self.batch.writes.checks.insert(ExpiryCheck { due_us, ..check.clone() }, true);
             }
             false
         });
-        self.scratch
-            .checks
-            .insert(checks)
-            .is_empty()
-            .then_some(())
-            .ok_or(Blocked)
+        self.scratch.checks.insert(checks).is_empty().then_some(()).ok_or(Blocked)
     }
 
     /// Runs one check. Returns the time at which it must run again, or `None` to delete it.
     fn run_check(&mut self, check: &ExpiryCheck, partitions: &BacklogPage) -> Plan<Option<i64>> {
         let queue = self.queue(&check.queue.name)?;
-        let Some(row) = self
-            .cache
-            .queue(queue)
-            .row
-            .as_ref()
-            .filter(|row| row.id == check.queue_id)
+        let Some(row) = self.cache.queue(queue).row.as_ref().filter(|row| row.id == check.queue_id)
         else {
             self.cache.activity.queues.remove(&check.queue_id);
             return Ok(None);
@@ -95,21 +75,14 @@ impl Planner<'_> {
             CheckSubject::Unused => self.delete_if_unused(&row.clone()),
             CheckSubject::Overflow => self.trim_overflow(queue).map(|()| None),
             CheckSubject::Head(id) => self.check_head(queue, id),
-            CheckSubject::Segment {
-                partition_id,
-                start,
-                end,
-            } => {
+            CheckSubject::Segment { partition_id, start, end } => {
                 let Some(partition) = self.partition_in(queue, partition_id)? else {
                     return Ok(None);
                 };
                 self.record_consumed(partition, end);
                 self.expire_range(partition, start..end)
             }
-            CheckSubject::Rewound {
-                partition_id,
-                start,
-            } => {
+            CheckSubject::Rewound { partition_id, start } => {
                 if let Some(partition) = self.partition_in(queue, partition_id)? {
                     self.expire_rewound(partition, start)?;
                 }
@@ -126,16 +99,10 @@ impl Planner<'_> {
     /// Schedules a check for each partition of a page, and one for the next page.
     fn schedule_page(&mut self, queue: QueueKey, subject: &CheckSubject, page: &BacklogPage) {
         let is_rewound = matches!(subject, CheckSubject::RewoundPartitions { .. });
-        let partitions = page
-            .partition_ids
-            .iter()
-            .map(|&partition_id| match is_rewound {
-                true => CheckSubject::Rewound {
-                    partition_id,
-                    start: 0,
-                },
-                false => CheckSubject::Head(partition_id),
-            });
+        let partitions = page.partition_ids.iter().map(|&partition_id| match is_rewound {
+            true => CheckSubject::Rewound { partition_id, start: 0 },
+            false => CheckSubject::Head(partition_id),
+        });
         let rest = page.continue_after.clone().map(|after| match is_rewound {
             true => CheckSubject::RewoundPartitions { after },
             false => CheckSubject::Partitions { after },
@@ -150,9 +117,8 @@ impl Planner<'_> {
         let Some(partition) = self.partition_in(queue, id)? else {
             return Ok(None);
         };
-        let next_due_us = self
-            .expire_head(partition)?
-            .filter(|_| self.options(queue).ttl().has_queue_ttl());
+        let next_due_us =
+            self.expire_head(partition)?.filter(|_| self.options(queue).ttl().has_queue_ttl());
         let lease_end_us = self.dispose_deferred(partition, None)?;
         self.record_consumed(partition, i64::MAX);
         self.cache.partition_mut(partition).has_head_check = next_due_us.is_some();

@@ -19,10 +19,8 @@ impl Planner<'_> {
     /// Updates the outdated queues in the next page of `rows_max` rows.
     pub(crate) fn apply_policies(&mut self, rows_max: usize) -> Plan<()> {
         let Some(queues) = self.scratch.queues_to_update.clone() else {
-            let (policies, after_id) = (
-                self.cache.policies.clone(),
-                self.cache.policies_applied_to_id,
-            );
+            let (policies, after_id) =
+                (self.cache.policies.clone(), self.cache.policies_applied_to_id);
             return self.spawn_bounded_read(move |store| {
                 find_outdated(store, policies.clone(), after_id, rows_max)
             });

@@ -44,7 +44,5 @@ fn find_queues_with_ttls(
             queues.push(QueueName::from_row(&row)?);
         }
     }
-    Ok(Step::resume(|_, scratch| {
-        scratch.queues_to_update = Some(queues)
-    }))
+    Ok(Step::resume(|_, scratch| scratch.queues_to_update = Some(queues)))
 }

@@ -15,40 +15,27 @@ impl Planner<'_> {
             self.cache.activity.queues.remove(&queue.id);
             return Ok(None);
         };
-        let is_polled = sources_of(queue)
-            .iter()
-            .any(|source| self.settings.waiting.count(source) > 0);
-        let used_us = if is_polled {
-            self.now_us
-        } else {
-            self.cache.activity.last_used_us(queue)
-        };
+        let is_polled =
+            sources_of(queue).iter().any(|source| self.settings.waiting.count(source) > 0);
+        let used_us = if is_polled { self.now_us } else { self.cache.activity.last_used_us(queue) };
         let cutoff_us = self.now_us - expires_us;
         if used_us > cutoff_us {
             // `used_us` can be a future lease deadline, but the lease may end sooner.
             return Ok(Some(used_us.min(self.now_us) + expires_us));
         }
         let (id, tenant, name) = (queue.id, queue.tenant.as_uuid(), queue.name.clone());
-        self.spawn(Task::new(
-            TaskKind::Write,
-            Scope::Queue((*name).into()),
-            move |store| {
-                let leased_until_us: i64 = store
-                    .read(include_str!("sql/last_lease.sql"), &[&tenant, &name])?[0]
-                    .try_get(0)?;
-                if leased_until_us > cutoff_us {
-                    // Cap the deadline: a seek or a group deletion can end the lease early.
-                    let used_us = leased_until_us.min(cutoff_us + 2 * expires_us);
-                    return Ok(Step::resume(move |cache, _| {
-                        _ = cache.activity.queues.insert(id, used_us)
-                    }));
-                }
-                store.write(
-                    include_str!("../queue/sql/delete.sql"),
-                    &[&tenant, &name, &true],
-                )?;
-                Ok(Step::resume(|_, scratch| scratch.queues_expired += 1))
-            },
-        ))
+        self.spawn(Task::new(TaskKind::Write, Scope::Queue((*name).into()), move |store| {
+            let leased_until_us: i64 =
+                store.read(include_str!("sql/last_lease.sql"), &[&tenant, &name])?[0].try_get(0)?;
+            if leased_until_us > cutoff_us {
+                // Cap the deadline: a seek or a group deletion can end the lease early.
+                let used_us = leased_until_us.min(cutoff_us + 2 * expires_us);
+                return Ok(Step::resume(move |cache, _| {
+                    _ = cache.activity.queues.insert(id, used_us)
+                }));
+            }
+            store.write(include_str!("../queue/sql/delete.sql"), &[&tenant, &name, &true])?;
+            Ok(Step::resume(|_, scratch| scratch.queues_expired += 1))
+        }))
     }
 }

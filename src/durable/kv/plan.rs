@@ -99,10 +99,7 @@ impl Planner<'_> {
             false => (false, &*op.namespace, &*op.key),
         });
         let mut changes = KvChanges::new();
-        let mut budget = ReadBudget {
-            bytes_left: KV_READ_BYTES_MAX,
-            misses: 0,
-        };
+        let mut budget = ReadBudget { bytes_left: KV_READ_BYTES_MAX, misses: 0 };
         let mut results = Vec::from_iter(ops.iter().map(|_| None));
         for (index, op) in order {
             let outcome = match &op.action {
@@ -120,12 +117,8 @@ impl Planner<'_> {
             };
             let has_conflict =
                 matches!(&outcome, KvOutcome::Conditional(write) if write.conflict.is_some());
-            let result = KvResult {
-                name: op.name,
-                key: op.key.clone(),
-                outcome,
-                charge: Charge::NONE,
-            };
+            let result =
+                KvResult { name: op.name, key: op.key.clone(), outcome, charge: Charge::NONE };
             if op.required && has_conflict {
                 return Ok(Err(Box::new(FailedPrecondition { index, result })));
             }
@@ -143,11 +136,7 @@ impl Planner<'_> {
         if let Some(first) = results.first_mut() {
             first.charge = charge.unwrap_or_default();
         }
-        Ok(Ok(ValidatedKv {
-            changes,
-            results,
-            fits_response_budget,
-        }))
+        Ok(Ok(ValidatedKv { changes, results, fits_response_budget }))
     }
 
     /// Creates a row with a new version.
@@ -168,9 +157,7 @@ impl Planner<'_> {
         key: &Arc<str>,
     ) -> Plan<Option<KvRow>> {
         let key = StateKind::Kv.key(self.tenant, &op.namespace, key);
-        changes
-            .get(&key)
-            .map_or_else(|| self.live_value(&key), |row| Ok(row.clone()))
+        changes.get(&key).map_or_else(|| self.live_value(&key), |row| Ok(row.clone()))
     }
 
     /// Reads in key order until the budget is spent. Later keys are not loaded, so they are reported
@@ -201,11 +188,7 @@ impl Planner<'_> {
     fn evaluate_write(&mut self, changes: &mut KvChanges, op: &KvOp) -> Plan<KvWrite> {
         let current = self.current_value(changes, op, &op.key)?;
         let report = |conflict, row: Option<&KvRow>| {
-            let absent = if matches!(op.action, KvAction::Incr(_)) {
-                "0"
-            } else {
-                "null"
-            };
+            let absent = if matches!(op.action, KvAction::Incr(_)) { "0" } else { "null" };
             KvWrite {
                 conflict,
                 value: Some(row.map_or_else(|| absent.into(), |row| row.value.clone())),
@@ -213,10 +196,7 @@ impl Planner<'_> {
             }
         };
         let current = current.as_ref();
-        if let Some(conflict) = op
-            .expect
-            .and_then(|expect| version_conflict(expect, current))
-        {
+        if let Some(conflict) = op.expect.and_then(|expect| version_conflict(expect, current)) {
             return Ok(report(Some(conflict), current));
         }
         let new = match &op.action {
@@ -224,19 +204,13 @@ impl Planner<'_> {
             KvAction::Incr(increment) => match add(current, increment) {
                 Ok(sum) => {
                     let row = self.new_value(sum.normalize().to_string().into(), increment.ttl_us);
-                    Some(KvRow {
-                        expires_us: current.unwrap_or(&row).expires_us,
-                        ..row
-                    })
+                    Some(KvRow { expires_us: current.unwrap_or(&row).expires_us, ..row })
                 }
                 Err(conflict) => return Ok(report(Some(conflict), current)),
             },
             KvAction::Delete => None,
             _ => {
-                return Ok(KvWrite {
-                    value: None,
-                    ..report(None, current)
-                });
+                return Ok(KvWrite { value: None, ..report(None, current) });
             }
         };
         let reported = new.as_ref().or(current);
@@ -278,18 +252,12 @@ fn add(
 
 fn prefix_scans(ops: &[KvOp]) -> Vec<PrefixScan> {
     // Extra rows take the place of those that the request itself deletes.
-    let deletes = ops
-        .iter()
-        .filter(|op| matches!(op.action, KvAction::Delete))
-        .count();
+    let deletes = ops.iter().filter(|op| matches!(op.action, KvAction::Delete)).count();
     let scans = ops.iter().filter_map(|op| match &op.action {
         KvAction::GetPrefix(page) => Some(PrefixScan {
             namespace: op.namespace.clone(),
             prefix: op.key.clone(),
-            page: PageRequest {
-                limit: page.limit + deletes,
-                ..page.clone()
-            },
+            page: PageRequest { limit: page.limit + deletes, ..page.clone() },
         }),
         _ => None,
     });
@@ -307,14 +275,10 @@ fn merge_changes(page: &mut KvPage, changes: &KvChanges, op: &KvOp, request: &Pa
             let start = page.rows.partition_point(|(key, _)| key < name);
             let end = page.rows.partition_point(|(key, _)| key <= name);
             let row = row.clone().map(|row| match request.keys_only {
-                true => KvRow {
-                    value: Arc::default(),
-                    ..row
-                },
+                true => KvRow { value: Arc::default(), ..row },
                 false => row,
             });
-            page.rows
-                .splice(start..end, row.map(|row| (name.clone(), row)));
+            page.rows.splice(start..end, row.map(|row| (name.clone(), row)));
         }
     }
 }

@@ -20,12 +20,7 @@ impl Planner<'_> {
         };
         // A key may have been written again since the scan.
         let current = collect_all(page.rows.iter().map(|(_, key)| self.live_value(key)))?;
-        for ((_, key), _) in page
-            .rows
-            .into_iter()
-            .zip(current)
-            .filter(|(_, row)| row.is_none())
-        {
+        for ((_, key), _) in page.rows.into_iter().zip(current).filter(|(_, row)| row.is_none()) {
             self.write_value(key, None);
         }
         self.cache.note_due(DueKind::ExpiredKeys, page.next_due_us);

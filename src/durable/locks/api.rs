@@ -48,45 +48,26 @@ pub fn batch(request: &Request<'_>) -> Result<Command, ApiError> {
 
 fn decode(op: &Operation<'_>) -> Result<LockOp, ApiError> {
     op.reject_tenant()?;
-    let ttl_us = || {
-        op.ttl_us()?
-            .ok_or_else(|| op.invalid("ttlSeconds", "ttl_required", "is required"))
-    };
+    let ttl_us =
+        || op.ttl_us()?.ok_or_else(|| op.invalid("ttlSeconds", "ttl_required", "is required"));
     let token = || {
         op.integer("token", "bad_token", 1..=i64::MAX)?
             .ok_or_else(|| op.invalid("token", "token_required", "is required"))
     };
     let slots = LOCK_SLOTS_MAX as i64;
-    let slot = || {
-        op.integer("slot", "bad_slot", 0..=slots - 1)
-            .map(|slot| slot.unwrap_or(0) as u32)
-    };
+    let slot =
+        || op.integer("slot", "bad_slot", 0..=slots - 1).map(|slot| slot.unwrap_or(0) as u32);
     let action = match &*op.required_text("op", "unknown_op")? {
         "acquire" => LockAction::Acquire {
             ttl_us: ttl_us()?,
             limit: op.integer("limit", "bad_limit", 1..=slots)?.unwrap_or(1) as u32,
         },
-        "renew" => LockAction::Renew {
-            token: token()?,
-            slot: slot()?,
-            ttl_us: ttl_us()?,
-        },
-        "release" => LockAction::Release {
-            token: token()?,
-            slot: slot()?,
-        },
+        "renew" => LockAction::Renew { token: token()?, slot: slot()?, ttl_us: ttl_us()? },
+        "release" => LockAction::Release { token: token()?, slot: slot()? },
         "get" => LockAction::Get,
         _ => return Err(op.invalid("op", "unknown_op", "must be acquire, renew, release or get")),
     };
-    op.reject_unknown(&[
-        "op",
-        "name",
-        "owner",
-        "ttlSeconds",
-        "limit",
-        "slot",
-        "token",
-    ])?;
+    op.reject_unknown(&["op", "name", "owner", "ttlSeconds", "limit", "slot", "token"])?;
     let name = label(op, "name", "bad_name")?.filter(|name| !name.contains('#'));
     Ok(LockOp {
         name: name
@@ -110,14 +91,10 @@ fn label(op: &Operation<'_>, field: &str, reason: &str) -> Result<Option<Box<str
 
 pub fn response(results: &[(LockOp, LockOutcome)]) -> JsonResponse {
     ObjectWriter::response(|body| {
-        body.objects(
-            "results",
-            results.iter().enumerate(),
-            |object, (index, (op, outcome))| {
-                object.field("index", index);
-                put_result(object, op, outcome);
-            },
-        );
+        body.objects("results", results.iter().enumerate(), |object, (index, (op, outcome))| {
+            object.field("index", index);
+            put_result(object, op, outcome);
+        });
     })
 }
 

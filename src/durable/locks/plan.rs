@@ -39,26 +39,15 @@ fn permit_of(slot: u32, row: KvRow) -> Permit {
 impl Planner<'_> {
     pub(crate) fn locks(&mut self, ops: &[LockOp]) -> Plan<Result<Reply, RequestError>> {
         let held = collect_all(ops.iter().map(|op| self.held_permits(op)))?;
-        let scans = ops
-            .iter()
-            .filter(|op| op.action == LockAction::Get)
-            .map(|op| PrefixScan {
-                namespace: LOCKS_NAMESPACE.into(),
-                prefix: format!("{}#", op.name).into(),
-                page: PageRequest {
-                    after: "".into(),
-                    limit: LOCK_SLOTS_MAX,
-                    keys_only: false,
-                },
-            });
+        let scans = ops.iter().filter(|op| op.action == LockAction::Get).map(|op| PrefixScan {
+            namespace: LOCKS_NAMESPACE.into(),
+            prefix: format!("{}#", op.name).into(),
+            page: PageRequest { after: "".into(), limit: LOCK_SLOTS_MAX, keys_only: false },
+        });
         let mut pages = self.scan_prefixes(scans.collect())?.into_iter();
         self.finish_validation()?;
         // The protocol cannot mark a result as partial, and an omitted holder looks like a free slot.
-        if pages
-            .as_slice()
-            .iter()
-            .any(|page| page.next_after.is_some())
-        {
+        if pages.as_slice().iter().any(|page| page.next_after.is_some()) {
             return Ok(Err(RequestError::TooManyLockHolders));
         }
 
@@ -86,15 +75,8 @@ impl Planner<'_> {
 
     /// The permits in the slots that an operation may change, in slot order.
     fn held_permits(&mut self, op: &LockOp) -> Plan<Vec<Permit>> {
-        let rows = collect_all(
-            op.slots()
-                .map(|slot| self.live_value(&self.permit_key(op, slot))),
-        )?;
-        Ok(op
-            .slots()
-            .zip(rows)
-            .filter_map(|(slot, row)| Some(permit_of(slot, row?)))
-            .collect())
+        let rows = collect_all(op.slots().map(|slot| self.live_value(&self.permit_key(op, slot))))?;
+        Ok(op.slots().zip(rows).filter_map(|(slot, row)| Some(permit_of(slot, row?))).collect())
     }
 
     /// Records an acquire, renewal or release in `changes`. Returns `None` if it is denied, or for
@@ -105,9 +87,7 @@ impl Planner<'_> {
         held: &[Permit],
         changes: &mut KvChanges,
     ) -> Option<LockOutcome> {
-        let own = held
-            .iter()
-            .find(|permit| op.owner.is_some() && permit.owner == op.owner);
+        let own = held.iter().find(|permit| op.owner.is_some() && permit.owner == op.owner);
         let with_token = |token| held.iter().find(|permit| permit.row.version == token);
         let (slot, ttl_us, value) = match op.action {
             LockAction::Get => return None,
@@ -118,29 +98,17 @@ impl Planner<'_> {
             }
             LockAction::Acquire { ttl_us, .. } => {
                 if let Some(permit) = own {
-                    return Some(LockOutcome::Granted {
-                        permit: permit.clone(),
-                        already: true,
-                    });
+                    return Some(LockOutcome::Granted { permit: permit.clone(), already: true });
                 }
-                let is_free = |slot: &u32| {
-                    held.get(*slot as usize)
-                        .is_none_or(|permit| permit.slot != *slot)
-                };
+                let is_free =
+                    |slot: &u32| held.get(*slot as usize).is_none_or(|permit| permit.slot != *slot);
                 (
                     op.slots().find(is_free)?,
                     ttl_us,
-                    PermitValue {
-                        owner: op.owner.clone(),
-                        since: None,
-                    },
+                    PermitValue { owner: op.owner.clone(), since: None },
                 )
             }
-            LockAction::Renew {
-                slot,
-                token,
-                ttl_us,
-            } => {
+            LockAction::Renew { slot, token, ttl_us } => {
                 // The owner's token is stale if the response to its last renewal was lost.
                 let permit = with_token(token).or(own)?;
                 let since = jiff::Timestamp::from_microsecond(permit.since_us).ok();
@@ -157,9 +125,6 @@ impl Planner<'_> {
         let json = serde_json::to_string(&value).expect("a permit is serializable");
         let row = self.new_value(json.into(), Some(ttl_us));
         changes.insert(self.permit_key(op, slot), Some(row.clone()));
-        Some(LockOutcome::Granted {
-            permit: permit_of(slot, row),
-            already: false,
-        })
+        Some(LockOutcome::Granted { permit: permit_of(slot, row), already: false })
     }
 }

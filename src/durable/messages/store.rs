@@ -37,11 +37,7 @@ impl Segment {
         let segment = self.key;
         records(&self.payload)
             .zip(segment.base_offset..)
-            .map(move |(record, offset)| LocatedMessage {
-                segment,
-                offset,
-                record,
-            })
+            .map(move |(record, offset)| LocatedMessage { segment, offset, record })
     }
 }
 
@@ -53,10 +49,8 @@ pub(super) fn read_segments(
 ) -> QueryResult<Vec<Option<Segment>>> {
     let partition_ids: Vec<i64> = keys.iter().map(|key| key.partition_id).collect();
     let base_offsets: Vec<i64> = keys.iter().map(|key| key.base_offset).collect();
-    let rows = context.query(
-        include_str!("sql/read_segments.sql"),
-        &[&partition_ids, &base_offsets],
-    )?;
+    let rows =
+        context.query(include_str!("sql/read_segments.sql"), &[&partition_ids, &base_offsets])?;
     let mut segments: Vec<_> = keys.iter().map(|_| None).collect();
     for row in rows {
         let index = array_index(&row)?;
@@ -97,10 +91,7 @@ pub(super) fn find_message(
             // The SQL substring search also matches bytes that straddle two hashes.
             let hashes: &[u8] = row.try_get("hashes")?;
             if hashes.chunks(hash.len()).any(|stored| stored == hash) {
-                keys.push(SegmentKey {
-                    partition_id,
-                    base_offset,
-                });
+                keys.push(SegmentKey { partition_id, base_offset });
             }
         }
         for segment in read_segments(context, &keys)?.iter().flatten() {

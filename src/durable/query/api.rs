@@ -144,17 +144,9 @@ impl Page {
         limit_max: i64,
         others: &[&str],
     ) -> Result<Page, ApiError> {
-        let PageQuery {
-            limit,
-            offset,
-            after,
-        } = request.query_allowing(others)?;
+        let PageQuery { limit, offset, after } = request.query_allowing(others)?;
         let Pagination { limit, offset } = OffsetQuery { limit, offset }.resolve(limit_max)?;
-        Ok(Page {
-            limit,
-            offset,
-            after: after.name("after")?,
-        })
+        Ok(Page { limit, offset, after: after.name("after")? })
     }
 
     /// Cuts `rows` to the page size. Callers read `limit + 1` rows to detect a further page.
@@ -166,10 +158,7 @@ impl Page {
         let truncated = rows.len() > self.limit as usize;
         rows.truncate(self.limit as usize);
         let last = rows.last().filter(|_| truncated)?;
-        Some(NextPage {
-            truncated,
-            next_after: name(last).to_owned(),
-        })
+        Some(NextPage { truncated, next_after: name(last).to_owned() })
     }
 }
 
@@ -195,10 +184,7 @@ impl Pagination {
         limit_max: i64,
     ) -> Result<(Pagination, F), ApiError> {
         let params: OffsetQuery = request.query_allowing(field_names::<F>())?;
-        Ok((
-            params.resolve(limit_max)?,
-            request.query_allowing(field_names::<OffsetQuery>())?,
-        ))
+        Ok((params.resolve(limit_max)?, request.query_allowing(field_names::<OffsetQuery>())?))
     }
 }
 
@@ -220,9 +206,7 @@ pub(crate) struct RawJson(pub Bytes);
 
 impl Serialize for RawJson {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serde_json::from_slice::<&RawValue>(&self.0)
-            .ok()
-            .serialize(serializer)
+        serde_json::from_slice::<&RawValue>(&self.0).ok().serialize(serializer)
     }
 }
 

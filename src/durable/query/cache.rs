@@ -45,10 +45,7 @@ impl<T: Clone> ResultCache<T> {
         let mut state = lock(&self.0);
         state.entries.retain(|entry| now < entry.created + TTL);
         let entry = state.entries.iter().find(|entry| entry.key == *key)?;
-        Some((
-            entry.value.clone(),
-            now.saturating_duration_since(entry.created),
-        ))
+        Some((entry.value.clone(), now.saturating_duration_since(entry.created)))
     }
 
     /// Counts invalidations. Read it before computing a value and pass it to [`Self::insert`].
@@ -76,12 +73,7 @@ impl<T: Clone> ResultCache<T> {
         }
         let fits = total_bytes <= TOTAL_BYTES_MAX && tenant_bytes <= TENANT_BYTES_MAX;
         if fits && generation == state.generation {
-            state.entries.push(Entry {
-                key,
-                value,
-                bytes,
-                created: now,
-            });
+            state.entries.push(Entry { key, value, bytes, created: now });
         }
     }
 
@@ -97,11 +89,7 @@ mod tests {
     use super::*;
 
     fn key(tenant: u128, params: &str) -> CacheKey {
-        CacheKey {
-            tenant: TenantId::from_u128(tenant),
-            sql: "SELECT",
-            params: params.to_owned(),
-        }
+        CacheKey { tenant: TenantId::from_u128(tenant), sql: "SELECT", params: params.to_owned() }
     }
 
     #[test]

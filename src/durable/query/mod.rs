@@ -69,10 +69,7 @@ pub struct QueryOutcome {
 
 impl<F: Fn(&mut QueryContext<'_>) -> QueryResult + Send> Query for F {
     fn run(&self, context: &mut QueryContext<'_>) -> QueryResult<QueryOutcome> {
-        Ok(QueryOutcome {
-            response: self(context)?,
-            max_wait: None,
-        })
+        Ok(QueryOutcome { response: self(context)?, max_wait: None })
     }
 }
 
@@ -113,11 +110,7 @@ impl QueryContext<'_> {
         params: Params<'_>,
     ) -> QueryResult<Arc<[Row]>> {
         self.is_statistics = true;
-        let key = CacheKey {
-            tenant: self.tenant,
-            sql,
-            params: format!("{params:?}"),
-        };
+        let key = CacheKey { tenant: self.tenant, sql, params: format!("{params:?}") };
         let started = Instant::now();
         if let Some((rows, age)) = self.cache.get(&key, started) {
             self.cache_age = self.cache_age.max(age);
@@ -128,8 +121,7 @@ impl QueryContext<'_> {
         let finished = Instant::now();
         if finished - started >= SLOW_QUERY && self.has_many_partitions()? {
             let bytes = rows.iter().map(row_bytes).sum();
-            self.cache
-                .insert(key, Arc::clone(&rows), bytes, generation, finished);
+            self.cache.insert(key, Arc::clone(&rows), bytes, generation, finished);
         }
         Ok(rows)
     }
@@ -160,9 +152,7 @@ impl QueryContext<'_> {
         offset: i64,
         record: Record,
     ) -> Result<Record, PayloadError> {
-        self.config
-            .cipher
-            .decrypt(AssociatedData::stored(partition_id, offset), record)
+        self.config.cipher.decrypt(AssociatedData::stored(partition_id, offset), record)
     }
 
     pub fn cipher(&self) -> &PayloadCipher {

@@ -110,17 +110,12 @@ impl QueryHandle {
         tenant: TenantId,
         query: Box<dyn Query>,
     ) -> Result<(), RequestError> {
-        let request = QueryRequest {
-            id,
-            tenant,
-            query,
-            received: Instant::now(),
-            is_long_poll: false,
-        };
+        let request =
+            QueryRequest { id, tenant, query, received: Instant::now(), is_long_poll: false };
         self.requests.try_send(request).map_err(|err| match err {
-            TrySendError::Full(_) => RequestError::Overloaded {
-                text: "too many pending queries; retry shortly",
-            },
+            TrySendError::Full(_) => {
+                RequestError::Overloaded { text: "too many pending queries; retry shortly" }
+            }
             TrySendError::Disconnected(_) => unavailable(SHUTTING_DOWN),
         })
     }
@@ -149,13 +144,7 @@ impl QueryPool {
         let (rerun_sender, reruns) = bounded(FETCHES_WAITING_MAX);
         let (completions, completion_receiver) = bounded(WORKERS);
         let (exit_sender, exit) = bounded(0);
-        let channels = WorkerChannels {
-            requests,
-            reruns,
-            completions,
-            exit,
-            busy: Arc::default(),
-        };
+        let channels = WorkerChannels { requests, reruns, completions, exit, busy: Arc::default() };
         let cache = Arc::default();
         let mut threads = Vec::new();
         for index in 0..WORKERS {
@@ -222,11 +211,7 @@ fn run_worker(mut worker: Worker, channels: &WorkerChannels, shutdown: &Shutdown
                 .map_err(to_request_error)
         });
         channels.busy.fetch_sub(1, Ordering::Relaxed);
-        if channels
-            .completions
-            .send(Completion { request, result })
-            .is_err()
-        {
+        if channels.completions.send(Completion { request, result }).is_err() {
             return;
         }
     }
@@ -271,12 +256,7 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
                 }
             }
             let next_flush = self.sink.flush().then(|| now + FLUSH_RETRY_INTERVAL);
-            let deadline = self
-                .parked
-                .iter()
-                .map(|(due, _)| *due)
-                .chain(next_flush)
-                .min();
+            let deadline = self.parked.iter().map(|(due, _)| *due).chain(next_flush).min();
             select! {
                 recv(completions) -> completion => match completion {
                     Ok(completion) => self.respond_or_park(completion),
@@ -287,13 +267,7 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         }
     }
 
-    fn respond_or_park(
-        &mut self,
-        Completion {
-            mut request,
-            result,
-        }: Completion,
-    ) {
+    fn respond_or_park(&mut self, Completion { mut request, result }: Completion) {
         self.long_polls -= usize::from(request.is_long_poll);
         let now = Instant::now();
         let max_wait = result.as_ref().ok().and_then(|outcome| outcome.max_wait);
@@ -302,29 +276,21 @@ impl<S: ReplySink<JsonResponse>> Responder<S> {
         {
             self.long_polls += 1;
             request.is_long_poll = true;
-            self.parked
-                .push((deadline.min(now + LONG_POLL_INTERVAL), request));
+            self.parked.push((deadline.min(now + LONG_POLL_INTERVAL), request));
         } else {
-            self.sink
-                .send(request.id, result.map(|outcome| outcome.response));
+            self.sink.send(request.id, result.map(|outcome| outcome.response));
         }
     }
 }
 
 fn to_request_error(err: DbError) -> RequestError {
     match err {
-        DbError::Statement {
-            reason,
-            retryable: false,
-        } => RequestError::DurableFailed { reason },
+        DbError::Statement { reason, retryable: false } => RequestError::DurableFailed { reason },
         DbError::Fenced => RequestError::NotLeader,
         err => unavailable(err.to_string()),
     }
 }
 
 fn unavailable(reason: impl Into<String>) -> RequestError {
-    RequestError::DurableUnavailable {
-        reason: reason.into(),
-        outcome_unknown: false,
-    }
+    RequestError::DurableUnavailable { reason: reason.into(), outcome_unknown: false }
 }

@@ -54,21 +54,16 @@ impl ReadSession {
 
     pub(super) fn query(&mut self, sql: &'static str, params: Params<'_>) -> QueryResult<Vec<Row>> {
         if !self.prepared.contains_key(sql) {
-            let statement = self.run(QUERY_STATEMENT_TIMEOUT_MS, async |client| {
-                client.prepare(sql).await
-            })?;
+            let statement =
+                self.run(QUERY_STATEMENT_TIMEOUT_MS, async |client| client.prepare(sql).await)?;
             self.prepared.insert(sql, statement);
         }
         let statement = self.prepared[sql].clone();
-        self.run(QUERY_STATEMENT_TIMEOUT_MS, async |client| {
-            client.query(&statement, params).await
-        })
+        self.run(QUERY_STATEMENT_TIMEOUT_MS, async |client| client.query(&statement, params).await)
     }
 
     fn execute(&mut self, sql: &str) -> QueryResult<()> {
-        self.run(SESSION_STATEMENT_MS, async |client| {
-            client.batch_execute(sql).await
-        })
+        self.run(SESSION_STATEMENT_MS, async |client| client.batch_execute(sql).await)
     }
 
     fn run<T>(
@@ -79,8 +74,6 @@ impl ReadSession {
         let timeout = Timeout::from_ms(timeout_ms);
         let keep_waiting = &mut || !self.shutdown.is_cancelled();
         self.session
-            .run(&timeout, keep_waiting, async |connection, _| {
-                work(&connection.client).await
-            })
+            .run(&timeout, keep_waiting, async |connection, _| work(&connection.client).await)
     }
 }

@@ -25,13 +25,7 @@ pub struct Worker {
 
 impl Worker {
     pub(super) fn new(config: QueryConfig, cache: Arc<ResultCache<Arc<[Row]>>>) -> Worker {
-        Worker {
-            config,
-            cache,
-            target: None,
-            session: None,
-            connect_failure: None,
-        }
+        Worker { config, cache, target: None, session: None, connect_failure: None }
     }
 
     /// Creates a worker outside the pool.
@@ -73,10 +67,7 @@ impl Worker {
     fn begin(&mut self, log_group: LogGroup) -> QueryResult<ReadSession> {
         let target = self.config.endpoint.get();
         if let Some(target) = &target
-            && !self
-                .target
-                .as_ref()
-                .is_some_and(|previous| Arc::ptr_eq(previous, target))
+            && !self.target.as_ref().is_some_and(|previous| Arc::ptr_eq(previous, target))
         {
             // The engine has reconnected, possibly to a new primary.
             self.target = Some(Arc::clone(target));

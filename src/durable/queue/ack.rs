@@ -64,10 +64,7 @@ impl Planner<'_> {
         let mut outcomes = Vec::with_capacity(acks.len());
         for (index, ack) in acks.iter().enumerate() {
             if let Some(partition_id) = ack.partition_id {
-                by_cursor
-                    .entry((partition_id, &ack.group))
-                    .or_default()
-                    .push(index);
+                by_cursor.entry((partition_id, &ack.group)).or_default().push(index);
             }
             outcomes.push(AckOutcome {
                 transaction_id: ack.transaction_id.clone(),
@@ -78,8 +75,8 @@ impl Planner<'_> {
                 conflated: None,
             });
         }
-        let updates = collect_all(by_cursor.into_iter().map(
-            |((partition_id, group), indexes)| {
+        let updates =
+            collect_all(by_cursor.into_iter().map(|((partition_id, group), indexes)| {
                 let Some(cursor) = self.cursor_of_group(partition_id, group)? else {
                     return Ok(None);
                 };
@@ -99,17 +96,9 @@ impl Planner<'_> {
                     let record = self.read_one(cursor.partition, failure.offset)?;
                     dead_letters.extend(record.map(|record| (failure, record)));
                 }
-                Ok(Some(CursorUpdate {
-                    cursor,
-                    state: settled.state,
-                    dead_letters,
-                }))
-            },
-        ))?;
-        Ok(ValidatedAcks {
-            outcomes,
-            updates: updates.into_iter().flatten().collect(),
-        })
+                Ok(Some(CursorUpdate { cursor, state: settled.state, dead_letters }))
+            }))?;
+        Ok(ValidatedAcks { outcomes, updates: updates.into_iter().flatten().collect() })
     }
 
     fn cursor_of_group(&mut self, partition_id: i64, group: &str) -> Plan<Option<CursorRef>> {
@@ -152,19 +141,9 @@ impl Planner<'_> {
                 }
                 (status, _) => status,
             };
-            Ok(AckItem {
-                offset,
-                status,
-                lease,
-                error: ack.error.as_deref(),
-            })
+            Ok(AckItem { offset, status, lease, error: ack.error.as_deref() })
         }))?;
-        Ok(settle(
-            &state,
-            self.options(cursor.partition.queue),
-            self.now_us,
-            &items,
-        ))
+        Ok(settle(&state, self.options(cursor.partition.queue), self.now_us, &items))
     }
 
     /// Finds transaction ids among the messages that were delivered to a group and not settled.
@@ -175,10 +154,7 @@ impl Planner<'_> {
     ) -> Plan<HashMap<&'i [u8], Option<i64>>> {
         let mut offsets: HashMap<_, _> = ids.map(|id| (id.as_bytes(), None)).collect();
         let mut unresolved = offsets.len();
-        for slice in self
-            .read(cursor.partition, self.delivered_range(cursor), usize::MAX)?
-            .slices
-        {
+        for slice in self.read(cursor.partition, self.delivered_range(cursor), usize::MAX)?.slices {
             let stored = (slice.base_offset..slice.to).zip(transaction_ids(&slice.segment));
             for (offset, id) in stored.filter(|(offset, _)| *offset >= slice.from) {
                 if let Some(slot @ None) = offsets.get_mut(id) {
@@ -194,12 +170,7 @@ impl Planner<'_> {
     }
 
     pub(crate) fn apply_acks(&mut self, updates: Vec<CursorUpdate>) {
-        for CursorUpdate {
-            cursor,
-            state,
-            dead_letters,
-        } in updates
-        {
+        for CursorUpdate { cursor, state, dead_letters } in updates {
             for (failure, record) in dead_letters {
                 let group =
                     self.cache.queue(cursor.partition.queue).group_names[&cursor.group_id].clone();
@@ -217,19 +188,12 @@ impl Planner<'_> {
         failure: FailedMessage,
         mut record: Record,
     ) {
-        let FailedMessage {
-            offset,
-            error,
-            retries,
-            reason,
-        } = failure;
+        let FailedMessage { offset, error, retries, reason } = failure;
         let queue = self.cache.queue(partition.queue);
         // The message may have been stored before encryption was enabled.
         if queue.options().encryption && !record.encrypted {
-            record = self
-                .settings
-                .cipher
-                .encrypt(AssociatedData::stored(partition.id, offset), record);
+            record =
+                self.settings.cipher.encrypt(AssociatedData::stored(partition.id, offset), record);
         }
         self.batch.bytes += record.packed_bytes();
         self.batch.work += 4;

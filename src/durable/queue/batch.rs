@@ -72,12 +72,8 @@ impl PendingBatch {
         due_us: i64,
     ) {
         let cached = cache.queue(queue);
-        let check = ExpiryCheck {
-            due_us,
-            queue_id: cached.id(),
-            subject,
-            queue: cached.qualified_name(),
-        };
+        let check =
+            ExpiryCheck { due_us, queue_id: cached.id(), subject, queue: cached.qualified_name() };
         if !matches!(check.subject, CheckSubject::Overflow | CheckSubject::Unused) {
             cache.queue_mut(queue).note_due(due_us);
         }
@@ -144,11 +140,8 @@ impl PendingBatch {
                 .iter()
                 .filter_map(|one| QueueTtl::default().deadline_us(one.created_us, one.ttl_ms()));
             if let Some(due_us) = own_deadlines_us.min() {
-                let subject = CheckSubject::Segment {
-                    partition_id,
-                    start: range.start,
-                    end: range.end,
-                };
+                let subject =
+                    CheckSubject::Segment { partition_id, start: range.start, end: range.end };
                 self.schedule_check(cache, partition.queue, subject, due_us);
             }
             let payload = SegmentWriter::pack(part);
@@ -164,14 +157,7 @@ impl PendingBatch {
                 payload: payload.clone(),
             });
             base_offset = range.end;
-            cache.insert_segment(
-                partition_id,
-                Segment {
-                    range,
-                    payload,
-                    content,
-                },
-            );
+            cache.insert_segment(partition_id, Segment { range, payload, content });
         }
     }
 }

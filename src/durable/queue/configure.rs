@@ -9,10 +9,7 @@ impl Planner<'_> {
         let queue = self.queue(&configure.queue)?;
         let before = match self.cache.queue(queue).row.clone() {
             Some(row) => row,
-            None => QueueRow {
-                options: QueueOptions::default(),
-                ..self.new_queue_row(queue)
-            },
+            None => QueueRow { options: QueueOptions::default(), ..self.new_queue_row(queue) },
         };
         // Messages pushed earlier in this batch are stored under the old options.
         self.batch.pack_all(self.cache, &self.settings.cipher);
@@ -43,12 +40,7 @@ impl Planner<'_> {
     }
 }
 
-fn apply_changes(
-    row: QueueRow,
-    Configure {
-        changes, replace, ..
-    }: &Configure,
-) -> QueueRow {
+fn apply_changes(row: QueueRow, Configure { changes, replace, .. }: &Configure) -> QueueRow {
     let (namespace, task) = split_queue_name(&row.name);
     let resolve = |change: &OptionChange<Box<str>>, stored: &str, default: &str| match change {
         OptionChange::Keep if !replace => stored.into(),

@@ -12,10 +12,7 @@ use crate::cache::{CursorRef, PartitionRef};
 
 impl Planner<'_> {
     pub(crate) fn is_conflated(&self, cursor: CursorRef) -> bool {
-        self.cache
-            .queue(cursor.partition.queue)
-            .conflated_groups
-            .contains(&cursor.group_id)
+        self.cache.queue(cursor.partition.queue).conflated_groups.contains(&cursor.group_id)
     }
 
     /// The offsets that the group's last pop delivered and that are not settled.
@@ -30,10 +27,7 @@ impl Planner<'_> {
     /// The number of undelivered messages that these acks skip. `None` unless they end the lease of
     /// a conflating group without a dead letter.
     pub(super) fn count_conflated(&self, cursor: CursorRef, settled: &Settled) -> Option<u64> {
-        let count = settled
-            .state
-            .committed
-            .abs_diff(self.cache.cursor(cursor).committed);
+        let count = settled.state.committed.abs_diff(self.cache.cursor(cursor).committed);
         count
             .checked_sub(1)
             .filter(|_| settled.released && settled.failed.is_empty() && self.is_conflated(cursor))

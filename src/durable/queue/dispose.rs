@@ -66,11 +66,7 @@ impl Planner<'_> {
         let failure = FailedMessage {
             offset,
             error: "expired".to_owned(),
-            retries: if offset == state.committed {
-                state.retries
-            } else {
-                0
-            },
+            retries: if offset == state.committed { state.retries } else { 0 },
             reason: self.expiry_reason(partition, record),
         };
         let group = name.as_deref().unwrap_or(QUEUE_MODE_GROUP);
@@ -79,13 +75,10 @@ impl Planner<'_> {
 
     fn expiry_reason(&self, partition: PartitionRef, record: &Record) -> DeadLetterReason {
         let ttl = self.options(partition.queue).ttl();
-        let own_deadline_us = ttl
-            .without_queue_ttl()
-            .deadline_us(record.created_us, record.ttl_ms());
+        let own_deadline_us =
+            ttl.without_queue_ttl().deadline_us(record.created_us, record.ttl_ms());
         let is_own = own_deadline_us.is_some_and(|at_us| at_us <= self.now_us)
-            && ttl
-                .ttl_ms
-                .is_none_or(|queue_ms| record.ttl_ms() <= Some(queue_ms));
+            && ttl.ttl_ms.is_none_or(|queue_ms| record.ttl_ms() <= Some(queue_ms));
         match ttl
             .deadline_us(record.created_us, record.ttl_ms())
             .filter(|&at_us| at_us <= self.now_us)
@@ -94,10 +87,7 @@ impl Planner<'_> {
                 at_us,
                 source: if is_own { "message" } else { "queue" },
             },
-            None => DeadLetterReason::Expired {
-                at_us: self.now_us,
-                source: "overflow",
-            },
+            None => DeadLetterReason::Expired { at_us: self.now_us, source: "overflow" },
         }
     }
 
@@ -111,10 +101,7 @@ impl Planner<'_> {
         target: &str,
     ) -> Plan<bool> {
         let step = |queue: &str| hash_of(queue.as_bytes()).to_le_bytes();
-        let path = record
-            .lifetime
-            .as_ref()
-            .map_or(&[][..], |lifetime| &lifetime.path);
+        let path = record.lifetime.as_ref().map_or(&[][..], |lifetime| &lifetime.path);
         let visited = path.as_chunks().0;
         let location = AssociatedData::stored(source.id, offset);
         let plaintext = self.settings.cipher.decrypt(location, record.clone()).ok();

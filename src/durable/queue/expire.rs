@@ -29,17 +29,12 @@ pub(super) fn due_us(ttl: QueueTtl, record: &Record, grace_us: i64) -> Option<i6
     let deadline_us = ttl.deadline_us(record.created_us, record.ttl_ms())?;
     let arrival_us = record.created_us + ttl.delay_us;
     let is_final = ttl.cutoff.covers(record.created_us, record.ttl_ms());
-    Some(if deadline_us > arrival_us || is_final {
-        deadline_us
-    } else {
-        arrival_us + grace_us
-    })
+    Some(if deadline_us > arrival_us || is_final { deadline_us } else { arrival_us + grace_us })
 }
 
 impl Planner<'_> {
     pub(crate) fn schedule_check(&mut self, queue: QueueKey, subject: CheckSubject, due_us: i64) {
-        self.batch
-            .schedule_check(self.cache, queue, subject, due_us);
+        self.batch.schedule_check(self.cache, queue, subject, due_us);
     }
 
     /// Prepares for a rewind: a change, such as a seek, that makes consumed messages pending again.
@@ -53,11 +48,7 @@ impl Planner<'_> {
         }
         let (ttl, after) = (options.ttl(), "".into());
         if checks_own_ttls && options.has_message_ttl {
-            self.schedule_check(
-                queue,
-                CheckSubject::RewoundPartitions { after },
-                self.now_us,
-            );
+            self.schedule_check(queue, CheckSubject::RewoundPartitions { after }, self.now_us);
         } else if ttl.has_queue_ttl() {
             self.schedule_check(queue, CheckSubject::Partitions { after }, self.now_us);
         }
@@ -99,9 +90,7 @@ impl Planner<'_> {
             return Ok(false);
         }
         let ttl = self.options(partition.queue).ttl();
-        let due_us = self
-            .read_one(partition, offset)?
-            .and_then(|record| due_us(ttl, &record, 0));
+        let due_us = self.read_one(partition, offset)?.and_then(|record| due_us(ttl, &record, 0));
         Ok(self.cache.partition(partition).is_expired(offset)
             || due_us.is_some_and(|due_us| due_us <= self.now_us))
     }
@@ -114,10 +103,7 @@ impl Planner<'_> {
         count: i64,
         waiting_since_us: Option<i64>,
     ) -> Plan<Range<i64>> {
-        let CursorRef {
-            partition,
-            group_id,
-        } = cursor;
+        let CursorRef { partition, group_id } = cursor;
         if !self.uses_expiry(partition) {
             let Range { start, end } = self.cache.partition(partition).unconsumed(group_id);
             return Ok(start..end.min(start + count));
@@ -130,10 +116,7 @@ impl Planner<'_> {
             let Range { start, end } = cached.unconsumed(group_id);
             let live = (start..end.min(start + count + SPANNED_HOLES_MAX))
                 .filter(|&offset| !cached.is_expired(offset));
-            let end = live
-                .take(count as usize)
-                .last()
-                .map_or(start, |last| last + 1);
+            let end = live.take(count as usize).last().map_or(start, |last| last + 1);
             let is_start_live = !cached.is_expired(start);
             let due = self.due_for_pop(cursor, start..end + lookahead, waiting_since_us)?;
             let Some(&(first_due, _)) = due.first() else {
@@ -164,20 +147,14 @@ impl Planner<'_> {
             let was_waiting = *offset >= delivered_end
                 && waiting_since_us
                     .is_some_and(|since_us| since_us <= record.created_us + ttl.delay_us);
-            let grace_us = if was_waiting {
-                self.settings.ttl_tick_us
-            } else {
-                0
-            };
+            let grace_us = if was_waiting { self.settings.ttl_tick_us } else { 0 };
             due_us(ttl, record, grace_us).is_some_and(|due_us| due_us <= self.now_us)
                 && !self.cache.partition(partition).is_expired(*offset)
         });
         let due = Vec::from_iter(due.take(STEP_OFFSETS as usize));
         // The pops that were waiting for this batch's messages go first.
         if self.batch.has_immediate_messages
-            && due
-                .iter()
-                .any(|(_, record)| record.created_us == self.now_us)
+            && due.iter().any(|(_, record)| record.created_us == self.now_us)
         {
             return Err(Blocked);
         }
@@ -204,10 +181,7 @@ impl Planner<'_> {
         partition: PartitionRef,
         range: Range<i64>,
     ) -> Plan<Option<i64>> {
-        let (ttl, grace_us) = (
-            self.options(partition.queue).ttl(),
-            self.settings.ttl_tick_us,
-        );
+        let (ttl, grace_us) = (self.options(partition.queue).ttl(), self.settings.ttl_tick_us);
         let start = range.start.max(self.cache.backlog_start(partition));
         let messages = self.read(partition, start..range.end, STEP_BYTES)?;
         let cached = self.cache.partition(partition);
@@ -227,10 +201,7 @@ impl Planner<'_> {
                 due_us(ttl, record, grace_us).is_some_and(|due_us| due_us <= self.now_us)
             });
         self.expire(partition, due)?;
-        Ok(later
-            .iter()
-            .filter_map(|(_, record)| due_us(ttl, record, grace_us))
-            .min())
+        Ok(later.iter().filter_map(|(_, record)| due_us(ttl, record, grace_us)).min())
     }
 
     /// Checks a bounded range of messages from `start` that a rewind has made pending again, and
@@ -243,25 +214,15 @@ impl Planner<'_> {
         };
         let consumed_before = expired.consumed_before;
         let start = start.max(self.cache.backlog_start(partition));
-        let step = self.read(
-            partition,
-            start..consumed_before.min(start + STEP_OFFSETS),
-            STEP_BYTES,
-        )?;
+        let step =
+            self.read(partition, start..consumed_before.min(start + STEP_OFFSETS), STEP_BYTES)?;
         if !step.range.is_empty() {
             let (partition_id, end) = (partition.id, step.range.end);
             if let Some(due_us) = self.expire_range(partition, start..end)? {
-                let subject = CheckSubject::Segment {
-                    partition_id,
-                    start,
-                    end,
-                };
+                let subject = CheckSubject::Segment { partition_id, start, end };
                 self.schedule_check(partition.queue, subject, due_us);
             }
-            let rest = CheckSubject::Rewound {
-                partition_id,
-                start: end,
-            };
+            let rest = CheckSubject::Rewound { partition_id, start: end };
             self.schedule_check(partition.queue, rest, self.now_us);
             self.cache.note_due(DueKind::ExpiredMessages, 0);
             return Ok(());
@@ -278,13 +239,8 @@ impl Planner<'_> {
         partition: PartitionRef,
         messages: Vec<(i64, Record)>,
     ) -> Plan<()> {
-        let mut groups = Vec::from_iter(
-            self.cache
-                .queue(partition.queue)
-                .group_names
-                .keys()
-                .copied(),
-        );
+        let mut groups =
+            Vec::from_iter(self.cache.queue(partition.queue).group_names.keys().copied());
         groups.sort_unstable();
         self.wait_for(self.locks.any_group_holder(self.tenant))?;
         // Earlier dead letters go first, or every batch could defer more than it writes.
@@ -312,11 +268,9 @@ impl Planner<'_> {
         self.reserve_expiry_work(partition.queue)?;
         let ttl = self.options(partition.queue).ttl();
         let cached = self.cache.partition(partition);
-        let expired_consumed = cached
-            .expired
-            .as_ref()
-            .is_some_and(|expired| offset < expired.consumed_before)
-            && ttl.cutoff.covers(record.created_us, record.ttl_ms());
+        let expired_consumed =
+            cached.expired.as_ref().is_some_and(|expired| offset < expired.consumed_before)
+                && ttl.cutoff.covers(record.created_us, record.ttl_ms());
         let (mut deferred, mut waiting): (Vec<i64>, Vec<i64>) = groups
             .iter()
             .filter(|&&group_id| {
@@ -324,8 +278,7 @@ impl Planner<'_> {
                 state.committed <= offset && (!expired_consumed || offset < state.batch_end)
             })
             .partition(|&&group_id| {
-                self.lease_end_us(partition.cursor(group_id), offset)
-                    .is_some()
+                self.lease_end_us(partition.cursor(group_id), offset).is_some()
             });
         let needs_disposal = !waiting.is_empty() || (groups.is_empty() && !expired_consumed);
         if needs_disposal && self.dispose(partition, offset, &record, &mut waiting)? {
@@ -334,11 +287,7 @@ impl Planner<'_> {
             deferred.append(&mut waiting);
         }
         if !deferred.is_empty() {
-            self.schedule_check(
-                partition.queue,
-                CheckSubject::Head(partition.id),
-                self.now_us,
-            );
+            self.schedule_check(partition.queue, CheckSubject::Head(partition.id), self.now_us);
         }
         // Holes are eventually dropped, which is safe only if the message's own TTL keeps it expired.
         // Any other cause applies to all earlier messages too.
@@ -346,9 +295,7 @@ impl Planner<'_> {
             .is_none_or(|due_us| due_us > self.now_us)
             && offset == self.cache.backlog_start(partition);
         self.update_expired(partition, |expired| {
-            expired
-                .deferred
-                .extend(deferred.into_iter().map(|group_id| (offset, group_id)));
+            expired.deferred.extend(deferred.into_iter().map(|group_id| (offset, group_id)));
             expired.holes.insert(offset as u64);
             if ends_prefix {
                 expired.before = offset + 1;
@@ -378,11 +325,7 @@ impl Planner<'_> {
                 continue;
             }
             self.reserve_expiry_work(partition.queue)?;
-            let exists = self
-                .cache
-                .queue(partition.queue)
-                .group_names
-                .contains_key(&group_id);
+            let exists = self.cache.queue(partition.queue).group_names.contains_key(&group_id);
             let mut resolved = (offset, group_id)..=(offset, group_id);
             if exists
                 && self.cache.cursor(cursor).committed <= offset
@@ -392,10 +335,7 @@ impl Planner<'_> {
                 (disposed, resolved) = (Some(offset), (offset, 0)..=(offset, i64::MAX));
             }
             self.update_expired(partition, |expired| {
-                expired
-                    .deferred
-                    .extract_if(resolved, |_| true)
-                    .for_each(drop)
+                expired.deferred.extract_if(resolved, |_| true).for_each(drop)
             });
             if exists {
                 self.skip_holes(cursor);
@@ -439,18 +379,12 @@ impl Planner<'_> {
 
     /// Moves a cursor that has no lease past the expired messages in front of it.
     fn skip_holes(&mut self, cursor: CursorRef) {
-        let (cached, state) = (
-            self.cache.partition(cursor.partition),
-            self.cache.cursor(cursor),
-        );
+        let (cached, state) = (self.cache.partition(cursor.partition), self.cache.cursor(cursor));
         if let Some(expired) = &cached.expired
             && let end = expired.skip(state.committed)
             && end > state.committed
             && !state.is_leased(self.now_us)
-            && expired
-                .deferred
-                .iter()
-                .all(|&(_, group_id)| group_id != cursor.group_id)
+            && expired.deferred.iter().all(|&(_, group_id)| group_id != cursor.group_id)
         {
             self.move_cursor(cursor, settle::expire(&state, end, self.now_us));
         }
@@ -475,11 +409,7 @@ impl Planner<'_> {
             self.update_expired(partition, |_| {});
         }
         if needs_check {
-            self.schedule_check(
-                partition.queue,
-                CheckSubject::Head(partition.id),
-                self.now_us,
-            );
+            self.schedule_check(partition.queue, CheckSubject::Head(partition.id), self.now_us);
         }
     }
 
@@ -488,10 +418,7 @@ impl Planner<'_> {
     pub(crate) fn record_consumed(&mut self, partition: PartitionRef, end: i64) {
         let groups = self.cache.queue(partition.queue).group_ids.len();
         let cached = self.cache.partition(partition);
-        if cached
-            .expired
-            .as_ref()
-            .map_or(0, |expired| expired.consumed_before)
+        if cached.expired.as_ref().map_or(0, |expired| expired.consumed_before)
             < end.min(cached.slowest(groups))
         {
             self.update_expired(partition, |_| {});

@@ -17,13 +17,7 @@ impl Planner<'_> {
         let deadlines = cursors.iter().map(|&cursor| {
             let state = self.cache.cursor(cursor);
             let lease_until_us = state.lease_until_us.max(until_us);
-            self.move_cursor(
-                cursor,
-                CursorState {
-                    lease_until_us,
-                    ..state
-                },
-            );
+            self.move_cursor(cursor, CursorState { lease_until_us, ..state });
             lease_until_us
         });
         Ok(Extended {
@@ -36,27 +30,15 @@ impl Planner<'_> {
     /// Undoes a pop whose response was not delivered. Only the broker requests this, for any tenant.
     pub(crate) fn release(&mut self, lease_id: Uuid) -> Plan<()> {
         let candidates = self.lease_candidates(lease_id)?;
-        let owners = collect_all(
-            candidates
-                .iter()
-                .map(|one| self.partition_owner(one.partition_id)),
-        )?;
-        self.tenant = owners
-            .iter()
-            .flatten()
-            .next()
-            .map_or(self.tenant, |queue| queue.tenant);
+        let owners =
+            collect_all(candidates.iter().map(|one| self.partition_owner(one.partition_id)))?;
+        self.tenant = owners.iter().flatten().next().map_or(self.tenant, |queue| queue.tenant);
         for cursor in self.leased_cursors(lease_id)? {
             let state = self.cache.cursor(cursor);
             let attempts = (state.attempts - 1).max(0);
             self.move_cursor(
                 cursor,
-                CursorState {
-                    lease_id: None,
-                    lease_until_us: 0,
-                    attempts,
-                    ..state
-                },
+                CursorState { lease_id: None, lease_until_us: 0, attempts, ..state },
             );
         }
         Ok(())
@@ -82,9 +64,7 @@ impl Planner<'_> {
     fn leased_cursors(&mut self, lease_id: Uuid) -> Plan<Vec<CursorRef>> {
         let candidates = self.lease_candidates(lease_id)?;
         let cursors = collect_all(
-            candidates
-                .iter()
-                .map(|one| self.cursor_by_id(one.partition_id, one.group_id)),
+            candidates.iter().map(|one| self.cursor_by_id(one.partition_id, one.group_id)),
         )?;
         let is_leased = |cursor: &CursorRef| self.cache.cursor(*cursor).lease_id == Some(lease_id);
         Ok(cursors.into_iter().flatten().filter(is_leased).collect())

@@ -46,11 +46,7 @@ impl Planner<'_> {
     fn expire_subject(&mut self, queue: QueueKey, subject: &CheckSubject) -> Plan<()> {
         let (id, range) = match *subject {
             CheckSubject::Head(id) => (id, None),
-            CheckSubject::Segment {
-                partition_id,
-                start,
-                end,
-            } => (partition_id, Some(start..end)),
+            CheckSubject::Segment { partition_id, start, end } => (partition_id, Some(start..end)),
             _ => unreachable!("a scan returns only heads and segments"),
         };
         let next_due_us = match (self.partition_in(queue, id)?, range) {
@@ -127,9 +123,7 @@ impl Planner<'_> {
             collect_all(ids.into_iter().map(|id| {
                 let head = self.head_of(queue, id)?;
                 let cached = self.cache.queue_mut(queue);
-                cached
-                    .heads
-                    .extend(head.map(|(.., record)| (record.created_us, id)));
+                cached.heads.extend(head.map(|(.., record)| (record.created_us, id)));
                 cached.ready_set(NO_GROUP_ID).remove(id);
                 Ok(())
             }))?;
@@ -142,8 +136,6 @@ impl Planner<'_> {
             return Ok(None);
         };
         let offset = self.cache.backlog_start(partition);
-        Ok(self
-            .read_one(partition, offset)?
-            .map(|record| (partition, offset, record)))
+        Ok(self.read_one(partition, offset)?.map(|record| (partition, offset, record)))
     }
 }

@@ -144,10 +144,7 @@ impl Planner<'_> {
     pub(crate) fn queue(&mut self, name: &str) -> Plan<QueueKey> {
         self.wait_for(self.locks.queue_holder(self.tenant, name))?;
         let Some(key) = self.cache.find_queue(self.tenant, name) else {
-            return self.load(Load::Queue(QueueName {
-                tenant: self.tenant,
-                name: name.into(),
-            }));
+            return self.load(Load::Queue(QueueName { tenant: self.tenant, name: name.into() }));
         };
         self.cache.usage.touch(CacheEntry::Queue(key));
         Ok(key)
@@ -171,10 +168,7 @@ impl Planner<'_> {
             Some(&id) => PartitionRef { queue, id },
             None if cached.is_complete => self.cache.insert_absent_partition(queue, name.into()),
             None => {
-                let lookup = PartitionLookup::Name {
-                    queue_id: cached.id(),
-                    name: name.into(),
-                };
+                let lookup = PartitionLookup::Name { queue_id: cached.id(), name: name.into() };
                 return self.load(Load::Partition(queue, lookup));
             }
         };
@@ -187,8 +181,7 @@ impl Planner<'_> {
         let Some(partition) = self.lookup_partition(queue, id)? else {
             return Ok(None);
         };
-        self.require_all_cursors(partition)
-            .map(|()| Some(partition))
+        self.require_all_cursors(partition).map(|()| Some(partition))
     }
 
     /// Looks up a partition whose queue is known. Returns `None` if it was deleted.
@@ -213,22 +206,11 @@ impl Planner<'_> {
     /// Ensures that a cursor is cached, which must precede reading or moving it. Loads the cursors
     /// of all groups if expiry or the backlog count depends on them.
     pub(crate) fn require_cursor(&mut self, cursor: CursorRef) -> Plan<CursorRef> {
-        let CursorRef {
-            partition,
-            group_id,
-        } = cursor;
+        let CursorRef { partition, group_id } = cursor;
         if self.uses_expiry(partition) || self.cache.queue(partition.queue).backlog.is_some() {
             self.require_all_cursors(partition)?;
-        } else if self
-            .cache
-            .partition(partition)
-            .find_cursor(group_id)
-            .is_none()
-        {
-            let read = CursorRead {
-                partition_id: partition.id,
-                group_id: Some(group_id),
-            };
+        } else if self.cache.partition(partition).find_cursor(group_id).is_none() {
+            let read = CursorRead { partition_id: partition.id, group_id: Some(group_id) };
             return self.load(Load::Cursors(partition.queue, read));
         }
         Ok(cursor)
@@ -243,10 +225,7 @@ impl Planner<'_> {
             return Err(Blocked);
         }
         self.needs.cursors += self.cache.queue(partition.queue).group_ids.len();
-        let read = CursorRead {
-            partition_id: partition.id,
-            group_id: None,
-        };
+        let read = CursorRead { partition_id: partition.id, group_id: None };
         self.load(Load::Cursors(partition.queue, read))
     }
 
@@ -259,9 +238,7 @@ impl Planner<'_> {
         if id >= self.cache.next_id || log_group_of_id(id) != log_group_of_id(self.cache.next_id) {
             return Ok(None);
         }
-        self.cache
-            .usage
-            .touch(CacheEntry::PartitionOwner { partition_id: id });
+        self.cache.usage.touch(CacheEntry::PartitionOwner { partition_id: id });
         match self.cache.partition_owners.get(&id) {
             Some(owner) => Ok(owner.clone()),
             None => self.load(Load::PartitionOwner(id)),
@@ -270,9 +247,7 @@ impl Planner<'_> {
 
     /// Looks up a partition id that a client sent. Other tenants' partitions are not found.
     pub(crate) fn partition_by_id(&mut self, id: i64) -> Plan<Option<PartitionRef>> {
-        let Some(owner) = self
-            .partition_owner(id)?
-            .filter(|owner| owner.tenant == self.tenant)
+        let Some(owner) = self.partition_owner(id)?.filter(|owner| owner.tenant == self.tenant)
         else {
             return Ok(None);
         };
@@ -311,12 +286,7 @@ impl Planner<'_> {
     pub(crate) fn prepare_scope(&mut self, scope: &Scope) -> Plan<Option<i64>> {
         // Cache the partition's id, so that the invalidation after the operation need not discard
         // the group's whole set of ready partitions.
-        if let Scope::Cursors {
-            queue,
-            partition: Some(name),
-            ..
-        } = scope
-        {
+        if let Scope::Cursors { queue, partition: Some(name), .. } = scope {
             let queue = self.queue(queue)?;
             self.partition(queue, name)?;
         }
@@ -347,10 +317,7 @@ impl Planner<'_> {
 
     /// Stores a queue under the policy that matches it, and schedules the checks for changed limits.
     pub(crate) fn save_queue(&mut self, queue: QueueKey, mut row: QueueRow) {
-        let policy = self
-            .cache
-            .policies
-            .definition(row.tenant, QueueClass::Durable, &row.name);
+        let policy = self.cache.policies.definition(row.tenant, QueueClass::Durable, &row.name);
         (row.options.policy_ttl_ms, row.options.policy_expires_ms) =
             (policy.message_ttl_ms, policy.expires_ms);
         let old = self.options(queue).clone();
@@ -366,15 +333,9 @@ impl Planner<'_> {
         self.cache.announce_queue(queue);
         self.cache.record_use(queue);
         if ttl_changed && new.ttl().ttl_ms.is_some() {
-            self.schedule_check(
-                queue,
-                CheckSubject::Partitions { after: "".into() },
-                self.now_us,
-            );
+            self.schedule_check(queue, CheckSubject::Partitions { after: "".into() }, self.now_us);
         }
-        if let Some(expires_ms) = new
-            .expires_ms()
-            .filter(|_| new.expires_ms() != old.expires_ms())
+        if let Some(expires_ms) = new.expires_ms().filter(|_| new.expires_ms() != old.expires_ms())
         {
             self.schedule_check(
                 queue,
@@ -382,9 +343,7 @@ impl Planner<'_> {
                 self.now_us + expires_ms as i64 * 1_000,
             );
         }
-        self.batch
-            .overflowed
-            .extend(new.overflow_size().map(|_| queue));
+        self.batch.overflowed.extend(new.overflow_size().map(|_| queue));
     }
 
     /// Changes the fields that the engine maintains in the row of an existing queue.
@@ -419,10 +378,7 @@ impl Planner<'_> {
         if before != state {
             self.traffic().settled += state.settled_count.abs_diff(before.settled_count);
             self.cache.set_cursor(cursor, state);
-            self.batch
-                .writes
-                .cursors
-                .insert((cursor.group_id, cursor.partition.id), state);
+            self.batch.writes.cursors.insert((cursor.group_id, cursor.partition.id), state);
             let lease_ended = before.is_leased(self.now_us) && state.lease_id.is_none();
             if lease_ended {
                 self.cache.record_use(cursor.partition.queue);

@@ -115,9 +115,7 @@ impl Planner<'_> {
             return Ok(PopOutcome::Done(Err(RESPONSE_BUDGET_FULL)));
         }
         let min_wait_ms = queue.map_or(0, |queue| self.options(queue).min_pop_wait_ms);
-        let until_us = wait_us
-            .end
-            .min(wait_us.start + i64::from(min_wait_ms) * 1_000);
+        let until_us = wait_us.end.min(wait_us.start + i64::from(min_wait_ms) * 1_000);
         if self.now_us < until_us && !selection.has_full_batch() {
             return Ok(PopOutcome::Filling { until_us });
         }
@@ -153,42 +151,28 @@ impl Planner<'_> {
         group_id: i64,
         selection: &mut Selection,
     ) -> bool {
-        if let Some(after) = self
-            .cache
-            .queue_mut(queue)
-            .ready_set(group_id)
-            .scan_after
-            .clone()
-        {
+        if let Some(after) = self.cache.queue_mut(queue).ready_set(group_id).scan_after.clone() {
             selection.is_partial = true;
             selection.is_blocked |= after.is_empty();
-            let scan = BacklogScan {
-                queue_id: self.cache.queue(queue).id(),
-                group_id,
-                after,
-            };
+            let scan = BacklogScan { queue_id: self.cache.queue(queue).id(), group_id, after };
             self.needs.loads.push(Load::Backlog(queue, scan));
         }
         let mut kept = 0;
         'search: while !selection.is_complete() {
             let ready = self.cache.queue_mut(queue).ready_set(group_id);
-            let candidates: Vec<i64> = ready
-                .iter()
-                .skip(kept)
-                .take(selection.partitions_left)
-                .collect();
+            let candidates: Vec<i64> =
+                ready.iter().skip(kept).take(selection.partitions_left).collect();
             if candidates.is_empty() {
                 break;
             }
             for id in candidates {
                 let is_ready =
-                    self.lookup_partition(queue, id)
-                        .and_then(|partition| match partition {
-                            Some(partition) => {
-                                self.select_or_skip(partition.cursor(group_id), selection)
-                            }
-                            None => Ok(false),
-                        });
+                    self.lookup_partition(queue, id).and_then(|partition| match partition {
+                        Some(partition) => {
+                            self.select_or_skip(partition.cursor(group_id), selection)
+                        }
+                        None => Ok(false),
+                    });
                 match is_ready {
                     Ok(true) => kept += 1,
                     Ok(false) => self.cache.queue_mut(queue).ready_set(group_id).remove(id),
@@ -217,16 +201,9 @@ impl Planner<'_> {
     fn prefetch(&mut self, queue: QueueKey, group_id: i64, skip: usize) {
         let ready = self.cache.queue_mut(queue).ready_set(group_id);
         let mut offsets_left = PREFETCH_OFFSETS;
-        for id in ready
-            .iter()
-            .skip(skip)
-            .take(PREFETCH_PARTITIONS)
-            .collect::<Vec<_>>()
-        {
+        for id in ready.iter().skip(skip).take(PREFETCH_PARTITIONS).collect::<Vec<_>>() {
             if !self.cache.queue(queue).partitions.contains_key(&id) {
-                self.needs
-                    .prefetch
-                    .push(Load::Partition(queue, PartitionLookup::Id(id)));
+                self.needs.prefetch.push(Load::Partition(queue, PartitionLookup::Id(id)));
                 continue;
             }
             let partition = PartitionRef { queue, id };
@@ -237,12 +214,7 @@ impl Planner<'_> {
             let end = end.min(start + offsets_left.min(PREFETCH_OFFSETS / 16));
             offsets_left -= end - start;
             if let Some(start) = self.cache.first_uncached(id, start..end) {
-                let read = SegmentRead {
-                    partition_id: id,
-                    start,
-                    required_end: start,
-                    end,
-                };
+                let read = SegmentRead { partition_id: id, start, required_end: start, end };
                 self.needs.prefetch.push(Load::Segments(read));
             }
         }
@@ -284,11 +256,7 @@ impl Planner<'_> {
         if is_isolated && !selection.picks.is_empty() {
             return Ok(true);
         }
-        let count = if is_isolated || is_conflated {
-            1
-        } else {
-            selection.messages_left
-        };
+        let count = if is_isolated || is_conflated { 1 } else { selection.messages_left };
         let Range { start, end } = self.live_range(cursor, count, selection.waiting_since_us)?;
         if start >= end {
             return Ok(false);
@@ -313,11 +281,8 @@ impl Planner<'_> {
             if let Some(expired) = &self.cache.partition(partition).expired {
                 messages.omit(expired);
             }
-            selection.messages_left = if is_isolated {
-                0
-            } else {
-                selection.messages_left - messages.count()
-            };
+            selection.messages_left =
+                if is_isolated { 0 } else { selection.messages_left - messages.count() };
             selection.bytes_left = selection.bytes_left.saturating_sub(messages.bytes);
             selection.partitions_left -= 1;
             selection.picks.push((cursor, messages));
@@ -328,9 +293,8 @@ impl Planner<'_> {
     /// Whether a lease or a retry delay is in force. If so, the cursor gets a deadline.
     fn is_withheld(&mut self, cursor: CursorRef) -> bool {
         let state = self.cache.cursor(cursor);
-        let available_us = state
-            .held_until_us
-            .max(state.lease_id.map_or(0, |_| state.lease_until_us));
+        let available_us =
+            state.held_until_us.max(state.lease_id.map_or(0, |_| state.lease_until_us));
         if available_us > self.now_us {
             self.cache.set_deadline(cursor, Some(available_us));
         }
@@ -358,9 +322,8 @@ impl Planner<'_> {
         if due_us > self.now_us {
             return Some(due_us);
         }
-        let (end, _) = messages
-            .records()
-            .find(|(_, record)| record.created_us + delay_us > self.now_us)?;
+        let (end, _) =
+            messages.records().find(|(_, record)| record.created_us + delay_us > self.now_us)?;
         messages.truncate(end);
         None
     }
@@ -372,16 +335,8 @@ impl Planner<'_> {
         queue: Option<Arc<str>>,
         selection: Selection,
     ) -> Result<Popped, RequestError> {
-        let charge = self
-            .settings
-            .responses
-            .charge_for(self.peer, selection.response_bytes());
-        let Selection {
-            picks,
-            unreadable,
-            conflation,
-            ..
-        } = selection;
+        let charge = self.settings.responses.charge_for(self.peer, selection.response_bytes());
+        let Selection { picks, unreadable, conflation, .. } = selection;
         let cursors = picks.iter().map(|(cursor, _)| cursor);
         for &cursor in cursors.chain(unreadable.iter().map(|(cursor, _)| cursor)) {
             self.cache.unmark_ready(cursor);
@@ -435,11 +390,7 @@ impl Planner<'_> {
         let Range { mut start, end } = messages.range;
         let mut before = self.cache.cursor(cursor);
         if self.is_conflated(cursor) {
-            start = self
-                .cache
-                .partition(cursor.partition)
-                .unconsumed(cursor.group_id)
-                .start;
+            start = self.cache.partition(cursor.partition).unconsumed(cursor.group_id).start;
             // The failures of a superseded message do not count against its successor.
             if before.batch_end != end {
                 (before.retries, before.attempts) = (0, 0);
@@ -447,13 +398,8 @@ impl Planner<'_> {
         }
         before.isolated_end = self.isolated_end(cursor);
         // A message that `maxDeliveries` redelivers on its own was already delivered in a batch.
-        let attempts = before
-            .attempts
-            .max(i32::from(end <= before.isolated_end))
-            .saturating_add(1);
-        let lease_s = pop
-            .lease_s
-            .unwrap_or(self.options(cursor.partition.queue).lease_s);
+        let attempts = before.attempts.max(i32::from(end <= before.isolated_end)).saturating_add(1);
+        let lease_s = pop.lease_s.unwrap_or(self.options(cursor.partition.queue).lease_s);
         let state = match lease_id {
             Some(_) => CursorState {
                 committed: start,

@@ -102,18 +102,13 @@ impl Planner<'_> {
             let mut duplicate = stored.map(Duplicate::OfStored);
             let options = self.options(queue);
             if duplicate.is_none() && options.dedup_window_s > 0 {
-                let first = *first_index
-                    .entry((partition.id, key.transaction_id))
-                    .or_insert(index);
+                let first = *first_index.entry((partition.id, key.transaction_id)).or_insert(index);
                 duplicate = (first != index).then_some(Duplicate::InRequest(first));
             }
             if options.max_size > 0 {
                 self.require_backlog(queue)?;
             }
-            Ok(ValidatedPush {
-                partition,
-                duplicate,
-            })
+            Ok(ValidatedPush { partition, duplicate })
         }))
     }
 
@@ -123,10 +118,7 @@ impl Planner<'_> {
         if self.options(queue).max_size > 0 {
             self.require_backlog(queue)?;
         }
-        Ok(ValidatedPush {
-            partition: self.partition(queue, key.partition)?,
-            duplicate: None,
-        })
+        Ok(ValidatedPush { partition: self.partition(queue, key.partition)?, duplicate: None })
     }
 
     /// Expires what is due in the queues that the new messages would take over their `maxSize`.
@@ -162,18 +154,14 @@ impl Planner<'_> {
             return Ok(());
         }
         let (queue_id, tenant, name) = (queue.id(), queue.tenant, queue.name.clone());
-        self.spawn(Task::new(
-            TaskKind::Read,
-            self.queue_scope(key),
-            move |store| {
-                let (backlog, name) = (store.count_backlog(queue_id)?, name.clone());
-                Ok(Step::resume(move |cache, _| {
-                    if cache.find_queue(tenant, &name) == Some(key) {
-                        cache.queue_mut(key).backlog = Some(backlog);
-                    }
-                }))
-            },
-        ))
+        self.spawn(Task::new(TaskKind::Read, self.queue_scope(key), move |store| {
+            let (backlog, name) = (store.count_backlog(queue_id)?, name.clone());
+            Ok(Step::resume(move |cache, _| {
+                if cache.find_queue(tenant, &name) == Some(key) {
+                    cache.queue_mut(key).backlog = Some(backlog);
+                }
+            }))
+        }))
     }
 
     /// Returns the error for a queue that the new messages would take over its `maxSize`.
@@ -185,20 +173,10 @@ impl Planner<'_> {
             let (queue, option, limit) =
                 (cached.name.clone(), "maxSize", cached.options().max_size);
             if requested > limit {
-                return Some(RequestError::PushTooLarge {
-                    queue,
-                    option,
-                    limit,
-                    requested,
-                });
+                return Some(RequestError::PushTooLarge { queue, option, limit, requested });
             }
-            (backlog + requested > limit && !cached.options().drop_oldest).then_some(
-                RequestError::QueueFull {
-                    queue,
-                    option,
-                    limit,
-                },
-            )
+            (backlog + requested > limit && !cached.options().drop_oldest)
+                .then_some(RequestError::QueueFull { queue, option, limit })
         })
     }
 
@@ -207,9 +185,8 @@ impl Planner<'_> {
         pushes: &[ValidatedPush],
         items: impl Iterator<Item = &'i PushItem> + Clone,
     ) -> Vec<PushOutcome> {
-        let records = items
-            .clone()
-            .map(|item| item.to_record(self.ids.next(self.now_us), self.now_us));
+        let records =
+            items.clone().map(|item| item.to_record(self.ids.next(self.now_us), self.now_us));
         let records = records.collect();
         let appended = self.append_all(pushes, records);
         let mut outcomes: Vec<PushOutcome> = Vec::with_capacity(pushes.len());
@@ -245,18 +222,11 @@ impl Planner<'_> {
     ) -> Vec<Appended> {
         let mut results: Vec<Appended> = Vec::with_capacity(pushes.len());
         let mut previous = None;
-        for (
-            &ValidatedPush {
-                partition,
-                duplicate,
-            },
-            record,
-        ) in pushes.iter().zip(records)
-        {
+        for (&ValidatedPush { partition, duplicate }, record) in pushes.iter().zip(records) {
             results.push(match duplicate {
-                Some(Duplicate::OfStored(FoundMessage {
-                    offset, message_id, ..
-                })) => Appended { offset, message_id },
+                Some(Duplicate::OfStored(FoundMessage { offset, message_id, .. })) => {
+                    Appended { offset, message_id }
+                }
                 Some(Duplicate::InRequest(index)) => results[index],
                 None => {
                     if previous.replace(partition) != Some(partition) {
@@ -264,9 +234,7 @@ impl Planner<'_> {
                         if self.options(partition.queue).drop_oldest {
                             self.batch.overflowed.insert(partition.queue);
                         }
-                        self.cache
-                            .queue_mut(partition.queue)
-                            .log_append(partition.id);
+                        self.cache.queue_mut(partition.queue).log_append(partition.id);
                         self.cache.signal(partition.queue, Some(partition.id), None);
                     }
                     self.append(partition, record)
@@ -278,14 +246,8 @@ impl Planner<'_> {
 
     fn append(&mut self, partition: PartitionRef, mut record: Record) -> Appended {
         let queue = self.cache.queue_mut(partition.queue);
-        let cached = queue
-            .partitions
-            .get_mut(&partition.id)
-            .expect("validation loaded it");
-        let appended = Appended {
-            offset: cached.next_offset,
-            message_id: record.message_id,
-        };
+        let cached = queue.partitions.get_mut(&partition.id).expect("validation loaded it");
+        let appended = Appended { offset: cached.next_offset, message_id: record.message_id };
         record.created_us = record.created_us.max(cached.written_us);
         cached.written_us = record.created_us;
         cached.next_offset += 1;
@@ -294,16 +256,11 @@ impl Planner<'_> {
         self.batch.traffic.entry(queue.tenant).or_default().pushed += 1;
         if queue.options().dedup_window_s > 0 {
             let hash = hash_of(&record.transaction_id);
-            self.cache
-                .index_message(partition.id, appended.offset, hash, record.created_us);
+            self.cache.index_message(partition.id, appended.offset, hash, record.created_us);
         }
         self.watch_message(partition, &record);
         self.batch.bytes += record.packed_bytes();
-        self.batch
-            .unpacked
-            .entry(partition)
-            .or_insert_with(Vec::new)
-            .push(record);
+        self.batch.unpacked.entry(partition).or_insert_with(Vec::new).push(record);
         appended
     }
 }

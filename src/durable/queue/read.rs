@@ -59,14 +59,9 @@ impl Messages {
         for slice in std::mem::take(&mut self.slices) {
             let mut from = expired.skip(slice.from);
             while from < slice.to {
-                let to = (from..slice.to)
-                    .find(|&offset| expired.contains(offset))
-                    .unwrap_or(slice.to);
-                self.slices.push(SegmentSlice {
-                    from,
-                    to,
-                    ..slice.clone()
-                });
+                let to =
+                    (from..slice.to).find(|&offset| expired.contains(offset)).unwrap_or(slice.to);
+                self.slices.push(SegmentSlice { from, to, ..slice.clone() });
                 (self.range.end, from) = (to, expired.skip(to));
             }
         }
@@ -92,19 +87,12 @@ impl Planner<'_> {
     ) -> Plan<Messages> {
         let cached = self.cache.partition(partition);
         let next_offset = cached.next_offset;
-        let (start, end) = (
-            range.start.max(cached.first_offset),
-            range.end.min(next_offset),
-        );
+        let (start, end) = (range.start.max(cached.first_offset), range.end.min(next_offset));
         let unpacked = self.batch.unpacked.get(&partition).map_or(0, Vec::len);
         if end > next_offset - unpacked as i64 {
-            self.batch
-                .pack(self.cache, &self.settings.cipher, partition);
+            self.batch.pack(self.cache, &self.settings.cipher, partition);
         }
-        let mut messages = Messages {
-            range: start..start,
-            ..Messages::default()
-        };
+        let mut messages = Messages { range: start..start, ..Messages::default() };
         while messages.range.end < end {
             let from = messages.range.end;
             let Some(segment) = self.cache.segment(partition.id, from) else {
@@ -156,23 +144,14 @@ impl Planner<'_> {
             let mut writer = SegmentWriter::default();
             let decrypted = messages.records().try_for_each(|(offset, record)| {
                 let position = AssociatedData::stored(partition.id, offset);
-                self.settings
-                    .cipher
-                    .decrypt(position, record)
-                    .map(|record| writer.push(&record))
+                self.settings.cipher.decrypt(position, record).map(|record| writer.push(&record))
             });
             messages.error = decrypted.err();
-            let (from, to) = (
-                messages.range.start,
-                messages.range.start + i64::from(writer.count()),
-            );
+            let (from, to) =
+                (messages.range.start, messages.range.start + i64::from(writer.count()));
             messages.range.end = to;
-            messages.slices = vec![SegmentSlice {
-                segment: writer.finish(),
-                base_offset: from,
-                from,
-                to,
-            }];
+            messages.slices =
+                vec![SegmentSlice { segment: writer.finish(), base_offset: from, from, to }];
         }
         match messages.error {
             Some(cause) if messages.range.is_empty() => Err(RequestError::UnreadablePayload {

@@ -52,10 +52,7 @@ impl FoundMessage {
         let ids = transaction_ids(&segment.payload).enumerate();
         let (index, _) = ids.filter(|(_, id)| *id == transaction_id).last()?;
         let record = records_from(&segment.payload, index).next()?;
-        Some(FoundMessage::new(
-            segment.range.start + index as i64,
-            &record,
-        ))
+        Some(FoundMessage::new(segment.range.start + index as i64, &record))
     }
 }
 
@@ -129,9 +126,7 @@ impl Planner<'_> {
         }
 
         let hash = hash_of(transaction_id);
-        let index = self
-            .cache
-            .dedup_index(partition, window_us, accepted_us, self.now_us);
+        let index = self.cache.dedup_index(partition, window_us, accepted_us, self.now_us);
         let mut ranges = index.candidates(hash);
         if start < index.range.start && index.unindexed_us >= since_us {
             let indexed = index.range.clone();
@@ -163,10 +158,7 @@ impl Planner<'_> {
         let requested = &mut self.scratch.searches.requested;
         let search = requested
             .entry((partition.id, extent))
-            .or_insert_with(|| PartitionSearch {
-                since_us,
-                ..PartitionSearch::default()
-            });
+            .or_insert_with(|| PartitionSearch { since_us, ..PartitionSearch::default() });
         (search.since_us, search.searched_to) = (search.since_us.min(since_us), end);
         search.ranges.append(&mut uncached);
         search.add_id(hash, transaction_id);
@@ -194,10 +186,7 @@ impl Planner<'_> {
             range.end = range.end.min(base_offset);
         }
         while !range.is_empty() {
-            let segment = self
-                .cache
-                .segment(partition.id, range.end - 1)
-                .ok_or(Blocked)?;
+            let segment = self.cache.segment(partition.id, range.end - 1).ok_or(Blocked)?;
             if let Some(found) = FoundMessage::in_segment(segment, transaction_id) {
                 return Ok(Some(found));
             }
@@ -210,15 +199,8 @@ impl Planner<'_> {
 impl Searches {
     /// Records that an id is not a duplicate of any message before `offset`.
     pub(crate) fn assume_absent(&mut self, partition_id: i64, transaction_id: &[u8], offset: i64) {
-        let key = (
-            partition_id,
-            SearchExtent::DedupWindow,
-            transaction_id.into(),
-        );
-        self.results.entry(key).or_insert(SearchResult {
-            searched_to: offset,
-            found: None,
-        });
+        let key = (partition_id, SearchExtent::DedupWindow, transaction_id.into());
+        self.results.entry(key).or_insert(SearchResult { searched_to: offset, found: None });
     }
 
     /// Turns the searches requested by the last attempt into one task.
@@ -231,41 +213,25 @@ impl Searches {
             search.ranges.sort_unstable_by_key(|range| range.start);
             search.ranges.dedup_by(|next, kept| {
                 let overlaps = next.start <= kept.end;
-                kept.end = if overlaps {
-                    kept.end.max(next.end)
-                } else {
-                    kept.end
-                };
+                kept.end = if overlaps { kept.end.max(next.end) } else { kept.end };
                 overlaps
             });
         }
-        Some(Task::new(
-            TaskKind::BoundedRead,
-            Scope::None,
-            move |store| {
-                if compare_matches(store, &mut searches)? || scan_hashes(store, &mut searches)? {
-                    return Ok(Step::Continue);
-                }
-                let searches = std::mem::take(&mut searches);
-                Ok(Step::resume(|_, scratch| {
-                    scratch.searches.store_results(searches)
-                }))
-            },
-        ))
+        Some(Task::new(TaskKind::BoundedRead, Scope::None, move |store| {
+            if compare_matches(store, &mut searches)? || scan_hashes(store, &mut searches)? {
+                return Ok(Step::Continue);
+            }
+            let searches = std::mem::take(&mut searches);
+            Ok(Step::resume(|_, scratch| scratch.searches.store_results(searches)))
+        }))
     }
 
     fn store_results(&mut self, searches: Vec<KeyedSearch>) {
         for ((partition_id, extent), search) in searches {
-            let found = search
-                .found
-                .into_iter()
-                .map(|(id, found)| (id, Some(found)));
+            let found = search.found.into_iter().map(|(id, found)| (id, Some(found)));
             let missing = search.ids.into_values().flatten().map(|id| (id, None));
             for (id, found) in found.chain(missing) {
-                let result = SearchResult {
-                    searched_to: search.searched_to,
-                    found,
-                };
+                let result = SearchResult { searched_to: search.searched_to, found };
                 self.results.insert((partition_id, extent, id), result);
             }
         }
@@ -284,38 +250,20 @@ fn scan_hashes(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Result<bo
             }
             let start = range.start.max(range.end - capacity);
             capacity -= (range.end - start).max(32);
-            reads.push(OffsetRange {
-                partition_id,
-                start,
-                end: range.end,
-            });
+            reads.push(OffsetRange { partition_id, start, end: range.end });
             owners.push(index);
         }
     }
     if reads.is_empty() {
         return Ok(false);
     }
-    for ((rows, read), index) in store
-        .read_hashes(&reads)?
-        .into_iter()
-        .zip(reads)
-        .zip(owners)
-    {
-        let PartitionSearch {
-            ids,
-            ranges,
-            matches,
-            since_us,
-            ..
-        } = &mut searches[index].1;
+    for ((rows, read), index) in store.read_hashes(&reads)?.into_iter().zip(reads).zip(owners) {
+        let PartitionSearch { ids, ranges, matches, since_us, .. } = &mut searches[index].1;
         let entries = rows.iter().flat_map(|row| row.entries()).rev();
         matches.extend(entries.filter(|(_, hash)| ids.contains_key(hash)));
         let rest = ranges.pop().map(|range| range.start..read.start);
         ranges.extend(rest.filter(|rest| !rest.is_empty()));
-        if rows
-            .first()
-            .is_some_and(|oldest| oldest.created_us < *since_us)
-        {
+        if rows.first().is_some_and(|oldest| oldest.created_us < *since_us) {
             ranges.clear();
         }
     }
@@ -327,14 +275,9 @@ fn compare_matches(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Resul
     let (mut reads, mut owners) = (Vec::new(), Vec::new());
     for (index, &((partition_id, _), ref search)) in searches.iter().enumerate() {
         // A repeated request matches a run of consecutive offsets.
-        let runs = search
-            .matches
-            .chunk_by(|newer, older| newer.0 == older.0 + 1);
+        let runs = search.matches.chunk_by(|newer, older| newer.0 == older.0 + 1);
         for run in runs.take(1_024 - reads.len()) {
-            reads.push(SegmentRead::exact(
-                partition_id,
-                run[run.len() - 1].0..run[0].0 + 1,
-            ));
+            reads.push(SegmentRead::exact(partition_id, run[run.len() - 1].0..run[0].0 + 1));
             owners.push(index);
         }
     }
@@ -342,18 +285,10 @@ fn compare_matches(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Resul
         return Ok(false);
     }
     for (load, index) in store.read_segments(&reads)?.into_iter().zip(owners) {
-        let PartitionSearch {
-            ids,
-            matches,
-            found,
-            ..
-        } = &mut searches[index].1;
+        let PartitionSearch { ids, matches, found, .. } = &mut searches[index].1;
         matches.retain(|&(offset, hash)| {
             let position = load.segments.partition_point(|one| one.range.end <= offset);
-            let Some(segment) = load
-                .segments
-                .get(position)
-                .filter(|one| one.range.start <= offset)
+            let Some(segment) = load.segments.get(position).filter(|one| one.range.start <= offset)
             else {
                 return offset >= load.first_offset;
             };
@@ -366,18 +301,13 @@ fn compare_matches(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Resul
         });
     }
     // Segments may arrive in any order, so an id is settled only once its page is compared.
-    for (_, search) in searches
-        .iter_mut()
-        .filter(|(_, search)| search.matches.is_empty())
-    {
+    for (_, search) in searches.iter_mut().filter(|(_, search)| search.matches.is_empty()) {
         search.found.sort_by_key(|(_, message)| message.offset);
         for (id, _) in &search.found {
             let hash = hash_of(id);
             let mut colliding = search.ids.remove(&hash).unwrap_or_default();
             colliding.retain(|other| other != id);
-            search
-                .ids
-                .extend((!colliding.is_empty()).then_some((hash, colliding)));
+            search.ids.extend((!colliding.is_empty()).then_some((hash, colliding)));
         }
     }
     Ok(true)

@@ -89,16 +89,9 @@ pub(crate) fn settle(
     now_us: i64,
     items: &[AckItem<'_>],
 ) -> Settled {
-    let outcomes: Vec<ItemResult> = items
-        .iter()
-        .map(|item| validate(before, now_us, item))
-        .collect();
-    let mut settled = Settled {
-        state: *before,
-        outcomes,
-        failed: Vec::new(),
-        released: false,
-    };
+    let outcomes: Vec<ItemResult> =
+        items.iter().map(|item| validate(before, now_us, item)).collect();
+    let mut settled = Settled { state: *before, outcomes, failed: Vec::new(), released: false };
     let is_effective = |outcome: &ItemResult| outcome.error.is_none() && !outcome.noop;
     let effective: Vec<(i64, AckStatus)> = items
         .iter()
@@ -164,25 +157,14 @@ fn dead_letter(
         return;
     }
     // A dead letter stores its own error, or else the first in the request.
-    let errors = items
-        .iter()
-        .filter_map(|item| Some((item.offset, item.error?)));
-    let fallback = errors
-        .clone()
-        .next()
-        .map_or("Retries exhausted", |(_, error)| error);
+    let errors = items.iter().filter_map(|item| Some((item.offset, item.error?)));
+    let fallback = errors.clone().next().map_or("Retries exhausted", |(_, error)| error);
     let errors: hashbrown::HashMap<_, _> = errors.rev().collect();
-    settled.failed.extend(offsets.iter().map(|&offset| {
-        FailedMessage {
-            offset,
-            error: errors
-                .get(&Some(offset))
-                .copied()
-                .unwrap_or(fallback)
-                .to_owned(),
-            retries,
-            reason,
-        }
+    settled.failed.extend(offsets.iter().map(|&offset| FailedMessage {
+        offset,
+        error: errors.get(&Some(offset)).copied().unwrap_or(fallback).to_owned(),
+        retries,
+        reason,
     }));
     for (item, outcome) in items.iter().zip(&mut settled.outcomes) {
         let is_listed = item.offset.is_some_and(|offset| offsets.contains(&offset));
@@ -223,10 +205,7 @@ fn fail(
 }
 
 fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> ItemResult {
-    let rejected = |reason| ItemResult {
-        error: Some(reason),
-        ..ItemResult::default()
-    };
+    let rejected = |reason| ItemResult { error: Some(reason), ..ItemResult::default() };
     if !item.lease.admits(before, now_us) {
         return rejected(AckError::Lease);
     }
@@ -235,10 +214,7 @@ fn validate(before: &CursorState, now_us: i64, item: &AckItem<'_>) -> ItemResult
     };
     if offset < before.committed {
         return match item.status {
-            AckStatus::Completed => ItemResult {
-                noop: true,
-                ..ItemResult::default()
-            },
+            AckStatus::Completed => ItemResult { noop: true, ..ItemResult::default() },
             _ => rejected(AckError::Committed),
         };
     }
@@ -294,19 +270,11 @@ mod tests {
     }
 
     fn item(offset: i64, status: AckStatus) -> AckItem<'static> {
-        AckItem {
-            offset: Some(offset),
-            status,
-            lease: LeaseCheck::Lease(LEASE),
-            error: None,
-        }
+        AckItem { offset: Some(offset), status, lease: LeaseCheck::Lease(LEASE), error: None }
     }
 
     fn options(retry_limit: u32) -> QueueOptions {
-        QueueOptions {
-            retry_limit,
-            ..QueueOptions::default()
-        }
+        QueueOptions { retry_limit, ..QueueOptions::default() }
     }
 
     fn apply(state: &CursorState, items: &[AckItem<'_>]) -> Settled {
@@ -324,10 +292,7 @@ mod tests {
 
     #[test]
     fn last_ack_releases_lease_and_resets_retries() {
-        let before = CursorState {
-            retries: 1,
-            ..leased()
-        };
+        let before = CursorState { retries: 1, ..leased() };
         let settled = apply(&before, &[item(14, AckStatus::Completed)]);
         assert!(settled.released);
         assert_eq!((settled.state.lease_id, settled.state.retries), (None, 0));
@@ -350,15 +315,8 @@ mod tests {
         let mut state = leased();
         for _ in 0..6 {
             state = apply(&state, &[item(10, AckStatus::Retry)]).state;
-            assert_eq!(
-                (state.committed, state.retries, state.lease_id),
-                (10, 0, None)
-            );
-            state = CursorState {
-                lease_id: Some(LEASE),
-                lease_until_us: NOW + 1,
-                ..state
-            };
+            assert_eq!((state.committed, state.retries, state.lease_id), (10, 0, None));
+            state = CursorState { lease_id: Some(LEASE), lease_until_us: NOW + 1, ..state };
         }
     }
 
@@ -366,21 +324,12 @@ mod tests {
     fn exhausted_retries_dead_letter() {
         let first = apply(&leased(), &[item(10, AckStatus::Failed)]);
         assert_eq!((first.state.retries, first.failed), (1, vec![]));
-        let before = CursorState {
-            retries: 1,
-            ..leased()
-        };
+        let before = CursorState { retries: 1, ..leased() };
         let error = Some("broken");
-        let failed = AckItem {
-            error,
-            ..item(10, AckStatus::Failed)
-        };
+        let failed = AckItem { error, ..item(10, AckStatus::Failed) };
         let second = apply(&before, &[failed]);
         let failed = &second.failed[0];
-        assert_eq!(
-            (failed.offset, &*failed.error, failed.retries),
-            (10, "broken", 1)
-        );
+        assert_eq!((failed.offset, &*failed.error, failed.retries), (10, "broken", 1));
         assert_eq!((second.state.committed, second.state.retries), (11, 0));
         assert!(second.outcomes[0].dead_lettered);
         let no_retries = settle(&leased(), &options(0), NOW, &[item(10, AckStatus::Failed)]);
@@ -424,10 +373,7 @@ mod tests {
         let settled = apply(&leased(), &items);
         let offsets: Vec<i64> = settled.failed.iter().map(|one| one.offset).collect();
         assert_eq!(offsets, [10, 13]);
-        assert_eq!(
-            (settled.state.committed, settled.state.lease_id),
-            (14, None)
-        );
+        assert_eq!((settled.state.committed, settled.state.lease_id), (14, None));
         let dead = settled.outcomes.iter().map(|one| one.dead_lettered);
         assert_eq!(dead.collect::<Vec<_>>(), [true, true, false]);
     }
@@ -452,10 +398,8 @@ mod tests {
 
     #[test]
     fn settled_message_accepts_only_completed() {
-        let settled = apply(
-            &leased(),
-            &[item(9, AckStatus::Completed), item(9, AckStatus::Failed)],
-        );
+        let settled =
+            apply(&leased(), &[item(9, AckStatus::Completed), item(9, AckStatus::Failed)]);
         assert!(settled.outcomes[0].noop);
         assert_eq!(settled.outcomes[1].error, Some(AckError::Committed));
         assert_eq!(settled.state, leased());
@@ -463,35 +407,23 @@ mod tests {
 
     #[test]
     fn lease_is_checked_only_if_sent() {
-        let expired = CursorState {
-            lease_until_us: NOW,
-            ..leased()
-        };
+        let expired = CursorState { lease_until_us: NOW, ..leased() };
         for (state, lease) in [
             (&expired, LeaseCheck::Lease(LEASE)),
             (&leased(), LeaseCheck::Lease(Uuid::from_u128(8))),
             (&leased(), LeaseCheck::Malformed),
         ] {
-            let item = AckItem {
-                lease,
-                ..item(9, AckStatus::Completed)
-            };
+            let item = AckItem { lease, ..item(9, AckStatus::Completed) };
             let settled = apply(state, &[item]);
             assert_eq!(settled.outcomes[0].error, Some(AckError::Lease));
         }
-        let unchecked = AckItem {
-            lease: LeaseCheck::Unchecked,
-            ..item(11, AckStatus::Completed)
-        };
+        let unchecked = AckItem { lease: LeaseCheck::Unchecked, ..item(11, AckStatus::Completed) };
         assert_eq!(apply(&expired, &[unchecked]).state.committed, 12);
     }
 
     #[test]
     fn rejects_unknown_and_undelivered_messages() {
-        let unknown = AckItem {
-            offset: None,
-            ..item(0, AckStatus::Completed)
-        };
+        let unknown = AckItem { offset: None, ..item(0, AckStatus::Completed) };
         let settled = apply(&leased(), &[unknown, item(15, AckStatus::Completed)]);
         assert_eq!(settled.outcomes[0].error, Some(AckError::Unresolved));
         assert_eq!(settled.outcomes[1].error, Some(AckError::NotDelivered));
@@ -500,17 +432,11 @@ mod tests {
 
     #[test]
     fn retry_delay_applies_only_to_failed() {
-        let options = QueueOptions {
-            retry_delay_ms: Some(5),
-            ..options(3)
-        };
+        let options = QueueOptions { retry_delay_ms: Some(5), ..options(3) };
         let held = |status| {
             let settled = settle(&leased(), &options, NOW, &[item(10, status)]);
             settled.state.held_until_us
         };
-        assert_eq!(
-            (held(AckStatus::Failed), held(AckStatus::Retry)),
-            (NOW + 5_000, 0)
-        );
+        assert_eq!((held(AckStatus::Failed), held(AckStatus::Retry)), (NOW + 5_000, 0));
     }
 }

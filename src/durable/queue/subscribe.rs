@@ -74,10 +74,7 @@ impl Planner<'_> {
         let queue = self.cache.queue(key);
         let group = NewGroup {
             id,
-            queue: QueueName {
-                tenant: self.tenant,
-                name: queue.name.clone(),
-            },
+            queue: QueueName { tenant: self.tenant, name: queue.name.clone() },
             name: name.into(),
             start,
             conflation: pop.conflation == Some(true),
@@ -87,11 +84,9 @@ impl Planner<'_> {
         let ends: Vec<(i64, i64)> = match start {
             // A group without cursors starts at the oldest message.
             StartPosition::All => Vec::new(),
-            StartPosition::New if is_small => queue
-                .partitions
-                .iter()
-                .map(|(&id, one)| (id, one.next_offset))
-                .collect(),
+            StartPosition::New if is_small => {
+                queue.partitions.iter().map(|(&id, one)| (id, one.next_offset)).collect()
+            }
             StartPosition::New | StartPosition::At(_) => {
                 return self.spawn(registration_task(group));
             }
@@ -100,10 +95,7 @@ impl Planner<'_> {
         self.batch.writes.groups.push(group);
         self.batch.work += 1 + ends.len();
         for (partition_id, end) in ends {
-            let partition = PartitionRef {
-                queue: key,
-                id: partition_id,
-            };
+            let partition = PartitionRef { queue: key, id: partition_id };
             self.move_cursor(partition.cursor(id), CursorState::at(end));
         }
         Ok(id)
@@ -168,26 +160,17 @@ impl Planner<'_> {
             return self.load(Load::Discovery(key, selector));
         }
         if starts_at_new && discovery.row.is_none() {
-            discovery.row = Some(DiscoveryRow {
-                since_us: self.now_us,
-                excepted: Vec::new(),
-            });
+            discovery.row = Some(DiscoveryRow { since_us: self.now_us, excepted: Vec::new() });
             self.batch.writes.discoveries.push((selector, self.now_us));
         }
-        let names: Vec<Arc<str>> = discovery
-            .unvisited
-            .iter()
-            .take(DISCOVERY_STEP_QUEUES)
-            .cloned()
-            .collect();
+        let names: Vec<Arc<str>> =
+            discovery.unvisited.iter().take(DISCOVERY_STEP_QUEUES).cloned().collect();
         collect_all(names.iter().map(|name| match self.batch.is_full() {
             true => Err(Blocked),
             false => self.join_queue(key, name, pop),
         }))?;
         let discovery = self.cache.discovery(key);
-        discovery
-            .ready
-            .extend(discovery.unvisited.drain(..names.len()));
+        discovery.ready.extend(discovery.unvisited.drain(..names.len()));
         discovery.unvisited.is_empty().then_some(key).ok_or(Blocked)
     }
 
@@ -214,10 +197,8 @@ impl Planner<'_> {
     /// Moves a queue that a discovery pop has served to the end of the rotation.
     pub(super) fn rotate_discovery(&mut self, pop: &Pop, queue: QueueKey) {
         if let Some(selector) = selector_of(self.tenant, pop) {
-            let (key, name) = (
-                self.cache.discovery_key(&selector),
-                self.cache.queue(queue).name.clone(),
-            );
+            let (key, name) =
+                (self.cache.discovery_key(&selector), self.cache.queue(queue).name.clone());
             self.cache.discovery(key).ready.to_back(&name);
         }
     }

@@ -82,11 +82,7 @@ impl Task {
         scope: Scope,
         step: impl FnMut(&mut dyn Store) -> Result<Step, DbError> + Send + 'static,
     ) -> Task {
-        Task {
-            kind,
-            scope,
-            step: Box::new(step),
-        }
+        Task { kind, scope, step: Box::new(step) }
     }
 }
 
@@ -116,11 +112,7 @@ impl Locks {
 
     pub(crate) fn locked_queues(&self) -> Vec<QueueName> {
         let names = self.tenants.iter().flat_map(|(&tenant, locks)| {
-            locks
-                .queues
-                .keys()
-                .cloned()
-                .map(move |name| QueueName { tenant, name })
+            locks.queues.keys().cloned().map(move |name| QueueName { tenant, name })
         });
         names.collect()
     }
@@ -142,14 +134,10 @@ impl Locks {
             Scope::Queue(queue)
             | Scope::Cursors { queue, .. }
             | Scope::StreamQuery { source: queue, .. }
-            | Scope::Group {
-                queue: Some(queue), ..
-            } => locks.queues.get(queue),
+            | Scope::Group { queue: Some(queue), .. } => locks.queues.get(queue),
             Scope::Group { queue: None, .. } => locks.queues.values().next(),
         };
-        queue_holder
-            .copied()
-            .or(locks.group.as_ref().map(|(_, ticket)| *ticket))
+        queue_holder.copied().or(locks.group.as_ref().map(|(_, ticket)| *ticket))
     }
 
     /// Locks a scope for `holder`, or unlocks it.
@@ -160,13 +148,9 @@ impl Locks {
             Scope::Queue(queue)
             | Scope::Cursors { queue, .. }
             | Scope::StreamQuery { source: queue, .. }
-            | Scope::Group {
-                queue: Some(queue), ..
-            } => {
+            | Scope::Group { queue: Some(queue), .. } => {
                 locks.queues.remove(queue);
-                locks
-                    .queues
-                    .extend(holder.map(|ticket| (queue.clone(), ticket)));
+                locks.queues.extend(holder.map(|ticket| (queue.clone(), ticket)));
             }
             Scope::Group { name, queue: None } => {
                 locks.group = holder.map(|ticket| (name.clone(), ticket))

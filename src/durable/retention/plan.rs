@@ -13,9 +13,7 @@ impl Planner<'_> {
 
             RetentionStep::Idle(targets) => {
                 let idle = collect_all(targets.iter().map(|target| self.confirm_idle(target)))?;
-                idle.into_iter()
-                    .flatten()
-                    .for_each(|partition| self.remove_partition(partition));
+                idle.into_iter().flatten().for_each(|partition| self.remove_partition(partition));
             }
         }
         Ok(())
@@ -23,8 +21,7 @@ impl Planner<'_> {
 
     /// Updates the cache after the messages before `target.offset` have been deleted.
     fn trim(&mut self, target: &RetentionTarget) {
-        self.cache
-            .trim_partition(target.partition_id, target.offset);
+        self.cache.trim_partition(target.partition_id, target.offset);
         if let Some(key) = self.cache.find_queue(target.tenant, &target.queue) {
             // With groups, only consumed messages are deleted, and those are not backlog.
             let queue = self.cache.queue_mut(key);
@@ -39,29 +36,20 @@ impl Planner<'_> {
     fn confirm_idle(&mut self, target: &RetentionTarget) -> Plan<Option<PartitionRef>> {
         self.tenant = target.tenant;
         let queue = self.queue(&target.queue)?;
-        Ok(self
-            .partition_in(queue, target.partition_id)?
-            .filter(|&partition| {
-                let cached = self.cache.partition(partition);
-                let is_done = |&group_id: &i64| {
-                    cached.unconsumed(group_id).is_empty()
-                        && !self
-                            .batch
-                            .writes
-                            .cursors
-                            .contains_key(&(group_id, partition.id))
-                };
-                cached.next_offset == target.offset
-                    && self.cache.queue(queue).group_names.keys().all(is_done)
-            }))
+        Ok(self.partition_in(queue, target.partition_id)?.filter(|&partition| {
+            let cached = self.cache.partition(partition);
+            let is_done = |&group_id: &i64| {
+                cached.unconsumed(group_id).is_empty()
+                    && !self.batch.writes.cursors.contains_key(&(group_id, partition.id))
+            };
+            cached.next_offset == target.offset
+                && self.cache.queue(queue).group_names.keys().all(is_done)
+        }))
     }
 
     fn remove_partition(&mut self, partition: PartitionRef) {
         let groups = self.cache.queue(partition.queue).group_names.keys();
-        self.batch
-            .writes
-            .removed_cursors
-            .extend(groups.map(|&group_id| (group_id, partition.id)));
+        self.batch.writes.removed_cursors.extend(groups.map(|&group_id| (group_id, partition.id)));
         self.batch.writes.removed_partitions.push(partition.id);
         self.cache.delete_partition(partition);
         // One statement cannot delete a partition and create another of the same name.

@@ -37,12 +37,7 @@ pub struct Scan {
 
 impl Scan {
     pub fn new(kind: ScanKind) -> Scan {
-        Scan {
-            kind,
-            is_complete: false,
-            queue_id: 0,
-            partition: String::new(),
-        }
+        Scan { kind, is_complete: false, queue_id: 0, partition: String::new() }
     }
 
     /// Deletes or reports at most `rows_max` rows.
@@ -52,11 +47,7 @@ impl Scan {
         rows_max: i32,
     ) -> Result<Option<RetentionStep>, DbError> {
         let sql = |call: &str| include_str!("sql/targets.sql").replace("{call}", call);
-        let Scan {
-            queue_id,
-            partition,
-            ..
-        } = &*self;
+        let Scan { queue_id, partition, .. } = &*self;
         let mut rows = match self.kind {
             ScanKind::Leftovers => {
                 let swept = store.write("SELECT queen.sweep_leftovers($1)", &[&rows_max])?;
@@ -70,13 +61,7 @@ impl Scan {
 
             ScanKind::Idle(idle) => store.read(
                 &sql("find_idle_partitions($1, $2, $3, $4, $5)"),
-                &[
-                    queue_id,
-                    partition,
-                    &(idle.as_micros() as i64),
-                    &rows_max,
-                    &STEP_PARTITIONS,
-                ],
+                &[queue_id, partition, &(idle.as_micros() as i64), &rows_max, &STEP_PARTITIONS],
             )?,
         };
         let row = rows.remove(0);
@@ -101,14 +86,11 @@ fn targets_of(row: &Row) -> Result<Vec<RetentionTarget>, DbError> {
     if queues.len() != ids.len() {
         return Ok(Vec::new());
     }
-    let targets = queues
-        .into_iter()
-        .enumerate()
-        .map(|(index, queue)| RetentionTarget {
-            tenant: TenantId::from_u128(tenants[index].as_u128()),
-            queue,
-            partition_id: ids[index],
-            offset: offsets[index],
-        });
+    let targets = queues.into_iter().enumerate().map(|(index, queue)| RetentionTarget {
+        tenant: TenantId::from_u128(tenants[index].as_u128()),
+        queue,
+        partition_id: ids[index],
+        offset: offsets[index],
+    });
     Ok(targets.collect())
 }

@@ -44,17 +44,14 @@ fn run(
     let kinds = [ScanKind::Leftovers, ScanKind::Consumed]
         .into_iter()
         .chain(config.idle.map(ScanKind::Idle));
-    let mut scans: Vec<_> = kinds
-        .map(|kind| (Instant::now() + config.interval, Scan::new(kind)))
-        .collect();
+    let mut scans: Vec<_> =
+        kinds.map(|kind| (Instant::now() + config.interval, Scan::new(kind))).collect();
     let (mut storage, mut resume_at) = (None, Instant::now());
     while let Some((due, scan)) = scans.iter_mut().min_by_key(|(due, _)| *due)
         && stopped.recv_deadline(resume_at.max(*due)) == Err(RecvTimeoutError::Timeout)
     {
         let started = Instant::now();
-        let step = term
-            .connect(&mut storage)
-            .and_then(|store| scan.step(store, config.rows_max));
+        let step = term.connect(&mut storage).and_then(|store| scan.step(store, config.rows_max));
         // Pausing for as long as the step took leaves half of the database's time to clients.
         resume_at = Instant::now() + started.elapsed();
         *due = Instant::now()

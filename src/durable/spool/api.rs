@@ -13,9 +13,7 @@ use queen_api::{ApiError, Request};
 
 pub fn replay(request: &Request<'_>) -> Result<Command, ApiError> {
     let replay = decode_replay(request.body.text);
-    replay
-        .map(Command::ReplaySpool)
-        .ok_or_else(|| ApiError::bad_request("malformed spool replay"))
+    replay.map(Command::ReplaySpool).ok_or_else(|| ApiError::bad_request("malformed spool replay"))
 }
 
 pub fn encode_replay(replay: &SpoolReplay) -> Bytes {
@@ -27,9 +25,8 @@ pub fn encode_replay(replay: &SpoolReplay) -> Bytes {
         entry.write(&mut field);
         field
     });
-    for field in [replay.rejection.clone().unwrap_or_default().into_bytes()]
-        .into_iter()
-        .chain(entries)
+    for field in
+        [replay.rejection.clone().unwrap_or_default().into_bytes()].into_iter().chain(entries)
     {
         body.put_u32(field.len() as u32);
         body.extend(field);

@@ -144,9 +144,8 @@ impl Spool {
                 false => self.set_aside(&path),
             };
         }
-        let (mut next, mut complete) = last.map_or((first, HEADER_BYTES as usize), |last| {
-            (last.number + 1, last.end)
-        });
+        let (mut next, mut complete) =
+            last.map_or((first, HEADER_BYTES as usize), |last| (last.number + 1, last.end));
         let tail = &bytes[complete..];
         if !is_incomplete_entry(tail, next) {
             // The lost entries may have been replayed, so their numbers must not be used again.
@@ -165,12 +164,7 @@ impl Spool {
         // If the previous file overlaps this one, its extra entries come from a failed write and
         // were never acknowledged.
         self.next = next;
-        self.files.push_back(SpoolFile {
-            path,
-            first,
-            bytes: complete as u64,
-            is_damaged: false,
-        });
+        self.files.push_back(SpoolFile { path, first, bytes: complete as u64, is_damaged: false });
         Ok(())
     }
 
@@ -187,9 +181,7 @@ impl Spool {
     pub(crate) fn damage(&self) -> Option<String> {
         let in_use = self.files.iter().filter(|file| file.is_damaged);
         let mut paths = in_use.map(|file| &file.path).chain(&self.damaged);
-        paths
-            .find(|path| path.exists())
-            .map(|path| damage_text(path))
+        paths.find(|path| path.exists()).map(|path| damage_text(path))
     }
 
     /// The key under which the database stores this spool's replay position.
@@ -230,15 +222,9 @@ impl Spool {
         }
         let total_bytes = self.bytes() + bytes.len() as u64 + HEADER_BYTES;
         if total_bytes > self.bytes_max {
-            return Err(SpoolError::Full {
-                bytes_max: self.bytes_max,
-            });
+            return Err(SpoolError::Full { bytes_max: self.bytes_max });
         }
-        if self
-            .files
-            .back()
-            .is_none_or(|file| file.bytes >= FILE_ROTATION_BYTES)
-        {
+        if self.files.back().is_none_or(|file| file.bytes >= FILE_ROTATION_BYTES) {
             self.writer = None;
         }
         let written = self.write(&bytes);
@@ -306,9 +292,8 @@ impl Spool {
             return;
         };
         let end = self.files.back().map_or(HEADER_BYTES, |file| file.bytes);
-        let truncated = writer
-            .set_len(end)
-            .and_then(|()| writer.seek(SeekFrom::Start(end)).map(drop));
+        let truncated =
+            writer.set_len(end).and_then(|()| writer.seek(SeekFrom::Start(end)).map(drop));
         if let Err(err) = truncated {
             tracing::warn!("failed to truncate the spool after a write error: {err}");
             // Continue in a new file, so that no entry follows an incomplete one.
@@ -327,22 +312,16 @@ impl Spool {
         let mut entries = Vec::new();
         let mut read_bytes = 0;
         for index in 0..self.files.len() {
-            let end = self
-                .files
-                .get(index + 1)
-                .map_or(self.next, |next| next.first);
+            let end = self.files.get(index + 1).map_or(self.next, |next| next.first);
             if end <= from {
                 continue;
             }
             let file = &mut self.files[index];
             let mut text = Vec::new();
-            File::open(&file.path)?
-                .take(file.bytes)
-                .read_to_end(&mut text)?;
+            File::open(&file.path)?.take(file.bytes).read_to_end(&mut text)?;
             let mut expected = file.first;
-            for IntactEntry {
-                number, message, ..
-            } in intact_entries(&text, file.first).take_while(|entry| entry.number < end)
+            for IntactEntry { number, message, .. } in
+                intact_entries(&text, file.first).take_while(|entry| entry.number < end)
             {
                 if number != expected {
                     file.mark_damaged();
@@ -484,11 +463,7 @@ fn intact_entries(bytes: &[u8], first: u64) -> impl Iterator<Item = IntactEntry<
             }
             let message = body_at(bytes, at)?.get(8..)?;
             let end = at + ENTRY_HEADER_BYTES + message.len();
-            Some(IntactEntry {
-                number,
-                message,
-                end,
-            })
+            Some(IntactEntry { number, message, end })
         })?;
         (from, next) = (entry.end, entry.number + 1);
         Some(entry)
@@ -613,9 +588,8 @@ mod tests {
             let mut bytes = intact.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &bytes).expect("write");
-            let lost = (bit / 8)
-                .checked_sub(HEADER_BYTES as usize)
-                .map(|at| (at / entry_bytes) as u64);
+            let lost =
+                (bit / 8).checked_sub(HEADER_BYTES as usize).map(|at| (at / entry_bytes) as u64);
             let expected = (0..3).filter(|&number| Some(number) != lost);
             let mut spool = open(&dir);
             assert_eq!(
@@ -635,10 +609,7 @@ mod tests {
         let mut spool = Spool::open(&dir, 400, LOCK_TIMEOUT).expect("open spool");
         append(&mut spool, 0..2);
         let many: Vec<SpoolEntry> = (2..20).map(entry).collect();
-        assert!(matches!(
-            spool.append(&many),
-            Err(SpoolError::Full { bytes_max: 400 })
-        ));
+        assert!(matches!(spool.append(&many), Err(SpoolError::Full { bytes_max: 400 })));
         assert_eq!(spool.next(), 2);
         spool.remove_before(1).expect("nothing to remove yet");
         assert_eq!(spool.read(1, 9, usize::MAX).expect("read"), [(1, entry(1))]);
@@ -662,12 +633,8 @@ mod tests {
         let mut spool = open(&dir);
         append(&mut spool, 2..5);
         for position in 2..5 {
-            spool
-                .remove_before(position)
-                .expect("nothing to remove yet");
-            let left: Vec<_> = (position..5)
-                .map(|number| (number, entry(number)))
-                .collect();
+            spool.remove_before(position).expect("nothing to remove yet");
+            let left: Vec<_> = (position..5).map(|number| (number, entry(number))).collect();
             assert_eq!(spool.read(position, 9, usize::MAX).expect("read"), left);
         }
         drop(spool);

@@ -17,16 +17,12 @@ const SPOOL_GROUP: &str = "__SPOOL__";
 impl Planner<'_> {
     /// Stores the entries if they start at the stored position. Returns the position afterwards.
     pub(crate) fn replay_spool(&mut self, replay: &SpoolReplay) -> Plan<u64> {
-        let SpoolReplay {
-            spool_id, entries, ..
-        } = replay;
+        let SpoolReplay { spool_id, entries, .. } = replay;
         let Some(position) = self.scratch.spool_position else {
             let spool_id = *spool_id;
             return self.spawn_bounded_read(move |store| {
                 let position = store.spool_position(spool_id)?;
-                Ok(Step::resume(move |_, scratch| {
-                    scratch.spool_position = Some(position)
-                }))
+                Ok(Step::resume(move |_, scratch| scratch.spool_position = Some(position)))
             });
         };
         if position != replay.from || position == replay.to {
@@ -52,10 +48,9 @@ impl Planner<'_> {
             (key, accepted_us(entry))
         }))?;
 
-        let records = entries.iter().map(|entry| Record {
-            created_us: accepted_us(entry),
-            ..entry.record.clone()
-        });
+        let records = entries
+            .iter()
+            .map(|entry| Record { created_us: accepted_us(entry), ..entry.record.clone() });
         if let Some(reason) = &replay.rejection {
             for (push, record) in pushes.iter().zip(records) {
                 self.create_partition(push.partition);
@@ -70,10 +65,7 @@ impl Planner<'_> {
         } else {
             self.append_all(&pushes, records.collect());
         }
-        self.batch
-            .writes
-            .spool_positions
-            .insert(*spool_id, replay.to);
+        self.batch.writes.spool_positions.insert(*spool_id, replay.to);
         Ok(replay.to)
     }
 

@@ -40,11 +40,7 @@ impl SpoolConfig {
             bytes_max: self.bytes_max / count as u64,
         }));
         let list = |dir: &PathBuf| {
-            std::fs::read_dir(dir)
-                .into_iter()
-                .flatten()
-                .flatten()
-                .map(|entry| entry.path())
+            std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
         };
         let other = list(&self.dir).chain([self.dir.clone()]).find(|dir| {
             configs.iter().all(|config| config.dir != *dir)
@@ -231,22 +227,17 @@ impl Spooler {
         }
         let now_us = wall_us();
         let mut unwritten = HashMap::new();
-        let prepared: Vec<(Vec<SpoolEntry>, Reply)> = pushes
-            .iter()
-            .map(|push| self.entries_of(push, now_us, &mut unwritten))
-            .collect();
-        let all: Vec<SpoolEntry> = prepared
-            .iter()
-            .flat_map(|(entries, _)| entries.clone())
-            .collect();
+        let prepared: Vec<(Vec<SpoolEntry>, Reply)> =
+            pushes.iter().map(|push| self.entries_of(push, now_us, &mut unwritten)).collect();
+        let all: Vec<SpoolEntry> =
+            prepared.iter().flat_map(|(entries, _)| entries.clone()).collect();
         match self.append(&all) {
             Ok(()) => prepared.into_iter().map(|(_, reply)| Ok(reply)).collect(),
             // Retry one by one: some may fit, and a duplicate of a rejected push is no longer a
             // duplicate.
-            Err(_) if pushes.len() > 1 => pushes
-                .chunks(1)
-                .flat_map(|push| self.accept(push))
-                .collect(),
+            Err(_) if pushes.len() > 1 => {
+                pushes.chunks(1).flat_map(|push| self.accept(push)).collect()
+            }
             Err(err) => pushes.iter().map(|_| Err(err.to_string())).collect(),
         }
     }
@@ -265,10 +256,8 @@ impl Spooler {
         let numbered = (spool.next()..).zip(entries);
         let encrypted: Vec<SpoolEntry> = numbered
             .map(|(number, entry)| SpoolEntry {
-                record: cipher.encrypt(
-                    location_of(spool.identity(), number, entry),
-                    entry.record.clone(),
-                ),
+                record: cipher
+                    .encrypt(location_of(spool.identity(), number, entry), entry.record.clone()),
                 ..entry.clone()
             })
             .collect();
@@ -292,11 +281,7 @@ impl Spooler {
         for item in &push.items {
             let entry = entry_of(push, item, now_us);
             let key = key_of(&entry);
-            let pending = self
-                .pending
-                .get(&key)
-                .or_else(|| unwritten.get(&key))
-                .copied();
+            let pending = self.pending.get(&key).or_else(|| unwritten.get(&key)).copied();
             outcomes.push(PushOutcome {
                 queue: Arc::from(&*item.queue),
                 message_id: pending.unwrap_or(item.message_id),
@@ -318,10 +303,7 @@ impl Spooler {
     /// Reads up to `count` entries and the position change to commit with them. An entry that
     /// cannot be decrypted blocks the replay, to preserve order.
     pub(crate) fn next_step(&mut self, count: usize) -> Result<SpoolReplay, SpoolError> {
-        let spool = self
-            .spool
-            .as_mut()
-            .expect("a spool with pending entries is open");
+        let spool = self.spool.as_mut().expect("a spool with pending entries is open");
         let empty = SpoolReplay {
             spool_id: spool.identity(),
             from: 0,
@@ -350,12 +332,7 @@ impl Spooler {
             }
             next = number + 1;
         }
-        Ok(SpoolReplay {
-            from: position,
-            to: next,
-            entries,
-            ..empty
-        })
+        Ok(SpoolReplay { from: position, to: next, entries, ..empty })
     }
 
     /// Logs a replay error unless it repeats the previous one.
@@ -378,12 +355,7 @@ fn location_of(identity: Uuid, number: u64, entry: &SpoolEntry) -> AssociatedDat
 
 fn key_of(entry: &SpoolEntry) -> DedupKey {
     let transaction_id = String::from_utf8_lossy(&entry.record.transaction_id);
-    (
-        entry.tenant,
-        entry.queue.clone(),
-        entry.partition.clone(),
-        transaction_id.into(),
-    )
+    (entry.tenant, entry.queue.clone(), entry.partition.clone(), transaction_id.into())
 }
 
 fn partition_of((tenant, queue, partition, _): &DedupKey) -> u64 {
@@ -403,9 +375,7 @@ fn entry_of(push: &PushToSpool, item: &PushItem, now_us: i64) -> SpoolEntry {
 /// Local time in microseconds since the Unix epoch, used because the database clock is unavailable.
 fn wall_us() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| {
-        i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
-    })
+    since.map_or(0, |since| i64::try_from(since.as_micros()).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]
@@ -414,10 +384,7 @@ mod tests {
     use crate::spool::test::TempDir;
 
     fn spooler(dir: &TempDir) -> Spooler {
-        let config = SpoolConfig {
-            dir: dir.to_path_buf(),
-            bytes_max: 1 << 20,
-        };
+        let config = SpoolConfig { dir: dir.to_path_buf(), bytes_max: 1 << 20 };
         let mut spooler = Spooler::new(config, PayloadCipher::default(), Arc::default());
         spooler.recover();
         spooler
@@ -465,11 +432,8 @@ mod tests {
     #[track_caller]
     fn replay(spooler: &mut Spooler, ids: &[u128], from: u64, to: u64) {
         let step = spooler.next_step(SPOOL_READ_ENTRIES).unwrap();
-        let found: Vec<u128> = step
-            .entries
-            .iter()
-            .map(|entry| entry.record.message_id.as_u128())
-            .collect();
+        let found: Vec<u128> =
+            step.entries.iter().map(|entry| entry.record.message_id.as_u128()).collect();
         assert_eq!((&*found, step.from, step.to), (ids, from, to));
         spooler.set_position(step.to).expect("write");
         assert!(!spooler.has_pending());
@@ -517,11 +481,7 @@ mod tests {
             let mut ids = Vec::new();
             while broker.has_pending() {
                 let step = broker.next_step(2).unwrap();
-                ids.extend(
-                    step.entries
-                        .iter()
-                        .map(|one| one.record.message_id.as_u128()),
-                );
+                ids.extend(step.entries.iter().map(|one| one.record.message_id.as_u128()));
                 broker.set_position(step.to).unwrap();
             }
             assert_eq!((ids, broker.size().0), (vec![10, 13, 14], 0));

@@ -18,10 +18,7 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) fn new(limits: StateLimits) -> Admission {
-        Admission {
-            limits,
-            buckets: LruCache::new(BUCKETS_MAX),
-        }
+        Admission { limits, buckets: LruCache::new(BUCKETS_MAX) }
     }
 
     /// A request costs one token, however many operations it has.
@@ -36,28 +33,16 @@ impl Admission {
         let uses_kv = !kv.is_empty() || !locks.is_empty();
         // The DELETE route always works, so that an unwanted timer can be stopped.
         if (!uses_kv && timers.is_empty())
-            || matches!(
-                command,
-                Command::Timers {
-                    is_single: true,
-                    ..
-                }
-            )
+            || matches!(command, Command::Timers { is_single: true, .. })
         {
             return Ok(());
         }
         let in_transaction = matches!(command, Command::Transaction(_));
         if pauses.kv && uses_kv {
-            return Err(RequestError::StatePaused {
-                code: "kv_disabled",
-                in_transaction,
-            });
+            return Err(RequestError::StatePaused { code: "kv_disabled", in_transaction });
         }
         if pauses.timer_scheduling && timers.iter().any(|op| op.schedule().is_some()) {
-            return Err(RequestError::StatePaused {
-                code: "timers_disabled",
-                in_transaction,
-            });
+            return Err(RequestError::StatePaused { code: "timers_disabled", in_transaction });
         }
         let is_write = !timers.is_empty()
             || kv.iter().any(KvOp::is_write)
@@ -69,14 +54,8 @@ impl Admission {
         if per_second == 0 {
             return Ok(());
         }
-        let limit = RateLimit {
-            per_second,
-            burst: 2 * per_second,
-        };
-        let bucket = self
-            .buckets
-            .entry((tenant, is_write))
-            .or_insert_with(Bucket::default);
+        let limit = RateLimit { per_second, burst: 2 * per_second };
+        let bucket = self.buckets.entry((tenant, is_write)).or_insert_with(Bucket::default);
         bucket
             .charge(limit, 1, MonoTime::from_us(now_us as u64))
             .map_err(|_| RequestError::StateRateLimited { setting })

@@ -28,18 +28,9 @@ pub(crate) struct Family {
     bad_request: &'static str,
 }
 
-pub(crate) const KV: Family = Family {
-    name: "kv",
-    bad_request: "kv_bad_request",
-};
-pub(crate) const LOCKS: Family = Family {
-    name: "locks",
-    bad_request: "locks_bad_request",
-};
-pub(crate) const TIMERS: Family = Family {
-    name: "timers",
-    bad_request: "timers_bad_request",
-};
+pub(crate) const KV: Family = Family { name: "kv", bad_request: "kv_bad_request" };
+pub(crate) const LOCKS: Family = Family { name: "locks", bad_request: "locks_bad_request" };
+pub(crate) const TIMERS: Family = Family { name: "timers", bad_request: "timers_bad_request" };
 
 impl Family {
     pub(crate) fn error(
@@ -51,11 +42,7 @@ impl Family {
     ) -> ApiError {
         let reason = format!("{}_{reason}", self.name).into();
         ApiError::new(
-            ErrorKind::Operation(Box::new(queen_api::OperationError {
-                status,
-                code,
-                reason,
-            })),
+            ErrorKind::Operation(Box::new(queen_api::OperationError { status, code, reason })),
             message.to_string(),
         )
     }
@@ -81,9 +68,7 @@ impl Family {
     }
 
     pub(crate) fn body<'a>(self, request: &Request<'a>) -> Result<&'a RawValue, ApiError> {
-        request
-            .json()
-            .map_err(|err| self.invalid("bad_body", err.message))
+        request.json().map_err(|err| self.invalid("bad_body", err.message))
     }
 
     /// Reads a body of the form `{"operations": [...]}` or `[...]`.
@@ -119,9 +104,7 @@ impl Family {
             ));
         }
         let elements = elements.into_iter().enumerate();
-        elements
-            .map(|(index, raw)| self.object(raw.get(), format!("{field}[{index}].")))
-            .collect()
+        elements.map(|(index, raw)| self.object(raw.get(), format!("{field}[{index}]."))).collect()
     }
 
     /// Reads one object. `path` precedes its field names in error messages.
@@ -133,11 +116,7 @@ impl Family {
             );
             return Err(self.invalid("bad_body", message));
         };
-        Ok(Operation {
-            family: self,
-            path,
-            fields,
-        })
+        Ok(Operation { family: self, path, fields })
     }
 }
 
@@ -155,16 +134,12 @@ impl<'a> Operation<'a> {
     }
 
     pub(crate) fn invalid(&self, field: &str, reason: &str, problem: impl Display) -> ApiError {
-        self.family
-            .invalid(reason, format_args!("{}{field} {problem}", self.path))
+        self.family.invalid(reason, format_args!("{}{field} {problem}", self.path))
     }
 
     /// Returns a field, even if it is `null`.
     pub(crate) fn raw(&self, field: &str) -> Option<&'a RawValue> {
-        self.fields
-            .iter()
-            .find(|(name, _)| name == field)
-            .map(|(_, raw)| *raw)
+        self.fields.iter().find(|(name, _)| name == field).map(|(_, raw)| *raw)
     }
 
     /// Converts a field's JSON text, unless the field is absent or `null`.
@@ -175,19 +150,13 @@ impl<'a> Operation<'a> {
         expected: impl Display,
         convert: impl FnOnce(&'a str) -> Option<T>,
     ) -> Result<Option<T>, ApiError> {
-        let json = self
-            .raw(field)
-            .map(RawValue::get)
-            .filter(|json| *json != "null");
+        let json = self.raw(field).map(RawValue::get).filter(|json| *json != "null");
         let invalid = || self.invalid(field, reason, format_args!("must be {expected}"));
-        json.map(|json| convert(json).ok_or_else(invalid))
-            .transpose()
+        json.map(|json| convert(json).ok_or_else(invalid)).transpose()
     }
 
     pub(crate) fn text(&self, field: &str, reason: &str) -> Result<Option<String>, ApiError> {
-        self.convert(field, reason, "a string", |json| {
-            serde_json::from_str(json).ok()
-        })
+        self.convert(field, reason, "a string", |json| serde_json::from_str(json).ok())
     }
 
     pub(crate) fn required_text(&self, field: &str, reason: &str) -> Result<String, ApiError> {
@@ -198,10 +167,9 @@ impl<'a> Operation<'a> {
     pub(crate) fn texts(&self, field: &str) -> Result<Vec<String>, ApiError> {
         let texts = self.convert(field, "bad_request", "an array of strings", |json| {
             match serde_json::from_str(json).ok()? {
-                Container::Array(elements) => elements
-                    .iter()
-                    .map(|raw| serde_json::from_str(raw.get()).ok())
-                    .collect(),
+                Container::Array(elements) => {
+                    elements.iter().map(|raw| serde_json::from_str(raw.get()).ok()).collect()
+                }
                 Container::Object(_) => None,
             }
         })?;
@@ -209,9 +177,8 @@ impl<'a> Operation<'a> {
     }
 
     pub(crate) fn flag(&self, field: &str) -> Result<bool, ApiError> {
-        Ok(self.convert(field, "bad_request", "true or false", |json| {
-            json.parse().ok()
-        })? == Some(true))
+        Ok(self.convert(field, "bad_request", "true or false", |json| json.parse().ok())?
+            == Some(true))
     }
 
     /// Accepts any notation of a whole number, such as `60.0`.
@@ -223,11 +190,7 @@ impl<'a> Operation<'a> {
     ) -> Result<Option<i64>, ApiError> {
         let expected = format_args!("an integer from {} to {}", range.start(), range.end());
         self.convert(field, reason, expected, |json| {
-            let whole = || {
-                json.parse::<f64>()
-                    .ok()
-                    .filter(|number| number.fract() == 0.0)
-            };
+            let whole = || json.parse::<f64>().ok().filter(|number| number.fract() == 0.0);
             json.parse()
                 .ok()
                 .or_else(|| Some(whole()? as i64))
@@ -263,10 +226,7 @@ impl<'a> Operation<'a> {
     }
 
     pub(crate) fn reject_unknown(&self, known: &[&str]) -> Result<(), ApiError> {
-        let Some((name, _)) = self
-            .fields
-            .iter()
-            .find(|(name, _)| !known.contains(&name.as_str()))
+        let Some((name, _)) = self.fields.iter().find(|(name, _)| !known.contains(&name.as_str()))
         else {
             return Ok(());
         };

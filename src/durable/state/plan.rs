@@ -35,8 +35,7 @@ impl Planner<'_> {
     pub(crate) fn write_value(&mut self, key: StateKey, row: Option<KvRow>) {
         if let Some(row) = &row {
             self.batch.bytes += row.value.len();
-            self.cache
-                .note_due(DueKind::ExpiredKeys, row.expires_us.unwrap_or(i64::MAX));
+            self.cache.note_due(DueKind::ExpiredKeys, row.expires_us.unwrap_or(i64::MAX));
         }
         if self.replace_state(&key, row.clone().map_or(StateRow::Absent, StateRow::Kv)) {
             self.batch.writes.kv.insert(key, row);
@@ -47,10 +46,7 @@ impl Planner<'_> {
         self.batch.bytes += timer.record.packed_bytes();
         self.cache.note_due(DueKind::Timers, timer.due_us);
         self.replace_state(&timer.key, timer.summary());
-        self.batch
-            .writes
-            .timers
-            .insert(timer.key.clone(), Some(timer));
+        self.batch.writes.timers.insert(timer.key.clone(), Some(timer));
     }
 
     pub(crate) fn delete_timer(&mut self, key: StateKey) {
@@ -67,8 +63,7 @@ impl Planner<'_> {
         let mut usage = before;
         usage.replace(&old, &new);
         if usage != before {
-            self.cache
-                .replace_state(&StateKey::usage(key.tenant), StateRow::Usage(usage));
+            self.cache.replace_state(&StateKey::usage(key.tenant), StateRow::Usage(usage));
             self.batch.writes.usage.insert(key.tenant, usage);
         }
         !matches!((old, new), (StateRow::Absent, StateRow::Absent))
@@ -89,34 +84,17 @@ impl Planner<'_> {
         let before = self.usage_of(self.tenant);
         let mut after = before;
         for (key, new) in changes {
-            after.replace(
-                &self.cache.state(key).expect("validation loaded the row"),
-                &new,
-            );
+            after.replace(&self.cache.state(key).expect("validation loaded the row"), &new);
         }
         let limits = &self.settings.state;
         let check = |total: fn(TenantUsage) -> i64, limit: u64, code, setting| match limit > 0
             && total(after) > total(before).max(limit as i64)
         {
-            true => Err(RequestError::StateQuotaExceeded {
-                code,
-                setting,
-                limit,
-            }),
+            true => Err(RequestError::StateQuotaExceeded { code, setting, limit }),
             false => Ok(()),
         };
-        check(
-            |usage| usage.kv_rows,
-            limits.kv_rows,
-            "kv_quota_exceeded",
-            "QUEEN_KV_MAX_ROWS",
-        )?;
-        check(
-            |usage| usage.kv_bytes,
-            limits.kv_bytes,
-            "kv_quota_exceeded",
-            "QUEEN_KV_MAX_BYTES",
-        )?;
+        check(|usage| usage.kv_rows, limits.kv_rows, "kv_quota_exceeded", "QUEEN_KV_MAX_ROWS")?;
+        check(|usage| usage.kv_bytes, limits.kv_bytes, "kv_quota_exceeded", "QUEEN_KV_MAX_BYTES")?;
         check(
             |usage| usage.timer_rows,
             limits.timer_rows,

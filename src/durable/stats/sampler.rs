@@ -50,9 +50,8 @@ impl DatabaseSampler {
     /// The age of the oldest transaction that holds back VACUUM.
     pub fn oldest_transaction(&mut self) -> QueryResult<Duration> {
         let sql = include_str!("sql/open_transactions.sql");
-        let rows = self
-            .worker
-            .execute(TenantId::DEFAULT, |context| context.query_cached(sql, &[]))?;
+        let rows =
+            self.worker.execute(TenantId::DEFAULT, |context| context.query_cached(sql, &[]))?;
         let (previous, now) = (std::mem::take(&mut self.first_seen), Instant::now());
         let mut oldest = Duration::ZERO;
         for row in rows.iter() {
@@ -69,10 +68,9 @@ impl DatabaseSampler {
     pub fn timer_lag(&mut self, log_group: LogGroup) -> QueryResult<Duration> {
         let sql = "SELECT coalesce(queen.now_us() - min(due_us), 0) FROM queen.timer \
             WHERE log_group = queen.log_group()";
-        self.worker
-            .execute(self.log_groups.any_tenant(log_group), |context| {
-                Ok(duration(context.query_cached(sql, &[])?[0].try_get(0)?))
-            })
+        self.worker.execute(self.log_groups.any_tenant(log_group), |context| {
+            Ok(duration(context.query_cached(sql, &[])?[0].try_get(0)?))
+        })
     }
 
     /// Visits every queue of a log group.
@@ -84,10 +82,7 @@ impl DatabaseSampler {
         let sql =
             "SELECT DISTINCT tenant FROM queen.durable_queue WHERE log_group = queen.log_group()";
         let any_tenant = self.log_groups.any_tenant(log_group);
-        for row in self
-            .worker
-            .execute(any_tenant, |context| context.query_cached(sql, &[]))?
-            .iter()
+        for row in self.worker.execute(any_tenant, |context| context.query_cached(sql, &[]))?.iter()
         {
             let tenant = TenantId::from_u128(row.try_get::<_, Uuid>(0)?.as_u128());
             let mut after = Some(String::new());
@@ -98,9 +93,7 @@ impl DatabaseSampler {
                     with_time_lag: true,
                     ..QueueSelector::default()
                 };
-                let page = self
-                    .worker
-                    .execute(tenant, |context| selector.load(context))?;
+                let page = self.worker.execute(tenant, |context| selector.load(context))?;
                 for queue in &page {
                     let backlog = Backlog {
                         depth: queue.messages.total as u64,

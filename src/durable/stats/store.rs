@@ -132,9 +132,7 @@ impl QueueSelector<'_> {
                 &self.prefix,
             ],
         )?;
-        rows.iter()
-            .map(|row| QueueStats::from_row(row, context))
-            .collect()
+        rows.iter().map(|row| QueueStats::from_row(row, context)).collect()
     }
 }
 

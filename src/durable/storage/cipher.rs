@@ -73,19 +73,14 @@ pub enum AssociatedData<'a> {
 
 impl AssociatedData<'_> {
     pub(crate) fn stored(partition_id: i64, offset: i64) -> Self {
-        AssociatedData::Stored {
-            partition_id,
-            offset,
-        }
+        AssociatedData::Stored { partition_id, offset }
     }
 }
 
 impl PayloadCipher {
     pub fn new(key: &[u8; 32]) -> PayloadCipher {
-        let fingerprint = hmac::sign(
-            &hmac::Key::new(hmac::HMAC_SHA256, key),
-            b"queen: mark of a key",
-        );
+        let fingerprint =
+            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), b"queen: mark of a key");
         let unbound = UnboundKey::new(&AES_256_GCM, key).expect("a key of 32 bytes");
         PayloadCipher {
             material: Some(Arc::new(KeyMaterial {
@@ -124,11 +119,7 @@ impl PayloadCipher {
             .seal_in_place_separate_tag(nonce, aad, &mut output[HEADER_BYTES..])
             .expect("payload is within the AES-GCM size limit");
         output.put_slice(tag.as_ref());
-        Record {
-            encrypted: true,
-            payload: output.into(),
-            ..record
-        }
+        Record { encrypted: true, payload: output.into(), ..record }
     }
 
     /// Decrypts the payload if it is flagged as encrypted. Always checks that the result is JSON,
@@ -142,9 +133,7 @@ impl PayloadCipher {
         record: Record,
     ) -> Result<Record, PayloadError> {
         let decrypted = self.decrypt_bytes(location, record)?;
-        is_json(&decrypted.payload)
-            .then_some(decrypted)
-            .ok_or(PayloadError::Corrupt)
+        is_json(&decrypted.payload).then_some(decrypted).ok_or(PayloadError::Corrupt)
     }
 
     /// Like [`PayloadCipher::decrypt`], for a payload that need not be JSON.
@@ -158,11 +147,7 @@ impl PayloadCipher {
         }
         let material = self.material.as_ref().ok_or(PayloadError::NoKey)?;
         let payload = material.decrypt(location, &record)?;
-        Ok(Record {
-            encrypted: false,
-            payload,
-            ..record
-        })
+        Ok(Record { encrypted: false, payload, ..record })
     }
 }
 
@@ -172,10 +157,7 @@ impl KeyMaterial {
         location: AssociatedData<'_>,
         record: &Record,
     ) -> Result<Bytes, PayloadError> {
-        let header = record
-            .payload
-            .get(..HEADER_BYTES)
-            .ok_or(PayloadError::Corrupt)?;
+        let header = record.payload.get(..HEADER_BYTES).ok_or(PayloadError::Corrupt)?;
         let (version, rest) = header.split_first().expect("header is not empty");
         let (fingerprint, nonce) = rest.split_at(FINGERPRINT_BYTES);
         if *version != FORMAT_VERSION {
@@ -206,27 +188,17 @@ fn encode_aad(location: AssociatedData<'_>, record: &Record) -> Vec<u8> {
         aad.put_slice(text);
     };
     match location {
-        AssociatedData::Stored {
-            partition_id,
-            offset,
-        } => {
+        AssociatedData::Stored { partition_id, offset } => {
             aad.put_u8(1);
             aad.put_i64_le(partition_id);
             aad.put_i64_le(offset);
         }
-        AssociatedData::Spooled {
-            identity,
-            number,
-            tenant,
-            names,
-        } => {
+        AssociatedData::Spooled { identity, number, tenant, names } => {
             aad.put_u8(2);
             aad.put_slice(identity.as_bytes());
             aad.put_u64_le(number);
             aad.put_u128_le(tenant.as_u128());
-            names
-                .iter()
-                .for_each(|name| put_text(&mut aad, name.as_bytes()));
+            names.iter().for_each(|name| put_text(&mut aad, name.as_bytes()));
         }
         AssociatedData::Timer { tenant, queue } => {
             aad.put_u8(3);
@@ -279,17 +251,10 @@ mod tests {
             let ciphertext = cipher.encrypt(location, plain.clone());
             assert!(ciphertext.encrypted);
             assert_eq!(ciphertext.payload.len(), PAYLOAD.len() + 33);
-            let contains = |part: &[u8]| {
-                ciphertext
-                    .payload
-                    .windows(part.len())
-                    .any(|some| some == part)
-            };
+            let contains =
+                |part: &[u8]| ciphertext.payload.windows(part.len()).any(|some| some == part);
             assert!(!contains(b"sword") && !contains(b"secret"));
-            assert_ne!(
-                ciphertext.payload,
-                cipher.encrypt(location, plain.clone()).payload
-            );
+            assert_ne!(ciphertext.payload, cipher.encrypt(location, plain.clone()).payload);
             assert_eq!(cipher.decrypt(location, ciphertext), Ok(plain));
         }
     }
@@ -298,23 +263,14 @@ mod tests {
     fn plaintext_must_be_json() {
         let cipher = PayloadCipher::new(&[7; 32]);
         let ciphertext = cipher.encrypt(stored(1, 2), record(1, "t"));
-        let unmarked = Record {
-            encrypted: false,
-            ..ciphertext.clone()
-        };
+        let unmarked = Record { encrypted: false, ..ciphertext.clone() };
         // A payload that was encrypted twice.
         let twice = cipher.encrypt(stored(1, 2), unmarked.clone());
         let with = |payload: &'static [u8]| Record {
             payload: Bytes::from_static(payload),
             ..record(1, "t")
         };
-        for corrupt in [
-            unmarked,
-            twice,
-            with(b""),
-            with(b"{\"a\":"),
-            with(b"\"\xff\""),
-        ] {
+        for corrupt in [unmarked, twice, with(b""), with(b"{\"a\":"), with(b"\"\xff\"")] {
             let decrypted = cipher.decrypt(stored(1, 2), corrupt);
             assert_eq!(decrypted, Err(PayloadError::Corrupt));
         }
@@ -326,25 +282,15 @@ mod tests {
         let ciphertext = cipher.encrypt(stored(1, 2), record(1, "t"));
         let decrypt_error = |location, record| cipher.decrypt(location, record).unwrap_err();
         for location in [stored(1, 3), stored(2, 2), spooled(2, "q")] {
-            assert_eq!(
-                decrypt_error(location, ciphertext.clone()),
-                PayloadError::Corrupt
-            );
+            assert_eq!(decrypt_error(location, ciphertext.clone()), PayloadError::Corrupt);
         }
         for other in [record(2, "t"), record(1, "u"), record(1, "")] {
-            let swapped = Record {
-                encrypted: true,
-                payload: ciphertext.payload.clone(),
-                ..other
-            };
+            let swapped = Record { encrypted: true, payload: ciphertext.payload.clone(), ..other };
             assert_eq!(decrypt_error(stored(1, 2), swapped), PayloadError::Corrupt);
         }
         let ciphertext = cipher.encrypt(spooled(5, "q"), record(1, "t"));
         for location in [spooled(6, "q"), spooled(5, "r"), stored(5, 5)] {
-            assert_eq!(
-                decrypt_error(location, ciphertext.clone()),
-                PayloadError::Corrupt
-            );
+            assert_eq!(decrypt_error(location, ciphertext.clone()), PayloadError::Corrupt);
         }
     }
 
@@ -353,28 +299,18 @@ mod tests {
         let cipher = PayloadCipher::new(&[7; 32]);
         let ciphertext = cipher.encrypt(stored(1, 2), record(1, "t"));
         let decrypted = |payload: Vec<u8>| {
-            let record = Record {
-                payload: payload.into(),
-                ..ciphertext.clone()
-            };
+            let record = Record { payload: payload.into(), ..ciphertext.clone() };
             cipher.decrypt(stored(1, 2), record)
         };
         for at in 0..ciphertext.payload.len() {
             let mut bytes = ciphertext.payload.to_vec();
             bytes[at] ^= 1;
             let in_fingerprint = (1..=FINGERPRINT_BYTES).contains(&at);
-            let expected = if in_fingerprint {
-                PayloadError::WrongKey
-            } else {
-                PayloadError::Corrupt
-            };
+            let expected =
+                if in_fingerprint { PayloadError::WrongKey } else { PayloadError::Corrupt };
             assert_eq!(decrypted(bytes), Err(expected), "byte {at}");
             let truncated = ciphertext.payload[..at].to_vec();
-            assert_eq!(
-                decrypted(truncated),
-                Err(PayloadError::Corrupt),
-                "cut at {at}"
-            );
+            assert_eq!(decrypted(truncated), Err(PayloadError::Corrupt), "cut at {at}");
         }
     }
 
@@ -382,27 +318,17 @@ mod tests {
     fn reports_missing_or_wrong_key() {
         let ciphertext = PayloadCipher::new(&[7; 32]).encrypt(stored(1, 2), record(1, "t"));
         let decrypt = |cipher: &PayloadCipher| cipher.decrypt(stored(1, 2), ciphertext.clone());
-        assert_eq!(
-            decrypt(&PayloadCipher::new(&[8; 32])),
-            Err(PayloadError::WrongKey)
-        );
+        assert_eq!(decrypt(&PayloadCipher::new(&[8; 32])), Err(PayloadError::WrongKey));
         assert_eq!(decrypt(&PayloadCipher::default()), Err(PayloadError::NoKey));
         // Without a key nothing is encrypted, and plaintext is readable with any key.
         let plain = PayloadCipher::default().encrypt(stored(1, 2), record(1, "t"));
         assert_eq!(plain, record(1, "t"));
-        assert_eq!(
-            PayloadCipher::new(&[7; 32]).decrypt(stored(9, 9), plain.clone()),
-            Ok(plain)
-        );
+        assert_eq!(PayloadCipher::new(&[7; 32]).decrypt(stored(9, 9), plain.clone()), Ok(plain));
     }
 
     #[test]
     fn debug_output_hides_key() {
-        let shown = format!(
-            "{:?} {:?}",
-            PayloadCipher::new(&[7; 32]),
-            PayloadCipher::default()
-        );
+        let shown = format!("{:?} {:?}", PayloadCipher::new(&[7; 32]), PayloadCipher::default());
         assert_eq!(shown, "PayloadCipher(redacted) PayloadCipher(no key)");
     }
 }

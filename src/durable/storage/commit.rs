@@ -52,55 +52,31 @@ impl<'a> Statement<'a> {
             row.expired.dropped,
         ]);
         self.add_partitions(writes);
-        add!(self, "discoveries.sql", writes.discoveries, |(
-            row,
-            since_us,
-        )| [
+        add!(self, "discoveries.sql", writes.discoveries, |(row, since_us)| [
             row.tenant.as_uuid(),
             &*row.group,
             &*row.namespace,
             &*row.task,
             since_us,
         ]);
-        add!(
-            self,
-            "spool_positions.sql",
-            writes.spool_positions,
-            |(id, position)| [id, *position as i64]
-        );
-        add!(
-            self,
-            "removed_partitions.sql",
-            writes.removed_partitions,
-            |id| [id]
-        );
-        add!(
-            self,
-            "removed_segments.sql",
-            writes.removed_partitions,
-            |id| [id]
-        );
-        add!(self, "removed_cursors.sql", writes.removed_cursors, |key| [
-            key.0, key.1
+        add!(self, "spool_positions.sql", writes.spool_positions, |(id, position)| [
+            id,
+            *position as i64
         ]);
+        add!(self, "removed_partitions.sql", writes.removed_partitions, |id| [id]);
+        add!(self, "removed_segments.sql", writes.removed_partitions, |id| [id]);
+        add!(self, "removed_cursors.sql", writes.removed_cursors, |key| [key.0, key.1]);
         self.add_groups(&writes.groups);
         if writes.next_id.or(writes.clock_us).is_some() {
-            self.fragments.push((
-                include_str!("sql/commit/engine_state.sql"),
-                self.params.len(),
-            ));
-            self.params
-                .extend([writes.next_id, writes.clock_us].map(|value| Box::new(value) as _));
+            self.fragments.push((include_str!("sql/commit/engine_state.sql"), self.params.len()));
+            self.params.extend([writes.next_id, writes.clock_us].map(|value| Box::new(value) as _));
         }
     }
 
     fn add_partitions(&mut self, writes: &'a WriteSet) {
         // One statement cannot insert a row and then update it.
         let created = Vec::from_iter(
-            writes
-                .partitions
-                .iter()
-                .filter(|row| !writes.expired_offsets.contains_key(&row.id)),
+            writes.partitions.iter().filter(|row| !writes.expired_offsets.contains_key(&row.id)),
         );
         add!(self, "partitions.sql", created, |&row| [
             row.id,
@@ -108,21 +84,16 @@ impl<'a> Statement<'a> {
             &*row.name,
             row.created_us
         ]);
-        add!(
-            self,
-            "expired_offsets.sql",
-            writes.expired_offsets,
-            |(id, row)| [
-                id,
-                row.partition.queue_id,
-                &*row.partition.name,
-                row.partition.created_us,
-                row.expired.before,
-                row.expired.encode(),
-                row.array(|offset| offset),
-                row.array(|offset| row.expired.holes_from(offset))
-            ]
-        );
+        add!(self, "expired_offsets.sql", writes.expired_offsets, |(id, row)| [
+            id,
+            row.partition.queue_id,
+            &*row.partition.name,
+            row.partition.created_us,
+            row.expired.before,
+            row.expired.encode(),
+            row.array(|offset| offset),
+            row.array(|offset| row.expired.holes_from(offset))
+        ]);
     }
 
     fn add_checks(&mut self, writes: &'a WriteSet) {
@@ -166,10 +137,7 @@ impl<'a> Statement<'a> {
             &*row.hashes,
             &*row.payload,
         ]);
-        add!(self, "cursors.sql", writes.cursors, |(
-            (group_id, partition_id),
-            row,
-        )| [
+        add!(self, "cursors.sql", writes.cursors, |((group_id, partition_id), row)| [
             group_id,
             partition_id,
             row.committed,
@@ -198,21 +166,12 @@ impl<'a> Statement<'a> {
             row.reason.expiry().map(|(at_us, _)| at_us),
             row.reason.expiry().map(|(_, source)| source),
         ]);
-        add!(
-            self,
-            "replayed_dead_letters.sql",
-            writes.replayed_dead_letters,
-            |id| [id]
-        );
+        add!(self, "replayed_dead_letters.sql", writes.replayed_dead_letters, |id| [id]);
     }
 
     fn add_state(&mut self, writes: &'a WriteSet) {
-        let values = Vec::from_iter(
-            writes
-                .kv
-                .iter()
-                .filter_map(|(key, row)| Some((key, row.as_ref()?))),
-        );
+        let values =
+            Vec::from_iter(writes.kv.iter().filter_map(|(key, row)| Some((key, row.as_ref()?))));
         add!(self, "kv.sql", values, |&(key, row)| [
             key.tenant.as_uuid(),
             &*key.scope,
@@ -267,14 +226,9 @@ impl<'a> Statement<'a> {
 
     fn add_stream_state(&mut self, writes: &'a WriteSet) {
         let rows = writes.stream_state.iter();
-        let values = Vec::from_iter(
-            rows.clone()
-                .filter_map(|(key, row)| Some((key, row.as_ref()?))),
-        );
-        add!(self, "stream_state.sql", values, |&(
-            key,
-            (value, updated_us),
-        )| [
+        let values =
+            Vec::from_iter(rows.clone().filter_map(|(key, row)| Some((key, row.as_ref()?))));
+        add!(self, "stream_state.sql", values, |&(key, (value, updated_us))| [
             key.query_id,
             key.partition_id,
             key.name.as_bytes(),
@@ -297,25 +251,15 @@ impl<'a> Statement<'a> {
         for (index, (fragment, first_param)) in self.fragments.iter().enumerate() {
             let separator = if index == 0 { "WITH" } else { "," };
             let mut parts = fragment.split('$');
-            let _ = write!(
-                sql,
-                "{separator} part{index} AS (\n{}",
-                parts.next().unwrap_or("")
-            );
+            let _ = write!(sql, "{separator} part{index} AS (\n{}", parts.next().unwrap_or(""));
             for part in parts {
                 let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
-                let number: usize = part[..part.len() - rest.len()]
-                    .parse()
-                    .expect("a parameter");
+                let number: usize = part[..part.len() - rest.len()].parse().expect("a parameter");
                 let _ = write!(sql, "${}{rest}", first_param + number);
             }
             sql.push_str(") ");
         }
-        let check = if self.fragments.is_empty() {
-            "confirm_term"
-        } else {
-            "check_term"
-        };
+        let check = if self.fragments.is_empty() { "confirm_term" } else { "check_term" };
         let _ = write!(sql, "SELECT queen.{check}(${})", self.params.len() + 1);
         sql
     }
@@ -323,9 +267,7 @@ impl<'a> Statement<'a> {
     fn execute(self, storage: &mut Storage, timeout_ms: u64) -> Result<(), DbError> {
         let term = storage.term;
         let params = self.params.iter().map(|param| &**param).chain([&term as _]);
-        storage
-            .query(&self.sql(), &Vec::from_iter(params), timeout_ms)
-            .map(drop)
+        storage.query(&self.sql(), &Vec::from_iter(params), timeout_ms).map(drop)
     }
 }
 
@@ -345,21 +287,9 @@ impl Storage {
         let segments = writes.segments.iter().map(|row| row.payload.len());
         let bytes: usize = segments
             .chain(writes.dead_letters.iter().map(|row| row.record.len()))
-            .chain(
-                writes
-                    .stream_state
-                    .values()
-                    .flatten()
-                    .map(|(value, _)| value.json.len()),
-            )
+            .chain(writes.stream_state.values().flatten().map(|(value, _)| value.json.len()))
             .chain(writes.kv.values().flatten().map(|row| row.value.len()))
-            .chain(
-                writes
-                    .timers
-                    .values()
-                    .flatten()
-                    .map(|row| row.record.packed_bytes()),
-            )
+            .chain(writes.timers.values().flatten().map(|row| row.record.packed_bytes()))
             .sum();
         statement.execute(
             self,

@@ -74,17 +74,12 @@ pub(super) fn find(
 ) -> Result<DeadLetterPage, DbError> {
     let mut more = false;
     let rows = match replay {
-        Replay::ById { id, .. } => store.read(
-            include_str!("sql/load/dead_letters_by_id.sql"),
-            &[&tenant, id],
-        )?,
+        Replay::ById { id, .. } => {
+            store.read(include_str!("sql/load/dead_letters_by_id.sql"), &[&tenant, id])?
+        }
         Replay::Newest(address) => store.read(
             include_str!("sql/load/dead_letters_newest.sql"),
-            &[
-                &tenant,
-                &address.partition_id,
-                &replace_nul(&address.transaction_id),
-            ],
+            &[&tenant, &address.partition_id, &replace_nul(&address.transaction_id)],
         )?,
         Replay::Matching(filter) => {
             let mut params = filter_params(&tenant, filter);
@@ -96,9 +91,6 @@ pub(super) fn find(
             rows
         }
     };
-    let rows = rows
-        .iter()
-        .map(StoredDeadLetter::from_row)
-        .collect::<Result<_, _>>()?;
+    let rows = rows.iter().map(StoredDeadLetter::from_row).collect::<Result<_, _>>()?;
     Ok(DeadLetterPage { rows, more })
 }

@@ -39,9 +39,7 @@ impl ExpiredOffsets {
 
     /// Counts the entries of `holes` at or after `offset`.
     pub fn holes_from(&self, offset: i64) -> i64 {
-        let earlier = (offset as u64)
-            .checked_sub(1)
-            .map_or(0, |last| self.holes.rank(last));
+        let earlier = (offset as u64).checked_sub(1).map_or(0, |last| self.holes.rank(last));
         (self.holes.len() - earlier) as i64
     }
 
@@ -55,11 +53,7 @@ impl ExpiredOffsets {
         let holes = self.holes_from(start);
         (0..=holes.ilog2()).rev().fold(start, |end, bit| {
             let probe = end + (1 << bit);
-            if holes - self.holes_from(probe) == probe - start {
-                probe
-            } else {
-                end
-            }
+            if holes - self.holes_from(probe) == probe - start { probe } else { end }
         })
     }
 
@@ -74,9 +68,7 @@ impl ExpiredOffsets {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         bytes.put_i64_le(self.consumed_before);
-        self.holes
-            .serialize_into(&mut bytes)
-            .expect("writing to memory");
+        self.holes.serialize_into(&mut bytes).expect("writing to memory");
         for &(offset, group_id) in &self.deferred {
             bytes.put_i64_le(offset);
             bytes.put_i64_le(group_id);
@@ -85,9 +77,7 @@ impl ExpiredOffsets {
     }
 
     pub(crate) fn from_row(row: &Row) -> Result<Option<Box<ExpiredOffsets>>, DbError> {
-        let before = row
-            .try_get::<_, Option<i64>>("expired_before")?
-            .unwrap_or(0);
+        let before = row.try_get::<_, Option<i64>>("expired_before")?.unwrap_or(0);
         let decode = |mut bytes: &[u8]| {
             Box::new(ExpiredOffsets {
                 before,
@@ -116,11 +106,7 @@ pub struct PartitionExpiry {
 impl PartitionExpiry {
     /// Maps the positions to an array literal, because parameters cannot be arrays of arrays.
     pub(super) fn array(&self, value: impl Fn(i64) -> i64) -> String {
-        let values = Vec::from_iter(
-            self.positions
-                .iter()
-                .map(|&offset| value(offset).to_string()),
-        );
+        let values = Vec::from_iter(self.positions.iter().map(|&offset| value(offset).to_string()));
         format!("{{{}}}", values.join(","))
     }
 }
@@ -150,11 +136,7 @@ pub enum CheckSubject {
     /// ones.
     Head(i64),
     /// A segment in which some messages have their own TTL.
-    Segment {
-        partition_id: i64,
-        start: i64,
-        end: i64,
-    },
+    Segment { partition_id: i64, start: i64, end: i64 },
     /// The consumed messages from `start` on, which have become pending again.
     Rewound { partition_id: i64, start: i64 },
     /// The partitions after this name, because the queue's TTL has changed.
@@ -206,11 +188,8 @@ impl ExpiryCheck {
         else {
             return Ok(BacklogPage::default());
         };
-        let scan = BacklogScan {
-            queue_id: self.queue_id,
-            group_id: NO_GROUP_ID,
-            after: after.clone(),
-        };
+        let scan =
+            BacklogScan { queue_id: self.queue_id, group_id: NO_GROUP_ID, after: after.clone() };
         Ok(store.scan_backlog(&[scan])?.remove(0))
     }
 

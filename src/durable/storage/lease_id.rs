@@ -26,11 +26,7 @@ pub fn new_lease_id(scope: LeaseScope) -> Uuid {
     assert!(group >> GROUP_BITS == 0, "group id exceeds 60 bits");
     let (high, low) = (group >> 12, group & 0xFFF);
     let random = Uuid::new_v4().as_u128() & (MULTI_QUEUE_FLAG - 1);
-    let flag = if scope.is_multi_queue {
-        MULTI_QUEUE_FLAG
-    } else {
-        0
-    };
+    let flag = if scope.is_multi_queue { MULTI_QUEUE_FLAG } else { 0 };
     // UUID version 8 (custom layout) with the standard variant.
     Uuid::from_u128(high << 80 | 8 << 76 | low << 64 | 2 << 62 | flag | random)
 }
@@ -61,16 +57,10 @@ mod tests {
     fn ids_are_unique_and_encode_scope() {
         for group_id in [1, 0xFFF, 0x1000, 123_456_789_012, (1 << GROUP_BITS) - 1] {
             for is_multi_queue in [false, true] {
-                let scope = LeaseScope {
-                    group_id,
-                    is_multi_queue,
-                };
+                let scope = LeaseScope { group_id, is_multi_queue };
                 let (first, second) = (new_lease_id(scope), new_lease_id(scope));
                 assert_ne!(first, second);
-                assert_eq!(
-                    (lease_scope(first), lease_scope(second)),
-                    (Some(scope), Some(scope))
-                );
+                assert_eq!((lease_scope(first), lease_scope(second)), (Some(scope), Some(scope)));
                 assert_eq!(first.get_version_num(), 8);
                 assert_eq!(first.get_variant(), uuid::Variant::RFC4122);
             }

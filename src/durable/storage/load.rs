@@ -44,10 +44,7 @@ impl Storage {
         for row in self.query(sql, params, LOAD_TIMEOUT_MS)? {
             by_key[row.try_get::<_, i64>(0)? as usize - 1].push(row);
         }
-        keys.iter()
-            .zip(by_key)
-            .map(|(key, rows)| convert(key, rows))
-            .collect()
+        keys.iter().zip(by_key).map(|(key, rows)| convert(key, rows)).collect()
     }
 }
 
@@ -56,16 +53,11 @@ impl Store for Storage {
         &mut self,
         keys: &[QueueName],
     ) -> Result<Vec<Result<QueueLoad, DbError>>, DbError> {
-        let (tenants, names) = (
-            column(keys, |key| key.tenant.as_uuid()),
-            column(keys, |key| &*key.name),
-        );
-        self.bulk(
-            include_str!("sql/load/queues.sql"),
-            keys,
-            &[&tenants, &names],
-            |key, rows| Ok(queue_of(key, &rows[0])),
-        )
+        let (tenants, names) =
+            (column(keys, |key| key.tenant.as_uuid()), column(keys, |key| &*key.name));
+        self.bulk(include_str!("sql/load/queues.sql"), keys, &[&tenants, &names], |key, rows| {
+            Ok(queue_of(key, &rows[0]))
+        })
     }
 
     fn load_partitions(
@@ -89,16 +81,9 @@ impl Store for Storage {
         &mut self,
         reads: &[CursorRead],
     ) -> Result<Vec<Vec<(i64, CursorState)>>, DbError> {
-        let params: Params<'_> = &[
-            &column(reads, |read| read.partition_id),
-            &column(reads, |read| read.group_id),
-        ];
-        self.bulk(
-            include_str!("sql/load/cursors.sql"),
-            reads,
-            params,
-            |_, rows| cursors_of(&rows),
-        )
+        let params: Params<'_> =
+            &[&column(reads, |read| read.partition_id), &column(reads, |read| read.group_id)];
+        self.bulk(include_str!("sql/load/cursors.sql"), reads, params, |_, rows| cursors_of(&rows))
     }
 
     fn load_state(&mut self, keys: &[StateKey]) -> Result<Vec<StateRow>, DbError> {
@@ -108,16 +93,9 @@ impl Store for Storage {
             &column(keys, |key| &*key.scope),
             &column(keys, |key| &*key.name),
         ];
-        self.bulk(
-            include_str!("sql/load/state.sql"),
-            keys,
-            params,
-            |key, rows| {
-                rows.first().map_or(Ok(StateRow::Absent), |row| {
-                    StateRow::from_row(key.kind, row)
-                })
-            },
-        )
+        self.bulk(include_str!("sql/load/state.sql"), keys, params, |key, rows| {
+            rows.first().map_or(Ok(StateRow::Absent), |row| StateRow::from_row(key.kind, row))
+        })
     }
 
     fn find_due_timers(
@@ -146,12 +124,8 @@ impl Store for Storage {
             include_str!("sql/load/expired_keys.sql"),
             &[&scan.now_us, &rows_max, &scan.from_us, &end_us],
         )?;
-        let convert = |row: &Row| {
-            Ok((
-                row.try_get("due_us")?,
-                StateKind::Kv.key_of(row, "namespace")?,
-            ))
-        };
+        let convert =
+            |row: &Row| Ok((row.try_get("due_us")?, StateKind::Kv.key_of(row, "namespace")?));
         Ok(DuePage::from_rows(&rows, convert)?.ending_at(end_us))
     }
 
@@ -162,12 +136,7 @@ impl Store for Storage {
     ) -> Result<DuePage<ExpiryCheck>, DbError> {
         let rows = self.read(
             include_str!("sql/load/due_checks.sql"),
-            &[
-                &(kind as i32),
-                &scan.now_us,
-                &(scan.rows_max as i64),
-                &scan.from_us,
-            ],
+            &[&(kind as i32), &scan.now_us, &(scan.rows_max as i64), &scan.from_us],
         )?;
         DuePage::from_rows(&rows, ExpiryCheck::from_row)
     }
@@ -185,12 +154,9 @@ impl Store for Storage {
     }
 
     fn find_partition_owners(&mut self, ids: &[i64]) -> Result<Vec<Option<QueueName>>, DbError> {
-        self.bulk(
-            include_str!("sql/load/partition_owners.sql"),
-            ids,
-            &[&ids],
-            |_, rows| rows.first().map(QueueName::from_row).transpose(),
-        )
+        self.bulk(include_str!("sql/load/partition_owners.sql"), ids, &[&ids], |_, rows| {
+            rows.first().map(QueueName::from_row).transpose()
+        })
     }
 
     fn read_segments(&mut self, reads: &[SegmentRead]) -> Result<Vec<SegmentLoad>, DbError> {
@@ -202,32 +168,25 @@ impl Store for Storage {
             &READ_BYTES_MAX,
             &READ_SMALL_BYTES,
         ];
-        self.bulk(
-            include_str!("sql/load/segments.sql"),
-            reads,
-            params,
-            |read, rows| {
-                let first_offset: Option<i64> = rows[0].try_get("first_offset")?;
-                let mut segments = Vec::with_capacity(rows.len());
-                for row in rows {
-                    if let Some(start) = row.try_get::<_, Option<i64>>("base_offset")? {
-                        let end = start.saturating_add(row.try_get::<_, i32>("count")?.into());
-                        let payload: Option<&[u8]> = row.try_get("payload")?;
-                        segments.push((start..end, payload.map(Bytes::copy_from_slice)));
-                    }
+        self.bulk(include_str!("sql/load/segments.sql"), reads, params, |read, rows| {
+            let first_offset: Option<i64> = rows[0].try_get("first_offset")?;
+            let mut segments = Vec::with_capacity(rows.len());
+            for row in rows {
+                if let Some(start) = row.try_get::<_, Option<i64>>("base_offset")? {
+                    let end = start.saturating_add(row.try_get::<_, i32>("count")?.into());
+                    let payload: Option<&[u8]> = row.try_get("payload")?;
+                    segments.push((start..end, payload.map(Bytes::copy_from_slice)));
                 }
-                segments.sort_by_key(|(range, _)| range.start);
-                Ok(SegmentLoad::new(read, first_offset.unwrap_or(0), segments))
-            },
-        )
+            }
+            segments.sort_by_key(|(range, _)| range.start);
+            Ok(SegmentLoad::new(read, first_offset.unwrap_or(0), segments))
+        })
     }
 
     fn read_hashes(&mut self, ranges: &[OffsetRange]) -> Result<Vec<Vec<HashRow>>, DbError> {
         let ids = column(ranges, |range| range.partition_id);
-        let (starts, ends) = (
-            column(ranges, |range| range.start),
-            column(ranges, |range| range.end),
-        );
+        let (starts, ends) =
+            (column(ranges, |range| range.start), column(ranges, |range| range.end));
         let hashes_of = |row: Row| {
             Ok(HashRow {
                 base_offset: row.try_get("base_offset")?,
@@ -250,25 +209,17 @@ impl Store for Storage {
             &column(scans, |scan| &*scan.after),
             &BACKLOG_PAGE_PARTITIONS,
         ];
-        self.bulk(
-            include_str!("sql/load/backlog_page.sql"),
-            scans,
-            params,
-            |_, rows| {
-                Ok(BacklogPage {
-                    partition_ids: rows[0].try_get("partition_ids")?,
-                    continue_after: rows[0].try_get("continue_after")?,
-                })
-            },
-        )
+        self.bulk(include_str!("sql/load/backlog_page.sql"), scans, params, |_, rows| {
+            Ok(BacklogPage {
+                partition_ids: rows[0].try_get("partition_ids")?,
+                continue_after: rows[0].try_get("continue_after")?,
+            })
+        })
     }
 
     fn count_backlog(&mut self, queue_id: i64) -> Result<i64, DbError> {
-        let rows = self.query(
-            include_str!("sql/load/backlog_count.sql"),
-            &[&queue_id],
-            TASK_TIMEOUT_MS,
-        )?;
+        let rows =
+            self.query(include_str!("sql/load/backlog_count.sql"), &[&queue_id], TASK_TIMEOUT_MS)?;
         Ok(rows[0].try_get(0)?)
     }
 
@@ -283,11 +234,7 @@ impl Store for Storage {
         let first_pop = Option::zip(row.try_get("since_us")?, row.try_get("excepted")?);
         Ok(DiscoveryLoad {
             row: first_pop.map(|(since_us, excepted)| DiscoveryRow { since_us, excepted }),
-            queues: row
-                .try_get::<_, Vec<&str>>("queues")?
-                .into_iter()
-                .map(Into::into)
-                .collect(),
+            queues: row.try_get::<_, Vec<&str>>("queues")?.into_iter().map(Into::into).collect(),
         })
     }
 
@@ -299,10 +246,7 @@ impl Store for Storage {
         let rows = self.read(include_str!("sql/load/lease.sql"), params)?;
         rows.iter()
             .map(|row| {
-                Ok(LeasedCursor {
-                    partition_id: row.try_get(0)?,
-                    group_id: row.try_get(1)?,
-                })
+                Ok(LeasedCursor { partition_id: row.try_get(0)?, group_id: row.try_get(1)? })
             })
             .collect()
     }
@@ -338,10 +282,7 @@ fn queue_of(key: &QueueName, row: &Row) -> Result<QueueLoad, DbError> {
         (row.try_get("group_ids")?, row.try_get("group_names")?);
     let mut load = QueueLoad {
         queue: None,
-        groups: ids
-            .into_iter()
-            .zip(names.into_iter().map(Into::into))
-            .collect(),
+        groups: ids.into_iter().zip(names.into_iter().map(Into::into)).collect(),
         conflated_groups: row.try_get("conflated_groups")?,
         stream_queries: std::iter::zip(
             row.try_get::<_, Vec<i64>>("query_ids")?,

@@ -180,11 +180,8 @@ impl Storage {
     /// # Errors
     /// [`DbError::Incompatible`] if the database has a different number.
     pub fn init_log_groups(&mut self, LogGroups(count): LogGroups) -> Result<(), DbError> {
-        let rows = self.query(
-            "SELECT queen.init_log_groups($1)",
-            &[&(count as i32)],
-            COMMIT_TIMEOUT_MS,
-        )?;
+        let rows =
+            self.query("SELECT queen.init_log_groups($1)", &[&(count as i32)], COMMIT_TIMEOUT_MS)?;
         match rows[0].try_get::<_, i32>(0)? {
             stored if stored as usize == count => Ok(()),
             stored => Err(DbError::incompatible(format!(
@@ -205,14 +202,10 @@ impl Storage {
         timeout_ms: u64,
     ) -> Result<Vec<Row>, DbError> {
         self.used_at = Instant::now();
-        self.session.run(
-            &Timeout::from_ms(timeout_ms),
-            &mut || true,
-            async |connection, ()| {
-                let statement = self.statements.prepare(&connection.client, sql).await?;
-                connection.client.query(&statement, params).await
-            },
-        )
+        self.session.run(&Timeout::from_ms(timeout_ms), &mut || true, async |connection, ()| {
+            let statement = self.statements.prepare(&connection.client, sql).await?;
+            connection.client.query(&statement, params).await
+        })
     }
 
     /// Sends the term check, the statement and the commit together, so that no lock is held while

@@ -195,11 +195,7 @@ pub struct CursorState {
 impl CursorState {
     /// A cursor that has settled everything before `offset`.
     pub fn at(offset: i64) -> CursorState {
-        CursorState {
-            committed: offset,
-            batch_end: offset,
-            ..CursorState::default()
-        }
+        CursorState { committed: offset, batch_end: offset, ..CursorState::default() }
     }
 
     pub fn is_leased(&self, now_us: i64) -> bool {
@@ -244,12 +240,7 @@ pub struct Selector {
 
 impl Selector {
     pub fn new(tenant: TenantId, namespace: &str, task: &str, group: &str) -> Selector {
-        Selector {
-            tenant,
-            namespace: namespace.into(),
-            task: task.into(),
-            group: group.into(),
-        }
+        Selector { tenant, namespace: namespace.into(), task: task.into(), group: group.into() }
     }
 
     pub fn matches(&self, queue: &QueueRow) -> bool {
@@ -337,12 +328,7 @@ pub struct SegmentRead {
 
 impl SegmentRead {
     pub fn exact(partition_id: i64, Range { start, end }: Range<i64>) -> SegmentRead {
-        SegmentRead {
-            partition_id,
-            start,
-            required_end: end,
-            end,
-        }
+        SegmentRead { partition_id, start, required_end: end, end }
     }
 }
 
@@ -379,11 +365,8 @@ impl SegmentLoad {
         first_offset: i64,
         rows: Vec<(Range<i64>, Option<Bytes>)>,
     ) -> SegmentLoad {
-        let corrupt = |range| Segment {
-            range,
-            payload: Bytes::new(),
-            content: SegmentContent::Corrupt,
-        };
+        let corrupt =
+            |range| Segment { range, payload: Bytes::new(), content: SegmentContent::Corrupt };
         let (mut segments, mut next) = (Vec::new(), read.start.max(first_offset));
         for (range, payload) in rows.into_iter().chain([(read.end..read.end, None)]) {
             segments.extend((next < range.start).then(|| corrupt(next..range.start)));
@@ -398,15 +381,8 @@ impl SegmentLoad {
                 segments.push(corrupt(range));
                 continue;
             };
-            segments.push(Segment {
-                range,
-                payload,
-                content,
-            });
+            segments.push(Segment { range, payload, content });
         }
-        SegmentLoad {
-            first_offset,
-            segments,
-        }
+        SegmentLoad { first_offset, segments }
     }
 }

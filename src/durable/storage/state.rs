@@ -33,12 +33,7 @@ pub struct StateKey {
 
 impl StateKind {
     pub fn key(self, tenant: TenantId, scope: &Arc<str>, name: &Arc<str>) -> StateKey {
-        StateKey {
-            kind: self,
-            tenant,
-            scope: scope.clone(),
-            name: name.clone(),
-        }
+        StateKey { kind: self, tenant, scope: scope.clone(), name: name.clone() }
     }
 
     pub(crate) fn key_of(self, row: &Row, scope_column: &str) -> Result<StateKey, DbError> {
@@ -166,12 +161,9 @@ impl Timer {
                 created_us: row.try_get("created_us")?,
                 trace_id: None,
                 lifetime: Lifetime::of_ttl(
-                    row.try_get::<_, Option<i64>>("ttl_ms")?
-                        .map(i64::cast_unsigned),
+                    row.try_get::<_, Option<i64>>("ttl_ms")?.map(i64::cast_unsigned),
                 ),
-                producer: row
-                    .try_get::<_, Option<&[u8]>>("producer")?
-                    .map(Bytes::copy_from_slice),
+                producer: row.try_get::<_, Option<&[u8]>>("producer")?.map(Bytes::copy_from_slice),
                 encrypted: row.try_get("encrypted")?,
                 payload: Bytes::copy_from_slice(row.try_get("payload")?),
             },
@@ -199,10 +191,7 @@ impl Timer {
 
     /// The location to which an encrypted payload is bound.
     pub fn location(&self) -> AssociatedData<'_> {
-        AssociatedData::Timer {
-            tenant: self.key.tenant,
-            queue: &self.key.scope,
-        }
+        AssociatedData::Timer { tenant: self.key.tenant, queue: &self.key.scope }
     }
 }
 
@@ -240,10 +229,7 @@ impl<T> DuePage<T> {
         rows: &[Row],
         convert: impl Fn(&Row) -> Result<T, DbError>,
     ) -> Result<DuePage<T>, DbError> {
-        let mut page = DuePage {
-            rows: Vec::new(),
-            next_due_us: i64::MAX,
-        };
+        let mut page = DuePage { rows: Vec::new(), next_due_us: i64::MAX };
         for row in rows {
             if !row.try_get::<_, bool>("is_taken")? {
                 page.next_due_us = row.try_get("due_us")?;

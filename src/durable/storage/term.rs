@@ -96,11 +96,7 @@ impl Term {
         let mut storage = Storage::new(session, self.log_group)?;
         storage.term = self.number;
         // After a failover the same address may lead to a different server.
-        storage.query(
-            "SELECT queen.check_term($1)",
-            &[&self.number],
-            COMMIT_TIMEOUT_MS,
-        )?;
+        storage.query("SELECT queen.check_term($1)", &[&self.number], COMMIT_TIMEOUT_MS)?;
         Ok(slot.insert(storage))
     }
 }

@@ -36,10 +36,7 @@ impl Planner<'_> {
                 Ok(Ok(results)) => Ok(self.apply_cycle(cycle, &source, &results)),
             },
         };
-        Ok(Ok(Reply::Cycle(Box::new(CycleOutcome {
-            cycle: cycle.clone(),
-            result,
-        }))))
+        Ok(Ok(Reply::Cycle(Box::new(CycleOutcome { cycle: cycle.clone(), result }))))
     }
 
     /// Finds the source partition, checks the lease if there is one, and sets the group of the ack.
@@ -96,10 +93,7 @@ impl Planner<'_> {
                 .is_some_and(|(cursor, _)| self.cache.cursor(cursor).lease_id.is_none()),
             dead_lettered: matches!(
                 results.last(),
-                Some(TransactionOpResult::Acked {
-                    dead_lettered: true,
-                    ..
-                })
+                Some(TransactionOpResult::Acked { dead_lettered: true, .. })
             ),
         }
     }
@@ -118,22 +112,12 @@ impl Planner<'_> {
             let status = self.claimable(source.as_ref()).map(|cursor| {
                 let group_id = cursor.group_id;
                 lease_id.get_or_insert_with(|| {
-                    new_lease_id(LeaseScope {
-                        group_id,
-                        is_multi_queue: false,
-                    })
+                    new_lease_id(LeaseScope { group_id, is_multi_queue: false })
                 });
-                leased.push(LeasedCursor {
-                    partition_id: cursor.partition.id,
-                    group_id,
-                });
+                leased.push(LeasedCursor { partition_id: cursor.partition.id, group_id });
                 self.move_cursor(
                     cursor,
-                    CursorState {
-                        lease_id,
-                        lease_until_us: until_us,
-                        ..self.cache.cursor(cursor)
-                    },
+                    CursorState { lease_id, lease_until_us: until_us, ..self.cache.cursor(cursor) },
                 );
             });
             partitions.push(ClaimResult {
@@ -147,34 +131,18 @@ impl Planner<'_> {
         if let Some(lease_id) = lease_id {
             self.cache.insert_lease(lease_id, leased);
         }
-        Ok(ClaimOutcome {
-            lease_id,
-            lease_s: claim.lease_s,
-            now_us: self.now_us,
-            partitions,
-        })
+        Ok(ClaimOutcome { lease_id, lease_s: claim.lease_s, now_us: self.now_us, partitions })
     }
 
     /// Returns the cursor if it has no lease and no unread messages, or else the status to report.
     fn claimable(&self, source: Option<&Source>) -> Result<CursorRef, ClaimStatus> {
-        let cursor = source
-            .ok_or(ClaimStatus::Missing)?
-            .cursor
-            .ok_or(ClaimStatus::Backlog)?;
+        let cursor = source.ok_or(ClaimStatus::Missing)?.cursor.ok_or(ClaimStatus::Backlog)?;
         let state = self.cache.cursor(cursor);
         if state.is_leased(self.now_us) {
-            return Err(ClaimStatus::Busy {
-                until_us: state.lease_until_us,
-            });
+            return Err(ClaimStatus::Busy { until_us: state.lease_until_us });
         }
-        let unread = self
-            .cache
-            .partition(cursor.partition)
-            .unconsumed(cursor.group_id);
-        unread
-            .is_empty()
-            .then_some(cursor)
-            .ok_or(ClaimStatus::Backlog)
+        let unread = self.cache.partition(cursor.partition).unconsumed(cursor.group_id);
+        unread.is_empty().then_some(cursor).ok_or(ClaimStatus::Backlog)
     }
 
     /// Returns `None` unless the partition belongs to the source queue of the query.
@@ -197,11 +165,6 @@ impl Planner<'_> {
         let group: Box<str> =
             group.map_or_else(|| format!("{STREAM_GROUP_PREFIX}{name}").into(), Into::into);
         let cursor = self.cursor_of(partition, &group)?;
-        Ok(Some(Source {
-            query_id,
-            partition,
-            group,
-            cursor,
-        }))
+        Ok(Some(Source { query_id, partition, group, cursor }))
     }
 }

@@ -53,9 +53,7 @@ impl Planner<'_> {
         };
         let mut timers = self.fireable(page.rows)?;
         if let Some(error) = &step.rejection {
-            timers
-                .into_iter()
-                .for_each(|timer| self.record_failure(timer, error.clone()));
+            timers.into_iter().for_each(|timer| self.record_failure(timer, error.clone()));
         } else {
             let deferred = self.take_uncounted(&mut timers)?;
             let pushes = self.validate_pushes(timers.iter().map(push_key))?;
@@ -164,19 +162,9 @@ impl Planner<'_> {
     }
 
     fn message_of(&self, timer: &Timer) -> Result<Record, PayloadError> {
-        let record = self
-            .settings
-            .cipher
-            .decrypt_bytes(timer.location(), timer.record.clone())?;
-        let payload = timer
-            .format
-            .decode(&record.payload)
-            .map_err(|_| PayloadError::Corrupt)?;
-        Ok(Record {
-            created_us: self.now_us,
-            payload,
-            ..record
-        })
+        let record = self.settings.cipher.decrypt_bytes(timer.location(), timer.record.clone())?;
+        let payload = timer.format.decode(&record.payload).map_err(|_| PayloadError::Corrupt)?;
+        Ok(Record { created_us: self.now_us, payload, ..record })
     }
 
     /// Retries later without counting an attempt. Waiting for as long as the timer is overdue

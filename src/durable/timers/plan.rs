@@ -57,12 +57,7 @@ impl Planner<'_> {
         let (transaction_id, scheduled) = match &op.action {
             TimerAction::Cancel { transaction_id } => {
                 timers.cancelled.push(key);
-                (
-                    previous
-                        .map(|timer| timer.transaction_id)
-                        .or(transaction_id.clone()),
-                    None,
-                )
+                (previous.map(|timer| timer.transaction_id).or(transaction_id.clone()), None)
             }
             TimerAction::Schedule(schedule) => {
                 let created_us = previous.map_or(self.now_us, |timer| timer.created_us);
@@ -112,10 +107,7 @@ impl Planner<'_> {
         if self.settings.cipher.has_key() {
             let queue = self.queue(&timer.key.scope)?;
             if self.options(queue).encryption {
-                timer.record = self
-                    .settings
-                    .cipher
-                    .encrypt(timer.location(), timer.record.clone());
+                timer.record = self.settings.cipher.encrypt(timer.location(), timer.record.clone());
             }
         }
         Ok(timer)
@@ -132,9 +124,7 @@ impl Planner<'_> {
         if let Some(timer) =
             scheduled.find(|timer| timer.record.encrypted && timer.format.client_encrypted)
         {
-            return Err(RequestError::TimerEncryptedTwice {
-                queue: timer.key.scope.clone(),
-            });
+            return Err(RequestError::TimerEncryptedTwice { queue: timer.key.scope.clone() });
         }
         // A due timer is stored only if its queue is full.
         let may_fail = !timers.due.is_empty() && self.check_max_size(pushes).is_some();
@@ -142,10 +132,7 @@ impl Planner<'_> {
             true => (&timer.key, timer.summary()),
             false => (&timer.key, StateRow::Absent),
         });
-        let pending = timers
-            .pending
-            .iter()
-            .map(|timer| (&timer.key, timer.summary()));
+        let pending = timers.pending.iter().map(|timer| (&timer.key, timer.summary()));
         let cancelled = timers.cancelled.iter().map(|key| (key, StateRow::Absent));
         self.check_quotas(due.chain(pending).chain(cancelled))
     }
@@ -157,14 +144,8 @@ impl Planner<'_> {
         timers: ValidatedTimers,
         pushes: &[ValidatedPush],
     ) -> Vec<TimerResult> {
-        timers
-            .cancelled
-            .into_iter()
-            .for_each(|key| self.delete_timer(key));
-        timers
-            .pending
-            .into_iter()
-            .for_each(|timer| self.write_timer(timer));
+        timers.cancelled.into_iter().for_each(|key| self.delete_timer(key));
+        timers.pending.into_iter().for_each(|timer| self.write_timer(timer));
         self.fire_all(timers.due, pushes);
         timers.results
     }

@@ -70,11 +70,7 @@ impl<'a> Fields<'a> for TransactionBody<'a> {
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = Self::KEYS[key];
         match key {
-            0 => store(
-                &mut self.operations,
-                name,
-                map.next_value_seed(items(name))?,
-            ),
+            0 => store(&mut self.operations, name, map.next_value_seed(items(name))?),
             1 => {
                 let leases = strict_json::next_value(map).map_err(|_| {
                     A::Error::custom(format_args!(
@@ -127,11 +123,7 @@ impl<'a> Fields<'a> for Operation<'a> {
         self.present |= 1 << key;
         let position = |keys: &[&str]| keys.iter().position(|known| *known == name);
         match name {
-            "type" => store(
-                &mut self.kind,
-                name,
-                map.next_value_seed(NullableText(name))?,
-            ),
+            "type" => store(&mut self.kind, name, map.next_value_seed(NullableText(name))?),
             "items" => store(&mut self.items, name, map.next_value_seed(items(name))?),
             // Pushes and acks share `transactionId`; it is stored with the ack fields.
             _ => match (position(AckFields::KEYS), position(Item::KEYS)) {
@@ -169,12 +161,7 @@ fn decode(body: BodyBytes<'_>, principal: &Principal) -> Result<Transaction, Api
     }
     let mut required_leases = fields.required_leases.flatten().unwrap_or_default();
     required_leases.retain(|lease_id| !lease_id.is_empty());
-    Ok(Transaction {
-        operations: validated,
-        required_leases,
-        kv,
-        timers,
-    })
+    Ok(Transaction { operations: validated, required_leases, kv, timers })
 }
 
 /// Decodes `kv` or `timers`. Status 400 is kept. As the protocol requires, other errors of an
@@ -183,9 +170,7 @@ fn decode_array<T>(
     array: Option<&RawValue>,
     decode: impl FnOnce(&RawValue) -> Result<Vec<T>, ApiError>,
 ) -> Result<Vec<T>, ApiError> {
-    let ops = array
-        .filter(|array| array.get() != "null")
-        .map_or(Ok(Vec::new()), decode);
+    let ops = array.filter(|array| array.get() != "null").map_or(Ok(Vec::new()), decode);
     ops.map_err(|err| match err.kind {
         ErrorKind::Operation(mut cause) => {
             let message = format!("{}: {}; {ROLLED_BACK}", cause.reason, err.message);
@@ -207,13 +192,9 @@ impl<'a> Operation<'a> {
             "ack" => AckFields::KEYS,
             _ => return None,
         };
-        let present = Self::KEYS
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| self.present & (1 << index) != 0);
-        present
-            .map(|(_, key)| *key)
-            .find(|key| *key != "type" && !allowed.contains(key))
+        let present =
+            Self::KEYS.iter().enumerate().filter(|(index, _)| self.present & (1 << index) != 0);
+        present.map(|(_, key)| *key).find(|key| *key != "type" && !allowed.contains(key))
     }
 
     /// Validates the operation and appends it to `validated`, one entry per pushed item or ack.
@@ -284,10 +265,7 @@ fn put_result(out: &mut BytesMut, index: usize, result: &TransactionOpResult) {
     put_index(out, index);
     match result {
         TransactionOpResult::Pushed { outcome } => {
-            put(
-                out,
-                ",\"type\":\"push\",\"success\":true,\"transactionId\":",
-            );
+            put(out, ",\"type\":\"push\",\"success\":true,\"transactionId\":");
             put_text(out, &outcome.transaction_id);
             put(out, ",\"messageId\":");
             put_uuid(out, &outcome.message_id);
@@ -298,10 +276,7 @@ fn put_result(out: &mut BytesMut, index: usize, result: &TransactionOpResult) {
                 put(out, ",\"duplicate\":true");
             }
         }
-        TransactionOpResult::Acked {
-            transaction_id,
-            dead_lettered,
-        } => {
+        TransactionOpResult::Acked { transaction_id, dead_lettered } => {
             put(out, ",\"type\":\"ack\",\"success\":true,\"transactionId\":");
             put_text(out, transaction_id);
             put(out, ",\"error\":null,\"dlq\":");
@@ -325,11 +300,7 @@ fn put_result(out: &mut BytesMut, index: usize, result: &TransactionOpResult) {
 /// Returns the `reason` and `error` of a rollback. Clients match the `QTXN` and `QDUP` prefixes.
 pub(crate) fn describe_rollback(err: &RollbackReason) -> (&'static str, String) {
     match err {
-        RollbackReason::Ack {
-            index,
-            reason,
-            transaction_id,
-        } => {
+        RollbackReason::Ack { index, reason, transaction_id } => {
             let cause = ack_error_message(*reason);
             let text =
                 format!("QTXN ack of {transaction_id:?} (result {index}) was rejected: {cause}");
@@ -345,10 +316,7 @@ pub(crate) fn describe_rollback(err: &RollbackReason) -> (&'static str, String) 
             let text = format!("QTXN required lease {lease_id:?}: {cause}");
             ("rejected_ack", text)
         }
-        RollbackReason::Duplicate {
-            index,
-            transaction_id,
-        } => {
+        RollbackReason::Duplicate { index, transaction_id } => {
             let text = format!(
                 "QDUP push of {transaction_id:?} (result {index}): a message with this \
                   transactionId already exists"
@@ -399,18 +367,12 @@ mod tests {
             {\"type\":\"push\",\"queue\":\"c\",\"transactionId\":\"u\"}],\
             \"requiredLeases\":[\"l\",\"\",\"m\"],\"kv\":[],\"timers\":null}";
         let transaction = transaction(body).unwrap();
-        let kinds = transaction
-            .operations
-            .iter()
-            .map(|operation| match operation {
-                TransactionOp::Push(item) => item.queue.clone(),
-                TransactionOp::Ack(ack) => ack.transaction_id.clone(),
-            });
+        let kinds = transaction.operations.iter().map(|operation| match operation {
+            TransactionOp::Push(item) => item.queue.clone(),
+            TransactionOp::Ack(ack) => ack.transaction_id.clone(),
+        });
         assert_eq!(kinds.collect::<Vec<_>>().join(" "), "a b t c");
-        assert_eq!(
-            transaction.required_leases,
-            ["l".into(), "m".into()] as [Box<str>; 2]
-        );
+        assert_eq!(transaction.required_leases, ["l".into(), "m".into()] as [Box<str>; 2]);
     }
 
     #[test]
@@ -447,10 +409,7 @@ mod tests {
         let ack = acks(transaction(body).unwrap()).remove(0);
         assert_eq!((ack.partition_id, ack.status), (None, AckStatus::Failed));
         assert_eq!(&*ack.group, "__QUEUE_MODE__");
-        assert_eq!(
-            (ack.lease_id, ack.error),
-            (Some("l".into()), Some("e".into()))
-        );
+        assert_eq!((ack.lease_id, ack.error), (Some("l".into()), Some("e".into())));
     }
 
     #[test]
@@ -461,28 +420,16 @@ mod tests {
             ("{}", "operations is required"),
             (r#"{"operations":null}"#, "an array as operations"),
             (r#"{"operations":[]}"#, "at least one push or ack"),
-            (
-                r#"{"operations":[{"type":"push","items":[]}]}"#,
-                "at least one",
-            ),
+            (r#"{"operations":[{"type":"push","items":[]}]}"#, "at least one"),
             (r#"{"operations":[5]}"#, "an object as an operation"),
             (r#"{"operations":[{}]}"#, "operations[0].type must be"),
-            (
-                r#"{"operations":[{"type":"kv"}]}"#,
-                "operations[0].type must be",
-            ),
-            (
-                r#"{"operations":[{"type":"push"}]}"#,
-                "operations[0].queue is required",
-            ),
+            (r#"{"operations":[{"type":"kv"}]}"#, "operations[0].type must be"),
+            (r#"{"operations":[{"type":"push"}]}"#, "operations[0].queue is required"),
             (
                 r#"{"operations":[{"type":"push","items":[{"queue":"q"},{}]}]}"#,
                 "operations[0].items[1].queue is required",
             ),
-            (
-                r#"{"operations":[{"type":"ack"}]}"#,
-                "operations[0].transactionId is required",
-            ),
+            (r#"{"operations":[{"type":"ack"}]}"#, "operations[0].transactionId is required"),
             (
                 &format!(r#"{{"operations":[{ack}],"requiredLeases":"l"}}"#),
                 "requiredLeases must be an array of strings",
@@ -491,10 +438,7 @@ mod tests {
                 &format!(r#"{{"operations":[{ack}],"requiredLeases":[5]}}"#),
                 "requiredLeases must be an array of strings",
             ),
-            (
-                &format!(r#"{{"operations":[{ack}],"kv":{{}}}}"#),
-                "kv must be an array",
-            ),
+            (&format!(r#"{{"operations":[{ack}],"kv":{{}}}}"#), "kv must be an array"),
         ] {
             assert_rejected(transaction(body), expected);
         }

@@ -42,9 +42,7 @@ impl Planner<'_> {
         transaction: &Transaction,
     ) -> Plan<Result<Executed, RequestError>> {
         Ok(match self.validate_transaction(transaction)? {
-            Ok(validated) => self
-                .apply_transaction(&transaction.operations, validated)
-                .map(Ok),
+            Ok(validated) => self.apply_transaction(&transaction.operations, validated).map(Ok),
             Err(reason) => Ok(Err(reason)),
         })
     }
@@ -54,12 +52,7 @@ impl Planner<'_> {
         &mut self,
         transaction: &'a Transaction,
     ) -> Plan<Result<Validated<'a>, RollbackReason>> {
-        let Transaction {
-            operations,
-            required_leases,
-            kv,
-            timers,
-        } = transaction;
+        let Transaction { operations, required_leases, kv, timers } = transaction;
         let (mut acks, mut items) = (Vec::new(), Vec::new());
         for operation in operations {
             match operation {
@@ -68,9 +61,7 @@ impl Planner<'_> {
             }
         }
         // If exactly one lease is required, acks that name no lease are checked against it.
-        let default_lease = required_leases
-            .first()
-            .filter(|_| required_leases.len() == 1);
+        let default_lease = required_leases.first().filter(|_| required_leases.len() == 1);
         let tenant = self.tenant;
         let leases = collect_all(required_leases.iter().map(|id| self.live_lease(id)));
         let (kv, timers) = (self.validate_kv(kv), self.validate_timers(timers));
@@ -96,13 +87,7 @@ impl Planner<'_> {
                 failure.index += operations.len();
                 Err(RollbackReason::Precondition(failure))
             }
-            (None, Ok(kv)) => Ok(Validated {
-                acks,
-                items,
-                pushes,
-                kv,
-                timers,
-            }),
+            (None, Ok(kv)) => Ok(Validated { acks, items, pushes, kv, timers }),
         })
     }
 
@@ -112,13 +97,7 @@ impl Planner<'_> {
         operations: &[TransactionOp],
         validated: Validated<'_>,
     ) -> Result<Vec<TransactionOpResult>, RequestError> {
-        let Validated {
-            mut acks,
-            items,
-            pushes,
-            kv,
-            timers,
-        } = validated;
+        let Validated { mut acks, items, pushes, kv, timers } = validated;
         let own_pushes = &pushes[..items.len()];
         // The acks may make space for the pushes, so `maxSize` is checked with their cursor changes
         // temporarily applied.
@@ -133,14 +112,12 @@ impl Planner<'_> {
         self.apply_acks(acks.updates);
         self.apply_kv(kv.changes);
         let mut acked = acks.outcomes.into_iter();
-        let mut pushed = self
-            .apply_pushes(own_pushes, items.iter().copied())
-            .into_iter();
+        let mut pushed = self.apply_pushes(own_pushes, items.iter().copied()).into_iter();
         let timers = self.apply_timers(timers, &pushes).into_iter().enumerate();
         let results = operations.iter().filter_map(|operation| match operation {
-            TransactionOp::Push(_) => pushed
-                .next()
-                .map(|outcome| TransactionOpResult::Pushed { outcome }),
+            TransactionOp::Push(_) => {
+                pushed.next().map(|outcome| TransactionOpResult::Pushed { outcome })
+            }
             TransactionOp::Ack(_) => acked.next().map(|outcome| TransactionOpResult::Acked {
                 transaction_id: outcome.transaction_id,
                 dead_lettered: outcome.dead_lettered,
@@ -177,9 +154,7 @@ fn find_rollback(
             TransactionOp::Ack(ack) => {
                 let outcome = outcomes.next().expect("one outcome per ack");
                 // A no-op means that an earlier attempt of this transaction has committed.
-                if let Some(reason) = outcome
-                    .error
-                    .or(outcome.noop.then_some(AckError::Committed))
+                if let Some(reason) = outcome.error.or(outcome.noop.then_some(AckError::Committed))
                 {
                     return Some(RollbackReason::Ack {
                         index,
@@ -192,10 +167,7 @@ fn find_rollback(
                 if let Some(Duplicate::OfStored(_)) = pushes.next().and_then(|push| push.duplicate)
                 {
                     let transaction_id = item.transaction_id.clone();
-                    duplicate.get_or_insert(RollbackReason::Duplicate {
-                        index,
-                        transaction_id,
-                    });
+                    duplicate.get_or_insert(RollbackReason::Duplicate { index, transaction_id });
                 }
             }
         }

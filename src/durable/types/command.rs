@@ -192,15 +192,9 @@ pub enum PopTarget {
     /// Any partition of a queue.
     Queue(Box<str>),
     /// One partition.
-    Partition {
-        queue: Box<str>,
-        partition: Box<str>,
-    },
+    Partition { queue: Box<str>, partition: Box<str> },
     /// All queues that match a namespace, a task, or both.
-    Discovery {
-        namespace: Option<Box<str>>,
-        task: Option<Box<str>>,
-    },
+    Discovery { namespace: Option<Box<str>>, task: Option<Box<str>> },
 }
 
 /// Where a new consumer group starts reading.

@@ -78,10 +78,7 @@ pub struct Increment {
 
 impl KvOp {
     pub fn is_write(&self) -> bool {
-        matches!(
-            self.action,
-            KvAction::Put { .. } | KvAction::Delete | KvAction::Incr(_)
-        )
+        matches!(self.action, KvAction::Put { .. } | KvAction::Delete | KvAction::Incr(_))
     }
 
     pub fn reads_many(&self) -> bool {
@@ -121,11 +118,9 @@ impl KvResult {
     pub(crate) fn read_bytes(&self) -> usize {
         match &self.outcome {
             KvOutcome::Read(row) => row.as_ref().map_or(0, |row| row.value.len()),
-            KvOutcome::Many { page, .. } | KvOutcome::Page(page) => page
-                .rows
-                .iter()
-                .map(|(key, row)| key.len() + row.value.len())
-                .sum(),
+            KvOutcome::Many { page, .. } | KvOutcome::Page(page) => {
+                page.rows.iter().map(|(key, row)| key.len() + row.value.len()).sum()
+            }
             KvOutcome::Conditional(write) => write.value.as_deref().map_or(0, str::len),
         }
     }

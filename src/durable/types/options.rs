@@ -116,10 +116,7 @@ impl Default for QueueOptions {
 impl QueueOptions {
     /// The options of a queue created on first use rather than by `configure`.
     pub fn implicit() -> QueueOptions {
-        QueueOptions {
-            lease_s: IMPLICIT_LEASE_S,
-            ..QueueOptions::default()
-        }
+        QueueOptions { lease_s: IMPLICIT_LEASE_S, ..QueueOptions::default() }
     }
 
     /// The queue's TTL rules. The TTL is the lowest of `message_ttl_ms`, `policy_ttl_ms` and
@@ -127,10 +124,7 @@ impl QueueOptions {
     pub fn ttl(&self) -> QueueTtl {
         let max_wait_ms = (self.max_wait_s > 0).then(|| u64::from(self.max_wait_s) * 1_000);
         QueueTtl {
-            ttl_ms: lower_limit(
-                lower_limit(self.message_ttl_ms, self.policy_ttl_ms),
-                max_wait_ms,
-            ),
+            ttl_ms: lower_limit(lower_limit(self.message_ttl_ms, self.policy_ttl_ms), max_wait_ms),
             delay_us: i64::from(self.delay_s) * 1_000_000,
             cutoff: self.expiry_cutoff,
         }

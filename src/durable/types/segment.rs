@@ -44,28 +44,19 @@ impl Record {
 
     /// The lifetime of a replayed or forwarded copy, which does not inherit the TTL.
     pub fn next_lifetime(&self, path: Bytes) -> Box<Lifetime> {
-        Box::new(Lifetime {
-            ttl_ms: None,
-            deaths: self.death_count(),
-            path,
-        })
+        Box::new(Lifetime { ttl_ms: None, deaths: self.death_count(), path })
     }
 
     /// The number of times that the message has failed or expired, counting the present failure.
     pub fn death_count(&self) -> u32 {
-        self.lifetime
-            .as_ref()
-            .map_or(1, |lifetime| lifetime.deaths.saturating_add(1))
+        self.lifetime.as_ref().map_or(1, |lifetime| lifetime.deaths.saturating_add(1))
     }
 
     /// The encoded size, including the length prefix.
     pub fn packed_bytes(&self) -> usize {
         let trace = self.trace_id.map_or(0, |_| 16);
         let producer = self.producer.as_ref().map_or(0, |name| 2 + name.len());
-        let lifetime = self
-            .lifetime
-            .as_ref()
-            .map_or(0, |lifetime| 8 + 4 + 2 + lifetime.path.len());
+        let lifetime = self.lifetime.as_ref().map_or(0, |lifetime| 8 + 4 + 2 + lifetime.path.len());
         let optional = trace + producer + lifetime;
         4 + 1 + 8 + 16 + 2 + self.transaction_id.len() + optional + self.payload.len()
     }
@@ -248,9 +239,7 @@ mod tests {
             transaction_id: Bytes::from(format!("transaction {number}")),
             created_us: 1_700_000_000_000_000 + number as i64,
             trace_id: number.is_multiple_of(2).then(|| Uuid::from_u128(99)),
-            producer: number
-                .is_multiple_of(3)
-                .then(|| Bytes::from_static(b"producer")),
+            producer: number.is_multiple_of(3).then(|| Bytes::from_static(b"producer")),
             encrypted: number.is_multiple_of(5),
             payload: Bytes::from(format!("{{\"n\":{number}}}")),
         }
@@ -289,10 +278,7 @@ mod tests {
         assert!(!is_plain(record(5)), "record 5 is encrypted");
         for payload in [&b"\x01sealed"[..], b""] {
             let payload = Bytes::from_static(payload);
-            let unflagged = Record {
-                payload,
-                ..record(1)
-            };
+            let unflagged = Record { payload, ..record(1) };
             assert!(!is_plain(unflagged));
         }
     }

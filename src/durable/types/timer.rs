@@ -60,20 +60,15 @@ impl PayloadFormat {
         if self.zstd {
             let (mut decoder, mut input) = (FrameDecoder::new(), &*payload);
             let limit = BlockDecodingStrategy::UptoBytes(TIMER_PAYLOAD_BYTES_MAX + 1);
-            let is_finished = decoder
-                .init(&mut input)
-                .and_then(|()| decoder.decode_blocks(&mut input, limit));
+            let is_finished =
+                decoder.init(&mut input).and_then(|()| decoder.decode_blocks(&mut input, limit));
             payload = match is_finished {
                 Ok(true) if input.is_empty() => decoder.collect().unwrap_or_default().into(),
                 Ok(false) => return Err(DecompressError::TooLarge),
                 _ => return Err(DecompressError::Invalid),
             };
         }
-        Ok(if payload.is_empty() {
-            "null".into()
-        } else {
-            payload
-        })
+        Ok(if payload.is_empty() { "null".into() } else { payload })
     }
 }
 

@@ -17,12 +17,7 @@ pub struct Lifetime {
 
 impl Lifetime {
     pub fn of_ttl(ttl_ms: Option<u64>) -> Option<Box<Lifetime>> {
-        ttl_ms.map(|_| {
-            Box::new(Lifetime {
-                ttl_ms,
-                ..Lifetime::default()
-            })
-        })
+        ttl_ms.map(|_| Box::new(Lifetime { ttl_ms, ..Lifetime::default() }))
     }
 }
 
@@ -86,14 +81,11 @@ impl QueueTtl {
     /// Extends the cutoff to every message that has expired by `now_us`.
     pub fn cutoff_at(self, now_us: i64) -> ExpiryCutoff {
         let next_deadline_us = deadline_us(now_us - self.delay_us, DEADLINE_STEP_MS);
-        let created_before_us = self
-            .ttl_ms
-            .map_or(0, |ttl_ms| next_deadline_us - ttl_ms as i64 * 1_000);
+        let created_before_us =
+            self.ttl_ms.map_or(0, |ttl_ms| next_deadline_us - ttl_ms as i64 * 1_000);
         ExpiryCutoff {
             at_us: now_us,
-            created_before_us: created_before_us
-                .min(now_us)
-                .max(self.cutoff.created_before_us),
+            created_before_us: created_before_us.min(now_us).max(self.cutoff.created_before_us),
             own_deadline_us: (now_us - self.delay_us).max(self.cutoff.own_deadline_us),
         }
     }

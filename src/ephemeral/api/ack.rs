@@ -162,10 +162,7 @@ mod tests {
         let ids: Vec<&str> = ack.acks.iter().map(|ack| &*ack.id).collect();
         assert_eq!(ids, ["e:1:p:0", "a\"b", ""]);
         let statuses: Vec<AckStatus> = ack.acks.iter().map(|ack| ack.status).collect();
-        assert_eq!(
-            statuses,
-            [AckStatus::Retry, AckStatus::Completed, AckStatus::Completed]
-        );
+        assert_eq!(statuses, [AckStatus::Retry, AckStatus::Completed, AckStatus::Completed]);
     }
 
     #[test]
@@ -201,28 +198,13 @@ mod tests {
             ("", "a JSON body is required"),
             ("{\"queue\":\"q\"}", "acks is required"),
             ("{\"acks\":[]}", "queue is required"),
-            (
-                "{\"queue\":\"q\",\"acks\":[{\"status\":\"ok\"}]}",
-                "acks[0] has no id",
-            ),
+            ("{\"queue\":\"q\",\"acks\":[{\"status\":\"ok\"}]}", "acks[0] has no id"),
             ("{\"queue\":\"q\",\"acks\":[{\"id\":5}]}", "a string as id"),
-            (
-                "{\"queue\":\"q\",\"acks\":[{\"id\":null}]}",
-                "a string as id",
-            ),
-            (
-                "{\"queue\":\"q\",\"acks\":[{\"id\":\"i\",\"status\":1}]}",
-                "as status",
-            ),
-            (
-                "{\"queue\":\"q\",\"acks\":[{\"id\":\"i\",\"id\":\"i\"}]}",
-                "duplicate key \"id\"",
-            ),
+            ("{\"queue\":\"q\",\"acks\":[{\"id\":null}]}", "a string as id"),
+            ("{\"queue\":\"q\",\"acks\":[{\"id\":\"i\",\"status\":1}]}", "as status"),
+            ("{\"queue\":\"q\",\"acks\":[{\"id\":\"i\",\"id\":\"i\"}]}", "duplicate key \"id\""),
             ("{\"queue\":\"q\",\"acks\":[\"i\"]}", "an item of acks"),
-            (
-                &format!(r#"{{"queue":"q","acks":[{{"id":"{:1025}"}}]}}"#, ""),
-                "too long",
-            ),
+            (&format!(r#"{{"queue":"q","acks":[{{"id":"{:1025}"}}]}}"#, ""), "too long"),
             ("{\"queue\":\"q\",\"group\":1,\"acks\":[]}", "as group"),
         ] {
             let text = bad_request_text(ack(body).map(|ack| panic!("{ack:?}")).unwrap_err());

@@ -301,11 +301,7 @@ mod tests {
     #[test]
     fn unknown_options_are_named() {
         let named = |text: &str| match options(text).unwrap_err() {
-            RequestError::BadRequest {
-                text,
-                reason: Some(reason),
-                field: Some(field),
-            } => {
+            RequestError::BadRequest { text, reason: Some(reason), field: Some(field) } => {
                 assert!(text.contains(&field), "{text}");
                 (reason, field)
             }
@@ -344,23 +340,11 @@ mod tests {
         for (text, part) in [
             ("[]", "options is not valid"),
             (r#""x""#, "options is not valid"),
-            (
-                r#"{"policy":"reject","policy":"reject"}"#,
-                "duplicate field `policy`",
-            ),
+            (r#"{"policy":"reject","policy":"reject"}"#, "duplicate field `policy`"),
             (r#"{"windowBuffer":5}"#, "options.windowBuffer is not valid"),
-            (
-                r#"{"windowBuffer":[1,2]}"#,
-                "options.windowBuffer is not valid",
-            ),
-            (
-                r#"{"windowBuffer":{"ms":-1}}"#,
-                "options.windowBuffer.ms must be",
-            ),
-            (
-                r#"{"windowBuffer":{"ms":1,"ms":1}}"#,
-                "duplicate field `ms`",
-            ),
+            (r#"{"windowBuffer":[1,2]}"#, "options.windowBuffer is not valid"),
+            (r#"{"windowBuffer":{"ms":-1}}"#, "options.windowBuffer.ms must be"),
+            (r#"{"windowBuffer":{"ms":1,"ms":1}}"#, "duplicate field `ms`"),
         ] {
             let text = bad_request_text(options(text).unwrap_err());
             assert!(text.contains(part), "{text}");

@@ -22,11 +22,7 @@ pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
 }
 
 pub(super) fn response(queue: &str, deleted: bool, declared: bool) -> JsonResponse {
-    JsonResponse::ok(&DeleteResponse {
-        queue,
-        deleted,
-        declared,
-    })
+    JsonResponse::ok(&DeleteResponse { queue, deleted, declared })
 }
 
 pub const DOC: Doc =

@@ -22,18 +22,11 @@ pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
     request.reject_query().map_err(bad_request)?;
     let queue = queue_in_path(request)?;
     let group = group_name(Some(request.param("group").map_err(bad_request)?))?;
-    Ok(Command::DeleteGroup {
-        queue,
-        group: required(group, "group")?,
-    })
+    Ok(Command::DeleteGroup { queue, group: required(group, "group")? })
 }
 
 pub(super) fn response(queue: &str, group: &str, deleted: bool) -> JsonResponse {
-    JsonResponse::ok(&DeleteGroupResponse {
-        queue,
-        group,
-        deleted,
-    })
+    JsonResponse::ok(&DeleteGroupResponse { queue, group, deleted })
 }
 
 pub const DOC: Doc =

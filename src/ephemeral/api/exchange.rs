@@ -40,19 +40,11 @@ impl<'a> Fields<'a> for ExchangeBody<'a> {
         let max = limits::EXCHANGE_SUB_REQUESTS_MAX;
         match key {
             0 => {
-                let items = Items {
-                    key: name,
-                    max,
-                    finish: Ok,
-                };
+                let items = Items { key: name, max, finish: Ok };
                 store(&mut self.acks, name, map.next_value_seed(items)?)
             }
             1 => {
-                let items = Items {
-                    key: name,
-                    max,
-                    finish: Ok,
-                };
+                let items = Items { key: name, max, finish: Ok };
                 store(&mut self.pushes, name, map.next_value_seed(items)?)
             }
             _ => {
@@ -89,16 +81,8 @@ pub(super) struct PopBody<'a> {
 
 impl<'a> Fields<'a> for PopBody<'a> {
     const NAME: &'static str = "pop";
-    const KEYS: &'static [&'static str] = &[
-        "queue",
-        "partition",
-        "group",
-        "batch",
-        "timeout",
-        "wait",
-        "autoAck",
-        "commitOnDelivery",
-    ];
+    const KEYS: &'static [&'static str] =
+        &["queue", "partition", "group", "batch", "timeout", "wait", "autoAck", "commitOnDelivery"];
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = Self::KEYS[key];
@@ -106,11 +90,7 @@ impl<'a> Fields<'a> for PopBody<'a> {
             0 => store(&mut self.queue, name, map.next_value_seed(Text(name))?),
             1 | 2 => {
                 let text = map.next_value_seed(NullableText(name))?;
-                let slot = if key == 1 {
-                    &mut self.partition
-                } else {
-                    &mut self.group
-                };
+                let slot = if key == 1 { &mut self.partition } else { &mut self.group };
                 store(slot, name, text)
             }
             3 | 4 => {
@@ -119,11 +99,7 @@ impl<'a> Fields<'a> for PopBody<'a> {
                     .map(|raw| raw.get().parse::<Number>())
                     .transpose()
                     .map_err(|_| type_error(name, "an integer"))?;
-                let slot = if key == 3 {
-                    &mut self.batch
-                } else {
-                    &mut self.timeout
-                };
+                let slot = if key == 3 { &mut self.batch } else { &mut self.timeout };
                 store(slot, name, number)
             }
             _ => {
@@ -320,22 +296,15 @@ mod tests {
             let body = format!(r#"{{"pop":{{"queue":"q",{text}}}}}"#);
             let exchange = decode(BodyBytes::borrowed(body.as_bytes()), 30_000);
             let pop = exchange.map(|exchange| exchange.pop.unwrap());
-            pop.map(|pop| (pop.batch, pop.wait_ms))
-                .map_err(bad_request_text)
+            pop.map(|pop| (pop.batch, pop.wait_ms)).map_err(bad_request_text)
         };
         assert_eq!(pop(r#""batch":0,"wait":true"#), Ok((1, Some(30_000))));
         assert_eq!(pop(r#""batch":-7,"timeout":9"#), Ok((1, None)));
         assert_eq!(pop(r#""batch":1e3"#), Ok((1_000, None)));
         assert_eq!(pop(r#""batch":-0"#), Ok((1, None)));
         assert_eq!(pop(r#""batch":1e99"#), Ok((10_000, None)));
-        assert_eq!(
-            pop(r#""batch":3.0,"wait":true,"timeout":300.0"#),
-            Ok((3, Some(300)))
-        );
-        assert_eq!(
-            pop(r#""wait":true,"timeout":99999999999999999999999"#),
-            Ok((1, Some(300_000)))
-        );
+        assert_eq!(pop(r#""batch":3.0,"wait":true,"timeout":300.0"#), Ok((3, Some(300))));
+        assert_eq!(pop(r#""wait":true,"timeout":99999999999999999999999"#), Ok((1, Some(300_000))));
         for (text, part) in [
             (r#""batch":1.5"#, "pop.batch must be an integer"),
             (r#""batch":"1""#, "pop.batch must be an integer"),

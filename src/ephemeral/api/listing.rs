@@ -71,11 +71,7 @@ impl Listing {
         style: ResponseStyle,
         out: &mut BytesMut,
     ) -> Listing {
-        Listing {
-            tenant,
-            remaining: request,
-            writer: ListWriter::begin(style, out),
-        }
+        Listing { tenant, remaining: request, writer: ListWriter::begin(style, out) }
     }
 
     /// Selects the next page, sized to fit in `bytes_max` of response.
@@ -152,10 +148,7 @@ impl ListWriter {
     pub(super) fn begin(style: ResponseStyle, out: &mut BytesMut) -> ListWriter {
         start_streamed_response(out, &ResponseHead::new(200, JSON, style));
         write_chunk(out, style, |out| put(out, "{\"queues\":["));
-        ListWriter {
-            style,
-            rows_written: 0,
-        }
+        ListWriter { style, rows_written: 0 }
     }
 
     pub(super) fn rows(&mut self, rows: &[QueueRow], out: &mut BytesMut) {
@@ -201,10 +194,7 @@ mod tests {
         let request = decode(&Request::for_test("/", "/", "")).unwrap();
         let (style, out) = (ResponseStyle::CLOSING, &mut BytesMut::new());
         let listing = Listing::begin(TenantId::DEFAULT, request, style, out);
-        for (bytes_max, rows) in [
-            (usize::MAX, 256),
-            (queen_types::limits::UNBUDGETED_BYTES, 8),
-        ] {
+        for (bytes_max, rows) in [(usize::MAX, 256), (queen_types::limits::UNBUDGETED_BYTES, 8)] {
             assert_eq!(listing.next_page(bytes_max).limit, rows);
         }
     }

@@ -94,12 +94,7 @@ impl OptionsView {
     /// Seconds are integers, rounded up so that `ttlSeconds` is 0 only without a TTL.
     pub(super) fn rounded(options: &EffectiveOptions) -> OptionsView {
         OptionsView {
-            ttl_seconds: Some(
-                options
-                    .ttl_ms
-                    .map_or(0, |ms| ms.div_ceil(1_000).max(1))
-                    .into(),
-            ),
+            ttl_seconds: Some(options.ttl_ms.map_or(0, |ms| ms.div_ceil(1_000).max(1)).into()),
             lease_seconds: options.lease_ms.div_ceil(1_000).into(),
             ..OptionsView::exact(options)
         }

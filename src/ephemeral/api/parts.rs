@@ -89,10 +89,7 @@ impl ExchangeLayout {
         let last = &mut parts[self.parts - 1];
         (last.0.pop, last.1.pop) = (exchange.pop, whole.pop);
         let encode = |raw| serde_json::to_vec(&raw).expect("raw values serialize");
-        Ok(parts
-            .into_iter()
-            .map(|(part, raw)| (part, encode(raw).into()))
-            .collect())
+        Ok(parts.into_iter().map(|(part, raw)| (part, encode(raw).into())).collect())
     }
 
     /// Combines the responses of the parts into one. The error of a failed part is repeated for
@@ -135,10 +132,7 @@ impl ExchangeLayout {
 
 /// Returns the status code of an encoded HTTP response.
 pub fn status(response: &[u8]) -> &[u8] {
-    response
-        .split(|&byte| byte == b' ')
-        .nth(1)
-        .unwrap_or_default()
+    response.split(|&byte| byte == b' ').nth(1).unwrap_or_default()
 }
 
 fn body(response: &[u8]) -> &[u8] {
@@ -207,11 +201,7 @@ pub fn listing_part(
             .map(|row| (row.queue.to_string(), QueueView::from(row)))
             .collect(),
         bytes: page.broker_bytes,
-        complete_through: page
-            .rows
-            .last()
-            .filter(|_| page.more)
-            .map(|row| row.queue.to_string()),
+        complete_through: page.rows.last().filter(|_| page.more).map(|row| row.queue.to_string()),
     };
     part.truncate(limit);
     JsonResponse::ok(&part)
@@ -224,28 +214,16 @@ pub fn merge_listings(
     style: ResponseStyle,
     out: &mut BytesMut,
 ) {
-    let mut all = ListingPart {
-        rows: Vec::new(),
-        bytes: 0,
-        complete_through: None,
-    };
+    let mut all = ListingPart { rows: Vec::new(), bytes: 0, complete_through: None };
     for response in responses {
         let Ok(part) = serde_json::from_slice::<ListingPart<&RawValue>>(body(response)) else {
             return relay_response(out, response, style);
         };
         all.rows.extend(part.rows);
         all.bytes = all.bytes.saturating_add(part.bytes);
-        all.complete_through = all
-            .complete_through
-            .into_iter()
-            .chain(part.complete_through)
-            .min();
+        all.complete_through = all.complete_through.into_iter().chain(part.complete_through).min();
     }
-    all.rows.retain(|(name, _)| {
-        all.complete_through
-            .as_ref()
-            .is_none_or(|last| name <= last)
-    });
+    all.rows.retain(|(name, _)| all.complete_through.as_ref().is_none_or(|last| name <= last));
     all.rows.sort_by(|left, right| left.0.cmp(&right.0));
     // Two brokers can report the same queue while they disagree about its owner.
     all.rows.dedup_by(|left, right| left.0 == right.0);

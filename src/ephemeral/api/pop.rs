@@ -21,35 +21,23 @@ pub fn decode<'a>(request: &Request<'a>) -> Result<Command<'a>, RequestError> {
 }
 
 fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, RequestError> {
-    let [
-        queue,
-        partition,
-        batch,
-        wait,
-        timeout,
-        group,
-        auto_ack,
-        commit_on_delivery,
-    ] = query_values(
-        query,
-        [
-            "queue",
-            "partition",
-            "batch",
-            "wait",
-            "timeout",
-            "group",
-            "autoAck",
-            "commitOnDelivery",
-        ],
-    )
-    .map_err(RequestError::bad_request)?;
+    let [queue, partition, batch, wait, timeout, group, auto_ack, commit_on_delivery] =
+        query_values(
+            query,
+            [
+                "queue",
+                "partition",
+                "batch",
+                "wait",
+                "timeout",
+                "group",
+                "autoAck",
+                "commitOnDelivery",
+            ],
+        )
+        .map_err(RequestError::bad_request)?;
     let queue = queue.ok_or_else(|| RequestError::bad_request("queue is required"))?;
-    let batch = clamped_param(
-        "batch",
-        batch.as_deref(),
-        1..=limits::BATCH_ITEMS_MAX as u64,
-    )?;
+    let batch = clamped_param("batch", batch.as_deref(), 1..=limits::BATCH_ITEMS_MAX as u64)?;
     let timeout = clamped_param("timeout", timeout.as_deref(), 0..=limits::POP_WAIT_MS_MAX)?;
     let timeout_ms = timeout.unwrap_or(default_timeout_ms);
     Ok(Pop {
@@ -125,11 +113,7 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
 /// Whether two messages have the same JSON, apart from their sequence numbers and payloads.
 fn has_same_metadata(left: &Delivered, right: &Delivered) -> bool {
     let key = |message: &Delivered| {
-        (
-            message.pushed.to_unix_us() / 1_000,
-            message.expires_at,
-            message.attempts,
-        )
+        (message.pushed.to_unix_us() / 1_000, message.expires_at, message.attempts)
     };
     key(left) == key(right) && Arc::ptr_eq(&left.partition, &right.partition)
 }
@@ -157,15 +141,9 @@ pub(super) fn clamped_param(
     };
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(RequestError::bad_request(format!(
-            "{key} must be a whole number"
-        )));
+        return Err(RequestError::bad_request(format!("{key} must be a whole number")));
     }
-    let number = if text.starts_with('-') {
-        0
-    } else {
-        digits.parse().unwrap_or(u64::MAX)
-    };
+    let number = if text.starts_with('-') { 0 } else { digits.parse().unwrap_or(u64::MAX) };
     Ok(Some(number.clamp(*range.start(), *range.end())))
 }
 
@@ -228,10 +206,7 @@ mod tests {
             assert_eq!(pop.queue.as_str(), "a b");
             assert_eq!(pop.partition.unwrap().as_str(), "p/1");
             assert_eq!(pop.group.as_str(), "g&h");
-            assert_eq!(
-                (pop.batch, pop.wait_ms, pop.auto_ack),
-                (10, Some(2_000), true)
-            );
+            assert_eq!((pop.batch, pop.wait_ms, pop.auto_ack), (10, Some(2_000), true));
         }
     }
 
@@ -272,10 +247,7 @@ mod tests {
             ("queue=q&batch=%zz", "the query is malformed"),
             ("queue=%ff", "the query is malformed"),
             ("queue=q&queue=q", "the query has queue more than once"),
-            (
-                "queue=q&timeout=1&timeout=2",
-                "the query has timeout more than once",
-            ),
+            ("queue=q&timeout=1&timeout=2", "the query has timeout more than once"),
         ] {
             let text = bad_request_text(pop(query).map(|pop| panic!("{pop:?}")).unwrap_err());
             assert!(text.contains(part), "{query}: {text}");

@@ -145,12 +145,7 @@ pub(super) fn validate<'a>(
         }
         payloads.push(body.share_or_copy(raw.get()));
     }
-    Ok(Push {
-        queue,
-        partition,
-        payloads,
-        ttls_ms,
-    })
+    Ok(Push { queue, partition, payloads, ttls_ms })
 }
 
 pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {
@@ -234,52 +229,19 @@ mod tests {
         for (body, part) in [
             ("", "a JSON body is required"),
             (" ", "line 1 column 1"),
-            (
-                "\u{feff}{\"queue\":\"q\",\"messages\":[]}",
-                "line 1 column 1",
-            ),
-            (
-                "{\"queue\":\"q\",\"messages\":[]} x",
-                "trailing characters at line 1",
-            ),
+            ("\u{feff}{\"queue\":\"q\",\"messages\":[]}", "line 1 column 1"),
+            ("{\"queue\":\"q\",\"messages\":[]} x", "trailing characters at line 1"),
             ("{\"queue\":\"q\",\"messages\":[]}{}", "trailing characters"),
             ("{\"queue\":\"q\",\n\"messages\":[}", "line 2 column 13"),
-            (
-                "{\"queue\":\"q\",\"messages\":[{\"payload\":NaN}]}",
-                "line 1 column",
-            ),
-            (
-                "{\"queue\":\"q\",\"messages\":[{\"payload\":01}]}",
-                "line 1 column",
-            ),
-            (
-                "{\"queue\":\"q\",\"messages\":[{\"payload\":\"\n\"}]}",
-                "control character",
-            ),
-            (
-                "{\"queue\":\"q\",\"messages\":[{}]}",
-                "messages[0] has no payload",
-            ),
-            (
-                "{\"queue\":\"q\",\"messages\":[{\"payload\":1,\"payload\":1}]}",
-                "\"payload\"",
-            ),
-            (
-                "{\"queue\":\"q\",\"queue\":\"q\",\"messages\":[]}",
-                "duplicate key \"queue\"",
-            ),
-            (
-                "{\"queue\":\"q\",\"messages\":[],\"messages\":[]}",
-                "duplicate key \"messages\"",
-            ),
-            (
-                "{\"queue\":\"q\",\"qu\\u0065ue\":\"q\",\"messages\":[]}",
-                "duplicate key \"queue\"",
-            ),
-            (
-                "{\"partition\":null,\"partition\":null}",
-                "duplicate key \"partition\"",
-            ),
+            ("{\"queue\":\"q\",\"messages\":[{\"payload\":NaN}]}", "line 1 column"),
+            ("{\"queue\":\"q\",\"messages\":[{\"payload\":01}]}", "line 1 column"),
+            ("{\"queue\":\"q\",\"messages\":[{\"payload\":\"\n\"}]}", "control character"),
+            ("{\"queue\":\"q\",\"messages\":[{}]}", "messages[0] has no payload"),
+            ("{\"queue\":\"q\",\"messages\":[{\"payload\":1,\"payload\":1}]}", "\"payload\""),
+            ("{\"queue\":\"q\",\"queue\":\"q\",\"messages\":[]}", "duplicate key \"queue\""),
+            ("{\"queue\":\"q\",\"messages\":[],\"messages\":[]}", "duplicate key \"messages\""),
+            ("{\"queue\":\"q\",\"qu\\u0065ue\":\"q\",\"messages\":[]}", "duplicate key \"queue\""),
+            ("{\"partition\":null,\"partition\":null}", "duplicate key \"partition\""),
         ] {
             let text = push_error(body);
             assert!(text.contains(part), "{body}: {text}");
@@ -295,36 +257,18 @@ mod tests {
         for (body, part) in [
             ("{\"messages\":[]}", "queue is required"),
             ("{\"queue\":\"q\"}", "messages is required"),
-            (
-                "{\"queue\":null,\"messages\":[]}",
-                "a string as queue at line 1 column 13",
-            ),
+            ("{\"queue\":null,\"messages\":[]}", "a string as queue at line 1 column 13"),
             ("{\"queue\":5,\"messages\":[]}", "a string as queue"),
             ("{\"queue\":\"\\ud800\",\"messages\":[]}", "line 1 column"),
-            (
-                "{\"queue\":\"q\",\"partition\":1,\"messages\":[]}",
-                "as partition",
-            ),
+            ("{\"queue\":\"q\",\"partition\":1,\"messages\":[]}", "as partition"),
             ("{\"queue\":\"q\",\"messages\":{}}", "an array as messages"),
-            (
-                "{\"queue\":\"q\",\"messages\":null}",
-                "an array as messages",
-            ),
-            (
-                "{\"queue\":\"q\",\"messages\":[[1]]}",
-                "an item of messages",
-            ),
+            ("{\"queue\":\"q\",\"messages\":null}", "an array as messages"),
+            ("{\"queue\":\"q\",\"messages\":[[1]]}", "an item of messages"),
             ("{\"queue\":\"q\",\"messages\":[1]}", "an item of messages"),
             ("[\"q\",null,[]]", "the body of a push"),
             ("null", "the body of a push"),
-            (
-                "{\"queue\":\"\",\"messages\":[]}",
-                "queue must not be empty",
-            ),
-            (
-                "{\"queue\":\"a\\nb\",\"messages\":[]}",
-                "queue must not contain control",
-            ),
+            ("{\"queue\":\"\",\"messages\":[]}", "queue must not be empty"),
+            ("{\"queue\":\"a\\nb\",\"messages\":[]}", "queue must not contain control"),
         ] {
             let text = push_error(body);
             assert!(text.contains(part), "{body}: {text}");
@@ -333,10 +277,7 @@ mod tests {
 
     #[test]
     fn errors_truncate_quoted_input() {
-        let body = format!(
-            "{{\"queue\":\"q\",\"messages\":\"{}\"}}",
-            "\u{e9}".repeat(100_000)
-        );
+        let body = format!("{{\"queue\":\"q\",\"messages\":\"{}\"}}", "\u{e9}".repeat(100_000));
         let text = push_error(&body);
         assert!(text.len() < 600, "{}", text.len());
         assert!(text.contains("...\", expected an array"), "{text}");

@@ -16,10 +16,7 @@ use crate::types::{
 use queen_http::ResponseStyle;
 use queen_types::{MonoTime, TenantId};
 
-const STYLE: ResponseStyle = ResponseStyle {
-    keep_alive: true,
-    ..ResponseStyle::CLOSING
-};
+const STYLE: ResponseStyle = ResponseStyle { keep_alive: true, ..ResponseStyle::CLOSING };
 
 const OPTIONS: EffectiveOptions = EffectiveOptions {
     max_bytes: 16_777_216,
@@ -43,11 +40,7 @@ fn name(text: &str) -> QueueName<'_> {
 }
 
 fn ack_command<'a>(acks: &[AckItem<'a>]) -> Command<'a> {
-    Command::Ack(Ack {
-        queue: name("q"),
-        group: GroupName::QUEUE_MODE,
-        acks: acks.to_vec(),
-    })
+    Command::Ack(Ack { queue: name("q"), group: GroupName::QUEUE_MODE, acks: acks.to_vec() })
 }
 
 fn response(command: &Command<'_>, reply: Reply) -> (u16, String) {
@@ -72,11 +65,7 @@ fn row(queue: &str) -> QueueRow {
         bytes: 2,
         partitions: 3,
         groups: 4,
-        drops: DropCounts {
-            bounds: 5,
-            ttl: 6,
-            retry: 7,
-        },
+        drops: DropCounts { bounds: 5, ttl: 6, retry: 7 },
         options: OPTIONS,
         declared: None,
     }
@@ -85,10 +74,7 @@ fn row(queue: &str) -> QueueRow {
 #[test]
 fn pushed() {
     let (status, body) = encode(&Response::Pushed(Pushed::without_ttl(2)));
-    assert_eq!(
-        (status, body.as_str()),
-        (201, r#"{"pushed":2,"expiresAt":null}"#)
-    );
+    assert_eq!((status, body.as_str()), (201, r#"{"pushed":2,"expiresAt":null}"#));
 }
 
 #[test]
@@ -117,10 +103,8 @@ fn popped() {
     let mut out = BytesMut::new();
     pop::write_body(&popped, &mut out);
     assert!(out.ends_with(br#"{"queue":"presence","messages":[]}"#));
-    popped.messages = vec![
-        delivered("room-7", r#"{ "n" : 1.0, "n":1e400}"#),
-        delivered("a\"b:\\c", "null"),
-    ];
+    popped.messages =
+        vec![delivered("room-7", r#"{ "n" : 1.0, "n":1e400}"#), delivered("a\"b:\\c", "null")];
     let (status, body) = encode(&Response::Popped(popped));
     assert_eq!(status, 200);
     let created_at = json!(queen_api::timestamp::Timestamp(MonoTime::ZERO.to_unix_us()));
@@ -144,12 +128,8 @@ fn ack_results_echo_ids() {
         attempts: None,
     };
     let acks = [item("e:9f1:room-7:0"), item("\u{1}\""), item(""), item("x")];
-    let outcomes = vec![
-        AckOutcome::Redelivered,
-        AckOutcome::Unknown,
-        AckOutcome::Acked,
-        AckOutcome::Stale,
-    ];
+    let outcomes =
+        vec![AckOutcome::Redelivered, AckOutcome::Unknown, AckOutcome::Acked, AckOutcome::Stale];
     let (status, body) = response(&ack_command(&acks), Reply::Acked(outcomes));
     assert_eq!(status, 200);
     assert_eq!(
@@ -165,11 +145,7 @@ fn ack_results_echo_ids() {
 #[test]
 #[should_panic(expected = "left == right")]
 fn missing_outcome_panics() {
-    let acks = [AckItem {
-        id: Cow::Borrowed("x"),
-        status: AckStatus::Retry,
-        attempts: None,
-    }];
+    let acks = [AckItem { id: Cow::Borrowed("x"), status: AckStatus::Retry, attempts: None }];
     response(&ack_command(&acks), Reply::Acked(Vec::new()));
 }
 
@@ -187,10 +163,7 @@ fn configure_reports_sent_and_effective_options() {
         options_as_sent: r#"{ "maxLength":1000 }"#.into(),
         stored: false,
     });
-    let reply = Reply::Configured {
-        effective: OPTIONS,
-        durable: false,
-    };
+    let reply = Reply::Configured { effective: OPTIONS, durable: false };
     let (status, body) = response(&configure, reply);
     assert_eq!(status, 201);
     let start = "{\"queue\":\"a\\\"b\",\"options\":{ \"maxLength\":1000 },\"declared\":true,\
@@ -213,11 +186,7 @@ fn configure_reports_sent_and_effective_options() {
         })
     );
     let reply = Reply::Configured {
-        effective: EffectiveOptions {
-            ttl_ms: Some(1_500),
-            policy: Policy::Reject,
-            ..OPTIONS
-        },
+        effective: EffectiveOptions { ttl_ms: Some(1_500), policy: Policy::Reject, ..OPTIONS },
         durable: true,
     };
     let body: Value = serde_json::from_str(&response(&configure, reply).1).unwrap();
@@ -229,22 +198,13 @@ fn configure_reports_sent_and_effective_options() {
 
 #[test]
 fn reset_and_deleted() {
-    let (status, body) = response(
-        &Command::Reset(name("presence")),
-        Reply::Reset { dropped: 4 },
-    );
+    let (status, body) = response(&Command::Reset(name("presence")), Reply::Reset { dropped: 4 });
     assert_eq!(status, 200);
     assert_eq!(body, r#"{"queue":"presence","dropped":4}"#);
-    let reply = Reply::Deleted {
-        deleted: true,
-        declared: false,
-    };
+    let reply = Reply::Deleted { deleted: true, declared: false };
     let (status, body) = response(&Command::Delete(name("reply/42")), reply);
     assert_eq!(status, 200);
-    assert_eq!(
-        body,
-        r#"{"queue":"reply/42","deleted":true,"declared":false}"#
-    );
+    assert_eq!(body, r#"{"queue":"reply/42","deleted":true,"declared":false}"#);
 }
 
 #[test]
@@ -255,36 +215,17 @@ fn depth() {
             pending: 3,
             partitions_pending: 1,
             bytes: 12,
-            drops: DropCounts {
-                bounds: 1,
-                ttl: 2,
-                retry: 3,
-            },
+            drops: DropCounts { bounds: 1, ttl: 2, retry: 3 },
             waiting: 9,
             partitions: vec![
-                PartitionDepth {
-                    partition: Arc::from("a"),
-                    pending: 3,
-                    bytes: 12,
-                },
-                PartitionDepth {
-                    partition: Arc::from("b"),
-                    pending: 0,
-                    bytes: 0,
-                },
+                PartitionDepth { partition: Arc::from("a"), pending: 3, bytes: 12 },
+                PartitionDepth { partition: Arc::from("b"), pending: 0, bytes: 0 },
             ],
-            groups: vec![GroupDepth {
-                group: Arc::from("widget"),
-                pending: 3,
-                skipped: 4,
-            }],
+            groups: vec![GroupDepth { group: Arc::from("widget"), pending: 3, skipped: 4 }],
             charge: Default::default(),
         }))
     };
-    let command = Command::Depth {
-        queue: name("q"),
-        group: None,
-    };
+    let command = Command::Depth { queue: name("q"), group: None };
     let (status, body) = response(&command, reply());
     assert_eq!(status, 200);
     assert_eq!(
@@ -296,10 +237,7 @@ fn depth() {
          {\"group\":\"widget\",\"pending\":3,\"skipped\":4}],\
          \"drops\":{\"bounds\":1,\"ttl\":2,\"retry\":3},\"waiting\":9}"
     );
-    let command = Command::Depth {
-        queue: name("q"),
-        group: GroupName::new(r#"w"1"#).ok(),
-    };
+    let command = Command::Depth { queue: name("q"), group: GroupName::new(r#"w"1"#).ok() };
     let body: Value = serde_json::from_str(&response(&command, reply()).1).unwrap();
     assert_eq!(body["group"], r#"w"1"#);
 }
@@ -312,10 +250,7 @@ const ROW: &str = "{\"queue\":\"a\",\"tier\":\"declared\",\"depth\":1,\"bytes\":
     \"windowBuffer\":{\"ms\":25,\"count\":50}}}";
 
 fn listing_body(pages: &[&[QueueRow]], broker_bytes: u64, next_after: Option<&str>) -> String {
-    let style = ResponseStyle {
-        http_1_0: true,
-        ..ResponseStyle::CLOSING
-    };
+    let style = ResponseStyle { http_1_0: true, ..ResponseStyle::CLOSING };
     let mut out = BytesMut::new();
     let mut writer = ListWriter::begin(style, &mut out);
     for rows in pages {
@@ -330,14 +265,8 @@ fn listing_body(pages: &[&[QueueRow]], broker_bytes: u64, next_after: Option<&st
 fn listing_is_independent_of_paging() {
     let rows = [row("a"), row("b"), row("c")];
     let whole = listing_body(&[&rows], 99, Some("c"));
-    assert_eq!(
-        listing_body(&[&[], &rows[..1], &[], &rows[1..]], 99, Some("c")),
-        whole
-    );
-    assert!(
-        whole.starts_with(&format!(r#"{{"queues":[{ROW},"#)),
-        "{whole}"
-    );
+    assert_eq!(listing_body(&[&[], &rows[..1], &[], &rows[1..]], 99, Some("c")), whole);
+    assert!(whole.starts_with(&format!(r#"{{"queues":[{ROW},"#)), "{whole}");
     let end = r#"],"count":3,"cellBytes":99,"truncated":true,"nextAfter":"c"}"#;
     assert!(whole.ends_with(end), "{whole}");
 }
@@ -371,10 +300,7 @@ fn listing_rounds_seconds_up() {
 
 #[test]
 fn head_omits_body() {
-    let style = ResponseStyle {
-        head_only: true,
-        ..STYLE
-    };
+    let style = ResponseStyle { head_only: true, ..STYLE };
     let mut out = BytesMut::new();
     Response::Pushed(Pushed::without_ttl(1)).write(style, &mut out);
     assert!(out.ends_with(b"\r\n\r\n"));

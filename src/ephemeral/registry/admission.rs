@@ -112,12 +112,7 @@ mod tests {
     const OTHER: TenantId = TenantId::from_u128(2);
 
     fn grant(enabled: bool) -> Grant {
-        Grant {
-            enabled,
-            max_bytes: None,
-            max_queues: None,
-            messages_per_second: None,
-        }
+        Grant { enabled, max_bytes: None, max_queues: None, messages_per_second: None }
     }
 
     #[test]

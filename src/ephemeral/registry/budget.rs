@@ -15,10 +15,7 @@ const UNLIMITED: u64 = u64::MAX;
 
 impl Budget {
     pub fn new(cap: Option<u64>) -> Budget {
-        Budget {
-            used: AtomicU64::new(0),
-            cap: AtomicU64::new(cap.unwrap_or(UNLIMITED)),
-        }
+        Budget { used: AtomicU64::new(0), cap: AtomicU64::new(cap.unwrap_or(UNLIMITED)) }
     }
 
     /// Replaces the cap. Existing reservations remain even if they exceed it.
@@ -29,18 +26,13 @@ impl Budget {
     /// Reserves `amount`. Returns `false` and changes nothing if it would exceed the cap.
     pub fn reserve(&self, amount: u64) -> bool {
         let next = |used| self.next(used, amount);
-        self.used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
-            .is_ok()
+        self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 
     /// Reserves `amount`, ignoring the cap.
     pub(super) fn force_reserve(&self, amount: u64) {
         let before = self.used.fetch_add(amount, Ordering::Relaxed);
-        assert!(
-            before.checked_add(amount).is_some(),
-            "budget counter overflow"
-        );
+        assert!(before.checked_add(amount).is_some(), "budget counter overflow");
     }
 
     /// Whether `amount` currently fits. Advisory: another core may reserve it first.

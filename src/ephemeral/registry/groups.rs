@@ -109,9 +109,8 @@ impl SharedGroup {
 
     /// Publishes the number of messages available on `shard` and returns the previous value.
     pub fn set_available(&self, shard: u16, shards: u16, count: u32) -> u32 {
-        let counts = self
-            .available
-            .get_or_init(|| (0..shards).map(|_| AtomicU32::new(0)).collect());
+        let counts =
+            self.available.get_or_init(|| (0..shards).map(|_| AtomicU32::new(0)).collect());
         let before = counts[usize::from(shard)].swap(count, Ordering::SeqCst);
         self.set_ready(shard, count > 0);
         before
@@ -192,19 +191,13 @@ impl GroupList {
     }
 
     pub(super) fn overhead_bytes(&self) -> i64 {
-        lock(&self.groups)
-            .iter()
-            .map(|group| group.overhead_bytes())
-            .sum()
+        lock(&self.groups).iter().map(|group| group.overhead_bytes()).sum()
     }
 
     pub(super) fn count(&self) -> usize {
         match self.replacements() {
             0 => self.version() as usize,
-            _ => lock(&self.groups)
-                .iter()
-                .filter(|group| !group.is_deleted())
-                .count(),
+            _ => lock(&self.groups).iter().filter(|group| !group.is_deleted()).count(),
         }
     }
 
@@ -234,9 +227,8 @@ impl GroupList {
         overhead: &Overhead,
     ) -> Result<u32, RequestError> {
         let mut groups = lock(&self.groups);
-        if let Some(position) = groups
-            .iter()
-            .position(|known| &*known.name == name && !known.is_deleted())
+        if let Some(position) =
+            groups.iter().position(|known| &*known.name == name && !known.is_deleted())
         {
             return Ok(position as u32);
         }

@@ -93,9 +93,9 @@ impl RegistryConfig {
             queue_expires_ms: requested.queue_expires_ms,
             group_expires_ms: requested.group_expires_ms.or(self.group_expires_ms),
             lease_ms: clamp(requested.lease_ms, self.lease_ms, limits::LEASE_MS_MAX),
-            retry_limit: requested.retry_limit.map_or(self.retry_limit, |limit| {
-                limit.min(limits::RETRY_LIMIT_MAX) as u32
-            }),
+            retry_limit: requested
+                .retry_limit
+                .map_or(self.retry_limit, |limit| limit.min(limits::RETRY_LIMIT_MAX) as u32),
             window_buffer,
         }
     }
@@ -164,18 +164,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl QueueRegistry {
     pub fn new(config: RegistryConfig) -> QueueRegistry {
-        let requested = QueueOptions {
-            policy: Policy::Reject,
-            ..QueueOptions::default()
-        };
+        let requested = QueueOptions { policy: Policy::Reject, ..QueueOptions::default() };
         let effective = config.effective(&requested);
         QueueRegistry {
             config,
-            implicit: Arc::new(Configuration {
-                tier: Tier::Implicit,
-                declared: None,
-                effective,
-            }),
+            implicit: Arc::new(Configuration { tier: Tier::Implicit, declared: None, effective }),
             rules: ArcSwap::default(),
             broker: Budget::new(Some(config.broker_bytes)),
             overhead: Arc::new(Overhead::new(config.broker_bytes)),
@@ -281,11 +274,8 @@ impl QueueRegistry {
                 text: "tenant limit reached; raise QUEEN_KV_MAX_TENANTS",
             });
         }
-        let shared = Arc::new(SharedTenant::new(
-            tenant,
-            self.config.rate,
-            Arc::clone(&self.overhead),
-        ));
+        let shared =
+            Arc::new(SharedTenant::new(tenant, self.config.rate, Arc::clone(&self.overhead)));
         shared.set_grant(self.admission.grant_of(tenant).as_ref());
         tenants.insert(tenant, Arc::clone(&shared));
         Ok(shared)
@@ -487,9 +477,7 @@ impl QueueRegistry {
     /// Returns up to `limit` of a tenant's declared queues.
     pub fn declared(&self, tenant: TenantId, limit: usize) -> Vec<Arc<SharedQueue>> {
         let declared = lock(&self.declared);
-        let matching = declared
-            .values()
-            .filter(|queue| queue.tenant().id() == tenant);
+        let matching = declared.values().filter(|queue| queue.tenant().id() == tenant);
         matching.take(limit).map(Arc::clone).collect()
     }
 
@@ -631,10 +619,7 @@ mod tests {
 
     #[test]
     fn required_grant_is_enforced() {
-        let registry = QueueRegistry::new(RegistryConfig {
-            require_grant: true,
-            ..config()
-        });
+        let registry = QueueRegistry::new(RegistryConfig { require_grant: true, ..config() });
         let rejected = registry.admits(TenantId::DEFAULT);
         assert!(matches!(rejected, Err(RequestError::Unavailable { .. })));
         registry.set_grants(vec![(TenantId::DEFAULT, grant_with_max_queues(1))]);
@@ -646,10 +631,7 @@ mod tests {
     #[test]
     fn default_rate_applies_without_granted_rate() {
         let registry = QueueRegistry::new(RegistryConfig {
-            rate: Some(RateLimit {
-                per_second: 1,
-                burst: 2,
-            }),
+            rate: Some(RateLimit { per_second: 1, burst: 2 }),
             ..config()
         });
         let tenant = registry.tenant(TenantId::DEFAULT).expect("a tenant");
@@ -663,13 +645,9 @@ mod tests {
         let registry = registry();
         let tenant = registry.tenant(TenantId::DEFAULT).expect("within quota");
         for number in 0..100 {
-            registry
-                .find_or_create(0, &tenant, &format!("q{number:03}"))
-                .expect("within quota");
+            registry.find_or_create(0, &tenant, &format!("q{number:03}")).expect("within quota");
         }
-        registry
-            .find_or_create(0, &tenant, "zebra")
-            .expect("within quota");
+        registry.find_or_create(0, &tenant, "zebra").expect("within quota");
         let (page, more) = registry.page(TenantId::DEFAULT, None, "q", 40);
         assert_eq!((page.len(), more), (40, true));
         assert_eq!(page[0].name().as_ref(), "q000");
@@ -708,17 +686,13 @@ mod tests {
     fn queue_with_waiter_is_not_collected() {
         let registry = registry();
         let tenant = registry.tenant(TenantId::DEFAULT).expect("within quota");
-        let queue = registry
-            .find_or_create(0, &tenant, "q")
-            .expect("within quota");
+        let queue = registry.find_or_create(0, &tenant, "q").expect("within quota");
         assert!(queue.add_waiter());
         assert!(!registry.collect(&queue));
         queue.remove_waiter();
         assert!(registry.collect(&queue));
         assert!(!queue.add_waiter(), "a dead queue accepts no waiters");
-        let next = registry
-            .find_or_create(0, &tenant, "q")
-            .expect("within quota");
+        let next = registry.find_or_create(0, &tenant, "q").expect("within quota");
         assert!(next.generation() > queue.generation());
     }
 
@@ -742,15 +716,9 @@ mod tests {
     #[test]
     fn tenants_are_bounded() {
         let registry = registry();
-        for text in [
-            "00000000-0000-0000-0000-000000000002",
-            "00000000-0000-0000-0000-000000000003",
-        ] {
-            assert!(
-                registry
-                    .tenant(TenantId::parse(text).expect("a UUID"))
-                    .is_ok()
-            );
+        for text in ["00000000-0000-0000-0000-000000000002", "00000000-0000-0000-0000-000000000003"]
+        {
+            assert!(registry.tenant(TenantId::parse(text).expect("a UUID")).is_ok());
         }
         assert!(registry.tenant(TenantId::DEFAULT).is_err());
     }

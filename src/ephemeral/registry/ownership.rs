@@ -62,8 +62,7 @@ impl QueueRegistry {
         }
         let has_peers = next.peers().next().is_some();
         if has_peers || previous.local.is_some() {
-            self.generation
-                .fetch_add(GENERATIONS_PER_OWNERSHIP, Ordering::Relaxed);
+            self.generation.fetch_add(GENERATIONS_PER_OWNERSHIP, Ordering::Relaxed);
         }
         // Queues that move to this broker are wiped too: a request that raced with an earlier move
         // may have left messages.
@@ -81,10 +80,7 @@ impl QueueRegistry {
     fn wipe_matching(&self, has_moved: impl Fn(PlacementKey) -> bool) {
         for stripe in &self.stripes {
             let queues = Vec::from_iter(
-                lock(stripe)
-                    .queues
-                    .iter()
-                    .map(|QueueByName(queue)| Arc::clone(queue)),
+                lock(stripe).queues.iter().map(|QueueByName(queue)| Arc::clone(queue)),
             );
             queues
                 .iter()
@@ -111,9 +107,7 @@ impl QueueRegistry {
         } else if !stripe.is_counted(key) {
             self.release_queue(queue.tenant());
         }
-        self.ownership
-            .wiped_partitions
-            .fetch_add(partitions, Ordering::Relaxed);
+        self.ownership.wiped_partitions.fetch_add(partitions, Ordering::Relaxed);
         for shard in cores_of(queue.shards()) {
             lock(&self.ownership.wiped[usize::from(shard)]).push(QueueRef {
                 tenant: key.0,

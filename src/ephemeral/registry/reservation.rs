@@ -81,11 +81,7 @@ impl QueueRegistry {
         let key = QueueKey(tenant.id(), Arc::clone(&name));
         *stripe.reserved.entry(key).or_default() += 1;
         drop(stripe);
-        Ok(Some(QueueReservation {
-            registry: Arc::clone(self),
-            tenant,
-            name,
-        }))
+        Ok(Some(QueueReservation { registry: Arc::clone(self), tenant, name }))
     }
 
     fn release_reservation(&self, tenant: &SharedTenant, name: &str) {
@@ -209,16 +205,11 @@ mod tests {
     #[test]
     fn stored_queues_may_exceed_quota() {
         let registry = registry(1);
-        let options = QueueOptions {
-            max_length: Some(7),
-            ..QueueOptions::default()
-        };
+        let options = QueueOptions { max_length: Some(7), ..QueueOptions::default() };
         for name in ["a", "b", "b"] {
             assert_eq!(registry.load(TENANT, name, &options), Ok(()));
         }
-        let stored = registry
-            .reserve_stored_queue(TENANT, "c")
-            .expect("within quota");
+        let stored = registry.reserve_stored_queue(TENANT, "c").expect("within quota");
         registry.create_reserved(stored.expect("a reservation"), &options);
         assert_eq!(queue_counts(&registry), (3, 3));
         let queue = registry.peek(TENANT, "c").expect("a queue");
@@ -228,10 +219,7 @@ mod tests {
             let queue = registry.peek(TENANT, name).expect("a queue");
             assert!(registry.delete(&queue));
         }
-        assert!(
-            create(&registry, "d").is_err(),
-            "the grant is still used up"
-        );
+        assert!(create(&registry, "d").is_err(), "the grant is still used up");
         let queue = registry.peek(TENANT, "c").expect("a queue");
         assert!(registry.delete(&queue));
         assert_eq!(create(&registry, "d"), Ok(()));

@@ -32,12 +32,9 @@ impl QueueRegistry {
     ) -> BTreeSet<TenantId> {
         let old = self.rules.rcu(|rules| update(rules));
         let new = self.rules.load_full();
-        let tenants = [&old, &new].into_iter().flat_map(|rules| {
-            rules
-                .policies
-                .tenants()
-                .chain(rules.defaults.keys().copied())
-        });
+        let tenants = [&old, &new]
+            .into_iter()
+            .flat_map(|rules| rules.policies.tenants().chain(rules.defaults.keys().copied()));
         tenants
             .filter(|&tenant| {
                 old.policies.of(tenant) != new.policies.of(tenant)
@@ -54,10 +51,7 @@ impl QueueRegistry {
         after: Option<&str>,
     ) -> (Vec<Arc<SharedQueue>>, Option<Arc<str>>) {
         let (mut queues, more) = self.page(tenant, after, "", REMATCH_PAGE_QUEUES);
-        let last = queues
-            .last()
-            .filter(|_| more)
-            .map(|queue| Arc::clone(queue.name()));
+        let last = queues.last().filter(|_| more).map(|queue| Arc::clone(queue.name()));
         queues.retain(|queue| {
             // Excludes a concurrent declaration.
             let _stripe = lock(self.stripe((tenant, queue.name())));
@@ -80,13 +74,8 @@ impl QueueRegistry {
         declared: Option<&QueueOptions>,
     ) -> Arc<Configuration> {
         let rules = self.rules.load();
-        let policy = rules
-            .policies
-            .definition(tenant, QueueClass::Ephemeral, name);
-        let mut options = declared
-            .or(rules.defaults.get(&tenant))
-            .copied()
-            .unwrap_or_default();
+        let policy = rules.policies.definition(tenant, QueueClass::Ephemeral, name);
+        let mut options = declared.or(rules.defaults.get(&tenant)).copied().unwrap_or_default();
         options.ttl_ms = lower_limit(options.ttl_ms, policy.message_ttl_ms);
         options.queue_expires_ms = lower_limit(options.queue_expires_ms, policy.expires_ms);
         if declared.is_none() && options == QueueOptions::default() {

@@ -71,8 +71,7 @@ impl SharedTenant {
     /// Changing the rate refills the token bucket.
     pub(super) fn set_grant(&self, grant: Option<&Grant>) {
         self.budget.set_cap(grant.and_then(|grant| grant.max_bytes));
-        self.queues
-            .set_cap(grant.and_then(|grant| grant.max_queues));
+        self.queues.set_cap(grant.and_then(|grant| grant.max_queues));
         let rate = grant.and_then(|grant| grant.messages_per_second);
         let rate = rate.unwrap_or(NOT_GRANTED);
         if self.granted_rate.swap(rate, Ordering::Relaxed) != rate {
@@ -108,10 +107,7 @@ impl SharedTenant {
                         raise it",
                 });
             }
-            rate => Some(RateLimit {
-                per_second: rate,
-                burst: rate,
-            }),
+            rate => Some(RateLimit { per_second: rate, burst: rate }),
         };
         let Some(limit) = limit else {
             return Ok(());
@@ -238,11 +234,7 @@ impl SharedQueue {
     }
 
     fn oldest_per_shard(&self) -> Option<&[AtomicU64]> {
-        self.cold
-            .get()?
-            .oldest
-            .get()
-            .map(|oldest_per_shard| &**oldest_per_shard)
+        self.cold.get()?.oldest.get().map(|oldest_per_shard| &**oldest_per_shard)
     }
 
     pub fn tenant(&self) -> &Arc<SharedTenant> {
@@ -303,10 +295,7 @@ impl SharedQueue {
 
     /// Publishes a lower bound on the time at which `shard` can next expire a message.
     pub fn set_next_expiry(&self, shard: u16, shards: u16, at: MonoTime) {
-        let times = self
-            .cold()
-            .next_expiry
-            .get_or_init(|| times_per_shard(shards));
+        let times = self.cold().next_expiry.get_or_init(|| times_per_shard(shards));
         times[usize::from(shard)].store(at.as_us(), Ordering::Release);
     }
 
@@ -319,19 +308,13 @@ impl SharedQueue {
     /// Restarts the period of `queueExpiresMs`, if the queue has that option.
     pub fn renew(&self, now: MonoTime) {
         if self.configuration().effective.queue_expires_ms.is_some() {
-            self.cold()
-                .renewed_us
-                .fetch_max(now.as_us(), Ordering::Relaxed);
+            self.cold().renewed_us.fetch_max(now.as_us(), Ordering::Relaxed);
         }
     }
 
     /// Time of the last [`Self::renew`].
     pub fn renewed(&self) -> MonoTime {
-        MonoTime::from_us(
-            self.cold
-                .get()
-                .map_or(0, |cold| cold.renewed_us.load(Ordering::Relaxed)),
-        )
+        MonoTime::from_us(self.cold.get().map_or(0, |cold| cold.renewed_us.load(Ordering::Relaxed)))
     }
 
     /// Reserves queue capacity. Returns `Ok(false)` and changes nothing if a limit would be
@@ -360,29 +343,15 @@ impl SharedQueue {
         };
         let length_fits = fits(self.state.load(Ordering::Acquire)).is_some();
         if !length_fits
-            || self
-                .bytes
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, bytes_fit)
-                .is_err()
+            || self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, bytes_fit).is_err()
         {
-            return if self.is_dead() {
-                Err(QueueRemoved)
-            } else {
-                Ok(false)
-            };
+            return if self.is_dead() { Err(QueueRemoved) } else { Ok(false) };
         }
-        match self
-            .state
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, fits)
-        {
+        match self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) {
             Ok(_) => Ok(true),
             Err(state) => {
                 self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-                if state & DEAD == 0 {
-                    Ok(false)
-                } else {
-                    Err(QueueRemoved)
-                }
+                if state & DEAD == 0 { Ok(false) } else { Err(QueueRemoved) }
             }
         }
     }
@@ -390,10 +359,7 @@ impl SharedQueue {
     /// Releases capacity obtained from [`Self::reserve`].
     pub fn release(&self, messages: u64, bytes: u64) {
         let state = self.state.fetch_sub(messages * MESSAGE, Ordering::AcqRel);
-        assert!(
-            state / MESSAGE >= messages,
-            "released {messages} messages in state {state:#x}"
-        );
+        assert!(state / MESSAGE >= messages, "released {messages} messages in state {state:#x}");
         let used = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         assert!(used >= bytes, "released {bytes} of {used} bytes");
     }
@@ -401,9 +367,7 @@ impl SharedQueue {
     /// Counts a parked pop. Returns `false` if the queue is dead.
     pub fn add_waiter(&self) -> bool {
         let add = |state: u64| (state & DEAD == 0).then_some(state + WAITER);
-        self.state
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, add)
-            .is_ok()
+        self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).is_ok()
     }
 
     pub fn remove_waiter(&self) {
@@ -413,9 +377,7 @@ impl SharedQueue {
 
     /// Marks the queue dead if it has no messages and no waiters. Returns whether it did.
     pub(super) fn mark_dead_if_unused(&self) -> bool {
-        self.state
-            .compare_exchange(0, DEAD, Ordering::AcqRel, Ordering::Acquire)
-            .is_ok()
+        self.state.compare_exchange(0, DEAD, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
     /// Marks the queue dead regardless of its contents, which the shards free once they notice.
@@ -521,8 +483,7 @@ impl SharedQueue {
     /// # Errors
     /// [`RequestError::QuotaExceeded`] if the queue has reached its group limit.
     pub fn register_group(&self, name: &str) -> Result<u32, RequestError> {
-        self.groups
-            .register(name, &self.shards, &self.tenant.overhead)
+        self.groups.register(name, &self.shards, &self.tenant.overhead)
     }
 }
 

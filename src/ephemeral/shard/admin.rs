@@ -27,9 +27,8 @@ impl Shard {
     ) -> Result<Option<Reply>, RequestError> {
         let name = configure.queue.as_str();
         // A persisted declaration must be applied even if the tenant is now over its queue quota.
-        let reservation = configure
-            .stored
-            .then(|| self.registry.reserve_stored_queue(tenant, name));
+        let reservation =
+            configure.stored.then(|| self.registry.reserve_stored_queue(tenant, name));
         let _reservation = reservation.transpose()?;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let queue = self.find_or_create_queue(now, tenant, name, effects)?;
@@ -40,10 +39,7 @@ impl Shard {
             };
             shared.renew(now);
             self.reload_options(now, queue, effects);
-            let reply = Reply::Configured {
-                effective,
-                durable: configure.stored,
-            };
+            let reply = Reply::Configured { effective, durable: configure.stored };
             return Ok(self.scatter(request_id, &shared, &ShardOp::Configure, reply, effects));
         }
         Err(Shard::REMOVED_REPEATEDLY)
@@ -130,11 +126,7 @@ impl Shard {
         self.publish_oldest(queue);
         self.mark_window_dirty(queue);
         let local = &mut self.queues[queue];
-        if local.is_sweeping {
-            0
-        } else {
-            std::mem::take(&mut local.reset_dropped)
-        }
+        if local.is_sweeping { 0 } else { std::mem::take(&mut local.reset_dropped) }
     }
 
     /// Deletes a queue. Its parked pops move to a new implicit queue with the same name.
@@ -146,10 +138,7 @@ impl Shard {
         name: &str,
         effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
-        let not_found = Reply::Deleted {
-            deleted: false,
-            declared: false,
-        };
+        let not_found = Reply::Deleted { deleted: false, declared: false };
         let Some(queue) = self.find_queue(now, tenant, name, effects) else {
             return Some(not_found);
         };
@@ -161,10 +150,7 @@ impl Shard {
             // Another thread collected the queue, or replaced it because it moved.
             return self.delete(now, request_id, tenant, name, effects);
         }
-        let reply = Reply::Deleted {
-            deleted: true,
-            declared,
-        };
+        let reply = Reply::Deleted { deleted: true, declared };
         self.scatter(request_id, &shared, &ShardOp::Delete, reply, effects)
     }
 
@@ -183,18 +169,11 @@ impl Shard {
         if self.waiters.len() < local.partitions.len() * local.groups.len().max(1) {
             return self.waiters.on_queue(queue);
         }
-        let mut waiter_ids: Vec<WaiterId> = local
-            .groups
-            .iter()
-            .flat_map(|group| group.waiters.iter().copied())
-            .collect();
+        let mut waiter_ids: Vec<WaiterId> =
+            local.groups.iter().flat_map(|group| group.waiters.iter().copied()).collect();
         for ring in local.partitions.rings() {
             let groups = &self.rings[ring].groups;
-            waiter_ids.extend(
-                groups
-                    .iter()
-                    .flat_map(|group| group.waiters.iter().copied()),
-            );
+            waiter_ids.extend(groups.iter().flat_map(|group| group.waiters.iter().copied()));
         }
         waiter_ids.sort_unstable();
         waiter_ids
@@ -223,16 +202,9 @@ impl Shard {
             let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
             let group =
                 Arc::clone(self.queues[queue].groups[waiter.selector.group as usize].name());
-            let partition = waiter
-                .selector
-                .ring
-                .map(|ring| Arc::clone(&self.rings[ring].partition));
-            parked.push(DetachedWaiter {
-                waiter_id,
-                waiter,
-                group,
-                partition,
-            });
+            let partition =
+                waiter.selector.ring.map(|ring| Arc::clone(&self.rings[ring].partition));
+            parked.push(DetachedWaiter { waiter_id, waiter, group, partition });
         }
         parked
     }
@@ -247,18 +219,10 @@ impl Shard {
         parked: DetachedWaiter,
         effects: &mut Vec<Effect>,
     ) {
-        let DetachedWaiter {
-            waiter_id,
-            waiter,
-            group,
-            partition,
-        } = parked;
+        let DetachedWaiter { waiter_id, waiter, group, partition } = parked;
         if !self.registry.owns(tenant, name) {
             let reply = Reply::Popped(self.no_messages(tenant, name));
-            return effects.push(Effect::Reply {
-                request_id: waiter.request_id,
-                reply,
-            });
+            return effects.push(Effect::Reply { request_id: waiter.request_id, reply });
         }
         let mut failure = Shard::REMOVED_REPEATEDLY;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
@@ -270,21 +234,14 @@ impl Shard {
                         break;
                     }
                 };
-            let waiter = Waiter {
-                selector,
-                window_closes: None,
-                ..waiter
-            };
+            let waiter = Waiter { selector, window_closes: None, ..waiter };
             if self.park(now, waiter_id, waiter) {
                 self.serve_reparked(now, selector, waiter_id, effects);
                 return;
             }
         }
         let reply = Reply::Rejected(failure);
-        effects.push(Effect::Reply {
-            request_id: waiter.request_id,
-            reply,
-        });
+        effects.push(Effect::Reply { request_id: waiter.request_id, reply });
     }
 
     /// Serves a pop that was just re-parked: other cores may already have pushed to the new queue.
@@ -307,9 +264,7 @@ impl Shard {
     /// Returns one page of the queue listing.
     pub fn page(&self, tenant: TenantId, list: &ListQueues<'_>) -> QueuePage {
         let after = list.after.as_deref();
-        let (queues, more) = self
-            .registry
-            .page(tenant, after, &list.prefix, list.limit as usize);
+        let (queues, more) = self.registry.page(tenant, after, &list.prefix, list.limit as usize);
         let row = |shared: &Arc<SharedQueue>| {
             let configuration = shared.configuration();
             QueueRow {
@@ -325,11 +280,7 @@ impl Shard {
             }
         };
         let rows = queues.iter().map(row).collect();
-        QueuePage {
-            rows,
-            more,
-            broker_bytes: self.registry.broker().used(),
-        }
+        QueuePage { rows, more, broker_bytes: self.registry.broker().used() }
     }
 
     /// Reports a queue's backlog. Does not count as activity for idle collection.
@@ -346,14 +297,9 @@ impl Shard {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
         let charge = self.reserve_depth(request_id.peer(), queue)?;
-        let depth = Depth {
-            charge,
-            ..self.local_depth(now, queue, group_filter, effects)
-        };
+        let depth = Depth { charge, ..self.local_depth(now, queue, group_filter, effects) };
         let shared = Arc::clone(&self.queues[queue].shared);
-        let op = ShardOp::Depth {
-            group: group_filter.map(Arc::from),
-        };
+        let op = ShardOp::Depth { group: group_filter.map(Arc::from) };
         let reply = Reply::Depth(Box::new(depth));
         Ok(self.scatter(request_id, &shared, &op, reply, effects))
     }

@@ -124,11 +124,7 @@ impl Shard {
         request_id: RequestId,
         push: &mut Push<'_>,
     ) -> Result<(), RequestError> {
-        let blocked = self
-            .blocked
-            .queues
-            .get_mut(&token)
-            .expect("a request is waiting");
+        let blocked = self.blocked.queues.get_mut(&token).expect("a request is waiting");
         let pushes_max = if blocked.is_postponed {
             limits::POSTPONED_PUSHES_MAX
         } else {
@@ -138,9 +134,7 @@ impl Shard {
             return Err(TOO_MANY_PUSHES);
         }
         let needed = CapacityRequest::new(push, token);
-        blocked
-            .pushes
-            .push_back(blocked_push(now, request_id, push, needed));
+        blocked.pushes.push_back(blocked_push(now, request_id, push, needed));
         Ok(())
     }
 
@@ -149,8 +143,7 @@ impl Shard {
     /// shard to ask, so no reply will come.
     fn schedule_retry(&mut self, retry_at: MonoTime, token: u64, mut blocked: BlockedQueue) {
         blocked.retry_at = retry_at;
-        self.deadlines
-            .insert(blocked.retry_at, DeadlineKind::BlockedPush(token));
+        self.deadlines.insert(blocked.retry_at, DeadlineKind::BlockedPush(token));
         let name = QueueName(blocked.tenant, Arc::clone(&blocked.name));
         self.blocked.by_name.insert(name, token);
         self.blocked.queues.insert(token, blocked);
@@ -202,10 +195,7 @@ impl Shard {
                     return true;
                 }
             };
-            effects.push(Effect::Reply {
-                request_id: first.request_id,
-                reply,
-            });
+            effects.push(Effect::Reply { request_id: first.request_id, reply });
         }
         let finished = blocked.pushes.is_empty();
         if !finished {
@@ -219,16 +209,11 @@ const EVICTION_TIMEOUT: RequestError = RequestError::Overloaded {
     text: "timed out evicting the queue's oldest messages; retry shortly",
 };
 
-const TOO_MANY_PUSHES: RequestError = RequestError::Overloaded {
-    text: "too many pushes are waiting for this queue; retry shortly",
-};
+const TOO_MANY_PUSHES: RequestError =
+    RequestError::Overloaded { text: "too many pushes are waiting for this queue; retry shortly" };
 
 fn retry_time(now: MonoTime, needed: &CapacityRequest) -> MonoTime {
-    now.after_ms(if needed.steps == 0 {
-        SLICE_INTERVAL_MS
-    } else {
-        RETRY_INTERVAL_MS
-    })
+    now.after_ms(if needed.steps == 0 { SLICE_INTERVAL_MS } else { RETRY_INTERVAL_MS })
 }
 
 fn blocked_push(

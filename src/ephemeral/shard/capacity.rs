@@ -47,11 +47,7 @@ impl CapacityRequest {
     pub(super) fn new(push: &Push<'_>, token: u64) -> CapacityRequest {
         CapacityRequest {
             messages: push.payloads.len() as u64,
-            bytes: push
-                .payloads
-                .iter()
-                .map(|payload| payload.len() as u64)
-                .sum(),
+            bytes: push.payloads.iter().map(|payload| payload.len() as u64).sum(),
             token,
             budgets_reserved: false,
             steps: 0,
@@ -196,9 +192,7 @@ impl Shard {
         if !fits && needed.steps == 0 {
             return true;
         }
-        let remote = self.queues[queue]
-            .shared
-            .expired_elsewhere(self.settings.shard, now);
+        let remote = self.queues[queue].shared.expired_elsewhere(self.settings.shard, now);
         let Some(shard) = remote.filter(|_| !fits) else {
             return false;
         };
@@ -260,10 +254,7 @@ impl Shard {
                 (None, _) => {
                     // Concurrent pushes have reserved the capacity but not stored their messages
                     // yet.
-                    assert!(
-                        self.settings.shards > 1,
-                        "queue is full but has nothing to evict"
-                    );
+                    assert!(self.settings.shards > 1, "queue is full but has nothing to evict");
                     return ReserveOutcome::Blocked;
                 }
             }
@@ -336,21 +327,14 @@ impl Shard {
                 && options.policy == Policy::DropOldest
                 && !self.fits_queue(queue, request.messages, request.bytes)
                 && let Some((oldest, ring)) = self.queues[queue].oldest()
-                && self
-                    .oldest_elsewhere(queue)
-                    .is_none_or(|(_, pushed_at)| oldest <= pushed_at)
+                && self.oldest_elsewhere(queue).is_none_or(|(_, pushed_at)| oldest <= pushed_at)
             {
                 self.evict_oldest(now, ring, &mut steps);
             }
             self.publish_oldest(queue);
         }
-        let message = ShardMessage::EvictDone {
-            token: request.token,
-        };
-        effects.push(Effect::Send {
-            shard: from,
-            message,
-        });
+        let message = ShardMessage::EvictDone { token: request.token };
+        effects.push(Effect::Send { shard: from, message });
     }
 
     fn fits_queue(&self, queue: u32, messages: u64, bytes: u64) -> bool {
@@ -363,9 +347,7 @@ impl Shard {
     #[inline]
     fn reserve_in_queue(&self, queue: u32, needed: &CapacityRequest) -> Result<bool, QueueRemoved> {
         let queue = &self.queues[queue];
-        queue
-            .shared
-            .reserve(needed.messages, needed.bytes, &queue.options)
+        queue.shared.reserve(needed.messages, needed.bytes, &queue.options)
     }
 
     fn queue_full(&self, queue: u32, bytes: u64) -> RequestError {
@@ -376,11 +358,7 @@ impl Shard {
         } else {
             ("maxLength", options.max_length)
         };
-        RequestError::QueueFull {
-            queue: shared.name().clone(),
-            option: bound,
-            limit,
-        }
+        RequestError::QueueFull { queue: shared.name().clone(), option: bound, limit }
     }
 
     pub(super) fn reserve_budgets(&self, queue: u32, bytes: u64) -> Result<(), RequestError> {
@@ -419,19 +397,13 @@ impl Shard {
     ) -> bool {
         while !self.fits_queue(queue, messages, bytes) || self.check_budgets(queue, bytes).is_err()
         {
-            let Some((_, ring)) = self.queues[queue]
-                .by_expiry
-                .first()
-                .filter(|&(at, _)| at <= now && *steps > 0)
+            let Some((_, ring)) =
+                self.queues[queue].by_expiry.first().filter(|&(at, _)| at <= now && *steps > 0)
             else {
                 return false;
             };
             let is_finished = self.refresh_ring_within(now, ring, steps, effects);
-            *steps = if is_finished {
-                steps.saturating_sub(1)
-            } else {
-                0
-            };
+            *steps = if is_finished { steps.saturating_sub(1) } else { 0 };
             self.arm_ring(now, ring);
         }
         true

@@ -50,8 +50,7 @@ impl Shard {
     fn schedule_ready_notification(&mut self, queue: u32, group: u32) {
         let local = &self.queues[queue];
         if local.home != self.settings.shard {
-            self.ready_notifications
-                .push((queue, local.shared.generation(), group));
+            self.ready_notifications.push((queue, local.shared.generation(), group));
         }
     }
 
@@ -119,10 +118,7 @@ impl Shard {
             owners,
             waits: requester.waits,
         });
-        effects.push(Effect::Send {
-            shard: next,
-            message,
-        });
+        effects.push(Effect::Send { shard: next, message });
     }
 
     /// Unparks a waiter and starts a cross-shard pop for it.
@@ -136,18 +132,11 @@ impl Shard {
     ) {
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
         let (selector, take) = (waiter.selector, waiter.take_params());
-        let requester = Requester {
-            request_id: waiter.request_id,
-            waits: waiter.waits,
-            first,
-        };
+        let requester = Requester { request_id: waiter.request_id, waits: waiter.waits, first };
         if let Some(reply) =
             self.start_cross_shard_pop(now, selector, take, ready_mask, requester, effects)
         {
-            effects.push(Effect::Reply {
-                request_id: waiter.request_id,
-                reply,
-            });
+            effects.push(Effect::Reply { request_id: waiter.request_id, reply });
         }
     }
 
@@ -201,20 +190,13 @@ impl Shard {
             is_over_budget = self.response_size.is_full;
             pop.popped.charge = self.charge_response(pop.request_id.peer(), &pop.popped.messages);
             windowed = self.queues[queue].has_window();
-            let selector = RingSelector {
-                queue,
-                ring: None,
-                group: pop.popped.group,
-            };
+            let selector = RingSelector { queue, ring: None, group: pop.popped.group };
             if self.is_interrupted(selector) && pop.popped.messages.is_empty() {
                 // The pop ran out of steps. Sending it back here through another shard lets this
                 // one handle other events first.
                 pop.owners |= 1 << self.settings.shard;
                 let shard = (self.settings.shard + 1) % self.settings.shards;
-                return effects.push(Effect::Send {
-                    shard,
-                    message: ShardMessage::Pop(pop),
-                });
+                return effects.push(Effect::Send { shard, message: ShardMessage::Pop(pop) });
             }
         } else {
             // The queue or group was removed, so the remaining ready bits are obsolete.
@@ -244,12 +226,7 @@ impl Shard {
     }
 
     fn take_local(&mut self, now: MonoTime, queue: u32, pop: &mut CrossShardPop) {
-        let Popped {
-            group,
-            auto_ack,
-            messages,
-            ..
-        } = &mut pop.popped;
+        let Popped { group, auto_ack, messages, .. } = &mut pop.popped;
         let take = TakeParams {
             group: *group,
             auto_ack: *auto_ack,
@@ -315,14 +292,8 @@ impl Shard {
         let local = &self.queues[queue];
         let shared = &local.groups[group as usize].shared;
         if shared.has_waiters() && shared.begin_notification(self.settings.shard) {
-            let message = ShardMessage::Ready {
-                queue: local.queue_ref(),
-                group,
-            };
-            effects.push(Effect::Send {
-                shard: local.home,
-                message,
-            });
+            let message = ShardMessage::Ready { queue: local.queue_ref(), group };
+            effects.push(Effect::Send { shard: local.home, message });
         }
     }
 
@@ -339,9 +310,7 @@ impl Shard {
             return;
         };
         // Re-enable notifications before reading the ready bits, so that none is missed.
-        self.queues[queue].groups[group as usize]
-            .shared
-            .end_notification(from);
+        self.queues[queue].groups[group as usize].shared.end_notification(from);
         if self.queues[queue].has_window() {
             self.serve_all_rings(now, queue, group, effects);
             return;

@@ -165,10 +165,7 @@ mod tests {
         );
         assert_eq!((deadlines.count, deadlines.iter().count()), (100, 100));
         assert_eq!(deadlines.pop_due(MonoTime::NEVER), Some(entry(0, 0)));
-        assert_eq!(
-            deadlines.pop_due(MonoTime::NEVER),
-            Some(entry(100_000, 100))
-        );
+        assert_eq!(deadlines.pop_due(MonoTime::NEVER), Some(entry(100_000, 100)));
     }
 
     #[test]

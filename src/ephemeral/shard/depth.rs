@@ -28,11 +28,7 @@ impl DepthScan {
     /// Adds a ring's backlog. `Shard::sync_ring` must have brought `ring` up to date with `queue`.
     pub(super) fn add(&mut self, queue: &LocalQueue, ring: &Ring) {
         for (index, (group, state)) in queue.groups.iter().zip(&ring.groups).enumerate() {
-            let empty = || GroupDepth {
-                group: Arc::clone(group.name()),
-                pending: 0,
-                skipped: 0,
-            };
+            let empty = || GroupDepth { group: Arc::clone(group.name()), pending: 0, skipped: 0 };
             match self.groups.get_mut(index) {
                 None => self.groups.push(empty()),
                 // The index was reused during the scan.
@@ -56,9 +52,8 @@ impl DepthScan {
     pub(super) fn finish(self, queue: &LocalQueue) -> Depth {
         let (shared, partitions) = (&queue.shared, self.partitions);
         let sums = self.groups.into_iter().zip(&queue.groups);
-        let mut groups: Vec<_> = sums
-            .filter_map(|(sum, group)| (!group.is_deleted).then_some(sum))
-            .collect();
+        let mut groups: Vec<_> =
+            sums.filter_map(|(sum, group)| (!group.is_deleted).then_some(sum)).collect();
         groups.sort_unstable_by(|left, right| left.group.cmp(&right.group));
         Depth {
             tier: shared.configuration().tier,
@@ -87,12 +82,9 @@ fn pending_for(
         Some(Some(group)) => ring.pending(group),
         Some(None) => ring.slots.live(),
         None => {
-            let groups = (0..)
-                .zip(&ring.groups)
-                .filter(|(_, group)| !group.is_vacant());
-            let largest = groups
-                .map(|(group, _)| (!is_queue_mode(group), ring.pending(group)))
-                .max();
+            let groups = (0..).zip(&ring.groups).filter(|(_, group)| !group.is_vacant());
+            let largest =
+                groups.map(|(group, _)| (!is_queue_mode(group), ring.pending(group))).max();
             largest.map_or(ring.slots.live(), |(_, pending)| pending)
         }
     }

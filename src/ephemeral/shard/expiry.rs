@@ -166,9 +166,7 @@ impl Shard {
             self.index_by_expiry(key, expiry);
         }
         if expiry < at {
-            let rounded_us = expiry
-                .as_us()
-                .next_multiple_of(self.settings.ttl_tick_ms * 1_000);
+            let rounded_us = expiry.as_us().next_multiple_of(self.settings.ttl_tick_ms * 1_000);
             at = at.min(MonoTime::from_us(rounded_us).max(now));
         }
         if can_shrink {
@@ -179,11 +177,7 @@ impl Shard {
         // If the ring was still in use at its collection time, check again after another idle
         // period.
         let collection = self.collection_at(touched);
-        at = at.min(if collection > now {
-            collection
-        } else {
-            self.collection_at(now)
-        });
+        at = at.min(if collection > now { collection } else { self.collection_at(now) });
         let horizon = now.after_ms(86_400_000);
         let at = at.min(horizon);
         if armed.is_none_or(|armed| at < armed) {
@@ -201,13 +195,8 @@ impl Shard {
         let queue = &mut self.queues[ring.queue];
         queue.by_expiry.update(key, before, expiry);
         if self.settings.shards > 1 {
-            let earliest = queue
-                .by_expiry
-                .first()
-                .map_or(MonoTime::NEVER, |(at, _)| at);
-            queue
-                .shared
-                .set_next_expiry(self.settings.shard, self.settings.shards, earliest);
+            let earliest = queue.by_expiry.first().map_or(MonoTime::NEVER, |(at, _)| at);
+            queue.shared.set_next_expiry(self.settings.shard, self.settings.shards, earliest);
         }
     }
 
@@ -215,8 +204,7 @@ impl Shard {
     fn set_ring_deadline(&mut self, key: u32, at: MonoTime) {
         let ring = &mut self.rings[key];
         ring.armed = Some(at);
-        self.deadlines
-            .insert(at, DeadlineKind::Ring(key, ring.serial));
+        self.deadlines.insert(at, DeadlineKind::Ring(key, ring.serial));
     }
 
     /// Whether the entry's target still exists and is armed for exactly this time.
@@ -225,8 +213,7 @@ impl Shard {
         let armed = match kind {
             DeadlineKind::Ring(key, serial) => {
                 let ring = self.rings.get(key);
-                ring.filter(|ring| ring.serial == serial)
-                    .and_then(|ring| ring.armed)
+                ring.filter(|ring| ring.serial == serial).and_then(|ring| ring.armed)
             }
             DeadlineKind::Queue(key, generation) => {
                 let queue = self.queues.get(key);

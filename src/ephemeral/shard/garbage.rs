@@ -34,9 +34,6 @@ impl Garbage {
 
 impl fmt::Debug for Garbage {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_tuple("Garbage")
-            .field(&self.0.len())
-            .finish()
+        formatter.debug_tuple("Garbage").field(&self.0.len()).finish()
     }
 }

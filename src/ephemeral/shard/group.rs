@@ -103,10 +103,7 @@ impl Group {
         if let Some(leases) = self.leases.take() {
             leases.discard(garbage);
         }
-        garbage.add(
-            self.redeliveries.len(),
-            std::mem::take(&mut self.redeliveries).into_iter(),
-        );
+        garbage.add(self.redeliveries.len(), std::mem::take(&mut self.redeliveries).into_iter());
     }
 
     pub(super) fn shrink(&mut self) {

@@ -67,18 +67,12 @@ impl Shard {
         let (version, current) = (local.version, local.shared.groups_since(0));
         let waiter_ids = self.waiters_of(queue);
         for (index, shared) in (0..self.queues[queue].groups.len() as u32).zip(current) {
-            let (old, new) = (
-                &self.queues[queue].groups[index as usize],
-                QueueGroup::new(shared),
-            );
+            let (old, new) = (&self.queues[queue].groups[index as usize], QueueGroup::new(shared));
             if Arc::ptr_eq(&old.shared, &new.shared) && old.is_deleted == new.is_deleted {
                 continue;
             }
             for &waiter_id in &waiter_ids {
-                if self
-                    .waiters
-                    .get(waiter_id)
-                    .is_some_and(|waiter| waiter.selector.group == index)
+                if self.waiters.get(waiter_id).is_some_and(|waiter| waiter.selector.group == index)
                 {
                     self.reply_empty(now, waiter_id, effects);
                 }

@@ -85,8 +85,7 @@ impl Shard {
         for (number, group) in (0..).zip(&queue.groups) {
             if group.next_shard != 0 {
                 let position = (generation, number);
-                self.hibernated_next_shard
-                    .insert(position, group.next_shard);
+                self.hibernated_next_shard.insert(position, group.next_shard);
             }
         }
         let ring = queue.partitions.only().map(|ring| self.rings.remove(ring));
@@ -160,11 +159,7 @@ impl Shard {
         let key = self.queues.insert(queue);
         let (before, after) = (QueueKey::Hibernated(hibernated_key), QueueKey::Active(key));
         self.names.replace(&self.queues[key].shared, before, after);
-        if let Some(HibernatedRing {
-            partition,
-            checkpoint,
-        }) = hibernated.ring
-        {
+        if let Some(HibernatedRing { partition, checkpoint }) = hibernated.ring {
             let mut ring =
                 Ring::from_checkpoint(Arc::clone(&partition), key, self.next_serial(), checkpoint);
             self.overhead.storage -= partition.len() as i64;
@@ -175,8 +170,7 @@ impl Shard {
             let groups = queue.groups.len();
             self.rings[ring].sync_groups(&queue.groups);
             self.overhead.update_ring(&mut self.rings[ring]);
-            self.registry
-                .add_cursors(groups - hibernated.cursors as usize);
+            self.registry.add_cursors(groups - hibernated.cursors as usize);
             self.arm_ring(now, ring);
         }
         self.arm_queue(touched, key);

@@ -34,13 +34,8 @@ struct PopParams {
     batch: u32,
 }
 
-const ANY: PopParams = PopParams {
-    partition: None,
-    group: WORKERS,
-    wait_ms: None,
-    auto_ack: true,
-    batch: 10,
-};
+const ANY: PopParams =
+    PopParams { partition: None, group: WORKERS, wait_ms: None, auto_ack: true, batch: 10 };
 
 fn texts(popped: &Popped) -> Vec<String> {
     let payloads = popped.messages.iter().map(|message| &message.payload);
@@ -141,12 +136,8 @@ impl Shards {
 
     fn command(&mut self, shard: u16, mut command: Command<'_>) -> RequestId {
         self.clients += 1;
-        let request_id = RequestId {
-            core: shard,
-            connection: self.clients,
-            request: 0,
-            generation: 0,
-        };
+        let request_id =
+            RequestId { core: shard, connection: self.clients, request: 0, generation: 0 };
         let (now, mut effects) = (self.now(), Vec::new());
         let tenant = TenantId::DEFAULT;
         self.shards[usize::from(shard)].apply(now, request_id, tenant, &mut command, &mut effects);
@@ -176,10 +167,7 @@ impl Shards {
         });
         let request_id = self.command(self.owner(partition), push);
         let reply = self.reply(request_id);
-        assert!(matches!(
-            reply,
-            Some(Reply::Pushed(Pushed { count: 1, .. }))
-        ));
+        assert!(matches!(reply, Some(Reply::Pushed(Pushed { count: 1, .. }))));
     }
 
     fn start_pop(&mut self, params: PopParams) -> RequestId {
@@ -235,9 +223,7 @@ impl Shards {
         for round in 0.. {
             assert!(round < 100_000, "deadline livelock");
             let deadlines = self.shards.iter().map(Shard::next_deadline);
-            let due = (0..)
-                .zip(deadlines)
-                .filter_map(|(at, due)| Some((due?, at)));
+            let due = (0..).zip(deadlines).filter_map(|(at, due)| Some((due?, at)));
             let Some((due, shard)) = due.min().filter(|&(due, _)| due <= until) else {
                 break;
             };
@@ -285,10 +271,7 @@ fn drained_queue_hibernates_and_wakes() {
 #[test]
 fn queue_in_use_stays_active() {
     let mut shards = Shards::new(1, 0);
-    let leased = PopParams {
-        auto_ack: false,
-        ..ANY
-    };
+    let leased = PopParams { auto_ack: false, ..ANY };
     shards.push(HOME_PARTITION, "1");
     shards.advance_to(2_000);
     assert_eq!(shards.queues(0), (1, 0), "has a live message");
@@ -318,14 +301,10 @@ fn hibernates_after_last_waiter_leaves() {
             assert!(texts(&shards.popped(request_id).expect("pop timed out")).is_empty());
         },
         |shards, request_id| {
-            shards.with_shard(0, |shard, now, effects| {
-                shard.cancel(now, request_id, effects)
-            })
+            shards.with_shard(0, |shard, now, effects| shard.cancel(now, request_id, effects))
         },
         |shards, request_id| {
-            shards.with_shard(0, |shard, now, effects| {
-                shard.reject_all_waiters(now, effects)
-            });
+            shards.with_shard(0, |shard, now, effects| shard.reject_all_waiters(now, effects));
             assert!(matches!(shards.reply(request_id), Some(Reply::Rejected(_))));
         },
     ];
@@ -338,11 +317,7 @@ fn hibernates_after_last_waiter_leaves() {
                     assert_eq!(shards.pop(ANY), ["1"]);
                 }
                 let wait_ms = Some(10_000);
-                let request_id = shards.start_pop(PopParams {
-                    partition,
-                    wait_ms,
-                    ..ANY
-                });
+                let request_id = shards.start_pop(PopParams { partition, wait_ms, ..ANY });
                 shards.advance_to(9_000);
                 assert_eq!(shards.queues(0), (1, 0), "a request is waiting");
                 leave(&mut shards, request_id);
@@ -454,9 +429,7 @@ fn windowed_queue_hibernates_on_remote_shard() {
         shards.advance_to(shards.at_ms + 2_000);
         assert_eq!(shards.queues(remote), (0, 1));
     }
-    let shared = &shards.shards[0]
-        .registry
-        .peek(TenantId::DEFAULT, shards.name);
+    let shared = &shards.shards[0].registry.peek(TenantId::DEFAULT, shards.name);
     let groups = shared.as_ref().expect("queue exists").groups_since(0);
     assert_eq!(groups[0].available_elsewhere(shards.home()), 0);
 }
@@ -479,17 +452,9 @@ fn round_robin_position_survives_hibernation() {
         seen.extend(shards.pop(PopParams { batch: 1, ..ANY }));
     }
     let mut pairs = seen.windows(2);
-    assert!(
-        pairs.all(|pair| pair[0] != pair[1]),
-        "not round-robin: {seen:?}"
-    );
+    assert!(pairs.all(|pair| pair[0] != pair[1]), "not round-robin: {seen:?}");
     assert!(shards.delete());
-    assert!(
-        shards
-            .shards
-            .iter()
-            .all(|shard| shard.hibernated_next_shard.is_empty())
-    );
+    assert!(shards.shards.iter().all(|shard| shard.hibernated_next_shard.is_empty()));
 }
 
 #[test]
@@ -497,10 +462,7 @@ fn group_added_during_hibernation_misses_nothing() {
     let mut shards = Shards::new(2, 0);
     let partition = shards.remote_partitions()[0];
     let remote = shards.owner(partition);
-    let late = PopParams {
-        group: "late",
-        ..ANY
-    };
+    let late = PopParams { group: "late", ..ANY };
     shards.push(partition, "1");
     shards.push(HOME_PARTITION, "2");
     let mut first = shards.pop(ANY);
@@ -508,10 +470,7 @@ fn group_added_during_hibernation_misses_nothing() {
     assert_eq!(first, ["1", "2"]);
     shards.advance_to(2_000);
     assert_eq!((shards.queues(0), shards.queues(1)), ((0, 1), (0, 1)));
-    let named = PopParams {
-        partition: Some(HOME_PARTITION),
-        ..late
-    };
+    let named = PopParams { partition: Some(HOME_PARTITION), ..late };
     assert!(shards.pop(named).is_empty());
     assert_eq!(shards.queues(remote), (0, 1), "remote shard was not woken");
     shards.push(partition, "3");
@@ -520,10 +479,7 @@ fn group_added_during_hibernation_misses_nothing() {
     // The same applies to a pop parked on the home shard while the other shard hibernates.
     shards.advance_to(4_000);
     assert_eq!(shards.queues(remote), (0, 1));
-    let request_id = shards.start_pop(PopParams {
-        wait_ms: Some(60_000),
-        ..late
-    });
+    let request_id = shards.start_pop(PopParams { wait_ms: Some(60_000), ..late });
     shards.advance_to(6_000);
     shards.push(partition, "4");
     assert_eq!(texts(&shards.popped(request_id).expect("woken")), ["4"]);
@@ -540,20 +496,12 @@ fn group_behind_tail_receives_requeued_message() {
     let lost = shards.popped(request_id).expect("immediate reply");
     assert_eq!(texts(&lost), ["1"]);
     // Register a group whose cursor points at the lingering message, without consuming it.
-    let late = PopParams {
-        group: "late",
-        ..ANY
-    };
-    let named = PopParams {
-        partition: Some(partition),
-        ..late
-    };
+    let late = PopParams { group: "late", ..ANY };
+    let named = PopParams { partition: Some(partition), ..late };
     assert!(shards.pop(named).is_empty());
     shards.advance_to(10_000);
     assert_eq!(shards.queues(home), (1, 0), "the group is not at the tail");
-    shards.with_shard(home, |shard, now, effects| {
-        shard.requeue(now, lost, effects)
-    });
+    shards.with_shard(home, |shard, now, effects| shard.requeue(now, lost, effects));
     assert_eq!(shards.pop(late), ["1"]);
     assert_eq!(shards.pop(ANY), ["1"]);
 }
@@ -581,10 +529,8 @@ fn waiters_survive_delete_of_hibernated_queue() {
             assert_eq!(texts(&shards.popped(request_id).expect("woken")), ["2"]);
             shards.advance_to(shards.at_ms + 2_000);
             assert!(shards.delete());
-            let queues = shards
-                .shards
-                .iter()
-                .map(|shard| shard.queues.len() + shard.hibernated.len());
+            let queues =
+                shards.shards.iter().map(|shard| shard.queues.len() + shard.hibernated.len());
             assert_eq!(queues.sum::<usize>(), 0);
         }
     }
@@ -592,9 +538,8 @@ fn waiters_survive_delete_of_hibernated_queue() {
 
 #[test]
 fn queue_churn_leaks_nothing() {
-    let names: Vec<&'static str> = (0..500)
-        .map(|at| &*Box::leak(format!("inbox-{at}").into_boxed_str()))
-        .collect();
+    let names: Vec<&'static str> =
+        (0..500).map(|at| &*Box::leak(format!("inbox-{at}").into_boxed_str())).collect();
     for count in [1, 2, 4] {
         let mut shards = Shards::new(count, 1_000);
         let mut random: u64 = 7;
@@ -606,11 +551,7 @@ fn queue_churn_leaks_nothing() {
             let partition = [HOME_PARTITION, "a"][(random >> 20) as usize % 2];
             let wait_ms = Some(3_000).filter(|_| random & (1 << 30) != 0);
             let named = Some(partition).filter(|_| random & (1 << 31) != 0);
-            let params = PopParams {
-                partition: named,
-                wait_ms,
-                ..ANY
-            };
+            let params = PopParams { partition: named, wait_ms, ..ANY };
             match random % 16 {
                 0..6 => {
                     shards.push(partition, "1");
@@ -651,12 +592,7 @@ fn queue_churn_leaks_nothing() {
         shards.advance_to(shards.at_ms + 3 * IDLE_MS);
         shards.check();
         assert!((0..count).all(|shard| shards.queues(shard) == (0, 0)));
-        assert!(
-            shards
-                .shards
-                .iter()
-                .all(|shard| shard.next_deadline().is_none())
-        );
+        assert!(shards.shards.iter().all(|shard| shard.next_deadline().is_none()));
         let registry = &shards.shards[0].registry;
         assert_eq!((registry.queue_count(), registry.cursors()), (0, 0));
     }

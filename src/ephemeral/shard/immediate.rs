@@ -32,34 +32,20 @@ impl Shard {
             if home == self.settings.shard || !shared.has_waiters() {
                 continue;
             }
-            let take = TakeParams {
-                group,
-                auto_ack: false,
-                batch: limits::BATCH_ITEMS_MAX,
-                peer: None,
-            };
+            let take =
+                TakeParams { group, auto_ack: false, batch: limits::BATCH_ITEMS_MAX, peer: None };
             let mut messages = Vec::new();
             self.begin_take(take.peer, &messages);
             self.take_from_ring(now, ring, take, &mut messages);
             if !messages.is_empty() {
-                let selector = RingSelector {
-                    queue,
-                    ring: None,
-                    group,
-                };
+                let selector = RingSelector { queue, ring: None, group };
                 let message = ShardMessage::Offer(self.popped(selector, take, messages));
-                effects.push(Effect::Send {
-                    shard: home,
-                    message,
-                });
+                effects.push(Effect::Send { shard: home, message });
             }
         }
         self.arriving = None;
         let options = self.ring_options(queue);
-        self.with_ring(ring, |ring, changes| {
-            ring.expire_arrivals(count, options, changes)
-        })
-        .0
+        self.with_ring(ring, |ring, changes| ring.expire_arrivals(count, options, changes)).0
     }
 
     /// Gives offered messages to the wildcard pops that were parked before they were pushed.
@@ -75,49 +61,32 @@ impl Shard {
         let mut messages = std::mem::take(&mut offer.messages).into_iter();
         while let Some(queue) = queue
             && let Some(newest) = messages.as_slice().last()
-            && let Some(&oldest) = self.queues[queue].groups[offer.group as usize]
-                .waiters
-                .first()
+            && let Some(&oldest) = self.queues[queue].groups[offer.group as usize].waiters.first()
             && oldest.since() <= newest.pushed
         {
             let waiter = self.unpark(now, oldest).expect("waiter is parked");
             let batch: Vec<Delivered> = messages.by_ref().take(waiter.batch as usize).collect();
             if waiter.auto_ack {
                 consumed.extend(
-                    batch
-                        .iter()
-                        .map(|message| (Arc::clone(&message.partition), message.sequence)),
+                    batch.iter().map(|message| (Arc::clone(&message.partition), message.sequence)),
                 );
             }
             self.statistics.popped += batch.len() as u64;
             let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), batch));
-            effects.push(Effect::Reply {
-                request_id: waiter.request_id,
-                reply,
-            });
+            effects.push(Effect::Reply { request_id: waiter.request_id, reply });
         }
         if let Some(queue) = queue {
             // An open window of a served pop may have blocked younger ones.
             self.serve_if_windowed(
                 now,
-                RingSelector {
-                    queue,
-                    ring: None,
-                    group: offer.group,
-                },
+                RingSelector { queue, ring: None, group: offer.group },
                 effects,
             );
         }
         offer.messages = messages.collect();
         if !consumed.is_empty() || !offer.messages.is_empty() {
-            let message = ShardMessage::OfferDone {
-                consumed,
-                unused: offer,
-            };
-            effects.push(Effect::Send {
-                shard: from,
-                message,
-            });
+            let message = ShardMessage::OfferDone { consumed, unused: offer };
+            effects.push(Effect::Send { shard: from, message });
         }
     }
 

@@ -24,10 +24,7 @@ impl Shard {
             assert!(ring.armed.is_some(), "ring has no deadline");
             for (number, group) in ring.groups.iter().enumerate() {
                 let available = ring.has_available(number as u32);
-                assert!(
-                    !available || group.ready,
-                    "ring with messages is not on the ready list"
-                );
+                assert!(!available || group.ready, "ring with messages is not on the ready list");
             }
         }
         assert_eq!(lingering, self.linger.total());
@@ -57,10 +54,7 @@ impl Shard {
             if single_shard {
                 let length: u64 = rings().map(|ring| ring.slots.live()).sum();
                 let bytes: u64 = rings().map(|ring| ring.slots.live_bytes()).sum();
-                assert_eq!(
-                    (length, bytes),
-                    (queue.shared.length(), queue.shared.bytes())
-                );
+                assert_eq!((length, bytes), (queue.shared.length(), queue.shared.bytes()));
                 assert!(!queue.shared.is_dead(), "dead queue is still cached");
             }
         }
@@ -68,10 +62,7 @@ impl Shard {
             let shared = &hibernated.shared;
             assert!(self.names.has(shared, QueueKey::Hibernated(key)));
             if single_shard {
-                assert_eq!(
-                    (shared.length(), shared.waiters(), shared.bytes()),
-                    (0, 0, 0)
-                );
+                assert_eq!((shared.length(), shared.waiters(), shared.bytes()), (0, 0, 0));
                 assert!(!shared.is_dead(), "dead queue is still cached");
             }
         }
@@ -102,9 +93,7 @@ impl Shard {
         let queues = self.queues.iter();
         armed += queues.filter(|(_, queue)| queue.armed.is_some()).count();
         let hibernated = self.hibernated.iter();
-        armed += hibernated
-            .filter(|(_, queue)| self.wakes_at(queue) < MonoTime::NEVER)
-            .count();
+        armed += hibernated.filter(|(_, queue)| self.wakes_at(queue) < MonoTime::NEVER).count();
         for number in self.waiters.waiter_ids() {
             self.check_waiter(number);
             let waiter = self.waiters.get(number).expect("waiter is parked");

@@ -39,16 +39,12 @@ impl Leases {
     }
 
     pub(super) fn get(&self, sequence: u64) -> Option<Lease> {
-        self.hashed
-            .get(&sequence)
-            .or_else(|| self.overflow.get(&sequence))
-            .copied()
+        self.hashed.get(&sequence).or_else(|| self.overflow.get(&sequence)).copied()
     }
 
     pub(super) fn insert(&mut self, sequence: u64, lease: Lease) {
         let before = if self.hashed.len() < HASHED_MAX {
-            self.expiries
-                .push(Reverse((lease.deadline, sequence, lease.delivery)));
+            self.expiries.push(Reverse((lease.deadline, sequence, lease.delivery)));
             self.hashed.insert(sequence, lease)
         } else {
             self.overflow_expiries.insert((lease.deadline, sequence));
@@ -58,9 +54,7 @@ impl Leases {
     }
 
     pub(super) fn remove(&mut self, sequence: u64) -> Option<Lease> {
-        let Leases {
-            hashed, expiries, ..
-        } = self;
+        let Leases { hashed, expiries, .. } = self;
         let Some(lease) = hashed.remove(&sequence) else {
             let lease = self.overflow.remove(&sequence)?;
             self.overflow_expiries.remove(&(lease.deadline, sequence));
@@ -82,14 +76,9 @@ impl Leases {
         {
             self.expiries.pop();
         }
-        let hashed = self
-            .expiries
-            .peek()
-            .map(|&Reverse((deadline, sequence, _))| (deadline, sequence));
-        hashed
-            .into_iter()
-            .chain(self.overflow_expiries.first().copied())
-            .min()
+        let hashed =
+            self.expiries.peek().map(|&Reverse((deadline, sequence, _))| (deadline, sequence));
+        hashed.into_iter().chain(self.overflow_expiries.first().copied()).min()
     }
 
     pub(super) fn shrink(&mut self) {
@@ -98,10 +87,7 @@ impl Leases {
     }
 
     pub(super) fn discard(self, garbage: &mut Garbage) {
-        garbage.add(
-            self.overflow.len(),
-            self.overflow.into_iter().zip(self.overflow_expiries),
-        );
+        garbage.add(self.overflow.len(), self.overflow.into_iter().zip(self.overflow_expiries));
     }
 }
 
@@ -109,9 +95,7 @@ fn is_current(
     leases: &HashMap<u64, Lease>,
     &(_, sequence, delivery): &(MonoTime, u64, u64),
 ) -> bool {
-    leases
-        .get(&sequence)
-        .is_some_and(|lease| lease.delivery == delivery)
+    leases.get(&sequence).is_some_and(|lease| lease.delivery == delivery)
 }
 
 #[cfg(test)]
@@ -123,23 +107,13 @@ mod tests {
         let (mut leases, mut expected) = (Leases::default(), BTreeSet::new());
         for sequence in 0..3 * HASHED_MAX as u64 {
             let deadline = MonoTime::from_us(sequence % 97);
-            leases.insert(
-                sequence,
-                Lease {
-                    deadline,
-                    attempts: 1,
-                    delivery: sequence,
-                },
-            );
+            leases.insert(sequence, Lease { deadline, attempts: 1, delivery: sequence });
             expected.insert((deadline, sequence));
         }
         assert!(leases.hashed.capacity() < 2 * HASHED_MAX);
         for (deadline, sequence) in expected {
             assert_eq!(leases.next_end(), Some((deadline, sequence)));
-            assert_eq!(
-                leases.get(sequence).unwrap(),
-                leases.remove(sequence).unwrap()
-            );
+            assert_eq!(leases.get(sequence).unwrap(), leases.remove(sequence).unwrap());
         }
         assert_eq!((leases.len(), leases.next_end()), (0, None));
     }

@@ -127,20 +127,14 @@ impl Shard {
         self.overhead.storage += queue.overhead_bytes();
         let key = self.queues.insert(queue);
         self.arm_queue(touched, key);
-        self.names
-            .insert(&self.queues[key].shared, QueueKey::Active(key));
+        self.names.insert(&self.queues[key].shared, QueueKey::Active(key));
         key
     }
 
     /// Returns the queue's home shard, on which pops that name no partition wait.
     pub(super) fn home_of(&self, shared: &SharedQueue) -> u16 {
         let tenant = shared.tenant().id();
-        routing::owner(
-            tenant,
-            shared.name(),
-            DEFAULT_PARTITION,
-            self.settings.shards,
-        )
+        routing::owner(tenant, shared.name(), DEFAULT_PARTITION, self.settings.shards)
     }
 
     /// Frees the local state of a removed queue and moves its waiters to a new one of that name.
@@ -174,8 +168,7 @@ impl Shard {
         let queue = &mut self.queues[key];
         if at < queue.armed.unwrap_or(MonoTime::NEVER) {
             queue.armed = Some(at);
-            self.deadlines
-                .insert(at, DeadlineKind::Queue(key, queue.shared.generation()));
+            self.deadlines.insert(at, DeadlineKind::Queue(key, queue.shared.generation()));
         }
     }
 
@@ -237,11 +230,8 @@ impl Shard {
     /// Compacts ready lists in which most entries refer to collected rings.
     fn drop_stale_entries(&mut self, queue: u32) {
         let rings = &self.rings;
-        let exists = |entry: &RingRef| {
-            rings
-                .get(entry.key)
-                .is_some_and(|ring| ring.serial == entry.serial)
-        };
+        let exists =
+            |entry: &RingRef| rings.get(entry.key).is_some_and(|ring| ring.serial == entry.serial);
         let queue = &mut self.queues[queue];
         for group in &mut queue.groups {
             if group.stale as usize * 2 > group.ready.len() {
@@ -266,9 +256,7 @@ impl Shard {
                 text: "the queue has reached its partition limit; use fewer partitions",
             });
         }
-        self.registry
-            .overhead()
-            .check_storage(local.groups.len() as i64 * CURSOR_BYTES)?;
+        self.registry.overhead().check_storage(local.groups.len() as i64 * CURSOR_BYTES)?;
         self.check_cursors_fit(local, local.groups.len())
     }
 
@@ -329,10 +317,7 @@ impl Shard {
             return;
         }
         ring.groups[group as usize].ready = true;
-        let entry = RingRef {
-            key,
-            serial: ring.serial,
-        };
+        let entry = RingRef { key, serial: ring.serial };
         let key = ring.queue;
         let queue = &mut self.queues[key];
         queue.groups[group as usize].ready.push_back(entry);

@@ -24,11 +24,7 @@ pub(super) struct Linger {
 
 impl Linger {
     pub(super) fn new(cap_bytes: u64) -> Linger {
-        Linger {
-            entries: VecDeque::new(),
-            total: LingerTotal::default(),
-            cap_bytes,
-        }
+        Linger { entries: VecDeque::new(), total: LingerTotal::default(), cap_bytes }
     }
 
     pub(super) fn push(&mut self, entry: LingerEntry) {
@@ -47,11 +43,7 @@ impl Linger {
 
     /// Returns the next message to evict while the total exceeds the cap.
     pub(super) fn pop_excess(&mut self) -> Option<LingerEntry> {
-        if self.total.bytes > self.cap_bytes {
-            self.entries.pop_front()
-        } else {
-            None
-        }
+        if self.total.bytes > self.cap_bytes { self.entries.pop_front() } else { None }
     }
 
     /// Removes the entries of freed messages once they are the majority.

@@ -29,9 +29,9 @@ impl Shard {
             return false;
         }
         let first = match waiter.selector.ring {
-            Some(ring) => self.rings[ring].groups[waiter.selector.group as usize]
-                .waiters
-                .insert(waiter_id),
+            Some(ring) => {
+                self.rings[ring].groups[waiter.selector.group as usize].waiters.insert(waiter_id)
+            }
             None => {
                 assert_eq!(queue.home, self.settings.shard, "not the home shard");
                 let group = &mut queue.groups[waiter.selector.group as usize];
@@ -44,8 +44,7 @@ impl Shard {
             self.publish_use(now, ring, waiter.selector.group);
         }
         self.mark_window_dirty(waiter.selector.queue);
-        self.deadlines
-            .insert(waiter.deadline, DeadlineKind::Waiter(waiter_id.serial()));
+        self.deadlines.insert(waiter.deadline, DeadlineKind::Waiter(waiter_id.serial()));
         self.waiters.insert(waiter_id, waiter);
         true
     }
@@ -62,9 +61,7 @@ impl Shard {
             Some(ring) => {
                 let ring = &mut self.rings[ring];
                 ring.touched = now;
-                ring.groups[waiter.selector.group as usize]
-                    .waiters
-                    .remove(&waiter_id)
+                ring.groups[waiter.selector.group as usize].waiters.remove(&waiter_id)
             }
             None => {
                 let group = &mut queue.groups[waiter.selector.group as usize];
@@ -163,10 +160,8 @@ impl Shard {
     ) -> bool {
         let mut served_wildcard = false;
         for waiter_id in self.waiters.on_queue(queue) {
-            let Some(waiter) = self
-                .waiters
-                .get(waiter_id)
-                .filter(|waiter| waiter.selector.group == group)
+            let Some(waiter) =
+                self.waiters.get(waiter_id).filter(|waiter| waiter.selector.group == group)
             else {
                 continue;
             };
@@ -196,9 +191,7 @@ impl Shard {
                 return served_wildcard;
             };
             let on_partition = ring.groups[group as usize].waiters.first();
-            let wildcard = self.queues[ring.queue].groups[group as usize]
-                .waiters
-                .first();
+            let wildcard = self.queues[ring.queue].groups[group as usize].waiters.first();
             let (oldest, is_wildcard) = match (on_partition, wildcard) {
                 (Some(on_partition), Some(wildcard)) => {
                     (on_partition.min(wildcard), wildcard < on_partition)
@@ -216,21 +209,14 @@ impl Shard {
 
     /// Completes a parked pop or forwards it to other shards. Returns `false` if it stays parked.
     fn serve_one(&mut self, now: MonoTime, waiter_id: WaiterId, effects: &mut Vec<Effect>) -> bool {
-        let waiter = self
-            .waiters
-            .get(waiter_id)
-            .expect("a listed waiter is parked");
+        let waiter = self.waiters.get(waiter_id).expect("a listed waiter is parked");
         let (selector, take) = (waiter.selector, waiter.take_params());
         if self.window_delays(now, waiter_id) {
             return false;
         }
         let messages = self.take(now, selector, take, Some(waiter_id));
         let windowed = self.queues[selector.queue].has_window();
-        let owners = if windowed {
-            self.ready_remote_shards(selector)
-        } else {
-            0
-        };
+        let owners = if windowed { self.ready_remote_shards(selector) } else { 0 };
         if messages.is_empty() && owners == 0 && !self.response_size.is_full {
             self.retry_if_interrupted(now, waiter_id);
             return false;
@@ -257,8 +243,7 @@ impl Shard {
         if self.pop_steps == 0 {
             let waiter = self.waiters.get_mut(waiter_id).expect("waiter is parked");
             waiter.window_closes = Some(now.next_us());
-            self.deadlines
-                .insert(now.next_us(), DeadlineKind::Window(waiter_id.serial()));
+            self.deadlines.insert(now.next_us(), DeadlineKind::Window(waiter_id.serial()));
         }
     }
 
@@ -281,11 +266,7 @@ impl Shard {
             return false;
         }
         let batch = u64::from(waiter.batch);
-        let threshold = if window.count > 0 {
-            window.count.min(batch)
-        } else {
-            batch
-        };
+        let threshold = if window.count > 0 { window.count.min(batch) } else { batch };
         let opened = waiter.window_closes.is_some();
         let available = self.available(waiter.selector, waiter_id, threshold as usize);
         if available >= threshold as usize {
@@ -293,12 +274,8 @@ impl Shard {
         }
         if available > 0 && !opened && window.ms > 0 {
             let at = now.after_ms(window.ms);
-            self.deadlines
-                .insert(at, DeadlineKind::Window(waiter_id.serial()));
-            self.waiters
-                .get_mut(waiter_id)
-                .expect("waiter is parked")
-                .window_closes = Some(at);
+            self.deadlines.insert(at, DeadlineKind::Window(waiter_id.serial()));
+            self.waiters.get_mut(waiter_id).expect("waiter is parked").window_closes = Some(at);
         }
         true
     }
@@ -333,10 +310,7 @@ impl Shard {
             && let Some(&entry) = ready.get(scanned)
         {
             scanned += 1;
-            match self
-                .resolve_ring(entry)
-                .filter(|&ring| self.rings[ring].has_available(group))
-            {
+            match self.resolve_ring(entry).filter(|&ring| self.rings[ring].has_available(group)) {
                 None => drained += 1,
                 Some(ring) if self.has_older_waiter(ring, group, Some(waiter_id)) => {}
                 Some(ring) => count += self.rings[ring].available(group, limit - count),
@@ -351,11 +325,8 @@ impl Shard {
 
     /// Removes the drained and collected rings among the first `count` of a ready list.
     fn unlist_drained(&mut self, queue: u32, group: u32, count: usize) {
-        let entries = Vec::from_iter(
-            self.queues[queue].groups[group as usize]
-                .ready
-                .drain(..count),
-        );
+        let entries =
+            Vec::from_iter(self.queues[queue].groups[group as usize].ready.drain(..count));
         for entry in entries.into_iter().rev() {
             let ring = self.resolve_ring(entry).map(|ring| &mut self.rings[ring]);
             let state = &mut self.queues[queue].groups[group as usize];
@@ -419,21 +390,12 @@ impl Shard {
         };
         let (selector, take) = (waiter.selector, waiter.take_params());
         let messages = self.take(now, selector, take, None);
-        let retry = Waiter {
-            waits: false,
-            deadline: now.next_us(),
-            window_closes: None,
-            ..waiter
-        };
+        let retry = Waiter { waits: false, deadline: now.next_us(), window_closes: None, ..waiter };
         if messages.is_empty() && self.is_interrupted(selector) && self.park(now, waiter_id, retry)
         {
             return self.retry_if_interrupted(now, waiter_id);
         }
-        let requester = Requester {
-            request_id: waiter.request_id,
-            waits: false,
-            first: None,
-        };
+        let requester = Requester { request_id: waiter.request_id, waits: false, first: None };
         let owners = self.ready_remote_shards(selector);
         self.reply_or_forward(selector, take, messages, owners, requester, effects);
         self.serve_after(now, &waiter, effects);
@@ -487,10 +449,7 @@ impl Shard {
     ) {
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
         let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), Vec::new()));
-        effects.push(Effect::Reply {
-            request_id: waiter.request_id,
-            reply,
-        });
+        effects.push(Effect::Reply { request_id: waiter.request_id, reply });
     }
 
     /// Fails all parked pops with [`RequestError::Paused`].
@@ -498,10 +457,7 @@ impl Shard {
         for waiter_id in self.waiters.waiter_ids() {
             let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
             let reply = Reply::Rejected(RequestError::Paused);
-            effects.push(Effect::Reply {
-                request_id: waiter.request_id,
-                reply,
-            });
+            effects.push(Effect::Reply { request_id: waiter.request_id, reply });
         }
         self.finish_event(effects);
     }

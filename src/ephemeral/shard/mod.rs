@@ -300,10 +300,7 @@ impl Shard {
             Ok(None) => {}
             Ok(Some(reply)) => effects.push(Effect::Reply { request_id, reply }),
             Err(err) => {
-                effects.push(Effect::Reply {
-                    request_id,
-                    reply: Reply::Rejected(err),
-                });
+                effects.push(Effect::Reply { request_id, reply: Reply::Rejected(err) });
             }
         }
         self.finish_event(effects);
@@ -430,15 +427,8 @@ impl Shard {
     /// Whether local state remains for a removed queue. True only while the notification is in
     /// flight.
     pub fn has_dead_queue(&self) -> bool {
-        let hibernated = self
-            .hibernated
-            .iter()
-            .map(|(_, hibernated)| &hibernated.shared);
-        let mut queues = self
-            .queues
-            .iter()
-            .map(|(_, queue)| &queue.shared)
-            .chain(hibernated);
+        let hibernated = self.hibernated.iter().map(|(_, hibernated)| &hibernated.shared);
+        let mut queues = self.queues.iter().map(|(_, queue)| &queue.shared).chain(hibernated);
         queues.any(|shared| shared.is_dead())
     }
 

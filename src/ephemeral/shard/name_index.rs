@@ -95,10 +95,7 @@ impl NameIndex {
     }
 
     fn entry(&self, shared: &SharedQueue, key: QueueKey) -> NameEntry {
-        NameEntry {
-            hash: self.hash(NameRef(shared.tenant().id(), shared.name())),
-            key: key.pack(),
-        }
+        NameEntry { hash: self.hash(NameRef(shared.tenant().id(), shared.name())), key: key.pack() }
     }
 
     /// Looks up a name. `resolve` maps a candidate key to its queue for comparison.
@@ -121,24 +118,19 @@ impl NameIndex {
 
     pub(super) fn has(&self, shared: &SharedQueue, key: QueueKey) -> bool {
         let entry = self.entry(shared, key);
-        let found = self
-            .entries
-            .find(entry.spread_hash(), |candidate| *candidate == entry);
+        let found = self.entries.find(entry.spread_hash(), |candidate| *candidate == entry);
         found.is_some()
     }
 
     /// Adds a queue. Its name must not be in the index.
     pub(super) fn insert(&mut self, shared: &SharedQueue, key: QueueKey) {
         let entry = self.entry(shared, key);
-        self.entries
-            .insert_unique(entry.spread_hash(), entry, NameEntry::spread_hash);
+        self.entries.insert_unique(entry.spread_hash(), entry, NameEntry::spread_hash);
     }
 
     pub(super) fn remove(&mut self, shared: &SharedQueue, key: QueueKey) {
         let entry = self.entry(shared, key);
-        let found = self
-            .entries
-            .find_entry(entry.spread_hash(), |candidate| *candidate == entry);
+        let found = self.entries.find_entry(entry.spread_hash(), |candidate| *candidate == entry);
         found.expect("queue is indexed").remove();
         if self.entries.len() * 8 < self.entries.capacity()
             && self.entries.capacity() > SHRINK_THRESHOLD
@@ -151,9 +143,7 @@ impl NameIndex {
     /// Updates a queue's key when it hibernates or wakes.
     pub(super) fn replace(&mut self, shared: &SharedQueue, before: QueueKey, after: QueueKey) {
         let entry = self.entry(shared, before);
-        let found = self
-            .entries
-            .find_mut(entry.spread_hash(), |candidate| *candidate == entry);
+        let found = self.entries.find_mut(entry.spread_hash(), |candidate| *candidate == entry);
         found.expect("queue is indexed").key = after.pack();
     }
 }

@@ -97,10 +97,7 @@ impl Partitions {
             Partitions::One(..) | Partitions::None => return None,
             Partitions::Many(rings) => {
                 let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-                rings
-                    .sorted
-                    .range::<str, _>((start, Bound::Unbounded))
-                    .next()?
+                rings.sorted.range::<str, _>((start, Bound::Unbounded)).next()?
             }
         };
         Some((Arc::clone(name), *ring))

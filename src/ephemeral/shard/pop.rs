@@ -65,11 +65,7 @@ impl Shard {
         if !windowed {
             let ready_mask = self.ready_remote_shards(selector);
             if ready_mask != 0 {
-                let requester = Requester {
-                    request_id,
-                    waits: wait_ms > 0,
-                    first: None,
-                };
+                let requester = Requester { request_id, waits: wait_ms > 0, first: None };
                 return Some(
                     self.start_cross_shard_pop(now, selector, take, ready_mask, requester, effects),
                 );
@@ -228,10 +224,7 @@ impl Shard {
         delivered: &mut Vec<Delivered>,
     ) {
         let ring_options = self.ring_options(self.rings[ring].queue);
-        let mut left = TakeLimits {
-            steps: self.pop_steps,
-            size: self.response_size,
-        };
+        let mut left = TakeLimits { steps: self.pop_steps, size: self.response_size };
         self.with_ring(ring, |ring, changes| {
             ring.touched = now;
             ring.take(now, ring_options, take, &mut left, delivered, changes);
@@ -312,10 +305,7 @@ impl Shard {
             generation: shared.generation(),
             group: selector.group,
             group_serial: groups[selector.group as usize].shared.serial(),
-            incarnation: self
-                .settings
-                .incarnation
-                .for_generation(shared.generation()),
+            incarnation: self.settings.incarnation.for_generation(shared.generation()),
             auto_ack: take.auto_ack,
             charge: self.charge_response(take.peer, &messages),
             messages,
@@ -337,9 +327,8 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let ring_options = self.ring_options(self.rings[ring].queue);
-        let (finished, redelivered) = self.with_ring(ring, |ring, changes| {
-            ring.refresh(now, ring_options, steps, changes)
-        });
+        let (finished, redelivered) =
+            self.with_ring(ring, |ring, changes| ring.refresh(now, ring_options, steps, changes));
         for group in redelivered {
             self.serve(now, ring, group, effects);
         }

@@ -30,10 +30,7 @@ impl PushSteps {
     /// Returns the counters for the event at `now`, resetting them if it is a new one.
     pub(super) fn at(&mut self, now: MonoTime) -> &mut PushSteps {
         if self.time != now {
-            *self = PushSteps {
-                time: now,
-                ..PushSteps::default()
-            };
+            *self = PushSteps { time: now, ..PushSteps::default() };
         }
         self
     }
@@ -184,14 +181,11 @@ impl Shard {
         let ring = &mut self.rings[key];
         let queue = ring.queue;
         let mut lowest_ttl_ms = self.queues[queue].options.ttl_ms;
-        for (&ttl_ms, sequence) in push
-            .ttls_ms
-            .iter()
-            .zip(ring.slots.tail() - u64::from(result.count)..)
+        for (&ttl_ms, sequence) in
+            push.ttls_ms.iter().zip(ring.slots.tail() - u64::from(result.count)..)
         {
             let ttl_ms = self.registry.config().clamp_ttl(ttl_ms);
-            ring.slots
-                .set_ttl(sequence, MessageTtl::new(pushed, ttl_ms));
+            ring.slots.set_ttl(sequence, MessageTtl::new(pushed, ttl_ms));
             lowest_ttl_ms = lower_limit(lowest_ttl_ms, ttl_ms);
         }
         if let Some(ttl_ms) = lowest_ttl_ms {

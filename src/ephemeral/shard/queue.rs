@@ -231,10 +231,7 @@ impl LocalQueue {
             }
         }
         self.version += 1;
-        *old = QueueGroup {
-            version: self.version,
-            ..group
-        };
+        *old = QueueGroup { version: self.version, ..group };
     }
 
     /// Appends the groups registered since the last call.
@@ -244,10 +241,7 @@ impl LocalQueue {
         }
         let indexed = self.group_index.as_ref().map_or(0, |_| self.groups.len());
         for shared in self.shared.groups_since(self.groups.len() as u32) {
-            self.groups.push(QueueGroup {
-                version: self.version,
-                ..QueueGroup::new(shared)
-            });
+            self.groups.push(QueueGroup { version: self.version, ..QueueGroup::new(shared) });
         }
         if self.groups.len() > GROUP_INDEX_THRESHOLD {
             let index = self.group_index.get_or_insert_default();

@@ -20,10 +20,8 @@ pub(super) struct ResponseSize {
 }
 
 impl ResponseSize {
-    pub(super) const UNLIMITED: ResponseSize = ResponseSize {
-        bytes_left: usize::MAX,
-        is_full: false,
-    };
+    pub(super) const UNLIMITED: ResponseSize =
+        ResponseSize { bytes_left: usize::MAX, is_full: false };
 
     pub(super) fn try_add(&mut self, bytes: usize) -> bool {
         self.is_full |= bytes > self.bytes_left;
@@ -39,14 +37,9 @@ impl Shard {
 
     /// Sets [`Shard::response_size`] for a pop that already has the messages in `taken`.
     pub(super) fn begin_take(&mut self, peer: Option<PeerSlot>, taken: &[Delivered]) {
-        let bytes_left = self
-            .responses
-            .allowed_bytes_for(peer)
-            .saturating_sub(response_bytes(taken));
-        self.response_size = ResponseSize {
-            bytes_left,
-            is_full: false,
-        };
+        let bytes_left =
+            self.responses.allowed_bytes_for(peer).saturating_sub(response_bytes(taken));
+        self.response_size = ResponseSize { bytes_left, is_full: false };
     }
 
     pub(super) fn charge_response(&self, peer: Option<PeerSlot>, messages: &[Delivered]) -> Charge {
@@ -61,9 +54,7 @@ impl Shard {
     ) -> Result<Charge, RequestError> {
         let local = &self.queues[queue];
         let rows = local.shared.partitions() as usize + local.groups.len();
-        self.responses
-            .try_charge_for(peer, rows * DEPTH_ROW_BYTES)
-            .ok_or(RESPONSE_BUDGET_FULL)
+        self.responses.try_charge_for(peer, rows * DEPTH_ROW_BYTES).ok_or(RESPONSE_BUDGET_FULL)
     }
 
     /// Charges a complete depth report with its names, or rejects it. Other replies are unchanged.

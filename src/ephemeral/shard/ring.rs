@@ -335,10 +335,7 @@ impl Ring {
         if is_expired && self.removal_steps() == 1 {
             self.expire(sequence, changes);
         }
-        let lease = self
-            .group(group)
-            .remove_lease(sequence)
-            .expect("lease exists");
+        let lease = self.group(group).remove_lease(sequence).expect("lease exists");
         if self.expiring.contains_key(&sequence) {
             self.end_expiring_lease(group, sequence, true, changes);
             return AckOutcome::Acked;
@@ -386,10 +383,7 @@ impl Ring {
         missed: bool,
         changes: &mut Changes,
     ) {
-        let expiring = self
-            .expiring
-            .get_mut(&sequence)
-            .expect("an expiring message");
+        let expiring = self.expiring.get_mut(&sequence).expect("an expiring message");
         expiring.leases -= 1;
         if missed && !expiring.lingered {
             expiring.missed = true;
@@ -401,11 +395,7 @@ impl Ring {
     }
 
     fn finish_expiring(&mut self, sequence: u64, changes: &mut Changes) {
-        if self
-            .expiring
-            .remove(&sequence)
-            .is_some_and(|expiring| expiring.missed)
-        {
+        if self.expiring.remove(&sequence).is_some_and(|expiring| expiring.missed) {
             self.record_drop(sequence);
             changes.dropped.ttl += 1;
         }
@@ -444,14 +434,7 @@ impl Ring {
             changes.released_bytes += self.slots.free_live(sequence);
         }
         if leases > 0 {
-            self.expiring.insert(
-                sequence,
-                Expiring {
-                    leases,
-                    missed,
-                    lingered,
-                },
-            );
+            self.expiring.insert(sequence, Expiring { leases, missed, lingered });
         } else if missed && !lingered {
             self.record_drop(sequence);
             changes.dropped.ttl += 1;
@@ -505,9 +488,8 @@ impl Ring {
             let cursor = group.cursor;
             // The attempt count is 0 if the message's only delivery was requeued.
             let pending = group.redeliveries.pop_first();
-            let Some(sequence) = pending
-                .map(|(sequence, _)| sequence)
-                .or_else(|| self.slots.next_stored(cursor))
+            let Some(sequence) =
+                pending.map(|(sequence, _)| sequence).or_else(|| self.slots.next_stored(cursor))
             else {
                 break;
             };
@@ -549,14 +531,7 @@ impl Ring {
             } else {
                 let deadline = now.after_ms(ring_options.lease_ms);
                 self.next_lease_end = self.next_lease_end.min(deadline);
-                self.group(take.group).add_lease(
-                    sequence,
-                    Lease {
-                        deadline,
-                        attempts,
-                        delivery,
-                    },
-                );
+                self.group(take.group).add_lease(sequence, Lease { deadline, attempts, delivery });
             }
         }
     }
@@ -658,8 +633,7 @@ impl Ring {
                 changes.redelivered.push(index as u32);
             }
         }
-        self.slots
-            .revive(sequence, message.payload, message.pushed, consumed_by);
+        self.slots.revive(sequence, message.payload, message.pushed, consumed_by);
         self.slots.set_ttl(sequence, message.ttl);
         self.schedule_redelivery(group, sequence, message.attempts - 1, changes);
     }
@@ -706,10 +680,7 @@ impl Ring {
         changes.released_bytes += bytes;
         let tail = self.slots.tail();
         self.reset_below = tail;
-        garbage.add(
-            self.expiring.len(),
-            std::mem::take(&mut self.expiring).into_iter(),
-        );
+        garbage.add(self.expiring.len(), std::mem::take(&mut self.expiring).into_iter());
         self.next_lease_end = MonoTime::NEVER;
         for group in &mut self.groups {
             group.reset(tail, garbage);
@@ -728,10 +699,7 @@ impl Ring {
     pub(super) fn is_idle(&self) -> bool {
         self.slots.live() == 0
             && self.expiring.is_empty()
-            && self
-                .groups
-                .iter()
-                .all(|group| group.lease_count() == 0 && group.waiters.is_empty())
+            && self.groups.iter().all(|group| group.lease_count() == 0 && group.waiters.is_empty())
     }
 
     pub(super) fn can_shrink(&self) -> bool {

@@ -55,9 +55,7 @@ impl Shard {
         let others = shared.shards() & !(1 << self.settings.shard);
         self.gathers.last_token += 1;
         let token = self.gathers.last_token;
-        let is_deferred = self
-            .sweeps
-            .defer(shared.generation(), op, self.settings.shard, token);
+        let is_deferred = self.sweeps.defer(shared.generation(), op, self.settings.shard, token);
         if others == 0 && !is_deferred {
             return Some(self.fit_response_budget(request_id.peer(), reply));
         }
@@ -70,11 +68,7 @@ impl Shard {
         };
         self.gathers.waiting.insert(token, gather);
         for shard in cores_of(others) {
-            let message = ShardMessage::Op {
-                queue: queue.clone(),
-                token,
-                op: op.clone(),
-            };
+            let message = ShardMessage::Op { queue: queue.clone(), token, op: op.clone() };
             effects.push(Effect::Send { shard, message });
         }
         None
@@ -133,9 +127,7 @@ impl Shard {
                 Command::Delete(_) | Command::Configure(Configure { stored: true, .. })
             )
             && routing::whole_queue(command).is_some_and(|name| {
-                self.registry
-                    .peek(tenant, name)
-                    .is_some_and(|queue| queue.partitions() > 1)
+                self.registry.peek(tenant, name).is_some_and(|queue| queue.partitions() > 1)
                     && self.gathers.waiting.values().any(|gather| {
                         gather.shared.tenant().id() == tenant && &**gather.shared.name() == name
                     })
@@ -186,10 +178,7 @@ impl Depth {
         self.partitions.extend(other.partitions);
 
         for group in other.groups {
-            match self
-                .groups
-                .binary_search_by(|known| known.group.cmp(&group.group))
-            {
+            match self.groups.binary_search_by(|known| known.group.cmp(&group.group)) {
                 Ok(at) => {
                     let known: &mut GroupDepth = &mut self.groups[at];
                     known.pending += group.pending;

@@ -17,18 +17,16 @@ pub(super) struct SegmentedDeque<T> {
 
 impl<T> SegmentedDeque<T> {
     pub(super) fn new() -> SegmentedDeque<T> {
-        SegmentedDeque {
-            first: VecDeque::new(),
-            rest: None,
-        }
+        SegmentedDeque { first: VecDeque::new(), rest: None }
     }
 
     #[inline]
     pub(super) fn len(&self) -> usize {
         self.first.len()
-            + self.rest.as_ref().map_or(0, |rest| {
-                (rest.len() - 1) * SEGMENT_ENTRIES + rest[rest.len() - 1].len()
-            })
+            + self
+                .rest
+                .as_ref()
+                .map_or(0, |rest| (rest.len() - 1) * SEGMENT_ENTRIES + rest[rest.len() - 1].len())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -37,22 +35,16 @@ impl<T> SegmentedDeque<T> {
 
     #[inline]
     pub(super) fn capacity(&self) -> usize {
-        self.first.capacity()
-            + self
-                .rest
-                .as_ref()
-                .map_or(0, |rest| rest.len() * SEGMENT_ENTRIES)
+        self.first.capacity() + self.rest.as_ref().map_or(0, |rest| rest.len() * SEGMENT_ENTRIES)
     }
 
     #[inline]
     pub(super) fn get(&self, index: usize) -> Option<&T> {
         match index.checked_sub(self.first.len()) {
             None => self.first.get(index),
-            Some(index) => self
-                .rest
-                .as_ref()?
-                .get(index / SEGMENT_ENTRIES)?
-                .get(index % SEGMENT_ENTRIES),
+            Some(index) => {
+                self.rest.as_ref()?.get(index / SEGMENT_ENTRIES)?.get(index % SEGMENT_ENTRIES)
+            }
         }
     }
 
@@ -94,8 +86,7 @@ impl<T> SegmentedDeque<T> {
 
     /// Preallocates for `capacity` entries, up to one segment.
     pub(super) fn grow_to(&mut self, capacity: usize) {
-        self.first
-            .reserve_exact(capacity.min(SEGMENT_ENTRIES) - self.first.len());
+        self.first.reserve_exact(capacity.min(SEGMENT_ENTRIES) - self.first.len());
     }
 
     pub(super) fn shrink_to(&mut self, capacity: usize) {
@@ -120,22 +111,12 @@ mod tests {
     fn keeps_order_across_segments() {
         const FULL: usize = SEGMENT_ENTRIES;
         let (mut deque, mut stored) = (SegmentedDeque::new(), 0..0);
-        for (pushes, pops) in [
-            (FULL, 1),
-            (2, FULL - 3),
-            (3 * FULL, FULL),
-            (5, 2 * FULL + 9),
-            (1, 0),
-        ] {
-            (stored.end..)
-                .take(pushes)
-                .for_each(|entry| deque.push_back(entry));
+        for (pushes, pops) in
+            [(FULL, 1), (2, FULL - 3), (3 * FULL, FULL), (5, 2 * FULL + 9), (1, 0)]
+        {
+            (stored.end..).take(pushes).for_each(|entry| deque.push_back(entry));
             assert!(deque.first.capacity() <= FULL);
-            assert!(
-                (stored.start..)
-                    .take(pops)
-                    .all(|entry| deque.pop_front() == Some(entry))
-            );
+            assert!((stored.start..).take(pops).all(|entry| deque.pop_front() == Some(entry)));
             stored = stored.start + pops..stored.end + pushes;
             deque.shrink_to(stored.len().next_power_of_two());
             assert!(deque.capacity() <= 2 * stored.len() + 1);

@@ -130,9 +130,8 @@ impl Shard {
             return Vec::new();
         }
         let queue = ring.queue;
-        let (live, redelivered) = self.with_ring(key, |ring, changes| {
-            ring.requeue_live(group, &message, changes)
-        });
+        let (live, redelivered) =
+            self.with_ring(key, |ring, changes| ring.requeue_live(group, &message, changes));
         if live {
             return redelivered;
         }

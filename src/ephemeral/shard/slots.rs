@@ -194,9 +194,7 @@ impl Slots {
             let slot = self.get_mut(sequence).expect("a stored message");
             slot.ttl = ttl;
             let deadline = ttl.deadline(slot.pushed, None);
-            self.ttl_index
-                .get_or_insert_default()
-                .insert(sequence, deadline);
+            self.ttl_index.get_or_insert_default().insert(sequence, deadline);
         }
     }
 
@@ -220,10 +218,8 @@ impl Slots {
             && index.remove(sequence)
             && start > self.head
         {
-            let block = self
-                .array
-                .iter_from((start - self.head) as usize)
-                .take(BLOCK_SLOTS as usize);
+            let block =
+                self.array.iter_from((start - self.head) as usize).take(BLOCK_SLOTS as usize);
             if block.filter(|slot| !slot.stored()).count() == BLOCK_SLOTS as usize {
                 index.add_gap(start, self.head);
             }
@@ -301,11 +297,7 @@ impl Slots {
     }
 
     pub(super) fn undo_consumed(&mut self, sequence: u64) {
-        if let Some(Slot {
-            state: SlotState::Live { consumed_by },
-            ..
-        }) = self.get_mut(sequence)
-        {
+        if let Some(Slot { state: SlotState::Live { consumed_by }, .. }) = self.get_mut(sequence) {
             assert!(*consumed_by > 0, "no group has consumed {sequence}");
             *consumed_by -= 1;
         }
@@ -387,12 +379,8 @@ impl Slots {
             index.split_gap(sequence);
         }
         let bytes = payload.len() as u64;
-        let slot = Slot {
-            payload,
-            pushed,
-            ttl: MessageTtl::NONE,
-            state: SlotState::Live { consumed_by },
-        };
+        let slot =
+            Slot { payload, pushed, ttl: MessageTtl::NONE, state: SlotState::Live { consumed_by } };
         match sequence.checked_sub(self.head) {
             Some(index) => {
                 let before = std::mem::replace(
@@ -424,8 +412,7 @@ impl Slots {
             self.head += 1;
         }
         if self.array.capacity() > SLOTS_RETAINED && self.array.len() * 8 < self.array.capacity() {
-            self.array
-                .shrink_to(2 * self.array.len().next_power_of_two());
+            self.array.shrink_to(2 * self.array.len().next_power_of_two());
         }
     }
 
@@ -484,11 +471,7 @@ impl Slots {
     pub(super) fn clear(&mut self, garbage: &mut Garbage) -> (u64, u64) {
         let cleared = (self.live, self.live_bytes);
         let tail = self.tail();
-        let Slots {
-            mut array,
-            overflow,
-            ..
-        } = std::mem::replace(self, Slots::new(tail));
+        let Slots { mut array, overflow, .. } = std::mem::replace(self, Slots::new(tail));
         garbage.add(overflow.len(), overflow.into_iter());
         garbage.add(array.len(), std::iter::from_fn(move || array.pop_front()));
         cleared
@@ -532,28 +515,20 @@ impl Slots {
     pub(super) fn check(&self) {
         let slots = || self.array.iter_from(0).chain(self.overflow.values());
         let live: u64 = slots().filter(|slot| slot.live()).count() as u64;
-        let bytes: u64 = slots()
-            .filter(|slot| slot.live())
-            .map(|slot| slot.payload.len() as u64)
-            .sum();
+        let bytes: u64 =
+            slots().filter(|slot| slot.live()).map(|slot| slot.payload.len() as u64).sum();
         let lingering = slots().filter(|slot| slot.state == SlotState::Lingering);
         let total = lingering.fold(LingerTotal::default(), |total, slot| LingerTotal {
             messages: total.messages + 1,
             bytes: total.bytes + slot.linger_cost(),
         });
-        assert_eq!(
-            (live, bytes, total),
-            (self.live, self.live_bytes, self.lingering)
-        );
+        assert_eq!((live, bytes, total), (self.live, self.live_bytes, self.lingering));
         assert!(
             self.overflow.values().all(Slot::live),
             "overflow contains a message that is not live"
         );
         let with_ttl = slots().filter(|slot| slot.stored() && slot.ttl != MessageTtl::NONE);
-        assert_eq!(
-            with_ttl.count(),
-            self.ttl_index.as_deref().map_or(0, TtlIndex::count)
-        );
+        assert_eq!(with_ttl.count(), self.ttl_index.as_deref().map_or(0, TtlIndex::count));
         assert!(self.overflow.keys().all(|&sequence| sequence < self.head));
         assert!(self.array.len() <= self.capacity.max(CAPACITY_MIN));
     }
@@ -570,10 +545,7 @@ mod tests {
     fn filled(count: u64) -> Slots {
         let mut slots = Slots::new(100);
         for number in 0..count {
-            assert_eq!(
-                slots.push(payload(), MonoTime::from_us(number)),
-                100 + number
-            );
+            assert_eq!(slots.push(payload(), MonoTime::from_us(number)), 100 + number);
         }
         slots
     }
@@ -609,10 +581,7 @@ mod tests {
         assert_eq!(slots.oldest_stored(), Some(oldest + 10));
         assert!(slots.free_all_lingering(&mut 5_000));
         slots.shrink();
-        assert_eq!(
-            (slots.capacity(), slots.lingering()),
-            (0, LingerTotal::default())
-        );
+        assert_eq!((slots.capacity(), slots.lingering()), (0, LingerTotal::default()));
     }
 
     #[test]

@@ -27,17 +27,9 @@ enum Task {
     /// Brings every ring to at least this version, or frees it if the queue has been dropped.
     Update(u64),
     /// Measures the queue depth and reports it to the coordinating shard.
-    Measure {
-        scan: DepthScan,
-        shard: u16,
-        token: u64,
-    },
+    Measure { scan: DepthScan, shard: u16, token: u64 },
     /// Reports the result of the preceding tasks to the shard that coordinates a command.
-    Report {
-        shard: u16,
-        token: u64,
-        is_reset: bool,
-    },
+    Report { shard: u16, token: u64, is_reset: bool },
 }
 
 /// The pending tasks of one queue, and the progress of the current one.
@@ -68,24 +60,16 @@ impl Sweeps {
             return false;
         };
         sweep.tasks.push_back(match op {
-            ShardOp::Depth { group } => Task::Measure {
-                scan: DepthScan::new(group.as_deref()),
-                shard,
-                token,
-            },
-            _ => Task::Report {
-                shard,
-                token,
-                is_reset: matches!(op, ShardOp::Reset),
-            },
+            ShardOp::Depth { group } => {
+                Task::Measure { scan: DepthScan::new(group.as_deref()), shard, token }
+            }
+            _ => Task::Report { shard, token, is_reset: matches!(op, ShardOp::Reset) },
         });
         true
     }
 
     fn get(&mut self, generation: u64) -> &mut Sweep {
-        self.by_queue_generation
-            .get_mut(&generation)
-            .expect("the queue has a sweep")
+        self.by_queue_generation.get_mut(&generation).expect("the queue has a sweep")
     }
 }
 
@@ -111,13 +95,7 @@ impl Shard {
         let generation = local.shared.generation();
         if !std::mem::replace(&mut local.is_sweeping, true) {
             self.sweeps.turns.push_back(generation);
-            self.sweeps.by_queue_generation.insert(
-                generation,
-                Sweep {
-                    queue,
-                    ..Sweep::default()
-                },
-            );
+            self.sweeps.by_queue_generation.insert(generation, Sweep { queue, ..Sweep::default() });
         }
         let sweep = self.sweeps.get(generation);
         match sweep.tasks.back_mut() {
@@ -153,10 +131,8 @@ impl Shard {
             ring.reset(&mut changes, &mut self.garbage);
         }
         let known = ring.groups.len();
-        for (index, group) in local.groups[..known]
-            .iter()
-            .enumerate()
-            .filter(|(_, group)| seen < group.version)
+        for (index, group) in
+            local.groups[..known].iter().enumerate().filter(|(_, group)| seen < group.version)
         {
             if !ring.groups[index].is_vacant() {
                 self.overhead.leases -= i64::from(ring.groups[index].charged_bytes);
@@ -263,11 +239,7 @@ impl Shard {
                 let result = ShardOpResult::Depth(Box::new(scan.finish(local)));
                 self.report_op(shard, token, result, effects);
             }
-            Task::Report {
-                shard,
-                token,
-                is_reset,
-            } => {
+            Task::Report { shard, token, is_reset } => {
                 let result = match is_reset {
                     true => ShardOpResult::Dropped(std::mem::take(&mut local.reset_dropped)),
                     false => ShardOpResult::Done,

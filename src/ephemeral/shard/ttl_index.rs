@@ -34,10 +34,8 @@ pub(super) struct TtlIndex {
 impl TtlIndex {
     pub(super) fn insert(&mut self, sequence: u64, deadline: MonoTime) {
         let start = block_start(sequence);
-        let block = self.blocks.entry(start).or_insert(Block {
-            members: 0,
-            earliest: MonoTime::NEVER,
-        });
+        let block =
+            self.blocks.entry(start).or_insert(Block { members: 0, earliest: MonoTime::NEVER });
         block.members |= 1 << (sequence - start);
         if deadline < block.earliest {
             self.set_earliest(start, deadline);
@@ -81,8 +79,7 @@ impl TtlIndex {
         let end = start + BLOCK_SLOTS;
         let end = self.gaps.remove(&end).unwrap_or(end);
         let adjacent = self.gap_at(start - 1);
-        self.gaps
-            .insert(adjacent.map_or(start, |(start, _)| start), end);
+        self.gaps.insert(adjacent.map_or(start, |(start, _)| start), end);
     }
 
     /// Splits the gap, if any, into which a message has been reinserted.
@@ -91,8 +88,7 @@ impl TtlIndex {
             let block = block_start(sequence);
             self.gaps.remove(&start);
             let parts = [(start, block), (block + BLOCK_SLOTS, end)];
-            self.gaps
-                .extend(parts.into_iter().filter(|(start, end)| start < end));
+            self.gaps.extend(parts.into_iter().filter(|(start, end)| start < end));
         }
     }
 
@@ -109,10 +105,7 @@ impl TtlIndex {
     /// Counts the indexed messages. Used by tests.
     pub(super) fn count(&self) -> usize {
         assert_eq!(self.blocks.len(), self.by_deadline.len());
-        self.blocks
-            .values()
-            .map(|block| block.members.count_ones() as usize)
-            .sum()
+        self.blocks.values().map(|block| block.members.count_ones() as usize).sum()
     }
 }
 
@@ -126,10 +119,7 @@ mod tests {
         for start in [192, 64, 128] {
             index.add_gap(start, 1);
         }
-        assert_eq!(
-            [63, 64, 255, 256].map(|at| index.skip_gap(at)),
-            [63, 256, 256, 256]
-        );
+        assert_eq!([63, 64, 255, 256].map(|at| index.skip_gap(at)), [63, 256, 256, 256]);
         index.split_gap(130);
         assert_eq!([64, 130, 192].map(|at| index.skip_gap(at)), [128, 130, 256]);
         index.add_gap(640, 300);

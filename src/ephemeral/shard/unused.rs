@@ -33,8 +33,7 @@ impl Period {
     }
 
     fn end(self, last_use: MonoTime) -> MonoTime {
-        self.ms
-            .map_or(MonoTime::NEVER, |ms| last_use.max(self.since).after_ms(ms))
+        self.ms.map_or(MonoTime::NEVER, |ms| last_use.max(self.since).after_ms(ms))
     }
 }
 
@@ -102,10 +101,7 @@ impl Shard {
         let local = &self.queues[queue];
         if local.home != self.settings.shard && local.options.expires_unused() {
             let message = ShardMessage::Reload(local.queue_ref());
-            effects.push(Effect::Send {
-                shard: local.home,
-                message,
-            });
+            effects.push(Effect::Send { shard: local.home, message });
         }
         self.update_unused_timer(now, queue);
     }
@@ -118,17 +114,13 @@ impl Shard {
             self.unused.timers.remove(&generation);
             return;
         }
-        let timer = self
-            .unused
-            .timers
-            .entry(generation)
-            .or_insert_with(|| UnusedTimer {
-                shared: Arc::clone(&local.shared),
-                queue: Period::default(),
-                groups: Period::default(),
-                armed: MonoTime::NEVER,
-                pause_changes: self.registry.pause_changes(),
-            });
+        let timer = self.unused.timers.entry(generation).or_insert_with(|| UnusedTimer {
+            shared: Arc::clone(&local.shared),
+            queue: Period::default(),
+            groups: Period::default(),
+            armed: MonoTime::NEVER,
+            pause_changes: self.registry.pause_changes(),
+        });
         timer.queue.update(now, local.options.queue_expires_ms);
         timer.groups.update(now, local.options.group_expires_ms);
         let at = timer.queue.end(now).min(timer.groups.end(now));
@@ -150,11 +142,7 @@ impl Shard {
         generation: u64,
         effects: &mut Vec<Effect>,
     ) {
-        let timer = self
-            .unused
-            .timers
-            .get_mut(&generation)
-            .expect("timer is armed");
+        let timer = self.unused.timers.get_mut(&generation).expect("timer is armed");
         let shared = Arc::clone(&timer.shared);
         let pause_changes = self.registry.pause_changes();
         if std::mem::replace(&mut timer.pause_changes, pause_changes) != pause_changes
@@ -176,12 +164,9 @@ impl Shard {
             end <= now
         });
         timer.queue.since = timer.queue.since.max(last_use);
-        let end = timer
-            .queue
-            .end(if shared.waiters() > 0 { now } else { last_use });
+        let end = timer.queue.end(if shared.waiters() > 0 { now } else { last_use });
         timer.armed = next.min(end).max(now.after_ms(self.settings.ttl_tick_ms));
-        self.deadlines
-            .insert(timer.armed, DeadlineKind::Unused(generation));
+        self.deadlines.insert(timer.armed, DeadlineKind::Unused(generation));
         let queue = queue_ref(&shared);
         if expired_groups > 0 {
             self.statistics.groups_expired += expired_groups;
@@ -229,10 +214,7 @@ impl Shard {
             if shard == self.settings.shard {
                 self.on_reload(now, &queue, effects);
             } else {
-                effects.push(Effect::Send {
-                    shard,
-                    message: ShardMessage::Reload(queue),
-                });
+                effects.push(Effect::Send { shard, message: ShardMessage::Reload(queue) });
             }
         }
     }

@@ -109,9 +109,7 @@ impl Waiters {
     }
 
     pub(super) fn get_mut(&mut self, waiter_id: WaiterId) -> Option<&mut Waiter> {
-        self.by_serial
-            .get_mut(&waiter_id.1)
-            .map(|(_, waiter)| waiter)
+        self.by_serial.get_mut(&waiter_id.1).map(|(_, waiter)| waiter)
     }
 
     pub(super) fn find_by_serial(&self, serial: u64) -> Option<&(WaiterId, Waiter)> {
@@ -132,10 +130,7 @@ impl Waiters {
 
     /// Like `waiter_ids`, for one queue.
     pub(super) fn on_queue(&self, queue: u32) -> Vec<WaiterId> {
-        let matching = self
-            .by_serial
-            .values()
-            .filter(|(_, waiter)| waiter.selector.queue == queue);
+        let matching = self.by_serial.values().filter(|(_, waiter)| waiter.selector.queue == queue);
         let mut waiter_ids: Vec<WaiterId> = matching.map(|&(waiter_id, _)| waiter_id).collect();
         waiter_ids.sort_unstable();
         waiter_ids
@@ -153,17 +148,10 @@ mod tests {
     #[test]
     fn tables_shrink_after_burst() {
         let mut waiters = Waiters::default();
-        let selector = RingSelector {
-            queue: 0,
-            ring: None,
-            group: 0,
-        };
+        let selector = RingSelector { queue: 0, ring: None, group: 0 };
         let park = |connection| {
             let waiter_id = waiters.next_id(MonoTime::ZERO);
-            let request_id = RequestId {
-                connection,
-                ..RequestId::NONE
-            };
+            let request_id = RequestId { connection, ..RequestId::NONE };
             let waiter = Waiter {
                 request_id,
                 selector,

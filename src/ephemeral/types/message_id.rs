@@ -82,11 +82,7 @@ fn parse_decimal(text: &str) -> Option<u64> {
 
 impl fmt::Display for MessageId<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "e:{:x}:{}:{}",
-            self.incarnation.0, self.partition, self.sequence
-        )
+        write!(formatter, "e:{:x}:{}:{}", self.incarnation.0, self.partition, self.sequence)
     }
 }
 
@@ -121,22 +117,16 @@ mod tests {
     #[test]
     fn numbers_round_trip() {
         for number in [0, 9, 10, 9_999_999_999_999_999_999, u64::MAX - 1, u64::MAX] {
-            let id = MessageId {
-                incarnation: Incarnation(number),
-                partition: "p",
-                sequence: number,
-            };
+            let id =
+                MessageId { incarnation: Incarnation(number), partition: "p", sequence: number };
             assert_eq!(MessageId::parse(&id.to_string()), Some(id));
         }
     }
 
     #[test]
     fn partition_with_colons_round_trips() {
-        let id = MessageId {
-            incarnation: Incarnation(0x9f1),
-            partition: "orders:eu:west",
-            sequence: 7,
-        };
+        let id =
+            MessageId { incarnation: Incarnation(0x9f1), partition: "orders:eu:west", sequence: 7 };
         let text = id.to_string();
         assert_eq!(text, "e:9f1:orders:eu:west:7");
         assert_eq!(MessageId::parse(&text), Some(id));

@@ -57,11 +57,7 @@ pub struct Pushed {
 impl Pushed {
     /// A push of `count` messages that never expire.
     pub const fn without_ttl(count: u32) -> Pushed {
-        Pushed {
-            count,
-            expired: 0,
-            expires_at: MonoTime::NEVER,
-        }
+        Pushed { count, expired: 0, expires_at: MonoTime::NEVER }
     }
 }
 
@@ -89,11 +85,7 @@ pub struct Popped {
 
 impl Popped {
     pub fn queue_ref(&self) -> QueueRef {
-        QueueRef {
-            tenant: self.tenant,
-            name: Arc::clone(&self.queue),
-            generation: self.generation,
-        }
+        QueueRef { tenant: self.tenant, name: Arc::clone(&self.queue), generation: self.generation }
     }
 }
 

@@ -57,10 +57,9 @@ impl Command<'_> {
             Command::Configure(configure) => Command::Configure(configure.into_owned()),
             Command::Reset(queue) => Command::Reset(queue.into_owned()),
             Command::Delete(queue) => Command::Delete(queue.into_owned()),
-            Command::DeleteGroup { queue, group } => Command::DeleteGroup {
-                queue: queue.into_owned(),
-                group: group.into_owned(),
-            },
+            Command::DeleteGroup { queue, group } => {
+                Command::DeleteGroup { queue: queue.into_owned(), group: group.into_owned() }
+            }
             Command::Queues(list) => Command::Queues(ListQueues {
                 after: list.after.map(|after| Cow::Owned(after.into_owned())),
                 prefix: Cow::Owned(list.prefix.into_owned()),
@@ -88,11 +87,7 @@ pub struct Push<'a> {
 
 impl Push<'_> {
     pub fn into_owned(self) -> Push<'static> {
-        Push {
-            queue: self.queue.into_owned(),
-            partition: self.partition.into_owned(),
-            ..self
-        }
+        Push { queue: self.queue.into_owned(), partition: self.partition.into_owned(), ..self }
     }
 }
 
@@ -155,10 +150,7 @@ pub struct AckItem<'a> {
 
 impl AckItem<'_> {
     pub fn into_owned(self) -> AckItem<'static> {
-        AckItem {
-            id: Cow::Owned(self.id.into_owned()),
-            ..self
-        }
+        AckItem { id: Cow::Owned(self.id.into_owned()), ..self }
     }
 }
 

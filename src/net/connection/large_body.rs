@@ -58,8 +58,7 @@ impl<S: Service> ConnectionTask<S> {
                 self.reject(&REQUEST_BUDGET_FULL, style);
                 break;
             }
-            self.wait_for(runtime::sleep_until(now.after_ms(interval_ms)))
-                .await;
+            self.wait_for(runtime::sleep_until(now.after_ms(interval_ms))).await;
             interval_ms = BUDGET_POLL_MS_MAX.min(interval_ms * 2);
             self.flush().await?;
         }
@@ -79,11 +78,7 @@ impl<S: Service> ConnectionTask<S> {
             }
             Ok(true) => self.continue_due = false,
         }
-        if self
-            .core
-            .service()
-            .is_expensive(&parse_again(&pending.head, slots), pending.bytes())
-        {
+        if self.core.service().is_expensive(&parse_again(&pending.head, slots), pending.bytes()) {
             self.undecoded = Some(pending);
             return Step::Incomplete;
         }
@@ -95,9 +90,7 @@ impl<S: Service> ConnectionTask<S> {
     /// Has the service decode an expensive request without blocking the core, then dispatches it.
     pub(super) async fn decode_and_call(&mut self, pending: Box<PendingBody>) {
         let (head, body, charge) = pending.into_parts();
-        let decoded = self
-            .wait_for(self.core.service().decode(head.clone(), body.clone()))
-            .await;
+        let decoded = self.wait_for(self.core.service().decode(head.clone(), body.clone())).await;
         (self.head_started_at, self.body_pace) = (None, None);
         if !self.handle.outbox.borrow().is_sealed() {
             self.call_charged(
@@ -114,10 +107,7 @@ impl<S: Service> ConnectionTask<S> {
     fn call_charged(&self, head: &Head<'_>, body: Bytes, charge: Charge, decoded: Decoded) {
         let request = self.handle.outbox.borrow().request_count();
         let request_id = self.handle.request_id(request);
-        self.core
-            .body_charges
-            .borrow_mut()
-            .insert(request_id, charge);
+        self.core.body_charges.borrow_mut().insert(request_id, charge);
         self.call(head, Body::Owned(body), decoded, self.input.is_empty());
         if !self.handle.outbox.borrow().is_forwarded(request) {
             self.core.release_body(request_id);

@@ -66,11 +66,7 @@ impl Account {
     }
 
     pub(super) fn spawn_error(&self, program: &Path, err: std::io::Error) -> EmbeddedError {
-        EmbeddedError::SpawnFailed {
-            program: program.to_owned(),
-            account: self.name.clone(),
-            err,
-        }
+        EmbeddedError::SpawnFailed { program: program.to_owned(), account: self.name.clone(), err }
     }
 
     /// Makes this user the owner of `path`, without following symlinks.
@@ -107,9 +103,7 @@ impl Account {
         }
         let mut ancestors: Vec<&Path> = dir.ancestors().collect();
         ancestors.reverse();
-        let blocked_at = ancestors
-            .into_iter()
-            .find(|ancestor| runs_in(ancestor).is_err());
+        let blocked_at = ancestors.into_iter().find(|ancestor| runs_in(ancestor).is_err());
         Ok(blocked_at.map(Path::to_owned))
     }
 }
@@ -117,12 +111,7 @@ impl Account {
 fn choose_for_root(passwd: &str, cluster_owner: Option<(u32, u32)>) -> Option<Account> {
     // A root-owned cluster is rejected later, by an error that suggests the user chosen below.
     if let Some((uid, gid)) = cluster_owner.filter(|(uid, _)| *uid != 0) {
-        return Some(Account {
-            name: user_name(passwd, uid),
-            uid,
-            gid,
-            drop_privileges: true,
-        });
+        return Some(Account { name: user_name(passwd, uid), uid, gid, drop_privileges: true });
     }
     UNPRIVILEGED_USERS
         .iter()
@@ -157,26 +146,17 @@ mod tests {
     #[test]
     fn root_prefers_postgres_user() {
         let chosen = choose_for_root(PASSWD, None).unwrap();
-        assert_eq!(
-            (chosen.name.as_str(), chosen.uid, chosen.gid),
-            ("postgres", 101, 104)
-        );
+        assert_eq!((chosen.name.as_str(), chosen.uid, chosen.gid), ("postgres", 101, 104));
         let without = PASSWD.replace("postgres:x", "mysql:x");
         let chosen = choose_for_root(&without, None).unwrap();
-        assert_eq!(
-            (chosen.name.as_str(), chosen.uid, chosen.gid),
-            ("nobody", 65534, 65533)
-        );
+        assert_eq!((chosen.name.as_str(), chosen.uid, chosen.gid), ("nobody", 65534, 65533));
         assert_eq!(choose_for_root("root:x:0:0::/:/bin/sh", None), None);
     }
 
     #[test]
     fn root_uses_cluster_owner() {
         let chosen = choose_for_root(PASSWD, Some((1000, 1001))).unwrap();
-        assert_eq!(
-            (chosen.name.as_str(), chosen.uid, chosen.gid),
-            ("ada", 1000, 1001)
-        );
+        assert_eq!((chosen.name.as_str(), chosen.uid, chosen.gid), ("ada", 1000, 1001));
         let chosen = choose_for_root(PASSWD, Some((4711, 7))).unwrap();
         assert_eq!((chosen.name.as_str(), chosen.uid), ("4711", 4711));
         let chosen = choose_for_root(PASSWD, Some((0, 0))).unwrap();

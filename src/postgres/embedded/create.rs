@@ -86,13 +86,7 @@ fn run_initdb(
         .arg("--pgdata")
         .arg(staging)
         .args(["--username", USER, "--encoding", "UTF8", "--locale", "C"])
-        .args([
-            "--data-checksums",
-            "--auth-local",
-            "trust",
-            "--auth-host",
-            "reject",
-        ])
+        .args(["--data-checksums", "--auth-local", "trust", "--auth-host", "reject"])
         .stdout(writer.try_clone().map_err(spawn_error)?)
         .stderr(writer);
     let child = command.spawn().map_err(spawn_error)?;
@@ -107,9 +101,7 @@ fn run_initdb(
         return Ok(());
     }
     if mentions_full_disk(&transcript) {
-        return Err(EmbeddedError::DiskFull {
-            dir: dir.path().to_owned(),
-        });
+        return Err(EmbeddedError::DiskFull { dir: dir.path().to_owned() });
     }
     Err(EmbeddedError::CreationFailed {
         dir: dir.path().to_owned(),
@@ -121,17 +113,9 @@ fn run_initdb(
 fn summarize_initdb_errors(transcript: &str) -> String {
     let errors: Vec<&str> = transcript
         .lines()
-        .filter(|line| {
-            ["error:", "hint:", "detail:"]
-                .iter()
-                .any(|marker| line.contains(marker))
-        })
+        .filter(|line| ["error:", "hint:", "detail:"].iter().any(|marker| line.contains(marker)))
         .collect();
-    summarize_errors(&if errors.is_empty() {
-        transcript.to_owned()
-    } else {
-        errors.join("\n")
-    })
+    summarize_errors(&if errors.is_empty() { transcript.to_owned() } else { errors.join("\n") })
 }
 
 /// Forwards lines from a background thread, so that the caller can wait with a timeout.

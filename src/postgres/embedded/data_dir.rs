@@ -70,11 +70,7 @@ impl DataDir {
         let path = create(path)?;
         let account = Account::choose(cluster_owner(&path))?;
         let lock = lock(&path, &account)?;
-        let dir = DataDir {
-            path,
-            account,
-            _lock: lock,
-        };
+        let dir = DataDir { path, account, _lock: lock };
         dir.check_owner()?;
         Ok(dir)
     }
@@ -156,9 +152,7 @@ impl DataDir {
         err: io::Error,
     ) -> EmbeddedError {
         match EmbeddedError::from_io(operation, path, err) {
-            EmbeddedError::DiskFull { .. } => EmbeddedError::DiskFull {
-                dir: self.path.clone(),
-            },
+            EmbeddedError::DiskFull { .. } => EmbeddedError::DiskFull { dir: self.path.clone() },
             other => other,
         }
     }
@@ -170,10 +164,7 @@ pub(super) fn open_nofollow(options: &mut OpenOptions, path: &Path) -> io::Resul
     let flags = OFlags::NOFOLLOW.bits().cast_signed();
     let file = options.mode(0o600).custom_flags(flags).open(path)?;
     if !file.metadata()?.is_file() {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidInput,
-            "not a regular file",
-        ));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file"));
     }
     Ok(file)
 }
@@ -185,10 +176,8 @@ fn create(path: &Path) -> Result<PathBuf, EmbeddedError> {
     let mode = if root { 0o711 } else { 0o700 };
     let absolute =
         std::path::absolute(path).map_err(|err| EmbeddedError::from_io("resolving", path, err))?;
-    let mut missing: Vec<&Path> = absolute
-        .ancestors()
-        .take_while(|dir| fs::metadata(dir).is_err())
-        .collect();
+    let mut missing: Vec<&Path> =
+        absolute.ancestors().take_while(|dir| fs::metadata(dir).is_err()).collect();
     while let Some(dir) = missing.pop() {
         let mode = if missing.is_empty() { mode } else { 0o755 };
         let created = match DirBuilder::new().mode(mode).create(dir) {
@@ -213,9 +202,7 @@ fn cluster_owner(path: &Path) -> Option<(u32, u32)> {
 fn lock(dir: &Path, account: &Account) -> Result<File, EmbeddedError> {
     let path = dir.join(LOCK_NAME);
     let io_error = |err| match EmbeddedError::from_io("locking", &path, err) {
-        EmbeddedError::DiskFull { .. } => EmbeddedError::DiskFull {
-            dir: dir.to_owned(),
-        },
+        EmbeddedError::DiskFull { .. } => EmbeddedError::DiskFull { dir: dir.to_owned() },
         other => other,
     };
     let mut options = OpenOptions::new();

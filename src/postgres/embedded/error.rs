@@ -51,11 +51,7 @@ pub enum EmbeddedError {
         "{} is owned by user id {owner}, but PostgreSQL would run as {account}; change the owner \
          (chown -R {account}) or run the broker as that user", .cluster.display()
     )]
-    WrongOwner {
-        cluster: PathBuf,
-        owner: u32,
-        account: String,
-    },
+    WrongOwner { cluster: PathBuf, owner: u32, account: String },
     #[error(
         "{} is not a PostgreSQL cluster (PG_VERSION is missing); move it or change QUEEN_DATA_DIR",
         .cluster.display()
@@ -66,20 +62,12 @@ pub enum EmbeddedError {
          {required}, point QUEEN_PG_BIN at it, or migrate the data with pg_upgrade",
         .cluster.display()
     )]
-    VersionMismatch {
-        cluster: PathBuf,
-        required: String,
-        found: String,
-    },
+    VersionMismatch { cluster: PathBuf, required: String, found: String },
     #[error(
         "cannot run {} as user {account}: {err}; install PostgreSQL where that user can access \
          it, or change QUEEN_PG_BIN", .program.display()
     )]
-    SpawnFailed {
-        program: PathBuf,
-        account: String,
-        err: io::Error,
-    },
+    SpawnFailed { program: PathBuf, account: String, err: io::Error },
     #[error(
         "cannot create a PostgreSQL socket directory in {tried}: {err}; make one of them writable"
     )]
@@ -87,11 +75,7 @@ pub enum EmbeddedError {
     #[error("initdb could not create a cluster in {}: {output}", .dir.display())]
     CreationFailed { dir: PathBuf, output: String },
     #[error("PostgreSQL did not start ({status}); from {}: {lines}", .log.display())]
-    StartFailed {
-        status: String,
-        log: PathBuf,
-        lines: String,
-    },
+    StartFailed { status: String, log: PathBuf, lines: String },
     #[error("PostgreSQL rejected the connection: {response}; see {}", .log.display())]
     Rejected {
         /// SQLSTATE and message.
@@ -101,12 +85,7 @@ pub enum EmbeddedError {
     #[error(
         "{program} made no progress for {} s; from {}: {lines}", .waited.as_secs(), .log.display()
     )]
-    Stalled {
-        program: &'static str,
-        waited: Duration,
-        log: PathBuf,
-        lines: String,
-    },
+    Stalled { program: &'static str, waited: Duration, log: PathBuf, lines: String },
     #[error(
         "the disk containing {} is full; free some space (a new cluster needs about 50 MB) or move \
          QUEEN_DATA_DIR to another disk", .dir.display()
@@ -117,23 +96,17 @@ pub enum EmbeddedError {
 }
 
 fn pid_suffix(holder: Option<u32>) -> String {
-    holder
-        .map(|pid| format!(" (process {pid})"))
-        .unwrap_or_default()
+    holder.map(|pid| format!(" (process {pid})")).unwrap_or_default()
 }
 
 impl EmbeddedError {
     /// Wraps an I/O error, reporting a full disk or exceeded quota as `DiskFull`.
     pub(super) fn from_io(operation: &'static str, path: &Path, err: io::Error) -> EmbeddedError {
         match err.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => EmbeddedError::DiskFull {
-                dir: path.to_owned(),
-            },
-            _ => EmbeddedError::Io {
-                operation,
-                path: path.to_owned(),
-                err,
-            },
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                EmbeddedError::DiskFull { dir: path.to_owned() }
+            }
+            _ => EmbeddedError::Io { operation, path: path.to_owned(), err },
         }
     }
 }
@@ -148,15 +121,9 @@ mod tests {
         let full = EmbeddedError::from_io("writing", path, io::ErrorKind::StorageFull.into());
         assert!(matches!(full, EmbeddedError::DiskFull { .. }));
         let text = full.to_string();
-        assert!(
-            text.contains("/data") && text.contains("free some space"),
-            "{text}"
-        );
+        assert!(text.contains("/data") && text.contains("free some space"), "{text}");
         let other = EmbeddedError::from_io("writing", path, io::ErrorKind::PermissionDenied.into());
-        assert!(
-            other.to_string().starts_with("writing /data: permission"),
-            "{other}"
-        );
+        assert!(other.to_string().starts_with("writing /data: permission"), "{other}");
     }
 
     #[test]

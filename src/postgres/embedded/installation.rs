@@ -23,12 +23,8 @@ const VERSIONED_DIRS: [(&str, &str, &str); 5] = [
 ];
 
 /// Locations without a version in the path.
-const FIXED_DIRS: [&str; 4] = [
-    "/usr/local/pgsql/bin",
-    "/opt/homebrew/bin",
-    "/usr/local/bin",
-    "/usr/bin",
-];
+const FIXED_DIRS: [&str; 4] =
+    ["/usr/local/pgsql/bin", "/opt/homebrew/bin", "/usr/local/bin", "/usr/bin"];
 
 /// A directory containing `initdb` and `postgres`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,16 +62,9 @@ impl Installation {
         // Resolve symlinks, because the binaries locate their support files relative to themselves.
         let postgres = fs::canonicalize(dir.join("postgres")).map_err(|_| "postgres")?;
         let real = postgres.parent().unwrap_or(dir);
-        let dir = if real.join("initdb").is_file() {
-            real
-        } else {
-            dir
-        };
+        let dir = if real.join("initdb").is_file() { real } else { dir };
         let version = query_version(&postgres).ok_or("postgres")?;
-        Ok(Installation {
-            dir: dir.to_owned(),
-            version,
-        })
+        Ok(Installation { dir: dir.to_owned(), version })
     }
 }
 
@@ -88,24 +77,16 @@ pub fn find_installations(bin_dir: Option<&Path>) -> Result<Vec<Installation>, E
     if let Some(dir) = bin_dir {
         return match Installation::from_dir(dir) {
             Ok(installation) => Ok(vec![installation]),
-            Err(program) => Err(EmbeddedError::BinaryNotFound {
-                dir: dir.to_owned(),
-                program,
-            }),
+            Err(program) => Err(EmbeddedError::BinaryNotFound { dir: dir.to_owned(), program }),
         };
     }
     let configured = pg_config_bin_dir();
-    Ok(search(
-        configured.as_deref(),
-        &standard_locations(Path::new("/")),
-    ))
+    Ok(search(configured.as_deref(), &standard_locations(Path::new("/"))))
 }
 
 fn search(configured: Option<&Path>, locations: &[PathBuf]) -> Vec<Installation> {
-    let mut found: Vec<Installation> = locations
-        .iter()
-        .filter_map(|location| Installation::from_dir(location).ok())
-        .collect();
+    let mut found: Vec<Installation> =
+        locations.iter().filter_map(|location| Installation::from_dir(location).ok()).collect();
     // A stable sort keeps the search order among equal versions.
     found.sort_by_key(|installation| std::cmp::Reverse(installation.version));
     if let Some(installation) = configured.and_then(|dir| Installation::from_dir(dir).ok()) {
@@ -188,9 +169,7 @@ mod tests {
                 // A concurrent test's child could inherit a descriptor opened in this process,
                 // and executing the script would then fail with ETXTBSY.
                 let mut writer = std::process::Command::new("sh");
-                writer
-                    .args(["-c", r#"printf %s "$0" >"$1""#, &text])
-                    .arg(&path);
+                writer.args(["-c", r#"printf %s "$0" >"$1""#, &text]).arg(&path);
                 assert!(writer.status().unwrap().success());
                 fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
             }
@@ -207,10 +186,7 @@ mod tests {
     #[test]
     fn parses_versions() {
         for (line, version) in [
-            (
-                "postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n",
-                Some(15),
-            ),
+            ("postgres (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n", Some(15)),
             ("postgres (PostgreSQL) 18beta1", Some(18)),
             ("postgres (PostgreSQL) 9", Some(9)),
             ("postgres (PostgreSQL) devel", None),
@@ -245,13 +221,8 @@ mod tests {
         let incomplete = root.install("lonely", "15.1");
         fs::remove_file(incomplete.join("initdb")).unwrap();
         assert_eq!(search(Some(&incomplete), &[]), []);
-        let err = find_installations(Some(&incomplete))
-            .unwrap_err()
-            .to_string();
-        assert!(
-            err.contains("QUEEN_PG_BIN") && err.contains("no initdb"),
-            "{err}"
-        );
+        let err = find_installations(Some(&incomplete)).unwrap_err().to_string();
+        assert!(err.contains("QUEEN_PG_BIN") && err.contains("no initdb"), "{err}");
     }
 
     #[test]

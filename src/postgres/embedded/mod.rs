@@ -68,11 +68,7 @@ pub struct EmbeddedConfig {
 
 impl EmbeddedConfig {
     pub fn new(data_dir: PathBuf, installations: Vec<Installation>) -> EmbeddedConfig {
-        EmbeddedConfig {
-            data_dir,
-            installations,
-            stall_timeout: DEFAULT_STALL_TIMEOUT,
-        }
+        EmbeddedConfig { data_dir, installations, stall_timeout: DEFAULT_STALL_TIMEOUT }
     }
 }
 
@@ -118,10 +114,7 @@ impl EmbeddedPostgres {
     /// # Panics
     /// If `config.installations` is empty.
     pub fn open(config: EmbeddedConfig) -> Result<EmbeddedPostgres, EmbeddedError> {
-        assert!(
-            !config.installations.is_empty(),
-            "no PostgreSQL installation"
-        );
+        assert!(!config.installations.is_empty(), "no PostgreSQL installation");
         let dir = DataDir::open(&config.data_dir)?;
         let installation = choose_installation(dir.path(), &config.installations)?;
         let account = &dir.account;
@@ -222,10 +215,7 @@ impl EmbeddedPostgres {
         let (log, file) = ServerLog::open(&self.dir)?;
         let socket_dir = self.create_socket_dir()?;
         self.socket_dir = Some(socket_dir.clone());
-        monitor.step(&format!(
-            "starting PostgreSQL {}",
-            self.installation.version()
-        ))?;
+        monitor.step(&format!("starting PostgreSQL {}", self.installation.version()))?;
         let spawned = Postmaster::spawn(&self.dir, &self.installation, file, &socket_dir)?;
         let postmaster = self.postmaster.insert(spawned);
         let status = match postmaster.wait_until_ready(&cluster, &log, monitor)? {
@@ -236,9 +226,7 @@ impl EmbeddedPostgres {
         self.remove_socket_dir();
         // A full disk may also have prevented the server from logging the error.
         if log.reports_disk_full() || (log.has_no_errors() && self.dir.is_full()) {
-            return Err(EmbeddedError::DiskFull {
-                dir: self.dir.path().to_owned(),
-            });
+            return Err(EmbeddedError::DiskFull { dir: self.dir.path().to_owned() });
         }
         let err = EmbeddedError::StartFailed {
             status,
@@ -269,9 +257,7 @@ impl EmbeddedPostgres {
     /// Whether the server process exists. It may still be unresponsive.
     pub fn is_running(&mut self) -> bool {
         let cluster = self.dir.cluster();
-        self.postmaster
-            .as_mut()
-            .is_some_and(|postmaster| postmaster.is_alive(&cluster))
+        self.postmaster.as_mut().is_some_and(|postmaster| postmaster.is_alive(&cluster))
     }
 
     pub fn pid(&self) -> Option<u32> {
@@ -340,12 +326,7 @@ impl EmbeddedPostgres {
 /// `queen backup` and the load tests.
 pub fn address_in(data_dir: &Path) -> Option<Address> {
     let dir = fs::read_to_string(data_dir.join(SOCKET_RECORD)).ok()?;
-    Some(Address {
-        socket_dir: dir.trim().into(),
-        port: PORT,
-        user: USER,
-        database: DATABASE,
-    })
+    Some(Address { socket_dir: dir.trim().into(), port: PORT, user: USER, database: DATABASE })
 }
 
 fn write_record(path: &Path, text: &str, account: &Account) -> std::io::Result<()> {

@@ -57,17 +57,8 @@ mod tests {
         };
         assert_eq!(parse(whole), Some(expected.clone()));
         let early = parse("4711\n/data/cluster\n1700000000\n5433\n\n").unwrap();
-        assert_eq!(
-            early,
-            PidFile {
-                socket_dir: None,
-                ..expected.clone()
-            }
-        );
-        assert_eq!(
-            parse("-4711\n/d\n1\n5433\n").unwrap().process,
-            expected.process
-        );
+        assert_eq!(early, PidFile { socket_dir: None, ..expected.clone() });
+        assert_eq!(parse("-4711\n/d\n1\n5433\n").unwrap().process, expected.process);
         assert_eq!(parse(""), None);
         assert_eq!(parse("0\n"), None);
         assert_eq!(parse("text\n"), None);

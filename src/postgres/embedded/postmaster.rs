@@ -75,9 +75,7 @@ impl Postmaster {
         for setting in settings {
             command.arg("-c").arg(setting);
         }
-        command
-            .stdout(log.try_clone().map_err(spawn_error)?)
-            .stderr(log);
+        command.stdout(log.try_clone().map_err(spawn_error)?).stderr(log);
         let child = command.spawn().map_err(spawn_error)?;
         let process = ProcessId::new(child.id()).expect("a child has a valid PID");
         Ok(Postmaster {

@@ -78,9 +78,8 @@ fn parse_response(mut messages: &[u8]) -> ProbeResult {
     while let Some((head, rest)) = messages.split_first_chunk::<5>() {
         let [tag, length @ ..] = *head;
         let length = u32::from_be_bytes(length) as usize;
-        let Some((body, next)) = length
-            .checked_sub(4)
-            .and_then(|length| rest.split_at_checked(length))
+        let Some((body, next)) =
+            length.checked_sub(4).and_then(|length| rest.split_at_checked(length))
         else {
             break;
         };
@@ -99,9 +98,7 @@ fn parse_error(body: &[u8]) -> ProbeResult {
         let fields = body.split(|byte| *byte == 0);
         let text = fields.filter_map(|field| field.split_first());
         let mut text = text.filter(|(first, _)| **first == tag);
-        text.next()
-            .map(|(_, text)| String::from_utf8_lossy(text).into_owned())
-            .unwrap_or_default()
+        text.next().map(|(_, text)| String::from_utf8_lossy(text).into_owned()).unwrap_or_default()
     };
     let code = field(b'C');
     match code.as_str() {
@@ -126,11 +123,7 @@ mod tests {
         greeting.extend(message(b'S', b"server_version\x0015\0"));
         greeting.extend(message(b'Z', b"I"));
         for end in 0..greeting.len() {
-            assert_eq!(
-                parse_response(&greeting[..end]),
-                ProbeResult::NoResponse,
-                "{end}"
-            );
+            assert_eq!(parse_response(&greeting[..end]), ProbeResult::NoResponse, "{end}");
         }
         assert_eq!(parse_response(&greeting), ProbeResult::Ready);
     }
@@ -143,19 +136,13 @@ mod tests {
         };
         assert_eq!(error("57P03"), ProbeResult::NotReady);
         assert_eq!(error("53300"), ProbeResult::Ready);
-        assert_eq!(
-            error("28000"),
-            ProbeResult::Rejected("28000 no entry".to_owned())
-        );
+        assert_eq!(error("28000"), ProbeResult::Rejected("28000 no entry".to_owned()));
     }
 
     #[test]
     fn ignores_invalid_lengths() {
         assert_eq!(parse_response(b"Z\0\0\0\0"), ProbeResult::NoResponse);
-        assert_eq!(
-            parse_response(b"Z\xff\xff\xff\xff"),
-            ProbeResult::NoResponse
-        );
+        assert_eq!(parse_response(b"Z\xff\xff\xff\xff"), ProbeResult::NoResponse);
     }
 
     #[test]

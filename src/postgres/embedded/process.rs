@@ -87,8 +87,7 @@ fn has_exited(state: char) -> bool {
 }
 
 fn has_argument(line: &[u8], path: &Path) -> bool {
-    line.split(|byte| *byte == 0)
-        .any(|argument| argument == path.as_os_str().as_bytes())
+    line.split(|byte| *byte == 0).any(|argument| argument == path.as_os_str().as_bytes())
 }
 
 #[cfg(test)]
@@ -100,10 +99,7 @@ mod tests {
 
     #[test]
     fn parses_names_with_parentheses() {
-        assert_eq!(
-            name_and_state("12 (postgres) S 1 12"),
-            Some(("postgres", 'S'))
-        );
+        assert_eq!(name_and_state("12 (postgres) S 1 12"), Some(("postgres", 'S')));
         assert_eq!(name_and_state("12 (a) Z (b) Z 1"), Some(("a) Z (b", 'Z')));
         assert_eq!(name_and_state(""), None);
     }

@@ -136,9 +136,6 @@ mod tests {
         assert_eq!(summarize_errors(""), "(no output)");
         let many: String = (0..100).map(|number| format!("{number}\n")).collect();
         assert!(summarize_errors(&many).ends_with("98; 99"));
-        assert_eq!(
-            summarize_errors(&many).matches("; ").count(),
-            SUMMARY_LINES_MAX - 1
-        );
+        assert_eq!(summarize_errors(&many).matches("; ").count(), SUMMARY_LINES_MAX - 1);
     }
 }

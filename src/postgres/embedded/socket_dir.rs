@@ -48,10 +48,7 @@ pub(super) fn create(account: &Account) -> Result<PathBuf, EmbeddedError> {
             Err(err) => last_error = err,
         }
     }
-    Err(EmbeddedError::NoSocketDir {
-        tried: parents.join(", "),
-        err: last_error,
-    })
+    Err(EmbeddedError::NoSocketDir { tried: parents.join(", "), err: last_error })
 }
 
 /// Removes a socket directory. The path may come from an untrusted file, so anything that does not
@@ -60,9 +57,8 @@ pub(super) fn remove(dir: &Path, account: &Account) {
     let name = dir.file_name().unwrap_or_default().to_string_lossy();
     let metadata = fs::symlink_metadata(dir);
     let is_owned = metadata.is_ok_and(|entry| entry.is_dir() && entry.uid() == account.uid);
-    let has_known_parent = parent_dirs()
-        .iter()
-        .any(|parent| dir.parent() == Some(Path::new(parent)));
+    let has_known_parent =
+        parent_dirs().iter().any(|parent| dir.parent() == Some(Path::new(parent)));
     if !is_owned || !has_known_parent || !name.starts_with(NAME_PREFIX) {
         return;
     }

@@ -57,12 +57,9 @@ mod tests {
 
     #[test]
     fn detects_changes_to_code_and_literals() {
-        for (left, right) in [
-            ("a b", "ab"),
-            ("'a b'", "'a  b'"),
-            ("'--a'", "'--b'"),
-            ("a < 1", "a > 1"),
-        ] {
+        for (left, right) in
+            [("a b", "ab"), ("'a b'", "'a  b'"), ("'--a'", "'--b'"), ("a < 1", "a > 1")]
+        {
             assert_ne!(compute(left), compute(right), "{left}");
         }
     }

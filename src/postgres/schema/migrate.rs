@@ -50,13 +50,8 @@ impl Schema {
     /// release.
     pub fn extended_by(migrations: &[&'static str]) -> Schema {
         let all = iter::once(&SCHEMA_SQL).chain(MIGRATIONS).chain(migrations);
-        let scripts = all.map(|&sql| Script {
-            sql,
-            fingerprint: fingerprint::compute(sql),
-        });
-        Schema {
-            scripts: scripts.collect(),
-        }
+        let scripts = all.map(|&sql| Script { sql, fingerprint: fingerprint::compute(sql) });
+        Schema { scripts: scripts.collect() }
     }
 
     /// Returns the time limit for [`Schema::migrate`], or `None` if the database is up to date.
@@ -130,9 +125,7 @@ impl Schema {
             }
         }
         match applied.len() {
-            0 => Err(incompatible_schema(&format!(
-                "found table queen.{first} but no fingerprint"
-            ))),
+            0 => Err(incompatible_schema(&format!("found table queen.{first} but no fingerprint"))),
             version if version > self.scripts.len() => Err(DbError::incompatible(format!(
                 "the database has an incompatible queen schema (version {version} is newer than this \
                  broker's {}); upgrade the broker, or restore a backup from before the migration",

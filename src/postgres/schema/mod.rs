@@ -60,10 +60,7 @@ const SERVER_VERSION_MIN: i32 = 120_000;
 /// [`DbError::Incompatible`] if a check fails, [`DbError::Connection`] if the query does or the
 /// server is a standby, which may be promoted later.
 pub(super) async fn check_server(client: &Client, rules: &ServerRules) -> Result<(), DbError> {
-    let row = client
-        .query_one(include_str!("../sql/server.sql"), &[])
-        .await
-        .map_err(classify)?;
+    let row = client.query_one(include_str!("../sql/server.sql"), &[]).await.map_err(classify)?;
     let version: i32 = row.try_get("version").map_err(classify)?;
     let encoding: String = row.try_get("encoding").map_err(classify)?;
     let fsync: bool = row.try_get("fsync").map_err(classify)?;

@@ -52,11 +52,7 @@ impl ShardCore {
         tenant: TenantId,
         command: Command<'static>,
     ) {
-        let request = ShardRequest {
-            request_id,
-            tenant,
-            command,
-        };
+        let request = ShardRequest { request_id, tenant, command };
         if !self.batches.is_open {
             return self.mesh.send(owner, Frame::Request(Box::new(request)));
         }
@@ -67,14 +63,10 @@ impl ShardCore {
     pub(super) fn send_reply(&mut self, request_id: RequestId, reply: Reply) {
         let reply = ReplyFrame { request_id, reply };
         if !self.batches.is_open {
-            return self
-                .mesh
-                .reply(request_id.core, Frame::Reply(Box::new(reply)));
+            return self.mesh.reply(request_id.core, Frame::Reply(Box::new(reply)));
         }
         self.batches.cores |= 1 << request_id.core;
-        self.batches.by_core[usize::from(request_id.core)]
-            .1
-            .push(reply);
+        self.batches.by_core[usize::from(request_id.core)].1.push(reply);
     }
 
     pub(super) fn send_batches(&mut self) {

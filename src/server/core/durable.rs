@@ -73,27 +73,17 @@ impl ShardCore {
         };
 
         if let Err(err) = engine.send(request_id, tenant, command) {
-            return Outcome::Ready(Response::Worker(
-                WorkerReply::Rejected(err),
-                pending.context,
-            ));
+            return Outcome::Ready(Response::Worker(WorkerReply::Rejected(err), pending.context));
         }
         self.durable_pushes[pending.log_group] += usize::from(pending.is_push);
-        let before = self
-            .in_flight
-            .insert(request_id, PendingRequest::Durable(pending));
+        let before = self.in_flight.insert(request_id, PendingRequest::Durable(pending));
         assert!(before.is_none(), "duplicate request id");
-        if is_long_poll {
-            Outcome::Parked
-        } else {
-            Outcome::Pending
-        }
+        if is_long_poll { Outcome::Parked } else { Outcome::Pending }
     }
 
     /// Records the JSON format for a query's errors, which is needed when its reply arrives.
     pub(crate) fn track_query(&mut self, request_id: RequestId, envelope: ErrorEnvelope) {
-        self.in_flight
-            .insert(request_id, PendingRequest::Query(envelope));
+        self.in_flight.insert(request_id, PendingRequest::Query(envelope));
     }
 
     pub(super) fn on_worker_reply(&mut self, request_id: RequestId, reply: WorkerReply) {
@@ -105,10 +95,8 @@ impl ShardCore {
             Some(PendingRequest::Query(envelope)) => DurableContext::Errors(envelope),
             _ => DurableContext::Plain,
         };
-        self.completions.push_back(Completion {
-            request_id,
-            response: Response::Worker(reply, context),
-        });
+        self.completions
+            .push_back(Completion { request_id, response: Response::Worker(reply, context) });
     }
 
     /// Cancels a long poll. If the engine has already leased messages for it, they are released
@@ -127,11 +115,7 @@ impl ShardCore {
 
     /// Releases a lease whose response could not be delivered.
     pub fn release(&mut self, now: MonoTime, lease_id: Uuid) {
-        self.notify_engine(
-            now,
-            lease_log_group(lease_id),
-            Command::Release { lease_id },
-        );
+        self.notify_engine(now, lease_log_group(lease_id), Command::Release { lease_id });
     }
 
     /// Completes the durable long polls of local clients with an empty result, for shutdown. The
@@ -258,20 +242,11 @@ mod tests {
         let engine = endpoints.pop().unwrap();
         let mesh = endpoints.pop().unwrap();
         let shard = Shard::new(settings, Arc::clone(&registry));
-        Fixture {
-            core: ShardCore::new(mesh, shard, registry).with_engine(handle),
-            engine,
-            inbox,
-        }
+        Fixture { core: ShardCore::new(mesh, shard, registry).with_engine(handle), engine, inbox }
     }
 
     fn request_id(request: u64) -> RequestId {
-        RequestId {
-            core: 0,
-            connection: 3,
-            request,
-            generation: 1,
-        }
+        RequestId { core: 0, connection: 3, request, generation: 1 }
     }
 
     fn pop(wait_ms: Option<u64>) -> Command {
@@ -309,10 +284,7 @@ mod tests {
 
         /// Replies as the engine would.
         fn reply(&mut self, request: u64, reply: DurableReply) -> Option<Completion> {
-            let frame = ReplyFrame {
-                request_id: request_id(request),
-                reply: reply.into(),
-            };
+            let frame = ReplyFrame { request_id: request_id(request), reply: reply.into() };
             self.engine.reply(0, Frame::WorkerReply(Box::new(frame)));
             assert!(self.core.receive_next(MonoTime::ZERO));
             self.core.next_completion()
@@ -330,10 +302,7 @@ mod tests {
         let completion = fixture.reply(1, DurableReply::Acked(Vec::new())).unwrap();
         assert_eq!(
             context_of(completion),
-            DurableContext::Pop {
-                autopilot: None,
-                conflation: None
-            }
+            DurableContext::Pop { autopilot: None, conflation: None }
         );
         assert_eq!(fixture.core.in_flight_count(), 2);
     }
@@ -405,23 +374,13 @@ mod tests {
         let completion = fixture.core.next_completion().unwrap();
         assert_eq!(
             (completion.request_id, context_of(completion)),
-            (
-                request_id(1),
-                DurableContext::Pop {
-                    autopilot: None,
-                    conflation: None
-                }
-            )
+            (request_id(1), DurableContext::Pop { autopilot: None, conflation: None })
         );
         assert!(fixture.core.next_completion().is_none());
         assert!(matches!(fixture.submit(3, pop(Some(5))), Outcome::Pending));
         let sent: Vec<Command> = (0..4).map(|_| fixture.sent().1).collect();
-        let [
-            Command::Pop(_),
-            Command::Pop(_),
-            Command::Cancel { .. },
-            Command::Pop(last),
-        ] = &sent[..]
+        let [Command::Pop(_), Command::Pop(_), Command::Cancel { .. }, Command::Pop(last)] =
+            &sent[..]
         else {
             panic!("{sent:?}");
         };

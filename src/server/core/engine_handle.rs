@@ -33,11 +33,7 @@ impl EngineHandle {
         catalog: Sender<CatalogRequest>,
         status: Arc<Status>,
     ) -> EngineHandle {
-        EngineHandle {
-            inboxes,
-            catalog,
-            status,
-        }
+        EngineHandle { inboxes, catalog, status }
     }
 
     /// Whether the catalog must commit `command` before a shard applies it.
@@ -82,10 +78,8 @@ impl EngineHandle {
         tenant: TenantId,
         command: DurableCommand,
     ) -> Result<(), RequestError> {
-        match self.try_send(
-            self.log_group(tenant),
-            EngineRequest::new(request_id, tenant, command),
-        ) {
+        match self.try_send(self.log_group(tenant), EngineRequest::new(request_id, tenant, command))
+        {
             None => Ok(()),
             Some(_) => Err(INBOX_FULL),
         }

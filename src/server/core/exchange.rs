@@ -127,9 +127,7 @@ impl Exchanges {
                 let pushes = exchange.pushes.into_iter();
                 Response::Exchanged(Box::new(Exchanged {
                     acks: acks.map(|ack| ack.expect("all acks completed")).collect(),
-                    pushes: pushes
-                        .map(|push| push.expect("all pushes completed"))
-                        .collect(),
+                    pushes: pushes.map(|push| push.expect("all pushes completed")).collect(),
                     pop,
                 }))
             }
@@ -201,9 +199,7 @@ impl ShardCore {
             let may_be_overtaken = is_pop_queue(ack.queue.as_str())
                 && !self.shares_channel(tenant, &ack, exchange.pop.as_ref());
             let id = self.exchanges.next_id(self.core);
-            let done = self
-                .run_sub_request(now, id, tenant, Command::Ack(ack), rejection)
-                .ready();
+            let done = self.run_sub_request(now, id, tenant, Command::Ack(ack), rejection).ready();
             if done.is_none() {
                 starting.pending.push((id, SubRequestIndex::Ack(index)));
                 defer_pop |= may_be_overtaken;
@@ -296,11 +292,7 @@ impl ShardCore {
         let key = self.exchanges.pending.insert(PendingExchange {
             request_id,
             tenant,
-            acks: starting
-                .acks
-                .into_iter()
-                .map(|ack| ack.map(Response::into_owned))
-                .collect(),
+            acks: starting.acks.into_iter().map(|ack| ack.map(Response::into_owned)).collect(),
             pushes: starting.pushes,
             pop: starting.pop,
             pop_state: starting.pop_state,
@@ -309,20 +301,14 @@ impl ShardCore {
             half_closed: false,
         });
         for (id, position) in starting.pending {
-            self.exchanges
-                .sub_requests
-                .insert(id.request, (key, position));
+            self.exchanges.sub_requests.insert(id.request, (key, position));
         }
         let before = self.exchanges.by_request.insert(request_id, key);
         assert!(before.is_none(), "duplicate request id");
         for (id, response) in std::mem::take(&mut self.exchanges.early) {
             self.complete(id, response);
         }
-        if is_parked {
-            Outcome::Parked
-        } else {
-            Outcome::Pending
-        }
+        if is_parked { Outcome::Parked } else { Outcome::Pending }
     }
 
     pub(crate) fn run_ready_pops(&mut self, now: MonoTime) {
@@ -339,9 +325,7 @@ impl ShardCore {
             let half_closed = exchange.half_closed;
             let id = self.exchanges.next_id(self.core).with_peer_of(request_id);
             self.exchanges.pending[key].pop_state = PopState::Running(id);
-            self.exchanges
-                .sub_requests
-                .insert(id.request, (key, SubRequestIndex::Pop));
+            self.exchanges.sub_requests.insert(id.request, (key, SubRequestIndex::Pop));
             // Ephemeral queues may have been paused since the exchange started.
             let rejection = self.registry.admits(tenant).err();
             let outcome =

@@ -49,11 +49,7 @@ impl LongPoll {
     pub(crate) fn to_retry(&self, now: MonoTime) -> Option<(TenantId, Pop<'static>)> {
         let (tenant, pop) = self.pop.as_ref()?;
         let remaining = self.deadline.since(now).as_micros().div_ceil(1_000);
-        let pop = Pop {
-            wait_ms: Some(remaining as u64),
-            since: Some(self.since),
-            ..pop.clone()
-        };
+        let pop = Pop { wait_ms: Some(remaining as u64), since: Some(self.since), ..pop.clone() };
         Some((*tenant, pop))
     }
 }
@@ -87,15 +83,9 @@ impl SplitAcks {
         let part_of = |indices: &Vec<usize>| Ack {
             queue: ack.queue.clone(),
             group: ack.group.clone(),
-            acks: indices
-                .iter()
-                .map(|&index| ack.acks[index].clone())
-                .collect(),
+            acks: indices.iter().map(|&index| ack.acks[index].clone()).collect(),
         };
-        let requests = parts
-            .iter()
-            .map(|(owner, indices)| (*owner, part_of(indices)))
-            .collect();
+        let requests = parts.iter().map(|(owner, indices)| (*owner, part_of(indices))).collect();
         let pending = SplitAcks {
             outcomes: vec![AckOutcome::Unknown; ack.acks.len()],
             remaining: parts.len(),
@@ -161,11 +151,7 @@ mod tests {
         let from_shard_1 = vec![AckOutcome::Acked, AckOutcome::Redelivered];
         assert!(pending.join(1, Reply::Acked(from_shard_1)));
         let response = pending.finish();
-        let expected = [
-            AckOutcome::Acked,
-            AckOutcome::Stale,
-            AckOutcome::Redelivered,
-        ];
+        let expected = [AckOutcome::Acked, AckOutcome::Stale, AckOutcome::Redelivered];
         assert!(matches!(response, Response::Acked(_, outcomes) if outcomes == expected));
     }
 }

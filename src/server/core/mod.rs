@@ -60,9 +60,8 @@ pub struct ShardCore {
     stopping: bool,
 }
 
-const SHARD_OVERLOADED: RequestError = RequestError::Overloaded {
-    text: "shard overloaded; retry shortly",
-};
+const SHARD_OVERLOADED: RequestError =
+    RequestError::Overloaded { text: "shard overloaded; retry shortly" };
 
 fn rejected<'a>(err: RequestError) -> Outcome<EphemeralResponse<'a>> {
     Outcome::Ready(EphemeralResponse::Rejected(err))
@@ -93,10 +92,7 @@ impl ShardCore {
     /// Enables durable requests and persistent declarations.
     pub fn with_engine(mut self, engine: EngineHandle) -> ShardCore {
         self.shard.use_catalog();
-        ShardCore {
-            engine: Some(engine),
-            ..self
-        }
+        ShardCore { engine: Some(engine), ..self }
     }
 
     /// Like [`ShardCore::command`], but first charges a push to the tenant's rate limit, and
@@ -175,9 +171,8 @@ impl ShardCore {
         if let Err(err) = self.send_to_catalog(request_id, tenant, op) {
             return rejected(err);
         }
-        let before = self
-            .in_flight
-            .insert(request_id, PendingRequest::Command(command.into_owned()));
+        let before =
+            self.in_flight.insert(request_id, PendingRequest::Command(command.into_owned()));
         assert!(before.is_none(), "duplicate request id");
         Outcome::Pending
     }
@@ -188,10 +183,7 @@ impl ShardCore {
         tenant: TenantId,
         op: CatalogOp,
     ) -> Result<(), RequestError> {
-        let engine = self
-            .engine
-            .as_ref()
-            .expect("the caller checked for an engine");
+        let engine = self.engine.as_ref().expect("the caller checked for an engine");
         engine.send_to_catalog(request_id, tenant, op)
     }
 
@@ -204,17 +196,13 @@ impl ShardCore {
     ) -> Option<Result<(), RequestError>> {
         self.engine.as_ref()?;
         let clients = std::iter::repeat_n(RequestId::NONE, switches.len() - 1).chain([request_id]);
-        Some(
-            clients
-                .zip(switches)
-                .try_for_each(|(request_id, &(target, enabled))| {
-                    self.send_to_catalog(
-                        request_id,
-                        TenantId::DEFAULT,
-                        CatalogOp::SetEnabled { target, enabled },
-                    )
-                }),
-        )
+        Some(clients.zip(switches).try_for_each(|(request_id, &(target, enabled))| {
+            self.send_to_catalog(
+                request_id,
+                TenantId::DEFAULT,
+                CatalogOp::SetEnabled { target, enabled },
+            )
+        }))
     }
 
     fn run_local<'a>(
@@ -227,8 +215,7 @@ impl ShardCore {
         if self.any_channel_full(tenant, &command) {
             return rejected(SHARD_OVERLOADED);
         }
-        self.shard
-            .apply(now, request_id, tenant, &mut command, &mut self.effects);
+        self.shard.apply(now, request_id, tenant, &mut command, &mut self.effects);
         let current_reply = self.dispatch_effects(Some(request_id));
         self.run_deferred(now);
         if let Some(reply) = current_reply {
@@ -239,11 +226,7 @@ impl ShardCore {
         if (self.shards > 1 && !stays_local) || routing::whole_queue(&command).is_some() {
             self.track_in_flight(now, self.core, request_id, tenant, command);
         }
-        if self.shard.is_parked(request_id) {
-            Outcome::Parked
-        } else {
-            Outcome::Pending
-        }
+        if self.shard.is_parked(request_id) { Outcome::Parked } else { Outcome::Pending }
     }
 
     /// Backpressure for whole-queue commands, which start only if every shard of the queue can
@@ -322,13 +305,11 @@ impl ShardCore {
             return rejected(SHARD_OVERLOADED);
         }
         let (pending, parts) = SplitAcks::split(ack.into_owned(), owner);
-        self.in_flight
-            .insert(request_id, PendingRequest::Acks(pending));
+        self.in_flight.insert(request_id, PendingRequest::Acks(pending));
         for (owner, part) in parts {
             let mut part = Command::Ack(part);
             if owner == core {
-                self.shard
-                    .apply(now, request_id, tenant, &mut part, &mut self.effects);
+                self.shard.apply(now, request_id, tenant, &mut part, &mut self.effects);
                 self.dispatch_effects(None);
             } else {
                 self.send_request(owner, request_id, tenant, part);
@@ -384,11 +365,7 @@ impl ShardCore {
     /// Runs a forwarded command. Senders numbered above the shards are worker threads; their
     /// commands are already committed and must not be rejected.
     fn run_forwarded(&mut self, now: MonoTime, from: u16, request: ShardRequest) {
-        let ShardRequest {
-            request_id,
-            tenant,
-            mut command,
-        } = request;
+        let ShardRequest { request_id, tenant, mut command } = request;
         if let Command::Pop(pop) = &mut command
             && self.stopping
         {
@@ -410,14 +387,11 @@ impl ShardCore {
             };
             Some(Reply::Rejected(err))
         } else {
-            self.any_channel_full(tenant, &command)
-                .then_some(Reply::Rejected(SHARD_OVERLOADED))
+            self.any_channel_full(tenant, &command).then_some(Reply::Rejected(SHARD_OVERLOADED))
         };
         match rejection {
             Some(reply) => self.effects.push(Effect::Reply { request_id, reply }),
-            None => self
-                .shard
-                .apply(now, request_id, tenant, &mut command, &mut self.effects),
+            None => self.shard.apply(now, request_id, tenant, &mut command, &mut self.effects),
         }
         self.dispatch_effects(None);
     }
@@ -457,10 +431,8 @@ impl ShardCore {
     }
 
     fn send_message(&mut self, shard: u16, message: ShardMessage) {
-        let is_reply = matches!(
-            message,
-            ShardMessage::EvictDone { .. } | ShardMessage::OpDone { .. }
-        );
+        let is_reply =
+            matches!(message, ShardMessage::EvictDone { .. } | ShardMessage::OpDone { .. });
         let frame = Frame::Shard(Box::new(message));
         if is_reply {
             self.mesh.reply(shard, frame);
@@ -478,8 +450,7 @@ impl ShardCore {
         let response = match self.in_flight.remove(&request_id) {
             Some(PendingRequest::Acks(mut parts)) => {
                 if !parts.join(from, reply) {
-                    self.in_flight
-                        .insert(request_id, PendingRequest::Acks(parts));
+                    self.in_flight.insert(request_id, PendingRequest::Acks(parts));
                     return;
                 }
                 parts.finish()
@@ -497,10 +468,8 @@ impl ShardCore {
     /// Queues a completion, or adds the response to the exchange that it belongs to.
     fn complete(&mut self, request_id: RequestId, response: EphemeralResponse<'static>) {
         if let Some((request_id, response)) = self.exchanges.gather(request_id, response) {
-            self.completions.push_back(Completion {
-                request_id,
-                response: Response::Ephemeral(response),
-            });
+            self.completions
+                .push_back(Completion { request_id, response: Response::Ephemeral(response) });
         }
     }
 
@@ -522,9 +491,7 @@ impl ShardCore {
             };
             let (core, half_closed) = (wait.core, wait.half_closed);
             let expired = self.stopping || wait.deadline <= now;
-            let (tenant, pop) = wait
-                .to_retry(now)
-                .expect("only pops without a partition can miss");
+            let (tenant, pop) = wait.to_retry(now).expect("only pops without a partition can miss");
             if half_closed || expired {
                 let reply = if half_closed {
                     Reply::Gone
@@ -561,11 +528,7 @@ impl ShardCore {
             let Some(queue) = self.registry.next_wiped(self.core) else {
                 return false;
             };
-            self.receive(
-                now,
-                self.core,
-                Frame::Shard(Box::new(ShardMessage::Reload(queue))),
-            );
+            self.receive(now, self.core, Frame::Shard(Box::new(ShardMessage::Reload(queue))));
         }
         true
     }
@@ -574,11 +537,7 @@ impl ShardCore {
     pub fn tick(&mut self, now: MonoTime) {
         self.run(|shard, effects| shard.run_due(now, effects));
         self.run_deferred(now);
-        if self
-            .notifications
-            .next_deadline()
-            .is_some_and(|at| at <= now)
-        {
+        if self.notifications.next_deadline().is_some_and(|at| at <= now) {
             self.retry_notifications(now);
         }
     }
@@ -586,10 +545,7 @@ impl ShardCore {
     /// When [`ShardCore::tick`] must next be called.
     pub fn next_deadline(&self) -> Option<MonoTime> {
         let notifications = self.notifications.next_deadline();
-        notifications
-            .into_iter()
-            .chain(self.shard.next_deadline())
-            .min()
+        notifications.into_iter().chain(self.shard.next_deadline()).min()
     }
 
     /// Cancels an unfinished request whose client has disconnected. Work that has started continues,
@@ -647,8 +603,7 @@ impl ShardCore {
             if owner_of_first == self.core {
                 self.run(|shard, effects| shard.requeue(now, part, effects));
             } else {
-                self.mesh
-                    .send(owner_of_first, Frame::Requeue(Box::new(part)));
+                self.mesh.send(owner_of_first, Frame::Requeue(Box::new(part)));
             }
             popped.messages = rest;
             popped.queue = queue;

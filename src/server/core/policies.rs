@@ -41,10 +41,7 @@ impl ShardCore {
                     let changed = change.apply(tenant, &rules.policies);
                     had_effect = changed.is_some();
                     let policies = changed.map_or_else(|| Arc::clone(&rules.policies), Arc::new);
-                    OptionRules {
-                        policies,
-                        ..rules.clone()
-                    }
+                    OptionRules { policies, ..rules.clone() }
                 });
                 self.run(|shard, effects| shard.rematch(now, tenant, effects));
                 self.run_deferred(now);

@@ -156,10 +156,9 @@ fn durable_reply_bytes(reply: &DurableReply) -> usize {
             .iter()
             .map(|push| RESULT_BYTES + push.queue.len() + push.transaction_id.len())
             .sum(),
-        DurableReply::Acked(outcomes) => outcomes
-            .iter()
-            .map(|ack| RESULT_BYTES + ack.transaction_id.len())
-            .sum(),
+        DurableReply::Acked(outcomes) => {
+            outcomes.iter().map(|ack| RESULT_BYTES + ack.transaction_id.len()).sum()
+        }
         DurableReply::Transaction(outcome) => {
             outcome.result.as_ref().map_or(0, Vec::len) * (RESULT_BYTES + NAME_BYTES_MAX)
         }

@@ -97,11 +97,7 @@ async fn serve(
     });
     listen(socket, &connections, &count, tls)?;
     if connections.service().status.get().database != Database::Off {
-        connections
-            .service()
-            .forwarders
-            .iter()
-            .try_for_each(|forwarder| forwarder.start())?;
+        connections.service().forwarders.iter().try_for_each(|forwarder| forwarder.start())?;
         connections.service().peers.start()?;
     }
     let for_timer = connections.clone();

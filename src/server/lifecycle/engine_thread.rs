@@ -92,15 +92,10 @@ impl EngineThread {
             rules: config.rules,
             status: Arc::clone(&parts.status.catalog),
         };
-        let catalog = Catalog::new(
-            catalog_config,
-            parts.catalog_inbox,
-            Arc::clone(&shutdown),
-            shards,
-        );
-        let mut threads = vec![spawn_pinned("catalog", &parts.cpus, move || {
-            catalog.run(&exit_receiver)
-        })?];
+        let catalog =
+            Catalog::new(catalog_config, parts.catalog_inbox, Arc::clone(&shutdown), shards);
+        let mut threads =
+            vec![spawn_pinned("catalog", &parts.cpus, move || catalog.run(&exit_receiver))?];
         for ((config, inbox), wake) in parts.engines.into_iter().zip(wakes) {
             let channels = EngineChannels {
                 inbox,
@@ -113,13 +108,7 @@ impl EngineThread {
                 Engine::new(config, channels, replies).run()
             })?);
         }
-        Ok(EngineThread {
-            threads,
-            startup_events,
-            status: parts.status,
-            shutdown,
-            exit,
-        })
+        Ok(EngineThread { threads, startup_events, status: parts.status, shutdown, exit })
     }
 
     /// Waits up to [`START_WAIT_MS`] for the catalog to load, not counting the time that an
@@ -187,14 +176,8 @@ impl ShardCores {
         };
         let shards = self.registry.config().shards;
         let home = routing::owner(tenant, queue.as_str(), DEFAULT_PARTITION, shards);
-        let forwarded = ShardRequest {
-            request_id,
-            tenant,
-            command,
-        };
-        self.sender
-            .mesh()
-            .send(home, Frame::Request(Box::new(forwarded)));
+        let forwarded = ShardRequest { request_id, tenant, command };
+        self.sender.mesh().send(home, Frame::Request(Box::new(forwarded)));
     }
 
     /// Tells the queue's shards to reload its options from the registry.
@@ -264,8 +247,7 @@ impl Shards for ShardCores {
         reservation: Option<QueueReservation>,
     ) {
         if let Some(reservation) = reservation {
-            self.registry
-                .create_reserved(reservation, &configure.options);
+            self.registry.create_reserved(reservation, &configure.options);
         }
         self.send_home(request_id, tenant, Command::Configure(configure));
     }
@@ -299,10 +281,7 @@ impl Shards for ShardCores {
     fn set_rules(&mut self, policies: &Arc<Policies>, default_options: &[(TenantId, String)]) {
         self.status.durable.set_policies(Arc::clone(policies));
         self.wake_engines();
-        let mut rules = OptionRules {
-            policies: Arc::clone(policies),
-            ..OptionRules::default()
-        };
+        let mut rules = OptionRules { policies: Arc::clone(policies), ..OptionRules::default() };
         for (tenant, text) in default_options {
             match read_options(text) {
                 Ok(options) => {
@@ -317,8 +296,7 @@ impl Shards for ShardCores {
     }
 
     fn reply_grants(&mut self, request_id: RequestId, reply: &GrantReply) {
-        self.sender
-            .reply(request_id, JsonResponse::ok(reply).into());
+        self.sender.reply(request_id, JsonResponse::ok(reply).into());
     }
 
     fn reply_policy(&mut self, request_id: RequestId, change: &PolicyChange, had_effect: bool) {

@@ -24,10 +24,7 @@ pub enum Fatal {
         holder: Option<String>,
     },
     #[error("cannot listen on {address}: {err}")]
-    BindFailed {
-        address: SocketAddr,
-        err: std::io::Error,
-    },
+    BindFailed { address: SocketAddr, err: std::io::Error },
     #[error("the I/O driver {driver} is unavailable: {err}; set QUEEN_IO=auto")]
     DriverUnavailable {
         /// `uring`, `epoll` or `glommio`.
@@ -41,10 +38,7 @@ pub enum Fatal {
     IncompatibleDatabase { message: String },
     /// An OS call failed, for example to create a thread or a descriptor.
     #[error("{operation}: {err}")]
-    System {
-        operation: &'static str,
-        err: std::io::Error,
-    },
+    System { operation: &'static str, err: std::io::Error },
     #[error("shutdown took longer than {limit_ms} ms; in-flight requests were dropped")]
     DrainTimeout { limit_ms: u64 },
     #[error("shutdown forced by a second signal; in-flight requests were dropped")]
@@ -85,9 +79,7 @@ pub fn abort_on_panic() {
         let current = thread::current();
         let name = current.name().unwrap_or("unnamed");
         let trace = backtrace::Backtrace::force_capture();
-        print_error(format_args!(
-            "this is a bug; thread {name}: {panic}\n{trace}"
-        ));
+        print_error(format_args!("this is a bug; thread {name}: {panic}\n{trace}"));
         process::abort();
     }));
 }
@@ -104,28 +96,12 @@ mod tests {
             Fatal::Configuration {
                 errors: vec!["PORT: not a number".into(), "QUEEN_IO: unknown".into()],
             },
-            Fatal::AddressInUse {
-                address,
-                holder: Some("queen (process 7)".into()),
-            },
-            Fatal::BindFailed {
-                address,
-                err: err(),
-            },
-            Fatal::DriverUnavailable {
-                driver: "uring",
-                err: err(),
-            },
-            Fatal::System {
-                operation: "starting a shard thread",
-                err: err(),
-            },
-            Fatal::EmbeddedPostgres {
-                message: "the data directory is locked".into(),
-            },
-            Fatal::IncompatibleDatabase {
-                message: "fsync is off".into(),
-            },
+            Fatal::AddressInUse { address, holder: Some("queen (process 7)".into()) },
+            Fatal::BindFailed { address, err: err() },
+            Fatal::DriverUnavailable { driver: "uring", err: err() },
+            Fatal::System { operation: "starting a shard thread", err: err() },
+            Fatal::EmbeddedPostgres { message: "the data directory is locked".into() },
+            Fatal::IncompatibleDatabase { message: "fsync is off".into() },
             Fatal::DrainTimeout { limit_ms: 10_000 },
             Fatal::SecondSignal,
         ]

@@ -26,9 +26,7 @@ pub enum StopSignal {
 impl StopSignals {
     /// Installs the handlers. Call this before listening, so that no signal can bypass the drain.
     pub fn register() -> io::Result<StopSignals> {
-        Ok(StopSignals {
-            signals: iterator::Signals::new([SIGTERM, SIGINT])?,
-        })
+        Ok(StopSignals { signals: iterator::Signals::new([SIGTERM, SIGINT])? })
     }
 
     /// Consumes a pending signal without blocking, and returns whether there was one.
@@ -79,27 +77,19 @@ impl DrainGuard {
     pub fn start(mut signals: StopSignals, limit: Duration) -> io::Result<DrainGuard> {
         let (done, finished) = mpsc::channel::<()>();
         let handle = signals.signals.handle();
-        let watchdog = thread::Builder::new()
-            .name("drain-watchdog".into())
-            .spawn(move || {
-                if let Err(RecvTimeoutError::Timeout) = finished.recv_timeout(limit) {
-                    let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
-                    Fatal::DrainTimeout { limit_ms }.exit();
-                }
-            })?;
-        thread::Builder::new()
-            .name("second-signal".into())
-            .spawn(move || {
-                // The iterator ends when the guard closes the handle.
-                if signals.signals.forever().next().is_some() {
-                    Fatal::SecondSignal.exit();
-                }
-            })?;
-        Ok(DrainGuard {
-            _done: done,
-            watchdog: Some(watchdog),
-            handle,
-        })
+        let watchdog = thread::Builder::new().name("drain-watchdog".into()).spawn(move || {
+            if let Err(RecvTimeoutError::Timeout) = finished.recv_timeout(limit) {
+                let limit_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+                Fatal::DrainTimeout { limit_ms }.exit();
+            }
+        })?;
+        thread::Builder::new().name("second-signal".into()).spawn(move || {
+            // The iterator ends when the guard closes the handle.
+            if signals.signals.forever().next().is_some() {
+                Fatal::SecondSignal.exit();
+            }
+        })?;
+        Ok(DrainGuard { _done: done, watchdog: Some(watchdog), handle })
     }
 
     /// Disarms the watchdog and joins its thread.
@@ -137,8 +127,6 @@ mod tests {
         canceller.cancel();
         assert_eq!(waiter.join().unwrap(), None);
         let signals = StopSignals::register().unwrap();
-        DrainGuard::start(signals, Duration::from_secs(60))
-            .unwrap()
-            .finish();
+        DrainGuard::start(signals, Duration::from_secs(60)).unwrap().finish();
     }
 }

@@ -100,9 +100,7 @@ fn serve_clients(
     let address = SocketAddr::new(config.server.bind_addr, config.server.port);
     let (address, sockets) = open_listeners(address, config.server.shards)?;
     // Connections wait in the backlog until the role is known. Returning leaves the cluster.
-    let heartbeat = threads
-        .map(|_| cluster::join(config, &shared, address))
-        .transpose()?;
+    let heartbeat = threads.map(|_| cluster::join(config, &shared, address)).transpose()?;
     let (stop_sender, stop) =
         UnixStream::pair().map_err(os_error("creating the shutdown socket"))?;
     let parts = core_parts(config, shared, sockets, &stop);
@@ -159,9 +157,7 @@ fn supervise_shards(
         Some(err)
     };
     let builder = thread::Builder::new().name("supervisor".into());
-    builder
-        .spawn(supervise)
-        .map_err(os_error("starting the shard supervisor"))
+    builder.spawn(supervise).map_err(os_error("starting the shard supervisor"))
 }
 
 fn shard_error(err: CoreError) -> Fatal {
@@ -179,14 +175,10 @@ fn shard_error(err: CoreError) -> Fatal {
 
 fn listen_error(err: ListenError) -> Fatal {
     match err {
-        ListenError::InUse { address, holder } => Fatal::AddressInUse {
-            address,
-            holder: holder.map(|holder| holder.to_string()),
-        },
-        ListenError::Other { address, source } => Fatal::BindFailed {
-            address,
-            err: source,
-        },
+        ListenError::InUse { address, holder } => {
+            Fatal::AddressInUse { address, holder: holder.map(|holder| holder.to_string()) }
+        }
+        ListenError::Other { address, source } => Fatal::BindFailed { address, err: source },
     }
 }
 
@@ -198,9 +190,7 @@ fn open_listeners(
     listener::probe(address).map_err(listen_error)?;
     let first = listener::bind(address, limits::LISTEN_BACKLOG).map_err(listen_error)?;
     // With port 0, the other listeners must use the port assigned to the first.
-    let address = first
-        .local_addr()
-        .map_err(os_error("reading the listener address"))?;
+    let address = first.local_addr().map_err(os_error("reading the listener address"))?;
     let mut sockets = vec![first];
     for _ in 1..shards {
         sockets.push(listener::bind(address, limits::LISTEN_BACKLOG).map_err(listen_error)?);
@@ -218,10 +208,9 @@ fn registry_config(config: &Config) -> RegistryConfig {
         retry_limit: ephemeral.retry_limit,
         max_ttl_ms: ephemeral.max_ttl_ms,
         group_expires_ms: ephemeral.group_expires_ms,
-        rate: ephemeral.rate_per_s.map(|per_second| RateLimit {
-            per_second,
-            burst: ephemeral.burst,
-        }),
+        rate: ephemeral
+            .rate_per_s
+            .map(|per_second| RateLimit { per_second, burst: ephemeral.burst }),
         require_grant: ephemeral.require_grant,
         tenants: config.tenancy.max_tenants,
         shards: config.server.shards,
@@ -256,10 +245,9 @@ impl Shared {
     fn new(config: &Config) -> io::Result<Shared> {
         let shards = config.server.shards;
         let (cores, status) = match &config.durable.choice {
-            DatabaseChoice::Off {
-                reason,
-                is_intended,
-            } => (shards, Status::off(reason, *is_intended)),
+            DatabaseChoice::Off { reason, is_intended } => {
+                (shards, Status::off(reason, *is_intended))
+            }
             DatabaseChoice::Server(_) | DatabaseChoice::Embedded => {
                 (shards + 2, Status::starting(config.durable.log_groups))
             }
@@ -270,10 +258,7 @@ impl Shared {
         Ok(Shared {
             registry: Arc::new(QueueRegistry::new(registry_config(config))),
             incarnation,
-            cluster: Arc::new(Cluster::new(
-                format!("{:x}", incarnation.0),
-                status.log_groups(),
-            )),
+            cluster: Arc::new(Cluster::new(format!("{:x}", incarnation.0), status.log_groups())),
             leaderships: status.log_groups().all().map(|_| Arc::default()).collect(),
             endpoint: Arc::default(),
             mesh_endpoints: channel::mesh(
@@ -348,11 +333,7 @@ fn core_parts(
     let count = ConnectionCount::new();
     let draining = Arc::new(AtomicUsize::new(usize::from(shards)));
     shared.serving.store(true, Ordering::SeqCst);
-    let cores = shared
-        .mesh_endpoints
-        .into_iter()
-        .zip(sockets)
-        .zip(shared.wake_sockets);
+    let cores = shared.mesh_endpoints.into_iter().zip(sockets).zip(shared.wake_sockets);
     let parts = cores.map(|((mesh, socket), wake_socket)| {
         let number = mesh.core();
         let settings = ShardSettings {

@@ -18,10 +18,7 @@ pub(crate) struct WorkerSink {
 
 impl WorkerSink {
     pub(crate) fn new(mesh: MeshEndpoint<Frame>, notifiers: CoreNotifiers) -> WorkerSink {
-        WorkerSink {
-            mesh: Arc::new(Mutex::new(mesh)),
-            notifiers,
-        }
+        WorkerSink { mesh: Arc::new(Mutex::new(mesh)), notifiers }
     }
 
     pub(crate) fn mesh(&self) -> MutexGuard<'_, MeshEndpoint<Frame>> {
@@ -46,10 +43,7 @@ impl WorkerSink {
 
 impl<T: Into<WorkerReply>> ReplySink<T> for WorkerSink {
     fn send(&mut self, request_id: RequestId, result: Result<T, RequestError>) {
-        self.reply(
-            request_id,
-            result.map_or_else(WorkerReply::Rejected, T::into),
-        );
+        self.reply(request_id, result.map_or_else(WorkerReply::Rejected, T::into));
     }
 
     fn flush(&mut self) -> bool {

@@ -26,11 +26,7 @@ pub(super) struct Execution<'h> {
 impl Execution<'_> {
     #[inline(always)]
     pub(super) fn start(self, call: Call<'_>) -> Outcome<Response<'_>> {
-        let Execution {
-            handler,
-            request_id,
-            tenant,
-        } = self;
+        let Execution { handler, request_id, tenant } = self;
         match call {
             Call::Ephemeral(command) => handler
                 .with_core(|core, now| core.submit(now, request_id, tenant, command))
@@ -102,10 +98,7 @@ impl Execution<'_> {
     /// this broker.
     fn set_enabled(self, switches: &[(PauseTarget, bool)]) -> Outcome<Response<'static>> {
         let handler = self.handler;
-        let sent = handler
-            .event_loop
-            .core()
-            .set_enabled(self.request_id, switches);
+        let sent = handler.event_loop.core().set_enabled(self.request_id, switches);
         match (sent, switches) {
             (Some(Ok(())), _) => Outcome::Pending,
             (Some(Err(err)), _) => Outcome::error(err),

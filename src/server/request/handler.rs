@@ -180,10 +180,7 @@ impl RequestHandler {
         let (route, request) = match self.router.route(request.head, body) {
             Ok(Routed::Matched(route, request)) => (route, request),
             Ok(Routed::Options { allow }) => {
-                let head = ResponseHead {
-                    allow: Some(allow),
-                    ..ResponseHead::new(204, "", style)
-                };
+                let head = ResponseHead { allow: Some(allow), ..ResponseHead::new(204, "", style) };
                 write_response(out, &head, |_| ());
                 return CallOutcome::Responded(None);
             }
@@ -262,12 +259,7 @@ impl RequestHandler {
                 }
                 Err(err) => Outcome::error(err),
             },
-            Ok(call) => Execution {
-                handler: self,
-                request_id,
-                tenant,
-            }
-            .start(call),
+            Ok(call) => Execution { handler: self, request_id, tenant }.start(call),
         };
         self.responder().write(request_id, outcome, style, out)
     }
@@ -295,9 +287,7 @@ impl Service for RequestHandler {
         let (start, mut tag) = (out.len(), RequestTag::UNMATCHED);
         let outcome = self.dispatch(request, request_id, &mut tag, out);
         match &out[start..] {
-            [] => self
-                .connections
-                .set_tag(request_id, self.deferred_tag.get()),
+            [] => self.connections.set_tag(request_id, self.deferred_tag.get()),
             response => self.recorder.finish(tag, response),
         }
         outcome
@@ -306,14 +296,7 @@ impl Service for RequestHandler {
     fn on_deferred_response(&self, tag: RequestTag, response: &[u8]) {
         // A request that is completed during its own dispatch has not been tagged yet.
         let is_tagged = tag.route != RequestTag::UNMATCHED.route;
-        self.recorder.finish(
-            if is_tagged {
-                tag
-            } else {
-                self.deferred_tag.get()
-            },
-            response,
-        );
+        self.recorder.finish(if is_tagged { tag } else { self.deferred_tag.get() }, response);
     }
 
     fn reject_before_body(
@@ -344,11 +327,7 @@ impl Service for RequestHandler {
     }
 
     fn cancel(&self, request_id: RequestId) {
-        if self
-            .forwarders
-            .iter()
-            .any(|forwarder| forwarder.cancel(request_id))
-        {
+        if self.forwarders.iter().any(|forwarder| forwarder.cancel(request_id)) {
             return;
         }
         self.cancel_relay(request_id);

@@ -40,11 +40,7 @@ impl OffloadThreads {
     }
 
     pub(super) fn for_bytes(&self, bytes: usize) -> &OffloadThread {
-        if bytes <= SHORT_JOB_BYTES_MAX {
-            &self.short_jobs
-        } else {
-            &self.long_jobs
-        }
+        if bytes <= SHORT_JOB_BYTES_MAX { &self.short_jobs } else { &self.long_jobs }
     }
 }
 
@@ -66,11 +62,8 @@ fn shorten(mut err: ApiError) -> ApiError {
 #[inline]
 pub(crate) fn is_expensive(path: &[u8], body: &[u8]) -> bool {
     // Compressed timer payloads are expanded for validation. Their key may be written with escapes.
-    let may_be_compressed = || {
-        [b"Zstd", b"\\u00"]
-            .iter()
-            .any(|text| memmem::find(body, *text).is_some())
-    };
+    let may_be_compressed =
+        || [b"Zstd", b"\\u00"].iter().any(|text| memmem::find(body, *text).is_some());
     let has_timers = path.starts_with(b"/api/v1/timers") || path == b"/api/v1/transaction";
     body.len() > INLINE_BODY_BYTES_MAX || (has_timers && may_be_compressed())
 }
@@ -80,17 +73,13 @@ impl RequestHandler {
     /// request does not reach a handler.
     pub(crate) async fn decode_off_core(&self, head: Vec<u8>, body: Bytes) -> Decoded {
         let mut slots = Box::<FieldSlots>::default();
-        let (route, tenant, principal) = match self
-            .router
-            .route(&parse_again(&head, &mut slots), BodyBytes::borrowed(b""))
-        {
-            Ok(Routed::Matched(route, request)) => (route, request.tenant, request.principal),
-            _ => return None,
-        };
-        let (registry, pop_default_timeout_ms) = (
-            Arc::clone(&self.registry),
-            self.router.pop_default_timeout_ms,
-        );
+        let (route, tenant, principal) =
+            match self.router.route(&parse_again(&head, &mut slots), BodyBytes::borrowed(b"")) {
+                Ok(Routed::Matched(route, request)) => (route, request.tenant, request.principal),
+                _ => return None,
+            };
+        let (registry, pop_default_timeout_ms) =
+            (Arc::clone(&self.registry), self.router.pop_default_timeout_ms);
         let is_follower = self.forwarder(tenant).is_active();
         let thread = self.offload.for_bytes(body.len());
         let decode = move || {
@@ -109,10 +98,7 @@ impl RequestHandler {
                 pop_default_timeout_ms,
                 head: Some(&head),
             };
-            match route
-                .decode(&request, |tenant| registry.admits(tenant))
-                .map(Call::into_owned)
-            {
+            match route.decode(&request, |tenant| registry.admits(tenant)).map(Call::into_owned) {
                 Ok(call) if has_remote_queue(&registry, tenant, &call) => {
                     Split::new(&registry, route, &request, call)
                         .map_or_else(|err| Prepared::Local(Err(err.into())), Prepared::Owners)

@@ -22,12 +22,8 @@ use queen_types::{Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId}
 
 /// The HTTP version and header options for responses that are encoded away from their connection.
 /// [`http::relay_response`] can convert this style to any other.
-pub(crate) const RELAY_STYLE: ResponseStyle = ResponseStyle {
-    http_1_0: false,
-    keep_alive: true,
-    head_only: false,
-    cors: false,
-};
+pub(crate) const RELAY_STYLE: ResponseStyle =
+    ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
 
 /// Larger responses are encoded on an offload thread. This limit is higher than the one for bodies,
 /// because encoding is mostly copying.
@@ -89,10 +85,7 @@ impl Responder<'_> {
     /// total is too high, large responses wait for later iterations of the event loop: a single
     /// push can complete the long polls of thousands of groups.
     pub(super) fn complete(self, completion: Completion, written_bytes: &mut usize) {
-        let Completion {
-            request_id,
-            mut response,
-        } = completion;
+        let Completion { request_id, mut response } = completion;
         // Only queries have large replies of this kind, and they change nothing.
         if let Response::Worker(reply, _) = &mut response
             && let WorkerReply::Json(json) = reply

@@ -55,11 +55,7 @@ fn begin_public(
     if body.len() > PIECE_BYTES && !style.head_only {
         style.keep_alive = style.keeps_alive_after_stream();
     }
-    write_head(
-        out,
-        &ResponseHead::new(200, content_type, style),
-        body.len(),
-    );
+    write_head(out, &ResponseHead::new(200, content_type, style), body.len());
     if style.head_only || !write_piece(&mut body, out) {
         return CallOutcome::Responded(None);
     }

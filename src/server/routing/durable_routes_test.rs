@@ -10,10 +10,7 @@ use queen_durable::types::Command;
 use queen_http::ResponseStyle;
 use queen_types::TenantId;
 
-const TENANTS: Rules<'static> = Rules {
-    tenancy: true,
-    ..RULES
-};
+const TENANTS: Rules<'static> = Rules { tenancy: true, ..RULES };
 
 fn call(line: &str, body: &str, rules: &Rules<'_>) -> Result<(TenantId, Command), ApiError> {
     request(line, body.as_bytes(), rules, |call| match call {
@@ -41,27 +38,11 @@ fn routes_decode_to_commands() {
     let acks = r#"{"acknowledgments":[]}"#;
     let transaction = r#"{"operations":[{"type":"push","queue":"q"}]}"#;
     for (line, body, expected) in [
-        (
-            "POST /api/v1/configure",
-            r#"{"queue":"q"}"#,
-            r#"Configure(Configure { queue: "q""#,
-        ),
-        (
-            "DELETE /api/v1/resources/queues/a%2Fb",
-            "",
-            r#"Admin(DeleteQueue { queue: "a/b" }"#,
-        ),
+        ("POST /api/v1/configure", r#"{"queue":"q"}"#, r#"Configure(Configure { queue: "q""#),
+        ("DELETE /api/v1/resources/queues/a%2Fb", "", r#"Admin(DeleteQueue { queue: "a/b" }"#),
         ("POST /api/v1/push", push, r#"Push([PushItem { queue: "q""#),
-        (
-            "GET /api/v1/pop?task=t",
-            "",
-            "Pop(Pop { target: Discovery {",
-        ),
-        (
-            "GET /api/v1/pop/queue/a%20b",
-            "",
-            r#"Pop(Pop { target: Queue("a b")"#,
-        ),
+        ("GET /api/v1/pop?task=t", "", "Pop(Pop { target: Discovery {"),
+        ("GET /api/v1/pop/queue/a%20b", "", r#"Pop(Pop { target: Queue("a b")"#),
         (
             "GET /api/v1/pop/queue/a/partition/p%2Fq?batch=1",
             "",
@@ -69,16 +50,8 @@ fn routes_decode_to_commands() {
         ),
         ("POST /api/v1/ack", ack, "Ack([Ack { partition_id: Some(1)"),
         ("POST /api/v1/ack/batch", acks, "Ack([])"),
-        (
-            "POST /api/v1/lease/l%201/extend",
-            "",
-            r#"Extend(Extend { lease_id: "l 1""#,
-        ),
-        (
-            "POST /api/v1/transaction",
-            transaction,
-            "Transaction(Transaction { operations: [Push(",
-        ),
+        ("POST /api/v1/lease/l%201/extend", "", r#"Extend(Extend { lease_id: "l 1""#),
+        ("POST /api/v1/transaction", transaction, "Transaction(Transaction { operations: [Push("),
     ] {
         let (tenant, command) = call(line, body, &RULES).unwrap();
         assert_eq!(tenant, TenantId::DEFAULT);
@@ -95,26 +68,17 @@ fn errors_use_route_envelope() {
     let (status, _, body) = rejected("GET /api/v1/pop", "", &RULES);
     assert_eq!((status, &body["code"]), (400, &"bad_request".into()));
     assert_eq!(body["error"], "namespace or task is required");
-    assert_eq!(
-        (&body["success"], &body["messages"]),
-        (&false.into(), &Value::Array(vec![]))
-    );
+    assert_eq!((&body["success"], &body["messages"]), (&false.into(), &Value::Array(vec![])));
     let (status, _, body) = rejected("POST /api/v1/transaction", "{}", &RULES);
     assert_eq!((status, &body["code"]), (400, &"bad_request".into()));
-    assert_eq!(
-        (&body["success"], &body["results"]),
-        (&false.into(), &Value::Array(vec![]))
-    );
+    assert_eq!((&body["success"], &body["results"]), (&false.into(), &Value::Array(vec![])));
     assert_eq!(body["reason"], "bad_request");
     assert_eq!(body["transactionId"].as_str().unwrap().len(), 36);
     let long = format!("DELETE /api/v1/resources/queues/{}", "x".repeat(513));
     let (status, _, body) = rejected(&long, "", &RULES);
     assert_eq!((status, &body["code"]), (400, &"name_too_long".into()));
     let (status, _, body) = rejected("DELETE /api/v1/resources/queues/", "", &RULES);
-    assert_eq!(
-        (status, &body["error"]),
-        (400, &"queue must not be empty".into())
-    );
+    assert_eq!((status, &body["error"]), (400, &"queue must not be empty".into()));
     let (status, _, body) = rejected("GET /api/v1/pop/queue/q/partition/%00", "", &RULES);
     assert_eq!((status, &body["code"]), (400, &"bad_request".into()));
 }
@@ -122,16 +86,10 @@ fn errors_use_route_envelope() {
 #[test]
 fn rejects_binary_push() {
     for route in ["push", "transaction"] {
-        for media_type in [
-            "application/x-queen-push",
-            "Application/X-Queen-Push ; version=1",
-        ] {
+        for media_type in ["application/x-queen-push", "Application/X-Queen-Push ; version=1"] {
             let line = format!("POST /api/v1/{route} HTTP/1.1\r\ncontent-type: {media_type}\r\nx:");
             let (status, _, body) = rejected(&line, "QPB1", &RULES);
-            assert_eq!(
-                (status, &body["code"]),
-                (415, &"unsupported_media_type".into())
-            );
+            assert_eq!((status, &body["code"]), (415, &"unsupported_media_type".into()));
         }
     }
     let line = "POST /api/v1/push HTTP/1.1\r\ncontent-type: text/plain\r\nx:";

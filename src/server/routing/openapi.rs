@@ -81,10 +81,7 @@ fn operation(route: &Route, doc: &Doc, generator: &mut SchemaGenerator) -> Value
         "parameters": parameters(route, doc, generator),
         "responses": {"4XX": error, "5XX": error},
     });
-    for (status, meaning) in [(doc.status, "Success")]
-        .into_iter()
-        .chain(doc.other_status)
-    {
+    for (status, meaning) in [(doc.status, "Success")].into_iter().chain(doc.other_status) {
         operation["responses"][status.to_string()] = match status {
             204 => json!({"description": meaning}),
             _ => json!({"description": meaning, "content": content}),
@@ -103,17 +100,12 @@ fn operation(route: &Route, doc: &Doc, generator: &mut SchemaGenerator) -> Value
 
 /// Converts "Delete a queue" to `delete_queue`.
 fn operation_id(summary: &str) -> String {
-    let words = summary
-        .split(' ')
-        .filter(|word| !["a", "an", "the"].contains(word));
+    let words = summary.split(' ').filter(|word| !["a", "an", "the"].contains(word));
     Vec::from_iter(words).join("_").to_lowercase()
 }
 
 fn parameters(route: &Route, doc: &Doc, generator: &mut SchemaGenerator) -> Vec<Value> {
-    let in_path = route
-        .pattern
-        .split('/')
-        .filter(|segment| segment.starts_with('{'));
+    let in_path = route.pattern.split('/').filter(|segment| segment.starts_with('{'));
     let mut parameters = Vec::from_iter(in_path.map(|segment| {
         let name = segment.trim_matches(['{', '*', '}']);
         json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}})
@@ -127,9 +119,8 @@ fn parameters(route: &Route, doc: &Doc, generator: &mut SchemaGenerator) -> Vec<
             if let Some(optional_type) = optional_type {
                 schema["type"] = optional_type;
             }
-            let description = schema
-                .as_object_mut()
-                .and_then(|schema| schema.remove("description"));
+            let description =
+                schema.as_object_mut().and_then(|schema| schema.remove("description"));
             parameters.push(json!({
                 "name": name,
                 "in": "query",

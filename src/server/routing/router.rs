@@ -163,10 +163,7 @@ pub(crate) const fn route(
     access: Access,
     handler: Handler,
 ) -> Route {
-    Route {
-        access: Some(access),
-        ..public(methods, pattern, handler)
-    }
+    Route { access: Some(access), ..public(methods, pattern, handler) }
 }
 
 /// Defines a route that never requires a token.
@@ -195,17 +192,11 @@ impl Route {
     /// Accepts bodies up to `QUEEN_MAX_BODY_BYTES`. The handler must limit arrays while it parses
     /// them, and must not use `serde_json::Value`, which can take 90 times the size of its text.
     pub(crate) const fn large_body(self) -> Route {
-        Route {
-            body_bytes_max: usize::MAX,
-            ..self
-        }
+        Route { body_bytes_max: usize::MAX, ..self }
     }
 
     pub(crate) const fn doc(self, doc: &'static Doc) -> Route {
-        Route {
-            doc: Some(doc),
-            ..self
-        }
+        Route { doc: Some(doc), ..self }
     }
 
     /// The position of this row in [`ROUTES`].
@@ -252,9 +243,7 @@ impl Route {
             (POST, _) => true,
             (GET, Handler::Query(_) | Handler::Policies(_) | Handler::System(_)) => {
                 self.access.is_some()
-                    && self
-                        .doc
-                        .is_some_and(|doc| doc.queries.iter().all(Option::is_none))
+                    && self.doc.is_some_and(|doc| doc.queries.iter().all(Option::is_none))
             }
             _ => false,
         }
@@ -321,18 +310,14 @@ fn segments_match(pattern: &[u8], path: &[u8]) -> bool {
     let is_slash = |byte: &u8| *byte == b'/';
     let mut segments = path.split(is_slash);
     let all_match = pattern.split(is_slash).all(|expected| {
-        segments
-            .next()
-            .is_some_and(|segment| expected.starts_with(b"{") || segment == expected)
+        segments.next().is_some_and(|segment| expected.starts_with(b"{") || segment == expected)
     });
     all_match && (segments.next().is_none() || pattern.contains(&b'*'))
 }
 
 #[inline]
 fn find(method: Method, path: &[u8]) -> Option<&'static Route> {
-    ROUTES
-        .iter()
-        .find(|route| route.methods & bit(method) != 0 && route.matches(path))
+    ROUTES.iter().find(|route| route.methods & bit(method) != 0 && route.matches(path))
 }
 
 /// The index, method and pattern of each route, with which the metrics label it.
@@ -344,9 +329,8 @@ pub(crate) fn labels() -> Vec<(u8, &'static str, &'static str)> {
 /// The metrics tag of a request that is rejected before it reaches its handler.
 #[cold]
 pub(crate) fn rejected_tag(head: &Head<'_>) -> RequestTag {
-    find(head.method, head.path).map_or(RequestTag::UNMATCHED, |route| {
-        RequestTag::untimed(route.index())
-    })
+    find(head.method, head.path)
+        .map_or(RequestTag::UNMATCHED, |route| RequestTag::untimed(route.index()))
 }
 
 /// Finds the route of a request that another broker has authorized.
@@ -371,20 +355,14 @@ fn allow_header(path: &[u8]) -> Option<&'static str> {
     /// Indexed by [`MethodSet`].
     static HEADERS: LazyLock<Vec<String>> = LazyLock::new(|| {
         let header = |methods: MethodSet| {
-            let allowed = NAMES
-                .iter()
-                .filter(|(method, _)| methods & bit(*method) != 0);
+            let allowed = NAMES.iter().filter(|(method, _)| methods & bit(*method) != 0);
             let names: Vec<&str> = allowed.map(|(_, name)| *name).chain(["OPTIONS"]).collect();
             names.join(", ")
         };
         (0..1 << NAMES.len()).map(header).collect()
     });
-    let routes = ROUTES
-        .iter()
-        .filter(|route| path == b"*" || route.matches(path));
-    let methods = routes
-        .map(|route| route.methods)
-        .reduce(|all, methods| all | methods)?;
+    let routes = ROUTES.iter().filter(|route| path == b"*" || route.matches(path));
+    let methods = routes.map(|route| route.methods).reduce(|all, methods| all | methods)?;
     Some(&HEADERS[usize::from(methods)])
 }
 
@@ -502,10 +480,7 @@ impl Router {
     #[cold]
     fn unmatched(&self, head: &Head<'_>) -> Result<&'static str, ApiError> {
         if matches!(head.method, Method::Other | Method::Connect | Method::Trace) {
-            return Err(ApiError::new(
-                ErrorKind::MethodNotImplemented,
-                "method not implemented",
-            ));
+            return Err(ApiError::new(ErrorKind::MethodNotImplemented, "method not implemented"));
         }
         let Some(allow) = allow_header(head.path) else {
             // Unknown paths require the same access as writes.
@@ -518,10 +493,7 @@ impl Router {
             return Ok(allow);
         }
         let message = format!("method not allowed; use one of {allow}");
-        Err(ApiError::new(
-            ErrorKind::MethodNotAllowed { allow },
-            message,
-        ))
+        Err(ApiError::new(ErrorKind::MethodNotAllowed { allow }, message))
     }
 }
 

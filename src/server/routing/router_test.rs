@@ -8,10 +8,7 @@ pub(crate) struct Rules<'a> {
     pub(crate) admit: &'a dyn Fn(TenantId) -> Result<(), RequestError>,
 }
 
-pub(crate) const RULES: Rules<'static> = Rules {
-    tenancy: false,
-    admit: &|_| Ok(()),
-};
+pub(crate) const RULES: Rules<'static> = Rules { tenancy: false, admit: &|_| Ok(()) };
 
 fn routed<T>(
     line: &str,
@@ -51,9 +48,7 @@ pub(crate) fn request<T>(
 }
 
 fn error(line: &str, body: &str, rules: &Rules<'_>) -> Option<ErrorKind> {
-    request(line, body.as_bytes(), rules, |call| {
-        call.err().map(|err| err.kind)
-    })
+    request(line, body.as_bytes(), rules, |call| call.err().map(|err| err.kind))
 }
 
 fn rejection(line: &str, body: &str, rules: &Rules<'_>) -> RequestError {
@@ -71,11 +66,7 @@ fn bad_request_text(line: &str, body: &str, rules: &Rules<'_>) -> String {
 }
 
 fn full_path(path: &str) -> String {
-    let prefix = if path.starts_with('/') {
-        ""
-    } else {
-        "/api/v1/"
-    };
+    let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
     format!("{prefix}{path}")
 }
 
@@ -88,11 +79,7 @@ fn request_line(route: &Route, value: &str) -> String {
         _ => "GET",
     };
     let fill = |segment: &'static str| {
-        if segment.starts_with('{') {
-            value
-        } else {
-            segment
-        }
+        if segment.starts_with('{') { value } else { segment }
     };
     let segments: Vec<&str> = route.pattern.split('/').map(fill).collect();
     format!("{method} {}", segments.join("/"))
@@ -133,42 +120,25 @@ fn unknown_paths() {
     for path in paths.split(' ') {
         for method in ["GET", "OPTIONS"] {
             let line = format!("{method} {}", full_path(path));
-            assert_eq!(
-                error(&line, "", &RULES),
-                Some(ErrorKind::NoSuchRoute),
-                "{line}"
-            );
+            assert_eq!(error(&line, "", &RULES), Some(ErrorKind::NoSuchRoute), "{line}");
         }
     }
 }
 
 #[test]
 fn unsupported_methods() {
-    for line in [
-        "BREW /health",
-        "TRACE /health",
-        "CONNECT a:1",
-        "get /health",
-    ] {
-        assert_eq!(
-            error(line, "", &RULES),
-            Some(ErrorKind::MethodNotImplemented)
-        );
+    for line in ["BREW /health", "TRACE /health", "CONNECT a:1", "get /health"] {
+        assert_eq!(error(line, "", &RULES), Some(ErrorKind::MethodNotImplemented));
     }
 }
 
 #[test]
 fn allow_lists_accepted_methods() {
     let options = |path: &str| {
-        routed(
-            &format!("OPTIONS {path}"),
-            b"",
-            false,
-            |routed| match routed {
-                Ok(Routed::Options { allow }) => allow,
-                _ => panic!("{path}"),
-            },
-        )
+        routed(&format!("OPTIONS {path}"), b"", false, |routed| match routed {
+            Ok(Routed::Options { allow }) => allow,
+            _ => panic!("{path}"),
+        })
     };
     assert_eq!(options("*"), "GET, HEAD, POST, PUT, DELETE, OPTIONS");
     for (path, allow) in [
@@ -201,14 +171,8 @@ fn maintenance_routes_invert_enabled() {
             _ => panic!("{line}"),
         })
     };
-    assert_eq!(
-        decode("POST /api/v1/system/ephemeral"),
-        (PauseTarget::Ephemeral, false)
-    );
-    assert_eq!(
-        decode("POST /api/v1/system/maintenance"),
-        (PauseTarget::Push, true)
-    );
+    assert_eq!(decode("POST /api/v1/system/ephemeral"), (PauseTarget::Ephemeral, false));
+    assert_eq!(decode("POST /api/v1/system/maintenance"), (PauseTarget::Push, true));
 }
 
 #[test]
@@ -257,14 +221,8 @@ fn depth_and_listing_parameters() {
 
 #[test]
 fn admission_precedes_validation_except_for_push() {
-    for denied in [
-        RequestError::Paused,
-        RequestError::FeatureGated { text: "x" },
-    ] {
-        let rules = Rules {
-            admit: &|_| Err(denied.clone()),
-            ..RULES
-        };
+    for denied in [RequestError::Paused, RequestError::FeatureGated { text: "x" }] {
+        let rules = Rules { admit: &|_| Err(denied.clone()), ..RULES };
         for line in [
             "GET /api/v1/ephemeral/pop",
             "POST /api/v1/ephemeral/ack",
@@ -296,12 +254,7 @@ fn only_system_routes_skip_tenant_checks() {
             Err(RequestError::Paused)
         },
     };
-    for path in [
-        "/health",
-        "/metrics",
-        "/metrics/prometheus",
-        "system/ephemeral",
-    ] {
+    for path in ["/health", "/metrics", "/metrics/prometheus", "system/ephemeral"] {
         assert_eq!(error(&format!("GET {}", full_path(path)), "", &rules), None);
     }
     let line = "GET /api/v1/ephemeral/queues";
@@ -322,12 +275,8 @@ proptest::proptest! {
 #[test]
 fn only_marked_routes_decode_large_bodies() {
     let body = " ".repeat(UNBUDGETED_BYTES + 1);
-    let is_too_large = |line| {
-        matches!(
-            error(line, &body, &RULES),
-            Some(ErrorKind::Http { status: 413, .. })
-        )
-    };
+    let is_too_large =
+        |line| matches!(error(line, &body, &RULES), Some(ErrorKind::Http { status: 413, .. }));
     assert!(is_too_large("POST /api/v1/configure"));
     assert!(!is_too_large("POST /api/v1/push"));
 }

@@ -48,19 +48,14 @@ pub(crate) fn list(request: &Request<'_>) -> Result<GrantOp, ApiError> {
 
 pub(crate) fn put(request: &Request<'_>) -> Result<GrantOp, ApiError> {
     let (tenant, body): (_, GrantBody) = (tenant_in_path(request)?, request.json()?);
-    if body
-        .tenant
-        .is_some_and(|sent| TenantId::parse(&sent) != Some(tenant))
-    {
+    if body.tenant.is_some_and(|sent| TenantId::parse(&sent) != Some(tenant)) {
         return Err(ApiError::bad_request(
             "tenant must equal the tenant in the path, or be omitted",
         ));
     }
     let default_options = body.default_options.map(|options| options.to_string());
     if let Some(Err(err)) = default_options.as_deref().map(read_options) {
-        return Err(ApiError::bad_request(format!(
-            "invalid defaultOptions: {err}"
-        )));
+        return Err(ApiError::bad_request(format!("invalid defaultOptions: {err}")));
     }
     let grant = Grant {
         enabled: body.enabled.unwrap_or(true),
@@ -68,11 +63,7 @@ pub(crate) fn put(request: &Request<'_>) -> Result<GrantOp, ApiError> {
         max_queues: check_limit("maxQueues", body.max_queues, 0)?,
         messages_per_second: check_limit("maxMessagesPerSecond", body.max_messages_per_second, 1)?,
     };
-    Ok(GrantOp::Put {
-        tenant,
-        grant,
-        default_options,
-    })
+    Ok(GrantOp::Put { tenant, grant, default_options })
 }
 
 pub(crate) fn delete(request: &Request<'_>) -> Result<GrantOp, ApiError> {
@@ -98,10 +89,8 @@ fn check_limit(field: &str, limit: Option<u64>, min: u64) -> Result<Option<u64>,
     Ok(limit)
 }
 
-pub(crate) const LIST: Doc = Doc::new(Tag::Policies, "List grants")
-    .query::<GrantQuery>()
-    .returns::<GrantPage>();
-pub(crate) const PUT: Doc = Doc::new(Tag::Policies, "Set a grant")
-    .body::<GrantBody>()
-    .returns::<StoredGrant>();
+pub(crate) const LIST: Doc =
+    Doc::new(Tag::Policies, "List grants").query::<GrantQuery>().returns::<GrantPage>();
+pub(crate) const PUT: Doc =
+    Doc::new(Tag::Policies, "Set a grant").body::<GrantBody>().returns::<StoredGrant>();
 pub(crate) const DELETE: Doc = Doc::new(Tag::Policies, "Delete a grant").returns::<DeletedGrant>();

@@ -40,20 +40,8 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
             .forwarders
             .iter()
             .find_map(|forwarder| forwarder.degraded_reason())
-            .or_else(|| {
-                broker
-                    .peers
-                    .members()
-                    .into_iter()
-                    .find_map(|member| member.error)
-            })
-            .or_else(|| {
-                broker
-                    .status
-                    .engines
-                    .iter()
-                    .find_map(|engine| engine.spool_damage())
-            })
+            .or_else(|| broker.peers.members().into_iter().find_map(|member| member.error))
+            .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_damage()))
     });
     let (http_status, status) = health_status(broker.is_stopping, state.is_degraded());
     let health = Health {
@@ -173,16 +161,11 @@ pub(crate) fn decode_enabled(target: PauseTarget, request: &Request<'_>) -> Resu
         // Report syntax errors with their position.
         let body: &RawValue = request.json()?;
         if let Some(key) = first_unknown_key(body.get(), &["enabled"]) {
-            return Err(ApiError::bad_request(unknown_name(
-                "field",
-                &key,
-                &["enabled"],
-            )));
+            return Err(ApiError::bad_request(unknown_name("field", &key, &["enabled"])));
         }
     }
-    let Switch { enabled } = request
-        .json()
-        .map_err(|_| ApiError::bad_request("enabled (boolean) is required"))?;
+    let Switch { enabled } =
+        request.json().map_err(|_| ApiError::bad_request("enabled (boolean) is required"))?;
     Ok(match target {
         // On these routes, `enabled` refers to maintenance mode.
         PauseTarget::Push | PauseTarget::Pop => !enabled,
@@ -228,9 +211,7 @@ pub(crate) fn decode_kv_timers(
         (PauseTarget::TimerFiring, body.timers_fire_enabled),
     ];
     let changes = Vec::from_iter(
-        switches
-            .into_iter()
-            .filter_map(|(target, enabled)| Some((target, enabled?))),
+        switches.into_iter().filter_map(|(target, enabled)| Some((target, enabled?))),
     );
     if changes.is_empty() {
         return Err(ApiError::bad_request(
@@ -251,9 +232,8 @@ pub(crate) const SPOOL: Doc =
     Doc::new(Tag::System, "Get the spool status").returns::<SpoolStatus>();
 pub(crate) const EPHEMERAL: Doc =
     Doc::new(Tag::System, "Get the ephemeral switch").returns::<EphemeralStatus>();
-pub(crate) const SET_EPHEMERAL: Doc = Doc::new(Tag::System, "Set the ephemeral switch")
-    .body::<Switch>()
-    .returns::<EphemeralStatus>();
+pub(crate) const SET_EPHEMERAL: Doc =
+    Doc::new(Tag::System, "Set the ephemeral switch").body::<Switch>().returns::<EphemeralStatus>();
 pub(crate) const MAINTENANCE: Doc =
     Doc::new(Tag::System, "Get push maintenance mode").returns::<MaintenanceStatus>();
 pub(crate) const SET_MAINTENANCE: Doc = Doc::new(Tag::System, "Set push maintenance mode")
@@ -298,11 +278,7 @@ mod tests {
             r#"{"enabled":true,"enabled":true}"#,
             "[true]",
         ] {
-            assert_eq!(
-                decode(body).unwrap_err(),
-                "enabled (boolean) is required",
-                "{body}"
-            );
+            assert_eq!(decode(body).unwrap_err(), "enabled (boolean) is required", "{body}");
         }
         assert!(decode(r#"{"enabled":true"#).unwrap_err().contains("line 1"));
     }

@@ -49,9 +49,6 @@ pub(crate) struct LocalResponse {
 
 impl LocalResponse {
     pub(crate) fn json(body: Bytes) -> LocalResponse {
-        LocalResponse {
-            content_type: JSON,
-            body,
-        }
+        LocalResponse { content_type: JSON, body }
     }
 }

@@ -46,12 +46,7 @@ pub(super) struct Command {
 
 pub(super) fn command(op: &'static str, queue: &str, data: impl Serialize) -> Command {
     // Longer than DEADLINE, so a call that can only end by timing out fails the test.
-    Command {
-        op,
-        queue: queue.to_owned(),
-        data: json!(data),
-        timeout_ms: 120_000,
-    }
+    Command { op, queue: queue.to_owned(), data: json!(data), timeout_ms: 120_000 }
 }
 
 impl Command {
@@ -100,12 +95,7 @@ impl Driver {
                 Backend::Thread(input)
             }
         };
-        Driver {
-            backend,
-            outcomes,
-            finished: HashMap::new(),
-            next_tag: 0,
-        }
+        Driver { backend, outcomes, finished: HashMap::new(), next_tag: 0 }
     }
 
     pub(super) fn start_all(&mut self, commands: impl IntoIterator<Item = Command>) -> Vec<u64> {

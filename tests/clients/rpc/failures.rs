@@ -19,10 +19,7 @@ fn rejection_affects_only_its_own_call() {
         let tags = client.start_all([command("request", "", 1), request(queue, 2)]);
         assert_eq!(client.wait(tags[0]), "ephemeral_bad_request");
         assert_eq!(client.wait(tags[1]), 2);
-        assert_eq!(
-            client.call(command("serve", "", 1)),
-            "ephemeral_bad_request"
-        );
+        assert_eq!(client.call(command("serve", "", 1)), "ephemeral_bad_request");
     });
 }
 
@@ -218,11 +215,7 @@ fn failed_forwarding_is_an_unknown_outcome() {
             json!({"status": 503, "code": "ephemeral_forward_failed", "error": "no response"});
         let pop = json!({"status": 200, "messages": []});
         let (stream, _) = accept(&listener);
-        respond(
-            &stream,
-            200,
-            &json!({"acks": [], "pushes": [push], "pop": pop}),
-        );
+        respond(&stream, 200, &json!({"acks": [], "pushes": [push], "pop": pop}));
         assert_eq!(client.wait(tag), "outcome_unknown");
     });
 }

@@ -5,10 +5,7 @@ use super::*;
 const GROUPS: usize = 10;
 
 fn pop_target(group: usize) -> String {
-    format!(
-        "{POP}&consumerGroup=g{group}&subscriptionMode=all&autoAck={}",
-        group % 3 != 2
-    )
+    format!("{POP}&consumerGroup=g{group}&subscriptionMode=all&autoAck={}", group % 3 != 2)
 }
 
 fn stall_readers(broker: &Broker, leader: &Broker) {
@@ -16,31 +13,20 @@ fn stall_readers(broker: &Broker, leader: &Broker) {
     let keys = Vec::from_iter((0..20).map(|number| format!("k{number}")));
     let put = |key: &String| json!({"op": "put", "ns": "n", "key": key, "value": "v".repeat(60_000), "forever": true});
     client
-        .post(
-            "/api/v1/kv",
-            &json!({"operations": Vec::from_iter(keys.iter().map(put))}),
-        )
+        .post("/api/v1/kv", &json!({"operations": Vec::from_iter(keys.iter().map(put))}))
         .expect(200);
 
     // Half of the pops are woken together, and the others arrive one by one.
     let start_pop = |group| {
         let mut client = broker.plain_client();
-        client.send(
-            "GET",
-            &format!("{}&wait=true&timeout=60000", pop_target(group)),
-            None,
-        );
+        client.send("GET", &format!("{}&wait=true&timeout=60000", pop_target(group)), None);
         client
     };
     let mut readers = Vec::from_iter((0..GROUPS / 2).map(start_pop));
     wait_for_long_polls(leader, readers.len() as u32);
     push(broker, "x".repeat(7_000_000));
     readers.iter().for_each(Client::wait_for_response);
-    readers.extend(
-        (GROUPS / 2..GROUPS)
-            .map(start_pop)
-            .inspect(Client::wait_for_response),
-    );
+    readers.extend((GROUPS / 2..GROUPS).map(start_pop).inspect(Client::wait_for_response));
 
     let fetch = json!({"entries": [{"queue": "q", "partition": "Default", "offset": 0}]});
     // Credits may still be in transit, so use up the room that they make.
@@ -50,23 +36,16 @@ fn stall_readers(broker: &Broker, leader: &Broker) {
         client.wait_for_response();
         client
     }));
-    let delete_all = Vec::from_iter(
-        keys.iter()
-            .map(|key| json!({"op": "delete", "ns": "n", "key": key})),
-    );
+    let delete_all =
+        Vec::from_iter(keys.iter().map(|key| json!({"op": "delete", "ns": "n", "key": key})));
     if broker.address() == leader.address() {
         client
             .post("/api/v1/kv", &json!({"operations": delete_all}))
             .assert_error(429, "overloaded");
     }
     assert!(client.get("/api/v1/kv/n/k0").expect(200)["value"].is_string());
-    client
-        .post(PUSH, &json!({"items": [{"queue": "small", "payload": 1}]}))
-        .expect(201);
-    assert_eq!(
-        payloads(&client.get("/api/v1/pop/queue/small?wait=true&autoAck=true")),
-        [1]
-    );
+    client.post(PUSH, &json!({"items": [{"queue": "small", "payload": 1}]})).expect(201);
+    assert_eq!(payloads(&client.get("/api/v1/pop/queue/small?wait=true&autoAck=true")), [1]);
 
     assert!(fetches.iter_mut().any(|client| client.read().status == 429));
     drop(fetches);
@@ -75,10 +54,7 @@ fn stall_readers(broker: &Broker, leader: &Broker) {
 
 fn assert_nothing_lost(mut readers: Vec<Client>, mut client: Client) {
     let responses = Vec::from_iter(readers.iter_mut().map(Client::read));
-    let served = responses
-        .iter()
-        .filter(|response| response.status == 200)
-        .count();
+    let served = responses.iter().filter(|response| response.status == 200).count();
     assert!((1..=5).contains(&served), "{served} large responses");
     for (group, mut response) in responses.into_iter().enumerate() {
         eventually_within(WAIT_TIMEOUT, "the budget is released", || {
@@ -96,13 +72,6 @@ fn unread_responses_are_bounded_and_lose_nothing() {
     for is_forwarded in [false, true] {
         let pair =
             Pair::start_with(BrokerBuilder::any().set("QUEEN_RESPONSE_BUFFER_BYTES", 16 << 20));
-        stall_readers(
-            if is_forwarded {
-                &pair.follower
-            } else {
-                &pair.leader
-            },
-            &pair.leader,
-        );
+        stall_readers(if is_forwarded { &pair.follower } else { &pair.leader }, &pair.leader);
     }
 }

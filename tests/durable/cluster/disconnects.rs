@@ -34,11 +34,7 @@ impl Forwarding {
         for partition in &partitions {
             queue.push_to(partition, &numbers(0..1));
         }
-        Forwarding {
-            queue,
-            partitions,
-            pair,
-        }
+        Forwarding { queue, partitions, pair }
     }
 
     fn owner(&self) -> &Broker {
@@ -65,9 +61,7 @@ impl Forwarding {
                 Some(body) => client.send("POST", target, Some(body.to_string().as_bytes())),
                 None => client.send("GET", target, None),
             }
-            eventually("the request is forwarded", || {
-                forwarded() > forwarded_before
-            });
+            eventually("the request is forwarded", || forwarded() > forwarded_before);
             wait_for_shards(self.forwarder());
             abandon(self.forwarder(), client);
         });
@@ -165,10 +159,7 @@ fn abandoned_pop_is_requeued_without_costing_an_attempt() {
             let pop = queue.pop_target(&format!("{selector}&autoAck={auto_ack}"));
             let exchange =
                 json!({"pop": {"queue": queue.name, "partition": partition, "autoAck": auto_ack}});
-            for (target, body) in [
-                (&*pop, None),
-                ("/api/v1/ephemeral/exchange", Some(&exchange)),
-            ] {
+            for (target, body) in [(&*pop, None), ("/api/v1/ephemeral/exchange", Some(&exchange))] {
                 brokers.abandon(target, body, reset_client);
                 brokers.wait_for_messages("popped", popped + 1);
 

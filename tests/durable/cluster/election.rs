@@ -21,9 +21,7 @@ fn assert_takes_over(broker: &Broker, limit_s: u64) {
 }
 
 fn set_standby_names(database: &Database, names: &str) {
-    database.execute(&format!(
-        "ALTER SYSTEM SET synchronous_standby_names = '{names}'"
-    ));
+    database.execute(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
     database.execute("SELECT pg_reload_conf()");
 }
 
@@ -35,16 +33,10 @@ fn sigterm_hands_over_before_the_drain_ends() {
     assert_eq!(push(&pair.follower, 1), "queued");
     pair.leader.send_sigterm();
     // The incomplete request keeps the leader draining for this long.
-    assert_takes_over(
-        &pair.follower,
-        queen_types::limits::DRAIN_PARTIAL_MS / 1_000,
-    );
+    assert_takes_over(&pair.follower, queen_types::limits::DRAIN_PARTIAL_MS / 1_000);
     assert!(pair.leader.wait_for_exit().success());
     assert_eq!(consume(&pair.follower), [1]);
-    assert_eq!(
-        select_count(&pair.database, "SELECT count(*) FROM queen.broker"),
-        1
-    );
+    assert_eq!(select_count(&pair.database, "SELECT count(*) FROM queen.broker"), 1);
 }
 
 #[test]
@@ -84,10 +76,7 @@ fn lease_survives_kill_of_the_leader() {
     assert_eq!(waiting.read().expect(503)["code"], "outcome_unknown");
 
     push(&pair.follower, 2);
-    assert!(
-        consume(&pair.follower).is_empty(),
-        "the partition is still leased"
-    );
+    assert!(consume(&pair.follower).is_empty(), "the partition is still leased");
     let ack = json!({
         "transactionId": message["transactionId"], "partitionId": message["partitionId"],
         "leaseId": message["leaseId"], "status": "completed",
@@ -153,10 +142,7 @@ fn database_outage_keeps_the_view_and_the_push_order() {
     assert_eq!(health(&pair.leader)["role"], "leader");
     assert_eq!(push(&pair.follower, 1), "buffered");
     assert_eq!(health(&pair.follower)["buffered"], 1);
-    assert_eq!(
-        pair.follower.plain_client().get(POP).expect(503)["code"],
-        "durable_unavailable"
-    );
+    assert_eq!(pair.follower.plain_client().get(POP).expect(503)["code"], "durable_unavailable");
 
     pair.database.server().restart();
     let mut last = 1;
@@ -165,10 +151,7 @@ fn database_outage_keeps_the_view_and_the_push_order() {
         push(&pair.follower, last) == "queued"
     });
     let batches = std::iter::repeat_with(|| consume(&pair.leader));
-    let numbers: Vec<_> = batches
-        .take_while(|batch| !batch.is_empty())
-        .flatten()
-        .collect();
+    let numbers: Vec<_> = batches.take_while(|batch| !batch.is_empty()).flatten().collect();
     assert_eq!(numbers, Vec::from_iter(0..=last));
     assert_eq!(version(), before);
 }

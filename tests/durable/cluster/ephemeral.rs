@@ -15,10 +15,8 @@ fn start() -> (Pair, Queue, Queue) {
     let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_SHARDS", 2));
     pair.leader.wait_for_members(2);
     pair.follower.wait_for_members(2);
-    let [local, remote] = [(1, 2), (2, 1)].map(|(owner, fallback)| {
-        pair.leader
-            .queue_named(&name_with_owners(owner, fallback, 2))
-    });
+    let [local, remote] = [(1, 2), (2, 1)]
+        .map(|(owner, fallback)| pair.leader.queue_named(&name_with_owners(owner, fallback, 2)));
     (pair, local, remote)
 }
 
@@ -35,30 +33,21 @@ fn every_verb_reaches_the_owner() {
     at_owner.push(&numbers(0..1));
     remote.ack(Some("g"), &[parked.message()]);
     remote.push(&numbers(1..3));
-    remote
-        .try_push(None, &numbers(3..4))
-        .assert_error(429, "queue_full");
+    remote.try_push(None, &numbers(3..4)).assert_error(429, "queue_full");
     assert_eq!(at_owner.pop_one("group=g").payload, 1);
     assert_eq!((remote.reset(), remote.delete()), (2, (true, true)));
     assert!(pair.leader.sample("queen_ephemeral_forwarded_total") >= 7.0);
     assert_eq!(pair.follower.sample("queen_ephemeral_forwarded_total"), 0.0);
     let members = pair.follower.members();
-    assert_eq!(
-        (&members[0]["leads"], &members[1]["self"]),
-        (&json!([0]), &json!(true))
-    );
+    assert_eq!((&members[0]["leads"], &members[1]["self"]), (&json!([0]), &json!(true)));
 }
 
 #[test]
 fn exchange_spans_owners() {
     let (pair, local, remote) = start();
     for broker in [&pair.leader, &pair.follower] {
-        let exchange = |body| {
-            broker
-                .plain_client()
-                .post("/api/v1/ephemeral/exchange", &body)
-                .expect(200)
-        };
+        let exchange =
+            |body| broker.plain_client().post("/api/v1/ephemeral/exchange", &body).expect(200);
         let pushes = [
             push_part(&remote, 1),
             json!({"queue": local.name, "messages": []}),
@@ -72,10 +61,7 @@ fn exchange_spans_owners() {
             [0, 1, 2, 3].map(|index| first["pushes"][index]["pushed"].clone()),
             [1, 0, 1, 1]
         );
-        assert_eq!(
-            [0, 1].map(|index| first["pop"]["messages"][index]["payload"].clone()),
-            [1, 3]
-        );
+        assert_eq!([0, 1].map(|index| first["pop"]["messages"][index]["payload"].clone()), [1, 3]);
         let acks =
             json!([{"queue": remote.name, "acks": [{"id": first["pop"]["messages"][0]["id"]}]}]);
         let second = exchange(json!({"acks": acks, "pop": {"queue": local.name}}));
@@ -87,12 +73,7 @@ fn exchange_spans_owners() {
 #[test]
 fn pipelined_pushes_keep_their_order() {
     let (pair, _, remote) = start();
-    let payloads = [
-        json!("x".repeat(2 << 20)),
-        json!(1),
-        json!("y".repeat(1 << 17)),
-        json!(2),
-    ];
+    let payloads = [json!("x".repeat(2 << 20)), json!(1), json!("y".repeat(1 << 17)), json!(2)];
     let mut client = pair.leader.plain_client();
     for payload in &payloads {
         client.send(
@@ -115,10 +96,8 @@ fn large_pipelined_exchanges_arrive_intact() {
         for (first, second) in [(&local, &remote), (&remote, &local)] {
             let pop = |queue: &Queue| json!({"queue": queue.name, "autoAck": true});
             let pushes = [first, second].map(|queue| push_part(queue, &*payload));
-            for body in [
-                json!({"pushes": pushes, "pop": pop(first)}),
-                json!({"pop": pop(second)}),
-            ] {
+            for body in [json!({"pushes": pushes, "pop": pop(first)}), json!({"pop": pop(second)})]
+            {
                 client.send(
                     "POST",
                     "/api/v1/ephemeral/exchange",
@@ -141,24 +120,15 @@ fn large_message_reaches_every_waiting_group() {
         );
         let payload = [json!("x".repeat(1 << 20))];
         queue.push(&payload);
-        assert!(
-            parked
-                .into_iter()
-                .all(|mut pop| pop.message().payload == payload[0])
-        );
+        assert!(parked.into_iter().all(|mut pop| pop.message().payload == payload[0]));
     }
 }
 
 #[test]
 fn disconnect_loses_no_message() {
     let (pair, _, remote) = start();
-    remote
-        .park(pair.leader.client(), "autoAck=true")
-        .into_client()
-        .reset();
-    eventually_within(WAIT_TIMEOUT, "the pop is cancelled", || {
-        remote.waiting() == 0
-    });
+    remote.park(pair.leader.client(), "autoAck=true").into_client().reset();
+    eventually_within(WAIT_TIMEOUT, "the pop is cancelled", || remote.waiting() == 0);
     remote.push(&[json!("x".repeat(12 << 20))]);
     let mut client = pair.leader.plain_client();
     client.send("GET", &remote.pop_target("autoAck=true"), None);
@@ -171,10 +141,7 @@ fn disconnect_loses_no_message() {
 fn half_closed_client_gets_a_ready_message_but_does_not_wait() {
     let (pair, local, remote) = start();
     let send = |target: &str, body: Option<Value>| {
-        let (mut client, body) = (
-            pair.leader.plain_client(),
-            body.map(|body| body.to_string()),
-        );
+        let (mut client, body) = (pair.leader.plain_client(), body.map(|body| body.to_string()));
         let method = if body.is_some() { "POST" } else { "GET" };
         client.send(method, target, body.as_ref().map(String::as_bytes));
         client.shutdown_write();
@@ -183,10 +150,7 @@ fn half_closed_client_gets_a_ready_message_but_does_not_wait() {
     let exchange = |push: Value, queue: &Queue| {
         let pop =
             json!({"queue": queue.name, "partition": "Default", "wait": true, "timeout": 60_000});
-        send(
-            "/api/v1/ephemeral/exchange",
-            Some(json!({"pushes": [push], "pop": pop})),
-        )
+        send("/api/v1/ephemeral/exchange", Some(json!({"pushes": [push], "pop": pop})))
     };
     // The partitions are on both shards of the owner.
     for partition in ["a", "b", "c", "d", "e", "f"] {
@@ -195,10 +159,7 @@ fn half_closed_client_gets_a_ready_message_but_does_not_wait() {
                 remote.pop_target(&format!("wait=true&timeout=60000&autoAck=true{selector}"));
             assert!(send(&target, None).is_closed());
             remote.push_to(partition, &numbers(0..1));
-            assert_eq!(
-                send(&target, None).read().expect(200)["messages"][0]["payload"],
-                0
-            );
+            assert_eq!(send(&target, None).read().expect(200)["messages"][0]["payload"], 0);
         }
     }
     let response = exchange(push_part(&remote, 1), &remote).read().expect(200);
@@ -218,15 +179,10 @@ fn queue_that_moves_right_after_configure_keeps_its_options() {
     remote.configure(json!({"maxLength": 1}));
     pair.follower.send_sigterm();
     eventually_within(WAIT_TIMEOUT, "the queue has moved", || {
-        pair.leader
-            .members()
-            .get(1)
-            .is_none_or(|member| member["stopping"] == true)
+        pair.leader.members().get(1).is_none_or(|member| member["stopping"] == true)
     });
     remote.push(&numbers(0..1));
-    remote
-        .try_push(None, &numbers(1..2))
-        .assert_error(429, "queue_full");
+    remote.try_push(None, &numbers(1..2)).assert_error(429, "queue_full");
 }
 
 #[test]
@@ -236,13 +192,9 @@ fn listing_is_merged_and_paged() {
     let client = &mut pair.follower.plain_client();
     for names in names.chunks(50) {
         let pushes = Vec::from_iter(
-            names
-                .iter()
-                .map(|name| json!({"queue": name, "messages": [{"payload": 1}]})),
+            names.iter().map(|name| json!({"queue": name, "messages": [{"payload": 1}]})),
         );
-        client
-            .post("/api/v1/ephemeral/exchange", &json!({"pushes": pushes}))
-            .expect(200);
+        client.post("/api/v1/ephemeral/exchange", &json!({"pushes": pushes})).expect(200);
     }
     for queue in [local, remote] {
         queue.configure(json!({}));
@@ -254,9 +206,7 @@ fn listing_is_merged_and_paged() {
         let (mut rows, mut after) = (Vec::new(), json!(""));
         while let Some(name) = after.as_str() {
             let mut page = client
-                .get(&format!(
-                    "/api/v1/ephemeral/queues?limit={limit}&after={name}"
-                ))
+                .get(&format!("/api/v1/ephemeral/queues?limit={limit}&after={name}"))
                 .expect(200);
             assert!(page["count"].as_u64().unwrap() <= limit);
             rows.append(page["queues"].as_array_mut().unwrap());
@@ -270,10 +220,8 @@ fn listing_is_merged_and_paged() {
 #[test]
 fn moved_queue_starts_empty_and_stays_empty_when_it_returns() {
     let (pair, ..) = start();
-    let [moved, kept] = [(3, 1), (1, 3)].map(|(owner, fallback)| {
-        pair.follower
-            .queue_named(&name_with_owners(owner, fallback, 3))
-    });
+    let [moved, kept] = [(3, 1), (1, 3)]
+        .map(|(owner, fallback)| pair.follower.queue_named(&name_with_owners(owner, fallback, 3)));
     moved.configure(json!({"maxLength": 2}));
     let [old, valid] = [&moved, &kept].map(|queue| {
         queue.push(&numbers(0..2));
@@ -286,9 +234,7 @@ fn moved_queue_starts_empty_and_stays_empty_when_it_returns() {
         assert_eq!(moved.settle_one(Some("g"), &old.id, "completed"), "stale");
         assert_eq!(moved.pop("group=late"), []);
         moved.push(&numbers(0..2));
-        moved
-            .try_push(None, &numbers(0..1))
-            .assert_error(429, "queue_full");
+        moved.try_push(None, &numbers(0..1)).assert_error(429, "queue_full");
     };
     let third = start_as(&pair.plan, "follower");
     assert_eq!(parked.messages(), []);
@@ -327,17 +273,10 @@ fn frozen_owner_blocks_nothing_and_forgets_its_messages() {
     suspend(pair.follower.pid());
     let body = json!({"pushes": [push_part(&remote, 1), push_part(&local, 2)], "pop": {"queue": remote.name, "partition": "none", "wait": true, "timeout": 100}});
     let response = local.post("/api/v1/ephemeral/exchange", &body).expect(200);
-    assert_eq!(
-        pair.leader.members().len(),
-        2,
-        "the long poll ended before the eviction"
-    );
+    assert_eq!(pair.leader.members().len(), 2, "the long poll ended before the eviction");
     assert_eq!(response["pushes"][0]["code"], "ephemeral_forward_failed");
     assert_eq!(
-        (
-            &response["pushes"][1]["status"],
-            &response["pop"]["messages"]
-        ),
+        (&response["pushes"][1]["status"], &response["pop"]["messages"]),
         (&json!(201), &json!([]))
     );
     pair.leader.wait_for_members(1);
@@ -357,10 +296,7 @@ fn database_outage_moves_nothing() {
     pair.database.server().restart();
     wait_for_health(&pair.leader, "status", "healthy");
     wait_for_health(&pair.follower, "status", "healthy");
-    assert_eq!(
-        [local, remote].map(|queue| queue.pop_payloads("")),
-        [[0], [0]]
-    );
+    assert_eq!([local, remote].map(|queue| queue.pop_payloads("")), [[0], [0]]);
 }
 
 #[test]
@@ -369,23 +305,17 @@ fn only_the_owner_expires_a_queue() {
     let _parked = remote.park(pair.leader.client(), "group=g");
     remote.configure(json!({"queueExpiresMs": 1_000}));
     local.configure(json!({"queueExpiresMs": 3_000}));
-    eventually_within(WAIT_TIMEOUT, "the unused queue expires", || {
-        local.row().is_none()
-    });
+    eventually_within(WAIT_TIMEOUT, "the unused queue expires", || local.row().is_none());
     assert_eq!(remote.row().unwrap()["tier"], "declared");
 }
 
 #[test]
 fn unreachable_member_shows_in_health() {
     let (pair, ..) = start();
-    let _third = start_as(
-        &pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1"),
-        "follower",
-    );
+    let _third =
+        start_as(&pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1"), "follower");
     eventually_within(WAIT_TIMEOUT, "health has advice", || {
-        health(&pair.leader)
-            .to_string()
-            .contains("QUEEN_ADVERTISE_ADDR")
+        health(&pair.leader).to_string().contains("QUEEN_ADVERTISE_ADDR")
     });
     pair.leader
         .queue_named(&name_with_owners(3, 1, 3))
@@ -396,28 +326,18 @@ fn unreachable_member_shows_in_health() {
 #[test]
 fn unreachable_owner_delays_only_its_own_requests() {
     let (pair, ..) = start();
-    let _third = start_as(
-        &pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1"),
-        "follower",
-    );
+    let _third =
+        start_as(&pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1"), "follower");
     for broker in [&pair.leader, &pair.follower] {
-        eventually_within(WAIT_TIMEOUT, "the third has joined", || {
-            broker.members().len() == 3
-        });
+        eventually_within(WAIT_TIMEOUT, "the third has joined", || broker.members().len() == 3);
     }
-    let [local, remote, unreachable] = [(1, 2), (2, 1), (3, 1)].map(|(owner, fallback)| {
-        pair.leader
-            .queue_named(&name_with_owners(owner, fallback, 3))
-    });
+    let [local, remote, unreachable] = [(1, 2), (2, 1), (3, 1)]
+        .map(|(owner, fallback)| pair.leader.queue_named(&name_with_owners(owner, fallback, 3)));
     let parked = [&local, &remote].map(|queue| queue.park(pair.leader.client(), ""));
     let body =
         json!({"pushes": ([&unreachable, &local, &remote].map(|queue| push_part(queue, 1)))});
     let mut client = pair.leader.plain_client();
-    client.send(
-        "POST",
-        "/api/v1/ephemeral/exchange",
-        Some(body.to_string().as_bytes()),
-    );
+    client.send("POST", "/api/v1/ephemeral/exchange", Some(body.to_string().as_bytes()));
     assert_eq!(parked.map(|mut pop| pop.message().payload), [1, 1]);
     assert!(client.is_reusable(), "the first push is still waiting");
     assert_eq!(client.read().expect(200)["pushes"][0]["status"], 503);
@@ -428,10 +348,7 @@ fn broker_without_a_database_learns_of_its_eviction_from_peers() {
     let (pair, ..) = start();
     let proxy = PgProxy::to(pair.database.server().port());
     let third = start_as(
-        &pair
-            .plan
-            .clone()
-            .set("DATABASE_URL", pair.database.proxy_url(proxy.port())),
+        &pair.plan.clone().set("DATABASE_URL", pair.database.proxy_url(proxy.port())),
         "follower",
     );
     let queue = third.queue_named(&name_with_owners(3, 1, 3));
@@ -450,15 +367,9 @@ fn stopping_broker_returns_a_delivery_that_crosses_its_cancellation() {
     pair.leader.wait_for_members(2);
     let queue = pair.follower.queue_named(&name_with_owners(2, 1, 2));
     let (mut consumer, mut producer) = (pair.leader.plain_client(), pair.follower.plain_client());
-    consumer.send(
-        "GET",
-        &queue.pop_target("autoAck=true&wait=true&timeout=60000"),
-        None,
-    );
+    consumer.send("GET", &queue.pop_target("autoAck=true&wait=true&timeout=60000"), None);
     eventually_within(WAIT_TIMEOUT, "the pop is parked", || {
-        pair.follower
-            .sample(r#"queen_parked_long_polls{queue="eph:*"}"#)
-            > 0.0
+        pair.follower.sample(r#"queen_parked_long_polls{queue="eph:*"}"#) > 0.0
     });
     producer.get("/livez").expect(200);
 

@@ -10,10 +10,7 @@ fn writes_are_visible_at_once_on_every_driver() {
     each_builder(|plan| {
         let pair = Pair::start_with(plan);
         for number in 0..10 {
-            for (from, to) in [
-                (&pair.leader, &pair.follower),
-                (&pair.follower, &pair.leader),
-            ] {
+            for (from, to) in [(&pair.leader, &pair.follower), (&pair.follower, &pair.leader)] {
                 assert_eq!(push(from, number), "queued");
                 assert_eq!(consume(to), [number]);
             }
@@ -32,9 +29,7 @@ fn queries_errors_and_http_framing_are_relayed() {
     let mut client = pair.follower.plain_client();
     client.get(QUEUE).expect(404);
     client.post_raw(PUSH, b"{").expect(400);
-    client
-        .post("/api/v1/configure", &json!({"queue": "q", "options": {}}))
-        .expect(200);
+    client.post("/api/v1/configure", &json!({"queue": "q", "options": {}})).expect(200);
     assert_eq!(client.request("HEAD", QUEUE, None).status, 200);
     assert_eq!(client.get(QUEUE).expect(200)["name"], "q");
     let mut closing = client.with_header("connection", "close");
@@ -52,13 +47,8 @@ fn tenant_and_principal_are_forwarded() {
             .with_header("authorization", &bearer("admin", "alice"))
             .with_header("x-queen-tenant", &uuid::Uuid::from_u128(tenant).to_string())
     };
-    pair.follower
-        .plain_client()
-        .post(PUSH, &push_body(0))
-        .expect(401);
-    client(&pair.follower, 7)
-        .post(PUSH, &push_body(1))
-        .expect(201);
+    pair.follower.plain_client().post(PUSH, &push_body(0)).expect(401);
+    client(&pair.follower, 7).post(PUSH, &push_body(1)).expect(201);
     assert_eq!(client(&pair.follower, 8).get(POP).status, 204);
     let popped = client(&pair.leader, 7).get(POP).expect(200);
     assert_eq!(popped["messages"][0]["producerSub"], "alice");
@@ -80,10 +70,7 @@ fn pipelined_pushes_keep_their_order_across_a_handover() {
         client.read().expect(201);
     }
     wait_until_drained(&pair.follower);
-    let numbers: Vec<_> = consume(&pair.follower)
-        .iter()
-        .map(|data| data[0].clone())
-        .collect();
+    let numbers: Vec<_> = consume(&pair.follower).iter().map(|data| data[0].clone()).collect();
     assert_eq!(numbers, Vec::from_iter(0..60));
 }
 
@@ -103,10 +90,7 @@ fn concurrent_pushes_at_both_brokers_are_never_rejected() {
             });
         }
     });
-    let partitions = select_count(
-        &pair.database,
-        "SELECT count(*) FROM queen.durable_partition",
-    );
+    let partitions = select_count(&pair.database, "SELECT count(*) FROM queen.durable_partition");
     assert_eq!(partitions, 100_000 + 64 * 25);
 }
 
@@ -121,10 +105,7 @@ fn long_poll_ends_with_its_client_or_follower() {
     assert_eq!(waiting.read().status, 204);
     wait_for_long_polls(&pair.leader, 0);
 
-    let pair = Pair {
-        follower: pair.follower.restart(),
-        ..pair
-    };
+    let pair = Pair { follower: pair.follower.restart(), ..pair };
     let _waiting = pair.start_long_poll();
     pair.follower.kill();
     wait_for_long_polls(&pair.leader, 0);
@@ -135,20 +116,14 @@ fn undelivered_response_releases_its_lease() {
     let pair = Pair::start();
     let mut client = pair.follower.plain_client();
     // The response to the second pop cannot be written before the first.
-    client.send(
-        "GET",
-        "/api/v1/pop/queue/empty?wait=true&timeout=60000",
-        None,
-    );
+    client.send("GET", "/api/v1/pop/queue/empty?wait=true&timeout=60000", None);
     client.send("GET", &format!("{LONG_POLL}&leaseSeconds=3600"), None);
     wait_for_long_polls(&pair.leader, 2);
     push(&pair.follower, 1);
     wait_for_long_polls(&pair.leader, 1);
     assert!(consume(&pair.follower).is_empty());
     client.reset();
-    eventually_within(WAIT_TIMEOUT, "the message is redelivered", || {
-        consume(&pair.leader) == [1]
-    });
+    eventually_within(WAIT_TIMEOUT, "the message is redelivered", || consume(&pair.leader) == [1]);
 }
 
 #[test]
@@ -156,20 +131,14 @@ fn unreachable_leader_degrades_the_follower() {
     let database = Server::start().database();
     let plan = on_database(BrokerBuilder::any(), &database);
     let nowhere = format!("localhost:{}", free_port());
-    let leader = start_as(
-        &plan.clone().set("QUEEN_ADVERTISE_ADDR", &nowhere),
-        "leader",
-    );
+    let leader = start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", &nowhere), "leader");
     let follower = plan.start();
     eventually_within(WAIT_TIMEOUT, "the reason names the address", || {
         let health = health(&follower);
         health["status"] == "degraded" && health["reason"].to_string().contains(&nowhere)
     });
     assert_eq!(push(&follower, 1), "buffered");
-    assert_eq!(
-        follower.plain_client().get(POP).expect(503)["code"],
-        "durable_unavailable"
-    );
+    assert_eq!(follower.plain_client().get(POP).expect(503)["code"], "durable_unavailable");
 
     leader.terminate();
     wait_until_drained(&follower);
@@ -181,9 +150,7 @@ fn paused_pushes_are_spooled_and_replayed_through_the_leader() {
     let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_BIND_ADDR", "0.0.0.0"));
     let pause = |enabled: bool| {
         let mut client = pair.leader.plain_client();
-        client
-            .post("/api/v1/system/maintenance", &json!({"enabled": enabled}))
-            .expect(200);
+        client.post("/api/v1/system/maintenance", &json!({"enabled": enabled})).expect(200);
     };
     // The leader rejects the push until the follower learns of the pause.
     pause(true);
@@ -205,9 +172,7 @@ fn forwarded_push_with_unknown_outcome_is_not_spooled() {
          WHEN (position('marked' IN NEW.payload) > 0) EXECUTE FUNCTION public.disconnect()",
     );
     let mut client = pair.follower.plain_client();
-    client
-        .post(PUSH, &push_body("marked"))
-        .assert_error(503, "outcome_unknown");
+    client.post(PUSH, &push_body("marked")).assert_error(503, "outcome_unknown");
     for broker in [&pair.leader, &pair.follower] {
         assert_eq!(health(broker).get("buffered"), None);
     }
@@ -230,8 +195,7 @@ fn spool_delays_only_pushes_to_its_partitions() {
     }
     // No replay can read its position.
     let mut lock = pair.database.client();
-    lock.batch_execute("BEGIN; LOCK queen.durable_spool")
-        .unwrap();
+    lock.batch_execute("BEGIN; LOCK queen.durable_spool").unwrap();
     pause(false);
     for broker in brokers {
         fill_partitions(&mut broker.plain_client(), 0..1);

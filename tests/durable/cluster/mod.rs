@@ -37,12 +37,7 @@ impl Pair {
         let database = Server::start().database();
         let plan = on_database(plan, &database);
         let (leader, follower) = (start_as(&plan, "leader"), start_as(&plan, "follower"));
-        Pair {
-            follower,
-            leader,
-            plan,
-            database,
-        }
+        Pair { follower, leader, plan, database }
     }
 
     /// Starts a long poll at the follower and waits until it is parked at the leader.
@@ -55,8 +50,7 @@ impl Pair {
 }
 
 fn on_database(plan: BrokerBuilder, database: &Database) -> BrokerBuilder {
-    plan.set("QUEEN_DURABLE", "on")
-        .set("DATABASE_URL", database.url())
+    plan.set("QUEEN_DURABLE", "on").set("DATABASE_URL", database.url())
 }
 
 /// Starts a broker, which must know its role by the time it responds.
@@ -74,18 +68,14 @@ fn health(broker: &Broker) -> Value {
 
 #[track_caller]
 fn wait_for_health(broker: &Broker, key: &str, value: &str) {
-    eventually_within(WAIT_TIMEOUT, &format!("{key} is {value}"), || {
-        health(broker)[key] == value
-    });
+    eventually_within(WAIT_TIMEOUT, &format!("{key} is {value}"), || health(broker)[key] == value);
 }
 
 #[track_caller]
 fn wait_for_long_polls(broker: &Broker, count: u32) {
-    eventually_within(
-        WAIT_TIMEOUT,
-        &format!("{count} long polls are parked"),
-        || broker.sample(r#"queen_parked_long_polls{queue="*"}"#) == f64::from(count),
-    );
+    eventually_within(WAIT_TIMEOUT, &format!("{count} long polls are parked"), || {
+        broker.sample(r#"queen_parked_long_polls{queue="*"}"#) == f64::from(count)
+    });
 }
 
 fn select_count(database: &Database, query: &str) -> i64 {
@@ -99,11 +89,7 @@ fn push_body(payload: impl Into<Value>) -> Value {
 /// Pushes one message and returns its status.
 #[track_caller]
 fn push(broker: &Broker, payload: impl Into<Value>) -> Value {
-    broker
-        .plain_client()
-        .post(PUSH, &push_body(payload))
-        .expect(201)[0]["status"]
-        .take()
+    broker.plain_client().post(PUSH, &push_body(payload)).expect(201)[0]["status"].take()
 }
 
 /// Consumes the available messages and returns their payloads.
@@ -118,12 +104,7 @@ fn payloads(response: &Response) -> Vec<Value> {
         return Vec::new();
     }
     let body = response.expect(200);
-    body["messages"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|message| message["data"].clone())
-        .collect()
+    body["messages"].as_array().unwrap().iter().map(|message| message["data"].clone()).collect()
 }
 
 /// Pushes one message to each of the given partitions.
@@ -131,9 +112,6 @@ fn fill_partitions(client: &mut Client, partitions: std::ops::Range<u32>) {
     let item = |number| json!({"queue": "q", "partition": format!("p{number}"), "payload": number});
     let items: Vec<Value> = partitions.map(item).collect();
     for items in items.chunks(1_000) {
-        assert_eq!(
-            client.post(PUSH, &json!({"items": items})).expect(201)[0]["status"],
-            "queued"
-        );
+        assert_eq!(client.post(PUSH, &json!({"items": items})).expect(201)[0]["status"], "queued");
     }
 }

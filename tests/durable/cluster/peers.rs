@@ -26,32 +26,20 @@ impl<'a> Dialer<'a> {
     fn new(broker: &'a Broker, database: &Database) -> Dialer<'a> {
         let query =
             "SELECT incarnation, secret FROM queen.broker, queen.cluster WHERE address = $1";
-        let row = database
-            .client()
-            .query_one(query, &[&broker.address().to_string()])
-            .unwrap();
-        Dialer {
-            broker,
-            incarnation: row.get(0),
-            secret: row.get(1),
-        }
+        let row = database.client().query_one(query, &[&broker.address().to_string()]).unwrap();
+        Dialer { broker, incarnation: row.get(0), secret: row.get(1) }
     }
 
     fn mac(&self, step: &str, challenge: &[u8]) -> Vec<u8> {
         let prefix = format!("{step} queen-peer/1 {} ", self.incarnation);
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.secret);
-        hmac::sign(&key, &[prefix.as_bytes(), &NONCE, challenge].concat())
-            .as_ref()
-            .to_vec()
+        hmac::sign(&key, &[prefix.as_bytes(), &NONCE, challenge].concat()).as_ref().to_vec()
     }
 
     fn send_hello(&self) -> Client {
         let hello = NONCE.into_iter().chain(self.mac("hello", &[]));
         let hello: String = hello.map(|byte| format!("{byte:02x}")).collect();
-        let mut client = self
-            .broker
-            .plain_client()
-            .with_header("x-queen-peer", &hello);
+        let mut client = self.broker.plain_client().with_header("x-queen-peer", &hello);
         client.send("GET", PEER_PATH, None);
         client
     }
@@ -98,24 +86,12 @@ fn next_tag(client: &Client) -> Option<u8> {
 fn peers_without_the_secret_are_rejected() {
     let pair = Pair::start();
     pair.leader.plain_client().get(PEER_PATH).expect(403);
-    pair.leader
-        .plain_client()
-        .post_raw("/internal/v1/spool", b"")
-        .expect(404);
-    pair.follower
-        .plain_client()
-        .post_raw("/internal/v1/spool", b"")
-        .expect(404);
+    pair.leader.plain_client().post_raw("/internal/v1/spool", b"").expect(404);
+    pair.follower.plain_client().post_raw("/internal/v1/spool", b"").expect(404);
 
     let valid = || Dialer::new(&pair.leader, &pair.database);
-    let wrong_secret = Dialer {
-        secret: vec![0; 32],
-        ..valid()
-    };
-    let wrong_incarnation = Dialer {
-        broker: &pair.follower,
-        ..valid()
-    };
+    let wrong_secret = Dialer { secret: vec![0; 32], ..valid() };
+    let wrong_incarnation = Dialer { broker: &pair.follower, ..valid() };
     for dialer in [wrong_secret, wrong_incarnation] {
         dialer.send_hello().read().expect(403);
     }
@@ -132,16 +108,8 @@ fn invalid_frames_affect_only_their_link() {
     let pair = Pair::start();
     let dialer = Dialer::new(&pair.leader, &pair.database);
     assert_eq!(next_tag(&dialer.send(&request(b""))), Some(RESPONSE));
-    for frame in [
-        &[0, 0, 0, 0][..],
-        &[255; 4],
-        &[0, 0, 0, 1, 1],
-        &[0, 0, 0, 1, 99],
-    ] {
-        assert_eq!(
-            next_tag(&dialer.send(&[frame, &request(b"")].concat())),
-            None
-        );
+    for frame in [&[0, 0, 0, 0][..], &[255; 4], &[0, 0, 0, 1, 1], &[0, 0, 0, 1, 99]] {
+        assert_eq!(next_tag(&dialer.send(&[frame, &request(b"")].concat())), None);
     }
     assert_eq!(push(&pair.follower, 1), "queued");
 }

@@ -25,15 +25,7 @@ fn start(shards: u16) -> (Pair, Arc<Link>) {
     let follower = start_as(&plan, "follower");
     leader.wait_for_members(2);
     follower.wait_for_members(2);
-    (
-        Pair {
-            follower,
-            leader,
-            plan,
-            database,
-        },
-        link,
-    )
+    (Pair { follower, leader, plan, database }, link)
 }
 
 impl Pair {
@@ -47,10 +39,7 @@ impl Pair {
 
     /// Sends a request to the follower.
     fn send(&self, target: &str, body: Option<Value>) -> Client {
-        let (mut client, body) = (
-            self.follower.plain_client(),
-            body.map(|body| body.to_string()),
-        );
+        let (mut client, body) = (self.follower.plain_client(), body.map(|body| body.to_string()));
         let method = if body.is_some() { "POST" } else { "GET" };
         client.send(method, target, body.as_ref().map(String::as_bytes));
         client
@@ -69,11 +58,7 @@ fn requests_for_a_slow_peer_leave_room_for_others() {
     let clients =
         Vec::from_iter((0..48).map(|_| pair.send("/api/v1/ephemeral/push", Some(body.clone()))));
     eventually_within(WAIT_TIMEOUT, "the excess is rejected", || {
-        clients
-            .iter()
-            .filter(|client| !client.is_reusable())
-            .count()
-            > 24
+        clients.iter().filter(|client| !client.is_reusable()).count() > 24
     });
     pair.follower_queue().push(&large());
     assert!(clients.iter().any(Client::is_reusable));
@@ -94,10 +79,9 @@ fn responses_for_a_slow_peer_leave_room_for_others() {
                 let pop = json!({"queue": queue.name, "group": format!("e{group}"), "partition": kind, "wait": true});
                 pair.send(EXCHANGE, Some(json!({"pop": pop})))
             }
-            _ => pair.send(
-                &format!("{LONG_POLL}&consumerGroup=g{group}&subscriptionMode=all"),
-                None,
-            ),
+            _ => {
+                pair.send(&format!("{LONG_POLL}&consumerGroup=g{group}&subscriptionMode=all"), None)
+            }
         };
         let clients = Vec::from_iter((0..GROUPS).map(start_pop));
         link.set_rates(None, SLOW);
@@ -110,10 +94,7 @@ fn responses_for_a_slow_peer_leave_room_for_others() {
             });
             queue.push_to(kind, &large());
         }
-        let used_bytes = || {
-            pair.leader
-                .sample(r#"queen_buffer_bytes{budget="responses"}"#)
-        };
+        let used_bytes = || pair.leader.sample(r#"queen_buffer_bytes{budget="responses"}"#);
         eventually_within(WAIT_TIMEOUT, "the pops are served", || {
             used_bytes() > 0.0 && queue.waiting() == 0
         });
@@ -124,9 +105,7 @@ fn responses_for_a_slow_peer_leave_room_for_others() {
         link.set_rates(None, None);
         let statuses = Vec::from_iter(clients.into_iter().map(|mut client| client.read().status));
         assert!(statuses.contains(&200), "{kind}: {statuses:?}");
-        eventually_within(WAIT_TIMEOUT, "the budget is released", || {
-            used_bytes() == 0.0
-        });
+        eventually_within(WAIT_TIMEOUT, "the budget is released", || used_bytes() == 0.0);
     }
 }
 
@@ -150,10 +129,7 @@ fn overdue_long_poll_ends_unless_that_could_lose_or_resend_a_message() {
     let (pair, link) = start(1);
     let [busy, auto_acked, leased] = [(); 3].map(|()| pair.leader_queue());
     let poll = |queue: &Queue, query: &str| {
-        pair.send(
-            &queue.pop_target(&format!("wait=true&timeout=1000{query}")),
-            None,
-        )
+        pair.send(&queue.pop_target(&format!("wait=true&timeout=1000{query}")), None)
     };
     busy.push(&large());
     auto_acked.push(&numbers(0..1));

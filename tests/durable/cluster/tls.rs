@@ -17,10 +17,7 @@ fn requests_are_forwarded_over_tls() {
     for setup in Setup::each_driver_with(1) {
         let pair = Pair::start_with(BrokerBuilder::new(setup).with_tls(&certificate));
         // TLS can be enabled one broker at a time.
-        let plain = start_as(
-            &on_database(BrokerBuilder::new(setup), &pair.database),
-            "follower",
-        );
+        let plain = start_as(&on_database(BrokerBuilder::new(setup), &pair.database), "follower");
         let mut poll = pair.start_long_poll();
         push(&plain, &*large);
         assert!(payloads(&poll.read()) == [&*large]);
@@ -40,9 +37,7 @@ fn intercept(socket: TcpStream, target: SocketAddr, tls: &ServerTls) -> Option<b
     listener.write_all(&buffer[..count]).ok()?;
     let count = listener.read(&mut buffer).ok()?;
     dialer.write_all(&buffer[..count]).ok()?;
-    buffer
-        .starts_with(b"HTTP/1.1 101")
-        .then(|| dialer.read_exact(&mut [0; 32]).is_ok())
+    buffer.starts_with(b"HTTP/1.1 101").then(|| dialer.read_exact(&mut [0; 32]).is_ok())
 }
 
 #[test]
@@ -50,20 +45,11 @@ fn man_in_the_middle_fails_the_handshake() {
     let (certificate, database) = (Certificate::new(), Server::start().database());
     let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
     let plan = on_database(BrokerBuilder::any().with_tls(&certificate), &database);
-    let leader = start_as(
-        &plan
-            .clone()
-            .set("QUEEN_ADVERTISE_ADDR", proxy.local_addr().unwrap()),
-        "leader",
-    );
-    let (target, tls) = (
-        leader.address(),
-        ServerTls::load(certificate.files.clone()).unwrap(),
-    );
+    let leader =
+        start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", proxy.local_addr().unwrap()), "leader");
+    let (target, tls) = (leader.address(), ServerTls::load(certificate.files.clone()).unwrap());
     let attack = thread::spawn(move || {
-        proxy
-            .incoming()
-            .find_map(|socket| intercept(socket.unwrap(), target, &tls))
+        proxy.incoming().find_map(|socket| intercept(socket.unwrap(), target, &tls))
     });
     let follower = plan.start();
     eventually_within(WAIT_TIMEOUT, "a handshake is relayed", || {

@@ -17,16 +17,11 @@ fn items(array: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn alternatives(schema: &Value) -> Vec<&Value> {
-    items(&schema["anyOf"])
-        .chain(items(&schema["oneOf"]))
-        .collect()
+    items(&schema["anyOf"]).chain(items(&schema["oneOf"])).collect()
 }
 
 fn types(schema: &Value) -> Vec<&str> {
-    items(&schema["type"])
-        .chain([&schema["type"]])
-        .filter_map(Value::as_str)
-        .collect()
+    items(&schema["type"]).chain([&schema["type"]]).filter_map(Value::as_str).collect()
 }
 
 fn json_schema(body: &Value) -> &Value {
@@ -49,9 +44,7 @@ impl Document {
     }
 
     fn resolve<'a>(&'a self, schema: &'a Value) -> &'a Value {
-        schema["$ref"]
-            .as_str()
-            .map_or(schema, |path| self.0.pointer(&path[1..]).expect(path))
+        schema["$ref"].as_str().map_or(schema, |path| self.0.pointer(&path[1..]).expect(path))
     }
 
     /// Lists the ways in which a successful request and its response differ from the document.
@@ -70,27 +63,20 @@ impl Document {
                     .zip(path.split('/'))
                     .all(|(expected, actual)| expected.starts_with('{') || expected == actual)
         };
-        let found = self
-            .operations()
-            .find(|(other, pattern, _)| other == method && matches(pattern));
+        let found =
+            self.operations().find(|(other, pattern, _)| other == method && matches(pattern));
         let (Some((.., operation)), 200..300) = (found, response.status) else {
             return Vec::new();
         };
         let at = format!("{method} {target}");
-        let names = query
-            .split('&')
-            .filter_map(|pair| Some(pair.split_once('=')?.0));
+        let names = query.split('&').filter_map(|pair| Some(pair.split_once('=')?.0));
         let unknown = names
             .filter(|name| !items(&operation["parameters"]).any(|known| known["name"] == *name));
         let mut errors =
             Vec::from_iter(unknown.map(|name| format!("{at}: {name} is undocumented")));
         for (part, definition, text) in [
             ("request", &operation["requestBody"], body),
-            (
-                "response",
-                &operation["responses"][response.status.to_string()],
-                &response.text(),
-            ),
+            ("response", &operation["responses"][response.status.to_string()], &response.text()),
         ] {
             if let Ok(value) = serde_json::from_str(text) {
                 errors.extend(self.check(
@@ -106,9 +92,7 @@ impl Document {
     /// Unlike a JSON Schema validator, this also reports fields that the schema does not mention.
     fn check(&self, schema: &Value, value: &Value, at: &str) -> Vec<String> {
         let schema = self.resolve(schema);
-        let results = alternatives(schema)
-            .into_iter()
-            .map(|schema| self.check(schema, value, at));
+        let results = alternatives(schema).into_iter().map(|schema| self.check(schema, value, at));
         if let Some(closest) = results.min_by_key(Vec::len) {
             return closest;
         }
@@ -131,9 +115,7 @@ impl Document {
         let missing = required.filter(|name| value.is_object() && value.get(name).is_none());
         let mut errors = Vec::from_iter(missing.map(|name| format!("{at}.{name} is missing")));
         for (name, field) in entries(value) {
-            let schema = schema["properties"]
-                .get(name)
-                .unwrap_or(&schema["additionalProperties"]);
+            let schema = schema["properties"].get(name).unwrap_or(&schema["additionalProperties"]);
             errors.extend(self.check(schema, field, &format!("{at}.{name}")));
         }
         errors.extend(items(value).flat_map(|item| self.check(&schema["items"], item, at)));
@@ -146,17 +128,11 @@ fn every_route_is_described_under_a_unique_name() {
     let document = Document::fetch(&BrokerBuilder::any().start());
     let mut ids = BTreeSet::new();
     for (method, pattern, _) in queen_server::testing::routes() {
-        if !matches!(
-            pattern.split('/').nth(1),
-            Some("" | "dashboard" | "internal")
-        ) {
+        if !matches!(pattern.split('/').nth(1), Some("" | "dashboard" | "internal")) {
             let id =
                 document.0["paths"][pattern.replace('*', "")][method.to_lowercase()]["operationId"]
                     .as_str();
-            assert!(
-                id.is_some_and(|id| ids.insert(id)),
-                "{method} {pattern} needs its own Doc"
-            );
+            assert!(id.is_some_and(|id| ids.insert(id)), "{method} {pattern} needs its own Doc");
         }
     }
     for (name, _) in entries(&document.0["components"]["schemas"]) {

@@ -18,10 +18,7 @@ fn text(value: &Value) -> &str {
 }
 
 fn link(heading: &str) -> String {
-    format!(
-        "[{heading}](#{})",
-        heading.to_lowercase().replace(',', "").replace(' ', "-")
-    )
+    format!("[{heading}](#{})", heading.to_lowercase().replace(',', "").replace(' ', "-"))
 }
 
 struct Renderer<'a> {
@@ -34,19 +31,15 @@ pub(super) fn render(document: &Document) -> String {
     let (json, schemas) = (document.0.to_string(), &document.0["components"]["schemas"]);
     let is_shared =
         |name: &&str| *name == "Error" || json.matches(&format!("/schemas/{name}\"")).count() > 1;
-    let shared = entries(schemas)
-        .map(|(name, _)| name.as_str())
-        .filter(is_shared)
-        .collect();
+    let shared = entries(schemas).map(|(name, _)| name.as_str()).filter(is_shared).collect();
     let renderer = Renderer { document, shared };
     let tags = || items(&document.0["tags"]).map(|tag| text(&tag["name"]));
     let mut page = INTRODUCTION.to_owned();
     page.extend(tags().map(|tag| format!("- {}\n", link(tag))));
     for tag in tags() {
         page += &format!("\n## {tag}\n");
-        for (method, path, operation) in document
-            .operations()
-            .filter(|(.., operation)| operation["tags"][0] == tag)
+        for (method, path, operation) in
+            document.operations().filter(|(.., operation)| operation["tags"][0] == tag)
         {
             page += &format!("\n### {}\n\n`{method} {path}`", text(&operation["summary"]));
             page += &renderer.operation(operation);
@@ -54,37 +47,23 @@ pub(super) fn render(document: &Document) -> String {
     }
     page += "\n## Types\n";
     for name in &renderer.shared {
-        page += &format!(
-            "\n### {name}\n\n{}",
-            renderer.item(name, &schemas[name], "", 0)
-        );
+        page += &format!("\n### {name}\n\n{}", renderer.item(name, &schemas[name], "", 0));
     }
     page.replace(" \n", "\n")
 }
 
 impl Renderer<'_> {
     fn operation(&self, operation: &Value) -> String {
-        let access = operation["security"][0]["token"][0]
-            .as_str()
-            .unwrap_or("public");
+        let access = operation["security"][0]["token"][0].as_str().unwrap_or("public");
         let mut out = format!(" ({access}). {}\n\n", text(&operation["description"]));
         let query = items(&operation["parameters"]).filter(|parameter| parameter["in"] == "query");
         for (index, parameter) in query.enumerate() {
             out += if index == 0 { "- **Query**\n" } else { "" };
             let label = field_label(text(&parameter["name"]), parameter["required"] == true);
-            out += &self.item(
-                &label,
-                &parameter["schema"],
-                text(&parameter["description"]),
-                1,
-            );
+            out += &self.item(&label, &parameter["schema"], text(&parameter["description"]), 1);
         }
         if let Some(body) = operation.get("requestBody") {
-            let label = if body["required"] == true {
-                "**Body**"
-            } else {
-                "**Optional body**"
-            };
+            let label = if body["required"] == true { "**Body**" } else { "**Optional body**" };
             out += &self.item(label, json_schema(body), "", 0);
         }
         for (status, response) in entries(&operation["responses"]) {
@@ -102,10 +81,7 @@ impl Renderer<'_> {
     fn item(&self, label: &str, schema: &Value, description: &str, depth: usize) -> String {
         let (name, children) = self.describe(schema, depth + 1);
         let separator = if description.is_empty() { "" } else { ". " };
-        format!(
-            "{}- {label}: {name}{separator}{description}\n{children}",
-            "  ".repeat(depth)
-        )
+        format!("{}- {label}: {name}{separator}{description}\n{children}", "  ".repeat(depth))
     }
 
     /// Returns the name of a type, and the list items for its fields or alternatives.
@@ -119,9 +95,7 @@ impl Renderer<'_> {
         let mut options = alternatives(schema);
         options.retain(|option| option["type"] != "null");
         let constants = Vec::from_iter(
-            items(&schema["enum"])
-                .chain(schema.get("const"))
-                .map(|value| format!("`{value}`")),
+            items(&schema["enum"]).chain(schema.get("const")).map(|value| format!("`{value}`")),
         );
         let container = |kind: &str, element| {
             let (name, children) = self.describe(element, depth);
@@ -138,10 +112,7 @@ impl Renderer<'_> {
                         depth,
                     )
                 };
-                (
-                    "one of".into(),
-                    options.iter().zip(1..).map(option).collect(),
-                )
+                ("one of".into(), options.iter().zip(1..).map(option).collect())
             }
             _ if !constants.is_empty() => (constants.join(" or "), String::new()),
             _ if schema["format"] == "date-time" => ("time".into(), String::new()),
@@ -149,10 +120,7 @@ impl Renderer<'_> {
             _ if schema["additionalProperties"].is_object() => {
                 container("map", &schema["additionalProperties"])
             }
-            (_, name) => (
-                name.unwrap_or("any JSON").into(),
-                self.fields(schema, depth),
-            ),
+            (_, name) => (name.unwrap_or("any JSON").into(), self.fields(schema, depth)),
         }
     }
 

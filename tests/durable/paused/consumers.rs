@@ -12,16 +12,10 @@ fn at_each_step(mut case: impl FnMut(&mut Pair, &str, u64) -> bool) {
         assert!(consume(&mut pair.client(), &queue).is_empty());
         push(&mut pair.client(), &queue, &["a", "b"]);
         let committed = case(&mut pair, &queue, step);
-        assert!(
-            consume(&mut pair.client(), &queue).is_empty(),
-            "redelivery at step {step}"
-        );
+        assert!(consume(&mut pair.client(), &queue).is_empty(), "redelivery at step {step}");
         committed
     }));
-    assert!(
-        committed.contains(&true) && committed.contains(&false),
-        "{committed:?}"
-    );
+    assert!(committed.contains(&true) && committed.contains(&false), "{committed:?}");
 }
 
 #[test]
@@ -52,10 +46,7 @@ fn only_one_pop_gets_the_lease() {
 fn either_ack_or_nack_takes_effect() {
     at_each_step(|pair, queue, step| {
         let leased = pop(&mut pair.client(), queue, WORKERS);
-        let extend = format!(
-            "/api/v1/lease/{}/extend",
-            leased[0]["leaseId"].as_str().unwrap()
-        );
+        let extend = format!("/api/v1/lease/{}/extend", leased[0]["leaseId"].as_str().unwrap());
         let (acked, nacked) = pair.take_over_during(
             step,
             PgProxy::resume,
@@ -79,14 +70,10 @@ fn either_ack_or_nack_takes_effect() {
 fn transaction(client: &mut Client, leased: &[Value], id: &str) -> Option<bool> {
     let mut operations =
         Vec::from_iter(leased.iter().map(|message| ack_item(message, "completed")));
-    operations
-        .iter_mut()
-        .for_each(|operation| operation["type"] = json!("ack"));
+    operations.iter_mut().for_each(|operation| operation["type"] = json!("ack"));
     operations.push(json!({"type": "push", "items": [item("outbox", id)]}));
     let body = json!({"operations": operations, "requiredLeases": [leased[0]["leaseId"]]});
-    outcome(&client.post("/api/v1/transaction", &body), |result| {
-        result["success"] == true
-    })
+    outcome(&client.post("/api/v1/transaction", &body), |result| result["success"] == true)
 }
 
 #[test]

@@ -46,14 +46,10 @@ impl Node {
 
     fn wait_until_serving_as(&self, role: &str) {
         let mut client = self.broker.plain_client();
-        eventually_within(
-            WAIT_TIMEOUT,
-            &format!("the broker serves as {role}"),
-            || {
-                client.get("/health").json()["role"] == role
-                    && client.get("/api/v1/pop/queue/empty").status == 204
-            },
-        );
+        eventually_within(WAIT_TIMEOUT, &format!("the broker serves as {role}"), || {
+            client.get("/health").json()["role"] == role
+                && client.get("/api/v1/pop/queue/empty").status == 204
+        });
         wait_until_drained(&self.broker);
     }
 }
@@ -61,11 +57,7 @@ impl Node {
 impl Pair {
     fn start() -> Pair {
         let database = Server::start().database();
-        Pair {
-            leader: Node::start(&database),
-            follower: Node::start(&database),
-            database,
-        }
+        Pair { leader: Node::start(&database), follower: Node::start(&database), database }
     }
 
     /// Connects to the current leader.
@@ -75,10 +67,7 @@ impl Pair {
 
     fn configure(&self, queue: &str, options: Value) {
         self.client()
-            .post(
-                "/api/v1/configure",
-                &json!({"queue": queue, "options": options}),
-            )
+            .post("/api/v1/configure", &json!({"queue": queue, "options": options}))
             .expect(200);
     }
 
@@ -142,15 +131,11 @@ fn item(queue: &str, id: &str) -> Value {
 #[track_caller]
 fn push(client: &mut Client, queue: &str, ids: &[&str]) -> Value {
     let items = Vec::from_iter(ids.iter().map(|id| item(queue, id)));
-    client
-        .post("/api/v1/push", &json!({"items": items}))
-        .expect(201)
+    client.post("/api/v1/push", &json!({"items": items})).expect(201)
 }
 
 fn try_pop(client: &mut Client, queue: &str, query: &str) -> Response {
-    client.get(&format!(
-        "/api/v1/pop/queue/{queue}?subscriptionMode=all&batch=100&{query}"
-    ))
+    client.get(&format!("/api/v1/pop/queue/{queue}?subscriptionMode=all&batch=100&{query}"))
 }
 
 #[track_caller]
@@ -205,8 +190,5 @@ fn consume(client: &mut Client, queue: &str) -> Vec<String> {
 }
 
 fn ids(messages: &[Value]) -> Vec<String> {
-    messages
-        .iter()
-        .map(|message| message["transactionId"].as_str().unwrap().to_owned())
-        .collect()
+    messages.iter().map(|message| message["transactionId"].as_str().unwrap().to_owned()).collect()
 }

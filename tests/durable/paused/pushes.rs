@@ -91,12 +91,8 @@ fn disconnected_push_is_stored_once_without_dedup_or_takeover() {
     let pair = Pair::start();
     pair.configure("q", json!({"dedupWindowSeconds": 0}));
     for step in COMMIT_STEPS {
-        let (results, ()) = pair.pause(
-            step,
-            PgProxy::cut,
-            |client| push(client, "q", &["a", "b"]),
-            || {},
-        );
+        let (results, ()) =
+            pair.pause(step, PgProxy::cut, |client| push(client, "q", &["a", "b"]), || {});
         pair.leader.wait_until_serving_as("leader");
         let log = pop(&mut pair.client(), "q", AUDIT);
         assert_eq!(ids(&log), ["a", "b"], "step {step}");

@@ -36,10 +36,7 @@ impl<'a> Generator<'a> {
         if !route.examples.is_empty() && chance(self.rng, 25) {
             let example = &route.examples[self.rng.usize(..route.examples.len())];
             let name = self.name();
-            return (
-                self.fill_in(&example.target, name),
-                self.fill_in(example.body, name),
-            );
+            return (self.fill_in(&example.target, name), self.fill_in(example.body, name));
         }
         let segments = route.pattern.split('/').map(|segment| {
             if !segment.starts_with('{') {
@@ -184,9 +181,7 @@ impl<'a> Generator<'a> {
                 "x".repeat(length).into()
             }
             "string" => {
-                let names = [
-                    "", " ", "\0", "a\0b", "..", "a/b", "%", "\"\\'", "\n", "é😀", "*",
-                ];
+                let names = ["", " ", "\0", "a\0b", "..", "a/b", "%", "\"\\'", "\n", "é😀", "*"];
                 let times = ["0000-01-01T00:00:00Z", "9999-12-31T23:59:59Z"];
                 pick(self.rng, &[&names[..], &times].concat()).into()
             }

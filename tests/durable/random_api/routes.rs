@@ -37,10 +37,7 @@ impl Routes {
                 examples: requests::listed().filter(is_example).collect(),
             });
         }
-        Routes {
-            document,
-            features: features.into_values().collect(),
-        }
+        Routes { document, features: features.into_values().collect() }
     }
 }
 

@@ -73,12 +73,7 @@ fn call(address: SocketAddr, token: &str, request: &str, body: &str) -> Option<R
 /// Waits until the brokers reach each other, and creates the wide queues.
 pub(super) fn prepare(brokers: &[Broker]) {
     let reaches_all = |broker: &Broker| {
-        let cluster = call(
-            broker.address(),
-            &TENANTS[0].token,
-            "GET /api/v1/cluster",
-            "",
-        );
+        let cluster = call(broker.address(), &TENANTS[0].token, "GET /api/v1/cluster", "");
         let text = cluster.map(|response| response.text()).unwrap_or_default();
         text.matches(r#""reachable":true"#).count() == brokers.len()
     };
@@ -98,10 +93,7 @@ pub(super) fn prepare(brokers: &[Broker]) {
 pub(super) fn widen_ephemeral(address: SocketAddr, tenant: &Tenant) -> Option<()> {
     let call = |request, body: &str| call(address, &tenant.token, request, body);
     call("DELETE /api/v1/ephemeral/queue/wide", "")?;
-    let pushes = wide_pushes(&format!(
-        r#""messages":[{{"payload":"{}"}}]"#,
-        tenant.marker
-    ));
+    let pushes = wide_pushes(&format!(r#""messages":[{{"payload":"{}"}}]"#, tenant.marker));
     for pushes in pushes.chunks(queen_types::limits::EXCHANGE_SUB_REQUESTS_MAX) {
         let body = format!(r#"{{"pushes":[{}]}}"#, pushes.join(","));
         let response = call("POST /api/v1/ephemeral/exchange", &body)?;
@@ -159,10 +151,7 @@ pub(super) fn clean_up(brokers: &[Broker]) {
         if remaining.is_empty() {
             return;
         }
-        assert!(
-            Instant::now() < deadline,
-            "after the cleanup: {remaining:#?}"
-        );
+        assert!(Instant::now() < deadline, "after the cleanup: {remaining:#?}");
         step();
     }
 }

@@ -157,11 +157,7 @@ impl Traffic {
             corrupt(rng, &mut body);
         }
         let is_broker_wide = route.pattern.starts_with(BROKER_WIDE_PREFIX) && chance(rng, 20);
-        let token = if is_broker_wide {
-            &state::OPERATOR_TOKEN
-        } else {
-            &tenant.token
-        };
+        let token = if is_broker_wide { &state::OPERATOR_TOKEN } else { &tenant.token };
         let mut head = format!("{} {target} HTTP/1.1\r\nhost: localhost\r\n", route.method);
         head.push_str(&format!("authorization: {}\r\n", **token));
         if !body.is_empty() && chance(rng, 10) {
@@ -171,21 +167,15 @@ impl Traffic {
         } else {
             head.push_str(&format!("content-length: {}\r\n\r\n", body.len()));
         }
-        Request {
-            route,
-            bytes: [head.into_bytes(), body].concat(),
-            is_long_poll,
-            is_broker_wide,
-        }
+        Request { route, bytes: [head.into_bytes(), body].concat(), is_long_poll, is_broker_wide }
     }
 
     /// Prefers a record with many of the keys. Some requests get the ids of the other tenant.
     fn best_record(&self, rng: &mut Rng, keys: &BTreeSet<String>, tenant: &Tenant) -> Record {
         let wants_own = chance(rng, 80);
         let records = self.records.lock().unwrap();
-        let candidates = records
-            .iter()
-            .filter(|((owner, _), _)| (*owner == tenant.id) == wants_own);
+        let candidates =
+            records.iter().filter(|((owner, _), _)| (*owner == tenant.id) == wants_own);
         let best = candidates.max_by_key(|(_, record)| {
             keys.iter().filter(|key| record.contains_key(*key)).count() + rng.usize(..3)
         });
@@ -226,9 +216,7 @@ impl Traffic {
             return;
         }
         client.set_read_timeout(HANG_TIMEOUT);
-        socket
-            .set_write_timeout(Some(HANG_TIMEOUT))
-            .expect("timeout");
+        socket.set_write_timeout(Some(HANG_TIMEOUT)).expect("timeout");
         thread::scope(|scope| {
             // The broker stops reading while its responses are unread. Errors also reach the reader.
             scope.spawn(|| {
@@ -271,13 +259,7 @@ impl Traffic {
 
     fn check(&self, request: &Request, response: &Response, tenant: &Tenant) {
         let text = String::from_utf8_lossy(&response.body);
-        let describe = || {
-            format!(
-                "{}\n=> {}",
-                excerpt(&request.bytes),
-                excerpt(&response.body)
-            )
-        };
+        let describe = || format!("{}\n=> {}", excerpt(&request.bytes), excerpt(&response.body));
         assert!(response.status != 500, "status 500: {}", describe());
         let is_leaked = |other: &Tenant| other.id != tenant.id && text.contains(other.marker);
         let has_leak = !request.is_broker_wide && TENANTS.iter().any(is_leaked);
@@ -309,9 +291,9 @@ fn is_id(key: &str) -> bool {
 /// other tenant may send the record and see it echoed.
 fn flatten(name: &str, value: &Value, record: &mut Record) {
     match value {
-        Value::Object(fields) => fields
-            .iter()
-            .for_each(|(name, field)| flatten(name, field, record)),
+        Value::Object(fields) => {
+            fields.iter().for_each(|(name, field)| flatten(name, field, record))
+        }
         Value::Array(items) if !items.is_empty() => flatten(name, &items[0], record),
         Value::String(text) if TENANTS.iter().any(|tenant| text.contains(tenant.marker)) => {}
         Value::String(_) | Value::Number(_) => _ = record.insert(field_key(name), value.clone()),

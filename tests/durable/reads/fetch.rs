@@ -29,17 +29,11 @@ fn fetch_takes_no_lease() {
         let entries = &response["entries"];
         assert_eq!(offsets(&entries[0]), [1, 2]);
         let record = &entries[0]["records"][0];
-        assert_eq!(
-            (&record["payload"], &record["transactionId"]),
-            (&json!(11), &json!("11"))
-        );
+        assert_eq!((&record["payload"], &record["transactionId"]), (&json!(11), &json!("11")));
         let time = record["ts"].as_str().expect("a time");
         assert_eq!(time.len(), "2026-01-31T12:00:00.000000Z".len(), "{time}");
         assert_eq!(entries[0]["highWatermark"], 3);
-        assert_eq!(
-            (&entries[0]["logStartOffset"], entries[0].get("error")),
-            (&json!(0), None)
-        );
+        assert_eq!((&entries[0]["logStartOffset"], entries[0].get("error")), (&json!(0), None));
         assert!(offsets(&entries[1]).is_empty() && entries[1].get("error").is_none());
         assert_eq!(entries[2]["error"], "OFFSET_OUT_OF_RANGE");
         assert_eq!(entries[3]["error"], "UNKNOWN_TOPIC_OR_PARTITION");
@@ -54,9 +48,7 @@ fn fetch_respects_byte_limits() {
     queue.push("p", &[1]);
     queue.push("p", &[2]);
     let entry = json!({"queue": queue.name, "partition": "p", "offset": 0, "maxBytes": 1});
-    let one = queue
-        .post("fetch", &json!({"entries": [entry]}))
-        .expect(200);
+    let one = queue.post("fetch", &json!({"entries": [entry]})).expect(200);
     assert_eq!(offsets(&one["entries"][0]), [0]);
     let entry = json!({"queue": queue.name, "partition": "p", "offset": 0});
     let body = json!({"entries": [entry, entry], "maxBytes": 1});
@@ -103,30 +95,21 @@ fn changed_partitions_are_paged() {
         queue.push(partition, &[1]);
     }
     let changed = |entry: Value| {
-        let response = queue
-            .post("partitions/changed", &json!({"entries": [entry]}))
-            .expect(200);
+        let response = queue.post("partitions/changed", &json!({"entries": [entry]})).expect(200);
         assert_eq!(response["safeTimeDegraded"], false);
         (response["entries"][0].clone(), response["safeTime"].clone())
     };
     let (page, safe_time) = changed(json!({"queue": queue.name, "limit": 2}));
     let names = |page: &Value| {
         let rows = page["partitions"].as_array().expect("partitions").iter();
-        rows.map(|row| row["name"].as_str().expect("a name").to_owned())
-            .collect::<Vec<_>>()
+        rows.map(|row| row["name"].as_str().expect("a name").to_owned()).collect::<Vec<_>>()
     };
     assert_eq!(names(&page), ["a", "b"]);
     let first = &page["partitions"][0];
-    assert_eq!(
-        (&first["lastOffset"], &first["logStart"]),
-        (&json!(0), &json!(0))
-    );
+    assert_eq!((&first["lastOffset"], &first["logStart"]), (&json!(0), &json!(0)));
     assert!(first["id"].is_string());
     let (page, _) = changed(json!({"queue": queue.name, "limit": 2, "after": page["next"]}));
-    assert_eq!(
-        (names(&page), &page["next"]),
-        (vec!["c".to_owned()], &Value::Null)
-    );
+    assert_eq!((names(&page), &page["next"]), (vec!["c".to_owned()], &Value::Null));
     let last = page["partitions"][0]["lastWriteAt"].clone();
     assert!(safe_time.as_str() < last.as_str(), "{safe_time} {last}");
     queue.push("b", &[2]);
@@ -138,8 +121,6 @@ fn changed_partitions_are_paged() {
     assert_eq!(bad["error"], "BAD_CURSOR");
     let (unknown, _) = changed(json!({"queue": format!("{}-nope", queue.name)}));
     assert_eq!(unknown["error"], "UNKNOWN_TOPIC_OR_PARTITION");
-    let empty = queue
-        .post("partitions/changed", &json!({"entries": []}))
-        .expect(200);
+    let empty = queue.post("partitions/changed", &json!({"entries": []})).expect(200);
     assert!(empty["safeTime"].is_string());
 }

@@ -15,19 +15,10 @@ fn group_listing_reports_lag() {
     let leased = queue.pop(&group, "batch=1");
     let rows = queue.get("consumer-groups").expect(200);
     let row = find(&rows, "name", &group);
-    assert_eq!(
-        (&row["queueName"], &row["topics"]),
-        (&json!(queue.name), &json!([queue.name]))
-    );
+    assert_eq!((&row["queueName"], &row["topics"]), (&json!(queue.name), &json!([queue.name])));
     assert_eq!((&row["members"], &row["totalLag"]), (&json!(1), &json!(3)));
-    assert_eq!(
-        (&row["partitionsWithLag"], &row["state"]),
-        (&json!(2), &json!("Stable"))
-    );
-    assert_eq!(
-        (&row["subscriptionMode"], &row["conflation"]),
-        (&json!("all"), &json!(false))
-    );
+    assert_eq!((&row["partitionsWithLag"], &row["state"]), (&json!(2), &json!("Stable")));
+    assert_eq!((&row["subscriptionMode"], &row["conflation"]), (&json!("all"), &json!(false)));
     assert!(row["subscriptionCreatedAt"].is_string() && row["maxTimeLag"].is_i64());
     queue.ack(&group, &leased, "completed");
     queue.ack_all(&group);
@@ -49,21 +40,12 @@ fn group_detail_lists_cursors() {
     let cursors = &detail[&queue.name]["partitions"];
     assert_eq!(cursors.as_array().map(Vec::len), Some(1), "{detail}");
     let cursor = find(cursors, "partition", "Default");
-    assert_eq!(
-        (&cursor["totalConsumed"], &cursor["offsetLag"]),
-        (&json!(2), &json!(1))
-    );
-    assert_eq!(
-        (&cursor["workerId"], &cursor["leaseActive"]),
-        (&Value::Null, &json!(false))
-    );
+    assert_eq!((&cursor["totalConsumed"], &cursor["offsetLag"]), (&json!(2), &json!(1)));
+    assert_eq!((&cursor["workerId"], &cursor["leaseActive"]), (&Value::Null, &json!(false)));
     assert!(cursor["lastConsumedAt"].is_string() && cursor["timeLagSeconds"].is_i64());
     queue.pop(&group, "batch=1");
     let cursor = queue.get(&path).expect(200)[&queue.name]["partitions"][0].clone();
-    assert!(
-        cursor["workerId"].is_string() && cursor["leaseActive"] == true,
-        "{cursor}"
-    );
+    assert!(cursor["workerId"].is_string() && cursor["leaseActive"] == true, "{cursor}");
     let unknown = queue.get("consumer-groups/unknown").expect(200);
     assert_eq!(unknown, json!({}));
 }
@@ -73,9 +55,7 @@ fn new_group_has_no_cursors() {
     let queue = Queue::configured(json!({}));
     let group = format!("{}-group", queue.name);
     assert!(queue.pop(&group, "batch=1").is_empty());
-    let detail = queue
-        .get(&format!("consumer-groups/{}", encode(&group)))
-        .expect(200);
+    let detail = queue.get(&format!("consumer-groups/{}", encode(&group))).expect(200);
     assert_eq!(detail[&queue.name]["partitions"], json!([]));
 }
 
@@ -85,18 +65,10 @@ fn lagging_uses_snake_case_keys() {
     let group = format!("{}-group", queue.name);
     queue.push("p", &[1, 2]);
     queue.ack(&group, &queue.pop(&group, "batch=1"), "completed");
-    let rows = queue
-        .get("consumer-groups/lagging?minLagSeconds=0")
-        .expect(200);
+    let rows = queue.get("consumer-groups/lagging?minLagSeconds=0").expect(200);
     let row = find(&rows, "consumer_group", &group);
-    assert_eq!(
-        (&row["queue_name"], &row["partition_name"]),
-        (&json!(queue.name), &json!("p"))
-    );
-    assert_eq!(
-        (&row["offset_lag"], &row["worker_id"]),
-        (&json!(1), &Value::Null)
-    );
+    assert_eq!((&row["queue_name"], &row["partition_name"]), (&json!(queue.name), &json!("p")));
+    assert_eq!((&row["offset_lag"], &row["worker_id"]), (&json!(1), &Value::Null));
     assert!(row["time_lag_seconds"].is_i64() && row["lag_hours"].is_number());
     assert!(row["partition_id"].is_string() && row["oldest_unconsumed_at"].is_string());
     assert!(row["last_consumed_at"].is_string());
@@ -117,9 +89,7 @@ fn lagging_exceeds_default_page_size() {
     queue.post("push", &json!({"items": items})).expect(201);
     let group = format!("{}-group", queue.name);
     assert_eq!(queue.pop(&group, "batch=1").len(), 1);
-    let rows = queue
-        .get("consumer-groups/lagging?minLagSeconds=0")
-        .expect(200);
+    let rows = queue.get("consumer-groups/lagging?minLagSeconds=0").expect(200);
     let rows = rows.as_array().expect("a bare array").iter();
     let matching = rows.filter(|row| row["consumer_group"] == *group);
     assert_eq!(matching.count(), PARTITIONS);

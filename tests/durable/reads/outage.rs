@@ -20,12 +20,8 @@ fn reads_recover_after_outage() {
         get("status/buffers").expect(200)["dbHealthy"] == false
     });
     database.server().restart();
-    eventually("reads succeed again", || {
-        get("resources/queues").status == 200
-    });
-    eventually("the broker reconnects", || {
-        get("status/buffers").expect(200)["dbHealthy"] == true
-    });
+    eventually("reads succeed again", || get("resources/queues").status == 200);
+    eventually("the broker reconnects", || get("status/buffers").expect(200)["dbHealthy"] == true);
 }
 
 #[test]
@@ -42,10 +38,7 @@ fn waiting_fetch_ends_on_shutdown() {
     let mut client = broker.plain_client();
     client.send("POST", "/api/v1/fetch", Some(body.to_string().as_bytes()));
     // After this round trip the fetch is parked, or about to be.
-    broker
-        .plain_client()
-        .get("/api/v1/resources/queues")
-        .expect(200);
+    broker.plain_client().get("/api/v1/resources/queues").expect(200);
     broker.send_sigterm();
     let response = client.read();
     assert!([200, 503].contains(&response.status), "{}", response.text());
@@ -57,9 +50,6 @@ fn reads_are_unavailable_without_database() {
     let broker = BrokerBuilder::any().set("QUEEN_DURABLE", "off").start();
     let response = broker.plain_client().get("/api/v1/resources/queues");
     response.assert_error(503, "durable_unavailable");
-    let buffers = broker
-        .plain_client()
-        .get("/api/v1/status/buffers")
-        .expect(200);
+    let buffers = broker.plain_client().get("/api/v1/status/buffers").expect(200);
     assert_eq!(buffers["worker"], "off");
 }

@@ -32,19 +32,12 @@ impl Fixture {
         let items: Vec<_> = (0..partitions)
             .map(|partition| json!({"queue": "q", "partition": partition.to_string()}))
             .collect();
-        self.broker
-            .plain_client()
-            .post("/api/v1/push", &json!({"items": items}))
-            .expect(201);
+        self.broker.plain_client().post("/api/v1/push", &json!({"items": items})).expect(201);
     }
 
     /// The number of stored messages, according to the overview.
     fn total(&self) -> u64 {
-        let overview = self
-            .broker
-            .plain_client()
-            .get("/api/v1/resources/overview")
-            .expect(200);
+        let overview = self.broker.plain_client().get("/api/v1/resources/overview").expect(200);
         overview["messages"]["total"].as_u64().expect("a count")
     }
 
@@ -56,9 +49,7 @@ impl Fixture {
         for _ in 0..30 {
             self.broker.plain_client().get("/api/v1/dlq").expect(200);
         }
-        locker
-            .batch_execute("BEGIN; LOCK queen.dead_letter")
-            .unwrap();
+        locker.batch_execute("BEGIN; LOCK queen.dead_letter").unwrap();
         thread::scope(|scope| {
             let total = scope.spawn(|| self.total());
             eventually_within(WAIT_TIMEOUT, "the query waits for the lock", || {
@@ -67,10 +58,7 @@ impl Fixture {
                 !observer.query(sql, &[]).unwrap().is_empty()
             });
             // The other workers are still available.
-            self.broker
-                .plain_client()
-                .get("/api/v1/consumer-groups")
-                .expect(200);
+            self.broker.plain_client().get("/api/v1/consumer-groups").expect(200);
             locker.batch_execute("COMMIT").unwrap();
             total.join().unwrap()
         })
@@ -91,9 +79,7 @@ fn slow_result_is_cached_until_expiry() {
     assert_eq!(fixture.slow_total(), 2_000);
     fixture.push(1);
     assert_eq!(fixture.total(), 2_000);
-    eventually_within(WAIT_TIMEOUT, "the result expires", || {
-        fixture.total() == 2_001
-    });
+    eventually_within(WAIT_TIMEOUT, "the result expires", || fixture.total() == 2_001);
 }
 
 #[test]
@@ -101,11 +87,7 @@ fn refresh_discards_cached_results() {
     let fixture = Fixture::with_partitions(2_000);
     assert_eq!(fixture.slow_total(), 2_000);
     fixture.push(1);
-    fixture
-        .broker
-        .plain_client()
-        .post("/api/v1/stats/refresh", &json!({}))
-        .expect(200);
+    fixture.broker.plain_client().post("/api/v1/stats/refresh", &json!({})).expect(200);
     assert_eq!(fixture.total(), 2_001);
 }
 
@@ -121,10 +103,7 @@ fn waiting_fetches_do_not_occupy_workers() {
     assert_eq!(fixture.total(), 1);
     fixture.push(1);
     for client in &mut clients {
-        assert_eq!(
-            client.read().expect(200)["entries"][0]["records"][0]["offset"],
-            1
-        );
+        assert_eq!(client.read().expect(200)["entries"][0]["records"][0]["offset"], 1);
     }
 }
 

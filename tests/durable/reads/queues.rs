@@ -98,24 +98,15 @@ fn listings_are_paged_by_name() {
     let other = Queue::configured(json!({"namespace": "ns-of-pages"}));
     let mut names = [queue.name.clone(), other.name.clone()];
     names.sort();
-    let page = queue
-        .get("resources/queues?namespace=ns-of-pages&limit=1")
-        .expect(200);
+    let page = queue.get("resources/queues?namespace=ns-of-pages&limit=1").expect(200);
     assert_eq!(page["queues"][0]["name"], names[0]);
-    assert_eq!(
-        (&page["truncated"], &page["nextAfter"]),
-        (&json!(true), &json!(names[0]))
-    );
-    let after = format!(
-        "resources/queues?namespace=ns-of-pages&limit=1&after={}",
-        encode(&names[0])
-    );
+    assert_eq!((&page["truncated"], &page["nextAfter"]), (&json!(true), &json!(names[0])));
+    let after =
+        format!("resources/queues?namespace=ns-of-pages&limit=1&after={}", encode(&names[0]));
     let last = queue.get(&after).expect(200);
     assert_eq!(last["queues"][0]["name"], names[1]);
     assert_eq!(last.get("truncated"), None);
-    let skipped = queue
-        .get("resources/queues?namespace=ns-of-pages&offset=1")
-        .expect(200);
+    let skipped = queue.get("resources/queues?namespace=ns-of-pages&offset=1").expect(200);
     assert_eq!(skipped["queues"].as_array().map(Vec::len), Some(1));
 
     let path = queue_path(&queue);
@@ -135,39 +126,21 @@ fn depth_defaults_to_slowest_group() {
     queue.push("b", &[3]);
     queue.ack_all("done");
     queue.pop("busy", "batch=1");
-    let depth = |query: &str| {
-        queue
-            .get(&format!("{}/depth{query}", queue_path(&queue)))
-            .expect(200)
-    };
+    let depth =
+        |query: &str| queue.get(&format!("{}/depth{query}", queue_path(&queue))).expect(200);
     let slowest = depth("");
-    assert_eq!(
-        (&slowest["pending"], &slowest["group"]),
-        (&json!(3), &Value::Null)
-    );
-    assert_eq!(
-        (&slowest["processing"], &slowest["ready"]),
-        (&json!(1), &json!(2))
-    );
+    assert_eq!((&slowest["pending"], &slowest["group"]), (&json!(3), &Value::Null));
+    assert_eq!((&slowest["processing"], &slowest["ready"]), (&json!(1), &json!(2)));
     assert_eq!(
         (&slowest["partitionsPending"], &slowest["partitionsReady"]),
         (&json!(2), &json!(1))
     );
-    assert_eq!(
-        (&slowest["effectivePending"], &slowest["conflation"]),
-        (&json!(3), &json!(false))
-    );
+    assert_eq!((&slowest["effectivePending"], &slowest["conflation"]), (&json!(3), &json!(false)));
     assert_eq!(find(&slowest["partitions"], "partition", "a")["pending"], 2);
     let done = depth("?group=done");
-    assert_eq!(
-        (&done["pending"], &done["partitionsPending"]),
-        (&json!(0), &json!(0))
-    );
+    assert_eq!((&done["pending"], &done["partitionsPending"]), (&json!(0), &json!(0)));
     let unknown = depth("?group=unknown");
-    assert_eq!(
-        (&unknown["pending"], &unknown["group"]),
-        (&json!(3), &json!("unknown"))
-    );
+    assert_eq!((&unknown["pending"], &unknown["group"]), (&json!(3), &json!("unknown")));
 }
 
 #[test]
@@ -178,22 +151,13 @@ fn partitions_are_ranked_by_backlog() {
     let path = format!("resources/partitions?queue={}", encode(&queue.name));
     let ranks = queue.get(&path).expect(200);
     let rows = ranks["partitions"].as_array().expect("partitions");
-    assert_eq!(
-        (&rows[0]["partition"], &rows[0]["pending"]),
-        (&json!("busy"), &json!(3))
-    );
-    assert_eq!(
-        (&rows[1]["partition"], &rows[1]["pending"]),
-        (&json!("quiet"), &json!(1))
-    );
+    assert_eq!((&rows[0]["partition"], &rows[0]["pending"]), (&json!("busy"), &json!(3)));
+    assert_eq!((&rows[1]["partition"], &rows[1]["pending"]), (&json!("quiet"), &json!(1)));
     assert!(rows[0]["lagSeconds"].is_number() && rows[0]["id"].is_string());
     queue.ack_all("g");
     let settled = queue.get(&path).expect(200);
     let row = find(&settled["partitions"], "partition", "busy");
-    assert_eq!(
-        (&row["pending"], &row["lagSeconds"]),
-        (&json!(0), &Value::Null)
-    );
+    assert_eq!((&row["pending"], &row["lagSeconds"]), (&json!(0), &Value::Null));
     let one = queue.get(&format!("{path}&limit=1")).expect(200);
     assert_eq!(one["partitions"].as_array().map(Vec::len), Some(1));
 }
@@ -206,15 +170,9 @@ fn statistics_have_all_protocol_keys() {
     for key in ["queues", "partitions", "namespaces", "tasks", "statsAge"] {
         assert!(overview[key].is_i64(), "{key} of {overview}");
     }
-    assert!(
-        overview["messages"]["pending"].as_i64() >= Some(1),
-        "{overview}"
-    );
+    assert!(overview["messages"]["pending"].as_i64() >= Some(1), "{overview}");
     assert!(overview["lag"]["time"]["avg"].is_number(), "{overview}");
-    assert!(
-        overview["lag"]["offset"]["max"].as_f64() >= Some(1.0),
-        "{overview}"
-    );
+    assert!(overview["lag"]["offset"]["max"].as_f64() >= Some(1.0), "{overview}");
     assert!(overview["throughput"]["ingestedPerSecond"].is_number());
     let status = queue.get("status").expect(200);
     assert!(status["timeRange"]["from"].is_string());
@@ -239,8 +197,5 @@ fn statistics_have_all_protocol_keys() {
     assert!(workers["summary"].is_object());
     queue.post("stats/refresh", &json!({})).expect(200);
     let buffers = queue.get("status/buffers").expect(200);
-    assert_eq!(
-        (&buffers["pending"], &buffers["dbHealthy"]),
-        (&json!(0), &json!(true))
-    );
+    assert_eq!((&buffers["pending"], &buffers["dbHealthy"]), (&json!(0), &json!(true)));
 }

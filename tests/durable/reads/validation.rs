@@ -44,10 +44,7 @@ fn invalid_parameters_are_rejected() {
         ("fetch", json!({})),
         ("fetch", json!({"entries": [{"queue": "q", "offset": -1}]})),
         ("fetch", json!({"entries": [], "maxWaitMs": 30_001})),
-        (
-            "partitions/changed",
-            json!({"entries": [{"queue": "q", "since": "soon"}]}),
-        ),
+        ("partitions/changed", json!({"entries": [{"queue": "q", "since": "soon"}]})),
         ("partitions/changed", json!({"entries": 7})),
     ] {
         queue.post(path, &body).assert_error(400, "bad_request");
@@ -59,11 +56,9 @@ fn invalid_parameters_are_rejected() {
 #[test]
 fn unknown_queue_is_not_found() {
     let queue = Queue::configured(json!({}));
-    for path in [
-        "resources/queues/unknown",
-        "resources/queues/unknown/depth",
-        "status/queues/unknown",
-    ] {
+    for path in
+        ["resources/queues/unknown", "resources/queues/unknown/depth", "status/queues/unknown"]
+    {
         let response = queue.get(path);
         assert_eq!(response.status, 404, "{path}");
         assert_eq!(response.json()["error"], "Queue not found");
@@ -84,20 +79,10 @@ fn allow_lists_read_and_write_methods() {
         let mut client = queue.client();
         let path = format!("/api/v1/{path}");
         let response = client.request("PATCH", &path, None);
-        assert_eq!(
-            (response.status, response.header("allow")),
-            (405, Some(allowed)),
-            "{path}"
-        );
+        assert_eq!((response.status, response.header("allow")), (405, Some(allowed)), "{path}");
         let response = client.request("OPTIONS", &path, None);
-        assert_eq!(
-            (response.status, response.header("allow")),
-            (204, Some(allowed)),
-            "{path}"
-        );
+        assert_eq!((response.status, response.header("allow")), (204, Some(allowed)), "{path}");
     }
-    let response = queue
-        .client()
-        .request("HEAD", "/api/v1/resources/queues", None);
+    let response = queue.client().request("HEAD", "/api/v1/resources/queues", None);
     assert_eq!((response.status, response.body.len()), (200, 0));
 }

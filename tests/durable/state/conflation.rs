@@ -13,10 +13,7 @@ fn push_all(tenant: &Tenant, ids: &[&str]) {
 #[track_caller]
 fn pop_only(tenant: &Tenant, query: &str, id: &str) -> Value {
     let mut response = tenant.get(&format!("pop/queue/q?{query}"));
-    assert_fields(
-        &response,
-        json!({"conflation": true, "messages": [{"transactionId": id}]}),
-    );
+    assert_fields(&response, json!({"conflation": true, "messages": [{"transactionId": id}]}));
     response["messages"][0].take()
 }
 
@@ -25,10 +22,7 @@ fn ack(tenant: &Tenant, message: &Value, status: &str) -> Value {
         ["transactionId", "partitionId", "leaseId", "consumerGroup"]
             .map(|key| (key, message[key].clone())),
     );
-    tenant
-        .post("ack", with(ack, json!({"status": status})))
-        .expect(200)[0]
-        .take()
+    tenant.post("ack", with(ack, json!({"status": status}))).expect(200)[0].take()
 }
 
 #[test]
@@ -66,17 +60,9 @@ fn first_pop_fixes_the_policy() {
     tenant.pop("q", "consumerGroup=plain");
     for (query, conflation, conflict) in [
         (CONFLATING, json!(true), json!(OMITTED)),
-        (
-            "consumerGroup=g&wait=true&timeout=10",
-            json!(true),
-            json!(OMITTED),
-        ),
+        ("consumerGroup=g&wait=true&timeout=10", json!(true), json!(OMITTED)),
         ("consumerGroup=g&conflation=false", json!(true), json!(true)),
-        (
-            "consumerGroup=plain&conflation=true",
-            json!(OMITTED),
-            json!(true),
-        ),
+        ("consumerGroup=plain&conflation=true", json!(OMITTED), json!(true)),
     ] {
         let expected =
             json!({"messages": [], "conflation": conflation, "conflationConflict": conflict});
@@ -91,9 +77,7 @@ fn namespace_pop_reports_a_conflict_in_any_queue() {
         tenant.pop(queue, if queue == "ns.b" { GROUP } else { CONFLATING });
         tenant.post("push", push(queue, "m")).expect(201);
     }
-    let response = tenant.get(&format!(
-        "pop?namespace=ns&partitions=3&batch=3&{CONFLATING}"
-    ));
+    let response = tenant.get(&format!("pop?namespace=ns&partitions=3&batch=3&{CONFLATING}"));
     let expected = json!({"messages": [{}, {}, {}], "conflationConflict": true});
     assert_fields(&response, expected);
 }
@@ -108,9 +92,7 @@ fn unsupported_pops_take_nothing() {
         "conflation=maybe",
         "where=kind%3D1",
     ] {
-        tenant
-            .request("GET", &format!("pop/queue/q?{query}"), "")
-            .expect(400);
+        tenant.request("GET", &format!("pop/queue/q?{query}"), "").expect(400);
     }
     assert_eq!(tenant.get("consumer-groups"), json!([]));
 }
@@ -119,22 +101,14 @@ fn unsupported_pops_take_nothing() {
 fn newer_message_supersedes_a_failed_one() {
     let tenant = Tenant::new();
     tenant.configure(json!({"retryLimit": 1}));
-    for (pushed, delivered, dlq) in [
-        (&["a", "b"][..], "b", false),
-        (&["c"], "c", false),
-        (&[], "c", true),
-    ] {
+    for (pushed, delivered, dlq) in
+        [(&["a", "b"][..], "b", false), (&["c"], "c", false), (&[], "c", true)]
+    {
         push_all(&tenant, pushed);
         let message = pop_only(&tenant, &format!("{CONFLATING}&wait=true"), delivered);
-        assert_fields(
-            &ack(&tenant, &message, "failed"),
-            json!({"dlq": dlq, "conflated": OMITTED}),
-        );
+        assert_fields(&ack(&tenant, &message, "failed"), json!({"dlq": dlq, "conflated": OMITTED}));
     }
-    assert_eq!(
-        column(&tenant.get("dlq?queue=q")["messages"], "transactionId"),
-        ["c"]
-    );
+    assert_eq!(column(&tenant.get("dlq?queue=q")["messages"], "transactionId"), ["c"]);
     assert_eq!(tenant.pop("q", GROUP), json!([]));
 }
 

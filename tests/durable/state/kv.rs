@@ -13,20 +13,12 @@ fn values_round_trip() {
     let large = string_of(65_536).to_string();
     for text in ["null", r#""a\u0000b""#, r#"{"b":1,"a":1.0}"#, &large] {
         tenant
-            .request(
-                "PUT",
-                "kv/n/k",
-                format!(r#"{{"value":{text},"forever":true}}"#),
-            )
+            .request("PUT", "kv/n/k", format!(r#"{{"value":{text},"forever":true}}"#))
             .expect(200);
-        for response in [
-            tenant.request("GET", "kv/n/k", ""),
-            tenant.post("kv", json!([get_prefix("k")])),
-        ] {
-            assert!(
-                response.text().contains(&format!(r#""value":{text}"#)),
-                "{text:.40}"
-            );
+        for response in
+            [tenant.request("GET", "kv/n/k", ""), tenant.post("kv", json!([get_prefix("k")]))]
+        {
+            assert!(response.text().contains(&format!(r#""value":{text}"#)), "{text:.40}");
         }
         assert_fields(&tenant.read("k"), json!({"found": true, "expiresAt": null}));
     }
@@ -39,23 +31,14 @@ fn path_routes_match_batches() {
     let version = tenant.write(put("a/b+%41/é", 1));
     for path in ["kv/n/a/b+%2541/%C3%A9", "kv/n/a%2Fb%2B%2541%2F%C3%A9"] {
         let response = tenant.request("GET", path, "");
-        assert_fields(
-            &response.expect(200),
-            json!({"value": 1, "version": version}),
-        );
+        assert_fields(&response.expect(200), json!({"value": 1, "version": version}));
         assert_eq!(response.header("etag"), Some(&*format!("\"{version}\"")));
     }
     for body in ["", "null", "{}"] {
         tenant.write(put("k", 1));
-        let conditional = tenant.request(
-            "DELETE",
-            "kv/n/k",
-            json!({"expect": version, "required": true}),
-        );
-        assert_fields(
-            &conditional.expect(200),
-            json!({"ok": false, "kvReason": "version"}),
-        );
+        let conditional =
+            tenant.request("DELETE", "kv/n/k", json!({"expect": version, "required": true}));
+        assert_fields(&conditional.expect(200), json!({"ok": false, "kvReason": "version"}));
         assert_fields(
             &tenant.request("DELETE", "kv/n/k", body).expect(200),
             json!({"applied": true, "value": 1}),
@@ -64,24 +47,11 @@ fn path_routes_match_batches() {
     for (method, path, body, reason) in [
         ("GET", "kv/n/k?x=1", "", "kv_no_query_string"),
         ("GET", "kv/Orders/k", "", "kv_bad_namespace"),
-        (
-            "PUT",
-            "kv/n/k",
-            r#"{"key":"j","value":1,"forever":true}"#,
-            "kv_field_in_path",
-        ),
-        (
-            "DELETE",
-            "kv/n/k",
-            r#"{"namespace":"m"}"#,
-            "kv_field_in_path",
-        ),
+        ("PUT", "kv/n/k", r#"{"key":"j","value":1,"forever":true}"#, "kv_field_in_path"),
+        ("DELETE", "kv/n/k", r#"{"namespace":"m"}"#, "kv_field_in_path"),
         ("POST", "kv", "{", "kv_bad_body"),
     ] {
-        assert_eq!(
-            tenant.request(method, path, body).expect(400)["reason"],
-            reason
-        );
+        assert_eq!(tenant.request(method, path, body).expect(400)["reason"], reason);
     }
 }
 
@@ -133,19 +103,10 @@ fn concurrent_writes_are_serialized() {
             json!({"op": "putIfAbsent"}),
         )
     });
-    assert_eq!(
-        results
-            .iter()
-            .filter(|result| result["applied"] == true)
-            .count(),
-        1
-    );
+    assert_eq!(results.iter().filter(|result| result["applied"] == true).count(), 1);
     let row = tenant.read("k");
     for result in &results {
-        assert_fields(
-            result,
-            json!({"value": row["value"], "version": row["version"]}),
-        );
+        assert_fields(result, json!({"value": row["value"], "version": row["version"]}));
     }
     assert_eq!(tenant.read("count")["value"], 8);
 }
@@ -164,21 +125,14 @@ fn expired_keys_are_absent() {
     );
     let absent = json!({"applied": false, "reason": "absent", "value": null, "version": 0});
     assert!(tenant.write(once("k1")) > versions[0]);
-    tenant.run(
-        "kv",
-        with(put("k2", 1), json!({"expect": versions[1]})),
-        absent.clone(),
-    );
+    tenant.run("kv", with(put("k2", 1), json!({"expect": versions[1]})), absent.clone());
     assert_fields(&tenant.delete("kv/n/k3"), absent);
     tenant.run("kv", incr("k4", 1), json!({"applied": true, "value": 1}));
     eventually_within(WAIT_TIMEOUT, "expired rows are deleted", || {
         tenant.get("resources/queues")["kvRows"] == 3
     });
     assert_eq!(
-        column(
-            &tenant.batch("kv", json!([get_prefix("k")]))[0]["rows"],
-            "key"
-        ),
+        column(&tenant.batch("kv", json!([get_prefix("k")]))[0]["rows"], "key"),
         ["k1", "k4", "kept"]
     );
 }
@@ -189,15 +143,9 @@ fn put_replaces_expiry_and_incr_keeps_it() {
     tenant.write(put("k", 1));
     tenant.write(with(put("k", 1), json!({"ttlSeconds": 60.0})));
     let row = tenant.read("k");
-    assert_eq!(
-        time(&row["expiresAt"]),
-        time(&row["updatedAt"]) + Duration::from_secs(60)
-    );
+    assert_eq!(time(&row["expiresAt"]), time(&row["updatedAt"]) + Duration::from_secs(60));
     tenant.write(incr("k", 1));
-    assert_fields(
-        &tenant.read("k"),
-        json!({"value": 2, "expiresAt": row["expiresAt"]}),
-    );
+    assert_fields(&tenant.read("k"), json!({"value": 2, "expiresAt": row["expiresAt"]}));
 }
 
 #[test]
@@ -207,22 +155,10 @@ fn counters_are_exact_and_bounded() {
     tenant.run("kv", with(incr("k", 10), json!({"max": 5})), limit(0, 0));
     assert_eq!(tenant.read("k")["found"], false);
     let version = tenant.write(with(incr("k", 3), json!({"max": 3})));
-    tenant.run(
-        "kv",
-        with(incr("k", 1), json!({"max": 3})),
-        limit(3, version),
-    );
-    tenant.run(
-        "kv",
-        with(incr("k", -4), json!({"min": 0})),
-        limit(3, version),
-    );
+    tenant.run("kv", with(incr("k", 1), json!({"max": 3})), limit(3, version));
+    tenant.run("kv", with(incr("k", -4), json!({"min": 0})), limit(3, version));
     tenant.write(with(incr("wide", 1), json!({"min": f64::MIN, "max": 1e30})));
-    tenant.run(
-        "kv",
-        with(incr("low", 1), json!({"min": 1e30})),
-        limit(0, 0),
-    );
+    tenant.run("kv", with(incr("low", 1), json!({"min": 1e30})), limit(0, 0));
     for (delta, sum) in [
         (0.1, json!(0.1)),
         (0.1, json!(0.2)),
@@ -244,21 +180,14 @@ fn counters_are_exact_and_bounded() {
     // A sum that would overflow or be rounded is rejected.
     for (value, delta) in [(7e28, 7e28), (1e27, 1e-9), (1e300, 1.0)] {
         tenant.write(put("k", value));
-        tenant.run(
-            "kv",
-            incr("k", delta),
-            json!({"applied": false, "reason": "limit"}),
-        );
+        tenant.run("kv", incr("k", delta), json!({"applied": false, "reason": "limit"}));
     }
 }
 
 #[test]
 fn batch_reads_see_batch_writes() {
     let tenant = Tenant::new();
-    tenant.batch(
-        "kv",
-        json!([put("k1", 1), put("k2", 1), put("k4", 1), put("k5", 1)]),
-    );
+    tenant.batch("kv", json!([put("k1", 1), put("k2", 1), put("k4", 1), put("k5", 1)]));
     let many = json!({"op": "getMany", "ns": "n", "keys": ["z", "k3", "k2", "k1", "k2"]});
     let page = with(get_prefix("k"), json!({"limit": 3}));
     let operations = json!([
@@ -280,10 +209,7 @@ fn batch_reads_see_batch_writes() {
     );
     let check = kv_op("check", "new", json!({"expect": 0}));
     assert_eq!(
-        column(
-            &tenant.batch("kv", json!([check, put("new", 1), check])),
-            "applied"
-        ),
+        column(&tenant.batch("kv", json!([check, put("new", 1), check])), "applied"),
         [true, true, false]
     );
 }
@@ -293,10 +219,7 @@ fn failed_required_operation_aborts_batch() {
     let tenant = Tenant::new();
     let version = tenant.write(put("a", string_of(5_000)));
     tenant.write(put("b", 1));
-    let response = tenant.post(
-        "kv",
-        json!([once("b"), once("a"), put("0", 1), put("z", 1)]),
-    );
+    let response = tenant.post("kv", json!([once("b"), once("a"), put("0", 1), put("z", 1)]));
     assert_fields(
         &response.expect(200),
         json!({
@@ -305,20 +228,14 @@ fn failed_required_operation_aborts_batch() {
         }),
     );
     assert!(!column(&response.json()["results"], "applied").contains(&json!(true)));
-    assert_eq!(
-        column(&tenant.batch("kv", json!([get("0"), get("z")])), "found"),
-        [false, false]
-    );
+    assert_eq!(column(&tenant.batch("kv", json!([get("0"), get("z")])), "found"), [false, false]);
 }
 
 #[test]
 fn prefix_reads_page_in_byte_order() {
     let tenant = Tenant::new();
     let keys = ["a%1", "aZ", "a\\", "ab1", "a\u{10ffff}z"];
-    tenant.batch(
-        "kv",
-        keys.iter().chain(&["b"]).map(|key| put(key, 1)).collect(),
-    );
+    tenant.batch("kv", keys.iter().chain(&["b"]).map(|key| put(key, 1)).collect());
     for (fields, range, next) in [
         (json!({"limit": 5, "after": ""}), 0..5, None),
         (json!({"limit": 5000, "after": "A"}), 0..5, None),
@@ -354,10 +271,8 @@ fn namespaces_can_be_browsed() {
         tenant.get("resources/kv/namespaces")["namespaces"],
         json!([{"namespace": "n", "rows": 2}])
     );
-    let page = tenant.post(
-        "resources/kv/list",
-        json!({"namespace": "n", "limit": 1, "includeExpired": true}),
-    );
+    let page = tenant
+        .post("resources/kv/list", json!({"namespace": "n", "limit": 1, "includeExpired": true}));
     assert_fields(
         &page.expect(200),
         json!({"rows": [{"value": 10, "expired": false}], "nextAfter": "k00000", "bytes": 2}),
@@ -374,24 +289,14 @@ fn reads_are_limited_in_bytes() {
         with(get_prefix("k"), json!({"after": first["nextAfter"]})),
         json!({"truncated": false}),
     );
-    let keys = json!(
-        [
-            column(&first["rows"], "key"),
-            column(&second["rows"], "key")
-        ]
-        .concat()
-    );
+    let keys = json!([column(&first["rows"], "key"), column(&second["rows"], "key")].concat());
     assert_eq!(keys, numbered(70, |key| json!(key)));
     tenant.run(
         "kv",
         json!({"op": "getMany", "ns": "n", "keys": keys}),
         json!({"truncated": true, "missing": []}),
     );
-    tenant.run(
-        "kv",
-        with(get_prefix("k"), json!({"keysOnly": true})),
-        json!({"truncated": false}),
-    );
+    tenant.run("kv", with(get_prefix("k"), json!({"keysOnly": true})), json!({"truncated": false}));
     // The operations of a batch share the budget, which 65 values exhaust.
     for read in [
         json!({"op": "getMany", "ns": "n", "keys": ["k00001"]}),
@@ -401,10 +306,7 @@ fn reads_are_limited_in_bytes() {
         let pages = column(&results, "rows");
         assert_eq!(pages.iter().filter(|rows| **rows != json!([])).count(), 65);
         let next = read.get("after").cloned().unwrap_or(json!(OMITTED));
-        assert_fields(
-            &results[65],
-            json!({"rows": [], "truncated": true, "nextAfter": next}),
-        );
+        assert_fields(&results[65], json!({"rows": [], "truncated": true, "nextAfter": next}));
     }
 }
 
@@ -426,14 +328,8 @@ fn prefix_reads_examine_expired_keys_in_steps() {
         let page = tenant.run("kv", read, json!({"nextAfter": next}));
         assert_eq!(column(&page["rows"], "key"), live[..limit]);
     }
-    let step = tenant.post(
-        "resources/kv/list",
-        json!({"namespace": "n", "after": "k2048"}),
-    );
-    assert_fields(
-        &step.expect(200),
-        json!({"rows": [], "truncated": true, "nextAfter": "k4096"}),
-    );
+    let step = tenant.post("resources/kv/list", json!({"namespace": "n", "after": "k2048"}));
+    assert_fields(&step.expect(200), json!({"rows": [], "truncated": true, "nextAfter": "k4096"}));
 }
 
 #[test]
@@ -450,10 +346,7 @@ fn invalid_operation_rejects_batch() {
         (json!({"value": string_of(65_537)}), "kv_value_too_large"),
         (json!({"value": OMITTED}), "kv_bad_request"),
         (json!({"forever": true}), "kv_expiry_not_specified"),
-        (
-            json!({"forever": false, "ttlSeconds": OMITTED}),
-            "kv_expiry_not_specified",
-        ),
+        (json!({"forever": false, "ttlSeconds": OMITTED}), "kv_expiry_not_specified"),
         (json!({"ttlSeconds": 0}), "kv_bad_ttl"),
         (json!({"ttlSeconds": "60"}), "kv_bad_ttl"),
         (json!({"ttlSeconds": 1.5}), "kv_bad_ttl"),
@@ -463,19 +356,13 @@ fn invalid_operation_rejects_batch() {
         (json!({"op": "putIfAbsent", "expect": 1}), "kv_bad_expect"),
         (json!({"op": "check"}), "kv_bad_expect"),
         (json!({"op": "incr", "delta": "1"}), "kv_bad_request"),
-        (
-            json!({"op": "incr", "delta": 1, "expect": 0}),
-            "kv_bad_request",
-        ),
+        (json!({"op": "incr", "delta": 1, "expect": 0}), "kv_bad_request"),
         (json!({"op": "getMany"}), "kv_bad_request"),
         (
             json!({"op": "getMany", "keys": vec!["k"; 1024], "key": OMITTED, "value": OMITTED, "ttlSeconds": OMITTED}),
             "kv_too_many_keys",
         ),
-        (
-            json!({"op": "getPrefix", "prefix": ""}),
-            "kv_prefix_required",
-        ),
+        (json!({"op": "getPrefix", "prefix": ""}), "kv_prefix_required"),
         (json!({"required": 1}), "kv_bad_request"),
         (json!({"tenantId": "t"}), "kv_tenant_not_an_input"),
     ] {
@@ -488,10 +375,7 @@ fn invalid_operation_rejects_batch() {
         assert_fields(&response.json(), json!({"error": error, "reason": reason}));
         assert_eq!(response.status, status);
     }
-    assert_eq!(
-        tenant.post("kv", numbered(257, get)).expect(400)["reason"],
-        "kv_too_many_ops"
-    );
+    assert_eq!(tenant.post("kv", numbered(257, get)).expect(400)["reason"], "kv_too_many_ops");
     assert_eq!(tenant.read("valid")["found"], false);
     tenant.write(put(&"k".repeat(512), 1));
 }

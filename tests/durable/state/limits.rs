@@ -13,18 +13,11 @@ fn tenants_are_isolated() {
         assert_eq!(tenant.delete("timers/q/k")["status"], "absent");
         tenant.write(once("k"));
         tenant.run("locks", acquire(&tenant.id), json!({"acquired": true}));
-        tenant.run(
-            "timers",
-            schedule("k", HOUR_MS),
-            json!({"status": "scheduled"}),
-        );
+        tenant.run("timers", schedule("k", HOUR_MS), json!({"status": "scheduled"}));
     }
     concurrently(2, |index| {
         let tenant = [&first, &second][index];
-        tenant.batch(
-            "timers",
-            json!([with(schedule("k", 50), payload(index.to_string()))]),
-        );
+        tenant.batch("timers", json!([with(schedule("k", 50), payload(index.to_string()))]));
         assert_eq!(column(&tenant.pop("q", "wait=true"), "data"), [index]);
     });
 }
@@ -46,17 +39,9 @@ fn quotas_reject_only_growth() {
     let assert_full = |tenant: &Tenant| {
         for (path, body, error) in [
             ("kv", json!([put("c", 1)]), "kv_quota_exceeded"),
-            (
-                "kv",
-                json!([put("a", string_of(1000))]),
-                "kv_quota_exceeded",
-            ),
+            ("kv", json!([put("a", string_of(1000))]), "kv_quota_exceeded"),
             ("locks", json!([acquire("ada")]), "kv_quota_exceeded"),
-            (
-                "timers",
-                json!([cancel("a"), timer("c"), timer("d")]),
-                "timers_quota_exceeded",
-            ),
+            ("timers", json!([cancel("a"), timer("c"), timer("d")]), "timers_quota_exceeded"),
         ] {
             assert_eq!(tenant.post(path, body).expect(403)["error"], error);
         }
@@ -66,17 +51,11 @@ fn quotas_reject_only_growth() {
             &error,
             json!({"success": false, "reason": "kv_quota_exceeded", "results": []}),
         );
-        assert!(
-            error["error"].to_string().contains("rolled back"),
-            "{error}"
-        );
+        assert!(error["error"].to_string().contains("rolled back"), "{error}");
         assert_eq!(tenant.pop("q", ""), json!([]));
         tenant.write(put("a", 2));
         tenant.run("timers", timer("a"), json!({"status": "rescheduled"}));
-        assert_fields(
-            &tenant.get("resources/queues"),
-            json!({"kvRows": 2, "timerRows": 2}),
-        );
+        assert_fields(&tenant.get("resources/queues"), json!({"kvRows": 2, "timerRows": 2}));
     };
     assert_full(&tenant);
     Tenant::on(&fixture.broker).write(put("c", 1));
@@ -115,17 +94,9 @@ fn reads_report_an_outage_with_their_own_codes() {
     for (method, path, body, error) in [
         ("GET", "timers/q/k", "", "timers_unavailable"),
         ("GET", "timers/q", "", "timers_unavailable"),
-        (
-            "POST",
-            "resources/kv/list",
-            r#"{"namespace":"n"}"#,
-            "kv_unavailable",
-        ),
+        ("POST", "resources/kv/list", r#"{"namespace":"n"}"#, "kv_unavailable"),
     ] {
-        assert_eq!(
-            tenant.request(method, path, body).expect(503)["error"],
-            error
-        );
+        assert_eq!(tenant.request(method, path, body).expect(503)["error"], error);
     }
 }
 
@@ -159,25 +130,15 @@ fn switches_pause_each_feature() {
     let fixture = start(&[]);
     let tenant = Tenant::on(&fixture.broker);
     let set = |name: &str, enabled: bool| {
-        tenant
-            .post("system/kv-timers", json!({name: enabled}))
-            .expect(200);
+        tenant.post("system/kv-timers", json!({name: enabled})).expect(200);
         let all =
             json!({"kvEnabled": true, "timersScheduleEnabled": true, "timersFireEnabled": true});
-        assert_fields(
-            &tenant.get("system/kv-timers"),
-            with(all, json!({name: enabled})),
-        );
+        assert_fields(&tenant.get("system/kv-timers"), with(all, json!({name: enabled})));
     };
     for (switch, path, operation, error) in [
         ("kvEnabled", "kv", put("k", 1), "kv_disabled"),
         ("kvEnabled", "locks", acquire("ada"), "kv_disabled"),
-        (
-            "timersScheduleEnabled",
-            "timers",
-            schedule("k", HOUR_MS),
-            "timers_disabled",
-        ),
+        ("timersScheduleEnabled", "timers", schedule("k", HOUR_MS), "timers_disabled"),
     ] {
         tenant.batch("timers", json!([schedule("k", HOUR_MS)]));
         set(switch, false);
@@ -186,20 +147,16 @@ fn switches_pause_each_feature() {
         assert_eq!(response.header("retry-after"), Some("1"));
         if path != "locks" {
             let response = tenant.post("transaction", transaction(json!({path: [operation]})));
-            assert_eq!(
-                (response.status, response.header("retry-after")),
-                (403, None)
-            );
+            assert_eq!((response.status, response.header("retry-after")), (403, None));
         }
         assert_eq!(tenant.peek("k")["found"], true);
         assert_eq!(tenant.delete("timers/q/k")["status"], "cancelled");
         set(switch, true);
     }
     tenant.configure(json!({"dedupWindowSeconds": 0}));
-    for (path, field, paused) in [
-        ("system/kv-timers", "timersFireEnabled", false),
-        ("system/maintenance", "enabled", true),
-    ] {
+    for (path, field, paused) in
+        [("system/kv-timers", "timersFireEnabled", false), ("system/maintenance", "enabled", true)]
+    {
         tenant.post(path, json!({field: paused})).expect(200);
         tenant.batch("timers", json!([schedule("b", 1), schedule("a", 0)]));
         assert_eq!(tenant.pop("q", "wait=true&timeout=300"), json!([]));
@@ -209,11 +166,8 @@ fn switches_pause_each_feature() {
     }
 }
 
-const JWT_BEHIND_PROXY: &[(&str, &str)] = &[
-    ("JWT_ENABLED", "on"),
-    ("JWT_SECRET", SECRET),
-    ("JWT_TRUST_TENANT_HEADER", "on"),
-];
+const JWT_BEHIND_PROXY: &[(&str, &str)] =
+    &[("JWT_ENABLED", "on"), ("JWT_SECRET", SECRET), ("JWT_TRUST_TENANT_HEADER", "on")];
 
 #[test]
 fn roles_are_enforced() {
@@ -223,19 +177,9 @@ fn roles_are_enforced() {
     let with_timer = |fields| with(transaction(json!({"timers": [timer]})), fields);
     for (method, path, body, minimum) in [
         ("GET", "kv/n/k", json!(null), "read-only"),
-        (
-            "POST",
-            "kv",
-            json!([get("k"), get_prefix("k")]),
-            "read-only",
-        ),
+        ("POST", "kv", json!([get("k"), get_prefix("k")]), "read-only"),
         ("POST", "kv", json!([get("k"), put("k", 1)]), "read-write"),
-        (
-            "PUT",
-            "kv/n/k",
-            json!({"value": 1, "forever": true}),
-            "read-write",
-        ),
+        ("PUT", "kv/n/k", json!({"value": 1, "forever": true}), "read-write"),
         ("DELETE", "kv/n/k", json!(null), "read-write"),
         ("POST", "locks", json!([acquire("ada")]), "read-write"),
         ("GET", "timers/q", json!(null), "read-only"),
@@ -249,24 +193,9 @@ fn roles_are_enforced() {
             with_timer(json!({"operations": [push_op("other", "")]})),
             "write-only",
         ),
-        (
-            "POST",
-            "transaction",
-            with_timer(json!({"kv": [get("k")]})),
-            "read-write",
-        ),
-        (
-            "POST",
-            "transaction",
-            transaction(json!({"timers": [timer, cancel("j")]})),
-            "read-write",
-        ),
-        (
-            "POST",
-            "system/kv-timers",
-            json!({"kvEnabled": true}),
-            "admin",
-        ),
+        ("POST", "transaction", with_timer(json!({"kv": [get("k")]})), "read-write"),
+        ("POST", "transaction", transaction(json!({"timers": [timer, cancel("j")]})), "read-write"),
+        ("POST", "system/kv-timers", json!({"kvEnabled": true}), "admin"),
     ] {
         for role in ["read-only", "write-only", "read-write", "admin"] {
             tenant.token = Some(bearer(role, "ada"));
@@ -279,20 +208,12 @@ fn roles_are_enforced() {
             );
         }
     }
-    assert_fields(
-        &tenant.pop("q", "wait=true"),
-        json!([{"producerSub": "ada"}]),
-    );
+    assert_fields(&tenant.pop("q", "wait=true"), json!([{"producerSub": "ada"}]));
 }
 
 fn extreme_values() -> Vec<String> {
     // Random text, so that PostgreSQL cannot compress it to fit an index entry.
-    let long = json!(
-        (0..200)
-            .map(|_| Uuid::new_v4().to_string())
-            .collect::<String>()
-    )
-    .to_string();
+    let long = json!((0..200).map(|_| Uuid::new_v4().to_string()).collect::<String>()).to_string();
     let nested = "[".repeat(20_000) + &"]".repeat(20_000);
     [
         "null",
@@ -323,14 +244,8 @@ fn extreme_values() -> Vec<String> {
 fn assert_handled(tenant: &Tenant, method: &str, path: &str, body: &str) {
     let response = tenant.request(method, path, body);
     let text = response.text();
-    assert!(
-        response.status < 500,
-        "{method} {path:.100} {body:.300}: {text}"
-    );
-    assert!(
-        serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok(),
-        "{text:.300}"
-    );
+    assert!(response.status < 500, "{method} {path:.100} {body:.300}: {text}");
+    assert!(serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok(), "{text:.300}");
 }
 
 #[test]
@@ -341,11 +256,7 @@ fn extreme_fields_are_handled() {
         ("kv", incr("k1", 1), "delta min max"),
         ("kv", get_prefix("k"), "prefix after limit"),
         ("kv", json!({"op": "getMany", "ns": "n"}), "keys"),
-        (
-            "timers",
-            schedule("k", 1),
-            "queue timerKey partition delayMs txn payload",
-        ),
+        ("timers", schedule("k", 1), "queue timerKey partition delayMs txn payload"),
         ("timers", cancel("j"), "queue timerKey txn"),
         ("locks", acquire("ada"), "ttlSeconds name owner limit"),
         (
@@ -371,12 +282,7 @@ fn extreme_stored_values_are_handled() {
     // Clients can store anything in the keys that locks and counters use.
     for value in &extreme_values() {
         for path in ["kv/n/k", "kv/queen-locks/job%230", "kv/queen-locks/job%23x"] {
-            assert_handled(
-                &tenant,
-                "PUT",
-                path,
-                &format!(r#"{{"value":{value},"forever":true}}"#),
-            );
+            assert_handled(&tenant, "PUT", path, &format!(r#"{{"value":{value},"forever":true}}"#));
         }
         assert_handled(&tenant, "POST", "kv", &json!([incr("k", 1)]).to_string());
         for op in ["get", "acquire", "renew"] {

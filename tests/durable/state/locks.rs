@@ -9,10 +9,7 @@ fn permit_op(op: &str, permit: &Value) -> Value {
 
 fn guarded_write(tenant: &Tenant, permit: &Value) -> Value {
     tenant
-        .post(
-            "transaction",
-            transaction(json!({"kv": [permit["guard"], incr("writes", 1)]})),
-        )
+        .post("transaction", transaction(json!({"kv": [permit["guard"], incr("writes", 1)]})))
         .expect(200)
 }
 
@@ -22,10 +19,7 @@ fn lock_has_one_holder() {
     let inspect = |expected| tenant.run("locks", json!({"op": "get", "name": "job"}), expected);
     let first = tenant.run("locks", acquire("ada"), json!({"index": 0, "op": "acquire", "name": "job", "acquired": true, "slot": 0, "already": OMITTED}));
     let row = tenant.get("kv/queen-locks/job%230");
-    assert_fields(
-        &row,
-        json!({"version": first["token"], "value": {"owner": "ada"}}),
-    );
+    assert_fields(&row, json!({"version": first["token"], "value": {"owner": "ada"}}));
     let holders = json!([{"slot": 0, "owner": "ada"}]);
     tenant.run(
         "locks",
@@ -62,11 +56,7 @@ fn lock_has_one_holder() {
         permit_op("release", &second),
         json!({"released": false, "reason": "lost"}),
     );
-    tenant.run(
-        "locks",
-        permit_op("release", &third),
-        json!({"released": true}),
-    );
+    tenant.run("locks", permit_op("release", &third), json!({"released": true}));
     inspect(json!({"held": false, "holders": []}));
 }
 
@@ -96,21 +86,9 @@ fn semaphore_respects_its_limit() {
     permits.retain(|permit| permit["acquired"] == true);
     permits.sort_by_key(|permit| permit["slot"].as_u64());
     assert_eq!(column(&json!(permits), "slot"), [0, 1, 2]);
-    tenant.run(
-        "locks",
-        permit_op("release", &permits[1]),
-        json!({"released": true}),
-    );
-    tenant.run(
-        "locks",
-        acquire("ada"),
-        json!({"acquired": true, "slot": 1}),
-    );
-    tenant.run(
-        "locks",
-        permit_op("release", &permits[0]),
-        json!({"released": true}),
-    );
+    tenant.run("locks", permit_op("release", &permits[1]), json!({"released": true}));
+    tenant.run("locks", acquire("ada"), json!({"acquired": true, "slot": 1}));
+    tenant.run("locks", permit_op("release", &permits[0]), json!({"released": true}));
     tenant.run("locks", acquire("ada"), json!({"already": true, "slot": 1}));
     tenant.run(
         "locks",
@@ -135,16 +113,10 @@ fn invalid_operation_rejects_batch() {
         (json!({"limit": 1025}), "locks_bad_limit"),
         (json!({"op": "renew"}), "locks_token_required"),
         (json!({"op": "release", "token": 0}), "locks_bad_token"),
-        (
-            json!({"op": "release", "token": 1, "slot": 1024}),
-            "locks_bad_slot",
-        ),
+        (json!({"op": "release", "token": 1, "slot": 1024}), "locks_bad_slot"),
         (json!({"tenant": "t"}), "locks_tenant_not_an_input"),
     ] {
-        let response = tenant.post(
-            "locks",
-            json!([acquire("ada"), with(named("other"), fields)]),
-        );
+        let response = tenant.post("locks", json!([acquire("ada"), with(named("other"), fields)]));
         assert_fields(
             &response.expect(400),
             json!({"error": "locks_bad_request", "reason": reason}),
@@ -153,10 +125,7 @@ fn invalid_operation_rejects_batch() {
     for (body, reason) in [
         (json!(1), "locks_bad_body"),
         (numbered(65, named), "locks_too_many_ops"),
-        (
-            numbered(5, |name| with(named(name), json!({"limit": 1024}))),
-            "locks_too_many_keys",
-        ),
+        (numbered(5, |name| with(named(name), json!({"limit": 1024}))), "locks_too_many_keys"),
     ] {
         assert_eq!(tenant.post("locks", body).expect(400)["reason"], reason);
     }
@@ -177,10 +146,7 @@ fn oversized_get_is_rejected_and_changes_nothing() {
         let gets = (0..locks).map(|name| json!({"op": "get", "name": name.to_string()}));
         Value::from_iter(gets.chain([acquire(owner)]))
     };
-    assert_eq!(
-        tenant.post("locks", batch(5, "ada")).expect(400)["code"],
-        "locks_bad_request"
-    );
+    assert_eq!(tenant.post("locks", batch(5, "ada")).expect(400)["code"], "locks_bad_request");
     let results = tenant.batch("locks", batch(4, "bob"));
     assert_eq!(results[3]["holders"][999]["slot"], 999);
     assert_eq!(results[4]["acquired"], true);

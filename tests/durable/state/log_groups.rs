@@ -13,10 +13,7 @@ const SETTINGS: &[(&str, &str)] = &[("QUEEN_LOG_GROUPS", "4")];
 fn tenants(broker: &Broker) -> Vec<Tenant> {
     GROUPS
         .all()
-        .map(|group| Tenant {
-            id: GROUPS.any_tenant(group).to_string(),
-            ..Tenant::on(broker)
-        })
+        .map(|group| Tenant { id: GROUPS.any_tenant(group).to_string(), ..Tenant::on(broker) })
         .collect()
 }
 
@@ -25,12 +22,7 @@ fn tenants(broker: &Broker) -> Vec<Tenant> {
 fn wait_for_balance(database: &Database, brokers: &[&Broker], expected: &[i64]) {
     eventually_within(WAIT_TIMEOUT, "the groups are balanced", || {
         let sql = "SELECT ARRAY(SELECT count(broker) FROM queen.leader GROUP BY broker ORDER BY 1)";
-        database
-            .client()
-            .query_one(sql, &[])
-            .unwrap()
-            .get::<_, Vec<i64>>(0)
-            == expected
+        database.client().query_one(sql, &[]).unwrap().get::<_, Vec<i64>>(0) == expected
             && brokers
                 .iter()
                 .flat_map(|broker| tenants(broker))
@@ -40,10 +32,7 @@ fn wait_for_balance(database: &Database, brokers: &[&Broker], expected: &[i64]) 
 
 #[test]
 fn groups_are_balanced_and_fail_over() {
-    let Fixture {
-        broker: first,
-        database,
-    } = start(SETTINGS);
+    let Fixture { broker: first, database } = start(SETTINGS);
     for tenant in tenants(&first) {
         tenant.write(put("k", &*tenant.id));
         tenant.post("push", push("q", "a")).expect(201);
@@ -53,10 +42,7 @@ fn groups_are_balanced_and_fail_over() {
     wait_for_balance(&database, &[&second, &first], &[2, 2]);
     for tenant in tenants(&first) {
         tenant.wait_until_fired();
-        assert_eq!(
-            tenant.post("push", push("q", "c")).expect(201)[0]["offset"],
-            2
-        );
+        assert_eq!(tenant.post("push", push("q", "c")).expect(201)[0]["offset"], 2);
     }
     first.kill();
     wait_for_balance(&database, &[&second], &[4]);
@@ -78,14 +64,8 @@ fn blocked_group_does_not_delay_the_others() {
     eventually_within(WAIT_TIMEOUT, "a commit fails", || {
         fixture.broker.output().contains("lock timeout")
     });
-    for (tenant, status) in tenants
-        .iter()
-        .zip(["queued", "buffered", "queued", "queued"])
-    {
-        assert_eq!(
-            tenant.post("push", push("q", "a")).expect(201)[0]["status"],
-            status
-        );
+    for (tenant, status) in tenants.iter().zip(["queued", "buffered", "queued", "queued"]) {
+        assert_eq!(tenant.post("push", push("q", "a")).expect(201)[0]["status"], status);
     }
     drop(blocker);
     wait_until_drained(&fixture.broker);
@@ -94,19 +74,13 @@ fn blocked_group_does_not_delay_the_others() {
 
 #[test]
 fn spools_replay_through_each_leader() {
-    let Fixture {
-        broker: first,
-        database,
-    } = start(SETTINGS);
+    let Fixture { broker: first, database } = start(SETTINGS);
     let second = start_broker(&database, SETTINGS);
     wait_for_balance(&database, &[&second, &first], &[2, 2]);
     database.server().stop_immediately();
     wait_until_disconnected(&second);
     for tenant in tenants(&second) {
-        assert_eq!(
-            tenant.post("push", push("q", &tenant.id)).expect(201)[0]["status"],
-            "buffered"
-        );
+        assert_eq!(tenant.post("push", push("q", &tenant.id)).expect(201)[0]["status"], "buffered");
     }
     database.server().restart();
     wait_until_drained(&first);

@@ -78,10 +78,7 @@ impl Tenant {
         *shared = Arc::downgrade(&cluster);
         let mut tenant = Tenant::on(&cluster.follower);
         tenant.brokers.push(cluster.leader.broker.address());
-        Tenant {
-            _cluster: Some(cluster),
-            ..tenant
-        }
+        Tenant { _cluster: Some(cluster), ..tenant }
     }
 
     fn on(broker: &Broker) -> Tenant {
@@ -114,11 +111,7 @@ impl Tenant {
         let body = body.to_string();
         client.request(
             method,
-            &if path.starts_with('/') {
-                path.to_owned()
-            } else {
-                format!("/api/v1/{path}")
-            },
+            &if path.starts_with('/') { path.to_owned() } else { format!("/api/v1/{path}") },
             (!body.is_empty()).then_some(body.as_bytes()),
         )
     }
@@ -141,9 +134,7 @@ impl Tenant {
     /// Sends operations to `kv`, `timers` or `locks` and returns their results.
     #[track_caller]
     fn batch(&self, path: &str, operations: Value) -> Value {
-        self.post(path, json!({"operations": operations}))
-            .expect(200)["results"]
-            .take()
+        self.post(path, json!({"operations": operations})).expect(200)["results"].take()
     }
 
     /// Sends one operation, checks its result and returns it.
@@ -160,9 +151,7 @@ impl Tenant {
     /// Sends a KV operation that must be applied, and returns the version.
     #[track_caller]
     fn write(&self, operation: Value) -> u64 {
-        self.run("kv", operation, json!({"applied": true}))["version"]
-            .as_u64()
-            .unwrap()
+        self.run("kv", operation, json!({"applied": true}))["version"].as_u64().unwrap()
     }
 
     #[track_caller]
@@ -177,18 +166,13 @@ impl Tenant {
 
     #[track_caller]
     fn configure(&self, options: Value) {
-        self.post("configure", json!({"queue": "q", "options": options}))
-            .expect(200);
+        self.post("configure", json!({"queue": "q", "options": options})).expect(200);
     }
 
     #[track_caller]
     fn pop(&self, queue: &str, query: &str) -> Value {
         let response = self.request("GET", &format!("pop/queue/{queue}?{query}"), "");
-        if response.status == 204 {
-            json!([])
-        } else {
-            response.expect(200)["messages"].take()
-        }
+        if response.status == 204 { json!([]) } else { response.expect(200)["messages"].take() }
     }
 
     /// Consumes the available messages of queue `q` and returns their transaction ids.
@@ -209,9 +193,7 @@ fn has_fields(actual: &Value, expected: &Value) -> bool {
     match (actual, expected) {
         (Value::Object(actual), Value::Object(expected)) => {
             expected.iter().all(|(key, expected)| {
-                actual
-                    .get(key)
-                    .map_or(expected == OMITTED, |actual| has_fields(actual, expected))
+                actual.get(key).map_or(expected == OMITTED, |actual| has_fields(actual, expected))
             })
         }
         (Value::Array(actual), Value::Array(expected)) => {
@@ -242,31 +224,20 @@ fn with(mut object: Value, fields: Value) -> Value {
 
 #[track_caller]
 fn column(rows: &Value, key: &str) -> Vec<Value> {
-    rows.as_array()
-        .unwrap()
-        .iter()
-        .map(|row| row[key].clone())
-        .collect()
+    rows.as_array().unwrap().iter().map(|row| row[key].clone()).collect()
 }
 
 /// Builds an array from the names `k00000`, `k00001` and so on.
 fn numbered(count: usize, element: impl Fn(&str) -> Value) -> Value {
-    (0..count)
-        .map(|number| element(&format!("k{number:05}")))
-        .collect()
+    (0..count).map(|number| element(&format!("k{number:05}"))).collect()
 }
 
 /// Runs `task` on `count` threads at once.
 fn concurrently<T: Send>(count: usize, task: impl Fn(usize) -> T + Sync) -> Vec<T> {
     let task = &task;
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..count)
-            .map(|index| scope.spawn(move || task(index)))
-            .collect();
-        threads
-            .into_iter()
-            .map(|thread| thread.join().unwrap())
-            .collect()
+        let threads: Vec<_> = (0..count).map(|index| scope.spawn(move || task(index))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     })
 }
 
@@ -293,26 +264,15 @@ fn get_prefix(prefix: &str) -> Value {
 }
 
 fn put(key: &str, value: impl Into<Value>) -> Value {
-    kv_op(
-        "put",
-        key,
-        json!({"value": value.into(), "ttlSeconds": 3600}),
-    )
+    kv_op("put", key, json!({"value": value.into(), "ttlSeconds": 3600}))
 }
 
 fn incr(key: &str, delta: impl Into<Value>) -> Value {
-    kv_op(
-        "incr",
-        key,
-        json!({"delta": delta.into(), "ttlSeconds": 3600}),
-    )
+    kv_op("incr", key, json!({"delta": delta.into(), "ttlSeconds": 3600}))
 }
 
 fn once(key: &str) -> Value {
-    with(
-        put(key, true),
-        json!({"op": "putIfAbsent", "required": true}),
-    )
+    with(put(key, true), json!({"op": "putIfAbsent", "required": true}))
 }
 
 /// A timer for queue `q` whose transaction id is its key.

@@ -22,10 +22,7 @@ fn upsert(key: &str, value: impl Into<Value>) -> Value {
 impl Stream {
     fn on(tenant: Tenant) -> Stream {
         let query = tenant.post("/streams/v1/queries", definition()).expect(200);
-        assert_fields(
-            &query,
-            json!({"success": true, "fresh": true, "reset": false}),
-        );
+        assert_fields(&query, json!({"success": true, "fresh": true, "reset": false}));
         for id in ["a", "b", "c"] {
             tenant.post("push", push("q", id)).expect(201);
         }
@@ -42,8 +39,7 @@ impl Stream {
         if matches!(route, "claim" | "state/partitions") {
             ids["partition_id"] = OMITTED.into();
         }
-        self.tenant
-            .post(&format!("/streams/v1/{route}"), with(ids, fields))
+        self.tenant.post(&format!("/streams/v1/{route}"), with(ids, fields))
     }
 
     /// A cycle that writes the key `last` and pushes one message to `sink`.
@@ -71,19 +67,13 @@ impl Stream {
     #[track_caller]
     fn assert_effects(&self, expected: &[&str]) {
         assert_eq!(self.keys(json!({})), expected);
-        assert_eq!(
-            column(&self.tenant.pop("sink", "autoAck=true"), "data"),
-            expected
-        );
+        assert_eq!(column(&self.tenant.pop("sink", "autoAck=true"), "data"), expected);
     }
 
     #[track_caller]
     fn claim(&self, status: &str) -> Value {
         let claim = self
-            .post(
-                "claim",
-                json!({"partition_ids": [self.ids["partition_id"], "x"]}),
-            )
+            .post("claim", json!({"partition_ids": [self.ids["partition_id"], "x"]}))
             .expect(200);
         assert_eq!(column(&claim["partitions"], "status"), [status, "missing"]);
         claim
@@ -118,37 +108,17 @@ fn rejected_cycles_change_nothing() {
     let ack = |fields| json!({"ack": with(cycle["ack"].clone(), fields)});
     for (fields, status, error) in [
         (ack(json!({"leaseId": ""})), 200, "lease"),
-        (
-            ack(json!({"leaseId": Uuid::new_v4().to_string()})),
-            200,
-            "lease",
-        ),
+        (ack(json!({"leaseId": Uuid::new_v4().to_string()})), 200, "lease"),
         (ack(json!({"transactionId": "unknown"})), 200, "rolled back"),
-        (
-            json!({"push_items": [{"queue": "q", "messageId": "a"}]}),
-            200,
-            "QDUP",
-        ),
+        (json!({"push_items": [{"queue": "q", "messageId": "a"}]}), 200, "QDUP"),
         (json!({"consumer_group": "other"}), 200, "lease"),
         (json!({"query_id": "unknown"}), 200, "not registered"),
-        (
-            json!({"push_items": [{"queue": "q", "transactionId": "a"}]}),
-            200,
-            "QDUP",
-        ),
+        (json!({"push_items": [{"queue": "q", "transactionId": "a"}]}), 200, "QDUP"),
         (ack(json!({"count": -1})), 400, "ack.count"),
         (json!({"query_id": OMITTED}), 400, "query_id"),
         (json!({"partition_id": ""}), 400, "partition_id"),
-        (
-            json!({"state_ops": [{"type": "merge", "key": "k"}]}),
-            400,
-            "state_ops[0].type",
-        ),
-        (
-            json!({"state_ops": [upsert(&"k".repeat(2_049), 1)]}),
-            400,
-            "state_ops[0].key",
-        ),
+        (json!({"state_ops": [{"type": "merge", "key": "k"}]}), 400, "state_ops[0].type"),
+        (json!({"state_ops": [upsert(&"k".repeat(2_049), 1)]}), 400, "state_ops[0].key"),
         (json!({"push_items": [{"queue": 1}]}), 400, "push_items[0]"),
     ] {
         let body = with(with(stream.ids.clone(), cycle.clone()), fields);
@@ -160,10 +130,7 @@ fn rejected_cycles_change_nothing() {
     }
     stream.commit(with(cycle.clone(), ack(json!({"status": "retry"}))));
     stream.assert_effects(&[]);
-    assert_eq!(
-        column(&stream.tenant.pop("q", POP), "transactionId"),
-        ["a", "b", "c"]
-    );
+    assert_eq!(column(&stream.tenant.pop("q", POP), "transactionId"), ["a", "b", "c"]);
 }
 
 #[test]
@@ -175,23 +142,15 @@ fn state_filters_combine() {
         upsert(early, json!({"windowEnd": 10})), upsert(late, json!({"windowEnd": 20})), upsert("x", json!([5])),
     ]}));
     for (filter, keys) in [
-        (
-            json!({"keys": [], "ripe_at_or_before": null}),
-            &["big", early, late, "x"][..],
-        ),
+        (json!({"keys": [], "ripe_at_or_before": null}), &["big", early, late, "x"][..]),
         (json!({"keys": ["x", "gone", "x"]}), &["x"]),
         (json!({"key_prefix": "w"}), &[early, late]),
         (json!({"ripe_at_or_before": 10}), &[early]),
-        (
-            json!({"keys": [late, "x"], "key_prefix": "w", "ripe_at_or_before": 20}),
-            &[late],
-        ),
+        (json!({"keys": [late, "x"], "key_prefix": "w", "ripe_at_or_before": 20}), &[late]),
     ] {
         assert_eq!(stream.keys(filter), keys);
     }
-    stream
-        .post("state/get", json!({"ripe_at_or_before": "now"}))
-        .expect(400);
+    stream.post("state/get", json!({"ripe_at_or_before": "now"})).expect(400);
     // The flush left the lease alone.
     stream.claim("busy");
 }
@@ -204,9 +163,7 @@ fn state_reads_fetch_only_the_selected_keys() {
     let begin = include_str!("../../../src/durable/query/sql/begin.sql");
     let read = include_str!("../../../src/durable/streams/sql/state.sql");
     client.batch_execute(fill).unwrap();
-    client
-        .batch_execute(&format!("{begin} PREPARE state AS {read}"))
-        .unwrap();
+    client.batch_execute(&format!("{begin} PREPARE state AS {read}")).unwrap();
     for filter in ["'{5555}', ''", "'{5555}', '5'", "'{}', '5555'"] {
         let sql = format!("EXECUTE state(1, 1, {filter}, NULL, 67108864)");
         assert_eq!(client.execute(&sql, &[]).unwrap(), 1);
@@ -226,10 +183,8 @@ fn reset_applies_only_to_a_changed_query() {
         (json!({"source_queue": "other"}), 409, false),
         (json!({"config_hash": "2", "reset": true}), 200, true),
     ] {
-        let response = stream
-            .tenant
-            .post("/streams/v1/queries", with(definition(), fields))
-            .expect(status);
+        let response =
+            stream.tenant.post("/streams/v1/queries", with(definition(), fields)).expect(status);
         assert_fields(
             &response,
             json!({"query_id": stream.ids["query_id"], "fresh": false, "reset": reset}),
@@ -242,10 +197,7 @@ fn reset_applies_only_to_a_changed_query() {
 #[test]
 fn reset_detaches_the_previous_source() {
     let stream = Stream::on(Tenant::new());
-    let moved = with(
-        definition(),
-        json!({"source_queue": "other", "reset": true}),
-    );
+    let moved = with(definition(), json!({"source_queue": "other", "reset": true}));
     stream.tenant.post("/streams/v1/queries", moved).expect(200);
     let response = stream.post("cycle", stream.cycle("c", 3)).expect(200);
     assert_eq!(response["code"], "not_found");
@@ -261,10 +213,7 @@ fn claims_exclude_pops_and_claims() {
     stream.tenant.post("push", push("q", "d")).expect(201);
     assert_eq!(stream.tenant.pop("q", POP), json!([]));
     stream.commit(stream.cycle("", 0));
-    assert_eq!(
-        stream.post("cycle", stream.cycle("", 0)).expect(200)["success"],
-        false
-    );
+    assert_eq!(stream.post("cycle", stream.cycle("", 0)).expect(200)["success"], false);
     stream.claim("backlog");
     assert_fields(
         &stream.tenant.pop("q", POP),
@@ -276,20 +225,11 @@ fn claims_exclude_pops_and_claims() {
 fn other_tenants_cannot_use_a_query() {
     let owner = Stream::on(Tenant::new());
     owner.commit(json!({"state_ops": [upsert("secret", 1)]}));
-    let other = Stream {
-        tenant: Tenant::new(),
-        ..owner
-    };
-    assert_eq!(
-        other.post("cycle", other.cycle("c", 3)).expect(200)["code"],
-        "not_found"
-    );
+    let other = Stream { tenant: Tenant::new(), ..owner };
+    assert_eq!(other.post("cycle", other.cycle("c", 3)).expect(200)["code"], "not_found");
     other.claim("missing");
     other.assert_effects(&[]);
-    assert_eq!(
-        other.post("state/partitions", json!({})).expect(200)["partitions"],
-        json!([])
-    );
+    assert_eq!(other.post("state/partitions", json!({})).expect(200)["partitions"], json!([]));
 }
 
 #[test]
@@ -299,10 +239,7 @@ fn state_is_listed_by_partition_and_deleted_with_the_queue() {
     stream.commit(stream.cycle("c", 3));
     stream
         .tenant
-        .post(
-            "push",
-            json!({"items": [{"queue": "q", "partition": "p", "payload": 1}]}),
-        )
+        .post("push", json!({"items": [{"queue": "q", "partition": "p", "payload": 1}]}))
         .expect(201);
     let second = stream.tenant.pop("q", POP)[0]["partitionId"].take();
     stream.commit(
@@ -318,10 +255,7 @@ fn state_is_listed_by_partition_and_deleted_with_the_queue() {
             json!({"limit": 1, "after": first}),
             json!({"partitions": [{"partition": "p"}], "next": OMITTED}),
         ),
-        (
-            json!({"untouched_for_ms": HOUR_MS}),
-            json!({"partitions": []}),
-        ),
+        (json!({"untouched_for_ms": HOUR_MS}), json!({"partitions": []})),
     ] {
         assert_fields(&stream.post("state/partitions", filter).expect(200), page);
     }
@@ -329,19 +263,12 @@ fn state_is_listed_by_partition_and_deleted_with_the_queue() {
         .database
         .execute("UPDATE queen.stream_state SET value = convert_to(repeat('1', 30000), 'UTF8')");
     assert_eq!(
-        stream
-            .post("state/get", json!({"partition_id": second}))
-            .expect(413)["code"],
+        stream.post("state/get", json!({"partition_id": second})).expect(413)["code"],
         "state_too_large"
     );
     stream.tenant.delete("resources/queues/q");
     eventually_within(WAIT_TIMEOUT, "the state is swept", || {
-        fixture
-            .database
-            .client()
-            .query("SELECT FROM queen.stream_state", &[])
-            .unwrap()
-            .is_empty()
+        fixture.database.client().query("SELECT FROM queen.stream_state", &[]).unwrap().is_empty()
     });
 }
 
@@ -352,9 +279,7 @@ fn batches_sort_in_offset_order() {
     let tenant = &stream.tenant;
     // Timers get their ids when they are scheduled, and these fire together in reverse order.
     let fire = |enabled: bool| {
-        tenant
-            .post("system/kv-timers", json!({"timersFireEnabled": enabled}))
-            .expect(200)
+        tenant.post("system/kv-timers", json!({"timersFireEnabled": enabled})).expect(200)
     };
     fire(false);
     tenant.batch("timers", json!([schedule("e", 2), schedule("d", 1)]));

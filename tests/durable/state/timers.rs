@@ -18,10 +18,7 @@ fn schedule_replaces_and_cancel_removes() {
         json!({"status": "rescheduled"}),
     );
     assert_ne!(first["messageId"], second["messageId"]);
-    assert_eq!(
-        second["deliverAt"],
-        format!("{:.6}", time(&second["deliverAt"]))
-    );
+    assert_eq!(second["deliverAt"], format!("{:.6}", time(&second["deliverAt"])));
     assert_fields(
         &tenant.get("timers/q/a/b"),
         with(
@@ -40,15 +37,8 @@ fn schedule_replaces_and_cancel_removes() {
         &tenant.delete("timers/q/a%2Fb?txn=x"),
         json!({"ok": true, "status": "cancelled", "txn": "second"}),
     );
-    tenant.run(
-        "timers",
-        cancel("a/b"),
-        json!({"ok": false, "status": "absent", "txn": null}),
-    );
-    assert_fields(
-        &tenant.peek("a/b"),
-        json!({"found": false, "queue": "q", "timerKey": "a/b"}),
-    );
+    tenant.run("timers", cancel("a/b"), json!({"ok": false, "status": "absent", "txn": null}));
+    assert_fields(&tenant.peek("a/b"), json!({"found": false, "queue": "q", "timerKey": "a/b"}));
 }
 
 #[test]
@@ -56,10 +46,7 @@ fn list_pages_and_counts() {
     let tenant = Tenant::new();
     let keys = ["B", "a%", "ab"];
     let [x, y, z] = keys.map(|key| schedule(key, HOUR_MS));
-    tenant.batch(
-        "timers",
-        json!([z, y, x, with(x.clone(), json!({"queue": "other"}))]),
-    );
+    tenant.batch("timers", json!([z, y, x, with(x.clone(), json!({"queue": "other"}))]));
     for (query, range, next) in [
         ("limit=&prefix=", 0..3, None),
         ("prefix=a&limit=1", 1..2, Some("a%")),
@@ -72,17 +59,12 @@ fn list_pages_and_counts() {
     ] {
         let page = tenant.get(&format!("timers/q?{query}"));
         assert_eq!(column(&page["rows"], "timerKey"), keys[range], "{query}");
-        assert_fields(
-            &page,
-            json!({"truncated": next.is_some(), "nextAfter": next}),
-        );
+        assert_fields(&page, json!({"truncated": next.is_some(), "nextAfter": next}));
     }
     assert_eq!(tenant.get("timers/q?mode=count&prefix=a")["count"], 2);
     assert_eq!(tenant.get("timers/q?mode=count&prefix=a%25")["count"], 1);
     for query in ["mode=x", "mode=count", "mode=count&prefix=a&limit=1"] {
-        tenant
-            .request("GET", &format!("timers/q?{query}"), "")
-            .expect(400);
+        tenant.request("GET", &format!("timers/q?{query}"), "").expect(400);
     }
 }
 
@@ -94,10 +76,7 @@ fn firing_creates_queue_and_wakes_long_poll() {
     tenant.delete("resources/queues/q");
     let timer = tenant.run(
         "timers",
-        with(
-            schedule("k", 0),
-            json!({"partition": "p", "delayMs": 300.5}),
-        ),
+        with(schedule("k", 0), json!({"partition": "p", "delayMs": 300.5})),
         json!({"status": "rescheduled"}),
     );
     let messages = tenant.pop("q", "wait=true&timeout=30000");
@@ -124,11 +103,7 @@ fn due_timers_fire_immediately_and_are_deduplicated() {
     }
     tenant.batch(
         "timers",
-        json!([
-            schedule("a", 1),
-            schedule("c", 1),
-            with(schedule("d", 1), json!({"txn": "c"}))
-        ]),
+        json!([schedule("a", 1), schedule("c", 1), with(schedule("d", 1), json!({"txn": "c"}))]),
     );
     tenant.wait_until_fired();
     assert_eq!(tenant.consume(), ["c"]);
@@ -155,10 +130,7 @@ fn payloads_are_decoded() {
         (payload(string_of(MIB).to_string()), string_of(MIB)),
     ] {
         for delay_ms in [0, 1] {
-            tenant.batch(
-                "timers",
-                json!([with(schedule("k", delay_ms), fields.clone())]),
-            );
+            tenant.batch("timers", json!([with(schedule("k", delay_ms), fields.clone())]));
             assert!(
                 column(&tenant.pop("q", "wait=true&autoAck=true"), "data")
                     == std::slice::from_ref(&data)
@@ -216,13 +188,7 @@ fn backlog_fires_in_due_order() {
         }
     }
     tenant.wait_until_fired();
-    assert!(
-        tenant
-            .consume()
-            .iter()
-            .map(|id| due.remove(&id.to_string()).unwrap())
-            .is_sorted()
-    );
+    assert!(tenant.consume().iter().map(|id| due.remove(&id.to_string()).unwrap()).is_sorted());
     assert_eq!(due.len(), 0);
 }
 
@@ -246,13 +212,9 @@ fn failures_back_off_then_dead_letter() {
     let tenant = Tenant::new();
     tenant.configure(json!({"maxSize": 1}));
     tenant.post("push", push("q", "filler")).expect(201);
-    let timers = tenant.batch(
-        "timers",
-        json!([schedule("dead", 1), schedule("a", 1), schedule("b", 1)]),
-    );
-    eventually_within(WAIT_TIMEOUT, "the timers fail", || {
-        tenant.peek("b")["attempts"] != 0
-    });
+    let timers =
+        tenant.batch("timers", json!([schedule("dead", 1), schedule("a", 1), schedule("b", 1)]));
+    eventually_within(WAIT_TIMEOUT, "the timers fail", || tenant.peek("b")["attempts"] != 0);
     assert!(tenant.peek("b")["lastError"].is_string());
     assert_eq!(tenant.delete("timers/q/a")["status"], "cancelled");
     tenant.batch("timers", json!([schedule("b", HOUR_MS)]));
@@ -276,10 +238,7 @@ fn failures_back_off_then_dead_letter() {
 fn invalid_operation_rejects_batch() {
     let tenant = Tenant::new();
     let send = |fields| {
-        tenant.post(
-            "timers",
-            json!([schedule("valid", HOUR_MS), with(schedule("k", 1), fields)]),
-        )
+        tenant.post("timers", json!([schedule("valid", HOUR_MS), with(schedule("k", 1), fields)]))
     };
     for (field, value) in [
         ("op", json!("fire")),
@@ -301,30 +260,15 @@ fn invalid_operation_rejects_batch() {
     ] {
         let error = send(json!({field: value})).expect(400);
         assert_eq!(error["error"], "timers_bad_request");
-        assert!(
-            error["detail"].to_string().contains(field),
-            "{field}: {error}"
-        );
+        assert!(error["detail"].to_string().contains(field), "{field}: {error}");
     }
     for (fields, status, error) in [
         (cancel("valid"), 400, "timers_bad_request"),
         (json!({"payloadZstd": true}), 400, "timers_bad_request"),
-        (
-            json!({"delayMs": HORIZON_MS + 1}),
-            403,
-            "timer_horizon_exceeded",
-        ),
-        (
-            payload(string_of(MIB + 1).to_string()),
-            413,
-            "payload_too_large",
-        ),
+        (json!({"delayMs": HORIZON_MS + 1}), 403, "timer_horizon_exceeded"),
+        (payload(string_of(MIB + 1).to_string()), 413, "payload_too_large"),
         // Decoding would fail with 400, so this shows that the size is checked first.
-        (
-            json!({"payload": "!".repeat(2 * MIB)}),
-            413,
-            "payload_too_large",
-        ),
+        (json!({"payload": "!".repeat(2 * MIB)}), 413, "payload_too_large"),
         (compressed_digits(10_000, 100_000), 413, "payload_too_large"),
     ] {
         assert_eq!(send(fields).expect(status)["error"], error);
@@ -343,45 +287,22 @@ fn encrypted_timer_waits_for_its_key() {
     let mut fixture = start(&settings);
     let mut tenant = Tenant::on(&fixture.broker);
     tenant.configure(json!({"encryptionEnabled": true}));
-    tenant
-        .post("system/kv-timers", json!({"timersFireEnabled": false}))
-        .expect(200);
+    tenant.post("system/kv-timers", json!({"timersFireEnabled": false})).expect(200);
     // The queue's options must apply even when they are not cached.
     tenant.restart(&mut fixture, &settings);
     let secret = |key| with(schedule(key, 1), payload("\"swordfish\""));
     tenant.batch("timers", json!([secret("a")]));
-    tenant
-        .post("transaction", transaction(json!({"timers": [secret("b")]})))
-        .expect(200);
-    tenant
-        .post(
-            "timers",
-            json!([with(secret("c"), json!({"encrypted": true}))]),
-        )
-        .expect(400);
+    tenant.post("transaction", transaction(json!({"timers": [secret("b")]}))).expect(200);
+    tenant.post("timers", json!([with(secret("c"), json!({"encrypted": true}))])).expect(400);
     let encrypted =
         "SELECT FROM queen.timer WHERE timer::text !~ ('swordfish|' || encode('swordfish', 'hex'))";
-    assert_eq!(
-        fixture.database.client().execute(encrypted, &[]).unwrap(),
-        2
-    );
+    assert_eq!(fixture.database.client().execute(encrypted, &[]).unwrap(), 2);
 
     tenant.restart(&mut fixture, &[]);
-    tenant
-        .post("system/kv-timers", json!({"timersFireEnabled": true}))
-        .expect(200);
-    tenant.batch(
-        "timers",
-        json!([with(schedule("k", 1), json!({"queue": "plain"}))]),
-    );
-    assert_fields(
-        &tenant.pop("plain", "wait=true"),
-        json!([{"transactionId": "k"}]),
-    );
-    assert_fields(
-        &tenant.get("timers/q")["rows"][0],
-        json!({"timerKey": "a", "attempts": 0}),
-    );
+    tenant.post("system/kv-timers", json!({"timersFireEnabled": true})).expect(200);
+    tenant.batch("timers", json!([with(schedule("k", 1), json!({"queue": "plain"}))]));
+    assert_fields(&tenant.pop("plain", "wait=true"), json!([{"transactionId": "k"}]));
+    assert_fields(&tenant.get("timers/q")["rows"][0], json!({"timerKey": "a", "attempts": 0}));
 
     tenant.restart(&mut fixture, &settings);
     tenant.wait_until_fired();

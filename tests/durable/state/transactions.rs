@@ -22,25 +22,12 @@ fn commit(tenant: &Tenant, fields: Value) -> Value {
 /// Checks that a transaction fails without changing keys that start with `k`, or queue `q`.
 #[track_caller]
 fn roll_back(tenant: &Tenant, fields: Value, reason: &str) -> Value {
-    let state = || {
-        (
-            tenant.batch("kv", json!([get("k"), get_prefix("k")])),
-            tenant.get("timers/q"),
-        )
-    };
+    let state = || (tenant.batch("kv", json!([get("k"), get_prefix("k")])), tenant.get("timers/q"));
     let before = state();
     let status = if reason == "bad_request" { 400 } else { 200 };
-    let body = tenant
-        .post("transaction", transaction(fields))
-        .expect(status);
-    assert_fields(
-        &body,
-        json!({"success": false, "reason": reason, "results": []}),
-    );
-    assert!(
-        status == 400 || body["error"].to_string().contains("rolled back"),
-        "{body}"
-    );
+    let body = tenant.post("transaction", transaction(fields)).expect(status);
+    assert_fields(&body, json!({"success": false, "reason": reason, "results": []}));
+    assert!(status == 400 || body["error"].to_string().contains("rolled back"), "{body}");
     assert_eq!(state(), before);
     assert_eq!(tenant.pop("q", ""), json!([]));
     body
@@ -77,16 +64,10 @@ fn step_commits_once() {
     roll_back(&tenant, step(&ack, "k2"), "duplicate");
     roll_back(
         &tenant,
-        step(
-            &with(ack.clone(), json!({"transactionId": "unknown"})),
-            "k2",
-        ),
+        step(&with(ack.clone(), json!({"transactionId": "unknown"})), "k2"),
         "rejected_ack",
     );
-    commit(
-        &tenant,
-        json!({"operations": [ack], "kv": null, "timers": null}),
-    );
+    commit(&tenant, json!({"operations": [ack], "kv": null, "timers": null}));
 }
 
 #[test]
@@ -123,10 +104,7 @@ fn only_required_operations_roll_back() {
 fn one_lost_lease_rolls_back() {
     let tenant = Tenant::new();
     let (lost, valid) = (leased(&tenant, "a", 1), leased(&tenant, "b", 60));
-    assert_fields(
-        &tenant.pop("a", "wait=true"),
-        json!([{"transactionId": "input"}]),
-    );
+    assert_fields(&tenant.pop("a", "wait=true"), json!([{"transactionId": "input"}]));
     let body = roll_back(
         &tenant,
         json!({"operations": [valid, lost], "kv": [put("k", 1)]}),
@@ -150,31 +128,15 @@ fn invalid_parts_change_nothing() {
         (json!({"kv": {}}), "bad_request"),
         (json!({"timers": 1}), "bad_request"),
         (json!({"kv": numbered(65, get)}), "bad_request"),
-        (
-            json!({"kv": [{"op": "getMany", "ns": "n", "keys": vec!["k"; 257]}]}),
-            "bad_request",
-        ),
-        (
-            json!({"timers": [schedule("t", 1), cancel("t")]}),
-            "bad_request",
-        ),
-        (
-            json!({"timers": [schedule("t", HORIZON_MS + 1)]}),
-            "timer_horizon_exceeded",
-        ),
+        (json!({"kv": [{"op": "getMany", "ns": "n", "keys": vec!["k"; 257]}]}), "bad_request"),
+        (json!({"timers": [schedule("t", 1), cancel("t")]}), "bad_request"),
+        (json!({"timers": [schedule("t", HORIZON_MS + 1)]}), "timer_horizon_exceeded"),
         (json!({"timers": [oversized]}), "payload_too_large"),
-        (
-            json!({"kv": [put("k", string_of(65_537))]}),
-            "payload_too_large",
-        ),
+        (json!({"kv": [put("k", string_of(65_537))]}), "payload_too_large"),
     ] {
         roll_back(&tenant, step(fields), reason);
     }
-    let body = roll_back(
-        &tenant,
-        step(json!({"kv": [get_prefix("k")]})),
-        "bad_request",
-    );
+    let body = roll_back(&tenant, step(json!({"kv": [get_prefix("k")]})), "bad_request");
     assert!(body["error"].to_string().contains("prefix"), "{body}");
 }
 
@@ -196,10 +158,7 @@ fn state_survives_kill() {
     // No stored row has the highest version after this.
     let deleted = tenant.write(put("deleted", 1));
     tenant.delete("kv/n/deleted");
-    tenant.batch(
-        "timers",
-        json!([schedule("late", 300), schedule("fired", 300)]),
-    );
+    tenant.batch("timers", json!([schedule("late", 300), schedule("fired", 300)]));
     fixture.broker.kill();
     poll::sleep(Duration::from_millis(300));
     tenant.restart(&mut fixture, &[]);

@@ -4,10 +4,7 @@
 use super::*;
 
 fn item(id: &str, fields: Value) -> Value {
-    with(
-        json!({"queue": "q", "transactionId": id, "payload": id}),
-        fields,
-    )
+    with(json!({"queue": "q", "transactionId": id, "payload": id}), fields)
 }
 
 impl Tenant {
@@ -34,12 +31,7 @@ impl Tenant {
 }
 
 fn select(fixture: &Fixture, query: &str) -> i64 {
-    fixture
-        .database
-        .client()
-        .query_one(query, &[])
-        .unwrap()
-        .get(0)
+    fixture.database.client().query_one(query, &[]).unwrap().get(0)
 }
 
 #[track_caller]
@@ -72,15 +64,9 @@ fn expiry_is_visible_and_survives_a_restart() {
             "resources/queues/q/depth",
             json!({"pending": 2, "partitions": [{"pending": 2}], "expired": {"dlq": 1}}),
         ),
-        (
-            "resources/partitions",
-            json!({"partitions": [{"pending": 2}]}),
-        ),
+        ("resources/partitions", json!({"partitions": [{"pending": 2}]})),
         ("consumer-groups", json!([{"totalLag": 2}])),
-        (
-            "consumer-groups/lagging?minLagSeconds=0",
-            json!([{"offset_lag": 2}]),
-        ),
+        ("consumer-groups/lagging?minLagSeconds=0", json!([{"offset_lag": 2}])),
     ] {
         assert_fields(&tenant.get(path), expected);
     }
@@ -141,31 +127,18 @@ fn transactions_timers_and_the_spool_carry_ttls() {
     tenant.configure(
         json!({"onExpired": "forward", "expiredQueue": "late", "encryptionEnabled": true}),
     );
-    let operation = item(
-        "a",
-        json!({"type": "push", "ttlMs": 200, "payload": string_of(2 * MIB)}),
-    );
+    let operation = item("a", json!({"type": "push", "ttlMs": 200, "payload": string_of(2 * MIB)}));
     let timer = with(schedule("b", 100), json!({"ttlMs": 200}));
     assert_eq!(
         tenant
-            .post(
-                "transaction",
-                json!({"operations": [operation], "timers": [timer]})
-            )
+            .post("transaction", json!({"operations": [operation], "timers": [timer]}))
             .expect(200)["success"],
         true
     );
     tenant.wait_for("resources/queues/q", json!({"expired": {"forwarded": 2}}));
-    tenant
-        .post("system/maintenance", json!({"enabled": true}))
-        .expect(200);
-    assert_eq!(
-        tenant.push_items(json!([item("c", json!({"ttlMs": 0}))]))[0]["status"],
-        "buffered"
-    );
-    tenant
-        .post("system/maintenance", json!({"enabled": false}))
-        .expect(200);
+    tenant.post("system/maintenance", json!({"enabled": true})).expect(200);
+    assert_eq!(tenant.push_items(json!([item("c", json!({"ttlMs": 0}))]))[0]["status"], "buffered");
+    tenant.post("system/maintenance", json!({"enabled": false})).expect(200);
     tenant.wait_for(
         "resources/queues/q",
         json!({"expired": {"forwarded": 3, "dlq": 0}, "totals": {"pending": 0}}),
@@ -174,10 +147,7 @@ fn transactions_timers_and_the_spool_carry_ttls() {
         column(&tenant.pop("late", ""), "data")
             == [string_of(2 * MIB), json!({"n": 1}), json!("c")]
     );
-    assert_eq!(
-        tenant.push_items(json!([item("a", json!({}))]))[0]["status"],
-        "duplicate"
-    );
+    assert_eq!(tenant.push_items(json!([item("a", json!({}))]))[0]["status"], "duplicate");
 }
 
 #[test]
@@ -201,10 +171,7 @@ fn conflation_delivers_the_newest_live_message() {
         item("c", json!({"ttlMs": 0}))
     ]));
     assert_eq!(
-        column(
-            &tenant.pop("q", "consumerGroup=g&subscriptionMode=all&conflation=true"),
-            "data"
-        ),
+        column(&tenant.pop("q", "consumerGroup=g&subscriptionMode=all&conflation=true"), "data"),
         ["b"]
     );
 }
@@ -231,17 +198,8 @@ fn new_limits_reach_every_cold_partition() {
 fn seek_does_not_postpone_expiry() {
     let fixture = start(&[]);
     let tenant = Tenant::on(&fixture.broker);
-    let seek = || {
-        tenant
-            .post("consumer-groups/g/queues/q/seek", json!({"offset": 0}))
-            .expect(200)
-    };
-    let pop = |query| {
-        tenant.pop(
-            "q",
-            &format!("consumerGroup=g&subscriptionMode=all&{query}"),
-        )
-    };
+    let seek = || tenant.post("consumer-groups/g/queues/q/seek", json!({"offset": 0})).expect(200);
+    let pop = |query| tenant.pop("q", &format!("consumerGroup=g&subscriptionMode=all&{query}"));
     let pause = || crate::support::poll::sleep(std::time::Duration::from_secs(1));
     tenant.push_items(json!([item("a", json!({}))]));
     pop("autoAck=true");
@@ -263,18 +221,12 @@ fn seek_does_not_postpone_expiry() {
 fn seek_does_not_make_expired_messages_pending() {
     let fixture = start(&[]);
     let tenant = Tenant::on(&fixture.broker);
-    tenant.push_items(numbered(600, |id| {
-        item(id, json!({"ttlMs": id.ends_with('5').then_some(0)}))
-    }));
+    tenant
+        .push_items(numbered(600, |id| item(id, json!({"ttlMs": id.ends_with('5').then_some(0)}))));
     wait_for_checks(&fixture);
-    tenant.pop(
-        "q",
-        "consumerGroup=g&subscriptionMode=all&autoAck=true&batch=1000",
-    );
+    tenant.pop("q", "consumerGroup=g&subscriptionMode=all&autoAck=true&batch=1000");
     for (offset, pending) in [(0, 540), (100, 450)] {
-        tenant
-            .post("consumer-groups/g/queues/q/seek", json!({"offset": offset}))
-            .expect(200);
+        tenant.post("consumer-groups/g/queues/q/seek", json!({"offset": offset})).expect(200);
         wait_for_checks(&fixture);
         tenant.wait_for(
             "resources/queues/q",
@@ -294,10 +246,7 @@ fn rewound_group_gets_dead_letters_only_for_live_messages() {
         let tenant = Tenant::on(&fixture.broker);
         let pop = || tenant.pop("q", "consumerGroup=g&subscriptionMode=all&autoAck=true");
         pop();
-        tenant.push_items(json!([
-            item("a", json!({})),
-            item("b", json!({"ttlMs": 0}))
-        ]));
+        tenant.push_items(json!([item("a", json!({})), item("b", json!({"ttlMs": 0}))]));
         pop();
         wait_for_checks(&fixture);
         let path = format!("consumer-groups/{path}");
@@ -325,10 +274,7 @@ fn late_sweep_neither_revives_messages_nor_keeps_a_queue_full() {
     assert_eq!(tenant.pop("q", ""), json!([]));
 
     tenant.configure(json!({"maxSize": 2}));
-    tenant.push_items(json!([
-        item("b", json!({})),
-        item("c", json!({"ttlMs": 200}))
-    ]));
+    tenant.push_items(json!([item("b", json!({})), item("c", json!({"ttlMs": 200}))]));
     let push = json!({"items": [item("d", json!({"partition": "other"}))]});
     eventually_within(WAIT_TIMEOUT, "the expired message makes space", || {
         tenant.post("push", &push).status == 201
@@ -363,20 +309,14 @@ fn new_leader_continues_expiry() {
     });
     let ack = json!({"status": "completed", "consumerGroup": "working", "transactionId": "leased",
         "partitionId": leased["partitionId"], "leaseId": leased["leaseId"]});
-    assert_fields(
-        &tenant.post("ack", ack).expect(200),
-        json!([{"success": true}]),
-    );
+    assert_fields(&tenant.post("ack", ack).expect(200), json!([{"success": true}]));
     tenant.wait_for_queues(&["q"]);
     tenant.wait_for(
         "resources/queues/q",
         json!({"expired": {"dlq": 10_001}, "totals": {"pending": 0}}),
     );
     assert_eq!(count("count(*)"), 10_001);
-    assert_eq!(
-        count("count(DISTINCT (group_name, message_offset))"),
-        10_001
-    );
+    assert_eq!(count("count(DISTINCT (group_name, message_offset))"), 10_001);
 }
 
 #[test]
@@ -389,12 +329,7 @@ fn queue_does_not_expire_while_pops_are_paused() {
     };
     set_paused(true);
     tenant.configure(json!({"queueExpiresMs": 200}));
-    let due_us = || {
-        select(
-            &fixture,
-            "SELECT coalesce(max(due_us), 0) FROM queen.expiry_check",
-        )
-    };
+    let due_us = || select(&fixture, "SELECT coalesce(max(due_us), 0) FROM queen.expiry_check");
     let first_us = due_us();
     eventually_within(WAIT_TIMEOUT, "the expiry is postponed twice", || {
         due_us() >= first_us + 400_000
@@ -417,29 +352,16 @@ fn only_consumers_keep_a_queue() {
     tenant.wait_for("dlq", json!({"total": 1}));
     tenant.restart(&mut fixture, &[]);
     let polls = ["pop?namespace=ns&", "pop/queue/polled?"].map(|target| {
-        let mut client = fixture
-            .broker
-            .plain_client()
-            .with_header("x-queen-tenant", &tenant.id);
-        client.send(
-            "GET",
-            &format!("/api/v1/{target}wait=true&timeout=200000"),
-            None,
-        );
+        let mut client = fixture.broker.plain_client().with_header("x-queen-tenant", &tenant.id);
+        client.send("GET", &format!("/api/v1/{target}wait=true&timeout=200000"), None);
         client
     });
     eventually_within(WAIT_TIMEOUT, "both pops wait", || {
-        fixture
-            .broker
-            .sample(r#"queen_parked_long_polls{queue="*"}"#)
-            == 2.0
+        fixture.broker.sample(r#"queen_parked_long_polls{queue="*"}"#) == 2.0
     });
     for queue in queues {
         tenant
-            .post(
-                "configure",
-                json!({"queue": queue, "options": {"queueExpiresMs": 300}}),
-            )
+            .post("configure", json!({"queue": queue, "options": {"queueExpiresMs": 300}}))
             .expect(200);
     }
     eventually_within(WAIT_TIMEOUT, "a push creates the queue again", || {
@@ -452,10 +374,7 @@ fn only_consumers_keep_a_queue() {
         &tenant.get("dlq?queue=q"),
         json!({"messages": [{"data": "dead", "partition": "p"}]}),
     );
-    assert_eq!(
-        tenant.post("dlq/replay", json!({"queue": "q"})).expect(200)["moved"],
-        1
-    );
+    assert_eq!(tenant.post("dlq/replay", json!({"queue": "q"})).expect(200)["moved"], 1);
     assert_eq!(column(&tenant.pop("q", ""), "partition"), ["p", "p"]);
 }
 
@@ -472,24 +391,16 @@ fn policies_apply_to_existing_and_future_queues() {
             .expect(200)
     };
     tenant.configure(json!({"ttlMs": HOUR_MS}));
-    tenant.push_items(json!([
-        item("a", json!({})),
-        item("b", json!({"queue": "other"}))
-    ]));
+    tenant.push_items(json!([item("a", json!({})), item("b", json!({"queue": "other"}))]));
     set("^q", json!({"message-ttl": 100}));
-    tenant.wait_for(
-        "resources/queues/q",
-        json!({"options": {"ttlMs": 100}, "expired": {"dlq": 1}}),
-    );
+    tenant
+        .wait_for("resources/queues/q", json!({"options": {"ttlMs": 100}, "expired": {"dlq": 1}}));
     assert!(
         tenant.push_items(json!([item("c", json!({"queue": "q2"}))]))[0]["expiresAt"].is_string()
     );
     set("^q2", json!({"expires": 100}));
     tenant.wait_for_queues(&["other", "q"]);
-    assert_eq!(
-        tenant.get("resources/queues/q")["options"]["ttlMs"],
-        HOUR_MS
-    );
+    assert_eq!(tenant.get("resources/queues/q")["options"]["ttlMs"], HOUR_MS);
 }
 
 #[test]
@@ -509,10 +420,7 @@ fn policy_expires_the_groups_of_a_queue_that_was_only_popped() {
     let policy = json!({"pattern": "^inbox", "definition": {"expires": 100}});
     tenant.request("PUT", "policies/p", policy).expect(200);
     wait_for_expiry();
-    for start in [
-        "subscriptionMode=new",
-        "subscriptionFrom=2020-01-01T00:00:00Z",
-    ] {
+    for start in ["subscriptionMode=new", "subscriptionFrom=2020-01-01T00:00:00Z"] {
         tenant.pop("inbox.later", &format!("consumerGroup=g&{start}"));
         wait_for_expiry();
     }
@@ -532,31 +440,11 @@ fn invalid_values_change_nothing() {
         (json!({"ttlMs": -1}), "ttl_negative", "ttlMs"),
         (json!({"ttlMs": "60000"}), "ttl_not_integer", "ttlMs"),
         (json!({"ttlSeconds": 5.0}), "ttl_not_integer", "ttlSeconds"),
-        (
-            json!({"ttlMs": 6_779_303_336_614_035_452_u64}),
-            "ttl_too_large",
-            "ttlMs",
-        ),
-        (
-            json!({"ttlMs": 1, "ttlSeconds": 1}),
-            "ttl_conflict",
-            "ttlMs",
-        ),
-        (
-            json!({"queueExpiresMs": 0}),
-            "queue_expires_too_small",
-            "queueExpiresMs",
-        ),
-        (
-            json!({"onExpired": "trash"}),
-            "on_expired_unknown",
-            "onExpired",
-        ),
-        (
-            json!({"onExpired": "forward"}),
-            "expired_queue_required",
-            "expiredQueue",
-        ),
+        (json!({"ttlMs": 6_779_303_336_614_035_452_u64}), "ttl_too_large", "ttlMs"),
+        (json!({"ttlMs": 1, "ttlSeconds": 1}), "ttl_conflict", "ttlMs"),
+        (json!({"queueExpiresMs": 0}), "queue_expires_too_small", "queueExpiresMs"),
+        (json!({"onExpired": "trash"}), "on_expired_unknown", "onExpired"),
+        (json!({"onExpired": "forward"}), "expired_queue_required", "expiredQueue"),
         (
             json!({"onExpired": "dlq", "expiredQueue": "r"}),
             "expired_queue_not_allowed",
@@ -567,30 +455,15 @@ fn invalid_values_change_nothing() {
             "expired_queue_self",
             "expiredQueue",
         ),
-        (
-            json!({"x-message-ttl": 1}),
-            "unknown_option",
-            "x-message-ttl",
-        ),
+        (json!({"x-message-ttl": 1}), "unknown_option", "x-message-ttl"),
     ] {
-        let error = tenant
-            .post("configure", json!({"queue": "q", "options": fields}))
-            .expect(400);
-        assert_fields(
-            &error,
-            json!({"code": code, "field": format!("options.{field}")}),
-        );
+        let error = tenant.post("configure", json!({"queue": "q", "options": fields})).expect(400);
+        assert_fields(&error, json!({"code": code, "field": format!("options.{field}")}));
         if field.starts_with("ttl") {
             let error = tenant
-                .post(
-                    "push",
-                    json!({"items": [item("a", json!({})), item("b", fields)]}),
-                )
+                .post("push", json!({"items": [item("a", json!({})), item("b", fields)]}))
                 .expect(400);
-            assert_fields(
-                &error,
-                json!({"code": code, "field": format!("items[1].{field}")}),
-            );
+            assert_fields(&error, json!({"code": code, "field": format!("items[1].{field}")}));
         }
     }
     tenant.wait_for_queues(&[]);

@@ -15,25 +15,14 @@ pub(crate) fn checks() -> Vec<Check> {
 
 /// A request for each route. The body is everything after the head, so mutations can resize it.
 pub(crate) fn seeds() -> impl Iterator<Item = String> {
-    let routes = requests::listed()
-        .chain(requests::generated())
-        .map(|sample| {
-            let text = format!(
-                "{} {} HTTP/1.0\r\n\r\n{}",
-                sample.method, sample.target, sample.body
-            );
-            let numbers = ["$PARTITION", "$DEAD_LETTER", "$QUERY", "$LOCK"];
-            numbers
-                .iter()
-                .fold(text.replace("$LEASE", UUID), |text, name| {
-                    text.replace(name, "17")
-                })
-        });
+    let routes = requests::listed().chain(requests::generated()).map(|sample| {
+        let text = format!("{} {} HTTP/1.0\r\n\r\n{}", sample.method, sample.target, sample.body);
+        let numbers = ["$PARTITION", "$DEAD_LETTER", "$QUERY", "$LOCK"];
+        numbers.iter().fold(text.replace("$LEASE", UUID), |text, name| text.replace(name, "17"))
+    });
     let headers =
         format!("host: a.localhost:1\r\norigin: http://a.localhost:1\r\nx-queen-tenant: {UUID}");
-    routes.chain([format!(
-        "GET /api/v1/pop?task=a HTTP/1.1\r\n{headers}\r\n\r\n"
-    )])
+    routes.chain([format!("GET /api/v1/pop?task=a HTTP/1.1\r\n{headers}\r\n\r\n")])
 }
 
 /// An accepted request is still valid after forwarding, and an error has the documented shape.

@@ -66,12 +66,8 @@ pub(crate) fn record() -> Record {
 
 fn sign(claims: &[u8], secret: &[u8]) -> Option<String> {
     let claims: Value = serde_json::from_slice(claims).ok()?;
-    jsonwebtoken::encode(
-        &Header::default(),
-        &claims,
-        &EncodingKey::from_secret(secret).unwrap(),
-    )
-    .ok()
+    jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(secret).unwrap())
+        .ok()
 }
 
 fn is_accepted(token: &[u8]) -> bool {
@@ -87,16 +83,9 @@ fn is_accepted(token: &[u8]) -> bool {
     };
     let keys = KeyStore::fixed(DecodingKey::from_secret(SECRET).unwrap());
     let authenticator = Authenticator::new(Arc::new(TokenVerifier::new(settings, keys)));
-    let request = [
-        b"GET / HTTP/1.0\r\nauthorization: Bearer ",
-        token,
-        b"\r\n\r\n",
-    ]
-    .concat();
+    let request = [b"GET / HTTP/1.0\r\nauthorization: Bearer ", token, b"\r\n\r\n"].concat();
     with_head(&request, |head, _| {
-        authenticator
-            .authorize(head, Some(Access::Authenticated))
-            .is_ok()
+        authenticator.authorize(head, Some(Access::Authenticated)).is_ok()
     }) == Some(true)
 }
 
@@ -120,21 +109,12 @@ fn key_set(data: &[u8]) {
 fn segment(data: &[u8]) {
     let decoded = Vec::from_iter(records(&Bytes::copy_from_slice(data)));
     let ids = Vec::from_iter(transaction_ids(data));
-    assert!(
-        decoded
-            .iter()
-            .enumerate()
-            .all(|(index, record)| record.transaction_id == ids[index])
-    );
+    assert!(decoded.iter().enumerate().all(|(index, record)| record.transaction_id == ids[index]));
     assert!(records(&SegmentWriter::pack(&decoded)).eq(decoded));
 }
 
 fn zstd(data: &[u8]) {
-    let format = PayloadFormat {
-        zstd: true,
-        client_encrypted: false,
-        bytes: 0,
-    };
+    let format = PayloadFormat { zstd: true, client_encrypted: false, bytes: 0 };
     assert!(format.decode(&Bytes::copy_from_slice(data)).is_ok() || !ZSTD_FRAMES.contains(&data));
 }
 

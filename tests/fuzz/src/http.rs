@@ -64,11 +64,7 @@ fn cut_point(data: &[u8]) -> Option<(usize, &[u8])> {
 /// An owned, comparable [`ParsedHead`].
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
-    Complete {
-        summary: String,
-        fields: Vec<(Vec<u8>, Vec<u8>)>,
-        length: usize,
-    },
+    Complete { summary: String, fields: Vec<(Vec<u8>, Vec<u8>)>, length: usize },
     Partial,
     Bad(ParseError),
 }
@@ -106,10 +102,7 @@ fn check_complete(input: &[u8], head: &Head<'_>, length: usize) {
     assert!(!head.path.is_empty());
     assert!(head.path[0] == b'/' || matches!(head.method, Method::Options | Method::Connect));
     for part in [head.path, head.query.unwrap_or_default()] {
-        assert!(
-            part.iter()
-                .all(|byte| byte.is_ascii_graphic() && *byte != b'#')
-        );
+        assert!(part.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'#'));
     }
     assert_ne!(decode_path_segment(head.path), Err(ParseError::BAD_ESCAPE));
     for pair in form_pairs(head.query.unwrap_or_default()) {
@@ -139,10 +132,7 @@ fn head(data: &[u8]) {
     let whole = parse(input, &mut HeadScan::default());
     if let Outcome::Complete { length, .. } = whole {
         assert_eq!(parse(&input[..length], &mut HeadScan::default()), whole);
-        assert_eq!(
-            parse(&input[..length - 1], &mut HeadScan::default()),
-            Outcome::Partial
-        );
+        assert_eq!(parse(&input[..length - 1], &mut HeadScan::default()), Outcome::Partial);
     }
     let mut scan = HeadScan::default();
     let front = parse(&input[..cut], &mut scan);
@@ -155,11 +145,7 @@ fn head(data: &[u8]) {
         // The error may be delayed until the end of the head, but must be the same.
         let mut ended = input.to_vec();
         ended.extend_from_slice(b"\r\n\r\n");
-        assert_eq!(
-            parse(&ended, &mut scan),
-            whole,
-            "the error depends on the split"
-        );
+        assert_eq!(parse(&ended, &mut scan), whole, "the error depends on the split");
         return;
     }
     assert_eq!(resumed, whole, "the head depends on the split");
@@ -177,19 +163,13 @@ fn decode(limit_bytes: u64, pieces: &[&[u8]]) -> (Result<Option<usize>, ParseErr
                 assert!(progress.complete || progress.consumed == piece.len());
                 consumed += progress.consumed;
                 if progress.complete {
-                    let after = decoder
-                        .decode(b"x", &mut body)
-                        .expect("nothing follows the end");
+                    let after = decoder.decode(b"x", &mut body).expect("nothing follows the end");
                     assert_eq!(after.consumed, 0);
                     return (Ok(Some(consumed)), body);
                 }
             }
             Err(err) => {
-                assert_eq!(
-                    decoder.decode(piece, &mut body),
-                    Err(err),
-                    "errors must be sticky"
-                );
+                assert_eq!(decoder.decode(piece, &mut body), Err(err), "errors must be sticky");
                 return (Err(err), body);
             }
         }
@@ -207,26 +187,14 @@ fn chunked_body(data: &[u8]) {
         return;
     };
     let cut = cut.min(input.len());
-    let limit_bytes = if limit == 255 {
-        u64::MAX
-    } else {
-        u64::from(limit)
-    };
+    let limit_bytes = if limit == 255 { u64::MAX } else { u64::from(limit) };
     let whole = decode(limit_bytes, &[input]);
     assert!(whole.1.len() as u64 <= limit_bytes);
     assert!(whole.1.len() <= input.len());
     let (front, back) = input.split_at(cut);
-    assert_eq!(
-        decode(limit_bytes, &[front, back]),
-        whole,
-        "the body depends on the split"
-    );
+    assert_eq!(decode(limit_bytes, &[front, back]), whole, "the body depends on the split");
     let bytes: Vec<&[u8]> = input.chunks(1).collect();
-    assert_eq!(
-        decode(limit_bytes, &bytes),
-        whole,
-        "byte-by-byte decoding differs"
-    );
+    assert_eq!(decode(limit_bytes, &bytes), whole, "byte-by-byte decoding differs");
     if let Ok(Some(consumed)) = whole.0 {
         assert_eq!(decode(limit_bytes, &[&input[..consumed]]), whole);
         assert!(input[..consumed].ends_with(b"\r\n"));
@@ -247,9 +215,7 @@ fn encode(text: &str, is_form: bool) -> String {
 
 /// Checks that a decoded query survives an encode and decode round trip.
 fn query(data: &[u8]) {
-    let pieces = data
-        .split(|&byte| byte == b'&')
-        .filter(|piece| !piece.is_empty());
+    let pieces = data.split(|&byte| byte == b'&').filter(|piece| !piece.is_empty());
     assert_eq!(form_pairs(data).count(), pieces.count());
     for pair in form_pairs(data) {
         match pair {

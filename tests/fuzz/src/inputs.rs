@@ -64,11 +64,7 @@ fn input(random: &mut Random, corpus: &[&[u8]]) -> Vec<u8> {
 /// Runs each check of a target on its seeds and on `runs` generated inputs.
 pub(crate) fn run(name: &str, runs: u64) {
     for check in Target::named(name).0 {
-        run_check(
-            check.run,
-            &Vec::from_iter(check.seeds.iter().map(Vec::as_slice)),
-            runs,
-        );
+        run_check(check.run, &Vec::from_iter(check.seeds.iter().map(Vec::as_slice)), runs);
     }
 }
 

@@ -21,13 +21,7 @@ struct Check {
 
 impl Check {
     fn new(run: fn(&[u8]), seeds: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Check {
-        Check {
-            run,
-            seeds: seeds
-                .into_iter()
-                .map(|seed| seed.as_ref().to_vec())
-                .collect(),
-        }
+        Check { run, seeds: seeds.into_iter().map(|seed| seed.as_ref().to_vec()).collect() }
     }
 }
 
@@ -55,10 +49,7 @@ impl Target {
 
     pub fn seeds(&self) -> impl Iterator<Item = Vec<u8>> {
         (0..).zip(&self.0).flat_map(|(index, check)| {
-            check
-                .seeds
-                .iter()
-                .map(move |seed| [&[index], &seed[..]].concat())
+            check.seeds.iter().map(move |seed| [&[index], &seed[..]].concat())
         })
     }
 }

@@ -40,13 +40,7 @@ pub(crate) fn checks() -> Vec<Check> {
         rejection: None,
     };
     vec![
-        Check::new(
-            hello,
-            [format!(
-                "GET / HTTP/1.0\r\nx-queen-peer: {}\r\n\r\n",
-                "a0".repeat(48)
-            )],
-        ),
+        Check::new(hello, [format!("GET / HTTP/1.0\r\nx-queen-peer: {}\r\n\r\n", "a0".repeat(48))]),
         Check::new(frames, streams),
         Check::new(
             |data| _ = is_valid_payload(data),
@@ -78,10 +72,7 @@ fn response(data: &[u8]) {
         relay_response(
             &mut BytesMut::new(),
             data,
-            ResponseStyle {
-                head_only,
-                ..ResponseStyle::CLOSING
-            },
+            ResponseStyle { head_only, ..ResponseStyle::CLOSING },
         );
     }
 }

@@ -65,10 +65,7 @@ pub(super) fn check(history: &EphemeralHistory, report: Report<'_>) {
     for mut observed in history.group_by(|delivery| (delivery.call.broker, delivery.connected_at)) {
         observed.dedup_by_key(|delivery| delivery.generation);
         let mut seen = BTreeSet::new();
-        if let Some(old) = observed
-            .iter()
-            .find(|delivery| !seen.insert(delivery.generation))
-        {
+        if let Some(old) = observed.iter().find(|delivery| !seen.insert(delivery.generation)) {
             report(Rule::NoOldGenerations, format!("{old:?}"));
         }
     }
@@ -98,9 +95,7 @@ fn check_order(history: &EphemeralHistory, generation: &[EphemeralDelivery], rep
     let messages = generation
         .iter()
         .filter_map(|delivery| Some((history.pushes.get(&delivery.payload)?, delivery)));
-    let confirmed = messages
-        .clone()
-        .filter(|(push, _)| push.succeeded == Some(true));
+    let confirmed = messages.clone().filter(|(push, _)| push.succeeded == Some(true));
     let stored =
         Watermark::new(confirmed.map(|(push, delivery)| (push.call.end, delivery.sequence)));
     for (push, delivery) in messages {
@@ -135,15 +130,8 @@ mod tests {
 
     /// Message 0 is redelivered, 2 is lost when the queue moves, and 3 is in the next generation.
     fn valid() -> EphemeralHistory {
-        let push = |payload| {
-            (
-                payload,
-                EphemeralPush {
-                    call: call(payload * 10),
-                    succeeded: Some(true),
-                },
-            )
-        };
+        let push =
+            |payload| (payload, EphemeralPush { call: call(payload * 10), succeeded: Some(true) });
         let delivery = |start_ms, generation, sequence, payload| EphemeralDelivery {
             call: call(start_ms),
             connected_at: Duration::ZERO,
@@ -174,19 +162,13 @@ mod tests {
         type Corruption = fn(&mut EphemeralHistory);
         let cases: [(Rule, Corruption); 9] = [
             (Rule::NoPhantoms, |h| h.deliveries[1].payload = 9),
-            (Rule::NoPhantoms, |h| {
-                h.pushes.get_mut(&1).unwrap().succeeded = Some(false)
-            }),
+            (Rule::NoPhantoms, |h| h.pushes.get_mut(&1).unwrap().succeeded = Some(false)),
             (Rule::NoDuplicates, |h| h.deliveries[3].payload = 1),
             (Rule::StableOffsets, |h| h.deliveries[2].payload = 2),
             (Rule::PushOrder, |h| h.deliveries[1].sequence = 4),
-            (Rule::DeliveryOrder, |h| {
-                h.deliveries[1].call = h.deliveries[2].call
-            }),
+            (Rule::DeliveryOrder, |h| h.deliveries[1].call = h.deliveries[2].call),
             (Rule::ExclusiveLeases, |h| h.deliveries[2].call = call(300)),
-            (Rule::DurableAcks, |h| {
-                h.deliveries[0].acked_at = Some(LEASE)
-            }),
+            (Rule::DurableAcks, |h| h.deliveries[0].acked_at = Some(LEASE)),
             (Rule::NoOldGenerations, |h| h.deliveries[1].generation = 3),
         ];
         assert_eq!(violated(&valid()), []);

@@ -43,15 +43,7 @@ pub(super) fn check(operations: &[KvOperation], report: &mut impl FnMut(Rule, St
         .filter_map(|op| Some((op.put?.value, op)))
         .collect();
 
-    for (
-        op,
-        KvResult {
-            applied,
-            version,
-            value,
-        },
-    ) in completed()
-    {
+    for (op, KvResult { applied, version, value }) in completed() {
         let mut require = |holds: bool, problem: &str| {
             if !holds {
                 report(Rule::Linearizability, format!("{problem}: {op:?}"));
@@ -64,10 +56,9 @@ pub(super) fn check(operations: &[KvOperation], report: &mut impl FnMut(Rule, St
         );
         match op.put {
             Some(put) if applied => require(put.value == value, "wrong value written"),
-            Some(put) => require(
-                put.expect.is_some_and(|expect| expect != version),
-                "valid put rejected",
-            ),
+            Some(put) => {
+                require(put.expect.is_some_and(|expect| expect != version), "valid put rejected")
+            }
             None => {}
         }
         // Starting from the observed value also covers puts whose own response was lost.
@@ -75,18 +66,9 @@ pub(super) fn check(operations: &[KvOperation], report: &mut impl FnMut(Rule, St
             require((version, value) == (0, 0), "value never written");
             continue;
         };
-        require(
-            version > latest.before(writer.call.start),
-            "version did not increase",
-        );
-        let previous = values
-            .range(..version)
-            .next_back()
-            .map_or(0, |(&previous, _)| previous);
+        require(version > latest.before(writer.call.start), "version did not increase");
+        let previous = values.range(..version).next_back().map_or(0, |(&previous, _)| previous);
         let expect = writer.put.and_then(|put| put.expect);
-        require(
-            expect.is_none_or(|expect| expect == previous),
-            "precondition ignored",
-        );
+        require(expect.is_none_or(|expect| expect == previous), "precondition ignored");
     }
 }

@@ -61,23 +61,15 @@ pub(crate) fn check(history: &History) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (name, partition) in &history.partitions {
         queue::check(partition, &mut |rule, detail| {
-            violations.push(Violation {
-                rule,
-                detail: format!("partition {name}: {detail}"),
-            });
+            violations.push(Violation { rule, detail: format!("partition {name}: {detail}") });
         });
     }
     for (name, partition) in &history.ephemeral {
         ephemeral::check(partition, &mut |rule, detail| {
-            violations.push(Violation {
-                rule,
-                detail: format!("partition {name}: {detail}"),
-            });
+            violations.push(Violation { rule, detail: format!("partition {name}: {detail}") });
         });
     }
-    state::check(&history.state, &mut |rule, detail| {
-        violations.push(Violation { rule, detail })
-    });
+    state::check(&history.state, &mut |rule, detail| violations.push(Violation { rule, detail }));
     violations.sort_by_key(|violation| violation.rule);
     violations
 }

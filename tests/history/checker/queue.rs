@@ -26,16 +26,10 @@ fn check_log<'a>(history: &'a PartitionHistory, report: Report<'_>) -> Offsets<'
     let mut offsets = Offsets::new();
     for (index, message) in history.log.iter().enumerate() {
         if message.offset != index {
-            report(
-                Rule::StableOffsets,
-                format!("log entry {index} is {message:?}"),
-            );
+            report(Rule::StableOffsets, format!("log entry {index} is {message:?}"));
         }
         if let Some(earlier) = offsets.insert(&message.id, message.offset) {
-            report(
-                Rule::NoDuplicates,
-                format!("{message:?} is also at offset {earlier}"),
-            );
+            report(Rule::NoDuplicates, format!("{message:?} is also at offset {earlier}"));
         }
     }
     offsets
@@ -48,10 +42,7 @@ fn check_pushes(history: &PartitionHistory, offsets: &Offsets<'_>, report: Repor
                 report(Rule::NoLoss, format!("{push:?} is not in the log"));
             }
             (PushOutcome::Stored { offset }, Some(&actual)) if offset != actual => {
-                report(
-                    Rule::StableOffsets,
-                    format!("{push:?} is at offset {actual}"),
-                );
+                report(Rule::StableOffsets, format!("{push:?} is at offset {actual}"));
             }
             _ => {}
         }
@@ -73,11 +64,7 @@ fn check_push_order(history: &PartitionHistory, offsets: &Offsets<'_>, report: R
         );
     }
     let mut attempts: BTreeMap<&str, Vec<&Push>> = BTreeMap::new();
-    for push in history
-        .pushes
-        .iter()
-        .filter(|push| push.outcome != PushOutcome::Rejected)
-    {
+    for push in history.pushes.iter().filter(|push| push.outcome != PushOutcome::Rejected) {
         attempts.entry(&push.id).or_default().push(push);
     }
 
@@ -89,19 +76,10 @@ fn check_push_order(history: &PartitionHistory, offsets: &Offsets<'_>, report: R
         let overtakes =
             |earlier: &Watermark, push: &Push| message.offset < earlier.before(push.call.start);
         if attempts.iter().all(|push| overtakes(&stored, push)) {
-            report(
-                Rule::PushOrder,
-                format!("{message:?} overtook a stored push: {attempts:?}"),
-            );
+            report(Rule::PushOrder, format!("{message:?} overtook a stored push: {attempts:?}"));
         }
-        if attempts
-            .iter()
-            .all(|push| overtakes(&spooled[&push.call.broker], push))
-        {
-            report(
-                Rule::SpoolOrder,
-                format!("{message:?} overtook the spool: {attempts:?}"),
-            );
+        if attempts.iter().all(|push| overtakes(&spooled[&push.call.broker], push)) {
+            report(Rule::SpoolOrder, format!("{message:?} overtook the spool: {attempts:?}"));
         }
     }
 }
@@ -121,15 +99,9 @@ fn check_deliveries(history: &PartitionHistory, report: Report<'_>) {
     for delivery in deliveries() {
         let first = delivery.messages[0].offset;
         if history.log.get(first..delivery.end_offset()) != Some(&delivery.messages) {
-            report(
-                Rule::StableOffsets,
-                format!("{delivery:?} differs from the log"),
-            );
+            report(Rule::StableOffsets, format!("{delivery:?} differs from the log"));
         }
-        let (min, max) = (
-            certain.before(delivery.call.start),
-            possible.before(delivery.call.end),
-        );
+        let (min, max) = (certain.before(delivery.call.start), possible.before(delivery.call.end));
         if first < min {
             report(
                 Rule::DurableAcks,
@@ -137,18 +109,12 @@ fn check_deliveries(history: &PartitionHistory, report: Report<'_>) {
             );
         }
         if first > max {
-            report(
-                Rule::DeliveryOrder,
-                format!("offset {max} was not acked before {delivery:?}"),
-            );
+            report(Rule::DeliveryOrder, format!("offset {max} was not acked before {delivery:?}"));
         }
     }
     let consumed = possible.before(Duration::MAX);
     if consumed < history.log.len() {
-        report(
-            Rule::DeliveryOrder,
-            format!("offset {consumed} was never consumed"),
-        );
+        report(Rule::DeliveryOrder, format!("offset {consumed} was never consumed"));
     }
 }
 
@@ -156,9 +122,7 @@ fn check_deliveries(history: &PartitionHistory, report: Report<'_>) {
 fn check_leases(history: &PartitionHistory, report: Report<'_>) {
     let earliest_end = |delivery: &Delivery| {
         let expiry = delivery.call.start + LEASE - LEASE_TOLERANCE;
-        delivery
-            .ack
-            .map_or(expiry, |ack| expiry.min(ack.call.start))
+        delivery.ack.map_or(expiry, |ack| expiry.min(ack.call.start))
     };
     let mut deliveries = Vec::from_iter(&history.deliveries);
     deliveries.sort_by_key(|delivery| delivery.call.end);
@@ -168,10 +132,7 @@ fn check_leases(history: &PartitionHistory, report: Report<'_>) {
             .take_while(|second| second.call.end < earliest_end(first))
             .find(|second| first.call.end < earliest_end(second));
         if let Some(second) = overlapping {
-            report(
-                Rule::ExclusiveLeases,
-                format!("{first:?} overlaps {second:?}"),
-            );
+            report(Rule::ExclusiveLeases, format!("{first:?} overlaps {second:?}"));
         }
     }
 }

@@ -64,9 +64,7 @@ pub(crate) struct Transaction {
 
 pub(super) fn check(history: &StateHistory, report: &mut impl FnMut(Rule, String)) {
     for (key, operations) in &history.keys {
-        kv::check(operations, &mut |rule, detail| {
-            report(rule, format!("key {key}: {detail}"))
-        });
+        kv::check(operations, &mut |rule, detail| report(rule, format!("key {key}: {detail}")));
     }
     check_lock(&history.grants, report);
     check_timers(history, report);
@@ -96,10 +94,7 @@ fn check_timers(history: &StateHistory, report: &mut impl FnMut(Rule, String)) {
         if timer.must_fire == Some(false) && count > 0 {
             report(Rule::TimerCancellation, format!("{timer:?} fired"));
         } else if count > 1 || (count == 0 && must_be_stored) {
-            report(
-                Rule::TimersFireOnce,
-                format!("{timer:?} fired {count} times"),
-            );
+            report(Rule::TimersFireOnce, format!("{timer:?} fired {count} times"));
         }
         if let Some(&at) = received
             && at + CLOCK_TOLERANCE < timer.not_before
@@ -110,21 +105,14 @@ fn check_timers(history: &StateHistory, report: &mut impl FnMut(Rule, String)) {
 }
 
 fn check_transactions(history: &StateHistory, report: &mut impl FnMut(Rule, String)) {
-    let FinalState {
-        fired,
-        pushed,
-        markers,
-        counter,
-    } = &history.stored;
+    let FinalState { fired, pushed, markers, counter } = &history.stored;
     let mut report = |detail| report(Rule::Atomicity, detail);
     let mut commits_by_input = BTreeMap::<_, usize>::new();
     for transaction in &history.transactions {
         let has_marker = markers.contains(&transaction.id);
         let copies = [pushed, fired].map(|log| log.get(&transaction.id).copied().unwrap_or(0));
         if copies != [usize::from(has_marker); 2] || transaction.committed == Some(!has_marker) {
-            report(format!(
-                "{transaction:?}: marker {has_marker}, pushed and fired {copies:?}"
-            ));
+            report(format!("{transaction:?}: marker {has_marker}, pushed and fired {copies:?}"));
         }
         *commits_by_input.entry(&transaction.input).or_default() += usize::from(has_marker);
     }
@@ -135,9 +123,6 @@ fn check_transactions(history: &StateHistory, report: &mut impl FnMut(Rule, Stri
         }
     }
     if *counter != markers.len() {
-        report(format!(
-            "the counter is {counter} after {} commits",
-            markers.len()
-        ));
+        report(format!("the counter is {counter} after {} commits", markers.len()));
     }
 }

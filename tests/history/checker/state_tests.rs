@@ -14,11 +14,7 @@ fn ms(count: u64) -> Duration {
 }
 
 fn call(start_ms: u64) -> Call {
-    Call {
-        broker: 0,
-        start: ms(start_ms),
-        end: ms(start_ms + 5),
-    }
+    Call { broker: 0, start: ms(start_ms), end: ms(start_ms + 5) }
 }
 
 fn put(value: usize, expect: Option<usize>) -> Option<Put> {
@@ -26,11 +22,7 @@ fn put(value: usize, expect: Option<usize>) -> Option<Put> {
 }
 
 fn result(applied: bool, version: usize, value: usize) -> Option<KvResult> {
-    Some(KvResult {
-        applied,
-        version,
-        value,
-    })
+    Some(KvResult { applied, version, value })
 }
 
 fn kv(history: &mut StateHistory, index: usize) -> &mut KvOperation {
@@ -38,21 +30,9 @@ fn kv(history: &mut StateHistory, index: usize) -> &mut KvOperation {
 }
 
 fn valid_history() -> StateHistory {
-    let operation = |start_ms, put, result| KvOperation {
-        call: call(start_ms),
-        put,
-        result,
-    };
-    let grant = |start_ms, token, released| Grant {
-        call: call(start_ms),
-        token,
-        released,
-    };
-    let timer = |id: &str, must_fire| Timer {
-        id: id.into(),
-        not_before: ms(500),
-        must_fire,
-    };
+    let operation = |start_ms, put, result| KvOperation { call: call(start_ms), put, result };
+    let grant = |start_ms, token, released| Grant { call: call(start_ms), token, released };
+    let timer = |id: &str, must_fire| Timer { id: id.into(), not_before: ms(500), must_fire };
     let transaction = |id: &str, input: &str, committed| Transaction {
         id: id.into(),
         input: input.into(),
@@ -69,16 +49,8 @@ fn valid_history() -> StateHistory {
     ];
     StateHistory {
         keys: [("k".into(), operations)].into(),
-        grants: vec![
-            grant(0, 1, Some(ms(50))),
-            grant(60, 2, None),
-            grant(1_100, 3, None),
-        ],
-        timers: vec![
-            timer("a", Some(true)),
-            timer("b", Some(false)),
-            timer("c", None),
-        ],
+        grants: vec![grant(0, 1, Some(ms(50))), grant(60, 2, None), grant(1_100, 3, None)],
+        timers: vec![timer("a", Some(true)), timer("b", Some(false)), timer("c", None)],
         received: [("a".into(), ms(510))].into(),
         transactions: vec![
             transaction("x", "i", Some(false)),
@@ -140,10 +112,7 @@ fn rejects_lock_anomalies() {
     );
     assert_violates(
         Rule::FencingTokens,
-        &[
-            ("reused", |h| h.grants[2].token = 2),
-            ("decreasing", |h| h.grants[1].token = 4),
-        ],
+        &[("reused", |h| h.grants[2].token = 2), ("decreasing", |h| h.grants[1].token = 4)],
     );
 }
 
@@ -156,14 +125,8 @@ fn rejects_timer_anomalies() {
             ("twice", |h| _ = h.stored.fired.insert("c".into(), 2)),
         ],
     );
-    assert_violates(
-        Rule::NoEarlyTimers,
-        &[("early", |h| h.timers[0].not_before = ms(600))],
-    );
-    assert_violates(
-        Rule::TimerCancellation,
-        &[("fired", |h| h.timers[0].must_fire = Some(false))],
-    );
+    assert_violates(Rule::NoEarlyTimers, &[("early", |h| h.timers[0].not_before = ms(600))]);
+    assert_violates(Rule::TimerCancellation, &[("fired", |h| h.timers[0].must_fire = Some(false))]);
 }
 
 #[test]

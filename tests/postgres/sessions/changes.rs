@@ -25,21 +25,13 @@ fn changes_since(session: &mut CatalogStore, last: &Changes) -> Changes {
 }
 
 fn names(changes: &Changes) -> Vec<&str> {
-    let mut names: Vec<&str> = changes
-        .declared
-        .iter()
-        .map(|entry| entry.queue.as_str())
-        .collect();
+    let mut names: Vec<&str> = changes.declared.iter().map(|entry| entry.queue.as_str()).collect();
     names.sort_unstable();
     names
 }
 
 fn removed(changes: &Changes) -> Vec<&str> {
-    let mut names: Vec<&str> = changes
-        .removed
-        .iter()
-        .map(|(_, queue)| queue.as_str())
-        .collect();
+    let mut names: Vec<&str> = changes.removed.iter().map(|(_, queue)| queue.as_str()).collect();
     names.sort_unstable();
     names
 }
@@ -51,28 +43,16 @@ fn writes_are_visible_to_other_sessions() {
     let start = load_all(&mut other);
     assert!(start.complete && start.declared.is_empty() && start.paused.is_empty());
     assert_eq!(other.changes(Some(start.revision), &mut || true), Ok(None));
-    writer
-        .store(&[declare("a", "{}"), declare("b", "{}")], TIMEOUT)
-        .expect("stored");
+    writer.store(&[declare("a", "{}"), declare("b", "{}")], TIMEOUT).expect("stored");
     let first = changes_since(&mut other, &start);
     assert!(!first.complete);
     assert_eq!((names(&first), removed(&first)), (vec!["a", "b"], vec![]));
-    writer
-        .store(
-            &[remove("a"), declare("b", "{ }"), declare("c", "{}")],
-            TIMEOUT,
-        )
-        .expect("stored");
+    writer.store(&[remove("a"), declare("b", "{ }"), declare("c", "{}")], TIMEOUT).expect("stored");
     let second = changes_since(&mut other, &first);
-    assert_eq!(
-        (names(&second), removed(&second)),
-        (vec!["b", "c"], vec!["a"])
-    );
+    assert_eq!((names(&second), removed(&second)), (vec!["b", "c"], vec!["a"]));
     // A removal followed by a declaration is reported as a declaration.
     writer.store(&[remove("b")], TIMEOUT).expect("stored");
-    writer
-        .store(&[declare("b", "{}")], TIMEOUT)
-        .expect("stored");
+    writer.store(&[declare("b", "{}")], TIMEOUT).expect("stored");
     let third = changes_since(&mut other, &second);
     assert_eq!((names(&third), removed(&third)), (vec!["b"], vec![]));
     // Polling from an older revision returns the combined changes.
@@ -104,21 +84,9 @@ fn sql_changes_are_reported() {
         &["a", "b"],
         &[],
     );
-    step(
-        "UPDATE queen.ephemeral_queue SET options = '{ }' WHERE queue = 'a'",
-        &["a"],
-        &[],
-    );
-    step(
-        "UPDATE queen.ephemeral_queue SET queue = 'c' WHERE queue = 'a'",
-        &["c"],
-        &["a"],
-    );
-    step(
-        "DELETE FROM queen.ephemeral_queue WHERE queue = 'b'",
-        &[],
-        &["b"],
-    );
+    step("UPDATE queen.ephemeral_queue SET options = '{ }' WHERE queue = 'a'", &["a"], &[]);
+    step("UPDATE queen.ephemeral_queue SET queue = 'c' WHERE queue = 'a'", &["c"], &["a"]);
+    step("DELETE FROM queen.ephemeral_queue WHERE queue = 'b'", &[], &["b"]);
     // A change rolled back to a savepoint is not reported.
     step(
         "BEGIN; DELETE FROM queen.ephemeral_queue; SAVEPOINT s;
@@ -134,16 +102,12 @@ fn sql_changes_are_reported() {
 fn truncate_forces_full_reload() {
     let database = Server::shared().database();
     let mut session = database.open();
-    session
-        .store(&[declare("a", "{}")], TIMEOUT)
-        .expect("stored");
+    session.store(&[declare("a", "{}")], TIMEOUT).expect("stored");
     let last = load_all(&mut session);
     database.run("TRUNCATE queen.ephemeral_queue");
     let changes = changes_since(&mut session, &last);
     assert!(changes.complete && changes.declared.is_empty());
-    session
-        .store(&[declare("b", "{}")], TIMEOUT)
-        .expect("stored");
+    session.store(&[declare("b", "{}")], TIMEOUT).expect("stored");
     let changes = changes_since(&mut session, &changes);
     assert!(!changes.complete);
     assert_eq!(names(&changes), ["b"]);
@@ -160,12 +124,8 @@ fn grant_changes_return_all_grants() {
         last = changes_since(&mut session, &last);
         assert_eq!(last.grants, grants, "{sql}");
     };
-    let open = Grant {
-        enabled: true,
-        max_bytes: None,
-        max_queues: None,
-        messages_per_second: None,
-    };
+    let open =
+        Grant { enabled: true, max_bytes: None, max_queues: None, messages_per_second: None };
     let insert = format!("INSERT INTO queen.ephemeral_grant (tenant) VALUES ('{SQL_TENANT}')");
     step(&insert, &[(TENANT, open)]);
     let bounded = Grant {
@@ -182,11 +142,7 @@ fn grant_changes_return_all_grants() {
     step("DELETE FROM queen.ephemeral_grant", &[]);
     step(&insert, &[(TENANT, open)]);
     step("TRUNCATE queen.ephemeral_grant", &[]);
-    for wrong in [
-        "max_bytes = -1",
-        "max_queues = -1",
-        "max_messages_per_second = 0",
-    ] {
+    for wrong in ["max_bytes = -1", "max_queues = -1", "max_messages_per_second = 0"] {
         let sql = format!("{insert}; UPDATE queen.ephemeral_grant SET {wrong}");
         assert!(database.client().batch_execute(&sql).is_err(), "{wrong}");
     }
@@ -197,9 +153,7 @@ fn pause_flag_is_shared() {
     let database = Server::shared().database();
     let (mut writer, mut other) = (database.open(), database.open());
     let start = load_all(&mut other);
-    writer
-        .set_switch(PauseTarget::Ephemeral, false, TIMEOUT)
-        .expect("set");
+    writer.set_switch(PauseTarget::Ephemeral, false, TIMEOUT).expect("set");
     let paused = changes_since(&mut other, &start);
     assert!(paused.paused == [PauseTarget::Ephemeral] && !paused.complete);
     database.run("UPDATE queen.switch SET enabled = true WHERE name = 'ephemeral'");
@@ -207,9 +161,7 @@ fn pause_flag_is_shared() {
     assert!(resumed.paused.is_empty());
     database.run("DELETE FROM queen.switch");
     assert!(changes_since(&mut other, &resumed).paused.is_empty());
-    writer
-        .set_switch(PauseTarget::Ephemeral, false, TIMEOUT)
-        .expect("set");
+    writer.set_switch(PauseTarget::Ephemeral, false, TIMEOUT).expect("set");
     assert_eq!(load_all(&mut other).paused, [PauseTarget::Ephemeral]);
 }
 
@@ -232,9 +184,7 @@ fn editing_grants_needs_only_table_privileges() {
 fn purged_tombstones_force_full_reload() {
     let database = Server::shared().database();
     let mut session = database.open();
-    session
-        .store(&[declare("a", "{}"), declare("b", "{}")], TIMEOUT)
-        .expect("stored");
+    session.store(&[declare("a", "{}"), declare("b", "{}")], TIMEOUT).expect("stored");
     let before = load_all(&mut session);
     session.store(&[remove("a")], TIMEOUT).expect("stored");
     let after = load_all(&mut session);
@@ -259,12 +209,8 @@ fn purged_tombstones_force_full_reload() {
 fn revision_rollback_forces_full_reload() {
     let database = Server::shared().database();
     let mut session = database.open();
-    session
-        .store(&[declare("a", "{}")], TIMEOUT)
-        .expect("stored");
-    let changes = session
-        .changes(Some(1_000_000), &mut || true)
-        .expect("query result");
+    session.store(&[declare("a", "{}")], TIMEOUT).expect("stored");
+    let changes = session.changes(Some(1_000_000), &mut || true).expect("query result");
     let changes = changes.expect("full snapshot");
     assert!(changes.complete);
     assert_eq!(names(&changes), ["a"]);
@@ -274,9 +220,8 @@ fn revision_rollback_forces_full_reload() {
 fn paged_load_reads_consistent_snapshot() {
     let database = Server::shared().database();
     let (mut writer, mut other) = (database.open(), database.open());
-    let many: Vec<StoreItem> = (0..3_001)
-        .map(|number| declare(&format!("queue-{number:05}"), "{}"))
-        .collect();
+    let many: Vec<StoreItem> =
+        (0..3_001).map(|number| declare(&format!("queue-{number:05}"), "{}")).collect();
     writer.store(&many, TIMEOUT).expect("stored");
     let before = load_all(&mut other);
     assert_eq!(before.declared.len(), many.len());

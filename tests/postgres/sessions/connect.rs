@@ -59,10 +59,7 @@ fn session_overrides_database_defaults() {
 #[test]
 fn fsync_off_is_rejected() {
     let database = Server::shared().database();
-    let rules = ServerRules {
-        allow_fsync_off: false,
-        detect_pooler: false,
-    };
+    let rules = ServerRules { allow_fsync_off: false, detect_pooler: false };
     let opened = Session::open(&database.target(), &rules, &mut || true);
     let reason = incompatible_error(opened);
     assert!(reason.contains("fsync"), "{reason}");
@@ -75,24 +72,16 @@ fn non_utf8_encoding_is_rejected() {
     let options = "ENCODING 'LATIN1' LC_COLLATE 'C' LC_CTYPE 'C' TEMPLATE template0";
     let database = Server::shared().database_with(options);
     let reason = incompatible_error(database.try_open());
-    assert!(
-        reason.contains("LATIN1") && reason.contains("UTF8"),
-        "{reason}"
-    );
+    assert!(reason.contains("LATIN1") && reason.contains("UTF8"), "{reason}");
 }
 
 #[test]
 fn read_only_database_without_schema_is_reported() {
     let database = Server::shared().database();
-    database.run(&format!(
-        "ALTER DATABASE {} SET default_transaction_read_only = on",
-        database.name
-    ));
+    database
+        .run(&format!("ALTER DATABASE {} SET default_transaction_read_only = on", database.name));
     let reason = connection_error(database.try_open());
-    assert!(
-        reason.contains("read-only") && reason.contains("create the queen schema"),
-        "{reason}"
-    );
+    assert!(reason.contains("read-only") && reason.contains("create the queen schema"), "{reason}");
 }
 
 #[test]
@@ -100,10 +89,7 @@ fn missing_privilege_error_suggests_grant() {
     let database = Server::shared().database();
     let user = format!("poor_{}", uuid::Uuid::new_v4().simple());
     database.run(&format!("CREATE ROLE {user} LOGIN"));
-    let settings = ConnectSettings {
-        user: Some(user.clone()),
-        ..database.settings()
-    };
+    let settings = ConnectSettings { user: Some(user.clone()), ..database.settings() };
     let target = ConnectOptions::parse(&settings).expect("valid settings");
     let open = || Session::open(&target, &RULES, &mut || true);
     let reason = connection_error(open());
@@ -134,10 +120,7 @@ fn falls_back_to_next_host() {
         ..ConnectSettings::default()
     };
     let target = ConnectOptions::parse(&settings).expect("valid settings");
-    let rules = ServerRules {
-        detect_pooler: true,
-        ..RULES
-    };
+    let rules = ServerRules { detect_pooler: true, ..RULES };
     Session::open(&target, &rules, &mut || true).expect("open session");
 }
 

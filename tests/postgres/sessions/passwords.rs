@@ -18,15 +18,10 @@ fn percent_encode(text: &str) -> String {
 fn settings_variants(database: &Database, password: &str) -> [ConnectSettings; 3] {
     let (port, name) = (database.server.port, &database.name);
     let escaped = password.replace('\\', r"\\").replace('\'', r"\'");
-    let from_url = |text: String| ConnectSettings {
-        database_url: Some(text),
-        ..ConnectSettings::default()
-    };
+    let from_url =
+        |text: String| ConnectSettings { database_url: Some(text), ..ConnectSettings::default() };
     [
-        from_url(format!(
-            "postgres://either:{}@127.0.0.1:{port}/{name}",
-            percent_encode(password)
-        )),
+        from_url(format!("postgres://either:{}@127.0.0.1:{port}/{name}", percent_encode(password))),
         from_url(format!(
             "host=127.0.0.1 port={port} dbname={name} user=either password='{escaped}'"
         )),
@@ -73,9 +68,7 @@ fn login_does_not_leak_password() {
             let target = ConnectOptions::parse(&settings).expect("valid settings");
             let session = Session::open(&target, &RULES, &mut || true).expect("open session");
             let mut session = catalog(session);
-            session
-                .store(&[declare("a", "{}")], TIMEOUT)
-                .expect("stored");
+            session.store(&[declare("a", "{}")], TIMEOUT).expect("stored");
             outputs.push(format!("{settings:?} {target:?} {target} {session:?}"));
             outputs.push(command_lines());
         }
@@ -83,10 +76,7 @@ fn login_does_not_leak_password() {
             let target = ConnectOptions::parse(&settings).expect("valid settings");
             let opened = Session::open(&target, &RULES, &mut || true);
             let reason = connection_error(opened);
-            assert!(
-                reason.contains("password authentication failed"),
-                "{reason}"
-            );
+            assert!(reason.contains("password authentication failed"), "{reason}");
             outputs.push(format!("{settings:?} {target:?} {target} {reason}"));
         }
     });
@@ -115,25 +105,16 @@ fn parse_errors_omit_values() {
         (from_url("postgres://u:a@s3cret@h/d"), "DATABASE_URL"),
         (from_url("postgres://u:s3cret/x@h/d"), "DATABASE_URL"),
         (from_url("postgres://u:s3cret@h/d?s3cret=1"), "DATABASE_URL"),
-        (
-            from_url("postgres://u:s3cret@h/d?sslmode=s3cret"),
-            "sslmode",
-        ),
+        (from_url("postgres://u:s3cret@h/d?sslmode=s3cret"), "sslmode"),
         (from_url("postgres://u:s3cret@h:70000/d"), "DATABASE_URL"),
         (from_url("host=h password=my s3cret word"), "DATABASE_URL"),
         (from_url("mongodb://u:s3cret@h/d"), "DATABASE_URL"),
         (
-            ConnectSettings {
-                port: Some("s3cret".to_owned()),
-                ..ConnectSettings::default()
-            },
+            ConnectSettings { port: Some("s3cret".to_owned()), ..ConnectSettings::default() },
             "PG_PORT",
         ),
         (
-            ConnectSettings {
-                ssl_mode: Some("s3cret".to_owned()),
-                ..ConnectSettings::default()
-            },
+            ConnectSettings { ssl_mode: Some("s3cret".to_owned()), ..ConnectSettings::default() },
             "PG_SSLMODE",
         ),
     ] {

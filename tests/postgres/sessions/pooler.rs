@@ -48,10 +48,7 @@ fn transaction_pooling_is_rejected_and_no_setting_leaks() {
         .arg(dir.join("pgbouncer.ini"));
     // PgBouncer does not run as root.
     command.uid(fs::metadata(&sockets).unwrap().uid());
-    let _pooler = Pooler(
-        command.spawn().expect("tests/all.sh installs PgBouncer"),
-        dir.clone(),
-    );
+    let _pooler = Pooler(command.spawn().expect("tests/all.sh installs PgBouncer"), dir.clone());
     eventually_within(Duration::from_secs(20), "PgBouncer listens", || {
         dir.join(".s.PGSQL.6432").exists()
     });
@@ -59,16 +56,11 @@ fn transaction_pooling_is_rejected_and_no_setting_leaks() {
     let address =
         |name: &str| format!("host={} port=6432 user={user} dbname={name}", dir.display());
     let open = |name| {
-        let settings = ConnectSettings {
-            database_url: Some(address(name)),
-            ..ConnectSettings::default()
-        };
+        let settings =
+            ConnectSettings { database_url: Some(address(name)), ..ConnectSettings::default() };
         Session::open(
             &ConnectOptions::parse(&settings).unwrap(),
-            &ServerRules {
-                detect_pooler: true,
-                ..RULES
-            },
+            &ServerRules { detect_pooler: true, ..RULES },
             &mut || true,
         )
     };

@@ -9,9 +9,7 @@ use crate::poll::eventually;
 
 fn open_concurrently(database: &Database, count: usize) {
     thread::scope(|scope| {
-        let opening: Vec<_> = (0..count)
-            .map(|_| scope.spawn(|| database.open()))
-            .collect();
+        let opening: Vec<_> = (0..count).map(|_| scope.spawn(|| database.open())).collect();
         for handle in opening {
             let mut session = handle.join().expect("open session");
             assert!(session.changes(None, &mut || true).is_ok());
@@ -25,10 +23,7 @@ fn concurrent_brokers_create_schema_once() {
     for count in [2, 8, 2, 8, 2] {
         let database = server.database();
         open_concurrently(&database, count);
-        assert_eq!(
-            database.value("SELECT count(*) FROM queen.schema_version"),
-            "1"
-        );
+        assert_eq!(database.value("SELECT count(*) FROM queen.schema_version"), "1");
     }
 }
 
@@ -62,10 +57,7 @@ fn different_fingerprint_is_rejected() {
     let expected = database.value(fingerprint);
     database.run("UPDATE queen.schema_version SET fingerprint = 'other'");
     let reason = assert_rejected(&database);
-    assert!(
-        reason.contains(&format!("other, expected {expected}")),
-        "{reason}"
-    );
+    assert!(reason.contains(&format!("other, expected {expected}")), "{reason}");
     assert_eq!(database.value(fingerprint), "other");
 }
 
@@ -132,10 +124,7 @@ fn migrations_run_once_and_keep_data() {
             });
         }
     });
-    assert_eq!(
-        database.value("SELECT runs FROM queen.switch WHERE name = 'kv'"),
-        "2"
-    );
+    assert_eq!(database.value("SELECT runs FROM queen.switch WHERE name = 'kv'"), "2");
     assert!(assert_rejected(&database).contains("upgrade the broker"));
     let edited = upgrade(&database, &[ADD_COLUMN, "SELECT 1", COUNT_RUN]);
     assert!(incompatible_error(edited).contains("found fingerprint"));
@@ -146,10 +135,7 @@ fn failed_migration_changes_nothing() {
     let database = Server::shared().database();
     drop(database.open());
     let reason = connection_error(upgrade(&database, &[ADD_COLUMN, "SELECT missing"]));
-    assert!(
-        reason.contains("missing") && !reason.contains("DROP SCHEMA"),
-        "{reason}"
-    );
+    assert!(reason.contains("missing") && !reason.contains("DROP SCHEMA"), "{reason}");
     drop(database.open());
     upgrade(&database, &[ADD_COLUMN]).expect("migrate");
 }
@@ -165,7 +151,5 @@ fn migration_waits_until_older_brokers_have_stopped() {
     assert!(connection_error(upgrade(&database, &[ADD_COLUMN])).contains("old:6632"));
     // Like a killed broker, this leaves the row behind.
     drop(heartbeat);
-    eventually("the migration runs", || {
-        upgrade(&database, &[ADD_COLUMN]).is_ok()
-    });
+    eventually("the migration runs", || upgrade(&database, &[ADD_COLUMN]).is_ok());
 }

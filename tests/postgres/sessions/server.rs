@@ -20,10 +20,7 @@ use crate::data_dir::{DataDir, installations, signal};
 use crate::poll::{eventually_within, step};
 
 /// Test clusters run with `fsync = off`.
-pub(crate) const RULES: ServerRules = ServerRules {
-    allow_fsync_off: true,
-    detect_pooler: false,
-};
+pub(crate) const RULES: ServerRules = ServerRules { allow_fsync_off: true, detect_pooler: false };
 
 /// Timeout for statements that are expected to succeed.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,12 +73,7 @@ impl Server {
         fs::create_dir(&sockets).expect("access directory");
         chown_to_cluster_owner(&cluster, &sockets);
         let (process, port) = spawn(&data_dir, &sockets, with_tls);
-        let server = Server {
-            data_dir,
-            port,
-            certificates,
-            process,
-        };
+        let server = Server { data_dir, port, certificates, process };
         let mut client = server.client("postgres");
         for user in ["tls_only", "plain_only", "by_certificate", "either"] {
             let quoted = PASSWORD.replace('\'', "''");
@@ -122,10 +114,7 @@ impl Server {
         let create = format!("CREATE DATABASE {name} {options}");
         let mut client = self.client("postgres");
         client.batch_execute(&create).expect("create database");
-        Database {
-            server: Arc::clone(self),
-            name,
-        }
+        Database { server: Arc::clone(self), name }
     }
 
     pub(crate) fn database(self: &Arc<Server>) -> Database {
@@ -162,11 +151,7 @@ fn spawn(data_dir: &DataDir, sockets: &Path, with_tls: bool) -> (Child, u16) {
         drop(probe);
         let output = File::create(&log).expect("access log");
         let mut command = Command::new(installations()[0].dir().join("postgres"));
-        command
-            .arg("-D")
-            .arg(&cluster)
-            .current_dir("/")
-            .env("LC_ALL", "C");
+        command.arg("-D").arg(&cluster).current_dir("/").env("LC_ALL", "C");
         let settings = [
             "listen_addresses=127.0.0.1".to_owned(),
             format!("port={port}"),
@@ -183,9 +168,7 @@ fn spawn(data_dir: &DataDir, sockets: &Path, with_tls: bool) -> (Child, u16) {
             command.uid(owner.uid()).gid(owner.gid());
         }
         command.stdin(Stdio::null()).process_group(0);
-        command
-            .stdout(output.try_clone().expect("open log"))
-            .stderr(output);
+        command.stdout(output.try_clone().expect("open log")).stderr(output);
         let mut process = command.spawn().expect("the server starts");
         let mut has_exited = false;
         eventually_within(Duration::from_secs(30), "the server is ready", || {
@@ -288,10 +271,7 @@ pub(crate) fn incompatible_error<T: std::fmt::Debug>(outcome: Result<T, DbError>
 #[track_caller]
 pub(crate) fn retryable_error<T: std::fmt::Debug>(outcome: Result<T, DbError>) -> String {
     match outcome {
-        Err(DbError::Statement {
-            reason,
-            retryable: true,
-        }) => reason,
+        Err(DbError::Statement { reason, retryable: true }) => reason,
         other => panic!("expected a retryable error: {other:?}"),
     }
 }

@@ -21,10 +21,7 @@ pub(crate) fn declare(queue: &str, options: &str) -> StoreItem {
 }
 
 pub(crate) fn remove(queue: &str) -> StoreItem {
-    StoreItem::Remove {
-        tenant: TENANT,
-        queue: queue.to_owned(),
-    }
+    StoreItem::Remove { tenant: TENANT, queue: queue.to_owned() }
 }
 
 /// All stored `(queue, options)` pairs, sorted by name.
@@ -63,14 +60,9 @@ fn batch_applies_items_in_order() {
         TIMEOUT,
     );
     assert_eq!(stored, Ok(()));
-    assert_eq!(
-        declared(&mut session),
-        [pair("b", r#"{"maxLength":2}"#), pair("c", "{}")]
-    );
-    let stored = session.store(
-        &[remove("b"), remove("c"), declare("c", "{ }"), remove("d")],
-        TIMEOUT,
-    );
+    assert_eq!(declared(&mut session), [pair("b", r#"{"maxLength":2}"#), pair("c", "{}")]);
+    let stored =
+        session.store(&[remove("b"), remove("c"), declare("c", "{ }"), remove("d")], TIMEOUT);
     assert_eq!(stored, Ok(()));
     assert_eq!(declared(&mut session), [pair("c", "{ }")]);
     assert_eq!(session.store(&[], TIMEOUT), Ok(()));
@@ -86,9 +78,7 @@ fn tenants_do_not_share_names() {
         queue: "a".to_owned(),
         options: "{}".to_owned(),
     });
-    session
-        .store(&[declare("a", "{}"), of_other], TIMEOUT)
-        .expect("stored");
+    session.store(&[declare("a", "{}"), of_other], TIMEOUT).expect("stored");
     session.store(&[remove("a")], TIMEOUT).expect("removed");
     let changes = session.changes(None, &mut || true).expect("query result");
     let left = changes.expect("full snapshot").declared;
@@ -100,9 +90,7 @@ fn tenants_do_not_share_names() {
 fn unchanged_items_do_not_bump_revision() {
     let database = Server::shared().database();
     let mut session = database.open();
-    session
-        .store(&[declare("a", "{}"), declare("b", "{}")], TIMEOUT)
-        .expect("stored");
+    session.store(&[declare("a", "{}"), declare("b", "{}")], TIMEOUT).expect("stored");
     let revision = "SELECT revision FROM queen.revision";
     let before = database.value(revision);
     let again = [declare("a", "{}"), declare("b", "{}"), remove("c")];
@@ -163,10 +151,7 @@ fn statements(database: &Database) -> usize {
 fn statement_count_is_independent_of_batch_size() {
     let database = Server::shared().database();
     drop(database.open());
-    database.run(&format!(
-        "ALTER DATABASE {} SET log_statement = 'all'",
-        database.name
-    ));
+    database.run(&format!("ALTER DATABASE {} SET log_statement = 'all'", database.name));
     let mut session = database.open();
     let mut count = |items: &[StoreItem]| {
         let before = statements(&database);
@@ -174,13 +159,11 @@ fn statement_count_is_independent_of_batch_size() {
         statements(&database) - before
     };
     let few = count(&[declare("one", "{}"), remove("two")]);
-    let many: Vec<StoreItem> = (0..10_000)
-        .map(|number| declare(&format!("queue-{number}"), "{}"))
-        .collect();
+    let many: Vec<StoreItem> =
+        (0..10_000).map(|number| declare(&format!("queue-{number}"), "{}")).collect();
     assert_eq!(count(&many), few);
-    let mut mixed: Vec<StoreItem> = (0..5_000)
-        .map(|number| remove(&format!("queue-{number}")))
-        .collect();
+    let mut mixed: Vec<StoreItem> =
+        (0..5_000).map(|number| remove(&format!("queue-{number}"))).collect();
     mixed.extend((5_000..10_000).map(|number| declare(&format!("queue-{number}"), "[]")));
     // Removals take one extra statement.
     assert_eq!(count(&mixed), few + 1);
@@ -194,31 +177,11 @@ fn invalid_row_fails_only_its_batch() {
     let batch = [declare("good", "{}"), declare(&"x".repeat(513), "{}")];
     let stored = session.store(&batch, TIMEOUT);
     let err = stored.expect_err("the name is too long");
-    assert!(
-        matches!(
-            err,
-            DbError::Statement {
-                retryable: false,
-                ..
-            }
-        ),
-        "{err:?}"
-    );
+    assert!(matches!(err, DbError::Statement { retryable: false, .. }), "{err:?}");
     let stored = session.store(&[declare("\0", "{}")], TIMEOUT);
-    assert!(
-        matches!(
-            stored,
-            Err(DbError::Statement {
-                retryable: false,
-                ..
-            })
-        ),
-        "{stored:?}"
-    );
+    assert!(matches!(stored, Err(DbError::Statement { retryable: false, .. })), "{stored:?}");
     assert_eq!(declared(&mut session), []);
-    session
-        .store(&[declare("good", "{}")], TIMEOUT)
-        .expect("stored");
+    session.store(&[declare("good", "{}")], TIMEOUT).expect("stored");
 }
 
 #[test]
@@ -232,11 +195,7 @@ fn lock_wait_times_out() {
     let timeout = Duration::from_secs(2);
     let started_at = Instant::now();
     let reason = retryable_error(session.store(&[declare("a", "{}")], timeout));
-    assert!(
-        started_at.elapsed() < Duration::from_secs(4),
-        "{:?}",
-        started_at.elapsed()
-    );
+    assert!(started_at.elapsed() < Duration::from_secs(4), "{:?}", started_at.elapsed());
     assert!(reason.contains("lock timeout"), "{reason}");
     retryable_error(session.set_switch(PauseTarget::Ephemeral, false, Duration::from_secs(1)));
     // Reads and tombstone purges do not wait for the revision lock.
@@ -245,16 +204,10 @@ fn lock_wait_times_out() {
     other.batch_execute("COMMIT").expect("release lock");
     assert_eq!(session.store(&[declare("a", "{}")], TIMEOUT), Ok(()));
     // An exclusive table lock blocks reads too.
-    other
-        .batch_execute("BEGIN; LOCK TABLE queen.ephemeral_queue")
-        .expect("the table is locked");
+    other.batch_execute("BEGIN; LOCK TABLE queen.ephemeral_queue").expect("the table is locked");
     let started_at = Instant::now();
     let reason = retryable_error(session.changes(None, &mut || true));
-    assert!(
-        started_at.elapsed() < Duration::from_secs(3),
-        "{:?}",
-        started_at.elapsed()
-    );
+    assert!(started_at.elapsed() < Duration::from_secs(3), "{:?}", started_at.elapsed());
     assert!(reason.contains("lock timeout"), "{reason}");
     other.batch_execute("COMMIT").expect("release lock");
     assert_eq!(declared(&mut session), [pair("a", "{}")]);
@@ -313,14 +266,8 @@ fn terminated_session_returns_connection_error() {
     // The client may see either the server's FATAL message or the closed socket first.
     let reason = connection_error(session.store(&[declare("a", "{}")], TIMEOUT));
     let expected = ["administrator command", "Broken pipe", "connection closed"];
-    assert!(
-        expected.iter().any(|text| reason.contains(text)),
-        "{reason}"
-    );
-    assert_eq!(
-        connection_error(session.changes(None, &mut || true)),
-        reason
-    );
+    assert!(expected.iter().any(|text| reason.contains(text)), "{reason}");
+    assert_eq!(connection_error(session.changes(None, &mut || true)), reason);
     let mut session = database.open();
     assert_eq!(session.store(&[declare("a", "{}")], TIMEOUT), Ok(()));
 }

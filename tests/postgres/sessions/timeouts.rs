@@ -28,10 +28,7 @@ fn within<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
     let started_at = Instant::now();
     let result = work();
     let elapsed = started_at.elapsed();
-    assert!(
-        elapsed < timeout + MARGIN,
-        "{elapsed:?} instead of {timeout:?}"
-    );
+    assert!(elapsed < timeout + MARGIN, "{elapsed:?} instead of {timeout:?}");
     result
 }
 
@@ -42,9 +39,7 @@ fn calls_time_out_on_hung_backend() {
     let server = Server::shared();
     type Call = fn(&mut CatalogStore) -> Result<(), DbError>;
     let calls: [(Duration, Call); 4] = [
-        (STATEMENT_TIMEOUT, |session| {
-            session.changes(Some(0), &mut || true).map(drop)
-        }),
+        (STATEMENT_TIMEOUT, |session| session.changes(Some(0), &mut || true).map(drop)),
         (Duration::from_millis(700), |session| {
             let batch = [declare("a", "{}")];
             session.store(&batch, Duration::from_millis(700))
@@ -52,9 +47,7 @@ fn calls_time_out_on_hung_backend() {
         (Duration::from_millis(700), |session| {
             session.set_switch(PauseTarget::Ephemeral, true, Duration::from_millis(700))
         }),
-        (Duration::from_millis(700), |session| {
-            session.probe_write(Duration::from_millis(700))
-        }),
+        (Duration::from_millis(700), |session| session.probe_write(Duration::from_millis(700))),
     ];
     let database = server.database();
     for (timeout, call) in calls {
@@ -111,9 +104,7 @@ fn hung_postmaster_or_standby_times_out() {
     let mut admin = server.client("postgres");
     let wait = "ALTER SYSTEM SET synchronous_standby_names = 'absent'";
     admin.batch_execute(wait).expect("set");
-    admin
-        .batch_execute("SELECT pg_reload_conf()")
-        .expect("read");
+    admin.batch_execute("SELECT pg_reload_conf()").expect("read");
     eventually("the setting applies", || {
         database.value("SELECT current_setting('synchronous_standby_names')") == "absent"
     });
@@ -125,9 +116,7 @@ fn hung_postmaster_or_standby_times_out() {
     connection_error(stored);
     let wait = "ALTER SYSTEM RESET synchronous_standby_names";
     admin.batch_execute(wait).expect("set");
-    admin
-        .batch_execute("SELECT pg_reload_conf()")
-        .expect("read");
+    admin.batch_execute("SELECT pg_reload_conf()").expect("read");
 
     // With the postmaster suspended too, even the cancel request hangs.
     let mut session = database.open();
@@ -161,9 +150,7 @@ fn open_waits_for_schema_lock() {
         let opening = scope.spawn(|| database.try_open());
         let waits = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted \
                      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
-        eventually("the session waits for the schema lock", || {
-            database.value(waits) == "1"
-        });
+        eventually("the session waits for the schema lock", || database.value(waits) == "1");
         other.batch_execute("COMMIT").expect("release lock");
         let opened = opening.join().expect("join thread");
         opened.expect("open session");

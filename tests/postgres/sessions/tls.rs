@@ -25,21 +25,15 @@ impl Certificates {
         let server = CertificateParams::new(names).expect("names");
         sign(&authority, server, &dir.join("server"));
         let mut client = CertificateParams::new(Vec::new()).expect("certificate parameters");
-        client
-            .distinguished_name
-            .push(DnType::CommonName, "by_certificate");
+        client.distinguished_name.push(DnType::CommonName, "by_certificate");
         sign(&authority, client, &dir.join("client"));
-        Certificates {
-            dir: dir.to_owned(),
-        }
+        Certificates { dir: dir.to_owned() }
     }
 
     pub(crate) fn install(&self, cluster: &Path) {
-        for (from, to) in [
-            ("server.crt", "server.crt"),
-            ("server.key", "server.key"),
-            ("root.crt", "root.crt"),
-        ] {
+        for (from, to) in
+            [("server.crt", "server.crt"), ("server.key", "server.key"), ("root.crt", "root.crt")]
+        {
             let to = cluster.join(to);
             fs::copy(self.path(from), &to).expect("copy file");
             restrict_to_owner(&to);
@@ -130,19 +124,10 @@ fn ssl_modes_match_libpq() {
         ("either", "prefer", UNRELATED_CA, false),
     ] {
         let host = "127.0.0.1";
-        let case = Case {
-            user,
-            host,
-            mode,
-            roots,
-        };
+        let case = Case { user, host, mode, roots };
         let session = open(&database, &case);
         assert!(session.is_ok(), "{user} {mode} {roots:?}: {session:?}");
-        assert_eq!(
-            is_encrypted(&database),
-            encrypted,
-            "{user} {mode} {roots:?}"
-        );
+        assert_eq!(is_encrypted(&database), encrypted, "{user} {mode} {roots:?}");
         drop(session);
         let gone = "SELECT count(*) FROM pg_stat_activity \
                     WHERE application_name = 'queen' AND datname = current_database()";
@@ -155,62 +140,15 @@ fn invalid_combinations_are_rejected() {
     let database = Server::shared().database();
     let (right_host, wrong_host) = ("127.0.0.1", "localhost");
     for (user, host, mode, roots, text) in [
-        (
-            "either",
-            right_host,
-            "require",
-            UNRELATED_CA,
-            "UnknownIssuer",
-        ),
-        (
-            "either",
-            right_host,
-            "verify-ca",
-            UNRELATED_CA,
-            "UnknownIssuer",
-        ),
-        (
-            "either",
-            right_host,
-            "verify-full",
-            UNRELATED_CA,
-            "UnknownIssuer",
-        ),
-        (
-            "either",
-            wrong_host,
-            "verify-full",
-            TRUSTED_CA,
-            "not valid for name",
-        ),
-        (
-            "tls_only",
-            right_host,
-            "disable",
-            None,
-            "no pg_hba.conf entry",
-        ),
-        (
-            "plain_only",
-            right_host,
-            "require",
-            None,
-            "no pg_hba.conf entry",
-        ),
-        (
-            "by_certificate",
-            right_host,
-            "verify-ca",
-            TRUSTED_CA,
-            "certificate",
-        ),
+        ("either", right_host, "require", UNRELATED_CA, "UnknownIssuer"),
+        ("either", right_host, "verify-ca", UNRELATED_CA, "UnknownIssuer"),
+        ("either", right_host, "verify-full", UNRELATED_CA, "UnknownIssuer"),
+        ("either", wrong_host, "verify-full", TRUSTED_CA, "not valid for name"),
+        ("tls_only", right_host, "disable", None, "no pg_hba.conf entry"),
+        ("plain_only", right_host, "require", None, "no pg_hba.conf entry"),
+        ("by_certificate", right_host, "verify-ca", TRUSTED_CA, "certificate"),
     ] {
-        let case = Case {
-            user,
-            host,
-            mode,
-            roots,
-        };
+        let case = Case { user, host, mode, roots };
         let reason = connection_error(open(&database, &case));
         assert!(reason.contains(text), "{user} {host} {mode}: {reason}");
         assert!(!reason.contains(PASSWORD), "{reason}");
@@ -220,12 +158,7 @@ fn invalid_combinations_are_rejected() {
 #[test]
 fn verify_ca_ignores_the_host_name() {
     let database = Server::shared().database();
-    let case = Case {
-        user: "either",
-        host: "localhost",
-        mode: "verify-ca",
-        roots: TRUSTED_CA,
-    };
+    let case = Case { user: "either", host: "localhost", mode: "verify-ca", roots: TRUSTED_CA };
     open(&database, &case).expect("valid chain");
 }
 
@@ -268,10 +201,7 @@ fn client_certificate_authenticates() {
         certificates.text("client.crt"),
         certificates.text("client.key")
     );
-    let settings = ConnectSettings {
-        database_url: Some(url),
-        ..ConnectSettings::default()
-    };
+    let settings = ConnectSettings { database_url: Some(url), ..ConnectSettings::default() };
     let target = ConnectOptions::parse(&settings).expect("valid settings");
     Session::open(&target, &RULES, &mut || true).expect("open session");
 }
@@ -281,12 +211,7 @@ fn server_certificate_can_be_pinned() {
     let database = Server::shared().database();
     let certificates = database.server.certificates.as_ref().expect("TLS server");
     // Trust the leaf certificate itself instead of its CA.
-    let case = |host| Case {
-        user: "either",
-        host,
-        mode: "verify-full",
-        roots: Some("server.crt"),
-    };
+    let case = |host| Case { user: "either", host, mode: "verify-full", roots: Some("server.crt") };
     assert!(certificates.path("server.crt").exists());
     open(&database, &case("127.0.0.1")).expect("pinned certificate");
     let reason = connection_error(open(&database, &case("localhost")));
@@ -315,10 +240,7 @@ fn plaintext_server_requires_permissive_mode() {
 fn unix_socket_ignores_ssl_mode() {
     let database = Server::shared().database();
     for mode in ["disable", "allow", "prefer", "require", "verify-full"] {
-        let settings = ConnectSettings {
-            ssl_mode: Some(mode.to_owned()),
-            ..database.settings()
-        };
+        let settings = ConnectSettings { ssl_mode: Some(mode.to_owned()), ..database.settings() };
         let target = ConnectOptions::parse(&settings).expect("valid settings");
         Session::open(&target, &RULES, &mut || true).expect("open session");
     }

@@ -41,11 +41,7 @@ pub(crate) struct UnseenDeliveries {
 impl AbandonedPops {
     pub(crate) fn add(&mut self, name: Name, params: PopParams, issued: MonoTime) {
         let since = self.quiescent_at.map_or(issued, |at| at.max(issued));
-        self.unsettled.push(AbandonedPop {
-            name,
-            params,
-            since,
-        });
+        self.unsettled.push(AbandonedPop { name, params, since });
     }
 
     /// Attributes new unseen deliveries to the pops abandoned since the last call, and returns

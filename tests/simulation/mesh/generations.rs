@@ -69,18 +69,12 @@ impl Generation {
 
 impl QueueHistory {
     pub(crate) fn current(&self) -> Option<&Generation> {
-        self.generations
-            .last()
-            .filter(|lifetime| lifetime.removed_step.is_none())
+        self.generations.last().filter(|lifetime| lifetime.removed_step.is_none())
     }
 
     pub(crate) fn drops(&self) -> DropCounts {
         let mut sum = DropCounts::default();
-        for drops in self
-            .generations
-            .iter()
-            .map(|lifetime| lifetime.shared.drops())
-        {
+        for drops in self.generations.iter().map(|lifetime| lifetime.shared.drops()) {
             sum.bounds += drops.bounds;
             sum.ttl += drops.ttl;
             sum.retry += drops.retry;
@@ -90,18 +84,11 @@ impl QueueHistory {
 
     /// Whether any generation has been removed.
     pub(crate) fn ended(&self) -> bool {
-        self.generations
-            .iter()
-            .any(|lifetime| lifetime.removed_step.is_some())
+        self.generations.iter().any(|lifetime| lifetime.removed_step.is_some())
     }
 
     pub(crate) fn lost(&self) -> u64 {
-        self.unseen
-            + self
-                .generations
-                .iter()
-                .map(|lifetime| lifetime.lost)
-                .sum::<u64>()
+        self.unseen + self.generations.iter().map(|lifetime| lifetime.lost).sum::<u64>()
     }
 }
 
@@ -122,19 +109,12 @@ impl QueueTracker {
         }
         for ((tenant, name), history) in &mut self.names {
             let shared = registry.peek(*tenant, name);
-            let known = history
-                .generations
-                .last_mut()
-                .filter(|lifetime| lifetime.removed_step.is_none());
+            let known =
+                history.generations.last_mut().filter(|lifetime| lifetime.removed_step.is_none());
             if let Some(lifetime) = known
-                && shared
-                    .as_ref()
-                    .is_none_or(|shared| !Arc::ptr_eq(shared, &lifetime.shared))
+                && shared.as_ref().is_none_or(|shared| !Arc::ptr_eq(shared, &lifetime.shared))
             {
-                ensure!(
-                    lifetime.shared.is_dead(),
-                    "{name} was removed but is not dead"
-                );
+                ensure!(lifetime.shared.is_dead(), "{name} was removed but is not dead");
                 lifetime.removed_step = Some(step);
                 lifetime.lost = lifetime.length;
             }
@@ -172,10 +152,7 @@ impl QueueTracker {
             }
         }
         let bytes = registry.broker().used();
-        ensure!(
-            bytes <= registry.config().broker_bytes,
-            "the broker holds {bytes} bytes"
-        );
+        ensure!(bytes <= registry.config().broker_bytes, "the broker holds {bytes} bytes");
         Ok(())
     }
 }

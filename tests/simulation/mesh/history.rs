@@ -94,10 +94,8 @@ pub(crate) struct History {
 impl GroupHistory {
     /// Whether the group has, or may have, consumed the message.
     pub(crate) fn is_settled(&self) -> bool {
-        let last_is_auto = self
-            .deliveries
-            .last()
-            .is_some_and(|last| last.auto_ack && !last.requeued);
+        let last_is_auto =
+            self.deliveries.last().is_some_and(|last| last.auto_ack && !last.requeued);
         self.unknown_acks || last_is_auto || matches!(self.ended, Some((_, true)))
     }
 
@@ -107,9 +105,7 @@ impl GroupHistory {
 
     /// Whether the last delivery used `autoAck` and was requeued.
     pub(crate) fn was_requeued(&self) -> bool {
-        self.deliveries
-            .last()
-            .is_some_and(|last| last.auto_ack && last.requeued)
+        self.deliveries.last().is_some_and(|last| last.auto_ack && last.requeued)
     }
 
     /// Whether the last delivery was a lease without a final ack.
@@ -359,10 +355,7 @@ impl History {
             }
         }
         if let Some((step, _)) = seen.ended
-            && seen
-                .deliveries
-                .iter()
-                .any(|delivery| delivery.issued_step > step)
+            && seen.deliveries.iter().any(|delivery| delivery.issued_step > step)
         {
             return violation("delivered after the final ack");
         }
@@ -395,10 +388,7 @@ impl History {
             for (group, seen) in message.seen.iter().enumerate() {
                 if let Some(first) = seen.deliveries.first() {
                     let key = (location, generation, group);
-                    firsts
-                        .entry(key)
-                        .or_default()
-                        .push((first.number, sequence));
+                    firsts.entry(key).or_default().push((first.number, sequence));
                 }
             }
         }
@@ -434,10 +424,7 @@ impl History {
                 }
             }
             if let Some(base) = base {
-                by_partition
-                    .entry(push.location)
-                    .or_default()
-                    .push((base, push));
+                by_partition.entry(push.location).or_default().push((base, push));
             }
         }
         for pushes in by_partition.values_mut() {
@@ -445,9 +432,7 @@ impl History {
             for (at, (_, later)) in pushes.iter().enumerate() {
                 for (_, earlier) in &pushes[..at] {
                     // `earlier` has the lower sequence numbers.
-                    let before = later
-                        .replied_step
-                        .is_some_and(|step| step < earlier.issued_step);
+                    let before = later.replied_step.is_some_and(|step| step < earlier.issued_step);
                     let same_core = later.core == earlier.core && later.first < earlier.first;
                     ensure!(
                         !before && !same_core,

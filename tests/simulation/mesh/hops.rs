@@ -52,9 +52,7 @@ pub(crate) fn other_core(others: &[usize]) -> usize {
 /// Returns a partition that is not on the queue's home shard.
 pub(crate) fn remote_partition(queue: &str) -> &'static str {
     let home = owner(queue, DEFAULT_PARTITION);
-    let remote = PARTITIONS
-        .iter()
-        .find(|partition| owner(queue, partition) != home);
+    let remote = PARTITIONS.iter().find(|partition| owner(queue, partition) != home);
     remote.expect("partitions are spread")
 }
 
@@ -72,11 +70,7 @@ impl World {
     }
 
     pub(crate) fn store(&mut self, core: usize, queue: &'static str, partition: &'static str) {
-        let location = PartitionKey {
-            tenant: TENANT,
-            queue,
-            partition,
-        };
+        let location = PartitionKey { tenant: TENANT, queue, partition };
         let step = self.step() + 1;
         let (push, payloads) = self.history.push((location, core), step, &[8]);
         let command = Command::Push(Push {
@@ -85,8 +79,7 @@ impl World {
             payloads,
             ttls_ms: Vec::new(),
         });
-        self.submit(core, (TENANT, queue), Kind::Push(push), command)
-            .expect("a push");
+        self.submit(core, (TENANT, queue), Kind::Push(push), command).expect("a push");
     }
 
     pub(crate) fn take(&mut self, core: usize, queue: &'static str, params: PopParams) {
@@ -99,15 +92,9 @@ impl World {
         while !self.in_flight.is_empty() {
             for received in self.deliver(0) {
                 let partition = self.partition_of(received.message).partition;
-                let (_, sequence) = self.history.messages[received.message]
-                    .id
-                    .expect("delivered");
+                let (_, sequence) = self.history.messages[received.message].id.expect("delivered");
                 let incarnation = queen_ephemeral::types::Incarnation(self.mesh.config.incarnation);
-                let id = MessageId {
-                    incarnation,
-                    partition,
-                    sequence,
-                };
+                let id = MessageId { incarnation, partition, sequence };
                 items.push(AckItem {
                     id: id.to_string().into(),
                     status: AckStatus::Completed,
@@ -122,26 +109,16 @@ impl World {
             acks: items,
         });
         let kind = Kind::Ack { group: 0, acks };
-        self.submit(core, (TENANT, queue), kind, command)
-            .expect("an ack");
+        self.submit(core, (TENANT, queue), kind, command).expect("an ack");
     }
 
     fn taken(&self) -> usize {
-        self.in_flight
-            .iter()
-            .map(|reply| reply.popped.messages.len())
-            .sum()
+        self.in_flight.iter().map(|reply| reply.popped.messages.len()).sum()
     }
 }
 
 pub(crate) fn pop_params(partition: Option<&'static str>, wait_ms: Option<u64>) -> PopParams {
-    PopParams {
-        partition,
-        group: 0,
-        batch: 10,
-        wait_ms,
-        auto_ack: false,
-    }
+    PopParams { partition, group: 0, batch: 10, wait_ms, auto_ack: false }
 }
 
 #[test]
@@ -152,10 +129,7 @@ fn remote_command_costs_two_hops() {
     let other = other_core(&[home]);
     for (core, hops) in [(home, 0), (other, 2)] {
         let pop = pop_params(Some(DEFAULT_PARTITION), None);
-        assert_eq!(
-            world.hops(|world| world.store(core, queue, DEFAULT_PARTITION)),
-            hops
-        );
+        assert_eq!(world.hops(|world| world.store(core, queue, DEFAULT_PARTITION)), hops);
         assert_eq!(world.hops(|world| world.take(core, queue, pop)), hops);
         assert_eq!(world.taken(), 1);
         assert_eq!(world.hops(|world| world.ack_all(core, queue)), hops);
@@ -171,17 +145,11 @@ fn local_wakeup_costs_no_extra_hop() {
     let other = other_core(&[home]);
     let waiting = || pop_params(Some(DEFAULT_PARTITION), Some(10_000));
     assert_eq!(world.hops(|world| world.take(home, queue, waiting())), 0);
-    assert_eq!(
-        world.hops(|world| world.store(home, queue, DEFAULT_PARTITION)),
-        0
-    );
+    assert_eq!(world.hops(|world| world.store(home, queue, DEFAULT_PARTITION)), 0);
     assert_eq!(world.taken(), 1);
     // From another core: one hop to park and one for the reply.
     assert_eq!(world.hops(|world| world.take(other, queue, waiting())), 1);
-    assert_eq!(
-        world.hops(|world| world.store(home, queue, DEFAULT_PARTITION)),
-        1
-    );
+    assert_eq!(world.hops(|world| world.store(home, queue, DEFAULT_PARTITION)), 1);
     assert_eq!(world.taken(), 2);
     world.finish().expect("everything is accounted for");
 }
@@ -197,17 +165,11 @@ fn wildcard_pop_costs_three_hops() {
     world.hops(|world| world.take(home, queue, pop_params(None, None)));
     // Client core to home shard to owner to client core.
     assert_eq!(world.hops(|world| world.store(remote, queue, partition)), 0);
-    assert_eq!(
-        world.hops(|world| world.take(other, queue, pop_params(None, None))),
-        3
-    );
+    assert_eq!(world.hops(|world| world.take(other, queue, pop_params(None, None))), 3);
     assert_eq!(world.taken(), 1);
     // One hop fewer if the client is on the home shard.
     world.hops(|world| world.store(remote, queue, partition));
-    assert_eq!(
-        world.hops(|world| world.take(home, queue, pop_params(None, None))),
-        2
-    );
+    assert_eq!(world.hops(|world| world.take(home, queue, pop_params(None, None))), 2);
     assert_eq!(world.taken(), 2);
     // Waking a parked pop takes a `Ready` notification, the forwarded pop and the reply.
     let waiting = pop_params(None, Some(10_000));
@@ -217,10 +179,7 @@ fn wildcard_pop_costs_three_hops() {
     // A push on the home shard needs no notification.
     let waiting = pop_params(None, Some(10_000));
     assert_eq!(world.hops(|world| world.take(other, queue, waiting)), 1);
-    assert_eq!(
-        world.hops(|world| world.store(home, queue, DEFAULT_PARTITION)),
-        1
-    );
+    assert_eq!(world.hops(|world| world.store(home, queue, DEFAULT_PARTITION)), 1);
     assert_eq!(world.taken(), 4);
     world.finish().expect("everything is accounted for");
 }
@@ -296,11 +255,7 @@ fn stalled_core_delays_only_its_partitions() {
     let received = std::mem::take(&mut world.open);
     world.store(client_core, healthy_queue, DEFAULT_PARTITION);
     assert_eq!(rounds_until_complete(&mut world), before);
-    world.take(
-        client_core,
-        healthy_queue,
-        pop_params(Some(DEFAULT_PARTITION), None),
-    );
+    world.take(client_core, healthy_queue, pop_params(Some(DEFAULT_PARTITION), None));
     assert_eq!(rounds_until_complete(&mut world), before);
     assert_eq!(world.taken(), 2);
     world.open = received;

@@ -45,10 +45,7 @@ fn push(number: usize) -> Push<'static> {
 }
 
 fn push_many(count: usize) -> Push<'static> {
-    Push {
-        payloads: vec![Bytes::from_static(b"1"); count],
-        ..push(0)
-    }
+    Push { payloads: vec![Bytes::from_static(b"1"); count], ..push(0) }
 }
 
 fn pop(group: &'static str) -> Pop<'static> {
@@ -81,24 +78,15 @@ fn drop_oldest(max_length: usize) -> Command<'static> {
 }
 
 fn set_ttl(ttl_ms: Option<u64>) -> Command<'static> {
-    configure(QueueOptions {
-        ttl_ms,
-        ..QueueOptions::default()
-    })
+    configure(QueueOptions { ttl_ms, ..QueueOptions::default() })
 }
 
 fn delete_group(group: &'static str) -> Command<'static> {
-    Command::DeleteGroup {
-        queue: queue(),
-        group: GroupName::new(group).unwrap(),
-    }
+    Command::DeleteGroup { queue: queue(), group: GroupName::new(group).unwrap() }
 }
 
 fn depth() -> Command<'static> {
-    Command::Depth {
-        queue: queue(),
-        group: None,
-    }
+    Command::Depth { queue: queue(), group: None }
 }
 
 impl Driver {
@@ -116,21 +104,13 @@ impl Driver {
 
     fn fill(&mut self, partitions: usize) {
         for number in 0..partitions {
-            assert!(matches!(
-                self.call(Command::Push(push(number))),
-                Reply::Pushed(_)
-            ));
+            assert!(matches!(self.call(Command::Push(push(number))), Reply::Pushed(_)));
         }
     }
 
     fn next_id(&mut self) -> RequestId {
         self.requests += 1;
-        RequestId {
-            core: 0,
-            connection: 0,
-            request: self.requests,
-            generation: 0,
-        }
+        RequestId { core: 0, connection: 0, request: self.requests, generation: 0 }
     }
 
     /// Runs one event, and checks how many rings it visits.
@@ -139,10 +119,7 @@ impl Driver {
         let before = core.shard().ring_visits();
         run(core);
         let visits = core.shard().ring_visits() - before;
-        assert!(
-            visits <= VISITS_PER_EVENT_MAX,
-            "{visits} visits in one event"
-        );
+        assert!(visits <= VISITS_PER_EVENT_MAX, "{visits} visits in one event");
         while let Some(DeferredReply { request_id, reply }) = next_reply(core) {
             if self.open.remove(&request_id) {
                 self.replies.insert(request_id.request, reply);
@@ -156,9 +133,7 @@ impl Driver {
     fn submit<'a>(&mut self, call: impl Into<Call<'a>>) -> u64 {
         let (id, now, mut reply) = (self.next_id(), self.mesh.now, None);
         self.open.insert(id);
-        self.event(0, |core| {
-            reply = call.into().submit(core, now, id, TenantId::DEFAULT).ready()
-        });
+        self.event(0, |core| reply = call.into().submit(core, now, id, TenantId::DEFAULT).ready());
         if let Some(reply) = reply {
             self.open.remove(&id);
             self.replies.insert(id.request, reply);
@@ -181,16 +156,11 @@ impl Driver {
     }
 
     fn submit_pushes(&mut self, pushes: impl Iterator<Item = Push<'static>>) -> u64 {
-        self.submit_exchange(Exchange {
-            pushes: pushes.collect(),
-            ..Exchange::default()
-        })
+        self.submit_exchange(Exchange { pushes: pushes.collect(), ..Exchange::default() })
     }
 
     fn wait_until_stored(&mut self, exchange: u64) {
-        let Response::Exchanged(reply) = self.wait(exchange) else {
-            panic!("the exchange failed")
-        };
+        let Response::Exchanged(reply) = self.wait(exchange) else { panic!("the exchange failed") };
         for push in reply.pushes {
             assert!(matches!(push, Response::Pushed(_)), "{push:?}");
         }
@@ -251,14 +221,7 @@ impl Driver {
 
     fn pop_in_groups(&mut self, groups: usize, pop: Pop<'static>) -> Vec<u64> {
         let names = (0..groups).map(|number| GroupName::new(number.to_string()).unwrap());
-        names
-            .map(|group| {
-                self.submit(Command::Pop(Pop {
-                    group,
-                    ..pop.clone()
-                }))
-            })
-            .collect()
+        names.map(|group| self.submit(Command::Pop(Pop { group, ..pop.clone() }))).collect()
     }
 
     fn dropped(&self) -> u64 {
@@ -286,24 +249,12 @@ impl Driver {
 fn depth_and_new_groups_see_every_partition() {
     for cores in [1, 3] {
         let mut driver = Driver::new(cores, PARTITIONS);
-        let Reply::Depth(depth) = driver.call(depth()) else {
-            panic!("depth failed")
-        };
-        assert_eq!(
-            (depth.pending as usize, depth.partitions.len()),
-            (PARTITIONS, PARTITIONS)
-        );
-        driver.call(Command::Pop(Pop {
-            partition: Some(partition(PARTITIONS)),
-            ..pop("slow")
-        }));
+        let Reply::Depth(depth) = driver.call(depth()) else { panic!("depth failed") };
+        assert_eq!((depth.pending as usize, depth.partitions.len()), (PARTITIONS, PARTITIONS));
+        driver.call(Command::Pop(Pop { partition: Some(partition(PARTITIONS)), ..pop("slow") }));
         assert_eq!(driver.drain("a"), PARTITIONS);
         driver.submit(delete_group("a"));
-        assert_eq!(
-            driver.drain("a"),
-            PARTITIONS,
-            "a deleted group starts again"
-        );
+        assert_eq!(driver.drain("a"), PARTITIONS, "a deleted group starts again");
         driver.call(delete_group("slow"));
         assert_eq!(driver.mesh.registry.broker().used(), 0);
         driver.delete_frees_everything();
@@ -312,11 +263,9 @@ fn depth_and_new_groups_see_every_partition() {
 
 #[test]
 fn reset_and_delete_keep_later_pushes() {
-    for (cores, command) in [
-        (1, Command::Reset(queue())),
-        (3, Command::Reset(queue())),
-        (3, Command::Delete(queue())),
-    ] {
+    for (cores, command) in
+        [(1, Command::Reset(queue())), (3, Command::Reset(queue())), (3, Command::Delete(queue()))]
+    {
         let mut driver = Driver::new(cores, PARTITIONS);
         let request = driver.submit(command);
         (0..2).for_each(|_| driver.step());
@@ -348,11 +297,7 @@ fn one_push_evicts_a_large_queue_in_slices() {
         let mut driver = Driver::new(cores, PARTITIONS);
         driver.call(drop_oldest(2));
         let pushes = [0, 0].map(|number| driver.submit(Command::Push(push(number))));
-        assert!(
-            pushes
-                .into_iter()
-                .all(|push| matches!(driver.wait(push), Response::Pushed(_)))
-        );
+        assert!(pushes.into_iter().all(|push| matches!(driver.wait(push), Response::Pushed(_))));
         assert_eq!(driver.drain("a"), 2);
         driver.delete_frees_everything();
     }
@@ -374,14 +319,7 @@ fn a_reset_in_progress_causes_no_eviction() {
 #[test]
 fn one_push_serves_many_groups_in_slices() {
     let mut driver = Driver::new(1, 0);
-    let pops = driver.pop_in_groups(
-        20,
-        Pop {
-            batch: 2_000,
-            wait_ms: Some(60_000),
-            ..pop("a")
-        },
-    );
+    let pops = driver.pop_in_groups(20, Pop { batch: 2_000, wait_ms: Some(60_000), ..pop("a") });
     driver.call(Command::Push(push_many(2_000)));
     assert!(driver.replies.len() < 10);
     for pop in pops {
@@ -402,9 +340,7 @@ fn an_exchange_updates_many_groups_in_slices() {
         ..Exchange::default()
     });
     assert_eq!(driver.mesh.registry.broker().used(), 16);
-    let Response::Exchanged(reply) = driver.wait(exchange) else {
-        panic!("the exchange failed")
-    };
+    let Response::Exchanged(reply) = driver.wait(exchange) else { panic!("the exchange failed") };
     assert!(matches!(reply.pop, Some(Response::Popped(popped)) if popped.messages.len() == 64));
     driver.delete_frees_everything();
 }
@@ -428,13 +364,8 @@ fn an_exchange_evicts_from_many_queues_in_slices() {
     let mut driver = Driver::new(1, 0);
     let queues = Vec::from_iter((0..100).map(|number| QueueName::new(number.to_string()).unwrap()));
     for queue in queues.iter().cloned() {
-        let Command::Configure(configure) = drop_oldest(1) else {
-            unreachable!()
-        };
-        driver.call(Command::Push(Push {
-            queue: queue.clone(),
-            ..push_many(2_000)
-        }));
+        let Command::Configure(configure) = drop_oldest(1) else { unreachable!() };
+        driver.call(Command::Push(Push { queue: queue.clone(), ..push_many(2_000) }));
         driver.call(Command::Configure(Configure { queue, ..configure }));
     }
     let exchange = driver.submit_pushes(queues.into_iter().map(|queue| Push { queue, ..push(0) }));
@@ -467,11 +398,9 @@ fn nacked_messages_expire_in_slices_if_there_are_many_groups() {
     driver.call(set_ttl(Some(1_020)));
     driver.pop_in_groups(1_024, pop("a"));
     driver.call(Command::Push(push_many(1_000)));
-    let Reply::Popped(popped) = driver.call(Command::Pop(Pop {
-        batch: 1_000,
-        auto_ack: false,
-        ..pop("0")
-    })) else {
+    let Reply::Popped(popped) =
+        driver.call(Command::Pop(Pop { batch: 1_000, auto_ack: false, ..pop("0") }))
+    else {
         panic!("the pop failed")
     };
     let acks = popped.messages.iter().map(|message| AckItem {
@@ -514,11 +443,7 @@ fn deleting_a_group_ends_its_leases_of_expired_messages_in_slices() {
     driver.call(set_ttl(Some(1_000)));
     driver.call(Command::Pop(pop("idle")));
     driver.call(Command::Push(push_many(9_000)));
-    driver.call(Command::Pop(Pop {
-        batch: 9_000,
-        auto_ack: false,
-        ..pop("a")
-    }));
+    driver.call(Command::Pop(Pop { batch: 9_000, auto_ack: false, ..pop("a") }));
     (0..2_000).for_each(|_| driver.step());
     driver.call(delete_group("a"));
     assert!(driver.dropped() < 9_000);
@@ -536,17 +461,11 @@ fn windowed_pops_do_not_visit_every_partition() {
     }));
     // These partitions stay on the ready list, although they have been drained.
     for number in 0..PARTITIONS - 150 {
-        driver.call(Command::Pop(Pop {
-            partition: Some(partition(number)),
-            ..pop("a")
-        }));
+        driver.call(Command::Pop(Pop { partition: Some(partition(number)), ..pop("a") }));
         driver.step();
     }
     for expected in [100, 50, 0] {
-        let reply = driver.call(Command::Pop(Pop {
-            wait_ms: Some(50),
-            ..pop("a")
-        }));
+        let reply = driver.call(Command::Pop(Pop { wait_ms: Some(50), ..pop("a") }));
         assert!(matches!(reply, Reply::Popped(popped) if popped.messages.len() == expected));
     }
     driver.delete_frees_everything();
@@ -556,13 +475,8 @@ fn windowed_pops_do_not_visit_every_partition() {
 fn a_long_partition_is_freed_in_slices() {
     for command in [Command::Reset(queue()), Command::Delete(queue())] {
         let (mut driver, payload) = (Driver::new(1, 0), Arc::<[u8]>::from(*b"1"));
-        let payloads = (0..9_000)
-            .map(|_| Bytes::from_owner(Arc::clone(&payload)))
-            .collect();
-        driver.call(Command::Push(Push {
-            payloads,
-            ..push(0)
-        }));
+        let payloads = (0..9_000).map(|_| Bytes::from_owner(Arc::clone(&payload))).collect();
+        driver.call(Command::Push(Push { payloads, ..push(0) }));
         driver.call(command);
         assert_eq!(driver.mesh.registry.broker().used(), 0);
         let remaining = [(); 3].map(|()| {
@@ -588,10 +502,7 @@ fn overlapping_commands_complete_unless_cancelled() {
             };
             let commands = [
                 Command::Push(push(number)),
-                Command::Pop(Pop {
-                    partition: Some(partition(number)),
-                    ..pop.clone()
-                }),
+                Command::Pop(Pop { partition: Some(partition(number)), ..pop.clone() }),
                 Command::Pop(pop),
                 delete_group(group),
                 depth(),
@@ -616,9 +527,7 @@ fn overlapping_commands_complete_unless_cancelled() {
                 driver.check();
             }
         }
-        requests
-            .into_iter()
-            .for_each(|request| drop(driver.wait(request)));
+        requests.into_iter().for_each(|request| drop(driver.wait(request)));
         driver.finish_cancelled_commands();
         driver.delete_frees_everything();
     }

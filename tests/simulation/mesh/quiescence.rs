@@ -70,9 +70,7 @@ impl World {
     fn start_deferred_pops(&mut self) -> CheckResult {
         self.run_until_idle()?;
         for _ in 0..BLOCKED_MS {
-            let may_be_deferred = self
-                .waiting_pops()
-                .any(|(request, _)| request.kind.has_push());
+            let may_be_deferred = self.waiting_pops().any(|(request, _)| request.kind.has_push());
             if !may_be_deferred || self.parked() == self.waiting_pops().count() {
                 break;
             }
@@ -91,9 +89,7 @@ impl World {
     pub(crate) fn check_windows(&mut self) -> CheckResult {
         self.start_deferred_pops()?;
         let names = || self.queues.names.values();
-        let lease_us = names()
-            .map(|queue_history| queue_history.lease_ms * 1_000)
-            .min();
+        let lease_us = names().map(|queue_history| queue_history.lease_ms * 1_000).min();
         let mut open = self.open.values();
         let waiting = self.waiting_pops().count();
         let quiet_us = (waiting as u64 + 1) * WINDOW_MS * 1_000;
@@ -128,17 +124,12 @@ impl World {
         }
         let parked = self.parked();
         let waiting = self.waiting_pops().count();
-        ensure!(
-            parked == waiting,
-            "{parked} pops are parked, expected {waiting}"
-        );
+        ensure!(parked == waiting, "{parked} pops are parked, expected {waiting}");
         Ok(())
     }
 
     fn waiting_pops(&self) -> impl Iterator<Item = (&Request, &PopParams)> {
-        self.open
-            .values()
-            .filter_map(|request| Some((request, request.kind.pop()?)))
+        self.open.values().filter_map(|request| Some((request, request.kind.pop()?)))
     }
 
     /// The shared waiter counts must match the clients' open pops.
@@ -214,8 +205,7 @@ impl World {
                     continue;
                 };
                 let eligible = depth.partitions.iter().filter(|entry| {
-                    pop.partition
-                        .is_none_or(|partition| partition == &*entry.partition)
+                    pop.partition.is_none_or(|partition| partition == &*entry.partition)
                 });
                 let pending: u64 = eligible.map(|entry| entry.pending).sum();
                 ensure!(pending == 0, "{request:?} is parked despite {depth:?}");
@@ -278,13 +268,8 @@ impl World {
     /// Stops the cores one at a time with pops parked. Every pop must get a reply.
     pub(crate) fn end(&mut self, (tenant, name): Name) -> CheckResult {
         for (index, partition) in [None, Some("a"), None, Some("d")].into_iter().enumerate() {
-            let request = PopParams {
-                partition,
-                group: 0,
-                batch: 1,
-                wait_ms: Some(60_000),
-                auto_ack: false,
-            };
+            let request =
+                PopParams { partition, group: 0, batch: 1, wait_ms: Some(60_000), auto_ack: false };
             self.pop(index % self.mesh.len(), (tenant, name), request)?;
         }
         for core in 0..self.mesh.len() {
@@ -292,11 +277,7 @@ impl World {
             self.receive(core, (core + 1) % self.mesh.len())?;
         }
         self.run_until_idle()?;
-        ensure!(
-            self.open.is_empty(),
-            "not completed at the end: {:?}",
-            self.open
-        );
+        ensure!(self.open.is_empty(), "not completed at the end: {:?}", self.open);
         for core in &self.mesh.cores {
             ensure!(core.parked() == 0, "a pop is still parked");
         }
@@ -307,23 +288,13 @@ impl World {
         self.check_quiescent(true)?;
         ensure!(self.open.is_empty(), "not completed: {:?}", self.open);
         let registry = &self.mesh.registry;
-        let left = (
-            registry.queue_count(),
-            registry.cursors(),
-            registry.broker().used(),
-        );
-        ensure!(
-            left == (0, 0, 0),
-            "queues, cursors, bytes are left: {left:?}"
-        );
+        let left = (registry.queue_count(), registry.cursors(), registry.broker().used());
+        ensure!(left == (0, 0, 0), "queues, cursors, bytes are left: {left:?}");
         for core in &self.mesh.cores {
             ensure!(core.in_flight_count() == 0, "requests stay open");
         }
-        for lifetime in self
-            .queues
-            .names
-            .values()
-            .flat_map(|queue_history| &queue_history.generations)
+        for lifetime in
+            self.queues.names.values().flat_map(|queue_history| &queue_history.generations)
         {
             let shared = &lifetime.shared;
             let left = (shared.length(), shared.bytes(), shared.waiters());
@@ -347,9 +318,7 @@ impl World {
             let partitions = depth.map(|depth| depth.partitions).unwrap_or_default();
             for partition_depth in partitions {
                 let known = super::workload::PARTITIONS;
-                let partition = known
-                    .iter()
-                    .find(|known| **known == &*partition_depth.partition);
+                let partition = known.iter().find(|known| **known == &*partition_depth.partition);
                 let left = self.pop_some((tenant, name), group, partition.copied())?;
                 ensure!(
                     left == 0,
@@ -368,20 +337,11 @@ impl World {
         group: usize,
         partition: Option<&'static str>,
     ) -> Result<usize, String> {
-        let request = PopParams {
-            partition,
-            group,
-            batch: 5,
-            wait_ms: None,
-            auto_ack: true,
-        };
+        let request = PopParams { partition, group, batch: 5, wait_ms: None, auto_ack: true };
         let core = (self.step() % self.mesh.len() as u64) as usize;
         self.pop(core, (tenant, name), request)?;
         self.run_until_idle()?;
-        let taken = self
-            .in_flight
-            .iter()
-            .map(|reply| reply.popped.messages.len());
+        let taken = self.in_flight.iter().map(|reply| reply.popped.messages.len());
         let taken = taken.sum();
         self.in_flight.clear();
         Ok(taken)
@@ -489,9 +449,7 @@ impl World {
         let replied = push.replied_step.unwrap_or(u64::MAX);
         let mut possible = queue_history.generations.iter().filter(|lifetime| {
             lifetime.created_step <= replied
-                && lifetime
-                    .removed_step
-                    .is_none_or(|removed| removed >= push.issued_step)
+                && lifetime.removed_step.is_none_or(|removed| removed >= push.issued_step)
         });
         let first = possible.next();
         first.filter(|_| possible.next().is_none())

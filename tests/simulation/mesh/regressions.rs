@@ -16,32 +16,17 @@ fn configure(world: &mut World, queue: &'static str, options: QueueOptions) {
         stored: false,
     });
     let kind = Kind::Configure(effective);
-    world
-        .submit(owner(queue, "Default"), (TENANT, queue), kind, command)
-        .expect("it is declared");
+    world.submit(owner(queue, "Default"), (TENANT, queue), kind, command).expect("it is declared");
 }
 
 /// The home shard read the shared counters before other shards had expired their messages, so the
 /// depth included bytes that belonged to no partition.
 #[test]
 fn depth_excludes_remotely_expired_messages() {
-    let mut world = World::new(
-        MeshConfig {
-            ttl_tick_ms: 1_000,
-            ..config()
-        },
-        false,
-    );
+    let mut world = World::new(MeshConfig { ttl_tick_ms: 1_000, ..config() }, false);
     let queue = QUEUES[0];
     let (home, partition) = (owner(queue, "Default"), remote_partition(queue));
-    configure(
-        &mut world,
-        queue,
-        QueueOptions {
-            ttl_ms: Some(100),
-            ..QueueOptions::default()
-        },
-    );
+    configure(&mut world, queue, QueueOptions { ttl_ms: Some(100), ..QueueOptions::default() });
     world.store(owner(queue, partition), queue, partition);
     // Pass the TTL without reaching the expiry tick.
     world.mesh.now = world.mesh.now.after_ms(110);
@@ -50,9 +35,7 @@ fn depth_excludes_remotely_expired_messages() {
         group: Some(GroupName::QUEUE_MODE),
     };
     let other = other_core(&[home]);
-    world
-        .submit(other, (TENANT, queue), Kind::Depth, command)
-        .expect("queue exists");
+    world.submit(other, (TENANT, queue), Kind::Depth, command).expect("queue exists");
     world.run_until_idle().expect("quiescence");
     let depth = world.depth.take().expect("depth reply");
     assert_eq!((depth.pending, depth.bytes, depth.drops.ttl), (0, 0, 1));
@@ -69,14 +52,7 @@ fn briefly_enabled_window_loses_no_wakeup() {
     world.store(owner(queue, partition), queue, partition);
     world.run_until_idle().expect("quiescence");
     let window_buffer = WindowBuffer { ms: 0, count: 3 };
-    configure(
-        &mut world,
-        queue,
-        QueueOptions {
-            window_buffer,
-            ..QueueOptions::default()
-        },
-    );
+    configure(&mut world, queue, QueueOptions { window_buffer, ..QueueOptions::default() });
     world.take(home, queue, pop_params(None, Some(60_000)));
     configure(&mut world, queue, QueueOptions::default());
     assert!(world.in_flight.is_empty());

@@ -39,10 +39,7 @@ impl World {
             "the broker counts {counted:?} bytes and cursors, expected {bytes} and {cursors}"
         );
         for (tenant, (bytes, used)) in tenants {
-            ensure!(
-                used == bytes,
-                "{tenant} counts {used} bytes, expected {bytes}"
-            );
+            ensure!(used == bytes, "{tenant} counts {used} bytes, expected {bytes}");
         }
         Ok(())
     }
@@ -60,12 +57,7 @@ impl World {
             reported.dropped.retry += of_core.dropped.retry;
         }
         let mut known = self.history.statistics();
-        for drops in self
-            .queues
-            .names
-            .values()
-            .map(|queue_history| queue_history.drops())
-        {
+        for drops in self.queues.names.values().map(|queue_history| queue_history.drops()) {
             known.dropped.bounds += drops.bounds;
             known.dropped.ttl += drops.ttl;
             known.dropped.retry += drops.retry;
@@ -80,18 +72,14 @@ impl World {
             known.acked
         );
         known.acked = reported.acked;
-        known.pushed = reported
-            .pushed
-            .clamp(known.pushed, known.pushed + self.history.unknown_pushes());
+        known.pushed =
+            reported.pushed.clamp(known.pushed, known.pushed + self.history.unknown_pushes());
         let unseen = reported.popped.saturating_sub(known.popped);
         if self.history.abandoned.settle(unseen, self.mesh.now)? {
             self.cover("cancelled pop took messages");
         }
         known.popped += unseen;
-        ensure!(
-            reported == known,
-            "counted {reported:?}, expected {known:?}"
-        );
+        ensure!(reported == known, "counted {reported:?}, expected {known:?}");
         Ok(())
     }
 }

@@ -490,14 +490,8 @@ impl Workload {
     fn push(&mut self, core: usize, (tenant, queue): Name) -> (Kind, Command<'static>) {
         let partition = self.partition();
         let count: usize = *self.random.skewed(&[1, 2, 3, 5]);
-        let widths: Vec<usize> = (0..count)
-            .map(|_| self.random.between(6, 30) as usize)
-            .collect();
-        let location = PartitionKey {
-            tenant,
-            queue,
-            partition,
-        };
+        let widths: Vec<usize> = (0..count).map(|_| self.random.between(6, 30) as usize).collect();
+        let location = PartitionKey { tenant, queue, partition };
         let step = self.world.step() + 1;
         let (push, payloads) = self.world.history.push((location, core), step, &widths);
         let command = Command::Push(Push {
@@ -511,10 +505,7 @@ impl Workload {
 
     fn pop(&mut self, (_, queue): Name) -> (Kind, Command<'static>) {
         let params = PopParams {
-            partition: self
-                .random
-                .chance(self.named_percent)
-                .then(|| self.partition()),
+            partition: self.random.chance(self.named_percent).then(|| self.partition()),
             group: self.group(),
             batch: *self.random.skewed(&[1, 2, 4, 10]),
             wait_ms: self
@@ -536,22 +527,15 @@ impl Workload {
         chosen.truncate(self.random.between(1, 5) as usize);
         let mut acks = Vec::new();
         for msg in chosen {
-            let status = if self.random.chance(65) {
-                AckStatus::Completed
-            } else {
-                AckStatus::Retry
-            };
+            let status =
+                if self.random.chance(65) { AckStatus::Completed } else { AckStatus::Retry };
             acks.push(match self.random.below(40) {
                 0 => AckTarget::Foreign,
                 1 => AckTarget::Malformed,
                 _ => AckTarget::Message(msg.message, status),
             });
         }
-        let group = if self.random.chance(4) {
-            self.group()
-        } else {
-            first.group
-        };
+        let group = if self.random.chance(4) { self.group() } else { first.group };
         let items = acks.iter().map(|target| self.ack_item(*target)).collect();
         let command = Command::Ack(Ack {
             queue: QueueName::new(first.queue).expect("a name"),
@@ -565,26 +549,17 @@ impl Workload {
         let incarnation = queen_ephemeral::types::Incarnation(self.world.mesh.config.incarnation);
         let (id, status) = match target {
             AckTarget::Malformed => ("e:zz:not:an:id".to_owned(), AckStatus::Completed),
-            AckTarget::Foreign => (
-                format!("e:{:x}:Default:1", incarnation.0 ^ 1),
-                AckStatus::Retry,
-            ),
+            AckTarget::Foreign => {
+                (format!("e:{:x}:Default:1", incarnation.0 ^ 1), AckStatus::Retry)
+            }
             AckTarget::Message(message, status) => {
                 let partition = self.world.partition_of(message).partition;
                 let (_, sequence) = self.world.history.messages[message].id.expect("delivered");
-                let id = MessageId {
-                    incarnation,
-                    partition,
-                    sequence,
-                };
+                let id = MessageId { incarnation, partition, sequence };
                 (id.to_string(), status)
             }
         };
-        AckItem {
-            id: id.into(),
-            status,
-            attempts: None,
-        }
+        AckItem { id: id.into(), status, attempts: None }
     }
 
     fn configure(&mut self, (tenant, queue): Name) -> (Kind, Command<'static>) {
@@ -621,11 +596,7 @@ impl Workload {
                 (Kind::Depth, Command::Depth { queue: name, group })
             }
             _ => {
-                let list = ListQueues {
-                    after: None,
-                    prefix: "".into(),
-                    limit: 2,
-                };
+                let list = ListQueues { after: None, prefix: "".into(), limit: 2 };
                 (Kind::Queues, Command::Queues(list))
             }
         };
@@ -642,10 +613,7 @@ impl Workload {
         let (long_leases, bounded) = (self.long_leases, self.bounded);
         let random = &mut self.random;
         let window_buffer = if random.chance(self.window_percent) {
-            WindowBuffer {
-                ms: *random.pick(&[0, 20, 300]),
-                count: *random.pick(&[0, 2, 3]),
-            }
+            WindowBuffer { ms: *random.pick(&[0, 20, 300]), count: *random.pick(&[0, 2, 3]) }
         } else {
             WindowBuffer::default()
         };

@@ -239,12 +239,8 @@ impl World {
         }
         self.step += 1;
         self.clients += 1;
-        let request_id = RequestId {
-            core: core as u16,
-            connection: self.clients,
-            request: 0,
-            generation: 0,
-        };
+        let request_id =
+            RequestId { core: core as u16, connection: self.clients, request: 0, generation: 0 };
         let mut pending = Request {
             tenant,
             queue,
@@ -289,10 +285,7 @@ impl World {
 
     fn on_deferred_reply(&mut self, core: usize, deferred: DeferredReply) -> CheckResult {
         let DeferredReply { request_id, reply } = deferred;
-        ensure!(
-            usize::from(request_id.core) == core,
-            "{request_id:?} is not of core {core}"
-        );
+        ensure!(usize::from(request_id.core) == core, "{request_id:?} is not of core {core}");
         let Some(pending) = self.open.remove(&request_id) else {
             return self.discard_reply(request_id, reply);
         };
@@ -333,15 +326,9 @@ impl World {
         immediate: bool,
     ) -> CheckResult {
         let replies = parts_of(reply);
-        ensure!(
-            replies.len() == pending.kind.parts().len(),
-            "{pending:?}: {replies:?}"
-        );
+        ensure!(replies.len() == pending.kind.parts().len(), "{pending:?}: {replies:?}");
         for (kind, reply) in pending.kind.parts().iter().zip(replies) {
-            let part = Request {
-                kind: kind.clone(),
-                ..*pending
-            };
+            let part = Request { kind: kind.clone(), ..*pending };
             self.check_reply(pending.core, &part, reply, immediate)?;
         }
         Ok(())
@@ -364,10 +351,7 @@ impl World {
         match (&pending.kind, reply) {
             (Kind::Push(push), Reply::Pushed(Pushed { count, .. })) => {
                 let expected = self.history.pushes[*push].count;
-                ensure!(
-                    count as usize == expected,
-                    "{pending:?}: {count} are stored"
-                );
+                ensure!(count as usize == expected, "{pending:?}: {count} are stored");
                 self.history.pushed(*push, step, true);
             }
             (Kind::Pop(pop), Reply::Popped(popped)) => {
@@ -386,8 +370,7 @@ impl World {
                                     || !self.must_be_leased(pending, *message, *group),
                                 "no lease of message {message}: {pending:?}"
                             );
-                            self.history
-                                .acked((*message, *group), *status, outcome, step)?;
+                            self.history.acked((*message, *group), *status, outcome, step)?;
                         }
                         AckTarget::Foreign => ensure!(outcome == AckOutcome::Stale, "{pending:?}"),
                         AckTarget::Malformed => {
@@ -397,10 +380,7 @@ impl World {
                 }
             }
             (Kind::Configure(expected), Reply::Configured { effective, .. }) => {
-                ensure!(
-                    effective == *expected,
-                    "{effective:?}, expected {expected:?}"
-                );
+                ensure!(effective == *expected, "{effective:?}, expected {expected:?}");
             }
             (Kind::Reset, Reply::Reset { dropped }) => {
                 self.queue_history(pending.tenant, pending.queue).reset += dropped;
@@ -425,10 +405,7 @@ impl World {
         let ends = queue_history.resets || queue_history.deletes || collects;
         let lease_is_stable = !ends && !queue_history.expires && !queue_history.evicts;
         let at = (self.mesh.now, pending.issued_step);
-        lease_is_stable
-            && self
-                .history
-                .must_be_leased((message, group), at, queue_history.lease_ms)
+        lease_is_stable && self.history.must_be_leased((message, group), at, queue_history.lease_ms)
     }
 
     fn check_rejection(
@@ -475,16 +452,13 @@ impl World {
         let now = self.mesh.now;
         if popped.messages.is_empty() {
             let timed_out = pending.issued.after_ms(pop.wait_ms.unwrap_or(0)) <= now;
-            ensure!(
-                timed_out || self.stopping,
-                "{pending:?} was completed empty too early"
-            );
+            ensure!(timed_out || self.stopping, "{pending:?} was completed empty too early");
             return Ok(());
         }
-        let partition_matches = popped.messages.iter().all(|msg| {
-            pop.partition
-                .is_none_or(|pending| pending == &*msg.partition)
-        });
+        let partition_matches = popped
+            .messages
+            .iter()
+            .all(|msg| pop.partition.is_none_or(|pending| pending == &*msg.partition));
         ensure!(
             partition_matches
                 && popped.messages.len() <= pop.batch
@@ -497,12 +471,7 @@ impl World {
             issued_step: pending.issued_step,
         };
         self.history.take(origin, &popped, (now, self.step))?;
-        self.in_flight.push(InFlight {
-            core,
-            group: pop.group,
-            queue: pending.queue,
-            popped,
-        });
+        self.in_flight.push(InFlight { core, group: pop.group, queue: pending.queue, popped });
         Ok(())
     }
 
@@ -621,12 +590,7 @@ impl World {
     }
 
     fn requeue_in_flight(&mut self, at: usize) {
-        let InFlight {
-            core,
-            group,
-            popped,
-            ..
-        } = self.in_flight.swap_remove(at);
+        let InFlight { core, group, popped, .. } = self.in_flight.swap_remove(at);
         self.log(|| format!("core {core} requeues {popped:?}"));
         self.history.requeue(group, &popped);
         let now = self.mesh.now_of(core);
@@ -635,12 +599,7 @@ impl World {
 
     /// Completes an in-flight reply and returns its messages.
     pub(crate) fn deliver(&mut self, at: usize) -> Vec<Received> {
-        let InFlight {
-            group,
-            queue,
-            popped,
-            ..
-        } = self.in_flight.swap_remove(at);
+        let InFlight { group, queue, popped, .. } = self.in_flight.swap_remove(at);
         let received = popped.messages.iter().filter_map(|msg| {
             let text = std::str::from_utf8(&msg.payload).ok()?;
             Some(Received {

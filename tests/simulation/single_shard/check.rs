@@ -46,11 +46,7 @@ impl Model {
         let at = self.find_by_id(queue_id).expect("found above");
         let mut queue = self.queues.remove(at);
         for ring in std::mem::take(&mut queue.rings) {
-            if depth
-                .partitions
-                .iter()
-                .any(|entry| *entry.partition == ring.partition)
-            {
+            if depth.partitions.iter().any(|entry| *entry.partition == ring.partition) {
                 queue.rings.push(ring);
             } else {
                 ensure!(
@@ -67,12 +63,7 @@ impl Model {
     /// No overdue work may remain after a tick.
     pub(crate) fn check_after_tick(&self) -> Result<(), String> {
         for queue in &self.queues {
-            ensure!(
-                !self.must_collect(queue),
-                "{} was not collected: {:?}",
-                queue.name,
-                self.now
-            );
+            ensure!(!self.must_collect(queue), "{} was not collected: {:?}", queue.name, self.now);
             for ring in &queue.rings {
                 ensure!(
                     !self.must_collect_ring(queue, ring),
@@ -84,10 +75,7 @@ impl Model {
             }
         }
         for waiter in &self.waiters {
-            ensure!(
-                waiter.deadline > self.now,
-                "{waiter:?} is past its deadline"
-            );
+            ensure!(waiter.deadline > self.now, "{waiter:?} is past its deadline");
         }
         Ok(())
     }
@@ -127,16 +115,10 @@ impl Model {
             let queue = &mut self.queues[at];
             if queue.generation.is_none() {
                 queue.generation = Some(shared.generation());
-                ensure!(
-                    self.highest_generation < queue.generation,
-                    "generation was reused"
-                );
+                ensure!(self.highest_generation < queue.generation, "generation was reused");
                 self.highest_generation = queue.generation;
             }
-            let waiting = self
-                .waiters
-                .iter()
-                .filter(|waiter| waiter.queue_id == queue.queue_id);
+            let waiting = self.waiters.iter().filter(|waiter| waiter.queue_id == queue.queue_id);
             let actual = (
                 (shared.generation(), shared.configuration().tier),
                 (shared.length(), shared.bytes(), shared.waiters()),
@@ -149,11 +131,7 @@ impl Model {
                 (queue.rings.len() as u64, queue.groups.len()),
                 (queue.drops, queue.options),
             );
-            ensure!(
-                actual == expected,
-                "{}: {actual:?}, expected {expected:?}",
-                queue.name
-            );
+            ensure!(actual == expected, "{}: {actual:?}, expected {expected:?}", queue.name);
         }
         let bytes = self.broker_bytes();
         ensure!(
@@ -161,29 +139,19 @@ impl Model {
             "the broker counts {} bytes, expected {bytes}",
             registry.broker().used()
         );
-        ensure!(
-            bytes <= self.config.broker_bytes,
-            "broker byte limit exceeded"
-        );
+        ensure!(bytes <= self.config.broker_bytes, "broker byte limit exceeded");
         Ok(())
     }
 
     pub(crate) fn check_tenant(&self, tenant: TenantId, used: u64) -> Result<(), String> {
         let of_tenant = self.queues.iter().filter(|queue| queue.tenant == tenant);
         let bytes: u64 = of_tenant.map(Queue::bytes).sum();
-        ensure!(
-            used == bytes,
-            "{tenant} counts {used} bytes, expected {bytes}"
-        );
+        ensure!(used == bytes, "{tenant} counts {used} bytes, expected {bytes}");
         Ok(())
     }
 
     pub(crate) fn check_totals(&self, totals: Statistics, parked: usize) -> Result<(), String> {
-        ensure!(
-            totals == self.totals,
-            "totals {totals:?}, expected {:?}",
-            self.totals
-        );
+        ensure!(totals == self.totals, "totals {totals:?}, expected {:?}", self.totals);
         ensure!(parked == self.waiters.len(), "{parked} pops are parked");
         Ok(())
     }
@@ -209,10 +177,7 @@ impl Model {
                 self.waiters[at].opened = None;
                 continue;
             }
-            ensure!(
-                queue.has_window(),
-                "{waiter:?} is parked despite {available} messages"
-            );
+            ensure!(queue.has_window(), "{waiter:?} is parked despite {available} messages");
             let overlaps = |older: &&Waiter| {
                 older.queue_id == waiter.queue_id
                     && older.group == waiter.group
@@ -297,10 +262,7 @@ impl Model {
             groups = queue.groups.iter().enumerate().map(of_group).collect();
         }
         groups.sort_by(|left, right| left.group.cmp(&right.group));
-        let waiting = self
-            .waiters
-            .iter()
-            .filter(|waiter| waiter.queue_id == queue.queue_id);
+        let waiting = self.waiters.iter().filter(|waiter| waiter.queue_id == queue.queue_id);
         let pending_sum: u64 = partitions.iter().map(|entry| entry.pending).sum();
         let pending_partitions = partitions.iter().filter(|entry| entry.pending > 0).count();
         let expected = (
@@ -316,15 +278,8 @@ impl Model {
             "{name} for {group_filter:?}: {:?}, expected {partitions:?}",
             depth.partitions
         );
-        ensure!(
-            depth.groups == groups,
-            "{name}: {:?}, expected {groups:?}",
-            depth.groups
-        );
-        ensure!(
-            actual == expected,
-            "{name}: {actual:?}, expected {expected:?}"
-        );
+        ensure!(depth.groups == groups, "{name}: {:?}, expected {groups:?}", depth.groups);
+        ensure!(actual == expected, "{name}: {actual:?}, expected {expected:?}");
         Ok(())
     }
 
@@ -345,14 +300,8 @@ impl Model {
         let more = names.len() > limit;
         names.truncate(limit);
         let listed: Vec<&str> = page.rows.iter().map(|row| &*row.queue).collect();
-        ensure!(
-            listed == names && page.more == more,
-            "listed {listed:?}, expected {names:?}"
-        );
-        ensure!(
-            page.broker_bytes == self.broker_bytes(),
-            "bytes of the list"
-        );
+        ensure!(listed == names && page.more == more, "listed {listed:?}, expected {names:?}");
+        ensure!(page.broker_bytes == self.broker_bytes(), "bytes of the list");
         for row in &page.rows {
             let queue = &self.queues[self.find(tenant, &row.queue).expect("named above")];
             let actual = (
@@ -361,17 +310,9 @@ impl Model {
             );
             let expected = (
                 (queue.tier, queue.live(), queue.bytes(), queue.drops),
-                (
-                    queue.rings.len() as u64,
-                    queue.groups.len() as u64,
-                    queue.options,
-                ),
+                (queue.rings.len() as u64, queue.groups.len() as u64, queue.options),
             );
-            ensure!(
-                actual == expected,
-                "row of {}: {actual:?}, expected {expected:?}",
-                queue.name
-            );
+            ensure!(actual == expected, "row of {}: {actual:?}, expected {expected:?}", queue.name);
         }
         Ok(())
     }
@@ -420,11 +361,7 @@ impl Model {
             );
             let mut unread = reported - certain;
             for msg in ring.messages.iter_mut().rev().filter(is_maybe) {
-                msg.states[group] = if unread > 0 {
-                    State::Unread
-                } else {
-                    State::Done
-                };
+                msg.states[group] = if unread > 0 { State::Unread } else { State::Done };
                 unread = unread.saturating_sub(1);
             }
         }
@@ -447,7 +384,5 @@ fn pending(queue: &Queue, ring: &Ring, group_filter: Option<&str>) -> u64 {
         let matching = groups.filter(move |(_, name)| (*name != QUEUE_MODE_GROUP) == named);
         matching.map(|(group, _)| ring.backlog(group)).max()
     };
-    backlogs(true)
-        .or_else(|| backlogs(false))
-        .unwrap_or_else(|| ring.live())
+    backlogs(true).or_else(|| backlogs(false)).unwrap_or_else(|| ring.live())
 }

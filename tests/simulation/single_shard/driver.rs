@@ -159,10 +159,7 @@ impl Simulation {
     pub(crate) fn tick(&mut self) -> CheckResult {
         self.late = false;
         self.log(|| "tick".to_owned());
-        let late = self
-            .core
-            .next_deadline()
-            .is_some_and(|next| next < self.now);
+        let late = self.core.next_deadline().is_some_and(|next| next < self.now);
         self.core.tick(self.now);
         self.model.advance(self.now);
         if late {
@@ -211,10 +208,7 @@ impl Simulation {
             group: group.map(|group| GroupName::new(group).expect("a name")),
         };
         let request_id = self.request_id();
-        let reply = self
-            .core
-            .command(self.now, request_id, tenant, command)
-            .reply();
+        let reply = self.core.command(self.now, request_id, tenant, command).reply();
         self.collect_replies();
         match reply {
             Some(Reply::Depth(depth)) => Ok(*depth),
@@ -224,12 +218,7 @@ impl Simulation {
 
     fn request_id(&mut self) -> RequestId {
         self.clients += 1;
-        RequestId {
-            core: 0,
-            connection: self.clients,
-            request: 0,
-            generation: 0,
-        }
+        RequestId { core: 0, connection: self.clients, request: 0, generation: 0 }
     }
 
     /// Runs a command. The reply is `None` if it parked.
@@ -283,11 +272,7 @@ impl Simulation {
     }
 
     fn settle_front(&mut self, queue_id: u64) {
-        if let Some(DeferredReply {
-            reply: Reply::Popped(popped),
-            ..
-        }) = self.replies.pop_front()
-        {
+        if let Some(DeferredReply { reply: Reply::Popped(popped), .. }) = self.replies.pop_front() {
             self.in_flight.push(InFlight { queue_id, popped });
         }
     }
@@ -299,9 +284,7 @@ impl Simulation {
         if let Some(completion) = self.replies.front()
             && let Reply::Popped(popped) = &completion.reply
         {
-            let err = self
-                .model
-                .check_parked_reply(completion.request_id, popped, lenient);
+            let err = self.model.check_parked_reply(completion.request_id, popped, lenient);
             return Err(format!("{}: {completion:?}", err.expect_err("not allowed")));
         }
         Ok(())
@@ -319,8 +302,7 @@ impl Simulation {
             let shared = self.registry.tenant(tenant).expect("few tenants");
             self.model.check_tenant(tenant, shared.budget().used())?;
         }
-        self.model
-            .check_totals(self.core.statistics(), self.core.parked())?;
+        self.model.check_totals(self.core.statistics(), self.core.parked())?;
         self.model.update_windows();
         self.model.update_ready();
         self.model.check_waiters()?;
@@ -361,12 +343,9 @@ impl Simulation {
             return self.finish();
         }
         match (self.model.validate_push(tenant, queue, count, bytes), reply) {
-            (
-                Ok(()),
-                Some(Reply::Pushed(Pushed {
-                    count: reported, ..
-                })),
-            ) if u64::from(reported) == count => {
+            (Ok(()), Some(Reply::Pushed(Pushed { count: reported, .. })))
+                if u64::from(reported) == count =>
+            {
                 self.model.push(tenant, queue, partition, payloads);
             }
             (Err(rejected), Some(Reply::Rejected(err))) if rejected.matches(&err) => {}
@@ -449,10 +428,7 @@ impl Simulation {
         popped: &Popped,
     ) -> CheckResult {
         let waits = params.wait_ms.is_some_and(|wait_ms| wait_ms > 0);
-        ensure!(
-            !waits || !popped.messages.is_empty(),
-            "a waiting pop was completed empty"
-        );
+        ensure!(!waits || !popped.messages.is_empty(), "a waiting pop was completed empty");
         let consumer = Consumer {
             queue,
             partition: params.partition.clone(),
@@ -488,8 +464,7 @@ impl Simulation {
         };
         ensure!(outcomes.len() == acks.len(), "not one outcome per ack");
         for ((target, status), outcome) in acks.iter().zip(outcomes) {
-            self.model
-                .ack((tenant, queue, group), target, *status, outcome)?;
+            self.model.ack((tenant, queue, group), target, *status, outcome)?;
             self.model.update_windows();
             self.accept_some(true)?;
         }
@@ -500,16 +475,11 @@ impl Simulation {
         let (incarnation, partition, sequence) = match target {
             AckTarget::Malformed => return "e:zz:not:an:id".to_owned(),
             AckTarget::Foreign => (self.config.incarnation ^ 1, "Default", 1),
-            AckTarget::Ours {
-                partition,
-                sequence,
-            } => (self.config.incarnation, partition.as_str(), *sequence),
+            AckTarget::Ours { partition, sequence } => {
+                (self.config.incarnation, partition.as_str(), *sequence)
+            }
         };
-        let id = MessageId {
-            incarnation: Incarnation(incarnation),
-            partition,
-            sequence,
-        };
+        let id = MessageId { incarnation: Incarnation(incarnation), partition, sequence };
         id.to_string()
     }
 
@@ -592,10 +562,9 @@ impl Simulation {
         self.model.adopt_retry_drops(&self.registry)?;
         match reply {
             Some(Reply::Depth(depth)) => self.model.check_depth((tenant, queue), group, &depth)?,
-            Some(Reply::Rejected(RequestError::QueueNotFound { .. })) => ensure!(
-                self.model.find(tenant, queue).is_none(),
-                "{queue} was not found"
-            ),
+            Some(Reply::Rejected(RequestError::QueueNotFound { .. })) => {
+                ensure!(self.model.find(tenant, queue).is_none(), "{queue} was not found")
+            }
             other => return Err(format!("depth: {other:?}")),
         }
         self.finish()
@@ -616,18 +585,13 @@ impl Simulation {
             return Err(format!("list: {reply:?}"));
         };
         self.model.adopt_retry_drops(&self.registry)?;
-        self.model
-            .check_list(tenant, (after, prefix, limit as usize), &page)?;
+        self.model.check_list(tenant, (after, prefix, limit as usize), &page)?;
         self.finish()
     }
 
     fn run_overdue(&mut self) -> CheckResult {
         self.late = false;
-        if self
-            .core
-            .next_deadline()
-            .is_some_and(|next| next <= self.now)
-        {
+        if self.core.next_deadline().is_some_and(|next| next <= self.now) {
             self.tick()?;
         }
         Ok(())
@@ -710,10 +674,7 @@ impl Simulation {
                 _ => false,
             };
             let oldest = self.model.waiters.first().map(|waiter| waiter.request_id);
-            ensure!(
-                fits && oldest == Some(completion.request_id),
-                "{completion:?} to {oldest:?}"
-            );
+            ensure!(fits && oldest == Some(completion.request_id), "{completion:?} to {oldest:?}");
             self.model.unpark(0);
         }
         ensure!(self.model.waiters.is_empty(), "a pop is still parked");

@@ -38,11 +38,7 @@ impl Model {
     pub(crate) fn update_busy(&mut self) {
         let now = self.now;
         for queue in &mut self.queues {
-            let waiters = || {
-                self.waiters
-                    .iter()
-                    .filter(|waiter| waiter.queue_id == queue.queue_id)
-            };
+            let waiters = || self.waiters.iter().filter(|waiter| waiter.queue_id == queue.queue_id);
             if queue.live() > 0 || waiters().next().is_some() {
                 queue.busy = now;
             }
@@ -99,10 +95,7 @@ impl Model {
         self.config.idle_ms > 0
             && queue.tier == Tier::Implicit
             && queue.live() == 0
-            && self
-                .waiters
-                .iter()
-                .all(|waiter| waiter.queue_id != queue.queue_id)
+            && self.waiters.iter().all(|waiter| waiter.queue_id != queue.queue_id)
             && queue.touched.after_ms(self.config.idle_ms) <= self.now
     }
 
@@ -199,10 +192,7 @@ impl Queue {
         let State::Leased(lease) = msg.states[group] else {
             panic!("no lease to end");
         };
-        let pending = State::Pending {
-            deliveries: lease.attempts,
-            ended_in: step,
-        };
+        let pending = State::Pending { deliveries: lease.attempts, ended_in: step };
         let spent = lease.attempts >= limit;
         let (state, ended) = match &mut msg.phase {
             Phase::Live if spent => {
@@ -216,10 +206,7 @@ impl Queue {
                 (State::Done, LeaseOutcome::MaybeDropped)
             }
             Phase::Consumed => (pending, LeaseOutcome::MaybeRedelivered),
-            Phase::Expired {
-                missed,
-                counted: true,
-            } => {
+            Phase::Expired { missed, counted: true } => {
                 *missed = true;
                 ring.skipped[group] += 1;
                 (State::Done, LeaseOutcome::Dropped)

@@ -154,10 +154,7 @@ pub(crate) struct Coverage {
 impl Coverage {
     pub(crate) fn by_name(&self) -> [(&'static str, u64); 11] {
         [
-            (
-                "lingering message read by a late group",
-                self.lingering_read_late,
-            ),
+            ("lingering message read by a late group", self.lingering_read_late),
             ("autoAck message requeued", self.auto_ack_requeued),
             ("dropped message requeued", self.dropped_requeued),
             ("lease requeued", self.lease_requeued),
@@ -216,15 +213,11 @@ impl Message {
     }
 
     pub(crate) fn has_leases(&self) -> bool {
-        self.states
-            .iter()
-            .any(|state| matches!(state, State::Leased(_)))
+        self.states.iter().any(|state| matches!(state, State::Leased(_)))
     }
 
     pub(crate) fn is_due(&self, options: &EffectiveOptions, now: MonoTime) -> bool {
-        options
-            .ttl_ms
-            .is_some_and(|ttl_ms| self.pushed.ttl_deadline(ttl_ms) <= now)
+        options.ttl_ms.is_some_and(|ttl_ms| self.pushed.ttl_deadline(ttl_ms) <= now)
     }
 }
 
@@ -241,19 +234,14 @@ impl Ring {
     /// Live messages that the group still has to take.
     pub(crate) fn backlog(&self, group: usize) -> u64 {
         let waiting = |msg: &&Message| {
-            matches!(
-                msg.states[group],
-                State::Unread | State::Maybe | State::Pending { .. }
-            )
+            matches!(msg.states[group], State::Unread | State::Maybe | State::Pending { .. })
         };
         let live = self.messages.iter().filter(|msg| msg.is_live());
         live.filter(waiting).count() as u64
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.messages
-            .iter()
-            .all(|msg| !msg.is_live() && !msg.has_leases())
+        self.messages.iter().all(|msg| !msg.is_live() && !msg.has_leases())
     }
 
     /// Frees lingering messages up to and including `index`.
@@ -290,9 +278,7 @@ impl Queue {
     }
 
     pub(crate) fn ring(&mut self, partition: &str) -> Option<&mut Ring> {
-        self.rings
-            .iter_mut()
-            .find(|ring| ring.partition == partition)
+        self.rings.iter_mut().find(|ring| ring.partition == partition)
     }
 
     pub(crate) fn has_window(&self) -> bool {
@@ -305,11 +291,7 @@ impl Queue {
             for msg in &mut ring.messages {
                 let done = msg.states.iter().all(|state| *state == State::Done);
                 if msg.is_live() && done && !msg.states.is_empty() {
-                    msg.phase = if lingers {
-                        Phase::Consumed
-                    } else {
-                        Phase::Freed
-                    };
+                    msg.phase = if lingers { Phase::Consumed } else { Phase::Freed };
                 }
             }
         }
@@ -333,15 +315,11 @@ impl Model {
     }
 
     pub(crate) fn find(&self, tenant: TenantId, name: &str) -> Option<usize> {
-        self.queues
-            .iter()
-            .position(|queue| queue.tenant == tenant && queue.name == name)
+        self.queues.iter().position(|queue| queue.tenant == tenant && queue.name == name)
     }
 
     pub(crate) fn find_by_id(&self, queue_id: u64) -> Option<usize> {
-        self.queues
-            .iter()
-            .position(|queue| queue.queue_id == queue_id)
+        self.queues.iter().position(|queue| queue.queue_id == queue_id)
     }
 
     pub(crate) fn broker_bytes(&self) -> u64 {
@@ -427,10 +405,7 @@ impl Model {
     pub(crate) fn find_or_create_ring(&mut self, queue: usize, partition: &str) -> usize {
         let (floor, now) = (self.highest, self.now);
         let queue = &mut self.queues[queue];
-        let found = queue
-            .rings
-            .iter()
-            .position(|ring| ring.partition == partition);
+        let found = queue.rings.iter().position(|ring| ring.partition == partition);
         if let Some(found) = found {
             return found;
         }
@@ -468,9 +443,8 @@ impl Model {
         if count > options.max_length {
             return Err(Rejection::NeverFits("maxLength"));
         }
-        let (live, live_bytes) = found.map_or((0, 0), |queue| {
-            (self.queues[queue].live(), self.queues[queue].bytes())
-        });
+        let (live, live_bytes) =
+            found.map_or((0, 0), |queue| (self.queues[queue].live(), self.queues[queue].bytes()));
         if options.policy == Policy::Reject {
             if live_bytes + bytes > options.max_bytes {
                 return Err(Rejection::QueueFull("maxBytes"));

@@ -55,19 +55,12 @@ impl Core {
 
     fn request_id(&mut self) -> RequestId {
         self.clients += 1;
-        RequestId {
-            core: 0,
-            connection: self.clients,
-            request: 0,
-            generation: 0,
-        }
+        RequestId { core: 0, connection: self.clients, request: 0, generation: 0 }
     }
 
     fn command(&mut self, command: Command<'_>) -> Option<Reply> {
         let request_id = self.request_id();
-        self.core
-            .command(self.now, request_id, TenantId::DEFAULT, command)
-            .reply()
+        self.core.command(self.now, request_id, TenantId::DEFAULT, command).reply()
     }
 
     fn sleep(&mut self, ms: u64) {
@@ -83,10 +76,7 @@ impl Core {
         let command = Command::Push(Push {
             queue: QueueName::new("q").expect("a name"),
             partition: PartitionName::new(partition).expect("a name"),
-            payloads: payloads
-                .iter()
-                .map(|&payload| Bytes::from(payload))
-                .collect(),
+            payloads: payloads.iter().map(|&payload| Bytes::from(payload)).collect(),
             ttls_ms: Vec::new(),
         });
         let reply = self.command(command);
@@ -104,21 +94,13 @@ impl Core {
     fn park(&mut self, partition: Option<&str>, batch: u32) -> RequestId {
         let reply = self.command(pop(partition, "g", batch, Some(60_000)));
         assert!(reply.is_none(), "{reply:?}");
-        RequestId {
-            core: 0,
-            connection: self.clients,
-            request: 0,
-            generation: 0,
-        }
+        RequestId { core: 0, connection: self.clients, request: 0, generation: 0 }
     }
 
     fn configure(&mut self, window_buffer: WindowBuffer) {
         let reply = self.command(Command::Configure(Configure {
             queue: QueueName::new("q").expect("a name"),
-            options: QueueOptions {
-                window_buffer,
-                ..QueueOptions::default()
-            },
+            options: QueueOptions { window_buffer, ..QueueOptions::default() },
             options_as_sent: "{}".into(),
             stored: false,
         }));
@@ -132,11 +114,7 @@ impl Core {
                 partition: &msg.partition,
                 sequence: msg.sequence,
             };
-            AckItem {
-                id: id.to_string().into(),
-                status: AckStatus::Completed,
-                attempts: None,
-            }
+            AckItem { id: id.to_string().into(), status: AckStatus::Completed, attempts: None }
         });
         let command = Command::Ack(Ack {
             queue: QueueName::new("q").expect("a name"),
@@ -176,11 +154,7 @@ fn pop(partition: Option<&str>, group: &str, batch: u32, wait_ms: Option<u64>) -
 
 fn texts(popped: &Popped) -> Vec<String> {
     let text = |payload: &Bytes| String::from_utf8(payload.to_vec()).expect("text");
-    popped
-        .messages
-        .iter()
-        .map(|msg| text(&msg.payload))
-        .collect()
+    popped.messages.iter().map(|msg| text(&msg.payload)).collect()
 }
 
 const WINDOW: WindowBuffer = WindowBuffer { ms: 0, count: 3 };
@@ -193,10 +167,7 @@ fn requeue_does_not_rewind_cursor() {
     let second = core.pop(Some("a"), "g", 1);
     core.requeue(first);
     let again = core.pop(Some("a"), "g", 1);
-    assert_eq!(
-        (texts(&again), again.messages[0].attempts),
-        (vec!["1".to_owned()], 1)
-    );
+    assert_eq!((texts(&again), again.messages[0].attempts), (vec!["1".to_owned()], 1));
     core.complete(&second, "g");
     assert!(core.pop(Some("a"), "g", 9).messages.is_empty());
     assert!(core.take_replies().is_empty());
@@ -219,9 +190,7 @@ fn requeue_leaves_no_gap_in_lingering_messages() {
     core.push("a", &["1", "2"]);
     let first = core.pop(Some("a"), "g", 1);
     core.complete(&first, "g");
-    let Command::Pop(mut settled) = pop(Some("a"), "g", 1, None) else {
-        unreachable!()
-    };
+    let Command::Pop(mut settled) = pop(Some("a"), "g", 1, None) else { unreachable!() };
     settled.auto_ack = true;
     let Some(Reply::Popped(second)) = core.command(Command::Pop(settled)) else {
         panic!("no reply")

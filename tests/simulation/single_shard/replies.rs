@@ -107,9 +107,7 @@ fn match_candidates(
             "{:?} of {} is not deliverable: {:?}",
             extra.payload,
             ring.partition,
-            ring.messages
-                .iter()
-                .find(|msg| msg.payload == extra.payload)
+            ring.messages.iter().find(|msg| msg.payload == extra.payload)
         ));
     }
     Ok((taken, absent))
@@ -169,10 +167,7 @@ impl Model {
             Some(popped.generation) == queue.generation || queue.generation.is_none(),
             "reply for the wrong generation"
         );
-        ensure!(
-            popped.incarnation.0 == self.config.incarnation,
-            "a stale id"
-        );
+        ensure!(popped.incarnation.0 == self.config.incarnation, "a stale id");
         let total = popped.messages.len();
         ensure!(total <= consumer.batch, "{total} messages for {consumer:?}");
         let short = total < consumer.batch;
@@ -182,10 +177,7 @@ impl Model {
             let same = |msg: &&Delivered| msg.partition == first.partition;
             let (chunk, others) = rest.split_at(rest.iter().take_while(same).count());
             rest = others;
-            let at = queue
-                .rings
-                .iter()
-                .position(|ring| ring.partition == *first.partition);
+            let at = queue.rings.iter().position(|ring| ring.partition == *first.partition);
             let Some(at) = at else {
                 return Err(format!("{} does not exist", first.partition));
             };
@@ -197,11 +189,7 @@ impl Model {
             let exhausted = short || !rest.is_empty();
             let (taken, absent) =
                 match_candidates(self, &queue.rings[at], consumer, chunk, exhausted)?;
-            plan.chunks.push(Chunk {
-                ring: at,
-                taken,
-                absent,
-            });
+            plan.chunks.push(Chunk { ring: at, taken, absent });
         }
         if short {
             plan.drained = true;
@@ -226,28 +214,19 @@ impl Model {
     fn plan_drained(&self, consumer: &Consumer, plan: &mut Plan) -> Result<(), String> {
         let queue = &self.queues[consumer.queue];
         for (at, ring) in queue.rings.iter().enumerate() {
-            let requested = consumer
-                .partition
-                .as_ref()
-                .is_none_or(|p| *p == ring.partition);
+            let requested = consumer.partition.as_ref().is_none_or(|p| *p == ring.partition);
             let reserved = consumer.reserved.contains(&ring.partition);
             if !requested || reserved || plan.chunks.iter().any(|chunk| chunk.ring == at) {
                 continue;
             }
             let (taken, absent) = match_candidates(self, ring, consumer, &[], true)?;
-            plan.chunks.push(Chunk {
-                ring: at,
-                taken,
-                absent,
-            });
+            plan.chunks.push(Chunk { ring: at, taken, absent });
         }
         Ok(())
     }
 
     fn is_ready(&self, ring: &Ring, group: usize) -> bool {
-        candidates(ring, group)
-            .iter()
-            .any(|&position| is_certain(&ring.messages[position], group))
+        candidates(ring, group).iter().any(|&position| is_certain(&ring.messages[position], group))
     }
 
     /// Fairness: wildcard pops may not serve one partition twice while skipping another ready one.
@@ -263,10 +242,8 @@ impl Model {
             for chunk in plan.chunks.iter().filter(|chunk| !chunk.taken.is_empty()) {
                 let other = &queue.rings[chunk.ring].partition;
                 let skips = ring.skipped_for[consumer.group].iter();
-                let times = skips
-                    .filter(|(name, _)| name == other)
-                    .map(|(_, times)| *times)
-                    .sum::<u32>();
+                let times =
+                    skips.filter(|(name, _)| name == other).map(|(_, times)| *times).sum::<u32>();
                 ensure!(
                     times == 0 || consumer.lenient,
                     "{} was skipped twice for {other}",
@@ -362,11 +339,7 @@ impl Model {
         let queue = &self.queues[self.find_by_id(waiter.queue_id).expect("its queue")];
         let (mut certain, mut max) = (0, 0);
         for ring in &queue.rings {
-            if waiter
-                .partition
-                .as_ref()
-                .is_none_or(|p| *p == ring.partition)
-            {
+            if waiter.partition.as_ref().is_none_or(|p| *p == ring.partition) {
                 let positions = candidates(ring, waiter.group);
                 let certain_at =
                     |position: &&usize| is_certain(&ring.messages[**position], waiter.group);

@@ -56,10 +56,7 @@ impl Model {
         let (partition, sequence) = match target {
             AckTarget::Malformed => return vec![AckOutcome::Unknown],
             AckTarget::Foreign => return vec![AckOutcome::Stale],
-            AckTarget::Ours {
-                partition,
-                sequence,
-            } => (partition, *sequence),
+            AckTarget::Ours { partition, sequence } => (partition, *sequence),
         };
         let Some(queue) = queue.map(|queue| &mut self.queues[queue]) else {
             return vec![AckOutcome::Unknown];
@@ -67,10 +64,7 @@ impl Model {
         let Some(group) = queue.group(group) else {
             return vec![AckOutcome::Unknown];
         };
-        let at = queue
-            .rings
-            .iter()
-            .position(|ring| ring.partition == *partition);
+        let at = queue.rings.iter().position(|ring| ring.partition == *partition);
         let Some(at) = at else {
             return vec![AckOutcome::Unknown];
         };
@@ -179,10 +173,7 @@ impl Model {
                 }
             }
         }
-        msg.states[group] = State::Pending {
-            deliveries: message.attempts - 1,
-            ended_in: 0,
-        };
+        msg.states[group] = State::Pending { deliveries: message.attempts - 1, ended_in: 0 };
     }
 
     pub(crate) fn park(&mut self, waiter: Waiter) {
@@ -190,9 +181,7 @@ impl Model {
     }
 
     pub(crate) fn waiter(&self, request_id: RequestId) -> Option<usize> {
-        self.waiters
-            .iter()
-            .position(|waiter| waiter.request_id == request_id)
+        self.waiters.iter().position(|waiter| waiter.request_id == request_id)
     }
 
     /// Removes a waiter. Waiting counts as use of the queue.
@@ -260,9 +249,7 @@ impl Model {
                 && older.group == waiter.group
                 && waiter.partition.is_none()
         });
-        competing
-            .filter_map(|older| older.partition.clone())
-            .collect()
+        competing.filter_map(|older| older.partition.clone()).collect()
     }
 
     /// A waiter must not be completed early, or ahead of an older eligible waiter.
@@ -284,21 +271,14 @@ impl Model {
                 && partitions.any(|name| older.partition.as_ref().is_none_or(|p| p == name))
         };
         let older = self.waiters[..at].iter().find(wants);
-        ensure!(
-            older.is_none(),
-            "{waiter:?} was served before the older {older:?}"
-        );
+        ensure!(older.is_none(), "{waiter:?} was served before the older {older:?}");
         let window = queue.options.window_buffer;
         if !queue.has_window() || queue.window_since > waiter.parked {
             return Ok(());
         }
         let expected = window_threshold(waiter, window.count);
         let by_time = waiter.first_seen.map_or(MonoTime::NEVER, |seen| {
-            if window.ms == 0 {
-                MonoTime::NEVER
-            } else {
-                seen.after_ms(window.ms)
-            }
+            if window.ms == 0 { MonoTime::NEVER } else { seen.after_ms(window.ms) }
         });
         ensure!(
             popped.messages.len() >= expected || by_time <= self.now,
@@ -365,10 +345,9 @@ fn requeue_leased(ring: &mut Ring, group: usize, message: &Delivered, index: u64
         return;
     }
     msg.states[group] = match &mut msg.phase {
-        Phase::Live | Phase::Consumed => State::Pending {
-            deliveries: message.attempts - 1,
-            ended_in: 0,
-        },
+        Phase::Live | Phase::Consumed => {
+            State::Pending { deliveries: message.attempts - 1, ended_in: 0 }
+        }
         Phase::Expired { missed, counted } => {
             if *counted {
                 *missed = true;

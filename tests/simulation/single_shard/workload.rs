@@ -199,8 +199,7 @@ impl Workload {
     fn sleep(&mut self, ms: u64, late: bool) -> Result<(), String> {
         let grid_us = self.simulation.config.ttl_tick_ms * 1_000;
         let target = (self.simulation.now.as_us() + ms * 1_000) / grid_us * grid_us;
-        self.simulation
-            .sleep(target - self.simulation.now.as_us(), late)
+        self.simulation.sleep(target - self.simulation.now.as_us(), late)
     }
 
     /// Delivers most in-flight replies; the rest are requeued or delayed.
@@ -266,9 +265,7 @@ impl Workload {
             Action::Pause => self.simulation.release_parked(false),
             Action::Jump => {
                 let idle_ms = self.simulation.config.idle_ms;
-                let ms = *self
-                    .random
-                    .pick(&[1_000, 2_000, 12_000, 70_000, idle_ms * 2 + 1_000]);
+                let ms = *self.random.pick(&[1_000, 2_000, 12_000, 70_000, idle_ms * 2 + 1_000]);
                 let late = self.random.chance(self.late_percent);
                 self.sleep(ms, late)
             }
@@ -334,11 +331,7 @@ impl Workload {
             .collect();
         let mut acks = Vec::new();
         for number in 0..self.random.between(1, 4) {
-            let msg = if number == 0 {
-                first.clone()
-            } else {
-                self.random.pick(&same).clone()
-            };
+            let msg = if number == 0 { first.clone() } else { self.random.pick(&same).clone() };
             let target = match self.random.below(30) {
                 0 => AckTarget::Malformed,
                 1 => AckTarget::Foreign,
@@ -346,46 +339,28 @@ impl Workload {
                     partition: self.partition().to_owned(),
                     sequence: msg.sequence,
                 },
-                _ => AckTarget::Ours {
-                    partition: msg.partition,
-                    sequence: msg.sequence,
-                },
+                _ => AckTarget::Ours { partition: msg.partition, sequence: msg.sequence },
             };
-            let status = if self.random.chance(60) {
-                AckStatus::Completed
-            } else {
-                AckStatus::Retry
-            };
+            let status =
+                if self.random.chance(60) { AckStatus::Completed } else { AckStatus::Retry };
             acks.push((target, status));
         }
-        let group = if self.random.chance(5) {
-            self.group()
-        } else {
-            &first.group
-        };
-        self.simulation
-            .ack((first.tenant, &first.queue, group), &acks)
+        let group = if self.random.chance(5) { self.group() } else { &first.group };
+        self.simulation.ack((first.tenant, &first.queue, group), &acks)
     }
 
     fn options(&mut self) -> QueueOptions {
         let grid_ms = self.simulation.config.ttl_tick_ms;
         let random = &mut self.random;
         let window_buffer = if random.chance(self.window_percent) {
-            WindowBuffer {
-                ms: *random.pick(&[0, 20, 300, 3_000]),
-                count: *random.pick(&[0, 2, 3]),
-            }
+            WindowBuffer { ms: *random.pick(&[0, 20, 300, 3_000]), count: *random.pick(&[0, 2, 3]) }
         } else {
             WindowBuffer::default()
         };
         QueueOptions {
             max_bytes: random.chance(30).then(|| random.between(0, 200)),
             max_length: random.chance(50).then(|| random.between(0, 12)),
-            policy: if random.chance(50) {
-                Policy::DropOldest
-            } else {
-                Policy::Reject
-            },
+            policy: if random.chance(50) { Policy::DropOldest } else { Policy::Reject },
             ttl_ms: random.chance(50).then(|| 100 + random.below(40) * grid_ms),
             lease_ms: random.chance(60).then(|| random.below(900)),
             retry_limit: random.chance(60).then(|| random.below(4)),

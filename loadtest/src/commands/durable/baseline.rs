@@ -45,10 +45,7 @@ pub(crate) fn single(
     payload_bytes: usize,
     duration: Duration,
 ) -> Result<PgbenchResult, LoadError> {
-    let script = Script {
-        setup: RESET_TABLE,
-        transaction: &insert_row(payload_bytes),
-    };
+    let script = Script { setup: RESET_TABLE, transaction: &insert_row(payload_bytes) };
     closed_loop(database, script, clients, duration)
 }
 
@@ -61,17 +58,12 @@ pub(crate) fn closed_loop(
 ) -> Result<PgbenchResult, LoadError> {
     let text = pgbench(database, clients, script, duration, &[])?;
     let value = |prefix: &str| {
-        let line = text
-            .lines()
-            .find_map(|line| line.trim().strip_prefix(prefix));
+        let line = text.lines().find_map(|line| line.trim().strip_prefix(prefix));
         let word = line.and_then(|line| line.split_whitespace().next());
         let value = word.and_then(|word| word.parse::<f64>().ok());
         value.ok_or_else(|| LoadError::other(format!("no {prefix:?} in pgbench output:\n{text}")))
     };
-    Ok(PgbenchResult {
-        tps: value("tps = ")?,
-        mean_ms: value("latency average = ")?,
-    })
+    Ok(PgbenchResult { tps: value("tps = ")?, mean_ms: value("latency average = ")? })
 }
 
 /// Returns the median latency in microseconds of single-row inserts from one session at
@@ -88,10 +80,7 @@ pub(crate) fn paced(
         "--log".to_owned(),
         format!("--log-prefix={}", prefix.display()),
     ];
-    let script = Script {
-        setup: RESET_TABLE,
-        transaction: &insert_row(payload_bytes),
-    };
+    let script = Script { setup: RESET_TABLE, transaction: &insert_row(payload_bytes) };
     pgbench(database, 1, script, duration, &flags)?;
     let mut times_us = Vec::new();
     for entry in fs::read_dir(database.dir())? {
@@ -102,10 +91,7 @@ pub(crate) fn paced(
         }
         // Columns: client, transaction, latency, script, seconds, microseconds, schedule lag.
         for line in fs::read_to_string(&path)?.lines() {
-            let columns: Vec<f64> = line
-                .split(' ')
-                .filter_map(|word| word.parse().ok())
-                .collect();
+            let columns: Vec<f64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
             if let [_, _, time_us, _, _, _, lag_us] = columns[..] {
                 times_us.push(time_us - lag_us);
             }
@@ -126,10 +112,7 @@ fn pgbench(
     duration: Duration,
     flags: &[String],
 ) -> Result<String, LoadError> {
-    database
-        .session()?
-        .batch_execute(script.setup)
-        .map_err(db_error)?;
+    database.session()?.batch_execute(script.setup).map_err(db_error)?;
     let path = database.dir().join("script.sql");
     fs::write(&path, script.transaction)?;
     let threads = clients.min(std::thread::available_parallelism()?.get());

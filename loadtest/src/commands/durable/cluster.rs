@@ -41,10 +41,7 @@ pub(crate) fn two_brokers() -> Scenario {
         measure: |env, params| {
             let one = push_rates(env, params, false)?;
             let two = push_rates(env, params, true)?;
-            Ok(vec![
-                Sample::new(two[0], one[0]),
-                Sample::new(two[1], one[1]),
-            ])
+            Ok(vec![Sample::new(two[0], one[0]), Sample::new(two[1], one[1])])
         },
     }
 }
@@ -58,9 +55,7 @@ fn push_rates(
 ) -> Result<[f64; 2], LoadError> {
     let cluster = Cluster::new(&env.launcher, None)?;
     let leader = cluster.start_broker("leader")?;
-    let follower = with_follower
-        .then(|| cluster.start_broker("follower"))
-        .transpose()?;
+    let follower = with_follower.then(|| cluster.start_broker("follower")).transpose()?;
     let mut load = params.closed_loop(&leader, SINGLE_CLIENTS);
     if let Some(follower) = &follower {
         load.address_overrides = vec![follower.server.address; SINGLE_CLIENTS / 2];
@@ -68,15 +63,8 @@ fn push_rates(
     let rate = |partitions, spread| -> Result<f64, LoadError> {
         let queue = &create_queue(&leader, params, partitions)?;
         cluster.database.checkpoint()?;
-        let options = PushOptions {
-            queue,
-            batch: 1,
-            partitions,
-            spread,
-        };
-        Ok(push(&load, options)
-            .inspect_err(|_| leader.print_log())?
-            .finished_per_s())
+        let options = PushOptions { queue, batch: 1, partitions, spread };
+        Ok(push(&load, options).inspect_err(|_| leader.print_log())?.finished_per_s())
     };
     Ok([
         rate(SINGLE_CLIENTS, Spread::PerRequest)?,
@@ -114,9 +102,7 @@ pub(crate) fn follower_delivery() -> Scenario {
 pub(crate) fn cold_start() -> Scenario {
     Scenario {
         name: ScenarioName::ColdStart,
-        metrics: vec![cold_start_metric(
-            "first push per partition after a restart, 64 clients",
-        )],
+        metrics: vec![cold_start_metric("first push per partition after a restart, 64 clients")],
         measure: |env, params| measure_cold_start(env, params, None),
     }
 }
@@ -154,15 +140,8 @@ fn measure_cold_start(
             run_length: RunLength::Operations(partitions as u64),
             ..params.closed_loop(broker, SINGLE_CLIENTS)
         };
-        let options = PushOptions {
-            queue,
-            batch: 1,
-            partitions,
-            spread: Spread::PerRequest,
-        };
-        Ok(push(&load, options)
-            .inspect_err(|_| broker.print_log())?
-            .finished_per_s())
+        let options = PushOptions { queue, batch: 1, partitions, spread: Spread::PerRequest };
+        Ok(push(&load, options).inspect_err(|_| broker.print_log())?.finished_per_s())
     };
     let warm = rate(&broker)?;
     drop(broker);
@@ -174,10 +153,7 @@ fn measure_cold_start(
 fn create_queue(broker: &Broker, params: &Params, partitions: usize) -> Result<String, LoadError> {
     let queue = unique_name();
     control::request(broker.server.address, &wire::configure(&queue, "{}"))?;
-    let params = Params {
-        wide: partitions.next_multiple_of(BATCH),
-        ..params.clone()
-    };
+    let params = Params { wide: partitions.next_multiple_of(BATCH), ..params.clone() };
     fill_wide(broker, &params, &queue, partitions)?;
     Ok(queue)
 }
@@ -200,9 +176,7 @@ impl Cluster<'_> {
         let (host, port) = match round_trip {
             None => (address.socket_dir.display().to_string(), address.port),
             Some(delay) => {
-                let socket = address
-                    .socket_dir
-                    .join(format!(".s.PGSQL.{}", address.port));
+                let socket = address.socket_dir.join(format!(".s.PGSQL.{}", address.port));
                 let proxy = delay_proxy::start(socket, delay)?;
                 (proxy.ip().to_string(), proxy.port())
             }
@@ -214,11 +188,7 @@ impl Cluster<'_> {
             ("PG_DATABASE", address.database.to_owned()),
             ("QUEEN_PIN", "off".to_owned()),
         ];
-        Ok(Cluster {
-            launcher,
-            database,
-            settings,
-        })
+        Ok(Cluster { launcher, database, settings })
     }
 
     /// Starts a broker and waits until `/health` reports it healthy in the expected `role`.
@@ -232,13 +202,9 @@ impl Cluster<'_> {
             if is_healthy(&body) && string_field(&body, br#""role":""#) == Some(role) {
                 return Ok(broker);
             }
-            self.launcher
-                .interrupt
-                .wait_until(Instant::now() + POLL_INTERVAL)?;
+            self.launcher.interrupt.wait_until(Instant::now() + POLL_INTERVAL)?;
         }
         broker.print_log();
-        Err(LoadError::other(format!(
-            "timed out waiting for a healthy {role}"
-        )))
+        Err(LoadError::other(format!("timed out waiting for a healthy {role}")))
     }
 }

@@ -61,14 +61,9 @@ impl Launcher {
     ) -> Result<Broker, LoadError> {
         let dir = TempDir::new_in(&self.dir, name)?;
         let mut command = Command::new(&self.broker);
-        for setting in [
-            "DATABASE_URL",
-            "PG_HOST",
-            "PG_PORT",
-            "PG_USER",
-            "PG_PASSWORD",
-            "PG_DATABASE",
-        ] {
+        for setting in
+            ["DATABASE_URL", "PG_HOST", "PG_PORT", "PG_USER", "PG_PASSWORD", "PG_DATABASE"]
+        {
             command.env_remove(setting);
         }
         command
@@ -80,10 +75,7 @@ impl Launcher {
             .stderr(File::create(dir.path().join("broker.log"))?);
         let server = Server::spawn(&mut command)?;
         let broker = Broker { server, dir };
-        broker
-            .server
-            .wait_until_healthy()
-            .inspect_err(|_| broker.print_log())?;
+        broker.server.wait_until_healthy().inspect_err(|_| broker.print_log())?;
         Ok(broker)
     }
 
@@ -102,11 +94,7 @@ impl Launcher {
         let config = EmbeddedConfig::new(dir.path().join(DATA_DIR), found);
         let mut server = EmbeddedPostgres::open(config).map_err(io::Error::other)?;
         embedded_postgres::start(&mut server, &self.interrupt)?;
-        Ok(Database {
-            server,
-            dir,
-            bin_dir,
-        })
+        Ok(Database { server, dir, bin_dir })
     }
 }
 
@@ -187,11 +175,7 @@ impl Broker {
     pub(crate) fn vacuum_and_checkpoint(&self) -> Result<(), LoadError> {
         let mut session = self.session()?;
         // VACUUM cannot run in the implicit transaction of a multi-statement query.
-        for text in [
-            "VACUUM queen.durable_segment",
-            "VACUUM queen.durable_cursor",
-            "CHECKPOINT",
-        ] {
+        for text in ["VACUUM queen.durable_segment", "VACUUM queen.durable_cursor", "CHECKPOINT"] {
             session.batch_execute(text).map_err(db_error)?;
         }
         Ok(())
@@ -205,14 +189,10 @@ impl Drop for Broker {
 }
 
 fn connect(address: Address) -> Result<Client, LoadError> {
-    embedded_postgres::client_config(&address)
-        .connect(NoTls)
-        .map_err(db_error)
+    embedded_postgres::client_config(&address).connect(NoTls).map_err(db_error)
 }
 
 pub(crate) fn db_error(error: postgres::Error) -> LoadError {
-    let text = error
-        .as_db_error()
-        .map_or_else(|| error.to_string(), ToString::to_string);
+    let text = error.as_db_error().map_or_else(|| error.to_string(), ToString::to_string);
     LoadError::other(format!("PostgreSQL: {text}"))
 }

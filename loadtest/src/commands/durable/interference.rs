@@ -72,9 +72,7 @@ pub(crate) fn stored() -> Scenario {
             })?;
             let full = measure_throughput(&start_with_backlog(env, params)?, params, STORED_QUEUE)?;
             let samples = full.into_iter().zip(empty);
-            Ok(samples
-                .map(|(full, empty)| Sample::new(full, empty))
-                .collect())
+            Ok(samples.map(|(full, empty)| Sample::new(full, empty)).collect())
         },
     }
 }
@@ -96,12 +94,7 @@ fn start_with_backlog(env: &Environment, params: &Params) -> Result<Broker, Load
 
 /// Always uses the same partitions, so that every measured partition has a backlog.
 fn push_options(queue: &str, batch: usize) -> PushOptions<'_> {
-    PushOptions {
-        queue,
-        batch,
-        partitions: SINGLE_CLIENTS,
-        spread: Spread::PerRequest,
-    }
+    PushOptions { queue, batch, partitions: SINGLE_CLIENTS, spread: Spread::PerRequest }
 }
 
 /// Returns messages per second for single pushes, batch pushes and batch pops.
@@ -110,14 +103,8 @@ fn measure_throughput(
     params: &Params,
     queue: &str,
 ) -> Result<[f64; 3], LoadError> {
-    let single = push(
-        &params.closed_loop(broker, SINGLE_CLIENTS),
-        push_options(queue, 1),
-    )?;
-    let bulk = push(
-        &params.closed_loop(broker, BULK_CLIENTS),
-        push_options(queue, BATCH),
-    )?;
+    let single = push(&params.closed_loop(broker, SINGLE_CLIENTS), push_options(queue, 1))?;
+    let bulk = push(&params.closed_loop(broker, BULK_CLIENTS), push_options(queue, BATCH))?;
     Ok([
         single.finished_per_s(),
         bulk.finished_per_s() * BATCH as f64,
@@ -131,12 +118,8 @@ pub(crate) fn retention() -> Scenario {
         metrics: vec![
             Metric::new("largest retention transaction", "rows", "row limit")
                 .goal(Goal::AtMost(1.0)),
-            Metric::new(
-                "single push during retention, 64 clients",
-                "messages/s",
-                "no retention",
-            )
-            .goal(Goal::AtLeast(0.75)),
+            Metric::new("single push during retention, 64 clients", "messages/s", "no retention")
+                .goal(Goal::AtLeast(0.75)),
             Metric::new("single push during retention, p99.9", "us", "no retention")
                 .goal(Goal::AtMost(2.0)),
         ],
@@ -156,10 +139,7 @@ pub(crate) fn retention() -> Scenario {
                 };
                 push(&load, scattered)?;
                 let single = |queue: &str| {
-                    push(
-                        &params.closed_loop(broker, SINGLE_CLIENTS),
-                        push_options(queue, 1),
-                    )
+                    push(&params.closed_loop(broker, SINGLE_CLIENTS), push_options(queue, 1))
                 };
                 let without = with_queue(broker, params, single)?;
                 let mut session = broker.session()?;
@@ -191,10 +171,7 @@ fn wait_for_removal(session: &mut Client, params: &Params) -> Result<(), LoadErr
         if Instant::now() > deadline {
             return Err(LoadError::other("timed out waiting for retention to start"));
         }
-        params
-            .load
-            .interrupt
-            .wait_until(Instant::now() + POLL_INTERVAL)?;
+        params.load.interrupt.wait_until(Instant::now() + POLL_INTERVAL)?;
     }
     Ok(())
 }
@@ -217,10 +194,7 @@ pub(crate) fn ephemeral() -> Scenario {
     ];
     if pin::usable_cpus().len() >= CPUS_MIN {
         let goals = [Goal::AtLeast(0.8), Goal::AtMost(2.0)];
-        metrics = [
-            metrics[0].clone().goal(goals[0]),
-            metrics[1].clone().goal(goals[1]),
-        ];
+        metrics = [metrics[0].clone().goal(goals[0]), metrics[1].clone().goal(goals[1])];
     }
     Scenario {
         name: ScenarioName::Ephemeral,

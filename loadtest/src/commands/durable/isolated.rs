@@ -31,13 +31,9 @@ pub(crate) fn push_single() -> Scenario {
                 .threshold(Goal::AtLeast(2.0)),
             Metric::new("single push, p99", "us", "`pgbench` mean latency")
                 .stretch_goal(Goal::AtMost(1.0)),
-            Metric::new(
-                "single push, many partitions",
-                "messages/s",
-                "64 partitions",
-            )
-            .goal(Goal::AtLeast(0.8))
-            .threshold(Goal::AtLeast(0.7)),
+            Metric::new("single push, many partitions", "messages/s", "64 partitions")
+                .goal(Goal::AtLeast(0.8))
+                .threshold(Goal::AtLeast(0.7)),
         ],
         measure: |env, params| {
             let broker = &env.empty;
@@ -49,12 +45,8 @@ pub(crate) fn push_single() -> Scenario {
             )?;
             let pushed = |partitions| {
                 with_queue(broker, params, |queue| {
-                    let push_options = PushOptions {
-                        queue,
-                        batch: 1,
-                        partitions,
-                        spread: Spread::PerRequest,
-                    };
+                    let push_options =
+                        PushOptions { queue, batch: 1, partitions, spread: Spread::PerRequest };
                     if partitions == params.wide {
                         fill_wide(broker, params, queue, params.wide)?;
                     }
@@ -101,10 +93,7 @@ pub(crate) fn bulk() -> Scenario {
                 let consumed = batch_pop_rate(broker, params, queue, pushed.finished as usize)?;
                 Ok((pushed.finished_per_s() * BATCH as f64, consumed))
             })?;
-            Ok(vec![
-                Sample::new(pushed, rows_per_s),
-                Sample::new(consumed, pushed),
-            ])
+            Ok(vec![Sample::new(pushed, rows_per_s), Sample::new(consumed, pushed)])
         },
     }
 }
@@ -124,17 +113,10 @@ pub(crate) fn parked() -> Scenario {
         measure: |env, params| {
             let broker = &env.empty;
             let payload_bytes = params.load.payload_bytes;
-            let row_us = baseline::paced(
-                &env.baseline_db,
-                payload_bytes,
-                params.duration,
-                PARKED_RATE,
-            )?;
+            let row_us =
+                baseline::paced(&env.baseline_db, payload_bytes, params.duration, PARKED_RATE)?;
             let delivered_us = with_queue(broker, params, |queue| {
-                let load = Load {
-                    rate_per_s: PARKED_RATE,
-                    ..params.closed_loop(broker, PUSHERS)
-                };
+                let load = Load { rate_per_s: PARKED_RATE, ..params.closed_loop(broker, PUSHERS) };
                 delivery(&load, queue)
             })?;
             Ok(vec![Sample::new(delivered_us, row_us)])
@@ -153,24 +135,16 @@ pub(crate) fn wide() -> Scenario {
             )
             .goal(Goal::AtLeast(0.5))
             .threshold(Goal::AtLeast(0.3)),
-            Metric::new(
-                "pop + ack, 100 partitions per pop",
-                "messages/s",
-                "fixed target",
-            )
-            .stretch_goal(Goal::AtLeast(1.0)),
+            Metric::new("pop + ack, 100 partitions per pop", "messages/s", "fixed target")
+                .stretch_goal(Goal::AtLeast(1.0)),
             Metric::new(
                 "pop + ack, 1 single-message partition per pop",
                 "messages/s",
                 "half the commit rate of `pgbench`, 4 clients, 1 row",
             )
             .threshold(Goal::AtLeast(0.8)),
-            Metric::new(
-                "pop + ack, 1 partition per pop",
-                "messages/s",
-                "fixed target",
-            )
-            .stretch_goal(Goal::AtLeast(1.0)),
+            Metric::new("pop + ack, 1 partition per pop", "messages/s", "fixed target")
+                .stretch_goal(Goal::AtLeast(1.0)),
         ],
         measure: |env, params| {
             with_queues(&env.empty, params, 2, |queues| {
@@ -192,12 +166,8 @@ fn measure_wide(
     fill_wide(broker, params, narrow_queue, BULK_CLIENTS)?;
     fill_wide(broker, params, wide_queue, params.wide)?;
     let drain = |queue, partitions: u32| {
-        let pop_options = PopOptions {
-            queue,
-            group: &unique_name(),
-            batch: BATCH as u32,
-            partitions,
-        };
+        let pop_options =
+            PopOptions { queue, group: &unique_name(), batch: BATCH as u32, partitions };
         consume_backlog(
             broker,
             params,

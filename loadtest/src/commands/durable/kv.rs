@@ -60,15 +60,8 @@ fn measure(env: &Environment, params: &Params) -> Result<Vec<Sample>, LoadError>
         let pgbench =
             baseline::closed_loop(&env.baseline_db, script, SINGLE_CLIENTS, params.duration)?;
         let requests = (0..KEYS).map(|key| request(fields, key..key + 1)).collect();
-        let report = run(
-            &load,
-            &mut Operations {
-                requests,
-                expected,
-                next: 0,
-            },
-        )?
-        .ensure_success()?;
+        let report =
+            run(&load, &mut Operations { requests, expected, next: 0 })?.ensure_success()?;
         broker.vacuum_and_checkpoint()?;
         Ok::<_, LoadError>(Sample::new(report.finished_per_s(), pgbench.tps))
     };
@@ -80,21 +73,9 @@ fn measure(env: &Environment, params: &Params) -> Result<Vec<Sample>, LoadError>
     };
     let (found, applied) = (r#""found":true"#, r#""applied":true"#);
     Ok(vec![
-        compare(
-            get,
-            found,
-            "SELECT value, version FROM kv WHERE key = (:key)::text",
-        )?,
-        compare(
-            put,
-            applied,
-            &upsert(&format!(":key, '{payload}'"), "excluded.value"),
-        )?,
-        compare(
-            incr,
-            applied,
-            &upsert("-:key, '1'", "kv.value::numeric + 1"),
-        )?,
+        compare(get, found, "SELECT value, version FROM kv WHERE key = (:key)::text")?,
+        compare(put, applied, &upsert(&format!(":key, '{payload}'"), "excluded.value"))?,
+        compare(incr, applied, &upsert("-:key, '1'", "kv.value::numeric + 1"))?,
     ])
 }
 
@@ -108,10 +89,7 @@ fn create_keys(load: &Load, fields: &str) -> Result<(), LoadError> {
 /// Encodes one operation per key. `fields` contains the other JSON fields of each operation.
 fn request(fields: &str, keys: Range<usize>) -> Vec<u8> {
     let operations = Vec::from_iter(keys.map(|key| format!(r#"{{{fields},"key":"{key}"}}"#)));
-    wire::post(
-        "kv",
-        &format!(r#"{{"operations":[{}]}}"#, operations.join(",")),
-    )
+    wire::post("kv", &format!(r#"{{"operations":[{}]}}"#, operations.join(",")))
 }
 
 struct Operations {

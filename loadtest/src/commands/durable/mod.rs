@@ -105,11 +105,7 @@ fn measure(
             params.load.interrupt.check()?;
             let samples =
                 (scenario.measure)(&env, params).inspect_err(|_| env.empty.print_log())?;
-            assert_eq!(
-                samples.len(),
-                scenario.metrics.len(),
-                "expected one sample per metric"
-            );
+            assert_eq!(samples.len(), scenario.metrics.len(), "expected one sample per metric");
             for (metric, sample) in scenario.metrics.iter_mut().zip(samples) {
                 let (label, ratio) = (metric.label, sample.broker / sample.baseline);
                 eprintln!("round {round}: {label}: {sample:.0?}, {ratio:.2}");

@@ -205,12 +205,7 @@ pub(crate) fn fill_wide(
         warmup: Duration::ZERO,
         ..params.closed_loop(broker, BULK_CLIENTS)
     };
-    let push_options = PushOptions {
-        queue,
-        batch: BATCH,
-        partitions,
-        spread: Spread::PerMessage,
-    };
+    let push_options = PushOptions { queue, batch: BATCH, partitions, spread: Spread::PerMessage };
     push(&load, push_options).map(drop)
 }
 
@@ -239,20 +234,12 @@ pub(crate) fn batch_pop_rate(
     pops: usize,
 ) -> Result<f64, LoadError> {
     let consume_as = |group: &str, pops| {
-        let pop_options = PopOptions {
-            queue,
-            group,
-            batch: BATCH as u32,
-            partitions: 1,
-        };
+        let pop_options = PopOptions { queue, group, batch: BATCH as u32, partitions: 1 };
         consume_backlog(broker, params, BULK_CLIENTS, pop_options, pops)
     };
     let mut consumed = consume_as(GROUP, pops)?;
     while consumed.elapsed < params.duration {
-        consumed.add(consume_as(
-            &unique_name(),
-            (pops / 4).max(pops.min(BULK_CLIENTS)),
-        )?);
+        consumed.add(consume_as(&unique_name(), (pops / 4).max(pops.min(BULK_CLIENTS)))?);
     }
     Ok(consumed.per_s())
 }

@@ -56,11 +56,7 @@ pub(crate) fn missed_goals(scenarios: &[Scenario]) -> Vec<String> {
         .filter(|metric| !metric.is_stretch_goal)
         .filter_map(|metric| {
             let required = metric.threshold.or(metric.goal)?;
-            required.failure(
-                metric.label,
-                metric.ratio(),
-                &format!("x {}", metric.baseline_label),
-            )
+            required.failure(metric.label, metric.ratio(), &format!("x {}", metric.baseline_label))
         })
         .collect()
 }
@@ -100,9 +96,7 @@ mod tests {
         Scenario {
             name: ScenarioName::Bulk,
             metrics: vec![Metric {
-                samples: samples
-                    .map(|(broker, baseline)| Sample::new(broker, baseline))
-                    .into(),
+                samples: samples.map(|(broker, baseline)| Sample::new(broker, baseline)).into(),
                 ..metric
             }],
             measure: |_, _| unreachable!("samples are preset"),
@@ -120,10 +114,7 @@ mod tests {
         let met = scenario(metric.clone(), [(20.0, 10.0), (30.0, 1.0), (44.0, 20.0)]);
         assert!(missed_goals(&[met]).is_empty());
         let low = scenario(metric, [(1.0, 1.0); 3]);
-        assert_eq!(
-            missed_goals(&[low]),
-            ["work: expected at least 2 x baseline, measured 1.00"]
-        );
+        assert_eq!(missed_goals(&[low]), ["work: expected at least 2 x baseline, measured 1.00"]);
     }
 
     #[test]

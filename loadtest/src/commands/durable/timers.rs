@@ -38,12 +38,8 @@ pub(crate) fn scenario() -> Scenario {
         metrics: vec![
             lag("10,000 timers/s, due time to delivery, p50", 1.0),
             lag("10,000 timers/s, due time to delivery, p99", 4.0),
-            Metric::new(
-                "single push while timers fire, 64 clients",
-                "messages/s",
-                "no timers",
-            )
-            .stretch_goal(Goal::AtLeast(0.7)),
+            Metric::new("single push while timers fire, 64 clients", "messages/s", "no timers")
+                .stretch_goal(Goal::AtLeast(0.7)),
         ],
         measure,
     }
@@ -53,12 +49,8 @@ fn measure(env: &Environment, params: &Params) -> Result<Vec<Sample>, LoadError>
     let broker = env.launcher.start_broker("timers")?;
     let load = params.closed_loop(&broker, SINGLE_CLIENTS);
     let push_rate = |queue| {
-        let options = PushOptions {
-            queue,
-            batch: 1,
-            partitions: SINGLE_CLIENTS,
-            spread: Spread::PerRequest,
-        };
+        let options =
+            PushOptions { queue, batch: 1, partitions: SINGLE_CLIENTS, spread: Spread::PerRequest };
         push(&load, options).map(|report| report.finished_per_s())
     };
     let without = push_rate("before")?;
@@ -97,9 +89,7 @@ pub(crate) fn stored() -> Scenario {
             let none = measure_stored(env, params, 0)?;
             let many = measure_stored(env, params, params.stored)?;
             Ok(Vec::from_iter(
-                many.into_iter()
-                    .zip(none)
-                    .map(|(many, none)| Sample::new(many, none)),
+                many.into_iter().zip(none).map(|(many, none)| Sample::new(many, none)),
             ))
         },
     }
@@ -121,16 +111,11 @@ fn measure_stored(env: &Environment, params: &Params, count: u64) -> Result<[f64
     }
 
     let broker = cluster.start_broker("leader")?;
-    let resident_mib = || {
-        broker
-            .server
-            .resident_bytes()
-            .map(|bytes| bytes as f64 / f64::from(1 << 20))
-    };
+    let resident_mib =
+        || broker.server.resident_bytes().map(|bytes| bytes as f64 / f64::from(1 << 20));
     let load = params.closed_loop(&broker, 1);
     control::request(load.address, &wire::configure(QUEUE, "{}"))?;
-    load.interrupt
-        .wait_until(Instant::now() + params.duration)?;
+    load.interrupt.wait_until(Instant::now() + params.duration)?;
     let idle_mib = resident_mib()?;
     let burst = Burst {
         start: Instant::now() + Duration::from_secs(3),
@@ -199,12 +184,8 @@ impl Burst {
 
     /// Consumes all messages and returns their lags in milliseconds, in ascending order.
     fn receive(&self, load: &Load) -> Result<Vec<f64>, LoadError> {
-        let options = PopOptions {
-            queue: QUEUE,
-            group: GROUP,
-            batch: 1_000,
-            partitions: PARTITIONS,
-        };
+        let options =
+            PopOptions { queue: QUEUE, group: GROUP, batch: 1_000, partitions: PARTITIONS };
         let mut client = BlockingClient::open(load.address)?;
         let mut lags_ms = Vec::new();
         while lags_ms.len() < self.count as usize {

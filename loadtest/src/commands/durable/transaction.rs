@@ -60,10 +60,7 @@ fn measure(env: &Environment, params: &Params) -> Result<Vec<Sample>, LoadError>
          INSERT INTO timers VALUES (:id, '{{}}', now() + '1 day');
          COMMIT;\n"
     );
-    let script = Script {
-        setup: TABLES,
-        transaction,
-    };
+    let script = Script { setup: TABLES, transaction };
     let pgbench = baseline::closed_loop(&env.baseline_db, script, WORKERS, params.duration)?;
 
     let broker = env.launcher.start_broker("transaction")?;
@@ -78,21 +75,14 @@ fn measure(env: &Environment, params: &Params) -> Result<Vec<Sample>, LoadError>
         partitions: INPUT_PARTITIONS,
         spread: Spread::PerRequest,
     };
-    let mut workers = Workers {
-        payload,
-        pending: Default::default(),
-        committed: 0,
-    };
+    let mut workers = Workers { payload, pending: Default::default(), committed: 0 };
     // Refilling the input queue is not timed.
     let mut elapsed = Duration::ZERO;
     while elapsed < params.duration {
         push(&load, inputs)?;
         elapsed += run(&load, &mut workers)?.ensure_success()?.elapsed;
     }
-    Ok(vec![Sample::new(
-        workers.committed as f64 / elapsed.as_secs_f64(),
-        pgbench.tps,
-    )])
+    Ok(vec![Sample::new(workers.committed as f64 / elapsed.as_secs_f64(), pgbench.tps)])
 }
 
 /// One operation is a pop followed by one transaction per message.
@@ -122,9 +112,7 @@ impl Workers {
             );
             wire::post("transaction", &body)
         };
-        string_fields(popped, br#""transactionId":""#)
-            .map(encode)
-            .collect()
+        string_fields(popped, br#""transactionId":""#).map(encode).collect()
     }
 }
 
@@ -132,12 +120,8 @@ impl Workload for Workers {
     type Protocol = Http;
 
     fn begin(&mut self, _: Slot, _: u64, out: &mut Vec<u8>) {
-        let options = PopOptions {
-            queue: INPUT_QUEUE,
-            group: GROUP,
-            batch: BATCH as u32,
-            partitions: 1,
-        };
+        let options =
+            PopOptions { queue: INPUT_QUEUE, group: GROUP, batch: BATCH as u32, partitions: 1 };
         out.extend(wire::pop(options, Some(10_000)));
     }
 

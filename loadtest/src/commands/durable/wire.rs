@@ -42,10 +42,7 @@ impl PushTemplate {
         for (index, &(partition_at, id_at)) in self.offsets.iter().enumerate() {
             let number = partition(index) as u64;
             put_digits(&mut self.bytes[partition_at..][..PARTITION_DIGITS], number);
-            put_digits(
-                &mut self.bytes[id_at..][..ID_DIGITS],
-                first_id + index as u64,
-            );
+            put_digits(&mut self.bytes[id_at..][..ID_DIGITS], first_id + index as u64);
         }
         &self.bytes
     }
@@ -57,10 +54,7 @@ impl PushTemplate {
 
 /// Encodes a configure request. `options` is a JSON object.
 pub(crate) fn configure(queue: &str, options: &str) -> Vec<u8> {
-    post(
-        "configure",
-        &format!(r#"{{"queue":"{queue}","options":{options}}}"#),
-    )
+    post("configure", &format!(r#"{{"queue":"{queue}","options":{options}}}"#))
 }
 
 pub(crate) fn delete(queue: &str) -> Vec<u8> {
@@ -77,12 +71,7 @@ pub(crate) struct PopOptions<'a> {
 
 /// Encodes a pop, which is a long poll if `wait_ms` is set.
 pub(crate) fn pop(pop_options: PopOptions<'_>, wait_ms: Option<u64>) -> Vec<u8> {
-    let PopOptions {
-        queue,
-        group,
-        batch,
-        partitions,
-    } = pop_options;
+    let PopOptions { queue, group, batch, partitions } = pop_options;
     let wait = wait_ms.map(|wait_ms| format!("&wait=true&timeout={wait_ms}"));
     let wait = wait.unwrap_or_default();
     format!(
@@ -100,10 +89,7 @@ pub(crate) fn ack_all(popped: &[u8], out: &mut Vec<u8>) -> usize {
     // Skip the response's top-level `partitionId`.
     let partitions = string_fields(popped, br#""partitionId":""#).skip(1);
     let mut body = Vec::with_capacity(popped.len());
-    append(
-        &mut body,
-        format_args!(r#"{{"consumerGroup":"{group}","acknowledgments":["#),
-    );
+    append(&mut body, format_args!(r#"{{"consumerGroup":"{group}","acknowledgments":["#));
     let mut count = 0;
     for (id, partition) in ids.zip(partitions) {
         let separator = if count == 0 { "" } else { "," };
@@ -154,10 +140,7 @@ mod tests {
         let text = std::str::from_utf8(request).unwrap();
         let (describe_setup, body) = text.split_once("\r\n\r\n").unwrap();
         let length = describe_setup.split("content-length: ").nth(1);
-        assert_eq!(
-            length.unwrap().split('\r').next().unwrap(),
-            body.len().to_string()
-        );
+        assert_eq!(length.unwrap().split('\r').next().unwrap(), body.len().to_string());
         body
     }
 
@@ -167,9 +150,7 @@ mod tests {
         let body = body_of(push.render(41, |index| 7 + index)).to_owned();
         assert_eq!(body.matches(r#""queue":"q""#).count(), 2);
         let fields = |key: &[u8]| {
-            string_fields(body.as_bytes(), key)
-                .map(str::to_owned)
-                .collect::<Vec<String>>()
+            string_fields(body.as_bytes(), key).map(str::to_owned).collect::<Vec<String>>()
         };
         assert_eq!(fields(br#""partition":""#), ["0000000007", "0000000008"]);
         assert_eq!(
@@ -199,9 +180,6 @@ mod tests {
             body_of(&out),
             format!(r#"{{"consumerGroup":"workers","acknowledgments":[{acks}]}}"#)
         );
-        assert_eq!(
-            popped_ids(popped.as_bytes()).collect::<Vec<u64>>(),
-            [41, 42]
-        );
+        assert_eq!(popped_ids(popped.as_bytes()).collect::<Vec<u64>>(), [41, 42]);
     }
 }

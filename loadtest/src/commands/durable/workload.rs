@@ -72,13 +72,12 @@ impl Workload for Pushes {
         let first_id = reserve_ids(batch);
         let template = match self.spread {
             Spread::PerRequest => self.template.render(first_id, |_| sent % partitions),
-            Spread::AlwaysNew => self
-                .template
-                .render(first_id, |index| partitions + first_id as usize + index),
+            Spread::AlwaysNew => {
+                self.template.render(first_id, |index| partitions + first_id as usize + index)
+            }
             Spread::PerMessage => {
                 let first = sent * batch;
-                self.template
-                    .render(first_id, |index| (first + index) % partitions)
+                self.template.render(first_id, |index| (first + index) % partitions)
             }
         };
         out.extend_from_slice(template);
@@ -118,15 +117,9 @@ pub(crate) fn consume(load: &Load, pop_options: PopOptions<'_>) -> Result<Consum
         empty_pops: 0,
         consumed: 0,
     };
-    assert!(
-        load.warmup.is_zero(),
-        "the message count would include the warm-up"
-    );
+    assert!(load.warmup.is_zero(), "the message count would include the warm-up");
     let report = run(load, &mut pops)?.ensure_success()?;
-    Ok(Consumed {
-        messages: pops.consumed,
-        elapsed: report.elapsed,
-    })
+    Ok(Consumed { messages: pops.consumed, elapsed: report.elapsed })
 }
 
 struct Pops {
@@ -171,12 +164,7 @@ pub(crate) const CONSUMERS: usize = 8;
 /// Pushes single messages to long-polling consumers. Returns the median time from sending a push to
 /// its delivery, in microseconds.
 pub(crate) fn delivery(load: &Load, queue: &str) -> Result<f64, LoadError> {
-    let pop_options = PopOptions {
-        queue,
-        group: GROUP,
-        batch: 1,
-        partitions: 1,
-    };
+    let pop_options = PopOptions { queue, group: GROUP, batch: 1, partitions: 1 };
     let mut deliveries = Deliveries {
         push: PushTemplate::new(queue, load.payload_bytes, 1),
         pop: wire::pop(pop_options, Some(LONG_POLL_MS)),
@@ -209,10 +197,7 @@ impl Deliveries {
         response: &Response<'_>,
         out: &mut Vec<u8>,
     ) -> Step {
-        match (
-            std::mem::take(&mut self.ack_pending[consumer]),
-            response.status,
-        ) {
+        match (std::mem::take(&mut self.ack_pending[consumer]), response.status) {
             (true, 200) if wire::count_acked(&response.body) == 1 => {
                 out.extend_from_slice(&self.pop);
                 Step::Continued

@@ -104,14 +104,10 @@ impl Database {
     /// Terminates the oldest client backend. Returns false if there is none.
     pub(crate) fn terminate_session(&self) -> bool {
         let oldest = self.postmaster().and_then(|postmaster| {
-            let sessions = children(postmaster)
-                .into_iter()
-                .filter(|&process| is_session(process));
+            let sessions = children(postmaster).into_iter().filter(|&process| is_session(process));
             sessions.min_by_key(|process| process.as_raw_nonzero())
         });
-        oldest
-            .inspect(|&process| send(process, Signal::TERM))
-            .is_some()
+        oldest.inspect(|&process| send(process, Signal::TERM)).is_some()
     }
 
     /// Forces a new WAL segment to consume disk space. Returns false on failure, which is expected
@@ -150,9 +146,7 @@ fn children(process: Pid) -> Vec<Pid> {
     let number = process.as_raw_nonzero();
     let path = format!("/proc/{number}/task/{number}/children");
     let text = fs::read_to_string(path).unwrap_or_default();
-    text.split_whitespace()
-        .filter_map(|number| Pid::from_raw(number.parse().ok()?))
-        .collect()
+    text.split_whitespace().filter_map(|number| Pid::from_raw(number.parse().ok()?)).collect()
 }
 
 /// Recognises client backends by `[local]` in their process title.

@@ -24,10 +24,7 @@ pub(crate) struct Disk {
 impl Disk {
     /// Falls back to a plain directory, which cannot be filled, if mounting is not permitted.
     pub(crate) fn create() -> io::Result<Disk> {
-        let mut disk = Disk {
-            root: TempDir::new("faults")?,
-            is_tmpfs: false,
-        };
+        let mut disk = Disk { root: TempDir::new("faults")?, is_tmpfs: false };
         fs::create_dir(disk.data())?;
         let options = CString::new(format!("size={DISK_BYTES},mode=755"))?;
         let source = "queen-faults";

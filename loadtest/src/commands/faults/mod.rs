@@ -81,10 +81,7 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
             eprintln!("NOTE: skipping disk-full because mounting a tmpfs is not permitted");
             continue;
         }
-        rows.push(Row {
-            fault,
-            pairs: Vec::new(),
-        });
+        rows.push(Row { fault, pairs: Vec::new() });
     }
     let result = load.with_queues("{}", |queues| {
         let mut harness = Harness {

@@ -78,15 +78,9 @@ impl Harness<'_> {
             (cycles, health, join(admin_client))
         });
         let cycles = cycles?;
-        let round = Round {
-            health: health?,
-            admin: admin?,
-            cycles: cycles.ensure_success()?,
-        };
+        let round = Round { health: health?, admin: admin?, cycles: cycles.ensure_success()? };
         if fault.is_none() && round.admin.rejected > 0 {
-            return Err(LoadError::other(
-                "configure or delete failed in a round without a fault",
-            ));
+            return Err(LoadError::other("configure or delete failed in a round without a fault"));
         }
         Ok(round)
     }
@@ -140,7 +134,5 @@ impl Harness<'_> {
 
 /// Joins a thread and propagates its panic.
 pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread
-        .join()
-        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -51,10 +51,7 @@ impl Row {
 
     /// Returns the slowest recovery, or `None` if any round did not recover.
     fn recovery_time(&self) -> Option<Duration> {
-        let recovered = self
-            .pairs
-            .iter()
-            .map(|pair| pair.faulted.health.recovery_time);
+        let recovered = self.pairs.iter().map(|pair| pair.faulted.health.recovery_time);
         recovered.max_by_key(|after| after.unwrap_or(Duration::MAX))?
     }
 
@@ -86,11 +83,8 @@ impl Row {
     }
 
     fn failures(&self) -> Vec<String> {
-        let (name, ratio, longest) = (
-            self.fault.name(),
-            self.p99_ratio(),
-            self.max_admin_latency(),
-        );
+        let (name, ratio, longest) =
+            (self.fault.name(), self.p99_ratio(), self.max_admin_latency());
         let mut failures = Vec::new();
         failures.extend(P99_GOAL.failure(&format!("{name}, p99"), ratio, "x baseline"));
         failures.extend(self.recovery_failure());
@@ -132,11 +126,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
 pub(crate) fn failures(rows: &[Row], check_goals: bool) -> Vec<String> {
     measured(rows)
         .flat_map(|row| {
-            if check_goals {
-                row.failures()
-            } else {
-                row.recovery_failure().into_iter().collect()
-            }
+            if check_goals { row.failures() } else { row.recovery_failure().into_iter().collect() }
         })
         .collect()
 }
@@ -154,17 +144,12 @@ mod tests {
     fn round(request_us: u64, longest_s: u64, recovered: bool) -> Round {
         let mut cycles = Report::default();
         for (phases, histogram) in [(1, &mut cycles.service_time), (3, &mut cycles.latency)] {
-            histogram
-                .record_n(phases * request_us * 1_000, 100)
-                .unwrap();
+            histogram.record_n(phases * request_us * 1_000, 100).unwrap();
         }
         let longest = Duration::from_secs(longest_s);
         Round {
             cycles,
-            admin: AdminStats {
-                longest,
-                ..AdminStats::default()
-            },
+            admin: AdminStats { longest, ..AdminStats::default() },
             health: HealthStats {
                 unhealthy: 0.5,
                 recovery_time: recovered.then_some(Duration::from_millis(300)),
@@ -173,14 +158,8 @@ mod tests {
     }
 
     fn row(fault: Fault, faulted: impl Fn() -> Round) -> Row {
-        let pair = || RoundPair {
-            baseline: round(100, 0, true),
-            faulted: faulted(),
-        };
-        Row {
-            fault,
-            pairs: vec![pair(), pair(), pair()],
-        }
+        let pair = || RoundPair { baseline: round(100, 0, true), faulted: faulted() };
+        Row { fault, pairs: vec![pair(), pair(), pair()] }
     }
 
     #[test]
@@ -226,10 +205,7 @@ mod tests {
             }
             assert_eq!(failures(&[undetected], true).len(), count);
         }
-        let skipped = Row {
-            fault: Fault::Stopped,
-            pairs: Vec::new(),
-        };
+        let skipped = Row { fault: Fault::Stopped, pairs: Vec::new() };
         assert!(failures(&[skipped], true).is_empty());
     }
 }

@@ -51,11 +51,7 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
         program: &program,
         io: &options.io,
         cpus: options.common.cpus()?,
-        release_timeout: if options.no_verdict {
-            Duration::ZERO
-        } else {
-            RELEASE_TIMEOUT
-        },
+        release_timeout: if options.no_verdict { Duration::ZERO } else { RELEASE_TIMEOUT },
     };
     let mut rows = Vec::new();
     eprintln!("idle inboxes");
@@ -63,21 +59,11 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
     eprintln!("parked pops");
     rows.push(scenarios::parked(&launcher, options.parked)?);
     eprintln!("inbox scaling");
-    rows.extend(scenarios::inbox_scaling(
-        &launcher,
-        options.inboxes,
-        options.common.rounds,
-    )?);
+    rows.extend(scenarios::inbox_scaling(&launcher, options.inboxes, options.common.rounds)?);
     eprintln!("burst of messages");
-    rows.push(scenarios::burst_of_messages(
-        &launcher,
-        usize::from(options.burst_mib),
-    )?);
+    rows.push(scenarios::burst_of_messages(&launcher, usize::from(options.burst_mib))?);
     eprintln!("burst of connections");
-    rows.push(scenarios::burst_of_connections(
-        &launcher,
-        options.burst_connections,
-    )?);
+    rows.push(scenarios::burst_of_connections(&launcher, options.burst_connections)?);
     report::print(&table(options, &launcher, &rows))?;
     let missed_goals = rows
         .iter()
@@ -95,11 +81,7 @@ fn table(options: &Options, launcher: &Launcher<'_>, rows: &[Row]) -> String {
         Left("Notes"),
     ]);
     for row in rows {
-        let met = if options.no_verdict {
-            "not checked"
-        } else {
-            row.goal.met_label(row.measured)
-        };
+        let met = if options.no_verdict { "not checked" } else { row.goal.met_label(row.measured) };
         let digits = if row.unit == "bytes" { 0 } else { 2 };
         table.row([
             row.label.clone(),

@@ -20,10 +20,7 @@ const WARMUP_INBOXES: usize = 1_000;
 /// Maximum backlog of one inbox, below the broker's queue limit.
 const BACKLOG_MAX: usize = 1_000;
 
-const AUTO_ACK: PopMode = PopMode {
-    wait_ms: None,
-    auto_ack: true,
-};
+const AUTO_ACK: PopMode = PopMode { wait_ms: None, auto_ack: true };
 
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
@@ -82,10 +79,7 @@ pub(crate) fn idle_inboxes(launcher: &Launcher<'_>, count: usize) -> Result<Row,
         goal: Goal::AtMost(512.0),
         measured: growth_per_item(before, after, count),
         unit: "bytes",
-        note: format!(
-            "{:.0} immediately after use",
-            growth_per_item(before, busy, count)
-        ),
+        note: format!("{:.0} immediately after use", growth_per_item(before, busy, count)),
     })
 }
 
@@ -161,10 +155,7 @@ impl ClientGroup {
     fn open(broker: &Broker) -> Result<ClientGroup, LoadError> {
         let address = broker.server.address;
         let clients = (0..CONNECTIONS).map(|_| BlockingClient::open(address));
-        Ok(ClientGroup {
-            clients: clients.collect::<Result<_, _>>()?,
-            payload: payload(),
-        })
+        Ok(ClientGroup { clients: clients.collect::<Result<_, _>>()?, payload: payload() })
     }
 
     /// Times one push and one pop per entry of `inboxes`, alternating in runs of `chunk_len`.

@@ -61,9 +61,7 @@ impl Comparison {
                 for index in order {
                     self.params.interrupt.check()?;
                     let outcome = self.measure(&mut servers, row, &row.entries[index])?;
-                    let Entry {
-                        system, variant, ..
-                    } = row.entries[index];
+                    let Entry { system, variant, .. } = row.entries[index];
                     let (label, values) = (&row.label, &outcome.values);
                     eprintln!("round {round}: {label}: {system:?} {variant} {values:.0?}");
                     row.entries[index].samples.push(outcome);
@@ -84,10 +82,7 @@ impl Comparison {
                 let ServerHandle { server, .. } = &self.start(entry.system)?;
                 let (waiting, interrupt) = (self.params.waiting, &self.params.interrupt);
                 let bytes = bytes_per_consumer(server, entry.system, waiting, interrupt)?;
-                Ok(Sample {
-                    values: vec![bytes],
-                    idle_fraction: None,
-                })
+                Ok(Sample { values: vec![bytes], idle_fraction: None })
             }
             Method::Run(run) => {
                 let server = servers.get(self, entry.system)?;
@@ -96,10 +91,7 @@ impl Comparison {
                 let with_context =
                     |error| LoadError::other(format!("{label}, {system:?} {variant}: {error}"));
                 let report = report.map_err(with_context)?;
-                Ok(Sample {
-                    values: row.metric.of(&report),
-                    idle_fraction: report.idle_fraction(),
-                })
+                Ok(Sample { values: row.metric.of(&report), idle_fraction: report.idle_fraction() })
             }
         }
     }

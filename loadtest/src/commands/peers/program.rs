@@ -51,11 +51,7 @@ impl Program {
     }
 
     fn at(path: &Path, name: Option<&'static str>) -> Result<Program, LoadError> {
-        let mut program = Program {
-            path: path.to_owned(),
-            name,
-            version: String::new(),
-        };
+        let mut program = Program { path: path.to_owned(), name, version: String::new() };
         let output = program.command().arg("--version").output()?;
         let text = String::from_utf8_lossy(&output.stdout);
         let line = text.lines().next().unwrap_or_default().trim();
@@ -124,9 +120,8 @@ fn as_root(program: &str, arguments: &[&str]) -> Command {
 
 /// Runs a command with its output redirected to stderr, because stdout carries the report.
 fn run_installer(command: &mut Command) -> Result<(), LoadError> {
-    let words: Vec<&OsStr> = std::iter::once(command.get_program())
-        .chain(command.get_args())
-        .collect();
+    let words: Vec<&OsStr> =
+        std::iter::once(command.get_program()).chain(command.get_args()).collect();
     let text = words.join(OsStr::new(" ")).display().to_string();
     eprintln!("installing: {text}");
     let output = Stdio::from(io::stderr().as_fd().try_clone_to_owned()?);

@@ -117,13 +117,7 @@ const SPIN_ALL: &[Spin] = &[Spin::Off, Spin::Polling, Spin::Default];
 
 impl Row {
     fn new(name: RowName, label: impl Into<String>, metric: Metric, spins: &'static [Spin]) -> Row {
-        Row {
-            name,
-            label: label.into(),
-            metric,
-            spins,
-            entries: Vec::new(),
-        }
+        Row { name, label: label.into(), metric, spins, entries: Vec::new() }
     }
 
     /// Adds one broker entry per busy-poll setting.
@@ -146,13 +140,7 @@ impl Row {
 
 impl Entry {
     pub(crate) fn new(system: System, variant: &'static str, method: Method) -> Entry {
-        Entry {
-            system,
-            variant,
-            method,
-            goals: Vec::new(),
-            samples: Vec::new(),
-        }
+        Entry { system, variant, method, goals: Vec::new(), samples: Vec::new() }
     }
 
     fn run(
@@ -169,11 +157,7 @@ impl Entry {
     }
 
     pub(crate) fn goal_for(mut self, value_index: usize, spin: Spin, goal: Goal) -> Entry {
-        let goal = RatioGoal {
-            value_index,
-            spin,
-            goal,
-        };
+        let goal = RatioGoal { value_index, spin, goal };
         self.goals.push(goal);
         self
     }
@@ -181,10 +165,7 @@ impl Entry {
 
 impl Params {
     fn closed_loop(&self, address: SocketAddr, connections: usize) -> Load {
-        Load {
-            interrupt: self.interrupt.clone(),
-            ..self.timing.closed_loop(address, connections)
-        }
+        Load { interrupt: self.interrupt.clone(), ..self.timing.closed_loop(address, connections) }
     }
 
     /// Returns a closed loop of a fixed number of batches, without warm-up.
@@ -197,10 +178,7 @@ impl Params {
     }
 
     fn delivery(&self, address: SocketAddr) -> Load {
-        Load {
-            interrupt: self.interrupt.clone(),
-            ..self.timing.delivery(address, self.consumers)
-        }
+        Load { interrupt: self.interrupt.clone(), ..self.timing.delivery(address, self.consumers) }
     }
 }
 
@@ -240,11 +218,7 @@ fn request_reply() -> Vec<Row> {
 }
 
 fn by_exchange(name: RowName, metric: Metric, requesters: usize, responders: usize) -> Row {
-    let options = ExchangeOptions {
-        responders,
-        batch: REQUESTS_MAX,
-        acked: false,
-    };
+    let options = ExchangeOptions { responders, batch: REQUESTS_MAX, acked: false };
     let clients = describe_clients(requesters, responders);
     let label = format!("request/reply by exchange, {clients}");
     Row::new(name, label, metric, SPIN_ENABLED).broker("", move |params, address| {
@@ -294,10 +268,7 @@ fn nats_request_reply(requesters: usize, responders: usize) -> Entry {
 /// Multiplexes all requesters on one connection, as NATS client libraries do.
 fn nats_multiplexed(requesters: usize, responders: usize) -> Entry {
     Entry::run(System::Nats, "multiplexed", move |params, address| {
-        let load = Load {
-            depth: requesters,
-            ..params.closed_loop(address, 1)
-        };
+        let load = Load { depth: requesters, ..params.closed_loop(address, 1) };
         nats::request_reply(&load, responders)
     })
 }
@@ -349,11 +320,7 @@ fn store() -> Row {
     let label = format!("push, batches of {BATCH}, {PUSH_CONNECTIONS} connections, all stored");
     Row::new(RowName::Store, label, Metric::Rate(BATCH), SPIN_ENABLED)
         .broker("", warmed(|load| scenario::store(load, MESSAGES)))
-        .peer(Entry::run(
-            System::JetStream,
-            "",
-            warmed(|load| nats::push(load, MESSAGES)),
-        ))
+        .peer(Entry::run(System::JetStream, "", warmed(|load| nats::push(load, MESSAGES))))
         .peer(redis_entry("RPUSH", Storage::List).goal(Goal::AtLeast(0.8)))
         .peer(redis_entry("XADD", Storage::Stream))
 }
@@ -373,35 +340,26 @@ fn pop(name: RowName, connections: usize) -> Row {
             nats::pop(&params.counted(address, connections), BATCH)
         }))
         .peer(
-            Entry::run(
-                System::Redis,
-                "XREADGROUP + XACK",
-                move |params, address| {
-                    let load = params.counted(address, connections);
-                    redis::pop(&load, BATCH, redis::AckMode::ReadAndAck)
-                },
-            )
+            Entry::run(System::Redis, "XREADGROUP + XACK", move |params, address| {
+                let load = params.counted(address, connections);
+                redis::pop(&load, BATCH, redis::AckMode::ReadAndAck)
+            })
             .goal(Goal::AtLeast(2.0)),
         )
 }
 
 fn pop_auto_ack() -> Row {
     let label = format!("pop {BATCH} with `autoAck`, 1 connection");
-    Row::new(
-        RowName::PopAutoAck,
-        label,
-        Metric::Rate(BATCH),
-        SPIN_ENABLED,
-    )
-    .broker("", |params, address| {
-        scenario::pop(&params.counted(address, 1), BATCH, AckMode::AutoAck)
-    })
-    .peer(
-        Entry::run(System::Redis, "LPOP 100", |params, address| {
-            redis::pop(&params.counted(address, 1), BATCH, redis::AckMode::Pop)
+    Row::new(RowName::PopAutoAck, label, Metric::Rate(BATCH), SPIN_ENABLED)
+        .broker("", |params, address| {
+            scenario::pop(&params.counted(address, 1), BATCH, AckMode::AutoAck)
         })
-        .goal(Goal::AtLeast(0.7)),
-    )
+        .peer(
+            Entry::run(System::Redis, "LPOP 100", |params, address| {
+                redis::pop(&params.counted(address, 1), BATCH, redis::AckMode::Pop)
+            })
+            .goal(Goal::AtLeast(0.7)),
+        )
 }
 
 /// Has no goal here; the `memory` subcommand checks the broker's value.
@@ -409,18 +367,16 @@ fn parked() -> Row {
     let label = "RSS of a parked consumer, connection included";
     let mut row = Row::new(RowName::Parked, label, Metric::Memory, &[Spin::Default]);
     let systems = [System::Broker(Spin::Default), System::Nats, System::Redis];
-    row.entries = systems
-        .map(|system| Entry::new(system, "", Method::Park))
-        .into();
+    row.entries = systems.map(|system| Entry::new(system, "", Method::Park)).into();
     row
 }
 
 impl Metric {
     pub(crate) fn of(self, report: &Report) -> Vec<f64> {
         match self {
-            Metric::Latency => [50.0, 90.0, 99.0, 99.9]
-                .map(|percentile| report.latency_us(percentile))
-                .into(),
+            Metric::Latency => {
+                [50.0, 90.0, 99.0, 99.9].map(|percentile| report.latency_us(percentile)).into()
+            }
             Metric::Rate(messages) => vec![report.finished_per_s() * f64::from(messages)],
             Metric::Memory => Vec::new(),
         }

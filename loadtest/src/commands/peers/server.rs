@@ -20,10 +20,7 @@ pub(crate) struct ServerHandle {
 
 impl From<Server> for ServerHandle {
     fn from(server: Server) -> ServerHandle {
-        ServerHandle {
-            server,
-            _store: None,
-        }
+        ServerHandle { server, _store: None }
     }
 }
 
@@ -51,16 +48,10 @@ pub(crate) fn start_nats(
     let store = jetstream.then(|| TempDir::new("jetstream")).transpose()?;
     let mut command = nats_command(program, address);
     if let Some(dir) = &store {
-        command
-            .arg("--jetstream")
-            .arg("--store_dir")
-            .arg(dir.path());
+        command.arg("--jetstream").arg("--store_dir").arg(dir.path());
     }
     let start = || Server::spawn_at(address, &mut command);
-    Ok(ServerHandle {
-        server: start_on(&[cpus.server], cpus.load, start)?,
-        _store: store,
-    })
+    Ok(ServerHandle { server: start_on(&[cpus.server], cpus.load, start)?, _store: store })
 }
 
 /// Starts a cluster of two NATS servers on the same core.
@@ -70,9 +61,7 @@ pub(crate) fn start_nats_pair(program: &Program, cpus: Cpus) -> Result<[Server; 
         let address = free_address()?;
         let mut command = nats_command(program, address);
         command.args(["--cluster_name", "load"]).args(arguments);
-        start_on(&[cpus.server], cpus.load, || {
-            Server::spawn_at(address, &mut command)
-        })
+        start_on(&[cpus.server], cpus.load, || Server::spawn_at(address, &mut command))
     };
     // Port -1 selects a free port.
     Ok([

@@ -36,8 +36,7 @@ pub(crate) fn table(rows: &[Row], polling_us: u32) -> String {
             line.ratios(),
             joined(line.goals().map(|(peer, goal)| describe_goal(peer, goal))),
             joined(
-                line.goals()
-                    .map(|(peer, goal)| goal.goal.met_label(line.ratio(peer)).to_owned()),
+                line.goals().map(|(peer, goal)| goal.goal.met_label(line.ratio(peer)).to_owned()),
             ),
             // Idle time applies to the whole run, so show it once.
             match line.value_index {
@@ -96,11 +95,7 @@ fn lines(rows: &[Row]) -> impl Iterator<Item = Line<'_>> {
     rows.iter().flat_map(|row| {
         let values = 0..row.metric.names().len();
         values.flat_map(move |value_index| {
-            let line = move |&spin| Line {
-                row,
-                value_index,
-                spin,
-            };
+            let line = move |&spin| Line { row, value_index, spin };
             row.spins.iter().map(line)
         })
     })
@@ -128,34 +123,23 @@ impl<'a> Line<'a> {
 
     fn per_round(&self, entry: &Entry) -> Vec<f64> {
         let samples = entry.samples.iter();
-        samples
-            .map(|outcome| outcome.values[self.value_index])
-            .collect()
+        samples.map(|outcome| outcome.values[self.value_index]).collect()
     }
 
     /// Returns the broker variant with the best median.
     fn best(&self) -> &'a Entry {
         let better = |left: &&Entry, right: &&Entry| {
             let (left, right) = (median(self.per_round(left)), median(self.per_round(right)));
-            if self.row.metric.is_rate() {
-                left.total_cmp(&right)
-            } else {
-                right.total_cmp(&left)
-            }
+            if self.row.metric.is_rate() { left.total_cmp(&right) } else { right.total_cmp(&left) }
         };
         let is_broker = |entry: &&Entry| entry.system == System::Broker(self.spin);
         let brokers = self.entries().filter(is_broker);
-        brokers
-            .max_by(better)
-            .expect("every row has a broker entry")
+        brokers.max_by(better).expect("every row has a broker entry")
     }
 
     /// Returns the median of the per-round ratios.
     fn ratio(&self, peer: &Entry) -> f64 {
-        let pairs = self
-            .per_round(self.best())
-            .into_iter()
-            .zip(self.per_round(peer));
+        let pairs = self.per_round(self.best()).into_iter().zip(self.per_round(peer));
         median(pairs.map(|(broker, peer)| broker / peer).collect())
     }
 
@@ -169,10 +153,7 @@ impl<'a> Line<'a> {
     }
 
     fn ratios(&self) -> String {
-        joined(
-            self.peers()
-                .map(|peer| format!("{:.2} {}", self.ratio(peer), name(peer))),
-        )
+        joined(self.peers().map(|peer| format!("{:.2} {}", self.ratio(peer), name(peer))))
     }
 
     fn goals(&self) -> impl Iterator<Item = (&'a Entry, &'a RatioGoal)> + use<'a> {
@@ -188,9 +169,7 @@ impl<'a> Line<'a> {
     fn idle(&self) -> String {
         joined(self.entries().filter_map(|entry| {
             let samples = entry.samples.iter();
-            let shares: Vec<f64> = samples
-                .filter_map(|outcome| outcome.idle_fraction)
-                .collect();
+            let shares: Vec<f64> = samples.filter_map(|outcome| outcome.idle_fraction).collect();
             let share = (!shares.is_empty()).then(|| median(shares))?;
             Some(format!("{} {}", percent(share), name(entry)))
         }))
@@ -230,14 +209,8 @@ mod tests {
     use crate::commands::peers::rows::{Method, Metric, RowName, Sample};
 
     fn entry(system: System, variant: &'static str, values: [f64; 2]) -> Entry {
-        let outcome = |value| Sample {
-            values: vec![value],
-            idle_fraction: Some(0.5),
-        };
-        Entry {
-            samples: values.map(outcome).into(),
-            ..Entry::new(system, variant, Method::Park)
-        }
+        let outcome = |value| Sample { values: vec![value], idle_fraction: Some(0.5) };
+        Entry { samples: values.map(outcome).into(), ..Entry::new(system, variant, Method::Park) }
     }
 
     fn row(goal: Goal, spin: Spin) -> Row {

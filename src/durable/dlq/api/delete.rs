@@ -40,11 +40,7 @@ impl AdminOp for Purge {
         )?;
         let deleted = rows[0].try_get("deleted")?;
         let matching: i64 = rows[0].try_get("matching")?;
-        Ok(JsonResponse::ok(&PurgeResponse {
-            success: true,
-            deleted,
-            more: matching > deleted,
-        }))
+        Ok(JsonResponse::ok(&PurgeResponse { success: true, deleted, more: matching > deleted }))
     }
 }
 
@@ -77,11 +73,7 @@ impl AdminOp for DeleteMessage {
         let DeleteMessage(address) = self;
         let deleted = context.write(
             include_str!("../sql/delete_message.sql"),
-            &[
-                &context.tenant_uuid(),
-                &address.partition_id,
-                &replace_nul(&address.transaction_id),
-            ],
+            &[&context.tenant_uuid(), &address.partition_id, &replace_nul(&address.transaction_id)],
         )?;
         if deleted.is_empty() {
             return Ok(message_not_found(address, "the message is not in the DLQ"));

@@ -61,9 +61,9 @@ impl<Flag> FilterParams<Flag> {
             return Err(ApiError::bad_request("`from` must not be later than `to`"));
         }
         match (all, filter == DeadLetterFilter::default()) {
-            (true, false) => Err(ApiError::bad_request(
-                "`all=true` cannot be combined with other filters",
-            )),
+            (true, false) => {
+                Err(ApiError::bad_request("`all=true` cannot be combined with other filters"))
+            }
             (false, true) => Err(ApiError::bad_request(
                 "a filter is required: queue, consumerGroup, partition, from, to, or `all=true`",
             )),

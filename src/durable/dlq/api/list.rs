@@ -130,9 +130,8 @@ fn decode_row<'a>(
     let partition_id = row.try_get("partition_id")?;
     let offset = row.try_get("message_offset")?;
     let record = records(&Bytes::copy_from_slice(row.try_get("record")?)).next();
-    let plaintext = record
-        .clone()
-        .and_then(|record| context.decrypt(partition_id, offset, record).ok());
+    let plaintext =
+        record.clone().and_then(|record| context.decrypt(partition_id, offset, record).ok());
     // An encrypted record's metadata is readable without the key; a corrupt one's is not trusted.
     let record = record.filter(|record| record.encrypted || plaintext.is_some());
     let producer = record.as_ref().and_then(|record| record.producer.as_ref());

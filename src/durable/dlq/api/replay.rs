@@ -109,11 +109,8 @@ pub fn response(outcome: &ReplayOutcome) -> JsonResponse {
 }
 
 fn single_response(replayed: &Replayed) -> JsonResponse {
-    let (result, status) = if replayed.duplicate {
-        ("duplicate", "duplicate")
-    } else {
-        ("moved", "queued")
-    };
+    let (result, status) =
+        if replayed.duplicate { ("duplicate", "duplicate") } else { ("moved", "queued") };
     JsonResponse::ok(&ReplayResponse {
         success: true,
         result,
@@ -154,12 +151,8 @@ mod tests {
     #[test]
     fn decodes_destination() {
         let replay = |id, body| with_request("", body, |request| decode_by_id(id, request));
-        let original = Replay::ById {
-            raw_id: "7".into(),
-            id: Some(7),
-            queue: None,
-            partition: None,
-        };
+        let original =
+            Replay::ById { raw_id: "7".into(), id: Some(7), queue: None, partition: None };
         for body in ["", "{}", r#"{"queue":null,"partition":null}"#] {
             assert_eq!(replay("7", body).unwrap(), original, "{body}");
         }
@@ -169,10 +162,7 @@ mod tests {
             queue: Some("q".into()),
             partition: Some("p".into()),
         };
-        assert_eq!(
-            replay("x", r#"{"queue":"q","partition":"p"}"#).unwrap(),
-            redirected
-        );
+        assert_eq!(replay("x", r#"{"queue":"q","partition":"p"}"#).unwrap(), redirected);
         for (body, expected) in [
             ("[]", "object"),
             (r#"{"queue":""}"#, "queue must not be empty"),
@@ -185,10 +175,7 @@ mod tests {
 
     fn encoded(outcome: ReplayOutcome) -> (u16, serde_json::Value) {
         let response = response(&outcome);
-        (
-            response.status,
-            serde_json::from_slice(&response.body).unwrap(),
-        )
+        (response.status, serde_json::from_slice(&response.body).unwrap())
     }
 
     #[test]
@@ -217,12 +204,7 @@ mod tests {
         expected["result"] = json!("duplicate");
         expected["replayedAs"]["status"] = json!("duplicate");
         assert_eq!(encoded(replayed(true)), (200, expected));
-        let totals = BulkReplay {
-            moved: 3,
-            duplicates: 1,
-            unreadable: 2,
-            more: false,
-        };
+        let totals = BulkReplay { moved: 3, duplicates: 1, unreadable: 2, more: false };
         let expected = json!({
             "success": true, "replayed": 4, "moved": 3, "duplicates": 1, "unreadable": 2,
             "more": false,
@@ -238,10 +220,7 @@ mod tests {
             transaction_id: "t".into(),
         }));
         assert_eq!((status, &body["error"]), (404, &json!("Message not found")));
-        assert_eq!(
-            [&body["partitionId"], &body["transactionId"]],
-            ["x\"y", "t"]
-        );
+        assert_eq!([&body["partitionId"], &body["transactionId"]], ["x\"y", "t"]);
         let (status, body) = encoded(ReplayOutcome::IdNotFound("seven".into()));
         assert_eq!(status, 404);
         assert_eq!([&body["result"], &body["dlqId"]], ["gone", "seven"]);

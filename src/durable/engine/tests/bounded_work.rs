@@ -29,25 +29,14 @@ fn unknown_acks_scan_the_partition_once() {
     engine.fill(LARGE, |n| n.to_string());
     let delivered = engine.pop(pop("q")).remove(0);
     engine.restart();
-    let ack = |n| Ack {
-        transaction_id: format!("unknown-{n}").into(),
-        ..delivered.ack()
-    };
+    let ack = |n| Ack { transaction_id: format!("unknown-{n}").into(), ..delivered.ack() };
     let Reply::Acked(outcomes) =
         beside_bystander(&mut engine, Command::Ack((0..10_000).map(ack).collect()))
     else {
         panic!("expected ack outcomes")
     };
-    assert!(
-        outcomes
-            .iter()
-            .all(|outcome| outcome.error == Some(AckError::Unresolved))
-    );
-    assert!(
-        engine.store.bytes_read < 10 * LARGE,
-        "{}",
-        engine.store.bytes_read
-    );
+    assert!(outcomes.iter().all(|outcome| outcome.error == Some(AckError::Unresolved)));
+    assert!(engine.store.bytes_read < 10 * LARGE, "{}", engine.store.bytes_read);
 }
 
 #[test]
@@ -63,15 +52,7 @@ fn cold_dedup_is_exact_within_any_budget() {
         engine.settings.cache.dedup_bytes = dedup_bytes;
         engine.restart();
         let statuses = engine.push(&format!("0 50000 99999 new-{offset}"));
-        assert_eq!(
-            statuses,
-            [
-                duplicate(0),
-                duplicate(50_000),
-                duplicate(99_999),
-                queued(offset)
-            ]
-        );
+        assert_eq!(statuses, [duplicate(0), duplicate(50_000), duplicate(99_999), queued(offset)]);
         assert!(engine.scheduler.cache.usage.bytes() < dedup_bytes + 4_096);
     }
 }
@@ -83,24 +64,17 @@ fn spool_replay_cost_is_independent_of_the_partition() {
         engine.configure(|options| options.dedup_window_s = Set(dedup_window_s));
         engine.fill(LARGE, |n| n.to_string());
         engine.commit_hook = |_| Err(DbError::connection("lost"));
-        let request = engine.start(Command::Push(
-            (0..1_000).map(|n| item(&format!("s{n}"))).collect(),
-        ));
+        let request =
+            engine.start(Command::Push((0..1_000).map(|n| item(&format!("s{n}"))).collect()));
         let (request, RequestOutcome::Unknown(_)) = engine.outcomes.remove(&request).unwrap()
         else {
             panic!("expected an unknown outcome")
         };
-        let Command::Push(items) = *request.command else {
-            unreachable!()
-        };
+        let Command::Push(items) = *request.command else { unreachable!() };
         engine.commit_hook = |_| Ok(());
         engine.restart();
         engine.call(spool_replay(&items)).unwrap();
-        assert!(
-            engine.store.bytes_read < 200 * items.len(),
-            "{}",
-            engine.store.bytes_read
-        );
+        assert!(engine.store.bytes_read < 200 * items.len(), "{}", engine.store.bytes_read);
         assert_eq!(engine.push("next"), [queued(LARGE as i64 + 1_000)]);
     }
 }
@@ -112,10 +86,8 @@ fn replay_of_a_lost_commit_reads_only_the_end_of_the_partition() {
     engine.push("retried");
     engine.restart();
     let end = LARGE as i64;
-    let items = [("lost", end + 5), ("retried", end + 6)].map(|(id, offset)| PushItem {
-        planned_offset: Some(offset),
-        ..item(id)
-    });
+    let items = [("lost", end + 5), ("retried", end + 6)]
+        .map(|(id, offset)| PushItem { planned_offset: Some(offset), ..item(id) });
     engine.call(spool_replay(&items)).unwrap();
     assert!(engine.store.bytes_read < LARGE * size_of::<u64>() / 2);
     assert_eq!(
@@ -129,13 +101,7 @@ fn spool_step_is_stored_once() {
     warm_and_cold(|engine| {
         engine.configure(|options| (options.dedup_window_s, options.max_size) = (Set(0), Set(1)));
         engine.push("other");
-        let items = [
-            PushItem {
-                planned_offset: Some(0),
-                ..item("1")
-            },
-            item("2"),
-        ];
+        let items = [PushItem { planned_offset: Some(0), ..item("1") }, item("2")];
         engine.submit(spool_replay(&items));
         engine.start(spool_replay(&items));
         assert_eq!(engine.pop(pop("q")), ["other", "1", "2"]);
@@ -156,11 +122,7 @@ fn pops_are_capped_in_bytes() {
             engine.settings.pop_max_bytes = pop_max_bytes;
             engine.restart();
             assert_eq!(engine.pop(auto_ack(pop("q"))).len(), expected);
-            assert!(
-                engine.store.bytes_read < 24 << 20,
-                "{}",
-                engine.store.bytes_read
-            );
+            assert!(engine.store.bytes_read < 24 << 20, "{}", engine.store.bytes_read);
         }
     }
 }
@@ -200,16 +162,10 @@ fn idle_state_adds_no_work() {
         engine.fill(idle, |n| format!("ns.{n}/p/x ns.q/{n}/x"));
         while !engine.pop(pop("ns.*")).is_empty() {}
         for n in 0..idle {
-            engine.park(Pop {
-                group: n.to_string().into(),
-                ..pop("ns.q/unused")
-            });
-            for target in [
-                format!("ns.{n}"),
-                format!("ns.q/{n}"),
-                format!("other{n}.*"),
-                "ns.*".into(),
-            ] {
+            engine.park(Pop { group: n.to_string().into(), ..pop("ns.q/unused") });
+            for target in
+                [format!("ns.{n}"), format!("ns.q/{n}"), format!("other{n}.*"), "ns.*".into()]
+            {
                 engine.park(pop(&target));
             }
         }
@@ -223,10 +179,7 @@ fn idle_state_adds_no_work() {
 
 /// A pop that registers a group at the end of the queue.
 fn pop_from_end(group: &str) -> Pop {
-    Pop {
-        start: Some(StartPosition::New),
-        ..of_group(group)
-    }
+    Pop { start: Some(StartPosition::New), ..of_group(group) }
 }
 
 /// Returns an engine with 200 partitions, in which `g` and 199 other groups have consumed everything.
@@ -273,10 +226,7 @@ fn cursors_of_a_limited_queue_are_read_in_bounded_steps() {
         total += read;
     }
     assert_eq!(total, 200 * 200);
-    assert!(
-        engine.call(push("0/excess")).is_err(),
-        "the idle groups have a backlog"
-    );
+    assert!(engine.call(push("0/excess")).is_err(), "the idle groups have a backlog");
 }
 
 #[test]
@@ -298,14 +248,8 @@ fn ready_sets_survive_unrelated_changes() {
     assert_eq!(engine.pop(pop_from_end("other")), NOTHING);
     for scope in [
         cursors("other", None),
-        Scope::Group {
-            name: "other".into(),
-            queue: None,
-        },
-        Scope::StreamQuery {
-            name: "query".into(),
-            source: "q".into(),
-        },
+        Scope::Group { name: "other".into(), queue: None },
+        Scope::StreamQuery { name: "query".into(), source: "q".into() },
     ] {
         engine.start(Command::admin(Lock(scope)));
     }
@@ -334,11 +278,7 @@ fn pop_takes_new_messages_before_the_scan_ends() {
     engine.restart();
     engine.push("999/new");
     assert_eq!(engine.pop(pop("q")), ["new"]);
-    assert!(
-        engine.store.pages_scanned <= 2,
-        "{}",
-        engine.store.pages_scanned
-    );
+    assert!(engine.store.pages_scanned <= 2, "{}", engine.store.pages_scanned);
 }
 
 #[test]
@@ -350,14 +290,8 @@ fn long_poll_expires_messages_in_bounded_steps() {
     engine.push("fresh");
     // Without the sweep, the pop takes one step per tick.
     engine.commit_us = |_| 50_000;
-    let long_poll = Pop {
-        wait_ms: Some(60_000),
-        ..pop("q")
-    };
-    assert_eq!(
-        messages(beside_bystander(&mut engine, Command::Pop(long_poll))),
-        ["fresh"]
-    );
+    let long_poll = Pop { wait_ms: Some(60_000), ..pop("q") };
+    assert_eq!(messages(beside_bystander(&mut engine, Command::Pop(long_poll))), ["fresh"]);
     assert_eq!(engine.store.dead_letters.len(), 20_000);
     assert!(engine.batch_work_max < 16_384);
 }
@@ -366,11 +300,7 @@ fn long_poll_expires_messages_in_bounded_steps() {
 fn segments_fit_in_a_database_page() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(1_000, |n| n.to_string());
-    let mut sizes = engine
-        .store
-        .segments
-        .values()
-        .map(|row| row.payload.len() + row.hashes.len());
+    let mut sizes = engine.store.segments.values().map(|row| row.payload.len() + row.hashes.len());
     assert!(sizes.len() < 10 && sizes.all(|bytes| bytes <= 8_080));
 }
 

@@ -9,22 +9,11 @@ fn delivers_in_order_and_once() {
         let messages = engine.pop(pop("q"));
         assert_eq!(messages, ["1", "2", "3"]);
         engine.restart();
-        assert_eq!(
-            engine.pop(pop("q")),
-            NOTHING,
-            "the lease survives a takeover"
-        );
+        assert_eq!(engine.pop(pop("q")), NOTHING, "the lease survives a takeover");
         for message in &messages {
             assert_eq!(engine.ack(message.ack()).error, None);
         }
-        assert!(
-            engine
-                .ack(Ack {
-                    lease_id: None,
-                    ..messages[0].ack()
-                })
-                .noop
-        );
+        assert!(engine.ack(Ack { lease_id: None, ..messages[0].ack() }).noop);
         engine.advance(LEASE_MS);
         assert_eq!(engine.pop(pop("q")), NOTHING);
     });
@@ -50,10 +39,7 @@ fn ids_sort_in_offset_order() {
 fn deduplicates_within_the_window() {
     warm_and_cold(|engine| {
         engine.configure(|options| options.dedup_window_s = Set(10));
-        assert_eq!(
-            engine.push("1 2 1 other/1"),
-            [queued(0), queued(1), duplicate(0), queued(0)]
-        );
+        assert_eq!(engine.push("1 2 1 other/1"), [queued(0), queued(1), duplicate(0), queued(0)]);
         engine.restart();
         assert_eq!(engine.push("2 3"), [duplicate(1), queued(2)]);
         engine.advance(10_001);
@@ -79,15 +65,9 @@ fn push_wakes_long_poll_in_same_commit() {
 fn long_polls_are_served_oldest_first() {
     for target in ["ns.q", "ns.q/p", "ns.*"] {
         warm_and_cold(|engine| {
-            let pop = Pop {
-                lease_s: Some(1),
-                start: Some(StartPosition::New),
-                ..pop(target)
-            };
+            let pop = Pop { lease_s: Some(1), start: Some(StartPosition::New), ..pop(target) };
             let [cancelled, first, second, last] = [(); 4].map(|()| engine.park(pop.clone()));
-            engine.start(Command::Cancel {
-                client: client(cancelled),
-            });
+            engine.start(Command::Cancel { client: client(cancelled) });
             engine.push("ns.q/p/1");
             assert_eq!(engine.received(first), ["1"]);
             assert!(!engine.is_done(second));
@@ -98,11 +78,7 @@ fn long_polls_are_served_oldest_first() {
             engine.advance(60_000);
             assert_eq!(engine.received(last), NOTHING);
             assert!(!engine.is_done(cancelled));
-            assert_eq!(
-                engine.scheduler.next_deadline_us(),
-                None,
-                "no timer is left behind"
-            );
+            assert_eq!(engine.scheduler.next_deadline_us(), None, "no timer is left behind");
         });
     }
 }
@@ -113,15 +89,8 @@ fn queues_and_partitions_are_served_in_rotation() {
         let mut engine = Harness::new(AMPLE_BYTES);
         engine.fill(10, |n| format!("{busy}/{n}"));
         engine.push(&format!("{quiet}/rare"));
-        let one = Pop {
-            batch: 1,
-            auto_ack: true,
-            ..pop(target)
-        };
-        assert_eq!(
-            [(); 3].map(|()| engine.pop(one.clone()).remove(0)),
-            ["0", "rare", "1"]
-        );
+        let one = Pop { batch: 1, auto_ack: true, ..pop(target) };
+        assert_eq!([(); 3].map(|()| engine.pop(one.clone()).remove(0)), ["0", "rare", "1"]);
     }
 }
 
@@ -129,20 +98,14 @@ fn queues_and_partitions_are_served_in_rotation() {
 fn new_group_skips_existing_messages() {
     warm_and_cold(|engine| {
         engine.push("a/1 b/2");
-        let waiting = engine.park(Pop {
-            start: Some(StartPosition::New),
-            ..pop("q")
-        });
+        let waiting = engine.park(Pop { start: Some(StartPosition::New), ..pop("q") });
         engine.push("a/3");
         assert_eq!(engine.received(waiting), ["3"]);
     });
 }
 
 fn extend(engine: &mut Harness, lease_id: &str) -> u32 {
-    match engine.call(Command::Extend(Extend {
-        lease_id: lease_id.into(),
-        seconds: 1_000,
-    })) {
+    match engine.call(Command::Extend(Extend { lease_id: lease_id.into(), seconds: 1_000 })) {
         Ok(Reply::Extended(extended)) => extended.renewed,
         other => panic!("{other:?}"),
     }
@@ -157,10 +120,7 @@ fn lease_operations_cover_all_queues_of_the_tenant() {
         assert_eq!(extend(engine, &lease_id.to_string()), 0);
 
         engine.tenant = own;
-        assert_eq!(
-            extend(engine, "malformed") + extend(engine, &Uuid::new_v4().to_string()),
-            0
-        );
+        assert_eq!(extend(engine, "malformed") + extend(engine, &Uuid::new_v4().to_string()), 0);
 
         engine.restart();
         assert_eq!(engine.pop(pop("ns.a")), NOTHING);
@@ -171,10 +131,7 @@ fn lease_operations_cover_all_queues_of_the_tenant() {
         engine.tenant = TenantId::from_u128(7);
         engine.start(Command::Release { lease_id });
         engine.tenant = own;
-        assert_eq!(
-            Vec::from_iter(engine.pop(pop("ns.*")).iter().map(|one| one.attempt)),
-            [1, 1]
-        );
+        assert_eq!(Vec::from_iter(engine.pop(pop("ns.*")).iter().map(|one| one.attempt)), [1, 1]);
     });
 }
 
@@ -186,10 +143,7 @@ fn transaction_is_atomic() {
         let ack = engine.pop(pop("q"))[0].ack();
         let lease = ack.lease_id.clone().unwrap();
         let mut run = |path: &str, leases: &[&str]| {
-            let operations = vec![
-                TransactionOp::Push(item(path)),
-                TransactionOp::Ack(ack.clone()),
-            ];
+            let operations = vec![TransactionOp::Push(item(path)), TransactionOp::Ack(ack.clone())];
             let required_leases = leases.iter().map(|&id| id.into()).collect();
             match engine.call(Command::Transaction(Transaction {
                 operations,
@@ -200,22 +154,10 @@ fn transaction_is_atomic() {
                 other => panic!("{other:?}"),
             }
         };
-        assert!(matches!(
-            run("x", &[&lease, "unknown"]),
-            Err(RollbackReason::Lease { .. })
-        ));
-        assert!(matches!(
-            run("1", &[]),
-            Err(RollbackReason::Duplicate { index: 0, .. })
-        ));
-        assert!(
-            run("2", &[&lease]).is_ok(),
-            "the ack makes space for the push"
-        );
-        assert!(matches!(
-            run("y", &[]),
-            Err(RollbackReason::Ack { index: 1, .. })
-        ));
+        assert!(matches!(run("x", &[&lease, "unknown"]), Err(RollbackReason::Lease { .. })));
+        assert!(matches!(run("1", &[]), Err(RollbackReason::Duplicate { index: 0, .. })));
+        assert!(run("2", &[&lease]).is_ok(), "the ack makes space for the push");
+        assert!(matches!(run("y", &[]), Err(RollbackReason::Ack { index: 1, .. })));
         assert_eq!(engine.pop(pop("q")), ["2"]);
     });
 }
@@ -224,15 +166,9 @@ fn transaction_is_atomic() {
 fn max_size_distinguishes_full_from_oversized() {
     warm_and_cold(|engine| {
         engine.configure(|options| options.max_size = Set(2));
-        assert!(matches!(
-            engine.call(push("1 2 3")),
-            Err(RequestError::PushTooLarge { .. })
-        ));
+        assert!(matches!(engine.call(push("1 2 3")), Err(RequestError::PushTooLarge { .. })));
         engine.push("a/1 b/2 b/2");
-        assert!(matches!(
-            engine.call(push("3")),
-            Err(RequestError::QueueFull { .. })
-        ));
+        assert!(matches!(engine.call(push("3")), Err(RequestError::QueueFull { .. })));
         engine.pop(auto_ack(pop("q/a")));
         assert_eq!(engine.push("b/2 3"), [duplicate(0), queued(0)]);
     });
@@ -242,33 +178,17 @@ fn max_size_distinguishes_full_from_oversized() {
 fn min_wait_ends_at_a_full_batch_or_a_deadline() {
     warm_and_cold(|engine| {
         engine.configure(|options| options.min_pop_wait_ms = Set(500));
-        let pair = |target| Pop {
-            batch: 2,
-            auto_ack: true,
-            ..pop(target)
-        };
-        let (filling, single) = (
-            engine.park(pair("q/p")),
-            engine.park(Pop {
-                batch: 1,
-                ..pair("q/p")
-            }),
-        );
+        let pair = |target| Pop { batch: 2, auto_ack: true, ..pop(target) };
+        let (filling, single) =
+            (engine.park(pair("q/p")), engine.park(Pop { batch: 1, ..pair("q/p") }));
         engine.push("1 other/x");
-        assert_eq!(
-            engine.received(single),
-            ["1"],
-            "a filling pop does not block others"
-        );
+        assert_eq!(engine.received(single), ["1"], "a filling pop does not block others");
         engine.push("2");
         assert!(!engine.is_done(filling), "other partitions do not count");
         engine.push("3");
         assert_eq!(engine.received(filling), ["2", "3"]);
         for (wait_ms, held_ms) in [(60_000, 500), (100, 100)] {
-            let filling = engine.park(Pop {
-                wait_ms: Some(wait_ms),
-                ..pair("q")
-            });
+            let filling = engine.park(Pop { wait_ms: Some(wait_ms), ..pair("q") });
             engine.advance(held_ms - 1);
             assert!(!engine.is_done(filling));
             engine.advance(1);
@@ -302,19 +222,14 @@ fn retention_is_checked_against_the_cache() {
         let consume = |group| auto_ack(of_group(group));
         let first = engine.pop(consume("g")).remove(0);
         engine.store.segments.pop_first();
-        engine.start(Command::Retention(RetentionStep::Trimmed(vec![
-            first.retention_target(1),
-        ])));
+        engine.start(Command::Retention(RetentionStep::Trimmed(vec![first.retention_target(1)])));
         let leased = engine.pop(of_group("late"));
         assert_eq!(leased, ["2"]);
 
         let remove =
             |end| Command::Retention(RetentionStep::Idle(vec![first.retention_target(end)]));
         engine.start(remove(2));
-        engine.ack(Ack {
-            group: "late".into(),
-            ..leased[0].ack()
-        });
+        engine.ack(Ack { group: "late".into(), ..leased[0].ack() });
         engine.start(remove(1));
         assert_eq!(engine.store.partitions.len(), 1, "it was in use both times");
         engine.start(remove(2));

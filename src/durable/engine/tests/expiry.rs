@@ -9,19 +9,13 @@ use crate::storage::Store;
 fn push_with_ttls(paths: &str) -> Command {
     let items = paths.split(' ').map(|text| {
         let (path, ttl_ms) = text.split_once(':').unwrap_or((text, ""));
-        PushItem {
-            ttl_ms: ttl_ms.parse().ok(),
-            ..item(path)
-        }
+        PushItem { ttl_ms: ttl_ms.parse().ok(), ..item(path) }
     });
     Command::Push(items.collect())
 }
 
 fn nack(engine: &mut Harness, message: &Message, status: AckStatus) {
-    let ack = Ack {
-        status,
-        ..message.ack()
-    };
+    let ack = Ack { status, ..message.ack() };
     assert_eq!(engine.ack(ack).error, None);
 }
 
@@ -31,10 +25,7 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
     let expected = Vec::from_iter(expected.split_whitespace());
     let (verb, argument) = action.split_once(' ').unwrap_or((action, ""));
     let number = || argument.parse::<u64>().unwrap();
-    let short_lease = |group| Pop {
-        lease_s: Some(1),
-        ..of_group(group)
-    };
+    let short_lease = |group| Pop { lease_s: Some(1), ..of_group(group) };
     match verb {
         "ttl" => engine.configure(|options| {
             options.message_ttl_ms = argument.parse().map_or(OptionChange::Reset, Set)
@@ -49,10 +40,7 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
             engine.configure(|options| options.on_expired = Set(OnExpired::Forward("r".into())))
         }
         "drop" => engine.configure(|options| options.on_expired = Set(OnExpired::Drop)),
-        "push" => assert_eq!(
-            engine.call(push_with_ttls(argument)).is_err(),
-            expected == ["full"]
-        ),
+        "push" => assert_eq!(engine.call(push_with_ttls(argument)).is_err(), expected == ["full"]),
         "wait" => engine.advance(number() as i64),
         // The next step runs before any check.
         "jump" => engine.now_us += number() as i64 * 1_000,
@@ -61,10 +49,9 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
         "park" => *parked = engine.park(short_lease("g")),
         "pop" | "woken" => {
             *leased = match verb {
-                "pop" => engine.pop(Pop {
-                    batch: argument.parse().unwrap_or(100),
-                    ..short_lease("g")
-                }),
+                "pop" => {
+                    engine.pop(Pop { batch: argument.parse().unwrap_or(100), ..short_lease("g") })
+                }
                 _ => engine.received(*parked),
             };
             assert_eq!(*leased, expected);
@@ -227,14 +214,8 @@ fn forwarding_stops_at_a_cycle_or_a_full_queue() {
         engine.start_tickers();
         for number in 0..queues {
             let changes = OptionChanges {
-                message_ttl_ms: Set(if is_cycle || number == 0 {
-                    100
-                } else {
-                    1 << 30
-                }),
-                on_expired: Set(OnExpired::Forward(
-                    ((number + 1) % queues).to_string().into(),
-                )),
+                message_ttl_ms: Set(if is_cycle || number == 0 { 100 } else { 1 << 30 }),
+                on_expired: Set(OnExpired::Forward(((number + 1) % queues).to_string().into())),
                 max_size: Set(1),
                 ..OptionChanges::default()
             };
@@ -320,10 +301,7 @@ fn million_messages_cost_nothing_until_due_and_then_expire_in_steps() {
         options.dedup_window_s = Set(0);
     });
     for batch in 0..200 {
-        let item = PushItem {
-            ttl_ms: (batch % 2 == 0).then_some(50_000),
-            ..item("a")
-        };
+        let item = PushItem { ttl_ms: (batch % 2 == 0).then_some(50_000), ..item("a") };
         engine.call(Command::Push(vec![item; 5_000])).unwrap();
     }
     engine.restart();
@@ -334,10 +312,7 @@ fn million_messages_cost_nothing_until_due_and_then_expire_in_steps() {
     assert_eq!((cost(&engine), engine.store.bytes_read), (before, 0));
     engine.now_us += 20_000_000;
     while engine.step() {}
-    assert_eq!(
-        engine.store.queues.values().next().unwrap().expired.dropped,
-        1_000_000
-    );
+    assert_eq!(engine.store.queues.values().next().unwrap().expired.dropped, 1_000_000);
     assert!(engine.batch_work_max < 2_048 && engine.store.checks.is_empty());
 }
 
@@ -401,11 +376,8 @@ fn sweep_leaves_most_of_the_time_to_clients() {
 }
 
 fn push_large(engine: &mut Harness, path: &str, ttl_ms: Option<u64>) {
-    let item = PushItem {
-        ttl_ms,
-        payload: format!("\"{}\"", "x".repeat(3 << 20)).into(),
-        ..item(path)
-    };
+    let item =
+        PushItem { ttl_ms, payload: format!("\"{}\"", "x".repeat(3 << 20)).into(), ..item(path) };
     engine.call(Command::Push(vec![item])).unwrap();
 }
 
@@ -431,10 +403,8 @@ fn dead_letters_of_many_groups_are_spread_over_commits() {
             engine.advance(100);
             engine.push("c d");
             // The last group must not pass the messages before its dead letters are written.
-            let waiting = engine.start(Command::Pop(Pop {
-                wait_ms: Some(60_000),
-                ..auto_ack(of_group(6))
-            }));
+            let waiting =
+                engine.start(Command::Pop(Pop { wait_ms: Some(60_000), ..auto_ack(of_group(6)) }));
             engine.start_tickers();
             engine.advance(100);
             assert_eq!(engine.received(waiting), ["c", "d"]);

@@ -6,10 +6,7 @@ use crate::cache::Load;
 use queen_api::JsonResponse;
 
 pub(super) fn statement_error(retryable: bool) -> Result<(), DbError> {
-    Err(DbError::Statement {
-        reason: "injected".into(),
-        retryable,
-    })
+    Err(DbError::Statement { reason: "injected".into(), retryable })
 }
 
 #[test]
@@ -42,10 +39,7 @@ fn rejected_request_fails_alone() {
 
 #[test]
 fn replies_without_writes_check_the_term() {
-    let extend = Command::Extend(Extend {
-        lease_id: "".into(),
-        seconds: 1,
-    });
+    let extend = Command::Extend(Extend { lease_id: "".into(), seconds: 1 });
     for command in [push("1"), Command::Pop(pop("q")), extend] {
         let mut engine = Harness::new(AMPLE_BYTES);
         engine.push("1");
@@ -54,11 +48,7 @@ fn replies_without_writes_check_the_term() {
         let request = engine.submit(command);
         engine.run_batch();
         assert!(!engine.is_done(request));
-        assert_eq!(
-            engine.scheduler.abort(&DbError::Fenced).len(),
-            1,
-            "it can be rerouted"
-        );
+        assert_eq!(engine.scheduler.abort(&DbError::Fenced).len(), 1, "it can be rerouted");
     }
 }
 
@@ -83,11 +73,7 @@ fn unreadable_messages_are_reported_and_not_claimed() {
             engine.store.segments.values_mut().next().unwrap().payload = payload.into();
             engine.restart();
 
-            let long_poll = Pop {
-                auto_ack: true,
-                wait_ms: Some(1_000),
-                ..pop("q")
-            };
+            let long_poll = Pop { auto_ack: true, wait_ms: Some(1_000), ..pop("q") };
             assert_eq!(engine.pop(long_poll.clone()), ["plain"]);
             assert!(matches!(
                 engine.call(Command::Pop(long_poll)),
@@ -117,11 +103,7 @@ fn missing_segment_is_not_skipped() {
 fn pop_skips_a_bounded_number_of_unreadable_partitions() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.fill(20, |n| format!("{n}/x"));
-    engine
-        .store
-        .segments
-        .values_mut()
-        .for_each(|row| row.payload.truncate(9));
+    engine.store.segments.values_mut().for_each(|row| row.payload.truncate(9));
     engine.push("last/ok");
     engine.restart();
     assert!(engine.call(Command::Pop(pop("q"))).is_err());
@@ -132,13 +114,7 @@ fn pop_skips_a_bounded_number_of_unreadable_partitions() {
 fn replay_skips_unreadable_dead_letters() {
     warm_and_cold(|engine| {
         engine.dead_letter("1 2");
-        engine
-            .store
-            .dead_letters
-            .get_mut(&1)
-            .unwrap()
-            .record
-            .truncate(9);
+        engine.store.dead_letters.get_mut(&1).unwrap().record.truncate(9);
         assert!(engine.call(replay_all()).is_ok());
         assert_eq!(engine.pop(pop("q")), ["2"]);
         assert!(engine.call(replay_all()).is_err());
@@ -166,13 +142,7 @@ pub(super) fn lock_queue(name: &str) -> Command {
 
 #[test]
 fn admin_write_blocks_only_its_scope() {
-    for scope in [
-        Scope::Queue("q".into()),
-        Scope::Group {
-            name: "g".into(),
-            queue: None,
-        },
-    ] {
+    for scope in [Scope::Queue("q".into()), Scope::Group { name: "g".into(), queue: None }] {
         warm_and_cold(|engine| {
             engine.push("1");
             engine.pop(auto_ack(pop("q")));
@@ -188,11 +158,7 @@ fn admin_write_blocks_only_its_scope() {
             engine.jobs = admin;
             engine.run();
             assert!(engine.is_done(blocked));
-            assert_eq!(
-                engine.received(waiting),
-                ["1"],
-                "the deleted group registers again"
-            );
+            assert_eq!(engine.received(waiting), ["1"], "the deleted group registers again");
         });
     }
 }
@@ -215,28 +181,19 @@ fn load_that_overlaps_an_admin_write_is_repeated() {
 #[test]
 fn cursor_load_that_overlaps_an_eviction_is_repeated() {
     let mut engine = Harness::new(0);
-    let consume = |group: &str| Pop {
-        group: group.into(),
-        auto_ack: true,
-        ..pop("q/p")
-    };
+    let consume = |group: &str| Pop { group: group.into(), auto_ack: true, ..pop("q/p") };
     engine.push("1");
     engine.pop(consume("g"));
     engine.pop(consume("other"));
     engine.push("2");
     engine.pop(consume("other"));
-    let cancelled = engine.submit(Command::Pop(Pop {
-        wait_ms: Some(1),
-        ..consume("g")
-    }));
+    let cancelled = engine.submit(Command::Pop(Pop { wait_ms: Some(1), ..consume("g") }));
     (0..3).for_each(|_| _ = engine.step());
     let stale = engine.jobs.pop_front().unwrap().run(Ok(&mut engine.store));
     assert!(
         matches!(&stale, FinishedJob::Load(job, _) if matches!(job.loads[0], Load::Cursors(..)))
     );
-    engine.submit(Command::Cancel {
-        client: client(cancelled),
-    });
+    engine.submit(Command::Cancel { client: client(cancelled) });
 
     // With a TTL, the pop loads all cursors instead of waiting for its own.
     engine.configure(|options| options.max_wait_s = Set(60));

@@ -70,11 +70,7 @@ impl Harness {
             timer_tick_us: 50_000,
             ttl_tick_us: 100_000,
             waiting: Default::default(),
-            cache: CacheLimits {
-                metadata_bytes: bytes,
-                segment_bytes: bytes,
-                dedup_bytes: bytes,
-            },
+            cache: CacheLimits { metadata_bytes: bytes, segment_bytes: bytes, dedup_bytes: bytes },
         };
         Harness {
             scheduler: Scheduler::new(settings.clone(), 1),
@@ -128,17 +124,13 @@ impl Harness {
                 self.store.commit(&batch.pending.writes);
             }
         }
-        self.scheduler
-            .finish(batch, result.as_ref().copied(), self.now_us);
+        self.scheduler.finish(batch, result.as_ref().copied(), self.now_us);
         for ticker in &mut self.tickers {
             ticker.finish(&mut self.scheduler, self.now_us);
         }
         self.jobs.extend(self.scheduler.jobs.drain(..));
         self.outcomes.extend(
-            self.scheduler
-                .completed
-                .drain(..)
-                .map(|done| (done.0.request_id.request, done)),
+            self.scheduler.completed.drain(..).map(|done| (done.0.request_id.request, done)),
         );
     }
 
@@ -157,21 +149,12 @@ impl Harness {
         }
         self.run_batch();
         !self.jobs.is_empty()
-            || self
-                .tickers
-                .iter()
-                .any(|ticker| ticker.deadline_us(&self.scheduler) <= self.now_us)
-            || self
-                .scheduler
-                .next_deadline_us()
-                .is_some_and(|at_us| at_us <= self.now_us)
+            || self.tickers.iter().any(|ticker| ticker.deadline_us(&self.scheduler) <= self.now_us)
+            || self.scheduler.next_deadline_us().is_some_and(|at_us| at_us <= self.now_us)
     }
 
     fn run(&mut self) {
-        assert!(
-            (0..5_000).any(|_| !self.step()),
-            "the scheduler never became idle"
-        );
+        assert!((0..5_000).any(|_| !self.step()), "the scheduler never became idle");
     }
 
     fn advance(&mut self, ms: i64) {
@@ -210,12 +193,8 @@ impl Harness {
     fn configure(&mut self, change: impl FnOnce(&mut OptionChanges)) {
         let mut changes = OptionChanges::default();
         change(&mut changes);
-        self.call(Command::Configure(Configure {
-            queue: "q".into(),
-            replace: false,
-            changes,
-        }))
-        .unwrap();
+        self.call(Command::Configure(Configure { queue: "q".into(), replace: false, changes }))
+            .unwrap();
     }
 
     fn push(&mut self, paths: &str) -> Vec<PushStatus> {
@@ -239,10 +218,8 @@ impl Harness {
     /// Starts a long poll and asserts that it waits.
     #[track_caller]
     fn park(&mut self, pop: Pop) -> u64 {
-        let request = self.start(Command::Pop(Pop {
-            wait_ms: pop.wait_ms.or(Some(60_000)),
-            ..pop
-        }));
+        let request =
+            self.start(Command::Pop(Pop { wait_ms: pop.wait_ms.or(Some(60_000)), ..pop }));
         assert!(!self.is_done(request), "the pop did not wait");
         request
     }
@@ -265,20 +242,14 @@ impl Harness {
         let acks = self
             .pop(pop("q"))
             .iter()
-            .map(|one| Ack {
-                status: AckStatus::DeadLetter,
-                ..one.ack()
-            })
+            .map(|one| Ack { status: AckStatus::DeadLetter, ..one.ack() })
             .collect();
         self.call(Command::Ack(acks)).unwrap();
     }
 }
 
 fn request_id(request: u64) -> RequestId {
-    RequestId {
-        request,
-        ..RequestId::NONE
-    }
+    RequestId { request, ..RequestId::NONE }
 }
 
 /// Parses `[[queue/]partition/]id`. The defaults are queue `q` and partition `p`.
@@ -305,14 +276,12 @@ fn push(paths: &str) -> Command {
 /// Parses `queue`, `queue/partition` or `namespace.*`.
 fn pop(target: &str) -> Pop {
     let target = match (target.split_once('/'), target.strip_suffix(".*")) {
-        (Some((queue, partition)), _) => PopTarget::Partition {
-            queue: queue.into(),
-            partition: partition.into(),
-        },
-        (_, Some(namespace)) => PopTarget::Discovery {
-            namespace: Some(namespace.into()),
-            task: None,
-        },
+        (Some((queue, partition)), _) => {
+            PopTarget::Partition { queue: queue.into(), partition: partition.into() }
+        }
+        (_, Some(namespace)) => {
+            PopTarget::Discovery { namespace: Some(namespace.into()), task: None }
+        }
         _ => PopTarget::Queue(target.into()),
     };
     Pop {
@@ -330,18 +299,12 @@ fn pop(target: &str) -> Pop {
 }
 
 fn auto_ack(pop: Pop) -> Pop {
-    Pop {
-        auto_ack: true,
-        ..pop
-    }
+    Pop { auto_ack: true, ..pop }
 }
 
 /// Pops from `q` as the given group.
 fn of_group(group: impl ToString) -> Pop {
-    Pop {
-        group: group.to_string().into(),
-        ..pop("q")
-    }
+    Pop { group: group.to_string().into(), ..pop("q") }
 }
 
 fn replay_all() -> Command {
@@ -387,17 +350,9 @@ impl Message {
 }
 
 fn messages(reply: Reply) -> Vec<Message> {
-    let Reply::Popped(popped) = reply else {
-        panic!("expected a pop, got {reply:?}")
-    };
+    let Reply::Popped(popped) = reply else { panic!("expected a pop, got {reply:?}") };
     let mut messages = Vec::new();
-    for PartitionClaim {
-        partition_id,
-        attempt,
-        slices,
-        ..
-    } in popped.claims
-    {
+    for PartitionClaim { partition_id, attempt, slices, .. } in popped.claims {
         for slice in slices {
             let message = |(offset, record)| Message {
                 partition_id,

@@ -55,15 +55,9 @@ impl Model {
         if let Some((offset, _)) = self.stored.get(&path) {
             return assert_eq!(status, duplicate(*offset));
         }
-        let earlier = Vec::from_iter(
-            self.stored
-                .iter()
-                .filter(|(other, _)| other.starts_with(&prefix)),
-        );
-        assert!(
-            earlier.iter().all(|(_, (_, other))| *other <= request),
-            "a push was overtaken"
-        );
+        let earlier =
+            Vec::from_iter(self.stored.iter().filter(|(other, _)| other.starts_with(&prefix)));
+        assert!(earlier.iter().all(|(_, (_, other))| *other <= request), "a push was overtaken");
         let offset = earlier.len() as i64;
         assert_eq!(status, queued(offset));
         self.stored.insert(path, (offset, request));
@@ -74,14 +68,8 @@ fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
     let (mut engine, mut model, mut delayed) =
         (Harness::new(cache_bytes), Model::default(), Vec::new());
     let path = |n: usize| format!("ns.{}/{}/{}", n % 2, n / 2 % 3, n / 6 % 12);
-    let long_poll = |target| {
-        Command::Pop(Pop {
-            batch: 3,
-            partitions: 2,
-            wait_ms: Some(1),
-            ..pop(target)
-        })
-    };
+    let long_poll =
+        |target| Command::Pop(Pop { batch: 3, partitions: 2, wait_ms: Some(1), ..pop(target) });
     for &(action, n) in actions {
         match action {
             0..3 => _ = engine.submit(push(&format!("{} {}", path(n), path(n / 72)))),
@@ -96,19 +84,13 @@ fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
                     partition: [None, Some("1".into())][n / 8 % 2].clone(),
                 })));
             }
-            6..12 => delayed.extend(
-                engine
-                    .jobs
-                    .remove(n % 2)
-                    .map(|job| job.run(Ok(&mut engine.store))),
-            ),
+            6..12 => {
+                delayed.extend(engine.jobs.remove(n % 2).map(|job| job.run(Ok(&mut engine.store))))
+            }
             12..18 if !delayed.is_empty() => engine.deliver(delayed.remove(n % delayed.len())),
             _ => {
-                engine.commit_hook = if n % 16 == 0 {
-                    |_| statement_error(false)
-                } else {
-                    |_| Ok(())
-                };
+                engine.commit_hook =
+                    if n % 16 == 0 { |_| statement_error(false) } else { |_| Ok(()) };
                 engine.run_batch();
                 model.observe(&mut engine);
             }
@@ -116,9 +98,7 @@ fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
     }
     // The clock stands still, so only signals can wake these pops.
     engine.commit_hook = |_| Ok(());
-    delayed
-        .into_iter()
-        .for_each(|finished| engine.deliver(finished));
+    delayed.into_iter().for_each(|finished| engine.deliver(finished));
     for _ in 0..72 {
         engine.submit(long_poll("ns.*"));
     }
@@ -133,11 +113,7 @@ fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
         model.stored.len() as i64
     );
     let waiting = engine.scheduler.waiting_pops();
-    assert_eq!(
-        engine.scheduler.abort(&DbError::Fenced).len(),
-        waiting,
-        "a request is stuck"
-    );
+    assert_eq!(engine.scheduler.abort(&DbError::Fenced).len(), waiting, "a request is stuck");
 }
 
 proptest! {

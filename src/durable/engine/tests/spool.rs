@@ -9,9 +9,7 @@ const WINDOW_MS: i64 = 3_600_000;
 /// A replay step of ids with their acceptance times, which starts at position `from`.
 fn replay_accepted(from: u64, accepted: &[(&str, i64)]) -> Command {
     let items = Vec::from_iter(accepted.iter().map(|(id, _)| item(id)));
-    let Command::ReplaySpool(mut replay) = spool_replay(&items) else {
-        unreachable!()
-    };
+    let Command::ReplaySpool(mut replay) = spool_replay(&items) else { unreachable!() };
     for (entry, (_, accepted_us)) in replay.entries.iter_mut().zip(accepted) {
         entry.record.created_us = *accepted_us;
     }
@@ -50,9 +48,7 @@ fn replay_loads_an_earlier_window_once() {
     engine.restart();
     for step in 0..10 {
         let id = format!("spooled-{step}");
-        engine
-            .call(replay_accepted(step, &[(&id, accepted_us)]))
-            .unwrap();
+        engine.call(replay_accepted(step, &[(&id, accepted_us)])).unwrap();
         engine.push(&format!("live-{step}"));
         engine.advance(100);
     }
@@ -76,10 +72,7 @@ fn mixed_requests() -> [EngineRequest; 5] {
 }
 
 fn numbers(requests: impl IntoIterator<Item = EngineRequest>) -> Vec<u64> {
-    requests
-        .into_iter()
-        .map(|one| one.request_id.request)
-        .collect()
+    requests.into_iter().map(|one| one.request_id.request).collect()
 }
 
 #[test]

@@ -26,10 +26,7 @@ fn schedule(path: &str, delay_ms: i64) -> TimerOp {
 }
 
 fn put(key: &str, ttl_ms: i64) -> KvOp {
-    let action = KvAction::Put {
-        value: "1".into(),
-        ttl_us: Some(ttl_ms * 1_000),
-    };
+    let action = KvAction::Put { value: "1".into(), ttl_us: Some(ttl_ms * 1_000) };
     KvOp {
         name: "put",
         namespace: "n".into(),
@@ -42,12 +39,8 @@ fn put(key: &str, ttl_ms: i64) -> KvOp {
 
 impl Harness {
     fn write(&mut self, kv: Vec<KvOp>, timers: Vec<TimerOp>) {
-        self.call(Command::Transaction(Transaction {
-            kv,
-            timers,
-            ..Transaction::default()
-        }))
-        .unwrap();
+        self.call(Command::Transaction(Transaction { kv, timers, ..Transaction::default() }))
+            .unwrap();
     }
 
     pub(super) fn start_tickers(&mut self) {
@@ -77,29 +70,17 @@ fn writes_during_a_scan_take_precedence() {
         engine.start_tickers();
         engine.write(
             vec![put("kept", 10), put("expired", 10)],
-            ["cancelled", "moved", "due"]
-                .map(|id| schedule(id, 10))
-                .into(),
+            ["cancelled", "moved", "due"].map(|id| schedule(id, 10)).into(),
         );
         engine.now_us += 1_000_000;
         engine.run_batch();
-        let scans = Vec::from_iter(
-            engine
-                .jobs
-                .drain(..)
-                .map(|job| job.run(Ok(&mut engine.store))),
-        );
+        let scans = Vec::from_iter(engine.jobs.drain(..).map(|job| job.run(Ok(&mut engine.store))));
         assert_eq!(scans.len(), 2);
         let cancel = TimerOp {
-            action: TimerAction::Cancel {
-                transaction_id: None,
-            },
+            action: TimerAction::Cancel { transaction_id: None },
             ..schedule("cancelled", 0)
         };
-        engine.write(
-            vec![put("kept", DAY_MS)],
-            vec![cancel, schedule("moved", DAY_MS)],
-        );
+        engine.write(vec![put("kept", DAY_MS)], vec![cancel, schedule("moved", DAY_MS)]);
         scans.into_iter().for_each(|scan| engine.deliver(scan));
         engine.run();
         assert_eq!(engine.pop(auto_ack(pop("q"))), ["due"]);
@@ -114,14 +95,11 @@ fn writes_during_a_scan_take_precedence() {
 fn rejected_timer_backs_off_alone_and_is_dead_lettered() {
     warm_and_cold(|engine| {
         engine.start_tickers();
-        engine.commit_hook = |writes| match writes
-            .segments
-            .iter()
-            .any(|row| row.payload.ends_with(b"bad\""))
-        {
-            true => statement_error(false),
-            false => Ok(()),
-        };
+        engine.commit_hook =
+            |writes| match writes.segments.iter().any(|row| row.payload.ends_with(b"bad\"")) {
+                true => statement_error(false),
+                false => Ok(()),
+            };
         engine.write(vec![], vec![schedule("x/bad", 1), schedule("good", 2)]);
         (0..10).for_each(|_| engine.advance(50));
         assert_eq!(engine.pop(pop("q")), ["good"]);
@@ -183,30 +161,19 @@ fn cost_depends_only_on_what_is_due() {
         for thousand in 0..thousands {
             let names = (0..1_000).map(|index| format!("{thousand}-{index}"));
             let delay_ms = if thousand == 0 { 5_000 } else { DAY_MS };
-            let (kv, timers) = names
-                .map(|name| (put(&name, delay_ms), schedule(&name, delay_ms)))
-                .unzip();
+            let (kv, timers) =
+                names.map(|name| (put(&name, delay_ms), schedule(&name, delay_ms))).unzip();
             engine.write(kv, timers);
         }
         engine.restart();
         engine.work = 0;
         engine.start_tickers();
         (0..99).for_each(|_| engine.advance(50));
-        assert_eq!(
-            engine.store.reads, 4,
-            "each ticker reads only once while idle"
-        );
+        assert_eq!(engine.store.reads, 4, "each ticker reads only once while idle");
         engine.advance(50);
         let left = (thousands - 1) * 1_000;
-        assert_eq!(
-            (engine.store.kv.len(), engine.store.timers.len()),
-            (left, left)
-        );
-        (
-            engine.work,
-            engine.store.reads,
-            engine.scheduler.cache.usage.bytes(),
-        )
+        assert_eq!((engine.store.kv.len(), engine.store.timers.len()), (left, left));
+        (engine.work, engine.store.reads, engine.scheduler.cache.usage.bytes())
     });
     assert_eq!(few, many);
 }
@@ -222,15 +189,8 @@ fn scans_start_after_the_rows_that_earlier_ones_removed() {
             engine.now_us
         });
         assert_eq!(engine.store.dead_letters.len(), 3);
-        for kind in [
-            DueKind::Timers,
-            DueKind::ExpiredKeys,
-            DueKind::ExpiredMessages,
-        ] {
-            assert!(
-                engine.store.scanned_from_us[kind as usize] >= first_end_us,
-                "{kind:?}"
-            );
+        for kind in [DueKind::Timers, DueKind::ExpiredKeys, DueKind::ExpiredMessages] {
+            assert!(engine.store.scanned_from_us[kind as usize] >= first_end_us, "{kind:?}");
         }
     });
 }
@@ -257,62 +217,33 @@ fn get_many_loads_little_more_than_it_returns() {
     warm_and_cold(|engine| {
         // The odd keys are absent.
         let keys = Vec::from_iter((0..1_024).map(|index| Arc::from(format!("{index:04}"))));
-        let action = KvAction::Put {
-            value: "1".repeat(16 << 10).into(),
-            ttl_us: None,
-        };
-        let puts = keys.iter().step_by(2).map(|key: &Arc<str>| KvOp {
-            action: action.clone(),
-            ..put(key, 0)
-        });
+        let action = KvAction::Put { value: "1".repeat(16 << 10).into(), ttl_us: None };
+        let puts = keys
+            .iter()
+            .step_by(2)
+            .map(|key: &Arc<str>| KvOp { action: action.clone(), ..put(key, 0) });
         engine.write(puts.collect(), vec![]);
         engine.restart();
         let action = KvAction::GetMany(keys.iter().rev().cloned().collect());
-        let ops = vec![KvOp {
-            action,
-            ..put("", 0)
-        }];
-        let Ok(Reply::Kv(Ok(results))) = engine.call(Command::Kv {
-            ops,
-            is_single: false,
-        }) else {
+        let ops = vec![KvOp { action, ..put("", 0) }];
+        let Ok(Reply::Kv(Ok(results))) = engine.call(Command::Kv { ops, is_single: false }) else {
             panic!("the read was rejected")
         };
         let KvOutcome::Many { page, missing } = &results[0].outcome else {
             panic!("{:?}", results[0])
         };
-        assert!(
-            page.rows
-                .iter()
-                .map(|row| &row.0)
-                .eq(keys[..511].iter().step_by(2))
-        );
+        assert!(page.rows.iter().map(|row| &row.0).eq(keys[..511].iter().step_by(2)));
         assert!(missing.iter().rev().eq(keys[1..511].iter().step_by(2)));
         assert!(page.next_after.is_some());
-        assert!(
-            engine.store.bytes_read <= 5 << 20,
-            "{}",
-            engine.store.bytes_read
-        );
+        assert!(engine.store.bytes_read <= 5 << 20, "{}", engine.store.bytes_read);
     });
 }
 
 #[test]
 fn release_does_not_overtake_a_guarded_write() {
     let mut engine = Harness::new(AMPLE_BYTES);
-    let lock = |action| {
-        Command::Locks(vec![LockOp {
-            name: "l".into(),
-            owner: None,
-            action,
-        }])
-    };
-    engine
-        .call(lock(LockAction::Acquire {
-            ttl_us: 1,
-            limit: 1,
-        }))
-        .unwrap();
+    let lock = |action| Command::Locks(vec![LockOp { name: "l".into(), owner: None, action }]);
+    engine.call(lock(LockAction::Acquire { ttl_us: 1, limit: 1 })).unwrap();
     let token = engine.store.kv.values().next().unwrap().version;
     let guard = KvOp {
         namespace: LOCKS_NAMESPACE.into(),
@@ -321,10 +252,8 @@ fn release_does_not_overtake_a_guarded_write() {
         required: true,
         ..put("l#0", 0)
     };
-    let write = engine.submit(Command::Kv {
-        ops: vec![guard, put("uncached", 1)],
-        is_single: false,
-    });
+    let write =
+        engine.submit(Command::Kv { ops: vec![guard, put("uncached", 1)], is_single: false });
     engine.start(lock(LockAction::Release { slot: 0, token }));
     assert!(matches!(engine.reply(write), Ok(Reply::Kv(Ok(_)))));
 }

@@ -49,43 +49,26 @@ impl MemoryStore {
         self.next_id = writes.next_id.or(self.next_id);
         self.queues.extend(writes.queues.clone());
         for row in &writes.partitions {
-            assert!(
-                self.partition_ids
-                    .insert((row.queue_id, row.name.clone()), row.id)
-                    .is_none()
-            );
+            assert!(self.partition_ids.insert((row.queue_id, row.name.clone()), row.id).is_none());
             assert!(self.partitions.insert(row.id, row.clone()).is_none());
         }
         for row in &writes.groups {
-            assert!(
-                self.groups_of(&row.queue)
-                    .all(|other| other.name != row.name)
-            );
+            assert!(self.groups_of(&row.queue).all(|other| other.name != row.name));
             assert!(self.groups.insert(row.id, row.clone()).is_none());
         }
         for row in &writes.segments {
-            assert_eq!(
-                self.partition(row.partition_id).unwrap().next_offset,
-                row.base_offset
-            );
-            self.segments
-                .insert((row.partition_id, row.base_offset), row.clone());
+            assert_eq!(self.partition(row.partition_id).unwrap().next_offset, row.base_offset);
+            self.segments.insert((row.partition_id, row.base_offset), row.clone());
         }
         self.cursors.extend(
-            writes
-                .cursors
-                .iter()
-                .map(|(&(group, partition), state)| ((partition, group), *state)),
+            writes.cursors.iter().map(|(&(group, partition), state)| ((partition, group), *state)),
         );
         for row in &writes.dead_letters {
             self.last_dead_letter_id += 1;
-            self.dead_letters
-                .insert(self.last_dead_letter_id, row.clone());
+            self.dead_letters.insert(self.last_dead_letter_id, row.clone());
         }
         for id in &writes.replayed_dead_letters {
-            self.dead_letters
-                .remove(id)
-                .expect("a dead letter is replayed once");
+            self.dead_letters.remove(id).expect("a dead letter is replayed once");
         }
         for id in &writes.removed_partitions {
             let row = self.partitions.remove(id).unwrap();
@@ -93,12 +76,8 @@ impl MemoryStore {
         }
         self.discoveries.extend(writes.discoveries.clone());
         self.spool_positions.extend(&writes.spool_positions);
-        self.expired.extend(
-            writes
-                .expired_offsets
-                .iter()
-                .map(|(&id, row)| (id, row.expired.clone())),
-        );
+        self.expired
+            .extend(writes.expired_offsets.iter().map(|(&id, row)| (id, row.expired.clone())));
         for (check, is_added) in &writes.checks {
             self.checks.remove(check);
             self.checks.extend(is_added.then(|| check.clone()));
@@ -119,37 +98,26 @@ impl MemoryStore {
     }
 
     fn queue(&self, key: &QueueName) -> Option<&QueueRow> {
-        self.queues
-            .values()
-            .find(|row| row.tenant == key.tenant && *row.name == *key.name)
+        self.queues.values().find(|row| row.tenant == key.tenant && *row.name == *key.name)
     }
 
     fn name_of(&self, queue_id: i64) -> Option<QueueName> {
-        self.queues.get(&queue_id).map(|row| QueueName {
-            tenant: row.tenant,
-            name: (*row.name).into(),
-        })
+        self.queues
+            .get(&queue_id)
+            .map(|row| QueueName { tenant: row.tenant, name: (*row.name).into() })
     }
 
     fn groups_of(&self, queue: &QueueName) -> impl Iterator<Item = &NewGroup> {
-        self.groups
-            .values()
-            .filter(move |group| group.queue == *queue)
+        self.groups.values().filter(move |group| group.queue == *queue)
     }
 
     fn partitions_after(&self, queue_id: i64, after: &str) -> impl Iterator<Item = PartitionRow> {
         let range = (queue_id, format!("{after}\0").into())..(queue_id + 1, "".into());
-        self.partition_ids
-            .range(range)
-            .filter_map(|(_, id)| self.partition(*id))
+        self.partition_ids.range(range).filter_map(|(_, id)| self.partition(*id))
     }
 
     fn partition(&self, id: i64) -> Option<PartitionRow> {
-        let segments = || {
-            self.segments
-                .range((id, 0)..(id + 1, 0))
-                .map(|(_, row)| row)
-        };
+        let segments = || self.segments.range((id, 0)..(id + 1, 0)).map(|(_, row)| row);
         Some(PartitionRow {
             id,
             queue_id: self.partitions.get(&id)?.queue_id,
@@ -165,17 +133,12 @@ impl MemoryStore {
     }
 
     fn committed(&self, partition_id: i64, group_id: i64) -> i64 {
-        self.cursors
-            .get(&(partition_id, group_id))
-            .map_or(0, |state| state.committed)
+        self.cursors.get(&(partition_id, group_id)).map_or(0, |state| state.committed)
     }
 
     fn overlapping(&self, id: i64, start: i64, end: i64) -> impl Iterator<Item = &NewSegment> {
-        let first = self
-            .segments
-            .range((id, 0)..=(id, start))
-            .next_back()
-            .map_or(0, |(key, _)| key.1);
+        let first =
+            self.segments.range((id, 0)..=(id, start)).next_back().map_or(0, |(key, _)| key.1);
         self.segments
             .range((id, first.min(end))..(id, end))
             .map(|(_, row)| row)
@@ -239,10 +202,7 @@ impl Store for MemoryStore {
     fn find_expired_keys(&mut self, scan: DueScan) -> DbResult<DuePage<(i64, StateKey)>> {
         self.record_scan(DueKind::ExpiredKeys, scan);
         let keys = Vec::from_iter(self.kv.iter().filter_map(|(key, row)| {
-            Some((
-                row.expires_us.filter(|us| *us >= scan.from_us)?,
-                key.clone(),
-            ))
+            Some((row.expires_us.filter(|us| *us >= scan.from_us)?, key.clone()))
         }));
         let rows = keys.iter().map(|row| (row.0, row)).collect();
         Ok(due_page(rows, scan.now_us, scan.rows_max))
@@ -280,10 +240,7 @@ impl Store for MemoryStore {
             let has_partitions = queue
                 .as_ref()
                 .is_some_and(|row| store.partitions_after(row.id, "").next().is_some());
-            let groups = store
-                .groups_of(key)
-                .map(|group| (group.id, group.name.clone()))
-                .collect();
+            let groups = store.groups_of(key).map(|group| (group.id, group.name.clone())).collect();
             Ok(QueueLoad {
                 conflated_groups: Vec::new(),
                 stream_queries: Vec::new(),
@@ -315,24 +272,18 @@ impl Store for MemoryStore {
     }
 
     fn find_partition_owners(&mut self, ids: &[i64]) -> DbResult<Vec<Option<QueueName>>> {
-        self.each(ids, |store, id| {
-            store.name_of(store.partitions.get(id)?.queue_id)
-        })
+        self.each(ids, |store, id| store.name_of(store.partitions.get(id)?.queue_id))
     }
 
     fn read_segments(&mut self, reads: &[SegmentRead]) -> DbResult<Vec<SegmentLoad>> {
         let mut bytes = 0;
         let loads = self.each(reads, |store, read| {
-            let rows = store
-                .overlapping(read.partition_id, read.start, read.end)
-                .map(|row| {
-                    let is_wanted =
-                        row.base_offset < read.required_end || row.payload.len() < 8_192;
-                    let payload =
-                        (is_wanted && bytes < READ_BYTES_MAX).then(|| row.payload.clone());
-                    bytes += payload.as_ref().map_or(0, |payload| payload.len());
-                    (row.base_offset..end_of(row), payload)
-                });
+            let rows = store.overlapping(read.partition_id, read.start, read.end).map(|row| {
+                let is_wanted = row.base_offset < read.required_end || row.payload.len() < 8_192;
+                let payload = (is_wanted && bytes < READ_BYTES_MAX).then(|| row.payload.clone());
+                bytes += payload.as_ref().map_or(0, |payload| payload.len());
+                (row.base_offset..end_of(row), payload)
+            });
             SegmentLoad::new(
                 read,
                 store.partition(read.partition_id).unwrap().first_offset,
@@ -345,11 +296,7 @@ impl Store for MemoryStore {
 
     fn read_hashes(&mut self, ranges: &[OffsetRange]) -> DbResult<Vec<Vec<HashRow>>> {
         assert!(
-            ranges
-                .iter()
-                .map(|range| range.end - range.start)
-                .sum::<i64>()
-                <= READ_OFFSETS_MAX
+            ranges.iter().map(|range| range.end - range.start).sum::<i64>() <= READ_OFFSETS_MAX
         );
         let rows = self.each(ranges, |store, range| {
             let rows = store.overlapping(range.partition_id, range.start, range.end);
@@ -359,11 +306,7 @@ impl Store for MemoryStore {
                 hashes: row.hashes.clone(),
             }))
         })?;
-        self.bytes_read += rows
-            .iter()
-            .flatten()
-            .map(|row| row.hashes.len())
-            .sum::<usize>();
+        self.bytes_read += rows.iter().flatten().map(|row| row.hashes.len()).sum::<usize>();
         Ok(rows)
     }
 
@@ -371,13 +314,10 @@ impl Store for MemoryStore {
         self.pages_scanned += scans.len();
         self.each(scans, |store, scan| {
             let page = Vec::from_iter(
-                store
-                    .partitions_after(scan.queue_id, &scan.after)
-                    .take(PAGE_PARTITIONS),
+                store.partitions_after(scan.queue_id, &scan.after).take(PAGE_PARTITIONS),
             );
-            let pending = page
-                .iter()
-                .filter(|row| row.next_offset > store.committed(row.id, scan.group_id));
+            let pending =
+                page.iter().filter(|row| row.next_offset > store.committed(row.id, scan.group_id));
             BacklogPage {
                 partition_ids: pending.map(|row| row.id).collect(),
                 continue_after: page.get(PAGE_PARTITIONS - 1).map(|row| (*row.name).into()),
@@ -388,10 +328,7 @@ impl Store for MemoryStore {
     fn count_backlog(&mut self, queue_id: i64) -> DbResult<i64> {
         let queue = self.name_of(queue_id).unwrap();
         let slowest = |id| {
-            self.groups_of(&queue)
-                .map(|group| self.committed(id, group.id))
-                .min()
-                .unwrap_or(0)
+            self.groups_of(&queue).map(|group| self.committed(id, group.id)).min().unwrap_or(0)
         };
         Ok(self
             .partitions_after(queue_id, "")
@@ -408,10 +345,7 @@ impl Store for MemoryStore {
             row: self
                 .discoveries
                 .get(selector)
-                .map(|&since_us| DiscoveryRow {
-                    since_us,
-                    excepted: Vec::new(),
-                }),
+                .map(|&since_us| DiscoveryRow { since_us, excepted: Vec::new() }),
             queues: self
                 .queues
                 .values()
@@ -422,15 +356,9 @@ impl Store for MemoryStore {
     }
 
     fn find_lease(&mut self, lease_id: Uuid) -> DbResult<Vec<LeasedCursor>> {
-        let leased = self
-            .cursors
-            .iter()
-            .filter(|(_, state)| state.lease_id == Some(lease_id));
+        let leased = self.cursors.iter().filter(|(_, state)| state.lease_id == Some(lease_id));
         Ok(leased
-            .map(|(&(partition_id, group_id), _)| LeasedCursor {
-                partition_id,
-                group_id,
-            })
+            .map(|(&(partition_id, group_id), _)| LeasedCursor { partition_id, group_id })
             .collect())
     }
 
@@ -448,10 +376,7 @@ impl Store for MemoryStore {
             group: row.group.clone(),
             record: row.record.clone(),
         });
-        Ok(DeadLetterPage {
-            rows: rows.collect(),
-            more: false,
-        })
+        Ok(DeadLetterPage { rows: rows.collect(), more: false })
     }
 
     fn spool_position(&mut self, spool_id: Uuid) -> DbResult<u64> {
@@ -460,19 +385,11 @@ impl Store for MemoryStore {
 
     fn register_group(&mut self, group: &NewGroup) -> DbResult<()> {
         assert_eq!(group.start, StartPosition::New);
-        assert!(
-            Some(group.id) < self.next_id,
-            "the id must be reserved first"
-        );
+        assert!(Some(group.id) < self.next_id, "the id must be reserved first");
         let partitions = self.partitions_after(self.queue(&group.queue).unwrap().id, "");
-        let cursors = partitions
-            .map(|row| ((group.id, row.id), CursorState::at(row.next_offset)))
-            .collect();
-        self.commit(&WriteSet {
-            groups: vec![group.clone()],
-            cursors,
-            ..WriteSet::default()
-        });
+        let cursors =
+            partitions.map(|row| ((group.id, row.id), CursorState::at(row.next_offset))).collect();
+        self.commit(&WriteSet { groups: vec![group.clone()], cursors, ..WriteSet::default() });
         Ok(())
     }
 

@@ -69,18 +69,11 @@ struct DeleteGroupResponse<'a> {
 
 impl AdminOp for DeleteGroup {
     fn rewind(&self) -> Option<Rewind<'_>> {
-        Some(Rewind {
-            group: &self.group,
-            queue: self.queue.as_deref(),
-            is_seek: false,
-        })
+        Some(Rewind { group: &self.group, queue: self.queue.as_deref(), is_seek: false })
     }
 
     fn scope(&self) -> Scope {
-        Scope::Group {
-            name: (*self.group).into(),
-            queue: self.queue.as_deref().map(Into::into),
-        }
+        Scope::Group { name: (*self.group).into(), queue: self.queue.as_deref().map(Into::into) }
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
@@ -121,9 +114,6 @@ mod tests {
             assert!(unregister(query).unwrap(), "{query}");
         }
         assert!(!unregister("deleteMetadata=false").unwrap());
-        assert_rejected(
-            unregister("deleteMetadata=maybe"),
-            "deleteMetadata must be true or false",
-        );
+        assert_rejected(unregister("deleteMetadata=maybe"), "deleteMetadata must be true or false");
     }
 }

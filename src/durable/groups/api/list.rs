@@ -78,11 +78,7 @@ pub fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 partitions_with_lag: row.try_get("lagging_partitions")?,
                 total_lag: row.try_get("lag")?,
                 max_time_lag,
-                state: if max_time_lag > LAGGING_STATE_S {
-                    "Lagging"
-                } else {
-                    "Stable"
-                },
+                state: if max_time_lag > LAGGING_STATE_S { "Lagging" } else { "Stable" },
                 storage: "segments",
                 subscription_mode: (name != QUEUE_MODE_GROUP).then_some(mode),
                 subscription_timestamp: row.try_get::<_, Option<_>>("from_us")?.map(Timestamp),
@@ -122,19 +118,12 @@ struct LagParams {
 /// exceeds `minLagSeconds`, largest first.
 pub fn lagging(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (page, params) = Pagination::with_filter::<LagParams>(request, READ_GROUPS_MAX)?;
-    let min_lag_s = params
-        .min_lag_seconds
-        .integer("minLagSeconds", 0..=MIN_LAG_MAX_S)?;
+    let min_lag_s = params.min_lag_seconds.integer("minLagSeconds", 0..=MIN_LAG_MAX_S)?;
     let min_lag_us = min_lag_s.unwrap_or(MIN_LAG_DEFAULT_S) * 1_000_000;
     Ok(query::boxed(move |context| {
         let rows = context.query_cached(
             include_str!("../sql/list_lagging.sql"),
-            &[
-                &context.tenant_uuid(),
-                &min_lag_us,
-                &page.limit,
-                &page.offset,
-            ],
+            &[&context.tenant_uuid(), &min_lag_us, &page.limit, &page.offset],
         )?;
         let mut partitions = Vec::new();
         for row in rows.iter() {

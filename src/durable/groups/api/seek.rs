@@ -36,12 +36,7 @@ fn decode(request: &Request<'_>, partition: Option<Box<str>>) -> Result<Seek, Ap
     } else {
         request.json::<SeekBody>()?.validate()?
     };
-    Ok(Seek {
-        group,
-        queue,
-        partition,
-        target,
-    })
+    Ok(Seek { group, queue, partition, target })
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -111,11 +106,7 @@ struct SeekResponse<'a> {
 
 impl AdminOp for Seek {
     fn rewind(&self) -> Option<Rewind<'_>> {
-        Some(Rewind {
-            group: &self.group,
-            queue: Some(&self.queue),
-            is_seek: true,
-        })
+        Some(Rewind { group: &self.group, queue: Some(&self.queue), is_seek: true })
     }
 
     fn scope(&self) -> Scope {
@@ -187,16 +178,10 @@ mod tests {
 
     #[test]
     fn decodes_targets() {
-        let time = SeekTarget::Time {
-            raw: "1970-01-01T00:00:01+00:00".into(),
-            time_us: 1_000_000,
-        };
+        let time = SeekTarget::Time { raw: "1970-01-01T00:00:01+00:00".into(), time_us: 1_000_000 };
         for (body, expected) in [
             (r#"{"toEnd":true}"#, SeekTarget::End),
-            (
-                r#"{"toEnd":true,"timestamp":null,"offset":null}"#,
-                SeekTarget::End,
-            ),
+            (r#"{"toEnd":true,"timestamp":null,"offset":null}"#, SeekTarget::End),
             (r#"{"offset":17}"#, SeekTarget::Offset(17)),
             (r#"{"offset":0,"toEnd":false}"#, SeekTarget::Offset(0)),
             (r#"{"timestamp":"1970-01-01T00:00:01+00:00"}"#, time),

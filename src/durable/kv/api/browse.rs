@@ -22,14 +22,7 @@ const NAMESPACES_PER_PAGE: usize = 1_000;
 /// number of rows, so a truncated page can be short or empty.
 pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let body = KV.object(KV.body(request)?.get(), String::new())?;
-    body.reject_unknown(&[
-        "namespace",
-        "prefix",
-        "after",
-        "limit",
-        "keysOnly",
-        "includeExpired",
-    ])?;
+    body.reject_unknown(&["namespace", "prefix", "after", "limit", "keysOnly", "includeExpired"])?;
     let scan = PrefixScan {
         namespace: namespace(
             &body,
@@ -44,13 +37,9 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         let (now_us, mut bytes_left) = (context.now_us()?, KV_READ_BYTES_MAX);
         let live_at_us = if include_expired { 0 } else { now_us };
         let mut page = KvPage::default();
-        scan.step(
-            &mut page,
-            context.tenant_uuid(),
-            live_at_us,
-            &mut bytes_left,
-            |sql, params| context.query(sql, params),
-        )?;
+        scan.step(&mut page, context.tenant_uuid(), live_at_us, &mut bytes_left, |sql, params| {
+            context.query(sql, params)
+        })?;
         Ok(ObjectWriter::response(|body| {
             body.objects("rows", &page.rows, |object, (key, row)| {
                 put_row(object, key, row);
@@ -60,13 +49,7 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             });
             body.field("truncated", page.next_after.is_some());
             body.field("nextAfter", page.next_after.as_deref());
-            body.field(
-                "bytes",
-                page.rows
-                    .iter()
-                    .map(|(_, row)| row.value.len())
-                    .sum::<usize>(),
-            );
+            body.field("bytes", page.rows.iter().map(|(_, row)| row.value.len()).sum::<usize>());
         }))
     }))
 }
@@ -78,11 +61,7 @@ struct Params {
 
 /// `GET /api/v1/resources/kv/namespaces`: namespaces with their row counts, paged by `after`.
 pub fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    let after = request
-        .query::<Params>()?
-        .after
-        .name("after")?
-        .unwrap_or_default();
+    let after = request.query::<Params>()?.after.name("after")?.unwrap_or_default();
     Ok(query::boxed(move |context| {
         let limit = NAMESPACES_PER_PAGE as i64 + 1;
         let rows = context.query(
@@ -100,10 +79,7 @@ pub fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 object.field("rows", rows);
             });
             body.field("truncated", truncated);
-            body.field(
-                "nextAfter",
-                page.last().filter(|_| truncated).map(|last| last.0),
-            );
+            body.field("nextAfter", page.last().filter(|_| truncated).map(|last| last.0));
         }))
     }))
 }

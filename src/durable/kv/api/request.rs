@@ -17,16 +17,8 @@ use queen_api::{ApiError, Request};
 use queen_auth::Access;
 use queen_types::limits::{KEY_BYTES_MAX, KV_VALUE_BYTES_MAX};
 
-const OP_NAMES: [&str; 8] = [
-    "get",
-    "getMany",
-    "getPrefix",
-    "put",
-    "putIfAbsent",
-    "delete",
-    "incr",
-    "check",
-];
+const OP_NAMES: [&str; 8] =
+    ["get", "getMany", "getPrefix", "put", "putIfAbsent", "delete", "incr", "check"];
 const BATCH_OPS_MAX: usize = 256;
 const TRANSACTION_OPS_MAX: usize = 64;
 const BATCH_KEYS_MAX: usize = 1_024;
@@ -41,10 +33,7 @@ pub fn batch(request: &Request<'_>) -> Result<Command, ApiError> {
     if ops.iter().any(KvOp::is_write) {
         request.principal.require(Access::ReadWrite)?;
     }
-    Ok(Command::Kv {
-        ops,
-        is_single: false,
-    })
+    Ok(Command::Kv { ops, is_single: false })
 }
 
 pub fn get(request: &Request<'_>) -> Result<Command, ApiError> {
@@ -68,24 +57,13 @@ fn single(request: &Request<'_>, name: &'static str) -> Result<Command, ApiError
         ));
     }
     let has_body = name == "put" || (name == "delete" && !request.body.is_empty());
-    let body = has_body
-        .then(|| KV.body(request))
-        .transpose()?
-        .map(RawValue::get);
-    let op = KV.object(
-        body.filter(|json| *json != "null").unwrap_or("{}"),
-        String::new(),
-    )?;
-    op.reject_fields("field_in_path", |field| {
-        matches!(field, "op" | "ns" | "namespace" | "key")
-    })?;
+    let body = has_body.then(|| KV.body(request)).transpose()?.map(RawValue::get);
+    let op = KV.object(body.filter(|json| *json != "null").unwrap_or("{}"), String::new())?;
+    op.reject_fields("field_in_path", |field| matches!(field, "op" | "ns" | "namespace" | "key"))?;
     op.reject_tenant()?;
     let namespace = namespace(&op, "ns", KV.param(request, "ns")?)?;
     let key = key(&op, "key", KV.param(request, "*key")?)?;
-    Ok(Command::Kv {
-        ops: vec![decode_action(&op, name, namespace, key)?],
-        is_single: true,
-    })
+    Ok(Command::Kv { ops: vec![decode_action(&op, name, namespace, key)?], is_single: true })
 }
 
 /// Decodes the `kv` array of a transaction.
@@ -120,9 +98,8 @@ fn decode_all(operations: &[Operation<'_>], keys_max: usize) -> Result<Vec<KvOp>
         ops.push(op);
     }
     let mut written = HashSet::new();
-    let repeated = ops
-        .iter()
-        .position(move |op| op.is_write() && !written.insert((&op.namespace, &op.key)));
+    let repeated =
+        ops.iter().position(move |op| op.is_write() && !written.insert((&op.namespace, &op.key)));
     if let Some(index) = repeated {
         return Err(operations[index].invalid(
             "key",
@@ -157,9 +134,7 @@ fn fields_of(name: &str) -> &'static [&'static str] {
     match name {
         "get" => &["op", "ns", "key", "required"],
         "getMany" => &["op", "ns", "keys", "required"],
-        "getPrefix" => &[
-            "op", "ns", "prefix", "after", "limit", "keysOnly", "required",
-        ],
+        "getPrefix" => &["op", "ns", "prefix", "after", "limit", "keysOnly", "required"],
         "check" | "delete" => &["op", "ns", "key", "expect", "required"],
         "incr" => &[
             "op",
@@ -173,16 +148,7 @@ fn fields_of(name: &str) -> &'static [&'static str] {
             "expect",
             "required",
         ],
-        _ => &[
-            "op",
-            "ns",
-            "key",
-            "value",
-            "ttlSeconds",
-            "forever",
-            "expect",
-            "required",
-        ],
+        _ => &["op", "ns", "key", "value", "ttlSeconds", "forever", "expect", "required"],
     }
 }
 
@@ -195,34 +161,21 @@ fn decode_action(
     let action = match name {
         "get" => KvAction::Get,
         "getMany" => {
-            let keys = op
-                .texts("keys")?
-                .into_iter()
-                .map(|text| self::key(op, "keys", text));
+            let keys = op.texts("keys")?.into_iter().map(|text| self::key(op, "keys", text));
             KvAction::GetMany(keys.collect::<Result<_, _>>()?)
         }
         "getPrefix" => KvAction::GetPrefix(page_request(op)?),
         "check" => KvAction::Check,
         "delete" => KvAction::Delete,
         "incr" => KvAction::Incr(increment(op)?),
-        _ => KvAction::Put {
-            ttl_us: lifetime(op)?,
-            value: value(op, &namespace)?,
-        },
+        _ => KvAction::Put { ttl_us: lifetime(op)?, value: value(op, &namespace)? },
     };
     let (expect, required) = match name.starts_with("get") {
         true => (None, false),
         false => (expected_version(op, name)?, op.flag("required")?),
     };
     op.reject_unknown(fields_of(name))?;
-    Ok(KvOp {
-        name,
-        namespace,
-        key,
-        action,
-        expect,
-        required,
-    })
+    Ok(KvOp { name, namespace, key, action, expect, required })
 }
 
 pub(super) fn namespace(
@@ -232,11 +185,7 @@ pub(super) fn namespace(
 ) -> Result<Arc<str>, ApiError> {
     let is_allowed = |(index, byte)| matches!((index, byte), (..64, b'a'..=b'z' | b'0'..=b'9') | (1..64, b'.' | b'_' | b'-'));
     if text.is_empty() || !text.bytes().enumerate().all(is_allowed) {
-        return Err(op.invalid(
-            field,
-            "bad_namespace",
-            "must match [a-z0-9][a-z0-9._-]{0,63}",
-        ));
+        return Err(op.invalid(field, "bad_namespace", "must match [a-z0-9][a-z0-9._-]{0,63}"));
     }
     Ok(text.into())
 }
@@ -253,9 +202,7 @@ fn key(op: &Operation<'_>, field: &str, text: String) -> Result<Arc<str>, ApiErr
 
 /// An absent key is returned as the empty string.
 pub(super) fn optional_key(op: &Operation<'_>, field: &str) -> Result<Arc<str>, ApiError> {
-    let text = op
-        .text(field, "bad_request")?
-        .filter(|text| !text.is_empty());
+    let text = op.text(field, "bad_request")?.filter(|text| !text.is_empty());
     text.map_or(Ok(Arc::default()), |text| key(op, field, text))
 }
 
@@ -284,11 +231,9 @@ fn expected_version(op: &Operation<'_>, name: &str) -> Result<Option<i64>, ApiEr
     op.reject_null("expect", "bad_expect")?;
     match (name, op.integer("expect", "bad_expect", 0..=i64::MAX)?) {
         ("putIfAbsent", None | Some(0)) => Ok(Some(0)),
-        ("putIfAbsent", _) => Err(op.invalid(
-            "expect",
-            "bad_expect",
-            "must be 0 or absent for putIfAbsent",
-        )),
+        ("putIfAbsent", _) => {
+            Err(op.invalid("expect", "bad_expect", "must be 0 or absent for putIfAbsent"))
+        }
         ("check", None) => Err(op.invalid("expect", "bad_expect", "is required for check")),
         (_, expect) => Ok(expect),
     }
@@ -326,9 +271,7 @@ fn value(op: &Operation<'_>, namespace: &str) -> Result<Arc<str>, ApiError> {
         LOCKS_NAMESPACE => PERMIT_BYTES_MAX,
         _ => KV_VALUE_BYTES_MAX,
     };
-    let raw = op
-        .raw("value")
-        .ok_or_else(|| op.invalid("value", "bad_request", "is required"))?;
+    let raw = op.raw("value").ok_or_else(|| op.invalid("value", "bad_request", "is required"))?;
     let json = check_nesting(raw, || op.path("value"))
         .map_err(|err| KV.invalid("bad_request", err.message))?;
     if json.len() <= max_bytes {

@@ -62,9 +62,7 @@ pub(crate) fn put_result(object: &mut ObjectWriter<'_>, result: &KvResult) {
             }
         }
         KvOutcome::Many { page, .. } | KvOutcome::Page(page) => {
-            object.objects("rows", &page.rows, |object, (key, row)| {
-                put_row(object, key, row)
-            });
+            object.objects("rows", &page.rows, |object, (key, row)| put_row(object, key, row));
             object.field("truncated", page.next_after.is_some());
             match &result.outcome {
                 KvOutcome::Many { missing, .. } => {

@@ -70,10 +70,8 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             None => context.now_us()? - RANGE_DEFAULT_US,
         };
         let scanned = filter.scan(context, from_us)?;
-        let ids: BTreeSet<i64> = scanned
-            .iter()
-            .map(|message| message.segment.partition_id)
-            .collect();
+        let ids: BTreeSet<i64> =
+            scanned.iter().map(|message| message.segment.partition_id).collect();
         let ids = Vec::from_iter(ids);
         let partitions = load_partitions(context, &ids)?;
 
@@ -88,17 +86,13 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         let is_dead_letter =
             |segment: SegmentKey, offset| dead_letters.contains(&(segment.partition_id, offset));
         let has_status = |position: &&Position| {
-            let &&Position {
-                segment, offset, ..
-            } = position;
-            partitions
-                .get(&segment.partition_id)
-                .is_some_and(|partition| {
-                    filter.status.is_none_or(|status| {
-                        let groups = partition.progress(offset);
-                        status == partition.status(offset, &groups, is_dead_letter(segment, offset))
-                    })
+            let &&Position { segment, offset, .. } = position;
+            partitions.get(&segment.partition_id).is_some_and(|partition| {
+                filter.status.is_none_or(|status| {
+                    let groups = partition.progress(offset);
+                    status == partition.status(offset, &groups, is_dead_letter(segment, offset))
                 })
+            })
         };
         let matching = scanned.iter().filter(has_status);
         let remaining = Vec::from_iter(matching.skip(filter.offset as usize));
@@ -301,9 +295,7 @@ fn load_detail(
     };
     let (offset, is_encrypted) = (message.offset, message.record.encrypted);
     // The dead letter may belong to an earlier message with the same transaction id.
-    let dead_letter = dead_letter
-        .as_ref()
-        .filter(|dead| dead.segment.key.base_offset == offset);
+    let dead_letter = dead_letter.as_ref().filter(|dead| dead.segment.key.base_offset == offset);
 
     let view = MessageView::new(context, message, &partition, dead_letter.is_some());
     if let Some(err) = view.payload_error {
@@ -344,10 +336,7 @@ fn find_dead_letter(
         error: row.try_get("error")?,
         retries: row.try_get("retries")?,
         segment: Segment {
-            key: SegmentKey {
-                partition_id,
-                base_offset: row.try_get("message_offset")?,
-            },
+            key: SegmentKey { partition_id, base_offset: row.try_get("message_offset")? },
             count: 1,
             payload: Bytes::copy_from_slice(row.try_get("record")?),
         },
@@ -370,9 +359,7 @@ struct PartitionInfo {
 impl PartitionInfo {
     fn progress(&self, offset: i64) -> Vec<GroupProgress<'_>> {
         let cursors = self.cursors.iter();
-        cursors
-            .map(|cursor| cursor.progress(offset, &self.expired, self.now_us))
-            .collect()
+        cursors.map(|cursor| cursor.progress(offset, &self.expired, self.now_us)).collect()
     }
 
     /// Combines the `groups` that [`Self::progress`] returned for `offset`.
@@ -384,10 +371,7 @@ impl PartitionInfo {
     ) -> MessageStatus {
         if is_dead_letter {
             MessageStatus::DeadLetter
-        } else if groups
-            .iter()
-            .any(|group| group.status == MessageStatus::Processing)
-        {
+        } else if groups.iter().any(|group| group.status == MessageStatus::Processing) {
             MessageStatus::Processing
         } else if is_consumed(groups) {
             MessageStatus::Completed
@@ -483,11 +467,7 @@ impl GroupCursor {
                 (false, false) => MessageStatus::Pending,
             },
             lease_expires_at: is_leased.then_some(Timestamp(self.lease_until_us)),
-            retry_count: if offset == self.committed {
-                self.retries
-            } else {
-                0
-            },
+            retry_count: if offset == self.committed { self.retries } else { 0 },
             last_consumed_at: (self.settled_us > 0).then_some(Timestamp(self.settled_us)),
         }
     }
@@ -535,12 +515,10 @@ enum ConsumptionMode {
 
 impl ConsumptionMode {
     fn from_cursors<'a>(cursors: impl Iterator<Item = &'a GroupCursor>) -> Self {
-        cursors.fold(Self::None, |mode, cursor| {
-            match (mode, cursor.group == QUEUE_MODE_GROUP) {
-                (Self::None | Self::Queue, true) => Self::Queue,
-                (Self::None | Self::Bus, false) => Self::Bus,
-                _ => Self::Hybrid,
-            }
+        cursors.fold(Self::None, |mode, cursor| match (mode, cursor.group == QUEUE_MODE_GROUP) {
+            (Self::None | Self::Queue, true) => Self::Queue,
+            (Self::None | Self::Bus, false) => Self::Bus,
+            _ => Self::Hybrid,
         })
     }
 }
@@ -601,11 +579,7 @@ impl<'a> MessageView<'a> {
         partition: &'a PartitionInfo,
         is_dead_letter: bool,
     ) -> Self {
-        let LocatedMessage {
-            segment,
-            offset,
-            record,
-        } = message;
+        let LocatedMessage { segment, offset, record } = message;
         let groups = partition.progress(offset);
         let named_groups = || groups.iter().filter(|group| group.name != QUEUE_MODE_GROUP);
         let queue_mode = groups.iter().find(|group| group.name == QUEUE_MODE_GROUP);
@@ -700,10 +674,7 @@ mod tests {
         assert_eq!(status(&[done, leased], 1), MessageStatus::Completed);
         assert_eq!(status(&[leased], 5), MessageStatus::Pending);
         assert_eq!(status(&[done, expired], 4), MessageStatus::Pending);
-        assert_eq!(
-            partition(&[]).status(0, &[], true),
-            MessageStatus::DeadLetter
-        );
+        assert_eq!(partition(&[]).status(0, &[], true), MessageStatus::DeadLetter);
     }
 
     #[test]

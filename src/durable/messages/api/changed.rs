@@ -124,13 +124,7 @@ fn load_page<'a>(context: &mut QueryContext<'_>, entry: &'a Entry) -> QueryResul
     };
     let rows = context.query(
         include_str!("../sql/changed_partitions.sql"),
-        &[
-            &context.tenant_uuid(),
-            &entry.queue,
-            after,
-            &entry.since_us,
-            &(entry.limit + 1),
-        ],
+        &[&context.tenant_uuid(), &entry.queue, after, &entry.since_us, &(entry.limit + 1)],
     )?;
     for row in rows.iter().take(entry.limit as usize) {
         if !row.try_get("queue_exists")? {
@@ -147,17 +141,13 @@ fn load_page<'a>(context: &mut QueryContext<'_>, entry: &'a Entry) -> QueryResul
         }
     }
     if rows.len() > entry.limit as usize {
-        page.next = page
-            .partitions
-            .last()
-            .map(|last| format!("{CURSOR_PREFIX}{}", last.name));
+        page.next = page.partitions.last().map(|last| format!("{CURSOR_PREFIX}{}", last.name));
     }
     Ok(page)
 }
 
-pub const DOC: Doc = Doc::new(Tag::Messages, "List changed partitions")
-    .body::<Body>()
-    .returns::<Response<'_>>();
+pub const DOC: Doc =
+    Doc::new(Tag::Messages, "List changed partitions").body::<Body>().returns::<Response<'_>>();
 
 #[cfg(test)]
 mod tests {

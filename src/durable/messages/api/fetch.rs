@@ -174,9 +174,7 @@ impl Query for Fetch {
         }
         // An empty payload counts as one byte, so that any message satisfies the default `minBytes`.
         let records = entries.iter().flat_map(|entry| &entry.records);
-        let bytes: u64 = records
-            .map(|record| record.payload.0.len().max(1) as u64)
-            .sum();
+        let bytes: u64 = records.map(|record| record.payload.0.len().max(1) as u64).sum();
         let should_wait = bytes < self.min_bytes
             && !entries.is_empty()
             && entries.iter().all(|entry| entry.error.is_none());
@@ -208,10 +206,7 @@ impl Fetch {
             let stored = first_offset.unwrap_or(0)..next_offset.unwrap_or(0);
             let offset = self.entries[index].offset;
             if stored.contains(&offset) {
-                readable.push(ReadableEntry {
-                    index,
-                    partition_id: row.try_get("id")?,
-                });
+                readable.push(ReadableEntry { index, partition_id: row.try_get("id")? });
             }
             responses[index].set_range(stored, offset);
         }
@@ -234,10 +229,8 @@ impl Fetch {
             include_str!("../sql/segment_sizes.sql"),
             &[&partition_ids, &offsets, &byte_limits, &segments_per_entry],
         )?;
-        let sizes: Vec<i64> = rows
-            .iter()
-            .map(|row| row.try_get("bytes"))
-            .collect::<Result<_, _>>()?;
+        let sizes: Vec<i64> =
+            rows.iter().map(|row| row.try_get("bytes")).collect::<Result<_, _>>()?;
 
         let (mut keys, mut entry_indexes) = (Vec::new(), Vec::new());
         for row in &rows[..segments_within(&sizes, self.max_bytes)] {
@@ -298,10 +291,7 @@ impl<'a> EntryResponse<'a> {
         if !is_intact(&segment.payload, segment.count) {
             return Err(PayloadError::Corrupt);
         }
-        for message in segment
-            .messages()
-            .filter(|message| message.offset >= from_offset)
-        {
+        for message in segment.messages().filter(|message| message.offset >= from_offset) {
             let record =
                 context.decrypt(segment.key.partition_id, message.offset, message.record)?;
             self.records.push(FetchedRecord {
@@ -324,9 +314,8 @@ impl<'a> EntryResponse<'a> {
     }
 }
 
-pub const DOC: Doc = Doc::new(Tag::Messages, "Fetch messages by offset")
-    .body::<Body>()
-    .returns::<Response<'_>>();
+pub const DOC: Doc =
+    Doc::new(Tag::Messages, "Fetch messages by offset").body::<Body>().returns::<Response<'_>>();
 
 #[cfg(test)]
 mod tests {

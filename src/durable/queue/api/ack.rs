@@ -51,14 +51,8 @@ pub(crate) struct AckFields<'a> {
 
 impl<'a> Fields<'a> for AckFields<'a> {
     const NAME: &'static str = "an ack";
-    const KEYS: &'static [&'static str] = &[
-        "transactionId",
-        "partitionId",
-        "status",
-        "consumerGroup",
-        "leaseId",
-        "error",
-    ];
+    const KEYS: &'static [&'static str] =
+        &["transactionId", "partitionId", "status", "consumerGroup", "leaseId", "error"];
 
     fn read<A: MapAccess<'a>>(&mut self, key: usize, map: &mut A) -> Result<(), A::Error> {
         let name = Self::KEYS[key];
@@ -132,10 +126,7 @@ impl AckFields<'_> {
         let transaction_id = required(transaction_id, || field_path("transactionId"))?;
         // An id that is invalid in other ways simply matches no message.
         if transaction_id.len() > limits::NAME_BYTES_MAX {
-            return Err(invalid_name(
-                &field_path("transactionId"),
-                NameError::TooLong,
-            ));
+            return Err(invalid_name(&field_path("transactionId"), NameError::TooLong));
         }
         let own_group = self.group.flatten();
         let group_text = own_group.or(default_group.map(Cow::Borrowed));
@@ -230,9 +221,7 @@ mod tests {
 
     /// Decodes an ack with the required fields, followed by `rest`.
     fn ack_with(rest: &str) -> Result<Ack, ApiError> {
-        decode_ack(&format!(
-            r#"{{"transactionId":"t","partitionId":"1"{rest}}}"#
-        ))
+        decode_ack(&format!(r#"{{"transactionId":"t","partitionId":"1"{rest}}}"#))
     }
 
     #[test]
@@ -258,20 +247,14 @@ mod tests {
         let ack = ack.unwrap();
         assert_eq!((&*ack.transaction_id, ack.partition_id), ("t", Some(17)));
         assert_eq!((ack.status, &*ack.group), (AckStatus::Failed, "g"));
-        assert_eq!(
-            (ack.lease_id, ack.error),
-            (Some("l".into()), Some("boom".into()))
-        );
+        assert_eq!((ack.lease_id, ack.error), (Some("l".into()), Some("boom".into())));
         for rest in [
             "",
             r#","status":null,"consumerGroup":null,"leaseId":null,"error":null"#,
             r#","status":"ok","consumerGroup":"","leaseId":"""#,
         ] {
             let ack = ack_with(rest).unwrap();
-            assert_eq!(
-                (ack.status, &*ack.group),
-                (AckStatus::Completed, "__QUEUE_MODE__")
-            );
+            assert_eq!((ack.status, &*ack.group), (AckStatus::Completed, "__QUEUE_MODE__"));
             assert_eq!((ack.lease_id, ack.error), (None, None));
         }
     }
@@ -340,27 +323,12 @@ mod tests {
         for (body, expected) in [
             ("", "a JSON body is required"),
             (r#"{"partitionId":"1"}"#, "transactionId is required"),
-            (
-                r#"{"transactionId":null,"partitionId":"1"}"#,
-                "transactionId is required",
-            ),
-            (
-                r#"{"transactionId":1,"partitionId":"1"}"#,
-                "as transactionId",
-            ),
+            (r#"{"transactionId":null,"partitionId":"1"}"#, "transactionId is required"),
+            (r#"{"transactionId":1,"partitionId":"1"}"#, "as transactionId"),
             (r#"{"transactionId":"t"}"#, "partitionId is required"),
-            (
-                r#"{"transactionId":"t","partitionId":null}"#,
-                "partitionId is required",
-            ),
-            (
-                r#"{"transactionId":"t","partitionId":{}}"#,
-                "partitionId must be a string",
-            ),
-            (
-                r#"{"transactionId":"t","partitionId":"\ud800"}"#,
-                "partitionId is not valid Unicode",
-            ),
+            (r#"{"transactionId":"t","partitionId":null}"#, "partitionId is required"),
+            (r#"{"transactionId":"t","partitionId":{}}"#, "partitionId must be a string"),
+            (r#"{"transactionId":"t","partitionId":"\ud800"}"#, "partitionId is not valid Unicode"),
         ] {
             assert_rejected(decode_ack(body), expected);
         }
@@ -376,10 +344,7 @@ mod tests {
             ("{}", "acknowledgments is required"),
             (r#"{"acknowledgments":{}}"#, "an array as acknowledgments"),
             (r#"{"acknowledgments":[1]}"#, "an object as an ack"),
-            (
-                r#"{"acknowledgments":[{}]}"#,
-                "acknowledgments[0].transactionId is required",
-            ),
+            (r#"{"acknowledgments":[{}]}"#, "acknowledgments[0].transactionId is required"),
         ] {
             let err = batch(body).unwrap_err();
             assert!(err.message.contains(expected), "{body}: {}", err.message);

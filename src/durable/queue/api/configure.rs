@@ -121,22 +121,13 @@ fn decode(request: &Request<'_>) -> Result<Configure, ApiError> {
         None | Some("merge") => false,
         Some("replace") => true,
         Some(_) => {
-            return Err(ApiError::bad_request(
-                r#"mode must be "merge" or "replace""#,
-            ));
+            return Err(ApiError::bad_request(r#"mode must be "merge" or "replace""#));
         }
     };
-    let nested = parse_options(
-        "options",
-        body.options.as_deref().map_or("{}", RawValue::get),
-        &[],
-    )?;
+    let nested =
+        parse_options("options", body.options.as_deref().map_or("{}", RawValue::get), &[])?;
     let changes = validate_options(nested, top_level, &queue)?;
-    Ok(Configure {
-        queue: validate::name(queue.into(), || "queue".into())?,
-        replace,
-        changes,
-    })
+    Ok(Configure { queue: validate::name(queue.into(), || "queue".into())?, replace, changes })
 }
 
 /// Reads the options of an object that may also have the keys in `others`.
@@ -166,10 +157,7 @@ fn validate_options(
     }
     macro_rules! option {
         ($field:ident, $key:literal, $validator:expr) => {
-            nested
-                .$field
-                .or(top_level.$field)
-                .try_map(|value| $validator($key, &value))?
+            nested.$field.or(top_level.$field).try_map(|value| $validator($key, &value))?
         };
     }
     let limits = validate_limits(&nested, &top_level, queue)?;
@@ -181,11 +169,7 @@ fn validate_options(
             "retryLimit",
             within(0..=limits::DURABLE_RETRY_LIMIT_MAX)
         ),
-        retry_delay_ms: option!(
-            retry_delay,
-            "retryDelay",
-            within(0..=limits::RETRY_DELAY_MS_MAX)
-        ),
+        retry_delay_ms: option!(retry_delay, "retryDelay", within(0..=limits::RETRY_DELAY_MS_MAX)),
         dead_letter_queue: option!(dead_letter_queue, "deadLetterQueue", boolean),
         dead_letter_after_retries: option!(dlq_after_max_retries, "dlqAfterMaxRetries", boolean),
         delay_s: option!(delayed_processing, "delayedProcessing", seconds),
@@ -247,16 +231,9 @@ fn validate_limits(
         message_ttl_ms: duration(TTL, [text(|all| &all.ttl_ms), text(|all| &all.ttl_seconds)])?,
         queue_expires_ms: duration(
             QUEUE_EXPIRES,
-            [
-                text(|all| &all.queue_expires_ms),
-                text(|all| &all.queue_expires_seconds),
-            ],
+            [text(|all| &all.queue_expires_ms), text(|all| &all.queue_expires_seconds)],
         )?,
-        on_expired: on_expired(
-            raw(|all| &all.on_expired),
-            raw(|all| &all.expired_queue),
-            queue,
-        )?,
+        on_expired: on_expired(raw(|all| &all.on_expired), raw(|all| &all.expired_queue), queue)?,
         ..OptionChanges::default()
     })
 }
@@ -266,10 +243,7 @@ fn duration(
     field: DurationField,
     spellings: [RawDuration; 2],
 ) -> Result<OptionChange<u64>, FieldError> {
-    let unset = if spellings
-        .iter()
-        .any(|option| matches!(option, OptionChange::Reset))
-    {
+    let unset = if spellings.iter().any(|option| matches!(option, OptionChange::Reset)) {
         OptionChange::Reset
     } else {
         OptionChange::Keep
@@ -291,31 +265,19 @@ fn on_expired(
     queue: &str,
 ) -> Result<OptionChange<OnExpired>, ApiError> {
     use OptionChange::{Keep, Reset, Set};
-    let error = |code, field, problem| {
-        Err(FieldError::new(code, field, problem)
-            .within("options")
-            .into())
-    };
+    let error =
+        |code, field, problem| Err(FieldError::new(code, field, problem).within("options").into());
     let action = match &action {
         Keep if !matches!(target, Set(_)) => return Ok(Keep),
         Keep | Reset => "dlq",
         Set(value) => value.as_str().unwrap_or_default(),
     };
-    match (
-        action,
-        target.try_map(|value| label("expiredQueue", &value))?,
-    ) {
-        ("forward", Set(name)) if *name == *queue => error(
-            "expired_queue_self",
-            "expiredQueue",
-            "must name another queue",
-        ),
+    match (action, target.try_map(|value| label("expiredQueue", &value))?) {
+        ("forward", Set(name)) if *name == *queue => {
+            error("expired_queue_self", "expiredQueue", "must name another queue")
+        }
         ("forward", Set(name)) if !name.is_empty() => Ok(Set(OnExpired::Forward(name))),
-        ("forward", _) => error(
-            "expired_queue_required",
-            "expiredQueue",
-            "is required to forward",
-        ),
+        ("forward", _) => error("expired_queue_required", "expiredQueue", "is required to forward"),
         ("dlq" | "drop", Set(_)) => error(
             "expired_queue_not_allowed",
             "expiredQueue",
@@ -323,11 +285,7 @@ fn on_expired(
         ),
         ("dlq", _) => Ok(Set(OnExpired::Dlq)),
         ("drop", _) => Ok(Set(OnExpired::Drop)),
-        _ => error(
-            "on_expired_unknown",
-            "onExpired",
-            r#"must be "dlq", "forward" or "drop""#,
-        ),
+        _ => error("on_expired_unknown", "onExpired", r#"must be "dlq", "forward" or "drop""#),
     }
 }
 
@@ -365,12 +323,7 @@ fn sink_name(key: &str, value: &Value) -> Result<Box<str>, ApiError> {
         .as_str()
         .filter(|text| text.len() <= limits::SINK_HOLD_BYTES_MAX && text.bytes().all(is_allowed))
         .map(Into::into)
-        .ok_or_else(|| {
-            invalid(
-                key,
-                "at most 64 letters, digits, dots, underscores and hyphens",
-            )
-        })
+        .ok_or_else(|| invalid(key, "at most 64 letters, digits, dots, underscores and hyphens"))
 }
 
 fn invalid(key: &str, expected: &str) -> ApiError {
@@ -442,12 +395,8 @@ mod tests {
 
     #[test]
     fn queue_name_alone_changes_nothing() {
-        for rest in [
-            "",
-            r#","options":{}"#,
-            r#","options":null,"mode":null"#,
-            r#","mode":"merge""#,
-        ] {
+        for rest in ["", r#","options":{}"#, r#","options":null,"mode":null"#, r#","mode":"merge""#]
+        {
             let configure = configure(&format!(r#"{{"queue":"a.b"{rest}}}"#)).unwrap();
             assert_eq!((&*configure.queue, configure.replace), ("a.b", false));
             assert_eq!(configure.changes, OptionChanges::default());
@@ -525,11 +474,7 @@ mod tests {
     #[test]
     fn clamps_wait_and_dedup_window() {
         for (options, wait, window) in [
-            (
-                r#"{"minPopWaitTime":90000,"dedupWindowSeconds":-1}"#,
-                60_000,
-                0,
-            ),
+            (r#"{"minPopWaitTime":90000,"dedupWindowSeconds":-1}"#, 60_000, 0),
             (r#"{"minPopWaitTime":-5,"dedupWindowSeconds":0}"#, 0, 0),
             (
                 r#"{"minPopWaitTime":60000.0,"dedupWindowSeconds":99999999999999999999}"#,
@@ -551,17 +496,11 @@ mod tests {
             (r#"{"queue":null}"#, "queue is required"),
             (r#"{"queue":5}"#, "queue"),
             (r#"{"queue":""}"#, "queue must not be empty"),
-            (
-                r#"{"queue":"q","mode":"upsert"}"#,
-                "\"merge\" or \"replace\"",
-            ),
+            (r#"{"queue":"q","mode":"upsert"}"#, "\"merge\" or \"replace\""),
             (r#"{"queue":"q","mode":1}"#, "mode"),
             (r#"{"queue":"q","options":[]}"#, "options"),
             (r#"{"queue":"q","leaseTime":"x"}"#, "leaseTime must be"),
-            (
-                r#"{"queue":"q","namespace":5}"#,
-                "namespace must be a string",
-            ),
+            (r#"{"queue":"q","namespace":5}"#, "namespace must be a string"),
             (r#"{"queue":"q","namespace":"\n"}"#, "namespace must not"),
         ] {
             assert_rejected(configure(body), expected);

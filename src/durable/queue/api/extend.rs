@@ -91,11 +91,7 @@ mod tests {
         for (lease_id, body, expected) in [
             ("%ff", "", "the path is malformed"),
             ("l", "[]", "object"),
-            (
-                "l",
-                "{\"seconds\":0}",
-                "seconds must be a whole number from 1",
-            ),
+            ("l", "{\"seconds\":0}", "seconds must be a whole number from 1"),
             ("l", "{\"seconds\":-1}", "seconds must be"),
             ("l", "{\"seconds\":1.5}", "seconds must be"),
             ("l", "{\"seconds\":\"60\"}", "seconds must be"),

@@ -65,11 +65,7 @@ impl From<&QueueOptions> for OptionsView {
             dedup_window_seconds: options.dedup_window_s,
             min_pop_wait_time: options.min_pop_wait_ms,
             max_size: options.max_size,
-            overflow: if options.drop_oldest {
-                "dropOldest"
-            } else {
-                "reject"
-            },
+            overflow: if options.drop_oldest { "dropOldest" } else { "reject" },
             max_deliveries: options.max_deliveries,
             ttl_ms: options.ttl().ttl_ms,
             ttl_seconds: options.ttl().ttl_ms.map(thousandths),

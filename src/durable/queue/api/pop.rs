@@ -113,11 +113,7 @@ fn decode(
         conflation: conflation(conflate, &group, auto_ack)?,
         lease_s: lease_seconds(lease)?,
         // The default group always starts at the oldest message.
-        start: if *group == *QUEUE_MODE_GROUP {
-            Some(StartPosition::All)
-        } else {
-            start
-        },
+        start: if *group == *QUEUE_MODE_GROUP { Some(StartPosition::All) } else { start },
         group,
     })
 }
@@ -128,9 +124,7 @@ fn conflation(
     group: &str,
     auto_ack: bool,
 ) -> Result<Option<bool>, ApiError> {
-    let conflation = text
-        .map(|text| flag("conflation", Some(text)))
-        .transpose()?;
+    let conflation = text.map(|text| flag("conflation", Some(text))).transpose()?;
     if conflation == Some(true) && (auto_ack || group == QUEUE_MODE_GROUP) {
         return Err(ApiError::bad_request(
             "conflation requires a consumerGroup and cannot be combined with autoAck",
@@ -164,23 +158,19 @@ fn start_position(
     let from = match from.as_deref() {
         None => None,
         Some("now") => Some(StartPosition::New),
-        Some(text) => Some(StartPosition::At(parse_timestamp(text).ok_or_else(
-            || {
-                ApiError::bad_request(
-                    "subscriptionFrom must be \"now\" or an ISO 8601 time such as \
+        Some(text) => Some(StartPosition::At(parse_timestamp(text).ok_or_else(|| {
+            ApiError::bad_request(
+                "subscriptionFrom must be \"now\" or an ISO 8601 time such as \
                  2026-01-31T12:00:00.000Z",
-                )
-            },
-        )?)),
+            )
+        })?)),
     };
     let mode = match mode.as_deref() {
         None => None,
         Some("new" | "new-only") => Some(StartPosition::New),
         Some("all" | "from_beginning") => Some(StartPosition::All),
         Some(_) => {
-            return Err(ApiError::bad_request(
-                "subscriptionMode must be new, new-only or all",
-            ));
+            return Err(ApiError::bad_request("subscriptionMode must be new, new-only or all"));
         }
     };
     Ok(from.or(mode))
@@ -290,10 +280,7 @@ fn put_claim(out: &mut BytesMut, popped: &Popped, claim: &PartitionClaim, is_fir
             put(out, if *is_first { "{" } else { ",{" });
             *is_first = false;
             put_record(out, &record, offset);
-            put_expiry(
-                out,
-                claim.ttl.deadline_us(record.created_us, record.ttl_ms()),
-            );
+            put_expiry(out, claim.ttl.deadline_us(record.created_us, record.ttl_ms()));
             out.put_slice(&suffix);
         }
     }
@@ -311,10 +298,7 @@ fn put_record(out: &mut BytesMut, record: &Record, offset: i64) {
         None => put(out, "null"),
     }
     put(out, ",\"data\":");
-    assert!(
-        !record.encrypted,
-        "records must be decrypted before delivery"
-    );
+    assert!(!record.encrypted, "records must be decrypted before delivery");
     out.put_slice(&record.payload);
     put(out, ",\"producerSub\":");
     match &record.producer {
@@ -367,10 +351,7 @@ mod tests {
             let pop = pop(query).unwrap();
             assert_eq!(pop.target, PopTarget::Queue("q".into()));
             assert_eq!((pop.batch, pop.partitions), (200, 1), "{query}");
-            assert_eq!(
-                (pop.wait_ms, pop.auto_ack, pop.lease_s),
-                (None, false, None)
-            );
+            assert_eq!((pop.wait_ms, pop.auto_ack, pop.lease_s), (None, false, None));
             assert_eq!(&*pop.group, "__QUEUE_MODE__");
             assert_eq!(pop.start, Some(StartPosition::All));
         }
@@ -378,10 +359,9 @@ mod tests {
 
     #[test]
     fn decodes_all_parameters() {
-        let pop = pop(
-            "batch=10&partitions=4&wait=true&timeout=2000&consumerGroup=a%20b%2F&autoAck=true\
-             &subscriptionMode=new&leaseSeconds=7&autopilot=true",
-        );
+        let pop =
+            pop("batch=10&partitions=4&wait=true&timeout=2000&consumerGroup=a%20b%2F&autoAck=true\
+             &subscriptionMode=new&leaseSeconds=7&autopilot=true");
         let pop = pop.unwrap();
         assert_eq!((pop.batch, pop.partitions), (10, 4));
         assert_eq!((pop.wait_ms, pop.lease_s), (Some(2_000), Some(7)));
@@ -415,20 +395,14 @@ mod tests {
             ("all", StartPosition::All),
             ("from_beginning", StartPosition::All),
         ] {
-            assert_eq!(
-                start(&format!("subscriptionMode={word}")),
-                Ok(Some(expected))
-            );
+            assert_eq!(start(&format!("subscriptionMode={word}")), Ok(Some(expected)));
         }
         assert_eq!(start("subscriptionFrom=now"), Ok(Some(StartPosition::New)));
         let time = "subscriptionMode=new&subscriptionFrom=1970-01-01T01:00:00%2B01:00";
         assert_eq!(start(time), Ok(Some(StartPosition::At(0))));
         let now = "subscriptionMode=all&subscriptionFrom=now";
         assert_eq!(start(now), Ok(Some(StartPosition::New)));
-        assert_eq!(
-            pop("subscriptionFrom=now").unwrap().start,
-            Some(StartPosition::All)
-        );
+        assert_eq!(pop("subscriptionFrom=now").unwrap().start, Some(StartPosition::All));
     }
 
     #[test]
@@ -437,19 +411,10 @@ mod tests {
         let both = discover("namespace=a&task=b%2Fc").unwrap();
         assert_eq!(
             both,
-            PopTarget::Discovery {
-                namespace: Some("a".into()),
-                task: Some("b/c".into()),
-            }
+            PopTarget::Discovery { namespace: Some("a".into()), task: Some("b/c".into()) }
         );
         let task = discover("namespace=&task=b").unwrap();
-        assert_eq!(
-            task,
-            PopTarget::Discovery {
-                namespace: None,
-                task: Some("b".into()),
-            }
-        );
+        assert_eq!(task, PopTarget::Discovery { namespace: None, task: Some("b".into()) });
         for query in ["", "namespace=&task="] {
             let err = discover(query).unwrap_err();
             assert_eq!(err.message, "namespace or task is required");
@@ -475,10 +440,7 @@ mod tests {
             ("leaseSeconds=-1", "leaseSeconds must be"),
             ("leaseSeconds=315360001", "leaseSeconds must be"),
             ("consumerGroup=%0a", "consumerGroup must not"),
-            (
-                "consumerGroup=g&subscriptionFrom=yesterday",
-                "subscriptionFrom must be",
-            ),
+            ("consumerGroup=g&subscriptionFrom=yesterday", "subscriptionFrom must be"),
             ("subscriptionFrom=yesterday", "subscriptionFrom must be"),
         ] {
             assert_rejected(pop(query), expected);

@@ -67,11 +67,7 @@ impl<'a> Fields<'a> for PushBody<'a> {
 
 /// Deserializes an array of at most [`limits::BATCH_ITEMS_MAX`] items.
 pub fn items<T>(key: &'static str) -> Items<T, T> {
-    Items {
-        key,
-        max: limits::BATCH_ITEMS_MAX,
-        finish: Ok,
-    }
+    Items { key, max: limits::BATCH_ITEMS_MAX, finish: Ok }
 }
 
 /// A push item before validation. The outer `Option`s detect duplicate keys; the inner ones are
@@ -137,14 +133,9 @@ fn decode(body: BodyBytes<'_>) -> Result<Vec<PushItem>, ApiError> {
     for (position, item) in items.into_iter().enumerate() {
         if item.data.is_some() {
             let problem = unknown_name("field", "data", Item::KEYS);
-            return Err(ApiError::bad_request(format!(
-                "items[{position}]: {problem}"
-            )));
+            return Err(ApiError::bad_request(format!("items[{position}]: {problem}")));
         }
-        let item = Item {
-            trace_id: None,
-            ..item
-        };
+        let item = Item { trace_id: None, ..item };
         let field_path = |field: &str| format!("items[{position}].{field}");
         validated.push(item.validate(body, "null", field_path)?);
     }
@@ -154,10 +145,7 @@ fn decode(body: BodyBytes<'_>) -> Result<Vec<PushItem>, ApiError> {
 impl<'a> Item<'a> {
     /// Sets the transaction id, for callers that parse that key themselves.
     pub(crate) fn with_transaction_id(self, text: Option<Option<Cow<'a, str>>>) -> Item<'a> {
-        Item {
-            transaction_id: text,
-            ..self
-        }
+        Item { transaction_id: text, ..self }
     }
 
     /// Adapts an item that a stream query emits. Returns `None` if its queue name is empty. An
@@ -201,10 +189,7 @@ impl<'a> Item<'a> {
             payload,
             ttl_ms: TTL
                 .read(self.ttl_ms, self.ttl_seconds)
-                .map_err(|err| FieldError {
-                    field: field_path(&err.field),
-                    ..err
-                })?,
+                .map_err(|err| FieldError { field: field_path(&err.field), ..err })?,
             // An invalid trace id is ignored.
             trace_id: self.trace_id.and_then(|trace_id| {
                 let text: String = serde_json::from_str(trace_id.get()).ok()?;
@@ -271,19 +256,12 @@ mod tests {
         assert_eq!(item.payload, "{\"n\" : [1.0] }");
         assert_eq!((item.trace_id, item.producer), (None, None));
         let trace = "018f4d3e-2b7c-7e0f-9d6e-0a1b2c3d4e5f";
-        for text in [
-            "",
-            r#","partition":null,"transactionId":null"#,
-            r#","transactionId":"""#,
-        ] {
+        for text in ["", r#","partition":null,"transactionId":null"#, r#","transactionId":"""#] {
             let item = format!(r#"{{"queue":"q"{text},"traceId":"{trace}"}}"#);
             let item = decode_item(&item).unwrap();
             assert_eq!(&*item.partition, "Default");
             assert_eq!(item.payload, "null");
-            assert_eq!(
-                item.trace_id, None,
-                "`traceId` is only read in transactions"
-            );
+            assert_eq!(item.trace_id, None, "`traceId` is only read in transactions");
             let generated = Uuid::try_parse(&item.transaction_id).unwrap();
             assert_eq!(generated.get_version_num(), 7);
         }
@@ -292,14 +270,7 @@ mod tests {
 
     #[test]
     fn preserves_payload_bytes() {
-        for payload in [
-            "null",
-            "1e400",
-            "\"\\ud800\"",
-            r#"{ "b":1,"b":2 }"#,
-            "[[],{}]",
-            "true",
-        ] {
+        for payload in ["null", "1e400", "\"\\ud800\"", r#"{ "b":1,"b":2 }"#, "[[],{}]", "true"] {
             let item =
                 decode_item(&format!("{{\"queue\":\"q\",\"payload\":\t{payload}\n}}")).unwrap();
             assert_eq!(item.payload, payload);
@@ -318,42 +289,20 @@ mod tests {
             (r#"{"items":[],"items":[]}"#, "duplicate key"),
             (r#"{"items":[1]}"#, "an object as an item"),
             (r#"{"items":[{}]}"#, "items[0].queue is required"),
-            (
-                r#"{"items":[{"queue":null}]}"#,
-                "items[0].queue is required",
-            ),
+            (r#"{"items":[{"queue":null}]}"#, "items[0].queue is required"),
             (r#"{"items":[{"queue":1}]}"#, "as queue"),
-            (
-                r#"{"items":[{"queue":""}]}"#,
-                "items[0].queue must not be empty",
-            ),
+            (r#"{"items":[{"queue":""}]}"#, "items[0].queue must not be empty"),
             (r#"{"items":[{"queue":"a\u0000"}]}"#, "control characters"),
-            (
-                r#"{"items":[{"queue":"q","partition":""}]}"#,
-                "items[0].partition",
-            ),
+            (r#"{"items":[{"queue":"q","partition":""}]}"#, "items[0].partition"),
             (r#"{"items":[{"queue":"q","partition":1}]}"#, "as partition"),
-            (
-                r#"{"items":[{"queue":"q","transactionId":1}]}"#,
-                "as transactionId",
-            ),
-            (
-                r#"{"items":[{"queue":"q","transactionId":"\n"}]}"#,
-                "transactionId must not",
-            ),
-            (
-                &format!(r#"{{"items":[{{"queue":"q","payload":{deep}}}]}}"#),
-                "120 levels",
-            ),
+            (r#"{"items":[{"queue":"q","transactionId":1}]}"#, "as transactionId"),
+            (r#"{"items":[{"queue":"q","transactionId":"\n"}]}"#, "transactionId must not"),
+            (&format!(r#"{{"items":[{{"queue":"q","payload":{deep}}}]}}"#), "120 levels"),
         ] {
             assert_rejected(push(body), expected);
         }
         for key in ["queue", "partition", "transactionId"] {
-            let rest = if key == "queue" {
-                ""
-            } else {
-                r#""queue":"q","#
-            };
+            let rest = if key == "queue" { "" } else { r#""queue":"q","# };
             let err = decode_item(&format!(r#"{{{rest}"{key}":"{long}"}}"#)).unwrap_err();
             assert_eq!(err.kind, ErrorKind::NameTooLong);
             assert!(err.message.starts_with(&format!("items[0].{key} ")));
@@ -366,9 +315,7 @@ mod tests {
         let err = push(&format!(r#"{{"items":[{items}]}}"#)).unwrap_err();
         assert!(err.message.contains("more than 10000"), "{}", err.message);
         let payload = format!("\"{}\"", "x".repeat(100_000));
-        let body = Bytes::from(format!(
-            r#"{{"items":[{{"queue":"q","payload":{payload}}}]}}"#
-        ));
+        let body = Bytes::from(format!(r#"{{"items":[{{"queue":"q","payload":{payload}}}]}}"#));
         let items = decode(BodyBytes::owned(&body)).unwrap();
         assert!(body.as_ptr_range().contains(&items[0].payload.as_ptr()));
     }

@@ -116,11 +116,7 @@ pub(crate) fn flag(key: &str, text: Option<Cow<'_, str>>) -> Result<bool, ApiErr
 pub(crate) fn optional_json<'a, T: Deserialize<'a> + Default>(
     request: &Request<'a>,
 ) -> Result<T, ApiError> {
-    if request.body.is_empty() {
-        Ok(T::default())
-    } else {
-        request.json()
-    }
+    if request.body.is_empty() { Ok(T::default()) } else { request.json() }
 }
 
 /// Validates a name if it is present.
@@ -128,8 +124,7 @@ pub(crate) fn optional_name(
     field: &str,
     text: Option<String>,
 ) -> Result<Option<Box<str>>, ApiError> {
-    text.map(|text| name(text.into(), || field.to_owned()))
-        .transpose()
+    text.map(|text| name(text.into(), || field.to_owned())).transpose()
 }
 
 /// Validates the path parameter `param` as a name.
@@ -169,12 +164,8 @@ where
     T: TryFrom<i64> + PartialOrd + Display,
 {
     let number = as_integer(value).and_then(|number| T::try_from(number).ok());
-    number
-        .filter(|number| range.contains(number))
-        .ok_or_else(|| {
-            let (min, max) = range.into_inner();
-            ApiError::bad_request(format!(
-                "{field} must be a whole number from {min} to {max}"
-            ))
-        })
+    number.filter(|number| range.contains(number)).ok_or_else(|| {
+        let (min, max) = range.into_inner();
+        ApiError::bad_request(format!("{field} must be a whole number from {min} to {max}"))
+    })
 }

@@ -44,10 +44,7 @@ struct TenantStats {
 
 impl TenantStats {
     fn load(context: &mut QueryContext<'_>) -> QueryResult<TenantStats> {
-        let selector = QueueSelector {
-            with_time_lag: true,
-            ..QueueSelector::default()
-        };
+        let selector = QueueSelector { with_time_lag: true, ..QueueSelector::default() };
         let queues = selector.load(context)?;
         let mut totals = Totals::default();
         queues.iter().for_each(|queue| totals.add(queue));
@@ -55,11 +52,7 @@ impl TenantStats {
             Some(queue) => queue.computed_us,
             None => context.now_us()?,
         };
-        Ok(TenantStats {
-            queues,
-            totals,
-            computed_us,
-        })
+        Ok(TenantStats { queues, totals, computed_us })
     }
 
     /// Counts the distinct non-empty values of a queue attribute.
@@ -74,11 +67,7 @@ impl TenantStats {
         lag: fn(&QueueStats) -> Lag,
         convert: fn(i64) -> f64,
     ) -> Distribution {
-        let lagging = || {
-            self.queues
-                .iter()
-                .filter(|queue| queue.partitions_pending > 0)
-        };
+        let lagging = || self.queues.iter().filter(|queue| queue.partitions_pending > 0);
         let partitions: i64 = lagging().map(|queue| queue.partitions_pending).sum();
         let sum: f64 = lagging().map(|queue| convert(lag(queue).sum)).sum();
         let mut averages: Vec<f64> = lagging()
@@ -138,10 +127,7 @@ pub fn get(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     Ok(query::boxed(|context| {
         let stats = TenantStats::load(context)?;
         let seconds_window = Window::new(Interval::Second, None, None, unix_now_us());
-        let (_, rates) = context
-            .message_rates(seconds_window)
-            .pop()
-            .unwrap_or_default();
+        let (_, rates) = context.message_rates(seconds_window).pop().unwrap_or_default();
         Ok(JsonResponse::ok(&Overview {
             queues: stats.totals.queues,
             partitions: stats.totals.partitions,
@@ -165,15 +151,8 @@ pub fn get(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 type Series = Vec<Point<MessageRates>>;
 
 fn series(context: &mut QueryContext<'_>, window: Window) -> Series {
-    let point = |(start_us, values)| Point {
-        timestamp: Timestamp(start_us),
-        values,
-    };
-    context
-        .message_rates(window)
-        .into_iter()
-        .map(point)
-        .collect()
+    let point = |(start_us, values)| Point { timestamp: Timestamp(start_us), values };
+    context.message_rates(window).into_iter().map(point).collect()
 }
 
 /// The engine that serves the tenant.
@@ -187,10 +166,7 @@ struct EngineSummary {
 
 fn workers(context: &QueryContext<'_>) -> [EngineSummary; 1] {
     let (log_group, engine) = context.engine();
-    [EngineSummary {
-        log_group,
-        term: engine.term(),
-    }]
+    [EngineSummary { log_group, term: engine.term() }]
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -251,16 +227,9 @@ pub fn status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 tasks: stats.count_distinct(|queue| &queue.task),
             },
             messages,
-            leases: LeaseCounts {
-                active: stats.totals.leases,
-                messages: messages.processing,
-            },
-            dead_letter_queue: DeadLetterCounts {
-                total: messages.dead_letter,
-            },
-            errors: ErrorCounts {
-                failing: messages.failed,
-            },
+            leases: LeaseCounts { active: stats.totals.leases, messages: messages.processing },
+            dead_letter_queue: DeadLetterCounts { total: messages.dead_letter },
+            errors: ErrorCounts { failing: messages.failed },
         }))
     }))
 }
@@ -402,10 +371,7 @@ fn totals_by(
             totals.entry(value.to_owned()).or_default().add(&queue);
         }
     }
-    Ok(totals
-        .into_iter()
-        .skip(page.offset as usize)
-        .take(page.limit as usize))
+    Ok(totals.into_iter().skip(page.offset as usize).take(page.limit as usize))
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -418,26 +384,20 @@ struct Refreshed {
 pub fn refresh(_: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     Ok(query::boxed(|context| {
         context.invalidate_cache();
-        Ok(JsonResponse::ok(&Refreshed {
-            success: true,
-            refreshed: true,
-        }))
+        Ok(JsonResponse::ok(&Refreshed { success: true, refreshed: true }))
     }))
 }
 
 pub const GET: Doc = Doc::new(Tag::Statistics, "Get totals and lag").returns::<Overview>();
-pub const NAMESPACES: Doc = Doc::new(Tag::Statistics, "List namespaces")
-    .query::<PageQuery>()
-    .returns::<NamespaceList>();
-pub const TASKS: Doc = Doc::new(Tag::Statistics, "List tasks")
-    .query::<PageQuery>()
-    .returns::<TaskList>();
+pub const NAMESPACES: Doc =
+    Doc::new(Tag::Statistics, "List namespaces").query::<PageQuery>().returns::<NamespaceList>();
+pub const TASKS: Doc =
+    Doc::new(Tag::Statistics, "List tasks").query::<PageQuery>().returns::<TaskList>();
 pub const STATUS: Doc = Doc::new(Tag::Statistics, "Get totals and throughput")
     .query::<SeriesParams>()
     .returns::<Status>();
-pub const ANALYTICS: Doc = Doc::new(Tag::Statistics, "Get message rates")
-    .query::<SeriesParams>()
-    .returns::<Analytics>();
+pub const ANALYTICS: Doc =
+    Doc::new(Tag::Statistics, "Get message rates").query::<SeriesParams>().returns::<Analytics>();
 pub const WORKER_METRICS: Doc = Doc::new(Tag::Statistics, "Get queue activity")
     .query::<SeriesParams>()
     .returns::<WorkerMetrics<'_>>();

@@ -52,10 +52,7 @@ impl<'a> From<&'a QueueStats> for QueueSummary<'a> {
             created_at: Timestamp(stats.created_us),
             partitions: stats.partitions,
             retained_bytes: stats.bytes,
-            segments: SegmentCounts {
-                segments: stats.segments,
-                messages: stats.messages.total,
-            },
+            segments: SegmentCounts { segments: stats.segments, messages: stats.messages.total },
             messages: stats.messages,
             expired: stats.expired,
             waiting: stats.waiting,
@@ -113,19 +110,11 @@ fn list_queues(request: &Request<'_>, with_usage: bool) -> Result<Box<dyn Query>
         if with_usage {
             let sql = "SELECT * FROM queen.tenant_usage WHERE tenant = $1";
             let rows = context.query(sql, &[&context.tenant_uuid()])?;
-            usage = Some(
-                rows.first()
-                    .map(TenantUsage::from_row)
-                    .transpose()?
-                    .unwrap_or_default(),
-            );
+            usage = Some(rows.first().map(TenantUsage::from_row).transpose()?.unwrap_or_default());
         }
         Ok(JsonResponse::ok(&QueueList {
             queues: queues.iter().map(QueueSummary::from).collect(),
-            pagination: Pagination {
-                limit: page.limit,
-                offset: page.offset,
-            },
+            pagination: Pagination { limit: page.limit, offset: page.offset },
             next_page,
             usage,
         }))
@@ -203,9 +192,7 @@ fn load_partitions(
     let mut partitions = Vec::new();
     for row in &rows {
         let oldest: Option<&[u8]> = row.try_get("oldest_us_le")?;
-        let oldest_us = oldest
-            .and_then(|bytes| bytes.try_into().ok())
-            .map(i64::from_le_bytes);
+        let oldest_us = oldest.and_then(|bytes| bytes.try_into().ok()).map(i64::from_le_bytes);
         partitions.push(Partition {
             id: AsString(row.try_get("id")?),
             name: row.try_get("name")?,
@@ -216,11 +203,7 @@ fn load_partitions(
         });
     }
     let next_page = page.truncate(&mut partitions, |partition| &partition.name);
-    Ok(PartitionPage {
-        partitions,
-        totals: queue.messages,
-        next_page,
-    })
+    Ok(PartitionPage { partitions, totals: queue.messages, next_page })
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -242,27 +225,22 @@ struct QueueDetail<'a> {
 
 /// `GET /api/v1/resources/queues/{queue}`: a queue with its options and partitions.
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    query_queue(
-        request,
-        Page::parse(request, READ_ROWS_MAX)?,
-        None,
-        |stats, page| {
-            let queue = QueueSummary::from(stats);
-            JsonResponse::ok(&QueueDetail {
-                id: queue.id,
-                page,
-                name: queue.name,
-                namespace: queue.namespace,
-                task: queue.task,
-                created_at: queue.created_at,
-                options: OptionsView::from(&stats.options),
-                retained_bytes: queue.retained_bytes,
-                segments: queue.segments,
-                expired: queue.expired,
-                waiting: queue.waiting,
-            })
-        },
-    )
+    query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, |stats, page| {
+        let queue = QueueSummary::from(stats);
+        JsonResponse::ok(&QueueDetail {
+            id: queue.id,
+            page,
+            name: queue.name,
+            namespace: queue.namespace,
+            task: queue.task,
+            created_at: queue.created_at,
+            options: OptionsView::from(&stats.options),
+            retained_bytes: queue.retained_bytes,
+            segments: queue.segments,
+            expired: queue.expired,
+            waiting: queue.waiting,
+        })
+    })
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -281,18 +259,13 @@ struct QueueWithConfig<'a> {
 
 /// `GET /api/v1/status/queues/{queue}`: like [`get`], with the queue in a nested object.
 pub fn get_status(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    query_queue(
-        request,
-        Page::parse(request, READ_ROWS_MAX)?,
-        None,
-        |stats, page| {
-            let queue = QueueWithConfig {
-                summary: QueueSummary::from(stats),
-                config: OptionsView::from(&stats.options),
-            };
-            JsonResponse::ok(&QueueStatus { queue, page })
-        },
-    )
+    query_queue(request, Page::parse(request, READ_ROWS_MAX)?, None, |stats, page| {
+        let queue = QueueWithConfig {
+            summary: QueueSummary::from(stats),
+            config: OptionsView::from(&stats.options),
+        };
+        JsonResponse::ok(&QueueStatus { queue, page })
+    })
 }
 
 /// The `effective_*` counts are deliveries: one per partition if the group conflates.
@@ -401,10 +374,7 @@ pub fn top_partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
     let params: TopParams = request.query()?;
     let queue = params.queue.name("queue")?;
     let limit = params.limit.limit(TOP_PARTITIONS_LIMIT_DEFAULT)?;
-    let offset = params
-        .offset
-        .integer("offset", 0..=TOP_PARTITIONS_OFFSET_MAX)?
-        .unwrap_or(0);
+    let offset = params.offset.integer("offset", 0..=TOP_PARTITIONS_OFFSET_MAX)?.unwrap_or(0);
     Ok(query::boxed(move |context| {
         let rows = context.query_cached(
             include_str!("../sql/top_partitions.sql"),
@@ -433,9 +403,8 @@ pub const LIST_STATUS: Doc = Doc::new(Tag::Statistics, "List queues without usag
     .query::<ListParams>()
     .query::<PageQuery>()
     .returns::<QueueList<'_>>();
-pub const GET: Doc = Doc::new(Tag::Statistics, "Get a queue")
-    .query::<PageQuery>()
-    .returns::<QueueDetail<'_>>();
+pub const GET: Doc =
+    Doc::new(Tag::Statistics, "Get a queue").query::<PageQuery>().returns::<QueueDetail<'_>>();
 pub const GET_STATUS: Doc = Doc::new(Tag::Statistics, "Get the status of a queue")
     .query::<PageQuery>()
     .returns::<QueueStatus<'_>>();

@@ -79,10 +79,7 @@ pub fn response(outcome: &ClaimOutcome) -> JsonResponse {
     });
     JsonResponse::ok(&ClaimResponse {
         success: true,
-        lease_id: outcome
-            .lease_id
-            .map(|id| id.to_string())
-            .unwrap_or_default(),
+        lease_id: outcome.lease_id.map(|id| id.to_string()).unwrap_or_default(),
         lease_seconds: outcome.lease_s,
         now_ms: outcome.now_us / 1_000,
         partitions: partitions.collect(),

@@ -123,11 +123,8 @@ impl StateOp<'_> {
             window_end: &'a RawValue,
         }
 
-        let invalid = |problem: &str| {
-            Err(ApiError::bad_request(format!(
-                "state_ops[{index}].{problem}"
-            )))
-        };
+        let invalid =
+            |problem: &str| Err(ApiError::bad_request(format!("state_ops[{index}].{problem}")));
         if self.key.len() > STREAM_KEY_BYTES_MAX {
             return invalid(&format!("key is longer than {STREAM_KEY_BYTES_MAX} bytes"));
         }
@@ -160,9 +157,7 @@ impl<'a> Fields<'a> for SinkItem<'a> {
     const NAME: &'static str = Item::NAME;
     const KEYS: &'static [&'static str] = &{
         let mut keys = ["messageId"; Item::KEYS.len() + 1];
-        keys.split_at_mut(Item::KEYS.len())
-            .0
-            .copy_from_slice(Item::KEYS);
+        keys.split_at_mut(Item::KEYS.len()).0.copy_from_slice(Item::KEYS);
         keys
     };
     /// Only the broker sets this.
@@ -232,11 +227,7 @@ struct CycleAckResult {
 pub fn response(CycleOutcome { cycle, result }: &CycleOutcome) -> JsonResponse {
     let [query_id, partition_id] = [cycle.query_id, cycle.partition_id]
         .map(|id| id.map(|id| id.to_string()).unwrap_or_default());
-    let response = CycleResponse {
-        query_id,
-        partition_id,
-        ..CycleResponse::default()
-    };
+    let response = CycleResponse { query_id, partition_id, ..CycleResponse::default() };
     JsonResponse::ok(&match result {
         Ok(committed) => CycleResponse {
             success: true,
@@ -271,22 +262,16 @@ fn sink_results(transaction: &Transaction) -> Vec<SinkResult<'_>> {
     }
     counts
         .into_iter()
-        .map(|((queue, partition), count)| SinkResult {
-            queue,
-            partition,
-            ok: true,
-            count,
-        })
+        .map(|((queue, partition), count)| SinkResult { queue, partition, ok: true, count })
         .collect()
 }
 
 fn describe(error: &CycleError) -> (&'static str, String) {
     let (code, text) = match error {
         CycleError::Transaction(reason) => return describe_rollback(reason),
-        CycleError::UnknownSource => (
-            "not_found",
-            "the query is not registered, or its source has no such partition",
-        ),
+        CycleError::UnknownSource => {
+            ("not_found", "the query is not registered, or its source has no such partition")
+        }
         CycleError::Lease => ("rejected_ack", ack_error_message(AckError::Lease)),
     };
     (code, text.to_owned())

@@ -88,10 +88,7 @@ impl AdminOp for RegisterQuery {
             error: (!success).then_some(conflict),
             code: (!success).then_some("query_conflict"),
         };
-        Ok(JsonResponse::new(
-            if success { 200 } else { 409 },
-            &response,
-        ))
+        Ok(JsonResponse::new(if success { 200 } else { 409 }, &response))
     }
 }
 

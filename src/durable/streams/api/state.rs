@@ -46,10 +46,8 @@ struct StreamStateRow<'a> {
 /// [`STREAM_STATE_READ_BYTES_MAX`] is a 413 rather than truncated.
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let filter: StreamStateFilter = request.json()?;
-    let (query_id, partition_id) = (
-        id("query_id", &filter.query_id)?,
-        id("partition_id", &filter.partition_id)?,
-    );
+    let (query_id, partition_id) =
+        (id("query_id", &filter.query_id)?, id("partition_id", &filter.partition_id)?);
     let keys = Vec::from_iter(filter.keys.into_iter().flatten().map(String::into_bytes));
     let prefix = filter.key_prefix.unwrap_or_default().into_bytes();
     let ripe_ms = filter.ripe_at_or_before;
@@ -57,14 +55,7 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         let query_id = source_queue(context, query_id)?.and(query_id);
         let stored = context.query(
             include_str!("../sql/state.sql"),
-            &[
-                &query_id,
-                &partition_id,
-                &keys,
-                &prefix,
-                &ripe_ms,
-                &STREAM_STATE_READ_BYTES_MAX,
-            ],
+            &[&query_id, &partition_id, &keys, &prefix, &ripe_ms, &STREAM_STATE_READ_BYTES_MAX],
         )?;
         let mut rows = Vec::new();
         for row in &stored {
@@ -88,10 +79,7 @@ pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
                 updated_at: Timestamp(row.try_get("updated_us")?),
             });
         }
-        Ok(JsonResponse::ok(&StreamState {
-            success: true,
-            rows,
-        }))
+        Ok(JsonResponse::ok(&StreamState { success: true, rows }))
     }))
 }
 
@@ -127,37 +115,21 @@ struct StreamPartition<'a> {
 pub fn partitions(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let filter: StreamPartitionFilter = request.json()?;
     let query_id = id("query_id", &filter.query_id)?;
-    let after = filter
-        .after
-        .filter(|text| !text.is_empty())
-        .map_or(Some(0), |text| parse_id(&text));
+    let after =
+        filter.after.filter(|text| !text.is_empty()).map_or(Some(0), |text| parse_id(&text));
     let after = after.ok_or_else(|| ApiError::bad_request("after must be a partition id"))?;
-    let limit = filter
-        .limit
-        .map_or(i64::MAX, |limit| limit.get().into())
-        .min(PARTITIONS_PER_PAGE);
+    let limit = filter.limit.map_or(i64::MAX, |limit| limit.get().into()).min(PARTITIONS_PER_PAGE);
     Ok(query::boxed(move |context| {
         let queue = source_queue(context, query_id)?;
         let updated_us_max = match filter.untouched_for_ms {
             None | Some(0) => i64::MAX,
-            Some(age_ms) => context
-                .now_us()?
-                .saturating_sub_unsigned(age_ms.saturating_mul(1_000)),
+            Some(age_ms) => context.now_us()?.saturating_sub_unsigned(age_ms.saturating_mul(1_000)),
         };
         let rows = context.query(
             include_str!("../sql/partitions.sql"),
-            &[
-                &queue.as_ref().and(query_id),
-                &after,
-                &updated_us_max,
-                &(limit + 1),
-            ],
+            &[&queue.as_ref().and(query_id), &after, &updated_us_max, &(limit + 1)],
         )?;
-        let mut page = StreamPartitions {
-            success: true,
-            partitions: Vec::new(),
-            next: None,
-        };
+        let mut page = StreamPartitions { success: true, partitions: Vec::new(), next: None };
         for row in rows.iter().take(limit as usize) {
             let partition_id = row.try_get::<_, i64>("partition_id")?.to_string();
             page.next = (rows.len() > limit as usize).then(|| partition_id.clone());
@@ -179,10 +151,8 @@ fn source_queue(
     context: &mut QueryContext<'_>,
     query_id: Option<i64>,
 ) -> QueryResult<Option<String>> {
-    let rows = context.query(
-        include_str!("../sql/query.sql"),
-        &[&context.tenant_uuid(), &query_id],
-    )?;
+    let rows =
+        context.query(include_str!("../sql/query.sql"), &[&context.tenant_uuid(), &query_id])?;
     Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
 }
 

@@ -19,9 +19,7 @@ pub fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let (queue, key) = (queue_param(request)?, key_param(request)?);
     Ok(query::boxed(move |context| {
         let sql = "SELECT * FROM queen.timer WHERE tenant = $1 AND queue = $2 AND key = $3";
-        let Some(row) = context
-            .query(sql, &[&context.tenant_uuid(), &&*queue, &&*key])?
-            .pop()
+        let Some(row) = context.query(sql, &[&context.tenant_uuid(), &&*queue, &&*key])?.pop()
         else {
             return Ok(ObjectWriter::response(|body| {
                 body.field("found", false);
@@ -30,21 +28,14 @@ pub fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             }));
         };
         let timer = Timer::from_row(&row)?;
-        Ok(
-            match context
-                .cipher()
-                .decrypt_bytes(timer.location(), timer.record.clone())
-            {
-                Ok(record) => ObjectWriter::response(|body| {
-                    body.field("found", true);
-                    put_timer(body, &timer);
-                    body.field("payload", BASE64_STANDARD.encode(record.payload));
-                }),
-                Err(cause) => {
-                    error_response(500, cause.code(), &format!("the timer {}", cause.text()))
-                }
-            },
-        )
+        Ok(match context.cipher().decrypt_bytes(timer.location(), timer.record.clone()) {
+            Ok(record) => ObjectWriter::response(|body| {
+                body.field("found", true);
+                put_timer(body, &timer);
+                body.field("payload", BASE64_STANDARD.encode(record.payload));
+            }),
+            Err(cause) => error_response(500, cause.code(), &format!("the timer {}", cause.text())),
+        })
     }))
 }
 
@@ -60,10 +51,9 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             return count(queue, prefix.unwrap_or_default().into());
         }
         Some("count") => {
-            return Err(TIMERS.invalid(
-                "count_not_paged",
-                "mode=count takes neither after nor limit",
-            ));
+            return Err(
+                TIMERS.invalid("count_not_paged", "mode=count takes neither after nor limit")
+            );
         }
         Some(_) => return Err(TIMERS.invalid("read_mode_unknown", "mode must be list or count")),
     }
@@ -72,20 +62,12 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         .map_or(Ok(Arc::default()), |after| timer_key(after.into(), "after"))?;
     let prefix = prefix
         .filter(|prefix| !prefix.is_empty())
-        .map_or(Ok(Arc::default()), |prefix| {
-            timer_key(prefix.into(), "prefix")
-        })?;
+        .map_or(Ok(Arc::default()), |prefix| timer_key(prefix.into(), "prefix"))?;
     let limit = page_limit(limit.and_then(|limit| limit.parse().ok()));
     Ok(query::boxed(move |context| {
         let rows = context.query(
             include_str!("../sql/list.sql"),
-            &[
-                &context.tenant_uuid(),
-                &&*queue,
-                &&*after,
-                &(limit as i64 + 1),
-                &&*prefix,
-            ],
+            &[&context.tenant_uuid(), &&*queue, &&*after, &(limit as i64 + 1), &&*prefix],
         )?;
         let timers = rows.iter().take(limit).map(Timer::from_row);
         let timers: Vec<Timer> = timers.collect::<Result<_, _>>()?;
@@ -95,10 +77,7 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             body.field("truncated", truncated);
             body.field(
                 "nextAfter",
-                timers
-                    .last()
-                    .filter(|_| truncated)
-                    .map(|timer| &*timer.key.name),
+                timers.last().filter(|_| truncated).map(|timer| &*timer.key.name),
             );
         }))
     }))
@@ -122,12 +101,7 @@ fn count(queue: Arc<str>, prefix: String) -> Result<Box<dyn Query>, ApiError> {
 }
 
 fn put_timer(object: &mut ObjectWriter<'_>, timer: &Timer) {
-    let Timer {
-        key,
-        record,
-        format,
-        ..
-    } = timer;
+    let Timer { key, record, format, .. } = timer;
     object.field("queue", &*key.scope);
     object.field("timerKey", &*key.name);
     object.field("partition", &timer.partition);
@@ -136,10 +110,7 @@ fn put_timer(object: &mut ObjectWriter<'_>, timer: &Timer) {
     object.field("messageId", AsString(record.message_id));
     object.field("payloadZstd", format.zstd);
     object.field("encrypted", format.client_encrypted);
-    object.field(
-        "producerSub",
-        record.producer.as_deref().map(String::from_utf8_lossy),
-    );
+    object.field("producerSub", record.producer.as_deref().map(String::from_utf8_lossy));
     object.field("attempts", timer.attempts);
     object.field("lastError", &timer.last_error);
     // Firing is a single commit, so there is no state between pending and fired.

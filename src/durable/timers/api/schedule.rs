@@ -59,10 +59,7 @@ const RESERVED_FIELDS: [&str; 15] = [
 pub fn batch(request: &Request<'_>) -> Result<Command, ApiError> {
     let operations = TIMERS.batch(request, OPS_MAX)?;
     let ops = decode_all(&operations, request.body.text.len(), &request.principal)?;
-    Ok(Command::Timers {
-        ops,
-        is_single: false,
-    })
+    Ok(Command::Timers { ops, is_single: false })
 }
 
 /// `DELETE /api/v1/timers/{queue}/{timerKey}`.
@@ -72,14 +69,9 @@ pub fn cancel(request: &Request<'_>) -> Result<Command, ApiError> {
     let op = TimerOp {
         queue: queue_param(request)?,
         key: key_param(request)?,
-        action: TimerAction::Cancel {
-            transaction_id: txn.map(Into::into),
-        },
+        action: TimerAction::Cancel { transaction_id: txn.map(Into::into) },
     };
-    Ok(Command::Timers {
-        ops: vec![op],
-        is_single: true,
-    })
+    Ok(Command::Timers { ops: vec![op], is_single: true })
 }
 
 /// Decodes the `timers` array of a transaction.
@@ -107,9 +99,7 @@ fn decode_all(
                 "is used twice; send one operation per timer",
             ));
         }
-        bytes += op
-            .schedule()
-            .map_or(0, |schedule| schedule.format.bytes as usize);
+        bytes += op.schedule().map_or(0, |schedule| schedule.format.bytes as usize);
         if bytes > bytes_max {
             return Err(TIMERS.too_large(
                 "payload_too_large",
@@ -131,20 +121,11 @@ fn decode(op: &Operation<'_>, principal: &Principal) -> Result<TimerOp, ApiError
         field.starts_with('_') || RESERVED_FIELDS.contains(&field)
     })?;
     op.reject_unknown(FIELDS)?;
-    let queue = name(
-        op.required_text("queue", "queue_required")?,
-        op.path("queue"),
-    )?
-    .into();
-    let key = timer_key(
-        op.required_text("timerKey", "key_required")?,
-        &op.path("timerKey"),
-    )?;
+    let queue = name(op.required_text("queue", "queue_required")?, op.path("queue"))?.into();
+    let key = timer_key(op.required_text("timerKey", "key_required")?, &op.path("timerKey"))?;
     let action = if verb == "cancel" {
         principal.require(Access::ReadWrite)?;
-        TimerAction::Cancel {
-            transaction_id: op.text("txn", "bad_txn")?.map(Into::into),
-        }
+        TimerAction::Cancel { transaction_id: op.text("txn", "bad_txn")?.map(Into::into) }
     } else {
         TimerAction::Schedule(decode_schedule(op, principal)?)
     };
@@ -152,23 +133,17 @@ fn decode(op: &Operation<'_>, principal: &Principal) -> Result<TimerOp, ApiError
 }
 
 fn decode_schedule(op: &Operation<'_>, principal: &Principal) -> Result<Schedule, ApiError> {
-    let delay_ms = op.convert("delayMs", "delay_required", "a number", |json| {
-        json.parse::<f64>().ok()
-    })?;
+    let delay_ms =
+        op.convert("delayMs", "delay_required", "a number", |json| json.parse::<f64>().ok())?;
     let delay_ms =
         delay_ms.ok_or_else(|| op.invalid("delayMs", "delay_required", "is required"))?;
     if delay_ms > f64::from(TIMER_HORIZON_DAYS) * 86_400_000.0 {
-        let message = format!(
-            "{} must be at most {TIMER_HORIZON_DAYS} days",
-            op.path("delayMs")
-        );
+        let message = format!("{} must be at most {TIMER_HORIZON_DAYS} days", op.path("delayMs"));
         return Err(TIMERS.error(403, "timer_horizon_exceeded", "horizon", message));
     }
     // The same rule as for a push. A message with a longer id could never be acked.
     let transaction_id = name(op.required_text("txn", "txn_required")?, op.path("txn"))?;
-    let partition = op
-        .text("partition", "bad_name")?
-        .unwrap_or_else(|| DEFAULT_PARTITION.into());
+    let partition = op.text("partition", "bad_name")?.unwrap_or_else(|| DEFAULT_PARTITION.into());
     let (payload, format) = decode_payload(op)?;
     Ok(Schedule {
         partition: name(partition, op.path("partition"))?,
@@ -184,13 +159,8 @@ fn decode_schedule(op: &Operation<'_>, principal: &Principal) -> Result<Schedule
 /// Checks that the payload will make a valid message, so that the client learns of a mistake now.
 fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError> {
     let invalid = |reason, problem| op.invalid("payload", reason, problem);
-    let too_large = || {
-        TIMERS.too_large(
-            "payload_too_large",
-            &op.path("payload"),
-            TIMER_PAYLOAD_BYTES_MAX,
-        )
-    };
+    let too_large =
+        || TIMERS.too_large("payload_too_large", &op.path("payload"), TIMER_PAYLOAD_BYTES_MAX);
     let text = op
         .text("payload", "payload_required")?
         .ok_or_else(|| invalid("payload_required", "is required"))?;
@@ -207,10 +177,9 @@ fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError
         bytes: 0,
     };
     let message = format.decode(&payload).map_err(|err| match err {
-        DecompressError::Invalid => invalid(
-            "payload_not_zstd",
-            "must be one zstd frame if payloadZstd is set",
-        ),
+        DecompressError::Invalid => {
+            invalid("payload_not_zstd", "must be one zstd frame if payloadZstd is set")
+        }
         DecompressError::TooLarge => too_large(),
     })?;
     let bytes = payload.len().max(message.len());
@@ -221,13 +190,7 @@ fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError
         .map_err(|_| invalid("payload_not_json", "must decode to JSON text"))?;
     check_nesting(json, || op.path("payload"))
         .map_err(|err| TIMERS.invalid("payload_not_json", err.message))?;
-    Ok((
-        payload,
-        PayloadFormat {
-            bytes: bytes as i32,
-            ..format
-        },
-    ))
+    Ok((payload, PayloadFormat { bytes: bytes as i32, ..format }))
 }
 
 /// The DELETE route returns its result without the `results` array.

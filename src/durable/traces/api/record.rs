@@ -52,9 +52,7 @@ fn decode(request: &Request<'_>) -> Result<RecordTrace, ApiError> {
     };
     Ok(RecordTrace {
         message,
-        group: validate::group(body.consumer_group.map(Into::into), || {
-            "consumerGroup".into()
-        })?,
+        group: validate::group(body.consumer_group.map(Into::into), || "consumerGroup".into())?,
         names: unique_names(body.trace_names.unwrap_or_default())?,
         event_type: validate::optional_name("eventType", body.event_type)?
             .unwrap_or_else(|| DEFAULT_EVENT_TYPE.into()),
@@ -178,10 +176,7 @@ mod tests {
         ] {
             let body = format!(r#"{{"transactionId":"t","partitionId":"x","data":null{rest}}}"#);
             let trace = with_request("", &body, decode).unwrap();
-            assert_eq!(
-                (&*trace.group, &*trace.event_type),
-                ("__QUEUE_MODE__", "info")
-            );
+            assert_eq!((&*trace.group, &*trace.event_type), ("__QUEUE_MODE__", "info"));
             assert_eq!((trace.message.partition_id, trace.worker), (None, None));
             assert!(trace.names.is_empty());
         }
@@ -206,10 +201,7 @@ mod tests {
         for (body, expected) in [
             ("", "a JSON body is required"),
             (r#"{"partitionId":"1","data":1}"#, "transactionId"),
-            (
-                r#"{"transactionId":"","partitionId":"1","data":1}"#,
-                "transactionId",
-            ),
+            (r#"{"transactionId":"","partitionId":"1","data":1}"#, "transactionId"),
             (r#"{"transactionId":"t","data":1}"#, "partitionId"),
             (r#"{"transactionId":"t","partitionId":"1"}"#, "data"),
         ] {

@@ -22,15 +22,10 @@ pub fn trace_names(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     Ok(query::boxed(move |context| {
         let tenant = context.tenant_uuid();
         let count = context.query(include_str!("../sql/count_names.sql"), &[&tenant])?;
-        let rows = context.query(
-            include_str!("../sql/names.sql"),
-            &[&tenant, &page.limit, &page.offset],
-        )?;
+        let rows = context
+            .query(include_str!("../sql/names.sql"), &[&tenant, &page.limit, &page.offset])?;
         Ok(JsonResponse::ok(&NamesResponse {
-            trace_names: rows
-                .iter()
-                .map(TraceName::from_row)
-                .collect::<Result<_, _>>()?,
+            trace_names: rows.iter().map(TraceName::from_row).collect::<Result<_, _>>()?,
             total: count[0].try_get("total")?,
             pagination: page,
         }))
@@ -46,13 +41,7 @@ pub fn traces_by_name(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError>
         let count = context.query(include_str!("../sql/count_by_name.sql"), &[&tenant, &name])?;
         let rows = context.query(
             include_str!("../sql/by_name.sql"),
-            &[
-                &tenant,
-                &name,
-                &page.limit,
-                &page.offset,
-                &TRACE_SEGMENT_BYTES,
-            ],
+            &[&tenant, &name, &page.limit, &page.offset, &TRACE_SEGMENT_BYTES],
         )?;
         let mut traces = Vec::with_capacity(rows.len());
         for row in &rows {
@@ -214,9 +203,8 @@ fn message_payload(
         .map(|record| RawJson(record.payload)))
 }
 
-pub const NAMES: Doc = Doc::new(Tag::Traces, "List trace names")
-    .query::<PageParams>()
-    .returns::<NamesResponse<'_>>();
+pub const NAMES: Doc =
+    Doc::new(Tag::Traces, "List trace names").query::<PageParams>().returns::<NamesResponse<'_>>();
 pub const BY_NAME: Doc = Doc::new(Tag::Traces, "List traces by name")
     .query::<PageParams>()
     .returns::<ByNameResponse<'_>>();

@@ -37,11 +37,7 @@ pub(super) enum TransactionOperation<'a> {
 }
 
 #[derive(JsonSchema)]
-#[schemars(
-    tag = "type",
-    rename_all = "lowercase",
-    rename_all_fields = "camelCase"
-)]
+#[schemars(tag = "type", rename_all = "lowercase", rename_all_fields = "camelCase")]
 enum OperationResult {
     Push {
         index: u32,

@@ -56,11 +56,7 @@ impl Ring {
             }
             *steps = steps.saturating_sub(self.groups.len().div_ceil(GROUPS_PER_STEP));
             let from = self.recount.start;
-            let expiring = self
-                .expiring
-                .range(from..)
-                .next()
-                .map(|(&sequence, _)| sequence);
+            let expiring = self.expiring.range(from..).next().map(|(&sequence, _)| sequence);
             let end = expiring.unwrap_or(self.recount.end);
             let sequence = self.slots.first_stored_in(from..end).unwrap_or(end);
             self.recount.start = sequence + 1;
@@ -72,11 +68,8 @@ impl Ring {
 
     fn recount_leases(&mut self, sequence: u64, changes: &mut Changes) {
         if let Some(expiring) = self.expiring.get_mut(&sequence) {
-            expiring.leases = self
-                .groups
-                .iter()
-                .filter_map(|group| group.lease(sequence))
-                .count() as u32;
+            expiring.leases =
+                self.groups.iter().filter_map(|group| group.lease(sequence)).count() as u32;
             if expiring.leases == 0 {
                 self.finish_expiring(sequence, changes);
             }
@@ -99,11 +92,6 @@ impl Ring {
     }
 
     pub(super) fn count_consumed(&self, sequence: u64) -> u16 {
-        self.members
-            - self
-                .groups
-                .iter()
-                .filter(|group| group.needs(sequence))
-                .count() as u16
+        self.members - self.groups.iter().filter(|group| group.needs(sequence)).count() as u16
     }
 }

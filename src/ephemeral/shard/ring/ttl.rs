@@ -32,12 +32,8 @@ impl Ring {
         if !self.recount.is_empty() {
             return MonoTime::ZERO;
         }
-        let own = self
-            .slots
-            .earliest_ttl()
-            .map_or(MonoTime::NEVER, |(at, _)| at);
-        self.oldest_deadline(options)
-            .map_or(own, |(at, _)| at.min(own))
+        let own = self.slots.earliest_ttl().map_or(MonoTime::NEVER, |(at, _)| at);
+        self.oldest_deadline(options).map_or(own, |(at, _)| at.min(own))
     }
 
     /// Returns the deadline and sequence number of the oldest message, if the queue has a TTL.
@@ -78,11 +74,7 @@ impl Ring {
             *steps = steps.saturating_sub(BLOCK_SLOTS as usize * self.removal_steps());
             let mut next = MonoTime::NEVER;
             for sequence in start..start + BLOCK_SLOTS {
-                match self
-                    .slots
-                    .get(sequence)
-                    .map(|slot| slot.ttl.deadline(slot.pushed, None))
-                {
+                match self.slots.get(sequence).map(|slot| slot.ttl.deadline(slot.pushed, None)) {
                     Some(deadline) if deadline <= now => self.expire(sequence, changes),
                     Some(deadline) => next = next.min(deadline),
                     None => {}

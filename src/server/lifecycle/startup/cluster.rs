@@ -69,16 +69,11 @@ pub(super) fn join(
             .map_err(os_error("starting the heartbeat thread"))?;
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let awaits_term = || {
-        shared
-            .status
-            .engines
-            .iter()
-            .enumerate()
-            .any(|(log_group, status)| {
-                shared.cluster.role(log_group) == Role::Leader
-                    && status.term().is_none()
-                    && status.connection.get().error.is_none()
-            })
+        shared.status.engines.iter().enumerate().any(|(log_group, status)| {
+            shared.cluster.role(log_group) == Role::Leader
+                && status.term().is_none()
+                && status.connection.get().error.is_none()
+        })
     };
     while (heartbeat.is_joining() || awaits_term()) && Instant::now() < deadline {
         thread::sleep(JOIN_POLL_INTERVAL);

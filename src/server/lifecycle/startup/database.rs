@@ -68,16 +68,10 @@ pub(super) fn start(
         DatabaseChoice::Embedded => DatabaseMode::Embedded(embedded_config(config)?),
     };
     let engines = engine_configs(config, shared, &database)?;
-    let (senders, inboxes): (_, Vec<_>) = engines
-        .iter()
-        .map(|_| crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX))
-        .unzip();
+    let (senders, inboxes): (_, Vec<_>) =
+        engines.iter().map(|_| crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX)).unzip();
     let (catalog, catalog_inbox) = crossbeam_channel::bounded(limits::ENGINE_REQUESTS_MAX);
-    shared.engine_handle = Some(EngineHandle::new(
-        senders,
-        catalog,
-        Arc::clone(&shared.status),
-    ));
+    shared.engine_handle = Some(EngineHandle::new(senders, catalog, Arc::clone(&shared.status)));
     let query_shutdown = Arc::default();
     let query_pool = start_query_pool(config, shared, &query_shutdown)?;
     let parts = EngineParts {
@@ -85,20 +79,13 @@ pub(super) fn start(
         catalog_inbox,
         status: Arc::clone(&shared.status),
         cpus: config.server.engine_cpus.clone(),
-        mesh: shared
-            .mesh_endpoints
-            .pop()
-            .expect("reserved in Shared::new"),
+        mesh: shared.mesh_endpoints.pop().expect("reserved in Shared::new"),
         notifiers: shared.notifiers.clone(),
         registry: Arc::clone(&shared.registry),
         serving: Arc::clone(&shared.serving),
     };
     let engine = EngineThread::start(parts).map_err(os_error("starting the engine thread"))?;
-    Ok(Some(DatabaseThreads {
-        engine,
-        query_pool,
-        query_shutdown,
-    }))
+    Ok(Some(DatabaseThreads { engine, query_pool, query_shutdown }))
 }
 
 /// Builds one engine configuration per log group (a set of tenants with one leader). The engine of
@@ -111,9 +98,7 @@ fn engine_configs(
     let log_groups = config.durable.log_groups;
     let spools = spool_config(config)
         .split(log_groups)
-        .map_err(|error| Fatal::Configuration {
-            errors: vec![error],
-        })?;
+        .map_err(|error| Fatal::Configuration { errors: vec![error] })?;
     let engine = |(log_group, spool): (usize, _)| {
         let (cluster, endpoint) = (Arc::clone(&shared.cluster), Arc::clone(&shared.endpoint));
         let (database, endpoint) = match log_group {
@@ -150,10 +135,7 @@ fn start_query_pool(
         shutdown: Arc::clone(shutdown),
         cipher: cipher(config),
     };
-    let mesh = shared
-        .mesh_endpoints
-        .pop()
-        .expect("reserved in Shared::new");
+    let mesh = shared.mesh_endpoints.pop().expect("reserved in Shared::new");
     let sink = WorkerSink::new(mesh, shared.notifiers.clone());
     // Keep slow queries off the shard CPUs.
     let spawn = |name: String, run| spawn_pinned(&name, &config.server.engine_cpus, run);
@@ -178,25 +160,20 @@ pub(super) fn wait(
             Ok(true)
         }
         StartupState::Cancelled => Ok(false),
-        StartupState::DataDirUnusable(err) => Err(Fatal::EmbeddedPostgres {
-            message: err.to_string(),
-        }),
+        StartupState::DataDirUnusable(err) => {
+            Err(Fatal::EmbeddedPostgres { message: err.to_string() })
+        }
         StartupState::Incompatible(message) => Err(Fatal::IncompatibleDatabase { message }),
     }
 }
 
 pub(super) fn server_rules(config: &Config) -> ServerRules {
-    ServerRules {
-        allow_fsync_off: config.durable.allow_fsync_off,
-        detect_pooler: false,
-    }
+    ServerRules { allow_fsync_off: config.durable.allow_fsync_off, detect_pooler: false }
 }
 
 fn cipher(config: &Config) -> PayloadCipher {
     let key = config.durable.encryption_key.as_ref();
-    key.map_or_else(PayloadCipher::default, |key| {
-        PayloadCipher::new(key.expose())
-    })
+    key.map_or_else(PayloadCipher::default, |key| PayloadCipher::new(key.expose()))
 }
 
 fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> DurableSettings {

@@ -33,9 +33,8 @@ use queen_http as http;
 use queen_net::{Connections, Service};
 use queen_types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId};
 
-const PEER_OVERLOADED: RequestError = RequestError::Overloaded {
-    text: "too much data is in transit between brokers; retry shortly",
-};
+const PEER_OVERLOADED: RequestError =
+    RequestError::Overloaded { text: "too much data is in transit between brokers; retry shortly" };
 
 /// The contents of a [`Decoded`].
 pub(crate) type DecodedPayload = Result<(TenantId, Call<'static>), ApiError>;
@@ -84,14 +83,9 @@ impl RequestHandler {
         request: LeaderRequest,
         request_id: RequestId,
     ) -> Outcome<Response<'static>> {
-        let LeaderRequest {
-            kind,
-            payload,
-            decoded,
-        } = request;
+        let LeaderRequest { kind, payload, decoded } = request;
         let is_long_poll = kind == RequestKind::LongPoll;
-        self.forwarder(tenant)
-            .submit(request_id, kind, payload, decoded);
+        self.forwarder(tenant).submit(request_id, kind, payload, decoded);
         self.event_loop.record_activity();
         if !is_long_poll {
             return Outcome::Pending;
@@ -118,14 +112,8 @@ impl RequestHandler {
         request: &Request<'_>,
         request_id: RequestId,
     ) -> Outcome<Response<'static>> {
-        let Some(handshake) = request
-            .head
-            .and_then(|head| self.cluster.authenticate(head))
-        else {
-            let kind = ErrorKind::Http {
-                status: 403,
-                code: "forbidden",
-            };
+        let Some(handshake) = request.head.and_then(|head| self.cluster.authenticate(head)) else {
+            let kind = ErrorKind::Http { status: 403, code: "forbidden" };
             let message = "this route is reserved for the brokers of this cluster";
             return Outcome::error(ApiError::new(kind, message));
         };
@@ -177,9 +165,7 @@ impl Host for ClusterHost {
         let handler = self.handler();
         let responder = handler.responder();
         let call = match decoded {
-            Some(call) => *call
-                .downcast::<DecodedPayload>()
-                .expect("created by this module"),
+            Some(call) => *call.downcast::<DecodedPayload>().expect("created by this module"),
             None => decode(&handler.registry, &request.payload),
         };
         let (tenant, mut call) = match call {
@@ -190,11 +176,7 @@ impl Host for ClusterHost {
             return responder.reject_misrouted(request_id);
         }
         deduct_wait(&mut call, request.waited_ms);
-        let execution = Execution {
-            handler,
-            request_id,
-            tenant,
-        };
+        let execution = Execution { handler, request_id, tenant };
         if let Outcome::Ready(response) = execution.start(call) {
             responder.send(request_id, response);
         }
@@ -206,10 +188,7 @@ impl Host for ClusterHost {
         let connections = self.0.clone();
         let payload = request.payload.clone();
         Some(Box::pin(async move {
-            let call = connections
-                .service()
-                .decode_forwarded_off_core(payload)
-                .await;
+            let call = connections.service().decode_forwarded_off_core(payload).await;
             Some(Box::new(call) as _)
         }))
     }
@@ -223,26 +202,20 @@ impl Host for ClusterHost {
     }
 
     fn release(&self, lease_id: Uuid) {
-        self.handler()
-            .with_core(|core, now| core.release(now, lease_id));
+        self.handler().with_core(|core, now| core.release(now, lease_id));
     }
 
     fn relay(&self, request_id: RequestId, response: PeerResponse) {
-        let delivery = response
-            .lease_id
-            .map(|lease_id| Delivery::Durable { lease_id }.into());
-        self.handler()
-            .responder()
-            .send_encoded(request_id, response.http, delivery);
+        let delivery = response.lease_id.map(|lease_id| Delivery::Durable { lease_id }.into());
+        self.handler().responder().send_encoded(request_id, response.http, delivery);
     }
 
     fn fail(&self, request_id: RequestId, payload: &[u8], error: ForwardError) {
         let mut err = ApiError::from(match error {
             ForwardError::Overloaded => PEER_OVERLOADED,
-            ForwardError::Unavailable(reason) => RequestError::DurableUnavailable {
-                reason,
-                outcome_unknown: false,
-            },
+            ForwardError::Unavailable(reason) => {
+                RequestError::DurableUnavailable { reason, outcome_unknown: false }
+            }
             ForwardError::OutcomeUnknown(reason) => RequestError::DurableUnavailable {
                 reason: format!(
                     "the leader's response was lost ({reason}); the request may have been executed"
@@ -253,9 +226,7 @@ impl Host for ClusterHost {
         if let Some((route, _)) = payload::decode(payload) {
             err = err.with_envelope(route.envelope);
         }
-        self.handler()
-            .responder()
-            .send(request_id, Response::Error(err));
+        self.handler().responder().send(request_id, Response::Error(err));
     }
 
     fn budgets(&self) -> BufferBudgets {
@@ -323,10 +294,7 @@ pub(crate) fn replay_at_leader(
         .map_err(|err| format!("no response from the leader: {err}"))?;
     let body = response.slice(http::response_head_len(&response)..);
     if !response.starts_with(b"HTTP/1.1 200 ") {
-        return Err(format!(
-            "the leader returned {}",
-            String::from_utf8_lossy(&body)
-        ));
+        return Err(format!("the leader returned {}", String::from_utf8_lossy(&body)));
     }
     Ok(body)
 }

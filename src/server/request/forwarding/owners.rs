@@ -92,52 +92,43 @@ impl<'a> Split<'a> {
             |queue: Option<&str>| queue.map_or(Target::Local, |queue| Target::Owner(key(queue)));
 
         let mut has_writes_with_pop = false;
-        let (merge, parts) =
-            match call {
-                Call::Ephemeral(ref command) => (
-                    Merge::Single,
-                    vec![(
-                        owner(command.queue()),
-                        payload::encode(route.methods, request),
-                        keep_if_expensive(request, call),
-                    )],
-                ),
-                Call::Exchange(exchange) => {
-                    let layout =
-                        ExchangeLayout::new(&exchange, |queue| placement.remote_owner(key(queue)));
-                    let parts = layout.split(exchange, request.body.text)?.into_iter().map(
-                        |(part, body)| {
-                            has_writes_with_pop = !part.acks.is_empty() || !part.pushes.is_empty();
-                            let target = owner(part.queues().next());
-                            (
-                                target,
-                                payload::encode_with_body(route.methods, request, &body),
-                                keep_if_expensive(request, Call::Exchange(part)),
-                            )
-                        },
-                    );
-                    (Merge::Exchange(layout), parts.collect())
-                }
-                Call::Listing(ListRequest { limit, .. }) => {
-                    let (members, payload) = (
-                        placement.peers().map(Target::Member).chain([Target::Local]),
-                        payload::encode_with_body(route.methods, request, b""),
-                    );
-                    (
-                        Merge::Listing { limit },
-                        members
-                            .map(|target| (target, payload.clone(), None))
-                            .collect(),
-                    )
-                }
-                _ => unreachable!("only ephemeral calls are relayed"),
-            };
-        Ok(Split {
-            merge,
-            parts,
-            long_poll,
-            has_writes_with_pop,
-        })
+        let (merge, parts) = match call {
+            Call::Ephemeral(ref command) => (
+                Merge::Single,
+                vec![(
+                    owner(command.queue()),
+                    payload::encode(route.methods, request),
+                    keep_if_expensive(request, call),
+                )],
+            ),
+            Call::Exchange(exchange) => {
+                let layout =
+                    ExchangeLayout::new(&exchange, |queue| placement.remote_owner(key(queue)));
+                let parts =
+                    layout.split(exchange, request.body.text)?.into_iter().map(|(part, body)| {
+                        has_writes_with_pop = !part.acks.is_empty() || !part.pushes.is_empty();
+                        let target = owner(part.queues().next());
+                        (
+                            target,
+                            payload::encode_with_body(route.methods, request, &body),
+                            keep_if_expensive(request, Call::Exchange(part)),
+                        )
+                    });
+                (Merge::Exchange(layout), parts.collect())
+            }
+            Call::Listing(ListRequest { limit, .. }) => {
+                let (members, payload) = (
+                    placement.peers().map(Target::Member).chain([Target::Local]),
+                    payload::encode_with_body(route.methods, request, b""),
+                );
+                (
+                    Merge::Listing { limit },
+                    members.map(|target| (target, payload.clone(), None)).collect(),
+                )
+            }
+            _ => unreachable!("only ephemeral calls are relayed"),
+        };
+        Ok(Split { merge, parts, long_poll, has_writes_with_pop })
     }
 }
 
@@ -164,8 +155,7 @@ impl Relays {
     }
 
     fn remove(&mut self, request_id: RequestId) -> Option<(u64, Relay)> {
-        self.pending
-            .remove_entry(&self.by_request.remove(&request_id)?)
+        self.pending.remove_entry(&self.by_request.remove(&request_id)?)
     }
 }
 
@@ -185,13 +175,7 @@ impl Relay {
 
     /// Merges the responses of all parts and sends the result.
     fn respond(self, responder: Responder<'_>) {
-        let Relay {
-            request_id,
-            merge,
-            mut responses,
-            delivery,
-            ..
-        } = self;
+        let Relay { request_id, merge, mut responses, delivery, .. } = self;
         if let Some(gone) = responses.pop_if(|last| *last == NO_RESPONSE) {
             return responder.send_encoded(request_id, gone, delivery);
         }
@@ -257,12 +241,7 @@ impl RequestHandler {
     /// Submits each part to its broker. [`Self::complete_part`] sends the response.
     #[inline(never)]
     pub(crate) fn relay(&self, tenant: TenantId, split: Split<'_>, request_id: RequestId) {
-        let Split {
-            merge,
-            parts,
-            long_poll,
-            has_writes_with_pop,
-        } = split;
+        let Split { merge, parts, long_poll, has_writes_with_pop } = split;
         let now = runtime::now();
         let empty_pop = long_poll.as_ref().map(|pop| {
             EphemeralResponse::Popped(self.event_loop.core().shard().empty_pop(tenant, pop))
@@ -289,9 +268,7 @@ impl RequestHandler {
         // An `autoAck` message is dropped if its queue has filled up by the time it is returned.
         let is_safe_to_cancel =
             !has_writes_with_pop && long_poll.as_ref().is_some_and(|pop| !pop.auto_ack);
-        let deadline = long_poll
-            .and_then(|pop| pop.wait_ms)
-            .map(|wait_ms| now.after_ms(wait_ms));
+        let deadline = long_poll.and_then(|pop| pop.wait_ms).map(|wait_ms| now.after_ms(wait_ms));
         for (id, (target, payload, decoded)) in (first_id..).zip(parts) {
             self.peers.submit(
                 OwnerRequest {
@@ -373,9 +350,7 @@ impl RequestHandler {
         let Some((first_id, relay)) = self.relays.borrow_mut().remove(request_id) else {
             return;
         };
-        relay
-            .unfinished_parts(first_id)
-            .for_each(|id| self.cancel_part(id));
+        relay.unfinished_parts(first_id).for_each(|id| self.cancel_part(id));
         self.responder().requeue(relay.delivery);
     }
 
@@ -413,10 +388,7 @@ impl RequestHandler {
         let waiting = Vec::from_iter(self.relays.borrow().pending.iter().filter_map(pop_part));
         for id in waiting {
             self.cancel_part(id);
-            self.fail_part(
-                id,
-                PeerError::OutcomeUnknown("this broker is stopping".into()),
-            );
+            self.fail_part(id, PeerError::OutcomeUnknown("this broker is stopping".into()));
         }
     }
 }
@@ -431,11 +403,7 @@ impl OwnerHost for ClusterHost {
     }
 
     fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded) {
-        self.execute(
-            RequestId::part(self.handler().core_id, id),
-            request,
-            decoded,
-        );
+        self.execute(RequestId::part(self.handler().core_id, id), request, decoded);
     }
 
     fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>) {

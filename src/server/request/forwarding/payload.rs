@@ -72,17 +72,11 @@ mod tests {
 
     #[test]
     fn only_complete_payloads_decode() {
-        let mut request = Request::for_test(
-            "/api/v1/pop/queue/{queue}",
-            "/api/v1/pop/queue/q?batch=2",
-            "",
-        );
+        let mut request =
+            Request::for_test("/api/v1/pop/queue/{queue}", "/api/v1/pop/queue/q?batch=2", "");
         request.principal = Principal::new(Access::Write, Some("alice".into()));
         let payload = encode(router::GET, &request);
-        assert_eq!(
-            format!("{:?}", decode(&payload).unwrap().1),
-            format!("{request:?}")
-        );
+        assert_eq!(format!("{:?}", decode(&payload).unwrap().1), format!("{request:?}"));
         assert!((0..payload.len()).all(|length| decode(&payload[..length]).is_none()));
     }
 }

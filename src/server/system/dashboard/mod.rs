@@ -33,9 +33,7 @@ static ASSETS: &[Asset] = assets! {
 
 /// `GET /` and `GET /dashboard/{*file}`.
 pub(crate) fn find(request: &Request<'_>) -> Result<&'static Asset, ApiError> {
-    let name = request
-        .optional_param("*file")?
-        .unwrap_or("index.html".into());
+    let name = request.optional_param("*file")?.unwrap_or("index.html".into());
     ASSETS
         .iter()
         .find(|asset| asset.name == name)

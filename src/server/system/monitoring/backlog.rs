@@ -72,9 +72,7 @@ impl TopQueues {
     }
 
     pub(super) fn named(&self) -> impl Iterator<Item = (&TenantId, &String, &Backlog)> {
-        self.named
-            .iter()
-            .map(|((_, tenant, name), backlog)| (tenant, name, backlog))
+        self.named.iter().map(|((_, tenant, name), backlog)| (tenant, name, backlog))
     }
 }
 
@@ -91,14 +89,11 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
             _ => None,
         };
         // This also connects, which must not lengthen the pause.
-        sample.oldest_transaction = database
-            .as_mut()
-            .and_then(|database| database.oldest_transaction().ok());
+        sample.oldest_transaction =
+            database.as_mut().and_then(|database| database.oldest_transaction().ok());
         let started = Instant::now();
         sample.ephemeral = is_scraped.then(|| sample_ephemeral(&sources.registry));
-        if let Some(database) = database
-            .as_mut()
-            .filter(|_| sample.oldest_transaction.is_some())
+        if let Some(database) = database.as_mut().filter(|_| sample.oldest_transaction.is_some())
             && let Err(error) = sample_durable(database, &sources.status, &mut sample)
         {
             tracing::warn!("cannot sample the queue metrics: {error}");
@@ -118,26 +113,11 @@ fn sample_ephemeral(registry: &QueueRegistry) -> TopQueues {
                 let depth = queue.length();
                 let is_named =
                     depth >= IMPLICIT_DEPTH_MIN || queue.configuration().tier == Tier::Declared;
-                let name = if is_named {
-                    &**queue.name()
-                } else {
-                    OTHER_QUEUES
-                };
+                let name = if is_named { &**queue.name() } else { OTHER_QUEUES };
                 // A message is stored until the slowest group has consumed it.
-                queues.add(
-                    tenant,
-                    name,
-                    Backlog {
-                        depth,
-                        lag: depth,
-                        ..Backlog::default()
-                    },
-                );
+                queues.add(tenant, name, Backlog { depth, lag: depth, ..Backlog::default() });
             }
-            after = page
-                .last()
-                .filter(|_| more)
-                .map(|last| Arc::clone(last.name()));
+            after = page.last().filter(|_| more).map(|last| Arc::clone(last.name()));
         }
     }
     queues
@@ -149,15 +129,12 @@ fn sample_durable(
     sample: &mut Sample,
 ) -> QueryResult<()> {
     let mut queues = TopQueues::default();
-    for log_group in status
-        .log_groups()
-        .all()
-        .filter(|&group| status.engines[group].term().is_some())
+    for log_group in
+        status.log_groups().all().filter(|&group| status.engines[group].term().is_some())
     {
         sample.timer_lag = sample.timer_lag.max(Some(database.timer_lag(log_group)?));
-        database.visit_queues(log_group, |tenant, name, backlog| {
-            queues.add(tenant, name, backlog)
-        })?;
+        database
+            .visit_queues(log_group, |tenant, name, backlog| queues.add(tenant, name, backlog))?;
     }
     sample.durable = Some(queues);
     Ok(())

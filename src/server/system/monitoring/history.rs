@@ -66,12 +66,7 @@ impl Reading {
             errors: totals.rejected,
             ephemeral: [totals.pushed, totals.popped, totals.acked],
             durable: sources.status.totals().messages.by_verb(),
-            core_time: sources
-                .metrics
-                .cores()
-                .iter()
-                .map(|core| core.cpu_time())
-                .collect(),
+            core_time: sources.metrics.cores().iter().map(|core| core.cpu_time()).collect(),
         }
     }
 }
@@ -84,10 +79,7 @@ struct OpenBucket {
 
 impl OpenBucket {
     fn new(start: &Reading) -> OpenBucket {
-        OpenBucket {
-            start: start.clone(),
-            latencies: Latencies::default(),
-        }
+        OpenBucket { start: start.clone(), latencies: Latencies::default() }
     }
 
     fn load_until(&self, end: &Reading, sources: &Sources) -> BrokerLoad {
@@ -112,12 +104,7 @@ impl OpenBucket {
             ephemeral: rates(start.ephemeral, end.ephemeral),
             durable: rates(start.durable, end.durable),
             latency_ms: (!latencies.is_empty()).then_some(Percentiles { p50, p90, p99, max }),
-            core_load: start
-                .core_time
-                .iter()
-                .zip(&end.core_time)
-                .map(load)
-                .collect(),
+            core_load: start.core_time.iter().zip(&end.core_time).map(load).collect(),
             connections: sources.metrics.totals().connections,
             resident_bytes: ProcessStats::read().resident_bytes,
             ephemeral_bytes: sources.registry.broker().used(),
@@ -131,9 +118,7 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
     let mut buckets = Interval::ALL.map(|interval| (interval, OpenBucket::new(&start)));
     loop {
         let second_us = Interval::Second.width_us();
-        std::thread::sleep(Duration::from_micros(
-            (second_us - unix_now_us() % second_us) as u64,
-        ));
+        std::thread::sleep(Duration::from_micros((second_us - unix_now_us() % second_us) as u64));
         let (now, mut latencies) = (Reading::take(sources), Latencies::default());
         for core in sources.metrics.cores() {
             latencies.0 += core.responses.take_latencies().0;
@@ -177,18 +162,12 @@ pub(crate) fn system_metrics(
     let history = lock(&broker.monitor.history);
     let time_series = Vec::from_iter(window.starts_us().filter_map(|start_us| {
         let values = history.get(window.interval, start_us)?.clone();
-        Some(Point {
-            timestamp: Timestamp(start_us),
-            values,
-        })
+        Some(Point { timestamp: Timestamp(start_us), values })
     }));
     drop(history);
     let response = SystemMetrics {
         header: SeriesHeader::new(window, time_series.len()),
-        replicas: [Replica {
-            id: &broker.cluster.incarnation,
-            time_series,
-        }],
+        replicas: [Replica { id: &broker.cluster.incarnation, time_series }],
     };
     Ok(LocalResponse::json(JsonResponse::ok(&response).body))
 }

@@ -30,14 +30,7 @@ enum QueueLabels {
 /// `GET /metrics/prometheus`. It needs no token, so it names queues only if anyone can list them.
 pub(crate) fn public(broker: &BrokerView<'_>, _: &Request<'_>) -> Result<LocalResponse, ApiError> {
     let is_open = !broker.has_tenancy && !broker.has_authentication;
-    Ok(render(
-        broker,
-        if is_open {
-            QueueLabels::Queue
-        } else {
-            QueueLabels::Hidden
-        },
-    ))
+    Ok(render(broker, if is_open { QueueLabels::Queue } else { QueueLabels::Hidden }))
 }
 
 /// `GET /api/v1/system/metrics`: like [`public`], but always names tenants and queues.
@@ -46,14 +39,7 @@ pub(crate) fn detailed(
     _: &Request<'_>,
 ) -> Result<LocalResponse, ApiError> {
     let tenancy = broker.has_tenancy;
-    Ok(render(
-        broker,
-        if tenancy {
-            QueueLabels::TenantAndQueue
-        } else {
-            QueueLabels::Queue
-        },
-    ))
+    Ok(render(broker, if tenancy { QueueLabels::TenantAndQueue } else { QueueLabels::Queue }))
 }
 
 fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
@@ -69,29 +55,18 @@ fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     cores(&mut out, broker.metrics);
     buffers(&mut out, broker.budgets);
     process(&mut out, broker.metrics, &totals);
-    LocalResponse {
-        content_type: OPENMETRICS,
-        body: out.into_text().into(),
-    }
+    LocalResponse { content_type: OPENMETRICS, body: out.into_text().into() }
 }
 
 fn requests(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
     let metrics = broker.metrics;
-    out.counter("queen_requests", "HTTP requests received")
-        .value(totals.requests);
-    out.counter(
-        "queen_requests_rejected",
-        "Responses with a 4xx or 5xx status",
-    )
-    .value(totals.rejected);
+    out.counter("queen_requests", "HTTP requests received").value(totals.requests);
+    out.counter("queen_requests_rejected", "Responses with a 4xx or 5xx status")
+        .value(totals.rejected);
     let routes = (broker.route_labels)().into_iter();
     let routes = routes.chain([(RequestTag::UNMATCHED.route, "other", "other")]);
-    let per_core = |index| {
-        metrics
-            .cores()
-            .iter()
-            .filter_map(move |core| core.responses.route(index))
-    };
+    let per_core =
+        |index| metrics.cores().iter().filter_map(move |core| core.responses.route(index));
 
     let family = out.counter("queen_http_responses", "Responses by route and status");
     for (index, method, route) in routes.clone() {
@@ -100,10 +75,7 @@ fn requests(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
             *counts.entry(status).or_default() += count;
         }
         for (status, count) in counts {
-            family.series(
-                &[("method", &method), ("route", &route), ("status", &status)],
-                count,
-            );
+            family.series(&[("method", &method), ("route", &route), ("status", &status)], count);
         }
     }
     let family = out.histogram(
@@ -119,19 +91,11 @@ fn requests(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
 }
 
 fn long_polls(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals, naming: QueueLabels) {
-    let family = out.gauge(
-        "queen_parked_long_polls",
-        "Long polls waiting for a message",
-    );
+    let family = out.gauge("queen_parked_long_polls", "Long polls waiting for a message");
     let mut others = totals.parked;
     if naming == QueueLabels::Queue {
-        let declared = broker
-            .registry
-            .declared(TenantId::DEFAULT, QUEUE_SERIES_MAX);
-        for queue in declared
-            .iter()
-            .filter(|queue| &**queue.name() != OTHER_QUEUES)
-        {
+        let declared = broker.registry.declared(TenantId::DEFAULT, QUEUE_SERIES_MAX);
+        for queue in declared.iter().filter(|queue| &**queue.name() != OTHER_QUEUES) {
             let waiters = queue.waiters();
             family.series(&[("queue", &format!("eph:{}", queue.name()))], waiters);
             // The values are not read atomically, so their sum may exceed the total.
@@ -152,23 +116,13 @@ fn ephemeral(out: &mut Exposition, broker: &BrokerView<'_>, totals: &Totals) {
         .series(&[("cause", &"bounds")], totals.dropped_bounds)
         .series(&[("cause", &"ttl")], totals.dropped_ttl)
         .series(&[("cause", &"retry")], totals.dropped_retry);
-    out.counter(
-        "queen_ephemeral_forwarded",
-        "Requests forwarded to the owning broker",
-    )
-    .value(totals.forwarded);
-    out.counter(
-        "queen_ephemeral_wipes",
-        "Partitions emptied because they moved to another broker",
-    )
-    .value(broker.registry.wiped_partitions());
-    out.gauge("queen_ephemeral_bytes", "Payload bytes in memory")
-        .value(registry.broker().used());
-    out.gauge(
-        "queen_ephemeral_overhead_bytes",
-        "Estimated memory use, excluding payloads",
-    )
-    .value(registry.overhead().used_bytes());
+    out.counter("queen_ephemeral_forwarded", "Requests forwarded to the owning broker")
+        .value(totals.forwarded);
+    out.counter("queen_ephemeral_wipes", "Partitions emptied because they moved to another broker")
+        .value(broker.registry.wiped_partitions());
+    out.gauge("queen_ephemeral_bytes", "Payload bytes in memory").value(registry.broker().used());
+    out.gauge("queen_ephemeral_overhead_bytes", "Estimated memory use, excluding payloads")
+        .value(registry.overhead().used_bytes());
     out.gauge("queen_ephemeral_limit_bytes", "Limit on payload bytes")
         .value(registry.config().broker_bytes);
     out.gauge("queen_ephemeral_queues", "Declared and implicit queues")
@@ -199,55 +153,35 @@ fn durable(out: &mut Exposition, status: &Status) {
         .value(u64::from(state.database == Database::Connected));
     out.gauge("queen_degraded", "1 while the database is unusable")
         .value(u64::from(state.is_degraded()));
-    out.counter("queen_durable_pushed", "Messages stored")
-        .value(totals.messages.pushed);
-    out.counter("queen_durable_popped", "Messages delivered")
-        .value(totals.messages.popped);
+    out.counter("queen_durable_pushed", "Messages stored").value(totals.messages.pushed);
+    out.counter("queen_durable_popped", "Messages delivered").value(totals.messages.popped);
     out.counter("queen_durable_settled", "Messages that a cursor has passed")
         .value(totals.messages.settled);
-    out.gauge("queen_durable_spooled", "Messages in the disk spool")
-        .value(status.spooled().0);
-    out.counter("queen_engine_sessions", "Database sessions opened")
-        .value(totals.sessions);
-    out.counter("queen_catalog_transactions", "Catalog commits")
-        .value(totals.transactions);
-    out.counter("queen_catalog_changes", "Changes in catalog commits")
-        .value(totals.changes);
+    out.gauge("queen_durable_spooled", "Messages in the disk spool").value(status.spooled().0);
+    out.counter("queen_engine_sessions", "Database sessions opened").value(totals.sessions);
+    out.counter("queen_catalog_transactions", "Catalog commits").value(totals.transactions);
+    out.counter("queen_catalog_changes", "Changes in catalog commits").value(totals.changes);
 }
 
 fn engines(out: &mut Exposition, status: &Status) {
     let engines = || status.engines.iter();
     let sizes = Distribution::of_counts(engines().map(|engine| &engine.batch_requests));
-    out.counter("queen_engine_transactions", "Batches committed")
-        .value(sizes.count());
-    out.histogram("queen_engine_batch_requests", "Requests per batch")
-        .value(sizes);
+    out.counter("queen_engine_transactions", "Batches committed").value(sizes.count());
+    out.histogram("queen_engine_batch_requests", "Requests per batch").value(sizes);
     out.histogram("queen_engine_commit_duration_seconds", "Time per commit")
-        .value(Distribution::of_durations(
-            engines().map(|engine| &engine.commit_us),
-        ));
+        .value(Distribution::of_durations(engines().map(|engine| &engine.commit_us)));
     out.counter("queen_leader_changes", "Terms started by this broker")
-        .value(
-            engines()
-                .map(|engine| engine.terms_started.get())
-                .sum::<u64>(),
-        );
+        .value(engines().map(|engine| engine.terms_started.get()).sum::<u64>());
     let family = out.gauge("queen_leader", "1 while this broker leads the log group");
     if status.get().database != Database::Off {
         for (log_group, engine) in engines().enumerate() {
-            family.series(
-                &[("log_group", &log_group)],
-                u64::from(engine.term().is_some()),
-            );
+            family.series(&[("log_group", &log_group)], u64::from(engine.term().is_some()));
         }
     }
 }
 
 fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
-    let all = [
-        ("durable", &sample.durable),
-        ("ephemeral", &sample.ephemeral),
-    ];
+    let all = [("durable", &sample.durable), ("ephemeral", &sample.ephemeral)];
     let durable = &all[..1];
     let family = out.gauge("queen_queue_depth", "Stored messages");
     add_queues(family, &all, naming, |queue| queue.depth);
@@ -287,11 +221,7 @@ fn add_queues<V: Into<Value>>(
                 QueueLabels::TenantAndQueue => family.series(labels, read(backlog)),
             };
         }
-        let rest = if naming == QueueLabels::Hidden {
-            &queues.total
-        } else {
-            &queues.others
-        };
+        let rest = if naming == QueueLabels::Hidden { &queues.total } else { &queues.others };
         family.series(&[("class", class), ("queue", &OTHER_QUEUES)], read(rest));
     }
 }
@@ -323,47 +253,29 @@ fn cores(out: &mut Exposition, metrics: &MetricsRegistry) {
     for (number, core) in cores() {
         family.series(&[("core", &number)], core.cpu_time());
     }
-    let family = out.gauge(
-        "queen_core_channel_frames",
-        "Frames sent but not yet received",
-    );
+    let family = out.gauge("queen_core_channel_frames", "Frames sent but not yet received");
     for (number, core) in cores() {
         for (from, sender) in cores().filter(|(from, _)| *from != number) {
-            family.series(
-                &[("core", &number), ("from", &from)],
-                sender.queued_for(core),
-            );
+            family.series(&[("core", &number), ("from", &from)], sender.queued_for(core));
         }
     }
 }
 
 fn buffers(out: &mut Exposition, budgets: &BufferBudgets) {
-    let family = out.gauge(
-        "queen_buffer_bytes",
-        "Large request bodies and unsent responses",
-    );
-    for (name, budget) in [
-        ("requests", &budgets.requests),
-        ("responses", &budgets.responses),
-    ] {
+    let family = out.gauge("queen_buffer_bytes", "Large request bodies and unsent responses");
+    for (name, budget) in [("requests", &budgets.requests), ("responses", &budgets.responses)] {
         family.series(&[("budget", &name)], budget.used_bytes() as u64);
     }
 }
 
 fn process(out: &mut Exposition, metrics: &MetricsRegistry, totals: &Totals) {
     let process = ProcessStats::read();
-    out.counter("queen_connections_accepted", "Connections accepted")
-        .value(totals.accepted);
-    out.gauge("queen_connections", "Open connections")
-        .value(totals.connections);
-    out.gauge("queen_uptime_seconds", "Time since startup")
-        .value(metrics.uptime().as_secs());
-    out.gauge("process_resident_memory_bytes", "Resident memory")
-        .value(process.resident_bytes);
+    out.counter("queen_connections_accepted", "Connections accepted").value(totals.accepted);
+    out.gauge("queen_connections", "Open connections").value(totals.connections);
+    out.gauge("queen_uptime_seconds", "Time since startup").value(metrics.uptime().as_secs());
+    out.gauge("process_resident_memory_bytes", "Resident memory").value(process.resident_bytes);
     out.counter("process_cpu_seconds", "User and system CPU time")
-        .value(Duration::from_secs_f64(
-            process.cpu_user_s + process.cpu_system_s,
-        ));
+        .value(Duration::from_secs_f64(process.cpu_user_s + process.cpu_system_s));
 }
 
 pub(crate) const PUBLIC: Doc =

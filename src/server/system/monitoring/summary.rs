@@ -89,9 +89,7 @@ fn summary(broker: &BrokerView<'_>) -> JsonResponse {
             dropped: totals.dropped_bounds + totals.dropped_ttl + totals.dropped_retry,
             held_bytes: broker.registry.broker().used(),
         },
-        memory: MemoryMetrics {
-            rss: process.resident_bytes,
-        },
+        memory: MemoryMetrics { rss: process.resident_bytes },
         cpu: CpuMetrics {
             user: (process.cpu_user_s * 1e6) as u64,
             system: (process.cpu_system_s * 1e6) as u64,

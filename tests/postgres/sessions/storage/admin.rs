@@ -18,17 +18,10 @@ fn run(storage: &mut Storage, tenant: TenantId, command: Result<Command, ApiErro
     let Ok(Command::Admin(op)) = command else {
         panic!("not an admin operation: {command:?}");
     };
-    let mut context = AdminContext {
-        store: storage,
-        tenant,
-        now_us: START_US,
-        new_id: Some(1_000_000),
-    };
+    let mut context =
+        AdminContext { store: storage, tenant, now_us: START_US, new_id: Some(1_000_000) };
     let response = op.run(&mut context).unwrap();
-    (
-        response.status,
-        serde_json::from_slice(&response.body).unwrap(),
-    )
+    (response.status, serde_json::from_slice(&response.body).unwrap())
 }
 
 /// Deletes [`QUEUE`], checks the response and returns whether the queue existed.
@@ -94,20 +87,12 @@ fn seek_moves_cursors_and_revokes_leases() {
         "success": true, "consumerGroup": "workers", "queueName": QUEUE, "seekToEnd": true,
         "targetTimestamp": null, "partitionsUpdated": 2,
     });
-    assert_eq!(
-        seek(&mut fixture, TENANT, QUEUE, json!({"toEnd": true})),
-        (200, expected)
-    );
+    assert_eq!(seek(&mut fixture, TENANT, QUEUE, json!({"toEnd": true})), (200, expected));
     assert_eq!(cursor(&fixture, ids[0]), "10 10 f 0 4");
     assert_eq!(cursor(&fixture, ids[1]), "10 10 f 0 0");
     // The message at offset n was accepted n seconds after `START_US`.
     for (time_us, expected) in [(0, "0 0 f 0 4"), (START_US + 3_500_000, "4 4 f 0 4")] {
-        let (_, body) = seek(
-            &mut fixture,
-            TENANT,
-            QUEUE,
-            json!({"timestamp": time(time_us)}),
-        );
+        let (_, body) = seek(&mut fixture, TENANT, QUEUE, json!({"timestamp": time(time_us)}));
         assert_eq!(body["targetTimestamp"], time(time_us));
         assert_eq!(body["seekToEnd"], false);
         assert_eq!(body["partitionsUpdated"], 2);
@@ -132,13 +117,8 @@ fn seek_clamps_to_retained_messages() {
     let (mut fixture, ids) = Fixture::with_partitions(1);
     fixture.append(ids[0], 5);
     fixture.append(ids[0], 5);
-    fixture
-        .database
-        .run("DELETE FROM queen.durable_segment WHERE base_offset = 0");
-    assert_eq!(
-        seek(&mut fixture, TENANT, QUEUE, json!({"offset": 1})).0,
-        200
-    );
+    fixture.database.run("DELETE FROM queen.durable_segment WHERE base_offset = 0");
+    assert_eq!(seek(&mut fixture, TENANT, QUEUE, json!({"offset": 1})).0, 200);
     assert_eq!(cursor(&fixture, ids[0]), "5 5 f 0 0");
 }
 
@@ -163,10 +143,7 @@ fn seek_registers_group_only_on_match() {
     let (mut fixture, _) = Fixture::with_partitions(1);
     assert_not_found(&mut fixture, OTHER_TENANT, QUEUE);
     assert_not_found(&mut fixture, TENANT, &unknown_partition);
-    assert_eq!(
-        seek(&mut fixture, TENANT, QUEUE, json!({"toEnd": true})).0,
-        200
-    );
+    assert_eq!(seek(&mut fixture, TENANT, QUEUE, json!({"toEnd": true})).0, 200);
     assert_eq!(fixture.database.value(groups), "1");
 }
 
@@ -177,10 +154,7 @@ fn delete_group(
     queue: Option<&str>,
     unregister: bool,
 ) -> i64 {
-    let target = format!(
-        "workers/{}?deleteMetadata={unregister}",
-        queue.unwrap_or("")
-    );
+    let target = format!("workers/{}?deleteMetadata={unregister}", queue.unwrap_or(""));
     let request = Request::for_test("{group}/{queue}", &target, "");
     let command = match queue {
         Some(_) => groups::api::delete::delete_group_from_queue(&request),
@@ -205,21 +179,11 @@ fn deletes_group_from_one_or_all_queues() {
         let (mut fixture, ids) = with_active_group(2, StartPosition::New);
         fixture.register("other", "workers", StartPosition::All);
         fixture.register(QUEUE, "others", StartPosition::All);
-        assert_eq!(
-            delete_group(&mut fixture, OTHER_TENANT, only_queue, true),
-            0
-        );
+        assert_eq!(delete_group(&mut fixture, OTHER_TENANT, only_queue, true), 0);
         assert_eq!(delete_group(&mut fixture, TENANT, only_queue, true), 2);
         let other = fixture.load_queue("other");
         assert_eq!(other.groups.len(), usize::from(only_queue.is_some()));
-        assert!(
-            fixture
-                .load_queue(QUEUE)
-                .groups
-                .iter()
-                .map(|(_, name)| &**name)
-                .eq(["others"])
-        );
+        assert!(fixture.load_queue(QUEUE).groups.iter().map(|(_, name)| &**name).eq(["others"]));
         assert_eq!(fixture.partition(ids[0]).cursors, []);
         assert_eq!(delete_group(&mut fixture, TENANT, only_queue, true), 0);
         assert!(sweep(&mut fixture.storage, 1_000) > 0);
@@ -240,11 +204,7 @@ fn reset_returns_to_start_position() {
 
         assert_eq!(delete_group(&mut fixture, TENANT, None, false), 1);
         let expected = format!("{offset} {offset} f 0 0");
-        assert_eq!(
-            cursor(&fixture, ids[0]),
-            expected,
-            "{start:?}, before {before}"
-        );
+        assert_eq!(cursor(&fixture, ids[0]), expected, "{start:?}, before {before}");
     }
 }
 
@@ -272,9 +232,7 @@ fn subscription_takes_effect_on_reset() {
 fn with_dead_letters(count: i64) -> (Fixture, i64, i64) {
     let (mut fixture, ids) = Fixture::with_partitions(1);
     fixture.append(ids[0], 10);
-    let queue_id = fixture
-        .database
-        .value("SELECT id::text FROM queen.durable_queue");
+    let queue_id = fixture.database.value("SELECT id::text FROM queen.durable_queue");
     let queue_id: i64 = queue_id.parse().expect("an id");
     let mut batch = WriteSet::default();
     for offset in 0..count {
@@ -296,32 +254,21 @@ fn address(partition_id: i64, offset: i64) -> MessageAddress {
 }
 
 fn by_id(id: i64) -> Replay {
-    Replay::ById {
-        raw_id: "".into(),
-        id: Some(id),
-        queue: None,
-        partition: None,
-    }
+    Replay::ById { raw_id: "".into(), id: Some(id), queue: None, partition: None }
 }
 
 /// Creates six dead letters, two of them for the message at offset 3.
 fn with_repeated_dead_letter() -> (Fixture, i64) {
     let (mut fixture, queue_id, partition_id) = with_dead_letters(5);
     let twice = dead_letter(queue_id, partition_id, 3);
-    fixture.commit(&WriteSet {
-        dead_letters: vec![twice],
-        ..WriteSet::default()
-    });
+    fixture.commit(&WriteSet { dead_letters: vec![twice], ..WriteSet::default() });
     (fixture, partition_id)
 }
 
 /// Loads the selected dead letters and checks that another tenant cannot see them.
 fn find_all(fixture: &mut Fixture, selector: &Replay) -> Vec<StoredDeadLetter> {
     let found = fixture.storage.find_dead_letters(TENANT, selector).unwrap();
-    let others = fixture
-        .storage
-        .find_dead_letters(OTHER_TENANT, selector)
-        .unwrap();
+    let others = fixture.storage.find_dead_letters(OTHER_TENANT, selector).unwrap();
     assert!(others.rows.is_empty());
     assert!(!found.more);
     found.rows
@@ -333,10 +280,7 @@ fn dead_letters_are_found_by_id_and_address() {
     let mut find = |selector: &Replay| find_all(&mut fixture, selector);
     let newest = find(&Replay::Newest(address(partition_id, 3)));
     assert_eq!((newest.len(), &*newest[0].group), (1, "workers"));
-    assert_eq!(
-        (&*newest[0].queue, &*newest[0].partition),
-        (QUEUE, "partition 0")
-    );
+    assert_eq!((&*newest[0].queue, &*newest[0].partition), (QUEUE, "partition 0"));
     let record = records(&newest[0].record).next().expect("a message");
     assert_eq!(&*record.transaction_id, b"transaction 3");
     assert_eq!(find(&by_id(newest[0].id))[0].id, newest[0].id);
@@ -351,63 +295,15 @@ fn dead_letters_are_found_by_filter() {
     let none = DeadLetterFilter::default;
     for (filter, count) in [
         (none(), 6),
+        (DeadLetterFilter { queue: Some(QUEUE.into()), ..none() }, 6),
+        (DeadLetterFilter { queue: Some("x".into()), ..none() }, 0),
+        (DeadLetterFilter { group: Some("others".into()), ..none() }, 2),
+        (DeadLetterFilter { partition: Some("partition 0".into()), ..none() }, 6),
+        (DeadLetterFilter { partition: Some("x".into()), queue: Some(QUEUE.into()), ..none() }, 0),
+        (DeadLetterFilter { from_us: Some(START_US + 2), ..none() }, 3),
+        (DeadLetterFilter { last_us: Some(START_US + 1), queue: Some(QUEUE.into()), ..none() }, 3),
         (
-            DeadLetterFilter {
-                queue: Some(QUEUE.into()),
-                ..none()
-            },
-            6,
-        ),
-        (
-            DeadLetterFilter {
-                queue: Some("x".into()),
-                ..none()
-            },
-            0,
-        ),
-        (
-            DeadLetterFilter {
-                group: Some("others".into()),
-                ..none()
-            },
-            2,
-        ),
-        (
-            DeadLetterFilter {
-                partition: Some("partition 0".into()),
-                ..none()
-            },
-            6,
-        ),
-        (
-            DeadLetterFilter {
-                partition: Some("x".into()),
-                queue: Some(QUEUE.into()),
-                ..none()
-            },
-            0,
-        ),
-        (
-            DeadLetterFilter {
-                from_us: Some(START_US + 2),
-                ..none()
-            },
-            3,
-        ),
-        (
-            DeadLetterFilter {
-                last_us: Some(START_US + 1),
-                queue: Some(QUEUE.into()),
-                ..none()
-            },
-            3,
-        ),
-        (
-            DeadLetterFilter {
-                from_us: Some(START_US + 1),
-                last_us: Some(START_US + 1),
-                ..none()
-            },
+            DeadLetterFilter { from_us: Some(START_US + 1), last_us: Some(START_US + 1), ..none() },
             1,
         ),
     ] {
@@ -441,22 +337,14 @@ fn deletes_dead_letters_of_message() {
 #[test]
 fn bulk_operations_are_limited() {
     let (mut fixture, queue_id, partition_id) = with_dead_letters(1_002);
-    let filter = DeadLetterFilter {
-        queue: Some(QUEUE.into()),
-        ..DeadLetterFilter::default()
-    };
-    let found = fixture
-        .storage
-        .find_dead_letters(TENANT, &Replay::Matching(filter.clone()))
-        .unwrap();
+    let filter = DeadLetterFilter { queue: Some(QUEUE.into()), ..DeadLetterFilter::default() };
+    let found =
+        fixture.storage.find_dead_letters(TENANT, &Replay::Matching(filter.clone())).unwrap();
     assert_eq!((found.rows.len(), found.more), (1_000, true));
     let body = json!({"queue": QUEUE}).to_string();
-    for (tenant, deleted, more) in [
-        (OTHER_TENANT, 0, false),
-        (TENANT, 1_000, true),
-        (TENANT, 2, false),
-        (TENANT, 0, false),
-    ] {
+    for (tenant, deleted, more) in
+        [(OTHER_TENANT, 0, false), (TENANT, 1_000, true), (TENANT, 2, false), (TENANT, 0, false)]
+    {
         let command = dlq::api::delete::purge(&Request::for_test("/", "/", &body));
         let expected = json!({"success": true, "deleted": deleted, "more": more});
         assert_eq!(run(&mut fixture.storage, tenant, command), (200, expected));
@@ -469,9 +357,7 @@ fn bulk_operations_are_limited() {
         ..WriteSet::default()
     });
     fixture.overwrite("dead_letter", "record", &vec![0; 9 << 20]);
-    let found = fixture
-        .storage
-        .find_dead_letters(TENANT, &Replay::Matching(filter.clone()));
+    let found = fixture.storage.find_dead_letters(TENANT, &Replay::Matching(filter.clone()));
     let found = found.unwrap();
     assert_eq!((found.rows.len(), found.more), (1, true));
 }
@@ -502,9 +388,7 @@ fn queue_deletion_removes_traces_and_dead_letters() {
     }
     assert!(delete_queue(&mut fixture.storage));
     let all = DeadLetterFilter::default();
-    let found = fixture
-        .storage
-        .find_dead_letters(TENANT, &Replay::Matching(all.clone()));
+    let found = fixture.storage.find_dead_letters(TENANT, &Replay::Matching(all.clone()));
     assert!(found.unwrap().rows.is_empty());
     // Re-creating the queue must not stop the sweep of the old rows.
     let id = fixture.id();

@@ -3,11 +3,8 @@
 use super::*;
 
 fn every_kind_of_row() -> WriteSet {
-    let row = QueueRow {
-        namespace: "n".into(),
-        options: QueueOptions::implicit(),
-        ..queue(10, "new")
-    };
+    let row =
+        QueueRow { namespace: "n".into(), options: QueueOptions::implicit(), ..queue(10, "new") };
     WriteSet {
         queues: [(10, row)].into(),
         partitions: vec![partition(11, 10, "p")],
@@ -35,15 +32,9 @@ fn rows_are_loaded_as_written() {
     fixture.commit(&every_kind_of_row());
     let load = fixture.load_queue("new");
     assert_eq!(load.queue.unwrap().options, QueueOptions::implicit());
-    assert_eq!(
-        (load.groups, load.has_partitions),
-        (vec![(12, "g".into())], true)
-    );
+    assert_eq!((load.groups, load.has_partitions), (vec![(12, "g".into())], true));
     let row = fixture.partition(11);
-    assert_eq!(
-        (row.first_offset, row.next_offset, row.written_us),
-        (0, 10, record(9).created_us)
-    );
+    assert_eq!((row.first_offset, row.next_offset, row.written_us), (0, 10, record(9).created_us));
     assert_eq!(row.cursors, [(12, LEASED)]);
     assert_eq!(
         fixture
@@ -59,12 +50,7 @@ fn rows_are_loaded_as_written() {
         [Uuid::max(), Uuid::nil()].map(|id| fixture.storage.spool_position(id)),
         [Ok(9), Ok(0)]
     );
-    assert_eq!(
-        fixture
-            .database
-            .value("SELECT error FROM queen.dead_letter"),
-        "failed\u{fffd}"
-    );
+    assert_eq!(fixture.database.value("SELECT error FROM queen.dead_letter"), "failed\u{fffd}");
 
     fixture.commit(&WriteSet {
         replayed_dead_letters: vec![1],
@@ -84,10 +70,7 @@ fn one_rejected_row_rolls_back_the_batch() {
     writes.segments.push(segment(11, 5, 1));
     assert!(matches!(
         fixture.storage.commit(&writes),
-        Err(DbError::Statement {
-            retryable: false,
-            ..
-        })
+        Err(DbError::Statement { retryable: false, .. })
     ));
     assert_eq!(fixture.counts(), "1 0 0 0 0");
     fixture.commit(&every_kind_of_row());

@@ -5,11 +5,7 @@ use queen_durable::types::DueKind;
 use super::*;
 
 const HOUR_US: i64 = 3_600_000_000;
-const SCAN: DueScan = DueScan {
-    from_us: START_US,
-    now_us: START_US + 10,
-    rows_max: 512,
-};
+const SCAN: DueScan = DueScan { from_us: START_US, now_us: START_US + 10, rows_max: 512 };
 
 /// Stores a timer, a key and a check for each `due_us` that a query returns.
 fn insert(database: &Database, due_us: &str) {
@@ -76,9 +72,7 @@ fn scans_skip_the_index_entries_of_deleted_rows() {
         assert!((1..10).contains(&blocks), "{blocks} blocks");
     }
     let (page, blocks) = count_blocks(storage, "expiry_check", |storage| {
-        storage
-            .find_due_checks(DueKind::ExpiredMessages, SCAN)
-            .unwrap()
+        storage.find_due_checks(DueKind::ExpiredMessages, SCAN).unwrap()
     });
     assert_eq!(page.rows.len(), 1);
     assert!((1..20).contains(&blocks), "{blocks} blocks");
@@ -87,13 +81,8 @@ fn scans_skip_the_index_entries_of_deleted_rows() {
 #[test]
 fn page_of_timers_is_limited_in_decompressed_bytes() {
     let (mut fixture, _) = Fixture::with_partitions(0);
-    insert(
-        &fixture.database,
-        &format!("SELECT {START_US} + generate_series(0, 9)"),
-    );
-    fixture
-        .database
-        .run("UPDATE queen.timer SET zstd = true, payload_bytes = 1 << 20");
+    insert(&fixture.database, &format!("SELECT {START_US} + generate_series(0, 9)"));
+    fixture.database.run("UPDATE queen.timer SET zstd = true, payload_bytes = 1 << 20");
     let page = fixture.storage.find_due_timers(SCAN, &[]).unwrap();
     assert_eq!((page.rows.len(), page.next_due_us), (4, START_US + 4));
 }

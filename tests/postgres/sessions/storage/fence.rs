@@ -21,9 +21,7 @@ fn barrier_fences_every_connection_of_earlier_terms() {
             assert_eq!(fixture.storage.commit(&writes), Err(DbError::Fenced));
         }
         assert_eq!(
-            worker
-                .write("DELETE FROM queen.durable_partition", &[])
-                .err(),
+            worker.write("DELETE FROM queen.durable_partition", &[]).err(),
             Some(DbError::Fenced)
         );
         assert_eq!(fixture.worker().err(), Some(DbError::Fenced));
@@ -50,24 +48,16 @@ fn engine_time_continues_after_the_server_clock_is_set_back() {
     let (mut fixture, _) = Fixture::with_partitions(0);
     let server_us = fixture.database.value("SELECT queen.unix_us(now())");
     let engine_us = server_us.parse::<i64>().unwrap() + 3_600_000_000;
-    fixture.commit(&WriteSet {
-        clock_us: Some(engine_us),
-        ..WriteSet::default()
-    });
+    fixture.commit(&WriteSet { clock_us: Some(engine_us), ..WriteSet::default() });
     let elapsed_us = lead(&fixture.database, "b").1.time_us - engine_us;
-    assert!(
-        (CLOCK_CHECKPOINT_US..600_000_000).contains(&elapsed_us),
-        "{elapsed_us}"
-    );
+    assert!((CLOCK_CHECKPOINT_US..600_000_000).contains(&elapsed_us), "{elapsed_us}");
 }
 
 #[test]
 fn nothing_succeeds_without_the_standby() {
     let (mut fixture, ids) = Fixture::on(Server::dedicated().database(), 2);
     let [mut cancelled, mut reader] = [(); 2].map(|()| fixture.worker().unwrap());
-    fixture
-        .database
-        .run("ALTER SYSTEM SET synchronous_standby_names = 'absent'");
+    fixture.database.run("ALTER SYSTEM SET synchronous_standby_names = 'absent'");
     fixture.database.run("SELECT pg_reload_conf()");
     // Commits succeed until the setting takes effect, then time out.
     let timed_out =
@@ -90,20 +80,10 @@ fn nothing_succeeds_without_the_standby() {
         },
     );
     let error = commit.join().unwrap().unwrap_err();
-    assert!(
-        error.outcome_unknown() && error.to_string().contains("standby"),
-        "{error}"
-    );
+    assert!(error.outcome_unknown() && error.to_string().contains("standby"), "{error}");
 
     fixture.storage = fixture.worker().unwrap();
-    assert_eq!(
-        fixture.partition(ids[1]).next_offset,
-        1,
-        "the unreplicated row is visible"
-    );
-    assert!(
-        reader.commit(&WriteSet::default()).is_err(),
-        "no reply may depend on it"
-    );
+    assert_eq!(fixture.partition(ids[1]).next_offset, 1, "the unreplicated row is visible");
+    assert!(reader.commit(&WriteSet::default()).is_err(), "no reply may depend on it");
     assert!(fixture.storage.begin_term("a", &mut || true).is_err());
 }

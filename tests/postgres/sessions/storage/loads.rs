@@ -10,41 +10,32 @@ fn lookups_return_one_result_per_key() {
     fixture
         .database
         .run(r#"UPDATE queen.durable_queue SET options = '{"lease_s": "x"}' WHERE id = 50"#);
-    let foreign = QueueName {
-        tenant: OTHER_TENANT,
-        ..queue_name(QUEUE)
-    };
+    let foreign = QueueName { tenant: OTHER_TENANT, ..queue_name(QUEUE) };
     let loads = fixture.storage.load_queues(&[
         foreign,
         queue_name("broken"),
         queue_name("future"),
         queue_name(QUEUE),
     ]);
-    let found = loads.unwrap().into_iter().map(|load| {
-        load.ok()
-            .map(|load| (load.queue.is_some(), load.groups.len()))
-    });
-    assert_eq!(
-        Vec::from_iter(found),
-        [Some((false, 0)), None, Some((false, 1)), Some((true, 0))]
-    );
+    let found = loads
+        .unwrap()
+        .into_iter()
+        .map(|load| load.ok().map(|load| (load.queue.is_some(), load.groups.len())));
+    assert_eq!(Vec::from_iter(found), [Some((false, 0)), None, Some((false, 1)), Some((true, 0))]);
 
-    let named = |queue_id| PartitionLookup::Name {
-        queue_id,
-        name: "partition 1".into(),
-    };
+    let named = |queue_id| PartitionLookup::Name { queue_id, name: "partition 1".into() };
     let rows = fixture.storage.load_partitions(&[
         named(ids[0]),
         named(QUEUE_ID),
         PartitionLookup::Id(QUEUE_ID),
         PartitionLookup::Id(ids[0]),
     ]);
-    assert!(
-        rows.unwrap()
-            .into_iter()
-            .map(|row| row.map(|row| row.id))
-            .eq([None, Some(ids[1]), None, Some(ids[0])])
-    );
+    assert!(rows.unwrap().into_iter().map(|row| row.map(|row| row.id)).eq([
+        None,
+        Some(ids[1]),
+        None,
+        Some(ids[0])
+    ]));
     assert_eq!(
         fixture.storage.find_partition_owners(&[-1, ids[0]]),
         Ok(vec![None, Some(queue_name(QUEUE))])
@@ -64,10 +55,8 @@ fn cursors_of_many_groups_are_read_separately() {
         assert_eq!(row.cursors.len(), if count > 4 { 0 } else { count });
     }
     let unread = fixture.register(QUEUE, "unread", StartPosition::All);
-    let reads = [Some(cursors[1].0), Some(unread), None].map(|group_id| CursorRead {
-        partition_id: ids[0],
-        group_id,
-    });
+    let reads = [Some(cursors[1].0), Some(unread), None]
+        .map(|group_id| CursorRead { partition_id: ids[0], group_id });
     let mut rows = fixture.storage.load_cursors(&reads).unwrap();
     rows[2].sort_by_key(|cursor| cursor.0);
     assert_eq!(rows, [vec![cursors[1]], vec![], cursors]);
@@ -80,22 +69,11 @@ fn reads_distinguish_retention_from_missing_rows() {
     assert_eq!(fixture.base_offsets(ids[0], 15..31), [10, 20, 30]);
     let hashes = fixture
         .storage
-        .read_hashes(&[OffsetRange {
-            partition_id: ids[0],
-            start: 15,
-            end: 30,
-        }])
+        .read_hashes(&[OffsetRange { partition_id: ids[0], start: 15, end: 30 }])
         .unwrap();
-    assert!(
-        hashes[0]
-            .iter()
-            .flat_map(HashRow::entries)
-            .eq((10..30).zip(10..30))
-    );
+    assert!(hashes[0].iter().flat_map(HashRow::entries).eq((10..30).zip(10..30)));
 
-    fixture
-        .database
-        .run("DELETE FROM queen.durable_segment WHERE base_offset IN (0, 30)");
+    fixture.database.run("DELETE FROM queen.durable_segment WHERE base_offset IN (0, 30)");
     assert_eq!(fixture.partition(ids[0]).first_offset, 10);
     let loads = fixture
         .storage
@@ -115,10 +93,8 @@ fn reads_distinguish_retention_from_missing_rows() {
 fn reads_are_bounded_in_bytes_and_serve_small_ranges_first() {
     let (mut fixture, ids) = Fixture::with_partitions(2);
     (0..2).for_each(|_| fixture.append(ids[0], 1));
-    let payload = SegmentWriter::pack(&[Record {
-        payload: vec![b'1'; 20 << 20].into(),
-        ..record(0)
-    }]);
+    let payload =
+        SegmentWriter::pack(&[Record { payload: vec![b'1'; 20 << 20].into(), ..record(0) }]);
     fixture.overwrite("durable_segment", "payload", &payload);
     fixture.append(ids[1], 2);
     let reads = [ids[0], ids[1]].map(|id| SegmentRead::exact(id, 0..2));
@@ -127,10 +103,7 @@ fn reads_are_bounded_in_bytes_and_serve_small_ranges_first() {
     assert!(loads[0].segments[0].payload == payload);
     let ahead = fixture
         .storage
-        .read_segments(&reads.map(|read| SegmentRead {
-            required_end: 0,
-            ..read
-        }))
+        .read_segments(&reads.map(|read| SegmentRead { required_end: 0, ..read }))
         .unwrap();
     assert_eq!((ahead[0].segments.len(), ahead[1].segments.len()), (0, 1));
 }
@@ -139,21 +112,13 @@ fn reads_are_bounded_in_bytes_and_serve_small_ranges_first() {
 fn groups_start_where_requested() {
     let (mut fixture, ids) = Fixture::with_partitions(2);
     (0..20).for_each(|_| fixture.append(ids[0], 5));
-    fixture
-        .database
-        .run("DELETE FROM queen.durable_segment WHERE base_offset < 10");
-    let times = [0, 10, 14, 15, 57, 99, 100, 200].map(|offset| {
-        (
-            StartPosition::At(record(offset).created_us),
-            offset.clamp(10, 100),
-        )
-    });
+    fixture.database.run("DELETE FROM queen.durable_segment WHERE base_offset < 10");
+    let times = [0, 10, 14, 15, 57, 99, 100, 200]
+        .map(|offset| (StartPosition::At(record(offset).created_us), offset.clamp(10, 100)));
     for (start, offset) in times.into_iter().chain([(StartPosition::New, 100)]) {
         let group = fixture.register(QUEUE, &format!("{start:?}"), start);
-        let reads = [ids[0], ids[1]].map(|partition_id| CursorRead {
-            partition_id,
-            group_id: Some(group),
-        });
+        let reads =
+            [ids[0], ids[1]].map(|partition_id| CursorRead { partition_id, group_id: Some(group) });
         let cursors = fixture.storage.load_cursors(&reads).unwrap();
         assert_eq!(cursors[0], [(group, cursor_at(offset))], "{start:?}");
         assert_eq!(cursors[1], [], "offset 0 needs no row");
@@ -177,11 +142,7 @@ fn backlog_is_scanned_in_pages_and_counted() {
     while let Some(after) = next {
         let page = fixture
             .storage
-            .scan_backlog(&[BacklogScan {
-                queue_id: QUEUE_ID,
-                group_id,
-                after,
-            }])
+            .scan_backlog(&[BacklogScan { queue_id: QUEUE_ID, group_id, after }])
             .unwrap()
             .remove(0);
         pages.push(page.partition_ids);
@@ -208,10 +169,8 @@ fn queues_are_discovered_by_namespace_and_task() {
         (TENANT, "a", "y", "ay"),
         (OTHER_TENANT, "a", "", ""),
     ] {
-        let load = fixture
-            .storage
-            .load_discovery(&Selector::new(tenant, namespace, task, "g"))
-            .unwrap();
+        let load =
+            fixture.storage.load_discovery(&Selector::new(tenant, namespace, task, "g")).unwrap();
         assert_eq!(load.queues.join(" "), expected);
     }
 }
@@ -221,19 +180,10 @@ fn discovery_lease_is_found_in_all_queues() {
     let (mut fixture, _) = Fixture::with_partitions(0);
     let groups = [QUEUE, "other"].map(|queue| fixture.register(queue, "g", StartPosition::All));
     for (is_multi_queue, expected) in [(false, 1), (true, 2)] {
-        let id = lease_id::new_lease_id(lease_id::LeaseScope {
-            group_id: groups[0],
-            is_multi_queue,
-        });
+        let id =
+            lease_id::new_lease_id(lease_id::LeaseScope { group_id: groups[0], is_multi_queue });
         for group in groups {
-            fixture.set_cursor(
-                group,
-                70,
-                CursorState {
-                    lease_id: Some(id),
-                    ..LEASED
-                },
-            );
+            fixture.set_cursor(group, 70, CursorState { lease_id: Some(id), ..LEASED });
             fixture.set_cursor(group, 71, LEASED);
         }
         assert_eq!(fixture.storage.find_lease(id).unwrap().len(), expected);

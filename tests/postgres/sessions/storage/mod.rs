@@ -43,10 +43,7 @@ fn connect(database: &Database) -> Storage {
 fn lead(database: &Database, broker: &str) -> (Storage, TermStart) {
     let mut storage = connect(database);
     database.run(&format!("UPDATE queen.leader SET broker = '{broker}'"));
-    let start = storage
-        .begin_term(broker, &mut || true)
-        .unwrap()
-        .expect("it is elected");
+    let start = storage.begin_term(broker, &mut || true).unwrap().expect("it is elected");
     (storage, start)
 }
 
@@ -59,27 +56,14 @@ impl Fixture {
     fn on(database: Database, partitions: i64) -> (Fixture, Vec<i64>) {
         let (storage, start) = lead(&database, "a");
         let options = Arc::new(ConnectOptions::parse(&database.settings()).unwrap());
-        let term = Term {
-            log_group: 0,
-            number: start.number,
-            options,
-            rules: RULES,
-        };
-        let mut fixture = Fixture {
-            database,
-            storage,
-            term,
-            last_id: QUEUE_ID,
-        };
+        let term = Term { log_group: 0, number: start.number, options, rules: RULES };
+        let mut fixture = Fixture { database, storage, term, last_id: QUEUE_ID };
         fixture.save_queue(queue(QUEUE_ID, QUEUE));
         let partitions = Vec::from_iter(
             (0..partitions).map(|n| partition(fixture.id(), QUEUE_ID, &format!("partition {n}"))),
         );
         let ids = partitions.iter().map(|row| row.id).collect();
-        fixture.commit(&WriteSet {
-            partitions,
-            ..WriteSet::default()
-        });
+        fixture.commit(&WriteSet { partitions, ..WriteSet::default() });
         (fixture, ids)
     }
 
@@ -104,17 +88,11 @@ impl Fixture {
     /// exceed on a busy machine.
     fn overwrite(&self, table: &str, column: &str, value: &[u8]) {
         let statement = format!("UPDATE queen.{table} SET {column} = $1");
-        self.database
-            .client()
-            .execute(&statement, &[&value])
-            .unwrap();
+        self.database.client().execute(&statement, &[&value]).unwrap();
     }
 
     fn save_queue(&mut self, row: QueueRow) {
-        self.commit(&WriteSet {
-            queues: [(row.id, row)].into(),
-            ..WriteSet::default()
-        });
+        self.commit(&WriteSet { queues: [(row.id, row)].into(), ..WriteSet::default() });
     }
 
     fn append(&mut self, partition_id: i64, count: usize) {
@@ -144,19 +122,11 @@ impl Fixture {
     }
 
     fn load_queue(&mut self, name: &str) -> QueueLoad {
-        self.storage
-            .load_queues(&[queue_name(name)])
-            .unwrap()
-            .remove(0)
-            .unwrap()
+        self.storage.load_queues(&[queue_name(name)]).unwrap().remove(0).unwrap()
     }
 
     fn partition(&mut self, id: i64) -> PartitionRow {
-        self.storage
-            .load_partitions(&[PartitionLookup::Id(id)])
-            .unwrap()
-            .remove(0)
-            .unwrap()
+        self.storage.load_partitions(&[PartitionLookup::Id(id)]).unwrap().remove(0).unwrap()
     }
 
     /// The number of queues, partitions, segments, cursors and dead letters.
@@ -169,8 +139,7 @@ impl Fixture {
             "dead_letter",
         ];
         let counts = tables.map(|table| format!("(SELECT count(*) FROM queen.{table})"));
-        self.database
-            .value(&format!("SELECT concat_ws(' ', {})", counts.join(", ")))
+        self.database.value(&format!("SELECT concat_ws(' ', {})", counts.join(", ")))
     }
 
     fn base_offsets(&mut self, partition_id: i64, range: Range<i64>) -> Vec<i64> {
@@ -179,19 +148,13 @@ impl Fixture {
             .read_segments(&[SegmentRead::exact(partition_id, range)])
             .unwrap()
             .remove(0);
-        load.segments
-            .iter()
-            .map(|segment| segment.range.start)
-            .collect()
+        load.segments.iter().map(|segment| segment.range.start).collect()
     }
 }
 
 /// Returns the number of rows deleted.
 fn sweep(storage: &mut Storage, rows_max: i32) -> i32 {
-    storage
-        .write("SELECT queen.sweep_leftovers($1)", &[&rows_max])
-        .unwrap()[0]
-        .get(0)
+    storage.write("SELECT queen.sweep_leftovers($1)", &[&rows_max]).unwrap()[0].get(0)
 }
 
 /// Waits until a connection to the database is blocked on this wait event.
@@ -205,10 +168,7 @@ fn wait_for_event(database: &Database, event: &str) {
 }
 
 fn queue_name(name: &str) -> QueueName {
-    QueueName {
-        tenant: TENANT,
-        name: name.into(),
-    }
+    QueueName { tenant: TENANT, name: name.into() }
 }
 
 fn queue(id: i64, name: &str) -> QueueRow {
@@ -225,12 +185,7 @@ fn queue(id: i64, name: &str) -> QueueRow {
 }
 
 fn partition(id: i64, queue_id: i64, name: &str) -> NewPartition {
-    NewPartition {
-        id,
-        queue_id,
-        name: name.into(),
-        created_us: START_US,
-    }
+    NewPartition { id, queue_id, name: name.into(), created_us: START_US }
 }
 
 fn record(offset: i64) -> Record {
@@ -254,27 +209,17 @@ fn segment(partition_id: i64, base_offset: i64, count: usize) -> NewSegment {
         base_offset,
         count: count as i32,
         created_us: records[count - 1].created_us,
-        hashes: (base_offset..)
-            .take(count)
-            .flat_map(i64::to_le_bytes)
-            .collect(),
+        hashes: (base_offset..).take(count).flat_map(i64::to_le_bytes).collect(),
         payload: SegmentWriter::pack(&records),
     }
 }
 
 fn append(partition_id: i64, base_offset: i64, count: usize) -> WriteSet {
-    WriteSet {
-        segments: vec![segment(partition_id, base_offset, count)],
-        ..WriteSet::default()
-    }
+    WriteSet { segments: vec![segment(partition_id, base_offset, count)], ..WriteSet::default() }
 }
 
 fn cursor_at(offset: i64) -> CursorState {
-    CursorState {
-        committed: offset,
-        batch_end: offset,
-        ..CursorState::default()
-    }
+    CursorState { committed: offset, batch_end: offset, ..CursorState::default() }
 }
 
 /// A cursor in which every field is set.

@@ -48,9 +48,7 @@ fn problem(plan: &str) -> Option<String> {
             continue;
         }
         // The node's conditions follow it.
-        let own = lines[number + 1..]
-            .iter()
-            .take_while(|line| !line.contains("(cost="));
+        let own = lines[number + 1..].iter().take_while(|line| !line.contains("(cost="));
         let says = |text: &str| own.clone().any(|line| line.contains(text));
         let is_looked_up = (line.contains("Index") && says("Index Cond:"))
             || (line.contains("Tid Scan") && says("TID Cond:"));
@@ -83,10 +81,7 @@ fn check_plans(fixture: &mut Fixture, ids: &[i64], group_id: i64) {
     storage
         .commit(&WriteSet {
             segments: ids.iter().map(|&id| segment(id, end, 2)).collect(),
-            cursors: ids
-                .iter()
-                .map(|&id| ((group_id, id), cursor_at(end)))
-                .collect(),
+            cursors: ids.iter().map(|&id| ((group_id, id), cursor_at(end))).collect(),
             removed_cursors: vec![(0, 0)],
             replayed_dead_letters: vec![0],
             ..WriteSet::default()
@@ -94,30 +89,14 @@ fn check_plans(fixture: &mut Fixture, ids: &[i64], group_id: i64) {
         .unwrap();
     storage.load_queues(&[queue_name(QUEUE)]).unwrap();
     storage.find_partition_owners(ids).unwrap();
-    let reads = [Some(group_id), None].map(|group_id| CursorRead {
-        partition_id: ids[0],
-        group_id,
-    });
+    let reads =
+        [Some(group_id), None].map(|group_id| CursorRead { partition_id: ids[0], group_id });
     storage.load_cursors(&reads).unwrap();
+    storage.load_partitions(&[PartitionLookup::Id(ids[0])]).unwrap();
+    storage.read_segments(&[SegmentRead::exact(ids[0], end..end + 2)]).unwrap();
+    storage.read_hashes(&[OffsetRange { partition_id: ids[0], start: 0, end }]).unwrap();
     storage
-        .load_partitions(&[PartitionLookup::Id(ids[0])])
-        .unwrap();
-    storage
-        .read_segments(&[SegmentRead::exact(ids[0], end..end + 2)])
-        .unwrap();
-    storage
-        .read_hashes(&[OffsetRange {
-            partition_id: ids[0],
-            start: 0,
-            end,
-        }])
-        .unwrap();
-    storage
-        .scan_backlog(&[BacklogScan {
-            queue_id: QUEUE_ID,
-            group_id,
-            after: "".into(),
-        }])
+        .scan_backlog(&[BacklogScan { queue_id: QUEUE_ID, group_id, after: "".into() }])
         .unwrap();
     storage
         .find_lease(lease_id::new_lease_id(lease_id::LeaseScope {

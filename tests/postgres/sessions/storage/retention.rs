@@ -16,28 +16,17 @@ impl Fixture {
     fn aged(partitions: i64) -> (Fixture, Vec<i64>) {
         let (mut fixture, ids) = Fixture::with_partitions(partitions);
         fixture.configure(|_| {});
-        let segments = ids
-            .iter()
-            .flat_map(|&id| (0..8).map(move |offset| segment(id, offset, 1)))
-            .collect();
-        fixture.commit(&WriteSet {
-            segments,
-            ..WriteSet::default()
-        });
+        let segments =
+            ids.iter().flat_map(|&id| (0..8).map(move |offset| segment(id, offset, 1))).collect();
+        fixture.commit(&WriteSet { segments, ..WriteSet::default() });
         (fixture, ids)
     }
 
     fn configure(&mut self, change: impl FnOnce(&mut QueueOptions)) {
-        let mut options = QueueOptions {
-            retention_enabled: true,
-            retention_s: 3_600,
-            ..QueueOptions::default()
-        };
+        let mut options =
+            QueueOptions { retention_enabled: true, retention_s: 3_600, ..QueueOptions::default() };
         change(&mut options);
-        self.save_queue(QueueRow {
-            options,
-            ..queue(QUEUE_ID, QUEUE)
-        });
+        self.save_queue(QueueRow { options, ..queue(QUEUE_ID, QUEUE) });
     }
 
     /// Returns the partition ids and offsets that one step reports.
@@ -47,15 +36,8 @@ impl Fixture {
 
             None => Vec::new(),
         };
-        assert!(
-            targets
-                .iter()
-                .all(|target| (target.tenant, &*target.queue) == (TENANT, QUEUE))
-        );
-        targets
-            .iter()
-            .map(|target| (target.partition_id, target.offset))
-            .collect()
+        assert!(targets.iter().all(|target| (target.tenant, &*target.queue) == (TENANT, QUEUE)));
+        targets.iter().map(|target| (target.partition_id, target.offset)).collect()
     }
 
     fn round(&mut self, kind: ScanKind, rows_max: i32) -> Vec<Vec<(i64, i64)>> {
@@ -107,18 +89,12 @@ fn keeps_recent_messages_and_the_dedup_window() {
 fn steps_are_bounded_in_rows_and_partitions() {
     let (mut fixture, _) = Fixture::aged(5);
     fixture.register(QUEUE, "g", StartPosition::New);
-    assert_eq!(
-        fixture.round(ScanKind::Consumed, 3).len(),
-        35_usize.div_ceil(3)
-    );
+    assert_eq!(fixture.round(ScanKind::Consumed, 3).len(), 35_usize.div_ceil(3));
     assert_eq!(fixture.counts(), "1 5 5 5 0");
     // Removing a partition writes three rows.
     assert!(fixture.round(IDLE, 6).iter().map(Vec::len).eq([2, 2, 1]));
     assert!(fixture.round(IDLE, 1).iter().map(Vec::len).eq([1; 5]));
-    assert_eq!(
-        Fixture::aged(600).0.round(ScanKind::Consumed, 1_000).len(),
-        3
-    );
+    assert_eq!(Fixture::aged(600).0.round(ScanKind::Consumed, 1_000).len(), 3);
 }
 
 #[test]
@@ -126,24 +102,14 @@ fn partitions_in_use_are_not_idle() {
     let (mut fixture, ids) = Fixture::aged(6);
     let group = fixture.register(QUEUE, "g", StartPosition::New);
     fixture.scan(ScanKind::Consumed);
-    assert_eq!(
-        fixture.scan(ScanKind::Idle(Duration::from_secs(100 * u64::from(YEAR_S)))),
-        []
-    );
+    assert_eq!(fixture.scan(ScanKind::Idle(Duration::from_secs(100 * u64::from(YEAR_S)))), []);
     fixture.set_cursor(group, ids[0], cursor_at(7));
     fixture.commit(&WriteSet {
         dead_letters: vec![dead_letter(QUEUE_ID, ids[1], 0)],
         ..append(ids[2], 8, 1)
     });
     fixture.set_cursor(group, ids[2], cursor_at(9));
-    fixture.set_cursor(
-        group,
-        ids[3],
-        CursorState {
-            settled_us: 2 * START_US,
-            ..cursor_at(8)
-        },
-    );
+    fixture.set_cursor(group, ids[3], CursorState { settled_us: 2 * START_US, ..cursor_at(8) });
     admin::record_trace(&mut fixture, TENANT, ids[4]);
     assert_eq!(fixture.scan(IDLE), [(ids[5], 8)]);
     fixture.configure(|options| options.retention_enabled = false);
@@ -165,10 +131,7 @@ fn without_groups_only_expired_data_is_removed() {
                 &[&expired_before],
             )
             .unwrap();
-        assert_eq!(
-            [ScanKind::Consumed, IDLE].map(|kind| fixture.scan(kind).len()),
-            [found; 2]
-        );
+        assert_eq!([ScanKind::Consumed, IDLE].map(|kind| fixture.scan(kind).len()), [found; 2]);
     }
 }
 
@@ -192,11 +155,7 @@ fn sweep_removes_only_the_deleted_queue() {
 
     fixture.register(QUEUE, "g", StartPosition::New);
     assert!(!delete_queue(&mut fixture.storage));
-    assert_eq!(
-        fixture.load_queue(QUEUE).groups,
-        [],
-        "groups are deleted even without a queue"
-    );
+    assert_eq!(fixture.load_queue(QUEUE).groups, [], "groups are deleted even without a queue");
 }
 
 #[test]
@@ -204,9 +163,7 @@ fn concurrent_deletes_hide_nothing_from_the_sweep() {
     let (mut fixture, _) = Fixture::aged(1);
     delete_queue(&mut fixture.storage);
     let mut other = fixture.database.client();
-    other
-        .batch_execute("BEGIN; DELETE FROM queen.durable_segment WHERE base_offset < 4")
-        .unwrap();
+    other.batch_execute("BEGIN; DELETE FROM queen.durable_segment WHERE base_offset < 4").unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| sweep(&mut fixture.storage, 4));
         wait_for_event(&fixture.database, "transactionid");

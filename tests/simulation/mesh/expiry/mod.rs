@@ -20,10 +20,7 @@ fn layouts() -> [Script; 4] {
 
 fn fill(script: &mut Script, count: usize, ttl_ms: Option<u64>) {
     for _ in 0..count / 10_000 {
-        assert_eq!(
-            script.push(repeat_n((Bytes::from_static(b"x"), ttl_ms), 10_000)),
-            ""
-        );
+        assert_eq!(script.push(repeat_n((Bytes::from_static(b"x"), ttl_ms), 10_000)), "");
     }
 }
 
@@ -34,10 +31,7 @@ fn scripted_cases() {
         let (title, steps) = case.split_once('\n').unwrap();
         for (layout, mut script) in layouts().into_iter().enumerate() {
             failures.extend(
-                script
-                    .run(steps)
-                    .err()
-                    .map(|err| format!("{title}, layout {layout}: {err}")),
+                script.run(steps).err().map(|err| format!("{title}, layout {layout}: {err}")),
             );
             script.check();
         }
@@ -50,19 +44,11 @@ fn million_messages_cost_nothing_until_due_and_expire_in_bounded_steps() {
     for (options, ttl_ms) in [("{}", Some(30_000)), (r#"{"ttlMs":30000}"#, None)] {
         let mut script = Script::new(1, "Default", true);
         script.step(&format!("configure {options}"));
-        script
-            .run("push a; lease g => a; ack g a => Acked")
-            .unwrap();
+        script.run("push a; lease g => a; ack g a => Acked").unwrap();
         fill(&mut script, 1_000_000, ttl_ms);
-        assert_eq!(
-            script.sleep(29_999),
-            1,
-            "only the lease deadline causes a tick"
-        );
+        assert_eq!(script.sleep(29_999), 1, "only the lease deadline causes a tick");
         assert_eq!(script.mesh.cores[0].shard().expiry_steps(), 0);
-        script
-            .run("stored => 1000000; sleep 1000; dropped => 1000000; bytes => 0")
-            .unwrap();
+        script.run("stored => 1000000; sleep 1000; dropped => 1000000; bytes => 0").unwrap();
         assert!(script.largest_step <= EXPIRE_STEP_MAX as u64);
         assert!(script.mesh.cores[0].shard().expiry_steps() <= 1_001_000);
     }
@@ -73,14 +59,8 @@ fn requests_do_bounded_work_on_an_expired_backlog() {
     for (ttl_ms, steps) in [
         (Some(300), "push a; jump 300; pop g"),
         (Some(300), "push a; jump 300; pop g 60000"),
-        (
-            Some(300),
-            r#"configure {"maxLength":40000}; jump 300; push a; pop g"#,
-        ),
-        (
-            None,
-            r#"configure {"ttlMs":300}; jump 300; configure {}; push a; pop g"#,
-        ),
+        (Some(300), r#"configure {"maxLength":40000}; jump 300; push a; pop g"#),
+        (None, r#"configure {"ttlMs":300}; jump 300; configure {}; push a; pop g"#),
     ] {
         for mut script in layouts() {
             fill(&mut script, 40_000, ttl_ms);
@@ -101,9 +81,7 @@ fn messages_around_an_expired_range_are_delivered() {
     for mut script in layouts() {
         script.run("push a").unwrap();
         fill(&mut script, 10_000, Some(300));
-        script
-            .run("push b; sleep 400; stored => 2; pop g => a b")
-            .unwrap();
+        script.run("push b; sleep 400; stored => 2; pop g => a b").unwrap();
         script.check();
     }
 }
@@ -134,9 +112,7 @@ fn deleted_and_expired_groups_free_their_slots() {
 #[test]
 fn queue_in_use_is_checked_once_per_tick() {
     let mut script = Script::new(1, "Default", true);
-    script
-        .run(r#"configure {"queueExpiresMs":1}; pop g 5000 => parked"#)
-        .unwrap();
+    script.run(r#"configure {"queueExpiresMs":1}; pop g 5000 => parked"#).unwrap();
     assert!(script.sleep(1_000) <= 11);
 }
 

@@ -36,12 +36,8 @@ pub(super) struct Script {
 
 impl Script {
     pub(super) fn new(cores: u16, partition: &'static str, wildcard: bool) -> Script {
-        let mut mesh = Mesh::new(MeshConfig {
-            cores,
-            lease_ms: 1_000,
-            idle_ms: 300_000,
-            ..config()
-        });
+        let mut mesh =
+            Mesh::new(MeshConfig { cores, lease_ms: 1_000, idle_ms: 300_000, ..config() });
         mesh.now = MonoTime::ZERO.after_ms(START_MS);
         Script {
             mesh,
@@ -62,10 +58,7 @@ impl Script {
         for (index, step) in steps.split(';').enumerate() {
             let (command, expected) = step.split_once("=>").unwrap_or((step, ""));
             let actual = self.step(command.trim());
-            crate::ensure!(
-                actual == expected.trim(),
-                "step {index} ({step}) returned {actual:?}"
-            );
+            crate::ensure!(actual == expected.trim(), "step {index} ({step}) returned {actual:?}");
         }
         Ok(())
     }
@@ -82,9 +75,8 @@ impl Script {
         let command = match words[0] {
             "configure" => Command::Configure(read_declaration(QUEUE, words[1]).unwrap()),
             "push" => {
-                let messages = words[1..]
-                    .iter()
-                    .map(|word| word.split_once(':').unwrap_or((word, "")));
+                let messages =
+                    words[1..].iter().map(|word| word.split_once(':').unwrap_or((word, "")));
                 return self.push(
                     messages.map(|(name, ttl)| (Bytes::from(name.to_owned()), ttl.parse().ok())),
                 );
@@ -100,29 +92,13 @@ impl Script {
             }),
             "ack" | "nack" => {
                 let item = AckItem {
-                    id: self
-                        .ids
-                        .get(words[2].as_bytes())
-                        .cloned()
-                        .unwrap_or_default()
-                        .into(),
-                    status: if words[0] == "ack" {
-                        AckStatus::Completed
-                    } else {
-                        AckStatus::Retry
-                    },
+                    id: self.ids.get(words[2].as_bytes()).cloned().unwrap_or_default().into(),
+                    status: if words[0] == "ack" { AckStatus::Completed } else { AckStatus::Retry },
                     attempts: number(3).map(|attempts| attempts as u32),
                 };
-                Command::Ack(Ack {
-                    queue,
-                    group: group(),
-                    acks: vec![item],
-                })
+                Command::Ack(Ack { queue, group: group(), acks: vec![item] })
             }
-            "delete" => Command::DeleteGroup {
-                queue,
-                group: group(),
-            },
+            "delete" => Command::DeleteGroup { queue, group: group() },
             "reset" => Command::Reset(queue),
             "sleep" => {
                 self.sleep(number(1).unwrap());
@@ -158,9 +134,7 @@ impl Script {
             "stored" => shared.unwrap().length().to_string(),
             "dropped" => shared.unwrap().drops().ttl.to_string(),
             "bytes" => self.mesh.registry.broker().used().to_string(),
-            "queue" => self
-                .depth()
-                .map_or("gone".to_owned(), |depth| format!("{:?}", depth.tier)),
+            "queue" => self.depth().map_or("gone".to_owned(), |depth| format!("{:?}", depth.tier)),
             "groups" => {
                 let groups = self.depth().unwrap().groups.into_iter();
                 Vec::from_iter(groups.map(|row| format!("{}:{}", row.group, row.skipped))).join(" ")
@@ -170,10 +144,7 @@ impl Script {
     }
 
     fn depth(&mut self) -> Option<Box<Depth>> {
-        match self.call(Command::Depth {
-            queue: QueueName::new(QUEUE).unwrap(),
-            group: None,
-        })? {
+        match self.call(Command::Depth { queue: QueueName::new(QUEUE).unwrap(), group: None })? {
             Reply::Depth(depth) => Some(depth),
             _ => None,
         }
@@ -181,16 +152,9 @@ impl Script {
 
     pub(super) fn push(&mut self, messages: impl Iterator<Item = (Bytes, Option<u64>)>) -> String {
         let (payloads, ttls_ms) = messages.unzip();
-        let (queue, partition) = (
-            QueueName::new(QUEUE).unwrap(),
-            PartitionName::new(self.partition).unwrap(),
-        );
-        let reply = self.call(Command::Push(Push {
-            queue,
-            partition,
-            payloads,
-            ttls_ms,
-        }));
+        let (queue, partition) =
+            (QueueName::new(QUEUE).unwrap(), PartitionName::new(self.partition).unwrap());
+        let reply = self.call(Command::Push(Push { queue, partition, payloads, ttls_ms }));
         self.describe(reply)
     }
 
@@ -232,16 +196,10 @@ impl Script {
         self.requests += 1;
         self.unanswered += 1;
         let core = self.requests as usize % self.mesh.len();
-        let request_id = RequestId {
-            core: core as u16,
-            connection: 0,
-            request: self.requests,
-            generation: 0,
-        };
+        let request_id =
+            RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
         let reply = self.event(core, |mesh| {
-            mesh.cores[core]
-                .command(mesh.now, request_id, TENANT, command)
-                .reply()
+            mesh.cores[core].command(mesh.now, request_id, TENANT, command).reply()
         });
         self.unanswered -= usize::from(reply.is_some());
         if self.settles {
@@ -256,9 +214,7 @@ impl Script {
         let result = run(&mut self.mesh);
         let core = &mut self.mesh.cores[core];
         core.flush();
-        self.largest_step = self
-            .largest_step
-            .max(core.statistics().dropped.ttl - before);
+        self.largest_step = self.largest_step.max(core.statistics().dropped.ttl - before);
         while let Some(deferred) = next_reply(core) {
             self.unanswered -= 1;
             self.replies.push_back((

@@ -13,9 +13,8 @@ use queen_loadtest::wire::{PushTemplate, first_stamp, stamped_payload};
 pub(crate) fn delivery(load: &Load) -> Result<Report, LoadError> {
     assert!(load.rate_per_s > 0.0, "NATS delivery requires a rate");
     let run_id = unique_name();
-    let subjects: Vec<String> = (0..load.queues)
-        .map(|index| format!("load-{run_id}.{index}"))
-        .collect();
+    let subjects: Vec<String> =
+        (0..load.queues).map(|index| format!("load-{run_id}.{index}")).collect();
     let payload = stamped_payload(load.payload_bytes);
     let requests = subjects.iter().map(|subject| {
         let mut text = Vec::new();

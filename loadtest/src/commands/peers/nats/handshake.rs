@@ -30,11 +30,7 @@ fn open(out: &mut Vec<u8>, subscribe: impl FnOnce(&mut Vec<u8>)) {
 
 impl Handshake {
     pub(super) fn new(subscribers: usize, publishers: usize) -> Handshake {
-        Handshake {
-            subscribers,
-            confirmed: 0,
-            publishers: vec![Publisher::Closed; publishers],
-        }
+        Handshake { subscribers, confirmed: 0, publishers: vec![Publisher::Closed; publishers] }
     }
 
     pub(super) fn connect_subscriber(out: &mut Vec<u8>, subscribe: impl FnOnce(&mut Vec<u8>)) {

@@ -40,12 +40,7 @@ pub(crate) fn pop(load: &Load, batch: u32) -> Result<Report, LoadError> {
         let fetch = format!(r#"{{"batch":{batch},"expires":30000000000}}"#);
         let mut text = Vec::new();
         let reply = inbox(connection);
-        wire::publish(
-            subject.as_bytes(),
-            Some(reply.as_bytes()),
-            fetch.as_bytes(),
-            &mut text,
-        );
+        wire::publish(subject.as_bytes(), Some(reply.as_bytes()), fetch.as_bytes(), &mut text);
         text
     });
     let mut workload = BatchPop {
@@ -64,12 +59,7 @@ fn fill(load: &Load, batch: usize) -> Result<Report, LoadError> {
         let reply = inbox(connection);
         let mut text = Vec::new();
         for _ in 0..batch {
-            wire::publish(
-                SUBJECT.as_bytes(),
-                Some(reply.as_bytes()),
-                &payload,
-                &mut text,
-            );
+            wire::publish(SUBJECT.as_bytes(), Some(reply.as_bytes()), &payload, &mut text);
         }
         text
     });
@@ -102,12 +92,7 @@ fn request(address: SocketAddr, subject: &str, body: &str) -> Result<(), LoadErr
     let mut text = Vec::new();
     wire::connect(&mut text);
     wire::subscribe(&inbox(0), None, 1, &mut text);
-    wire::publish(
-        subject.as_bytes(),
-        Some(inbox(0).as_bytes()),
-        body.as_bytes(),
-        &mut text,
-    );
+    wire::publish(subject.as_bytes(), Some(inbox(0).as_bytes()), body.as_bytes(), &mut text);
     control::request_until::<Nats, ()>(address, &text, |frame| match frame {
         Frame::Error(_) => Some(Err(Nats::to_error(frame).into())),
         Frame::Message(_) if is_error(frame) => Some(Err(Nats::to_error(frame).into())),
@@ -133,10 +118,7 @@ struct Connections {
 
 impl Connections {
     fn new(count: usize) -> Connections {
-        Connections {
-            is_open: vec![false; count],
-            remaining: vec![0; count],
-        }
+        Connections { is_open: vec![false; count], remaining: vec![0; count] }
     }
 
     /// Starts an operation that expects `messages` messages, subscribing on first use.

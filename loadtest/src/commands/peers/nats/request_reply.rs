@@ -21,12 +21,7 @@ pub(crate) fn request_reply(load: &Load, responders: usize) -> Result<Report, Lo
         let connection = Slot::spread(slot, responders, load.connections).connection;
         let reply = format!("{inbox}.{connection}.{slot}");
         let mut request = Vec::new();
-        wire::publish(
-            subject.as_bytes(),
-            Some(reply.as_bytes()),
-            &payload,
-            &mut request,
-        );
+        wire::publish(subject.as_bytes(), Some(reply.as_bytes()), &payload, &mut request);
         request
     });
     let mut workload = RequestReply {
@@ -77,11 +72,10 @@ impl Workload for RequestReply {
     fn begin(&mut self, slot: Slot, _: u64, out: &mut Vec<u8>) {
         let Slot { index, connection } = slot;
         let inbox = &self.inbox;
-        self.handshake
-            .send(connection, &self.requests[index], out, |out| {
-                let responses = format!("{inbox}.{connection}.*");
-                wire::subscribe(&responses, None, SUBSCRIPTION, out);
-            });
+        self.handshake.send(connection, &self.requests[index], out, |out| {
+            let responses = format!("{inbox}.{connection}.*");
+            wire::subscribe(&responses, None, SUBSCRIPTION, out);
+        });
     }
 
     fn on_response(&mut self, connection: usize, frame: &Frame<'_>, out: &mut Vec<u8>) -> Step {

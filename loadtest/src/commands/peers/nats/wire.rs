@@ -94,9 +94,7 @@ fn read_message<'a>(
     start: usize,
 ) -> Result<Option<(Frame<'a>, usize)>, ParseError> {
     // Repeated spaces count as one separator; JetStream in NATS 2.9 sends them.
-    let mut fields = line
-        .split(|&byte| byte == b' ')
-        .filter(|field| !field.is_empty());
+    let mut fields = line.split(|&byte| byte == b' ').filter(|field| !field.is_empty());
     let mut field = || fields.next();
     let (subject, subscription) = (field().ok_or(ParseError)?, field().ok_or(ParseError)?);
     // The field count shows whether the optional reply subject is present.
@@ -119,13 +117,7 @@ fn read_message<'a>(
         return Err(ParseError);
     }
     let (headers, payload) = bytes[start..end].split_at(header_length);
-    let message = Message {
-        subject,
-        subscription,
-        reply,
-        headers,
-        payload,
-    };
+    let message = Message { subject, subscription, reply, headers, payload };
     Ok(Some((Frame::Message(message), end + 2)))
 }
 
@@ -233,22 +225,13 @@ mod tests {
             other => panic!("{other:?}"),
         };
         let plain = message(5);
-        assert_eq!(
-            (plain.subject, plain.subscription),
-            (&b"a.b"[..], &b"9"[..])
-        );
+        assert_eq!((plain.subject, plain.subscription), (&b"a.b"[..], &b"9"[..]));
         assert_eq!((plain.reply, plain.payload), (None, &b"x\r\nyz"[..]));
         let with_reply = message(6);
-        assert_eq!(
-            (with_reply.reply, with_reply.payload),
-            (Some(&b"_INBOX.1"[..]), &b""[..])
-        );
+        assert_eq!((with_reply.reply, with_reply.payload), (Some(&b"_INBOX.1"[..]), &b""[..]));
         let with_headers = message(7);
         assert_eq!(with_headers.headers, b"NATS/1.0\r\n\r\n");
-        assert_eq!(
-            (with_headers.reply, with_headers.payload),
-            (None, &b"hi"[..])
-        );
+        assert_eq!((with_headers.reply, with_headers.payload), (None, &b"hi"[..]));
         let status = message(8);
         assert_eq!(status.headers, b"NATS/1.0 503\r\n\r\n");
         assert_eq!(status.reply, Some(&b"_INBOX.7"[..]));

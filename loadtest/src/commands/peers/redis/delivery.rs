@@ -13,11 +13,7 @@ use queen_loadtest::wire::{self, PushTemplate};
 pub(crate) fn delivery(load: &Load) -> Result<Report, LoadError> {
     clear(load.address)?;
     let run_id = unique_name();
-    let mut workload = Delivery {
-        pops: Vec::new(),
-        pushes: Vec::new(),
-        next_list: 0,
-    };
+    let mut workload = Delivery { pops: Vec::new(), pushes: Vec::new(), next_list: 0 };
     for index in 0..load.queues {
         let list = format!("load-{run_id}-{index}");
         let (mut pop, mut push) = (Vec::new(), Vec::new());
@@ -25,10 +21,7 @@ pub(crate) fn delivery(load: &Load) -> Result<Report, LoadError> {
         begin(3, &mut push);
         arg(b"RPUSH", &mut push);
         arg(list.as_bytes(), &mut push);
-        arg(
-            wire::stamped_payload(load.payload_bytes).as_bytes(),
-            &mut push,
-        );
+        arg(wire::stamped_payload(load.payload_bytes).as_bytes(), &mut push);
         workload.pops.push(pop);
         workload.pushes.push(PushTemplate::from_bytes(push));
     }

@@ -43,9 +43,7 @@ pub(crate) fn blocked_clients(address: SocketAddr) -> Result<usize, LoadError> {
     let text = |reply: Reply<'_>| reply.bulk().map(<[u8]>::to_vec);
     let info = request(address, &[b"INFO", b"clients"], text)?.unwrap_or_default();
     let info = String::from_utf8_lossy(&info);
-    let count = info
-        .lines()
-        .find_map(|line| line.strip_prefix("blocked_clients:"));
+    let count = info.lines().find_map(|line| line.strip_prefix("blocked_clients:"));
     count
         .and_then(|count| count.trim().parse().ok())
         .ok_or_else(|| LoadError::other("no blocked_clients in the Redis INFO output"))

@@ -33,11 +33,7 @@ pub(crate) fn pop(load: &Load, batch: u32, ack_mode: AckMode) -> Result<Report, 
     match ack_mode {
         AckMode::Pop => command(&[b"LPOP", KEY, count.as_bytes()], &mut pop_command),
         AckMode::ReadAndAck => {
-            request(
-                load.address,
-                &[b"XGROUP", b"CREATE", KEY, GROUP, b"0"],
-                |_| (),
-            )?;
+            request(load.address, &[b"XGROUP", b"CREATE", KEY, GROUP, b"0"], |_| ())?;
             let args: [&[u8]; 9] = [
                 b"XREADGROUP",
                 b"GROUP",

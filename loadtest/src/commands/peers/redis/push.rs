@@ -42,10 +42,7 @@ pub(super) fn fill(load: &Load, batch: usize, storage: Storage) -> Result<Report
         }
         Storage::Stream => {
             for _ in 0..batch {
-                command(
-                    &[b"XADD", KEY, b"*", FIELD, payload.as_bytes()],
-                    &mut request,
-                );
+                command(&[b"XADD", KEY, b"*", FIELD, payload.as_bytes()], &mut request);
             }
         }
     }
@@ -53,11 +50,7 @@ pub(super) fn fill(load: &Load, batch: usize, storage: Storage) -> Result<Report
         Storage::List => 1,
         Storage::Stream => batch,
     };
-    let mut workload = Push {
-        request,
-        replies_per_batch,
-        remaining: vec![0; load.connections],
-    };
+    let mut workload = Push { request, replies_per_batch, remaining: vec![0; load.connections] };
     run(&load.unpipelined(), &mut workload)
 }
 
@@ -82,10 +75,6 @@ impl Workload for Push {
             return Step::Fatal;
         }
         self.remaining[connection] -= 1;
-        if self.remaining[connection] == 0 {
-            Step::Finished(connection)
-        } else {
-            Step::Continued
-        }
+        if self.remaining[connection] == 0 { Step::Finished(connection) } else { Step::Continued }
     }
 }

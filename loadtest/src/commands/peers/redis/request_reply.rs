@@ -26,15 +26,8 @@ pub(crate) fn request_reply(load: &Load, responders: Responders) -> Result<Repor
         1 => blocking_pop(&list, &mut pop),
         batch => {
             let (list, batch) = (list.as_bytes(), batch.to_string());
-            let args: [&[u8]; 7] = [
-                b"BLMPOP",
-                b"0",
-                b"1",
-                list,
-                b"LEFT",
-                b"COUNT",
-                batch.as_bytes(),
-            ];
+            let args: [&[u8]; 7] =
+                [b"BLMPOP", b"0", b"1", list, b"LEFT", b"COUNT", batch.as_bytes()];
             command(&args, &mut pop);
         }
     }

@@ -129,14 +129,8 @@ fn first_line(bytes: &[u8]) -> Result<Option<Line<'_>>, ParseError> {
         }
         return Ok(None);
     };
-    let text = bytes[1..newline.max(1)]
-        .strip_suffix(b"\r")
-        .ok_or(ParseError)?;
-    Ok(Some(Line {
-        kind,
-        text,
-        end: newline + 1,
-    }))
+    let text = bytes[1..newline.max(1)].strip_suffix(b"\r").ok_or(ParseError)?;
+    Ok(Some(Line { kind, text, end: newline + 1 }))
 }
 
 /// Parses a length, where -1 means null.
@@ -276,9 +270,8 @@ mod tests {
         let (reply, _) = read_reply(REPLIES[11]).unwrap().unwrap();
         let stream = reply.items().unwrap().next().unwrap();
         let entries = stream.items().unwrap().nth(1).unwrap().items().unwrap();
-        let ids: Vec<&[u8]> = entries
-            .map(|entry| entry.items().unwrap().next().unwrap().bulk().unwrap())
-            .collect();
+        let ids: Vec<&[u8]> =
+            entries.map(|entry| entry.items().unwrap().next().unwrap().bulk().unwrap()).collect();
         assert_eq!(ids, [b"1-0", b"1-1"]);
     }
 

@@ -8,7 +8,7 @@ use postgres::NoTls;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::fixtures::{broker_on, dedicated_database, wait_until_connected};
+use crate::catalog::fixtures::{broker_on, dedicated_database, wait_until_connected};
 use crate::support::data_dir::{is_alive, signal, suspend_idle_backend};
 use crate::support::poll::{eventually, step};
 

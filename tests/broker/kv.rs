@@ -1,6 +1,6 @@
 //! KV operations, expiry, paging and validation.
 
-use super::*;
+use crate::tenant::*;
 
 #[test]
 fn values_round_trip() {

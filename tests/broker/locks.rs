@@ -1,6 +1,6 @@
 //! Locks, semaphores and their guards.
 
-use super::*;
+use crate::tenant::*;
 
 /// A `renew` or `release` of the permit that an earlier result granted.
 fn permit_op(op: &str, permit: &Value) -> Value {

@@ -1,7 +1,7 @@
 //! Quotas, rate limits, pause switches, access control and hostile input.
 
-use super::*;
 use crate::support::token::{SECRET, bearer};
+use crate::tenant::*;
 
 #[test]
 fn tenants_are_isolated() {

@@ -1,6 +1,6 @@
 //! The `/streams/v1` routes.
 
-use super::*;
+use crate::tenant::*;
 
 const POP: &str = "consumerGroup=streams.s&subscriptionMode=all";
 
@@ -160,8 +160,8 @@ fn state_reads_fetch_only_the_selected_keys() {
     let fixture = start(&[]);
     let mut client = fixture.database.client();
     let fill = "INSERT INTO queen.stream_state SELECT 1, 1, 0, NULL, n::text::bytea, '1' FROM generate_series(1, 20000) AS n";
-    let begin = include_str!("../../../src/durable/query/sql/begin.sql");
-    let read = include_str!("../../../src/durable/streams/sql/state.sql");
+    let begin = include_str!("../../src/durable/query/sql/begin.sql");
+    let read = include_str!("../../src/durable/streams/sql/state.sql");
     client.batch_execute(fill).unwrap();
     client.batch_execute(&format!("{begin} PREPARE state AS {read}")).unwrap();
     for filter in ["'{5555}', ''", "'{5555}', '5'", "'{}', '5555'"] {

@@ -1,46 +1,41 @@
-//! KV state, timers, locks, transactions, streams and log groups.
+//! A client for one tenant, and builders of KV, timer, lock and transaction requests. Test modules
+//! import all of it.
 //!
 //! Each test has its own tenant, so tests can use the same names on shared brokers.
 
-mod conflation;
-mod kv;
-mod limits;
-mod locks;
-mod log_groups;
-mod streams;
-mod timers;
-mod transactions;
-mod ttl;
+pub(crate) use std::net::SocketAddr;
+pub(crate) use std::sync::atomic::{AtomicUsize, Ordering};
+pub(crate) use std::sync::{Arc, Mutex, PoisonError, Weak};
+pub(crate) use std::thread;
+pub(crate) use std::time::Duration;
 
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::thread;
-use std::time::Duration;
+pub(crate) use base64::prelude::{BASE64_STANDARD, Engine};
+pub(crate) use jiff::Timestamp;
+pub(crate) use serde_json::{Value, json};
+pub(crate) use uuid::Uuid;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
-use jiff::Timestamp;
-use serde_json::{Value, json};
-use uuid::Uuid;
+pub(crate) use crate::durable::fixture::{
+    Fixture, WAIT_TIMEOUT, durable_broker, wait_until_connected,
+};
+pub(crate) use crate::support::{
+    Broker, Client, Database, Response, Server, encode, eventually_within, poll,
+};
 
-use crate::fixture::{Fixture, WAIT_TIMEOUT, durable_broker, wait_until_connected};
-use crate::support::{Broker, Client, Database, Response, Server, encode, eventually_within, poll};
-
-const HOUR_MS: i64 = 3_600_000;
-const HORIZON_MS: i64 = 90 * 24 * HOUR_MS;
-const MIB: usize = 1 << 20;
+pub(crate) const HOUR_MS: i64 = 3_600_000;
+pub(crate) const HORIZON_MS: i64 = 90 * 24 * HOUR_MS;
+pub(crate) const MIB: usize = 1 << 20;
 
 /// Stands for a missing object key in [`assert_fields`] and [`with`].
-const OMITTED: &str = "<omitted>";
+pub(crate) const OMITTED: &str = "<omitted>";
 
 /// Starts a broker with tenancy on a new database.
-fn start(settings: &[(&str, &str)]) -> Fixture {
+pub(crate) fn start(settings: &[(&str, &str)]) -> Fixture {
     let database = Server::start().database();
     let broker = start_broker(&database, settings);
     Fixture { broker, database }
 }
 
-fn start_broker(database: &Database, settings: &[(&str, &str)]) -> Broker {
+pub(crate) fn start_broker(database: &Database, settings: &[(&str, &str)]) -> Broker {
     let mut builder = durable_broker(database).set("QUEEN_TENANCY_HEADER", "on");
     for (name, value) in settings {
         builder = builder.set(name, value);
@@ -50,24 +45,24 @@ fn start_broker(database: &Database, settings: &[(&str, &str)]) -> Broker {
     broker
 }
 
-struct Cluster {
-    follower: Broker,
-    leader: Fixture,
+pub(crate) struct Cluster {
+    pub(crate) follower: Broker,
+    pub(crate) leader: Fixture,
 }
 
 /// A client for one tenant. Successive requests rotate over the brokers.
-struct Tenant {
-    id: String,
-    token: Option<String>,
-    brokers: Vec<SocketAddr>,
-    requests: AtomicUsize,
+pub(crate) struct Tenant {
+    pub(crate) id: String,
+    pub(crate) token: Option<String>,
+    pub(crate) brokers: Vec<SocketAddr>,
+    pub(crate) requests: AtomicUsize,
     /// Keeps the shared brokers running.
-    _cluster: Option<Arc<Cluster>>,
+    pub(crate) _cluster: Option<Arc<Cluster>>,
 }
 
 impl Tenant {
     /// A new tenant that alternates between the shared follower and leader.
-    fn new() -> Tenant {
+    pub(crate) fn new() -> Tenant {
         static SHARED: Mutex<Weak<Cluster>> = Mutex::new(Weak::new());
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         let cluster = shared.upgrade().unwrap_or_else(|| {
@@ -81,7 +76,7 @@ impl Tenant {
         Tenant { _cluster: Some(cluster), ..tenant }
     }
 
-    fn on(broker: &Broker) -> Tenant {
+    pub(crate) fn on(broker: &Broker) -> Tenant {
         Tenant {
             id: Uuid::new_v4().to_string(),
             token: None,
@@ -92,7 +87,7 @@ impl Tenant {
     }
 
     /// Kills the broker and switches to a new one, whose cache is empty.
-    fn restart(&mut self, fixture: &mut Fixture, settings: &[(&str, &str)]) {
+    pub(crate) fn restart(&mut self, fixture: &mut Fixture, settings: &[(&str, &str)]) {
         fixture.broker.kill();
         fixture.broker = start_broker(&fixture.database, settings);
         self.brokers = vec![fixture.broker.address()];
@@ -100,7 +95,7 @@ impl Tenant {
 
     /// Sends a request to an absolute path, or to one below `/api/v1/`.
     #[track_caller]
-    fn request(&self, method: &str, path: &str, body: impl ToString) -> Response {
+    pub(crate) fn request(&self, method: &str, path: &str, body: impl ToString) -> Response {
         let index = self.requests.fetch_add(1, Ordering::Relaxed) % self.brokers.len();
         let mut client =
             Client::connect(self.brokers[index]).with_header("x-queen-tenant", &self.id);
@@ -117,29 +112,29 @@ impl Tenant {
     }
 
     #[track_caller]
-    fn post(&self, path: &str, body: impl ToString) -> Response {
+    pub(crate) fn post(&self, path: &str, body: impl ToString) -> Response {
         self.request("POST", path, body)
     }
 
     #[track_caller]
-    fn get(&self, path: &str) -> Value {
+    pub(crate) fn get(&self, path: &str) -> Value {
         self.request("GET", path, "").expect(200)
     }
 
     #[track_caller]
-    fn delete(&self, path: &str) -> Value {
+    pub(crate) fn delete(&self, path: &str) -> Value {
         self.request("DELETE", path, "").expect(200)
     }
 
     /// Sends operations to `kv`, `timers` or `locks` and returns their results.
     #[track_caller]
-    fn batch(&self, path: &str, operations: Value) -> Value {
+    pub(crate) fn batch(&self, path: &str, operations: Value) -> Value {
         self.post(path, json!({"operations": operations})).expect(200)["results"].take()
     }
 
     /// Sends one operation, checks its result and returns it.
     #[track_caller]
-    fn run(&self, path: &str, operation: Value, expected: Value) -> Value {
+    pub(crate) fn run(&self, path: &str, operation: Value, expected: Value) -> Value {
         let result = self.batch(path, json!([operation]))[0].take();
         assert!(
             has_fields(&result, &expected),
@@ -150,46 +145,46 @@ impl Tenant {
 
     /// Sends a KV operation that must be applied, and returns the version.
     #[track_caller]
-    fn write(&self, operation: Value) -> u64 {
+    pub(crate) fn write(&self, operation: Value) -> u64 {
         self.run("kv", operation, json!({"applied": true}))["version"].as_u64().unwrap()
     }
 
     #[track_caller]
-    fn read(&self, key: &str) -> Value {
+    pub(crate) fn read(&self, key: &str) -> Value {
         self.get(&format!("kv/n/{}", encode(key)))
     }
 
     #[track_caller]
-    fn peek(&self, key: &str) -> Value {
+    pub(crate) fn peek(&self, key: &str) -> Value {
         self.get(&format!("timers/q/{}", encode(key)))
     }
 
     #[track_caller]
-    fn configure(&self, options: Value) {
+    pub(crate) fn configure(&self, options: Value) {
         self.post("configure", json!({"queue": "q", "options": options})).expect(200);
     }
 
     #[track_caller]
-    fn pop(&self, queue: &str, query: &str) -> Value {
+    pub(crate) fn pop(&self, queue: &str, query: &str) -> Value {
         let response = self.request("GET", &format!("pop/queue/{queue}?{query}"), "");
         if response.status == 204 { json!([]) } else { response.expect(200)["messages"].take() }
     }
 
     /// Consumes the available messages of queue `q` and returns their transaction ids.
     #[track_caller]
-    fn consume(&self) -> Vec<Value> {
+    pub(crate) fn consume(&self) -> Vec<Value> {
         column(&self.pop("q", "autoAck=true&batch=10000"), "transactionId")
     }
 
     #[track_caller]
-    fn wait_until_fired(&self) {
+    pub(crate) fn wait_until_fired(&self) {
         eventually_within(WAIT_TIMEOUT, "all timers fire", || {
             self.get("timers/q?limit=1")["rows"] == json!([])
         });
     }
 }
 
-fn has_fields(actual: &Value, expected: &Value) -> bool {
+pub(crate) fn has_fields(actual: &Value, expected: &Value) -> bool {
     match (actual, expected) {
         (Value::Object(actual), Value::Object(expected)) => {
             expected.iter().all(|(key, expected)| {
@@ -206,7 +201,7 @@ fn has_fields(actual: &Value, expected: &Value) -> bool {
 
 /// Compares JSON values, ignoring object keys that `expected` does not have.
 #[track_caller]
-fn assert_fields(actual: &Value, expected: Value) {
+pub(crate) fn assert_fields(actual: &Value, expected: Value) {
     assert!(
         has_fields(actual, &expected),
         "expected {expected}\n   found {:.2000}",
@@ -215,7 +210,7 @@ fn assert_fields(actual: &Value, expected: Value) {
 }
 
 /// Overrides fields of an object.
-fn with(mut object: Value, fields: Value) -> Value {
+pub(crate) fn with(mut object: Value, fields: Value) -> Value {
     let map = object.as_object_mut().unwrap();
     map.extend(fields.as_object().unwrap().clone());
     map.retain(|_, value| value != OMITTED);
@@ -223,17 +218,17 @@ fn with(mut object: Value, fields: Value) -> Value {
 }
 
 #[track_caller]
-fn column(rows: &Value, key: &str) -> Vec<Value> {
+pub(crate) fn column(rows: &Value, key: &str) -> Vec<Value> {
     rows.as_array().unwrap().iter().map(|row| row[key].clone()).collect()
 }
 
 /// Builds an array from the names `k00000`, `k00001` and so on.
-fn numbered(count: usize, element: impl Fn(&str) -> Value) -> Value {
+pub(crate) fn numbered(count: usize, element: impl Fn(&str) -> Value) -> Value {
     (0..count).map(|number| element(&format!("k{number:05}"))).collect()
 }
 
 /// Runs `task` on `count` threads at once.
-fn concurrently<T: Send>(count: usize, task: impl Fn(usize) -> T + Sync) -> Vec<T> {
+pub(crate) fn concurrently<T: Send>(count: usize, task: impl Fn(usize) -> T + Sync) -> Vec<T> {
     let task = &task;
     thread::scope(|scope| {
         let threads: Vec<_> = (0..count).map(|index| scope.spawn(move || task(index))).collect();
@@ -242,73 +237,73 @@ fn concurrently<T: Send>(count: usize, task: impl Fn(usize) -> T + Sync) -> Vec<
 }
 
 #[track_caller]
-fn time(value: &Value) -> Timestamp {
+pub(crate) fn time(value: &Value) -> Timestamp {
     value.as_str().unwrap().parse().unwrap()
 }
 
 /// Waits until anything with a lifetime of one second has expired.
-fn wait_for_expiry() {
+pub(crate) fn wait_for_expiry() {
     poll::sleep(Duration::from_millis(1_100));
 }
 
-fn kv_op(op: &str, key: &str, fields: Value) -> Value {
+pub(crate) fn kv_op(op: &str, key: &str, fields: Value) -> Value {
     with(json!({"op": op, "ns": "n", "key": key}), fields)
 }
 
-fn get(key: &str) -> Value {
+pub(crate) fn get(key: &str) -> Value {
     kv_op("get", key, json!({}))
 }
 
-fn get_prefix(prefix: &str) -> Value {
+pub(crate) fn get_prefix(prefix: &str) -> Value {
     json!({"op": "getPrefix", "ns": "n", "prefix": prefix})
 }
 
-fn put(key: &str, value: impl Into<Value>) -> Value {
+pub(crate) fn put(key: &str, value: impl Into<Value>) -> Value {
     kv_op("put", key, json!({"value": value.into(), "ttlSeconds": 3600}))
 }
 
-fn incr(key: &str, delta: impl Into<Value>) -> Value {
+pub(crate) fn incr(key: &str, delta: impl Into<Value>) -> Value {
     kv_op("incr", key, json!({"delta": delta.into(), "ttlSeconds": 3600}))
 }
 
-fn once(key: &str) -> Value {
+pub(crate) fn once(key: &str) -> Value {
     with(put(key, true), json!({"op": "putIfAbsent", "required": true}))
 }
 
 /// A timer for queue `q` whose transaction id is its key.
-fn schedule(key: &str, delay_ms: i64) -> Value {
+pub(crate) fn schedule(key: &str, delay_ms: i64) -> Value {
     let timer =
         json!({"op": "schedule", "queue": "q", "timerKey": key, "delayMs": delay_ms, "txn": key});
     with(timer, payload(r#"{"n":1}"#))
 }
 
-fn payload(bytes: impl AsRef<[u8]>) -> Value {
+pub(crate) fn payload(bytes: impl AsRef<[u8]>) -> Value {
     json!({"payload": BASE64_STANDARD.encode(bytes)})
 }
 
 /// A string whose JSON encoding has `bytes` bytes.
-fn string_of(bytes: usize) -> Value {
+pub(crate) fn string_of(bytes: usize) -> Value {
     json!("x".repeat(bytes - 2))
 }
 
-fn cancel(key: &str) -> Value {
+pub(crate) fn cancel(key: &str) -> Value {
     json!({"op": "cancel", "queue": "q", "timerKey": key})
 }
 
-fn acquire(owner: &str) -> Value {
+pub(crate) fn acquire(owner: &str) -> Value {
     json!({"op": "acquire", "name": "job", "owner": owner, "ttlSeconds": 3600})
 }
 
 /// A push body, which is also a valid transaction operation.
-fn push(queue: &str, id: &str) -> Value {
+pub(crate) fn push(queue: &str, id: &str) -> Value {
     json!({"items": [{"queue": queue, "transactionId": id, "payload": 1}]})
 }
 
-fn push_op(queue: &str, id: &str) -> Value {
+pub(crate) fn push_op(queue: &str, id: &str) -> Value {
     with(push(queue, id), json!({"type": "push"}))
 }
 
 /// A transaction body; `operations` defaults to none.
-fn transaction(fields: Value) -> Value {
+pub(crate) fn transaction(fields: Value) -> Value {
     with(json!({"operations": []}), fields)
 }

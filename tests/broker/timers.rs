@@ -1,6 +1,6 @@
 //! Scheduling, cancelling, reading and firing timers.
 
-use super::*;
+use crate::tenant::*;
 
 #[test]
 fn schedule_replaces_and_cancel_removes() {

@@ -1,6 +1,6 @@
 //! Transactions that combine acks, pushes, KV operations and timers.
 
-use super::*;
+use crate::tenant::*;
 
 /// Pushes and leases a message, and returns the operation that acks it.
 fn leased(tenant: &Tenant, queue: &str, seconds: u32) -> Value {

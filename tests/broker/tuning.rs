@@ -8,10 +8,11 @@ use std::process::{Command, Output};
 
 use queen_types::limits::{LISTEN_BACKLOG, SHARDS_MAX, SHUTDOWN_MS_MAX};
 
-use crate::assert_none;
-use crate::source::project_root;
-
 const LEVELS: [&str; 5] = ["ok", "note", "warn", "bad", "unknown"];
+
+fn project_root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
 
 fn text(name: &str) -> String {
     fs::read_to_string(project_root().join("tuning").join(name)).expect("a file of tuning/")
@@ -52,7 +53,7 @@ fn every_setting_has_a_comment() {
             before = line;
         }
     }
-    assert_none("a line without a reason above it", &violations);
+    assert!(violations.is_empty(), "a line without a reason above it: {violations:#?}");
 }
 
 #[test]

@@ -11,9 +11,6 @@
 //! | `QUEEN_HISTORY_SEED` | Repeats a run's sequence of faults, though not its thread timing. |
 //! | `QUEEN_HISTORY_UNFENCED=1` | Disables the term check, which must make the test fail. |
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod admin_workload;
 mod checker;
 mod cluster;
@@ -22,6 +19,8 @@ mod faults;
 mod operations;
 mod state_workload;
 mod workload;
+
+use queen_test_support as support;
 
 use std::time::Duration;
 

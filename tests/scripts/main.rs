@@ -1,9 +1,6 @@
 //! Runs every wrk and k6 script at its tiny size through `loadtest/run.sh`, and tests the
 //! launcher's error handling and cleanup.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
@@ -13,7 +10,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use support::eventually_within;
+use queen_test_support::eventually_within;
 
 /// A tiny run takes a few seconds, but may first have to install wrk or k6.
 const TIMEOUT_S: &str = "200";

@@ -29,18 +29,19 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Another process can bind a port between `free_port` and the broker's startup.
 const PORT_ATTEMPTS: usize = 10;
 
-pub(crate) const EXIT_ADDRESS_IN_USE: i32 = 69;
+pub const EXIT_ADDRESS_IN_USE: i32 = 69;
 
-pub(crate) const EXIT_DRIVER_UNAVAILABLE: i32 = 72;
+pub const EXIT_DRIVER_UNAVAILABLE: i32 = 72;
 
 /// The broker of this build, unless `QUEEN_TEST_BROKER` names another.
 fn binary() -> PathBuf {
-    std::env::var_os("QUEEN_TEST_BROKER").map_or(env!("CARGO_BIN_EXE_queen").into(), PathBuf::from)
+    std::env::var_os("QUEEN_TEST_BROKER")
+        .map_or_else(|| super::profile_dir().join("queen"), PathBuf::from)
 }
 
 /// Environment variables and user account for a broker process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct BrokerBuilder {
+pub struct BrokerBuilder {
     settings: BTreeMap<String, String>,
     account: Option<Account>,
     /// A command that receives the path of the binary as its last argument and executes it.
@@ -55,7 +56,7 @@ struct Account {
 }
 
 impl BrokerBuilder {
-    pub(crate) fn new(setup: Setup) -> BrokerBuilder {
+    pub fn new(setup: Setup) -> BrokerBuilder {
         let mut settings = BTreeMap::new();
         settings.insert("QUEEN_IO".into(), setup.driver.name().into());
         settings.insert("QUEEN_SHARDS".into(), setup.shards.to_string());
@@ -69,28 +70,28 @@ impl BrokerBuilder {
     }
 
     /// Defaults for tests that do not depend on the I/O driver or shard count.
-    pub(crate) fn any() -> BrokerBuilder {
+    pub fn any() -> BrokerBuilder {
         BrokerBuilder::new(Setup::with_shards(2))
     }
 
-    pub(crate) fn shards(&self) -> u16 {
+    pub fn shards(&self) -> u16 {
         self.settings["QUEEN_SHARDS"].parse().expect("numeric value")
     }
 
     /// Sets an environment variable.
-    pub(crate) fn set(mut self, name: &str, value: impl ToString) -> BrokerBuilder {
+    pub fn set(mut self, name: &str, value: impl ToString) -> BrokerBuilder {
         self.settings.insert(name.into(), value.to_string());
         self
     }
 
-    pub(crate) fn wrapped_in(mut self, command: &[&str]) -> BrokerBuilder {
+    pub fn wrapped_in(mut self, command: &[&str]) -> BrokerBuilder {
         self.wrapper = command.iter().map(|&word| word.to_owned()).collect();
         self
     }
 
     /// Runs the broker as user `id`; requires root. The binary is copied to `dir` because the user
     /// may not have access to Cargo's target directory.
-    pub(crate) fn run_as(mut self, id: u32, dir: &Path) -> BrokerBuilder {
+    pub fn run_as(mut self, id: u32, dir: &Path) -> BrokerBuilder {
         let program = dir.join("queen");
         copy(&binary(), &program);
         let mode = std::fs::Permissions::from_mode(0o755);
@@ -101,14 +102,14 @@ impl BrokerBuilder {
 
     /// Starts a broker and waits for `/health` to return 200. Panics with its output on failure.
     #[track_caller]
-    pub(crate) fn start(self) -> Broker {
+    pub fn start(self) -> Broker {
         match self.try_start() {
             Ok(broker) => broker,
             Err(failure) => panic!("{failure:?}"),
         }
     }
 
-    pub(crate) fn try_start(&self) -> Result<Broker, StartFailure> {
+    pub fn try_start(&self) -> Result<Broker, StartFailure> {
         for _ in 0..PORT_ATTEMPTS {
             match self.start_on(free_port()) {
                 Err(StartFailure { status: Some(status), .. })
@@ -123,7 +124,7 @@ impl BrokerBuilder {
     }
 
     /// `port` must be free, or the health check would reach a different process.
-    pub(crate) fn start_on(&self, port: u16) -> Result<Broker, StartFailure> {
+    pub fn start_on(&self, port: u16) -> Result<Broker, StartFailure> {
         let broker = self.spawn_on(port);
         broker.wait_until_healthy()?;
         Ok(broker)
@@ -131,7 +132,7 @@ impl BrokerBuilder {
 
     /// Starts a broker and waits for it to exit.
     #[track_caller]
-    pub(crate) fn start_expecting_failure(&self, port: u16) -> StartFailure {
+    pub fn start_expecting_failure(&self, port: u16) -> StartFailure {
         let broker = self.spawn_on(port);
         let status = broker.wait_for_exit();
         eventually("broker output reaches EOF", || {
@@ -141,11 +142,11 @@ impl BrokerBuilder {
     }
 
     /// Starts a broker without waiting for it to become healthy.
-    pub(crate) fn spawn(&self) -> Broker {
+    pub fn spawn(&self) -> Broker {
         self.spawn_on(free_port())
     }
 
-    pub(crate) fn spawn_on(&self, port: u16) -> Broker {
+    pub fn spawn_on(&self, port: u16) -> Broker {
         self.spawn_in(port, Arc::new(TempDataDir::new()))
     }
 
@@ -217,16 +218,16 @@ impl Drop for TempDataDir {
 }
 
 #[derive(Debug)]
-pub(crate) struct StartFailure {
+pub struct StartFailure {
     /// `None` if the process is still running but unresponsive.
-    pub(crate) status: Option<ExitStatus>,
+    pub status: Option<ExitStatus>,
     /// Combined stdout and stderr.
-    pub(crate) output: String,
+    pub output: String,
 }
 
 /// Returns a currently unused port. It is below the kernel's ephemeral range, so an outgoing
 /// connection cannot take it while a broker restarts.
-pub(crate) fn free_port() -> u16 {
+pub fn free_port() -> u16 {
     const FIRST: u32 = 10_000;
     const COUNT: u32 = 22_000;
     static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -253,7 +254,7 @@ fn collect(mut source: impl Read + Send + 'static, output: &Arc<Mutex<Vec<u8>>>)
 
 /// A broker process. Dropping it kills the process and prints its output if the test failed.
 #[derive(Debug)]
-pub(crate) struct Broker {
+pub struct Broker {
     child: Mutex<Child>,
     address: SocketAddr,
     output: Arc<Mutex<Vec<u8>>>,
@@ -266,7 +267,7 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    pub(crate) fn members(&self) -> Vec<serde_json::Value> {
+    pub fn members(&self) -> Vec<serde_json::Value> {
         serde_json::from_value(
             self.plain_client().get("/api/v1/cluster").expect(200)["members"].take(),
         )
@@ -274,7 +275,7 @@ impl Broker {
     }
 
     #[track_caller]
-    pub(crate) fn wait_for_members(&self, count: usize) {
+    pub fn wait_for_members(&self, count: usize) {
         super::eventually_within(Duration::from_secs(60), "all members are reachable", || {
             let members = self.members();
             members.len() == count && members.iter().all(|member| member["reachable"] == true)
@@ -282,7 +283,7 @@ impl Broker {
     }
 
     #[track_caller]
-    pub(crate) fn put_policy(&self, name: &str, policy: &serde_json::Value) -> super::Response {
+    pub fn put_policy(&self, name: &str, policy: &serde_json::Value) -> super::Response {
         let (path, body) = (format!("/api/v1/policies/{name}"), policy.to_string());
         self.client().request("PUT", &path, Some(body.as_bytes()))
     }
@@ -301,30 +302,30 @@ impl Broker {
         }
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.lock().unwrap().id()
     }
 
     /// Combined stdout and stderr so far.
-    pub(crate) fn output(&self) -> String {
+    pub fn output(&self) -> String {
         String::from_utf8_lossy(&self.output.lock().unwrap()).into_owned()
     }
 
-    pub(crate) fn cores(&self) -> &Arc<CorePool> {
+    pub fn cores(&self) -> &Arc<CorePool> {
         &self.cores
     }
 
     /// Returns a dedicated connection, rotating through the cores.
     #[track_caller]
-    pub(crate) fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         let next = self.next_core.fetch_add(1, Ordering::Relaxed);
         self.cores.take(next % self.cores.count())
     }
@@ -332,20 +333,20 @@ impl Broker {
     /// Connects without probing for the core. Use this in tests that count connections or requests,
     /// or that open thousands of connections.
     #[track_caller]
-    pub(crate) fn plain_client(&self) -> Client {
+    pub fn plain_client(&self) -> Client {
         Client::connect(self.address)
     }
 
     /// Returns a queue handle whose name is `name` plus a unique suffix.
-    pub(crate) fn queue(&self, name: &str) -> Queue {
+    pub fn queue(&self, name: &str) -> Queue {
         self.queue_named(&unique(name))
     }
 
-    pub(crate) fn queue_named(&self, name: &str) -> Queue {
+    pub fn queue_named(&self, name: &str) -> Queue {
         Queue::new(Arc::clone(&self.cores), name)
     }
 
-    pub(crate) fn is_healthy(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         Client::try_connect(self.address).is_ok_and(|mut client| {
             let request = client.request_bytes("GET", "/health", None);
             client.try_send_raw(&request).is_ok()
@@ -353,7 +354,7 @@ impl Broker {
         })
     }
 
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         matches!(self.child.lock().unwrap().try_wait(), Ok(None))
     }
 
@@ -363,7 +364,7 @@ impl Broker {
     }
 
     /// Suspends the process during `action`, so that it sees the effects all at once.
-    pub(crate) fn while_stopped(&self, action: impl FnOnce()) {
+    pub fn while_stopped(&self, action: impl FnOnce()) {
         self.signal(Signal::STOP);
         waitpid(Pid::from_raw(self.pid() as i32), WaitOptions::UNTRACED)
             .expect("wait for the stop");
@@ -371,20 +372,20 @@ impl Broker {
         self.signal(Signal::CONT);
     }
 
-    pub(crate) fn send_sigterm(&self) {
+    pub fn send_sigterm(&self) {
         self.signal(Signal::TERM);
     }
 
-    pub(crate) fn send_sighup(&self) {
+    pub fn send_sighup(&self) {
         self.signal(Signal::HUP);
     }
 
-    pub(crate) fn send_sigint(&self) {
+    pub fn send_sigint(&self) {
         self.signal(Signal::INT);
     }
 
     #[track_caller]
-    pub(crate) fn wait_for_exit(&self) -> ExitStatus {
+    pub fn wait_for_exit(&self) -> ExitStatus {
         let mut status = None;
         eventually_within(STOP_TIMEOUT, "the broker exits", || {
             status = self.child.lock().unwrap().try_wait().expect("wait for child");
@@ -395,14 +396,14 @@ impl Broker {
 
     /// Sends SIGTERM and asserts a clean exit within [`STOP_TIMEOUT`].
     #[track_caller]
-    pub(crate) fn terminate(&self) {
+    pub fn terminate(&self) {
         self.send_sigterm();
         let status = self.wait_for_exit();
         assert_eq!(status.code(), Some(0), "{}", self.output());
     }
 
     /// Sends SIGKILL and waits for the exit.
-    pub(crate) fn kill(&self) {
+    pub fn kill(&self) {
         let mut child = self.child.lock().unwrap();
         child.kill().expect("kill broker");
         child.wait().expect("wait for broker");
@@ -411,7 +412,7 @@ impl Broker {
     /// Starts a new process with the same settings, data directory and port. This one must have
     /// exited.
     #[track_caller]
-    pub(crate) fn restart(&self) -> Broker {
+    pub fn restart(&self) -> Broker {
         let dir = Arc::clone(&self.dir);
         let broker = self.builder.spawn_in(self.address.port(), dir);
         match broker.wait_until_healthy() {
@@ -421,15 +422,15 @@ impl Broker {
     }
 
     /// The default data directory; unused if the test set `QUEEN_DATA_DIR`.
-    pub(crate) fn data_dir(&self) -> &Path {
+    pub fn data_dir(&self) -> &Path {
         &self.dir.0
     }
 
-    pub(crate) fn resident_bytes(&self) -> u64 {
+    pub fn resident_bytes(&self) -> u64 {
         self.memory_bytes("VmRSS:")
     }
 
-    pub(crate) fn peak_resident_bytes(&self) -> u64 {
+    pub fn peak_resident_bytes(&self) -> u64 {
         self.memory_bytes("VmHWM:")
     }
 
@@ -445,13 +446,13 @@ impl Broker {
 
     /// Returns a Prometheus sample by its exact name and labels.
     #[track_caller]
-    pub(crate) fn sample(&self, name: &str) -> f64 {
+    pub fn sample(&self, name: &str) -> f64 {
         metrics_sample(&self.metrics(), name)
     }
 
     /// Returns the body of `/metrics/prometheus`.
     #[track_caller]
-    pub(crate) fn metrics(&self) -> String {
+    pub fn metrics(&self) -> String {
         let response = self.plain_client().get("/metrics/prometheus");
         assert_eq!(response.status, 200, "{response:?}");
         response.text()
@@ -475,7 +476,7 @@ impl Drop for Broker {
 
 /// Returns a broker shared by all running tests with the same settings. It starts on first use and
 /// is killed when the last reference is dropped.
-pub(crate) fn shared(builder: BrokerBuilder) -> Arc<Broker> {
+pub fn shared(builder: BrokerBuilder) -> Arc<Broker> {
     static RUNNING: Mutex<BTreeMap<BrokerBuilder, Weak<Broker>>> = Mutex::new(BTreeMap::new());
     let mut running = RUNNING.lock().unwrap_or_else(|poison| poison.into_inner());
     // Replace a crashed broker so that one failure does not spread to later tests.

@@ -11,7 +11,7 @@ use serde_json::Value;
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Percent-encodes everything that is not unreserved (RFC 3986 section 2.3).
-pub(crate) fn encode(text: &str) -> String {
+pub fn encode(text: &str) -> String {
     let mut encoded = String::new();
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
@@ -24,34 +24,34 @@ pub(crate) fn encode(text: &str) -> String {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Response {
-    pub(crate) status: u16,
+pub struct Response {
+    pub status: u16,
     /// Names in lower case.
-    pub(crate) headers: Vec<(String, String)>,
+    pub headers: Vec<(String, String)>,
     /// The body after chunked decoding.
-    pub(crate) body: Vec<u8>,
+    pub body: Vec<u8>,
 }
 
 impl Response {
     /// Returns the first header called `name`, which must be lower case.
-    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+    pub fn header(&self, name: &str) -> Option<&str> {
         let named = |(key, _): &&(String, String)| key == name;
         self.headers.iter().find(named).map(|(_, value)| &**value)
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         String::from_utf8(self.body.clone()).expect("UTF-8")
     }
 
     #[track_caller]
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body)
             .unwrap_or_else(|err| panic!("{err} in {:?} of {self:?}", self.text()))
     }
 
     /// Asserts a JSON error response with this status and code and a non-empty message.
     #[track_caller]
-    pub(crate) fn assert_error(&self, status: u16, code: &str) {
+    pub fn assert_error(&self, status: u16, code: &str) {
         assert_eq!(self.status, status, "{}", self.text());
         let body = self.json();
         assert_eq!(body["code"], code, "{body}");
@@ -62,7 +62,7 @@ impl Response {
 
     /// Asserts the status and returns the JSON body.
     #[track_caller]
-    pub(crate) fn expect(&self, status: u16) -> Value {
+    pub fn expect(&self, status: u16) -> Value {
         assert_eq!(self.status, status, "{}", self.text());
         self.json()
     }
@@ -70,7 +70,7 @@ impl Response {
 
 /// A single connection. `request` reconnects after a `Connection: close` response.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub struct Client {
     address: SocketAddr,
     stream: BlockingStream,
     received: Vec<u8>,
@@ -81,11 +81,11 @@ pub(crate) struct Client {
 
 impl Client {
     #[track_caller]
-    pub(crate) fn connect(address: SocketAddr) -> Client {
+    pub fn connect(address: SocketAddr) -> Client {
         Client::try_connect(address).expect("the broker accepts connections")
     }
 
-    pub(crate) fn try_connect(address: SocketAddr) -> io::Result<Client> {
+    pub fn try_connect(address: SocketAddr) -> io::Result<Client> {
         Ok(Client {
             address,
             stream: open(address)?,
@@ -96,20 +96,20 @@ impl Client {
     }
 
     /// Adds a header to all subsequent requests.
-    pub(crate) fn with_header(mut self, name: &str, value: &str) -> Client {
+    pub fn with_header(mut self, name: &str, value: &str) -> Client {
         self.extra_headers.push_str(&format!("{name}: {value}\r\n"));
         self
     }
 
-    pub(crate) fn stream(&self) -> &TcpStream {
+    pub fn stream(&self) -> &TcpStream {
         &self.stream.socket
     }
 
-    pub(crate) fn set_read_timeout(&self, timeout: Duration) {
+    pub fn set_read_timeout(&self, timeout: Duration) {
         self.stream().set_read_timeout(Some(timeout)).expect("set timeout");
     }
 
-    pub(crate) fn request_bytes(&self, method: &str, target: &str, body: Option<&[u8]>) -> Vec<u8> {
+    pub fn request_bytes(&self, method: &str, target: &str, body: Option<&[u8]>) -> Vec<u8> {
         let mut bytes = format!(
             "{method} {target} HTTP/1.1\r\nhost: {}\r\n{}",
             self.address, self.extra_headers
@@ -127,22 +127,22 @@ impl Client {
     }
 
     #[track_caller]
-    pub(crate) fn send_raw(&mut self, bytes: &[u8]) {
+    pub fn send_raw(&mut self, bytes: &[u8]) {
         self.try_send_raw(bytes).expect("send request");
     }
 
-    pub(crate) fn try_send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub fn try_send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)
     }
 
     /// Sends a request without reading the response.
-    pub(crate) fn send(&mut self, method: &str, target: &str, body: Option<&[u8]>) {
+    pub fn send(&mut self, method: &str, target: &str, body: Option<&[u8]>) {
         let bytes = self.request_bytes(method, target, body);
         self.send_raw(&bytes);
     }
 
     #[track_caller]
-    pub(crate) fn request(&mut self, method: &str, target: &str, body: Option<&[u8]>) -> Response {
+    pub fn request(&mut self, method: &str, target: &str, body: Option<&[u8]>) -> Response {
         if self.closing {
             self.stream = open(self.address).expect("the broker accepts connections");
             self.received.clear();
@@ -153,46 +153,46 @@ impl Client {
     }
 
     #[track_caller]
-    pub(crate) fn get(&mut self, target: &str) -> Response {
+    pub fn get(&mut self, target: &str) -> Response {
         self.request("GET", target, None)
     }
 
     #[track_caller]
-    pub(crate) fn delete(&mut self, target: &str) -> Response {
+    pub fn delete(&mut self, target: &str) -> Response {
         self.request("DELETE", target, None)
     }
 
     #[track_caller]
-    pub(crate) fn post(&mut self, target: &str, body: &Value) -> Response {
+    pub fn post(&mut self, target: &str, body: &Value) -> Response {
         self.post_raw(target, body.to_string().as_bytes())
     }
 
     #[track_caller]
-    pub(crate) fn post_raw(&mut self, target: &str, body: &[u8]) -> Response {
+    pub fn post_raw(&mut self, target: &str, body: &[u8]) -> Response {
         self.request("POST", target, Some(body))
     }
 
     #[track_caller]
-    pub(crate) fn read(&mut self) -> Response {
+    pub fn read(&mut self) -> Response {
         self.read_for("GET").expect("read response")
     }
 
-    pub(crate) fn try_read(&mut self) -> io::Result<Response> {
+    pub fn try_read(&mut self) -> io::Result<Response> {
         self.read_for("GET")
     }
 
     /// Blocks until a response starts to arrive, without reading it.
-    pub(crate) fn wait_for_response(&self) {
+    pub fn wait_for_response(&self) {
         assert_eq!(uninterrupted(|| self.stream().peek(&mut [0])).expect("response"), 1);
     }
 
     /// Blocks for input and returns whether it is EOF with no unread data.
-    pub(crate) fn is_closed(&mut self) -> bool {
+    pub fn is_closed(&mut self) -> bool {
         self.received.is_empty() && matches!(self.fill(), Ok(false))
     }
 
     /// Whether the connection is open and has no unread data.
-    pub(crate) fn is_reusable(&self) -> bool {
+    pub fn is_reusable(&self) -> bool {
         let peek = || {
             self.stream().set_nonblocking(true)?;
             let peeked = self.stream().peek(&mut [0]);
@@ -204,12 +204,12 @@ impl Client {
     }
 
     /// Half-closes the connection (FIN).
-    pub(crate) fn shutdown_write(&self) {
+    pub fn shutdown_write(&self) {
         self.stream().shutdown(Shutdown::Write).expect("configure socket");
     }
 
     /// Aborts the connection (RST).
-    pub(crate) fn reset(self) {
+    pub fn reset(self) {
         let socket = socket2::Socket::from(self.stream.socket);
         socket.set_linger(Some(Duration::ZERO)).expect("configure socket");
     }

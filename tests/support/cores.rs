@@ -16,7 +16,7 @@ const BURST: usize = 40;
 const MAX_ATTEMPTS: usize = 2_000;
 
 #[derive(Debug)]
-pub(crate) struct CorePool {
+pub struct CorePool {
     address: SocketAddr,
     idle: Vec<Mutex<Vec<Client>>>,
     /// Held during a probe, whose burst could be mistaken for that of another.
@@ -24,17 +24,17 @@ pub(crate) struct CorePool {
 }
 
 impl CorePool {
-    pub(crate) fn new(address: SocketAddr, shards: u16) -> Arc<CorePool> {
+    pub fn new(address: SocketAddr, shards: u16) -> Arc<CorePool> {
         let idle = (0..shards).map(|_| Mutex::default()).collect();
         Arc::new(CorePool { address, idle, probing: Mutex::default() })
     }
 
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.idle.len()
     }
 
     #[track_caller]
-    pub(crate) fn take(&self, core: usize) -> Client {
+    pub fn take(&self, core: usize) -> Client {
         if self.count() == 1 {
             return Client::connect(self.address);
         }
@@ -50,7 +50,7 @@ impl CorePool {
     }
 
     /// Returns a connection to the pool.
-    pub(crate) fn put(&self, core: usize, client: Client) {
+    pub fn put(&self, core: usize, client: Client) {
         if self.count() > 1 && client.is_reusable() {
             self.idle[core].lock().unwrap().push(client);
         }
@@ -67,7 +67,7 @@ impl CorePool {
 /// Identifies the core serving `client` by sending a burst of requests between two metric scrapes.
 /// Retries until exactly one core's counter has grown by the size of the burst, or by at least that.
 #[track_caller]
-pub(crate) fn core_of(client: &mut Client, cores: usize) -> usize {
+pub fn core_of(client: &mut Client, cores: usize) -> usize {
     let scrape = client.request_bytes("GET", "/metrics/prometheus", None);
     let mut burst = scrape.clone();
     for _ in 0..BURST {

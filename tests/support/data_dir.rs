@@ -20,30 +20,30 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use super::poll::{eventually_within, step};
 
 /// The broker's shutdown timeout.
-pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time allowed between SIGQUIT and SIGKILL.
-pub(crate) const QUIT_TIMEOUT: Duration = Duration::from_secs(5);
+pub const QUIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Overrides where the template cluster is cached (default: Cargo's temporary directory).
-pub(crate) const TEMPLATE_VARIABLE: &str = "QUEEN_TEST_CLUSTER_TEMPLATE";
+pub const TEMPLATE_VARIABLE: &str = "QUEEN_TEST_CLUSTER_TEMPLATE";
 
 const TMPFS: &str = "/dev/shm";
 
 /// Free space needed for all clusters of a test run.
 const MIN_TMPFS_FREE_BYTES: u64 = 4 << 30;
 
-pub(crate) fn is_root() -> bool {
+pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
 /// Reports a skipped check, bypassing the test harness's output capture.
-pub(crate) fn note(text: &str) {
+pub fn note(text: &str) {
     let line = format!("NOTE: {text}\n");
     std::io::stderr().write_all(line.as_bytes()).expect("stderr");
 }
 
-pub(crate) fn installations() -> Vec<Installation> {
+pub fn installations() -> Vec<Installation> {
     let given = std::env::var_os("QUEEN_PG_BIN").map(PathBuf::from);
     let found = find_installations(given.as_deref()).expect("valid QUEEN_PG_BIN");
     assert!(!found.is_empty(), "PostgreSQL is not installed; run tests/all.sh to install it");
@@ -53,7 +53,7 @@ pub(crate) fn installations() -> Vec<Installation> {
 /// A data directory inside a temporary root. Dropping it stops any server using it and removes the
 /// root.
 #[derive(Debug)]
-pub(crate) struct DataDir {
+pub struct DataDir {
     root: PathBuf,
     data: PathBuf,
     is_mounted: bool,
@@ -61,24 +61,24 @@ pub(crate) struct DataDir {
 
 impl DataDir {
     /// Creates a data directory containing a stopped cluster.
-    pub(crate) fn with_cluster() -> DataDir {
+    pub fn with_cluster() -> DataDir {
         let data_dir = DataDir::empty();
         data_dir.copy_template_cluster();
         data_dir
     }
 
     /// Creates only the root; the data directory does not exist yet.
-    pub(crate) fn empty() -> DataDir {
+    pub fn empty() -> DataDir {
         DataDir::named("data")
     }
 
     /// Like `empty`, with the data directory at the relative path `name`.
-    pub(crate) fn named(name: &str) -> DataDir {
+    pub fn named(name: &str) -> DataDir {
         DataDir::new_in(&std::env::temp_dir(), name)
     }
 
     /// Like `named`, but on tmpfs if it has enough space, which makes fsync cheap.
-    pub(crate) fn in_memory(name: &str) -> DataDir {
+    pub fn in_memory(name: &str) -> DataDir {
         let parent = Path::new(TMPFS);
         let has_space = statvfs(parent).is_ok_and(|system| {
             system.f_bavail.saturating_mul(system.f_frsize) >= MIN_TMPFS_FREE_BYTES
@@ -94,13 +94,13 @@ impl DataDir {
         DataDir { root, data, is_mounted: false }
     }
 
-    pub(crate) fn copy_template_cluster(&self) {
+    pub fn copy_template_cluster(&self) {
         fs::create_dir_all(&self.data).expect("access directory");
         copy(&template(), &self.cluster());
     }
 
     /// Mounts a tmpfs of `size` on the data directory. Returns false if mounting is not permitted.
-    pub(crate) fn mount(&mut self, size: &str) -> bool {
+    pub fn mount(&mut self, size: &str) -> bool {
         fs::create_dir_all(&self.data).expect("access directory");
         let options = format!("size={size},mode=755");
         let arguments = ["-t", "tmpfs", "-o", &options, "queen-test"];
@@ -108,13 +108,13 @@ impl DataDir {
         self.is_mounted
     }
 
-    pub(crate) fn resize(&self, size: &str) {
+    pub fn resize(&self, size: &str) {
         let options = format!("remount,size={size}");
         assert!(run("mount", &["-o", &options], &self.data), "remount failed");
     }
 
     /// Fills the file system completely and returns the path of the filler file.
-    pub(crate) fn fill(&self) -> PathBuf {
+    pub fn fill(&self) -> PathBuf {
         let path = self.data.join("filler");
         let mut file = File::create(&path).expect("access file");
         let block = vec![1; 64 * 1024];
@@ -123,35 +123,35 @@ impl DataDir {
         path
     }
 
-    pub(crate) fn root(&self) -> &Path {
+    pub fn root(&self) -> &Path {
         &self.root
     }
 
-    pub(crate) fn data(&self) -> &Path {
+    pub fn data(&self) -> &Path {
         &self.data
     }
 
-    pub(crate) fn cluster(&self) -> PathBuf {
+    pub fn cluster(&self) -> PathBuf {
         self.data.join("cluster")
     }
 
-    pub(crate) fn config(&self) -> EmbeddedConfig {
+    pub fn config(&self) -> EmbeddedConfig {
         EmbeddedConfig::new(self.data.clone(), installations())
     }
 
     #[track_caller]
-    pub(crate) fn open(&self) -> EmbeddedPostgres {
+    pub fn open(&self) -> EmbeddedPostgres {
         EmbeddedPostgres::open(self.config()).expect("lock data directory")
     }
 
     /// The PID recorded in `postmaster.pid`.
-    pub(crate) fn postmaster(&self) -> Option<u32> {
+    pub fn postmaster(&self) -> Option<u32> {
         let text = fs::read_to_string(self.cluster().join("postmaster.pid")).ok()?;
         text.lines().next()?.trim().parse().ok()
     }
 
     /// Staging directories left by interrupted `initdb` runs.
-    pub(crate) fn unfinished(&self) -> Vec<PathBuf> {
+    pub fn unfinished(&self) -> Vec<PathBuf> {
         let Ok(entries) = fs::read_dir(&self.data) else {
             return Vec::new();
         };
@@ -222,7 +222,7 @@ impl Drop for DataDir {
 }
 
 /// PIDs of live processes whose command line contains `path`.
-pub(crate) fn processes_using(path: &Path) -> Vec<u32> {
+pub fn processes_using(path: &Path) -> Vec<u32> {
     let path = path.to_str().expect("path in UTF-8");
     let mentions_path = |pid: &u32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -233,7 +233,7 @@ pub(crate) fn processes_using(path: &Path) -> Vec<u32> {
     pids.filter(mentions_path).collect()
 }
 
-pub(crate) fn children_of(parent: u32) -> Vec<u32> {
+pub fn children_of(parent: u32) -> Vec<u32> {
     let entries = fs::read_dir("/proc").expect("/proc").flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let is_child = |pid: &u32| {
@@ -252,7 +252,7 @@ fn run(program: &str, arguments: &[&str], path: &Path) -> bool {
 
 /// Copies recursively with `cp`. Copying in this process could leak a writable descriptor into a
 /// child forked by another thread, and executing the copy would then fail with `ETXTBSY`.
-pub(crate) fn copy(from: &Path, to: &Path) {
+pub fn copy(from: &Path, to: &Path) {
     let status = Command::new("cp").arg("-a").arg(from).arg(to).status();
     assert!(status.expect("cp runs").success(), "{from:?} to {to:?}");
 }
@@ -261,11 +261,12 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 fn template() -> PathBuf {
     static LOCK: Mutex<()> = Mutex::new(());
     let _guard = LOCK.lock().unwrap_or_else(|poison| poison.into_inner());
-    let cached =
-        std::env::var_os(TEMPLATE_VARIABLE).unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into());
+    let parent = std::env::var_os(TEMPLATE_VARIABLE)
+        .map_or_else(|| super::profile_dir().with_file_name("tmp"), PathBuf::from);
+    fs::create_dir_all(&parent).expect("access directory");
     let account = if is_root() { "root" } else { "user" };
     let version = installations()[0].version();
-    let cached = PathBuf::from(cached).join(format!("cluster-{version}-{account}-light"));
+    let cached = parent.join(format!("cluster-{version}-{account}-light"));
     if cached.join("PG_VERSION").exists() {
         return cached;
     }
@@ -292,20 +293,20 @@ fn template() -> PathBuf {
 
 /// Starts or adopts the server, panicking on error.
 #[track_caller]
-pub(crate) fn start(cluster: &mut EmbeddedPostgres) -> Started {
+pub fn start(cluster: &mut EmbeddedPostgres) -> Started {
     match try_start(cluster) {
         Ok(started) => started,
         Err(err) => panic!("{err}"),
     }
 }
 
-pub(crate) fn try_start(cluster: &mut EmbeddedPostgres) -> Result<Started, EmbeddedError> {
+pub fn try_start(cluster: &mut EmbeddedPostgres) -> Result<Started, EmbeddedError> {
     cluster.start(&mut |_: Progress<'_>| ControlFlow::Continue(()))
 }
 
 /// Connects with the broker's credentials.
 #[track_caller]
-pub(crate) fn connect(address: &Address) -> Client {
+pub fn connect(address: &Address) -> Client {
     let mut config = Client::configure();
     config
         .host_path(&address.socket_dir)
@@ -315,26 +316,26 @@ pub(crate) fn connect(address: &Address) -> Client {
     config.connect(NoTls).expect("connect to PostgreSQL")
 }
 
-pub(crate) fn show(client: &mut Client, setting: &str) -> String {
+pub fn show(client: &mut Client, setting: &str) -> String {
     let row = client.query_one(&format!("SHOW {setting}"), &[]);
     row.expect("setting").get(0)
 }
 
 /// Inserts a marker row for [`rows`] to count after a restart.
-pub(crate) fn write_row(cluster: &EmbeddedPostgres) {
+pub fn write_row(cluster: &EmbeddedPostgres) {
     let mut client = connect(&cluster.address().expect("server address"));
     let write = "CREATE TABLE IF NOT EXISTS kept (number int); INSERT INTO kept VALUES (1)";
     client.batch_execute(write).expect("row is written");
 }
 
 #[track_caller]
-pub(crate) fn rows(cluster: &EmbeddedPostgres) -> i64 {
+pub fn rows(cluster: &EmbeddedPostgres) -> i64 {
     let mut client = connect(&cluster.address().expect("server address"));
     let row = client.query_one("SELECT count(*) FROM kept", &[]);
     row.expect("count").get(0)
 }
 
-pub(crate) fn signal(pid: u32, signal: Signal) {
+pub fn signal(pid: u32, signal: Signal) {
     // The process may have just exited.
     let _ = kill_process(process_id(pid), signal);
 }
@@ -350,7 +351,7 @@ fn process_state(pid: u32) -> Option<char> {
 }
 
 /// Whether the process exists and is not a zombie.
-pub(crate) fn is_alive(pid: u32) -> bool {
+pub fn is_alive(pid: u32) -> bool {
     process_state(pid).is_some_and(|state| state != 'Z')
         && test_kill_process(process_id(pid)).is_ok()
 }
@@ -358,7 +359,7 @@ pub(crate) fn is_alive(pid: u32) -> bool {
 /// Sends SIGSTOP and waits for it to take effect. The other threads of a process keep running until
 /// the one that receives the signal is scheduled.
 #[track_caller]
-pub(crate) fn suspend(pid: u32) {
+pub fn suspend(pid: u32) {
     signal(pid, Signal::STOP);
     eventually_within(STOP_TIMEOUT, "the process is suspended", || {
         process_state(pid) == Some('T') || !is_alive(pid)
@@ -371,7 +372,7 @@ pub(crate) fn suspend(pid: u32) {
 /// With the extended protocol too, Parse, Bind and Execute change the process title before they take
 /// locks, and it returns to `idle` only after Sync has ended the transaction.
 #[track_caller]
-pub(crate) fn suspend_idle_backend(pid: u32) {
+pub fn suspend_idle_backend(pid: u32) {
     eventually_within(STOP_TIMEOUT, "the backend is idle", || {
         suspend(pid);
         let title = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -384,6 +385,6 @@ pub(crate) fn suspend_idle_backend(pid: u32) {
 }
 
 #[track_caller]
-pub(crate) fn wait_for_process_exit(pid: u32) {
+pub fn wait_for_process_exit(pid: u32) {
     eventually_within(STOP_TIMEOUT, "the process exits", || !is_alive(pid));
 }

@@ -1,28 +1,33 @@
 //! Fixtures shared by the integration suites: broker and PostgreSQL processes, an HTTP client and
-//! polling helpers. Each suite includes this module with `#[path]` and uses a subset.
-#![allow(dead_code, unused_imports)]
+//! polling with a deadline.
 
-pub(crate) mod broker;
-pub(crate) mod client;
-pub(crate) mod cores;
-pub(crate) mod data_dir;
-pub(crate) mod link;
-pub(crate) mod parked;
-pub(crate) mod pg_proxy;
-pub(crate) mod poll;
-pub(crate) mod queue;
-pub(crate) mod requests;
-pub(crate) mod restart;
-pub(crate) mod server;
-pub(crate) mod setup;
-pub(crate) mod tls;
-pub(crate) mod token;
+pub mod broker;
+pub mod client;
+pub mod cores;
+pub mod data_dir;
+pub mod link;
+pub mod parked;
+pub mod pg_proxy;
+pub mod poll;
+pub mod queue;
+pub mod requests;
+pub mod restart;
+pub mod server;
+pub mod setup;
+pub mod tls;
+pub mod token;
 
-pub(crate) use broker::{Broker, BrokerBuilder, shared};
-pub(crate) use client::{Client, Response, encode};
-pub(crate) use parked::ParkedPop;
-pub(crate) use pg_proxy::PgProxy;
-pub(crate) use poll::{eventually, eventually_within};
-pub(crate) use queue::{Message, Queue, unique};
-pub(crate) use server::{Database, Server};
-pub(crate) use setup::{Driver, Setup, each_builder, each_setup};
+pub use broker::{Broker, BrokerBuilder, shared};
+pub use client::{Client, Response, encode};
+pub use parked::ParkedPop;
+pub use pg_proxy::PgProxy;
+pub use poll::{eventually, eventually_within};
+pub use queue::{Message, Queue, unique};
+pub use server::{Database, Server};
+pub use setup::{Driver, Setup, each_builder, each_setup};
+
+/// The directory of the running test's Cargo profile, such as `target/debug`.
+fn profile_dir() -> std::path::PathBuf {
+    let test = std::env::current_exe().expect("test binary path");
+    test.ancestors().nth(2).expect("Cargo runs tests from PROFILE/deps").to_owned()
+}

@@ -10,8 +10,8 @@ use std::time::Duration;
 const PIECE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Listens until the test process exits.
-pub(crate) struct Link {
-    pub(crate) port: u16,
+pub struct Link {
+    pub port: u16,
     state: Mutex<State>,
     unblocked: Condvar,
 }
@@ -29,7 +29,7 @@ struct State {
 
 impl Link {
     /// Starts a proxy that has no target yet.
-    pub(crate) fn start() -> Arc<Link> {
+    pub fn start() -> Arc<Link> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let link = Arc::new(Link { port, state: Mutex::default(), unblocked: Condvar::new() });
@@ -44,35 +44,35 @@ impl Link {
     }
 
     /// Sets the loopback port for new connections.
-    pub(crate) fn set_target(&self, port: u16) {
+    pub fn set_target(&self, port: u16) {
         self.state.lock().unwrap().target_port = port;
     }
 
     /// A blocked link closes new connections and delays the data of existing ones. That data is
     /// delivered afterwards even if its sender has disconnected.
-    pub(crate) fn set_blocked(&self, is_blocked: bool) {
+    pub fn set_blocked(&self, is_blocked: bool) {
         self.state.lock().unwrap().is_blocked = is_blocked;
         self.unblocked.notify_all();
     }
 
     /// Delays only the data that the target sends.
-    pub(crate) fn set_responses_blocked(&self, is_blocked: bool) {
+    pub fn set_responses_blocked(&self, is_blocked: bool) {
         self.state.lock().unwrap().blocks_responses = is_blocked;
         self.unblocked.notify_all();
     }
 
     /// Limits the bytes per second of each connection, towards the target and from it.
-    pub(crate) fn set_rates(&self, requests: Option<usize>, responses: Option<usize>) {
+    pub fn set_rates(&self, requests: Option<usize>, responses: Option<usize>) {
         self.state.lock().unwrap().bytes_per_s = [requests, responses];
     }
 
     /// Whether a rate limit has been reached.
-    pub(crate) fn is_saturated(&self) -> bool {
+    pub fn is_saturated(&self) -> bool {
         self.state.lock().unwrap().is_saturated
     }
 
     /// Closes all connections and discards their data.
-    pub(crate) fn cut(&self) {
+    pub fn cut(&self) {
         for socket in self.state.lock().unwrap().sockets.iter().filter_map(Weak::upgrade) {
             let _ = socket.shutdown(Shutdown::Both);
         }

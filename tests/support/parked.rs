@@ -8,13 +8,13 @@ use super::poll::eventually;
 use super::queue::{Message, Queue};
 
 #[derive(Debug)]
-pub(crate) struct ParkedPop {
+pub struct ParkedPop {
     client: Client,
 }
 
 impl ParkedPop {
     #[track_caller]
-    pub(crate) fn start(queue: &Queue, mut client: Client, query: &str) -> ParkedPop {
+    pub fn start(queue: &Queue, mut client: Client, query: &str) -> ParkedPop {
         let before = queue.waiting();
         let mut pairs = vec!["wait=true"];
         if !query.contains("timeout=") {
@@ -28,27 +28,27 @@ impl ParkedPop {
         ParkedPop { client }
     }
 
-    pub(crate) fn client(&mut self) -> &mut Client {
+    pub fn client(&mut self) -> &mut Client {
         &mut self.client
     }
 
-    pub(crate) fn into_client(self) -> Client {
+    pub fn into_client(self) -> Client {
         self.client
     }
 
     #[track_caller]
-    pub(crate) fn response(&mut self) -> Response {
+    pub fn response(&mut self) -> Response {
         self.client.read()
     }
 
     #[track_caller]
-    pub(crate) fn messages(&mut self) -> Vec<Message> {
+    pub fn messages(&mut self) -> Vec<Message> {
         Message::all(&self.response())
     }
 
     /// Waits for exactly one message.
     #[track_caller]
-    pub(crate) fn message(&mut self) -> Message {
+    pub fn message(&mut self) -> Message {
         let mut messages = self.messages();
         assert_eq!(messages.len(), 1, "{messages:?}");
         messages.remove(0)
@@ -56,7 +56,7 @@ impl ParkedPop {
 
     /// Asserts that no response arrives within the next 50 ms.
     #[track_caller]
-    pub(crate) fn assert_waiting(&mut self) {
+    pub fn assert_waiting(&mut self) {
         self.client.set_read_timeout(Duration::from_millis(50));
         match self.client.try_read() {
             Ok(response) => panic!("unexpected response: {}", response.text()),

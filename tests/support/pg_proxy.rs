@@ -9,7 +9,7 @@ use std::thread;
 
 /// Dropping the proxy closes its listener and all connections.
 #[derive(Debug)]
-pub(crate) struct PgProxy {
+pub struct PgProxy {
     port: u16,
     gate: Arc<Gate>,
 }
@@ -36,7 +36,7 @@ struct State {
 
 impl PgProxy {
     /// Starts a proxy for a loopback port. TLS is not supported.
-    pub(crate) fn to(server_port: u16) -> PgProxy {
+    pub fn to(server_port: u16) -> PgProxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind port");
         let port = listener.local_addr().expect("local address").port();
         let gate = Arc::new(Gate::default());
@@ -54,27 +54,27 @@ impl PgProxy {
         PgProxy { port, gate }
     }
 
-    pub(crate) fn port(&self) -> u16 {
+    pub fn port(&self) -> u16 {
         self.port
     }
 
     /// Pauses the engine's connection after `messages` messages in either direction, counted from
     /// its next Bind. Other connections keep working.
-    pub(crate) fn pause_commit_after(&self, messages: u64) {
+    pub fn pause_commit_after(&self, messages: u64) {
         self.gate.lock().armed = Some(messages);
     }
 
     /// Whether a message is currently blocked.
-    pub(crate) fn is_paused(&self) -> bool {
+    pub fn is_paused(&self) -> bool {
         self.gate.lock().is_paused
     }
 
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         self.gate.open(|_| {});
     }
 
     /// Closes all connections and discards blocked messages. New connections work normally.
-    pub(crate) fn cut(&self) {
+    pub fn cut(&self) {
         self.gate.open(|state| {
             state.generation += 1;
             for socket in state.sockets.drain(..) {

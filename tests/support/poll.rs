@@ -7,12 +7,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Polls until `condition` is true; panics after 30 s.
 #[track_caller]
-pub(crate) fn eventually(description: &str, condition: impl FnMut() -> bool) {
+pub fn eventually(description: &str, condition: impl FnMut() -> bool) {
     eventually_within(Duration::from_secs(30), description, condition);
 }
 
 #[track_caller]
-pub(crate) fn eventually_within(
+pub fn eventually_within(
     timeout: Duration,
     description: &str,
     mut condition: impl FnMut() -> bool,
@@ -28,11 +28,11 @@ pub(crate) fn eventually_within(
 }
 
 /// Only for tests of time-dependent behaviour. Prefer [`eventually`].
-pub(crate) fn sleep(duration: Duration) {
+pub fn sleep(duration: Duration) {
     thread::sleep(duration);
 }
 
 /// Sleeps for one poll interval, for loops that manage their own deadline.
-pub(crate) fn step() {
+pub fn step() {
     thread::sleep(POLL_INTERVAL);
 }

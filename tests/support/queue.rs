@@ -14,13 +14,13 @@ use super::cores::CorePool;
 use super::parked::ParkedPop;
 
 /// Appends a suffix that is unique within this process.
-pub(crate) fn unique(name: &str) -> String {
+pub fn unique(name: &str) -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     format!("{name}.{}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
 /// Returns a new name that `owner` owns among the first `members` brokers, and `fallback` otherwise.
-pub(crate) fn name_with_owners(
+pub fn name_with_owners(
     owner: MemberNumber,
     fallback: MemberNumber,
     members: MemberNumber,
@@ -38,17 +38,17 @@ pub(crate) fn name_with_owners(
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Message {
-    pub(crate) id: String,
-    pub(crate) partition: String,
-    pub(crate) attempts: u64,
-    pub(crate) payload: Value,
+pub struct Message {
+    pub id: String,
+    pub partition: String,
+    pub attempts: u64,
+    pub payload: Value,
 }
 
 impl Message {
     /// Parses the messages of a successful pop response.
     #[track_caller]
-    pub(crate) fn all(response: &Response) -> Vec<Message> {
+    pub fn all(response: &Response) -> Vec<Message> {
         let body = response.expect(200);
         let rows = body["messages"].as_array().expect("messages");
         rows.iter()
@@ -62,18 +62,18 @@ impl Message {
     }
 }
 
-pub(crate) fn payloads(messages: &[Message]) -> Vec<Value> {
+pub fn payloads(messages: &[Message]) -> Vec<Value> {
     messages.iter().map(|message| message.payload.clone()).collect()
 }
 
 /// The integers `range` as payloads.
-pub(crate) fn numbers(range: std::ops::Range<u64>) -> Vec<Value> {
+pub fn numbers(range: std::ops::Range<u64>) -> Vec<Value> {
     range.map(|number| json!(number)).collect()
 }
 
 /// The value of one sample in the text of `/metrics/prometheus`, by its exact name and labels.
 #[track_caller]
-pub(crate) fn metrics_sample(text: &str, name: &str) -> f64 {
+pub fn metrics_sample(text: &str, name: &str) -> f64 {
     text.lines()
         .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
         .unwrap_or_else(|| panic!("no sample {name} in\n{text}"))
@@ -83,7 +83,7 @@ pub(crate) fn metrics_sample(text: &str, name: &str) -> f64 {
 
 /// A queue name and one connection per core.
 #[derive(Debug)]
-pub(crate) struct Queue {
+pub struct Queue {
     cores: Arc<CorePool>,
     /// Indexed by core; opened lazily.
     clients: RefCell<Vec<Option<Client>>>,
@@ -92,11 +92,11 @@ pub(crate) struct Queue {
     home: usize,
     /// Sent with every request.
     header: Option<(String, String)>,
-    pub(crate) name: String,
+    pub name: String,
 }
 
 impl Queue {
-    pub(crate) fn new(cores: Arc<CorePool>, name: &str) -> Queue {
+    pub fn new(cores: Arc<CorePool>, name: &str) -> Queue {
         let shards = cores.count() as u16;
         let home = routing::owner(TenantId::DEFAULT, name, DEFAULT_PARTITION, shards);
         Queue {
@@ -109,7 +109,7 @@ impl Queue {
         }
     }
 
-    pub(crate) fn with_header(mut self, name: &str, value: &str) -> Queue {
+    pub fn with_header(mut self, name: &str, value: &str) -> Queue {
         self.header = Some((name.to_owned(), value.to_owned()));
         self
     }
@@ -135,40 +135,40 @@ impl Queue {
     }
 
     #[track_caller]
-    pub(crate) fn post(&self, target: &str, body: &Value) -> Response {
+    pub fn post(&self, target: &str, body: &Value) -> Response {
         self.request("POST", target, Some(body.to_string().as_bytes()))
     }
 
     #[track_caller]
-    pub(crate) fn get(&self, target: &str) -> Response {
+    pub fn get(&self, target: &str) -> Response {
         self.request("GET", target, None)
     }
 
     #[track_caller]
-    pub(crate) fn post_raw(&self, target: &str, body: &[u8]) -> Response {
+    pub fn post_raw(&self, target: &str, body: &[u8]) -> Response {
         self.request("POST", target, Some(body))
     }
 
     /// Declares the queue and returns the response body.
     #[track_caller]
-    pub(crate) fn configure(&self, options: Value) -> Value {
+    pub fn configure(&self, options: Value) -> Value {
         self.try_configure(options).expect(201)
     }
 
     #[track_caller]
-    pub(crate) fn try_configure(&self, options: Value) -> Response {
+    pub fn try_configure(&self, options: Value) -> Response {
         let body = json!({"queue": self.name, "options": options});
         self.post("/api/v1/ephemeral/configure", &body)
     }
 
     /// Pushes to the default partition.
     #[track_caller]
-    pub(crate) fn push(&self, payloads: &[Value]) {
+    pub fn push(&self, payloads: &[Value]) {
         self.expect_pushed(&self.try_push(None, payloads), payloads.len());
     }
 
     #[track_caller]
-    pub(crate) fn push_to(&self, partition: &str, payloads: &[Value]) {
+    pub fn push_to(&self, partition: &str, payloads: &[Value]) {
         self.expect_pushed(&self.try_push(Some(partition), payloads), payloads.len());
     }
 
@@ -178,7 +178,7 @@ impl Queue {
     }
 
     #[track_caller]
-    pub(crate) fn try_push(&self, partition: Option<&str>, payloads: &[Value]) -> Response {
+    pub fn try_push(&self, partition: Option<&str>, payloads: &[Value]) -> Response {
         let messages: Vec<Value> =
             payloads.iter().map(|payload| json!({"payload": payload})).collect();
         let mut body = json!({"queue": self.name, "messages": messages});
@@ -189,23 +189,23 @@ impl Queue {
     }
 
     /// Builds a pop request target. `query` contains further parameters, already percent-encoded.
-    pub(crate) fn pop_target(&self, query: &str) -> String {
+    pub fn pop_target(&self, query: &str) -> String {
         let separator = if query.is_empty() { "" } else { "&" };
         format!("/api/v1/ephemeral/pop?queue={}{separator}{query}", encode(&self.name))
     }
 
     #[track_caller]
-    pub(crate) fn pop(&self, query: &str) -> Vec<Message> {
+    pub fn pop(&self, query: &str) -> Vec<Message> {
         Message::all(&self.get(&self.pop_target(query)))
     }
 
     #[track_caller]
-    pub(crate) fn pop_payloads(&self, query: &str) -> Vec<Value> {
+    pub fn pop_payloads(&self, query: &str) -> Vec<Value> {
         payloads(&self.pop(query))
     }
 
     #[track_caller]
-    pub(crate) fn pop_one(&self, query: &str) -> Message {
+    pub fn pop_one(&self, query: &str) -> Message {
         let mut messages = self.pop(query);
         assert_eq!(messages.len(), 1, "{messages:?}");
         messages.remove(0)
@@ -213,13 +213,13 @@ impl Queue {
 
     /// Sends a long poll on `client` and returns once the broker has parked it.
     #[track_caller]
-    pub(crate) fn park(&self, client: Client, query: &str) -> ParkedPop {
+    pub fn park(&self, client: Client, query: &str) -> ParkedPop {
         ParkedPop::start(self, client, query)
     }
 
     /// Acknowledges `(id, status)` pairs and returns their outcomes.
     #[track_caller]
-    pub(crate) fn settle(&self, group: Option<&str>, statuses: &[(&str, &str)]) -> Vec<String> {
+    pub fn settle(&self, group: Option<&str>, statuses: &[(&str, &str)]) -> Vec<String> {
         let acks: Vec<Value> =
             statuses.iter().map(|(id, status)| json!({"id": id, "status": status})).collect();
         let mut body = json!({"queue": self.name, "acks": acks});
@@ -239,13 +239,13 @@ impl Queue {
     }
 
     #[track_caller]
-    pub(crate) fn settle_one(&self, group: Option<&str>, id: &str, status: &str) -> String {
+    pub fn settle_one(&self, group: Option<&str>, id: &str, status: &str) -> String {
         self.settle(group, &[(id, status)]).remove(0)
     }
 
     /// Completes leased messages and asserts that each outcome is `acked`.
     #[track_caller]
-    pub(crate) fn ack(&self, group: Option<&str>, messages: &[Message]) {
+    pub fn ack(&self, group: Option<&str>, messages: &[Message]) {
         let statuses: Vec<(&str, &str)> =
             messages.iter().map(|message| (message.id.as_str(), "completed")).collect();
         let outcomes = self.settle(group, &statuses);
@@ -253,7 +253,7 @@ impl Queue {
     }
 
     #[track_caller]
-    pub(crate) fn reset(&self) -> u64 {
+    pub fn reset(&self) -> u64 {
         let body = self.post("/api/v1/ephemeral/reset", &json!({"queue": self.name}));
         let body = body.expect(200);
         assert_eq!(body["queue"], self.name);
@@ -262,7 +262,7 @@ impl Queue {
 
     /// Returns the response's `(deleted, declared)` flags.
     #[track_caller]
-    pub(crate) fn delete(&self) -> (bool, bool) {
+    pub fn delete(&self) -> (bool, bool) {
         let body = self.try_delete().expect(200);
         assert_eq!(body["queue"], self.name);
         let flag = |key: &str| body[key].as_bool().expect("flag");
@@ -270,30 +270,30 @@ impl Queue {
     }
 
     #[track_caller]
-    pub(crate) fn try_delete(&self) -> Response {
+    pub fn try_delete(&self) -> Response {
         let target = format!("/api/v1/ephemeral/queue/{}", encode(&self.name));
         self.request("DELETE", &target, None)
     }
 
     #[track_caller]
-    pub(crate) fn try_depth(&self, query: &str) -> Response {
+    pub fn try_depth(&self, query: &str) -> Response {
         let name = encode(&self.name);
         self.get(&format!("/api/v1/ephemeral/queues/{name}/depth{query}"))
     }
 
     #[track_caller]
-    pub(crate) fn depth(&self) -> Value {
+    pub fn depth(&self) -> Value {
         self.try_depth("").expect(200)
     }
 
     #[track_caller]
-    pub(crate) fn depth_of(&self, group: &str) -> Value {
+    pub fn depth_of(&self, group: &str) -> Value {
         self.try_depth(&format!("?group={}", encode(group))).expect(200)
     }
 
     /// Returns the group's entry in the depth response.
     #[track_caller]
-    pub(crate) fn group(&self, group: &str) -> Value {
+    pub fn group(&self, group: &str) -> Value {
         let depth = self.depth();
         let rows = depth["groups"].as_array().expect("groups");
         rows.iter()
@@ -304,7 +304,7 @@ impl Queue {
 
     /// Number of parked pops; 0 if the queue does not exist.
     #[track_caller]
-    pub(crate) fn waiting(&self) -> u64 {
+    pub fn waiting(&self) -> u64 {
         let response = self.try_depth("");
         if response.status == 404 {
             return 0;
@@ -314,7 +314,7 @@ impl Queue {
 
     /// Returns this queue's entry in the queue listing.
     #[track_caller]
-    pub(crate) fn row(&self) -> Option<Value> {
+    pub fn row(&self) -> Option<Value> {
         let target = format!("/api/v1/ephemeral/queues?prefix={}", encode(&self.name));
         let body = self.get(&target).expect(200);
         let rows = body["queues"].as_array().expect("queues");
@@ -323,7 +323,7 @@ impl Queue {
 
     /// Returns the stored `(messages, bytes)`.
     #[track_caller]
-    pub(crate) fn held(&self) -> (u64, u64) {
+    pub fn held(&self) -> (u64, u64) {
         let row = self.row().expect("the queue exists");
         let number = |key: &str| row[key].as_u64().expect("numeric value");
         (number("depth"), number("bytes"))
@@ -331,7 +331,7 @@ impl Queue {
 
     /// A drop counter: `bounds`, `ttl` or `retry`.
     #[track_caller]
-    pub(crate) fn drops(&self, cause: &str) -> u64 {
+    pub fn drops(&self, cause: &str) -> u64 {
         let row = self.row().expect("the queue exists");
         row["drops"][cause].as_u64().expect("counter")
     }

@@ -3,16 +3,16 @@
 use queen_auth::Access;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Sample {
+pub struct Sample {
     /// The access that the request needs, or `None` if it is public.
-    pub(crate) access: Option<Access>,
-    pub(crate) method: &'static str,
-    pub(crate) target: String,
-    pub(crate) body: &'static str,
+    pub access: Option<Access>,
+    pub method: &'static str,
+    pub target: String,
+    pub body: &'static str,
 }
 
 /// The requests in `requests.txt`.
-pub(crate) fn listed() -> impl Iterator<Item = Sample> {
+pub fn listed() -> impl Iterator<Item = Sample> {
     let lines = include_str!("requests.txt").lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| {
         let mut parts = line.splitn(4, ' ');
@@ -22,7 +22,7 @@ pub(crate) fn listed() -> impl Iterator<Item = Sample> {
 }
 
 /// One request per route, without a query or body. A route that needs either should also be listed.
-pub(crate) fn generated() -> impl Iterator<Item = Sample> {
+pub fn generated() -> impl Iterator<Item = Sample> {
     queen_server::testing::routes().map(|(method, pattern, access)| {
         let segments = pattern.split('/').map(|segment| match segment {
             "{partitionId}" => "$PARTITION",

@@ -4,7 +4,7 @@ use super::queue::{Queue, name_with_owners};
 use super::{Broker, BrokerBuilder};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RestartKind {
+pub enum RestartKind {
     /// SIGTERM, then a start on the same port.
     CleanExit,
     /// `kill -9`, then a start on the same port.
@@ -15,20 +15,20 @@ pub(crate) enum RestartKind {
     Failover,
 }
 
-pub(crate) const RESTART_KINDS: [RestartKind; 4] =
+pub const RESTART_KINDS: [RestartKind; 4] =
     [RestartKind::CleanExit, RestartKind::Crash, RestartKind::Deploy, RestartKind::Failover];
 
 /// A broker that is about to be replaced.
 #[derive(Debug)]
-pub(crate) struct RestartScenario {
+pub struct RestartScenario {
     end: RestartKind,
     builder: BrokerBuilder,
-    pub(crate) broker: Broker,
+    pub broker: Broker,
     standby: Option<Broker>,
 }
 
 impl RestartScenario {
-    pub(crate) fn begin(end: RestartKind, builder: BrokerBuilder) -> RestartScenario {
+    pub fn begin(end: RestartKind, builder: BrokerBuilder) -> RestartScenario {
         RestartScenario {
             broker: builder.clone().start(),
             standby: (end == RestartKind::Failover).then(|| builder.clone().start()),
@@ -38,13 +38,13 @@ impl RestartScenario {
     }
 
     /// Returns a new ephemeral queue that belongs to the broker being replaced.
-    pub(crate) fn queue(&self) -> Queue {
+    pub fn queue(&self) -> Queue {
         self.broker.queue_named(&name_with_owners(1, 2, 2))
     }
 
     /// Stops the broker and returns its replacement.
     #[track_caller]
-    pub(crate) fn end(self) -> Broker {
+    pub fn end(self) -> Broker {
         match self.end {
             RestartKind::CleanExit => {
                 self.broker.terminate();

@@ -45,7 +45,7 @@ const SETTINGS: [&str; 6] = [
 
 /// Dropping the server stops it and removes its files.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub struct Server {
     port: u16,
     settings: Vec<String>,
     child: Mutex<Option<Child>>,
@@ -54,18 +54,18 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    pub(crate) fn start() -> Arc<Server> {
+    pub fn start() -> Arc<Server> {
         Server::start_with(&[])
     }
 
     /// `settings` are extra `name=value` server options.
-    pub(crate) fn start_with(settings: &[&str]) -> Arc<Server> {
+    pub fn start_with(settings: &[&str]) -> Arc<Server> {
         let data_dir = DataDir::in_memory("data");
         data_dir.copy_template_cluster();
         Server::start_in(data_dir, settings)
     }
 
-    pub(crate) fn start_in(data_dir: DataDir, settings: &[&str]) -> Arc<Server> {
+    pub fn start_in(data_dir: DataDir, settings: &[&str]) -> Arc<Server> {
         fs::write(data_dir.cluster().join("pg_hba.conf"), PG_HBA).expect("write pg_hba.conf");
         let server = Server {
             port: free_port(),
@@ -135,7 +135,7 @@ impl Server {
     /// Starts a stopped server. Retries because backends of a killed postmaster block startup until
     /// they exit.
     #[track_caller]
-    pub(crate) fn restart(&self) {
+    pub fn restart(&self) {
         let deadline = Instant::now() + SERVER_TIMEOUT;
         loop {
             self.launch();
@@ -163,7 +163,7 @@ impl Server {
         self.try_connect("postgres").is_ok()
     }
 
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         let mut child = self.child.lock().unwrap();
         match child.as_mut() {
             Some(child) => child.try_wait().expect("wait for child").is_none(),
@@ -171,26 +171,26 @@ impl Server {
         }
     }
 
-    pub(crate) fn log(&self) -> String {
+    pub fn log(&self) -> String {
         fs::read_to_string(self.data_dir.root().join("server.log")).unwrap_or_default()
     }
 
-    pub(crate) fn data_dir(&self) -> &DataDir {
+    pub fn data_dir(&self) -> &DataDir {
         &self.data_dir
     }
 
-    pub(crate) fn port(&self) -> u16 {
+    pub fn port(&self) -> u16 {
         self.port
     }
 
     /// The postmaster's PID.
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         let child = self.child.lock().unwrap();
         child.as_ref().expect("server process").id()
     }
 
     /// Creates an empty database.
-    pub(crate) fn database(self: &Arc<Server>) -> Database {
+    pub fn database(self: &Arc<Server>) -> Database {
         let name = unique("broker").replace('.', "_");
         let create = format!("CREATE DATABASE {name}");
         let mut client = self.superuser("postgres");
@@ -219,32 +219,32 @@ impl Server {
 
     /// Turns a standby into a primary. Its commits block until it has a standby of its own.
     #[track_caller]
-    pub(crate) fn promote(&self) {
+    pub fn promote(&self) {
         let row = self.superuser("postgres").query_one("SELECT pg_promote()", &[]);
         assert!(row.unwrap().get::<_, bool>(0), "promotion timed out");
     }
 
     /// Fast shutdown: disconnects clients and writes a checkpoint.
     #[track_caller]
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.stop_with(Signal::INT);
     }
 
     /// Immediate shutdown: the next start runs crash recovery.
     #[track_caller]
-    pub(crate) fn stop_immediately(&self) {
+    pub fn stop_immediately(&self) {
         self.stop_with(Signal::QUIT);
     }
 
     /// Sends SIGKILL to the postmaster only.
     #[track_caller]
-    pub(crate) fn kill(&self) {
+    pub fn kill(&self) {
         self.stop_with(Signal::KILL);
     }
 
     /// Sends SIGKILL to every server process, losing WAL that is still in shared buffers.
     #[track_caller]
-    pub(crate) fn kill_all(&self) {
+    pub fn kill_all(&self) {
         self.hang();
         let children = children_of(self.pid());
         children.iter().for_each(|&pid| signal(pid, Signal::KILL));
@@ -258,12 +258,12 @@ impl Server {
     }
 
     /// Suspends the postmaster. New connections hang; existing sessions keep working.
-    pub(crate) fn hang_postmaster(&self) {
+    pub fn hang_postmaster(&self) {
         suspend(self.pid());
     }
 
     /// Suspends every server process with SIGSTOP.
-    pub(crate) fn hang(&self) {
+    pub fn hang(&self) {
         self.hang_postmaster();
         // The postmaster can no longer fork, so this list is complete.
         for pid in children_of(self.pid()) {
@@ -271,7 +271,7 @@ impl Server {
         }
     }
 
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         for pid in children_of(self.pid()) {
             signal(pid, Signal::CONT);
         }
@@ -324,38 +324,38 @@ fn bin_dir_for(data_dir: &DataDir) -> PathBuf {
 
 /// A database used by a single test.
 #[derive(Debug)]
-pub(crate) struct Database {
+pub struct Database {
     server: Arc<Server>,
     name: String,
 }
 
 impl Database {
-    pub(crate) fn server(&self) -> &Arc<Server> {
+    pub fn server(&self) -> &Arc<Server> {
         &self.server
     }
 
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.name
     }
 
     /// A TCP `DATABASE_URL` for the superuser.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         self.url_with_login(SUPERUSER)
     }
 
     /// `login` is `user` or `user:password`, percent-encoded.
-    pub(crate) fn url_with_login(&self, login: &str) -> String {
+    pub fn url_with_login(&self, login: &str) -> String {
         let (port, name) = (self.server.port, &self.name);
         format!("postgres://{login}@127.0.0.1:{port}/{name}")
     }
 
     /// A `DATABASE_URL` that connects through a proxy on a loopback port.
-    pub(crate) fn proxy_url(&self, port: u16) -> String {
+    pub fn proxy_url(&self, port: u16) -> String {
         format!("postgres://{SUPERUSER}@127.0.0.1:{port}/{}?sslmode=disable", self.name)
     }
 
     /// Starts a synchronous standby of the server, and returns its copy of this database.
-    pub(crate) fn start_standby(&self) -> Database {
+    pub fn start_standby(&self) -> Database {
         self.execute("ALTER SYSTEM SET synchronous_standby_names = 'standby'");
         self.execute("ALTER SYSTEM SET wal_keep_size = '256MB'");
         self.execute("SELECT pg_reload_conf()");
@@ -394,24 +394,24 @@ impl Database {
         Database { server, name: self.name.clone() }
     }
 
-    pub(crate) fn socket_url(&self) -> String {
+    pub fn socket_url(&self) -> String {
         let dir = super::client::encode(&self.server.socket_dir().display().to_string());
         let (port, name) = (self.server.port, &self.name);
         format!("postgres://{SUPERUSER}@{dir}:{port}/{name}")
     }
 
-    pub(crate) fn socket_dir(&self) -> PathBuf {
+    pub fn socket_dir(&self) -> PathBuf {
         self.server.socket_dir()
     }
 
     /// Opens a superuser session that `sessions` does not count.
     #[track_caller]
-    pub(crate) fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         self.server.superuser(&self.name)
     }
 
     #[track_caller]
-    pub(crate) fn execute(&self, statements: &str) {
+    pub fn execute(&self, statements: &str) {
         if let Err(err) = self.client().batch_execute(statements) {
             panic!("{statements}: {err:?}");
         }
@@ -419,7 +419,7 @@ impl Database {
 
     /// Backend PIDs of the brokers connected to this database.
     #[track_caller]
-    pub(crate) fn sessions(&self) -> Vec<u32> {
+    pub fn sessions(&self) -> Vec<u32> {
         let sql = "SELECT pid FROM pg_stat_activity WHERE datname = $1 \
                         AND application_name <> 'queen-test' AND backend_type = 'client backend'";
         let rows = self.server.superuser("postgres");

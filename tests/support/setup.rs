@@ -7,7 +7,7 @@ use std::thread;
 use super::broker::{Broker, BrokerBuilder, EXIT_DRIVER_UNAVAILABLE, shared};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Driver {
+pub enum Driver {
     Uring,
     Epoll,
     #[cfg(feature = "glommio")]
@@ -23,7 +23,7 @@ impl Driver {
     ];
 
     /// The value of `QUEEN_IO`.
-    pub(crate) const fn name(self) -> &'static str {
+    pub const fn name(self) -> &'static str {
         match self {
             Driver::Uring => "uring",
             Driver::Epoll => "epoll",
@@ -76,9 +76,9 @@ impl Driver {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Setup {
-    pub(crate) driver: Driver,
-    pub(crate) shards: u16,
+pub struct Setup {
+    pub driver: Driver,
+    pub shards: u16,
 }
 
 impl Setup {
@@ -87,7 +87,7 @@ impl Setup {
     }
 
     /// Every driver with one and two shards, plus the first driver with four.
-    pub(crate) fn all() -> &'static [Setup] {
+    pub fn all() -> &'static [Setup] {
         static ALL: OnceLock<Vec<Setup>> = OnceLock::new();
         ALL.get_or_init(|| {
             let mut all: Vec<Setup> = Driver::available()
@@ -99,13 +99,13 @@ impl Setup {
         })
     }
 
-    pub(crate) fn each_driver_with(shards: u16) -> Vec<Setup> {
+    pub fn each_driver_with(shards: u16) -> Vec<Setup> {
         let drivers = Driver::available().iter();
         drivers.map(|&driver| Setup { driver, shards }).collect()
     }
 
     /// Uses the first available driver.
-    pub(crate) fn with_shards(shards: u16) -> Setup {
+    pub fn with_shards(shards: u16) -> Setup {
         let driver = Driver::available()[0];
         Setup { driver, shards }
     }
@@ -113,19 +113,19 @@ impl Setup {
 
 /// Runs `test` concurrently against the shared broker of each setup.
 #[track_caller]
-pub(crate) fn each_setup(test: impl Fn(&Broker) + Sync) {
+pub fn each_setup(test: impl Fn(&Broker) + Sync) {
     each_builder(|builder| test(&shared(builder)));
 }
 
 /// Runs `test` concurrently with a builder for each setup.
 #[track_caller]
-pub(crate) fn each_builder(test: impl Fn(BrokerBuilder) + Sync) {
+pub fn each_builder(test: impl Fn(BrokerBuilder) + Sync) {
     in_parallel(Setup::all(), |&setup| test(BrokerBuilder::new(setup)));
 }
 
 /// Runs `test` on one thread per case and reports which cases failed.
 #[track_caller]
-pub(crate) fn in_parallel<T: Sync + std::fmt::Debug>(cases: &[T], test: impl Fn(&T) + Sync) {
+pub fn in_parallel<T: Sync + std::fmt::Debug>(cases: &[T], test: impl Fn(&T) + Sync) {
     thread::scope(|scope| {
         let test = &test;
         let runs: Vec<_> =

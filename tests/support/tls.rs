@@ -25,17 +25,18 @@ pub(super) fn session(address: SocketAddr) -> Option<ClientConnection> {
 }
 
 /// A self-signed certificate for the loopback address, in temporary files.
-pub(crate) struct Certificate {
+pub struct Certificate {
     dir: PathBuf,
-    pub(crate) files: CertificateFiles,
+    pub files: CertificateFiles,
 }
 
 impl Certificate {
-    pub(crate) fn new() -> Certificate {
+    #[expect(clippy::new_without_default, reason = "writes files")]
+    pub fn new() -> Certificate {
         Certificate::valid_between(2000, 2100)
     }
 
-    pub(crate) fn valid_between(first_year: i32, last_year: i32) -> Certificate {
+    pub fn valid_between(first_year: i32, last_year: i32) -> Certificate {
         let dir = std::env::temp_dir().join(format!("queen-test-{}", uuid::Uuid::new_v4()));
         let files = CertificateFiles { chain: dir.join("cert.pem"), key: dir.join("key.pem") };
         let key = KeyPair::generate().unwrap();
@@ -56,7 +57,7 @@ impl Drop for Certificate {
 }
 
 impl BrokerBuilder {
-    pub(crate) fn with_tls(self, certificate: &Certificate) -> BrokerBuilder {
+    pub fn with_tls(self, certificate: &Certificate) -> BrokerBuilder {
         self.set("QUEEN_TLS_CERT", certificate.files.chain.display())
             .set("QUEEN_TLS_KEY", certificate.files.key.display())
     }

@@ -4,14 +4,14 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
 
 /// The `JWT_SECRET` of test brokers.
-pub(crate) const SECRET: &str = "correct-horse-battery-staple-01234567";
+pub const SECRET: &str = "correct-horse-battery-staple-01234567";
 
 /// Returns an `Authorization` header value.
-pub(crate) fn bearer(role: &str, subject: &str) -> String {
+pub fn bearer(role: &str, subject: &str) -> String {
     bearer_with(json!({"role": role, "sub": subject}))
 }
 
-pub(crate) fn bearer_with(mut claims: Value) -> String {
+pub fn bearer_with(mut claims: Value) -> String {
     let key = EncodingKey::from_secret(SECRET.as_bytes()).expect("key");
     // The year 2100.
     claims["exp"] = json!(4_102_444_800_u64);

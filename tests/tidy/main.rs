@@ -1,11 +1,10 @@
-//! Repository lints: import rules, size limits, unsafe code, documentation and the tuning files.
+//! Repository lints: import rules, size limits, unsafe code and documentation.
 
 mod docs;
 mod imports;
 mod manifest;
 mod shape;
 mod source;
-mod tuning;
 mod words;
 
 /// Reports all violations of a rule at once.

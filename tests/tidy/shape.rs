@@ -25,8 +25,8 @@ const SLEEPING_FILES: &[&str] = &[
     // Polls a process that is not our child.
     "src/postgres/embedded/deadline.rs",
     "tests/support/poll.rs",
-    "tests/net/server.rs",
-    "tests/net/timeouts.rs",
+    "tests/broker/network/server.rs",
+    "tests/broker/network/timeouts.rs",
     "loadtest/src/server.rs",
     "loadtest/src/interrupt.rs",
     "loadtest/tests/generator/fake_broker.rs",

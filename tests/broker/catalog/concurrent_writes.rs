@@ -4,8 +4,8 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::catalog_sync::Pair;
-use crate::fixtures::WAIT_TIMEOUT;
+use super::sync::Pair;
+use crate::catalog::fixtures::WAIT_TIMEOUT;
 use crate::support::{Broker, Queue, eventually_within};
 
 const CLIENTS: u64 = 6;

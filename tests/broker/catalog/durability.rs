@@ -6,7 +6,7 @@ use std::thread;
 
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, broker_on, dedicated_database, has_option, wait_until_connected,
     wait_until_stored,
 };

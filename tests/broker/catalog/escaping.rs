@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::fixtures::{broker_on, database, declare, has_option};
+use crate::catalog::fixtures::{broker_on, database, declare, has_option};
 use crate::support::encode;
 
 /// Names that would break incorrect SQL, array or JSON escaping.

@@ -4,7 +4,7 @@ use queen_types::TenantId;
 use queen_types::limits::POLICIES_MAX;
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, broker_on, database, declare, has_option, wait_for_option,
     wait_until_disconnected, wait_until_unlisted,
 };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     DATABASE_URL, WAIT_TIMEOUT, assert_unavailable, broker_on, configure, database, declare,
     dedicated_database, has_option, terminate_sessions, wait_for_option, wait_until_connected,
     wait_until_degraded, wait_until_disconnected, wait_until_stored,

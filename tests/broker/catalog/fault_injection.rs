@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, assert_unavailable, broker_on, configure, declare, dedicated_database, delete,
     terminate_sessions, terminate_sessions_with, wait_until_connected, wait_until_degraded,
     wait_until_disconnected, wait_until_stored, within_timeout,
 };
+use crate::catalog::traffic::with_traffic;
 use crate::support::data_dir::{signal, suspend_idle_backend};
 use crate::support::poll::step;
 use crate::support::setup::in_parallel;
 use crate::support::{Broker, Database, Queue, eventually_within};
-use crate::traffic::with_traffic;
 
 /// A broker with one declared queue on a dedicated server.
 struct Fixture {
@@ -92,7 +92,7 @@ fn hung_postmaster_does_not_affect_open_sessions() {
     fixture.inject(|queue| {
         fixture.database.server().hang_postmaster();
         configure(queue, json!({"maxLength": 8})).expect(201);
-        assert_eq!(crate::fixtures::health(&fixture.broker)["status"], "healthy");
+        assert_eq!(crate::catalog::fixtures::health(&fixture.broker)["status"], "healthy");
         fixture.database.server().resume();
     });
 }

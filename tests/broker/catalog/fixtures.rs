@@ -1,4 +1,4 @@
-//! Broker, database and health-check helpers for this suite.
+//! Broker, database and health-check fixtures for the catalog and startup tests.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};

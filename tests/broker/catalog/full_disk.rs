@@ -4,14 +4,14 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, assert_unavailable, broker_on, configure, declare, delete, has_option, health,
     wait_until_connected, wait_until_degraded, wait_until_stored,
 };
+use crate::catalog::traffic::with_traffic;
 use crate::support::data_dir::{DataDir, note};
 use crate::support::poll::eventually_within;
 use crate::support::{Broker, Server};
-use crate::traffic::with_traffic;
 
 /// Far more rows than fit in the table's already allocated pages.
 const DECLARATIONS_MAX: usize = 200;

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, assert_unavailable, broker_on, database, declare, dedicated_database, durable,
     wait_until_connected, wait_until_disconnected,
 };

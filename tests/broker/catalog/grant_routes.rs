@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, broker_on, database, dedicated_database, wait_until_connected,
     wait_until_disconnected,
 };

@@ -5,7 +5,7 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::fixtures::{WAIT_TIMEOUT, broker_on, database, declare, shared};
+use crate::catalog::fixtures::{WAIT_TIMEOUT, broker_on, database, declare, shared};
 use crate::support::queue::numbers;
 use crate::support::{Broker, Database, Queue, Response, eventually_within};
 

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, broker_on, database, declare, dedicated_database, has_option, health,
     wait_for_option, wait_until_connected, wait_until_disconnected, wait_until_stored,
     wait_until_unlisted,

@@ -2,12 +2,12 @@
 
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     assert_serves, assert_unavailable, broker_on, configure, declare, dedicated_database, delete,
     has_option, wait_for_option, wait_until_connected, wait_until_disconnected, wait_until_stored,
 };
+use crate::catalog::traffic::with_traffic;
 use crate::support::queue::numbers;
-use crate::traffic::with_traffic;
 
 #[test]
 fn outage_blocks_only_declaration_changes() {
@@ -85,7 +85,7 @@ fn external_changes_apply_after_reconnect() {
     ));
     wait_for_option(&changed, "maxLength", 8);
     wait_for_option(&added, "maxLength", 9);
-    crate::fixtures::wait_until_unlisted(&removed);
+    crate::catalog::fixtures::wait_until_unlisted(&removed);
     for queue in [&changed, &added, &implicit] {
         assert_eq!(queue.pop_payloads("group=g&batch=10"), numbers(0..3));
     }

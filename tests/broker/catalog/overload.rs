@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, assert_serves, broker_on, database, declare, dedicated_database, has_option,
     wait_until_connected, wait_until_stored,
 };

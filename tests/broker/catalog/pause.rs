@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, broker_on, database, dedicated_database, durable, wait_until_connected,
     wait_until_disconnected,
 };
@@ -14,7 +14,7 @@ const PAUSE_PATH: &str = "/api/v1/system/ephemeral";
 #[track_caller]
 fn set(broker: &Broker, enabled: bool) -> Value {
     let body = json!({"enabled": enabled});
-    crate::fixtures::within_timeout("pause request", || {
+    crate::catalog::fixtures::within_timeout("pause request", || {
         broker.plain_client().post(PAUSE_PATH, &body).expect(200)
     })
 }

@@ -3,15 +3,15 @@
 
 use serde_json::{Value, json};
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     broker_on, database, declare, dedicated_database, durable, has_option, health, wait_for_option,
     wait_until_connected,
 };
+use crate::catalog::traffic::with_traffic;
 use crate::support::queue::numbers;
 use crate::support::restart::{RESTART_KINDS, RestartKind, RestartScenario};
 use crate::support::setup::in_parallel;
 use crate::support::{Broker, Queue};
-use crate::traffic::with_traffic;
 
 const LIST: &str = "/api/v1/ephemeral/queues";
 
@@ -115,7 +115,7 @@ fn postgres_restart_keeps_all_state() {
     let mut parked = waited_for.park(broker.client(), "group=g");
     with_traffic(&broker, &busy.name, || {
         database.server().stop();
-        crate::fixtures::wait_until_disconnected(&broker);
+        crate::catalog::fixtures::wait_until_disconnected(&broker);
         database.server().restart();
         wait_until_connected(&broker);
     });

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 use queen_types::TenantId;
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, broker_on, database, declare, has_option, shared, wait_for_option,
     wait_until_unlisted,
 };
@@ -229,7 +229,7 @@ fn invalid_rows_do_not_affect_other_queues() {
     for queue in [&on_first, &on_second] {
         wait_for_option(queue, "maxLength", 7);
     }
-    let body = crate::fixtures::health(&pair.first);
+    let body = crate::catalog::fixtures::health(&pair.first);
     assert_eq!(body["status"], "healthy", "{body}");
     pair.database.execute("DELETE FROM queen.ephemeral_queue WHERE queue = E'line\\nbreak'");
     declare(&invalid, json!({"maxLength": 8}));

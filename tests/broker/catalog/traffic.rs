@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use crate::fixtures::{WAIT_TIMEOUT, assert_serves, within_timeout};
+use crate::catalog::fixtures::{WAIT_TIMEOUT, assert_serves, within_timeout};
 use crate::support::Broker;
 use crate::support::poll::{eventually_within, step};
 

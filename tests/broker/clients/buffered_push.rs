@@ -6,8 +6,8 @@ use std::time::Duration;
 use queen_mq::{BufferOptions, EphemeralOptions, EphemeralPolicy, Queen};
 use serde_json::{Value, json};
 
+use super::{brokers, connect};
 use crate::support::{Broker, unique};
-use crate::{brokers, connect};
 
 const MESSAGES: u64 = 120;
 const CAPACITY: i64 = 20;

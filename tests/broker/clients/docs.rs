@@ -12,7 +12,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::scripts::python;
+use crate::clients::scripts::python;
 use crate::support::{Broker, BrokerBuilder, Server, eventually};
 
 const DOCUMENTED_URL: &str = "http://127.0.0.1:6632";

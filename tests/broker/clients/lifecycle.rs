@@ -6,8 +6,8 @@ use queen_mq::{Ephemeral, EphemeralBatch, EphemeralOptions, EphemeralOutcome, Ep
 use queen_mq::{EphemeralStatus, EphemeralWindowBuffer};
 use serde_json::{Value, json};
 
+use super::{brokers, ephemeral};
 use crate::support::unique;
-use crate::{brokers, ephemeral};
 
 fn payloads(batch: &EphemeralBatch) -> Vec<Value> {
     let payload = |message: &queen_mq::EphemeralDelivered| message.payload.clone();

@@ -1,19 +1,16 @@
 //! Tests of the unmodified published SDKs and of the libraries in `clients/`. Rust runs in this
 //! process; Python and JavaScript run as child processes.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod buffered_push;
 mod cli;
 mod docs;
 mod lifecycle;
 mod request_reply;
 mod rpc;
-mod scripts;
+pub(crate) mod scripts;
 
+use crate::support::{Broker, BrokerBuilder, Setup, shared};
 use queen_mq::{Config, Ephemeral, Queen};
-use support::{Broker, BrokerBuilder, Setup, shared};
 
 fn connect(broker: &Broker) -> Queen {
     Queen::connect(Config::new(broker.url())).expect("the client accepts the URL")

@@ -5,9 +5,9 @@ use std::time::Duration;
 use queen_mq::Ephemeral;
 use serde_json::json;
 
+use super::{brokers, ephemeral};
 use crate::support::queue::metrics_sample;
 use crate::support::{BrokerBuilder, Setup, unique};
-use crate::{brokers, ephemeral};
 
 const REQUESTS: usize = 200;
 

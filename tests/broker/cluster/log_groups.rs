@@ -2,9 +2,9 @@
 
 use queen_types::LogGroups;
 
-use super::*;
-use crate::fixture::{wait_until_disconnected, wait_until_drained};
+use crate::durable::fixture::{wait_until_disconnected, wait_until_drained};
 use crate::support::broker::free_port;
+use crate::tenant::*;
 
 const GROUPS: LogGroups = LogGroups(4);
 const SETTINGS: &[(&str, &str)] = &[("QUEEN_LOG_GROUPS", "4")];

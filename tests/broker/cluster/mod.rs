@@ -5,13 +5,14 @@ mod disconnects;
 mod election;
 mod ephemeral;
 mod forwarding;
+mod log_groups;
 mod peers;
 mod slow_links;
 mod tls;
 
 use serde_json::{Value, json};
 
-use crate::fixture::{WAIT_TIMEOUT, wait_until_connected, wait_until_drained};
+use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_connected, wait_until_drained};
 use crate::support::{
     Broker, BrokerBuilder, Client, Database, Response, Server, eventually_within,
 };

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use queen_auth::Access;
 use serde_json::{Value, json};
 
-use crate::fixture::{durable_broker, wait_until_drained};
+use crate::durable::fixture::{durable_broker, wait_until_drained};
 use crate::openapi::Document;
 use crate::support::requests::{self, Sample};
 use crate::support::token::{SECRET, bearer_with};

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::{durable_broker, wait_until_drained};
+use crate::durable::fixture::{durable_broker, wait_until_drained};
 use crate::support::data_dir::DataDir;
 use crate::support::token::{SECRET, bearer};
 use crate::support::{Broker, Client, Server, unique};

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::fixture::{durable_broker, wait_until_connected};
+use crate::durable::fixture::{durable_broker, wait_until_connected};
 use crate::support::{Server, eventually_within};
 
 /// The engine reads the server's clock only through this function.

@@ -1,6 +1,6 @@
 //! Consumer groups that receive only the newest message of each partition.
 
-use super::*;
+use crate::tenant::*;
 
 const GROUP: &str = "consumerGroup=g&subscriptionMode=all";
 const CONFLATING: &str = "consumerGroup=g&subscriptionMode=all&conflation=true";

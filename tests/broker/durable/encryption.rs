@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::{
+use crate::durable::fixture::{
     WAIT_TIMEOUT, address, durable_broker, wait_until_disconnected, wait_until_drained,
 };
 use crate::support::broker::free_port;

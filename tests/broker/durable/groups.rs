@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::fixture::{Fixture, Queue};
+use crate::durable::fixture::{Fixture, Queue};
 use crate::support::{encode, eventually, unique};
 
 #[test]

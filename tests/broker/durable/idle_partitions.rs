@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_connected};
+use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_connected};
 use crate::support::{Broker, Client, Database, Server, eventually_within, unique};
 
 fn start(database: &Database) -> Broker {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
+use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
 use crate::support::data_dir::DataDir;
 use crate::support::poll::step;
 use crate::support::{Broker, Client, Database, Server, eventually_within};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::fixture::{Fixture, durable_broker, wait_until_connected};
+use crate::durable::fixture::{Fixture, durable_broker, wait_until_connected};
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{
     Broker, BrokerBuilder, Client, Database, Server, eventually, eventually_within,
@@ -159,11 +159,11 @@ fn documentation_alerts_and_dashboard_match_the_metrics() {
     let name = Regex::new(r"\b((?:queen|process)_\w+?)(?:_total|_bucket|_count|_sum)?\b").unwrap();
     let names_in =
         |text| BTreeSet::from_iter(name.captures_iter(text).map(|found| found[1].to_owned()));
-    let documented = names_in(include_str!("../../docs/monitoring.md"));
+    let documented = names_in(include_str!("../../../docs/monitoring.md"));
     assert_eq!(documented.symmetric_difference(&exported).next(), None);
     for text in [
-        include_str!("../../tuning/monitoring/alerts.yml"),
-        include_str!("../../tuning/monitoring/grafana.json"),
+        include_str!("../../../tuning/monitoring/alerts.yml"),
+        include_str!("../../../tuning/monitoring/grafana.json"),
     ] {
         assert_eq!(names_in(text).difference(&exported).next(), None);
     }

@@ -10,7 +10,9 @@ use queen_postgres::find_installations;
 use queen_types::limits::{SPOOL_DEAD_LETTERS_MAX, SPOOL_READ_ENTRIES};
 use serde_json::{Value, json};
 
-use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_disconnected, wait_until_drained};
+use crate::durable::fixture::{
+    WAIT_TIMEOUT, durable_broker, wait_until_disconnected, wait_until_drained,
+};
 use crate::support::data_dir::{DataDir, note};
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within, unique};
 

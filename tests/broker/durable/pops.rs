@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::fixture::{Queue, durable_broker, wait_until_connected};
+use crate::durable::fixture::{Queue, durable_broker, wait_until_connected};
 use crate::support::{Server, encode, unique};
 
 #[test]

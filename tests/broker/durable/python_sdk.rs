@@ -1,21 +1,13 @@
 //! Runs the published Python SDK against the durable routes.
 
-use std::env;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-use crate::fixture::{Fixture, WAIT_TIMEOUT, durable_broker, wait_until_connected};
+use crate::clients::scripts::python;
+use crate::durable::fixture::{Fixture, WAIT_TIMEOUT, durable_broker, wait_until_connected};
 use crate::support::{Broker, Server, eventually_within, unique};
-
-/// The interpreter of the virtual environment that `tests/all.sh` creates.
-fn python() -> PathBuf {
-    match env::var_os("QUEEN_TEST_PYTHON") {
-        Some(path) => path.into(),
-        None => Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/.venv/bin/python"),
-    }
-}
 
 fn command(program: &str, broker: &Broker) -> Command {
     let mut command = Command::new(python());

@@ -3,7 +3,7 @@
 use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
 use serde_json::json;
 
-use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
+use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
 use crate::support::{Server, eventually_within};
 
 const POP: &str = "/api/v1/pop/queue/q?batch=10&autoAck=true";

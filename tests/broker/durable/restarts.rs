@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_disconnected};
+use crate::durable::fixture::{
+    WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_disconnected,
+};
 use crate::support::restart::{RestartKind, RestartScenario};
 use crate::support::{Broker, Response, Server, eventually_within, unique};
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::{Queue, WAIT_TIMEOUT};
+use crate::durable::fixture::{Queue, WAIT_TIMEOUT};
 use crate::support::{encode, eventually_within};
 
 /// Returns the sorted `(transaction id, error)` pairs in the queue's DLQ.

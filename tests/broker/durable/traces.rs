@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::{Fixture, Queue, address};
+use crate::durable::fixture::{Fixture, Queue, address};
 use crate::support::{encode, unique};
 
 fn trace(message: &Value, names: Value) -> Value {

@@ -1,7 +1,7 @@
 //! TTLs and expiry of durable queues, as clients see them. The engine's unit tests cover the exact
 //! rules on a manual clock.
 
-use super::*;
+use crate::tenant::*;
 
 fn item(id: &str, fields: Value) -> Value {
     with(json!({"queue": "q", "transactionId": id, "payload": id}), fields)

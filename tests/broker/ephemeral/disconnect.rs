@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::UNTIL_WOKEN;
+use crate::ephemeral::UNTIL_WOKEN;
 use crate::support::{Broker, Client, ParkedPop, Queue, each_builder, each_setup, eventually};
 
 #[derive(Clone, Copy, Debug)]

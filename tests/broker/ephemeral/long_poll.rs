@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::UNTIL_WOKEN;
+use crate::ephemeral::UNTIL_WOKEN;
 use crate::support::queue::{numbers, payloads};
 use crate::support::{Message, each_setup, encode, unique};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
-use crate::UNTIL_WOKEN;
+use crate::ephemeral::UNTIL_WOKEN;
 use crate::support::queue::payloads;
 use crate::support::{Broker, BrokerBuilder, Message, Queue, Setup, encode, eventually_within};
 

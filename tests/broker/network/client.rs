@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::server::TEST_TIMEOUT;
+use super::server::TEST_TIMEOUT;
 
 pub(crate) struct Client {
     pub(crate) socket: TcpStream,

@@ -1,7 +1,7 @@
 //! Clients that disconnect before receiving their response.
 
-use crate::client::{Client, get};
-use crate::server::{SETTINGS, Server, on_each_driver};
+use super::client::{Client, get};
+use super::server::{SETTINGS, Server, on_each_driver};
 
 type Disconnect = fn(Client) -> Option<Client>;
 

@@ -1,7 +1,7 @@
 //! Forwarded requests: response order, half-closes, limits and shutdown.
 
-use crate::client::{Client, get, post};
-use crate::server::{SETTINGS, SHORT_TIMEOUT_MS, Server, on_each_driver};
+use super::client::{Client, get, post};
+use super::server::{SETTINGS, SHORT_TIMEOUT_MS, Server, on_each_driver};
 
 use queen_net::Settings;
 

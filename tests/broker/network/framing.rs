@@ -1,7 +1,7 @@
 //! Request bodies: fragmentation, size limits, chunked encoding and `100 Continue`.
 
-use crate::client::{get, post};
-use crate::server::{SETTINGS, on_each_driver};
+use super::client::{get, post};
+use super::server::{SETTINGS, on_each_driver};
 
 #[test]
 fn request_can_arrive_byte_by_byte() {

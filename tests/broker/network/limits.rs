@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 
 use queen_net::Settings;
 
-use crate::client::{get, post, uninterrupted};
-use crate::server::{SETTINGS, on_each_driver};
+use super::client::{get, post, uninterrupted};
+use super::server::{SETTINGS, on_each_driver};
 
 /// Upper bound on both socket buffers plus the outbox.
 const IN_FLIGHT_MAX: usize = 48 * 1024 * 1024;

@@ -1,12 +1,13 @@
 //! Port binding and graceful shutdown.
 
 use std::net::{TcpListener, TcpStream};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use queen_net::listener;
 
-use crate::client::{Client, get, post};
-use crate::server::{SETTINGS, Server, on_each_driver};
+use super::client::{Client, get, post};
+use super::server::{SETTINGS, Server, on_each_driver};
+use crate::support::eventually_within;
 
 #[test]
 fn port_in_use_error_names_the_holder() {
@@ -27,8 +28,10 @@ fn time_wait_does_not_block_restart() {
     drop(first.accept().unwrap());
     drop(client);
     drop(first);
-    listener::probe(address).unwrap();
-    listener::bind(address, 16).unwrap();
+    // A child forked by another test holds a closed socket until it executes. TIME_WAIT lasts 60 s.
+    let timeout = Duration::from_secs(10);
+    eventually_within(timeout, "the probe succeeds", || listener::probe(address).is_ok());
+    eventually_within(timeout, "the port is bound", || listener::bind(address, 16).is_ok());
 }
 
 fn during_shutdown(server: &Server, check: impl FnOnce()) {
@@ -110,7 +113,7 @@ fn shutdown_closes_the_listener() {
         client.assert_closed();
         let start = Instant::now();
         while TcpStream::connect(server.address).is_ok() {
-            assert!(start.elapsed() < crate::server::TEST_TIMEOUT, "still listening");
+            assert!(start.elapsed() < super::server::TEST_TIMEOUT, "still listening");
         }
     });
 }

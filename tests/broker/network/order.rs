@@ -2,9 +2,9 @@
 
 use std::io::Write;
 
-use crate::client::{get, post};
-use crate::server::{SETTINGS, on_each_driver};
-use crate::service::CHUNK_BYTES;
+use super::client::{get, post};
+use super::server::{SETTINGS, on_each_driver};
+use super::service::CHUNK_BYTES;
 
 #[test]
 fn pipelined_responses_keep_order() {

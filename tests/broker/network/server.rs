@@ -11,8 +11,8 @@ use queen_net::listener::{self, ConnectionCount};
 use queen_net::{Connections, Settings};
 use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
 
-use crate::client::Client;
-use crate::service::{Events, Log, TestService};
+use super::client::Client;
+use super::service::{Events, Log, TestService};
 
 /// Generous enough for a heavily loaded machine.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use queen_net::Settings;
 
-use crate::client::{Client, get, post};
-use crate::server::{SETTINGS, SHORT_TIMEOUT_MS, Server, on_each_driver};
+use super::client::{Client, get, post};
+use super::server::{SETTINGS, SHORT_TIMEOUT_MS, Server, on_each_driver};
 
 const TIMEOUT: Duration = Duration::from_millis(SHORT_TIMEOUT_MS);
 
@@ -27,7 +27,7 @@ fn slow_head_is_408() {
             if client.socket.peek(&mut [0]).is_ok() {
                 break;
             }
-            assert!(start.elapsed() < crate::server::TEST_TIMEOUT);
+            assert!(start.elapsed() < super::server::TEST_TIMEOUT);
         }
         assert!(sent > 1);
         let response = client.response();

@@ -2,8 +2,6 @@
 
 mod blocked_pushes;
 mod cross_shard;
-#[path = "../support/mod.rs"]
-mod support;
 
 use std::borrow::Cow;
 use std::process::{Command, Stdio};
@@ -21,8 +19,8 @@ use queen_types::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 
-use support::broker::{BrokerBuilder, free_port};
-use support::{Client, eventually};
+use crate::support::broker::{BrokerBuilder, free_port};
+use crate::support::{Client, eventually};
 
 /// A single shard with a manual clock.
 struct TestShard {

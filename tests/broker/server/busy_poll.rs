@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::UNTIL_WOKEN;
+use crate::ephemeral::UNTIL_WOKEN;
 use crate::support::data_dir::{signal, suspend};
 use crate::support::poll::sleep;
 use crate::support::setup::in_parallel;

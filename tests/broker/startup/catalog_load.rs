@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     DATABASE_URL, WAIT_TIMEOUT, assert_serves, assert_unavailable, broker_on, configure, database,
     declare, dedicated_database, delete, durable, has_option, wait_for_option,
     wait_until_connected, wait_until_disconnected,

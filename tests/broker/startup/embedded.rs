@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, assert_serves, assert_unavailable, configure, declare, delete, durable,
     embedded_broker, has_option, health, wait_until_connected, wait_until_degraded,
     wait_until_stored,
@@ -129,7 +129,7 @@ fn killed_server_is_restarted() {
     let broker = embedded_broker(&data_dir).start();
     let queue = broker.queue("kept");
     declare(&queue, json!({"maxLength": 7}));
-    crate::traffic::with_traffic(&broker, &queue.name, || {
+    crate::catalog::traffic::with_traffic(&broker, &queue.name, || {
         let pid = postmaster(&data_dir);
         signal(pid, Signal::KILL);
         wait_for_process_exit(pid);
@@ -154,7 +154,7 @@ fn slow_recovery_does_not_block_ephemeral_traffic() {
     let slow = format!("{text}\nrestore_command = 'sleep 3; false'\n");
     fs::write(&conf, slow).expect("access postgresql.conf");
     fs::write(data_dir.cluster().join("recovery.signal"), "").expect("write recovery.signal");
-    crate::traffic::with_traffic(&broker, &queue.name, || {
+    crate::catalog::traffic::with_traffic(&broker, &queue.name, || {
         let pid = postmaster(&data_dir);
         signal(pid, Signal::KILL);
         wait_for_process_exit(pid);
@@ -281,7 +281,7 @@ fn server_start_failure_reports_degraded() {
 
 #[test]
 fn database_url_disables_embedded_server() {
-    let database = crate::fixtures::database();
+    let database = crate::catalog::fixtures::database();
     let data_dir = DataDir::empty();
     let builder = durable().set("QUEEN_DATA_DIR", data_dir.data().display());
     let broker = builder.set("DATABASE_URL", database.url()).start();

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::embedded::with_fsync_cluster;
-use crate::fixtures::{
+use super::embedded::with_fsync_cluster;
+use crate::catalog::fixtures::{
     DATABASE_URL, WAIT_TIMEOUT, broker_on, database, declare, durable, embedded_broker,
     wait_until_connected,
 };
@@ -115,7 +115,7 @@ fn repeated_restarts_keep_declarations() {
         wait_until_connected(&broker);
         let queue = broker.queue_named("kept");
         if length > 1 {
-            assert!(crate::fixtures::has_option(&queue, "maxLength", length - 1));
+            assert!(crate::catalog::fixtures::has_option(&queue, "maxLength", length - 1));
         }
         declare(&queue, json!({"maxLength": length}));
         drop(queue);

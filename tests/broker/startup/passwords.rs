@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     DATABASE_URL, database, declare, durable, health, wait_until_connected, wait_until_degraded,
     wait_until_disconnected,
 };

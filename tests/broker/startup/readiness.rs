@@ -2,7 +2,7 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     WAIT_TIMEOUT, broker_on, dedicated_database, embedded_broker, wait_until_disconnected,
 };
 use crate::support::data_dir::DataDir;

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::fixtures::{
+use crate::catalog::fixtures::{
     assert_serves, assert_unavailable, broker_on, configure, database, declare, terminate_sessions,
     wait_until_connected, wait_until_degraded,
 };

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use serde_json::json;
 
-use crate::embedded::with_fsync_cluster;
-use crate::fixtures::{
+use super::embedded::with_fsync_cluster;
+use crate::catalog::fixtures::{
     broker_on, database, declare, embedded_broker, has_option, wait_until_connected,
 };
 use crate::support::data_dir::{DataDir, is_alive, is_root, note};

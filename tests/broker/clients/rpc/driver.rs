@@ -19,7 +19,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinHandle;
 
-use crate::scripts::{node, python, script_dir};
+use crate::clients::scripts::{node, python, script_dir};
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 pub(super) const LANGUAGES: [Language; 3] = [Language::Rust, Language::Python, Language::Node];

@@ -1,17 +1,17 @@
 //! Runs the examples of each library.
 #![allow(dead_code, clippy::print_stdout, reason = "standalone programs")]
 
-#[path = "../../../clients/rust/examples/cache_invalidation.rs"]
+#[path = "../../../../clients/rust/examples/cache_invalidation.rs"]
 mod cache_invalidation;
-#[path = "../../../clients/rust/examples/presence.rs"]
+#[path = "../../../../clients/rust/examples/presence.rs"]
 mod presence;
-#[path = "../../../clients/rust/examples/request_reply.rs"]
+#[path = "../../../../clients/rust/examples/request_reply.rs"]
 mod request_reply;
 
 use std::process::Command;
 
 use super::{Language, each_language};
-use crate::scripts::{node, python};
+use crate::clients::scripts::{node, python};
 use crate::support::BrokerBuilder;
 
 const EXAMPLES: [(&str, &str); 3] = [

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::scripts::{python, script_dir};
+use crate::clients::scripts::{python, script_dir};
 use crate::support::setup::in_parallel;
 use crate::support::{Broker, BrokerBuilder, Queue, Setup, eventually_within, shared};
 use driver::{Command, DEADLINE, Driver, LANGUAGES, Language, command};

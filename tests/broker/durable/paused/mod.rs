@@ -10,7 +10,7 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use crate::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
+use crate::durable::fixture::{WAIT_TIMEOUT, durable_broker, wait_until_drained};
 use crate::support::{Broker, Client, Database, PgProxy, Response, Server, eventually_within};
 
 /// A commit is Bind, Execute and Sync, followed by a response of four messages.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::fixture::Queue;
+use crate::durable::fixture::Queue;
 
 fn offsets(entry: &Value) -> Vec<i64> {
     let records = entry["records"].as_array().expect("records");

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::queues::find;
-use crate::fixture::Queue;
+use crate::durable::fixture::Queue;
 use crate::support::encode;
 
 #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::{Queue, address};
+use crate::durable::fixture::{Queue, address};
 use crate::support::{encode, eventually};
 
 #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::fixture::{Fixture, Queue, WAIT_TIMEOUT};
+use crate::durable::fixture::{Fixture, Queue, WAIT_TIMEOUT};
 use crate::support::eventually_within;
 
 #[test]

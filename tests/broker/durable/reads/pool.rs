@@ -4,7 +4,7 @@ use std::thread;
 
 use serde_json::json;
 
-use crate::fixture::{WAIT_TIMEOUT, wait_until_connected};
+use crate::durable::fixture::{WAIT_TIMEOUT, wait_until_connected};
 use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within};
 
 /// A dedicated broker whose queue `q` has one message in each partition.

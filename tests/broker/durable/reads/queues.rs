@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::fixture::Queue;
+use crate::durable::fixture::Queue;
 use crate::support::encode;
 
 /// Returns the array element whose `key` equals `value`.

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::fixture::Queue;
+use crate::durable::fixture::Queue;
 
 #[test]
 fn invalid_parameters_are_rejected() {

@@ -10,12 +10,12 @@ use postgres::Client;
 use queen_postgres::{EmbeddedError, EmbeddedPostgres, Started, Stopped};
 use rustix::process::Signal;
 
-use crate::data_dir::{
+use super::owner::Owner;
+use crate::support::data_dir::{
     DataDir, STOP_TIMEOUT, connect, is_alive, rows, signal, start, try_start,
     wait_for_process_exit, write_row,
 };
-use crate::owner::Owner;
-use crate::poll::eventually;
+use crate::support::poll::eventually;
 
 #[test]
 fn locked_data_dir_error_names_holder() {
@@ -38,7 +38,7 @@ fn open_waits_for_a_lock_that_is_about_to_be_released() {
     let data_dir = DataDir::empty();
     let (previous, config) = (data_dir.open(), data_dir.config());
     let next = std::thread::spawn(|| EmbeddedPostgres::open(config).map(drop));
-    crate::poll::sleep(Duration::from_millis(100));
+    crate::support::poll::sleep(Duration::from_millis(100));
     drop(previous);
     next.join().unwrap().expect("lock data directory");
 }
@@ -156,7 +156,7 @@ fn stale_pid_file_does_not_kill_unrelated_process() {
     let owner = fs::metadata(data_dir.cluster()).expect("stat cluster");
     let mut command = Command::new("sleep");
     command.arg("600");
-    if crate::data_dir::is_root() {
+    if crate::support::data_dir::is_root() {
         command.uid(owner.uid()).gid(owner.gid());
     }
     let mut unrelated = command.spawn().expect("sleep runs");

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use queen_postgres::{EmbeddedError, Progress, Started, Stopped};
 use rustix::process::{Pid, getpgid};
 
-use crate::data_dir::{
+use super::owner::Owner;
+use crate::support::data_dir::{
     DataDir, STOP_TIMEOUT, connect, is_root, processes_using, rows, show, start, try_start,
     wait_for_process_exit, write_row,
 };
-use crate::owner::Owner;
-use crate::poll::eventually_within;
+use crate::support::poll::eventually_within;
 
 fn mode(path: &Path) -> u32 {
     fs::metadata(path).expect("path exists").permissions().mode() & 0o777

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::data_dir::{DataDir, STOP_TIMEOUT, note, rows, start, try_start, write_row};
+use crate::support::data_dir::{DataDir, STOP_TIMEOUT, note, rows, start, try_start, write_row};
 use queen_postgres::{EmbeddedError, Started, Stopped};
 
 #[test]

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use queen_postgres::{EmbeddedConfig, EmbeddedPostgres, Progress};
 
-use crate::data_dir::{STOP_TIMEOUT, installations};
+use crate::support::data_dir::{STOP_TIMEOUT, installations};
 
 /// Passes the data directory to the child process.
 const DATA_DIR_VARIABLE: &str = "QUEEN_TEST_CLUSTER_OWNER";
@@ -29,7 +29,12 @@ impl Owner {
     pub(crate) fn spawn(data: &Path) -> Owner {
         let binary = std::env::current_exe().expect("test binary path");
         let mut child = Command::new(binary)
-            .args(["--exact", "owner::child_main", "--nocapture", "--test-threads=1"])
+            .args([
+                "--exact",
+                "postgres::embedded::owner::child_main",
+                "--nocapture",
+                "--test-threads=1",
+            ])
             .env(DATA_DIR_VARIABLE, data)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

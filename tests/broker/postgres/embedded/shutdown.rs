@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use queen_postgres::{Started, Stopped};
 use rustix::process::Signal;
 
-use crate::adoption::backend;
-use crate::data_dir::{
+use super::adoption::backend;
+use crate::support::data_dir::{
     DataDir, STOP_TIMEOUT, connect, rows, signal, start, wait_for_process_exit, write_row,
 };
 

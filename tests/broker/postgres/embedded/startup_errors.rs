@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use queen_postgres::{EmbeddedConfig, EmbeddedError, EmbeddedPostgres, find_installations};
 
-use crate::data_dir::{DataDir, installations, is_root, note, start, try_start};
+use crate::support::data_dir::{DataDir, installations, is_root, note, start, try_start};
 
 fn open_error(config: EmbeddedConfig) -> EmbeddedError {
     match EmbeddedPostgres::open(config) {

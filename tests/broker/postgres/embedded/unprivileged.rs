@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use crate::data_dir::{DataDir, TEMPLATE_VARIABLE, copy, is_root, note};
+use crate::support::data_dir::{DataDir, TEMPLATE_VARIABLE, copy, is_root, note};
 
 /// The conventional overflow UID, present on all Linux systems.
 const USER_ID: u32 = 65_534;
@@ -31,9 +31,8 @@ fn suite_passes_as_unprivileged_user() {
     let template_dir = data_dir.root().join("kept");
     fs::create_dir(&template_dir).expect("access directory");
     chown(&template_dir, Some(USER_ID), Some(USER_ID)).expect("chown");
-    // Session tests do not depend on the OS user.
     let output = Command::new(&binary)
-        .args(["--skip", "sessions::"])
+        .arg("postgres::embedded::")
         .env(CHILD_VARIABLE, "1")
         .env(TEMPLATE_VARIABLE, &template_dir)
         .env("TMPDIR", "/tmp")
@@ -46,4 +45,5 @@ fn suite_passes_as_unprivileged_user() {
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{stdout}\n{stderr}");
     assert!(stdout.contains("test result: ok"), "{stdout}");
+    assert!(!stdout.contains(" 0 passed"), "the filter matches no test: {stdout}");
 }

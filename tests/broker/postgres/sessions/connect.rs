@@ -9,7 +9,7 @@ use super::server::{
     PASSWORD, RULES, Server, TIMEOUT, catalog, connection_error, incompatible_error,
 };
 use super::store::{declare, remove};
-use crate::poll::step;
+use crate::support::poll::step;
 
 #[test]
 fn session_sets_application_name() {

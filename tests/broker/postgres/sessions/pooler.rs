@@ -9,7 +9,7 @@ use std::time::Duration;
 use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Session};
 
 use super::server::{RULES, Server};
-use crate::poll::eventually_within;
+use crate::support::poll::eventually_within;
 
 struct Pooler(Child, std::path::PathBuf);
 

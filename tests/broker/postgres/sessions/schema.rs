@@ -5,7 +5,7 @@ use std::thread;
 use queen_postgres::{DbError, Schema, Session};
 
 use super::server::{Database, RULES, Server, connection_error, incompatible_error};
-use crate::poll::eventually;
+use crate::support::poll::eventually;
 
 fn open_concurrently(database: &Database, count: usize) {
     thread::scope(|scope| {

@@ -2,7 +2,6 @@
 //! dedicated servers for fault injection. All listen on a Unix socket and on 127.0.0.1.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -16,8 +15,9 @@ use queen_postgres::{ConnectOptions, ConnectSettings, DbError, ServerRules, Sess
 use rustix::process::Signal;
 
 use super::tls::Certificates;
-use crate::data_dir::{DataDir, installations, signal};
-use crate::poll::{eventually_within, step};
+use crate::support::broker::free_port;
+use crate::support::data_dir::{DataDir, installations, signal};
+use crate::support::poll::{eventually_within, step};
 
 /// Test clusters run with `fsync = off`.
 pub(crate) const RULES: ServerRules = ServerRules { allow_fsync_off: true, detect_pooler: false };
@@ -146,9 +146,7 @@ fn spawn(data_dir: &DataDir, sockets: &Path, with_tls: bool) -> (Child, u16) {
     let log = data_dir.data().join("postgres.log");
     for _ in 0..5 {
         // Another process may take the port first, hence the retries.
-        let probe = TcpListener::bind("127.0.0.1:0").expect("bind port");
-        let port = probe.local_addr().expect("local address").port();
-        drop(probe);
+        let port = free_port();
         let output = File::create(&log).expect("access log");
         let mut command = Command::new(installations()[0].dir().join("postgres"));
         command.arg("-D").arg(&cluster).current_dir("/").env("LC_ALL", "C");
@@ -164,7 +162,7 @@ fn spawn(data_dir: &DataDir, sockets: &Path, with_tls: bool) -> (Child, u16) {
         for setting in settings {
             command.arg("-c").arg(setting);
         }
-        if crate::data_dir::is_root() {
+        if crate::support::data_dir::is_root() {
             command.uid(owner.uid()).gid(owner.gid());
         }
         command.stdin(Stdio::null()).process_group(0);

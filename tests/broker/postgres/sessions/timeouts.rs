@@ -10,8 +10,8 @@ use rustix::process::Signal;
 
 use super::server::{Database, Server, TIMEOUT, connection_error};
 use super::store::{declare, declared};
-use crate::data_dir::signal;
-use crate::poll::eventually;
+use crate::support::data_dir::signal;
+use crate::support::poll::eventually;
 
 /// Allowance for query cancellation and machine load.
 const MARGIN: Duration = Duration::from_secs(2);

@@ -131,7 +131,7 @@ fn ssl_modes_match_libpq() {
         drop(session);
         let gone = "SELECT count(*) FROM pg_stat_activity \
                     WHERE application_name = 'queen' AND datname = current_database()";
-        crate::poll::eventually("the session ends", || database.value(gone) == "0");
+        crate::support::poll::eventually("the session ends", || database.value(gone) == "0");
     }
 }
 

@@ -69,7 +69,7 @@ fn nothing_succeeds_without_the_standby() {
         let writes = append(ids[1], 0, 1);
         move || cancelled.commit(&writes)
     });
-    crate::poll::eventually_within(
+    crate::support::poll::eventually_within(
         std::time::Duration::from_secs(20),
         "the wait is cancelled",
         || {

@@ -162,7 +162,7 @@ fn wait_for_event(database: &Database, event: &str) {
     let sql = format!(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = '{event}'"
     );
-    crate::poll::eventually_within(std::time::Duration::from_secs(20), event, || {
+    crate::support::poll::eventually_within(std::time::Duration::from_secs(20), event, || {
         database.value(&sql) != "0"
     });
 }

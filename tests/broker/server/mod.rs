@@ -1,0 +1,14 @@
+//! The broker process without a database: authentication, TLS, HTTP handling, metrics and signals.
+
+mod auth;
+mod browsers;
+mod buffers;
+mod busy_poll;
+mod cores;
+mod jwks;
+mod large_requests;
+mod methods;
+mod metrics;
+mod process;
+mod tls;
+mod without_database;

@@ -1,0 +1,9 @@
+//! Starting a broker on embedded or external PostgreSQL.
+
+mod catalog_load;
+mod embedded;
+mod interrupted;
+mod passwords;
+mod readiness;
+mod server_requirements;
+mod unprivileged;

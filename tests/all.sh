@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Runs the lints and the correctness tests, after installing what they need (Debian or Ubuntu).
-# Benchmark smoke runs, the glommio build and long fault runs are in tests/extended.sh.
+# Runs the correctness tests, after installing what they need (Debian or Ubuntu). Needs root or sudo
+# only to install missing system packages.
+# Clippy, benchmark smoke runs, the glommio build and long fault runs are in tests/extended.sh.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 
+cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
 require_programs curl python3 node:nodejs npm pgbouncer
 python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
 venv=$PWD/tests/clients/.venv
@@ -19,8 +21,9 @@ say "installing the client libraries"
 export QUEEN_TEST_PYTHON=${QUEEN_TEST_PYTHON:-$venv/bin/python}
 export QUEEN_TEST_NODE=${QUEEN_TEST_NODE:-node}
 
+cargo_test=(cargo test --workspace --exclude queen-loadtest --no-fail-fast --locked)
 step "formatting" cargo fmt --all --check
-step "tests" cargo test --workspace --no-fail-fast --locked
-step "clippy" cargo clippy --workspace --all-targets --test scripts --locked -- -D warnings
+required_step "building the broker and the tests" "${cargo_test[@]}" --no-run
+step "tests" "${cargo_test[@]}"
 step "live tests of the Rust SDK" env QUEEN_BROKER=target/debug/queen bash tests/clients/rust-live.sh
 summarize

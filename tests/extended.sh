@@ -1,17 +1,32 @@
 #!/usr/bin/env bash
-# Runs the slow checks: long fault runs, every benchmark at a tiny size, and the glommio build.
+# Runs the slow checks: clippy, long fault runs, every benchmark at a tiny size, and the glommio build.
 # Installs wrk, k6, Redis, NATS, HAProxy, nginx and valgrind if they are missing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh
 
 require_programs git
-# --workspace selects the same dependency features as tests/all.sh, so its build is reused.
+cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 cargo_test=(cargo test --workspace --no-fail-fast --locked)
-cargo test --workspace --locked --no-run
 
-step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test durable kills
-step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test durable random_api
+# Prints each package with its features.
+features() {
+  cargo tree --workspace --locked --prefix none --format '{p} [{f}]' "$@" | sed 's/ (\*)$//' | sort -u
+}
+
+# Fails if queen-loadtest adds a feature to a package that tests/all.sh builds without it.
+check_shared_features() {
+  ! comm -13 <(features) <(features --exclude queen-loadtest) | grep .
+}
+
+step "clippy" cargo clippy --workspace --all-targets --test scripts --locked -- -D warnings
+step "same dependency features as tests/all.sh" check_shared_features
+required_step "building the load generator" "${cargo_test[@]}" --no-run
+step "tests of the load generator" cargo test --package queen --package queen-loadtest --no-fail-fast --locked \
+  --lib --bin queen-loadtest --test generator
+
+step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test broker kills
+step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api
 step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
 
 step "Debian package" bash tests/package.sh
@@ -58,9 +73,11 @@ step "isolation" python3 bench/isolation.py target/debug/queen 3000 1
 step "scaling" python3 bench/scaling.py target/debug/queen target/debug/queen-loadtest 0.3
 
 glommio=(--features queen/glommio)
-step "clippy with glommio" cargo clippy --workspace --locked "${glommio[@]}" --lib --test net -- -D warnings
+step "clippy with glommio" cargo clippy --workspace --locked "${glommio[@]}" --lib --test broker -- -D warnings
 if [ "$(ulimit -l)" = unlimited ] || [ "$(ulimit -l)" -ge 512 ]; then
-  step "tests on glommio" env QUEEN_TEST_IO=glommio "${cargo_test[@]}" "${glommio[@]}" --test net --test http_conformance --test api
+  step "tests on glommio" env QUEEN_TEST_IO=glommio "${cargo_test[@]}" "${glommio[@]}" --test broker -- \
+    network:: ephemeral:: server:: --skip cluster::
+  step "HTTP conformance with glommio" "${cargo_test[@]}" "${glommio[@]}" --test http_conformance
   smoke_run runtimes "${briefly[@]}" "${delivery[@]}" --connections 1,4 --parked 4
 else
   step "tests on glommio" echo "NOTE: glommio needs 512 KiB of lockable memory (ulimit -l)"

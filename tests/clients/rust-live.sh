@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the live tests shipped in the published Rust SDK. Starts one broker per shard count, each
-# with embedded PostgreSQL in a temporary directory.
+# Runs the live tests shipped in the published Rust SDK. Tests all shard counts at once, each on
+# its own broker with embedded PostgreSQL in a temporary directory.
 #
 #   bash tests/clients/rust-live.sh [suite ...]   suites: core semantics coverage admin docs reads kv_timers locks streams (the default)
 #
@@ -16,46 +16,53 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
 
-version=2.7.0
 suites=("$@")
 [ ${#suites[@]} -gt 0 ] || suites=(core semantics coverage admin docs reads kv_timers locks streams)
-work=target/clients/queen-mq-$version
-log=$(mktemp)
+sources=$PWD/target/clients/rust-live
 # The suites assume fast commits. One test needs 200 consecutive acks within 6 s.
-data_root=$(mktemp -d -p "$(fast_temp_dir)")
-chmod 755 "$data_root"
-broker=
-
-stop_broker() {
-  local exit_code=0
-  if [ -n "$broker" ]; then
-    # If the broker has crashed, the suites have already reported failures.
-    if kill "$broker" 2>/dev/null; then wait "$broker" || exit_code=$?; fi
-    [ "$exit_code" -eq 0 ] || echo "the broker exited with status $exit_code"
-    broker=
-  fi
-}
+work=$(mktemp -d -p "$(fast_temp_dir)")
+chmod 755 "$work"
+# The same packages as in tests/all.sh, and therefore the same dependency features.
+packages=(--workspace --exclude queen-loadtest --locked)
+brokers=()
+declare -A urls
 
 clean_up() {
-  stop_broker
-  rm -rf "$data_root" "$log"
+  local broker
+  for broker in "${brokers[@]}"; do
+    # If the broker has crashed, the suites have already reported failures.
+    if kill "$broker" 2>/dev/null; then wait "$broker" || echo "a broker exited with status $?"; fi
+  done
+  rm -rf "$work"
 }
 trap clean_up EXIT
 
-# Copies the SDK's source package into a standalone workspace.
-fetch_suite() {
-  if [ -f "$work/suite/Cargo.toml" ]; then return 0; fi
-  local package
-  package=$(cargo metadata --locked --format-version 1 | python3 -c '
+# Writes standard input to a source file. An unchanged file keeps its time, so Cargo does not rebuild.
+write_source() {
+  cat >"$work/source"
+  cmp -s "$work/source" "$sources/$1" || cp "$work/source" "$sources/$1"
+}
+
+# Turns each suite of the SDK's package into a module of tests/clients/rust-live.
+extract_suites() {
+  local package name
+  package=$(cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" | python3 -c '
 import json, os, sys
 packages = json.load(sys.stdin)["packages"]
 print(next(os.path.dirname(p["manifest_path"]) for p in packages if p["name"] == "queen-mq"))')
-  mkdir -p "$work"
-  rm -rf "$work/suite.new"
-  cp -r "$package" "$work/suite.new"
-  chmod -R u+w "$work/suite.new"
-  printf '\n[workspace]\n' >>"$work/suite.new/Cargo.toml"
-  mv "$work/suite.new" "$work/suite"
+  mkdir -p "$sources"
+  for name in common support; do write_source "$name.rs" <"$package/tests/$name/mod.rs"; done
+  for name in "${suites[@]}"; do
+    sed -E 's/^mod (common|support);/use crate::\1;/' "$package/tests/$name.rs" | write_source "$name.rs"
+  done
+  printf '#[macro_use]\nmod %s;\n' common support "${suites[@]}" | write_source modules.rs
+}
+
+# Prints the path of the test binary, whose name contains a hash.
+build_suites() {
+  QUEEN_LIVE_MODULES=$sources/modules.rs \
+    cargo test "${packages[@]}" --test rust_live --no-run --message-format json-render-diagnostics |
+    sed -n 's/.*"executable":"\([^"]*\)".*/\1/p'
 }
 
 free_port() {
@@ -63,27 +70,35 @@ free_port() {
 }
 
 start_broker() {
-  local shards=$1
+  local shards=$1 port
   port=$(free_port)
   PORT=$port QUEEN_BIND_ADDR=127.0.0.1 QUEEN_SHARDS=$shards QUEEN_PIN=off QUEEN_SPIN_US=0 QUEEN_LOG=warn \
-    QUEEN_DATA_DIR=$data_root/$shards "$binary" &
-  broker=$!
+    QUEEN_DATA_DIR=$work/data-$shards "$binary" &
+  brokers+=($!)
+  urls[shards-$shards]=http://127.0.0.1:$port
+}
+
+wait_until_connected() {
   for _ in $(seq 600); do
     # The listener can open before the database is connected.
-    if curl -sf "http://127.0.0.1:$port/health" | grep -q '"database":"connected"'; then return 0; fi
-    kill -0 "$broker" || return 1
+    if curl -sf "$1/health" | grep -q '"database":"connected"'; then return 0; fi
     sleep 0.1
   done
+  echo "the broker did not start"
   return 1
 }
 
+# The suites can share a broker: they use their own names and change no broker-wide setting.
 run_suites() {
-  local url=$1 targets=() filter=() suite
-  for suite in "${suites[@]}"; do targets+=(--test "$suite"); done
-  if [ -n "${QUEEN_LIVE_FILTER:-}" ]; then IFS='|' read -r -a filter <<<"$QUEEN_LIVE_FILTER"; fi
-  QUEEN_TEST_URL=$url QUEEN_TEST_STRICT=1 CARGO_TARGET_DIR=$PWD/$work/target \
-    cargo test --manifest-path "$work/suite/Cargo.toml" --no-fail-fast "${targets[@]}" -- \
-    ${filter[@]+"${filter[@]}"} 2>&1 | tee -a "$log"
+  local url=$1 filter status=0
+  IFS='|' read -r -a filter <<<"${QUEEN_LIVE_FILTER:-}"
+  [ -n "${QUEEN_LIVE_URL:-}" ] || wait_until_connected "$url" || return 1
+  for _ in $(seq "${QUEEN_LIVE_TIMES:-1}"); do
+    # Most tests wait for a lease or a window.
+    QUEEN_TEST_URL=$url QUEEN_TEST_STRICT=1 RUST_TEST_THREADS=${RUST_TEST_THREADS:-6} \
+      "$tests" "${filter[@]}" || status=1
+  done
+  return "$status"
 }
 
 binary=${QUEEN_BROKER:-}
@@ -91,26 +106,23 @@ if [ -z "$binary${QUEEN_LIVE_URL:-}" ]; then
   cargo build --locked --bin queen
   binary=${CARGO_TARGET_DIR:-target}/debug/queen
 fi
-fetch_suite
-status=0
-shard_counts=${QUEEN_LIVE_SHARDS:-1 2}
+extract_suites
+tests=$(build_suites)
 if [ -n "${QUEEN_LIVE_URL:-}" ]; then
-  shard_counts=
-  run_suites "$QUEEN_LIVE_URL" || status=1
+  urls[external]=$QUEEN_LIVE_URL
+else
+  for shards in ${QUEEN_LIVE_SHARDS:-1 2}; do start_broker "$shards"; done
 fi
-for shards in $shard_counts; do
-  if ! start_broker "$shards"; then
-    echo "the broker with $shards shards did not start"
-    status=1
-    continue
-  fi
-  for _ in $(seq "${QUEEN_LIVE_TIMES:-1}"); do
-    printf '\n==> the live tests of the Rust client, %s shards\n' "$shards"
-    run_suites "http://127.0.0.1:$port" || status=1
-  done
-  stop_broker
+
+runs=()
+for name in "${!urls[@]}"; do
+  run_suites "${urls[$name]}" >"$work/$name.log" 2>&1 &
+  runs+=($!)
 done
-passed=$(awk '/^test result:/ { n += $4 } END { print n + 0 }' "$log")
-failed=$(awk '/^test result:/ { n += $6 } END { print n + 0 }' "$log")
+say "running the live tests: ${!urls[*]}"
+status=0
+for run in "${runs[@]}"; do wait "$run" || status=1; done
+tail --verbose -n +1 "$work"/*.log
+read -r passed failed < <(awk '/^test result:/ { p += $4; f += $6 } END { print p + 0, f + 0 }' "$work"/*.log)
 echo "$passed passed, $failed failed"
 [ "$status" -eq 0 ] && [ "$passed" -gt 0 ] && [ "$failed" -eq 0 ]

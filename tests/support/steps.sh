@@ -6,6 +6,7 @@ source tuning/prerequisites.sh
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 failed_steps=()
+durations=()
 # Most tests spend their time waiting for a broker.
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * $(nproc) > 6 ? 2 * $(nproc) : 6))}
 # Some tests open thousands of connections, none of which may go through an HTTP proxy.
@@ -16,18 +17,27 @@ export NO_PROXY=$no_proxy
 
 require_rust
 require_postgresql
-cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
-cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 
 # step NAME COMMAND...: a failure is recorded, and later steps still run.
 step() {
+  local start_s=$SECONDS
   say "[$SECONDS s] $1"
   "${@:2}" 2>&1 | tee -a "$log" || failed_steps+=("$1")
+  durations+=("$(printf '%5d s  %s' $((SECONDS - start_s)) "$1")")
+}
+
+# Like `step`, but a failure ends the script.
+required_step() {
+  local failures=${#failed_steps[@]}
+  step "$@"
+  [ ${#failed_steps[@]} -eq "$failures" ] || summarize || exit 1
 }
 
 # Prints the totals. Succeeds only if tests ran and every step passed.
 summarize() {
   local name passed failed
+  say "duration of each step:"
+  printf '%s\n' "${durations[@]}" >&2
   if grep -q 'NOTE: ' "$log"; then
     say "some tests could not run on this machine:"
     grep -o 'NOTE: .*' "$log" | sort -u

@@ -19,7 +19,8 @@ source tuning/prerequisites.sh
 suites=("$@")
 [ ${#suites[@]} -gt 0 ] || suites=(core semantics coverage admin docs reads kv_timers locks streams)
 sources=$PWD/target/clients/rust-live
-# The suites assume fast commits. One test needs 200 consecutive acks within 6 s.
+# Needs 200 consecutive acks within 6 s, so it runs before the others, and commits must be fast.
+timed_test=concurrent_consumers_never_deliver_the_same_message_twice
 work=$(mktemp -d -p "$(fast_temp_dir)")
 chmod 755 "$work"
 # The same packages as in tests/all.sh, and therefore the same dependency features.
@@ -55,7 +56,7 @@ print(next(os.path.dirname(p["manifest_path"]) for p in packages if p["name"] ==
   for name in "${suites[@]}"; do
     sed -E 's/^mod (common|support);/use crate::\1;/' "$package/tests/$name.rs" | write_source "$name.rs"
   done
-  printf '#[macro_use]\nmod %s;\n' common support "${suites[@]}" | write_source modules.rs
+  printf '#[macro_use]\n#[allow(unused_imports)]\nmod %s;\n' common support "${suites[@]}" | write_source modules.rs
 }
 
 # Prints the path of the test binary, whose name contains a hash.
@@ -91,12 +92,18 @@ wait_until_connected() {
 # The suites can share a broker: they use their own names and change no broker-wide setting.
 run_suites() {
   local url=$1 filter status=0
+  export QUEEN_TEST_URL=$url QUEEN_TEST_STRICT=1
+  # Most tests wait for a lease or a window.
+  export RUST_TEST_THREADS=${RUST_TEST_THREADS:-6}
   IFS='|' read -r -a filter <<<"${QUEEN_LIVE_FILTER:-}"
   [ -n "${QUEEN_LIVE_URL:-}" ] || wait_until_connected "$url" || return 1
   for _ in $(seq "${QUEEN_LIVE_TIMES:-1}"); do
-    # Most tests wait for a lease or a window.
-    QUEEN_TEST_URL=$url QUEEN_TEST_STRICT=1 RUST_TEST_THREADS=${RUST_TEST_THREADS:-6} \
+    if [ ${#filter[@]} -gt 0 ]; then
       "$tests" "${filter[@]}" || status=1
+    else
+      "$tests" "$timed_test" || status=1
+      "$tests" --skip "$timed_test" || status=1
+    fi
   done
   return "$status"
 }

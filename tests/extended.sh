@@ -9,9 +9,10 @@ require_programs git
 cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 cargo_test=(cargo test --workspace --no-fail-fast --locked)
 
-# Prints each package with its features.
+# Prints each linked package with its features.
 features() {
-  cargo tree --workspace --locked --prefix none --format '{p} [{f}]' "$@" | sed 's/ (\*)$//' | sort -u
+  cargo tree --workspace --locked --edges normal,dev,no-proc-macro --prefix none --format '{p} [{f}]' "$@" |
+    sed 's/ (\*)$//' | sort -u
 }
 
 # Fails if queen-loadtest adds a feature to a package that tests/all.sh builds without it.

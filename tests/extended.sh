@@ -62,7 +62,6 @@ step "comparison with NATS and Redis" bash bench/record.sh --languages python ja
   --rounds 1 --duration-s 0.3 --messages 10000 --out target/bench-smoke
 smoke_run cluster "${briefly[@]}"
 smoke_run memory --no-verdict --idle-inboxes 2000 --parked 50 --inboxes 200 --burst-mib 1 --burst-connections 50
-smoke_run faults --no-verdict --rate 200 --warmup-s 0.1 --fault-s 0.5 --tail-s 0.3
 # Each scenario waits until the previous one's data has been swept.
 RETENTION_INTERVAL=100 smoke_run durable --no-verdict "${briefly[@]}" --partitions 200 --stored 2000 --retained 5000
 

@@ -26,13 +26,9 @@ impl Interrupt {
         Ok(interrupt)
     }
 
-    pub fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-
     /// Returns [`LoadError::Interrupted`] if a signal has arrived.
     pub fn check(&self) -> Result<(), LoadError> {
-        if self.is_set() {
+        if self.0.load(Ordering::Relaxed) {
             return Err(LoadError::Interrupted);
         }
         Ok(())

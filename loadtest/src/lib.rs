@@ -13,7 +13,6 @@ pub mod build;
 pub mod client;
 pub mod control;
 pub mod interrupt;
-pub mod kernel_clock;
 pub mod load;
 pub mod open_files;
 pub mod parked;

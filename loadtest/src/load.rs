@@ -35,8 +35,6 @@ pub struct Load {
     pub drain: Duration,
     /// Busy-poll instead of sleeping. Requires a dedicated core.
     pub spin: bool,
-    /// Records [`crate::report::Report::service_time`]. Requires a `depth` of 1.
-    pub kernel_timestamps: bool,
     pub interrupt: Interrupt,
 }
 
@@ -55,7 +53,6 @@ impl Load {
             run_length: RunLength::Operations(0),
             drain: Duration::from_secs(10),
             spin: true,
-            kernel_timestamps: false,
             interrupt: Interrupt::default(),
         }
     }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use commands::{
-    cluster, compare, durable, faults, memory, null_responder, overload, peers, run, runtimes, tls,
+    cluster, compare, durable, memory, null_responder, overload, peers, run, runtimes, tls,
 };
 
 /// The broker's allocator, so that the null responder is a fair baseline.
@@ -33,8 +33,6 @@ enum Command {
     Overload(overload::Options),
     /// Measure the cost of TLS.
     Tls(tls::Options),
-    /// Measure ephemeral queues during PostgreSQL failures.
-    Faults(faults::Options),
     /// Compare durable queues with plain PostgreSQL.
     Durable(durable::Options),
     /// Serve a constant 201 response on the broker's HTTP stack.
@@ -51,7 +49,6 @@ fn main() -> ExitCode {
         Command::Memory(options) => memory::run(&options),
         Command::Overload(options) => overload::run(&options),
         Command::Tls(options) => tls::run(&options),
-        Command::Faults(options) => faults::run(&options),
         Command::Durable(options) => durable::run(&options),
         Command::NullResponder(options) => null_responder::run(&options),
     };

@@ -15,7 +15,6 @@ use rustix::time::{
 };
 
 use crate::LoadError;
-use crate::kernel_clock::{self, KernelTime};
 use crate::protocol::Protocol;
 
 const EVENTS_MAX: usize = 1_024;
@@ -23,15 +22,6 @@ const EVENTS_MAX: usize = 1_024;
 const READ_BYTES: usize = 64 * 1024;
 
 const TIMER: Token = Token(usize::MAX);
-
-#[derive(Debug)]
-pub struct Received<'a, P: Protocol> {
-    pub connection: usize,
-    pub response: P::Response<'a>,
-    /// Time from writing the request to the kernel's receive timestamp of the response. Requires
-    /// kernel timestamps and one request in flight per connection.
-    pub service_time: Option<Duration>,
-}
 
 #[derive(Debug)]
 pub struct ConnectionPool {
@@ -50,25 +40,17 @@ struct Connection {
     incoming: Vec<u8>,
     outgoing: Vec<u8>,
     sent: usize,
-    kernel_timestamps: bool,
-    sent_at: Option<KernelTime>,
 }
 
 impl ConnectionPool {
-    /// Opens one connection per address. `kernel_timestamps` enables [`Received::service_time`].
-    pub fn connect(
-        addresses: impl Iterator<Item = SocketAddr>,
-        kernel_timestamps: bool,
-    ) -> io::Result<ConnectionPool> {
+    /// Opens one connection per address.
+    pub fn connect(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<ConnectionPool> {
         let poll = Poll::new()?;
         let mut connections = Vec::new();
         for (index, address) in addresses.enumerate() {
             let stream = std::net::TcpStream::connect(address)?;
             stream.set_nodelay(true)?;
             stream.set_nonblocking(true)?;
-            if kernel_timestamps {
-                kernel_clock::enable_timestamps(&stream)?;
-            }
             let mut stream = TcpStream::from_std(stream);
             let interest = Interest::READABLE | Interest::WRITABLE;
             poll.registry().register(&mut stream, Token(index), interest)?;
@@ -77,8 +59,6 @@ impl ConnectionPool {
                 incoming: Vec::new(),
                 outgoing: Vec::new(),
                 sent: 0,
-                kernel_timestamps,
-                sent_at: None,
             });
         }
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
@@ -102,12 +82,13 @@ impl ConnectionPool {
         self.connections[index].flush()
     }
 
-    /// Waits up to `timeout` for I/O and calls `on_response` for each complete response. Requests
-    /// that the callback appends to its buffer are sent. Returns the number of responses.
+    /// Waits up to `timeout` for I/O and calls `on_response` with the connection index of each
+    /// complete response. Requests that the callback appends to its buffer are sent. Returns the
+    /// number of responses.
     pub fn poll<P: Protocol>(
         &mut self,
         timeout: Duration,
-        on_response: &mut impl FnMut(Received<'_, P>, &mut Vec<u8>) -> Result<(), LoadError>,
+        on_response: &mut impl FnMut(usize, P::Response<'_>, &mut Vec<u8>) -> Result<(), LoadError>,
     ) -> Result<usize, LoadError> {
         if !timeout.is_zero() {
             self.set_timer(timeout)?;
@@ -142,9 +123,6 @@ impl ConnectionPool {
 
 impl Connection {
     fn flush(&mut self) -> io::Result<()> {
-        if self.kernel_timestamps && self.sent == 0 && !self.outgoing.is_empty() {
-            self.sent_at = Some(KernelTime::now());
-        }
         while self.sent < self.outgoing.len() {
             match self.stream.write(&self.outgoing[self.sent..]) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -163,37 +141,28 @@ impl Connection {
         &mut self,
         index: usize,
         scratch: &mut [u8],
-        on_response: &mut impl FnMut(Received<'_, P>, &mut Vec<u8>) -> Result<(), LoadError>,
+        on_response: &mut impl FnMut(usize, P::Response<'_>, &mut Vec<u8>) -> Result<(), LoadError>,
     ) -> Result<usize, LoadError> {
         let mut responses = 0;
         loop {
-            let received = if self.kernel_timestamps {
-                kernel_clock::receive(&self.stream, scratch)
-            } else {
-                self.stream.read(scratch).map(|count| (count, None))
-            };
-            let (count, arrived_at) = match received {
-                Ok((0, _)) => return Err(LoadError::Closed),
-                Ok(received) => received,
+            let count = match self.stream.read(scratch) {
+                Ok(0) => return Err(LoadError::Closed),
+                Ok(count) => count,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(responses),
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error.into()),
             };
-            let service_time =
-                arrived_at.zip(self.sent_at).map(|(arrived, sent)| arrived.since(sent));
-            let mut handle = |response: P::Response<'_>, out: &mut Vec<u8>| {
-                let received = Received { connection: index, response, service_time };
-                on_response(received, out)
-            };
+            let handle =
+                |response: P::Response<'_>, out: &mut Vec<u8>| on_response(index, response, out);
             responses += if self.incoming.is_empty() {
                 let (used, responses) =
-                    parse_responses::<P>(&scratch[..count], &mut self.outgoing, &mut handle)?;
+                    parse_responses::<P>(&scratch[..count], &mut self.outgoing, handle)?;
                 self.incoming.extend_from_slice(&scratch[used..count]);
                 responses
             } else {
                 self.incoming.extend_from_slice(&scratch[..count]);
                 let (used, responses) =
-                    parse_responses::<P>(&self.incoming, &mut self.outgoing, &mut handle)?;
+                    parse_responses::<P>(&self.incoming, &mut self.outgoing, handle)?;
                 self.incoming.drain(..used);
                 responses
             };

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::LoadError;
 use crate::load::Load;
-use crate::pool::{ConnectionPool, Received};
+use crate::pool::ConnectionPool;
 use crate::protocol::Protocol;
 use crate::report::Report;
 use crate::schedule::{Due, Schedule, nanoseconds};
@@ -98,7 +98,6 @@ pub fn run<W: Workload>(load: &Load, workload: &mut W) -> Result<Report, LoadErr
     let (consumers, scheduled) = (workload.consumers(), load.connections);
     assert!(scheduled > 0, "connections must be positive");
     assert!(load.depth > 0, "depth must be positive");
-    assert!(load.depth == 1 || !load.kernel_timestamps, "kernel timestamps require a depth of 1");
     assert!(
         workload.expects_response() || load.rate_per_s > 0.0,
         "fire-and-forget workloads require a rate"
@@ -106,7 +105,7 @@ pub fn run<W: Workload>(load: &Load, workload: &mut W) -> Result<Report, LoadErr
     let slots = scheduled * load.depth;
     let addresses = (0..consumers + scheduled)
         .map(|index| *load.address_overrides.get(index).unwrap_or(&load.address));
-    let mut pool = ConnectionPool::connect(addresses, load.kernel_timestamps)?;
+    let mut pool = ConnectionPool::connect(addresses)?;
     let mut run = Run {
         workload,
         schedule: Schedule::new(load.rate_per_s, load.warmup, load.run_length),
@@ -183,9 +182,10 @@ impl<W: Workload> Run<'_, W> {
                 return Ok(());
             }
             let timeout = self.timeout(load.spin, now_ns, next_ns);
-            let responses = pool.poll::<W::Protocol>(timeout, &mut |received, out| {
-                self.on_response(received, out)
-            })?;
+            let responses = pool
+                .poll::<W::Protocol>(timeout, &mut |connection, response, out| {
+                    self.on_response(connection, &response, out)
+                })?;
             if responses == 0 && now_ns >= self.schedule.warmup_ns() {
                 self.idle_ns += self.now_ns() - now_ns;
             }
@@ -251,19 +251,16 @@ impl<W: Workload> Run<'_, W> {
 
     fn on_response(
         &mut self,
-        received: Received<'_, W::Protocol>,
+        connection: usize,
+        response: &ResponseOf<'_, W>,
         out: &mut Vec<u8>,
     ) -> Result<(), LoadError> {
-        let Received { connection, response, service_time } = received;
         let now_ns = self.now_ns();
         self.last_response_ns = now_ns;
         if now_ns >= self.schedule.warmup_ns() {
             self.report.responses += 1;
-            if let Some(service_time) = service_time {
-                self.report.service_time.saturating_record(nanoseconds(service_time));
-            }
         }
-        match self.workload.on_response(connection, &response, out) {
+        match self.workload.on_response(connection, response, out) {
             Step::Continued => {}
             Step::Finished(slot) => {
                 self.record_completion(self.due[slot].at_ns, now_ns);
@@ -271,12 +268,12 @@ impl<W: Workload> Run<'_, W> {
             }
             Step::Published(slot) => self.reuse_slot(slot, now_ns, out),
             Step::Delivered { due_ns } => self.record_completion(due_ns, now_ns),
-            Step::Fatal => return Err(W::Protocol::to_error(&response).into()),
+            Step::Fatal => return Err(W::Protocol::to_error(response).into()),
             Step::Rejected(slot) => {
                 self.in_flight = self.in_flight.saturating_sub(1);
                 let measured = u64::from(self.due[slot].measured);
                 self.in_flight_measured = self.in_flight_measured.saturating_sub(measured);
-                self.report.record_rejection(W::Protocol::to_error(&response));
+                self.report.record_rejection(W::Protocol::to_error(response));
                 self.reuse_slot(slot, now_ns, out);
             }
         }

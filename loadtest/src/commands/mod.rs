@@ -4,7 +4,6 @@
 pub(crate) mod cluster;
 pub(crate) mod compare;
 pub(crate) mod durable;
-pub(crate) mod faults;
 pub(crate) mod memory;
 pub(crate) mod null_responder;
 pub(crate) mod overload;

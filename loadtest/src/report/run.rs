@@ -22,9 +22,6 @@ const PERCENTILE_TICKS: u32 = 5;
 pub struct Report {
     /// Nanoseconds from an operation's scheduled start to its completion.
     pub latency: Histogram<u64>,
-    /// Nanoseconds from sending a request to the kernel's receive timestamp of the response. Empty
-    /// unless kernel timestamps are enabled.
-    pub service_time: Histogram<u64>,
     /// Successful operations.
     pub finished: u64,
     /// Operations unfinished at the drain timeout. `latency` includes a lower bound for each.
@@ -41,11 +38,10 @@ pub struct Report {
 
 impl Default for Report {
     fn default() -> Report {
-        let empty = Histogram::new_with_bounds(1, LATENCY_NS_MAX, LATENCY_DIGITS)
+        let latency = Histogram::new_with_bounds(1, LATENCY_NS_MAX, LATENCY_DIGITS)
             .expect("valid histogram bounds");
         Report {
-            latency: empty.clone(),
-            service_time: empty,
+            latency,
             finished: 0,
             timed_out: 0,
             rejected: BTreeMap::new(),
@@ -69,11 +65,6 @@ impl Report {
     /// `percentile` ranges from 0 to 100.
     pub fn latency_us(&self, percentile: f64) -> f64 {
         self.latency.value_at_percentile(percentile) as f64 / 1e3
-    }
-
-    /// `percentile` ranges from 0 to 100.
-    pub fn service_time_us(&self, percentile: f64) -> f64 {
-        self.service_time.value_at_percentile(percentile) as f64 / 1e3
     }
 
     /// Returns the generator's idle fraction, from 0 to 1. Near 0, the generator is the bottleneck

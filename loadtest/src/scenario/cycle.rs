@@ -22,8 +22,7 @@ pub fn cycle(load: &Load, ack: CycleAck) -> Result<Report, LoadError> {
     load.with_queues("{}", |queues| cycle_in(load, queues, ack))
 }
 
-/// Runs cycles on existing queues, which must be empty.
-pub fn cycle_in(load: &Load, queues: &[String], ack: CycleAck) -> Result<Report, LoadError> {
+fn cycle_in(load: &Load, queues: &[String], ack: CycleAck) -> Result<Report, LoadError> {
     let mode = PopMode { wait_ms: None, auto_ack: ack == CycleAck::AutoAck };
     let mut cycles = Cycles {
         queues: queues.to_vec(),

@@ -11,7 +11,7 @@ mod pop;
 mod push;
 
 pub use baseline::{BaselineKind, baseline};
-pub use cycle::{CycleAck, cycle, cycle_in};
+pub use cycle::{CycleAck, cycle};
 pub use delivery::delivery;
 pub use exchange::{ExchangeOptions, exchange};
 pub use inboxes::{InboxOptions, inboxes};

@@ -42,12 +42,9 @@ fn open_loop_avoids_coordinated_omission() {
     assert!(delayed >= 145, "only {delayed} operations were delayed");
     let mut closed = load(faults, 0.0, 500);
     closed.connections = 1;
-    closed.kernel_timestamps = true;
     let report = scenario::baseline(&closed, BaselineKind::Push).unwrap();
     assert_eq!(report.finished, 500);
     assert!(slower_than(&report, stall) >= 1);
-    assert!(report.service_time_us(100.0) >= 390_000.0, "{:?}", report.service_time);
-    assert!(report.service_time_us(50.0) <= report.latency_us(50.0));
 }
 
 #[test]

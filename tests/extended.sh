@@ -51,7 +51,7 @@ step "k6 through HAProxy" "${cluster[@]}" -- bash loadtest/run.sh k6 request_rep
 step "Rust SDK through HAProxy" "${cluster[@]}" -- env QUEEN_LIVE_URL="http://127.0.0.1:$port" bash tests/clients/rust-live.sh
 
 smoke_run() {
-  step "load test: $1" "${in_memory[@]}" target/debug/queen-loadtest "$@" --broker target/debug/queen --rounds 1
+  step "load test: $*" "${in_memory[@]}" target/debug/queen-loadtest "$@" --broker target/debug/queen --rounds 1
 }
 briefly=(--duration-s 0.3 --warmup-s 0.1)
 delivery=(--delivery-rate 200 --delivery-duration-s 0.5)
@@ -66,7 +66,7 @@ smoke_run memory --no-verdict --idle-inboxes 2000 --parked 50 --inboxes 200 --bu
 RETENTION_INTERVAL=100 smoke_run durable --no-verdict "${briefly[@]}" --partitions 200 --stored 2000 --retained 5000
 
 require_programs python3 openssl
-smoke_run tls --duration-ms 50
+smoke_run compare --tls --duration-s 0.05
 smoke_run overload --no-verdict --duration-s 1 --connections 4
 step "forged tokens" python3 bench/forged_tokens.py target/debug/queen 0.3
 step "isolation" python3 bench/isolation.py target/debug/queen 3000 1
@@ -78,7 +78,7 @@ if [ "$(ulimit -l)" = unlimited ] || [ "$(ulimit -l)" -ge 512 ]; then
   step "tests on glommio" env QUEEN_TEST_IO=glommio "${cargo_test[@]}" "${glommio[@]}" --test broker -- \
     network:: ephemeral:: server:: --skip cluster::
   step "HTTP conformance with glommio" "${cargo_test[@]}" "${glommio[@]}" --test http_conformance
-  smoke_run runtimes "${briefly[@]}" "${delivery[@]}" --connections 1,4 --parked 4
+  smoke_run compare --runtimes "${briefly[@]}" "${delivery[@]}" --connections 1,4 --parked 4
 else
   step "tests on glommio" echo "NOTE: glommio needs 512 KiB of lockable memory (ulimit -l)"
 fi

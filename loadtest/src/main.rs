@@ -6,9 +6,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use commands::{
-    cluster, compare, durable, memory, null_responder, overload, peers, run, runtimes, tls,
-};
+use commands::{cluster, compare, durable, memory, null_responder, overload, peers, run};
 
 /// The broker's allocator, so that the null responder is a fair baseline.
 #[global_allocator]
@@ -19,20 +17,16 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 enum Command {
     /// Run one scenario against a running broker and print throughput and latency.
     Run(run::Options),
-    /// Compare the broker with the null responder.
+    /// Compare the broker with the null responder, or compare I/O drivers, or TLS with plain HTTP.
     Compare(compare::Options),
     /// Compare the broker with Redis and NATS.
     Peers(peers::Options),
     /// Measure forwarding between two brokers, and compare it with a NATS cluster.
     Cluster(cluster::Options),
-    /// Compare the epoll, io_uring and glommio runtimes.
-    Runtimes(runtimes::Options),
     /// Measure the memory cost of inboxes, long polls and bursts.
     Memory(memory::Options),
     /// Offer a shard several times its capacity.
     Overload(overload::Options),
-    /// Measure the cost of TLS.
-    Tls(tls::Options),
     /// Compare durable queues with plain PostgreSQL.
     Durable(durable::Options),
     /// Serve a constant 201 response on the broker's HTTP stack.
@@ -45,10 +39,8 @@ fn main() -> ExitCode {
         Command::Compare(options) => compare::run(&options),
         Command::Peers(options) => peers::run(&options),
         Command::Cluster(options) => cluster::run(&options),
-        Command::Runtimes(options) => runtimes::run(&options),
         Command::Memory(options) => memory::run(&options),
         Command::Overload(options) => overload::run(&options),
-        Command::Tls(options) => tls::run(&options),
         Command::Durable(options) => durable::run(&options),
         Command::NullResponder(options) => null_responder::run(&options),
     };

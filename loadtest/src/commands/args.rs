@@ -39,7 +39,7 @@ impl CommonArgs {
 pub(crate) struct TimingArgs {
     /// Duration of each closed-loop measurement in seconds.
     #[arg(long = "duration-s", default_value = "2", value_parser = parse_seconds)]
-    duration: Duration,
+    pub(crate) duration: Duration,
     /// Warm-up before each measurement in seconds.
     #[arg(long = "warmup-s", default_value = "0.3", value_parser = parse_seconds)]
     warmup: Duration,

@@ -9,8 +9,6 @@ pub(crate) mod null_responder;
 pub(crate) mod overload;
 pub(crate) mod peers;
 pub(crate) mod run;
-pub(crate) mod runtimes;
-pub(crate) mod tls;
 
 mod args;
 mod embedded_postgres;

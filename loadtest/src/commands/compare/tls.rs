@@ -1,31 +1,20 @@
-//! The `tls` subcommand: measures the latency and broker CPU time that TLS adds to a push.
+//! `compare --tls`: measures the latency and broker CPU time that TLS adds to a push.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use queen_loadtest::client::BlockingClient;
 use queen_loadtest::report::Column::{Left, Right};
 use queen_loadtest::report::{self, Table, median};
-use queen_loadtest::server::Server;
+use queen_loadtest::server::{Cpus, Server};
 use queen_loadtest::wire::PushTemplate;
-use queen_loadtest::{LoadError, build, wire};
+use queen_loadtest::{LoadError, wire};
 
-use super::args::CommonArgs;
-use super::temp_dir::TempDir;
+use super::Options;
+use crate::commands::temp_dir::TempDir;
 
 const QUEUE: &str = "tls";
-
-#[derive(clap::Args)]
-pub(crate) struct Options {
-    #[command(flatten)]
-    common: CommonArgs,
-    /// I/O driver of the broker.
-    #[arg(long, default_value = "auto")]
-    io: String,
-    /// Length of each measurement.
-    #[arg(long, default_value_t = 1_000)]
-    duration_ms: u64,
-}
 
 struct Case {
     label: &'static str,
@@ -43,9 +32,8 @@ const CASES: [Case; 4] = [
     Case { label: "128 bytes on a new connection", reconnects: true, ..SMALL },
 ];
 
-pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
-    let program = build::broker(options.common.broker.as_deref(), None)?;
-    let (dir, cpus) = (TempDir::new("tls")?, options.common.cpus()?);
+pub(super) fn compare(options: &Options, program: &Path, cpus: Cpus) -> Result<(), LoadError> {
+    let dir = TempDir::new("tls")?;
     let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -out cert -keyout key";
     let openssl =
         Command::new("openssl").args(arguments.split(' ')).current_dir(dir.path()).output();
@@ -59,8 +47,8 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
         ("QUEEN_TLS_CERT", path("cert")),
         ("QUEEN_TLS_KEY", path("key")),
     ];
-    let plain = Server::one_shard(&program, &options.io, cpus, &settings[..1])?;
-    let tls = Server::one_shard(&program, &options.io, cpus, &settings)?;
+    let plain = Server::one_shard(program, &options.io, cpus, &settings[..1])?;
+    let tls = Server::one_shard(program, &options.io, cpus, &settings)?;
 
     let mut table = Table::new([
         Left("Push of"),
@@ -69,7 +57,7 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
         Right("TLS: time"),
         Right("TLS: CPU"),
     ]);
-    let duration = Duration::from_millis(options.duration_ms);
+    let duration = options.timing.duration;
     for case in &CASES {
         let mut rounds = Vec::new();
         for _ in 0..options.common.rounds {
@@ -83,8 +71,7 @@ pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
         };
         table.row([case.label.to_owned(), cell(0), cell(1), cell(2), cell(3)]);
     }
-    report::print(&table.finish())?;
-    Ok(Vec::new())
+    Ok(report::print(&table.finish())?)
 }
 
 impl Case {

@@ -1,14 +1,19 @@
-//! The `compare` subcommand: measures the broker against the null responder on the same runtime and
-//! core. Ratios are computed within each round, and the median is reported.
+//! The `compare` subcommand: measures the broker against a baseline on the same core. The baseline
+//! is the null responder, or with `--runtimes` the broker on epoll. Ratios are computed within each
+//! round, and the median is reported.
 
+mod tls;
+
+use std::env;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::Command;
 
 use queen_loadtest::load::Load;
 use queen_loadtest::report::Column::{Left, Right};
 use queen_loadtest::report::{self, Goal, Report, Table, median, percent};
 use queen_loadtest::scenario::{self, BaselineKind, CycleAck};
-use queen_loadtest::server::Server;
+use queen_loadtest::server::{Cpus, Server};
 use queen_loadtest::{LoadError, build};
 
 use super::args::{CommonArgs, TimingArgs};
@@ -24,6 +29,12 @@ pub(crate) struct Options {
     common: CommonArgs,
     #[command(flatten)]
     timing: TimingArgs,
+    /// Instead, compare the broker on io_uring and on glommio with the broker on epoll.
+    #[arg(long, conflicts_with_all = ["io", "tls"])]
+    runtimes: bool,
+    /// Instead, compare pushes with and without TLS, on one connection. Needs openssl.
+    #[arg(long, conflicts_with_all = ["connections", "parked", "payload_bytes"])]
+    tls: bool,
     /// I/O driver of both servers: auto, uring or epoll.
     #[arg(long, default_value = "auto")]
     io: String,
@@ -40,52 +51,104 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<Vec<String>, LoadError> {
     let cpus = options.common.cpus()?;
-    let broker = build::broker(options.common.broker.as_deref(), None)?;
-    let mut null_responder = Command::new(std::env::current_exe()?);
+    let feature = options.runtimes.then_some("queen/glommio");
+    let program = build::broker(options.common.broker.as_deref(), feature)?;
+    report::print(&format!(
+        "Servers on CPU {}, generator on CPU {}; medians of {} rounds.\n\n",
+        cpus.server, cpus.load, options.common.rounds
+    ))?;
+    if options.tls {
+        tls::compare(options, &program, cpus)?;
+        return Ok(Vec::new());
+    }
+    if options.runtimes {
+        compare_runtimes(options, &program, cpus)?;
+        return Ok(Vec::new());
+    }
+    let mut null_responder = Command::new(env::current_exe()?);
     let servers = Servers {
-        broker: Server::start(&mut Command::new(broker), &options.io, cpus)?,
+        title: format!("Broker and null responder with `QUEEN_IO={}`", options.io),
+        broker: Server::start(&mut Command::new(program), &options.io, cpus)?,
         baseline: Server::start(null_responder.arg("null-responder"), &options.io, cpus)?,
+        baseline_is_broker: false,
     };
-    servers.broker.suspend()?;
-    servers.baseline.suspend()?;
-    let mut text = format!(
-        "Servers on CPU {}, generator on CPU {}, `QUEEN_IO={}`, {}-byte payloads; medians of \
-         {} rounds.\n\n",
-        cpus.server, cpus.load, options.io, options.timing.payload_bytes, options.common.rounds
-    );
-    let lines = throughput(options, &servers)?;
-    text += &table(&lines);
-    text += &delivery(options, &servers)?;
-    report::print(&text)?;
+    let lines = compare(options, &servers)?;
     if options.no_verdict {
         return Ok(Vec::new());
     }
     Ok(missed_goals(&lines))
 }
 
+fn compare_runtimes(options: &Options, program: &Path, cpus: Cpus) -> Result<(), LoadError> {
+    let spin_us = env::var("QUEEN_SPIN_US").unwrap_or_else(|_| "50".to_owned());
+    let start = |io| Server::one_shard(program, io, cpus, &[("QUEEN_SPIN_US", spin_us.clone())]);
+    for io in ["uring", "glommio"] {
+        let broker = match start(io) {
+            Ok(broker) => broker,
+            Err(error) => {
+                eprintln!("skipping unavailable runtime {io}: {error}");
+                continue;
+            }
+        };
+        let servers = Servers {
+            title: format!("Broker on {io}, baseline on epoll, `QUEEN_SPIN_US={spin_us}`"),
+            broker,
+            baseline: start("epoll")?,
+            baseline_is_broker: true,
+        };
+        compare(options, &servers)?;
+    }
+    Ok(())
+}
+
+/// Prints the throughput and delivery tables, and returns the rows of the first.
+fn compare(options: &Options, servers: &Servers) -> Result<Vec<Throughput>, LoadError> {
+    servers.broker.suspend()?;
+    servers.baseline.suspend()?;
+    let lines = throughput(options, servers)?;
+    report::print(&format!(
+        "{}, {}-byte payloads.\n\n{}\n{}\n",
+        servers.title,
+        options.timing.payload_bytes,
+        table(&lines),
+        delivery(options, servers)?
+    ))?;
+    Ok(lines)
+}
+
 /// Each server is suspended except while it is measured.
 struct Servers {
+    title: String,
     broker: Server,
     baseline: Server,
+    /// Otherwise it is the null responder, to which the goals refer.
+    baseline_is_broker: bool,
 }
 
 impl Servers {
-    /// Measures both servers, alternating the order between rounds to cancel drift.
+    /// Measures both servers, alternating the order between rounds to cancel drift. The null
+    /// responder runs `null_scenario` instead of `scenario`.
     fn round(
         &self,
         round: u32,
-        broker: impl FnOnce(SocketAddr) -> Result<Report, LoadError>,
-        baseline: impl FnOnce(SocketAddr) -> Result<Report, LoadError>,
+        load: impl Fn(SocketAddr) -> Load,
+        scenario: impl Fn(&Load) -> Result<Report, LoadError>,
+        null_scenario: BaselineKind,
     ) -> Result<Round, LoadError> {
-        let broker = || self.broker.measure(broker);
-        let baseline = || self.baseline.measure(baseline);
-        let (broker, baseline) = if round.is_multiple_of(2) {
-            let baseline = baseline()?;
-            (broker()?, baseline)
-        } else {
-            (broker()?, baseline()?)
+        let broker = || self.broker.measure(|address| scenario(&load(address)));
+        let baseline = || {
+            self.baseline.measure(|address| {
+                if self.baseline_is_broker {
+                    return scenario(&load(address));
+                }
+                scenario::baseline(&load(address), null_scenario)
+            })
         };
-        Ok(Round { baseline, broker })
+        if round.is_multiple_of(2) {
+            Ok(Round { baseline: baseline()?, broker: broker()? })
+        } else {
+            Ok(Round { broker: broker()?, baseline: baseline()? })
+        }
     }
 }
 
@@ -110,9 +173,10 @@ struct Throughput {
 fn throughput(options: &Options, servers: &Servers) -> Result<Vec<Throughput>, LoadError> {
     let pushes: ScenarioPair = (|load| scenario::push(load, 1), BaselineKind::Push);
     let cycles: ScenarioPair = (|load| scenario::cycle(load, CycleAck::Ack), BaselineKind::Cycle);
+    let push_goal = (!servers.baseline_is_broker).then_some(PUSH_GOAL);
     let mut rows = Vec::new();
     for (operation, goal, run_broker) in
-        [("push", Some(PUSH_GOAL), pushes), ("push, pop, ack", None, cycles)]
+        [("push", push_goal, pushes), ("push, pop, ack", None, cycles)]
     {
         for &connections in &options.connections {
             rows.push((operation, goal, run_broker, connections, Vec::new()));
@@ -122,9 +186,7 @@ fn throughput(options: &Options, servers: &Servers) -> Result<Vec<Throughput>, L
         for (operation, _, (run_broker, baseline_kind), connections, measured) in &mut rows {
             eprintln!("round {round}: {operation}, {connections} connections");
             let load = |address| options.timing.closed_loop(address, *connections);
-            let broker = |address| run_broker(&load(address));
-            let baseline = |address| scenario::baseline(&load(address), *baseline_kind);
-            measured.push(servers.round(round, broker, baseline)?);
+            measured.push(servers.round(round, load, *run_broker, *baseline_kind)?);
         }
     }
     let lines = rows.iter().map(|(operation, goal, _, connections, measured)| {
@@ -190,13 +252,12 @@ fn delivery(options: &Options, servers: &Servers) -> Result<String, LoadError> {
     let mut measured = Vec::new();
     for round in 0..options.common.rounds {
         eprintln!("round {round}: delivery");
-        let broker = |address| scenario::delivery(&load(address), options.parked);
-        let baseline = |address| scenario::baseline(&load(address), BaselineKind::Push);
-        measured.push(servers.round(round, broker, baseline)?);
+        let deliver = |load: &Load| scenario::delivery(load, options.parked);
+        measured.push(servers.round(round, load, deliver, BaselineKind::Push)?);
     }
     let mut table = Table::new([
         Left("Percentile"),
-        Right("Baseline round trip, us"),
+        Right("Baseline, us"),
         Right("Delivery, us"),
         Right("Delivery : baseline"),
     ]);
@@ -209,9 +270,10 @@ fn delivery(options: &Options, servers: &Servers) -> Result<String, LoadError> {
             format!("{ratio:.2}"),
         ]);
     }
+    let baseline = if servers.baseline_is_broker { "the same" } else { "one round trip" };
     Ok(format!(
-        "\nDelivery to {} long polls, one per queue, at {:.0} messages/s (open loop), compared \
-         with one null-responder round trip at the same rate.\n\n{}",
+        "Delivery to {} long polls, one per queue, at {:.0} messages/s (open loop), compared \
+         with {baseline} on the baseline.\n\n{}",
         options.parked,
         options.timing.delivery_rate,
         table.finish()

@@ -11,7 +11,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 few=2000
 many=6000
-build=(build --profile bench)
+build=(build --profile dist)
 tiny=
 if [ "${1:-}" = --tiny ]; then
   few=10

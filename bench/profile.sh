@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
 # Profiles one broker thread while a command runs, and prints its CPU time by category.
 #
-#   cargo build --release --workspace --bins
-#   bash bench/profile.sh target/release/queen-loadtest peers --rows request-reply1 --rounds 2
-#   THREAD=null-responder bash bench/profile.sh target/release/queen-loadtest compare --connections
-# 16
+#   cargo build --profile dist --workspace --bins
+#   bash bench/profile.sh target/dist/queen-loadtest peers --rows request-reply1 --rounds 2
+#   THREAD=null-responder bash bench/profile.sh target/dist/queen-loadtest compare --connections 16
 #
 # The command's output goes to stderr. All CPUs are sampled, so the command may restart the broker;
 # only threads named THREAD (default: shard-0) are counted.
@@ -47,12 +46,12 @@ perf script --input "$samples" --fields comm,ip,sym,dso | awk -v thread="${THREA
     if (frame ~ /clock_gettime|Timespec|Instant/) return "clock"
     if (frame ~ /_rjem|arena_|tcache_|do_rallocx/) return "allocator"
     if (frame ~ /__mem/) return "copies and comparisons"
-    if (frame ~ /queen::.*api::.*(encode|write_)|write_json|itoa/) return "JSON encoding"
-    if (frame ~ /serde|queen::.*api::.*(decode|json)/) return "JSON decoding"
-    if (frame ~ /queen::http/) return "HTTP"
-    if (frame ~ /queen::ephemeral::(shard|types)|hashbrown|queen::types/) return "shard: queues, rings, long polls"
-    if (frame ~ /queen::(server|net|api|ephemeral::api)/) return "connections, routing, event loop"
-    if (frame ~ /monoio|io_uring| syscall |queen::runtime/) return "runtime: monoio"
+    if (frame ~ /queen_(.*::)?api::.*(encode|write_)|write_json|itoa/) return "JSON encoding"
+    if (frame ~ /serde|queen_(.*::)?api::.*(decode|json)/) return "JSON decoding"
+    if (frame ~ /queen_http/) return "HTTP"
+    if (frame ~ /queen_ephemeral::(shard|types)|hashbrown|queen_types/) return "shard: queues, rings, long polls"
+    if (frame ~ /queen_(server|net|api|ephemeral::api)/) return "connections, routing, event loop"
+    if (frame ~ /monoio|io_uring| syscall |queen_runtime/) return "runtime: monoio"
     return "other"
   }
   function record() {

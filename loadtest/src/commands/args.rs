@@ -15,7 +15,7 @@ const DELIVERY_PRODUCERS: usize = 8;
 
 #[derive(Args, Debug)]
 pub(crate) struct CommonArgs {
-    /// Broker executable. Default: build it in release mode.
+    /// Broker executable. Default: build it with the dist profile.
     #[arg(long)]
     pub(crate) broker: Option<PathBuf>,
     /// CPU for the servers. Default: the first available CPU.

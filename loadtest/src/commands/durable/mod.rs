@@ -27,7 +27,7 @@ use scenario::{Environment, Params, Scenario, ScenarioName};
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Broker executable. Default: build it in release mode.
+    /// Broker executable. Default: build it with the dist profile.
     #[arg(long)]
     broker: Option<PathBuf>,
     /// Number of rounds; the median is reported.

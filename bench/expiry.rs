@@ -41,12 +41,15 @@ fn run_traffic(
         since: None,
         auto_ack: true,
     };
-    let (started, mut elapsed, mut cycles) = (Instant::now(), Duration::ZERO, 0.0);
+    let started = Instant::now();
+    let mut elapsed = Duration::ZERO;
+    let mut cycles = 0.0;
     while !is_done(shard, elapsed) {
         let now = MonoTime::from_us(start.as_us() + elapsed.as_micros() as u64);
         apply(shard, now, push("other", Vec::new()));
         apply(shard, now, Command::Pop(pop.clone()));
-        (elapsed, cycles) = (started.elapsed(), cycles + 1.0);
+        elapsed = started.elapsed();
+        cycles += 1.0;
     }
     (cycles / elapsed.as_secs_f64(), elapsed)
 }

@@ -48,7 +48,8 @@ def flood(port, signature):
 
 
 def measure(label, port, token, seconds):
-    client, latencies_ms = http.client.HTTPConnection("127.0.0.1", port), []
+    client = http.client.HTTPConnection("127.0.0.1", port)
+    latencies_ms = []
     end = time.perf_counter() + seconds
     while (start := time.perf_counter()) < end:
         client.request("GET", PATH, headers={"authorization": f"Bearer {token}"})

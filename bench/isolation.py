@@ -51,7 +51,9 @@ def measure_memory(binary):
     print("| One-byte payloads in | RSS growth / 16 MiB limit |\n|---|--:|")
     for name, target in ("One partition", lambda n: (0, 0)), ("A partition each", lambda n: (0, n)), ("A queue each", lambda n: (n, 0)):
         with running(binary, *FLAGS, f"--ephemeral-max-bytes={16 * MIB}") as (port, pid):
-            call, before, targets = connect(port), resident_bytes(pid), map(target, itertools.count())
+            call = connect(port)
+            before = resident_bytes(pid)
+            targets = map(target, itertools.count())
             while push(call, itertools.islice(targets, 500)):
                 pass
             print(f"| {name} | {(resident_bytes(pid) - before) / (16 * MIB):.1f} |", flush=True)
@@ -83,7 +85,8 @@ def read_if_exists(path):
 @contextlib.contextmanager
 def table(title, port, *pids):
     """Yields a function that sends a request `times` times and prints a row."""
-    call, longest_ms = connect(port), multiprocessing.Array("d", 2)
+    call = connect(port)
+    longest_ms = multiprocessing.Array("d", 2)
     other_client = multiprocessing.Process(target=probe, args=(port, pids, longest_ms), daemon=True)
     other_client.start()
     time.sleep(0.5)
@@ -155,7 +158,8 @@ def many_partitions(row, partitions):
 
 
 def long_partition(row, messages):
-    body, batches = {"queue": "long", "messages": [{"payload": 1}] * 1000}, messages // 1000
+    body = {"queue": "long", "messages": [{"payload": 1}] * 1000}
+    batches = messages // 1000
     pop = "ephemeral/pop?queue=long&batch=1000"
     row(f"Fill one partition with {messages:,} messages", 201, "POST", "ephemeral/push", body, times=batches)
     row("Lease them", 200, "GET", pop, times=batches)

@@ -96,7 +96,8 @@ def svg(heading, versions, height, elements):
 
 
 def throughput_chart(rows, versions):
-    elements, y = [], 74
+    elements = []
+    y = 74
     for peers in group(filter(is_rate, rows), "workload"):
         elements.append(text(16, y, f"{title(peers[0]['workload'])} ({peers[0]['metric']})"))
         bars = {"queen": peers[0]["queen"]} | {row["peer"]: row["other"] for row in peers}
@@ -114,7 +115,8 @@ def throughput_chart(rows, versions):
 
 
 def latency_panel(rows, left, right):
-    top, bottom = 90, 270
+    top = 90
+    bottom = 270
     peers = group(rows, "peer")
     series = {"queen": [row["queen"] for row in peers[0]]}
     series |= {peer[0]["peer"]: [row["other"] for row in peer] for peer in peers}
@@ -141,7 +143,8 @@ def latency_panel(rows, left, right):
 
 def latency_chart(rows, versions):
     panels = group((row for row in rows if row["metric"].endswith(", us")), "workload")
-    width, elements = WIDTH // len(panels), []
+    width = WIDTH // len(panels)
+    elements = []
     for index, panel in enumerate(panels):
         elements += latency_panel(panel, index * width + 60, (index + 1) * width - 30)
     return svg("Latency in µs, logarithmic scale: lower is better.", versions, 362, elements)
@@ -157,7 +160,8 @@ def update_page(out, page, sections):
 
 
 def generate(out):
-    sections, summary = {}, []
+    sections = {}
+    summary = []
     paths = (out / f"bench/results/{name}.json" for name in ("clients", "servers"))
     for path in filter(Path.exists, paths):
         results = json.loads(path.read_text())

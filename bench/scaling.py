@@ -25,7 +25,8 @@ def measure(binary, loadtest, shard_cpus, generator_cpus, seconds):
 
 
 def main(binary, loadtest, seconds="10"):
-    cpus, baseline = sorted(os.sched_getaffinity(0)), None
+    cpus = sorted(os.sched_getaffinity(0))
+    baseline = None
     print("| Shards | Round trips/s | Relative to one shard | p99 |\n|--:|--:|--:|--:|")
     for shards in (count for count in (1, 2, 4, 8, 16, 32) if count <= max(1, len(cpus) // 2)):
         rate, p99_us = measure(binary, loadtest, cpus[:shards], cpus[-shards:], seconds)

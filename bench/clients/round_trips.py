@@ -11,7 +11,8 @@ from queen_rpc import Client
 async def main(url, callers, seconds):
     payload = "x" * 256
     if url.startswith("nats:"):
-        requester, responder = await nats.connect(url), await nats.connect(url)
+        requester = await nats.connect(url)
+        responder = await nats.connect(url)
         payload = payload.encode()
 
         async def respond(request):
@@ -20,7 +21,8 @@ async def main(url, callers, seconds):
         await responder.subscribe("echo", "workers", respond)
         await responder.flush()
     else:
-        requester, responder = Client(url), Client(url)
+        requester = Client(url)
+        responder = Client(url)
 
         async def echo(data):
             return data
@@ -28,7 +30,8 @@ async def main(url, callers, seconds):
         await responder.serve("echo", echo)
 
     duration = int(float(seconds) * 1e9)
-    start, latencies = perf_counter_ns() + duration, []
+    start = perf_counter_ns() + duration
+    latencies = []
 
     async def caller():
         sent = 0

@@ -114,7 +114,8 @@ fn check_goals(iterations: Iterations, enforce: bool) -> io::Result<bool> {
             "NOTE: skipping the inter-core round trip, which needs two CPUs"
         )?,
     }
-    let (any, named) = (one_of_many_partitions(false), one_of_many_partitions(true));
+    let any = one_of_many_partitions(false);
+    let named = one_of_many_partitions(true);
     let slower = ratio(any, named, iterations.pops);
     rows.push(Row {
         name: "10,000 partitions: time of any-partition pop / named pop".to_owned(),
@@ -134,11 +135,8 @@ fn check_goals(iterations: Iterations, enforce: bool) -> io::Result<bool> {
     let mut out = io::stdout().lock();
     writeln!(out, "| Benchmark | Goal | Measured | |\n|---|--:|--:|---|")?;
     for row in &rows {
-        let status = match row.is_met {
-            _ if !enforce => "not checked",
-            true => "met",
-            false => "MISSED",
-        };
+        let verdict = if row.is_met { "met" } else { "MISSED" };
+        let status = if enforce { verdict } else { "not checked" };
         let Row { name, goal, measured, .. } = row;
         writeln!(out, "| {name} | {goal} | {measured} | {status} |")?;
     }

@@ -64,7 +64,8 @@ impl ManyCores {
     }
 
     pub(crate) fn round_trip(&mut self) {
-        let (pair, queues) = (self.round_trips % PAIRS, Arc::clone(&self.queues));
+        let pair = self.round_trips % PAIRS;
+        let queues = Arc::clone(&self.queues);
         let [service, inbox] = &queues[pair];
         self.exchange(pair, Some(service), inbox);
         self.exchange(pair / 8, Some(inbox), service);
@@ -96,7 +97,8 @@ impl ManyCores {
             pop: Some(pop),
         };
         self.requests += 1;
-        let (core, now) = (connection % self.cores.len(), MonoTime::from_us(self.requests));
+        let core = connection % self.cores.len();
+        let now = MonoTime::from_us(self.requests);
         let request_id =
             RequestId { core: core as u16, connection: 0, request: self.requests, generation: 0 };
         let outcome = self.cores[core].exchange(now, request_id, TenantId::DEFAULT, exchange, None);

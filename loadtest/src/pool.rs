@@ -180,7 +180,8 @@ fn parse_responses<P: Protocol>(
     outgoing: &mut Vec<u8>,
     mut handle: impl FnMut(P::Response<'_>, &mut Vec<u8>) -> Result<(), LoadError>,
 ) -> Result<(usize, usize), LoadError> {
-    let (mut used, mut responses) = (0, 0);
+    let mut used = 0;
+    let mut responses = 0;
     while used < bytes.len() {
         let Some((response, length)) = P::read(&bytes[used..])? else {
             break;

@@ -64,7 +64,8 @@ fn read_head(head: &[u8]) -> Result<(u16, Framing), ParseError> {
         let Some(colon) = memchr::memchr(b':', line) else {
             continue;
         };
-        let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
+        let name = &line[..colon];
+        let value = line[colon + 1..].trim_ascii();
         if name.eq_ignore_ascii_case(b"content-length") {
             let length = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
             framing = Some(Framing::Length(length.ok_or(ParseError::Framing)?));

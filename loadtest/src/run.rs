@@ -95,7 +95,8 @@ pub enum Step {
 /// Runs `workload` to the end of its schedule. Connection errors and [`Step::Fatal`] abort the run;
 /// rejected and timed-out operations are counted in the report.
 pub fn run<W: Workload>(load: &Load, workload: &mut W) -> Result<Report, LoadError> {
-    let (consumers, scheduled) = (workload.consumers(), load.connections);
+    let consumers = workload.consumers();
+    let scheduled = load.connections;
     assert!(scheduled > 0, "connections must be positive");
     assert!(load.depth > 0, "depth must be positive");
     assert!(

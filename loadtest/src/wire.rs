@@ -305,7 +305,9 @@ mod tests {
         assert_eq!(body_of(&out), r#"{"queue":"q","messages":[{"payload":1},{"payload":[]}]}"#);
         out.clear();
         let mode = PopMode { wait_ms: Some(5), auto_ack: true };
-        let (mut acks, mut pushes, mut section) = (Vec::new(), Vec::new(), Vec::new());
+        let mut acks = Vec::new();
+        let mut pushes = Vec::new();
+        let mut section = Vec::new();
         ack_body("q", ["a", "b"], &mut acks);
         push_body("r", &[b"1"], &mut pushes);
         exchange_pop("q", 7, mode, &mut section);

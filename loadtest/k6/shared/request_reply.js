@@ -78,7 +78,8 @@ function respondWith(step) {
   const responder = exec.scenario.iterationInTest;
   // Only reached if a requester has failed.
   const deadline = Date.now() + SIZE.seconds * 1000 + 2 * POLL_TIMEOUT_MS;
-  let [batch, done] = [[], 0];
+  let batch = [];
+  let done = 0;
   while (batch.length > 0 || done < SIZE.requesters) {
     batch = step(batch);
     if (batch.length === 0) {

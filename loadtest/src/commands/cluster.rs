@@ -167,7 +167,8 @@ impl Benchmark<'_> {
             let [queen, nats, ratio] = self.medians(|| {
                 let mut nats_load = across(self.nats);
                 let queen = value(if is_multiplexed {
-                    (nats_load.connections, nats_load.depth) = (1, requesters);
+                    nats_load.connections = 1;
+                    nats_load.depth = requesters;
                     scenario::multiplexed(&across(self.brokers))?
                 } else {
                     scenario::exchange(

@@ -141,7 +141,9 @@ impl Generator<'_> {
 
     /// Offers `rate` requests per second, and returns the broker's peak RSS in MiB.
     fn offer(&mut self, rate: f64, duration: Duration) -> Result<f64, LoadError> {
-        let (started, mut peak_bytes, mut due) = (Instant::now(), 0, 0.0_f64);
+        let started = Instant::now();
+        let mut peak_bytes = 0;
+        let mut due = 0.0_f64;
         let mut previous = started;
         while previous - started < duration {
             self.interrupt.wait_until(Instant::now() + TICK)?;
@@ -200,7 +202,9 @@ impl Connection {
         self.in_flight += count;
         self.output.extend(self.request.repeat(count));
         match self.socket.write(&self.output) {
-            Ok(count) => drop(self.output.drain(..count)),
+            Ok(count) => {
+                self.output.drain(..count);
+            }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }

@@ -88,7 +88,8 @@ impl Report {
         if self.is_success() {
             return Ok(self);
         }
-        let (rejected, timed_out) = (self.rejected.values().sum::<u64>(), self.timed_out);
+        let rejected = self.rejected.values().sum::<u64>();
+        let timed_out = self.timed_out;
         let first = self.first_rejected.map(|first| format!(": {first}"));
         let first = first.unwrap_or_default();
         Err(LoadError::other(format!(
@@ -143,11 +144,14 @@ impl Report {
             }
             writeln!(out)?;
         }
-        let (mean_us, deviation_us) = (latency.mean() / 1e3, latency.stdev() / 1e3);
+        let mean_us = latency.mean() / 1e3;
+        let deviation_us = latency.stdev() / 1e3;
         writeln!(out, "#[Mean    = {mean_us:>12.3}, StdDeviation   = {deviation_us:>12.3}]")?;
-        let (max_us, count) = (latency.max() as f64 / 1e3, latency.len());
+        let max_us = latency.max() as f64 / 1e3;
+        let count = latency.len();
         writeln!(out, "#[Max     = {max_us:>12.3}, Total count    = {count:>12}]")?;
-        let (buckets, sub_buckets) = (latency.buckets(), latency.distinct_values());
+        let buckets = latency.buckets();
+        let sub_buckets = latency.distinct_values();
         writeln!(out, "#[Buckets = {buckets:>12}, Distinct values = {sub_buckets:>11}]")
     }
 }

@@ -28,7 +28,8 @@ const ID: &str = "e:1a2b3c4d5e6f7a8b:Default:268435456";
 pub fn baseline(load: &Load, of: BaselineKind) -> Result<Report, LoadError> {
     let mut requests = vec![PushTemplate::new(QUEUE, load.payload_bytes, 1).stamped(0).to_vec()];
     if of == BaselineKind::Cycle {
-        let (mut pop, mut ack) = (Vec::new(), Vec::new());
+        let mut pop = Vec::new();
+        let mut ack = Vec::new();
         wire::pop(QUEUE, PopMode { wait_ms: None, auto_ack: false }, &mut pop);
         wire::ack(QUEUE, ID, &mut ack);
         requests.extend([pop, ack]);

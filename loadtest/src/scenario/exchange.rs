@@ -78,10 +78,12 @@ struct Request {
 impl Request {
     fn new(queue: &str, payload: &[u8], inbox: &str) -> Request {
         let mode = PopMode { wait_ms: Some(LONG_POLL_MS), auto_ack: true };
-        let (mut push, mut sub_request) = (Vec::new(), Vec::new());
+        let mut push = Vec::new();
+        let mut sub_request = Vec::new();
         wire::push_body(queue, &[payload], &mut push);
         wire::exchange_pop(inbox, 1, mode, &mut sub_request);
-        let (mut exchange, mut pop) = (Vec::new(), Vec::new());
+        let mut exchange = Vec::new();
+        let mut pop = Vec::new();
         wire::exchange(b"", &push, &sub_request, &mut exchange);
         wire::pop(inbox, mode, &mut pop);
         Request { exchange, pop }

@@ -23,7 +23,8 @@ pub fn multiplexed(load: &Load) -> Result<Report, LoadError> {
     let callers = load.connections;
     let load = Load { connections: 1, depth: callers, queues: 2, ..load.clone() };
     load.with_queues("{}", |queues| {
-        let (service, inbox) = (&queues[0], &queues[1]);
+        let service = &queues[0];
+        let inbox = &queues[1];
         let reply = format!(r#""data":"{}""#, "x".repeat(load.payload_bytes));
         let request = format!(r#""replyTo":"{inbox}","timeoutMs":30000,{reply}"#);
         let mut workload = Multiplexed {
@@ -65,7 +66,8 @@ impl Side {
     }
 
     fn add(&mut self, id: usize) {
-        let (push, queue) = (&mut self.push, &self.destination);
+        let push = &mut self.push;
+        let queue = &self.destination;
         if push.is_empty() {
             wire::append(push, format_args!(r#"{{"queue":"{queue}","messages":["#));
         } else {

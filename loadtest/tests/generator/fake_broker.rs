@@ -38,7 +38,8 @@ pub(crate) fn start(faults: FaultPlan) -> SocketAddr {
     let broker = Arc::new(Broker { faults, ..Broker::default() });
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            let (stream, broker) = (stream.unwrap(), Arc::clone(&broker));
+            let stream = stream.unwrap();
+            let broker = Arc::clone(&broker);
             // Errors only mean that the client disconnected.
             std::thread::spawn(move || drop(serve(&broker, stream)));
         }
@@ -69,9 +70,8 @@ fn serve(broker: &Broker, mut stream: TcpStream) -> io::Result<()> {
             format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}", body.len())
         } else {
             let (first, last) = body.split_at(body.len() / 2);
-            let (a, b) = (first.len(), last.len());
             let head = format!("HTTP/1.1 {status} X\r\ntransfer-encoding: chunked\r\n\r\n");
-            format!("{head}{a:x}\r\n{first}\r\n{b:x}\r\n{last}\r\n0\r\n\r\n")
+            format!("{head}{:x}\r\n{first}\r\n{:x}\r\n{last}\r\n0\r\n\r\n", first.len(), last.len())
         };
         let cut = number as usize % text.len();
         stream.write_all(&text.as_bytes()[..cut])?;

@@ -90,7 +90,9 @@ impl Case {
             |_| (),
         )?;
         let mut push = PushTemplate::new(QUEUE, self.payload_bytes, 1);
-        let (cpu_before, started, mut count) = (server.cpu_time()?, Instant::now(), 0);
+        let cpu_before = server.cpu_time()?;
+        let started = Instant::now();
+        let mut count = 0;
         while count == 0 || started.elapsed() < duration {
             if self.reconnects {
                 client = open(server.address)?;

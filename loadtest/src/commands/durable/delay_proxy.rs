@@ -34,7 +34,8 @@ pub(crate) fn start(socket: PathBuf, round_trip: Duration) -> io::Result<SocketA
 fn relay(mut client: TcpStream, socket: &Path, delay: Duration) -> io::Result<()> {
     client.set_nodelay(true)?;
     let mut server = UnixStream::connect(socket)?;
-    let (mut from_client, mut to_server) = (client.try_clone()?, server.try_clone()?);
+    let mut from_client = client.try_clone()?;
+    let mut to_server = server.try_clone()?;
     thread::spawn(move || {
         let _ = io::copy(&mut from_client, &mut to_server);
         let _ = to_server.shutdown(Shutdown::Both);

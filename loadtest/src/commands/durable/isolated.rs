@@ -53,7 +53,8 @@ pub(crate) fn push_single() -> Scenario {
                     push(&params.closed_loop(broker, SINGLE_CLIENTS), push_options)
                 })
             };
-            let (narrow, wide) = (pushed(SINGLE_CLIENTS)?, pushed(params.wide)?);
+            let narrow = pushed(SINGLE_CLIENTS)?;
+            let wide = pushed(params.wide)?;
             Ok(vec![
                 Sample::new(narrow.finished_per_s(), pgbench.tps),
                 Sample::new(narrow.latency_us(99.0), pgbench.mean_ms * 1e3),

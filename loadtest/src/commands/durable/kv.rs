@@ -71,7 +71,8 @@ fn measure(env: &Environment, params: &Params) -> Result<Vec<Sample>, LoadError>
              DO UPDATE SET value = {value}, version = kv.version + 1 RETURNING value, version"
         )
     };
-    let (found, applied) = (r#""found":true"#, r#""applied":true"#);
+    let found = r#""found":true"#;
+    let applied = r#""applied":true"#;
     Ok(vec![
         compare(get, found, "SELECT value, version FROM kv WHERE key = (:key)::text")?,
         compare(put, applied, &upsert(&format!(":key, '{payload}'"), "excluded.value"))?,

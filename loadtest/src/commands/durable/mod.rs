@@ -107,7 +107,8 @@ fn measure(
                 (scenario.measure)(&env, params).inspect_err(|_| env.empty.print_log())?;
             assert_eq!(samples.len(), scenario.metrics.len(), "expected one sample per metric");
             for (metric, sample) in scenario.metrics.iter_mut().zip(samples) {
-                let (label, ratio) = (metric.label, sample.broker / sample.baseline);
+                let label = metric.label;
+                let ratio = sample.broker / sample.baseline;
                 eprintln!("round {round}: {label}: {sample:.0?}, {ratio:.2}");
                 metric.samples.push(sample);
             }

@@ -96,7 +96,8 @@ struct Workers {
 impl Workers {
     fn transactions(&self, worker: usize, popped: &[u8]) -> VecDeque<Vec<u8>> {
         let field = |key: &[u8]| string_field(popped, key).unwrap_or_default();
-        let (lease, partition) = (field(br#""leaseId":""#), field(br#""partitionId":""#));
+        let lease = field(br#""leaseId":""#);
+        let partition = field(br#""partitionId":""#);
         let payload = &self.payload;
         let encode = |id| {
             let body = format!(

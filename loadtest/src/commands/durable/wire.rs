@@ -22,7 +22,8 @@ pub(crate) struct PushTemplate {
 impl PushTemplate {
     pub(crate) fn new(queue: &str, payload_bytes: usize, batch: usize) -> PushTemplate {
         let payload = stamped_payload(payload_bytes);
-        let (partition, id) = ("0".repeat(PARTITION_DIGITS), "0".repeat(ID_DIGITS));
+        let partition = "0".repeat(PARTITION_DIGITS);
+        let id = "0".repeat(ID_DIGITS);
         let item = format!(
             r#"{{"queue":"{queue}","partition":"{partition}","payload":{payload},"transactionId":"{id}"}}"#
         );
@@ -84,7 +85,8 @@ pub(crate) fn pop(pop_options: PopOptions<'_>, wait_ms: Option<u64>) -> Vec<u8> 
 /// Appends a batch ack for all messages of a pop response and returns their count.
 pub(crate) fn ack_all(popped: &[u8], out: &mut Vec<u8>) -> usize {
     let first = |key| string_fields(popped, key).next().unwrap_or_default();
-    let (lease, group) = (first(br#""leaseId":""#), first(br#""consumerGroup":""#));
+    let lease = first(br#""leaseId":""#);
+    let group = first(br#""consumerGroup":""#);
     let ids = string_fields(popped, br#""transactionId":""#);
     // Skip the response's top-level `partitionId`.
     let partitions = string_fields(popped, br#""partitionId":""#).skip(1);

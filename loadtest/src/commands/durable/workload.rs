@@ -66,7 +66,8 @@ impl Workload for Pushes {
     type Protocol = Http;
 
     fn begin(&mut self, _: Slot, _: u64, out: &mut Vec<u8>) {
-        let (sent, partitions) = (self.sent, self.partitions);
+        let sent = self.sent;
+        let partitions = self.partitions;
         let batch = self.template.batch();
         self.sent += 1;
         let first_id = reserve_ids(batch);

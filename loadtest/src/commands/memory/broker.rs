@@ -72,7 +72,8 @@ impl Broker {
             self.wait_for_next_sample()?;
             let now = self.server.resident_bytes()?;
             if now.abs_diff(rss) > STABLE_TOLERANCE_BYTES {
-                (rss, since) = (now, Instant::now());
+                rss = now;
+                since = Instant::now();
             }
         }
         self.server.resident_bytes()

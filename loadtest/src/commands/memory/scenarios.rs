@@ -120,7 +120,8 @@ pub(crate) fn inbox_scaling(
     shuffle(&mut order);
     let one = vec![0; count];
     group.pass(&order, count)?;
-    let (mut pushes, mut pops) = (Vec::new(), Vec::new());
+    let mut pushes = Vec::new();
+    let mut pops = Vec::new();
     for _ in 0..rounds {
         let single = group.pass(&one, BACKLOG_MAX)?;
         let many = group.pass(&order, count)?;

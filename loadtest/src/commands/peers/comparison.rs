@@ -62,7 +62,8 @@ impl Comparison {
                     self.params.interrupt.check()?;
                     let outcome = self.measure(&mut servers, row, &row.entries[index])?;
                     let Entry { system, variant, .. } = row.entries[index];
-                    let (label, values) = (&row.label, &outcome.values);
+                    let label = &row.label;
+                    let values = &outcome.values;
                     eprintln!("round {round}: {label}: {system:?} {variant} {values:.0?}");
                     row.entries[index].samples.push(outcome);
                 }
@@ -80,14 +81,17 @@ impl Comparison {
         match &entry.method {
             Method::Park => {
                 let ServerHandle { server, .. } = &self.start(entry.system)?;
-                let (waiting, interrupt) = (self.params.waiting, &self.params.interrupt);
+                let waiting = self.params.waiting;
+                let interrupt = &self.params.interrupt;
                 let bytes = bytes_per_consumer(server, entry.system, waiting, interrupt)?;
                 Ok(Sample { values: vec![bytes], idle_fraction: None })
             }
             Method::Run(run) => {
                 let server = servers.get(self, entry.system)?;
                 let report = server.measure(|address| run(&self.params, address));
-                let (label, system, variant) = (&row.label, entry.system, entry.variant);
+                let label = &row.label;
+                let system = entry.system;
+                let variant = entry.variant;
                 let with_context =
                     |error| LoadError::other(format!("{label}, {system:?} {variant}: {error}"));
                 let report = report.map_err(with_context)?;

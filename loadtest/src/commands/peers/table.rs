@@ -55,7 +55,8 @@ pub(crate) fn records(rows: &[Row]) -> Vec<Value> {
     for line in lines(rows) {
         for peer in line.peers() {
             let goal = line.goals().find(|(entry, _)| std::ptr::eq(*entry, peer));
-            let (goal, ratio) = (goal.map(|(_, goal)| goal.goal), line.ratio(peer));
+            let goal = goal.map(|(_, goal)| goal.goal);
+            let ratio = line.ratio(peer);
             records.push(json!({
                 "workload": line.row.label,
                 "metric": line.name(),
@@ -129,7 +130,8 @@ impl<'a> Line<'a> {
     /// Returns the broker variant with the best median.
     fn best(&self) -> &'a Entry {
         let better = |left: &&Entry, right: &&Entry| {
-            let (left, right) = (median(self.per_round(left)), median(self.per_round(right)));
+            let left = median(self.per_round(left));
+            let right = median(self.per_round(right));
             if self.row.metric.is_rate() { left.total_cmp(&right) } else { right.total_cmp(&left) }
         };
         let is_broker = |entry: &&Entry| entry.system == System::Broker(self.spin);
@@ -214,7 +216,8 @@ mod tests {
     }
 
     fn row(goal: Goal, spin: Spin) -> Row {
-        let (polling, default) = (System::Broker(Spin::Polling), System::Broker(Spin::Default));
+        let polling = System::Broker(Spin::Polling);
+        let default = System::Broker(Spin::Default);
         Row {
             name: RowName::Pop1,
             label: "work".to_owned(),

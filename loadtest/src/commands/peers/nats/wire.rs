@@ -96,9 +96,12 @@ fn read_message<'a>(
     // Repeated spaces count as one separator; JetStream in NATS 2.9 sends them.
     let mut fields = line.split(|&byte| byte == b' ').filter(|field| !field.is_empty());
     let mut field = || fields.next();
-    let (subject, subscription) = (field().ok_or(ParseError)?, field().ok_or(ParseError)?);
+    let subject = field().ok_or(ParseError)?;
+    let subscription = field().ok_or(ParseError)?;
     // The field count shows whether the optional reply subject is present.
-    let (third, fourth, fifth) = (field().ok_or(ParseError)?, field(), field());
+    let third = field().ok_or(ParseError)?;
+    let fourth = field();
+    let fifth = field();
     let (reply, header_length, length) = match (has_headers, fourth, fifth) {
         (false, None, None) => (None, 0, number(third)?),
         (false, Some(length), None) => (Some(third), 0, number(length)?),
@@ -208,7 +211,8 @@ mod tests {
     fn parses_consecutive_frames() {
         let stream = FRAMES.concat();
         for cut in 0..=stream.len() {
-            let (mut at, mut seen) = (0, 0);
+            let mut at = 0;
+            let mut seen = 0;
             while let Some((frame, length)) = read_frame(&stream[at..cut]).unwrap() {
                 assert_eq!(frame, read_frame(FRAMES[seen]).unwrap().unwrap().0);
                 at += length;

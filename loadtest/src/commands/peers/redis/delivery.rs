@@ -16,7 +16,8 @@ pub(crate) fn delivery(load: &Load) -> Result<Report, LoadError> {
     let mut workload = Delivery { pops: Vec::new(), pushes: Vec::new(), next_list: 0 };
     for index in 0..load.queues {
         let list = format!("load-{run_id}-{index}");
-        let (mut pop, mut push) = (Vec::new(), Vec::new());
+        let mut pop = Vec::new();
+        let mut push = Vec::new();
         blocking_pop(&list, &mut pop);
         begin(3, &mut push);
         arg(b"RPUSH", &mut push);

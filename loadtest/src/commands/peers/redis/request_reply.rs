@@ -25,7 +25,8 @@ pub(crate) fn request_reply(load: &Load, responders: Responders) -> Result<Repor
     match responders.batch {
         1 => blocking_pop(&list, &mut pop),
         batch => {
-            let (list, batch) = (list.as_bytes(), batch.to_string());
+            let list = list.as_bytes();
+            let batch = batch.to_string();
             let args: [&[u8]; 7] =
                 [b"BLMPOP", b"0", b"1", list, b"LEFT", b"COUNT", batch.as_bytes()];
             command(&args, &mut pop);

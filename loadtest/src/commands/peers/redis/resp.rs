@@ -238,7 +238,8 @@ mod tests {
     fn parses_pipelined_replies() {
         let stream = REPLIES.concat();
         for cut in 0..=stream.len() {
-            let (mut at, mut seen) = (0, 0);
+            let mut at = 0;
+            let mut seen = 0;
             while let Some((reply, length)) = read_reply(&stream[at..cut]).unwrap() {
                 assert_eq!(length, REPLIES[seen].len());
                 assert_eq!(reply, read_reply(REPLIES[seen]).unwrap().unwrap().0);

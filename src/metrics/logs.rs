@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use tracing_subscriber::EnvFilter;
 
 /// Installs the global logger. `filter` uses `RUST_LOG` syntax, for example
-/// `info,queen::net=debug`; an empty filter means `info`.
+/// `info,queen_net=debug`; an empty filter means `info`.
 ///
 /// # Errors
 /// The filter is invalid or a logger is already installed.
@@ -20,9 +20,10 @@ pub fn init_logging(filter: &str, as_json: bool) -> Result<(), String> {
         .with_target(false)
         // A failed write to stderr would be reported with `eprintln!`, which would panic.
         .log_internal_errors(false);
-    let started = match as_json {
-        true => logs.json().flatten_event(true).try_init(),
-        false => logs.compact().try_init(),
+    let started = if as_json {
+        logs.json().flatten_event(true).try_init()
+    } else {
+        logs.compact().try_init()
     };
     started.map_err(|err| format!("cannot initialize logging: {err}"))
 }

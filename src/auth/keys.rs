@@ -14,7 +14,7 @@ use jsonwebtoken::{Algorithm, DecodingKey};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use queen_types::is_valid_jwt_key;
+use super::verification_key::is_valid_key;
 use queen_types::tls;
 
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
@@ -43,10 +43,9 @@ impl Keys {
                 return None;
             }
             let jwk = Jwk::deserialize(key).ok()?;
-            let key =
-                DecodingKey::from_jwk(&jwk).ok().filter(|key| is_valid_jwt_key(algorithm, key));
+            let key = DecodingKey::from_jwk(&jwk).ok().filter(|key| is_valid_key(algorithm, key));
             if key.is_none() {
-                tracing::warn!(kid = ?jwk.common.key_id, "skipping a JWKS key that is too short or not for {algorithm:?}");
+                tracing::warn!(kid = ?jwk.common.key_id, "skipping a JWKS key that is not valid for {algorithm:?}");
             }
             Some((jwk.common.key_id, key?))
         };
@@ -104,7 +103,7 @@ impl KeyStore {
         let keys = Keys::parse(&document, algorithm)?;
         if keys.0.is_empty() {
             return Err(io::Error::other(format!(
-                "no signing key for JWT_ALGORITHM={algorithm:?} (RSA keys need at least 2048 bits)"
+                "no signing key for JWT_ALGORITHM={algorithm:?} (RSA keys need 2048 to 8192 bits)"
             )));
         }
         let store = KeyStore::new(keys);

@@ -2,16 +2,23 @@
 //! the tenant from the token or a header. Checks run on the connection's core.
 
 mod access;
+mod crypto;
 mod keys;
 mod origin;
+mod settings;
 mod token;
 #[cfg(test)]
 mod token_vectors;
+mod verification_key;
 
 pub use access::Access;
+pub use crypto::sign_token;
+pub use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 pub use keys::{KeyStore, Keys};
 pub use origin::{LinkRisk, OriginError, OriginPolicy};
+pub use settings::TokenSettings;
 pub use token::{AuthError, Authenticator, Principal, TokenState, TokenVerifier};
+pub use verification_key::parse_key;
 
 use queen_http::Head;
 use queen_types::TenantId;

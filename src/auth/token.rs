@@ -10,10 +10,12 @@ use jsonwebtoken::errors::{Error, ErrorKind};
 use serde_json::{Map, Value};
 
 use super::access::Access;
+use super::crypto;
 use super::keys::KeyStore;
+use super::settings::TokenSettings;
 use queen_http::Head;
+use queen_types::TenantId;
 use queen_types::limits;
-use queen_types::{TenantId, TokenSettings};
 
 /// Capacity of each core's cache of verified tokens.
 const CACHED_TOKENS_MAX: usize = 1_024;
@@ -28,6 +30,7 @@ pub struct TokenVerifier {
 
 impl TokenVerifier {
     pub fn new(settings: TokenSettings, keys: Arc<KeyStore>) -> TokenVerifier {
+        crypto::install_provider();
         let mut validation = Validation::new(settings.algorithm);
         // Verified tokens are cached, so expiry is checked per request in `principal_at`.
         validation.validate_exp = false;
@@ -48,7 +51,8 @@ impl TokenVerifier {
         if token.len() > limits::TOKEN_BYTES_MAX {
             return Err(AuthError::TooLong);
         }
-        let (keys, header) = (self.keys.current(), jsonwebtoken::decode_header(token)?);
+        let keys = self.keys.current();
+        let header = jsonwebtoken::decode_header(token)?;
         let key = keys.find(header.kid.as_deref()).ok_or(AuthError::UnknownKey)?;
         let claims: Map<String, Value> = jsonwebtoken::decode(token, key, &self.validation)?.claims;
         let subject = match claims.get("sub") {

@@ -1,10 +1,11 @@
 //! Tests of JWT validation and the token cache.
 
-use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use serde_json::json;
 
 use super::*;
-use crate::token_vectors::TOKENS;
+use crate::token_vectors::{JWKS, RSA, RSA_PKCS1, TOKENS};
+use crate::{Keys, parse_key, sign_token};
 use queen_http::{FieldSlots, HeadScan, ParsedHead, parse_head};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -36,8 +37,7 @@ fn auth() -> Authenticator {
 }
 
 fn signed_with(algorithm: Algorithm, secret: &str, claims: &Value) -> String {
-    let key = EncodingKey::from_secret(secret.as_bytes()).expect("a key");
-    jsonwebtoken::encode(&Header::new(algorithm), claims, &key).expect("a token")
+    sign_token(algorithm, secret.as_bytes(), claims).expect("a token")
 }
 
 fn signed(claims: &Value) -> String {
@@ -244,16 +244,8 @@ fn token_cache_is_bounded() {
 
 #[test]
 fn only_the_configured_algorithm_is_accepted() {
-    for (algorithm, key, _) in TOKENS {
-        let pem = key.as_bytes();
-        let key = match algorithm.family() {
-            AlgorithmFamily::Hmac => DecodingKey::from_secret(pem),
-            AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(pem),
-            AlgorithmFamily::Ec => DecodingKey::from_ec_pem(pem),
-            _ => DecodingKey::from_ed_pem(pem),
-        };
-        let key = key.expect("a key");
-        assert!(queen_types::is_valid_jwt_key(algorithm, &key));
+    for (algorithm, pem, _) in TOKENS {
+        let key = parse_key(algorithm, pem).expect("a key");
         let mut settings = settings();
         settings.algorithm = algorithm;
         let auth = auth_with(settings, key);
@@ -267,14 +259,55 @@ fn only_the_configured_algorithm_is_accepted() {
             }
         }
         // Algorithm confusion attack: the public key is used as an HMAC secret.
-        let confused = signed_with(
-            Algorithm::HS256,
-            &String::from_utf8_lossy(pem),
-            &json!({"exp": NOW_S + 60}),
-        );
+        let confused = signed_with(Algorithm::HS256, pem, &json!({"exp": NOW_S + 60}));
         if algorithm != Algorithm::HS256 {
             let check = check(&auth, &confused, Access::Authenticated, 0);
             assert_eq!(check, Err(AuthError::WrongAlgorithm));
+        }
+    }
+}
+
+#[test]
+fn every_key_format_accepts_only_the_signed_token() {
+    for (algorithm, pem, token) in TOKENS {
+        let mut keys = vec![parse_key(algorithm, pem).expect("a key")];
+        if pem == RSA {
+            keys.push(parse_key(algorithm, RSA_PKCS1).expect("a PKCS #1 key"));
+        }
+        for (_, jwk) in JWKS.iter().filter(|(same_key, _)| *same_key == pem) {
+            let document = format!(r#"{{"keys": [{jwk}]}}"#);
+            let set = Keys::parse(document.as_bytes(), algorithm).expect("a key set");
+            keys.push(set.find(None).expect("a JWK").clone());
+        }
+        let (message, signature) = token.rsplit_once('.').expect("three parts");
+        let (header, _) = message.split_once('.').expect("two parts");
+        let forgeries = [
+            // The claims are `{}`.
+            format!("{header}.e30.{signature}"),
+            format!("{message}.AAAA{}", &signature[4..]),
+            format!("{message}.{}", &signature[..20]),
+            format!("{message}.{}", "A".repeat(signature.len())),
+            format!("{message}."),
+        ];
+        for key in keys {
+            let auth = auth_with(TokenSettings { algorithm, ..settings() }, key);
+            assert!(check(&auth, token, Access::Admin, 0).is_ok(), "{algorithm:?}");
+            for forged in &forgeries {
+                assert_eq!(check(&auth, forged, Access::Admin, 0), Err(AuthError::Signature));
+            }
+        }
+    }
+}
+
+#[test]
+fn only_hmac_tokens_can_be_signed() {
+    for (algorithm, key, _) in TOKENS {
+        let token = sign_token(algorithm, key.as_bytes(), &json!({"exp": NOW_S + 60}));
+        assert_eq!(token.is_some(), algorithm.family() == AlgorithmFamily::Hmac);
+        if let Some(token) = token {
+            let key = parse_key(algorithm, key).expect("a key");
+            let auth = auth_with(TokenSettings { algorithm, ..settings() }, key);
+            assert!(check(&auth, &token, Access::Authenticated, 0).is_ok(), "{algorithm:?}");
         }
     }
 }

@@ -18,6 +18,17 @@ pub(super) const RSA: &str = "\
     IwIDAQAB\n\
     -----END PUBLIC KEY-----\n";
 
+/// [`RSA`] in PKCS #1 format.
+pub(super) const RSA_PKCS1: &str = "\
+    -----BEGIN RSA PUBLIC KEY-----\n\
+    MIIBCgKCAQEAnBf1nMp6K6GC45e/50M+/nurrjMyi9JCu3iSpaAQO9x46FhsOiFI\n\
+    JVE4ERKo9dcNNGR70M2QbbXxx9aaYg6nOZjDJAtKZonsLTErnMWqefq8vexgBmGg\n\
+    TxLkSv6gD3aq8h3NbqmDbs6rBgnvTpWibypB46iN7oN3ZKUhPsTwOQVN7C89xsR9\n\
+    SIlVd0vl2X6/bQHHRDwV3XbeQtks7WCcjiBT5QgL0zG058SDUG0dOVOnHtGqJQRX\n\
+    s2RbllAHHcxIA+5XaDWEYWJ/XuCT4eXN/vIc0DeWuYDqNduU9kjWHYAfnT2MM9El\n\
+    H3BDYa28iPHe07IbmdMftSu1G7anFpFVIwIDAQAB\n\
+    -----END RSA PUBLIC KEY-----\n";
+
 /// The public key of ES256.
 pub(super) const P_256: &str = "\
     -----BEGIN PUBLIC KEY-----\n\
@@ -38,6 +49,52 @@ pub(super) const ED_25519: &str = "\
     -----BEGIN PUBLIC KEY-----\n\
     MCowBQYDK2VwAyEAJ2gRh41hgtDUVH5qJbQtIjmZIsnmDgCURvnNlMiUgws=\n\
     -----END PUBLIC KEY-----\n";
+
+/// Each public key above, and the same key as a JWK. The second has integers with a leading zero.
+pub(super) const JWKS: [(&str, &str); 5] = [
+    (
+        RSA,
+        concat!(
+            r#"{"kty": "RSA", "e": "AQAB", "n": "nBf1nMp6K6GC45e_50M-_nurrjMyi9JCu3iSpaAQO9x46F"#,
+            r#"hsOiFIJVE4ERKo9dcNNGR70M2QbbXxx9aaYg6nOZjDJAtKZonsLTErnMWqefq8vexgBmGgTxLkSv6gD3"#,
+            r#"aq8h3NbqmDbs6rBgnvTpWibypB46iN7oN3ZKUhPsTwOQVN7C89xsR9SIlVd0vl2X6_bQHHRDwV3XbeQt"#,
+            r#"ks7WCcjiBT5QgL0zG058SDUG0dOVOnHtGqJQRXs2RbllAHHcxIA-5XaDWEYWJ_XuCT4eXN_vIc0DeWuY"#,
+            r#"DqNduU9kjWHYAfnT2MM9ElH3BDYa28iPHe07IbmdMftSu1G7anFpFVIw"}"#,
+        ),
+    ),
+    (
+        RSA,
+        concat!(
+            r#"{"kty": "RSA", "e": "AAEAAQ", "n": "AJwX9ZzKeiuhguOXv-dDPv57q64zMovSQrt4kqWgEDvc"#,
+            r#"eOhYbDohSCVROBESqPXXDTRke9DNkG218cfWmmIOpzmYwyQLSmaJ7C0xK5zFqnn6vL3sYAZhoE8S5Er-"#,
+            r#"oA92qvIdzW6pg27OqwYJ706Vom8qQeOoje6Dd2SlIT7E8DkFTewvPcbEfUiJVXdL5dl-v20Bx0Q8Fd12"#,
+            r#"3kLZLO1gnI4gU-UIC9MxtOfEg1BtHTlTpx7RqiUEV7NkW5ZQBx3MSAPuV2g1hGFif17gk-Hlzf7yHNA3"#,
+            r#"lrmA6jXblPZI1h2AH509jDPRJR9wQ2GtvIjx3tOyG5nTH7UrtRu2pxaRVSM"}"#,
+        ),
+    ),
+    (
+        P_256,
+        concat!(
+            r#"{"kty": "EC", "crv": "P-256", "x": "p8l0pgp4n61_HlS85m5k2Z1YUCw__NFOImc0TBpsxSQ""#,
+            r#", "y": "CKIX69YvID7XgZGx-3hcy7ocMb7qwZfKfA8U99NlF0E"}"#,
+        ),
+    ),
+    (
+        P_384,
+        concat!(
+            r#"{"kty": "EC", "crv": "P-384", "x": "YPhSqoM9fIo8v_mUR5J16-IrPclvmPR4dWF0RpEguQVl"#,
+            r#"SozGFPiabnVLyr0lpMJ_", "y": "ipMXt1QdJjgE3mS8CF6727O5cqscSaaV-zIucCRCjF17kD3uXiw"#,
+            r#"Jnn2UBch4EUag"}"#,
+        ),
+    ),
+    (
+        ED_25519,
+        concat!(
+            r#"{"kty": "OKP", "crv": "Ed25519", "x": "J2gRh41hgtDUVH5qJbQtIjmZIsnmDgCURvnNlMiUg"#,
+            r#"ws"}"#,
+        ),
+    ),
+];
 
 /// Algorithm, key and token. Each token has the algorithm name as `sub` and the `admin` role, and
 /// expires in 2100.

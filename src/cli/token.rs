@@ -1,8 +1,7 @@
 //! `token`: signs a JWT that a broker with the same `JWT_*` variables accepts.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use jsonwebtoken::{EncodingKey, Header};
 use serde_json::{Map, json};
 
 use super::{CliError, CliResult, args, output};
@@ -22,7 +21,8 @@ pub(super) struct TokenArgs {
 pub(super) fn issue(args: &TokenArgs, tenant: Option<&str>) -> CliResult {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let or = |name, default: &str| variable(name).unwrap_or(default.to_owned());
-    let expiry_s = jsonwebtoken::get_current_timestamp().saturating_add(args.ttl.as_secs());
+    let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let expiry_s = now_s.saturating_add(args.ttl.as_secs());
     let mut claims = Map::from_iter([
         (or("JWT_ROLES_CLAIM", "role"), json!(args.role)),
         (or("JWT_TENANT_CLAIM", "tenant"), json!(tenant)),
@@ -33,9 +33,8 @@ pub(super) fn issue(args: &TokenArgs, tenant: Option<&str>) -> CliResult {
     ]);
     claims.retain(|_, value| !value.is_null());
     let token = variable("JWT_SECRET").and_then(|secret| {
-        let header = Header::new(or("JWT_ALGORITHM", "HS256").to_uppercase().parse().ok()?);
-        jsonwebtoken::encode(&header, &claims, &EncodingKey::from_secret(secret.as_bytes()).ok()?)
-            .ok()
+        let algorithm = or("JWT_ALGORITHM", "HS256").to_uppercase().parse().ok()?;
+        queen_auth::sign_token(algorithm, secret.as_bytes(), &claims)
     });
     output::line(token.ok_or(CliError::Usage(
         "set JWT_SECRET; only HS256, HS384 and HS512 tokens can be signed".to_owned(),

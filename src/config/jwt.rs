@@ -2,22 +2,16 @@
 
 use std::time::Duration;
 
-use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
-
 use super::parse::Loader;
 use super::secret::Secret;
 use super::settings::JwtArgs;
-use queen_types::{TokenSettings, is_valid_jwt_key};
+use queen_auth::{Algorithm, AlgorithmFamily, DecodingKey, TokenSettings, parse_key};
 
 /// Accepted values of `JWT_ALGORITHM`.
 pub(super) const ALGORITHMS: [&str; 12] = [
     "hs256", "hs384", "hs512", "rs256", "rs384", "rs512", "ps256", "ps384", "ps512", "es256",
     "es384", "eddsa",
 ];
-
-/// PEM headers of public keys (RFC 7468 section 13 and RFC 8017 appendix A.1.1).
-const PUBLIC_KEY_HEADERS: [&str; 2] =
-    ["-----BEGIN PUBLIC KEY-----", "-----BEGIN RSA PUBLIC KEY-----"];
 
 /// Settings that apply only when `JWT_ENABLED` is on.
 const JWT_SETTINGS: [&str; 13] = [
@@ -55,31 +49,12 @@ impl JwtConfig {
     pub fn keys(&self) -> JwtKeys<DecodingKey> {
         match self.keys.clone() {
             JwtKeys::Fixed(key) => JwtKeys::Fixed(
-                decoding_key(self.tokens.algorithm, &key)
+                parse_key(self.tokens.algorithm, key.expose())
                     .expect("the key was validated at startup"),
             ),
             JwtKeys::Set { location, refresh } => JwtKeys::Set { location, refresh },
         }
     }
-}
-
-/// Parses `key`, or returns `None` if it does not suit `algorithm`.
-fn decoding_key(algorithm: Algorithm, key: &Secret) -> Option<DecodingKey> {
-    let decoding_key = match algorithm.family() {
-        AlgorithmFamily::Hmac => DecodingKey::from_secret(key.expose().as_bytes()).ok()?,
-        family => {
-            // Some environments cannot contain line breaks, so accept them escaped.
-            let pem = key.expose().trim().replace("\\n", "\n");
-            let is_public = PUBLIC_KEY_HEADERS.iter().any(|header| pem.starts_with(header));
-            let pem = is_public.then_some(pem.as_bytes())?;
-            match family {
-                AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(pem).ok()?,
-                AlgorithmFamily::Ec => DecodingKey::from_ec_pem(pem).ok()?,
-                _ => DecodingKey::from_ed_pem(pem).ok()?,
-            }
-        }
-    };
-    is_valid_jwt_key(algorithm, &decoding_key).then_some(decoding_key)
 }
 
 impl Loader {
@@ -133,13 +108,14 @@ impl Loader {
         };
         self.warn_ignored(&format!("JWT_ALGORITHM is {algorithm:?}"), &[unused]);
         let bytes = key.as_ref().map_or(0, |key| key.expose().len());
-        if key.as_ref().is_none_or(|key| decoding_key(algorithm, key).is_none()) {
-            let size = if algorithm.family() == AlgorithmFamily::Rsa {
-                " of at least 2048 bits"
-            } else {
-                ""
+        if key.as_ref().is_none_or(|key| parse_key(algorithm, key.expose()).is_none()) {
+            let detail = match algorithm.family() {
+                AlgorithmFamily::Rsa => " of 2048 to 8192 bits",
+                AlgorithmFamily::Ec => " in uncompressed form",
+                _ => "",
             };
-            let text = format!("{name} must be a valid key{size} for JWT_ALGORITHM={algorithm:?}");
+            let text =
+                format!("{name} must be a valid key{detail} for JWT_ALGORITHM={algorithm:?}");
             self.errors.push(text);
         } else if let Some(minimum) = hash_bytes(algorithm).filter(|minimum| bytes < *minimum) {
             self.warnings.push(format!(
@@ -252,10 +228,8 @@ mod tests {
     #[test]
     fn invalid_key_is_rejected_and_redacted() {
         for algorithm_name in ALGORITHMS {
-            let name = match algorithm_name.starts_with("hs") {
-                true => "JWT_SECRET",
-                false => "JWT_PUBLIC_KEY",
-            };
+            let name =
+                if algorithm_name.starts_with("hs") { "JWT_SECRET" } else { "JWT_PUBLIC_KEY" };
             let environment = [("JWT_ENABLED", "1"), ("JWT_ALGORITHM", algorithm_name)];
             let missing = errors(&[], &environment);
             assert_eq!(missing.len(), 1, "{algorithm_name}: {missing:?}");

@@ -5,7 +5,6 @@ mod buffer_budget;
 mod connect_settings;
 mod cores;
 mod error;
-mod jwt;
 pub mod limits;
 mod log_group;
 mod name;
@@ -28,7 +27,6 @@ pub use buffer_budget::{BufferBudget, BufferBudgets, Charge, RESPONSE_BUDGET_FUL
 pub use connect_settings::ConnectSettings;
 pub use cores::cores_of;
 pub use error::RequestError;
-pub use jwt::{TokenSettings, is_valid_jwt_key};
 pub use log_group::{LogGroup, LogGroups, log_group_of_id};
 pub use name::{
     DEFAULT_PARTITION, GroupName, NameError, PartitionName, QUEUE_MODE_GROUP, QueueName,

@@ -1,6 +1,6 @@
 //! JWTs for brokers with authentication enabled.
 
-use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use queen_auth::{Algorithm, sign_token};
 use serde_json::{Value, json};
 
 /// The `JWT_SECRET` of test brokers.
@@ -12,9 +12,8 @@ pub fn bearer(role: &str, subject: &str) -> String {
 }
 
 pub fn bearer_with(mut claims: Value) -> String {
-    let key = EncodingKey::from_secret(SECRET.as_bytes()).expect("key");
     // The year 2100.
     claims["exp"] = json!(4_102_444_800_u64);
-    let token = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &key);
+    let token = sign_token(Algorithm::HS256, SECRET.as_bytes(), &claims);
     format!("Bearer {}", token.expect("token"))
 }

@@ -7,7 +7,8 @@ use std::sync::mpsc;
 use std::thread;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use serde_json::{Value, json};
 
 use crate::support::data_dir::DataDir;
@@ -18,11 +19,14 @@ fn new_key(id: &str) -> (Value, String) {
     let pair = rcgen::KeyPair::generate().unwrap();
     let [x, y] =
         [1..33, 33..65].map(|range| BASE64_URL_SAFE_NO_PAD.encode(&pair.public_key_raw()[range]));
-    let mut header = Header::new(Algorithm::ES256);
-    header.kid = Some(id.to_owned());
-    let key = EncodingKey::from_ec_pem(pair.serialize_pem().as_bytes()).unwrap();
-    let token = jsonwebtoken::encode(&header, &json!({"exp": u32::MAX, "role": "admin"}), &key);
-    (json!({"kty": "EC", "crv": "P-256", "kid": id, "x": x, "y": y}), token.unwrap())
+    let parts = [json!({"alg": "ES256", "kid": id}), json!({"exp": u32::MAX, "role": "admin"})];
+    let message = parts.map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let random = SystemRandom::new();
+    let key =
+        EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pair.serialized_der(), &random);
+    let signature = key.unwrap().sign(&random, message.as_bytes()).unwrap();
+    let token = format!("{message}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature));
+    (json!({"kty": "EC", "crv": "P-256", "kid": id, "x": x, "y": y}), token)
 }
 
 fn with_key_set(location: impl ToString) -> BrokerBuilder {

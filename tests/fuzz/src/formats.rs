@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header};
-use queen_auth::{Access, Authenticator, KeyStore, Keys, TokenVerifier};
+use queen_auth::{
+    Access, Algorithm, Authenticator, DecodingKey, KeyStore, Keys, TokenSettings, TokenVerifier,
+};
 use queen_durable::spool;
 use queen_durable::types::{PayloadFormat, Record, SegmentWriter, records, transaction_ids};
 use queen_ephemeral::types::MessageId;
 use queen_postgres::{ConnectOptions, ConnectSettings};
-use queen_types::TokenSettings;
 use serde_json::Value;
 
 use crate::Check;
@@ -66,8 +66,7 @@ pub(crate) fn record() -> Record {
 
 fn sign(claims: &[u8], secret: &[u8]) -> Option<String> {
     let claims: Value = serde_json::from_slice(claims).ok()?;
-    jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(secret).unwrap())
-        .ok()
+    queen_auth::sign_token(Algorithm::HS256, secret, &claims)
 }
 
 fn is_accepted(token: &[u8]) -> bool {

@@ -30,6 +30,7 @@ step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test broker k
 step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api
 step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
 
+step "dependencies" bash tests/dependencies.sh
 step "Debian package" bash tests/package.sh
 step "alert rules and Grafana queries" bash tests/support/promtool.sh
 step "Schemathesis" bash tests/support/schemathesis.sh

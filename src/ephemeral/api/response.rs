@@ -39,7 +39,7 @@ pub struct Exchanged<'a> {
 
 impl<'a> Response<'a> {
     /// Joins `reply` with the command that it belongs to.
-    #[inline]
+    #[inline(always)]
     pub fn new(command: Command<'a>, reply: Reply) -> Response<'a> {
         match (Response::standalone(reply), command) {
             (Ok(response), _) => response,
@@ -52,7 +52,7 @@ impl<'a> Response<'a> {
     ///
     /// # Errors
     /// Returns any other reply. Such a reply delivers no messages, so it is safe to discard.
-    #[inline]
+    #[inline(always)]
     pub fn standalone(reply: Reply) -> Result<Response<'a>, Reply> {
         match reply {
             Reply::Pushed(pushed) => Ok(Response::Pushed(pushed)),
@@ -102,7 +102,7 @@ impl<'a> Response<'a> {
     }
 
     /// Returns the messages that the response delivers, if any.
-    #[inline]
+    #[inline(always)]
     pub fn into_popped(self) -> Option<Popped> {
         let pop = match self {
             Response::Exchanged(exchanged) => exchanged.pop?,
@@ -115,7 +115,7 @@ impl<'a> Response<'a> {
     }
 
     /// Estimates the cost of [`Self::write`], in bytes copied.
-    #[inline]
+    #[inline(always)]
     pub fn cost_bytes(&self) -> usize {
         match self {
             Response::Popped(popped) => popped.charge.bytes(),

@@ -85,7 +85,7 @@ pub enum Delivery {
 
 impl Response<'_> {
     /// Appends the HTTP response, and returns the messages in it.
-    #[inline]
+    #[inline(always)]
     pub fn write(self, style: ResponseStyle, out: &mut BytesMut) -> Option<Delivery> {
         match &self {
             Response::Ephemeral(response) => response.write(style, out),
@@ -106,7 +106,7 @@ impl Response<'_> {
         self.into_delivery()
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn into_delivery(self) -> Option<Delivery> {
         match self {
             Response::Ephemeral(response) => response.into_popped().map(Delivery::Ephemeral),
@@ -138,7 +138,7 @@ impl Response<'_> {
     }
 
     /// Estimates the cost of [`Self::write`], in bytes copied.
-    #[inline]
+    #[inline(always)]
     pub fn cost_bytes(&self) -> usize {
         match self {
             Response::Ephemeral(response) => response.cost_bytes(),

@@ -25,7 +25,8 @@ pub enum Response<'a> {
     /// A command that manages or inspects a queue, and its reply.
     Admin(Box<(Command<'a>, Reply)>),
     Rejected(RequestError),
-    /// A long poll ended empty because its client half-closed, and gets no response.
+    /// No response is sent: the request was cancelled, or is a long poll that ended empty because
+    /// its client half-closed.
     Gone,
 }
 

@@ -291,6 +291,18 @@ mod tests {
         }
     }
 
+    /// The completion frees the budget that the request's body holds.
+    #[test]
+    fn late_reply_to_a_cancelled_command_is_completed() {
+        use queen_ephemeral::api::Response::Gone;
+        let mut fixture = fixture(1);
+        let reply = queen_ephemeral::types::Reply::Reset { dropped: 0 };
+        let frame = Frame::Reply(Box::new(ReplyFrame { request_id: request_id(1), reply }));
+        fixture.core.receive(MonoTime::ZERO, 1, frame);
+        let completion = fixture.core.next_completion().expect("a completion");
+        assert!(matches!(completion.response, Response::Ephemeral(Gone)));
+    }
+
     #[test]
     fn reply_carries_response_context() {
         let mut fixture = fixture(4);

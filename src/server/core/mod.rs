@@ -456,11 +456,8 @@ impl ShardCore {
                 parts.finish()
             }
             Some(PendingRequest::Command(command)) => EphemeralResponse::new(command, reply),
-            _ => match EphemeralResponse::standalone(reply) {
-                Ok(response) => response,
-                // Its command is no longer kept, so the request has been cancelled.
-                Err(_) => return,
-            },
+            // If the reply needs a command that is no longer kept, the request has been cancelled.
+            _ => EphemeralResponse::standalone(reply).unwrap_or(EphemeralResponse::Gone),
         };
         self.complete(request_id, response);
     }
@@ -627,7 +624,7 @@ impl ShardCore {
         self.run_deferred(now);
     }
 
-    /// Takes the oldest completed request.
+    /// Takes the oldest completed request, whether a shard or a worker thread executed it.
     pub fn next_completion(&mut self) -> Option<Completion> {
         self.completions.pop_front()
     }

@@ -16,13 +16,14 @@ use queen_types::limits::NAME_BYTES_MAX;
 /// Estimated size of the result for one pushed or acknowledged message, excluding echoed names.
 const RESULT_BYTES: usize = 160;
 
-/// The immediate result of starting a request.
+/// The immediate result of starting a request. If it is not ready, a [`Completion`] follows, unless
+/// the request is cancelled.
 #[derive(Debug)]
 pub enum Outcome<T> {
     Ready(T),
-    /// A long poll is waiting for messages. A [`Completion`] follows.
+    /// A long poll is waiting for messages.
     Parked,
-    /// Another thread or broker is executing the request. A [`Completion`] follows.
+    /// Another thread or broker is executing the request.
     Pending,
 }
 

@@ -50,7 +50,7 @@ impl Execution<'_> {
             },
             Call::SetEnabled(switches) => self.set_enabled(&switches),
             Call::System(report) => Outcome::Ready(Response::Json(report(&handler.view()))),
-            // These need a client's connection, so `handler` serves them itself.
+            // `handler` serves these itself, and `forwarding` does not accept them.
             Call::Local(_) | Call::Asset(_) | Call::PeerLink => Outcome::error(unsupported()),
         }
     }

@@ -3,6 +3,13 @@
 //!
 //! The requester may have left at any time. Messages in a response that nobody receives are
 //! requeued without costing a delivery attempt.
+//!
+//! | Result | Method of [`Responder`] |
+//! |---|---|
+//! | Known while the connection is dispatching the request | `write` |
+//! | Taken from the core's completions | `complete` |
+//! | Already encoded, such as a peer's response | `send_encoded` |
+//! | Any other | `send` |
 
 use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
@@ -42,7 +49,7 @@ pub(crate) enum UnsentDelivery {
 }
 
 impl From<Delivery> for UnsentDelivery {
-    /// Releases the messages' share of the response budget, which now counts the encoded response.
+    /// Releases the messages' share of the response budget, which counts an encoded response instead.
     #[inline]
     fn from(mut delivery: Delivery) -> UnsentDelivery {
         if let Delivery::Ephemeral(popped) = &mut delivery {
@@ -85,7 +92,20 @@ impl Responder<'_> {
     /// total is too high, large responses wait for later iterations of the event loop: a single
     /// push can complete the long polls of thousands of groups.
     pub(super) fn complete(self, completion: Completion, written_bytes: &mut usize) {
-        let Completion { request_id, mut response } = completion;
+        let Completion { request_id, response } = completion;
+        let bytes = response.cost_bytes();
+        let is_inline = bytes <= INLINE_RESPONSE_BYTES_MAX;
+        if is_inline && bytes > UNBUDGETED_BYTES && *written_bytes > INLINE_RESPONSE_BYTES_MAX {
+            return self.run_in_turn(move |responder| responder.send(request_id, response));
+        }
+        if is_inline {
+            *written_bytes += bytes;
+        }
+        self.send(request_id, response);
+    }
+
+    /// Sends a response to the origin of its request.
+    pub(super) fn send(self, request_id: RequestId, mut response: Response<'_>) {
         // Only queries have large replies of this kind, and they change nothing.
         if let Response::Worker(reply, _) = &mut response
             && let WorkerReply::Json(json) = reply
@@ -93,19 +113,6 @@ impl Responder<'_> {
         {
             *reply = WorkerReply::Rejected(RESPONSE_BUDGET_FULL);
         }
-        let bytes = response.cost_bytes();
-        if bytes > INLINE_RESPONSE_BYTES_MAX {
-            self.send_large(request_id, response);
-        } else if bytes > UNBUDGETED_BYTES && *written_bytes > INLINE_RESPONSE_BYTES_MAX {
-            self.run_in_turn(move |responder| responder.send_small(request_id, response));
-        } else {
-            *written_bytes += bytes;
-            self.send_small(request_id, response);
-        }
-    }
-
-    /// Sends a response to the origin of its request.
-    pub(super) fn send(self, request_id: RequestId, response: Response<'_>) {
         if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX {
             self.send_large(request_id, response);
         } else {
@@ -130,7 +137,10 @@ impl Responder<'_> {
             (Origin::Peer, Response::Worker(WorkerReply::Rejected(RequestError::NotLeader), _)) => {
                 self.reject_misrouted(request_id);
             }
-            (_, response) => {
+            (Origin::SubRequest(_) | Origin::Internal, response) => {
+                self.requeue(response.into_delivery().map(UnsentDelivery::from));
+            }
+            (Origin::Peer | Origin::Part(_), response) => {
                 let (http, delivery) = encode(response, 0);
                 self.send_encoded(request_id, http, delivery.map(UnsentDelivery::from));
             }
@@ -140,7 +150,8 @@ impl Responder<'_> {
     #[cold]
     fn send_large(self, request_id: RequestId, response: Response<'_>) {
         let cost_bytes = response.cost_bytes();
-        // Popped messages and depth reports already count against the response budget.
+        // Popped messages and depth reports already count against the response budget, and the ids
+        // of acks against the request budget.
         let is_charged = matches!(response, Response::Ephemeral(_));
         let bytes = if is_charged { 0 } else { cost_bytes };
         let response = response.into_owned();

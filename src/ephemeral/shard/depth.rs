@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use super::partition::Ring;
 use super::queue::LocalQueue;
-use super::ring::Ring;
 use crate::types::{Depth, GroupDepth, PartitionDepth};
 use queen_types::{Charge, QUEUE_MODE_GROUP};
 

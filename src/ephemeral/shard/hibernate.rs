@@ -12,8 +12,8 @@ use std::sync::Arc;
 use super::Shard;
 use super::deadlines::DeadlineKind;
 use super::name_index::QueueKey;
+use super::partition::{Ring, RingCheckpoint};
 use super::queue::LocalQueue;
-use super::ring::{Ring, RingCheckpoint};
 use crate::registry::SharedQueue;
 use queen_types::MonoTime;
 

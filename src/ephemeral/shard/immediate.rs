@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::ring::TakeParams;
+use super::partition::TakeParams;
 use super::waiters::RingSelector;
 use super::{Effect, Shard};
 use crate::types::{AckStatus, Delivered, Popped, Reply, ShardMessage};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::Shard;
 use super::deadlines::Entry;
 use super::name_index::QueueKey;
-use super::slots::LingerTotal;
+use super::partition::LingerTotal;
 use queen_types::MonoTime;
 
 impl Shard {

@@ -5,8 +5,8 @@
 
 use std::collections::VecDeque;
 
+use super::partition::LingerTotal;
 use super::queue::RingRef;
-use super::slots::LingerTotal;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LingerEntry {

@@ -34,12 +34,12 @@
 //!
 //! | Concern | Modules |
 //! |---|---|
-//! | One partition | `ring`, `slots`, `segmented`, `group`, `leases`, `dropped`, `ttl_index` |
+//! | One partition | `partition` |
 //! | Queue state | `queue`, `partitions`, `lifecycle`, `hibernate`, `name_index`, `chunked_slab` |
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
 //! | Pop and ack | `pop`, `long_poll`, `waiters`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
-//! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger`, `garbage`, `ring_index` |
+//! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger`, `ring_index` |
 //! | Test support | `invariants` |
 
 mod admin;
@@ -49,33 +49,26 @@ mod chunked_slab;
 mod cross_shard_pop;
 mod deadlines;
 mod depth;
-mod dropped;
 mod expiry;
-mod garbage;
-mod group;
 mod group_deletion;
 mod hibernate;
 mod immediate;
 mod invariants;
-mod leases;
 mod lifecycle;
 mod linger;
 mod long_poll;
 mod name_index;
 mod overhead;
+mod partition;
 mod partitions;
 mod pop;
 mod push;
 mod queue;
 mod response_size;
-mod ring;
 mod ring_index;
 mod scatter_gather;
-mod segmented;
 mod settle;
-mod slots;
 mod sweep;
-mod ttl_index;
 mod unused;
 mod waiters;
 
@@ -87,15 +80,14 @@ use hashbrown::HashMap;
 use self::blocked_pushes::BlockedPushes;
 use self::chunked_slab::ChunkedSlab;
 use self::deadlines::Deadlines;
-use self::garbage::Garbage;
 use self::hibernate::HibernatedQueue;
 use self::linger::Linger;
 use self::name_index::NameIndex;
 use self::overhead::UnpublishedOverhead;
+use self::partition::{Changes, Garbage, Ring};
 use self::push::PushSteps;
 use self::queue::LocalQueue;
 use self::response_size::ResponseSize;
-use self::ring::{Changes, Ring};
 use self::scatter_gather::ScatterGathers;
 use self::sweep::Sweeps;
 use self::unused::Unused;

@@ -1,9 +1,8 @@
 //! Estimates a shard's memory other than payloads, and publishes it to the registry's `Overhead`.
 
 use super::Shard;
-use super::group::Group;
+use super::partition::{Group, Ring};
 use super::queue::{LocalQueue, QueueGroup};
-use super::ring::Ring;
 
 /// Smaller changes are not published, so a steady workload writes no shared cache line.
 const PUBLISH_BYTES: i64 = 16 * 1024;

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use super::overhead::CURSOR_BYTES;
+use super::partition::{TakeLimits, TakeParams};
 use super::queue::LocalQueue;
-use super::ring::{TakeLimits, TakeParams};
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter, WaiterId};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};

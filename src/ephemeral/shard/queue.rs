@@ -6,8 +6,8 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
+use super::partition::Ring;
 use super::partitions::Partitions;
-use super::ring::Ring;
 use super::ring_index::RingIndex;
 use super::waiters::WaiterId;
 use crate::registry::{SharedGroup, SharedQueue};
@@ -24,7 +24,7 @@ pub(super) struct RingRef {
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
 /// partition).
 #[derive(Debug)]
-pub(super) struct QueueGroup {
+pub(crate) struct QueueGroup {
     pub(super) shared: Arc<SharedGroup>,
     /// Whether this shard has applied the group's deletion.
     pub(super) is_deleted: bool,

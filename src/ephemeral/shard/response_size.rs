@@ -13,7 +13,7 @@ const DEPTH_ROW_BYTES: usize = 64;
 
 /// The space left in the response of the pop that is taking messages.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ResponseSize {
+pub(crate) struct ResponseSize {
     bytes_left: usize,
     /// A message was left in the queue because it did not fit.
     pub(super) is_full: bool,

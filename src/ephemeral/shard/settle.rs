@@ -101,7 +101,7 @@ impl Shard {
             let redelivered = if popped.auto_ack {
                 self.requeue_auto_acked(now, ring, popped.group, message)
             } else {
-                let requeue = |ring: &mut super::ring::Ring, changes: &mut _| {
+                let requeue = |ring: &mut super::partition::Ring, changes: &mut _| {
                     ring.requeue_leased(popped.group, &message, changes);
                 };
                 self.with_ring(ring, requeue).1

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::depth::DepthScan;
-use super::ring::Changes;
+use super::partition::Changes;
 use super::{Effect, Shard};
 use crate::types::{ShardOp, ShardOpResult};
 use queen_types::MonoTime;

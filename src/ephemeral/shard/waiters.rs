@@ -3,13 +3,13 @@
 
 use hashbrown::HashMap;
 
-use super::ring::TakeParams;
+use super::partition::TakeParams;
 use queen_types::{MonoTime, RequestId};
 
 /// Identifies a parked pop and orders it by (arrival time, serial). A pop that is resubmitted after
 /// an empty cross-shard attempt keeps its arrival time, and therefore its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct WaiterId(MonoTime, u64);
+pub(crate) struct WaiterId(MonoTime, u64);
 
 /// A parked pop.
 #[derive(Debug)]

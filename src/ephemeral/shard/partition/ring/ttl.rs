@@ -2,8 +2,8 @@
 //! only the oldest has to be checked. Messages with their own TTL are found through `ttl_index`.
 
 use super::{Changes, Ring, RingOptions};
-use crate::shard::slots::{Slot, SlotState};
-use crate::shard::ttl_index::BLOCK_SLOTS;
+use crate::shard::partition::slots::{Slot, SlotState};
+use crate::shard::partition::ttl_index::BLOCK_SLOTS;
 use crate::types::MessageTtl;
 use queen_types::MonoTime;
 

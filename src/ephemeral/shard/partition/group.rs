@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::garbage::Garbage;
 use super::leases::{Lease, Leases};
-use super::waiters::WaiterId;
+use crate::shard::waiters::WaiterId;
 use queen_types::MonoTime;
 
 // Memory estimates for `Group::lease_bytes`, including spare capacity.
@@ -13,29 +13,29 @@ const REDELIVERY_BYTES: usize = 24;
 const TABLE_BYTES: usize = 240;
 
 #[derive(Debug)]
-pub(super) struct Group {
+pub(crate) struct Group {
     /// Every message below this sequence number has been delivered at least once, or removed.
-    pub(super) cursor: u64,
+    pub(crate) cursor: u64,
     /// Live messages at or above the cursor.
-    pub(super) unread: u64,
+    pub(crate) unread: u64,
     /// Messages dropped before this group consumed them.
-    pub(super) skipped: u64,
+    pub(crate) skipped: u64,
     /// Allocated on first use; `autoAck` consumers never need it.
     leases: Option<Box<Leases>>,
     /// Messages awaiting redelivery: sequence number to attempts so far.
-    pub(super) redeliveries: BTreeMap<u64, u32>,
+    pub(crate) redeliveries: BTreeMap<u64, u32>,
     /// Pops parked on this partition, oldest first.
-    pub(super) waiters: BTreeSet<WaiterId>,
+    pub(crate) waiters: BTreeSet<WaiterId>,
     /// Whether the ring is on this group's ready list (`QueueGroup::ready`).
-    pub(super) ready: bool,
+    pub(crate) ready: bool,
     /// Whether the ring is counted by `SharedGroup::begin_use`.
-    pub(super) in_use: bool,
+    pub(crate) in_use: bool,
     /// The value of [`Group::lease_bytes`] that is currently counted in the shard's overhead.
-    pub(super) charged_bytes: u32,
+    pub(crate) charged_bytes: u32,
 }
 
 impl Group {
-    pub(super) fn new(cursor: u64, unread: u64) -> Group {
+    pub(crate) fn new(cursor: u64, unread: u64) -> Group {
         Group {
             cursor,
             unread,
@@ -50,46 +50,46 @@ impl Group {
     }
 
     /// Returns the placeholder for a deleted group. Its cursor is past every message.
-    pub(super) fn vacant() -> Group {
+    pub(crate) fn vacant() -> Group {
         Group::new(u64::MAX, 0)
     }
 
-    pub(super) fn is_vacant(&self) -> bool {
+    pub(crate) fn is_vacant(&self) -> bool {
         self.cursor == u64::MAX
     }
 
-    pub(super) fn lease(&self, sequence: u64) -> Option<Lease> {
+    pub(crate) fn lease(&self, sequence: u64) -> Option<Lease> {
         self.leases.as_ref()?.get(sequence)
     }
 
-    pub(super) fn lease_count(&self) -> usize {
+    pub(crate) fn lease_count(&self) -> usize {
         let leases = self.leases.as_ref();
         leases.map_or(0, |leases| leases.len())
     }
 
     /// Estimates the memory that acknowledging all deliveries would make available again.
-    pub(super) fn lease_bytes(&self) -> usize {
+    pub(crate) fn lease_bytes(&self) -> usize {
         let table = |entries: usize, entry_bytes: usize| {
             entries.min(1) * TABLE_BYTES + entries * entry_bytes
         };
         table(self.lease_count(), LEASE_BYTES) + table(self.redeliveries.len(), REDELIVERY_BYTES)
     }
 
-    pub(super) fn add_lease(&mut self, sequence: u64, lease: Lease) {
+    pub(crate) fn add_lease(&mut self, sequence: u64, lease: Lease) {
         self.leases.get_or_insert_default().insert(sequence, lease);
     }
 
-    pub(super) fn remove_lease(&mut self, sequence: u64) -> Option<Lease> {
+    pub(crate) fn remove_lease(&mut self, sequence: u64) -> Option<Lease> {
         self.leases.as_mut()?.remove(sequence)
     }
 
     /// Returns the deadline and sequence number of the lease that expires first.
-    pub(super) fn next_lease_end(&mut self) -> Option<(MonoTime, u64)> {
+    pub(crate) fn next_lease_end(&mut self) -> Option<(MonoTime, u64)> {
         self.leases.as_mut()?.next_end()
     }
 
     /// Whether the message is unread, leased or awaiting redelivery.
-    pub(super) fn needs(&self, sequence: u64) -> bool {
+    pub(crate) fn needs(&self, sequence: u64) -> bool {
         self.cursor <= sequence
             || self.lease(sequence).is_some()
             || self.redeliveries.contains_key(&sequence)
@@ -97,7 +97,7 @@ impl Group {
 
     /// Discards leases and redeliveries and moves the cursor to `tail`. Keeps `skipped` and
     /// waiters.
-    pub(super) fn reset(&mut self, tail: u64, garbage: &mut Garbage) {
+    pub(crate) fn reset(&mut self, tail: u64, garbage: &mut Garbage) {
         self.cursor = self.cursor.max(tail);
         self.unread = 0;
         if let Some(leases) = self.leases.take() {
@@ -106,7 +106,7 @@ impl Group {
         garbage.add(self.redeliveries.len(), std::mem::take(&mut self.redeliveries).into_iter());
     }
 
-    pub(super) fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         if self.lease_count() == 0 {
             self.leases = None;
         } else if let Some(leases) = &mut self.leases {
@@ -116,7 +116,7 @@ impl Group {
 
     /// Whether the state is equivalent to `Group::new(tail, 0)`, so that hibernation can discard
     /// it.
-    pub(super) fn is_drained_at(&self, tail: u64) -> bool {
+    pub(crate) fn is_drained_at(&self, tail: u64) -> bool {
         // A cursor below the tail matters even in an empty ring: it would see a message that
         // another group requeues.
         self.cursor >= tail

@@ -23,9 +23,9 @@ use super::dropped::Dropped;
 use super::garbage::Garbage;
 use super::group::Group;
 use super::leases::Lease;
-use super::response_size::ResponseSize;
 use super::slots::{LingerTotal, SlotState, Slots};
 use crate::registry::{DropCause, QueueRegistry, SharedQueue};
+use crate::shard::response_size::ResponseSize;
 use crate::types::{AckOutcome, AckStatus, Delivered, DropCounts, EffectiveOptions};
 use queen_types::{MonoTime, PeerSlot};
 
@@ -34,18 +34,18 @@ const GROUPS_PER_REMOVAL_STEP: usize = 128;
 
 /// The subset of the queue options that ring operations need.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RingOptions {
-    pub(super) ttl_ms: Option<u64>,
-    pub(super) lease_ms: u64,
-    pub(super) retry_limit: u32,
-    pub(super) linger: bool,
+pub(crate) struct RingOptions {
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) lease_ms: u64,
+    pub(crate) retry_limit: u32,
+    pub(crate) linger: bool,
     /// Messages pushed at this time are not treated as expired, so that waiting pops can receive
     /// a message with a very short TTL; see `immediate`.
-    pub(super) arriving: MonoTime,
+    pub(crate) arriving: MonoTime,
 }
 
 impl RingOptions {
-    pub(super) fn new(options: &EffectiveOptions, linger: bool, arriving: MonoTime) -> RingOptions {
+    pub(crate) fn new(options: &EffectiveOptions, linger: bool, arriving: MonoTime) -> RingOptions {
         RingOptions {
             ttl_ms: options.ttl_ms,
             lease_ms: options.lease_ms,
@@ -58,21 +58,21 @@ impl RingOptions {
 
 /// Side effects of a ring operation, for the shard to apply.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+pub(crate) struct Changes {
     /// Number of messages whose quota must be released.
-    pub(super) released: u64,
-    pub(super) released_bytes: u64,
-    pub(super) dropped: DropCounts,
+    pub(crate) released: u64,
+    pub(crate) released_bytes: u64,
+    pub(crate) dropped: DropCounts,
     /// Sequence numbers of the messages that started to linger.
-    pub(super) lingered: Vec<u64>,
+    pub(crate) lingered: Vec<u64>,
     /// Groups for which messages became available again.
-    pub(super) redelivered: Vec<u32>,
+    pub(crate) redelivered: Vec<u32>,
 }
 
 impl Changes {
     /// Releases the quotas and counts the drops, and resets both.
     #[inline]
-    pub(super) fn publish_counts(
+    pub(crate) fn publish_counts(
         &mut self,
         queue: &SharedQueue,
         registry: &QueueRegistry,
@@ -109,18 +109,18 @@ struct Expiring {
 }
 
 #[derive(Debug)]
-pub(super) struct Ring {
-    pub(super) partition: Arc<str>,
+pub(crate) struct Ring {
+    pub(crate) partition: Arc<str>,
     /// Key into `Shard::queues`.
-    pub(super) queue: u32,
+    pub(crate) queue: u32,
     /// Distinguishes rings that reuse a slab key.
-    pub(super) serial: u32,
+    pub(crate) serial: u32,
     /// The last `LocalQueue::version` that was applied.
-    pub(super) version: u64,
+    pub(crate) version: u64,
     /// The overhead charged for the ring, excluding leases.
-    pub(super) charged_bytes: i64,
-    pub(super) slots: Slots,
-    pub(super) groups: SmallVec<[Group; 1]>,
+    pub(crate) charged_bytes: i64,
+    pub(crate) slots: Slots,
+    pub(crate) groups: SmallVec<[Group; 1]>,
     /// Number of groups, excluding the placeholders of deleted ones.
     members: u16,
     /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups.
@@ -130,7 +130,7 @@ pub(super) struct Ring {
     /// Messages pushed before this time have expired under an earlier queue TTL.
     expired_before: MonoTime,
     /// The time of the ring's entry in `LocalQueue::by_expiry`, or `NEVER`.
-    pub(super) indexed_expiry: MonoTime,
+    pub(crate) indexed_expiry: MonoTime,
     expiring: BTreeMap<u64, Expiring>,
     dropped: Dropped,
     /// Number of deliveries so far. The source of [`Lease::delivery`].
@@ -140,16 +140,16 @@ pub(super) struct Ring {
     /// The tail at the last reset. Requeues of earlier messages are ignored.
     reset_below: u64,
     /// When a request last used the ring.
-    pub(super) touched: MonoTime,
+    pub(crate) touched: MonoTime,
     /// The time of the ring's current entry in the deadline queue.
-    pub(super) armed: Option<MonoTime>,
+    pub(crate) armed: Option<MonoTime>,
     /// The time of the ring's entry in `LocalQueue::by_age`, or `NEVER`.
-    pub(super) indexed_age: MonoTime,
+    pub(crate) indexed_age: MonoTime,
 }
 
 /// The counters needed to restore an empty ring after hibernation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RingCheckpoint {
+pub(crate) struct RingCheckpoint {
     tail: u64,
     deliveries: u64,
     reset_below: u64,
@@ -157,24 +157,24 @@ pub(super) struct RingCheckpoint {
 
 /// The parameters of a pop that [`Ring::take`] needs.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TakeParams {
-    pub(super) group: u32,
-    pub(super) auto_ack: bool,
+pub(crate) struct TakeParams {
+    pub(crate) group: u32,
+    pub(crate) auto_ack: bool,
     /// Maximum number of messages in the reply, across all rings.
-    pub(super) batch: usize,
+    pub(crate) batch: usize,
     /// The broker that forwarded the pop, if any. Selects the share of the response budget.
-    pub(super) peer: Option<PeerSlot>,
+    pub(crate) peer: Option<PeerSlot>,
 }
 
 /// Limits that can end [`Ring::take`] before the batch is full.
-pub(super) struct TakeLimits {
+pub(crate) struct TakeLimits {
     /// Expired messages that may still be skipped.
-    pub(super) steps: usize,
-    pub(super) size: ResponseSize,
+    pub(crate) steps: usize,
+    pub(crate) size: ResponseSize,
 }
 
 impl Ring {
-    pub(super) fn new(partition: Arc<str>, queue: u32, serial: u32, base: u64) -> Ring {
+    pub(crate) fn new(partition: Arc<str>, queue: u32, serial: u32, base: u64) -> Ring {
         Ring {
             partition,
             queue,
@@ -200,7 +200,7 @@ impl Ring {
     }
 
     /// Restores a hibernated ring. The caller recreates its groups with `sync_groups`.
-    pub(super) fn from_checkpoint(
+    pub(crate) fn from_checkpoint(
         partition: Arc<str>,
         queue: u32,
         serial: u32,
@@ -214,7 +214,7 @@ impl Ring {
     }
 
     /// Returns a checkpoint if the ring has no other state to preserve.
-    pub(super) fn checkpoint(&self) -> Option<RingCheckpoint> {
+    pub(crate) fn checkpoint(&self) -> Option<RingCheckpoint> {
         let tail = self.slots.tail();
         let is_drained = self.slots.capacity() == 0
             && self.slots.live() == 0
@@ -233,11 +233,11 @@ impl Ring {
     }
 
     /// The cost of expiring or evicting one message.
-    pub(super) fn removal_steps(&self) -> usize {
+    pub(crate) fn removal_steps(&self) -> usize {
         1 + self.groups.len() / GROUPS_PER_REMOVAL_STEP
     }
 
-    pub(super) fn push(&mut self, payloads: Vec<Bytes>, pushed: MonoTime) {
+    pub(crate) fn push(&mut self, payloads: Vec<Bytes>, pushed: MonoTime) {
         let count = payloads.len() as u64;
         self.slots.reserve(payloads.len());
         for payload in payloads {
@@ -250,7 +250,7 @@ impl Ring {
 
     /// Whether `group` may have messages to take. Expired messages can cause a false positive.
     #[inline]
-    pub(super) fn has_available(&self, group: u32) -> bool {
+    pub(crate) fn has_available(&self, group: u32) -> bool {
         let group = &self.groups[group as usize];
         // `unread` omits lingering messages, which only a scan finds.
         group.unread > 0
@@ -259,7 +259,7 @@ impl Ring {
     }
 
     /// Counts the messages available to `group`, up to `limit`.
-    pub(super) fn available(&self, group: u32, limit: usize) -> usize {
+    pub(crate) fn available(&self, group: u32, limit: usize) -> usize {
         let group = &self.groups[group as usize];
         // A lingering message may have been freed while awaiting redelivery.
         let pending = group.redeliveries.keys();
@@ -281,7 +281,7 @@ impl Ring {
     }
 
     /// Expires overdue leases and messages. Returns `false` if `steps` ran out.
-    pub(super) fn refresh(
+    pub(crate) fn refresh(
         &mut self,
         now: MonoTime,
         ring_options: RingOptions,
@@ -474,7 +474,7 @@ impl Ring {
 
     /// Appends messages to `delivered` until the batch is full: redeliveries first, then unread
     /// messages. Messages past their TTL are expired instead, until `steps` run out.
-    pub(super) fn take(
+    pub(crate) fn take(
         &mut self,
         now: MonoTime,
         ring_options: RingOptions,
@@ -537,7 +537,7 @@ impl Ring {
     }
 
     /// Applies an ack or nack. Returns `Unknown` if the lease does not exist or has expired.
-    pub(super) fn settle(
+    pub(crate) fn settle(
         &mut self,
         now: MonoTime,
         ring_options: RingOptions,
@@ -567,7 +567,7 @@ impl Ring {
 
     /// Requeues an undelivered leased message without consuming an attempt. Does nothing if that
     /// lease has already ended.
-    pub(super) fn requeue_leased(
+    pub(crate) fn requeue_leased(
         &mut self,
         group: u32,
         message: &Delivered,
@@ -587,7 +587,7 @@ impl Ring {
 
     /// Requeues an undelivered `autoAck` message if other groups have kept it live. Returns whether
     /// it did.
-    pub(super) fn requeue_live(
+    pub(crate) fn requeue_live(
         &mut self,
         group: u32,
         message: &Delivered,
@@ -604,7 +604,7 @@ impl Ring {
     /// Returns `true` and counts a skip if an undelivered `autoAck` message has since been evicted
     /// or expired. It stays dropped regardless of the current limits, and the drop is counted only
     /// once.
-    pub(super) fn skip_if_dropped(&mut self, group: u32, sequence: u64) -> bool {
+    pub(crate) fn skip_if_dropped(&mut self, group: u32, sequence: u64) -> bool {
         if let Some(expiring) = self.expiring.get_mut(&sequence) {
             expiring.missed = true;
         } else if !self.dropped.contains(sequence) {
@@ -616,12 +616,12 @@ impl Ring {
 
     /// Whether to ignore a requeue, because the ring was reset or the group has the message
     /// outstanding.
-    pub(super) fn is_stale_requeue(&self, group: u32, sequence: u64) -> bool {
+    pub(crate) fn is_stale_requeue(&self, group: u32, sequence: u64) -> bool {
         sequence < self.reset_below || self.groups[group as usize].needs(sequence)
     }
 
     /// Reinserts an undelivered `autoAck` message. The caller must have reserved capacity for it.
-    pub(super) fn revive(&mut self, group: u32, message: Delivered, changes: &mut Changes) {
+    pub(crate) fn revive(&mut self, group: u32, message: Delivered, changes: &mut Changes) {
         let sequence = message.sequence;
         let mut consumed_by = 0;
         for (index, other) in self.groups.iter_mut().enumerate() {
@@ -640,14 +640,14 @@ impl Ring {
 
     /// Records an undelivered message that could not be reinserted. The drop is recorded even with
     /// a single group, because a late group may take the lingering copy and requeue it too.
-    pub(super) fn record_lost(&mut self, group: u32, sequence: u64) {
+    pub(crate) fn record_lost(&mut self, group: u32, sequence: u64) {
         self.group(group).skipped += 1;
         self.dropped.record(sequence);
     }
 
     /// Evicts the oldest live message and returns its size. Its leases and redeliveries are
     /// cancelled, and groups that had not read it count it as skipped.
-    pub(super) fn evict_oldest(&mut self, changes: &mut Changes) -> Option<u64> {
+    pub(crate) fn evict_oldest(&mut self, changes: &mut Changes) -> Option<u64> {
         let sequence = self.slots.oldest_live()?;
         for group in &mut self.groups {
             if group.remove_lease(sequence).is_some()
@@ -668,13 +668,13 @@ impl Ring {
         Some(bytes)
     }
 
-    pub(super) fn oldest_live_pushed(&mut self) -> Option<MonoTime> {
+    pub(crate) fn oldest_live_pushed(&mut self) -> Option<MonoTime> {
         let sequence = self.slots.oldest_live()?;
         self.slots.get(sequence).map(|slot| slot.pushed)
     }
 
     /// Removes all messages. Their quota is released, but they do not count as dropped.
-    pub(super) fn reset(&mut self, changes: &mut Changes, garbage: &mut Garbage) {
+    pub(crate) fn reset(&mut self, changes: &mut Changes, garbage: &mut Garbage) {
         let (messages, bytes) = self.slots.clear(garbage);
         changes.released += messages;
         changes.released_bytes += bytes;
@@ -687,27 +687,27 @@ impl Ring {
         }
     }
 
-    pub(super) fn next_lease_end(&self) -> MonoTime {
+    pub(crate) fn next_lease_end(&self) -> MonoTime {
         self.next_lease_end
     }
 
-    pub(super) fn lingering(&self) -> LingerTotal {
+    pub(crate) fn lingering(&self) -> LingerTotal {
         self.slots.lingering()
     }
 
     /// Whether the ring has no live messages, leases or waiters, and can be collected.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.slots.live() == 0
             && self.expiring.is_empty()
             && self.groups.iter().all(|group| group.lease_count() == 0 && group.waiters.is_empty())
     }
 
-    pub(super) fn can_shrink(&self) -> bool {
+    pub(crate) fn can_shrink(&self) -> bool {
         self.lingering().messages > 0 || (self.slots.live() == 0 && self.slots.capacity() > 0)
     }
 
     /// Frees lingering messages and spare capacity. Returns `false` if `steps` ran out.
-    pub(super) fn shrink(&mut self, steps: &mut usize) -> bool {
+    pub(crate) fn shrink(&mut self, steps: &mut usize) -> bool {
         if !self.slots.free_all_lingering(steps) {
             return false;
         }
@@ -717,7 +717,7 @@ impl Ring {
     }
 
     /// A group's backlog: live messages that are unread or awaiting redelivery.
-    pub(super) fn pending(&self, group: u32) -> u64 {
+    pub(crate) fn pending(&self, group: u32) -> u64 {
         let group = &self.groups[group as usize];
         let uncertain = group.redeliveries.range(..self.live_redeliveries_from);
         let retired = uncertain.filter(|&(&sequence, _)| !self.slots.is_live(sequence));
@@ -725,7 +725,7 @@ impl Ring {
     }
 
     /// Verifies the counters against a full scan. Used by tests.
-    pub(super) fn check(&self) {
+    pub(crate) fn check(&self) {
         self.slots.check();
         for (index, group) in self.groups.iter().enumerate() {
             let mut unread = 0;

@@ -7,23 +7,23 @@ use queen_types::limits::EXPIRE_STEP_MAX;
 
 /// Collections that are waiting to be freed. Advancing an iterator drops one entry.
 #[derive(Default)]
-pub(super) struct Garbage(Vec<Box<dyn Iterator<Item = ()> + Send>>);
+pub(crate) struct Garbage(Vec<Box<dyn Iterator<Item = ()> + Send>>);
 
 impl Garbage {
     /// Takes over `count` entries. A small number is freed at once.
-    pub(super) fn add(&mut self, count: usize, entries: impl Iterator + Send + 'static) {
+    pub(crate) fn add(&mut self, count: usize, entries: impl Iterator + Send + 'static) {
         if count > EXPIRE_STEP_MAX {
             self.0.push(Box::new(entries.map(drop)));
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Frees up to `count` entries.
     #[inline]
-    pub(super) fn free(&mut self, count: usize) {
+    pub(crate) fn free(&mut self, count: usize) {
         if let Some(entries) = self.0.last_mut()
             && entries.take(count).count() < count
         {

@@ -16,9 +16,9 @@ const HASHED_MAX: usize = 14_000;
 
 /// A delivery that has not been acknowledged yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Lease {
+pub(crate) struct Lease {
     pub(super) deadline: MonoTime,
-    pub(super) attempts: u32,
+    pub(crate) attempts: u32,
     /// Unique within the ring. Distinguishes successive leases of the same message.
     pub(super) delivery: u64,
 }

@@ -5,7 +5,7 @@
 //! the message.
 
 use super::{Changes, Garbage, Ring, RingOptions};
-use crate::shard::group::Group;
+use crate::shard::partition::group::Group;
 use crate::shard::queue::QueueGroup;
 use queen_types::lower_limit;
 

@@ -15,14 +15,14 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::garbage::Garbage;
-use super::overhead::TTL_INDEX_BYTES;
 use super::segmented::SegmentedDeque;
 use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
+use crate::shard::overhead::TTL_INDEX_BYTES;
 use crate::types::MessageTtl;
 use queen_types::MonoTime;
 
 /// Memory per message in addition to the payload: the slot and allocator overhead.
-pub(super) const OVERHEAD_BYTES: u64 = size_of::<Slot>() as u64 + 16;
+pub(crate) const OVERHEAD_BYTES: u64 = size_of::<Slot>() as u64 + 16;
 
 /// Rounding of a payload's allocation, and the reference count that its first delivery adds.
 const ALLOCATION_BYTES: usize = 40;
@@ -42,15 +42,15 @@ const _: () = assert!(size_of::<Slot>() <= 48);
 const _: () = assert!(queen_types::limits::GROUPS_MAX < u16::MAX as usize);
 
 #[derive(Debug)]
-pub(super) struct Slot {
-    pub(super) payload: Bytes,
-    pub(super) pushed: MonoTime,
-    pub(super) ttl: MessageTtl,
-    pub(super) state: SlotState,
+pub(crate) struct Slot {
+    pub(crate) payload: Bytes,
+    pub(crate) pushed: MonoTime,
+    pub(crate) ttl: MessageTtl,
+    pub(crate) state: SlotState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SlotState {
+pub(crate) enum SlotState {
     Empty,
     /// Counts towards the queue's length and bytes.
     Live {
@@ -77,14 +77,14 @@ impl Slot {
 
 /// Memory used by lingering messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct LingerTotal {
-    pub(super) messages: u64,
+pub(crate) struct LingerTotal {
+    pub(crate) messages: u64,
     /// Includes [`OVERHEAD_BYTES`] per message.
-    pub(super) bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Slots {
+pub(crate) struct Slots {
     /// Sequence number of the first slot of the array.
     head: u64,
     array: SegmentedDeque<Slot>,
@@ -106,7 +106,7 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    pub(super) fn new(base: u64) -> Slots {
+    pub(crate) fn new(base: u64) -> Slots {
         Slots {
             head: base,
             array: SegmentedDeque::new(),
@@ -123,37 +123,37 @@ impl Slots {
     }
 
     /// The next sequence number.
-    pub(super) fn tail(&self) -> u64 {
+    pub(crate) fn tail(&self) -> u64 {
         self.head + self.array.len() as u64
     }
 
-    pub(super) fn live(&self) -> u64 {
+    pub(crate) fn live(&self) -> u64 {
         self.live
     }
 
-    pub(super) fn live_bytes(&self) -> u64 {
+    pub(crate) fn live_bytes(&self) -> u64 {
         self.live_bytes
     }
 
-    pub(super) fn lingering(&self) -> LingerTotal {
+    pub(crate) fn lingering(&self) -> LingerTotal {
         self.lingering
     }
 
     /// Estimates the memory other than payloads. Half of the spare slots are left out, so that the
     /// estimate does not jump when the array doubles.
     #[inline]
-    pub(super) fn overhead_bytes(&self) -> usize {
+    pub(crate) fn overhead_bytes(&self) -> usize {
         let slots = self.array.len().max(self.array.capacity() / 2) + 2 * self.overflow.len();
         slots * size_of::<Slot>()
             + self.live as usize * ALLOCATION_BYTES
             + self.ttl_index.as_ref().map_or(0, |_| TTL_INDEX_BYTES)
     }
 
-    pub(super) fn capacity(&self) -> usize {
+    pub(crate) fn capacity(&self) -> usize {
         self.capacity
     }
 
-    pub(super) fn get(&self, sequence: u64) -> Option<&Slot> {
+    pub(crate) fn get(&self, sequence: u64) -> Option<&Slot> {
         let slot = match sequence.checked_sub(self.head) {
             Some(index) => self.array.get(usize::try_from(index).ok()?),
             None => self.overflow.get(&sequence),
@@ -161,7 +161,7 @@ impl Slots {
         slot.filter(|slot| slot.stored())
     }
 
-    pub(super) fn is_live(&self, sequence: u64) -> bool {
+    pub(crate) fn is_live(&self, sequence: u64) -> bool {
         self.get(sequence).is_some_and(Slot::live)
     }
 
@@ -174,7 +174,7 @@ impl Slots {
     }
 
     /// Appends a live message and returns its sequence number.
-    pub(super) fn push(&mut self, payload: Bytes, pushed: MonoTime) -> u64 {
+    pub(crate) fn push(&mut self, payload: Bytes, pushed: MonoTime) -> u64 {
         self.ensure_free_slot();
         let sequence = self.tail();
         self.live += 1;
@@ -189,7 +189,7 @@ impl Slots {
     }
 
     /// Gives a stored message its own TTL.
-    pub(super) fn set_ttl(&mut self, sequence: u64, ttl: MessageTtl) {
+    pub(crate) fn set_ttl(&mut self, sequence: u64, ttl: MessageTtl) {
         if ttl != MessageTtl::NONE {
             let slot = self.get_mut(sequence).expect("a stored message");
             slot.ttl = ttl;
@@ -199,11 +199,11 @@ impl Slots {
     }
 
     /// See [`TtlIndex::first`].
-    pub(super) fn earliest_ttl(&self) -> Option<(MonoTime, u64)> {
+    pub(crate) fn earliest_ttl(&self) -> Option<(MonoTime, u64)> {
         self.ttl_index.as_ref()?.first()
     }
 
-    pub(super) fn set_earliest_ttl(&mut self, block: u64, earliest: MonoTime) {
+    pub(crate) fn set_earliest_ttl(&mut self, block: u64, earliest: MonoTime) {
         if let Some(index) = &mut self.ttl_index {
             index.set_earliest(block, earliest);
         }
@@ -227,7 +227,7 @@ impl Slots {
     }
 
     /// Grows the array once for a batch of `count` messages.
-    pub(super) fn reserve(&mut self, count: usize) {
+    pub(crate) fn reserve(&mut self, count: usize) {
         let needed = self.live_in_array() + count;
         if needed > self.capacity {
             self.grow(needed.next_power_of_two().max(CAPACITY_MIN));
@@ -277,7 +277,7 @@ impl Slots {
     }
 
     /// Increments and returns a message's `consumed_by` count, or returns `None` if it is not live.
-    pub(super) fn add_consumed(&mut self, sequence: u64) -> Option<u16> {
+    pub(crate) fn add_consumed(&mut self, sequence: u64) -> Option<u16> {
         match &mut self.get_mut(sequence)?.state {
             SlotState::Live { consumed_by } => {
                 *consumed_by += 1;
@@ -288,7 +288,7 @@ impl Slots {
     }
 
     /// Sets a message's `consumed_by` count. Returns `false` if the message is not live.
-    pub(super) fn set_consumed(&mut self, sequence: u64, consumed_by: u16) -> bool {
+    pub(crate) fn set_consumed(&mut self, sequence: u64, consumed_by: u16) -> bool {
         let Some(slot) = self.get_mut(sequence).filter(|slot| slot.live()) else {
             return false;
         };
@@ -296,7 +296,7 @@ impl Slots {
         true
     }
 
-    pub(super) fn undo_consumed(&mut self, sequence: u64) {
+    pub(crate) fn undo_consumed(&mut self, sequence: u64) {
         if let Some(Slot { state: SlotState::Live { consumed_by }, .. }) = self.get_mut(sequence) {
             assert!(*consumed_by > 0, "no group has consumed {sequence}");
             *consumed_by -= 1;
@@ -305,7 +305,7 @@ impl Slots {
 
     /// Turns a live message into a lingering one if possible, and otherwise frees it. Returns its
     /// payload size and whether it lingers.
-    pub(super) fn retire(&mut self, sequence: u64, may_linger: bool) -> (u64, bool) {
+    pub(crate) fn retire(&mut self, sequence: u64, may_linger: bool) -> (u64, bool) {
         // An overflow message is older than all lingering messages, so freeing it leaves no gap.
         if !may_linger || sequence < self.linger_floor || sequence < self.head {
             return (self.free_live(sequence), false);
@@ -322,7 +322,7 @@ impl Slots {
     }
 
     /// Frees a live message and returns its payload size.
-    pub(super) fn free_live(&mut self, sequence: u64) -> u64 {
+    pub(crate) fn free_live(&mut self, sequence: u64) -> u64 {
         let slot = self.get_mut(sequence).expect("a live message");
         assert!(slot.live());
         slot.state = SlotState::Empty;
@@ -338,7 +338,7 @@ impl Slots {
     }
 
     /// Frees a message if it is lingering.
-    pub(super) fn free_lingering(&mut self, sequence: u64) {
+    pub(crate) fn free_lingering(&mut self, sequence: u64) {
         let Some(index) = sequence.checked_sub(self.head) else {
             return;
         };
@@ -360,7 +360,7 @@ impl Slots {
     }
 
     /// Frees all lingering messages up to and including `sequence`.
-    pub(super) fn free_lingering_through(&mut self, sequence: u64) {
+    pub(crate) fn free_lingering_through(&mut self, sequence: u64) {
         let last = sequence.min(self.tail().saturating_sub(1));
         for older in self.linger_floor.max(self.head)..=last {
             self.free_lingering(older);
@@ -368,7 +368,7 @@ impl Slots {
     }
 
     /// Makes a lingering or freed message live again. The caller must then restore its TTL.
-    pub(super) fn revive(
+    pub(crate) fn revive(
         &mut self,
         sequence: u64,
         payload: Bytes,
@@ -417,12 +417,12 @@ impl Slots {
     }
 
     /// Returns the first stored sequence number at or after `from`.
-    pub(super) fn next_stored(&self, from: u64) -> Option<u64> {
+    pub(crate) fn next_stored(&self, from: u64) -> Option<u64> {
         self.first_stored_in(from..u64::MAX)
     }
 
     #[inline]
-    pub(super) fn first_stored_in(&self, Range { start: from, end }: Range<u64>) -> Option<u64> {
+    pub(crate) fn first_stored_in(&self, Range { start: from, end }: Range<u64>) -> Option<u64> {
         if from < self.head
             && let Some((&sequence, _)) = self.overflow.range(from..end).next()
         {
@@ -446,7 +446,7 @@ impl Slots {
         (from < end).then_some(from)
     }
 
-    pub(super) fn oldest_stored(&mut self) -> Option<u64> {
+    pub(crate) fn oldest_stored(&mut self) -> Option<u64> {
         let found = self.next_stored(0)?;
         if found >= self.head {
             self.stored_from = found;
@@ -455,7 +455,7 @@ impl Slots {
     }
 
     #[inline]
-    pub(super) fn oldest_live(&mut self) -> Option<u64> {
+    pub(crate) fn oldest_live(&mut self) -> Option<u64> {
         if let Some((&sequence, _)) = self.overflow.first_key_value() {
             return Some(sequence);
         }
@@ -468,7 +468,7 @@ impl Slots {
     }
 
     /// Removes all messages. Returns the count and payload bytes of the live ones.
-    pub(super) fn clear(&mut self, garbage: &mut Garbage) -> (u64, u64) {
+    pub(crate) fn clear(&mut self, garbage: &mut Garbage) -> (u64, u64) {
         let cleared = (self.live, self.live_bytes);
         let tail = self.tail();
         let Slots { mut array, overflow, .. } = std::mem::replace(self, Slots::new(tail));
@@ -478,7 +478,7 @@ impl Slots {
     }
 
     /// Frees lingering messages, one per step. Returns `false` if `steps` ran out.
-    pub(super) fn free_all_lingering(&mut self, steps: &mut usize) -> bool {
+    pub(crate) fn free_all_lingering(&mut self, steps: &mut usize) -> bool {
         let is_lingering = |slot: &Slot| slot.state == SlotState::Lingering;
         // Only expiry out of order leaves lingering messages below the floor.
         for mut from in [self.linger_floor, self.head] {
@@ -497,7 +497,7 @@ impl Slots {
     }
 
     /// Frees spare capacity.
-    pub(super) fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         if self.array.is_empty() {
             self.capacity = 0;
             self.array = SegmentedDeque::new();
@@ -512,7 +512,7 @@ impl Slots {
     }
 
     /// Verifies the counters against a full scan. Used by tests.
-    pub(super) fn check(&self) {
+    pub(crate) fn check(&self) {
         let slots = || self.array.iter_from(0).chain(self.overflow.values());
         let live: u64 = slots().filter(|slot| slot.live()).count() as u64;
         let bytes: u64 =

@@ -1,0 +1,26 @@
+//! The state of a single partition: its messages, and each consumer group's progress through them.
+//!
+//! [`Ring`] is the entry point. Nothing here knows the shard, the queue or the registry: an
+//! operation takes the time and the options as arguments, and reports its side effects in
+//! [`Changes`].
+//!
+//! | Concern | Modules |
+//! |---|---|
+//! | Delivery, expiry and eviction | `ring` |
+//! | Message storage | `slots`, `segmented`, `ttl_index` |
+//! | One consumer group | `group`, `leases` |
+//! | Removed messages | `dropped`, `garbage` |
+
+mod dropped;
+mod garbage;
+mod group;
+mod leases;
+mod ring;
+mod segmented;
+mod slots;
+mod ttl_index;
+
+pub(super) use self::garbage::Garbage;
+pub(super) use self::group::Group;
+pub(super) use self::ring::{Changes, Ring, RingCheckpoint, RingOptions, TakeLimits, TakeParams};
+pub(super) use self::slots::{LingerTotal, SlotState};

@@ -7,8 +7,9 @@
 use std::sync::Arc;
 
 use super::depth::DepthScan;
+use super::keys::WaiterId;
 use super::queue::options_of;
-use super::waiters::{RingSelector, Waiter, WaiterId};
+use super::waiters::{RingSelector, Waiter};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::SharedQueue;
 use crate::types::{Configure, Depth, ListQueues, QueuePage, QueueRow, Reply, ShardOp, Tier};

@@ -13,8 +13,9 @@
 //! A *window buffer* delays long polls until enough messages are available. For queues that have
 //! one, shards also publish message counts, so that the home shard can tell when that is the case.
 
+use super::keys::WaiterId;
 use super::partition::TakeParams;
-use super::waiters::{Requester, RingSelector, WaiterId};
+use super::waiters::{Requester, RingSelector};
 use super::{Effect, Shard};
 use crate::types::{CrossShardPop, Delivered, Popped, QueueRef, Reply, ShardMessage};
 use queen_types::limits;

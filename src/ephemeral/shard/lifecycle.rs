@@ -13,9 +13,9 @@ use super::overhead::CURSOR_BYTES;
 use super::partition::{Changes, Ring, RingOptions, SlotState};
 use super::queue::{LocalQueue, RingRef};
 use super::{Effect, Shard};
-use crate::registry::SharedQueue;
+use crate::registry::{DropCause, QueueRegistry, SharedQueue};
 use crate::routing;
-use crate::types::QueueRef;
+use crate::types::{DropCounts, QueueRef};
 use queen_types::limits;
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId};
 
@@ -297,7 +297,7 @@ impl Shard {
         };
         let base = self.highest_sequence + 1;
         let mut ring = Ring::new(Arc::clone(&partition), queue, serial, base);
-        ring.sync_groups(&local.groups);
+        ring.sync_groups(local.deleted_flags());
         self.registry.add_cursors(ring.groups.len());
         ring.touched = now;
         ring.version = local.version;
@@ -423,5 +423,33 @@ impl Shard {
             let slot = ring.and_then(|ring| ring.slots.get(entry.sequence));
             slot.is_some_and(|slot| slot.state == SlotState::Lingering)
         });
+    }
+}
+
+impl Changes {
+    /// Releases the quotas and counts the drops, and resets both.
+    #[inline]
+    pub(super) fn publish_counts(
+        &mut self,
+        queue: &SharedQueue,
+        registry: &QueueRegistry,
+        shard_drops: &mut DropCounts,
+    ) {
+        if self.released > 0 {
+            let bytes = std::mem::take(&mut self.released_bytes);
+            queue.release(std::mem::take(&mut self.released), bytes);
+            queue.tenant().budget().release(bytes);
+            registry.broker().release(bytes);
+        }
+        let count = |cause, dropped: &mut u64, total: &mut u64| {
+            if *dropped > 0 {
+                queue.count_drops(cause, *dropped);
+                *total += std::mem::take(dropped);
+            }
+        };
+        let DropCounts { bounds, ttl, retry } = &mut self.dropped;
+        count(DropCause::Bounds, bounds, &mut shard_drops.bounds);
+        count(DropCause::Ttl, ttl, &mut shard_drops.ttl);
+        count(DropCause::Retry, retry, &mut shard_drops.retry);
     }
 }

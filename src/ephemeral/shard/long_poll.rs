@@ -7,7 +7,8 @@
 //! parked while its batch fills (its *window* is open), and younger waiters cannot overtake it.
 
 use super::deadlines::DeadlineKind;
-use super::waiters::{Requester, RingSelector, Waiter, WaiterId};
+use super::keys::WaiterId;
+use super::waiters::{Requester, RingSelector, Waiter};
 use super::{Effect, Shard};
 use crate::types::Reply;
 use queen_types::{MonoTime, RequestError, RequestId};

@@ -35,7 +35,7 @@
 //! | Concern | Modules |
 //! |---|---|
 //! | One partition | `partition` |
-//! | Queue state | `queue`, `partitions`, `lifecycle`, `hibernate`, `name_index`, `chunked_slab` |
+//! | Queue state | `queue`, `partition_map`, `lifecycle`, `hibernate`, `name_index`, `chunked_slab` |
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
 //! | Pop and ack | `pop`, `long_poll`, `waiters`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
@@ -54,13 +54,14 @@ mod group_deletion;
 mod hibernate;
 mod immediate;
 mod invariants;
+mod keys;
 mod lifecycle;
 mod linger;
 mod long_poll;
 mod name_index;
 mod overhead;
 mod partition;
-mod partitions;
+mod partition_map;
 mod pop;
 mod push;
 mod queue;
@@ -84,10 +85,9 @@ use self::hibernate::HibernatedQueue;
 use self::linger::Linger;
 use self::name_index::NameIndex;
 use self::overhead::UnpublishedOverhead;
-use self::partition::{Changes, Garbage, Ring};
+use self::partition::{Changes, Garbage, ResponseSize, Ring};
 use self::push::PushSteps;
 use self::queue::LocalQueue;
-use self::response_size::ResponseSize;
 use self::scatter_gather::ScatterGathers;
 use self::sweep::Sweeps;
 use self::unused::Unused;

@@ -13,9 +13,6 @@ const RING_BYTES: i64 = size_of::<Ring>() as i64 + 256;
 /// A group's state in one ring, and the ring's entry in the ready list.
 pub(super) const CURSOR_BYTES: i64 = size_of::<Group>() as i64 + 16;
 
-/// The first nodes of a ring's `ttl_index` and, with several rings, of its queue's `by_expiry`.
-pub(super) const TTL_INDEX_BYTES: usize = 768;
-
 /// Changes that the registry has not seen yet, in bytes.
 #[derive(Debug, Default)]
 pub(super) struct UnpublishedOverhead {

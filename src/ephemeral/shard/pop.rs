@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
+use super::keys::WaiterId;
 use super::overhead::CURSOR_BYTES;
 use super::partition::{TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::sweep::RING_STEPS;
-use super::waiters::{Requester, RingSelector, Waiter, WaiterId};
+use super::waiters::{Requester, RingSelector, Waiter};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::types::{Delivered, Pop, Popped, Reply};
 use queen_types::limits;

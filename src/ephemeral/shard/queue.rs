@@ -6,10 +6,10 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
+use super::keys::WaiterId;
 use super::partition::Ring;
-use super::partitions::Partitions;
+use super::partition_map::PartitionMap;
 use super::ring_index::RingIndex;
-use super::waiters::WaiterId;
 use crate::registry::{SharedGroup, SharedQueue};
 use crate::types::{EffectiveOptions, Policy, QueueRef, WindowBuffer};
 use queen_types::MonoTime;
@@ -24,7 +24,7 @@ pub(super) struct RingRef {
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
 /// partition).
 #[derive(Debug)]
-pub(crate) struct QueueGroup {
+pub(super) struct QueueGroup {
     pub(super) shared: Arc<SharedGroup>,
     /// Whether this shard has applied the group's deletion.
     pub(super) is_deleted: bool,
@@ -70,7 +70,7 @@ pub(super) struct LocalQueue {
     /// Cached copy of the shared options, as of `config_version`.
     pub(super) options: EffectiveOptions,
     pub(super) config_version: u32,
-    pub(super) partitions: Partitions,
+    pub(super) partitions: PartitionMap,
     pub(super) groups: SmallVec<[QueueGroup; 1]>,
     /// Maps names to positions in `groups`. Built only above `GROUP_INDEX_THRESHOLD` groups.
     group_index: Option<Box<HashMap<Arc<str>, u32>>>,
@@ -131,7 +131,7 @@ impl LocalQueue {
             home,
             options,
             config_version,
-            partitions: Partitions::None,
+            partitions: PartitionMap::None,
             groups: SmallVec::new(),
             group_index: None,
             by_age: RingIndex::default(),
@@ -206,6 +206,11 @@ impl LocalQueue {
         let mut rings: Vec<u32> = self.partitions.rings().collect();
         rings.sort_unstable();
         rings
+    }
+
+    /// Whether each group has been deleted, for [`Ring::sync_groups`].
+    pub(super) fn deleted_flags(&self) -> impl ExactSizeIterator<Item = bool> {
+        self.groups.iter().map(|group| group.is_deleted)
     }
 
     /// Returns the index of a group, if this shard has seen it.

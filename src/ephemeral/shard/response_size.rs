@@ -5,30 +5,12 @@
 //! because their space in the queue may have been reused.
 
 use super::Shard;
+use super::partition::ResponseSize;
 use crate::types::{Delivered, Reply};
 use queen_types::{BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError};
 
 /// Estimated size of a partition or group in a depth report, excluding its name.
 const DEPTH_ROW_BYTES: usize = 64;
-
-/// The space left in the response of the pop that is taking messages.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ResponseSize {
-    bytes_left: usize,
-    /// A message was left in the queue because it did not fit.
-    pub(super) is_full: bool,
-}
-
-impl ResponseSize {
-    pub(super) const UNLIMITED: ResponseSize =
-        ResponseSize { bytes_left: usize::MAX, is_full: false };
-
-    pub(super) fn try_add(&mut self, bytes: usize) -> bool {
-        self.is_full |= bytes > self.bytes_left;
-        self.bytes_left = self.bytes_left.saturating_sub(bytes);
-        !self.is_full
-    }
-}
 
 impl Shard {
     pub fn with_response_budget(self, responses: BufferBudget) -> Shard {
@@ -39,7 +21,7 @@ impl Shard {
     pub(super) fn begin_take(&mut self, peer: Option<PeerSlot>, taken: &[Delivered]) {
         let bytes_left =
             self.responses.allowed_bytes_for(peer).saturating_sub(response_bytes(taken));
-        self.response_size = ResponseSize { bytes_left, is_full: false };
+        self.response_size = ResponseSize::new(bytes_left);
     }
 
     pub(super) fn charge_response(&self, peer: Option<PeerSlot>, messages: &[Delivered]) -> Charge {

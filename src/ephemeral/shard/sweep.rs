@@ -142,7 +142,7 @@ impl Shard {
                 ring.add_group(index as u32);
             }
         }
-        ring.sync_groups(&local.groups);
+        ring.sync_groups(local.deleted_flags());
         self.overhead.update_ring(ring);
         let groups = ring.groups.len();
         self.registry.add_cursors(groups - known);

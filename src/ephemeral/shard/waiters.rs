@@ -3,13 +3,9 @@
 
 use hashbrown::HashMap;
 
+use super::keys::WaiterId;
 use super::partition::TakeParams;
 use queen_types::{MonoTime, RequestId};
-
-/// Identifies a parked pop and orders it by (arrival time, serial). A pop that is resubmitted after
-/// an empty cross-shard attempt keeps its arrival time, and therefore its position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct WaiterId(MonoTime, u64);
 
 /// A parked pop.
 #[derive(Debug)]
@@ -25,20 +21,6 @@ pub(super) struct Waiter {
     /// When the window buffer closes, set once the first message is available. Also the time at
     /// which an interrupted pop is retried.
     pub(super) window_closes: Option<MonoTime>,
-}
-
-impl WaiterId {
-    pub(super) fn since(self) -> MonoTime {
-        self.0
-    }
-
-    /// Unique within the shard.
-    pub(super) fn serial(self) -> u64 {
-        self.1
-    }
-
-    /// Sorts after every parked pop.
-    pub(super) const YOUNGEST: WaiterId = WaiterId(MonoTime::NEVER, u64::MAX);
 }
 
 /// The rings (partitions) that a pop reads, and its consumer group.
@@ -84,17 +66,17 @@ pub(super) struct Waiters {
 impl Waiters {
     pub(super) fn next_id(&mut self, since: MonoTime) -> WaiterId {
         self.next += 1;
-        WaiterId(since, self.next)
+        WaiterId::new(since, self.next)
     }
 
     pub(super) fn insert(&mut self, waiter_id: WaiterId, waiter: Waiter) {
         let before = self.by_request.insert(waiter.request_id, waiter_id);
         assert!(before.is_none(), "a request was parked twice");
-        self.by_serial.insert(waiter_id.1, (waiter_id, waiter));
+        self.by_serial.insert(waiter_id.serial(), (waiter_id, waiter));
     }
 
     pub(super) fn remove(&mut self, waiter_id: WaiterId) -> Option<Waiter> {
-        let (_, waiter) = self.by_serial.remove(&waiter_id.1)?;
+        let (_, waiter) = self.by_serial.remove(&waiter_id.serial())?;
         self.by_request.remove(&waiter.request_id);
         let capacity = self.by_serial.capacity();
         if capacity > SHRINK_THRESHOLD && self.by_serial.len() * 8 < capacity {
@@ -105,11 +87,11 @@ impl Waiters {
     }
 
     pub(super) fn get(&self, waiter_id: WaiterId) -> Option<&Waiter> {
-        self.by_serial.get(&waiter_id.1).map(|(_, waiter)| waiter)
+        self.by_serial.get(&waiter_id.serial()).map(|(_, waiter)| waiter)
     }
 
     pub(super) fn get_mut(&mut self, waiter_id: WaiterId) -> Option<&mut Waiter> {
-        self.by_serial.get_mut(&waiter_id.1).map(|(_, waiter)| waiter)
+        self.by_serial.get_mut(&waiter_id.serial()).map(|(_, waiter)| waiter)
     }
 
     pub(super) fn find_by_serial(&self, serial: u64) -> Option<&(WaiterId, Waiter)> {

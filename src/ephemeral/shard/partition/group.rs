@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::garbage::Garbage;
 use super::leases::{Lease, Leases};
-use crate::shard::waiters::WaiterId;
+use crate::shard::keys::WaiterId;
 use queen_types::MonoTime;
 
 // Memory estimates for `Group::lease_bytes`, including spare capacity.

@@ -6,7 +6,7 @@
 //!
 //! | Concern | Modules |
 //! |---|---|
-//! | Delivery, expiry and eviction | `ring` |
+//! | Delivery, expiry and eviction | `ring`, `operation` |
 //! | Message storage | `slots`, `segmented`, `ttl_index` |
 //! | One consumer group | `group`, `leases` |
 //! | Removed messages | `dropped`, `garbage` |
@@ -15,6 +15,7 @@ mod dropped;
 mod garbage;
 mod group;
 mod leases;
+mod operation;
 mod ring;
 mod segmented;
 mod slots;
@@ -22,5 +23,6 @@ mod ttl_index;
 
 pub(super) use self::garbage::Garbage;
 pub(super) use self::group::Group;
-pub(super) use self::ring::{Changes, Ring, RingCheckpoint, RingOptions, TakeLimits, TakeParams};
+pub(super) use self::operation::{Changes, ResponseSize, RingOptions, TakeLimits, TakeParams};
+pub(super) use self::ring::{Ring, RingCheckpoint};
 pub(super) use self::slots::{LingerTotal, SlotState};

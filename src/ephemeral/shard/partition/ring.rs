@@ -23,79 +23,13 @@ use super::dropped::Dropped;
 use super::garbage::Garbage;
 use super::group::Group;
 use super::leases::Lease;
+use super::operation::{Changes, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, SlotState, Slots};
-use crate::registry::{DropCause, QueueRegistry, SharedQueue};
-use crate::shard::response_size::ResponseSize;
-use crate::types::{AckOutcome, AckStatus, Delivered, DropCounts, EffectiveOptions};
-use queen_types::{MonoTime, PeerSlot};
+use crate::types::{AckOutcome, AckStatus, Delivered};
+use queen_types::MonoTime;
 
 /// Removing a message updates every group. It costs one extra step per this many groups.
 const GROUPS_PER_REMOVAL_STEP: usize = 128;
-
-/// The subset of the queue options that ring operations need.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RingOptions {
-    pub(crate) ttl_ms: Option<u64>,
-    pub(crate) lease_ms: u64,
-    pub(crate) retry_limit: u32,
-    pub(crate) linger: bool,
-    /// Messages pushed at this time are not treated as expired, so that waiting pops can receive
-    /// a message with a very short TTL; see `immediate`.
-    pub(crate) arriving: MonoTime,
-}
-
-impl RingOptions {
-    pub(crate) fn new(options: &EffectiveOptions, linger: bool, arriving: MonoTime) -> RingOptions {
-        RingOptions {
-            ttl_ms: options.ttl_ms,
-            lease_ms: options.lease_ms,
-            retry_limit: options.retry_limit.max(1),
-            linger,
-            arriving,
-        }
-    }
-}
-
-/// Side effects of a ring operation, for the shard to apply.
-#[derive(Debug, Default)]
-pub(crate) struct Changes {
-    /// Number of messages whose quota must be released.
-    pub(crate) released: u64,
-    pub(crate) released_bytes: u64,
-    pub(crate) dropped: DropCounts,
-    /// Sequence numbers of the messages that started to linger.
-    pub(crate) lingered: Vec<u64>,
-    /// Groups for which messages became available again.
-    pub(crate) redelivered: Vec<u32>,
-}
-
-impl Changes {
-    /// Releases the quotas and counts the drops, and resets both.
-    #[inline]
-    pub(crate) fn publish_counts(
-        &mut self,
-        queue: &SharedQueue,
-        registry: &QueueRegistry,
-        shard_drops: &mut DropCounts,
-    ) {
-        if self.released > 0 {
-            let bytes = std::mem::take(&mut self.released_bytes);
-            queue.release(std::mem::take(&mut self.released), bytes);
-            queue.tenant().budget().release(bytes);
-            registry.broker().release(bytes);
-        }
-        let count = |cause, dropped: &mut u64, total: &mut u64| {
-            if *dropped > 0 {
-                queue.count_drops(cause, *dropped);
-                *total += std::mem::take(dropped);
-            }
-        };
-        let DropCounts { bounds, ttl, retry } = &mut self.dropped;
-        count(DropCause::Bounds, bounds, &mut shard_drops.bounds);
-        count(DropCause::Ttl, ttl, &mut shard_drops.ttl);
-        count(DropCause::Retry, retry, &mut shard_drops.retry);
-    }
-}
 
 /// A message that reached its TTL while leased. Its payload is freed, but the leases can still be
 /// acknowledged. See `docs/ttl.md`.
@@ -153,24 +87,6 @@ pub(crate) struct RingCheckpoint {
     tail: u64,
     deliveries: u64,
     reset_below: u64,
-}
-
-/// The parameters of a pop that [`Ring::take`] needs.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct TakeParams {
-    pub(crate) group: u32,
-    pub(crate) auto_ack: bool,
-    /// Maximum number of messages in the reply, across all rings.
-    pub(crate) batch: usize,
-    /// The broker that forwarded the pop, if any. Selects the share of the response budget.
-    pub(crate) peer: Option<PeerSlot>,
-}
-
-/// Limits that can end [`Ring::take`] before the batch is full.
-pub(crate) struct TakeLimits {
-    /// Expired messages that may still be skipped.
-    pub(crate) steps: usize,
-    pub(crate) size: ResponseSize,
 }
 
 impl Ring {

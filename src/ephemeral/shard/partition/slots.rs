@@ -17,7 +17,6 @@ use bytes::Bytes;
 use super::garbage::Garbage;
 use super::segmented::SegmentedDeque;
 use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
-use crate::shard::overhead::TTL_INDEX_BYTES;
 use crate::types::MessageTtl;
 use queen_types::MonoTime;
 
@@ -26,6 +25,9 @@ pub(crate) const OVERHEAD_BYTES: u64 = size_of::<Slot>() as u64 + 16;
 
 /// Rounding of a payload's allocation, and the reference count that its first delivery adds.
 const ALLOCATION_BYTES: usize = 40;
+
+/// The first nodes of a ring's `ttl_index` and, with several rings, of its queue's `by_expiry`.
+const TTL_INDEX_BYTES: usize = 768;
 
 /// Arrays up to this capacity are kept until the ring is idle.
 const SLOTS_RETAINED: usize = 16;

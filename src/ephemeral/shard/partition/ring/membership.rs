@@ -6,19 +6,19 @@
 
 use super::{Changes, Garbage, Ring, RingOptions};
 use crate::shard::partition::group::Group;
-use crate::shard::queue::QueueGroup;
 use queen_types::lower_limit;
 
 /// Checking this many groups costs one step, the unit of work that equals freeing one message.
 const GROUPS_PER_STEP: usize = 16;
 
 impl Ring {
-    /// Appends the queue's groups that the ring does not have yet.
-    pub(crate) fn sync_groups(&mut self, groups: &[QueueGroup]) {
-        self.groups.reserve(groups.len() - self.groups.len());
-        for (index, group) in (0..).zip(groups).skip(self.groups.len()) {
+    /// Appends the queue's groups that the ring does not have yet. `deleted` says for each group of
+    /// the queue whether it has been deleted.
+    pub(crate) fn sync_groups(&mut self, deleted: impl ExactSizeIterator<Item = bool>) {
+        self.groups.reserve(deleted.len() - self.groups.len());
+        for (index, is_deleted) in (0..).zip(deleted).skip(self.groups.len()) {
             self.groups.push(Group::vacant());
-            if !group.is_deleted {
+            if !is_deleted {
                 self.add_group(index);
             }
         }

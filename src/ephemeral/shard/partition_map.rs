@@ -8,7 +8,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 #[derive(Debug, Default)]
-pub(super) enum Partitions {
+pub(super) enum PartitionMap {
     #[default]
     None,
     One(Arc<str>, u32),
@@ -24,78 +24,78 @@ pub(super) struct Maps {
     sorted: BTreeMap<Arc<str>, u32>,
 }
 
-impl Partitions {
+impl PartitionMap {
     pub(super) fn len(&self) -> usize {
         match self {
-            Partitions::None => 0,
-            Partitions::One(..) => 1,
-            Partitions::Many(rings) => rings.hashed.len(),
+            PartitionMap::None => 0,
+            PartitionMap::One(..) => 1,
+            PartitionMap::Many(rings) => rings.hashed.len(),
         }
     }
 
     pub(super) fn get(&self, partition: &str) -> Option<u32> {
         match self {
-            Partitions::None => None,
-            Partitions::One(name, ring) => (&**name == partition).then_some(*ring),
-            Partitions::Many(rings) => rings.hashed.get(partition).copied(),
+            PartitionMap::None => None,
+            PartitionMap::One(name, ring) => (&**name == partition).then_some(*ring),
+            PartitionMap::Many(rings) => rings.hashed.get(partition).copied(),
         }
     }
 
     /// Returns the ring if there is exactly one.
     pub(super) fn only(&self) -> Option<u32> {
         match self {
-            Partitions::One(_, ring) => Some(*ring),
-            Partitions::Many(rings) if rings.sorted.len() == 1 => {
+            PartitionMap::One(_, ring) => Some(*ring),
+            PartitionMap::Many(rings) if rings.sorted.len() == 1 => {
                 rings.sorted.values().next().copied()
             }
-            Partitions::None | Partitions::Many(_) => None,
+            PartitionMap::None | PartitionMap::Many(_) => None,
         }
     }
 
     /// Panics if the partition already has a ring.
     pub(super) fn insert(&mut self, partition: Arc<str>, ring: u32) {
         *self = match std::mem::take(self) {
-            Partitions::None => Partitions::One(partition, ring),
-            Partitions::One(first, first_ring) => {
+            PartitionMap::None => PartitionMap::One(partition, ring),
+            PartitionMap::One(first, first_ring) => {
                 assert!(first != partition, "duplicate partition");
                 let entries = [(first, first_ring), (partition, ring)];
-                Partitions::Many(Box::new(Maps {
+                PartitionMap::Many(Box::new(Maps {
                     hashed: entries.clone().into(),
                     sorted: entries.into(),
                 }))
             }
-            Partitions::Many(mut rings) => {
+            PartitionMap::Many(mut rings) => {
                 rings.sorted.insert(Arc::clone(&partition), ring);
                 let before = rings.hashed.insert(partition, ring);
                 assert!(before.is_none(), "duplicate partition");
-                Partitions::Many(rings)
+                PartitionMap::Many(rings)
             }
         };
     }
 
     pub(super) fn remove(&mut self, partition: &str) {
         match self {
-            Partitions::Many(rings) => {
+            PartitionMap::Many(rings) => {
                 rings.sorted.remove(partition);
                 let rings = &mut rings.hashed;
                 rings.remove(partition);
                 if rings.is_empty() {
-                    *self = Partitions::None;
+                    *self = PartitionMap::None;
                 } else if rings.len() * 8 < rings.capacity() {
                     rings.shrink_to(rings.len() * 2);
                 }
             }
-            Partitions::One(name, _) if &**name == partition => *self = Partitions::None,
-            Partitions::One(..) | Partitions::None => {}
+            PartitionMap::One(name, _) if &**name == partition => *self = PartitionMap::None,
+            PartitionMap::One(..) | PartitionMap::None => {}
         }
     }
 
     /// Returns the first partition whose name sorts after `after`, and its ring.
     pub(super) fn next_after(&self, after: Option<&str>) -> Option<(Arc<str>, u32)> {
         let (name, ring) = match self {
-            Partitions::One(name, ring) if after < Some(name) => (name, ring),
-            Partitions::One(..) | Partitions::None => return None,
-            Partitions::Many(rings) => {
+            PartitionMap::One(name, ring) if after < Some(name) => (name, ring),
+            PartitionMap::One(..) | PartitionMap::None => return None,
+            PartitionMap::Many(rings) => {
                 let start = after.map_or(Bound::Unbounded, Bound::Excluded);
                 rings.sorted.range::<str, _>((start, Bound::Unbounded)).next()?
             }
@@ -106,9 +106,9 @@ impl Partitions {
     /// Iterates in name order.
     pub(super) fn rings(&self) -> impl Iterator<Item = u32> {
         let (one, many) = match self {
-            Partitions::None => (None, None),
-            Partitions::One(_, ring) => (Some(*ring), None),
-            Partitions::Many(rings) => (None, Some(rings.sorted.values().copied())),
+            PartitionMap::None => (None, None),
+            PartitionMap::One(_, ring) => (Some(*ring), None),
+            PartitionMap::Many(rings) => (None, Some(rings.sorted.values().copied())),
         };
         one.into_iter().chain(many.into_iter().flatten())
     }
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn insert_get_remove() {
-        let mut partitions = Partitions::default();
+        let mut partitions = PartitionMap::default();
         for ring in 0..5 {
             partitions.insert(ring.to_string().into(), ring);
             assert_eq!(partitions.len(), ring as usize + 1);
@@ -136,6 +136,6 @@ mod tests {
             assert_eq!(partitions.get(&ring.to_string()), None);
             assert_eq!(partitions.only(), (ring == 1).then_some(0));
         }
-        assert!(matches!(partitions, Partitions::None));
+        assert!(matches!(partitions, PartitionMap::None));
     }
 }

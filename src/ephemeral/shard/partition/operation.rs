@@ -1,0 +1,82 @@
+//! The arguments and results of operations on a ring (partition).
+
+use crate::types::{DropCounts, EffectiveOptions};
+use queen_types::{MonoTime, PeerSlot};
+
+/// The subset of the queue options that ring operations need.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RingOptions {
+    pub(crate) ttl_ms: Option<u64>,
+    pub(crate) lease_ms: u64,
+    pub(crate) retry_limit: u32,
+    pub(crate) linger: bool,
+    /// Messages pushed at this time are not treated as expired, so that waiting pops can receive
+    /// a message with a very short TTL; see `immediate`.
+    pub(crate) arriving: MonoTime,
+}
+
+impl RingOptions {
+    pub(crate) fn new(options: &EffectiveOptions, linger: bool, arriving: MonoTime) -> RingOptions {
+        RingOptions {
+            ttl_ms: options.ttl_ms,
+            lease_ms: options.lease_ms,
+            retry_limit: options.retry_limit.max(1),
+            linger,
+            arriving,
+        }
+    }
+}
+
+/// The parameters of a pop that `Ring::take` needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TakeParams {
+    pub(crate) group: u32,
+    pub(crate) auto_ack: bool,
+    /// Maximum number of messages in the reply, across all rings.
+    pub(crate) batch: usize,
+    /// The broker that forwarded the pop, if any. Selects the share of the response budget.
+    pub(crate) peer: Option<PeerSlot>,
+}
+
+/// Limits that can end `Ring::take` before the batch is full.
+pub(crate) struct TakeLimits {
+    /// Expired messages that may still be skipped.
+    pub(crate) steps: usize,
+    pub(crate) size: ResponseSize,
+}
+
+/// The space left in the response of the pop that is taking messages.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ResponseSize {
+    bytes_left: usize,
+    /// A message was left in the queue because it did not fit.
+    pub(crate) is_full: bool,
+}
+
+impl ResponseSize {
+    pub(crate) const UNLIMITED: ResponseSize =
+        ResponseSize { bytes_left: usize::MAX, is_full: false };
+
+    pub(crate) fn new(bytes_left: usize) -> ResponseSize {
+        ResponseSize { bytes_left, is_full: false }
+    }
+
+    pub(super) fn try_add(&mut self, bytes: usize) -> bool {
+        self.is_full |= bytes > self.bytes_left;
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        !self.is_full
+    }
+}
+
+/// Side effects of a ring operation, for the shard to apply.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// Number of messages whose quota must be released.
+    pub(crate) released: u64,
+    pub(crate) released_bytes: u64,
+    pub(crate) dropped: DropCounts,
+    /// Sequence numbers of the messages that started to linger.
+    pub(crate) lingered: Vec<u64>,
+    /// Groups for which messages became available again.
+    pub(crate) redelivered: Vec<u32>,
+}

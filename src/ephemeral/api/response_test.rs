@@ -10,8 +10,8 @@ use super::*;
 use crate::api::listing::ListWriter;
 use crate::types::{
     Ack, AckItem, AckOutcome, AckStatus, Command, Configure, Delivered, Depth, DropCounts,
-    EffectiveOptions, GroupDepth, Incarnation, MessageTtl, PartitionDepth, Policy, Popped, Pushed,
-    QueueOptions, QueueRow, Reply, Tier, WindowBuffer,
+    EffectiveOptions, GroupDepth, GroupId, Incarnation, MessageTtl, PartitionDepth, Policy, Popped,
+    Pushed, QueueOptions, QueueRow, Reply, Tier, WindowBuffer,
 };
 use queen_http::ResponseStyle;
 use queen_types::{MonoTime, TenantId};
@@ -94,7 +94,7 @@ fn popped() {
         queue: Arc::from("presence"),
         tenant: TenantId::DEFAULT,
         generation: 1,
-        group: 0,
+        group: GroupId::default(),
         incarnation: Incarnation(0x9f1),
         auto_ack: false,
         messages: Vec::new(),

@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use smallvec::SmallVec;
 
 use super::{Overhead, lock};
+use crate::types::GroupId;
 use queen_types::limits;
 use queen_types::{MonoTime, QUEUE_MODE_GROUP, RequestError};
 
@@ -217,7 +218,7 @@ impl GroupList {
         lock(&self.groups)[from as usize..].to_vec()
     }
 
-    /// Returns the group's index, adding it if it is new. Fails at [`limits::GROUPS_MAX`].
+    /// Returns the group's id, adding it if it is new. Fails at [`limits::GROUPS_MAX`].
     ///
     /// A new group starts with the ready bit set for all of `shards`, since any may have messages.
     pub(super) fn register(
@@ -225,12 +226,12 @@ impl GroupList {
         name: &str,
         shards: &AtomicU64,
         overhead: &Overhead,
-    ) -> Result<u32, RequestError> {
+    ) -> Result<GroupId, RequestError> {
         let mut groups = lock(&self.groups);
         if let Some(position) =
             groups.iter().position(|known| &*known.name == name && !known.is_deleted())
         {
-            return Ok(position as u32);
+            return Ok(GroupId::from_index(position));
         }
         let vacant = groups.iter().position(|known| known.is_deleted());
         let index = vacant.unwrap_or(groups.len());
@@ -254,6 +255,6 @@ impl GroupList {
         // reading the version, so at least one side observes the other.
         let shards = shards.load(Ordering::SeqCst);
         group.ready.fetch_or(shards, Ordering::SeqCst);
-        Ok(index as u32)
+        Ok(GroupId::from_index(index))
     }
 }

@@ -8,7 +8,7 @@ use arc_swap::{ArcSwap, Guard};
 use super::budget::Budget;
 use super::groups::{GroupList, SharedGroup};
 use super::overhead::Overhead;
-use crate::types::{DropCounts, EffectiveOptions, Grant, Policy, QueueOptions, Tier};
+use crate::types::{DropCounts, EffectiveOptions, Grant, GroupId, Policy, QueueOptions, Tier};
 use queen_types::{Bucket, RateLimit};
 use queen_types::{MonoTime, RequestError, TenantId};
 
@@ -478,11 +478,11 @@ impl SharedQueue {
         self.groups.since(from)
     }
 
-    /// Returns the index of a consumer group, registering it if necessary.
+    /// Returns the id of a consumer group, registering it if necessary.
     ///
     /// # Errors
     /// [`RequestError::QuotaExceeded`] if the queue has reached its group limit.
-    pub fn register_group(&self, name: &str) -> Result<u32, RequestError> {
+    pub fn register_group(&self, name: &str) -> Result<GroupId, RequestError> {
         self.groups.register(name, &self.shards, &self.tenant.overhead)
     }
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::depth::DepthScan;
-use super::keys::WaiterId;
+use super::keys::{QueueId, WaiterId};
 use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
@@ -47,7 +47,12 @@ impl Shard {
     }
 
     /// Applies the registry's current options to the local rings, deadlines and open windows.
-    pub(super) fn reload_options(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
+    pub(super) fn reload_options(
+        &mut self,
+        now: MonoTime,
+        queue: QueueId,
+        effects: &mut Vec<Effect>,
+    ) {
         let local = &self.queues[queue];
         let before = local.options;
         let (version, after) = options_of(&local.shared);
@@ -114,7 +119,7 @@ impl Shard {
 
     /// Resets the queue's local rings and returns the number of messages dropped, or 0 if a sweep
     /// will report it.
-    pub(super) fn reset_rings(&mut self, now: MonoTime, queue: u32) -> u64 {
+    pub(super) fn reset_rings(&mut self, now: MonoTime, queue: QueueId) -> u64 {
         let local = &mut self.queues[queue];
         local.version += 1;
         local.reset_version = local.version;
@@ -156,7 +161,12 @@ impl Shard {
     }
 
     /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.
-    pub(super) fn refresh_rings(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
+    pub(super) fn refresh_rings(
+        &mut self,
+        now: MonoTime,
+        queue: QueueId,
+        effects: &mut Vec<Effect>,
+    ) {
         let mut steps = limits::EXPIRE_STEP_MAX;
         for ring in self.rings_to_update_now(queue) {
             self.refresh_ring_within(now, ring, &mut steps, effects);
@@ -165,7 +175,7 @@ impl Shard {
     }
 
     /// Returns all pops parked on a queue, oldest first.
-    pub(super) fn waiters_of(&self, queue: u32) -> Vec<WaiterId> {
+    pub(super) fn waiters_of(&self, queue: QueueId) -> Vec<WaiterId> {
         let local = &self.queues[queue];
         if self.waiters.len() < local.partitions.len() * local.groups.len().max(1) {
             return self.waiters.on_queue(queue);
@@ -181,28 +191,27 @@ impl Shard {
     }
 
     /// Restarts the window buffer of every parked pop after that option has changed.
-    fn reopen_windows(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
+    fn reopen_windows(&mut self, now: MonoTime, queue: QueueId, effects: &mut Vec<Effect>) {
         for waiter_id in self.waiters_of(queue) {
             self.reset_window(waiter_id);
         }
         for ring in self.rings_to_update_now(queue) {
-            for group in 0..self.rings[ring].groups.len() as u32 {
+            for group in self.rings[ring].groups.ids() {
                 self.serve(now, ring, group, effects);
             }
         }
         // Messages on other shards may satisfy the new window.
-        for group in 0..self.queues[queue].groups.len() as u32 {
+        for group in self.queues[queue].groups.ids() {
             self.serve_all_rings(now, queue, group, effects);
         }
     }
 
-    pub(super) fn unpark_all(&mut self, now: MonoTime, queue: u32) -> Vec<DetachedWaiter> {
+    pub(super) fn unpark_all(&mut self, now: MonoTime, queue: QueueId) -> Vec<DetachedWaiter> {
         let waiter_ids = self.waiters_of(queue);
         let mut parked = Vec::with_capacity(waiter_ids.len());
         for waiter_id in waiter_ids {
             let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
-            let group =
-                Arc::clone(self.queues[queue].groups[waiter.selector.group as usize].name());
+            let group = Arc::clone(self.queues[queue].groups[waiter.selector.group].name());
             let partition =
                 waiter.selector.ring.map(|ring| Arc::clone(&self.rings[ring].partition));
             parked.push(DetachedWaiter { waiter_id, waiter, group, partition });
@@ -310,7 +319,7 @@ impl Shard {
     pub(super) fn local_depth(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         group_filter: Option<&str>,
         effects: &mut Vec<Effect>,
     ) -> Depth {

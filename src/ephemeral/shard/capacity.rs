@@ -7,6 +7,7 @@
 //! its oldest message. If the oldest is on another shard, the push sends that shard an eviction
 //! request and blocks (see `blocked_pushes`).
 
+use super::keys::{QueueId, RingId};
 use super::{Effect, Shard};
 use crate::registry::QueueRemoved;
 use crate::types::{EffectiveOptions, EvictRequest, Policy, Push, ShardMessage};
@@ -79,7 +80,7 @@ impl Shard {
     #[inline]
     pub(super) fn check_fits_empty(
         &self,
-        queue: Option<u32>,
+        queue: Option<QueueId>,
         name: &str,
         count: u64,
         bytes: u64,
@@ -105,7 +106,7 @@ impl Shard {
         Ok(())
     }
 
-    pub(super) fn options(&self, queue: u32) -> &EffectiveOptions {
+    pub(super) fn options(&self, queue: QueueId) -> &EffectiveOptions {
         &self.queues[queue].options
     }
 
@@ -114,7 +115,7 @@ impl Shard {
     pub(super) fn reserve(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         needed: &mut CapacityRequest,
         effects: &mut Vec<Effect>,
     ) -> Result<ReserveOutcome, RequestError> {
@@ -130,7 +131,7 @@ impl Shard {
     fn reserve_within_steps(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         needed: &mut CapacityRequest,
         effects: &mut Vec<Effect>,
     ) -> Result<ReserveOutcome, RequestError> {
@@ -177,7 +178,7 @@ impl Shard {
     fn reclaim_expired(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         needed: &mut CapacityRequest,
         effects: &mut Vec<Effect>,
     ) -> bool {
@@ -204,7 +205,7 @@ impl Shard {
     /// reservation could cause a concurrent push to be rejected.
     fn reject_early(
         &self,
-        queue: u32,
+        queue: QueueId,
         needed: &CapacityRequest,
         options: &EffectiveOptions,
     ) -> Result<(), RequestError> {
@@ -231,7 +232,7 @@ impl Shard {
     fn evict_until_fits(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         needed: &mut CapacityRequest,
         effects: &mut Vec<Effect>,
     ) -> ReserveOutcome {
@@ -269,7 +270,7 @@ impl Shard {
     }
 
     /// Evicts one message, and schedules shrinking if that empties the ring.
-    fn evict_oldest(&mut self, now: MonoTime, ring: u32, steps: &mut usize) {
+    fn evict_oldest(&mut self, now: MonoTime, ring: RingId, steps: &mut usize) {
         let (is_empty, _) = self.with_ring(ring, |ring, changes| {
             *steps = steps.saturating_sub(ring.removal_steps());
             ring.evict_oldest(changes);
@@ -280,14 +281,14 @@ impl Shard {
         }
     }
 
-    fn oldest_elsewhere(&self, queue: u32) -> Option<(u16, MonoTime)> {
+    fn oldest_elsewhere(&self, queue: QueueId) -> Option<(u16, MonoTime)> {
         let shared = &self.queues[queue].shared;
         shared.oldest_elsewhere(self.settings.shard)
     }
 
     fn request_eviction(
         &self,
-        queue: u32,
+        queue: QueueId,
         shard: u16,
         needed: &CapacityRequest,
         effects: &mut Vec<Effect>,
@@ -337,7 +338,7 @@ impl Shard {
         effects.push(Effect::Send { shard: from, message });
     }
 
-    fn fits_queue(&self, queue: u32, messages: u64, bytes: u64) -> bool {
+    fn fits_queue(&self, queue: QueueId, messages: u64, bytes: u64) -> bool {
         let shared = &self.queues[queue].shared;
         let options = self.options(queue);
         shared.length() + messages <= options.max_length
@@ -345,12 +346,16 @@ impl Shard {
     }
 
     #[inline]
-    fn reserve_in_queue(&self, queue: u32, needed: &CapacityRequest) -> Result<bool, QueueRemoved> {
+    fn reserve_in_queue(
+        &self,
+        queue: QueueId,
+        needed: &CapacityRequest,
+    ) -> Result<bool, QueueRemoved> {
         let queue = &self.queues[queue];
         queue.shared.reserve(needed.messages, needed.bytes, &queue.options)
     }
 
-    fn queue_full(&self, queue: u32, bytes: u64) -> RequestError {
+    fn queue_full(&self, queue: QueueId, bytes: u64) -> RequestError {
         let shared = &self.queues[queue].shared;
         let options = self.options(queue);
         let (bound, limit) = if shared.bytes() + bytes > options.max_bytes {
@@ -361,7 +366,7 @@ impl Shard {
         RequestError::QueueFull { queue: shared.name().clone(), option: bound, limit }
     }
 
-    pub(super) fn reserve_budgets(&self, queue: u32, bytes: u64) -> Result<(), RequestError> {
+    pub(super) fn reserve_budgets(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
         self.check_budgets(queue, bytes)?;
         let tenant = self.queues[queue].shared.tenant();
         if !tenant.budget().reserve(bytes) {
@@ -374,7 +379,7 @@ impl Shard {
         Ok(())
     }
 
-    fn check_budgets(&self, queue: u32, bytes: u64) -> Result<(), RequestError> {
+    fn check_budgets(&self, queue: QueueId, bytes: u64) -> Result<(), RequestError> {
         if !self.queues[queue].shared.tenant().budget().fits(bytes) {
             return Err(TENANT_FULL);
         }
@@ -389,7 +394,7 @@ impl Shard {
     fn expire_until_fits(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         messages: u64,
         bytes: u64,
         steps: &mut usize,
@@ -410,7 +415,7 @@ impl Shard {
     }
 
     /// Publishes the push time of the oldest local message, if the queue tracks it.
-    pub(super) fn publish_oldest(&mut self, queue: u32) {
+    pub(super) fn publish_oldest(&mut self, queue: QueueId) {
         let local = &self.queues[queue];
         if local.shared.tracks_oldest() {
             let oldest = local.oldest().map(|(pushed_at, _)| pushed_at);

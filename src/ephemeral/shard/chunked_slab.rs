@@ -1,10 +1,13 @@
-//! A slab with stable `u32` keys that releases memory as it empties.
+//! A slab with stable, typed keys that releases memory as it empties.
 //!
 //! Entries are stored in fixed-size chunks, and an empty chunk is freed. Inserts go to the lowest
 //! chunk with a vacancy, so that higher chunks drain after a burst.
 
 use std::collections::BTreeSet;
+use std::marker::PhantomData;
 use std::ops::{Index, IndexMut};
+
+use super::keys::SlabKey;
 
 /// Equals the width of the `u32` vacancy bitmask.
 const CHUNK_ENTRIES: usize = 32;
@@ -12,22 +15,24 @@ const CHUNK_ENTRIES: usize = 32;
 type Chunk<T> = Box<[Option<T>; CHUNK_ENTRIES]>;
 
 #[derive(Debug)]
-pub(super) struct ChunkedSlab<T> {
+pub(super) struct ChunkedSlab<K, T> {
     /// `None` for a chunk with no occupied entries.
     chunks: Vec<Option<Chunk<T>>>,
     /// Bitmask of the vacant entries in each chunk.
     free: Vec<u32>,
     non_full_chunks: BTreeSet<u32>,
     count: usize,
+    key: PhantomData<K>,
 }
 
-impl<T> ChunkedSlab<T> {
-    pub(super) fn new() -> ChunkedSlab<T> {
+impl<K: SlabKey, T> ChunkedSlab<K, T> {
+    pub(super) fn new() -> ChunkedSlab<K, T> {
         ChunkedSlab {
             chunks: Vec::new(),
             free: Vec::new(),
             non_full_chunks: BTreeSet::new(),
             count: 0,
+            key: PhantomData,
         }
     }
 
@@ -36,7 +41,7 @@ impl<T> ChunkedSlab<T> {
     }
 
     /// Inserts a value and returns its key.
-    pub(super) fn insert(&mut self, value: T) -> u32 {
+    pub(super) fn insert(&mut self, value: T) -> K {
         if self.non_full_chunks.is_empty() {
             let index = u32::try_from(self.chunks.len()).expect("chunk index fits in u32");
             self.chunks.push(None);
@@ -55,11 +60,11 @@ impl<T> ChunkedSlab<T> {
         let before = chunk[entry as usize].replace(value);
         assert!(before.is_none(), "vacant entry was occupied");
         self.count += 1;
-        index * CHUNK_ENTRIES as u32 + entry
+        K::from_raw(index * CHUNK_ENTRIES as u32 + entry)
     }
 
     /// Removes and returns a value. Panics if `key` is vacant.
-    pub(super) fn remove(&mut self, key: u32) -> T {
+    pub(super) fn remove(&mut self, key: K) -> T {
         let (index, entry) = split(key);
         let chunk = self.chunks[index].as_mut().expect("chunk is allocated");
         let value = chunk[entry].take().expect("slab key is occupied");
@@ -73,45 +78,45 @@ impl<T> ChunkedSlab<T> {
         value
     }
 
-    pub(super) fn get(&self, key: u32) -> Option<&T> {
+    pub(super) fn get(&self, key: K) -> Option<&T> {
         let (index, entry) = split(key);
         self.chunks.get(index)?.as_ref()?[entry].as_ref()
     }
 
-    pub(super) fn get_mut(&mut self, key: u32) -> Option<&mut T> {
+    pub(super) fn get_mut(&mut self, key: K) -> Option<&mut T> {
         let (index, entry) = split(key);
         self.chunks.get_mut(index)?.as_mut()?[entry].as_mut()
     }
 
     /// Iterates in ascending key order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (K, &T)> {
         let chunks = self.chunks.iter().enumerate();
         chunks.flat_map(|(index, chunk)| {
             let entries = chunk.iter().flat_map(|entries| entries.iter().enumerate());
             entries.filter_map(move |(entry, value)| {
                 let key = index * CHUNK_ENTRIES + entry;
-                Some((key as u32, value.as_ref()?))
+                Some((K::from_raw(key as u32), value.as_ref()?))
             })
         })
     }
 }
 
 /// Splits a key into the chunk index and the index within the chunk.
-fn split(key: u32) -> (usize, usize) {
-    let key = key as usize;
+fn split(key: impl SlabKey) -> (usize, usize) {
+    let key = key.raw() as usize;
     (key / CHUNK_ENTRIES, key % CHUNK_ENTRIES)
 }
 
-impl<T> Index<u32> for ChunkedSlab<T> {
+impl<K: SlabKey, T> Index<K> for ChunkedSlab<K, T> {
     type Output = T;
 
-    fn index(&self, key: u32) -> &T {
+    fn index(&self, key: K) -> &T {
         self.get(key).expect("slab key is occupied")
     }
 }
 
-impl<T> IndexMut<u32> for ChunkedSlab<T> {
-    fn index_mut(&mut self, key: u32) -> &mut T {
+impl<K: SlabKey, T> IndexMut<K> for ChunkedSlab<K, T> {
+    fn index_mut(&mut self, key: K) -> &mut T {
         self.get_mut(key).expect("slab key is occupied")
     }
 }
@@ -120,9 +125,19 @@ impl<T> IndexMut<u32> for ChunkedSlab<T> {
 mod tests {
     use super::*;
 
+    impl SlabKey for u32 {
+        fn from_raw(raw: u32) -> u32 {
+            raw
+        }
+
+        fn raw(self) -> u32 {
+            self
+        }
+    }
+
     #[test]
     fn keys_are_stable_and_reused_lowest_first() {
-        let mut slab = ChunkedSlab::new();
+        let mut slab = ChunkedSlab::<u32, i32>::new();
         let keys: Vec<u32> = (0..100).map(|value| slab.insert(value)).collect();
         assert_eq!(keys, (0..100).collect::<Vec<_>>());
         assert_eq!((slab.remove(70), slab.remove(3)), (70, 3));
@@ -136,7 +151,7 @@ mod tests {
 
     #[test]
     fn empty_chunk_is_freed_and_reused() {
-        let mut slab = ChunkedSlab::new();
+        let mut slab = ChunkedSlab::<u32, i32>::new();
         for value in 0..96 {
             slab.insert(value);
         }

@@ -13,11 +13,11 @@
 //! A *window buffer* delays long polls until enough messages are available. For queues that have
 //! one, shards also publish message counts, so that the home shard can tell when that is the case.
 
-use super::keys::WaiterId;
+use super::keys::{QueueId, WaiterId};
 use super::partition::TakeParams;
 use super::waiters::{Requester, RingSelector};
 use super::{Effect, Shard};
-use crate::types::{CrossShardPop, Delivered, Popped, QueueRef, Reply, ShardMessage};
+use crate::types::{CrossShardPop, Delivered, GroupId, Popped, QueueRef, Reply, ShardMessage};
 use queen_types::limits;
 use queen_types::{MonoTime, RESPONSE_BUDGET_FULL, cores_of};
 
@@ -35,20 +35,20 @@ impl Shard {
         if self.settings.shards == 1 || selector.ring.is_some() {
             return 0;
         }
-        let group = &self.queues[selector.queue].groups[selector.group as usize];
+        let group = &self.queues[selector.queue].groups[selector.group];
         group.shared.ready() & !(1 << self.settings.shard)
     }
 
     /// Sets this shard's ready bit and schedules a notification to the home shard.
-    pub(super) fn set_ready_bit(&mut self, queue: u32, group: u32) {
-        let state = &self.queues[queue].groups[group as usize];
+    pub(super) fn set_ready_bit(&mut self, queue: QueueId, group: GroupId) {
+        let state = &self.queues[queue].groups[group];
         if state.ready.len() == 1 {
             state.shared.set_ready(self.settings.shard, true);
         }
         self.schedule_ready_notification(queue, group);
     }
 
-    fn schedule_ready_notification(&mut self, queue: u32, group: u32) {
+    fn schedule_ready_notification(&mut self, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
         if local.home != self.settings.shard {
             self.ready_notifications.push((queue, local.shared.generation(), group));
@@ -57,10 +57,10 @@ impl Shard {
 
     /// Clears this shard's ready bit, unless a sweep may still find messages for a new group. With
     /// a window buffer, `publish_window_counts` maintains the bit instead.
-    pub(super) fn clear_ready_bit(&mut self, queue: u32, group: u32) {
+    pub(super) fn clear_ready_bit(&mut self, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
         if self.settings.shards > 1 && !local.has_window() && !local.is_joining(group) {
-            let state = &local.groups[group as usize];
+            let state = &local.groups[group];
             state.shared.set_ready(self.settings.shard, false);
         }
     }
@@ -79,7 +79,7 @@ impl Shard {
     ) -> Option<Reply> {
         let this_shard = self.settings.shard;
         let mut shards = ready_mask;
-        let group = &mut self.queues[selector.queue].groups[selector.group as usize];
+        let group = &mut self.queues[selector.queue].groups[selector.group];
         if !group.ready.is_empty() {
             shards |= 1 << this_shard;
         }
@@ -161,7 +161,7 @@ impl Shard {
         if messages.len() < take.batch
             && let Some(next) = next_shard_in(owners, self.settings.shard)
         {
-            let group = &self.queues[selector.queue].groups[selector.group as usize];
+            let group = &self.queues[selector.queue].groups[selector.group];
             group.shared.clear_available(owners);
             let popped = self.popped(selector, take, messages);
             self.forward_pop(next, owners, popped, take.batch, requester, effects);
@@ -226,7 +226,7 @@ impl Shard {
         });
     }
 
-    fn take_local(&mut self, now: MonoTime, queue: u32, pop: &mut CrossShardPop) {
+    fn take_local(&mut self, now: MonoTime, queue: QueueId, pop: &mut CrossShardPop) {
         let Popped { group, auto_ack, messages, .. } = &mut pop.popped;
         let take = TakeParams {
             group: *group,
@@ -239,7 +239,7 @@ impl Shard {
         self.take_round_robin(now, queue, take, youngest, messages);
         self.statistics.popped += (messages.len() - before) as u64;
         let local = &self.queues[queue];
-        let more = !local.groups[*group as usize].ready.is_empty();
+        let more = !local.groups[*group].ready.is_empty();
         if more && !local.has_window() {
             self.schedule_ready_notification(queue, *group);
         }
@@ -267,31 +267,31 @@ impl Shard {
 
     /// Removes drained and collected rings from the front of the ready list. Returns whether a ring
     /// with messages may remain; if not, clears the ready bit.
-    pub(super) fn prune_ready_list(&mut self, queue: u32, group: u32) -> bool {
+    pub(super) fn prune_ready_list(&mut self, queue: QueueId, group: GroupId) -> bool {
         for _ in 0..limits::EXPIRE_STEP_MAX {
-            let state = &mut self.queues[queue].groups[group as usize];
+            let state = &mut self.queues[queue].groups[group];
             let Some(&entry) = state.ready.front() else {
                 self.clear_ready_bit(queue, group);
                 return false;
             };
             match self.resolve_ring(entry) {
                 Some(ring) if self.rings[ring].has_available(group) => return true,
-                Some(ring) => self.rings[ring].groups[group as usize].ready = false,
+                Some(ring) => self.rings[ring].groups[group].ready = false,
                 None => {
-                    let state = &mut self.queues[queue].groups[group as usize];
+                    let state = &mut self.queues[queue].groups[group];
                     state.stale = state.stale.saturating_sub(1);
                 }
             }
-            let state = &mut self.queues[queue].groups[group as usize];
+            let state = &mut self.queues[queue].groups[group];
             state.ready.pop_front();
         }
         true
     }
 
     /// Sends `Ready` if the group has waiters and no earlier notification is in flight.
-    fn notify_home(&self, queue: u32, group: u32, effects: &mut Vec<Effect>) {
+    fn notify_home(&self, queue: QueueId, group: GroupId, effects: &mut Vec<Effect>) {
         let local = &self.queues[queue];
-        let shared = &local.groups[group as usize].shared;
+        let shared = &local.groups[group].shared;
         if shared.has_waiters() && shared.begin_notification(self.settings.shard) {
             let message = ShardMessage::Ready { queue: local.queue_ref(), group };
             effects.push(Effect::Send { shard: local.home, message });
@@ -304,19 +304,19 @@ impl Shard {
         now: MonoTime,
         from: u16,
         queue: QueueRef,
-        group: u32,
+        group: GroupId,
         effects: &mut Vec<Effect>,
     ) {
         let Some(queue) = self.find_generation(now, &queue, effects) else {
             return;
         };
         // Re-enable notifications before reading the ready bits, so that none is missed.
-        self.queues[queue].groups[group as usize].shared.end_notification(from);
+        self.queues[queue].groups[group].shared.end_notification(from);
         if self.queues[queue].has_window() {
             self.serve_all_rings(now, queue, group, effects);
             return;
         }
-        let state = &self.queues[queue].groups[group as usize];
+        let state = &self.queues[queue].groups[group];
         let ready_mask = state.shared.ready() & !(1 << self.settings.shard);
         if let Some(&oldest) = state.waiters.first()
             && ready_mask & (1 << from) != 0
@@ -326,7 +326,7 @@ impl Shard {
     }
 
     /// Schedules `publish_window_counts` for a windowed queue whose home is another shard.
-    pub(super) fn mark_window_dirty(&mut self, queue: u32) {
+    pub(super) fn mark_window_dirty(&mut self, queue: QueueId) {
         let local = &mut self.queues[queue];
         let must_publish = self.settings.shards > 1
             && local.home != self.settings.shard
@@ -349,14 +349,14 @@ impl Shard {
             if !local.has_window() {
                 continue;
             }
-            for group in 0..self.queues[queue].groups.len() as u32 {
+            for group in self.queues[queue].groups.ids() {
                 let count = self.available_to_wildcard(
                     queue,
                     group,
                     WaiterId::YOUNGEST,
                     limits::BATCH_ITEMS_MAX,
                 ) as u32;
-                let shared = &self.queues[queue].groups[group as usize].shared;
+                let shared = &self.queues[queue].groups[group].shared;
                 let (shard, shards) = (self.settings.shard, self.settings.shards);
                 let before = shared.set_available(shard, shards, count);
                 if count > 0 && count != before {
@@ -367,7 +367,7 @@ impl Shard {
     }
 
     /// Recomputes the ready bits, for example after the window buffer was enabled or disabled.
-    pub(super) fn republish_ready_bits(&mut self, queue: u32) {
+    pub(super) fn republish_ready_bits(&mut self, queue: QueueId) {
         if self.settings.shards == 1 {
             return;
         }
@@ -375,8 +375,8 @@ impl Shard {
         if self.queues[queue].has_window() {
             return;
         }
-        for group in 0..self.queues[queue].groups.len() as u32 {
-            let state = &self.queues[queue].groups[group as usize];
+        for group in self.queues[queue].groups.ids() {
+            let state = &self.queues[queue].groups[group];
             let ready = !state.ready.is_empty() || self.queues[queue].is_joining(group);
             state.shared.set_ready(self.settings.shard, ready);
             if ready {

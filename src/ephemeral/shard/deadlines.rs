@@ -8,16 +8,17 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
+use super::keys::{HibernatedId, QueueId, RingRef};
 use queen_types::MonoTime;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DeadlineKind {
-    /// Lease expiry, TTL, shrinking or idle collection of a ring (partition): (key, serial).
-    Ring(u32, u32),
+    /// Lease expiry, TTL, shrinking or idle collection of a ring (partition).
+    Ring(RingRef),
     /// Collection of a queue, or hibernation of one without a ring: (key, generation).
-    Queue(u32, u64),
+    Queue(QueueId, u64),
     /// Collection of a hibernated queue: (key, generation).
-    Hibernated(u32, u64),
+    Hibernated(HibernatedId, u64),
     /// Expiry of an unused queue or of its groups, by generation.
     Unused(u64),
     /// End of a window buffer or retry of an interrupted pop, by waiter serial.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::partition::Ring;
 use super::queue::LocalQueue;
-use crate::types::{Depth, GroupDepth, PartitionDepth};
+use crate::types::{Depth, GroupDepth, GroupId, PartitionDepth};
 use queen_types::{Charge, QUEUE_MODE_GROUP};
 
 /// Accumulates a depth report, one ring at a time.
@@ -27,22 +27,23 @@ impl DepthScan {
 
     /// Adds a ring's backlog. `Shard::sync_ring` must have brought `ring` up to date with `queue`.
     pub(super) fn add(&mut self, queue: &LocalQueue, ring: &Ring) {
-        for (index, (group, state)) in queue.groups.iter().zip(&ring.groups).enumerate() {
+        for ((id, group), state) in queue.groups.entries().zip(ring.groups.iter()) {
+            let index = id.index();
             let empty = || GroupDepth { group: Arc::clone(group.name()), pending: 0, skipped: 0 };
             match self.groups.get_mut(index) {
                 None => self.groups.push(empty()),
-                // The index was reused during the scan.
+                // The id was reused during the scan.
                 Some(sum) if !Arc::ptr_eq(&sum.group, group.name()) => *sum = empty(),
                 Some(_) => {}
             }
-            self.groups[index].pending += ring.pending(index as u32);
+            self.groups[index].pending += ring.pending(id);
             self.groups[index].skipped += state.skipped;
         }
         let group_filter = self.group_filter.as_deref().map(|name| queue.group(name));
         self.partitions.push(PartitionDepth {
             partition: Arc::clone(&ring.partition),
             pending: pending_for(ring, group_filter, |index| {
-                &**queue.groups[index as usize].name() == QUEUE_MODE_GROUP
+                &**queue.groups[index].name() == QUEUE_MODE_GROUP
             }),
             bytes: ring.slots.live_bytes(),
         });
@@ -51,7 +52,7 @@ impl DepthScan {
     /// Adds the queue-wide counters.
     pub(super) fn finish(self, queue: &LocalQueue) -> Depth {
         let (shared, partitions) = (&queue.shared, self.partitions);
-        let sums = self.groups.into_iter().zip(&queue.groups);
+        let sums = self.groups.into_iter().zip(queue.groups.iter());
         let mut groups: Vec<_> =
             sums.filter_map(|(sum, group)| (!group.is_deleted).then_some(sum)).collect();
         groups.sort_unstable_by(|left, right| left.group.cmp(&right.group));
@@ -75,14 +76,14 @@ impl DepthScan {
 /// returns the largest backlog of any named group, or the default group's if there is no other.
 fn pending_for(
     ring: &Ring,
-    group_filter: Option<Option<u32>>,
-    is_queue_mode: impl Fn(u32) -> bool,
+    group_filter: Option<Option<GroupId>>,
+    is_queue_mode: impl Fn(GroupId) -> bool,
 ) -> u64 {
     match group_filter {
         Some(Some(group)) => ring.pending(group),
         Some(None) => ring.slots.live(),
         None => {
-            let groups = (0..).zip(&ring.groups).filter(|(_, group)| !group.is_vacant());
+            let groups = ring.groups.entries().filter(|(_, group)| !group.is_vacant());
             let largest =
                 groups.map(|(group, _)| (!is_queue_mode(group), ring.pending(group))).max();
             largest.map_or(ring.slots.live(), |(_, pending)| pending)

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use super::deadlines::{DeadlineKind, Entry};
+use super::keys::{QueueId, RingId, RingRef};
 use super::{Effect, Shard};
 use crate::types::Tier;
 use queen_types::MonoTime;
@@ -75,7 +76,7 @@ impl Shard {
                 DeadlineKind::Hibernated(key, _) => {
                     self.wake(now, key);
                 }
-                DeadlineKind::Ring(key, _) => {
+                DeadlineKind::Ring(RingRef { key, .. }) => {
                     self.rings[key].armed = None;
                     if !self.on_ring_deadline(now, key, &mut steps, effects) {
                         self.pause(now);
@@ -101,7 +102,7 @@ impl Shard {
     fn on_ring_deadline(
         &mut self,
         now: MonoTime,
-        key: u32,
+        key: RingId,
         steps: &mut usize,
         effects: &mut Vec<Effect>,
     ) -> bool {
@@ -145,7 +146,7 @@ impl Shard {
     }
 
     /// Ensures that the ring's deadline is no later than its shrink time.
-    pub(super) fn arm_shrinking(&mut self, now: MonoTime, key: u32) {
+    pub(super) fn arm_shrinking(&mut self, now: MonoTime, key: RingId) {
         let armed = self.rings[key].armed;
         if armed.is_none_or(|at| at > self.shrink_at(now)) {
             self.arm_ring(now, key);
@@ -154,7 +155,7 @@ impl Shard {
 
     /// Schedules the ring's next deadline. An earlier deadline is kept, because one spurious
     /// wake-up is cheaper than rescheduling on every lease.
-    pub(super) fn arm_ring(&mut self, now: MonoTime, key: u32) {
+    pub(super) fn arm_ring(&mut self, now: MonoTime, key: RingId) {
         let ring = &self.rings[key];
         let (queue, touched, armed) = (ring.queue, ring.touched, ring.armed);
         let (can_shrink, is_empty) = (ring.can_shrink(), ring.slots.live() == 0);
@@ -186,7 +187,7 @@ impl Shard {
     }
 
     /// Moves the ring's entry in `by_expiry`, and publishes the queue's earliest one.
-    pub(super) fn index_by_expiry(&mut self, key: u32, expiry: MonoTime) {
+    pub(super) fn index_by_expiry(&mut self, key: RingId, expiry: MonoTime) {
         let ring = &mut self.rings[key];
         let before = std::mem::replace(&mut ring.indexed_expiry, expiry);
         if before == expiry {
@@ -201,17 +202,17 @@ impl Shard {
     }
 
     /// Replaces the ring's deadline. The previous entry becomes stale.
-    fn set_ring_deadline(&mut self, key: u32, at: MonoTime) {
+    fn set_ring_deadline(&mut self, key: RingId, at: MonoTime) {
         let ring = &mut self.rings[key];
         ring.armed = Some(at);
-        self.deadlines.insert(at, DeadlineKind::Ring(key, ring.serial));
+        self.deadlines.insert(at, DeadlineKind::Ring(RingRef { key, serial: ring.serial }));
     }
 
     /// Whether the entry's target still exists and is armed for exactly this time.
     #[inline]
     pub(super) fn is_current(&self, &(at, kind): &Entry) -> bool {
         let armed = match kind {
-            DeadlineKind::Ring(key, serial) => {
+            DeadlineKind::Ring(RingRef { key, serial }) => {
                 let ring = self.rings.get(key);
                 ring.filter(|ring| ring.serial == serial).and_then(|ring| ring.armed)
             }
@@ -266,7 +267,7 @@ impl Shard {
     }
 
     /// Collects an idle implicit queue, or hibernates a queue that has no local ring.
-    fn on_queue_deadline(&mut self, now: MonoTime, key: u32, effects: &mut Vec<Effect>) {
+    fn on_queue_deadline(&mut self, now: MonoTime, key: QueueId, effects: &mut Vec<Effect>) {
         let queue = &mut self.queues[key];
         queue.armed = None;
         if queue.shared.is_dead() {
@@ -287,7 +288,7 @@ impl Shard {
 
     /// Removes a queue from all shards if it has no messages and no waiters. Returns whether it
     /// did.
-    pub(super) fn remove_queue(&mut self, key: u32, effects: &mut Vec<Effect>) -> bool {
+    pub(super) fn remove_queue(&mut self, key: QueueId, effects: &mut Vec<Effect>) -> bool {
         let local = &self.queues[key];
         let (shared, queue_ref) = (Arc::clone(&local.shared), local.queue_ref());
         if !self.registry.collect(&shared) {

@@ -1,8 +1,9 @@
-//! Deletion of consumer groups. The registry marks a group as deleted, and may give its index to a
+//! Deletion of consumer groups. The registry marks a group as deleted, and may give its id to a
 //! new group. Each shard applies both changes at its next lookup of the queue.
 
 use std::sync::Arc;
 
+use super::keys::QueueId;
 use super::queue::QueueGroup;
 use super::{Effect, Shard};
 use crate::types::{Popped, Reply, ShardOp};
@@ -46,17 +47,17 @@ impl Shard {
         now: MonoTime,
         popped: &Popped,
         effects: &mut Vec<Effect>,
-    ) -> Option<u32> {
+    ) -> Option<QueueId> {
         let queue = self.find_generation(now, &popped.queue_ref(), effects)?;
-        let group = &self.queues[queue].groups[popped.group as usize];
+        let group = &self.queues[queue].groups[popped.group];
         (!group.is_deleted && group.shared.serial() == popped.group_serial).then_some(queue)
     }
 
-    /// Applies group deletions and the reuse of their indexes.
+    /// Applies group deletions and the reuse of their ids.
     pub(super) fn sync_replaced_groups(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         effects: &mut Vec<Effect>,
     ) {
         let local = &mut self.queues[queue];
@@ -66,25 +67,24 @@ impl Shard {
         }
         let (version, current) = (local.version, local.shared.groups_since(0));
         let waiter_ids = self.waiters_of(queue);
-        for (index, shared) in (0..self.queues[queue].groups.len() as u32).zip(current) {
-            let (old, new) = (&self.queues[queue].groups[index as usize], QueueGroup::new(shared));
+        for (id, shared) in self.queues[queue].groups.ids().zip(current) {
+            let (old, new) = (&self.queues[queue].groups[id], QueueGroup::new(shared));
             if Arc::ptr_eq(&old.shared, &new.shared) && old.is_deleted == new.is_deleted {
                 continue;
             }
             for &waiter_id in &waiter_ids {
-                if self.waiters.get(waiter_id).is_some_and(|waiter| waiter.selector.group == index)
-                {
+                if self.waiters.get(waiter_id).is_some_and(|waiter| waiter.selector.group == id) {
                     self.reply_empty(now, waiter_id, effects);
                 }
             }
-            self.queues[queue].replace_group(index, new);
+            self.queues[queue].replace_group(id, new);
         }
         for ring in self.rings_to_update_now(queue) {
             self.sync_ring(ring);
         }
-        for index in 0..self.queues[queue].groups.len() {
-            if self.queues[queue].groups[index].version > version {
-                self.prune_ready_list(queue, index as u32);
+        for id in self.queues[queue].groups.ids() {
+            if self.queues[queue].groups[id].version > version {
+                self.prune_ready_list(queue, id);
             }
         }
         self.mark_window_dirty(queue);

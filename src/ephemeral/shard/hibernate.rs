@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::Shard;
 use super::deadlines::DeadlineKind;
+use super::keys::{HibernatedId, QueueId};
 use super::name_index::QueueKey;
 use super::partition::{Ring, RingCheckpoint};
 use super::queue::LocalQueue;
@@ -39,7 +40,7 @@ const _: () = assert!(size_of::<Option<HibernatedQueue>>() <= 64);
 
 impl Shard {
     /// Whether the queue's state allows hibernation, regardless of idle time.
-    pub(super) fn can_hibernate(&self, key: u32) -> bool {
+    pub(super) fn can_hibernate(&self, key: QueueId) -> bool {
         let queue = &self.queues[key];
         let is_drained = match queue.partitions.only() {
             Some(ring) => self.rings[ring].checkpoint().is_some(),
@@ -52,7 +53,7 @@ impl Shard {
 
     /// The earliest time to hibernate. An empty wildcard pop touches the queue but not the ring, so
     /// both timestamps count; otherwise a polled queue would hibernate and wake repeatedly.
-    pub(super) fn hibernates_at(&self, key: u32) -> MonoTime {
+    pub(super) fn hibernates_at(&self, key: QueueId) -> MonoTime {
         let queue = &self.queues[key];
         let ring = queue.partitions.only().map(|ring| &self.rings[ring]);
         let touched = ring.map_or(MonoTime::ZERO, |ring| ring.touched);
@@ -60,7 +61,7 @@ impl Shard {
     }
 
     /// Schedules hibernation if the queue is eligible.
-    pub(super) fn arm_hibernation(&mut self, now: MonoTime, key: u32) {
+    pub(super) fn arm_hibernation(&mut self, now: MonoTime, key: QueueId) {
         if !self.can_hibernate(key) {
             return;
         }
@@ -75,16 +76,16 @@ impl Shard {
 
     /// Hibernates the queue if it is eligible and has been idle long enough. Returns whether it
     /// did.
-    pub(super) fn hibernate(&mut self, now: MonoTime, key: u32) -> bool {
+    pub(super) fn hibernate(&mut self, now: MonoTime, key: QueueId) -> bool {
         if !self.can_hibernate(key) || self.hibernates_at(key) > now {
             return false;
         }
         self.clear_published_state(key);
         let queue = self.queues.remove(key);
         let generation = queue.shared.generation();
-        for (number, group) in (0..).zip(&queue.groups) {
+        for (id, group) in queue.groups.entries() {
             if group.next_shard != 0 {
-                let position = (generation, number);
+                let position = (generation, id);
                 self.hibernated_next_shard.insert(position, group.next_shard);
             }
         }
@@ -119,17 +120,17 @@ impl Shard {
     }
 
     /// Clears this shard's ready bits, window counts and oldest-message time in the shared state.
-    fn clear_published_state(&mut self, key: u32) {
+    fn clear_published_state(&mut self, key: QueueId) {
         let (shard, shards) = (self.settings.shard, self.settings.shards);
         self.queues[key].shared.set_oldest(shard, None);
         if let Some(ring) = self.queues[key].partitions.only() {
             self.index_by_expiry(ring, MonoTime::NEVER);
         }
-        for group in 0..self.queues[key].groups.len() as u32 {
+        for group in self.queues[key].groups.ids() {
             self.clear_ready_bit(key, group);
             let queue = &self.queues[key];
             if queue.window_dirty {
-                let shared = &queue.groups[group as usize].shared;
+                let shared = &queue.groups[group].shared;
                 shared.set_available(shard, shards, 0);
             }
         }
@@ -144,15 +145,15 @@ impl Shard {
     }
 
     /// Restores a hibernated queue and returns its key in `queues`.
-    pub(super) fn wake(&mut self, now: MonoTime, hibernated_key: u32) -> u32 {
+    pub(super) fn wake(&mut self, now: MonoTime, hibernated_key: HibernatedId) -> QueueId {
         let hibernated = self.hibernated.remove(hibernated_key);
         let home = self.home_of(&hibernated.shared);
         let (touched, generation) = (hibernated.shared.touched(), hibernated.shared.generation());
         let mut queue = LocalQueue::new(hibernated.shared, home);
         queue.collects = hibernated.collects;
         queue.sync_groups();
-        for (number, group) in (0..).zip(&mut queue.groups) {
-            let position = self.hibernated_next_shard.remove(&(generation, number));
+        for (id, group) in queue.groups.entries_mut() {
+            let position = self.hibernated_next_shard.remove(&(generation, id));
             group.next_shard = position.unwrap_or(0);
         }
         self.overhead.storage += queue.overhead_bytes();

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use super::keys::RingId;
 use super::partition::TakeParams;
 use super::waiters::RingSelector;
 use super::{Effect, Shard};
@@ -21,14 +22,14 @@ impl Shard {
     pub(super) fn finish_arrival(
         &mut self,
         now: MonoTime,
-        ring: u32,
+        ring: RingId,
         count: u64,
         effects: &mut Vec<Effect>,
     ) -> u32 {
         let queue = self.rings[ring].queue;
         let home = self.queues[queue].home;
-        for group in 0..self.rings[ring].groups.len() as u32 {
-            let shared = &self.queues[queue].groups[group as usize].shared;
+        for group in self.rings[ring].groups.ids() {
+            let shared = &self.queues[queue].groups[group].shared;
             if home == self.settings.shard || !shared.has_waiters() {
                 continue;
             }
@@ -61,7 +62,7 @@ impl Shard {
         let mut messages = std::mem::take(&mut offer.messages).into_iter();
         while let Some(queue) = queue
             && let Some(newest) = messages.as_slice().last()
-            && let Some(&oldest) = self.queues[queue].groups[offer.group as usize].waiters.first()
+            && let Some(&oldest) = self.queues[queue].groups[offer.group].waiters.first()
             && oldest.since() <= newest.pushed
         {
             let waiter = self.unpark(now, oldest).expect("waiter is parked");

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Shard;
 use super::deadlines::Entry;
+use super::keys::QueueId;
 use super::name_index::QueueKey;
 use super::partition::LingerTotal;
 use queen_types::MonoTime;
@@ -22,8 +23,8 @@ impl Shard {
             let queue = &self.queues[ring.queue];
             assert!(ring.groups.len() <= queue.groups.len());
             assert!(ring.armed.is_some(), "ring has no deadline");
-            for (number, group) in ring.groups.iter().enumerate() {
-                let available = ring.has_available(number as u32);
+            for (id, group) in ring.groups.entries() {
+                let available = ring.has_available(id);
                 assert!(!available || group.ready, "ring with messages is not on the ready list");
             }
         }
@@ -70,7 +71,7 @@ impl Shard {
     }
 
     /// A queue that can hibernate must have a deadline that triggers hibernation on time.
-    fn check_hibernation(&self, key: u32) {
+    fn check_hibernation(&self, key: QueueId) {
         let queue = &self.queues[key];
         if !self.can_hibernate(key) || queue.shared.is_dead() {
             return;
@@ -94,9 +95,9 @@ impl Shard {
         armed += queues.filter(|(_, queue)| queue.armed.is_some()).count();
         let hibernated = self.hibernated.iter();
         armed += hibernated.filter(|(_, queue)| self.wakes_at(queue) < MonoTime::NEVER).count();
-        for number in self.waiters.waiter_ids() {
-            self.check_waiter(number);
-            let waiter = self.waiters.get(number).expect("waiter is parked");
+        for waiter_id in self.waiters.waiter_ids() {
+            self.check_waiter(waiter_id);
+            let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
             armed += 1 + usize::from(waiter.window_closes.is_some());
         }
         let current = self.deadlines.iter().filter(|entry| self.is_current(entry));

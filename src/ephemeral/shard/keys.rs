@@ -1,6 +1,56 @@
 //! The keys by which a shard refers to its queues, rings (partitions) and parked pops.
+//! Consumer groups have a `GroupId`, which all shards share.
 
 use queen_types::MonoTime;
+
+/// A key into a `ChunkedSlab`. Each slab has its own key type, and reuses the keys of removed
+/// entries.
+pub(super) trait SlabKey: Copy {
+    fn from_raw(raw: u32) -> Self;
+    fn raw(self) -> u32;
+}
+
+macro_rules! slab_key {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(crate) struct $name(u32);
+
+        impl SlabKey for $name {
+            #[inline]
+            fn from_raw(raw: u32) -> $name {
+                $name(raw)
+            }
+
+            #[inline]
+            fn raw(self) -> u32 {
+                self.0
+            }
+        }
+    };
+}
+
+slab_key! {
+    /// A key into `Shard::queues`. A queue may have a different one after hibernation.
+    QueueId
+}
+
+slab_key! {
+    /// A key into `Shard::hibernated`.
+    HibernatedId
+}
+
+slab_key! {
+    /// A key into `Shard::rings`.
+    RingId
+}
+
+/// A weak reference to a ring. Slab keys are reused, so `serial` detects stale references.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RingRef {
+    pub(super) key: RingId,
+    pub(super) serial: u32,
+}
 
 /// Identifies a parked pop and orders it by (arrival time, serial). A pop that is resubmitted after
 /// an empty cross-shard attempt keeps its arrival time, and therefore its position.

@@ -7,15 +7,16 @@
 use std::sync::Arc;
 
 use super::deadlines::DeadlineKind;
+use super::keys::{QueueId, RingId, RingRef};
 use super::linger::LingerEntry;
 use super::name_index::QueueKey;
 use super::overhead::CURSOR_BYTES;
 use super::partition::{Changes, Ring, RingOptions, SlotState};
-use super::queue::{LocalQueue, RingRef};
+use super::queue::LocalQueue;
 use super::{Effect, Shard};
 use crate::registry::{DropCause, QueueRegistry, SharedQueue};
 use crate::routing;
-use crate::types::{DropCounts, QueueRef};
+use crate::types::{DropCounts, GroupId, QueueRef};
 use queen_types::limits;
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId};
 
@@ -27,7 +28,7 @@ impl Shard {
         tenant: TenantId,
         name: &str,
         effects: &mut Vec<Effect>,
-    ) -> Option<u32> {
+    ) -> Option<QueueId> {
         if let Some(known) = self.find_local_queue(now, tenant, name, effects) {
             return Some(known);
         }
@@ -42,7 +43,7 @@ impl Shard {
         tenant: TenantId,
         name: &str,
         effects: &mut Vec<Effect>,
-    ) -> Option<u32> {
+    ) -> Option<QueueId> {
         let key = self.find_and_wake(now, tenant, name)?;
         if self.queues[key].is_current() {
             return Some(key);
@@ -56,9 +57,9 @@ impl Shard {
         now: MonoTime,
         tenant: TenantId,
         name: &str,
-        key: u32,
+        key: QueueId,
         effects: &mut Vec<Effect>,
-    ) -> Option<u32> {
+    ) -> Option<QueueId> {
         let queue = &self.queues[key];
         if queue.shared.is_dead() {
             self.discard_dead_queue(now, key, effects);
@@ -76,7 +77,7 @@ impl Shard {
         Some(key)
     }
 
-    fn find_and_wake(&mut self, now: MonoTime, tenant: TenantId, name: &str) -> Option<u32> {
+    fn find_and_wake(&mut self, now: MonoTime, tenant: TenantId, name: &str) -> Option<QueueId> {
         let known = self.names.find(tenant, name, |known| match known {
             QueueKey::Active(key) => &self.queues[key].shared,
             QueueKey::Hibernated(key) => &self.hibernated[key].shared,
@@ -93,7 +94,7 @@ impl Shard {
         now: MonoTime,
         queue: &QueueRef,
         effects: &mut Vec<Effect>,
-    ) -> Option<u32> {
+    ) -> Option<QueueId> {
         let key = self.find_queue(now, queue.tenant, &queue.name, effects)?;
         (self.queues[key].shared.generation() == queue.generation).then_some(key)
     }
@@ -104,7 +105,7 @@ impl Shard {
         tenant: TenantId,
         name: &str,
         effects: &mut Vec<Effect>,
-    ) -> Result<u32, RequestError> {
+    ) -> Result<QueueId, RequestError> {
         if let Some(key) = self.find_queue(now, tenant, name, effects) {
             return Ok(key);
         }
@@ -118,7 +119,7 @@ impl Shard {
     }
 
     /// `collects` makes this shard responsible for removing the queue once it is idle.
-    fn add_queue(&mut self, shared: Arc<SharedQueue>, collects: bool) -> u32 {
+    fn add_queue(&mut self, shared: Arc<SharedQueue>, collects: bool) -> QueueId {
         let (home, touched) = (self.home_of(&shared), shared.touched());
         let mut queue = LocalQueue::new(shared, home);
         queue.collects = collects;
@@ -140,7 +141,7 @@ impl Shard {
     pub(super) fn discard_dead_queue(
         &mut self,
         now: MonoTime,
-        key: u32,
+        key: QueueId,
         effects: &mut Vec<Effect>,
     ) {
         let shared = Arc::clone(&self.queues[key].shared);
@@ -155,7 +156,7 @@ impl Shard {
 
     /// Schedules the queue's next deadline: removal one idle period after `from`, or hibernation
     /// if it has no ring.
-    pub(super) fn arm_queue(&mut self, from: MonoTime, key: u32) {
+    pub(super) fn arm_queue(&mut self, from: MonoTime, key: QueueId) {
         let queue = &self.queues[key];
         let mut at = MonoTime::NEVER;
         if queue.collects {
@@ -172,7 +173,7 @@ impl Shard {
     }
 
     /// Drops a queue and its messages from this shard. It must have no waiters.
-    pub(super) fn drop_queue(&mut self, key: u32) {
+    pub(super) fn drop_queue(&mut self, key: QueueId) {
         let queue = &mut self.queues[key];
         queue.is_dropped = true;
         queue.version += 1;
@@ -187,20 +188,20 @@ impl Shard {
         }
     }
 
-    pub(super) fn free_queue(&mut self, key: u32) {
+    pub(super) fn free_queue(&mut self, key: QueueId) {
         let queue = self.queues.remove(key);
         assert_eq!(queue.partitions.len(), 0, "freed a queue that has rings");
         self.overhead.storage -= queue.overhead_bytes();
     }
 
     /// Frees a ring of a dropped queue, with its messages.
-    pub(super) fn free_ring(&mut self, key: u32) {
+    pub(super) fn free_ring(&mut self, key: RingId) {
         // `drop_queue` marked the queue as reset, so this frees the ring's messages.
         self.sync_ring(key);
         self.drop_ring(key);
     }
 
-    fn drop_ring(&mut self, key: u32) {
+    fn drop_ring(&mut self, key: RingId) {
         self.index_by_expiry(key, MonoTime::NEVER);
         let ring = self.rings.remove(key);
         let queue = &mut self.queues[ring.queue];
@@ -213,11 +214,11 @@ impl Shard {
     }
 
     /// Removes one empty, idle ring of a live queue.
-    pub(super) fn collect_ring(&mut self, now: MonoTime, key: u32) {
+    pub(super) fn collect_ring(&mut self, now: MonoTime, key: RingId) {
         let ring = &self.rings[key];
         assert!(ring.is_idle());
         let queue = &mut self.queues[ring.queue];
-        for (group, state) in queue.groups.iter_mut().zip(&ring.groups) {
+        for (group, state) in queue.groups.iter_mut().zip(ring.groups.iter()) {
             group.stale += u32::from(state.ready);
         }
         let queue = ring.queue;
@@ -227,12 +228,12 @@ impl Shard {
     }
 
     /// Compacts ready lists in which most entries refer to collected rings.
-    fn drop_stale_entries(&mut self, queue: u32) {
+    fn drop_stale_entries(&mut self, queue: QueueId) {
         let rings = &self.rings;
         let exists =
             |entry: &RingRef| rings.get(entry.key).is_some_and(|ring| ring.serial == entry.serial);
         let queue = &mut self.queues[queue];
-        for group in &mut queue.groups {
+        for group in queue.groups.iter_mut() {
             if group.stale as usize * 2 > group.ready.len() {
                 group.ready.retain(exists);
                 group.stale = 0;
@@ -241,14 +242,14 @@ impl Shard {
     }
 
     /// Returns a partition's ring, with its groups brought up to date.
-    pub(super) fn find_ring(&mut self, queue: u32, partition: &str) -> Option<u32> {
+    pub(super) fn find_ring(&mut self, queue: QueueId, partition: &str) -> Option<RingId> {
         let local = &self.queues[queue];
         let key = local.partitions.get(partition)?;
         self.sync_ring(key);
         Some(key)
     }
 
-    pub(super) fn check_partition_fits(&self, queue: u32) -> Result<(), RequestError> {
+    pub(super) fn check_partition_fits(&self, queue: QueueId) -> Result<(), RequestError> {
         let local = &self.queues[queue];
         if local.partitions.len() >= limits::PARTITIONS_MAX {
             return Err(RequestError::QuotaExceeded {
@@ -287,7 +288,7 @@ impl Shard {
     }
 
     /// Creates a partition's ring. The caller must have called `check_partition_fits`.
-    pub(super) fn create_ring(&mut self, now: MonoTime, queue: u32, partition: &str) -> u32 {
+    pub(super) fn create_ring(&mut self, now: MonoTime, queue: QueueId, partition: &str) -> RingId {
         let serial = self.next_serial();
         let local = &mut self.queues[queue];
         assert!(local.partitions.len() < limits::PARTITIONS_MAX);
@@ -310,28 +311,28 @@ impl Shard {
     }
 
     /// Adds the ring to the group's ready list if it has messages and is not listed yet.
-    pub(super) fn mark_ready(&mut self, key: u32, group: u32) {
+    pub(super) fn mark_ready(&mut self, key: RingId, group: GroupId) {
         let ring = &mut self.rings[key];
-        if ring.groups[group as usize].ready || !ring.has_available(group) {
+        if ring.groups[group].ready || !ring.has_available(group) {
             return;
         }
-        ring.groups[group as usize].ready = true;
+        ring.groups[group].ready = true;
         let entry = RingRef { key, serial: ring.serial };
         let key = ring.queue;
         let queue = &mut self.queues[key];
-        queue.groups[group as usize].ready.push_back(entry);
+        queue.groups[group].ready.push_back(entry);
         if self.settings.shards > 1 && !queue.has_window() {
             self.set_ready_bit(key, group);
         }
     }
 
     /// Returns the ring's key unless the reference is stale.
-    pub(super) fn resolve_ring(&self, entry: RingRef) -> Option<u32> {
+    pub(super) fn resolve_ring(&self, entry: RingRef) -> Option<RingId> {
         let ring = self.rings.get(entry.key)?;
         (ring.serial == entry.serial).then_some(entry.key)
     }
 
-    pub(super) fn ring_options(&self, queue: u32) -> RingOptions {
+    pub(super) fn ring_options(&self, queue: QueueId) -> RingOptions {
         let arriving = self.arriving.map_or(MonoTime::NEVER, |_| self.last_push);
         RingOptions::new(self.options(queue), self.settings.linger_ms > 0, arriving)
     }
@@ -340,9 +341,9 @@ impl Shard {
     /// the linger limit. Returns its result and the groups whose waiters the caller should serve.
     pub(super) fn with_ring<R>(
         &mut self,
-        key: u32,
+        key: RingId,
         operation: impl FnOnce(&mut Ring, &mut Changes) -> R,
-    ) -> (R, Vec<u32>) {
+    ) -> (R, Vec<GroupId>) {
         let mut ring = &mut self.rings[key];
         let (queue, serial) = (ring.queue, ring.serial);
         let mut local = &mut self.queues[queue];
@@ -375,14 +376,14 @@ impl Shard {
     /// Adds cursors for newly registered groups. Must precede every ring operation, which could
     /// otherwise release a message that a new group has not consumed.
     #[inline]
-    pub(super) fn sync_queue_groups(&mut self, key: u32) {
+    pub(super) fn sync_queue_groups(&mut self, key: QueueId) {
         if self.queues[key].has_new_groups() {
             self.add_new_groups(key);
         }
     }
 
     #[cold]
-    fn add_new_groups(&mut self, key: u32) {
+    fn add_new_groups(&mut self, key: QueueId) {
         let queue = &mut self.queues[key];
         let known = queue.groups.len();
         let bytes = queue.overhead_bytes();
@@ -392,9 +393,9 @@ impl Shard {
         for ring in self.rings_to_update_now(key) {
             self.sync_ring(ring);
         }
-        for group in known..self.queues[key].groups.len() {
+        for group in self.queues[key].groups.ids().skip(known) {
             if self.queues[key].groups[group].ready.is_empty() {
-                self.clear_ready_bit(key, group as u32);
+                self.clear_ready_bit(key, group);
             }
         }
         self.mark_window_dirty(key);

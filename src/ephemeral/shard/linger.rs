@@ -5,8 +5,8 @@
 
 use std::collections::VecDeque;
 
+use super::keys::RingRef;
 use super::partition::LingerTotal;
-use super::queue::RingRef;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LingerEntry {

@@ -7,10 +7,10 @@
 //! parked while its batch fills (its *window* is open), and younger waiters cannot overtake it.
 
 use super::deadlines::DeadlineKind;
-use super::keys::WaiterId;
+use super::keys::{QueueId, RingId, WaiterId};
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{Effect, Shard};
-use crate::types::Reply;
+use crate::types::{GroupId, Reply};
 use queen_types::{MonoTime, RequestError, RequestId};
 
 /// Up to this many entries of a ready list (`QueueGroup::ready`) are cheap to scan, so no attempt
@@ -30,12 +30,10 @@ impl Shard {
             return false;
         }
         let first = match waiter.selector.ring {
-            Some(ring) => {
-                self.rings[ring].groups[waiter.selector.group as usize].waiters.insert(waiter_id)
-            }
+            Some(ring) => self.rings[ring].groups[waiter.selector.group].waiters.insert(waiter_id),
             None => {
                 assert_eq!(queue.home, self.settings.shard, "not the home shard");
-                let group = &mut queue.groups[waiter.selector.group as usize];
+                let group = &mut queue.groups[waiter.selector.group];
                 group.shared.add_waiter();
                 group.waiters.insert(waiter_id)
             }
@@ -62,10 +60,10 @@ impl Shard {
             Some(ring) => {
                 let ring = &mut self.rings[ring];
                 ring.touched = now;
-                ring.groups[waiter.selector.group as usize].waiters.remove(&waiter_id)
+                ring.groups[waiter.selector.group].waiters.remove(&waiter_id)
             }
             None => {
-                let group = &mut queue.groups[waiter.selector.group as usize];
+                let group = &mut queue.groups[waiter.selector.group];
                 group.shared.remove_waiter();
                 group.waiters.remove(&waiter_id)
             }
@@ -83,8 +81,8 @@ impl Shard {
     pub(super) fn serve(
         &mut self,
         now: MonoTime,
-        ring: u32,
-        group: u32,
+        ring: RingId,
+        group: GroupId,
         effects: &mut Vec<Effect>,
     ) {
         let queue = self.rings[ring].queue;
@@ -123,12 +121,12 @@ impl Shard {
     pub(super) fn serve_all_rings(
         &mut self,
         now: MonoTime,
-        queue: u32,
-        group: u32,
+        queue: QueueId,
+        group: GroupId,
         effects: &mut Vec<Effect>,
     ) {
         while self.queues[queue].shared.waiters() > 0 {
-            let ready = &self.queues[queue].groups[group as usize].ready;
+            let ready = &self.queues[queue].groups[group].ready;
             let mut served_wildcard = false;
             if ready.len() > self.waiters.len().max(SHORT_READY_LIST) {
                 served_wildcard = self.serve_each_waiter(now, queue, group, effects);
@@ -145,7 +143,7 @@ impl Shard {
         }
         if self.settings.shards > 1 {
             // Messages on other shards may fill a window even if there are none here.
-            while let Some(&first) = self.queues[queue].groups[group as usize].waiters.first()
+            while let Some(&first) = self.queues[queue].groups[group].waiters.first()
                 && self.serve_one(now, first, effects)
             {}
         }
@@ -155,8 +153,8 @@ impl Shard {
     fn serve_each_waiter(
         &mut self,
         now: MonoTime,
-        queue: u32,
-        group: u32,
+        queue: QueueId,
+        group: GroupId,
         effects: &mut Vec<Effect>,
     ) -> bool {
         let mut served_wildcard = false;
@@ -181,8 +179,8 @@ impl Shard {
     fn serve_ring(
         &mut self,
         now: MonoTime,
-        ring: u32,
-        group: u32,
+        ring: RingId,
+        group: GroupId,
         effects: &mut Vec<Effect>,
     ) -> bool {
         let mut served_wildcard = false;
@@ -191,8 +189,8 @@ impl Shard {
             let Some(ring) = self.rings.get(ring) else {
                 return served_wildcard;
             };
-            let on_partition = ring.groups[group as usize].waiters.first();
-            let wildcard = self.queues[ring.queue].groups[group as usize].waiters.first();
+            let on_partition = ring.groups[group].waiters.first();
+            let wildcard = self.queues[ring.queue].groups[group].waiters.first();
             let (oldest, is_wildcard) = match (on_partition, wildcard) {
                 (Some(on_partition), Some(wildcard)) => {
                     (on_partition.min(wildcard), wildcard < on_partition)
@@ -286,7 +284,7 @@ impl Shard {
         if let Some(ring) = selector.ring {
             return self.rings[ring].available(selector.group, limit);
         }
-        let group = &self.queues[selector.queue].groups[selector.group as usize];
+        let group = &self.queues[selector.queue].groups[selector.group];
         let elsewhere = group.shared.available_elsewhere(self.settings.shard);
         elsewhere
             + self.available_to_wildcard(
@@ -300,13 +298,13 @@ impl Shard {
     /// Counts local messages up to `limit`, except in rings that have an older waiter.
     pub(super) fn available_to_wildcard(
         &mut self,
-        queue: u32,
-        group: u32,
+        queue: QueueId,
+        group: GroupId,
         waiter_id: WaiterId,
         limit: usize,
     ) -> usize {
         let (mut count, mut drained, mut scanned) = (0, 0, 0);
-        let ready = &self.queues[queue].groups[group as usize].ready;
+        let ready = &self.queues[queue].groups[group].ready;
         while count < limit
             && let Some(&entry) = ready.get(scanned)
         {
@@ -325,15 +323,14 @@ impl Shard {
     }
 
     /// Removes the drained and collected rings among the first `count` of a ready list.
-    fn unlist_drained(&mut self, queue: u32, group: u32, count: usize) {
-        let entries =
-            Vec::from_iter(self.queues[queue].groups[group as usize].ready.drain(..count));
+    fn unlist_drained(&mut self, queue: QueueId, group: GroupId, count: usize) {
+        let entries = Vec::from_iter(self.queues[queue].groups[group].ready.drain(..count));
         for entry in entries.into_iter().rev() {
             let ring = self.resolve_ring(entry).map(|ring| &mut self.rings[ring]);
-            let state = &mut self.queues[queue].groups[group as usize];
+            let state = &mut self.queues[queue].groups[group];
             match ring {
                 Some(ring) if ring.has_available(group) => state.ready.push_front(entry),
-                Some(ring) => ring.groups[group as usize].ready = false,
+                Some(ring) => ring.groups[group].ready = false,
                 None => state.stale = state.stale.saturating_sub(1),
             }
         }
@@ -342,12 +339,12 @@ impl Shard {
     /// Whether an older pop is parked on this ring. Its open window has priority for the messages.
     pub(super) fn has_older_waiter(
         &self,
-        ring: u32,
-        group: u32,
+        ring: RingId,
+        group: GroupId,
         waiter_id: Option<WaiterId>,
     ) -> bool {
         waiter_id.is_some_and(|waiter_id| {
-            let waiters = &self.rings[ring].groups[group as usize].waiters;
+            let waiters = &self.rings[ring].groups[group].waiters;
             waiters.first().is_some_and(|first| *first < waiter_id)
         })
     }
@@ -467,7 +464,7 @@ impl Shard {
     pub(super) fn check_waiter(&self, waiter_id: WaiterId) {
         let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
         let queue = &self.queues[waiter.selector.queue];
-        let group = waiter.selector.group as usize;
+        let group = waiter.selector.group;
         let listed = match waiter.selector.ring {
             Some(ring) => self.rings[ring].groups[group].waiters.contains(&waiter_id),
             None => queue.groups[group].waiters.contains(&waiter_id),

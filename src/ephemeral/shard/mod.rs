@@ -14,8 +14,8 @@
 //! caches it and checks for changes on every lookup. The queue's *home shard* coordinates
 //! whole-queue commands and parks *wildcard pops*, which name no partition. A parked pop, or
 //! *waiter*, is a long poll that waits for messages. Queues, rings and groups are referred to by
-//! `u32` slab keys or indexes. A queue's *generation* distinguishes it from earlier queues with the
-//! same name.
+//! `QueueId`, `RingId` and [`GroupId`]. A queue's *generation* distinguishes it from earlier queues
+//! with the same name.
 //!
 //! The work per event is bounded. It is counted in *steps*, each about the cost of freeing one
 //! message, and the remainder continues in a later event.
@@ -35,11 +35,12 @@
 //! | Concern | Modules |
 //! |---|---|
 //! | One partition | `partition` |
-//! | Queue state | `queue`, `partition_map`, `lifecycle`, `hibernate`, `name_index`, `chunked_slab` |
+//! | Queue state | `queue`, `partition_map`, `lifecycle`, `hibernate` |
+//! | Keys and collections | `keys`, `chunked_slab`, `per_group`, `name_index`, `ring_index` |
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
 //! | Pop and ack | `pop`, `long_poll`, `waiters`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
-//! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger`, `ring_index` |
+//! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger` |
 //! | Test support | `invariants` |
 
 mod admin;
@@ -62,6 +63,7 @@ mod name_index;
 mod overhead;
 mod partition;
 mod partition_map;
+mod per_group;
 mod pop;
 mod push;
 mod queue;
@@ -82,6 +84,7 @@ use self::blocked_pushes::BlockedPushes;
 use self::chunked_slab::ChunkedSlab;
 use self::deadlines::Deadlines;
 use self::hibernate::HibernatedQueue;
+use self::keys::{HibernatedId, QueueId, RingId};
 use self::linger::Linger;
 use self::name_index::NameIndex;
 use self::overhead::UnpublishedOverhead;
@@ -94,7 +97,7 @@ use self::unused::Unused;
 pub use self::unused::reloads;
 use self::waiters::Waiters;
 use crate::registry::{QueueRegistry, SharedTenant};
-use crate::types::{Command, DropCounts, Incarnation, Reply, ShardMessage};
+use crate::types::{Command, DropCounts, GroupId, Incarnation, Reply, ShardMessage};
 use queen_types::limits;
 use queen_types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
 
@@ -147,13 +150,13 @@ pub struct Shard {
     settings: ShardSettings,
     registry: Arc<QueueRegistry>,
     tenants: HashMap<TenantId, Arc<SharedTenant>>,
-    queues: ChunkedSlab<LocalQueue>,
+    queues: ChunkedSlab<QueueId, LocalQueue>,
     /// Idle queues in compact form. They have no entry in `queues` or `rings`.
-    hibernated: ChunkedSlab<HibernatedQueue>,
+    hibernated: ChunkedSlab<HibernatedId, HibernatedQueue>,
     /// The non-zero `QueueGroup::next_shard` values of hibernated queues, by (generation, group).
-    hibernated_next_shard: BTreeMap<(u64, u32), u16>,
+    hibernated_next_shard: BTreeMap<(u64, GroupId), u16>,
     names: NameIndex,
-    rings: ChunkedSlab<Ring>,
+    rings: ChunkedSlab<RingId, Ring>,
     /// The last `Ring::serial` that was assigned.
     ring_serial: u32,
     /// Interned, because most rings have this name.
@@ -169,7 +172,7 @@ pub struct Shard {
     ring_visits: u64,
     unused: Unused,
     /// During a push of messages that must be delivered at once, their ring; see `immediate`.
-    arriving: Option<u32>,
+    arriving: Option<RingId>,
     /// Steps that pops may still use in this event to remove expired messages or serve waiters. At
     /// 0 a pop is *interrupted*: if it has found nothing yet, it continues in a later event.
     pop_steps: usize,
@@ -184,10 +187,10 @@ pub struct Shard {
     /// The pause starts at the next clock reading, so that it excludes the time that expiry took.
     is_pause_pending: bool,
     /// (queue, generation, group) entries to announce to their home shards in `finish_event`.
-    ready_notifications: Vec<(u32, u64, u32)>,
+    ready_notifications: Vec<(QueueId, u64, GroupId)>,
     /// (queue, generation) entries whose *window counts* are republished in `finish_event`. These
     /// counts of available messages tell the home shard when a window buffer is full.
-    dirty_windows: Vec<(u32, u64)>,
+    dirty_windows: Vec<(QueueId, u64)>,
     /// While set, the window counts are not republished; see [`Shard::begin_batch`].
     is_in_batch: bool,
     /// New rings start above this value, so that message ids are never reused.

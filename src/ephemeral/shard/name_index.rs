@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use hashbrown::{DefaultHashBuilder, Equivalent, HashTable};
 
+use super::keys::{HibernatedId, QueueId, SlabKey};
 use crate::registry::SharedQueue;
 use queen_types::TenantId;
 
@@ -24,8 +25,8 @@ impl Equivalent<QueueName> for NameRef<'_> {
 /// A key into `Shard::queues` or `Shard::hibernated`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum QueueKey {
-    Active(u32),
-    Hibernated(u32),
+    Active(QueueId),
+    Hibernated(HibernatedId),
 }
 
 /// A [`QueueKey`] with the variant stored in the top bit.
@@ -37,8 +38,8 @@ const HIBERNATED_BIT: u32 = 1 << 31;
 impl QueueKey {
     fn pack(self) -> PackedKey {
         let (key, tag) = match self {
-            QueueKey::Active(key) => (key, 0),
-            QueueKey::Hibernated(key) => (key, HIBERNATED_BIT),
+            QueueKey::Active(key) => (key.raw(), 0),
+            QueueKey::Hibernated(key) => (key.raw(), HIBERNATED_BIT),
         };
         assert!(key < HIBERNATED_BIT);
         PackedKey(key | tag)
@@ -48,9 +49,9 @@ impl QueueKey {
 impl PackedKey {
     fn unpack(self) -> QueueKey {
         if self.0 < HIBERNATED_BIT {
-            QueueKey::Active(self.0)
+            QueueKey::Active(QueueId::from_raw(self.0))
         } else {
-            QueueKey::Hibernated(self.0 & !HIBERNATED_BIT)
+            QueueKey::Hibernated(HibernatedId::from_raw(self.0 & !HIBERNATED_BIT))
         }
     }
 }

@@ -46,7 +46,7 @@ impl UnpublishedOverhead {
 
     pub(super) fn remove_ring(&mut self, ring: &Ring) {
         self.storage -= ring.charged_bytes;
-        for group in &ring.groups {
+        for group in ring.groups.iter() {
             self.leases -= i64::from(group.charged_bytes);
         }
     }

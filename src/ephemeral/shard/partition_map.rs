@@ -7,21 +7,23 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
+use super::keys::RingId;
+
 #[derive(Debug, Default)]
 pub(super) enum PartitionMap {
     #[default]
     None,
-    One(Arc<str>, u32),
+    One(Arc<str>, RingId),
     /// Used from the second partition on, until the map is empty again.
     Many(Box<Maps>),
 }
 
 #[derive(Debug)]
 pub(super) struct Maps {
-    hashed: HashMap<Arc<str>, u32>,
+    hashed: HashMap<Arc<str>, RingId>,
     /// The same entries in name order, so that an incremental scan (see `sweep`) can resume while
     /// partitions are added and removed.
-    sorted: BTreeMap<Arc<str>, u32>,
+    sorted: BTreeMap<Arc<str>, RingId>,
 }
 
 impl PartitionMap {
@@ -33,7 +35,7 @@ impl PartitionMap {
         }
     }
 
-    pub(super) fn get(&self, partition: &str) -> Option<u32> {
+    pub(super) fn get(&self, partition: &str) -> Option<RingId> {
         match self {
             PartitionMap::None => None,
             PartitionMap::One(name, ring) => (&**name == partition).then_some(*ring),
@@ -42,7 +44,7 @@ impl PartitionMap {
     }
 
     /// Returns the ring if there is exactly one.
-    pub(super) fn only(&self) -> Option<u32> {
+    pub(super) fn only(&self) -> Option<RingId> {
         match self {
             PartitionMap::One(_, ring) => Some(*ring),
             PartitionMap::Many(rings) if rings.sorted.len() == 1 => {
@@ -53,7 +55,7 @@ impl PartitionMap {
     }
 
     /// Panics if the partition already has a ring.
-    pub(super) fn insert(&mut self, partition: Arc<str>, ring: u32) {
+    pub(super) fn insert(&mut self, partition: Arc<str>, ring: RingId) {
         *self = match std::mem::take(self) {
             PartitionMap::None => PartitionMap::One(partition, ring),
             PartitionMap::One(first, first_ring) => {
@@ -91,7 +93,7 @@ impl PartitionMap {
     }
 
     /// Returns the first partition whose name sorts after `after`, and its ring.
-    pub(super) fn next_after(&self, after: Option<&str>) -> Option<(Arc<str>, u32)> {
+    pub(super) fn next_after(&self, after: Option<&str>) -> Option<(Arc<str>, RingId)> {
         let (name, ring) = match self {
             PartitionMap::One(name, ring) if after < Some(name) => (name, ring),
             PartitionMap::One(..) | PartitionMap::None => return None,
@@ -104,7 +106,7 @@ impl PartitionMap {
     }
 
     /// Iterates in name order.
-    pub(super) fn rings(&self) -> impl Iterator<Item = u32> {
+    pub(super) fn rings(&self) -> impl Iterator<Item = RingId> {
         let (one, many) = match self {
             PartitionMap::None => (None, None),
             PartitionMap::One(_, ring) => (Some(*ring), None),
@@ -117,24 +119,25 @@ impl PartitionMap {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::keys::SlabKey;
 
     #[test]
     fn insert_get_remove() {
         let mut partitions = PartitionMap::default();
         for ring in 0..5 {
-            partitions.insert(ring.to_string().into(), ring);
+            partitions.insert(ring.to_string().into(), RingId::from_raw(ring));
             assert_eq!(partitions.len(), ring as usize + 1);
-            assert_eq!(partitions.only(), (ring == 0).then_some(0));
+            assert_eq!(partitions.only(), (ring == 0).then_some(RingId::from_raw(0)));
         }
-        let mut rings: Vec<u32> = partitions.rings().collect();
+        let mut rings: Vec<u32> = partitions.rings().map(RingId::raw).collect();
         rings.sort_unstable();
         assert_eq!(rings, [0, 1, 2, 3, 4]);
         partitions.remove("other");
         for ring in (0..5).rev() {
-            assert_eq!(partitions.get(&ring.to_string()), Some(ring));
+            assert_eq!(partitions.get(&ring.to_string()), Some(RingId::from_raw(ring)));
             partitions.remove(&ring.to_string());
             assert_eq!(partitions.get(&ring.to_string()), None);
-            assert_eq!(partitions.only(), (ring == 1).then_some(0));
+            assert_eq!(partitions.only(), (ring == 1).then_some(RingId::from_raw(0)));
         }
         assert!(matches!(partitions, PartitionMap::None));
     }

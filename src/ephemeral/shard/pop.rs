@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use super::keys::WaiterId;
+use super::keys::{QueueId, RingId, WaiterId};
 use super::overhead::CURSOR_BYTES;
 use super::partition::{TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
-use crate::types::{Delivered, Pop, Popped, Reply};
+use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
 use queen_types::limits;
 use queen_types::{Charge, MonoTime, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantId};
 
@@ -139,7 +139,7 @@ impl Shard {
     fn resolve_in_queue(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         group: &str,
         partition: Option<&str>,
         effects: &mut Vec<Effect>,
@@ -157,14 +157,14 @@ impl Shard {
         Ok(RingSelector { queue, ring, group })
     }
 
-    /// Returns the group's index. A new group starts at the oldest stored message of every ring.
+    /// Returns the group's id. A new group starts at the oldest stored message of every ring.
     fn register_group(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         name: &str,
         effects: &mut Vec<Effect>,
-    ) -> Result<u32, RequestError> {
+    ) -> Result<GroupId, RequestError> {
         let local = &self.queues[queue];
         if let Some(group) = local.group(name) {
             return Ok(group);
@@ -189,7 +189,7 @@ impl Shard {
         let group = local.group(name).ok_or(RequestError::Overloaded {
             text: "the group was deleted during the request; retry shortly",
         })?;
-        local.groups[group as usize].shared.touch(now);
+        local.groups[group].shared.touch(now);
         Ok(group)
     }
 
@@ -220,7 +220,7 @@ impl Shard {
     pub(super) fn take_from_ring(
         &mut self,
         now: MonoTime,
-        ring: u32,
+        ring: RingId,
         take: TakeParams,
         delivered: &mut Vec<Delivered>,
     ) {
@@ -240,12 +240,12 @@ impl Shard {
     pub(super) fn take_round_robin(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         take: TakeParams,
         waiter: Option<WaiterId>,
         delivered: &mut Vec<Delivered>,
     ) {
-        let group = take.group as usize;
+        let group = take.group;
         let visits = self.queues[queue].groups[group].ready.len();
         for _ in 0..visits {
             if delivered.len() >= take.batch || self.pop_steps == 0 || self.response_size.is_full {
@@ -284,7 +284,7 @@ impl Shard {
             queue: Arc::from(queue),
             tenant,
             generation: 0,
-            group: 0,
+            group: GroupId::default(),
             group_serial: 0,
             incarnation: self.settings.incarnation,
             auto_ack: false,
@@ -305,7 +305,7 @@ impl Shard {
             tenant: shared.tenant().id(),
             generation: shared.generation(),
             group: selector.group,
-            group_serial: groups[selector.group as usize].shared.serial(),
+            group_serial: groups[selector.group].shared.serial(),
             incarnation: self.settings.incarnation.for_generation(shared.generation()),
             auto_ack: take.auto_ack,
             charge: self.charge_response(take.peer, &messages),
@@ -314,7 +314,7 @@ impl Shard {
     }
 
     /// Expires a ring's overdue leases and messages, then offers the redeliveries to waiters.
-    pub(super) fn refresh_ring(&mut self, now: MonoTime, ring: u32, effects: &mut Vec<Effect>) {
+    pub(super) fn refresh_ring(&mut self, now: MonoTime, ring: RingId, effects: &mut Vec<Effect>) {
         let mut steps = limits::EXPIRE_STEP_MAX;
         self.refresh_ring_within(now, ring, &mut steps, effects);
     }
@@ -323,7 +323,7 @@ impl Shard {
     pub(super) fn refresh_ring_within(
         &mut self,
         now: MonoTime,
-        ring: u32,
+        ring: RingId,
         steps: &mut usize,
         effects: &mut Vec<Effect>,
     ) -> bool {

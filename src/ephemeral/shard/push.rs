@@ -4,6 +4,7 @@
 //! to wait for capacity, is retried later (see `blocked_pushes`).
 
 use super::capacity::{CapacityRequest, ReserveOutcome};
+use super::keys::{QueueId, RingId};
 use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::types::{MessageTtl, Push, Pushed, Reply};
 use queen_types::limits::EXPIRE_STEP_MAX;
@@ -149,7 +150,7 @@ impl Shard {
     }
 
     /// Returns `false` if earlier pushes of this event have used up the steps.
-    fn take_cursor_steps(&mut self, now: MonoTime, queue: u32, is_new_ring: bool) -> bool {
+    fn take_cursor_steps(&mut self, now: MonoTime, queue: QueueId, is_new_ring: bool) -> bool {
         let groups = self.queues[queue].groups.len();
         if groups <= FEW_GROUPS {
             return true;
@@ -163,7 +164,7 @@ impl Shard {
     fn store(
         &mut self,
         now: MonoTime,
-        key: u32,
+        key: RingId,
         push: &mut Push<'_>,
         effects: &mut Vec<Effect>,
     ) -> Pushed {
@@ -194,13 +195,13 @@ impl Shard {
             self.overhead.update_ring(ring);
         }
         self.highest_sequence = self.highest_sequence.max(ring.slots.tail());
-        let groups = ring.groups.len() as u32;
+        let groups = ring.groups.ids();
         if self.arriving.is_some() {
             // An interrupted pop would miss these messages.
             self.pop_steps = EXPIRE_STEP_MAX;
         }
         let has_waiters = self.queues[queue].shared.waiters() > 0;
-        for group in 0..groups {
+        for group in groups {
             self.mark_ready(key, group);
             if has_waiters {
                 self.serve(now, key, group, effects);

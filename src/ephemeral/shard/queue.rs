@@ -4,22 +4,15 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use hashbrown::HashMap;
-use smallvec::SmallVec;
 
-use super::keys::WaiterId;
+use super::keys::{RingId, RingRef, WaiterId};
 use super::partition::Ring;
 use super::partition_map::PartitionMap;
+use super::per_group::PerGroup;
 use super::ring_index::RingIndex;
 use crate::registry::{SharedGroup, SharedQueue};
-use crate::types::{EffectiveOptions, Policy, QueueRef, WindowBuffer};
+use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef, WindowBuffer};
 use queen_types::MonoTime;
-
-/// A weak reference to a ring. Slab keys are reused, so `serial` detects stale references.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct RingRef {
-    pub(super) key: u32,
-    pub(super) serial: u32,
-}
 
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
 /// partition).
@@ -71,9 +64,9 @@ pub(super) struct LocalQueue {
     pub(super) options: EffectiveOptions,
     pub(super) config_version: u32,
     pub(super) partitions: PartitionMap,
-    pub(super) groups: SmallVec<[QueueGroup; 1]>,
-    /// Maps names to positions in `groups`. Built only above `GROUP_INDEX_THRESHOLD` groups.
-    group_index: Option<Box<HashMap<Arc<str>, u32>>>,
+    pub(super) groups: PerGroup<QueueGroup>,
+    /// Maps names to ids. Built only above `GROUP_INDEX_THRESHOLD` groups.
+    group_index: Option<Box<HashMap<Arc<str>, GroupId>>>,
     /// The last value of `SharedQueue::group_replacements` that was applied.
     pub(super) group_replacements: u32,
     /// The rings that have messages with a deadline, by a lower bound on the earliest one.
@@ -132,7 +125,7 @@ impl LocalQueue {
             options,
             config_version,
             partitions: PartitionMap::None,
-            groups: SmallVec::new(),
+            groups: PerGroup::new(),
             group_index: None,
             by_age: RingIndex::default(),
             by_age_version: 0,
@@ -159,8 +152,8 @@ impl LocalQueue {
     }
 
     /// Whether the group is so new that some rings may not be on its ready list yet.
-    pub(super) fn is_joining(&self, group: u32) -> bool {
-        self.groups[group as usize].version > self.swept_version
+    pub(super) fn is_joining(&self, group: GroupId) -> bool {
+        self.groups[group].version > self.swept_version
     }
 
     /// Whether `by_age` covers all rings.
@@ -170,7 +163,7 @@ impl LocalQueue {
 
     /// Updates a ring's entry in `by_age`.
     #[inline]
-    pub(super) fn index_by_age(&mut self, key: u32, ring: &mut Ring) {
+    pub(super) fn index_by_age(&mut self, key: RingId, ring: &mut Ring) {
         let oldest = match self.options.policy {
             Policy::DropOldest => ring.oldest_live_pushed().unwrap_or(MonoTime::NEVER),
             Policy::Reject => MonoTime::NEVER,
@@ -182,7 +175,7 @@ impl LocalQueue {
     }
 
     /// Returns the push time and ring of the oldest local message, if it is known.
-    pub(super) fn oldest(&self) -> Option<(MonoTime, u32)> {
+    pub(super) fn oldest(&self) -> Option<(MonoTime, RingId)> {
         self.by_age.first().filter(|_| self.is_indexed_by_age())
     }
 
@@ -202,8 +195,8 @@ impl LocalQueue {
     }
 
     /// Returns the ring keys in ascending order, which is also their order in memory.
-    pub(super) fn rings(&self) -> Vec<u32> {
-        let mut rings: Vec<u32> = self.partitions.rings().collect();
+    pub(super) fn rings(&self) -> Vec<RingId> {
+        let mut rings: Vec<RingId> = self.partitions.rings().collect();
         rings.sort_unstable();
         rings
     }
@@ -213,26 +206,26 @@ impl LocalQueue {
         self.groups.iter().map(|group| group.is_deleted)
     }
 
-    /// Returns the index of a group, if this shard has seen it.
-    pub(super) fn group(&self, name: &str) -> Option<u32> {
+    /// Returns the id of a group, if this shard has seen it.
+    pub(super) fn group(&self, name: &str) -> Option<GroupId> {
         if let Some(index) = &self.group_index {
             return index.get(name).copied();
         }
         self.groups
             .iter()
             .position(|group| &**group.name() == name && !group.is_deleted)
-            .map(|at| at as u32)
+            .map(GroupId::from_index)
     }
 
-    pub(super) fn replace_group(&mut self, position: u32, group: QueueGroup) {
-        let old = &mut self.groups[position as usize];
+    pub(super) fn replace_group(&mut self, id: GroupId, group: QueueGroup) {
+        let old = &mut self.groups[id];
         if let Some(index) = &mut self.group_index {
-            // The old name may already have been registered again at another position.
-            if index.get(old.name()) == Some(&position) {
+            // The old name may already have been registered again with another id.
+            if index.get(old.name()) == Some(&id) {
                 index.remove(old.name());
             }
             if !group.is_deleted {
-                index.insert(Arc::clone(group.name()), position);
+                index.insert(Arc::clone(group.name()), id);
             }
         }
         self.version += 1;
@@ -250,9 +243,9 @@ impl LocalQueue {
         }
         if self.groups.len() > GROUP_INDEX_THRESHOLD {
             let index = self.group_index.get_or_insert_default();
-            let added = self.groups.iter().enumerate().skip(indexed);
-            for (position, group) in added.filter(|(_, group)| !group.is_deleted) {
-                index.insert(Arc::clone(group.name()), position as u32);
+            let added = self.groups.entries().skip(indexed);
+            for (id, group) in added.filter(|(_, group)| !group.is_deleted) {
+                index.insert(Arc::clone(group.name()), id);
             }
         }
     }

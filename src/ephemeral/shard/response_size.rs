@@ -5,6 +5,7 @@
 //! because their space in the queue may have been reused.
 
 use super::Shard;
+use super::keys::QueueId;
 use super::partition::ResponseSize;
 use crate::types::{Delivered, Reply};
 use queen_types::{BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError};
@@ -32,7 +33,7 @@ impl Shard {
     pub(super) fn reserve_depth(
         &self,
         peer: Option<PeerSlot>,
-        queue: u32,
+        queue: QueueId,
     ) -> Result<Charge, RequestError> {
         let local = &self.queues[queue];
         let rows = local.shared.partitions() as usize + local.groups.len();

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use super::keys::RingId;
 use queen_types::MonoTime;
 
-/// A time and a key into `Shard::rings`.
-type Entry = (MonoTime, u32);
+type Entry = (MonoTime, RingId);
 
 /// The earliest entry is stored inline, so a queue with one ring needs no tree.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ impl RingIndex {
     }
 
     /// Moves a ring's entry from one time to another. `NEVER` stands for no entry.
-    pub(super) fn update(&mut self, ring: u32, from: MonoTime, to: MonoTime) {
+    pub(super) fn update(&mut self, ring: RingId, from: MonoTime, to: MonoTime) {
         if self.first == Some((from, ring)) {
             self.first = self.rest.pop_first();
         } else if from < MonoTime::NEVER {
@@ -46,15 +46,19 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::shard::keys::SlabKey;
 
     proptest! {
         #[test]
         fn first_is_the_earliest(updates in prop::collection::vec((0..5_u32, prop::option::of(0..5_u64)), 0..50)) {
-            let (mut index, mut times) = (RingIndex::default(), [MonoTime::NEVER; 5]);
+            let mut index = RingIndex::default();
+            let mut times = [MonoTime::NEVER; 5];
             for (ring, to) in updates {
                 let to = to.map_or(MonoTime::NEVER, MonoTime::from_us);
-                index.update(ring, std::mem::replace(&mut times[ring as usize], to), to);
-                let entries = times.into_iter().zip(0..).filter(|&(at, _)| at < MonoTime::NEVER);
+                let from = std::mem::replace(&mut times[ring as usize], to);
+                index.update(RingId::from_raw(ring), from, to);
+                let rings = (0..).map(RingId::from_raw);
+                let entries = times.into_iter().zip(rings).filter(|&(at, _)| at < MonoTime::NEVER);
                 prop_assert_eq!(index.len(), entries.clone().count());
                 prop_assert_eq!(index.first(), entries.min());
             }

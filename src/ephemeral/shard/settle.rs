@@ -1,8 +1,11 @@
 //! Settles leases by applying acks and nacks, and requeues the messages of pop responses that could
 //! not be sent.
 
+use super::keys::{QueueId, RingId};
 use super::{Effect, Shard};
-use crate::types::{Ack, AckItem, AckOutcome, AckStatus, Delivered, MessageId, Popped, Reply};
+use crate::types::{
+    Ack, AckItem, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply,
+};
 use queen_types::{MonoTime, RequestError, TenantId};
 
 impl Shard {
@@ -42,8 +45,8 @@ impl Shard {
     fn settle(
         &mut self,
         now: MonoTime,
-        queue: u32,
-        group: u32,
+        queue: QueueId,
+        group: GroupId,
         id: MessageId<'_>,
         item: &AckItem<'_>,
         effects: &mut Vec<Effect>,
@@ -52,7 +55,7 @@ impl Shard {
             return AckOutcome::Unknown;
         };
         if let Some(attempts) = item.attempts
-            && let Some(lease) = self.rings[ring].groups[group as usize].lease(id.sequence)
+            && let Some(lease) = self.rings[ring].groups[group].lease(id.sequence)
             && lease.attempts != attempts
         {
             return AckOutcome::Unknown;
@@ -66,8 +69,8 @@ impl Shard {
     pub(super) fn settle_lease(
         &mut self,
         now: MonoTime,
-        ring: u32,
-        group: u32,
+        ring: RingId,
+        group: GroupId,
         sequence: u64,
         status: AckStatus,
         effects: &mut Vec<Effect>,
@@ -121,10 +124,10 @@ impl Shard {
     fn requeue_auto_acked(
         &mut self,
         now: MonoTime,
-        key: u32,
-        group: u32,
+        key: RingId,
+        group: GroupId,
         message: Delivered,
-    ) -> Vec<u32> {
+    ) -> Vec<GroupId> {
         let ring = &self.rings[key];
         if ring.is_stale_requeue(group, message.sequence) {
             return Vec::new();
@@ -154,7 +157,7 @@ impl Shard {
         redelivered
     }
 
-    fn reserve_for_requeue(&self, queue: u32, bytes: u64) -> bool {
+    fn reserve_for_requeue(&self, queue: QueueId, bytes: u64) -> bool {
         let local = &self.queues[queue];
         // A removed queue is treated as full.
         let in_queue = local.shared.reserve(1, bytes, &local.options);

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::depth::DepthScan;
+use super::keys::{QueueId, RingId};
 use super::partition::Changes;
 use super::{Effect, Shard};
 use crate::types::{ShardOp, ShardOpResult};
@@ -33,9 +34,9 @@ enum Task {
 }
 
 /// The pending tasks of one queue, and the progress of the current one.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Sweep {
-    queue: u32,
+    queue: QueueId,
     tasks: VecDeque<Task>,
     current: Option<Task>,
     /// The last partition that `current` has visited.
@@ -75,7 +76,7 @@ impl Sweeps {
 
 impl Shard {
     /// Whether all local rings of the queue can be visited in the current event.
-    pub(super) fn fits_one_slice(&self, queue: u32) -> bool {
+    pub(super) fn fits_one_slice(&self, queue: QueueId) -> bool {
         let local = &self.queues[queue];
         let rings = local.partitions.len();
         let steps = rings * (RING_STEPS + local.groups.len())
@@ -85,7 +86,7 @@ impl Shard {
 
     /// Returns the rings for the caller to update now. If there are too many, returns none and
     /// leaves them to a sweep.
-    pub(super) fn rings_to_update_now(&mut self, queue: u32) -> Vec<u32> {
+    pub(super) fn rings_to_update_now(&mut self, queue: QueueId) -> Vec<RingId> {
         if self.fits_one_slice(queue) {
             let local = &mut self.queues[queue];
             local.swept_version = local.version;
@@ -95,7 +96,8 @@ impl Shard {
         let generation = local.shared.generation();
         if !std::mem::replace(&mut local.is_sweeping, true) {
             self.sweeps.turns.push_back(generation);
-            self.sweeps.by_queue_generation.insert(generation, Sweep { queue, ..Sweep::default() });
+            let sweep = Sweep { queue, tasks: VecDeque::new(), current: None, after: None };
+            self.sweeps.by_queue_generation.insert(generation, sweep);
         }
         let sweep = self.sweeps.get(generation);
         match sweep.tasks.back_mut() {
@@ -110,7 +112,7 @@ impl Shard {
 
     /// Applies the changes to the queue that the ring has missed.
     #[inline]
-    pub(super) fn sync_ring(&mut self, key: u32) {
+    pub(super) fn sync_ring(&mut self, key: RingId) {
         let ring = &self.rings[key];
         if ring.version != self.queues[ring.queue].version {
             self.apply_queue_changes(key);
@@ -118,7 +120,7 @@ impl Shard {
     }
 
     #[cold]
-    fn apply_queue_changes(&mut self, key: u32) {
+    fn apply_queue_changes(&mut self, key: RingId) {
         self.ring_visits += 1;
         let ring = &mut self.rings[key];
         let (queue, mut changes) = (ring.queue, Changes::default());
@@ -131,25 +133,24 @@ impl Shard {
             ring.reset(&mut changes, &mut self.garbage);
         }
         let known = ring.groups.len();
-        for (index, group) in
-            local.groups[..known].iter().enumerate().filter(|(_, group)| seen < group.version)
+        for (id, group) in
+            local.groups.entries().take(known).filter(|(_, group)| seen < group.version)
         {
-            if !ring.groups[index].is_vacant() {
-                self.overhead.leases -= i64::from(ring.groups[index].charged_bytes);
-                ring.remove_group(index as u32, &mut self.garbage);
+            if !ring.groups[id].is_vacant() {
+                self.overhead.leases -= i64::from(ring.groups[id].charged_bytes);
+                ring.remove_group(id, &mut self.garbage);
             }
             if !group.is_deleted {
-                ring.add_group(index as u32);
+                ring.add_group(id);
             }
         }
         ring.sync_groups(local.deleted_flags());
         self.overhead.update_ring(ring);
-        let groups = ring.groups.len();
-        self.registry.add_cursors(groups - known);
+        self.registry.add_cursors(ring.groups.len() - known);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
         local.index_by_age(key, ring);
-        for group in 0..groups as u32 {
-            if seen < self.queues[queue].groups[group as usize].version {
+        for group in ring.groups.ids() {
+            if seen < self.queues[queue].groups[group].version {
                 self.mark_ready(key, group);
             }
         }
@@ -184,7 +185,7 @@ impl Shard {
     fn run_slice(
         &mut self,
         now: MonoTime,
-        queue: u32,
+        queue: QueueId,
         task: &mut Task,
         mut after: Option<Arc<str>>,
         effects: &mut Vec<Effect>,
@@ -215,19 +216,19 @@ impl Shard {
     fn update_ring(
         &mut self,
         now: MonoTime,
-        ring: u32,
+        ring: RingId,
         steps: &mut usize,
         effects: &mut Vec<Effect>,
     ) {
         self.refresh_ring_within(now, ring, steps, effects);
-        for group in 0..self.rings[ring].groups.len() as u32 {
+        for group in self.rings[ring].groups.ids() {
             self.serve(now, ring, group, effects);
         }
         self.publish_ring_use(now, ring);
         self.arm_ring(now, ring);
     }
 
-    fn finish_task(&mut self, queue: u32, task: Task, effects: &mut Vec<Effect>) {
+    fn finish_task(&mut self, queue: QueueId, task: Task, effects: &mut Vec<Effect>) {
         let local = &mut self.queues[queue];
         match task {
             Task::Update(version) => {

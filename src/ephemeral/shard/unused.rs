@@ -11,11 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::deadlines::DeadlineKind;
+use super::keys::{QueueId, RingId};
 use super::queue::queue_ref;
 use super::{Effect, Shard};
 use crate::registry::SharedQueue;
 use crate::routing;
-use crate::types::{QueueRef, ShardMessage, Tier};
+use crate::types::{GroupId, QueueRef, ShardMessage, Tier};
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestId, TenantId, cores_of};
 
 /// An expiry period, and the time before which idleness does not count.
@@ -66,23 +67,23 @@ impl Shard {
 
     /// Records a pop, or the end of one, on behalf of a group.
     #[inline]
-    pub(super) fn touch_group(&self, now: MonoTime, queue: u32, group: u32) {
+    pub(super) fn touch_group(&self, now: MonoTime, queue: QueueId, group: GroupId) {
         let local = &self.queues[queue];
         if local.options.expires_unused() {
-            local.groups[group as usize].shared.touch(now);
+            local.groups[group].shared.touch(now);
         }
     }
 
     /// Publishes whether a group has leases or parked pops on a ring, and charges the leases.
     #[inline]
-    pub(super) fn publish_use(&mut self, now: MonoTime, ring: u32, group: u32) {
+    pub(super) fn publish_use(&mut self, now: MonoTime, ring: RingId, group: GroupId) {
         let ring = &mut self.rings[ring];
-        let (local, state) = (&self.queues[ring.queue], &mut ring.groups[group as usize]);
+        let (local, state) = (&self.queues[ring.queue], &mut ring.groups[group]);
         self.overhead.update_leases(state);
         let in_use = local.options.expires_unused()
             && (state.lease_count() > 0 || !state.waiters.is_empty());
         if std::mem::replace(&mut state.in_use, in_use) != in_use {
-            let shared = &local.groups[group as usize].shared;
+            let shared = &local.groups[group].shared;
             match in_use {
                 true => shared.begin_use(),
                 false => shared.end_use(now),
@@ -90,14 +91,19 @@ impl Shard {
         }
     }
 
-    pub(super) fn publish_ring_use(&mut self, now: MonoTime, ring: u32) {
-        for group in 0..self.rings[ring].groups.len() as u32 {
+    pub(super) fn publish_ring_use(&mut self, now: MonoTime, ring: RingId) {
+        for group in self.rings[ring].groups.ids() {
             self.publish_use(now, ring, group);
         }
     }
 
     /// Has the home shard start the timer of a new queue, if it needs one.
-    pub(super) fn watch_new_queue(&mut self, now: MonoTime, queue: u32, effects: &mut Vec<Effect>) {
+    pub(super) fn watch_new_queue(
+        &mut self,
+        now: MonoTime,
+        queue: QueueId,
+        effects: &mut Vec<Effect>,
+    ) {
         let local = &self.queues[queue];
         if local.home != self.settings.shard && local.options.expires_unused() {
             let message = ShardMessage::Reload(local.queue_ref());
@@ -107,7 +113,7 @@ impl Shard {
     }
 
     /// Starts, changes or stops a queue's timer according to its options.
-    pub(super) fn update_unused_timer(&mut self, now: MonoTime, queue: u32) {
+    pub(super) fn update_unused_timer(&mut self, now: MonoTime, queue: QueueId) {
         let local = &self.queues[queue];
         let generation = local.shared.generation();
         if local.home != self.settings.shard || !local.options.expires_unused() {

@@ -3,8 +3,9 @@
 
 use hashbrown::HashMap;
 
-use super::keys::WaiterId;
+use super::keys::{QueueId, RingId, WaiterId};
 use super::partition::TakeParams;
+use crate::types::GroupId;
 use queen_types::{MonoTime, RequestId};
 
 /// A parked pop.
@@ -26,10 +27,10 @@ pub(super) struct Waiter {
 /// The rings (partitions) that a pop reads, and its consumer group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RingSelector {
-    pub(super) queue: u32,
+    pub(super) queue: QueueId,
     /// `None` selects all rings of the queue (a wildcard pop).
-    pub(super) ring: Option<u32>,
-    pub(super) group: u32,
+    pub(super) ring: Option<RingId>,
+    pub(super) group: GroupId,
 }
 
 /// The request details needed to forward a pop to other shards.
@@ -111,7 +112,7 @@ impl Waiters {
     }
 
     /// Like `waiter_ids`, for one queue.
-    pub(super) fn on_queue(&self, queue: u32) -> Vec<WaiterId> {
+    pub(super) fn on_queue(&self, queue: QueueId) -> Vec<WaiterId> {
         let matching = self.by_serial.values().filter(|(_, waiter)| waiter.selector.queue == queue);
         let mut waiter_ids: Vec<WaiterId> = matching.map(|&(waiter_id, _)| waiter_id).collect();
         waiter_ids.sort_unstable();
@@ -126,11 +127,13 @@ impl Waiters {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shard::keys::SlabKey;
 
     #[test]
     fn tables_shrink_after_burst() {
         let mut waiters = Waiters::default();
-        let selector = RingSelector { queue: 0, ring: None, group: 0 };
+        let selector =
+            RingSelector { queue: QueueId::from_raw(0), ring: None, group: GroupId::default() };
         let park = |connection| {
             let waiter_id = waiters.next_id(MonoTime::ZERO);
             let request_id = RequestId { connection, ..RequestId::NONE };

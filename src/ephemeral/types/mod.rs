@@ -1,6 +1,7 @@
 //! Commands, replies and options of ephemeral (in-memory) queues, and messages between shards.
 
 mod declaration;
+mod group_id;
 mod message_id;
 mod message_ttl;
 mod options;
@@ -9,6 +10,7 @@ mod request;
 mod shard_message;
 
 pub use declaration::{Declaration, Grant};
+pub use group_id::GroupId;
 pub use message_id::{GENERATIONS_PER_OWNERSHIP, Incarnation, MessageId};
 pub use message_ttl::MessageTtl;
 pub use options::{EffectiveOptions, Policy, QueueOptions, WindowBuffer};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{EffectiveOptions, Incarnation, MessageTtl, QueueOptions, QueueRef};
+use super::{EffectiveOptions, GroupId, Incarnation, MessageTtl, QueueOptions, QueueRef};
 use queen_types::{Charge, MonoTime, RequestError, TenantId};
 
 /// The result of a [`Command`](super::Command).
@@ -69,9 +69,8 @@ pub struct Popped {
     /// Distinguishes queues that have had the same name. A requeue is ignored if the queue has
     /// since been deleted and created again.
     pub generation: u64,
-    /// Index into the queue's list of consumer groups.
-    pub group: u32,
-    /// Distinguishes groups that reuse the index.
+    pub group: GroupId,
+    /// Distinguishes groups that reuse the id.
     pub group_serial: u32,
     /// Identifies this broker process in message ids.
     pub incarnation: Incarnation,

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{Depth, Popped};
+use super::{Depth, GroupId, Popped};
 use queen_types::{RequestId, TenantId};
 
 /// Identifies a queue across shards, and distinguishes it from earlier queues with the same name.
@@ -23,11 +23,7 @@ pub enum ShardMessage {
     /// Continues a wildcard pop on the receiving shard.
     Pop(CrossShardPop),
     /// Notifies the queue's home shard that the sender has messages for a group with parked pops.
-    Ready {
-        queue: QueueRef,
-        /// Index into the queue's group list.
-        group: u32,
-    },
+    Ready { queue: QueueRef, group: GroupId },
     /// Asks the receiver to expire or evict messages so that a blocked push can proceed.
     Evict(EvictRequest),
     /// Reply to [`ShardMessage::Evict`]: the blocked push should be retried.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use queen_ephemeral::shard::Statistics;
-use queen_ephemeral::types::{AckOutcome, AckStatus, Popped};
+use queen_ephemeral::types::{AckOutcome, AckStatus, GroupId, Popped};
 use queen_types::{MonoTime, TenantId};
 
 use super::abandoned::{AbandonedPops, UnseenDeliveries};
@@ -87,7 +87,7 @@ pub(crate) struct History {
     pub(crate) abandoned: AbandonedPops,
     by_id: BTreeMap<(PartitionKey, u64), usize>,
     /// Maps (generation, the broker's group index) to an index into [`GROUPS`].
-    positions: BTreeMap<(u64, u32), usize>,
+    positions: BTreeMap<(u64, GroupId), usize>,
     unknown_acks: u64,
 }
 

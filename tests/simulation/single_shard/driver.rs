@@ -643,7 +643,7 @@ impl Simulation {
         let group = self
             .model
             .find_by_id(queue_id)
-            .map(|queue| self.model.queues[queue].groups[popped.group as usize].clone());
+            .map(|queue| self.model.queues[queue].groups[popped.group.index()].clone());
         let Some(group) = group else {
             return Vec::new();
         };

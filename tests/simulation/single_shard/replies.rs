@@ -160,7 +160,7 @@ impl Model {
             "reply for the wrong queue: {popped:?}"
         );
         ensure!(
-            popped.auto_ack == consumer.auto_ack && popped.group as usize == consumer.group,
+            popped.auto_ack == consumer.auto_ack && popped.group.index() == consumer.group,
             "reply for the wrong pop: {popped:?}"
         );
         ensure!(

@@ -107,10 +107,10 @@ impl Model {
             return;
         };
         if popped.auto_ack {
-            self.requeue_auto_acked(at, popped.group as usize, message, index);
+            self.requeue_auto_acked(at, popped.group.index(), message, index);
         } else {
             self.coverage.lease_requeued += 1;
-            requeue_leased(ring, popped.group as usize, message, index);
+            requeue_leased(ring, popped.group.index(), message, index);
             let queue = &mut self.queues[at];
             self.totals.dropped.ttl += queue.settle_ttl();
         }

@@ -1,6 +1,6 @@
 //! The arguments and results of operations on a ring (partition).
 
-use crate::types::{DropCounts, EffectiveOptions};
+use crate::types::{DropCounts, EffectiveOptions, GroupId};
 use queen_types::{MonoTime, PeerSlot};
 
 /// The subset of the queue options that ring operations need.
@@ -30,7 +30,7 @@ impl RingOptions {
 /// The parameters of a pop that `Ring::take` needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TakeParams {
-    pub(crate) group: u32,
+    pub(crate) group: GroupId,
     pub(crate) auto_ack: bool,
     /// Maximum number of messages in the reply, across all rings.
     pub(crate) batch: usize,
@@ -78,5 +78,5 @@ pub(crate) struct Changes {
     /// Sequence numbers of the messages that started to linger.
     pub(crate) lingered: Vec<u64>,
     /// Groups for which messages became available again.
-    pub(crate) redelivered: Vec<u32>,
+    pub(crate) redelivered: Vec<GroupId>,
 }

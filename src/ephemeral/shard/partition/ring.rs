@@ -17,7 +17,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 use super::dropped::Dropped;
 use super::garbage::Garbage;
@@ -25,7 +24,9 @@ use super::group::Group;
 use super::leases::Lease;
 use super::operation::{Changes, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, SlotState, Slots};
-use crate::types::{AckOutcome, AckStatus, Delivered};
+use crate::shard::keys::QueueId;
+use crate::shard::per_group::PerGroup;
+use crate::types::{AckOutcome, AckStatus, Delivered, GroupId};
 use queen_types::MonoTime;
 
 /// Removing a message updates every group. It costs one extra step per this many groups.
@@ -45,8 +46,7 @@ struct Expiring {
 #[derive(Debug)]
 pub(crate) struct Ring {
     pub(crate) partition: Arc<str>,
-    /// Key into `Shard::queues`.
-    pub(crate) queue: u32,
+    pub(crate) queue: QueueId,
     /// Distinguishes rings that reuse a slab key.
     pub(crate) serial: u32,
     /// The last `LocalQueue::version` that was applied.
@@ -54,7 +54,7 @@ pub(crate) struct Ring {
     /// The overhead charged for the ring, excluding leases.
     pub(crate) charged_bytes: i64,
     pub(crate) slots: Slots,
-    pub(crate) groups: SmallVec<[Group; 1]>,
+    pub(crate) groups: PerGroup<Group>,
     /// Number of groups, excluding the placeholders of deleted ones.
     members: u16,
     /// Messages whose `consumed_by` or [`Expiring::leases`] may include deleted groups.
@@ -90,7 +90,7 @@ pub(crate) struct RingCheckpoint {
 }
 
 impl Ring {
-    pub(crate) fn new(partition: Arc<str>, queue: u32, serial: u32, base: u64) -> Ring {
+    pub(crate) fn new(partition: Arc<str>, queue: QueueId, serial: u32, base: u64) -> Ring {
         Ring {
             partition,
             queue,
@@ -98,7 +98,7 @@ impl Ring {
             slots: Slots::new(base),
             version: 0,
             charged_bytes: 0,
-            groups: SmallVec::new(),
+            groups: PerGroup::new(),
             members: 0,
             recount: 0..0,
             live_redeliveries_from: 0,
@@ -118,7 +118,7 @@ impl Ring {
     /// Restores a hibernated ring. The caller recreates its groups with `sync_groups`.
     pub(crate) fn from_checkpoint(
         partition: Arc<str>,
-        queue: u32,
+        queue: QueueId,
         serial: u32,
         checkpoint: RingCheckpoint,
     ) -> Ring {
@@ -144,8 +144,8 @@ impl Ring {
         })
     }
 
-    fn group(&mut self, group: u32) -> &mut Group {
-        &mut self.groups[group as usize]
+    fn group(&mut self, group: GroupId) -> &mut Group {
+        &mut self.groups[group]
     }
 
     /// The cost of expiring or evicting one message.
@@ -166,8 +166,8 @@ impl Ring {
 
     /// Whether `group` may have messages to take. Expired messages can cause a false positive.
     #[inline]
-    pub(crate) fn has_available(&self, group: u32) -> bool {
-        let group = &self.groups[group as usize];
+    pub(crate) fn has_available(&self, group: GroupId) -> bool {
+        let group = &self.groups[group];
         // `unread` omits lingering messages, which only a scan finds.
         group.unread > 0
             || !group.redeliveries.is_empty()
@@ -175,8 +175,8 @@ impl Ring {
     }
 
     /// Counts the messages available to `group`, up to `limit`.
-    pub(crate) fn available(&self, group: u32, limit: usize) -> usize {
-        let group = &self.groups[group as usize];
+    pub(crate) fn available(&self, group: GroupId, limit: usize) -> usize {
+        let group = &self.groups[group];
         // A lingering message may have been freed while awaiting redelivery.
         let pending = group.redeliveries.keys();
         let stored = pending.filter(|&&sequence| self.slots.get(sequence).is_some());
@@ -219,8 +219,8 @@ impl Ring {
         changes: &mut Changes,
     ) -> bool {
         let mut next = MonoTime::NEVER;
-        for index in 0..self.groups.len() as u32 {
-            while let Some((deadline, sequence)) = self.group(index).next_lease_end() {
+        for id in self.groups.ids() {
+            while let Some((deadline, sequence)) = self.group(id).next_lease_end() {
                 if deadline > now {
                     next = next.min(deadline);
                     break;
@@ -229,7 +229,7 @@ impl Ring {
                     return false;
                 }
                 *steps = steps.saturating_sub(self.removal_steps());
-                self.end_lease(now, ring_options, index, sequence, changes);
+                self.end_lease(now, ring_options, id, sequence, changes);
             }
         }
         self.next_lease_end = next;
@@ -241,7 +241,7 @@ impl Ring {
         &mut self,
         now: MonoTime,
         ring_options: RingOptions,
-        group: u32,
+        group: GroupId,
         sequence: u64,
         changes: &mut Changes,
     ) -> AckOutcome {
@@ -277,7 +277,7 @@ impl Ring {
 
     fn schedule_redelivery(
         &mut self,
-        group: u32,
+        group: GroupId,
         sequence: u64,
         attempts: u32,
         changes: &mut Changes,
@@ -294,7 +294,7 @@ impl Ring {
 
     fn end_expiring_lease(
         &mut self,
-        group: u32,
+        group: GroupId,
         sequence: u64,
         missed: bool,
         changes: &mut Changes,
@@ -303,7 +303,7 @@ impl Ring {
         expiring.leases -= 1;
         if missed && !expiring.lingered {
             expiring.missed = true;
-            self.groups[group as usize].skipped += 1;
+            self.groups[group].skipped += 1;
         }
         if expiring.leases == 0 {
             self.finish_expiring(sequence, changes);
@@ -323,7 +323,7 @@ impl Ring {
         let slot = self.slots.get(sequence).expect("message is stored");
         let lingered = slot.state == SlotState::Lingering;
         let (mut leases, mut missed) = (0, self.members == 0 && !lingered);
-        for group in &mut self.groups {
+        for group in self.groups.iter_mut() {
             if group.lease(sequence).is_some() {
                 leases += 1;
             } else if lingered {
@@ -457,7 +457,7 @@ impl Ring {
         &mut self,
         now: MonoTime,
         ring_options: RingOptions,
-        group: u32,
+        group: GroupId,
         sequence: u64,
         status: AckStatus,
         changes: &mut Changes,
@@ -485,7 +485,7 @@ impl Ring {
     /// lease has already ended.
     pub(crate) fn requeue_leased(
         &mut self,
-        group: u32,
+        group: GroupId,
         message: &Delivered,
         changes: &mut Changes,
     ) {
@@ -505,7 +505,7 @@ impl Ring {
     /// it did.
     pub(crate) fn requeue_live(
         &mut self,
-        group: u32,
+        group: GroupId,
         message: &Delivered,
         changes: &mut Changes,
     ) -> bool {
@@ -520,7 +520,7 @@ impl Ring {
     /// Returns `true` and counts a skip if an undelivered `autoAck` message has since been evicted
     /// or expired. It stays dropped regardless of the current limits, and the drop is counted only
     /// once.
-    pub(crate) fn skip_if_dropped(&mut self, group: u32, sequence: u64) -> bool {
+    pub(crate) fn skip_if_dropped(&mut self, group: GroupId, sequence: u64) -> bool {
         if let Some(expiring) = self.expiring.get_mut(&sequence) {
             expiring.missed = true;
         } else if !self.dropped.contains(sequence) {
@@ -532,21 +532,21 @@ impl Ring {
 
     /// Whether to ignore a requeue, because the ring was reset or the group has the message
     /// outstanding.
-    pub(crate) fn is_stale_requeue(&self, group: u32, sequence: u64) -> bool {
-        sequence < self.reset_below || self.groups[group as usize].needs(sequence)
+    pub(crate) fn is_stale_requeue(&self, group: GroupId, sequence: u64) -> bool {
+        sequence < self.reset_below || self.groups[group].needs(sequence)
     }
 
     /// Reinserts an undelivered `autoAck` message. The caller must have reserved capacity for it.
-    pub(crate) fn revive(&mut self, group: u32, message: Delivered, changes: &mut Changes) {
+    pub(crate) fn revive(&mut self, group: GroupId, message: Delivered, changes: &mut Changes) {
         let sequence = message.sequence;
         let mut consumed_by = 0;
-        for (index, other) in self.groups.iter_mut().enumerate() {
-            if index as u32 == group || !other.needs(sequence) {
-                consumed_by += u16::from(index as u32 != group && !other.is_vacant());
+        for (id, other) in self.groups.entries_mut() {
+            if id == group || !other.needs(sequence) {
+                consumed_by += u16::from(id != group && !other.is_vacant());
             } else if other.cursor <= sequence {
                 other.unread += 1;
                 // This group may have registered and parked while the message was absent.
-                changes.redelivered.push(index as u32);
+                changes.redelivered.push(id);
             }
         }
         self.slots.revive(sequence, message.payload, message.pushed, consumed_by);
@@ -556,7 +556,7 @@ impl Ring {
 
     /// Records an undelivered message that could not be reinserted. The drop is recorded even with
     /// a single group, because a late group may take the lingering copy and requeue it too.
-    pub(crate) fn record_lost(&mut self, group: u32, sequence: u64) {
+    pub(crate) fn record_lost(&mut self, group: GroupId, sequence: u64) {
         self.group(group).skipped += 1;
         self.dropped.record(sequence);
     }
@@ -565,7 +565,7 @@ impl Ring {
     /// cancelled, and groups that had not read it count it as skipped.
     pub(crate) fn evict_oldest(&mut self, changes: &mut Changes) -> Option<u64> {
         let sequence = self.slots.oldest_live()?;
-        for group in &mut self.groups {
+        for group in self.groups.iter_mut() {
             if group.remove_lease(sequence).is_some()
                 || group.redeliveries.remove(&sequence).is_some()
             {
@@ -598,7 +598,7 @@ impl Ring {
         self.reset_below = tail;
         garbage.add(self.expiring.len(), std::mem::take(&mut self.expiring).into_iter());
         self.next_lease_end = MonoTime::NEVER;
-        for group in &mut self.groups {
+        for group in self.groups.iter_mut() {
             group.reset(tail, garbage);
         }
     }
@@ -633,8 +633,8 @@ impl Ring {
     }
 
     /// A group's backlog: live messages that are unread or awaiting redelivery.
-    pub(crate) fn pending(&self, group: u32) -> u64 {
-        let group = &self.groups[group as usize];
+    pub(crate) fn pending(&self, group: GroupId) -> u64 {
+        let group = &self.groups[group];
         let uncertain = group.redeliveries.range(..self.live_redeliveries_from);
         let retired = uncertain.filter(|&(&sequence, _)| !self.slots.is_live(sequence));
         group.unread + (group.redeliveries.len() - retired.count()) as u64
@@ -643,7 +643,7 @@ impl Ring {
     /// Verifies the counters against a full scan. Used by tests.
     pub(crate) fn check(&self) {
         self.slots.check();
-        for (index, group) in self.groups.iter().enumerate() {
+        for (id, group) in self.groups.entries() {
             let mut unread = 0;
             let mut from = group.cursor;
             while let Some(sequence) = self.slots.next_stored(from) {
@@ -651,7 +651,7 @@ impl Ring {
                 unread += u64::from(slot.state != SlotState::Lingering);
                 from = sequence + 1;
             }
-            assert_eq!(group.unread, unread, "unread of group {index}");
+            assert_eq!(group.unread, unread, "unread of {id:?}");
             for &sequence in group.redeliveries.keys() {
                 assert!(group.lease(sequence).is_none() && sequence < group.cursor);
                 assert!(sequence < self.live_redeliveries_from || self.slots.is_live(sequence));

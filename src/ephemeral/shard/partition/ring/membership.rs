@@ -6,6 +6,7 @@
 
 use super::{Changes, Garbage, Ring, RingOptions};
 use crate::shard::partition::group::Group;
+use crate::types::GroupId;
 use queen_types::lower_limit;
 
 /// Checking this many groups costs one step, the unit of work that equals freeing one message.
@@ -16,23 +17,23 @@ impl Ring {
     /// the queue whether it has been deleted.
     pub(crate) fn sync_groups(&mut self, deleted: impl ExactSizeIterator<Item = bool>) {
         self.groups.reserve(deleted.len() - self.groups.len());
-        for (index, is_deleted) in (0..).zip(deleted).skip(self.groups.len()) {
-            self.groups.push(Group::vacant());
+        for is_deleted in deleted.skip(self.groups.len()) {
+            let group = self.groups.push(Group::vacant());
             if !is_deleted {
-                self.add_group(index);
+                self.add_group(group);
             }
         }
     }
 
-    /// Starts a group at a vacant index, from the oldest stored message.
-    pub(crate) fn add_group(&mut self, group: u32) {
+    /// Starts a group in a vacant entry, from the oldest stored message.
+    pub(crate) fn add_group(&mut self, group: GroupId) {
         let cursor = self.slots.oldest_stored().unwrap_or(self.slots.tail());
         *self.group(group) = Group::new(cursor, self.slots.live());
         self.members += 1;
     }
 
     /// Discards a group's cursor and leases. It must have no waiters.
-    pub(crate) fn remove_group(&mut self, group: u32, garbage: &mut Garbage) {
+    pub(crate) fn remove_group(&mut self, group: GroupId, garbage: &mut Garbage) {
         let mut removed = std::mem::replace(self.group(group), Group::vacant());
         assert!(!removed.is_vacant() && removed.waiters.is_empty());
         self.members -= 1;

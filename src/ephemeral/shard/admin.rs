@@ -7,10 +7,11 @@
 use std::sync::Arc;
 
 use super::depth::DepthScan;
+use super::event::Event;
 use super::keys::{QueueId, WaiterId};
 use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter};
-use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
+use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::SharedQueue;
 use crate::types::{Configure, Depth, ListQueues, QueuePage, QueueRow, Reply, ShardOp, Tier};
 use queen_types::limits;
@@ -20,11 +21,10 @@ impl Shard {
     /// Declares a queue or replaces its options, keeping its messages.
     pub(super) fn configure(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         request_id: RequestId,
         tenant: TenantId,
         configure: &Configure<'_>,
-        effects: &mut Vec<Effect>,
     ) -> Result<Option<Reply>, RequestError> {
         let name = configure.queue.as_str();
         // A persisted declaration must be applied even if the tenant is now over its queue quota.
@@ -32,27 +32,22 @@ impl Shard {
             configure.stored.then(|| self.registry.reserve_stored_queue(tenant, name));
         let _reservation = reservation.transpose()?;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            let queue = self.find_or_create_queue(now, tenant, name, effects)?;
+            let queue = self.find_or_create_queue(event, tenant, name)?;
             let shared = Arc::clone(&self.queues[queue].shared);
             let declared = self.registry.declare(&shared, &configure.options);
             let Some(effective) = declared else {
                 continue;
             };
-            shared.renew(now);
-            self.reload_options(now, queue, effects);
+            shared.renew(event.now);
+            self.reload_options(event, queue);
             let reply = Reply::Configured { effective, durable: configure.stored };
-            return Ok(self.scatter(request_id, &shared, &ShardOp::Configure, reply, effects));
+            return Ok(self.scatter(event, request_id, &shared, &ShardOp::Configure, reply));
         }
         Err(Shard::REMOVED_REPEATEDLY)
     }
 
     /// Applies the registry's current options to the local rings, deadlines and open windows.
-    pub(super) fn reload_options(
-        &mut self,
-        now: MonoTime,
-        queue: QueueId,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn reload_options(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let local = &self.queues[queue];
         let before = local.options;
         let (version, after) = options_of(&local.shared);
@@ -60,11 +55,12 @@ impl Shard {
             && after.ttl_ms != before.ttl_ms
         {
             // Expire under the old TTL first, so that a longer TTL cannot revive messages.
-            let next_step_us = now.ttl_deadline(DEADLINE_STEP_MS).as_us();
-            let cutoff = MonoTime::from_us(next_step_us.saturating_sub(ttl_ms * 1_000)).min(now);
+            let next_step_us = event.now.ttl_deadline(DEADLINE_STEP_MS).as_us();
+            let cutoff =
+                MonoTime::from_us(next_step_us.saturating_sub(ttl_ms * 1_000)).min(event.now);
             let mut steps = limits::EXPIRE_STEP_MAX;
             for ring in self.rings_to_update_now(queue) {
-                if !self.refresh_ring_within(now, ring, &mut steps, effects) {
+                if !self.refresh_ring_within(event, ring, &mut steps) {
                     self.rings[ring].keep_expired(cutoff);
                 }
             }
@@ -81,40 +77,39 @@ impl Shard {
             local.by_age_version = local.version;
         }
         if after.ttl_ms != before.ttl_ms {
-            self.refresh_rings(now, queue, effects);
+            self.refresh_rings(event, queue);
         }
         for ring in self.rings_to_update_now(queue) {
             self.sync_ring(ring);
-            self.publish_ring_use(now, ring);
-            self.arm_ring(now, ring);
+            self.publish_ring_use(event.now, ring);
+            self.arm_ring(event.now, ring);
         }
-        self.update_unused_timer(now, queue);
+        self.update_unused_timer(event.now, queue);
         self.publish_oldest(queue);
         // Always republish: pops may have parked under intermediate options that this shard never
         // saw.
         self.republish_ready_bits(queue);
         if after.window_buffer != before.window_buffer {
-            self.reopen_windows(now, queue, effects);
+            self.reopen_windows(event, queue);
         }
     }
 
     /// Drops all messages, leases and redeliveries, and moves every cursor to the tail.
     pub(super) fn reset(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         request_id: RequestId,
         tenant: TenantId,
         name: &str,
-        effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
-        let Some(queue) = self.find_queue(now, tenant, name, effects) else {
+        let Some(queue) = self.find_queue(event, tenant, name) else {
             return Some(Reply::Reset { dropped: 0 });
         };
         let shared = Arc::clone(&self.queues[queue].shared);
-        shared.touch(now);
-        let dropped = self.reset_rings(now, queue);
+        shared.touch(event.now);
+        let dropped = self.reset_rings(event.now, queue);
         let reply = Reply::Reset { dropped };
-        self.scatter(request_id, &shared, &ShardOp::Reset, reply, effects)
+        self.scatter(event, request_id, &shared, &ShardOp::Reset, reply)
     }
 
     /// Resets the queue's local rings and returns the number of messages dropped, or 0 if a sweep
@@ -138,39 +133,33 @@ impl Shard {
     /// Deletes a queue. Its parked pops move to a new implicit queue with the same name.
     pub(super) fn delete(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         request_id: RequestId,
         tenant: TenantId,
         name: &str,
-        effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
         let not_found = Reply::Deleted { deleted: false, declared: false };
-        let Some(queue) = self.find_queue(now, tenant, name, effects) else {
+        let Some(queue) = self.find_queue(event, tenant, name) else {
             return Some(not_found);
         };
         let shared = Arc::clone(&self.queues[queue].shared);
         let declared = shared.configuration().tier == Tier::Declared;
         let deleted = self.registry.delete(&shared);
-        self.discard_dead_queue(now, queue, effects);
+        self.discard_dead_queue(event, queue);
         if !deleted {
             // Another thread collected the queue, or replaced it because it moved.
-            return self.delete(now, request_id, tenant, name, effects);
+            return self.delete(event, request_id, tenant, name);
         }
         let reply = Reply::Deleted { deleted: true, declared };
-        self.scatter(request_id, &shared, &ShardOp::Delete, reply, effects)
+        self.scatter(event, request_id, &shared, &ShardOp::Delete, reply)
     }
 
     /// Does a bounded amount of expiry on a queue's rings, and schedules the rest.
-    pub(super) fn refresh_rings(
-        &mut self,
-        now: MonoTime,
-        queue: QueueId,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn refresh_rings(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let mut steps = limits::EXPIRE_STEP_MAX;
         for ring in self.rings_to_update_now(queue) {
-            self.refresh_ring_within(now, ring, &mut steps, effects);
-            self.arm_ring(now, ring);
+            self.refresh_ring_within(event, ring, &mut steps);
+            self.arm_ring(event.now, ring);
         }
     }
 
@@ -191,18 +180,18 @@ impl Shard {
     }
 
     /// Restarts the window buffer of every parked pop after that option has changed.
-    fn reopen_windows(&mut self, now: MonoTime, queue: QueueId, effects: &mut Vec<Effect>) {
+    fn reopen_windows(&mut self, event: &mut Event<'_>, queue: QueueId) {
         for waiter_id in self.waiters_of(queue) {
             self.reset_window(waiter_id);
         }
         for ring in self.rings_to_update_now(queue) {
             for group in self.rings[ring].groups.ids() {
-                self.serve(now, ring, group, effects);
+                self.serve(event, ring, group);
             }
         }
         // Messages on other shards may satisfy the new window.
         for group in self.queues[queue].groups.ids() {
-            self.serve_all_rings(now, queue, group, effects);
+            self.serve_all_rings(event, queue, group);
         }
     }
 
@@ -223,51 +212,48 @@ impl Shard {
     /// deadline. If the queue has moved to another broker, the pop returns empty.
     pub(super) fn repark(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         tenant: TenantId,
         name: &str,
         parked: DetachedWaiter,
-        effects: &mut Vec<Effect>,
     ) {
         let DetachedWaiter { waiter_id, waiter, group, partition } = parked;
         if !self.registry.owns(tenant, name) {
             let reply = Reply::Popped(self.no_messages(tenant, name));
-            return effects.push(Effect::Reply { request_id: waiter.request_id, reply });
+            return event.reply(waiter.request_id, reply);
         }
         let mut failure = Shard::REMOVED_REPEATEDLY;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            let selector =
-                match self.resolve(now, tenant, name, &group, partition.as_deref(), effects) {
-                    Ok(selector) => selector,
-                    Err(err) => {
-                        failure = err;
-                        break;
-                    }
-                };
+            let selector = match self.resolve(event, tenant, name, &group, partition.as_deref()) {
+                Ok(selector) => selector,
+                Err(err) => {
+                    failure = err;
+                    break;
+                }
+            };
             let waiter = Waiter { selector, window_closes: None, ..waiter };
-            if self.park(now, waiter_id, waiter) {
-                self.serve_reparked(now, selector, waiter_id, effects);
+            if self.park(event.now, waiter_id, waiter) {
+                self.serve_reparked(event, selector, waiter_id);
                 return;
             }
         }
         let reply = Reply::Rejected(failure);
-        effects.push(Effect::Reply { request_id: waiter.request_id, reply });
+        event.reply(waiter.request_id, reply);
     }
 
     /// Serves a pop that was just re-parked: other cores may already have pushed to the new queue.
     fn serve_reparked(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         selector: RingSelector,
         waiter_id: WaiterId,
-        effects: &mut Vec<Effect>,
     ) {
         let windowed = self.queues[selector.queue].has_window();
         let ready_mask = self.ready_remote_shards(selector);
         if !windowed && ready_mask != 0 {
-            self.forward_waiter(now, waiter_id, ready_mask, None, effects);
+            self.forward_waiter(event, waiter_id, ready_mask, None);
         } else {
-            self.serve_parked(now, selector, effects);
+            self.serve_parked(event, selector);
         }
     }
 
@@ -296,36 +282,34 @@ impl Shard {
     /// Reports a queue's backlog. Does not count as activity for idle collection.
     pub(super) fn depth(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         request_id: RequestId,
         tenant: TenantId,
         name: &str,
         group_filter: Option<&str>,
-        effects: &mut Vec<Effect>,
     ) -> Result<Option<Reply>, RequestError> {
-        let Some(queue) = self.find_queue(now, tenant, name, effects) else {
+        let Some(queue) = self.find_queue(event, tenant, name) else {
             return Err(RequestError::QueueNotFound { queue: name.into() });
         };
         let charge = self.reserve_depth(request_id.peer(), queue)?;
-        let depth = Depth { charge, ..self.local_depth(now, queue, group_filter, effects) };
+        let depth = Depth { charge, ..self.local_depth(event, queue, group_filter) };
         let shared = Arc::clone(&self.queues[queue].shared);
         let op = ShardOp::Depth { group: group_filter.map(Arc::from) };
         let reply = Reply::Depth(Box::new(depth));
-        Ok(self.scatter(request_id, &shared, &op, reply, effects))
+        Ok(self.scatter(event, request_id, &shared, &op, reply))
     }
 
     /// Returns the backlog of the local partitions together with the queue-wide counters. It is
     /// empty if a sweep will measure it.
     pub(super) fn local_depth(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: QueueId,
         group_filter: Option<&str>,
-        effects: &mut Vec<Effect>,
     ) -> Depth {
         let (mut scan, mut steps) = (DepthScan::new(group_filter), limits::EXPIRE_STEP_MAX);
         for ring in self.rings_to_update_now(queue) {
-            self.refresh_ring_within(now, ring, &mut steps, effects);
+            self.refresh_ring_within(event, ring, &mut steps);
         }
         if !self.queues[queue].is_sweeping {
             for ring in self.queues[queue].partitions.rings() {

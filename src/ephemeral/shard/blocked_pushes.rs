@@ -11,11 +11,12 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
+use super::Shard;
 use super::capacity::CapacityRequest;
 use super::deadlines::DeadlineKind;
+use super::event::Event;
 use super::expiry::SLICE_INTERVAL_MS;
 use super::name_index::{NameRef, QueueName};
-use super::{Effect, Shard};
 use crate::types::{Push, Reply};
 use queen_types::limits;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
@@ -151,19 +152,14 @@ impl Shard {
 
     /// Retries a queue's blocked pushes in order until one blocks again. Returns `false` if the
     /// step limit was reached and the rest were rescheduled.
-    pub(super) fn retry_blocked(
-        &mut self,
-        now: MonoTime,
-        token: u64,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
+    pub(super) fn retry_blocked(&mut self, event: &mut Event<'_>, token: u64) -> bool {
         let Some(mut blocked) = self.blocked.queues.remove(&token) else {
             return true;
         };
         let name = NameRef(blocked.tenant, &blocked.name);
         self.blocked.by_name.remove(&name);
         if blocked.is_postponed {
-            blocked.extended_until = now.after_ms(TIMEOUT_MS);
+            blocked.extended_until = event.now.after_ms(TIMEOUT_MS);
         }
         for _ in 0..limits::BLOCKED_STEP_MAX {
             let Some(mut first) = blocked.pushes.pop_front() else {
@@ -171,11 +167,11 @@ impl Shard {
             };
             let queue_length = first.needed.queue_length;
             let deadline = first.deadline.max(blocked.extended_until);
-            let result = if first.attempts >= ATTEMPTS_MAX || deadline <= now {
+            let result = if first.attempts >= ATTEMPTS_MAX || deadline <= event.now {
                 Err(EVICTION_TIMEOUT)
             } else {
                 let needed = &mut first.needed;
-                self.try_push(now, blocked.tenant, &mut first.push, needed, effects)
+                self.try_push(event, blocked.tenant, &mut first.push, needed)
             };
             let reply = match result {
                 Ok(Some(pushed)) => Reply::Pushed(pushed),
@@ -187,19 +183,20 @@ impl Shard {
                     let (needed, is_retry) = (first.needed, queue_length < u64::MAX);
                     first.attempts += u32::from(!needed.is_postponed);
                     if is_retry && needed.queue_length < queue_length {
-                        (blocked.extended_until, first.attempts) = (now.after_ms(TIMEOUT_MS), 0);
+                        (blocked.extended_until, first.attempts) =
+                            (event.now.after_ms(TIMEOUT_MS), 0);
                     }
                     blocked.is_postponed = needed.is_postponed;
                     blocked.pushes.push_front(first);
-                    self.schedule_retry(retry_time(now, &needed), token, blocked);
+                    self.schedule_retry(retry_time(event.now, &needed), token, blocked);
                     return true;
                 }
             };
-            effects.push(Effect::Reply { request_id: first.request_id, reply });
+            event.reply(first.request_id, reply);
         }
         let finished = blocked.pushes.is_empty();
         if !finished {
-            self.schedule_retry(now, token, blocked);
+            self.schedule_retry(event.now, token, blocked);
         }
         finished
     }

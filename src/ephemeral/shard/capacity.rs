@@ -7,8 +7,9 @@
 //! its oldest message. If the oldest is on another shard, the push sends that shard an eviction
 //! request and blocks (see `blocked_pushes`).
 
+use super::Shard;
+use super::event::Event;
 use super::keys::{QueueId, RingId};
-use super::{Effect, Shard};
 use crate::registry::QueueRemoved;
 use crate::types::{EffectiveOptions, EvictRequest, Policy, Push, ShardMessage};
 use queen_types::limits::EXPIRE_STEP_MAX;
@@ -114,15 +115,14 @@ impl Shard {
     /// after both budgets are reserved, so a push that they reject evicts nothing.
     pub(super) fn reserve(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: QueueId,
         needed: &mut CapacityRequest,
-        effects: &mut Vec<Effect>,
     ) -> Result<ReserveOutcome, RequestError> {
-        let used = self.push_steps.at(now).extra_removals;
+        let used = self.push_steps.at(event.now).extra_removals;
         let extra = EXTRA_REMOVAL_STEPS - used;
         needed.steps = needed.messages as usize + extra;
-        let outcome = self.reserve_within_steps(now, queue, needed, effects);
+        let outcome = self.reserve_within_steps(event, queue, needed);
         self.push_steps.extra_removals += extra.saturating_sub(needed.steps);
         needed.is_postponed = needed.steps == 0 && used > 0;
         outcome
@@ -130,14 +130,13 @@ impl Shard {
 
     fn reserve_within_steps(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: QueueId,
         needed: &mut CapacityRequest,
-        effects: &mut Vec<Effect>,
     ) -> Result<ReserveOutcome, RequestError> {
         let options = *self.options(queue);
         if !needed.budgets_reserved && self.check_budgets(queue, needed.bytes).is_err() {
-            if self.reclaim_expired(now, queue, needed, effects) {
+            if self.reclaim_expired(event, queue, needed) {
                 return Ok(ReserveOutcome::Blocked);
             }
             self.reject_early(queue, needed, &options)?;
@@ -146,7 +145,7 @@ impl Shard {
             return Ok(ReserveOutcome::QueueRemoved);
         };
         if !queue_reserved {
-            if self.reclaim_expired(now, queue, needed, effects) {
+            if self.reclaim_expired(event, queue, needed) {
                 return Ok(ReserveOutcome::Blocked);
             }
             let Ok(reserved) = self.reserve_in_queue(queue, needed) else {
@@ -170,34 +169,27 @@ impl Shard {
         if queue_reserved {
             return Ok(ReserveOutcome::Reserved);
         }
-        Ok(self.evict_until_fits(now, queue, needed, effects))
+        Ok(self.evict_until_fits(event, queue, needed))
     }
 
     /// Removes expired messages, which must not cause a rejection or an eviction. Returns `true` if
     /// the push has to wait for another shard to do the same, or for more steps.
     fn reclaim_expired(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: QueueId,
         needed: &mut CapacityRequest,
-        effects: &mut Vec<Effect>,
     ) -> bool {
-        let fits = self.expire_until_fits(
-            now,
-            queue,
-            needed.messages,
-            needed.bytes,
-            &mut needed.steps,
-            effects,
-        );
+        let fits =
+            self.expire_until_fits(event, queue, needed.messages, needed.bytes, &mut needed.steps);
         if !fits && needed.steps == 0 {
             return true;
         }
-        let remote = self.queues[queue].shared.expired_elsewhere(self.settings.shard, now);
+        let remote = self.queues[queue].shared.expired_elsewhere(self.settings.shard, event.now);
         let Some(shard) = remote.filter(|_| !fits) else {
             return false;
         };
-        self.request_eviction(queue, shard, needed, effects);
+        self.request_eviction(event, queue, shard, needed);
         true
     }
 
@@ -231,10 +223,9 @@ impl Shard {
     /// Evicts local messages until the push fits or the oldest message is on another shard.
     fn evict_until_fits(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: QueueId,
         needed: &mut CapacityRequest,
-        effects: &mut Vec<Effect>,
     ) -> ReserveOutcome {
         if !self.queues[queue].is_indexed_by_age() {
             // The sweep may yet find older messages, or free those that a reset has dropped.
@@ -248,10 +239,10 @@ impl Shard {
                     if local.is_none_or(|(oldest, _)| pushed_at < oldest) =>
                 {
                     self.publish_oldest(queue);
-                    self.request_eviction(queue, shard, needed, effects);
+                    self.request_eviction(event, queue, shard, needed);
                     return ReserveOutcome::Blocked;
                 }
-                (Some((_, ring)), _) => self.evict_oldest(now, ring, &mut needed.steps),
+                (Some((_, ring)), _) => self.evict_oldest(event.now, ring, &mut needed.steps),
                 (None, _) => {
                     // Concurrent pushes have reserved the capacity but not stored their messages
                     // yet.
@@ -288,10 +279,10 @@ impl Shard {
 
     fn request_eviction(
         &self,
+        event: &mut Event<'_>,
         queue: QueueId,
         shard: u16,
         needed: &CapacityRequest,
-        effects: &mut Vec<Effect>,
     ) {
         let message = ShardMessage::Evict(EvictRequest {
             queue: self.queues[queue].queue_ref(),
@@ -300,29 +291,21 @@ impl Shard {
             bytes: needed.bytes,
             may_evict: needed.budgets_reserved,
         });
-        effects.push(Effect::Send { shard, message });
+        event.send(shard, message);
     }
 
     /// Expires overdue messages, then evicts while the push does not fit and the oldest message is
     /// local.
     pub(super) fn on_evict_request(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         from: u16,
         request: &EvictRequest,
-        effects: &mut Vec<Effect>,
     ) {
-        if let Some(queue) = self.find_generation(now, &request.queue, effects) {
+        if let Some(queue) = self.find_generation(event, &request.queue) {
             let options = *self.options(queue);
             let mut steps = request.messages as usize + EXTRA_REMOVAL_STEPS;
-            self.expire_until_fits(
-                now,
-                queue,
-                request.messages,
-                request.bytes,
-                &mut steps,
-                effects,
-            );
+            self.expire_until_fits(event, queue, request.messages, request.bytes, &mut steps);
             while steps > 0
                 && request.may_evict
                 && options.policy == Policy::DropOldest
@@ -330,12 +313,12 @@ impl Shard {
                 && let Some((oldest, ring)) = self.queues[queue].oldest()
                 && self.oldest_elsewhere(queue).is_none_or(|(_, pushed_at)| oldest <= pushed_at)
             {
-                self.evict_oldest(now, ring, &mut steps);
+                self.evict_oldest(event.now, ring, &mut steps);
             }
             self.publish_oldest(queue);
         }
         let message = ShardMessage::EvictDone { token: request.token };
-        effects.push(Effect::Send { shard: from, message });
+        event.send(from, message);
     }
 
     fn fits_queue(&self, queue: QueueId, messages: u64, bytes: u64) -> bool {
@@ -393,23 +376,24 @@ impl Shard {
     /// that may have some.
     fn expire_until_fits(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: QueueId,
         messages: u64,
         bytes: u64,
         steps: &mut usize,
-        effects: &mut Vec<Effect>,
     ) -> bool {
         while !self.fits_queue(queue, messages, bytes) || self.check_budgets(queue, bytes).is_err()
         {
-            let Some((_, ring)) =
-                self.queues[queue].by_expiry.first().filter(|&(at, _)| at <= now && *steps > 0)
+            let Some((_, ring)) = self.queues[queue]
+                .by_expiry
+                .first()
+                .filter(|&(at, _)| at <= event.now && *steps > 0)
             else {
                 return false;
             };
-            let is_finished = self.refresh_ring_within(now, ring, steps, effects);
+            let is_finished = self.refresh_ring_within(event, ring, steps);
             *steps = if is_finished { steps.saturating_sub(1) } else { 0 };
-            self.arm_ring(now, ring);
+            self.arm_ring(event.now, ring);
         }
         true
     }

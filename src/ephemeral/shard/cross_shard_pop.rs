@@ -13,13 +13,14 @@
 //! A *window buffer* delays long polls until enough messages are available. For queues that have
 //! one, shards also publish message counts, so that the home shard can tell when that is the case.
 
+use super::event::Event;
 use super::keys::{QueueId, WaiterId};
 use super::partition::TakeParams;
 use super::waiters::{Requester, RingSelector};
 use super::{Effect, Shard};
 use crate::types::{CrossShardPop, Delivered, GroupId, Popped, QueueRef, Reply, ShardMessage};
 use queen_types::limits;
-use queen_types::{MonoTime, RESPONSE_BUDGET_FULL, cores_of};
+use queen_types::{RESPONSE_BUDGET_FULL, cores_of};
 
 /// Returns the first shard in the bitmask at or after `from`, wrapping around.
 fn next_shard_in(shards: u64, from: u16) -> Option<u16> {
@@ -70,12 +71,11 @@ impl Shard {
     /// forwarded.
     pub(super) fn start_cross_shard_pop(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         selector: RingSelector,
         take: TakeParams,
         ready_mask: u64,
         requester: Requester,
-        effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
         let this_shard = self.settings.shard;
         let mut shards = ready_mask;
@@ -88,29 +88,29 @@ impl Shard {
         group.next_shard = (first + 1) % self.settings.shards;
         let mut messages = Vec::new();
         if first == this_shard {
-            messages = self.take(now, selector, take, None);
+            messages = self.take(event, selector, take, None);
             shards &= !(1 << this_shard);
             if messages.len() >= take.batch {
                 return Some(Reply::Popped(self.popped(selector, take, messages)));
             }
         }
         let next = next_shard_in(shards, first).expect("another shard is ready");
-        if self.is_interrupted(selector) {
+        if self.is_interrupted(event, selector) {
             shards |= 1 << this_shard;
         }
         let popped = self.popped(selector, take, messages);
-        self.forward_pop(next, shards, popped, take.batch, requester, effects);
+        self.forward_pop(event, next, shards, popped, take.batch, requester);
         None
     }
 
     fn forward_pop(
         &self,
+        event: &mut Event<'_>,
         next: u16,
         owners: u64,
         popped: Popped,
         batch: usize,
         requester: Requester,
-        effects: &mut Vec<Effect>,
     ) {
         let message = ShardMessage::Pop(CrossShardPop {
             request_id: requester.request_id,
@@ -119,25 +119,24 @@ impl Shard {
             owners,
             waits: requester.waits,
         });
-        effects.push(Effect::Send { shard: next, message });
+        event.send(next, message);
     }
 
     /// Unparks a waiter and starts a cross-shard pop for it.
     pub(super) fn forward_waiter(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         waiter_id: WaiterId,
         ready_mask: u64,
         first: Option<u16>,
-        effects: &mut Vec<Effect>,
     ) {
-        let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+        let waiter = self.unpark(event.now, waiter_id).expect("waiter is parked");
         let (selector, take) = (waiter.selector, waiter.take_params());
         let requester = Requester { request_id: waiter.request_id, waits: waiter.waits, first };
         if let Some(reply) =
-            self.start_cross_shard_pop(now, selector, take, ready_mask, requester, effects)
+            self.start_cross_shard_pop(event, selector, take, ready_mask, requester)
         {
-            effects.push(Effect::Reply { request_id: waiter.request_id, reply });
+            event.reply(waiter.request_id, reply);
         }
     }
 
@@ -145,18 +144,15 @@ impl Shard {
     /// full.
     pub(super) fn reply_or_forward(
         &mut self,
+        event: &mut Event<'_>,
         selector: RingSelector,
         take: TakeParams,
         messages: Vec<Delivered>,
         owners: u64,
         requester: Requester,
-        effects: &mut Vec<Effect>,
     ) {
-        if messages.is_empty() && self.response_size.is_full {
-            return effects.push(Effect::Reply {
-                request_id: requester.request_id,
-                reply: Reply::Rejected(RESPONSE_BUDGET_FULL),
-            });
+        if messages.is_empty() && event.response_size.is_full {
+            return event.reply(requester.request_id, Reply::Rejected(RESPONSE_BUDGET_FULL));
         }
         if messages.len() < take.batch
             && let Some(next) = next_shard_in(owners, self.settings.shard)
@@ -164,40 +160,32 @@ impl Shard {
             let group = &self.queues[selector.queue].groups[selector.group];
             group.shared.clear_available(owners);
             let popped = self.popped(selector, take, messages);
-            self.forward_pop(next, owners, popped, take.batch, requester, effects);
+            self.forward_pop(event, next, owners, popped, take.batch, requester);
             return;
         }
-        effects.push(Effect::Reply {
-            request_id: requester.request_id,
-            reply: Reply::Popped(self.popped(selector, take, messages)),
-        });
+        event.reply(requester.request_id, Reply::Popped(self.popped(selector, take, messages)));
     }
 
     /// Adds local messages to a forwarded pop, then forwards it again or replies.
-    pub(super) fn on_cross_shard_pop(
-        &mut self,
-        now: MonoTime,
-        mut pop: CrossShardPop,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn on_cross_shard_pop(&mut self, event: &mut Event<'_>, mut pop: CrossShardPop) {
         pop.owners &= !(1 << self.settings.shard);
         let queue_ref = pop.popped.queue_ref();
         let (mut windowed, mut is_over_budget) = (false, false);
-        if let Some(queue) = self.find_group_of(now, &pop.popped, effects) {
-            self.queues[queue].shared.touch(now);
+        if let Some(queue) = self.find_group_of(event, &pop.popped) {
+            self.queues[queue].shared.touch(event.now);
             self.mark_window_dirty(queue);
-            self.begin_take(pop.request_id.peer(), &pop.popped.messages);
-            self.take_local(now, queue, &mut pop);
-            is_over_budget = self.response_size.is_full;
+            self.begin_take(event, pop.request_id.peer(), &pop.popped.messages);
+            self.take_local(event, queue, &mut pop);
+            is_over_budget = event.response_size.is_full;
             pop.popped.charge = self.charge_response(pop.request_id.peer(), &pop.popped.messages);
             windowed = self.queues[queue].has_window();
             let selector = RingSelector { queue, ring: None, group: pop.popped.group };
-            if self.is_interrupted(selector) && pop.popped.messages.is_empty() {
+            if self.is_interrupted(event, selector) && pop.popped.messages.is_empty() {
                 // The pop ran out of steps. Sending it back here through another shard lets this
                 // one handle other events first.
                 pop.owners |= 1 << self.settings.shard;
                 let shard = (self.settings.shard + 1) % self.settings.shards;
-                return effects.push(Effect::Send { shard, message: ShardMessage::Pop(pop) });
+                return event.send(shard, ShardMessage::Pop(pop));
             }
         } else {
             // The queue or group was removed, so the remaining ready bits are obsolete.
@@ -206,27 +194,27 @@ impl Shard {
         let full = is_over_budget || pop.popped.messages.len() >= pop.batch as usize;
         if !full && let Some(shard) = next_shard_in(pop.owners, self.settings.shard) {
             let message = ShardMessage::Pop(pop);
-            effects.push(Effect::Send { shard, message });
+            event.send(shard, message);
             return;
         }
         if windowed {
             // `reply_or_forward` zeroed the counts of the unvisited shards; have them republish.
-            self.send_refresh(&queue_ref, pop.owners, effects);
+            self.send_refresh(event, &queue_ref, pop.owners);
         }
         let missed = pop.popped.messages.is_empty() && pop.waits;
-        effects.push(Effect::Reply {
-            request_id: pop.request_id,
-            reply: if pop.popped.messages.is_empty() && is_over_budget {
+        event.reply(
+            pop.request_id,
+            if pop.popped.messages.is_empty() && is_over_budget {
                 Reply::Rejected(RESPONSE_BUDGET_FULL)
             } else if missed {
                 Reply::Missed
             } else {
                 Reply::Popped(pop.popped)
             },
-        });
+        );
     }
 
-    fn take_local(&mut self, now: MonoTime, queue: QueueId, pop: &mut CrossShardPop) {
+    fn take_local(&mut self, event: &mut Event<'_>, queue: QueueId, pop: &mut CrossShardPop) {
         let Popped { group, auto_ack, messages, .. } = &mut pop.popped;
         let take = TakeParams {
             group: *group,
@@ -236,7 +224,7 @@ impl Shard {
         };
         let before = messages.len();
         let youngest = Some(WaiterId::YOUNGEST);
-        self.take_round_robin(now, queue, take, youngest, messages);
+        self.take_round_robin(event, queue, take, youngest, messages);
         self.statistics.popped += (messages.len() - before) as u64;
         let local = &self.queues[queue];
         let more = !local.groups[*group].ready.is_empty();
@@ -246,21 +234,21 @@ impl Shard {
     }
 
     /// Sends [`ShardMessage::Refresh`] to every other shard in the bitmask.
-    pub(super) fn send_refresh(&self, queue: &QueueRef, shards: u64, effects: &mut Vec<Effect>) {
+    pub(super) fn send_refresh(&self, event: &mut Event<'_>, queue: &QueueRef, shards: u64) {
         for shard in cores_of(shards & !(1 << self.settings.shard)) {
             let message = ShardMessage::Refresh(queue.clone());
-            effects.push(Effect::Send { shard, message });
+            event.send(shard, message);
         }
     }
 
     /// Sends the scheduled `Ready` notifications for groups that still have messages.
-    pub(super) fn send_ready_notifications(&mut self, effects: &mut Vec<Effect>) {
+    pub(super) fn send_ready_notifications(&mut self, event: &mut Event<'_>) {
         for (queue, generation, group) in std::mem::take(&mut self.ready_notifications) {
             let Some(local) = self.queues.get(queue) else {
                 continue;
             };
             if local.shared.generation() == generation && self.prune_ready_list(queue, group) {
-                self.notify_home(queue, group, effects);
+                self.notify_home(queue, group, event.effects);
             }
         }
     }
@@ -301,19 +289,18 @@ impl Shard {
     /// Handles `Ready` on the home shard by forwarding the oldest waiter to the sender.
     pub(super) fn on_ready(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         from: u16,
         queue: QueueRef,
         group: GroupId,
-        effects: &mut Vec<Effect>,
     ) {
-        let Some(queue) = self.find_generation(now, &queue, effects) else {
+        let Some(queue) = self.find_generation(event, &queue) else {
             return;
         };
         // Re-enable notifications before reading the ready bits, so that none is missed.
         self.queues[queue].groups[group].shared.end_notification(from);
         if self.queues[queue].has_window() {
-            self.serve_all_rings(now, queue, group, effects);
+            self.serve_all_rings(event, queue, group);
             return;
         }
         let state = &self.queues[queue].groups[group];
@@ -321,7 +308,7 @@ impl Shard {
         if let Some(&oldest) = state.waiters.first()
             && ready_mask & (1 << from) != 0
         {
-            self.forward_waiter(now, oldest, ready_mask, Some(from), effects);
+            self.forward_waiter(event, oldest, ready_mask, Some(from));
         }
     }
 

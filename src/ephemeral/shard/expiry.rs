@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use super::deadlines::{DeadlineKind, Entry};
+use super::event::Event;
 use super::keys::{QueueId, RingId, RingRef};
 use super::{Effect, Shard};
 use crate::types::Tier;
@@ -22,74 +23,73 @@ impl Shard {
     /// Processes a bounded amount of due work. If more remains, [`Shard::next_deadline`] says when
     /// to continue.
     pub fn run_due(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
-        self.continue_rematch(now, effects);
-        self.continue_sweep(now, effects);
+        let event = &mut Event::new(now, effects);
+        self.continue_rematch(event);
+        self.continue_sweep(event);
         self.garbage.free(limits::EXPIRE_STEP_MAX);
         self.drop_stale_deadlines();
-        self.run_due_steps(now, effects);
-        self.finish_event(effects);
+        self.run_due_steps(event);
+        self.finish_event(event);
     }
 
     #[inline(always)]
-    pub(super) fn run_due_steps(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
-        if self.is_pause_pending || self.deadlines.first().is_some_and(|(at, _)| at <= now) {
-            self.run_deadlines(now, effects);
+    pub(super) fn run_due_steps(&mut self, event: &mut Event<'_>) {
+        if self.is_pause_pending || self.deadlines.first().is_some_and(|(at, _)| at <= event.now) {
+            self.run_deadlines(event);
         }
     }
 
     #[inline(never)]
-    fn run_deadlines(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
-        if self.is_pause_pending && now >= self.paused_until {
+    fn run_deadlines(&mut self, event: &mut Event<'_>) {
+        if self.is_pause_pending && event.now >= self.paused_until {
             self.is_pause_pending = false;
-            self.paused_until = now.after_ms(SLICE_INTERVAL_MS);
+            self.paused_until = event.now.after_ms(SLICE_INTERVAL_MS);
         }
-        if now < self.paused_until {
+        if event.now < self.paused_until {
             return;
         }
         let mut steps = limits::EXPIRE_STEP_MAX;
         for _ in 0..limits::DUE_STEP_MAX {
             // The first entry is never stale: `drop_stale_deadlines` runs after each event and
             // iteration.
-            let Some((_, kind)) = self.deadlines.pop_due(now) else {
+            let Some((_, kind)) = self.deadlines.pop_due(event.now) else {
                 return;
             };
             match kind {
                 DeadlineKind::Window(serial) => {
                     if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
-                        self.close_window(now, waiter_id, effects);
+                        self.close_window(event, waiter_id);
                     }
                 }
                 DeadlineKind::Waiter(serial) => {
                     if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
-                        self.time_out(now, waiter_id, effects);
+                        self.time_out(event, waiter_id);
                     }
                 }
                 DeadlineKind::BlockedPush(token) => {
-                    if !self.retry_blocked(now, token, effects) {
+                    if !self.retry_blocked(event, token) {
                         return;
                     }
                 }
-                DeadlineKind::Unused(generation) => {
-                    self.on_unused_deadline(now, generation, effects)
-                }
-                DeadlineKind::Queue(key, _) => self.on_queue_deadline(now, key, effects),
+                DeadlineKind::Unused(generation) => self.on_unused_deadline(event, generation),
+                DeadlineKind::Queue(key, _) => self.on_queue_deadline(event, key),
                 DeadlineKind::Hibernated(key, _) => {
-                    self.wake(now, key);
+                    self.wake(event.now, key);
                 }
                 DeadlineKind::Ring(RingRef { key, .. }) => {
                     self.rings[key].armed = None;
-                    if !self.on_ring_deadline(now, key, &mut steps, effects) {
-                        self.pause(now);
-                        self.set_ring_deadline(key, now.after_ms(SLICE_INTERVAL_MS));
+                    if !self.on_ring_deadline(event, key, &mut steps) {
+                        self.pause(event.now);
+                        self.set_ring_deadline(key, event.now.after_ms(SLICE_INTERVAL_MS));
                         return;
                     }
                 }
             }
             self.drop_stale_deadlines();
-            if self.pop_steps == 0 {
+            if event.pop_steps == 0 {
                 // The command that follows in this event must not be interrupted as well.
-                self.pop_steps = limits::EXPIRE_STEP_MAX;
-                return self.pause(now);
+                event.refill_pop_steps();
+                return self.pause(event.now);
             }
         }
     }
@@ -99,34 +99,28 @@ impl Shard {
     }
 
     /// Each expired message or lease consumes one of `steps`. Returns `false` if they ran out.
-    fn on_ring_deadline(
-        &mut self,
-        now: MonoTime,
-        key: RingId,
-        steps: &mut usize,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
+    fn on_ring_deadline(&mut self, event: &mut Event<'_>, key: RingId, steps: &mut usize) -> bool {
         let before = *steps;
-        let finished = self.refresh_ring_within(now, key, steps, effects);
+        let finished = self.refresh_ring_within(event, key, steps);
         self.expiry_steps += (before - *steps) as u64;
-        self.publish_ring_use(now, key);
+        self.publish_ring_use(event.now, key);
         if !finished {
             return false;
         }
         let ring = &self.rings[key];
         let (queue, idle_since) = (ring.queue, ring.touched);
-        if self.collection_at(idle_since) <= now && ring.is_idle() {
-            self.collect_ring(now, key);
+        if self.collection_at(idle_since) <= event.now && ring.is_idle() {
+            self.collect_ring(event.now, key);
             return true;
         }
-        if self.shrink_at(idle_since) <= now
+        if self.shrink_at(idle_since) <= event.now
             && self.rings[key].can_shrink()
             && !self.with_ring(key, |ring, _| ring.shrink(steps)).0
         {
             return false;
         }
-        if !self.hibernate(now, queue) {
-            self.arm_ring(now, key);
+        if !self.hibernate(event.now, queue) {
+            self.arm_ring(event.now, key);
         }
         true
     }
@@ -267,7 +261,7 @@ impl Shard {
     }
 
     /// Collects an idle implicit queue, or hibernates a queue that has no local ring.
-    fn on_queue_deadline(&mut self, now: MonoTime, key: QueueId, effects: &mut Vec<Effect>) {
+    fn on_queue_deadline(&mut self, event: &mut Event<'_>, key: QueueId) {
         let queue = &mut self.queues[key];
         queue.armed = None;
         if queue.shared.is_dead() {
@@ -277,25 +271,25 @@ impl Shard {
         // Declared queues are never collected.
         queue.collects &= queue.shared.configuration().tier != Tier::Declared;
         let (collects, touched) = (queue.collects, queue.shared.touched());
-        let is_due = collects && self.collection_at(touched) <= now;
-        if is_due && self.remove_queue(key, effects) {
+        let is_due = collects && self.collection_at(touched) <= event.now;
+        if is_due && self.remove_queue(event, key) {
             return;
         }
-        if self.queues[key].partitions.len() > 0 || !self.hibernate(now, key) {
-            self.arm_queue(if is_due { now } else { touched }, key);
+        if self.queues[key].partitions.len() > 0 || !self.hibernate(event.now, key) {
+            self.arm_queue(if is_due { event.now } else { touched }, key);
         }
     }
 
     /// Removes a queue from all shards if it has no messages and no waiters. Returns whether it
     /// did.
-    pub(super) fn remove_queue(&mut self, key: QueueId, effects: &mut Vec<Effect>) -> bool {
+    pub(super) fn remove_queue(&mut self, event: &mut Event<'_>, key: QueueId) -> bool {
         let local = &self.queues[key];
         let (shared, queue_ref) = (Arc::clone(&local.shared), local.queue_ref());
         if !self.registry.collect(&shared) {
             return false;
         }
         self.drop_queue(key);
-        self.send_refresh(&queue_ref, shared.shards(), effects);
+        self.send_refresh(event, &queue_ref, shared.shards());
         true
     }
 }

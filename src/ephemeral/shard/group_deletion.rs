@@ -3,63 +3,57 @@
 
 use std::sync::Arc;
 
+use super::Shard;
+use super::event::Event;
 use super::keys::QueueId;
 use super::queue::QueueGroup;
-use super::{Effect, Shard};
 use crate::types::{Popped, Reply, ShardOp};
-use queen_types::{MonoTime, RequestId, TenantId};
+use queen_types::{RequestId, TenantId};
 
 impl Shard {
     /// Deletes a group with its cursors and leases. Its parked pops return empty.
     pub(super) fn delete_group(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         request_id: RequestId,
         tenant: TenantId,
         queue: &str,
         group: &str,
-        effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
-        let Some(queue) = self.find_queue(now, tenant, queue, effects) else {
+        let Some(queue) = self.find_queue(event, tenant, queue) else {
             return Some(Reply::GroupDeleted { deleted: false });
         };
         let shared = Arc::clone(&self.queues[queue].shared);
         let deleted = shared.delete_groups(|known| {
             let matches = &**known.name() == group;
             if matches {
-                shared.renew(known.last_use(now));
+                shared.renew(known.last_use(event.now));
             }
             matches
         }) > 0;
-        self.sync_replaced_groups(now, queue, effects);
+        self.sync_replaced_groups(event, queue);
         self.scatter(
+            event,
             request_id,
             &shared,
             &ShardOp::Configure,
             Reply::GroupDeleted { deleted },
-            effects,
         )
     }
 
     /// Returns the queue of a pop, unless the queue or the group has been deleted since.
     pub(super) fn find_group_of(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         popped: &Popped,
-        effects: &mut Vec<Effect>,
     ) -> Option<QueueId> {
-        let queue = self.find_generation(now, &popped.queue_ref(), effects)?;
+        let queue = self.find_generation(event, &popped.queue_ref())?;
         let group = &self.queues[queue].groups[popped.group];
         (!group.is_deleted && group.shared.serial() == popped.group_serial).then_some(queue)
     }
 
     /// Applies group deletions and the reuse of their ids.
-    pub(super) fn sync_replaced_groups(
-        &mut self,
-        now: MonoTime,
-        queue: QueueId,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn sync_replaced_groups(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let local = &mut self.queues[queue];
         let replacements = local.shared.group_replacements();
         if std::mem::replace(&mut local.group_replacements, replacements) == replacements {
@@ -74,7 +68,7 @@ impl Shard {
             }
             for &waiter_id in &waiter_ids {
                 if self.waiters.get(waiter_id).is_some_and(|waiter| waiter.selector.group == id) {
-                    self.reply_empty(now, waiter_id, effects);
+                    self.reply_empty(event, waiter_id);
                 }
             }
             self.queues[queue].replace_group(id, new);
@@ -88,6 +82,6 @@ impl Shard {
             }
         }
         self.mark_window_dirty(queue);
-        self.refresh_rings(now, queue, effects);
+        self.refresh_rings(event, queue);
     }
 }

@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
+use super::Shard;
+use super::event::Event;
 use super::keys::RingId;
 use super::partition::TakeParams;
 use super::waiters::RingSelector;
-use super::{Effect, Shard};
 use crate::types::{AckStatus, Delivered, Popped, Reply, ShardMessage};
-use queen_types::MonoTime;
 use queen_types::limits;
 
 impl Shard {
@@ -21,10 +21,9 @@ impl Shard {
     /// returns the number that expired undelivered.
     pub(super) fn finish_arrival(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         ring: RingId,
         count: u64,
-        effects: &mut Vec<Effect>,
     ) -> u32 {
         let queue = self.rings[ring].queue;
         let home = self.queues[queue].home;
@@ -36,12 +35,12 @@ impl Shard {
             let take =
                 TakeParams { group, auto_ack: false, batch: limits::BATCH_ITEMS_MAX, peer: None };
             let mut messages = Vec::new();
-            self.begin_take(take.peer, &messages);
-            self.take_from_ring(now, ring, take, &mut messages);
+            self.begin_take(event, take.peer, &messages);
+            self.take_from_ring(event, ring, take, &mut messages);
             if !messages.is_empty() {
                 let selector = RingSelector { queue, ring: None, group };
                 let message = ShardMessage::Offer(self.popped(selector, take, messages));
-                effects.push(Effect::Send { shard: home, message });
+                event.send(home, message);
             }
         }
         self.arriving = None;
@@ -50,22 +49,16 @@ impl Shard {
     }
 
     /// Gives offered messages to the wildcard pops that were parked before they were pushed.
-    pub(super) fn on_offer(
-        &mut self,
-        now: MonoTime,
-        from: u16,
-        mut offer: Popped,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn on_offer(&mut self, event: &mut Event<'_>, from: u16, mut offer: Popped) {
         let mut consumed = Vec::new();
-        let queue = self.find_group_of(now, &offer, effects);
+        let queue = self.find_group_of(event, &offer);
         let mut messages = std::mem::take(&mut offer.messages).into_iter();
         while let Some(queue) = queue
             && let Some(newest) = messages.as_slice().last()
             && let Some(&oldest) = self.queues[queue].groups[offer.group].waiters.first()
             && oldest.since() <= newest.pushed
         {
-            let waiter = self.unpark(now, oldest).expect("waiter is parked");
+            let waiter = self.unpark(event.now, oldest).expect("waiter is parked");
             let batch: Vec<Delivered> = messages.by_ref().take(waiter.batch as usize).collect();
             if waiter.auto_ack {
                 consumed.extend(
@@ -74,46 +67,34 @@ impl Shard {
             }
             self.statistics.popped += batch.len() as u64;
             let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), batch));
-            effects.push(Effect::Reply { request_id: waiter.request_id, reply });
+            event.reply(waiter.request_id, reply);
         }
         if let Some(queue) = queue {
             // An open window of a served pop may have blocked younger ones.
-            self.serve_if_windowed(
-                now,
-                RingSelector { queue, ring: None, group: offer.group },
-                effects,
-            );
+            self.serve_if_windowed(event, RingSelector { queue, ring: None, group: offer.group });
         }
         offer.messages = messages.collect();
         if !consumed.is_empty() || !offer.messages.is_empty() {
             let message = ShardMessage::OfferDone { consumed, unused: offer };
-            effects.push(Effect::Send { shard: from, message });
+            event.send(from, message);
         }
     }
 
     /// Acknowledges the offered messages that `autoAck` pops took, and requeues the unused ones.
     pub(super) fn on_offer_done(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         consumed: &[(Arc<str>, u64)],
         unused: Popped,
-        effects: &mut Vec<Effect>,
     ) {
-        let Some(queue) = self.find_group_of(now, &unused, effects) else {
+        let Some(queue) = self.find_group_of(event, &unused) else {
             return;
         };
         for (partition, sequence) in consumed {
             if let Some(ring) = self.find_ring(queue, partition) {
-                self.settle_lease(
-                    now,
-                    ring,
-                    unused.group,
-                    *sequence,
-                    AckStatus::Completed,
-                    effects,
-                );
+                self.settle_lease(event, ring, unused.group, *sequence, AckStatus::Completed);
             }
         }
-        self.requeue(now, unused, effects);
+        self.requeue_messages(event, unused);
     }
 }

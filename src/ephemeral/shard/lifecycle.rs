@@ -6,14 +6,15 @@
 
 use std::sync::Arc;
 
+use super::Shard;
 use super::deadlines::DeadlineKind;
+use super::event::Event;
 use super::keys::{QueueId, RingId, RingRef};
 use super::linger::LingerEntry;
 use super::name_index::QueueKey;
 use super::overhead::CURSOR_BYTES;
 use super::partition::{Changes, Ring, RingOptions, SlotState};
 use super::queue::LocalQueue;
-use super::{Effect, Shard};
 use crate::registry::{DropCause, QueueRegistry, SharedQueue};
 use crate::routing;
 use crate::types::{DropCounts, GroupId, QueueRef};
@@ -24,12 +25,11 @@ impl Shard {
     /// Returns the key of an existing queue, creating local state for it on first use.
     pub(super) fn find_queue(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         tenant: TenantId,
         name: &str,
-        effects: &mut Vec<Effect>,
     ) -> Option<QueueId> {
-        if let Some(known) = self.find_local_queue(now, tenant, name, effects) {
+        if let Some(known) = self.find_local_queue(event, tenant, name) {
             return Some(known);
         }
         let shared = self.registry.find(self.settings.shard, tenant, name)?;
@@ -39,40 +39,38 @@ impl Shard {
     /// Returns the key of a queue that has local state, after applying changes made on other cores.
     pub(super) fn find_local_queue(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         tenant: TenantId,
         name: &str,
-        effects: &mut Vec<Effect>,
     ) -> Option<QueueId> {
-        let key = self.find_and_wake(now, tenant, name)?;
+        let key = self.find_and_wake(event.now, tenant, name)?;
         if self.queues[key].is_current() {
             return Some(key);
         }
-        self.sync_queue(now, tenant, name, key, effects)
+        self.sync_queue(event, tenant, name, key)
     }
 
     #[cold]
     fn sync_queue(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         tenant: TenantId,
         name: &str,
         key: QueueId,
-        effects: &mut Vec<Effect>,
     ) -> Option<QueueId> {
         let queue = &self.queues[key];
         if queue.shared.is_dead() {
-            self.discard_dead_queue(now, key, effects);
+            self.discard_dead_queue(event, key);
             // Re-parking its waiters may have created a new queue with the same name.
-            return self.find_and_wake(now, tenant, name);
+            return self.find_and_wake(event.now, tenant, name);
         }
         if queue.group_replacements != queue.shared.group_replacements() {
-            self.sync_replaced_groups(now, key, effects);
+            self.sync_replaced_groups(event, key);
         }
         self.sync_queue_groups(key);
         let queue = &self.queues[key];
         if queue.config_version != queue.shared.configuration_version() {
-            self.reload_options(now, key, effects);
+            self.reload_options(event, key);
         }
         Some(key)
     }
@@ -91,30 +89,28 @@ impl Shard {
     /// Like `find_queue`, but only if the generation matches.
     pub(super) fn find_generation(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: &QueueRef,
-        effects: &mut Vec<Effect>,
     ) -> Option<QueueId> {
-        let key = self.find_queue(now, queue.tenant, &queue.name, effects)?;
+        let key = self.find_queue(event, queue.tenant, &queue.name)?;
         (self.queues[key].shared.generation() == queue.generation).then_some(key)
     }
 
     pub(super) fn find_or_create_queue(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         tenant: TenantId,
         name: &str,
-        effects: &mut Vec<Effect>,
     ) -> Result<QueueId, RequestError> {
-        if let Some(key) = self.find_queue(now, tenant, name, effects) {
+        if let Some(key) = self.find_queue(event, tenant, name) {
             return Ok(key);
         }
         let shared_tenant = self.tenant(tenant)?;
         let shard = self.settings.shard;
         let shared = self.registry.find_or_create(shard, &shared_tenant, name)?;
-        shared.touch(now);
+        shared.touch(event.now);
         let key = self.add_queue(shared, true);
-        self.watch_new_queue(now, key, effects);
+        self.watch_new_queue(event, key);
         Ok(key)
     }
 
@@ -138,19 +134,14 @@ impl Shard {
     }
 
     /// Frees the local state of a removed queue and moves its waiters to a new one of that name.
-    pub(super) fn discard_dead_queue(
-        &mut self,
-        now: MonoTime,
-        key: QueueId,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn discard_dead_queue(&mut self, event: &mut Event<'_>, key: QueueId) {
         let shared = Arc::clone(&self.queues[key].shared);
         assert!(shared.is_dead());
-        let parked = self.unpark_all(now, key);
+        let parked = self.unpark_all(event.now, key);
 
         self.drop_queue(key);
         for parked in parked {
-            self.repark(now, shared.tenant().id(), shared.name(), parked, effects);
+            self.repark(event, shared.tenant().id(), shared.name(), parked);
         }
     }
 

@@ -7,6 +7,7 @@
 //! parked while its batch fills (its *window* is open), and younger waiters cannot overtake it.
 
 use super::deadlines::DeadlineKind;
+use super::event::Event;
 use super::keys::{QueueId, RingId, WaiterId};
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{Effect, Shard};
@@ -17,7 +18,7 @@ use queen_types::{MonoTime, RequestError, RequestId};
 /// is made to avoid that.
 const SHORT_READY_LIST: usize = 64;
 
-/// The cost of responding to a waiter, in `Shard::pop_steps`.
+/// The cost of responding to a waiter, in `Event::pop_steps`.
 const RESPONSE_STEPS: usize = 4;
 /// This many messages in the response cost one more step.
 const DELIVERIES_PER_STEP: usize = 4;
@@ -78,41 +79,25 @@ impl Shard {
     }
 
     /// Delivers a ring's available messages to a group's waiters, oldest first.
-    pub(super) fn serve(
-        &mut self,
-        now: MonoTime,
-        ring: RingId,
-        group: GroupId,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn serve(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) {
         let queue = self.rings[ring].queue;
-        if self.serve_ring(now, ring, group, effects) && self.queues[queue].has_window() {
-            self.serve_all_rings(now, queue, group, effects);
+        if self.serve_ring(event, ring, group) && self.queues[queue].has_window() {
+            self.serve_all_rings(event, queue, group);
         }
     }
 
     /// Re-evaluates waiters after one arrives or leaves. Only needed with a window buffer, since
     /// otherwise no pop stays parked while messages are available.
-    pub(super) fn serve_if_windowed(
-        &mut self,
-        now: MonoTime,
-        selector: RingSelector,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn serve_if_windowed(&mut self, event: &mut Event<'_>, selector: RingSelector) {
         if self.queues[selector.queue].has_window() {
-            self.serve_parked(now, selector, effects);
+            self.serve_parked(event, selector);
         }
     }
 
-    pub(super) fn serve_parked(
-        &mut self,
-        now: MonoTime,
-        selector: RingSelector,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn serve_parked(&mut self, event: &mut Event<'_>, selector: RingSelector) {
         match selector.ring {
-            Some(ring) => self.serve(now, ring, selector.group, effects),
-            None => self.serve_all_rings(now, selector.queue, selector.group, effects),
+            Some(ring) => self.serve(event, ring, selector.group),
+            None => self.serve_all_rings(event, selector.queue, selector.group),
         }
     }
 
@@ -120,21 +105,20 @@ impl Shard {
     /// blocked younger waiters on any of them.
     pub(super) fn serve_all_rings(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: QueueId,
         group: GroupId,
-        effects: &mut Vec<Effect>,
     ) {
         while self.queues[queue].shared.waiters() > 0 {
             let ready = &self.queues[queue].groups[group].ready;
             let mut served_wildcard = false;
             if ready.len() > self.waiters.len().max(SHORT_READY_LIST) {
-                served_wildcard = self.serve_each_waiter(now, queue, group, effects);
+                served_wildcard = self.serve_each_waiter(event, queue, group);
             } else {
                 for ring in
                     Vec::from_iter(ready.iter().filter_map(|&entry| self.resolve_ring(entry)))
                 {
-                    served_wildcard |= self.serve_ring(now, ring, group, effects);
+                    served_wildcard |= self.serve_ring(event, ring, group);
                 }
             }
             if !served_wildcard {
@@ -144,19 +128,13 @@ impl Shard {
         if self.settings.shards > 1 {
             // Messages on other shards may fill a window even if there are none here.
             while let Some(&first) = self.queues[queue].groups[group].waiters.first()
-                && self.serve_one(now, first, effects)
+                && self.serve_one(event, first)
             {}
         }
     }
 
     /// Like calling `serve_ring` for every ready ring, but cheaper if there are fewer waiters.
-    fn serve_each_waiter(
-        &mut self,
-        now: MonoTime,
-        queue: QueueId,
-        group: GroupId,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
+    fn serve_each_waiter(&mut self, event: &mut Event<'_>, queue: QueueId, group: GroupId) -> bool {
         let mut served_wildcard = false;
         for waiter_id in self.waiters.on_queue(queue) {
             let Some(waiter) =
@@ -166,8 +144,8 @@ impl Shard {
             };
             let ring = waiter.selector.ring;
             match ring {
-                Some(ring) => served_wildcard |= self.serve_ring(now, ring, group, effects),
-                None if self.serve_one(now, waiter_id, effects) => served_wildcard = true,
+                Some(ring) => served_wildcard |= self.serve_ring(event, ring, group),
+                None if self.serve_one(event, waiter_id) => served_wildcard = true,
                 // A wildcard pop that stays parked blocks all younger waiters.
                 None => break,
             }
@@ -176,13 +154,7 @@ impl Shard {
     }
 
     /// Serves waiters from one ring, oldest first. Returns whether any of them was a wildcard pop.
-    fn serve_ring(
-        &mut self,
-        now: MonoTime,
-        ring: RingId,
-        group: GroupId,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
+    fn serve_ring(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) -> bool {
         let mut served_wildcard = false;
         self.ring_visits += 1;
         loop {
@@ -199,7 +171,7 @@ impl Shard {
                 (None, Some(wildcard)) => (wildcard, true),
                 (None, None) => return served_wildcard,
             };
-            if !ring.has_available(group) || !self.serve_one(now, *oldest, effects) {
+            if !ring.has_available(group) || !self.serve_one(event, *oldest) {
                 return served_wildcard;
             }
             served_wildcard |= is_wildcard;
@@ -207,42 +179,40 @@ impl Shard {
     }
 
     /// Completes a parked pop or forwards it to other shards. Returns `false` if it stays parked.
-    fn serve_one(&mut self, now: MonoTime, waiter_id: WaiterId, effects: &mut Vec<Effect>) -> bool {
+    fn serve_one(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) -> bool {
         let waiter = self.waiters.get(waiter_id).expect("a listed waiter is parked");
         let (selector, take) = (waiter.selector, waiter.take_params());
-        if self.window_delays(now, waiter_id) {
+        if self.window_delays(event.now, waiter_id) {
             return false;
         }
-        let messages = self.take(now, selector, take, Some(waiter_id));
+        let messages = self.take(event, selector, take, Some(waiter_id));
         let windowed = self.queues[selector.queue].has_window();
         let owners = if windowed { self.ready_remote_shards(selector) } else { 0 };
-        if messages.is_empty() && owners == 0 && !self.response_size.is_full {
-            self.retry_if_interrupted(now, waiter_id);
+        if messages.is_empty() && owners == 0 && !event.response_size.is_full {
+            self.retry_if_interrupted(event, waiter_id);
             return false;
         }
         // One push can fill the batches of thousands of groups. Messages that expire on arrival
         // cannot wait for a later event.
         if self.arriving.is_none() {
-            self.pop_steps = self
-                .pop_steps
-                .saturating_sub(RESPONSE_STEPS + messages.len() / DELIVERIES_PER_STEP);
+            event.spend_pop_steps(RESPONSE_STEPS + messages.len() / DELIVERIES_PER_STEP);
         }
-        let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+        let waiter = self.unpark(event.now, waiter_id).expect("waiter is parked");
         let requester = Requester {
             request_id: waiter.request_id,
-            waits: waiter.waits && waiter.deadline > now,
+            waits: waiter.waits && waiter.deadline > event.now,
             first: None,
         };
-        self.reply_or_forward(selector, take, messages, owners, requester, effects);
+        self.reply_or_forward(event, selector, take, messages, owners, requester);
         true
     }
 
     /// Schedules another attempt for a parked pop that ran out of steps.
-    pub(super) fn retry_if_interrupted(&mut self, now: MonoTime, waiter_id: WaiterId) {
-        if self.pop_steps == 0 {
+    pub(super) fn retry_if_interrupted(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) {
+        if event.pop_steps == 0 {
             let waiter = self.waiters.get_mut(waiter_id).expect("waiter is parked");
-            waiter.window_closes = Some(now.next_us());
-            self.deadlines.insert(now.next_us(), DeadlineKind::Window(waiter_id.serial()));
+            waiter.window_closes = Some(event.now.next_us());
+            self.deadlines.insert(event.now.next_us(), DeadlineKind::Window(waiter_id.serial()));
         }
     }
 
@@ -357,53 +327,46 @@ impl Shard {
 
     /// Handles a window deadline. If the messages are gone, the pop stays parked and its window
     /// resets.
-    pub(super) fn close_window(
-        &mut self,
-        now: MonoTime,
-        waiter_id: WaiterId,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn close_window(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) {
         let Some(waiter) = self.waiters.get(waiter_id) else {
             return;
         };
         let selector = waiter.selector;
-        if !self.serve_one(now, waiter_id, effects) {
-            if self.pop_steps == 0 {
+        if !self.serve_one(event, waiter_id) {
+            if event.pop_steps == 0 {
                 return;
             }
             self.reset_window(waiter_id);
         }
-        self.serve_parked(now, selector, effects);
+        self.serve_parked(event, selector);
     }
 
     /// Completes a pop at its deadline with the available messages, usually none.
-    pub(super) fn time_out(
-        &mut self,
-        now: MonoTime,
-        waiter_id: WaiterId,
-        effects: &mut Vec<Effect>,
-    ) {
-        let Some(waiter) = self.unpark(now, waiter_id) else {
+    pub(super) fn time_out(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) {
+        let Some(waiter) = self.unpark(event.now, waiter_id) else {
             return;
         };
         let (selector, take) = (waiter.selector, waiter.take_params());
-        let messages = self.take(now, selector, take, None);
-        let retry = Waiter { waits: false, deadline: now.next_us(), window_closes: None, ..waiter };
-        if messages.is_empty() && self.is_interrupted(selector) && self.park(now, waiter_id, retry)
+        let messages = self.take(event, selector, take, None);
+        let retry =
+            Waiter { waits: false, deadline: event.now.next_us(), window_closes: None, ..waiter };
+        if messages.is_empty()
+            && self.is_interrupted(event, selector)
+            && self.park(event.now, waiter_id, retry)
         {
-            return self.retry_if_interrupted(now, waiter_id);
+            return self.retry_if_interrupted(event, waiter_id);
         }
         let requester = Requester { request_id: waiter.request_id, waits: false, first: None };
         let owners = self.ready_remote_shards(selector);
-        self.reply_or_forward(selector, take, messages, owners, requester, effects);
-        self.serve_after(now, &waiter, effects);
+        self.reply_or_forward(event, selector, take, messages, owners, requester);
+        self.serve_after(event, &waiter);
     }
 
     /// Serves the waiters that `left` may have blocked with its open window or pending retry.
-    fn serve_after(&mut self, now: MonoTime, left: &Waiter, effects: &mut Vec<Effect>) {
+    fn serve_after(&mut self, event: &mut Event<'_>, left: &Waiter) {
         match left.window_closes {
-            Some(_) => self.serve_parked(now, left.selector, effects),
-            None => self.serve_if_windowed(now, left.selector, effects),
+            Some(_) => self.serve_parked(event, left.selector),
+            None => self.serve_if_windowed(event, left.selector),
         }
     }
 
@@ -412,9 +375,10 @@ impl Shard {
         let Some(waiter_id) = self.waiters.find_by_request(request_id) else {
             return;
         };
+        let event = &mut Event::new(now, effects);
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
-        self.serve_after(now, &waiter, effects);
-        self.finish_event(effects);
+        self.serve_after(event, &waiter);
+        self.finish_event(event);
     }
 
     /// Ends a parked pop with [`Reply::Gone`] after its client half-closed the connection.
@@ -433,31 +397,28 @@ impl Shard {
 
     /// Completes all parked pops with empty replies. Used at shutdown.
     pub fn drain_waiters(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        let event = &mut Event::new(now, effects);
         for waiter_id in self.waiters.waiter_ids() {
-            self.reply_empty(now, waiter_id, effects);
+            self.reply_empty(event, waiter_id);
         }
-        self.finish_event(effects);
+        self.finish_event(event);
     }
 
-    pub(super) fn reply_empty(
-        &mut self,
-        now: MonoTime,
-        waiter_id: WaiterId,
-        effects: &mut Vec<Effect>,
-    ) {
-        let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
+    pub(super) fn reply_empty(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) {
+        let waiter = self.unpark(event.now, waiter_id).expect("waiter is parked");
         let reply = Reply::Popped(self.popped(waiter.selector, waiter.take_params(), Vec::new()));
-        effects.push(Effect::Reply { request_id: waiter.request_id, reply });
+        event.reply(waiter.request_id, reply);
     }
 
     /// Fails all parked pops with [`RequestError::Paused`].
     pub fn reject_all_waiters(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+        let event = &mut Event::new(now, effects);
         for waiter_id in self.waiters.waiter_ids() {
             let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
             let reply = Reply::Rejected(RequestError::Paused);
-            effects.push(Effect::Reply { request_id: waiter.request_id, reply });
+            event.reply(waiter.request_id, reply);
         }
-        self.finish_event(effects);
+        self.finish_event(event);
     }
 
     /// Verifies that a parked pop is on its wait list. Used by tests.

@@ -34,6 +34,7 @@
 //!
 //! | Concern | Modules |
 //! |---|---|
+//! | Time, effects and budgets | `event` |
 //! | One partition | `partition` |
 //! | Queue state | `queue`, `partition_map`, `lifecycle`, `hibernate` |
 //! | Keys and collections | `keys`, `chunked_slab`, `per_group`, `name_index`, `ring_index` |
@@ -50,6 +51,7 @@ mod chunked_slab;
 mod cross_shard_pop;
 mod deadlines;
 mod depth;
+mod event;
 mod expiry;
 mod group_deletion;
 mod hibernate;
@@ -83,12 +85,14 @@ use hashbrown::HashMap;
 use self::blocked_pushes::BlockedPushes;
 use self::chunked_slab::ChunkedSlab;
 use self::deadlines::Deadlines;
+pub use self::event::Effect;
+use self::event::Event;
 use self::hibernate::HibernatedQueue;
 use self::keys::{HibernatedId, QueueId, RingId};
 use self::linger::Linger;
 use self::name_index::NameIndex;
 use self::overhead::UnpublishedOverhead;
-use self::partition::{Changes, Garbage, ResponseSize, Ring};
+use self::partition::{Changes, Garbage, Ring};
 use self::push::PushSteps;
 use self::queue::LocalQueue;
 use self::scatter_gather::ScatterGathers;
@@ -98,7 +102,6 @@ pub use self::unused::reloads;
 use self::waiters::Waiters;
 use crate::registry::{QueueRegistry, SharedTenant};
 use crate::types::{Command, DropCounts, GroupId, Incarnation, Reply, ShardMessage};
-use queen_types::limits;
 use queen_types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
 
 /// Lingering messages may use `QUEEN_EPHEMERAL_MAX_BYTES` divided by this, split across shards.
@@ -121,15 +124,6 @@ pub struct ShardSettings {
     pub linger_ms: u64,
     /// Idle time after which empty rings and implicit queues are collected; 0 disables collection.
     pub implicit_idle_ms: u64,
-}
-
-/// An action for the event loop to perform on behalf of the shard.
-#[derive(Debug)]
-pub enum Effect {
-    /// Reply to a request. Pass a pop reply that cannot be delivered to [`Shard::requeue`].
-    Reply { request_id: RequestId, reply: Reply },
-    /// Send a message to another shard.
-    Send { shard: u16, message: ShardMessage },
 }
 
 /// Cumulative message counts of one shard.
@@ -173,13 +167,10 @@ pub struct Shard {
     unused: Unused,
     /// During a push of messages that must be delivered at once, their ring; see `immediate`.
     arriving: Option<RingId>,
-    /// Steps that pops may still use in this event to remove expired messages or serve waiters. At
-    /// 0 a pop is *interrupted*: if it has found nothing yet, it continues in a later event.
-    pop_steps: usize,
+    /// Not part of [`Event`], because all commands of an exchange share it.
     push_steps: PushSteps,
     /// Limits the memory of responses that have not been sent yet.
     responses: BufferBudget,
-    response_size: ResponseSize,
     expiry_steps: u64,
     /// No deadline is processed before this time. Set when expiry has used all steps of an event,
     /// so that requests can run before it continues.
@@ -234,9 +225,7 @@ impl Shard {
             expiry_steps: 0,
             paused_until: MonoTime::ZERO,
             is_pause_pending: false,
-            pop_steps: limits::EXPIRE_STEP_MAX,
             responses: BufferBudget::default(),
-            response_size: ResponseSize::UNLIMITED,
             ready_notifications: Vec::new(),
             dirty_windows: Vec::new(),
             is_in_batch: false,
@@ -260,45 +249,35 @@ impl Shard {
         command: &mut Command<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        self.run_due_steps(now, effects);
+        let event = &mut Event::new(now, effects);
+        self.run_due_steps(event);
         let result = match command {
             _ if self.has_too_many_commands(tenant, command) => {
                 Err(scatter_gather::TOO_MANY_COMMANDS)
             }
-            Command::Push(push) => self.push(now, request_id, tenant, push, effects),
-            Command::Pop(pop) => self.pop(now, request_id, tenant, pop, effects),
-            Command::Ack(ack) => self.ack(now, tenant, ack, effects).map(Some),
-            Command::Configure(configure) => {
-                self.configure(now, request_id, tenant, configure, effects)
+            Command::Push(push) => self.push(event, request_id, tenant, push),
+            Command::Pop(pop) => self.pop(event, request_id, tenant, pop),
+            Command::Ack(ack) => self.ack(event, tenant, ack).map(Some),
+            Command::Configure(configure) => self.configure(event, request_id, tenant, configure),
+            Command::Reset(queue) => Ok(self.reset(event, request_id, tenant, queue.as_str())),
+            Command::Delete(queue) => Ok(self.delete(event, request_id, tenant, queue.as_str())),
+            Command::DeleteGroup { queue, group } => {
+                Ok(self.delete_group(event, request_id, tenant, queue.as_str(), group.as_str()))
             }
-            Command::Reset(queue) => {
-                Ok(self.reset(now, request_id, tenant, queue.as_str(), effects))
-            }
-            Command::Delete(queue) => {
-                Ok(self.delete(now, request_id, tenant, queue.as_str(), effects))
-            }
-            Command::DeleteGroup { queue, group } => Ok(self.delete_group(
-                now,
-                request_id,
-                tenant,
-                queue.as_str(),
-                group.as_str(),
-                effects,
-            )),
             Command::Queues(list) => Ok(Some(Reply::Queues(self.page(tenant, list)))),
             Command::Depth { queue, group } => {
                 let group = group.as_ref().map(|group| group.as_str());
-                self.depth(now, request_id, tenant, queue.as_str(), group, effects)
+                self.depth(event, request_id, tenant, queue.as_str(), group)
             }
         };
         match result {
             Ok(None) => {}
-            Ok(Some(reply)) => effects.push(Effect::Reply { request_id, reply }),
+            Ok(Some(reply)) => event.reply(request_id, reply),
             Err(err) => {
-                effects.push(Effect::Reply { request_id, reply: Reply::Rejected(err) });
+                event.reply(request_id, Reply::Rejected(err));
             }
         }
-        self.finish_event(effects);
+        self.finish_event(event);
     }
 
     /// Handles a message from shard `from`.
@@ -309,33 +288,34 @@ impl Shard {
         message: ShardMessage,
         effects: &mut Vec<Effect>,
     ) {
-        self.run_due_steps(now, effects);
+        let event = &mut Event::new(now, effects);
+        self.run_due_steps(event);
         match message {
-            ShardMessage::Pop(take) => self.on_cross_shard_pop(now, take, effects),
-            ShardMessage::Ready { queue, group } => self.on_ready(now, from, queue, group, effects),
-            ShardMessage::Evict(request) => self.on_evict_request(now, from, &request, effects),
+            ShardMessage::Pop(take) => self.on_cross_shard_pop(event, take),
+            ShardMessage::Ready { queue, group } => self.on_ready(event, from, queue, group),
+            ShardMessage::Evict(request) => self.on_evict_request(event, from, &request),
             ShardMessage::EvictDone { token } => {
-                self.retry_blocked(now, token, effects);
+                self.retry_blocked(event, token);
             }
             ShardMessage::Op { queue, token, op } => {
-                let result = self.run_op(now, &queue, &op, effects);
+                let result = self.run_op(event, &queue, &op);
                 if !self.sweeps.defer(queue.generation, &op, from, token) {
-                    self.report_op(from, token, result, effects);
+                    self.report_op(event, from, token, result);
                 }
             }
-            ShardMessage::OpDone { token, result } => self.on_op_done(token, result, effects),
-            ShardMessage::Reload(queue) => self.on_reload(now, &queue, effects),
-            ShardMessage::Offer(offer) => self.on_offer(now, from, offer, effects),
+            ShardMessage::OpDone { token, result } => self.on_op_done(event, token, result),
+            ShardMessage::Reload(queue) => self.on_reload(event, &queue),
+            ShardMessage::Offer(offer) => self.on_offer(event, from, offer),
             ShardMessage::OfferDone { consumed, unused } => {
-                self.on_offer_done(now, &consumed, unused, effects)
+                self.on_offer_done(event, &consumed, unused)
             }
             ShardMessage::Refresh(queue) => {
-                if let Some(key) = self.find_local_queue(now, queue.tenant, &queue.name, effects) {
+                if let Some(key) = self.find_local_queue(event, queue.tenant, &queue.name) {
                     self.mark_window_dirty(key);
                 }
             }
         }
-        self.finish_event(effects);
+        self.finish_event(event);
     }
 
     /// Starts a batch, which consists of this shard's commands from one exchange request. Their
@@ -352,15 +332,14 @@ impl Shard {
     }
 
     /// Discards stale deadlines and notifies other shards. Must run at the end of every event.
-    fn finish_event(&mut self, effects: &mut Vec<Effect>) {
-        self.pop_steps = limits::EXPIRE_STEP_MAX;
+    fn finish_event(&mut self, event: &mut Event<'_>) {
         self.publish_overhead();
         self.drop_stale_deadlines();
         if self.settings.shards > 1 {
             if !self.is_in_batch {
-                self.publish_window_counts(effects);
+                self.publish_window_counts(event.effects);
             }
-            self.send_ready_notifications(effects);
+            self.send_ready_notifications(event);
         }
     }
 

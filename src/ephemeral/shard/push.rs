@@ -4,10 +4,10 @@
 //! to wait for capacity, is retried later (see `blocked_pushes`).
 
 use super::capacity::{CapacityRequest, ReserveOutcome};
+use super::event::Event;
 use super::keys::{QueueId, RingId};
-use super::{Effect, LOOKUP_ATTEMPTS_MAX, Shard};
+use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::types::{MessageTtl, Push, Pushed, Reply};
-use queen_types::limits::EXPIRE_STEP_MAX;
 use queen_types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit};
 
 /// Maximum steps per event for updating cursors, at one step per push and consumer group. An
@@ -50,25 +50,24 @@ impl Shard {
     /// Stores all messages of a push or none. Returns `None` if the push is blocked.
     pub(super) fn push(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         request_id: RequestId,
         tenant: TenantId,
         push: &mut Push<'_>,
-        effects: &mut Vec<Effect>,
     ) -> Result<Option<Reply>, RequestError> {
         if push.payloads.is_empty() {
             return Ok(Some(Reply::Pushed(Pushed::without_ttl(0))));
         }
         // Do not overtake earlier pushes that are blocked.
         if let Some(token) = self.blocked.token(tenant, push.queue.as_str()) {
-            self.block_behind(now, token, request_id, push)?;
+            self.block_behind(event.now, token, request_id, push)?;
             return Ok(None);
         }
         let mut needed = CapacityRequest::new(push, self.blocked.next_token());
-        match self.try_push(now, tenant, push, &mut needed, effects) {
+        match self.try_push(event, tenant, push, &mut needed) {
             Ok(Some(pushed)) => Ok(Some(Reply::Pushed(pushed))),
             Ok(None) => {
-                self.block_push(now, tenant, request_id, push, needed);
+                self.block_push(event.now, tenant, request_id, push, needed);
                 Ok(None)
             }
             Err(err) => {
@@ -82,14 +81,13 @@ impl Shard {
     /// caller must call [`Shard::release_budgets`].
     pub(super) fn try_push(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         tenant: TenantId,
         push: &mut Push<'_>,
         needed: &mut CapacityRequest,
-        effects: &mut Vec<Effect>,
     ) -> Result<Option<Pushed>, RequestError> {
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
-            match self.push_once(now, tenant, push, needed, effects)? {
+            match self.push_once(event, tenant, push, needed)? {
                 PushOutcome::Stored(pushed) => return Ok(Some(pushed)),
                 PushOutcome::Blocked => return Ok(None),
                 PushOutcome::QueueRemoved => {}
@@ -100,24 +98,23 @@ impl Shard {
 
     fn push_once(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         tenant: TenantId,
         push: &mut Push<'_>,
         needed: &mut CapacityRequest,
-        effects: &mut Vec<Effect>,
     ) -> Result<PushOutcome, RequestError> {
         let name = push.queue.as_str();
-        let known = self.find_queue(now, tenant, name, effects);
+        let known = self.find_queue(event, tenant, name);
         self.check_fits_empty(known, name, needed.messages, needed.bytes)?;
         if !needed.budgets_reserved {
             self.registry.overhead().check_push()?;
         }
         let queue = match known {
             Some(queue) => queue,
-            None => self.find_or_create_queue(now, tenant, name, effects)?,
+            None => self.find_or_create_queue(event, tenant, name)?,
         };
         let ring = self.find_ring(queue, push.partition.as_str());
-        if !self.take_cursor_steps(now, queue, ring.is_none()) {
+        if !self.take_cursor_steps(event.now, queue, ring.is_none()) {
             (needed.steps, needed.is_postponed) = (0, true);
             return Ok(PushOutcome::Blocked);
         }
@@ -128,7 +125,7 @@ impl Shard {
                 .check_fits_empty(Some(queue), name, needed.messages, needed.bytes)
                 .and_then(|()| self.check_partition_fits(queue)),
         };
-        let reserved = fits.and_then(|()| self.reserve(now, queue, needed, effects));
+        let reserved = fits.and_then(|()| self.reserve(event, queue, needed));
         match reserved {
             Ok(ReserveOutcome::Reserved) => needed.budgets_reserved = false,
             Ok(ReserveOutcome::Blocked) => {
@@ -139,14 +136,15 @@ impl Shard {
             Err(err) => {
                 if known.is_none() {
                     // A rejected push must not leave a new queue behind.
-                    self.remove_queue(queue, effects);
+                    self.remove_queue(event, queue);
                 }
                 return Err(err);
             }
         }
-        let ring = ring.unwrap_or_else(|| self.create_ring(now, queue, push.partition.as_str()));
-        self.queues[queue].shared.touch(now);
-        Ok(PushOutcome::Stored(self.store(now, ring, push, effects)))
+        let ring =
+            ring.unwrap_or_else(|| self.create_ring(event.now, queue, push.partition.as_str()));
+        self.queues[queue].shared.touch(event.now);
+        Ok(PushOutcome::Stored(self.store(event, ring, push)))
     }
 
     /// Returns `false` if earlier pushes of this event have used up the steps.
@@ -161,22 +159,16 @@ impl Shard {
         used < CURSOR_STEPS_MAX
     }
 
-    fn store(
-        &mut self,
-        now: MonoTime,
-        key: RingId,
-        push: &mut Push<'_>,
-        effects: &mut Vec<Effect>,
-    ) -> Pushed {
+    fn store(&mut self, event: &mut Event<'_>, key: RingId, push: &mut Push<'_>) -> Pushed {
         let payloads = std::mem::take(&mut push.payloads);
         let mut result = Pushed::without_ttl(payloads.len() as u32);
-        let pushed = now.max(self.last_push.next_us());
+        let pushed = event.now.max(self.last_push.next_us());
         self.last_push = pushed;
         // Free some discarded messages, so that producers cannot outpace the background cleanup.
         self.garbage.free(2 * payloads.len());
         self.statistics.pushed += payloads.len() as u64;
         self.with_ring(key, |ring, _| {
-            ring.touched = now;
+            ring.touched = event.now;
             ring.push(payloads, pushed);
         });
         let ring = &mut self.rings[key];
@@ -198,20 +190,20 @@ impl Shard {
         let groups = ring.groups.ids();
         if self.arriving.is_some() {
             // An interrupted pop would miss these messages.
-            self.pop_steps = EXPIRE_STEP_MAX;
+            event.refill_pop_steps();
         }
         let has_waiters = self.queues[queue].shared.waiters() > 0;
         for group in groups {
             self.mark_ready(key, group);
             if has_waiters {
-                self.serve(now, key, group, effects);
+                self.serve(event, key, group);
             }
         }
         if self.arriving.is_some() {
-            result.expired = self.finish_arrival(now, key, u64::from(result.count), effects);
+            result.expired = self.finish_arrival(event, key, u64::from(result.count));
         }
         self.publish_oldest(queue);
-        self.arm_ring(now, key);
+        self.arm_ring(event.now, key);
         result
     }
 }

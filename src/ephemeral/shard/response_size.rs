@@ -5,6 +5,7 @@
 //! because their space in the queue may have been reused.
 
 use super::Shard;
+use super::event::Event;
 use super::keys::QueueId;
 use super::partition::ResponseSize;
 use crate::types::{Delivered, Reply};
@@ -18,11 +19,16 @@ impl Shard {
         Shard { responses, ..self }
     }
 
-    /// Sets [`Shard::response_size`] for a pop that already has the messages in `taken`.
-    pub(super) fn begin_take(&mut self, peer: Option<PeerSlot>, taken: &[Delivered]) {
+    /// Sets [`Event::response_size`] for a pop that already has the messages in `taken`.
+    pub(super) fn begin_take(
+        &self,
+        event: &mut Event<'_>,
+        peer: Option<PeerSlot>,
+        taken: &[Delivered],
+    ) {
         let bytes_left =
             self.responses.allowed_bytes_for(peer).saturating_sub(response_bytes(taken));
-        self.response_size = ResponseSize::new(bytes_left);
+        event.response_size = ResponseSize::new(bytes_left);
     }
 
     pub(super) fn charge_response(&self, peer: Option<PeerSlot>, messages: &[Delivered]) -> Charge {

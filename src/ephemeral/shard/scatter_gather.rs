@@ -8,14 +8,15 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
+use super::Shard;
+use super::event::Event;
 use super::queue::queue_ref;
-use super::{Effect, Shard};
 use crate::registry::SharedQueue;
 use crate::routing;
 use crate::types::{
     Command, Configure, Depth, GroupDepth, QueueRef, Reply, ShardMessage, ShardOp, ShardOpResult,
 };
-use queen_types::{MonoTime, RequestError, RequestId, TenantId, cores_of};
+use queen_types::{RequestError, RequestId, TenantId, cores_of};
 
 const PENDING_COMMANDS_MAX: usize = 4_096;
 
@@ -46,11 +47,11 @@ impl Shard {
     /// the local share needs no sweep.
     pub(super) fn scatter(
         &mut self,
+        event: &mut Event<'_>,
         request_id: RequestId,
         shared: &Arc<SharedQueue>,
         op: &ShardOp,
         reply: Reply,
-        effects: &mut Vec<Effect>,
     ) -> Option<Reply> {
         let others = shared.shards() & !(1 << self.settings.shard);
         self.gathers.last_token += 1;
@@ -69,7 +70,7 @@ impl Shard {
         self.gathers.waiting.insert(token, gather);
         for shard in cores_of(others) {
             let message = ShardMessage::Op { queue: queue.clone(), token, op: op.clone() };
-            effects.push(Effect::Send { shard, message });
+            event.send(shard, message);
         }
         None
     }
@@ -77,13 +78,12 @@ impl Shard {
     /// Runs this shard's share of a whole-queue command.
     pub(super) fn run_op(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: &QueueRef,
         op: &ShardOp,
-        effects: &mut Vec<Effect>,
     ) -> ShardOpResult {
         // The lookup itself applies new options or a deletion.
-        let known = self.find_local_queue(now, queue.tenant, &queue.name, effects);
+        let known = self.find_local_queue(event, queue.tenant, &queue.name);
         let same_generation =
             known.filter(|&key| self.queues[key].shared.generation() == queue.generation);
         let Some(key) = same_generation else {
@@ -91,29 +91,26 @@ impl Shard {
         };
         match op {
             ShardOp::Configure | ShardOp::Delete => ShardOpResult::Done,
-            ShardOp::Reset => ShardOpResult::Dropped(self.reset_rings(now, key)),
-            ShardOp::Depth { group } => ShardOpResult::Depth(Box::new(self.local_depth(
-                now,
-                key,
-                group.as_deref(),
-                effects,
-            ))),
+            ShardOp::Reset => ShardOpResult::Dropped(self.reset_rings(event.now, key)),
+            ShardOp::Depth { group } => {
+                ShardOpResult::Depth(Box::new(self.local_depth(event, key, group.as_deref())))
+            }
         }
     }
 
     /// Passes this shard's result to the `shard` that coordinates the command.
     pub(super) fn report_op(
         &mut self,
+        event: &mut Event<'_>,
         shard: u16,
         token: u64,
         result: ShardOpResult,
-        effects: &mut Vec<Effect>,
     ) {
         if shard == self.settings.shard {
-            return self.on_op_done(token, result, effects);
+            return self.on_op_done(event, token, result);
         }
         let message = ShardMessage::OpDone { token, result };
-        effects.push(Effect::Send { shard, message });
+        event.send(shard, message);
     }
 
     /// Whether to reject `command` because `PENDING_COMMANDS_MAX` is reached. Applies only to a
@@ -135,12 +132,7 @@ impl Shard {
     }
 
     /// Merges one shard's result, and replies if it was the last.
-    pub(super) fn on_op_done(
-        &mut self,
-        token: u64,
-        result: ShardOpResult,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn on_op_done(&mut self, event: &mut Event<'_>, token: u64, result: ShardOpResult) {
         let gather = self.gathers.waiting.get_mut(&token);
         let gather = gather.expect("token belongs to a pending command");
         match (&mut gather.reply, result) {
@@ -156,10 +148,10 @@ impl Shard {
                 // Other shards may have expired messages while measuring their depth.
                 depth.refresh_counters(&gather.shared);
             }
-            effects.push(Effect::Reply {
-                request_id: gather.request_id,
-                reply: self.fit_response_budget(gather.request_id.peer(), gather.reply),
-            });
+            event.reply(
+                gather.request_id,
+                self.fit_response_budget(gather.request_id.peer(), gather.reply),
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Settles leases by applying acks and nacks, and requeues the messages of pop responses that could
 //! not be sent.
 
+use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::{Effect, Shard};
 use crate::types::{
@@ -12,14 +13,13 @@ impl Shard {
     /// Returns one outcome per ack, in order. Never creates a queue, group or partition.
     pub(super) fn ack(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         tenant: TenantId,
         ack: &Ack<'_>,
-        effects: &mut Vec<Effect>,
     ) -> Result<Reply, RequestError> {
-        let queue = self.find_queue(now, tenant, ack.queue.as_str(), effects);
+        let queue = self.find_queue(event, tenant, ack.queue.as_str());
         if let Some(queue) = queue {
-            self.queues[queue].shared.touch(now);
+            self.queues[queue].shared.touch(event.now);
         }
         let group = queue.and_then(|queue| self.queues[queue].group(ack.group.as_str()));
         let generation = queue.map_or_else(
@@ -33,7 +33,7 @@ impl Shard {
                 None => AckOutcome::Unknown,
                 Some(id) if id.incarnation != incarnation => AckOutcome::Stale,
                 Some(id) => match (queue, group) {
-                    (Some(queue), Some(group)) => self.settle(now, queue, group, id, item, effects),
+                    (Some(queue), Some(group)) => self.settle(event, queue, group, id, item),
                     _ => AckOutcome::Unknown,
                 },
             };
@@ -44,12 +44,11 @@ impl Shard {
 
     fn settle(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: QueueId,
         group: GroupId,
         id: MessageId<'_>,
         item: &AckItem<'_>,
-        effects: &mut Vec<Effect>,
     ) -> AckOutcome {
         let Some(ring) = self.find_ring(queue, id.partition) else {
             return AckOutcome::Unknown;
@@ -60,7 +59,7 @@ impl Shard {
         {
             return AckOutcome::Unknown;
         }
-        let outcome = self.settle_lease(now, ring, group, id.sequence, item.status, effects);
+        let outcome = self.settle_lease(event, ring, group, id.sequence, item.status);
         self.statistics.acked +=
             u64::from(outcome == AckOutcome::Acked && item.status == AckStatus::Completed);
         outcome
@@ -68,23 +67,22 @@ impl Shard {
 
     pub(super) fn settle_lease(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         ring: RingId,
         group: GroupId,
         sequence: u64,
         status: AckStatus,
-        effects: &mut Vec<Effect>,
     ) -> AckOutcome {
         let ring_options = self.ring_options(self.rings[ring].queue);
         let (outcome, redelivered) = self.with_ring(ring, |ring, changes| {
-            ring.touched = now;
-            ring.settle(now, ring_options, group, sequence, status, changes)
+            ring.touched = event.now;
+            ring.settle(event.now, ring_options, group, sequence, status, changes)
         });
-        self.publish_use(now, ring, group);
+        self.publish_use(event.now, ring, group);
         for group in redelivered {
-            self.serve(now, ring, group, effects);
+            self.serve(event, ring, group);
         }
-        self.arm_shrinking(now, ring);
+        self.arm_shrinking(event.now, ring);
         outcome
     }
 
@@ -93,8 +91,14 @@ impl Shard {
     /// No delivery attempt is consumed. A message is skipped if its lease has already ended or its
     /// queue has been deleted or reset.
     pub fn requeue(&mut self, now: MonoTime, popped: Popped, effects: &mut Vec<Effect>) {
-        let Some(queue) = self.find_group_of(now, &popped, effects) else {
-            return self.finish_event(effects);
+        let event = &mut Event::new(now, effects);
+        self.requeue_messages(event, popped);
+        self.finish_event(event);
+    }
+
+    pub(super) fn requeue_messages(&mut self, event: &mut Event<'_>, popped: Popped) {
+        let Some(queue) = self.find_group_of(event, &popped) else {
+            return;
         };
         for message in popped.messages {
             let Some(ring) = self.find_ring(queue, &message.partition) else {
@@ -102,7 +106,7 @@ impl Shard {
                 continue;
             };
             let redelivered = if popped.auto_ack {
-                self.requeue_auto_acked(now, ring, popped.group, message)
+                self.requeue_auto_acked(event.now, ring, popped.group, message)
             } else {
                 let requeue = |ring: &mut super::partition::Ring, changes: &mut _| {
                     ring.requeue_leased(popped.group, &message, changes);
@@ -110,13 +114,12 @@ impl Shard {
                 self.with_ring(ring, requeue).1
             };
             for group in redelivered {
-                self.serve(now, ring, group, effects);
+                self.serve(event, ring, group);
             }
-            self.publish_use(now, ring, popped.group);
+            self.publish_use(event.now, ring, popped.group);
             self.publish_oldest(queue);
-            self.arm_ring(now, ring);
+            self.arm_ring(event.now, ring);
         }
-        self.finish_event(effects);
     }
 
     /// Requeues an `autoAck` message. If its quota was already released it must be reserved again,

@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use super::Shard;
 use super::depth::DepthScan;
+use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::partition::Changes;
-use super::{Effect, Shard};
 use crate::types::{ShardOp, ShardOpResult};
-use queen_types::MonoTime;
 use queen_types::limits;
 
 /// The cost of visiting a ring, in the unit of [`limits::EXPIRE_STEP_MAX`].
@@ -157,7 +157,7 @@ impl Shard {
     }
 
     /// Runs one slice of one sweep.
-    pub(super) fn continue_sweep(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+    pub(super) fn continue_sweep(&mut self, event: &mut Event<'_>) {
         let Some(generation) = self.sweeps.turns.pop_front() else {
             return;
         };
@@ -168,27 +168,26 @@ impl Shard {
             self.queues[queue].is_sweeping = false;
             return match self.queues[queue].is_dropped {
                 true => self.free_queue(queue),
-                false => self.arm_hibernation(now, queue),
+                false => self.arm_hibernation(event.now, queue),
             };
         };
         self.sweeps.turns.push_back(generation);
-        match self.run_slice(now, queue, &mut task, after, effects) {
+        match self.run_slice(event, queue, &mut task, after) {
             Some(last) => {
                 let sweep = self.sweeps.get(generation);
                 (sweep.current, sweep.after) = (Some(task), Some(last));
             }
-            None => self.finish_task(queue, task, effects),
+            None => self.finish_task(event, queue, task),
         }
     }
 
     /// Returns the partition after which to continue, or `None` if the task has visited them all.
     fn run_slice(
         &mut self,
-        now: MonoTime,
+        event: &mut Event<'_>,
         queue: QueueId,
         task: &mut Task,
         mut after: Option<Arc<str>>,
-        effects: &mut Vec<Effect>,
     ) -> Option<Arc<str>> {
         let mut steps = limits::EXPIRE_STEP_MAX;
         while steps > 0 {
@@ -199,9 +198,9 @@ impl Shard {
                 + self.rings[ring].slots.capacity() / MESSAGES_PER_STEP;
             match task {
                 Task::Update(_) if local.is_dropped => self.free_ring(ring),
-                Task::Update(_) => self.update_ring(now, ring, &mut steps, effects),
+                Task::Update(_) => self.update_ring(event, ring, &mut steps),
                 Task::Measure { scan, .. } => {
-                    self.refresh_ring_within(now, ring, &mut steps, effects);
+                    self.refresh_ring_within(event, ring, &mut steps);
                     // Serving a waiter may have added a group.
                     self.sync_ring(ring);
                     scan.add(&self.queues[queue], &self.rings[ring]);
@@ -213,22 +212,16 @@ impl Shard {
         after
     }
 
-    fn update_ring(
-        &mut self,
-        now: MonoTime,
-        ring: RingId,
-        steps: &mut usize,
-        effects: &mut Vec<Effect>,
-    ) {
-        self.refresh_ring_within(now, ring, steps, effects);
+    fn update_ring(&mut self, event: &mut Event<'_>, ring: RingId, steps: &mut usize) {
+        self.refresh_ring_within(event, ring, steps);
         for group in self.rings[ring].groups.ids() {
-            self.serve(now, ring, group, effects);
+            self.serve(event, ring, group);
         }
-        self.publish_ring_use(now, ring);
-        self.arm_ring(now, ring);
+        self.publish_ring_use(event.now, ring);
+        self.arm_ring(event.now, ring);
     }
 
-    fn finish_task(&mut self, queue: QueueId, task: Task, effects: &mut Vec<Effect>) {
+    fn finish_task(&mut self, event: &mut Event<'_>, queue: QueueId, task: Task) {
         let local = &mut self.queues[queue];
         match task {
             Task::Update(version) => {
@@ -238,14 +231,14 @@ impl Shard {
             }
             Task::Measure { scan, shard, token } => {
                 let result = ShardOpResult::Depth(Box::new(scan.finish(local)));
-                self.report_op(shard, token, result, effects);
+                self.report_op(event, shard, token, result);
             }
             Task::Report { shard, token, is_reset } => {
                 let result = match is_reset {
                     true => ShardOpResult::Dropped(std::mem::take(&mut local.reset_dropped)),
                     false => ShardOpResult::Done,
                 };
-                self.report_op(shard, token, result, effects);
+                self.report_op(event, shard, token, result);
             }
         }
     }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::deadlines::DeadlineKind;
+use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::queue::queue_ref;
 use super::{Effect, Shard};
@@ -98,18 +99,13 @@ impl Shard {
     }
 
     /// Has the home shard start the timer of a new queue, if it needs one.
-    pub(super) fn watch_new_queue(
-        &mut self,
-        now: MonoTime,
-        queue: QueueId,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn watch_new_queue(&mut self, event: &mut Event<'_>, queue: QueueId) {
         let local = &self.queues[queue];
         if local.home != self.settings.shard && local.options.expires_unused() {
             let message = ShardMessage::Reload(local.queue_ref());
-            effects.push(Effect::Send { shard: local.home, message });
+            event.send(local.home, message);
         }
-        self.update_unused_timer(now, queue);
+        self.update_unused_timer(event.now, queue);
     }
 
     /// Starts, changes or stops a queue's timer according to its options.
@@ -142,12 +138,7 @@ impl Shard {
 
     /// Deletes the groups and the queue if they have been unused for long enough; re-arms the
     /// timer.
-    pub(super) fn on_unused_deadline(
-        &mut self,
-        now: MonoTime,
-        generation: u64,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) fn on_unused_deadline(&mut self, event: &mut Event<'_>, generation: u64) {
         let timer = self.unused.timers.get_mut(&generation).expect("timer is armed");
         let shared = Arc::clone(&timer.shared);
         let pause_changes = self.registry.pause_changes();
@@ -157,33 +148,33 @@ impl Shard {
             || !self.registry.owns(shared.tenant().id(), shared.name())
         {
             // Consumers could not reach the queue, so it may not be unused.
-            (timer.queue.since, timer.groups.since) = (now, now);
+            (timer.queue.since, timer.groups.since) = (event.now, event.now);
         }
-        let (mut last_use, mut next) = (shared.renewed(), timer.groups.end(now));
+        let (mut last_use, mut next) = (shared.renewed(), timer.groups.end(event.now));
         let expired_groups = shared.delete_groups(|group| {
-            let used = group.last_use(now);
+            let used = group.last_use(event.now);
             last_use = last_use.max(used);
             let end = timer.groups.end(used);
-            if end > now {
+            if end > event.now {
                 next = next.min(end);
             }
-            end <= now
+            end <= event.now
         });
         timer.queue.since = timer.queue.since.max(last_use);
-        let end = timer.queue.end(if shared.waiters() > 0 { now } else { last_use });
-        timer.armed = next.min(end).max(now.after_ms(self.settings.ttl_tick_ms));
+        let end = timer.queue.end(if shared.waiters() > 0 { event.now } else { last_use });
+        timer.armed = next.min(end).max(event.now.after_ms(self.settings.ttl_tick_ms));
         self.deadlines.insert(timer.armed, DeadlineKind::Unused(generation));
         let queue = queue_ref(&shared);
         if expired_groups > 0 {
             self.statistics.groups_expired += expired_groups;
-            self.send_refresh(&queue, shared.shards(), effects);
-            self.find_generation(now, &queue, effects);
+            self.send_refresh(event, &queue, shared.shards());
+            self.find_generation(event, &queue);
         }
-        if end <= now {
+        if end <= event.now {
             // Unlike an explicit deletion, this does not wait for the catalog's commit, during
             // which a consumer could return.
             self.statistics.queues_expired += 1;
-            self.delete(now, RequestId::NONE, queue.tenant, &queue.name, effects);
+            self.delete(event, RequestId::NONE, queue.tenant, &queue.name);
             if self.unused.has_catalog && shared.configuration().tier == Tier::Declared {
                 self.registry.report_expired(queue);
             }
@@ -191,9 +182,9 @@ impl Shard {
     }
 
     /// Handles [`ShardMessage::Reload`].
-    pub(super) fn on_reload(&mut self, now: MonoTime, queue: &QueueRef, effects: &mut Vec<Effect>) {
-        if let Some(key) = self.find_generation(now, queue, effects) {
-            self.update_unused_timer(now, key);
+    pub(super) fn on_reload(&mut self, event: &mut Event<'_>, queue: &QueueRef) {
+        if let Some(key) = self.find_generation(event, queue) {
+            self.update_unused_timer(event.now, key);
         }
     }
 
@@ -204,7 +195,7 @@ impl Shard {
         self.run_due(now, effects);
     }
 
-    pub(super) fn continue_rematch(&mut self, now: MonoTime, effects: &mut Vec<Effect>) {
+    pub(super) fn continue_rematch(&mut self, event: &mut Event<'_>) {
         let Some((tenant, after)) = self.unused.rematches.pop_first() else {
             return;
         };
@@ -218,9 +209,9 @@ impl Shard {
             .collect::<Vec<_>>()
         {
             if shard == self.settings.shard {
-                self.on_reload(now, &queue, effects);
+                self.on_reload(event, &queue);
             } else {
-                effects.push(Effect::Send { shard, message: ShardMessage::Reload(queue) });
+                event.send(shard, ShardMessage::Reload(queue));
             }
         }
     }

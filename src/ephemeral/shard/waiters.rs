@@ -15,7 +15,7 @@ pub(super) struct Waiter {
     pub(super) selector: RingSelector,
     pub(super) batch: u32,
     pub(super) auto_ack: bool,
-    /// `false` for a pop that is parked only because it was interrupted; see `Shard::pop_steps`.
+    /// `false` for a pop that is parked only because it was interrupted; see `Event::pop_steps`.
     pub(super) waits: bool,
     /// When the long poll times out.
     pub(super) deadline: MonoTime,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::depth::DepthScan;
 use super::event::Event;
 use super::keys::{QueueId, WaiterId};
+use super::partition::Progress;
 use super::queue::options_of;
 use super::waiters::{RingSelector, Waiter};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
@@ -60,7 +61,7 @@ impl Shard {
                 MonoTime::from_us(next_step_us.saturating_sub(ttl_ms * 1_000)).min(event.now);
             let mut steps = limits::EXPIRE_STEP_MAX;
             for ring in self.rings_to_update_now(queue) {
-                if !self.refresh_ring_within(event, ring, &mut steps) {
+                if self.refresh_ring_within(event, ring, &mut steps) == Progress::OutOfSteps {
                     self.rings[ring].keep_expired(cutoff);
                 }
             }
@@ -232,7 +233,7 @@ impl Shard {
                 }
             };
             let waiter = Waiter { selector, window_closes: None, ..waiter };
-            if self.park(event.now, waiter_id, waiter) {
+            if self.park(event.now, waiter_id, waiter).is_ok() {
                 self.serve_reparked(event, selector, waiter_id);
                 return;
             }

@@ -17,6 +17,7 @@ use super::deadlines::DeadlineKind;
 use super::event::Event;
 use super::expiry::SLICE_INTERVAL_MS;
 use super::name_index::{NameRef, QueueName};
+use super::partition::Progress;
 use crate::types::{Push, Reply};
 use queen_types::limits;
 use queen_types::{MonoTime, RequestError, RequestId, TenantId};
@@ -150,11 +151,11 @@ impl Shard {
         self.blocked.queues.insert(token, blocked);
     }
 
-    /// Retries a queue's blocked pushes in order until one blocks again. Returns `false` if the
-    /// step limit was reached and the rest were rescheduled.
-    pub(super) fn retry_blocked(&mut self, event: &mut Event<'_>, token: u64) -> bool {
+    /// Retries a queue's blocked pushes in order until one blocks again. If the step limit is
+    /// reached, the rest are rescheduled.
+    pub(super) fn retry_blocked(&mut self, event: &mut Event<'_>, token: u64) -> Progress {
         let Some(mut blocked) = self.blocked.queues.remove(&token) else {
-            return true;
+            return Progress::Finished;
         };
         let name = NameRef(blocked.tenant, &blocked.name);
         self.blocked.by_name.remove(&name);
@@ -163,7 +164,7 @@ impl Shard {
         }
         for _ in 0..limits::BLOCKED_STEP_MAX {
             let Some(mut first) = blocked.pushes.pop_front() else {
-                return true;
+                return Progress::Finished;
             };
             let queue_length = first.needed.queue_length;
             let deadline = first.deadline.max(blocked.extended_until);
@@ -189,16 +190,16 @@ impl Shard {
                     blocked.is_postponed = needed.is_postponed;
                     blocked.pushes.push_front(first);
                     self.schedule_retry(retry_time(event.now, &needed), token, blocked);
-                    return true;
+                    return Progress::Finished;
                 }
             };
             event.reply(first.request_id, reply);
         }
-        let finished = blocked.pushes.is_empty();
-        if !finished {
-            self.schedule_retry(event.now, token, blocked);
+        if blocked.pushes.is_empty() {
+            return Progress::Finished;
         }
-        finished
+        self.schedule_retry(event.now, token, blocked);
+        Progress::OutOfSteps
     }
 }
 

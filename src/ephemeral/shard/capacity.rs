@@ -10,6 +10,8 @@
 use super::Shard;
 use super::event::Event;
 use super::keys::{QueueId, RingId};
+use super::lifecycle::RingOutcome;
+use super::partition::Progress;
 use crate::registry::QueueRemoved;
 use crate::types::{EffectiveOptions, EvictRequest, Policy, Push, ShardMessage};
 use queen_types::limits::EXPIRE_STEP_MAX;
@@ -262,12 +264,12 @@ impl Shard {
 
     /// Evicts one message, and schedules shrinking if that empties the ring.
     fn evict_oldest(&mut self, now: MonoTime, ring: RingId, steps: &mut usize) {
-        let (is_empty, _) = self.with_ring(ring, |ring, changes| {
+        let RingOutcome { value: live, .. } = self.with_ring(ring, |ring, changes| {
             *steps = steps.saturating_sub(ring.removal_steps());
             ring.evict_oldest(changes);
-            ring.slots.live() == 0
+            ring.slots.live()
         });
-        if is_empty {
+        if live == 0 {
             self.arm_shrinking(now, ring);
         }
     }
@@ -391,8 +393,10 @@ impl Shard {
             else {
                 return false;
             };
-            let is_finished = self.refresh_ring_within(event, ring, steps);
-            *steps = if is_finished { steps.saturating_sub(1) } else { 0 };
+            *steps = match self.refresh_ring_within(event, ring, steps) {
+                Progress::Finished => steps.saturating_sub(1),
+                Progress::OutOfSteps => 0,
+            };
             self.arm_ring(event.now, ring);
         }
         true

@@ -39,12 +39,14 @@ impl DepthScan {
             self.groups[index].pending += ring.pending(id);
             self.groups[index].skipped += state.skipped;
         }
-        let group_filter = self.group_filter.as_deref().map(|name| queue.group(name));
+        let pending = match self.group_filter.as_deref() {
+            // An unknown group has every live message ahead of it.
+            Some(name) => queue.group(name).map_or(ring.slots.live(), |group| ring.pending(group)),
+            None => largest_backlog(queue, ring),
+        };
         self.partitions.push(PartitionDepth {
             partition: Arc::clone(&ring.partition),
-            pending: pending_for(ring, group_filter, |index| {
-                &**queue.groups[index].name() == QUEUE_MODE_GROUP
-            }),
+            pending,
             bytes: ring.slots.live_bytes(),
         });
     }
@@ -70,23 +72,10 @@ impl DepthScan {
     }
 }
 
-/// Returns a ring's backlog for the requested group.
-///
-/// An unknown group (`Some(None)`) has every live message ahead of it. If no group was requested,
-/// returns the largest backlog of any named group, or the default group's if there is no other.
-fn pending_for(
-    ring: &Ring,
-    group_filter: Option<Option<GroupId>>,
-    is_queue_mode: impl Fn(GroupId) -> bool,
-) -> u64 {
-    match group_filter {
-        Some(Some(group)) => ring.pending(group),
-        Some(None) => ring.slots.live(),
-        None => {
-            let groups = ring.groups.entries().filter(|(_, group)| !group.is_vacant());
-            let largest =
-                groups.map(|(group, _)| (!is_queue_mode(group), ring.pending(group))).max();
-            largest.map_or(ring.slots.live(), |(_, pending)| pending)
-        }
-    }
+/// Returns the largest backlog of any named group, or the default group's if there is no other.
+fn largest_backlog(queue: &LocalQueue, ring: &Ring) -> u64 {
+    let is_named = |group: GroupId| &**queue.groups[group].name() != QUEUE_MODE_GROUP;
+    let groups = ring.groups.entries().filter(|(_, group)| !group.is_vacant());
+    let largest = groups.map(|(group, _)| (is_named(group), ring.pending(group))).max();
+    largest.map_or(ring.slots.live(), |(_, pending)| pending)
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::deadlines::{DeadlineKind, Entry};
 use super::event::Event;
 use super::keys::{QueueId, RingId, RingRef};
+use super::partition::Progress;
 use super::{Effect, Shard};
 use crate::types::Tier;
 use queen_types::MonoTime;
@@ -67,7 +68,7 @@ impl Shard {
                     }
                 }
                 DeadlineKind::BlockedPush(token) => {
-                    if !self.retry_blocked(event, token) {
+                    if self.retry_blocked(event, token) == Progress::OutOfSteps {
                         return;
                     }
                 }
@@ -78,7 +79,7 @@ impl Shard {
                 }
                 DeadlineKind::Ring(RingRef { key, .. }) => {
                     self.rings[key].armed = None;
-                    if !self.on_ring_deadline(event, key, &mut steps) {
+                    if self.on_ring_deadline(event, key, &mut steps) == Progress::OutOfSteps {
                         self.pause(event.now);
                         self.set_ring_deadline(key, event.now.after_ms(SLICE_INTERVAL_MS));
                         return;
@@ -98,31 +99,36 @@ impl Shard {
         (self.paused_until, self.is_pause_pending) = (now.next_us(), true);
     }
 
-    /// Each expired message or lease consumes one of `steps`. Returns `false` if they ran out.
-    fn on_ring_deadline(&mut self, event: &mut Event<'_>, key: RingId, steps: &mut usize) -> bool {
+    /// Each expired message or lease consumes one of `steps`.
+    fn on_ring_deadline(
+        &mut self,
+        event: &mut Event<'_>,
+        key: RingId,
+        steps: &mut usize,
+    ) -> Progress {
         let before = *steps;
-        let finished = self.refresh_ring_within(event, key, steps);
+        let progress = self.refresh_ring_within(event, key, steps);
         self.expiry_steps += (before - *steps) as u64;
         self.publish_ring_use(event.now, key);
-        if !finished {
-            return false;
+        if progress == Progress::OutOfSteps {
+            return Progress::OutOfSteps;
         }
         let ring = &self.rings[key];
         let (queue, idle_since) = (ring.queue, ring.touched);
         if self.collection_at(idle_since) <= event.now && ring.is_idle() {
             self.collect_ring(event.now, key);
-            return true;
+            return Progress::Finished;
         }
         if self.shrink_at(idle_since) <= event.now
             && self.rings[key].can_shrink()
-            && !self.with_ring(key, |ring, _| ring.shrink(steps)).0
+            && self.with_ring(key, |ring, _| ring.shrink(steps)).value == Progress::OutOfSteps
         {
-            return false;
+            return Progress::OutOfSteps;
         }
         if !self.hibernate(event.now, queue) {
             self.arm_ring(event.now, key);
         }
-        true
+        Progress::Finished
     }
 
     /// When a ring or implicit queue that was last used at `touched` may be collected.

@@ -45,7 +45,7 @@ impl Shard {
         }
         self.arriving = None;
         let options = self.ring_options(queue);
-        self.with_ring(ring, |ring, changes| ring.expire_arrivals(count, options, changes)).0
+        self.with_ring(ring, |ring, changes| ring.expire_arrivals(count, options, changes)).value
     }
 
     /// Gives offered messages to the wildcard pops that were parked before they were pushed.

@@ -21,6 +21,13 @@ use crate::types::{DropCounts, GroupId, QueueRef};
 use queen_types::limits;
 use queen_types::{DEFAULT_PARTITION, MonoTime, RequestError, TenantId};
 
+/// The result of [`Shard::with_ring`].
+pub(super) struct RingOutcome<R> {
+    pub(super) value: R,
+    /// The groups for which messages became available again. The caller wakes their waiters.
+    pub(super) redelivered: Vec<GroupId>,
+}
+
 impl Shard {
     /// Returns the key of an existing queue, creating local state for it on first use.
     pub(super) fn find_queue(
@@ -329,12 +336,12 @@ impl Shard {
     }
 
     /// Runs `operation` on a ring and applies its [`Changes`] to quotas, counters, ready lists and
-    /// the linger limit. Returns its result and the groups whose waiters the caller should serve.
+    /// the linger limit.
     pub(super) fn with_ring<R>(
         &mut self,
         key: RingId,
         operation: impl FnOnce(&mut Ring, &mut Changes) -> R,
-    ) -> (R, Vec<GroupId>) {
+    ) -> RingOutcome<R> {
         let mut ring = &mut self.rings[key];
         let (queue, serial) = (ring.queue, ring.serial);
         let mut local = &mut self.queues[queue];
@@ -345,7 +352,7 @@ impl Shard {
         }
         self.ring_visits += 1;
         let (changes, lingering) = (&mut self.changes, ring.lingering());
-        let result = operation(ring, changes);
+        let value = operation(ring, changes);
         self.linger.account(lingering, ring.lingering());
         self.overhead.update_ring(ring);
         changes.publish_counts(&local.shared, &self.registry, &mut self.statistics.dropped);
@@ -361,7 +368,7 @@ impl Shard {
         if has_window {
             self.mark_window_dirty(queue);
         }
-        (result, redelivered)
+        RingOutcome { value, redelivered }
     }
 
     /// Adds cursors for newly registered groups. Must precede every ring operation, which could

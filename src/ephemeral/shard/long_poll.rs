@@ -11,6 +11,7 @@ use super::event::Event;
 use super::keys::{QueueId, RingId, WaiterId};
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{Effect, Shard};
+use crate::registry::QueueRemoved;
 use crate::types::{GroupId, Reply};
 use queen_types::{MonoTime, RequestError, RequestId};
 
@@ -23,12 +24,35 @@ const RESPONSE_STEPS: usize = 4;
 /// This many messages in the response cost one more step.
 const DELIVERIES_PER_STEP: usize = 4;
 
+/// The result of waking a group's waiters.
+#[derive(Clone, Copy, Default)]
+struct Woken {
+    /// A wildcard pop was among them. Its window may have blocked waiters on other rings.
+    has_wildcard: bool,
+}
+
+impl Woken {
+    fn merge(&mut self, other: Woken) {
+        self.has_wildcard |= other.has_wildcard;
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WakeAttempt {
+    Unparked,
+    StillParked,
+}
+
 impl Shard {
-    /// Parks a pop. Returns `false` if the queue was removed concurrently.
-    pub(super) fn park(&mut self, now: MonoTime, waiter_id: WaiterId, waiter: Waiter) -> bool {
+    pub(super) fn park(
+        &mut self,
+        now: MonoTime,
+        waiter_id: WaiterId,
+        waiter: Waiter,
+    ) -> Result<(), QueueRemoved> {
         let queue = &mut self.queues[waiter.selector.queue];
         if !queue.shared.add_waiter() {
-            return false;
+            return Err(QueueRemoved);
         }
         let first = match waiter.selector.ring {
             Some(ring) => self.rings[ring].groups[waiter.selector.group].waiters.insert(waiter_id),
@@ -46,7 +70,7 @@ impl Shard {
         self.mark_window_dirty(waiter.selector.queue);
         self.deadlines.insert(waiter.deadline, DeadlineKind::Waiter(waiter_id.serial()));
         self.waiters.insert(waiter_id, waiter);
-        true
+        Ok(())
     }
 
     /// Removes a waiter, if it is still parked. Waiting counts as use, so this restarts the idle
@@ -81,7 +105,8 @@ impl Shard {
     /// Delivers a ring's available messages to a group's waiters, oldest first.
     pub(super) fn serve(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) {
         let queue = self.rings[ring].queue;
-        if self.serve_ring(event, ring, group) && self.queues[queue].has_window() {
+        let woken = self.serve_ring(event, ring, group);
+        if woken.has_wildcard && self.queues[queue].has_window() {
             self.serve_all_rings(event, queue, group);
         }
     }
@@ -111,31 +136,35 @@ impl Shard {
     ) {
         while self.queues[queue].shared.waiters() > 0 {
             let ready = &self.queues[queue].groups[group].ready;
-            let mut served_wildcard = false;
+            let mut woken = Woken::default();
             if ready.len() > self.waiters.len().max(SHORT_READY_LIST) {
-                served_wildcard = self.serve_each_waiter(event, queue, group);
+                woken = self.serve_each_waiter(event, queue, group);
             } else {
-                for ring in
-                    Vec::from_iter(ready.iter().filter_map(|&entry| self.resolve_ring(entry)))
-                {
-                    served_wildcard |= self.serve_ring(event, ring, group);
+                let rings = ready.iter().filter_map(|&entry| self.resolve_ring(entry));
+                for ring in Vec::from_iter(rings) {
+                    woken.merge(self.serve_ring(event, ring, group));
                 }
             }
-            if !served_wildcard {
+            if !woken.has_wildcard {
                 break;
             }
         }
         if self.settings.shards > 1 {
             // Messages on other shards may fill a window even if there are none here.
             while let Some(&first) = self.queues[queue].groups[group].waiters.first()
-                && self.serve_one(event, first)
+                && self.serve_one(event, first) == WakeAttempt::Unparked
             {}
         }
     }
 
     /// Like calling `serve_ring` for every ready ring, but cheaper if there are fewer waiters.
-    fn serve_each_waiter(&mut self, event: &mut Event<'_>, queue: QueueId, group: GroupId) -> bool {
-        let mut served_wildcard = false;
+    fn serve_each_waiter(
+        &mut self,
+        event: &mut Event<'_>,
+        queue: QueueId,
+        group: GroupId,
+    ) -> Woken {
+        let mut woken = Woken::default();
         for waiter_id in self.waiters.on_queue(queue) {
             let Some(waiter) =
                 self.waiters.get(waiter_id).filter(|waiter| waiter.selector.group == group)
@@ -144,22 +173,24 @@ impl Shard {
             };
             let ring = waiter.selector.ring;
             match ring {
-                Some(ring) => served_wildcard |= self.serve_ring(event, ring, group),
-                None if self.serve_one(event, waiter_id) => served_wildcard = true,
-                // A wildcard pop that stays parked blocks all younger waiters.
-                None => break,
+                Some(ring) => woken.merge(self.serve_ring(event, ring, group)),
+                None => match self.serve_one(event, waiter_id) {
+                    WakeAttempt::Unparked => woken.has_wildcard = true,
+                    // A wildcard pop that stays parked blocks all younger waiters.
+                    WakeAttempt::StillParked => break,
+                },
             }
         }
-        served_wildcard
+        woken
     }
 
-    /// Serves waiters from one ring, oldest first. Returns whether any of them was a wildcard pop.
-    fn serve_ring(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) -> bool {
-        let mut served_wildcard = false;
+    /// Serves waiters from one ring, oldest first.
+    fn serve_ring(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) -> Woken {
+        let mut woken = Woken::default();
         self.ring_visits += 1;
         loop {
             let Some(ring) = self.rings.get(ring) else {
-                return served_wildcard;
+                return woken;
             };
             let on_partition = ring.groups[group].waiters.first();
             let wildcard = self.queues[ring.queue].groups[group].waiters.first();
@@ -169,28 +200,30 @@ impl Shard {
                 }
                 (Some(on_partition), None) => (on_partition, false),
                 (None, Some(wildcard)) => (wildcard, true),
-                (None, None) => return served_wildcard,
+                (None, None) => return woken,
             };
-            if !ring.has_available(group) || !self.serve_one(event, *oldest) {
-                return served_wildcard;
+            if !ring.has_available(group)
+                || self.serve_one(event, *oldest) == WakeAttempt::StillParked
+            {
+                return woken;
             }
-            served_wildcard |= is_wildcard;
+            woken.has_wildcard |= is_wildcard;
         }
     }
 
-    /// Completes a parked pop or forwards it to other shards. Returns `false` if it stays parked.
-    fn serve_one(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) -> bool {
+    /// Completes a parked pop or sends it to other shards, if it has no reason to keep waiting.
+    fn serve_one(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) -> WakeAttempt {
         let waiter = self.waiters.get(waiter_id).expect("a listed waiter is parked");
         let (selector, take) = (waiter.selector, waiter.take_params());
         if self.window_delays(event.now, waiter_id) {
-            return false;
+            return WakeAttempt::StillParked;
         }
         let messages = self.take(event, selector, take, Some(waiter_id));
         let windowed = self.queues[selector.queue].has_window();
         let owners = if windowed { self.ready_remote_shards(selector) } else { 0 };
         if messages.is_empty() && owners == 0 && !event.response_size.is_full {
             self.retry_if_interrupted(event, waiter_id);
-            return false;
+            return WakeAttempt::StillParked;
         }
         // One push can fill the batches of thousands of groups. Messages that expire on arrival
         // cannot wait for a later event.
@@ -204,7 +237,7 @@ impl Shard {
             first: None,
         };
         self.reply_or_forward(event, selector, take, messages, owners, requester);
-        true
+        WakeAttempt::Unparked
     }
 
     /// Schedules another attempt for a parked pop that ran out of steps.
@@ -332,7 +365,7 @@ impl Shard {
             return;
         };
         let selector = waiter.selector;
-        if !self.serve_one(event, waiter_id) {
+        if self.serve_one(event, waiter_id) == WakeAttempt::StillParked {
             if event.pop_steps == 0 {
                 return;
             }
@@ -352,7 +385,7 @@ impl Shard {
             Waiter { waits: false, deadline: event.now.next_us(), window_closes: None, ..waiter };
         if messages.is_empty()
             && self.is_interrupted(event, selector)
-            && self.park(event.now, waiter_id, retry)
+            && self.park(event.now, waiter_id, retry).is_ok()
         {
             return self.retry_if_interrupted(event, waiter_id);
         }

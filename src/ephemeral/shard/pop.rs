@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::event::Event;
 use super::keys::{QueueId, RingId, WaiterId};
 use super::overhead::CURSOR_BYTES;
-use super::partition::{TakeLimits, TakeParams};
+use super::partition::{Progress, TakeLimits, TakeParams};
 use super::queue::LocalQueue;
 use super::sweep::RING_STEPS;
 use super::waiters::{Requester, RingSelector, Waiter};
@@ -16,6 +16,14 @@ use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::types::{Delivered, GroupId, Pop, Popped, Reply};
 use queen_types::limits;
 use queen_types::{Charge, RESPONSE_BUDGET_FULL, RequestError, RequestId, TenantId};
+
+enum PopAttempt {
+    Done(Reply),
+    /// The pop was parked or sent to another shard.
+    Deferred,
+    /// The queue was removed before the pop could park; look up the name again.
+    QueueRemoved,
+}
 
 impl Shard {
     /// Returns `None` if the reply is deferred because the pop was parked or forwarded.
@@ -33,22 +41,23 @@ impl Shard {
         let (queue, group) = (pop.queue.as_str(), pop.group.as_str());
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(event, tenant, queue, group, partition)?;
-            if let Some(result) = self.pop_from(event, request_id, selector, pop) {
-                return Ok(result);
+            match self.pop_from(event, request_id, selector, pop) {
+                PopAttempt::Done(reply) => return Ok(Some(reply)),
+                PopAttempt::Deferred => return Ok(None),
+                PopAttempt::QueueRemoved => {}
             }
         }
         Err(Shard::REMOVED_REPEATEDLY)
     }
 
-    /// Takes messages, or parks or forwards the pop. Returns `Some(None)` if the reply is deferred,
-    /// and `None` if the queue was removed before the pop could park, so that the caller retries.
+    /// Takes messages, parks the pop, or sends it to another shard.
     fn pop_from(
         &mut self,
         event: &mut Event<'_>,
         request_id: RequestId,
         selector: RingSelector,
         pop: &Pop<'_>,
-    ) -> Option<Option<Reply>> {
+    ) -> PopAttempt {
         self.queues[selector.queue].shared.touch(event.now);
         self.touch_group(event.now, selector.queue, selector.group);
         if let Some(ring) = selector.ring {
@@ -66,16 +75,16 @@ impl Shard {
             let ready_mask = self.ready_remote_shards(selector);
             if ready_mask != 0 {
                 let requester = Requester { request_id, waits: wait_ms > 0, first: None };
-                return Some(
-                    self.start_cross_shard_pop(event, selector, take, ready_mask, requester),
-                );
+                let reply =
+                    self.start_cross_shard_pop(event, selector, take, ready_mask, requester);
+                return reply.map_or(PopAttempt::Deferred, PopAttempt::Done);
             }
             let messages = self.take(event, selector, take, None);
             if messages.is_empty() && event.response_size.is_full {
-                return Some(Some(Reply::Rejected(RESPONSE_BUDGET_FULL)));
+                return PopAttempt::Done(Reply::Rejected(RESPONSE_BUDGET_FULL));
             }
             if (wait_ms == 0 && !self.is_interrupted(event, selector)) || !messages.is_empty() {
-                return Some(Some(Reply::Popped(self.popped(selector, take, messages))));
+                return PopAttempt::Done(Reply::Popped(self.popped(selector, take, messages)));
             }
         }
         let waiter = Waiter {
@@ -88,13 +97,13 @@ impl Shard {
             window_closes: None,
         };
         let waiter_id = self.waiters.next_id(pop.since.unwrap_or(event.now));
-        if !self.park(event.now, waiter_id, waiter) {
-            return None;
+        if self.park(event.now, waiter_id, waiter).is_err() {
+            return PopAttempt::QueueRemoved;
         }
         self.retry_if_interrupted(event, waiter_id);
         if windowed {
             self.serve_if_windowed(event, selector);
-            return Some(None);
+            return PopAttempt::Deferred;
         }
         let ready_mask = self.ready_remote_shards(selector);
         if ready_mask != 0 {
@@ -102,7 +111,7 @@ impl Shard {
             // us.
             self.forward_waiter(event, waiter_id, ready_mask, None);
         }
-        Some(None)
+        PopAttempt::Deferred
     }
 
     /// Whether a pop that has found nothing may have missed messages, and must continue later. That
@@ -318,19 +327,19 @@ impl Shard {
         self.refresh_ring_within(event, ring, &mut steps);
     }
 
-    /// Like `refresh_ring`. Returns `false` if `steps` ran out.
+    /// Like `refresh_ring`, with the caller's `steps`.
     pub(super) fn refresh_ring_within(
         &mut self,
         event: &mut Event<'_>,
         ring: RingId,
         steps: &mut usize,
-    ) -> bool {
+    ) -> Progress {
         let ring_options = self.ring_options(self.rings[ring].queue);
-        let (finished, redelivered) = self
+        let outcome = self
             .with_ring(ring, |ring, changes| ring.refresh(event.now, ring_options, steps, changes));
-        for group in redelivered {
+        for group in outcome.redelivered {
             self.serve(event, ring, group);
         }
-        finished
+        outcome.value
     }
 }

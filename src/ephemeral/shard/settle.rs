@@ -3,6 +3,8 @@
 
 use super::event::Event;
 use super::keys::{QueueId, RingId};
+use super::lifecycle::RingOutcome;
+use super::partition::Ring;
 use super::{Effect, Shard};
 use crate::types::{
     Ack, AckItem, AckOutcome, AckStatus, Delivered, GroupId, MessageId, Popped, Reply,
@@ -74,7 +76,7 @@ impl Shard {
         status: AckStatus,
     ) -> AckOutcome {
         let ring_options = self.ring_options(self.rings[ring].queue);
-        let (outcome, redelivered) = self.with_ring(ring, |ring, changes| {
+        let RingOutcome { value: outcome, redelivered } = self.with_ring(ring, |ring, changes| {
             ring.touched = event.now;
             ring.settle(event.now, ring_options, group, sequence, status, changes)
         });
@@ -108,10 +110,10 @@ impl Shard {
             let redelivered = if popped.auto_ack {
                 self.requeue_auto_acked(event.now, ring, popped.group, message)
             } else {
-                let requeue = |ring: &mut super::partition::Ring, changes: &mut _| {
+                let requeue = |ring: &mut Ring, changes: &mut _| {
                     ring.requeue_leased(popped.group, &message, changes);
                 };
-                self.with_ring(ring, requeue).1
+                self.with_ring(ring, requeue).redelivered
             };
             for group in redelivered {
                 self.serve(event, ring, group);
@@ -136,9 +138,9 @@ impl Shard {
             return Vec::new();
         }
         let queue = ring.queue;
-        let (live, redelivered) =
+        let RingOutcome { value: is_live, redelivered } =
             self.with_ring(key, |ring, changes| ring.requeue_live(group, &message, changes));
-        if live {
+        if is_live {
             return redelivered;
         }
         if self.rings[key].skip_if_dropped(group, message.sequence) {
@@ -155,9 +157,7 @@ impl Shard {
             });
             return Vec::new();
         }
-        let (_, redelivered) =
-            self.with_ring(key, |ring, changes| ring.revive(group, message, changes));
-        redelivered
+        self.with_ring(key, |ring, changes| ring.revive(group, message, changes)).redelivered
     }
 
     fn reserve_for_requeue(&self, queue: QueueId, bytes: u64) -> bool {

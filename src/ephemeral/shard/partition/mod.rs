@@ -23,6 +23,8 @@ mod ttl_index;
 
 pub(super) use self::garbage::Garbage;
 pub(super) use self::group::Group;
-pub(super) use self::operation::{Changes, ResponseSize, RingOptions, TakeLimits, TakeParams};
+pub(super) use self::operation::{
+    Changes, Progress, ResponseSize, RingOptions, TakeLimits, TakeParams,
+};
 pub(super) use self::ring::{Ring, RingCheckpoint};
 pub(super) use self::slots::{LingerTotal, SlotState};

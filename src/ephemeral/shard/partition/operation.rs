@@ -68,6 +68,14 @@ impl ResponseSize {
     }
 }
 
+/// The result of an operation whose work is limited to a number of steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    Finished,
+    /// The rest is left for another call.
+    OutOfSteps,
+}
+
 /// Side effects of a ring operation, for the shard to apply.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {

@@ -22,7 +22,7 @@ use super::dropped::Dropped;
 use super::garbage::Garbage;
 use super::group::Group;
 use super::leases::Lease;
-use super::operation::{Changes, RingOptions, TakeLimits, TakeParams};
+use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
 use super::slots::{LingerTotal, SlotState, Slots};
 use crate::shard::keys::QueueId;
 use crate::shard::per_group::PerGroup;
@@ -196,19 +196,23 @@ impl Ring {
         count
     }
 
-    /// Expires overdue leases and messages. Returns `false` if `steps` ran out.
+    /// Expires overdue leases and messages.
     pub(crate) fn refresh(
         &mut self,
         now: MonoTime,
         ring_options: RingOptions,
         steps: &mut usize,
         changes: &mut Changes,
-    ) -> bool {
-        if self.next_lease_end <= now && !self.expire_leases(now, ring_options, steps, changes) {
-            return false;
+    ) -> Progress {
+        if self.next_lease_end <= now
+            && self.expire_leases(now, ring_options, steps, changes) == Progress::OutOfSteps
+        {
+            return Progress::OutOfSteps;
         }
-        self.recount_messages(ring_options, steps, changes)
-            && self.expire_messages(now, ring_options, steps, changes)
+        if self.recount_messages(ring_options, steps, changes) == Progress::OutOfSteps {
+            return Progress::OutOfSteps;
+        }
+        self.expire_messages(now, ring_options, steps, changes)
     }
 
     fn expire_leases(
@@ -217,7 +221,7 @@ impl Ring {
         ring_options: RingOptions,
         steps: &mut usize,
         changes: &mut Changes,
-    ) -> bool {
+    ) -> Progress {
         let mut next = MonoTime::NEVER;
         for id in self.groups.ids() {
             while let Some((deadline, sequence)) = self.group(id).next_lease_end() {
@@ -226,14 +230,14 @@ impl Ring {
                     break;
                 }
                 if *steps == 0 {
-                    return false;
+                    return Progress::OutOfSteps;
                 }
                 *steps = steps.saturating_sub(self.removal_steps());
                 self.end_lease(now, ring_options, id, sequence, changes);
             }
         }
         self.next_lease_end = next;
-        true
+        Progress::Finished
     }
 
     /// Ends a lease after a nack or a timeout, and schedules a redelivery if one is allowed.
@@ -622,14 +626,14 @@ impl Ring {
         self.lingering().messages > 0 || (self.slots.live() == 0 && self.slots.capacity() > 0)
     }
 
-    /// Frees lingering messages and spare capacity. Returns `false` if `steps` ran out.
-    pub(crate) fn shrink(&mut self, steps: &mut usize) -> bool {
-        if !self.slots.free_all_lingering(steps) {
-            return false;
+    /// Frees lingering messages and spare capacity.
+    pub(crate) fn shrink(&mut self, steps: &mut usize) -> Progress {
+        if self.slots.free_all_lingering(steps) == Progress::OutOfSteps {
+            return Progress::OutOfSteps;
         }
         self.slots.shrink();
         self.groups.iter_mut().for_each(Group::shrink);
-        true
+        Progress::Finished
     }
 
     /// A group's backlog: live messages that are unread or awaiting redelivery.

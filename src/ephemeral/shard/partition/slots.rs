@@ -15,6 +15,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::garbage::Garbage;
+use super::operation::Progress;
 use super::segmented::SegmentedDeque;
 use super::ttl_index::{BLOCK_SLOTS, TtlIndex, block_start};
 use crate::types::MessageTtl;
@@ -479,8 +480,8 @@ impl Slots {
         cleared
     }
 
-    /// Frees lingering messages, one per step. Returns `false` if `steps` ran out.
-    pub(crate) fn free_all_lingering(&mut self, steps: &mut usize) -> bool {
+    /// Frees lingering messages, one per step.
+    pub(crate) fn free_all_lingering(&mut self, steps: &mut usize) -> Progress {
         let is_lingering = |slot: &Slot| slot.state == SlotState::Lingering;
         // Only expiry out of order leaves lingering messages below the floor.
         for mut from in [self.linger_floor, self.head] {
@@ -488,14 +489,14 @@ impl Slots {
                 && let Some(sequence) = self.find(from.max(self.head), u64::MAX, is_lingering)
             {
                 if *steps == 0 {
-                    return false;
+                    return Progress::OutOfSteps;
                 }
                 *steps -= 1;
                 self.free_lingering(sequence);
                 from = sequence + 1;
             }
         }
-        true
+        Progress::Finished
     }
 
     /// Frees spare capacity.
@@ -579,9 +580,9 @@ mod tests {
         let stored = (oldest..slots.tail()).filter(|&sequence| slots.get(sequence).is_some());
         assert_eq!(stored.count() as u64, slots.lingering().messages);
         slots.check();
-        assert!(!slots.free_all_lingering(&mut 10));
+        assert_eq!(slots.free_all_lingering(&mut 10), Progress::OutOfSteps);
         assert_eq!(slots.oldest_stored(), Some(oldest + 10));
-        assert!(slots.free_all_lingering(&mut 5_000));
+        assert_eq!(slots.free_all_lingering(&mut 5_000), Progress::Finished);
         slots.shrink();
         assert_eq!((slots.capacity(), slots.lingering()), (0, LingerTotal::default()));
     }

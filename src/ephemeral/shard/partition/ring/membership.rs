@@ -4,7 +4,7 @@
 //! They are recounted incrementally, or earlier if a count suggests that every group has consumed
 //! the message.
 
-use super::{Changes, Garbage, Ring, RingOptions};
+use super::{Changes, Garbage, Progress, Ring, RingOptions};
 use crate::shard::partition::group::Group;
 use crate::types::GroupId;
 use queen_types::lower_limit;
@@ -44,16 +44,16 @@ impl Ring {
         }
     }
 
-    /// Corrects the counts of the messages in `Ring::recount`. Returns `false` if `steps` ran out.
+    /// Corrects the counts of the messages in `Ring::recount`.
     pub(super) fn recount_messages(
         &mut self,
         options: RingOptions,
         steps: &mut usize,
         changes: &mut Changes,
-    ) -> bool {
+    ) -> Progress {
         while !self.recount.is_empty() {
             if *steps == 0 {
-                return false;
+                return Progress::OutOfSteps;
             }
             *steps = steps.saturating_sub(self.groups.len().div_ceil(GROUPS_PER_STEP));
             let from = self.recount.start;
@@ -64,7 +64,7 @@ impl Ring {
             self.recount_leases(sequence, changes);
             self.recount_message(sequence, options, changes);
         }
-        true
+        Progress::Finished
     }
 
     fn recount_leases(&mut self, sequence: u64, changes: &mut Changes) {

@@ -1,7 +1,7 @@
 //! Finds the expired messages of a ring (partition). The queue's TTL expires them in push order, so
 //! only the oldest has to be checked. Messages with their own TTL are found through `ttl_index`.
 
-use super::{Changes, Ring, RingOptions};
+use super::{Changes, Progress, Ring, RingOptions};
 use crate::shard::partition::slots::{Slot, SlotState};
 use crate::shard::partition::ttl_index::BLOCK_SLOTS;
 use crate::types::MessageTtl;
@@ -48,19 +48,19 @@ impl Ring {
     }
 
     /// Removes expired messages. Each slot examined consumes at least one of `steps`, the remaining
-    /// work limit. Returns `false` if they ran out.
+    /// work limit.
     pub(super) fn expire_messages(
         &mut self,
         now: MonoTime,
         options: RingOptions,
         steps: &mut usize,
         changes: &mut Changes,
-    ) -> bool {
+    ) -> Progress {
         while let Some((deadline, sequence)) = self.oldest_deadline(options)
             && deadline <= now
         {
             if *steps == 0 {
-                return false;
+                return Progress::OutOfSteps;
             }
             *steps = steps.saturating_sub(self.removal_steps());
             self.expire(sequence, changes);
@@ -69,7 +69,7 @@ impl Ring {
             && earliest <= now
         {
             if *steps < BLOCK_SLOTS as usize {
-                return false;
+                return Progress::OutOfSteps;
             }
             *steps = steps.saturating_sub(BLOCK_SLOTS as usize * self.removal_steps());
             let mut next = MonoTime::NEVER;
@@ -82,7 +82,7 @@ impl Ring {
             }
             self.slots.set_earliest_ttl(start, next);
         }
-        true
+        Progress::Finished
     }
 
     /// Keeps the messages pushed before `cutoff` expired when the queue TTL is replaced.

@@ -180,22 +180,6 @@ impl Shard {
         waiter_ids
     }
 
-    /// Restarts the window buffer of every parked pop after that option has changed.
-    fn reopen_windows(&mut self, event: &mut Event<'_>, queue: QueueId) {
-        for waiter_id in self.waiters_of(queue) {
-            self.reset_window(waiter_id);
-        }
-        for ring in self.rings_to_update_now(queue) {
-            for group in self.rings[ring].groups.ids() {
-                self.serve(event, ring, group);
-            }
-        }
-        // Messages on other shards may satisfy the new window.
-        for group in self.queues[queue].groups.ids() {
-            self.serve_all_rings(event, queue, group);
-        }
-    }
-
     pub(super) fn unpark_all(&mut self, now: MonoTime, queue: QueueId) -> Vec<DetachedWaiter> {
         let waiter_ids = self.waiters_of(queue);
         let mut parked = Vec::with_capacity(waiter_ids.len());
@@ -232,7 +216,7 @@ impl Shard {
                     break;
                 }
             };
-            let waiter = Waiter { selector, window_closes: None, ..waiter };
+            let waiter = Waiter { selector, wake_at: None, ..waiter };
             if self.park(event.now, waiter_id, waiter).is_ok() {
                 self.serve_reparked(event, selector, waiter_id);
                 return;

@@ -9,9 +9,6 @@
 //! message wakes it. Ready bits are hints: a forwarded long poll that finds nothing returns
 //! `Reply::Missed` to the client's core, which resubmits it with its original arrival time. A pop
 //! is thus either parked or in transit, never both, and cannot be completed twice.
-//!
-//! A *window buffer* delays long polls until enough messages are available. For queues that have
-//! one, shards also publish message counts, so that the home shard can tell when that is the case.
 
 use super::event::Event;
 use super::keys::{QueueId, WaiterId};
@@ -277,7 +274,7 @@ impl Shard {
     }
 
     /// Sends `Ready` if the group has waiters and no earlier notification is in flight.
-    fn notify_home(&self, queue: QueueId, group: GroupId, effects: &mut Vec<Effect>) {
+    pub(super) fn notify_home(&self, queue: QueueId, group: GroupId, effects: &mut Vec<Effect>) {
         let local = &self.queues[queue];
         let shared = &local.groups[group].shared;
         if shared.has_waiters() && shared.begin_notification(self.settings.shard) {
@@ -309,47 +306,6 @@ impl Shard {
             && ready_mask & (1 << from) != 0
         {
             self.forward_waiter(event, oldest, ready_mask, Some(from));
-        }
-    }
-
-    /// Schedules `publish_window_counts` for a windowed queue whose home is another shard.
-    pub(super) fn mark_window_dirty(&mut self, queue: QueueId) {
-        let local = &mut self.queues[queue];
-        let must_publish = self.settings.shards > 1
-            && local.home != self.settings.shard
-            && !local.window_dirty
-            && local.has_window();
-        if must_publish {
-            local.window_dirty = true;
-            self.dirty_windows.push((queue, local.shared.generation()));
-        }
-    }
-
-    /// Publishes the available message counts of dirty queues and notifies their home shards.
-    pub(super) fn publish_window_counts(&mut self, effects: &mut Vec<Effect>) {
-        for (queue, generation) in std::mem::take(&mut self.dirty_windows) {
-            let known = self.queues.get_mut(queue);
-            let Some(local) = known.filter(|local| local.shared.generation() == generation) else {
-                continue;
-            };
-            local.window_dirty = false;
-            if !local.has_window() {
-                continue;
-            }
-            for group in self.queues[queue].groups.ids() {
-                let count = self.available_to_wildcard(
-                    queue,
-                    group,
-                    WaiterId::YOUNGEST,
-                    limits::BATCH_ITEMS_MAX,
-                ) as u32;
-                let shared = &self.queues[queue].groups[group].shared;
-                let (shard, shards) = (self.settings.shard, self.settings.shards);
-                let before = shared.set_available(shard, shards, count);
-                if count > 0 && count != before {
-                    self.notify_home(queue, group, effects);
-                }
-            }
         }
     }
 

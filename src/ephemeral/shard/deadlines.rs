@@ -22,9 +22,9 @@ pub(super) enum DeadlineKind {
     /// Expiry of an unused queue or of its groups, by generation.
     Unused(u64),
     /// End of a window buffer or retry of an interrupted pop, by waiter serial.
-    Window(u64),
+    Wake(u64),
     /// Long-poll timeout, by waiter serial.
-    Waiter(u64),
+    Timeout(u64),
     /// Retry of blocked pushes, by token.
     BlockedPush(u64),
 }

@@ -57,12 +57,12 @@ impl Shard {
                 return;
             };
             match kind {
-                DeadlineKind::Window(serial) => {
+                DeadlineKind::Wake(serial) => {
                     if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
-                        self.close_window(event, waiter_id);
+                        self.on_wake_deadline(event, waiter_id);
                     }
                 }
-                DeadlineKind::Waiter(serial) => {
+                DeadlineKind::Timeout(serial) => {
                     if let Some(&(waiter_id, _)) = self.waiters.find_by_serial(serial) {
                         self.time_out(event, waiter_id);
                     }
@@ -228,11 +228,11 @@ impl Shard {
                     .filter(|hibernated| hibernated.shared.generation() == generation)
                     .map(|hibernated| self.wakes_at(hibernated))
             }
-            DeadlineKind::Window(serial) => {
+            DeadlineKind::Wake(serial) => {
                 let waiter = self.waiters.find_by_serial(serial);
-                waiter.and_then(|(_, waiter)| waiter.window_closes)
+                waiter.and_then(|(_, waiter)| waiter.wake_at)
             }
-            DeadlineKind::Waiter(serial) => {
+            DeadlineKind::Timeout(serial) => {
                 let waiter = self.waiters.find_by_serial(serial);
                 waiter.map(|(_, waiter)| waiter.deadline)
             }

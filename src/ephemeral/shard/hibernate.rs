@@ -121,19 +121,14 @@ impl Shard {
 
     /// Clears this shard's ready bits, window counts and oldest-message time in the shared state.
     fn clear_published_state(&mut self, key: QueueId) {
-        let (shard, shards) = (self.settings.shard, self.settings.shards);
-        self.queues[key].shared.set_oldest(shard, None);
+        self.queues[key].shared.set_oldest(self.settings.shard, None);
         if let Some(ring) = self.queues[key].partitions.only() {
             self.index_by_expiry(ring, MonoTime::NEVER);
         }
         for group in self.queues[key].groups.ids() {
             self.clear_ready_bit(key, group);
-            let queue = &self.queues[key];
-            if queue.window_dirty {
-                let shared = &queue.groups[group].shared;
-                shared.set_available(shard, shards, 0);
-            }
         }
+        self.clear_window_counts(key);
     }
 
     /// When the queue must be woken for idle collection.

@@ -98,7 +98,7 @@ impl Shard {
         for waiter_id in self.waiters.waiter_ids() {
             self.check_waiter(waiter_id);
             let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
-            armed += 1 + usize::from(waiter.window_closes.is_some());
+            armed += 1 + usize::from(waiter.wake_at.is_some());
         }
         let current = self.deadlines.iter().filter(|entry| self.is_current(entry));
         let current: BTreeSet<&Entry> = current.collect();

@@ -4,20 +4,17 @@
 //! partition's ring; a wildcard pop, which names none, parks on the queue's home shard (see
 //! `routing`). New messages go to the oldest eligible waiter of either kind, and only as many
 //! waiters are woken as there are messages for. With the `windowBuffer` option a waiter stays
-//! parked while its batch fills (its *window* is open), and younger waiters cannot overtake it.
+//! parked while its batch fills; see `window`.
 
 use super::deadlines::DeadlineKind;
 use super::event::Event;
 use super::keys::{QueueId, RingId, WaiterId};
+use super::queue::SHORT_READY_LIST;
 use super::waiters::{Requester, RingSelector, Waiter};
 use super::{Effect, Shard};
 use crate::registry::QueueRemoved;
 use crate::types::{GroupId, Reply};
 use queen_types::{MonoTime, RequestError, RequestId};
-
-/// Up to this many entries of a ready list (`QueueGroup::ready`) are cheap to scan, so no attempt
-/// is made to avoid that.
-const SHORT_READY_LIST: usize = 64;
 
 /// The cost of responding to a waiter, in `Event::pop_steps`.
 const RESPONSE_STEPS: usize = 4;
@@ -68,7 +65,7 @@ impl Shard {
             self.publish_use(now, ring, waiter.selector.group);
         }
         self.mark_window_dirty(waiter.selector.queue);
-        self.deadlines.insert(waiter.deadline, DeadlineKind::Waiter(waiter_id.serial()));
+        self.deadlines.insert(waiter.deadline, DeadlineKind::Timeout(waiter_id.serial()));
         self.waiters.insert(waiter_id, waiter);
         Ok(())
     }
@@ -108,14 +105,6 @@ impl Shard {
         let woken = self.serve_ring(event, ring, group);
         if woken.has_wildcard && self.queues[queue].has_window() {
             self.serve_all_rings(event, queue, group);
-        }
-    }
-
-    /// Re-evaluates waiters after one arrives or leaves. Only needed with a window buffer, since
-    /// otherwise no pop stays parked while messages are available.
-    pub(super) fn serve_if_windowed(&mut self, event: &mut Event<'_>, selector: RingSelector) {
-        if self.queues[selector.queue].has_window() {
-            self.serve_parked(event, selector);
         }
     }
 
@@ -244,98 +233,8 @@ impl Shard {
     pub(super) fn retry_if_interrupted(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) {
         if event.pop_steps == 0 {
             let waiter = self.waiters.get_mut(waiter_id).expect("waiter is parked");
-            waiter.window_closes = Some(event.now.next_us());
-            self.deadlines.insert(event.now.next_us(), DeadlineKind::Window(waiter_id.serial()));
-        }
-    }
-
-    /// Whether the window buffer delays this pop. Opens the window on the first available message.
-    /// The window closes on its count, on its timeout or when the batch is full.
-    fn window_delays(&mut self, now: MonoTime, waiter_id: WaiterId) -> bool {
-        let waiter = self.waiters.get(waiter_id).expect("waiter is parked");
-        if !self.queues[waiter.selector.queue].has_window() {
-            return false;
-        }
-        let window = self.options(waiter.selector.queue).window_buffer;
-        if waiter.window_closes.is_some_and(|at| at <= now) || waiter.deadline <= now {
-            return false;
-        }
-        if let Some(ring) = self.arriving
-            && waiter.selector.ring.is_none_or(|own| own == ring)
-            && self.rings[ring].has_available(waiter.selector.group)
-        {
-            // The new messages would expire in the window.
-            return false;
-        }
-        let batch = u64::from(waiter.batch);
-        let threshold = if window.count > 0 { window.count.min(batch) } else { batch };
-        let opened = waiter.window_closes.is_some();
-        let available = self.available(waiter.selector, waiter_id, threshold as usize);
-        if available >= threshold as usize {
-            return false;
-        }
-        if available > 0 && !opened && window.ms > 0 {
-            let at = now.after_ms(window.ms);
-            self.deadlines.insert(at, DeadlineKind::Window(waiter_id.serial()));
-            self.waiters.get_mut(waiter_id).expect("waiter is parked").window_closes = Some(at);
-        }
-        true
-    }
-
-    /// Counts the messages available to a waiter, stopping once `limit` is reached.
-    fn available(&mut self, selector: RingSelector, waiter_id: WaiterId, limit: usize) -> usize {
-        if let Some(ring) = selector.ring {
-            return self.rings[ring].available(selector.group, limit);
-        }
-        let group = &self.queues[selector.queue].groups[selector.group];
-        let elsewhere = group.shared.available_elsewhere(self.settings.shard);
-        elsewhere
-            + self.available_to_wildcard(
-                selector.queue,
-                selector.group,
-                waiter_id,
-                limit.saturating_sub(elsewhere),
-            )
-    }
-
-    /// Counts local messages up to `limit`, except in rings that have an older waiter.
-    pub(super) fn available_to_wildcard(
-        &mut self,
-        queue: QueueId,
-        group: GroupId,
-        waiter_id: WaiterId,
-        limit: usize,
-    ) -> usize {
-        let (mut count, mut drained, mut scanned) = (0, 0, 0);
-        let ready = &self.queues[queue].groups[group].ready;
-        while count < limit
-            && let Some(&entry) = ready.get(scanned)
-        {
-            scanned += 1;
-            match self.resolve_ring(entry).filter(|&ring| self.rings[ring].has_available(group)) {
-                None => drained += 1,
-                Some(ring) if self.has_older_waiter(ring, group, Some(waiter_id)) => {}
-                Some(ring) => count += self.rings[ring].available(group, limit - count),
-            }
-        }
-        self.ring_visits += (scanned - drained) as u64;
-        if drained > SHORT_READY_LIST {
-            self.unlist_drained(queue, group, scanned);
-        }
-        count
-    }
-
-    /// Removes the drained and collected rings among the first `count` of a ready list.
-    fn unlist_drained(&mut self, queue: QueueId, group: GroupId, count: usize) {
-        let entries = Vec::from_iter(self.queues[queue].groups[group].ready.drain(..count));
-        for entry in entries.into_iter().rev() {
-            let ring = self.resolve_ring(entry).map(|ring| &mut self.rings[ring]);
-            let state = &mut self.queues[queue].groups[group];
-            match ring {
-                Some(ring) if ring.has_available(group) => state.ready.push_front(entry),
-                Some(ring) => ring.groups[group].ready = false,
-                None => state.stale = state.stale.saturating_sub(1),
-            }
+            waiter.wake_at = Some(event.now.next_us());
+            self.deadlines.insert(event.now.next_us(), DeadlineKind::Wake(waiter_id.serial()));
         }
     }
 
@@ -352,15 +251,9 @@ impl Shard {
         })
     }
 
-    /// Cancels a waiter's window deadline. The next available message opens a new window.
-    pub(super) fn reset_window(&mut self, waiter_id: WaiterId) {
-        let waiter = self.waiters.get_mut(waiter_id).expect("waiter is parked");
-        waiter.window_closes = None;
-    }
-
-    /// Handles a window deadline. If the messages are gone, the pop stays parked and its window
+    /// Handles [`Waiter::wake_at`]. If the messages are gone, the pop stays parked and its window
     /// resets.
-    pub(super) fn close_window(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) {
+    pub(super) fn on_wake_deadline(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) {
         let Some(waiter) = self.waiters.get(waiter_id) else {
             return;
         };
@@ -381,8 +274,7 @@ impl Shard {
         };
         let (selector, take) = (waiter.selector, waiter.take_params());
         let messages = self.take(event, selector, take, None);
-        let retry =
-            Waiter { waits: false, deadline: event.now.next_us(), window_closes: None, ..waiter };
+        let retry = Waiter { waits: false, deadline: event.now.next_us(), wake_at: None, ..waiter };
         if messages.is_empty()
             && self.is_interrupted(event, selector)
             && self.park(event.now, waiter_id, retry).is_ok()
@@ -397,7 +289,7 @@ impl Shard {
 
     /// Serves the waiters that `left` may have blocked with its open window or pending retry.
     fn serve_after(&mut self, event: &mut Event<'_>, left: &Waiter) {
-        match left.window_closes {
+        match left.wake_at {
             Some(_) => self.serve_parked(event, left.selector),
             None => self.serve_if_windowed(event, left.selector),
         }

@@ -39,7 +39,8 @@
 //! | Queue state | `queue`, `partition_map`, `lifecycle`, `hibernate` |
 //! | Keys and collections | `keys`, `chunked_slab`, `per_group`, `name_index`, `ring_index` |
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
-//! | Pop and ack | `pop`, `long_poll`, `waiters`, `cross_shard_pop`, `settle`, `response_size` |
+//! | Pop and ack | `pop`, `cross_shard_pop`, `settle`, `response_size` |
+//! | Long polls | `long_poll`, `waiters`, `window` |
 //! | Whole-queue commands | `admin`, `group_deletion`, `scatter_gather`, `depth`, `sweep` |
 //! | Timeouts and cleanup | `deadlines`, `expiry`, `unused`, `linger` |
 //! | Test support | `invariants` |
@@ -76,6 +77,7 @@ mod settle;
 mod sweep;
 mod unused;
 mod waiters;
+mod window;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,6 +102,7 @@ use self::sweep::Sweeps;
 use self::unused::Unused;
 pub use self::unused::reloads;
 use self::waiters::Waiters;
+use self::window::WindowCounts;
 use crate::registry::{QueueRegistry, SharedTenant};
 use crate::types::{Command, DropCounts, GroupId, Incarnation, Reply, ShardMessage};
 use queen_types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
@@ -179,11 +182,7 @@ pub struct Shard {
     is_pause_pending: bool,
     /// (queue, generation, group) entries to announce to their home shards in `finish_event`.
     ready_notifications: Vec<(QueueId, u64, GroupId)>,
-    /// (queue, generation) entries whose *window counts* are republished in `finish_event`. These
-    /// counts of available messages tell the home shard when a window buffer is full.
-    dirty_windows: Vec<(QueueId, u64)>,
-    /// While set, the window counts are not republished; see [`Shard::begin_batch`].
-    is_in_batch: bool,
+    window_counts: WindowCounts,
     /// New rings start above this value, so that message ids are never reused.
     highest_sequence: u64,
     /// Push timestamps increase strictly, which gives eviction a total order across partitions.
@@ -227,8 +226,7 @@ impl Shard {
             is_pause_pending: false,
             responses: BufferBudget::default(),
             ready_notifications: Vec::new(),
-            dirty_windows: Vec::new(),
-            is_in_batch: false,
+            window_counts: WindowCounts::default(),
             highest_sequence: 0,
             last_push: MonoTime::ZERO,
             statistics: Statistics::default(),
@@ -318,27 +316,12 @@ impl Shard {
         self.finish_event(event);
     }
 
-    /// Starts a batch, which consists of this shard's commands from one exchange request. Their
-    /// replies must not be sent before [`Shard::end_batch`], because other shards may not see their
-    /// messages until then.
-    pub fn begin_batch(&mut self) {
-        self.is_in_batch = true;
-    }
-
-    /// Ends a batch, and publishes the window counts once for all of its commands.
-    pub fn end_batch(&mut self, effects: &mut Vec<Effect>) {
-        self.is_in_batch = false;
-        self.publish_window_counts(effects);
-    }
-
     /// Discards stale deadlines and notifies other shards. Must run at the end of every event.
     fn finish_event(&mut self, event: &mut Event<'_>) {
         self.publish_overhead();
         self.drop_stale_deadlines();
         if self.settings.shards > 1 {
-            if !self.is_in_batch {
-                self.publish_window_counts(event.effects);
-            }
+            self.finish_windows(event);
             self.send_ready_notifications(event);
         }
     }

@@ -94,7 +94,7 @@ impl Shard {
             auto_ack: pop.auto_ack,
             waits: wait_ms > 0,
             deadline: event.now.after_ms(wait_ms),
-            window_closes: None,
+            wake_at: None,
         };
         let waiter_id = self.waiters.next_id(pop.since.unwrap_or(event.now));
         if self.park(event.now, waiter_id, waiter).is_err() {

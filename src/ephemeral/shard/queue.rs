@@ -11,7 +11,7 @@ use super::partition_map::PartitionMap;
 use super::per_group::PerGroup;
 use super::ring_index::RingIndex;
 use crate::registry::{SharedGroup, SharedQueue};
-use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef, WindowBuffer};
+use crate::types::{EffectiveOptions, GroupId, Policy, QueueRef};
 use queen_types::MonoTime;
 
 /// A consumer group's state across the local partitions, used by wildcard pops (those that name no
@@ -52,6 +52,10 @@ impl QueueGroup {
     }
 }
 
+/// Up to this many entries of a ready list (`QueueGroup::ready`) are cheap to scan, so no attempt
+/// is made to avoid that.
+pub(super) const SHORT_READY_LIST: usize = 64;
+
 /// Up to this many groups, lookup by name is a linear scan.
 const GROUP_INDEX_THRESHOLD: usize = 16;
 
@@ -80,7 +84,7 @@ pub(super) struct LocalQueue {
     pub(super) armed: Option<MonoTime>,
     /// Whether this shard is responsible for collecting the queue when it is idle.
     pub(super) collects: bool,
-    /// Whether the queue is listed in `Shard::dirty_windows`.
+    /// Whether the queue is listed in `WindowCounts::dirty`.
     pub(super) window_dirty: bool,
     /// Incremented by each change that applies to all rings; see `sweep`.
     pub(super) version: u64,
@@ -144,11 +148,6 @@ impl LocalQueue {
 
     pub(super) fn queue_ref(&self) -> QueueRef {
         queue_ref(&self.shared)
-    }
-
-    /// Whether the window buffer is enabled.
-    pub(super) fn has_window(&self) -> bool {
-        self.options.window_buffer != WindowBuffer::default()
     }
 
     /// Whether the group is so new that some rings may not be on its ready list yet.

@@ -19,9 +19,9 @@ pub(super) struct Waiter {
     pub(super) waits: bool,
     /// When the long poll times out.
     pub(super) deadline: MonoTime,
-    /// When the window buffer closes, set once the first message is available. Also the time at
-    /// which an interrupted pop is retried.
-    pub(super) window_closes: Option<MonoTime>,
+    /// When to try the pop again before its timeout: at the end of its open window, or soon after
+    /// it was interrupted.
+    pub(super) wake_at: Option<MonoTime>,
 }
 
 /// The rings (partitions) that a pop reads, and its consumer group.
@@ -144,7 +144,7 @@ mod tests {
                 auto_ack: false,
                 waits: true,
                 deadline: MonoTime::NEVER,
-                window_closes: None,
+                wake_at: None,
             };
             waiters.insert(waiter_id, waiter);
             waiter_id

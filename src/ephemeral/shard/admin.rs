@@ -1,5 +1,8 @@
 //! Administrative commands: configure, reset, delete, list and depth.
 //!
+//! `Shard::apply` calls these handlers. `lifecycle` also calls in, to apply new options and to move
+//! the waiters of a deleted queue.
+//!
 //! All but list start on the queue's home shard, which coordinates them, and return `None` if the
 //! reply has to wait for other shards (see `scatter_gather`). If a queue has many rings
 //! (partitions), they are visited later by a `sweep`.
@@ -56,9 +59,9 @@ impl Shard {
             && after.ttl_ms != before.ttl_ms
         {
             // Expire under the old TTL first, so that a longer TTL cannot revive messages.
-            let next_step_us = event.now.ttl_deadline(DEADLINE_STEP_MS).as_us();
+            let next_tick_us = event.now.ttl_deadline(DEADLINE_STEP_MS).as_us();
             let cutoff =
-                MonoTime::from_us(next_step_us.saturating_sub(ttl_ms * 1_000)).min(event.now);
+                MonoTime::from_us(next_tick_us.saturating_sub(ttl_ms * 1_000)).min(event.now);
             let mut steps = limits::EXPIRE_STEP_MAX;
             for ring in self.rings_to_update_now(queue) {
                 if self.refresh_ring_within(event, ring, &mut steps) == Progress::OutOfSteps {
@@ -218,7 +221,7 @@ impl Shard {
             };
             let waiter = Waiter { selector, wake_at: None, ..waiter };
             if self.park(event.now, waiter_id, waiter).is_ok() {
-                self.serve_reparked(event, selector, waiter_id);
+                self.wake_reparked(event, selector, waiter_id);
                 return;
             }
         }
@@ -226,8 +229,8 @@ impl Shard {
         event.reply(waiter.request_id, reply);
     }
 
-    /// Serves a pop that was just re-parked: other cores may already have pushed to the new queue.
-    fn serve_reparked(
+    /// Wakes a pop that was just re-parked: other cores may already have pushed to the new queue.
+    fn wake_reparked(
         &mut self,
         event: &mut Event<'_>,
         selector: RingSelector,
@@ -236,9 +239,9 @@ impl Shard {
         let windowed = self.queues[selector.queue].has_window();
         let ready_mask = self.ready_remote_shards(selector);
         if !windowed && ready_mask != 0 {
-            self.forward_waiter(event, waiter_id, ready_mask, None);
+            self.resume_across_shards(event, waiter_id, ready_mask, None);
         } else {
-            self.serve_parked(event, selector);
+            self.wake_selected(event, selector);
         }
     }
 

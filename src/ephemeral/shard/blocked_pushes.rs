@@ -1,5 +1,8 @@
 //! Pushes that are blocked until queue capacity has been freed.
 //!
+//! `push` blocks a push here. An `EvictDone` message or a deadline then calls
+//! [`Shard::retry_blocked`], which replies to it or blocks it again.
+//!
 //! A push blocks when its queue is full and the messages to evict or expire are on another shard,
 //! or are too many for one event. It is *postponed* if other pushes have used up the event's work
 //! limit (its *steps*). Later pushes to that queue on this shard wait behind it, which preserves

@@ -1,5 +1,7 @@
 //! Capacity reservation and eviction for pushes.
 //!
+//! `push` calls [`Shard::reserve`], and stores the messages if that succeeds.
+//!
 //! A push must fit the queue's `maxLength` and `maxBytes`, and the byte *budgets* of the tenant and
 //! the broker. A full queue first removes expired messages, then applies its overflow policy.
 //!

@@ -1,12 +1,13 @@
 //! Wildcard pops (those that name no partition) on queues whose partitions span several shards.
+//! `pop` and `long_poll` start them, and `Shard::on_message` continues them on the next shard.
 //!
 //! Each shard publishes a *ready bit* per consumer group in `SharedGroup`, set while it may have
 //! messages for the group. A wildcard pop starts on the queue's home shard (see `routing`) and is
-//! forwarded from one ready shard to the next until its batch is full. The last shard replies. The
+//! passed from one ready shard to the next until its batch is full. The last shard replies. The
 //! first shard rotates between pops, so that none is starved.
 //!
 //! If no shard is ready, a long poll parks on the home shard until a local push or a `Ready`
-//! message wakes it. Ready bits are hints: a forwarded long poll that finds nothing returns
+//! message wakes it. Ready bits are hints: a long poll that finds nothing elsewhere returns
 //! `Reply::Missed` to the client's core, which resubmits it with its original arrival time. A pop
 //! is thus either parked or in transit, never both, and cannot be completed twice.
 
@@ -65,7 +66,7 @@ impl Shard {
 
     /// Starts a pop at the next ready shard in round-robin order. `ready_mask` must contain another
     /// shard. Returns the reply if local messages filled the batch, or `None` if the pop was
-    /// forwarded.
+    /// sent on.
     pub(super) fn start_cross_shard_pop(
         &mut self,
         event: &mut Event<'_>,
@@ -96,11 +97,11 @@ impl Shard {
             shards |= 1 << this_shard;
         }
         let popped = self.popped(selector, take, messages);
-        self.forward_pop(event, next, shards, popped, take.batch, requester);
+        self.send_pop(event, next, shards, popped, take.batch, requester);
         None
     }
 
-    fn forward_pop(
+    fn send_pop(
         &self,
         event: &mut Event<'_>,
         next: u16,
@@ -120,7 +121,7 @@ impl Shard {
     }
 
     /// Unparks a waiter and starts a cross-shard pop for it.
-    pub(super) fn forward_waiter(
+    pub(super) fn resume_across_shards(
         &mut self,
         event: &mut Event<'_>,
         waiter_id: WaiterId,
@@ -137,9 +138,8 @@ impl Shard {
         }
     }
 
-    /// Replies with `messages`, or forwards the pop to the shards in `owners` if the batch is not
-    /// full.
-    pub(super) fn reply_or_forward(
+    /// Replies with `messages`, or sends the pop to the shards in `owners` if the batch is not full.
+    pub(super) fn reply_or_send_on(
         &mut self,
         event: &mut Event<'_>,
         selector: RingSelector,
@@ -157,13 +157,13 @@ impl Shard {
             let group = &self.queues[selector.queue].groups[selector.group];
             group.shared.clear_available(owners);
             let popped = self.popped(selector, take, messages);
-            self.forward_pop(event, next, owners, popped, take.batch, requester);
+            self.send_pop(event, next, owners, popped, take.batch, requester);
             return;
         }
         event.reply(requester.request_id, Reply::Popped(self.popped(selector, take, messages)));
     }
 
-    /// Adds local messages to a forwarded pop, then forwards it again or replies.
+    /// Adds local messages to another shard's pop, then sends it on or replies.
     pub(super) fn on_cross_shard_pop(&mut self, event: &mut Event<'_>, mut pop: CrossShardPop) {
         pop.owners &= !(1 << self.settings.shard);
         let queue_ref = pop.popped.queue_ref();
@@ -195,7 +195,7 @@ impl Shard {
             return;
         }
         if windowed {
-            // `reply_or_forward` zeroed the counts of the unvisited shards; have them republish.
+            // `reply_or_send_on` zeroed the counts of the unvisited shards; have them republish.
             self.send_refresh(event, &queue_ref, pop.owners);
         }
         let missed = pop.popped.messages.is_empty() && pop.waits;
@@ -283,7 +283,7 @@ impl Shard {
         }
     }
 
-    /// Handles `Ready` on the home shard by forwarding the oldest waiter to the sender.
+    /// Handles `Ready` on the home shard by sending the oldest waiter to shard `from`.
     pub(super) fn on_ready(
         &mut self,
         event: &mut Event<'_>,
@@ -297,7 +297,7 @@ impl Shard {
         // Re-enable notifications before reading the ready bits, so that none is missed.
         self.queues[queue].groups[group].shared.end_notification(from);
         if self.queues[queue].has_window() {
-            self.serve_all_rings(event, queue, group);
+            self.wake_on_all_rings(event, queue, group);
             return;
         }
         let state = &self.queues[queue].groups[group];
@@ -305,7 +305,7 @@ impl Shard {
         if let Some(&oldest) = state.waiters.first()
             && ready_mask & (1 << from) != 0
         {
-            self.forward_waiter(event, oldest, ready_mask, Some(from));
+            self.resume_across_shards(event, oldest, ready_mask, Some(from));
         }
     }
 

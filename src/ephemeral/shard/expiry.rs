@@ -1,6 +1,9 @@
 //! Time-driven work: lease and TTL expiry, long-poll timeouts, and cleanup of idle rings
 //! (partitions) and queues.
 //!
+//! The event loop calls [`Shard::run_due`] at `Shard::next_deadline`. Commands and messages from
+//! other shards also process due deadlines first.
+//!
 //! A ring has a single deadline, the earliest of its pending events; to *arm* a ring is to schedule
 //! it. An idle ring first frees its buffers, then is compacted if possible (see `hibernate`), and
 //! is finally *collected* (removed).
@@ -29,12 +32,12 @@ impl Shard {
         self.continue_sweep(event);
         self.garbage.free(limits::EXPIRE_STEP_MAX);
         self.drop_stale_deadlines();
-        self.run_due_steps(event);
+        self.run_deadlines_if_due(event);
         self.finish_event(event);
     }
 
     #[inline(always)]
-    pub(super) fn run_due_steps(&mut self, event: &mut Event<'_>) {
+    pub(super) fn run_deadlines_if_due(&mut self, event: &mut Event<'_>) {
         if self.is_pause_pending || self.deadlines.first().is_some_and(|(at, _)| at <= event.now) {
             self.run_deadlines(event);
         }
@@ -75,7 +78,7 @@ impl Shard {
                 DeadlineKind::Unused(generation) => self.on_unused_deadline(event, generation),
                 DeadlineKind::Queue(key, _) => self.on_queue_deadline(event, key),
                 DeadlineKind::Hibernated(key, _) => {
-                    self.wake(event.now, key);
+                    self.restore(event.now, key);
                 }
                 DeadlineKind::Ring(RingRef { key, .. }) => {
                     self.rings[key].armed = None;
@@ -226,7 +229,7 @@ impl Shard {
                 let hibernated = self.hibernated.get(key);
                 hibernated
                     .filter(|hibernated| hibernated.shared.generation() == generation)
-                    .map(|hibernated| self.wakes_at(hibernated))
+                    .map(|hibernated| self.restores_at(hibernated))
             }
             DeadlineKind::Wake(serial) => {
                 let waiter = self.waiters.find_by_serial(serial);

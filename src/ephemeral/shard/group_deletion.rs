@@ -1,5 +1,7 @@
 //! Deletion of consumer groups. The registry marks a group as deleted, and may give its id to a
 //! new group. Each shard applies both changes at its next lookup of the queue.
+//!
+//! `Shard::apply` calls [`Shard::delete_group`], which replies through `scatter_gather`.
 
 use std::sync::Arc;
 

@@ -5,7 +5,8 @@
 //! been idle for `linger_ms` (at least a second), its local state is replaced by a record of at
 //! most 64 bytes.
 //!
-//! Hibernation is invisible to clients. The next lookup restores the queue, ring and groups.
+//! `expiry` hibernates a queue at its deadline, and the next lookup in `lifecycle` restores the
+//! queue, ring and groups. Clients cannot tell.
 
 use std::sync::Arc;
 
@@ -52,7 +53,7 @@ impl Shard {
     }
 
     /// The earliest time to hibernate. An empty wildcard pop touches the queue but not the ring, so
-    /// both timestamps count; otherwise a polled queue would hibernate and wake repeatedly.
+    /// both timestamps count; otherwise a polled queue would hibernate again and again.
     pub(super) fn hibernates_at(&self, key: QueueId) -> MonoTime {
         let queue = &self.queues[key];
         let ring = queue.partitions.only().map(|ring| &self.rings[ring]);
@@ -115,7 +116,7 @@ impl Shard {
         let (before, after) = (QueueKey::Active(key), QueueKey::Hibernated(hibernated));
         self.names.replace(&entry.shared, before, after);
         let kind = DeadlineKind::Hibernated(hibernated, generation);
-        self.deadlines.insert(self.wakes_at(entry), kind);
+        self.deadlines.insert(self.restores_at(entry), kind);
         true
     }
 
@@ -131,8 +132,8 @@ impl Shard {
         self.clear_window_counts(key);
     }
 
-    /// When the queue must be woken for idle collection.
-    pub(super) fn wakes_at(&self, hibernated: &HibernatedQueue) -> MonoTime {
+    /// When the queue must be restored for idle collection.
+    pub(super) fn restores_at(&self, hibernated: &HibernatedQueue) -> MonoTime {
         if hibernated.ring.is_none() && !hibernated.collects {
             return MonoTime::NEVER;
         }
@@ -140,7 +141,7 @@ impl Shard {
     }
 
     /// Restores a hibernated queue and returns its key in `queues`.
-    pub(super) fn wake(&mut self, now: MonoTime, hibernated_key: HibernatedId) -> QueueId {
+    pub(super) fn restore(&mut self, now: MonoTime, hibernated_key: HibernatedId) -> QueueId {
         let hibernated = self.hibernated.remove(hibernated_key);
         let home = self.home_of(&hibernated.shared);
         let (touched, generation) = (hibernated.shared.touched(), hibernated.shared.generation());

@@ -1,5 +1,8 @@
 //! Delivery of messages whose TTL is below the deadline resolution (100 ms), including a TTL of 0.
 //!
+//! `push` calls [`Shard::finish_arrival`] before it replies, and `Shard::on_message` passes the
+//! offer and its result here.
+//!
 //! Such a message goes to the long polls that are already parked, and expires in the same event if
 //! its deadline has passed. Wildcard pops (those that name no partition) may be parked on another
 //! shard. The message is then leased on their behalf and *offered* to that shard, which reports
@@ -71,7 +74,7 @@ impl Shard {
         }
         if let Some(queue) = queue {
             // An open window of a served pop may have blocked younger ones.
-            self.serve_if_windowed(event, RingSelector { queue, ring: None, group: offer.group });
+            self.wake_if_windowed(event, RingSelector { queue, ring: None, group: offer.group });
         }
         offer.messages = messages.collect();
         if !consumed.is_empty() || !offer.messages.is_empty() {

@@ -94,7 +94,7 @@ impl Shard {
         let queues = self.queues.iter();
         armed += queues.filter(|(_, queue)| queue.armed.is_some()).count();
         let hibernated = self.hibernated.iter();
-        armed += hibernated.filter(|(_, queue)| self.wakes_at(queue) < MonoTime::NEVER).count();
+        armed += hibernated.filter(|(_, queue)| self.restores_at(queue) < MonoTime::NEVER).count();
         for waiter_id in self.waiters.waiter_ids() {
             self.check_waiter(waiter_id);
             let waiter = self.waiters.get(waiter_id).expect("waiter is parked");

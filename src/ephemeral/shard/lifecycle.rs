@@ -1,7 +1,8 @@
-//! Lookup, creation and removal of a shard's queues and rings (partitions).
+//! Lookup, creation and removal of a shard's queues and rings (partitions). Commands and messages
+//! from other shards start here, to turn names into keys.
 //!
-//! Local state is synchronised with the registry lazily: each lookup wakes a hibernated queue and
-//! applies deletions, new options and new groups. [`Shard::with_ring`] works in the other
+//! Local state is synchronised with the registry lazily: each lookup restores a hibernated queue
+//! and applies deletions, new options and new groups. [`Shard::with_ring`] works in the other
 //! direction, propagating a ring's changes to the shared quotas and counters.
 
 use std::sync::Arc;
@@ -50,7 +51,7 @@ impl Shard {
         tenant: TenantId,
         name: &str,
     ) -> Option<QueueId> {
-        let key = self.find_and_wake(event.now, tenant, name)?;
+        let key = self.find_and_restore(event.now, tenant, name)?;
         if self.queues[key].is_current() {
             return Some(key);
         }
@@ -69,7 +70,7 @@ impl Shard {
         if queue.shared.is_dead() {
             self.discard_dead_queue(event, key);
             // Re-parking its waiters may have created a new queue with the same name.
-            return self.find_and_wake(event.now, tenant, name);
+            return self.find_and_restore(event.now, tenant, name);
         }
         if queue.group_replacements != queue.shared.group_replacements() {
             self.sync_replaced_groups(event, key);
@@ -82,14 +83,14 @@ impl Shard {
         Some(key)
     }
 
-    fn find_and_wake(&mut self, now: MonoTime, tenant: TenantId, name: &str) -> Option<QueueId> {
+    fn find_and_restore(&mut self, now: MonoTime, tenant: TenantId, name: &str) -> Option<QueueId> {
         let known = self.names.find(tenant, name, |known| match known {
             QueueKey::Active(key) => &self.queues[key].shared,
             QueueKey::Hibernated(key) => &self.hibernated[key].shared,
         })?;
         Some(match known {
             QueueKey::Active(key) => key,
-            QueueKey::Hibernated(key) => self.wake(now, key),
+            QueueKey::Hibernated(key) => self.restore(now, key),
         })
     }
 

@@ -1,5 +1,8 @@
 //! Long polling: parking, waking, timing out and cancelling pops.
 //!
+//! `pop` parks a waiter. Pushes and redeliveries call [`Shard::wake_waiters`], `expiry` handles the
+//! timeout, and the event loop cancels it if the client leaves.
+//!
 //! A pop that finds no messages is *parked* as a *waiter*. A pop for one partition parks on that
 //! partition's ring; a wildcard pop, which names none, parks on the queue's home shard (see
 //! `routing`). New messages go to the oldest eligible waiter of either kind, and only as many
@@ -100,24 +103,24 @@ impl Shard {
     }
 
     /// Delivers a ring's available messages to a group's waiters, oldest first.
-    pub(super) fn serve(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) {
+    pub(super) fn wake_waiters(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) {
         let queue = self.rings[ring].queue;
-        let woken = self.serve_ring(event, ring, group);
+        let woken = self.wake_on_ring(event, ring, group);
         if woken.has_wildcard && self.queues[queue].has_window() {
-            self.serve_all_rings(event, queue, group);
+            self.wake_on_all_rings(event, queue, group);
         }
     }
 
-    pub(super) fn serve_parked(&mut self, event: &mut Event<'_>, selector: RingSelector) {
+    pub(super) fn wake_selected(&mut self, event: &mut Event<'_>, selector: RingSelector) {
         match selector.ring {
-            Some(ring) => self.serve(event, ring, selector.group),
-            None => self.serve_all_rings(event, selector.queue, selector.group),
+            Some(ring) => self.wake_waiters(event, ring, selector.group),
+            None => self.wake_on_all_rings(event, selector.queue, selector.group),
         }
     }
 
-    /// Serves a group's waiters on all ready rings. A wildcard pop with an open window may have
+    /// Wakes a group's waiters on all ready rings. A wildcard pop with an open window may have
     /// blocked younger waiters on any of them.
-    pub(super) fn serve_all_rings(
+    pub(super) fn wake_on_all_rings(
         &mut self,
         event: &mut Event<'_>,
         queue: QueueId,
@@ -127,11 +130,11 @@ impl Shard {
             let ready = &self.queues[queue].groups[group].ready;
             let mut woken = Woken::default();
             if ready.len() > self.waiters.len().max(SHORT_READY_LIST) {
-                woken = self.serve_each_waiter(event, queue, group);
+                woken = self.wake_each_waiter(event, queue, group);
             } else {
                 let rings = ready.iter().filter_map(|&entry| self.resolve_ring(entry));
                 for ring in Vec::from_iter(rings) {
-                    woken.merge(self.serve_ring(event, ring, group));
+                    woken.merge(self.wake_on_ring(event, ring, group));
                 }
             }
             if !woken.has_wildcard {
@@ -141,18 +144,13 @@ impl Shard {
         if self.settings.shards > 1 {
             // Messages on other shards may fill a window even if there are none here.
             while let Some(&first) = self.queues[queue].groups[group].waiters.first()
-                && self.serve_one(event, first) == WakeAttempt::Unparked
+                && self.try_wake(event, first) == WakeAttempt::Unparked
             {}
         }
     }
 
-    /// Like calling `serve_ring` for every ready ring, but cheaper if there are fewer waiters.
-    fn serve_each_waiter(
-        &mut self,
-        event: &mut Event<'_>,
-        queue: QueueId,
-        group: GroupId,
-    ) -> Woken {
+    /// Like calling `wake_on_ring` for every ready ring, but cheaper if there are fewer waiters.
+    fn wake_each_waiter(&mut self, event: &mut Event<'_>, queue: QueueId, group: GroupId) -> Woken {
         let mut woken = Woken::default();
         for waiter_id in self.waiters.on_queue(queue) {
             let Some(waiter) =
@@ -162,8 +160,8 @@ impl Shard {
             };
             let ring = waiter.selector.ring;
             match ring {
-                Some(ring) => woken.merge(self.serve_ring(event, ring, group)),
-                None => match self.serve_one(event, waiter_id) {
+                Some(ring) => woken.merge(self.wake_on_ring(event, ring, group)),
+                None => match self.try_wake(event, waiter_id) {
                     WakeAttempt::Unparked => woken.has_wildcard = true,
                     // A wildcard pop that stays parked blocks all younger waiters.
                     WakeAttempt::StillParked => break,
@@ -173,8 +171,8 @@ impl Shard {
         woken
     }
 
-    /// Serves waiters from one ring, oldest first.
-    fn serve_ring(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) -> Woken {
+    /// Wakes waiters from one ring, oldest first.
+    fn wake_on_ring(&mut self, event: &mut Event<'_>, ring: RingId, group: GroupId) -> Woken {
         let mut woken = Woken::default();
         self.ring_visits += 1;
         loop {
@@ -192,7 +190,7 @@ impl Shard {
                 (None, None) => return woken,
             };
             if !ring.has_available(group)
-                || self.serve_one(event, *oldest) == WakeAttempt::StillParked
+                || self.try_wake(event, *oldest) == WakeAttempt::StillParked
             {
                 return woken;
             }
@@ -201,7 +199,7 @@ impl Shard {
     }
 
     /// Completes a parked pop or sends it to other shards, if it has no reason to keep waiting.
-    fn serve_one(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) -> WakeAttempt {
+    fn try_wake(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) -> WakeAttempt {
         let waiter = self.waiters.get(waiter_id).expect("a listed waiter is parked");
         let (selector, take) = (waiter.selector, waiter.take_params());
         if self.window_delays(event.now, waiter_id) {
@@ -225,7 +223,7 @@ impl Shard {
             waits: waiter.waits && waiter.deadline > event.now,
             first: None,
         };
-        self.reply_or_forward(event, selector, take, messages, owners, requester);
+        self.reply_or_send_on(event, selector, take, messages, owners, requester);
         WakeAttempt::Unparked
     }
 
@@ -258,13 +256,13 @@ impl Shard {
             return;
         };
         let selector = waiter.selector;
-        if self.serve_one(event, waiter_id) == WakeAttempt::StillParked {
+        if self.try_wake(event, waiter_id) == WakeAttempt::StillParked {
             if event.pop_steps == 0 {
                 return;
             }
             self.reset_window(waiter_id);
         }
-        self.serve_parked(event, selector);
+        self.wake_selected(event, selector);
     }
 
     /// Completes a pop at its deadline with the available messages, usually none.
@@ -283,15 +281,15 @@ impl Shard {
         }
         let requester = Requester { request_id: waiter.request_id, waits: false, first: None };
         let owners = self.ready_remote_shards(selector);
-        self.reply_or_forward(event, selector, take, messages, owners, requester);
-        self.serve_after(event, &waiter);
+        self.reply_or_send_on(event, selector, take, messages, owners, requester);
+        self.wake_after(event, &waiter);
     }
 
-    /// Serves the waiters that `left` may have blocked with its open window or pending retry.
-    fn serve_after(&mut self, event: &mut Event<'_>, left: &Waiter) {
+    /// Wakes the waiters that `left` may have blocked with its open window or pending retry.
+    fn wake_after(&mut self, event: &mut Event<'_>, left: &Waiter) {
         match left.wake_at {
-            Some(_) => self.serve_parked(event, left.selector),
-            None => self.serve_if_windowed(event, left.selector),
+            Some(_) => self.wake_selected(event, left.selector),
+            None => self.wake_if_windowed(event, left.selector),
         }
     }
 
@@ -302,7 +300,7 @@ impl Shard {
         };
         let event = &mut Event::new(now, effects);
         let waiter = self.unpark(now, waiter_id).expect("waiter is parked");
-        self.serve_after(event, &waiter);
+        self.wake_after(event, &waiter);
         self.finish_event(event);
     }
 

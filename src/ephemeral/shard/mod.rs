@@ -248,7 +248,7 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) {
         let event = &mut Event::new(now, effects);
-        self.run_due_steps(event);
+        self.run_deadlines_if_due(event);
         let result = match command {
             _ if self.has_too_many_commands(tenant, command) => {
                 Err(scatter_gather::TOO_MANY_COMMANDS)
@@ -287,7 +287,7 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) {
         let event = &mut Event::new(now, effects);
-        self.run_due_steps(event);
+        self.run_deadlines_if_due(event);
         match message {
             ShardMessage::Pop(take) => self.on_cross_shard_pop(event, take),
             ShardMessage::Ready { queue, group } => self.on_ready(event, from, queue, group),

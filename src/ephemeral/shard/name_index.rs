@@ -141,7 +141,7 @@ impl NameIndex {
         }
     }
 
-    /// Updates a queue's key when it hibernates or wakes.
+    /// Updates a queue's key when it hibernates or is restored.
     pub(super) fn replace(&mut self, shared: &SharedQueue, before: QueueKey, after: QueueKey) {
         let entry = self.entry(shared, before);
         let found = self.entries.find_mut(entry.spread_hash(), |candidate| *candidate == entry);

@@ -1,4 +1,7 @@
 //! Estimates a shard's memory other than payloads, and publishes it to the registry's `Overhead`.
+//!
+//! Operations on rings and queues record the changes, and `Shard::finish_event` publishes them. The
+//! registry then rejects requests that need more memory than is left.
 
 use super::Shard;
 use super::partition::{Group, Ring};

@@ -1,7 +1,8 @@
 //! The pop command: resolves the queue, consumer group and ring (partition), then takes messages.
 //!
-//! If there are none, the pop may be *parked* to wait for some (see `long_poll`). A *wildcard* pop
-//! names no partition, and may be forwarded to other shards (see `cross_shard_pop`).
+//! `Shard::apply` calls [`Shard::pop`]. If there are no messages, the pop may be *parked* to wait
+//! for some (see `long_poll`). A *wildcard* pop names no partition, and may be sent to other shards
+//! (see `cross_shard_pop`).
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ enum PopAttempt {
 }
 
 impl Shard {
-    /// Returns `None` if the reply is deferred because the pop was parked or forwarded.
+    /// Returns `None` if the reply is deferred because the pop was parked or sent to another shard.
     pub(super) fn pop(
         &mut self,
         event: &mut Event<'_>,
@@ -102,14 +103,14 @@ impl Shard {
         }
         self.retry_if_interrupted(event, waiter_id);
         if windowed {
-            self.serve_if_windowed(event, selector);
+            self.wake_if_windowed(event, selector);
             return PopAttempt::Deferred;
         }
         let ready_mask = self.ready_remote_shards(selector);
         if ready_mask != 0 {
             // Another shard became ready before it could observe this waiter, so it will not notify
             // us.
-            self.forward_waiter(event, waiter_id, ready_mask, None);
+            self.resume_across_shards(event, waiter_id, ready_mask, None);
         }
         PopAttempt::Deferred
     }
@@ -338,7 +339,7 @@ impl Shard {
         let outcome = self
             .with_ring(ring, |ring, changes| ring.refresh(event.now, ring_options, steps, changes));
         for group in outcome.redelivered {
-            self.serve(event, ring, group);
+            self.wake_waiters(event, ring, group);
         }
         outcome.value
     }

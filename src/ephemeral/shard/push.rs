@@ -1,5 +1,7 @@
 //! The push command: reserves capacity, appends to the partition's ring and wakes waiting pops.
 //!
+//! `Shard::apply` calls [`Shard::push`] and replies with its result.
+//!
 //! The work of one event is limited, and counted in *steps*. A push that exceeds the limit, or has
 //! to wait for capacity, is retried later (see `blocked_pushes`).
 
@@ -196,7 +198,7 @@ impl Shard {
         for group in groups {
             self.mark_ready(key, group);
             if has_waiters {
-                self.serve(event, key, group);
+                self.wake_waiters(event, key, group);
             }
         }
         if self.arriving.is_some() {

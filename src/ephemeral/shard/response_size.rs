@@ -1,6 +1,9 @@
 //! Applies the response budget, which limits the memory of unsent responses, to pops and depth
 //! reports.
 //!
+//! A pop calls [`Shard::begin_take`] before it reads a ring. Its reply then holds a `Charge` until
+//! it has been sent.
+//!
 //! A pop is limited before it takes messages. Undoing it afterwards could lose `autoAck` messages,
 //! because their space in the queue may have been reused.
 

@@ -1,5 +1,8 @@
 //! Scatter-gather for commands that affect all partitions of a queue, such as reset and depth.
 //!
+//! `admin` and `group_deletion` call [`Shard::scatter`]. `Shard::on_message` passes the requests
+//! and results of other shards here.
+//!
 //! The queue's home shard (see `routing`) runs the command locally, sends it to every other shard
 //! that uses the queue, merges their results and replies after the last one. A shard with many
 //! partitions reports its result only after a `sweep` has visited them.

@@ -1,5 +1,8 @@
 //! Settles leases by applying acks and nacks, and requeues the messages of pop responses that could
 //! not be sent.
+//!
+//! `Shard::apply` calls [`Shard::ack`], and the event loop calls [`Shard::requeue`]. Both wake the
+//! waiters for messages that become available again.
 
 use super::event::Event;
 use super::keys::{QueueId, RingId};
@@ -82,7 +85,7 @@ impl Shard {
         });
         self.publish_use(event.now, ring, group);
         for group in redelivered {
-            self.serve(event, ring, group);
+            self.wake_waiters(event, ring, group);
         }
         self.arm_shrinking(event.now, ring);
         outcome
@@ -116,7 +119,7 @@ impl Shard {
                 self.with_ring(ring, requeue).redelivered
             };
             for group in redelivered {
-                self.serve(event, ring, group);
+                self.wake_waiters(event, ring, group);
             }
             self.publish_use(event.now, ring, popped.group);
             self.publish_oldest(queue);

@@ -1,6 +1,8 @@
 //! Visits all rings (partitions) of a queue in bounded slices, so that other requests can run in
 //! between.
 //!
+//! [`Shard::rings_to_update_now`] starts a sweep, and `Shard::run_due` runs one slice per call.
+//!
 //! A reset, a new TTL, or a new or deleted group takes effect at once, by incrementing
 //! `LocalQueue::version`. [`Shard::sync_ring`] applies it to a ring before that ring is next used,
 //! and a *sweep* visits the remaining ones. Sweeps also measure depth and free deleted queues. A
@@ -215,7 +217,7 @@ impl Shard {
     fn update_ring(&mut self, event: &mut Event<'_>, ring: RingId, steps: &mut usize) {
         self.refresh_ring_within(event, ring, steps);
         for group in self.rings[ring].groups.ids() {
-            self.serve(event, ring, group);
+            self.wake_waiters(event, ring, group);
         }
         self.publish_ring_use(event.now, ring);
         self.arm_ring(event.now, ring);

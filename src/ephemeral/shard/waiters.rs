@@ -33,7 +33,7 @@ pub(super) struct RingSelector {
     pub(super) group: GroupId,
 }
 
-/// The request details needed to forward a pop to other shards.
+/// The request details needed to send a pop to other shards.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Requester {
     pub(super) request_id: RequestId,

@@ -148,9 +148,9 @@ impl Shard {
 
     /// Re-evaluates waiters after one arrives or leaves. Only needed with a window buffer, since
     /// otherwise no pop stays parked while messages are available.
-    pub(super) fn serve_if_windowed(&mut self, event: &mut Event<'_>, selector: RingSelector) {
+    pub(super) fn wake_if_windowed(&mut self, event: &mut Event<'_>, selector: RingSelector) {
         if self.queues[selector.queue].has_window() {
-            self.serve_parked(event, selector);
+            self.wake_selected(event, selector);
         }
     }
 
@@ -167,12 +167,12 @@ impl Shard {
         }
         for ring in self.rings_to_update_now(queue) {
             for group in self.rings[ring].groups.ids() {
-                self.serve(event, ring, group);
+                self.wake_waiters(event, ring, group);
             }
         }
         // Messages on other shards may satisfy the new window.
         for group in self.queues[queue].groups.ids() {
-            self.serve_all_rings(event, queue, group);
+            self.wake_on_all_rings(event, queue, group);
         }
     }
 

@@ -1,5 +1,8 @@
 //! Adds consumer groups to a ring (partition) and removes them.
 //!
+//! The shard calls these methods when it creates a ring or brings it up to date with its queue.
+//! [`Ring::refresh`] does the recounting.
+//!
 //! Removing a group does not scan the messages, so their `consumed_by` counts may still include it.
 //! They are recounted incrementally, or earlier if a count suggests that every group has consumed
 //! the message.

@@ -1,5 +1,8 @@
 //! Finds the expired messages of a ring (partition). The queue's TTL expires them in push order, so
 //! only the oldest has to be checked. Messages with their own TTL are found through `ttl_index`.
+//!
+//! [`Ring::refresh`] removes them, and the shard schedules its next call from
+//! [`Ring::next_expiry`].
 
 use super::{Changes, Progress, Ring, RingOptions};
 use crate::shard::partition::slots::{Slot, SlotState};

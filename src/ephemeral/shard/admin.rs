@@ -208,7 +208,8 @@ impl Shard {
         let DetachedWaiter { waiter_id, waiter, group, partition } = parked;
         if !self.registry.owns(tenant, name) {
             let reply = Reply::Popped(self.no_messages(tenant, name));
-            return event.reply(waiter.request_id, reply);
+            event.reply(waiter.request_id, reply);
+            return;
         }
         let mut failure = Shard::REMOVED_REPEATEDLY;
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
@@ -295,7 +296,8 @@ impl Shard {
         queue: QueueId,
         group_filter: Option<&str>,
     ) -> Depth {
-        let (mut scan, mut steps) = (DepthScan::new(group_filter), limits::EXPIRE_STEP_MAX);
+        let mut scan = DepthScan::new(group_filter);
+        let mut steps = limits::EXPIRE_STEP_MAX;
         for ring in self.rings_to_update_now(queue) {
             self.refresh_ring_within(event, ring, &mut steps);
         }

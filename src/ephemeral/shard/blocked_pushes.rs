@@ -184,11 +184,12 @@ impl Shard {
                     Reply::Rejected(err)
                 }
                 Ok(None) => {
-                    let (needed, is_retry) = (first.needed, queue_length < u64::MAX);
+                    let needed = first.needed;
+                    let is_retry = queue_length < u64::MAX;
                     first.attempts += u32::from(!needed.is_postponed);
                     if is_retry && needed.queue_length < queue_length {
-                        (blocked.extended_until, first.attempts) =
-                            (event.now.after_ms(TIMEOUT_MS), 0);
+                        blocked.extended_until = event.now.after_ms(TIMEOUT_MS);
+                        first.attempts = 0;
                     }
                     blocked.is_postponed = needed.is_postponed;
                     blocked.pushes.push_front(first);

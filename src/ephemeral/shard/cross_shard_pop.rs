@@ -129,7 +129,8 @@ impl Shard {
         first: Option<u16>,
     ) {
         let waiter = self.unpark(event.now, waiter_id).expect("waiter is parked");
-        let (selector, take) = (waiter.selector, waiter.take_params());
+        let selector = waiter.selector;
+        let take = waiter.take_params();
         let requester = Requester { request_id: waiter.request_id, waits: waiter.waits, first };
         if let Some(reply) =
             self.start_cross_shard_pop(event, selector, take, ready_mask, requester)
@@ -149,7 +150,8 @@ impl Shard {
         requester: Requester,
     ) {
         if messages.is_empty() && event.response_size.is_full {
-            return event.reply(requester.request_id, Reply::Rejected(RESPONSE_BUDGET_FULL));
+            event.reply(requester.request_id, Reply::Rejected(RESPONSE_BUDGET_FULL));
+            return;
         }
         if messages.len() < take.batch
             && let Some(next) = next_shard_in(owners, self.settings.shard)
@@ -167,7 +169,8 @@ impl Shard {
     pub(super) fn on_cross_shard_pop(&mut self, event: &mut Event<'_>, mut pop: CrossShardPop) {
         pop.owners &= !(1 << self.settings.shard);
         let queue_ref = pop.popped.queue_ref();
-        let (mut windowed, mut is_over_budget) = (false, false);
+        let mut windowed = false;
+        let mut is_over_budget = false;
         if let Some(queue) = self.find_group_of(event, &pop.popped) {
             self.queues[queue].shared.touch(event.now);
             self.mark_window_dirty(queue);
@@ -182,7 +185,8 @@ impl Shard {
                 // one handle other events first.
                 pop.owners |= 1 << self.settings.shard;
                 let shard = (self.settings.shard + 1) % self.settings.shards;
-                return event.send(shard, ShardMessage::Pop(pop));
+                event.send(shard, ShardMessage::Pop(pop));
+                return;
             }
         } else {
             // The queue or group was removed, so the remaining ready bits are obsolete.
@@ -198,17 +202,15 @@ impl Shard {
             // `reply_or_send_on` zeroed the counts of the unvisited shards; have them republish.
             self.send_refresh(event, &queue_ref, pop.owners);
         }
-        let missed = pop.popped.messages.is_empty() && pop.waits;
-        event.reply(
-            pop.request_id,
-            if pop.popped.messages.is_empty() && is_over_budget {
-                Reply::Rejected(RESPONSE_BUDGET_FULL)
-            } else if missed {
-                Reply::Missed
-            } else {
-                Reply::Popped(pop.popped)
-            },
-        );
+        let is_empty = pop.popped.messages.is_empty();
+        let reply = if is_empty && is_over_budget {
+            Reply::Rejected(RESPONSE_BUDGET_FULL)
+        } else if is_empty && pop.waits {
+            Reply::Missed
+        } else {
+            Reply::Popped(pop.popped)
+        };
+        event.reply(pop.request_id, reply);
     }
 
     fn take_local(&mut self, event: &mut Event<'_>, queue: QueueId, pop: &mut CrossShardPop) {

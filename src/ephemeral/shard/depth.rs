@@ -53,7 +53,8 @@ impl DepthScan {
 
     /// Adds the queue-wide counters.
     pub(super) fn finish(self, queue: &LocalQueue) -> Depth {
-        let (shared, partitions) = (&queue.shared, self.partitions);
+        let shared = &queue.shared;
+        let partitions = self.partitions;
         let sums = self.groups.into_iter().zip(queue.groups.iter());
         let mut groups: Vec<_> =
             sums.filter_map(|(sum, group)| (!group.is_deleted).then_some(sum)).collect();

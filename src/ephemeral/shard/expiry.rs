@@ -13,7 +13,7 @@ use std::sync::Arc;
 use super::deadlines::{DeadlineKind, Entry};
 use super::event::Event;
 use super::keys::{QueueId, RingId, RingRef};
-use super::partition::Progress;
+use super::partition::{Progress, Ring};
 use super::{Effect, Shard};
 use crate::types::Tier;
 use queen_types::MonoTime;
@@ -93,13 +93,15 @@ impl Shard {
             if event.pop_steps == 0 {
                 // The command that follows in this event must not be interrupted as well.
                 event.refill_pop_steps();
-                return self.pause(event.now);
+                self.pause(event.now);
+                return;
             }
         }
     }
 
     fn pause(&mut self, now: MonoTime) {
-        (self.paused_until, self.is_pause_pending) = (now.next_us(), true);
+        self.paused_until = now.next_us();
+        self.is_pause_pending = true;
     }
 
     /// Each expired message or lease consumes one of `steps`.
@@ -117,7 +119,8 @@ impl Shard {
             return Progress::OutOfSteps;
         }
         let ring = &self.rings[key];
-        let (queue, idle_since) = (ring.queue, ring.touched);
+        let queue = ring.queue;
+        let idle_since = ring.touched;
         if self.collection_at(idle_since) <= event.now && ring.is_idle() {
             self.collect_ring(event.now, key);
             return Progress::Finished;
@@ -160,8 +163,9 @@ impl Shard {
     /// wake-up is cheaper than rescheduling on every lease.
     pub(super) fn arm_ring(&mut self, now: MonoTime, key: RingId) {
         let ring = &self.rings[key];
-        let (queue, touched, armed) = (ring.queue, ring.touched, ring.armed);
-        let (can_shrink, is_empty) = (ring.can_shrink(), ring.slots.live() == 0);
+        let Ring { queue, touched, armed, .. } = *ring;
+        let can_shrink = ring.can_shrink();
+        let is_empty = ring.slots.live() == 0;
         let ring_options = self.ring_options(queue);
         let ring = &mut self.rings[key];
         let mut at = ring.next_lease_end();
@@ -279,7 +283,8 @@ impl Shard {
         }
         // Declared queues are never collected.
         queue.collects &= queue.shared.configuration().tier != Tier::Declared;
-        let (collects, touched) = (queue.collects, queue.shared.touched());
+        let collects = queue.collects;
+        let touched = queue.shared.touched();
         let is_due = collects && self.collection_at(touched) <= event.now;
         if is_due && self.remove_queue(event, key) {
             return;
@@ -293,7 +298,8 @@ impl Shard {
     /// did.
     pub(super) fn remove_queue(&mut self, event: &mut Event<'_>, key: QueueId) -> bool {
         let local = &self.queues[key];
-        let (shared, queue_ref) = (Arc::clone(&local.shared), local.queue_ref());
+        let shared = Arc::clone(&local.shared);
+        let queue_ref = local.queue_ref();
         if !self.registry.collect(&shared) {
             return false;
         }

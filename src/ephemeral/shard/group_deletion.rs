@@ -61,10 +61,12 @@ impl Shard {
         if std::mem::replace(&mut local.group_replacements, replacements) == replacements {
             return;
         }
-        let (version, current) = (local.version, local.shared.groups_since(0));
+        let version = local.version;
+        let current = local.shared.groups_since(0);
         let waiter_ids = self.waiters_of(queue);
         for (id, shared) in self.queues[queue].groups.ids().zip(current) {
-            let (old, new) = (&self.queues[queue].groups[id], QueueGroup::new(shared));
+            let old = &self.queues[queue].groups[id];
+            let new = QueueGroup::new(shared);
             if Arc::ptr_eq(&old.shared, &new.shared) && old.is_deleted == new.is_deleted {
                 continue;
             }

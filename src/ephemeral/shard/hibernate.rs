@@ -67,7 +67,8 @@ impl Shard {
             return;
         }
         let Some(ring) = self.queues[key].partitions.only() else {
-            return self.arm_queue(now, key);
+            self.arm_queue(now, key);
+            return;
         };
         let armed = self.rings[ring].armed;
         if armed.is_none_or(|at| at > self.hibernates_at(key)) {
@@ -113,7 +114,8 @@ impl Shard {
             }),
         });
         let entry = &self.hibernated[hibernated];
-        let (before, after) = (QueueKey::Active(key), QueueKey::Hibernated(hibernated));
+        let before = QueueKey::Active(key);
+        let after = QueueKey::Hibernated(hibernated);
         self.names.replace(&entry.shared, before, after);
         let kind = DeadlineKind::Hibernated(hibernated, generation);
         self.deadlines.insert(self.restores_at(entry), kind);
@@ -144,7 +146,8 @@ impl Shard {
     pub(super) fn restore(&mut self, now: MonoTime, hibernated_key: HibernatedId) -> QueueId {
         let hibernated = self.hibernated.remove(hibernated_key);
         let home = self.home_of(&hibernated.shared);
-        let (touched, generation) = (hibernated.shared.touched(), hibernated.shared.generation());
+        let touched = hibernated.shared.touched();
+        let generation = hibernated.shared.generation();
         let mut queue = LocalQueue::new(hibernated.shared, home);
         queue.collects = hibernated.collects;
         queue.sync_groups();
@@ -154,7 +157,8 @@ impl Shard {
         }
         self.overhead.storage += queue.overhead_bytes();
         let key = self.queues.insert(queue);
-        let (before, after) = (QueueKey::Hibernated(hibernated_key), QueueKey::Active(key));
+        let before = QueueKey::Hibernated(hibernated_key);
+        let after = QueueKey::Active(key);
         self.names.replace(&self.queues[key].shared, before, after);
         if let Some(HibernatedRing { partition, checkpoint }) = hibernated.ring {
             let mut ring =

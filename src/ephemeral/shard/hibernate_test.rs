@@ -126,7 +126,8 @@ impl Shards {
                     self.replies.push((request_id.connection, reply))
                 }
                 Effect::Send { shard: to, message } => {
-                    let (now, mut effects) = (self.now(), Vec::new());
+                    let now = self.now();
+                    let mut effects = Vec::new();
                     self.shards[usize::from(to)].on_message(now, shard, message, &mut effects);
                     self.run_effects(to, effects);
                 }
@@ -138,7 +139,8 @@ impl Shards {
         self.clients += 1;
         let request_id =
             RequestId { core: shard, connection: self.clients, request: 0, generation: 0 };
-        let (now, mut effects) = (self.now(), Vec::new());
+        let now = self.now();
+        let mut effects = Vec::new();
         let tenant = TenantId::DEFAULT;
         self.shards[usize::from(shard)].apply(now, request_id, tenant, &mut command, &mut effects);
         self.run_effects(shard, effects);
@@ -212,7 +214,8 @@ impl Shards {
     }
 
     fn with_shard(&mut self, shard: u16, act: impl FnOnce(&mut Shard, MonoTime, &mut Vec<Effect>)) {
-        let (now, mut effects) = (self.now(), Vec::new());
+        let now = self.now();
+        let mut effects = Vec::new();
         act(&mut self.shards[usize::from(shard)], now, &mut effects);
         self.run_effects(shard, effects);
     }
@@ -575,7 +578,8 @@ fn queue_churn_leaks_nothing() {
                     shards.command(shards.home(), Command::Reset(shards.queue()));
                 }
                 _ => {
-                    let (queue, group) = (shards.queue(), None);
+                    let queue = shards.queue();
+                    let group = None;
                     shards.command(shards.home(), Command::Depth { queue, group });
                 }
             }

@@ -124,7 +124,8 @@ impl Shard {
 
     /// `collects` makes this shard responsible for removing the queue once it is idle.
     fn add_queue(&mut self, shared: Arc<SharedQueue>, collects: bool) -> QueueId {
-        let (home, touched) = (self.home_of(&shared), shared.touched());
+        let home = self.home_of(&shared);
+        let touched = shared.touched();
         let mut queue = LocalQueue::new(shared, home);
         queue.collects = collects;
         queue.sync_groups();
@@ -344,15 +345,17 @@ impl Shard {
         operation: impl FnOnce(&mut Ring, &mut Changes) -> R,
     ) -> RingOutcome<R> {
         let mut ring = &mut self.rings[key];
-        let (queue, serial) = (ring.queue, ring.serial);
+        let Ring { queue, serial, .. } = *ring;
         let mut local = &mut self.queues[queue];
         if local.has_new_groups() || ring.version != local.version {
             self.sync_queue_groups(queue);
             self.sync_ring(key);
-            (ring, local) = (&mut self.rings[key], &mut self.queues[queue]);
+            ring = &mut self.rings[key];
+            local = &mut self.queues[queue];
         }
         self.ring_visits += 1;
-        let (changes, lingering) = (&mut self.changes, ring.lingering());
+        let changes = &mut self.changes;
+        let lingering = ring.lingering();
         let value = operation(ring, changes);
         self.linger.account(lingering, ring.lingering());
         self.overhead.update_ring(ring);

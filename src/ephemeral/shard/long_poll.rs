@@ -201,7 +201,8 @@ impl Shard {
     /// Completes a parked pop or sends it to other shards, if it has no reason to keep waiting.
     fn try_wake(&mut self, event: &mut Event<'_>, waiter_id: WaiterId) -> WakeAttempt {
         let waiter = self.waiters.get(waiter_id).expect("a listed waiter is parked");
-        let (selector, take) = (waiter.selector, waiter.take_params());
+        let selector = waiter.selector;
+        let take = waiter.take_params();
         if self.window_delays(event.now, waiter_id) {
             return WakeAttempt::StillParked;
         }
@@ -270,14 +271,16 @@ impl Shard {
         let Some(waiter) = self.unpark(event.now, waiter_id) else {
             return;
         };
-        let (selector, take) = (waiter.selector, waiter.take_params());
+        let selector = waiter.selector;
+        let take = waiter.take_params();
         let messages = self.take(event, selector, take, None);
         let retry = Waiter { waits: false, deadline: event.now.next_us(), wake_at: None, ..waiter };
         if messages.is_empty()
             && self.is_interrupted(event, selector)
             && self.park(event.now, waiter_id, retry).is_ok()
         {
-            return self.retry_if_interrupted(event, waiter_id);
+            self.retry_if_interrupted(event, waiter_id);
+            return;
         }
         let requester = Requester { request_id: waiter.request_id, waits: false, first: None };
         let owners = self.ready_remote_shards(selector);
@@ -313,8 +316,7 @@ impl Shard {
     ) {
         if self.is_parked(request_id) {
             self.cancel(now, request_id, effects);
-            let reply = Reply::Gone;
-            effects.push(Effect::Reply { request_id, reply });
+            effects.push(Effect::Reply { request_id, reply: Reply::Gone });
         }
     }
 

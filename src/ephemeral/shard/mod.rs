@@ -271,9 +271,7 @@ impl Shard {
         match result {
             Ok(None) => {}
             Ok(Some(reply)) => event.reply(request_id, reply),
-            Err(err) => {
-                event.reply(request_id, Reply::Rejected(err));
-            }
+            Err(err) => event.reply(request_id, Reply::Rejected(err)),
         }
         self.finish_event(event);
     }
@@ -289,7 +287,7 @@ impl Shard {
         let event = &mut Event::new(now, effects);
         self.run_deadlines_if_due(event);
         match message {
-            ShardMessage::Pop(take) => self.on_cross_shard_pop(event, take),
+            ShardMessage::Pop(pop) => self.on_cross_shard_pop(event, pop),
             ShardMessage::Ready { queue, group } => self.on_ready(event, from, queue, group),
             ShardMessage::Evict(request) => self.on_evict_request(event, from, &request),
             ShardMessage::EvictDone { token } => {

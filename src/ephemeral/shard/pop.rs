@@ -39,7 +39,8 @@ impl Shard {
             self.registry.overhead().check_leases()?;
         }
         let partition = pop.partition.as_ref().map(|partition| partition.as_str());
-        let (queue, group) = (pop.queue.as_str(), pop.group.as_str());
+        let queue = pop.queue.as_str();
+        let group = pop.group.as_str();
         for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let selector = self.resolve(event, tenant, queue, group, partition)?;
             match self.pop_from(event, request_id, selector, pop) {

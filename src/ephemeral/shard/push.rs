@@ -117,7 +117,8 @@ impl Shard {
         };
         let ring = self.find_ring(queue, push.partition.as_str());
         if !self.take_cursor_steps(event.now, queue, ring.is_none()) {
-            (needed.steps, needed.is_postponed) = (0, true);
+            needed.steps = 0;
+            needed.is_postponed = true;
             return Ok(PushOutcome::Blocked);
         }
         let fits = match ring {

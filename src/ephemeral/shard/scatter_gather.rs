@@ -110,7 +110,8 @@ impl Shard {
         result: ShardOpResult,
     ) {
         if shard == self.settings.shard {
-            return self.on_op_done(event, token, result);
+            self.on_op_done(event, token, result);
+            return;
         }
         let message = ShardMessage::OpDone { token, result };
         event.send(shard, message);

@@ -125,7 +125,8 @@ impl Shard {
     fn apply_queue_changes(&mut self, key: RingId) {
         self.ring_visits += 1;
         let ring = &mut self.rings[key];
-        let (queue, mut changes) = (ring.queue, Changes::default());
+        let queue = ring.queue;
+        let mut changes = Changes::default();
         let local = &mut self.queues[queue];
         let seen = std::mem::replace(&mut ring.version, local.version);
         ring.keep_expired(local.expired_before);
@@ -164,20 +165,24 @@ impl Shard {
             return;
         };
         let sweep = self.sweeps.get(generation);
-        let (queue, after) = (sweep.queue, sweep.after.take());
+        let queue = sweep.queue;
+        let after = sweep.after.take();
         let Some(mut task) = sweep.current.take().or_else(|| sweep.tasks.pop_front()) else {
             self.sweeps.by_queue_generation.remove(&generation);
             self.queues[queue].is_sweeping = false;
-            return match self.queues[queue].is_dropped {
-                true => self.free_queue(queue),
-                false => self.arm_hibernation(event.now, queue),
-            };
+            if self.queues[queue].is_dropped {
+                self.free_queue(queue);
+            } else {
+                self.arm_hibernation(event.now, queue);
+            }
+            return;
         };
         self.sweeps.turns.push_back(generation);
         match self.run_slice(event, queue, &mut task, after) {
             Some(last) => {
                 let sweep = self.sweeps.get(generation);
-                (sweep.current, sweep.after) = (Some(task), Some(last));
+                sweep.current = Some(task);
+                sweep.after = Some(last);
             }
             None => self.finish_task(event, queue, task),
         }
@@ -209,7 +214,8 @@ impl Shard {
                 }
                 Task::Report { .. } => return None,
             }
-            (steps, after) = (steps.saturating_sub(cost), Some(partition));
+            steps = steps.saturating_sub(cost);
+            after = Some(partition);
         }
         after
     }
@@ -236,9 +242,10 @@ impl Shard {
                 self.report_op(event, shard, token, result);
             }
             Task::Report { shard, token, is_reset } => {
-                let result = match is_reset {
-                    true => ShardOpResult::Dropped(std::mem::take(&mut local.reset_dropped)),
-                    false => ShardOpResult::Done,
+                let result = if is_reset {
+                    ShardOpResult::Dropped(std::mem::take(&mut local.reset_dropped))
+                } else {
+                    ShardOpResult::Done
                 };
                 self.report_op(event, shard, token, result);
             }

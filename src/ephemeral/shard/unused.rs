@@ -81,15 +81,17 @@ impl Shard {
     #[inline]
     pub(super) fn publish_use(&mut self, now: MonoTime, ring: RingId, group: GroupId) {
         let ring = &mut self.rings[ring];
-        let (local, state) = (&self.queues[ring.queue], &mut ring.groups[group]);
+        let local = &self.queues[ring.queue];
+        let state = &mut ring.groups[group];
         self.overhead.update_leases(state);
         let in_use = local.options.expires_unused()
             && (state.lease_count() > 0 || !state.waiters.is_empty());
         if std::mem::replace(&mut state.in_use, in_use) != in_use {
             let shared = &local.groups[group].shared;
-            match in_use {
-                true => shared.begin_use(),
-                false => shared.end_use(now),
+            if in_use {
+                shared.begin_use();
+            } else {
+                shared.end_use(now);
             }
         }
     }
@@ -150,9 +152,11 @@ impl Shard {
             || !self.registry.owns(shared.tenant().id(), shared.name())
         {
             // Consumers could not reach the queue, so it may not be unused.
-            (timer.queue.since, timer.groups.since) = (event.now, event.now);
+            timer.queue.since = event.now;
+            timer.groups.since = event.now;
         }
-        let (mut last_use, mut next) = (shared.renewed(), timer.groups.end(event.now));
+        let mut last_use = shared.renewed();
+        let mut next = timer.groups.end(event.now);
         let expired_groups = shared.delete_groups(|group| {
             let used = group.last_use(event.now);
             last_use = last_use.max(used);

@@ -113,7 +113,9 @@ impl Shard {
         waiter_id: WaiterId,
         limit: usize,
     ) -> usize {
-        let (mut count, mut drained, mut scanned) = (0, 0, 0);
+        let mut count = 0;
+        let mut drained = 0;
+        let mut scanned = 0;
         let ready = &self.queues[queue].groups[group].ready;
         while count < limit
             && let Some(&entry) = ready.get(scanned)

@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn many_leases_end_in_deadline_order() {
-        let (mut leases, mut expected) = (Leases::default(), BTreeSet::new());
+        let mut leases = Leases::default();
+        let mut expected = BTreeSet::new();
         for sequence in 0..3 * HASHED_MAX as u64 {
             let deadline = MonoTime::from_us(sequence % 97);
             leases.insert(sequence, Lease { deadline, attempts: 1, delivery: sequence });

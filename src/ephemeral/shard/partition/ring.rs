@@ -23,7 +23,7 @@ use super::garbage::Garbage;
 use super::group::Group;
 use super::leases::Lease;
 use super::operation::{Changes, Progress, RingOptions, TakeLimits, TakeParams};
-use super::slots::{LingerTotal, SlotState, Slots};
+use super::slots::{LingerTotal, Slot, SlotState, Slots};
 use crate::shard::keys::QueueId;
 use crate::shard::per_group::PerGroup;
 use crate::types::{AckOutcome, AckStatus, Delivered, GroupId};
@@ -326,7 +326,8 @@ impl Ring {
     fn expire(&mut self, sequence: u64, changes: &mut Changes) {
         let slot = self.slots.get(sequence).expect("message is stored");
         let lingered = slot.state == SlotState::Lingering;
-        let (mut leases, mut missed) = (0, self.members == 0 && !lingered);
+        let mut leases = 0;
+        let mut missed = self.members == 0 && !lingered;
         for group in self.groups.iter_mut() {
             if group.lease(sequence).is_some() {
                 leases += 1;
@@ -377,7 +378,8 @@ impl Ring {
             return;
         }
         if self.recount.contains(&sequence) {
-            return self.recount_message(sequence, ring_options, changes);
+            self.recount_message(sequence, ring_options, changes);
+            return;
         }
         assert_eq!(consumed_by, self.members);
         self.retire(sequence, ring_options, changes);
@@ -426,7 +428,8 @@ impl Ring {
                 self.group(take.group).redeliveries.extend(pending);
                 break;
             }
-            let (pushed, ttl, payload) = (slot.pushed, slot.ttl, slot.payload.clone());
+            let Slot { pushed, ttl, .. } = *slot;
+            let payload = slot.payload.clone();
             let live = slot.state != SlotState::Lingering;
             self.deliveries += 1;
             let delivery = self.deliveries;

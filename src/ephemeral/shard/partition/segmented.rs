@@ -63,7 +63,8 @@ impl<T> SegmentedDeque<T> {
     #[inline]
     pub(super) fn push_back(&mut self, entry: T) {
         if self.rest.is_none() && self.first.len() < SEGMENT_ENTRIES {
-            return self.first.push_back(entry);
+            self.first.push_back(entry);
+            return;
         }
         let rest = self.rest.get_or_insert_default();
         if rest.back().is_none_or(|last| last.len() == SEGMENT_ENTRIES) {
@@ -110,7 +111,8 @@ mod tests {
     #[test]
     fn keeps_order_across_segments() {
         const FULL: usize = SEGMENT_ENTRIES;
-        let (mut deque, mut stored) = (SegmentedDeque::new(), 0..0);
+        let mut deque = SegmentedDeque::new();
+        let mut stored = 0..0;
         for (pushes, pops) in
             [(FULL, 1), (2, FULL - 3), (3 * FULL, FULL), (5, 2 * FULL + 9), (1, 0)]
         {

@@ -316,7 +316,8 @@ impl Slots {
         let slot = self.get_mut(sequence).expect("a live message");
         assert!(slot.live());
         slot.state = SlotState::Lingering;
-        let (bytes, cost) = (slot.payload.len() as u64, slot.linger_cost());
+        let bytes = slot.payload.len() as u64;
+        let cost = slot.linger_cost();
         self.live -= 1;
         self.live_bytes -= bytes;
         self.lingering.messages += 1;
@@ -329,7 +330,8 @@ impl Slots {
         let slot = self.get_mut(sequence).expect("a live message");
         assert!(slot.live());
         slot.state = SlotState::Empty;
-        let (bytes, ttl) = (std::mem::take(&mut slot.payload).len() as u64, slot.ttl);
+        let bytes = std::mem::take(&mut slot.payload).len() as u64;
+        let ttl = slot.ttl;
         self.unindex(sequence, ttl);
         self.live -= 1;
         self.live_bytes -= bytes;

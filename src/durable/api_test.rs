@@ -396,3 +396,152 @@ fn encodes_rollback_reason() {
         assert!(words.iter().all(|word| error.contains(word)), "{error}");
     }
 }
+
+const EPOCH: &str = "1970-01-01T00:00:00.000000Z";
+
+fn kv_row(value: &str) -> KvRow {
+    KvRow { value: value.into(), version: 7, expires_us: None, updated_us: 0 }
+}
+
+fn kv_result(name: &'static str, outcome: KvOutcome) -> KvResult {
+    KvResult { name, key: "k".into(), outcome, charge: Default::default() }
+}
+
+fn kv_write(conflict: Option<KvConflict>, value: Option<&str>) -> KvOutcome {
+    KvOutcome::Conditional(KvWrite { conflict, value: value.map(Arc::from), version: 7 })
+}
+
+#[test]
+fn encodes_kv_results() {
+    let page = |value| KvPage { rows: vec![("a".into(), kv_row(value))], next_after: None };
+    let (_, body) = response(Reply::Kv(Ok(vec![
+        kv_result("get", KvOutcome::Read(None)),
+        kv_result("get", KvOutcome::Read(Some(kv_row("null")))),
+        kv_result("getMany", KvOutcome::Many { page: page("1"), missing: vec!["b".into()] }),
+        kv_result("getPrefix", KvOutcome::Page(page(""))),
+        kv_result("check", kv_write(None, None)),
+        kv_result("put", kv_write(Some(KvConflict::Exists), Some("1"))),
+    ])));
+    let expected = json!([
+        {"index": 0, "op": "get", "found": false, "key": "k"},
+        {
+            "index": 1, "op": "get", "found": true, "key": "k", "value": null, "version": 7,
+            "expiresAt": null, "updatedAt": EPOCH,
+        },
+        {
+            "index": 2, "op": "getMany", "truncated": false, "missing": ["b"],
+            "rows": [{"key": "a", "value": 1, "version": 7, "expiresAt": null, "updatedAt": EPOCH}],
+        },
+        {
+            "index": 3, "op": "getPrefix", "truncated": false, "nextAfter": null,
+            "rows": [{"key": "a", "version": 7, "expiresAt": null, "updatedAt": EPOCH}],
+        },
+        {"index": 4, "op": "check", "applied": true, "key": "k", "version": 7},
+        {
+            "index": 5, "op": "put", "applied": false, "key": "k", "reason": "exists", "value": 1,
+            "version": 7,
+        },
+    ]);
+    assert_eq!(body, json!({"results": expected}));
+}
+
+#[test]
+fn kv_values_are_returned_verbatim() {
+    let value = r#"{ "b": 1.0, "a": [1e400, "\u0041"] }"#;
+    let result = || kv_result("put", kv_write(Some(KvConflict::Version), Some(value)));
+    let failure = || Box::new(FailedPrecondition { index: 0, result: result() });
+    let transaction = |result| Reply::Transaction(Box::new(TransactionOutcome { id: ID, result }));
+    for reply in [
+        Reply::Kv(Ok(vec![result()])),
+        Reply::Kv(Err(failure())),
+        transaction(Ok(vec![TransactionOpResult::Kv(0, result())])),
+        transaction(Err(RollbackReason::Precondition(failure()))),
+    ] {
+        let (_, _, text) = raw(&DurableContext::Plain, Ok(reply));
+        assert!(text.contains(&format!("\"value\":{value},")), "{text}");
+    }
+}
+
+#[test]
+fn encodes_failed_kv_precondition() {
+    let result = kv_result("check", kv_write(Some(KvConflict::Absent), Some("null")));
+    let (_, body) = response(Reply::Kv(Err(Box::new(FailedPrecondition { index: 2, result }))));
+    let expected = json!({
+        "reason": "kv_precondition", "ok": false, "failedIndex": 2, "kvReason": "absent",
+        "value": null, "version": 7,
+        "results": [{
+            "index": 2, "op": "check", "applied": false, "key": "k", "reason": "absent",
+            "value": null, "version": 7,
+        }],
+    });
+    assert_eq!(body, expected);
+}
+
+#[test]
+fn encodes_lock_results() {
+    let op = |action| LockOp { name: "l".into(), owner: None, action };
+    let permit = || Permit { slot: 1, owner: None, since_us: 0, row: kv_row("{}") };
+    let acquire = LockAction::Acquire { ttl_us: 1, limit: 2 };
+    let (_, body) = response(Reply::Locks(vec![
+        (op(acquire), LockOutcome::Granted { permit: permit(), already: false }),
+        (op(acquire), LockOutcome::Holders(vec![permit()])),
+        (op(LockAction::Renew { slot: 1, token: 7, ttl_us: 1 }), LockOutcome::Holders(Vec::new())),
+        (op(LockAction::Release { slot: 1, token: 7 }), LockOutcome::Released),
+        (op(LockAction::Get), LockOutcome::Holders(vec![permit()])),
+    ]));
+    let expected = json!([
+        {
+            "index": 0, "op": "acquire", "name": "l", "acquired": true, "slot": 1, "token": 7,
+            "owner": null,
+            "guard": {
+                "op": "check", "ns": "queen-locks", "key": "l#1", "expect": 7, "required": true,
+            },
+        },
+        {
+            "index": 1, "op": "acquire", "name": "l", "acquired": false, "reason": "held",
+            "holders": [{"slot": 1, "owner": null}],
+        },
+        {
+            "index": 2, "op": "renew", "name": "l", "renewed": false, "reason": "lost", "slot": 1,
+            "holders": [],
+        },
+        {"index": 3, "op": "release", "name": "l", "released": true, "slot": 1},
+        {
+            "index": 4, "op": "get", "name": "l", "held": true,
+            "holders": [{
+                "slot": 1, "owner": null, "token": 7, "since": EPOCH, "expiresAt": null,
+                "renewedAt": EPOCH,
+            }],
+        },
+    ]);
+    assert_eq!(body, json!({"results": expected}));
+}
+
+#[test]
+fn encodes_kv_and_timer_results_of_transaction() {
+    let timer = |scheduled| TimerResult {
+        queue: "q".into(),
+        key: "k".into(),
+        was_pending: false,
+        transaction_id: None,
+        scheduled,
+    };
+    let result = Ok(vec![
+        TransactionOpResult::Kv(0, kv_result("get", KvOutcome::Read(None))),
+        TransactionOpResult::Timer(0, timer(Some((ID, 0)))),
+        TransactionOpResult::Timer(1, timer(None)),
+    ]);
+    let (_, body) = response(Reply::Transaction(Box::new(TransactionOutcome { id: ID, result })));
+    let expected = json!([
+        {"index": 0, "opIndex": 0, "type": "kv", "op": "get", "found": false, "key": "k"},
+        {
+            "index": 1, "opIndex": 0, "type": "timer", "ok": true, "status": "scheduled",
+            "queue": "q", "timerKey": "k", "txn": null, "messageId": ID_TEXT, "deliverAt": EPOCH,
+        },
+        {
+            "index": 2, "opIndex": 1, "type": "timer", "ok": false, "status": "absent",
+            "queue": "q", "timerKey": "k", "txn": null,
+        },
+    ]);
+    assert_eq!(body["results"], expected);
+}

@@ -8,7 +8,6 @@
 mod error;
 pub mod json;
 pub mod nesting;
-mod object_writer;
 pub mod openapi;
 mod request;
 mod response;
@@ -21,7 +20,6 @@ pub mod write_json;
 
 pub use error::{ApiError, ErrorEnvelope, ErrorKind, OperationError};
 pub use error::{ErrorBody, ROLLED_BACK};
-pub use object_writer::ObjectWriter;
 pub use request::{BodyBytes, Request};
 pub use request::{query_flag, query_values};
 pub use response::JsonResponse;

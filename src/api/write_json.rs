@@ -6,7 +6,7 @@ use bytes::{BufMut, BytesMut};
 use serde::Serialize;
 
 /// Appends `value` as JSON.
-pub(crate) fn put_json(out: &mut BytesMut, value: &impl Serialize) {
+pub fn put_json(out: &mut BytesMut, value: &impl Serialize) {
     serde_json::to_writer(out.writer(), value).expect("response types serialize to JSON");
 }
 

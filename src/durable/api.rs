@@ -6,6 +6,7 @@ use super::queue::api::pop::Autopilot;
 use super::queue::api::{ack, configure, extend, pop, push, put_objects};
 use super::types::{Command, Reply};
 use super::{dlq, kv, locks, streams, timers, transaction};
+use queen_api::write_json::put_json;
 use queen_api::{ApiError, ErrorEnvelope, write_json_response};
 use queen_http::ResponseStyle;
 use queen_types::RequestError;
@@ -70,7 +71,7 @@ pub fn put_reply(
             write_json_response(200, style, out, |out| put_objects(out, outcomes, ack::put_acked))
         }
         Reply::Transaction(outcome) => write_json_response(200, style, out, |out| {
-            transaction::api::put_transaction(out, outcome)
+            put_json(out, &transaction::api::TransactionResponse::new(outcome))
         }),
         Reply::Kv(results) => {
             let is_single = *context == DurableContext::Kv { is_single: true };

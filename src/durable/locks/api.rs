@@ -1,16 +1,16 @@
-//! Decodes requests to `POST /api/v1/locks` and encodes their results.
+//! Decodes requests to `POST /api/v1/locks`.
 //!
 //! A lock has numbered *slots*, one per allowed holder. A *permit* is an occupied slot.
 
+mod response;
 mod schema;
 
-use serde_json::json;
-
-use crate::query::api::MicroTimestamp;
+use self::response::LockResults;
+pub(crate) use self::response::response;
 use crate::state::api::{LOCKS, Operation};
-use crate::types::{Command, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome};
+use crate::types::{Command, LockAction, LockOp};
 use queen_api::openapi::{Batch, Doc, Tag};
-use queen_api::{ApiError, JsonResponse, ObjectWriter, Request};
+use queen_api::{ApiError, Request};
 use queen_auth::Access;
 use queen_types::limits::LOCK_SLOTS_MAX;
 
@@ -89,65 +89,7 @@ fn label(op: &Operation<'_>, field: &str, reason: &str) -> Result<Option<Box<str
     })
 }
 
-pub fn response(results: &[(LockOp, LockOutcome)]) -> JsonResponse {
-    ObjectWriter::response(|body| {
-        body.objects("results", results.iter().enumerate(), |object, (index, (op, outcome))| {
-            object.field("index", index);
-            put_result(object, op, outcome);
-        });
-    })
-}
-
-fn put_result(object: &mut ObjectWriter<'_>, op: &LockOp, outcome: &LockOutcome) {
-    let (name, flag, denial, slot) = match op.action {
-        LockAction::Acquire { .. } => ("acquire", "acquired", Some("held"), None),
-        LockAction::Renew { slot, .. } => ("renew", "renewed", Some("lost"), Some(slot)),
-        LockAction::Release { slot, .. } => ("release", "released", Some("lost"), Some(slot)),
-        LockAction::Get => ("get", "held", None, None),
-    };
-    object.field("op", name);
-    object.field("name", &*op.name);
-    match outcome {
-        LockOutcome::Granted { permit, already } => {
-            let (key, token) = (op.key(permit.slot), permit.row.version);
-            object.field(flag, true);
-            object.field("slot", permit.slot);
-            object.field("token", token);
-            object.field("owner", &permit.owner);
-            object.field("guard", json!({
-                "op": "check", "ns": LOCKS_NAMESPACE, "key": *key, "expect": token, "required": true
-            }));
-            if *already {
-                object.field("already", true);
-            }
-        }
-        LockOutcome::Released => {
-            object.field(flag, true);
-            object.field("slot", slot);
-        }
-        LockOutcome::Holders(holders) => {
-            object.field(flag, denial.is_none() && !holders.is_empty());
-            if let Some(reason) = denial {
-                object.field("reason", reason);
-            }
-            if let Some(slot) = slot {
-                object.field("slot", slot);
-            }
-            object.objects("holders", holders, |holder, permit| {
-                holder.field("slot", permit.slot);
-                holder.field("owner", &permit.owner);
-                if op.action == LockAction::Get {
-                    holder.field("token", permit.row.version);
-                    holder.field("since", MicroTimestamp(permit.since_us));
-                    holder.field("expiresAt", permit.row.expires_us.map(MicroTimestamp));
-                    holder.field("renewedAt", MicroTimestamp(permit.row.updated_us));
-                }
-            });
-        }
-    }
-}
-
 pub const DOC: Doc = Doc::new(Tag::State, "Run lock operations")
     .note("All operations except `get` need read-write access.")
     .body::<Batch<schema::LockOperation>>()
-    .returns::<schema::LockResults>();
+    .returns::<LockResults<'_>>();

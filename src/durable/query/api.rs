@@ -201,12 +201,12 @@ impl<T: Display> Serialize for AsString<T> {
 
 /// Stored JSON text, embedded verbatim. Invalid JSON (a row edited by hand) becomes `null`.
 #[derive(Clone, JsonSchema)]
-#[schemars(inline, with = "serde_json::Value", description = "")]
-pub(crate) struct RawJson(pub Bytes);
+#[schemars(inline, with = "serde_json::Value", bound = "", description = "")]
+pub(crate) struct RawJson<T = Bytes>(pub T);
 
-impl Serialize for RawJson {
+impl<T: AsRef<[u8]>> Serialize for RawJson<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serde_json::from_slice::<&RawValue>(&self.0).ok().serialize(serializer)
+        serde_json::from_slice::<&RawValue>(self.0.as_ref()).ok().serialize(serializer)
     }
 }
 

@@ -1,28 +1,24 @@
-//! Decodes `POST /api/v1/transaction` and encodes its response. A transaction commits acks, pushes,
-//! KV operations and timer operations atomically.
+//! Decodes `POST /api/v1/transaction`. A transaction commits acks, pushes, KV operations and timer
+//! operations atomically.
 
+mod response;
 mod schema;
 
 use std::borrow::Cow;
 
-use bytes::BytesMut;
 use schemars::JsonSchema;
 use serde::de::{Error, MapAccess};
 use serde_json::value::RawValue;
 
-use crate::queue::api::ack::{AckFields, ack_error_message};
+pub(crate) use self::response::{TransactionResponse, describe_rollback};
+use crate::queue::api::ack::AckFields;
 use crate::queue::api::push::{Item, items, reject_binary};
 use crate::queue::api::validate::required;
-use crate::queue::api::{put_expiry, put_index, put_objects, put_uuid};
-use crate::types::{
-    AckError, Command, PushStatus, RollbackReason, Transaction, TransactionOp, TransactionOpResult,
-    TransactionOutcome,
-};
+use crate::types::{Command, Transaction, TransactionOp};
 use crate::{kv, timers};
 use queen_api::json::{Fields, NullableText, parse_body, store};
 use queen_api::openapi::{Doc, Tag};
-use queen_api::write_json::{put, put_flag, put_text};
-use queen_api::{ApiError, BodyBytes, ErrorKind, ObjectWriter, ROLLED_BACK, Request, strict_json};
+use queen_api::{ApiError, BodyBytes, ErrorKind, ROLLED_BACK, Request, strict_json};
 use queen_auth::{Access, Principal};
 use queen_types::limits;
 
@@ -237,99 +233,10 @@ impl<'a> Operation<'a> {
     }
 }
 
-/// Writes the response body. A rollback also has status 200; clients check `success`.
-pub(crate) fn put_transaction(out: &mut BytesMut, outcome: &TransactionOutcome) {
-    put(out, "{\"transactionId\":");
-    put_uuid(out, &outcome.id);
-    match &outcome.result {
-        Ok(results) => {
-            put(out, ",\"success\":true,\"results\":");
-            put_objects(out, results, put_result);
-            put(out, "}");
-        }
-        Err(err) => {
-            let (reason, error) = describe_rollback(err);
-            put(out, ",\"success\":false,\"reason\":");
-            put_text(out, reason);
-            put(out, ",\"error\":");
-            put_text(out, &format!("{error}; {ROLLED_BACK}"));
-            if let RollbackReason::Precondition(failure) = err {
-                kv::api::response::put_failure(&mut ObjectWriter(out), failure);
-            }
-            put(out, ",\"results\":[]}");
-        }
-    }
-}
-
-fn put_result(out: &mut BytesMut, index: usize, result: &TransactionOpResult) {
-    put_index(out, index);
-    match result {
-        TransactionOpResult::Pushed { outcome } => {
-            put(out, ",\"type\":\"push\",\"success\":true,\"transactionId\":");
-            put_text(out, &outcome.transaction_id);
-            put(out, ",\"messageId\":");
-            put_uuid(out, &outcome.message_id);
-            put(out, ",\"queueName\":");
-            put_text(out, &outcome.queue);
-            put_expiry(out, outcome.expires_us);
-            if matches!(outcome.status, PushStatus::Duplicate { .. }) {
-                put(out, ",\"duplicate\":true");
-            }
-        }
-        TransactionOpResult::Acked { transaction_id, dead_lettered } => {
-            put(out, ",\"type\":\"ack\",\"success\":true,\"transactionId\":");
-            put_text(out, transaction_id);
-            put(out, ",\"error\":null,\"dlq\":");
-            put_flag(out, *dead_lettered);
-        }
-        TransactionOpResult::Kv(position, result) => {
-            let object = &mut ObjectWriter(out);
-            object.field("opIndex", position);
-            object.field("type", "kv");
-            kv::api::response::put_result(object, result);
-        }
-        TransactionOpResult::Timer(position, result) => {
-            let object = &mut ObjectWriter(out);
-            object.field("opIndex", position);
-            object.field("type", "timer");
-            timers::api::schedule::put_result(object, result);
-        }
-    }
-}
-
-/// Returns the `reason` and `error` of a rollback. Clients match the `QTXN` and `QDUP` prefixes.
-pub(crate) fn describe_rollback(err: &RollbackReason) -> (&'static str, String) {
-    match err {
-        RollbackReason::Ack { index, reason, transaction_id } => {
-            let cause = ack_error_message(*reason);
-            let text =
-                format!("QTXN ack of {transaction_id:?} (result {index}) was rejected: {cause}");
-            ("rejected_ack", text)
-        }
-        RollbackReason::Precondition(failure) => {
-            let (name, key) = (failure.result.name, &failure.result.key);
-            let text = format!("kv_precondition_failed: the required {name} of {key:?} failed");
-            ("kv_precondition", text)
-        }
-        RollbackReason::Lease { lease_id } => {
-            let cause = ack_error_message(AckError::Lease);
-            let text = format!("QTXN required lease {lease_id:?}: {cause}");
-            ("rejected_ack", text)
-        }
-        RollbackReason::Duplicate { index, transaction_id } => {
-            let text = format!(
-                "QDUP push of {transaction_id:?} (result {index}): a message with this \
-                  transactionId already exists"
-            );
-            ("duplicate", text)
-        }
-    }
-}
-
 pub const DOC: Doc = Doc::new(Tag::Durable, "Run a transaction")
     .note("Needs read-write access, unless it only schedules timers, with or without pushes.")
     .body::<TransactionBody<'_>>()
-    .returns::<schema::TransactionResponse>();
+    .returns::<TransactionResponse<'_>>();
 
 #[cfg(test)]
 mod tests {

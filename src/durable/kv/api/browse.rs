@@ -1,10 +1,10 @@
 //! Listings of the KV store for operators. They run on the query workers.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::request::{namespace, optional_key, page_request};
-use super::response::put_row;
+use super::response::KvEntry;
 use super::schema;
 use crate::kv::scan::PrefixScan;
 use crate::query::api::Param;
@@ -12,10 +12,19 @@ use crate::query::{self, Query};
 use crate::state::api::KV;
 use crate::types::KvPage;
 use queen_api::openapi::{Doc, Tag};
-use queen_api::{ApiError, ObjectWriter, Request};
+use queen_api::{ApiError, JsonResponse, Request};
 use queen_types::limits::KV_READ_BYTES_MAX;
 
 const NAMESPACES_PER_PAGE: usize = 1_000;
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct KvList<'a> {
+    rows: Vec<KvEntry<'a>>,
+    truncated: bool,
+    next_after: Option<&'a str>,
+    bytes: usize,
+}
 
 /// `POST /api/v1/resources/kv/list`: a page of a namespace's keys, optionally filtered by prefix.
 /// `includeExpired` adds the expired rows that are not yet deleted. A request examines a bounded
@@ -40,16 +49,15 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         scan.step(&mut page, context.tenant_uuid(), live_at_us, &mut bytes_left, |sql, params| {
             context.query(sql, params)
         })?;
-        Ok(ObjectWriter::response(|body| {
-            body.objects("rows", &page.rows, |object, (key, row)| {
-                put_row(object, key, row);
-                if include_expired {
-                    object.field("expired", !row.is_live(now_us));
-                }
-            });
-            body.field("truncated", page.next_after.is_some());
-            body.field("nextAfter", page.next_after.as_deref());
-            body.field("bytes", page.rows.iter().map(|(_, row)| row.value.len()).sum::<usize>());
+        let entries = page.rows.iter().map(|(key, row)| {
+            let expired = include_expired.then(|| !row.is_live(now_us));
+            KvEntry::new(key, row, expired)
+        });
+        Ok(JsonResponse::ok(&KvList {
+            rows: entries.collect(),
+            truncated: page.next_after.is_some(),
+            next_after: page.next_after.as_deref(),
+            bytes: page.rows.iter().map(|(_, row)| row.value.len()).sum(),
         }))
     }))
 }
@@ -57,6 +65,20 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
 #[derive(Deserialize, JsonSchema)]
 struct Params {
     after: Param,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct KvNamespaceList<'a> {
+    namespaces: &'a [KvNamespace<'a>],
+    truncated: bool,
+    next_after: Option<&'a str>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct KvNamespace<'a> {
+    namespace: &'a str,
+    rows: i64,
 }
 
 /// `GET /api/v1/resources/kv/namespaces`: namespaces with their row counts, paged by `after`.
@@ -68,26 +90,19 @@ pub fn namespaces(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
             include_str!("../sql/namespaces.sql"),
             &[&context.tenant_uuid(), &after, &limit],
         )?;
-        let mut page: Vec<(&str, i64)> = Vec::new();
+        let mut page = Vec::new();
         for row in rows.iter().take(NAMESPACES_PER_PAGE) {
-            page.push((row.try_get(0)?, row.try_get(1)?));
+            page.push(KvNamespace { namespace: row.try_get(0)?, rows: row.try_get(1)? });
         }
         let truncated = rows.len() > page.len();
-        Ok(ObjectWriter::response(|body| {
-            body.objects("namespaces", &page, |object, (name, rows)| {
-                object.field("namespace", name);
-                object.field("rows", rows);
-            });
-            body.field("truncated", truncated);
-            body.field("nextAfter", page.last().filter(|_| truncated).map(|last| last.0));
-        }))
+        let next_after = page.last().filter(|_| truncated).map(|last| last.namespace);
+        Ok(JsonResponse::ok(&KvNamespaceList { namespaces: &page, truncated, next_after }))
     }))
 }
 
 pub const LIST: Doc = Doc::new(Tag::State, "List keys")
     .note("A truncated page can be short or empty while many expired keys await deletion.")
     .body::<schema::KvListBody>()
-    .returns::<schema::KvList>();
-pub const NAMESPACES: Doc = Doc::new(Tag::State, "List KV namespaces")
-    .query::<Params>()
-    .returns::<schema::KvNamespaceList>();
+    .returns::<KvList<'_>>();
+pub const NAMESPACES: Doc =
+    Doc::new(Tag::State, "List KV namespaces").query::<Params>().returns::<KvNamespaceList<'_>>();

@@ -6,6 +6,7 @@ use hashbrown::HashSet;
 use rust_decimal::Decimal;
 use serde_json::value::RawValue;
 
+use super::response::{KvResultView, KvResults};
 use super::schema;
 use crate::queue::api::validate::check_nesting;
 use crate::state::api::{KV, Operation, page_limit};
@@ -293,13 +294,13 @@ fn value(op: &Operation<'_>, namespace: &str) -> Result<Arc<str>, ApiError> {
 pub const BATCH: Doc = Doc::new(Tag::State, "Run KV operations")
     .note("Writes need read-write access.")
     .body::<Batch<schema::KvOperation>>()
-    .returns::<schema::KvResults>();
+    .returns::<KvResults<'_>>();
 pub const GET: Doc = Doc::new(Tag::State, "Get a key")
     .note("The version is also returned as `ETag`.")
-    .returns::<schema::KvResult>();
+    .returns::<KvResultView<'_>>();
 pub const PUT: Doc = Doc::new(Tag::State, "Set a key")
     .body::<schema::KvPut>()
-    .returns::<Or<schema::KvResult, schema::KvResults>>();
+    .returns::<Or<KvResultView<'_>, KvResults<'_>>>();
 pub const DELETE: Doc = Doc::new(Tag::State, "Delete a key")
     .optional_body::<schema::KvCondition>()
-    .returns::<Or<schema::KvResult, schema::KvResults>>();
+    .returns::<Or<KvResultView<'_>, KvResults<'_>>>();

@@ -1,12 +1,9 @@
-//! OpenAPI schemas of the KV operations that are read or written without serde types.
+//! OpenAPI schemas of the KV requests, which are read without serde types.
 
 #![expect(dead_code, reason = "only the schemas are used")]
 
 use schemars::JsonSchema;
 use serde_json::Value;
-
-use crate::types::KvConflict;
-use queen_api::timestamp::Timestamp;
 
 #[derive(JsonSchema)]
 pub(crate) struct KvOperation {
@@ -57,86 +54,9 @@ pub(crate) struct KvPage {
 
 #[derive(JsonSchema)]
 #[schemars(rename_all = "camelCase")]
-pub(crate) struct KvResult {
-    index: u32,
-    op: String,
-    key: Option<String>,
-    /// For `get`.
-    found: Option<bool>,
-    /// For writes and `check`.
-    applied: Option<bool>,
-    reason: Option<KvConflict>,
-    value: Option<Value>,
-    version: Option<i64>,
-    expires_at: Option<Timestamp>,
-    updated_at: Option<Timestamp>,
-    /// For `getMany` and `getPrefix`.
-    rows: Option<Vec<KvEntry>>,
-    missing: Option<Vec<String>>,
-    truncated: Option<bool>,
-    next_after: Option<String>,
-}
-
-#[derive(JsonSchema)]
-pub(crate) struct KvResults {
-    results: Vec<KvResult>,
-    /// `kv_precondition` if a required operation failed and nothing was applied.
-    reason: Option<String>,
-    #[schemars(flatten)]
-    failure: KvFailure,
-}
-
-#[derive(JsonSchema)]
-#[schemars(rename_all = "camelCase")]
-pub(crate) struct KvFailure {
-    ok: Option<bool>,
-    /// The required KV operation that failed.
-    failed_index: Option<u32>,
-    kv_reason: Option<KvConflict>,
-    value: Option<Value>,
-    version: Option<i64>,
-}
-
-#[derive(JsonSchema)]
-#[schemars(rename_all = "camelCase")]
-pub(crate) struct KvEntry {
-    key: String,
-    value: Option<Value>,
-    version: i64,
-    expires_at: Option<Timestamp>,
-    updated_at: Timestamp,
-    /// Only with `includeExpired`.
-    expired: Option<bool>,
-}
-
-#[derive(JsonSchema)]
-#[schemars(rename_all = "camelCase")]
 pub(crate) struct KvListBody {
     namespace: String,
     #[schemars(flatten)]
     page: KvPage,
     include_expired: Option<bool>,
-}
-
-#[derive(JsonSchema)]
-#[schemars(rename_all = "camelCase")]
-pub(crate) struct KvList {
-    rows: Vec<KvEntry>,
-    truncated: bool,
-    next_after: Option<String>,
-    bytes: u64,
-}
-
-#[derive(JsonSchema)]
-#[schemars(rename_all = "camelCase")]
-pub(crate) struct KvNamespaceList {
-    namespaces: Vec<KvNamespace>,
-    truncated: bool,
-    next_after: Option<String>,
-}
-
-#[derive(JsonSchema)]
-pub(crate) struct KvNamespace {
-    namespace: String,
-    rows: u64,
 }

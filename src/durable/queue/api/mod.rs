@@ -58,12 +58,12 @@ pub(crate) fn put_objects<T>(
     put(out, "]");
 }
 
-pub(crate) fn put_index(out: &mut BytesMut, index: usize) {
+fn put_index(out: &mut BytesMut, index: usize) {
     put(out, "\"index\":");
     put_signed(out, index as i64);
 }
 
-pub(crate) fn put_expiry(out: &mut BytesMut, expires_us: Option<i64>) {
+fn put_expiry(out: &mut BytesMut, expires_us: Option<i64>) {
     put(out, ",\"expiresAt\":");
     match expires_us {
         Some(time_us) => put_timestamp(out, time_us),
@@ -71,7 +71,7 @@ pub(crate) fn put_expiry(out: &mut BytesMut, expires_us: Option<i64>) {
     }
 }
 
-pub(crate) fn put_uuid(out: &mut BytesMut, id: &Uuid) {
+fn put_uuid(out: &mut BytesMut, id: &Uuid) {
     let mut text = Uuid::encode_buffer();
     put(out, "\"");
     put(out, id.hyphenated().encode_lower(&mut text));

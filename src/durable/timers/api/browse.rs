@@ -1,8 +1,12 @@
 //! Reads pending timers on the query workers. No quota or pause switch applies.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use schemars::JsonSchema;
+use serde::Serialize;
+use uuid::Uuid;
 
 use super::{key_param, queue_param, schema, timer_key};
 use crate::query::api::{AsString, MicroTimestamp, error_response};
@@ -10,7 +14,7 @@ use crate::query::{self, Query};
 use crate::state::api::{TIMERS, page_limit};
 use crate::storage::Timer;
 use queen_api::openapi::{Doc, Or, Tag};
-use queen_api::{ApiError, ObjectWriter, Request, query_values};
+use queen_api::{ApiError, JsonResponse, Request, query_values};
 
 const COUNT_PREFIX_BYTES_MAX: usize = 128;
 
@@ -21,18 +25,15 @@ pub fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         let sql = "SELECT * FROM queen.timer WHERE tenant = $1 AND queue = $2 AND key = $3";
         let Some(row) = context.query(sql, &[&context.tenant_uuid(), &&*queue, &&*key])?.pop()
         else {
-            return Ok(ObjectWriter::response(|body| {
-                body.field("found", false);
-                body.field("queue", &*queue);
-                body.field("timerKey", &*key);
-            }));
+            let absent = AbsentTimer { found: false, queue: &queue, timer_key: &key };
+            return Ok(JsonResponse::ok(&absent));
         };
         let timer = Timer::from_row(&row)?;
         Ok(match context.cipher().decrypt_bytes(timer.location(), timer.record.clone()) {
-            Ok(record) => ObjectWriter::response(|body| {
-                body.field("found", true);
-                put_timer(body, &timer);
-                body.field("payload", BASE64_STANDARD.encode(record.payload));
+            Ok(record) => JsonResponse::ok(&FoundTimer {
+                found: true,
+                timer: PendingTimer::new(&timer),
+                payload: BASE64_STANDARD.encode(record.payload),
             }),
             Err(cause) => error_response(500, cause.code(), &format!("the timer {}", cause.text())),
         })
@@ -72,13 +73,10 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         let timers = rows.iter().take(limit).map(Timer::from_row);
         let timers: Vec<Timer> = timers.collect::<Result<_, _>>()?;
         let truncated = rows.len() > limit;
-        Ok(ObjectWriter::response(|body| {
-            body.objects("rows", &timers, put_timer);
-            body.field("truncated", truncated);
-            body.field(
-                "nextAfter",
-                timers.last().filter(|_| truncated).map(|timer| &*timer.key.name),
-            );
+        Ok(JsonResponse::ok(&TimerList {
+            rows: timers.iter().map(PendingTimer::new).collect(),
+            truncated,
+            next_after: timers.last().filter(|_| truncated).map(|timer| &*timer.key.name),
         }))
     }))
 }
@@ -95,32 +93,84 @@ fn count(queue: Arc<str>, prefix: String) -> Result<Box<dyn Query>, ApiError> {
             include_str!("../sql/count.sql"),
             &[&context.tenant_uuid(), &&*queue, &prefix],
         )?;
-        let count: i64 = rows[0].try_get(0)?;
-        Ok(ObjectWriter::response(|body| body.field("count", count)))
+        Ok(JsonResponse::ok(&TimerCount { count: rows[0].try_get(0)? }))
     }))
 }
 
-fn put_timer(object: &mut ObjectWriter<'_>, timer: &Timer) {
-    let Timer { key, record, format, .. } = timer;
-    object.field("queue", &*key.scope);
-    object.field("timerKey", &*key.name);
-    object.field("partition", &timer.partition);
-    object.field("deliverAt", MicroTimestamp(timer.deliver_us));
-    object.field("txn", String::from_utf8_lossy(&record.transaction_id));
-    object.field("messageId", AsString(record.message_id));
-    object.field("payloadZstd", format.zstd);
-    object.field("encrypted", format.client_encrypted);
-    object.field("producerSub", record.producer.as_deref().map(String::from_utf8_lossy));
-    object.field("attempts", timer.attempts);
-    object.field("lastError", &timer.last_error);
-    // Firing is a single commit, so there is no state between pending and fired.
-    object.field("claimed", false);
-    object.field("createdAt", MicroTimestamp(record.created_us));
-    object.field("updatedAt", MicroTimestamp(timer.updated_us));
+#[derive(Serialize, JsonSchema)]
+struct FoundTimer<'a> {
+    found: bool,
+    #[serde(flatten)]
+    timer: PendingTimer<'a>,
+    /// In base64.
+    payload: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct AbsentTimer<'a> {
+    found: bool,
+    queue: &'a str,
+    timer_key: &'a str,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct TimerList<'a> {
+    rows: Vec<PendingTimer<'a>>,
+    truncated: bool,
+    next_after: Option<&'a str>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct TimerCount {
+    count: i64,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct PendingTimer<'a> {
+    queue: &'a str,
+    timer_key: &'a str,
+    partition: &'a str,
+    deliver_at: MicroTimestamp,
+    txn: Cow<'a, str>,
+    message_id: AsString<Uuid>,
+    payload_zstd: bool,
+    encrypted: bool,
+    producer_sub: Option<Cow<'a, str>>,
+    attempts: i32,
+    last_error: Option<&'a str>,
+    claimed: bool,
+    created_at: MicroTimestamp,
+    updated_at: MicroTimestamp,
+}
+
+impl<'a> PendingTimer<'a> {
+    fn new(timer: &'a Timer) -> Self {
+        let Timer { key, record, format, .. } = timer;
+        PendingTimer {
+            queue: &key.scope,
+            timer_key: &key.name,
+            partition: &timer.partition,
+            deliver_at: MicroTimestamp(timer.deliver_us),
+            txn: String::from_utf8_lossy(&record.transaction_id),
+            message_id: AsString(record.message_id),
+            payload_zstd: format.zstd,
+            encrypted: format.client_encrypted,
+            producer_sub: record.producer.as_deref().map(String::from_utf8_lossy),
+            attempts: timer.attempts,
+            last_error: timer.last_error.as_deref(),
+            // Firing is a single commit, so there is no state between pending and fired.
+            claimed: false,
+            created_at: MicroTimestamp(record.created_us),
+            updated_at: MicroTimestamp(timer.updated_us),
+        }
+    }
 }
 
 pub const LIST: Doc = Doc::new(Tag::State, "List or count timers")
     .query::<schema::ListParams>()
-    .returns::<Or<schema::TimerList, schema::TimerCount>>();
+    .returns::<Or<TimerList<'_>, TimerCount>>();
 pub const PEEK: Doc =
-    Doc::new(Tag::State, "Get a timer").returns::<Or<schema::FoundTimer, schema::AbsentTimer>>();
+    Doc::new(Tag::State, "Get a timer").returns::<Or<FoundTimer<'_>, AbsentTimer<'_>>>();

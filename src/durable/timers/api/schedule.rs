@@ -3,7 +3,10 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use hashbrown::HashSet;
+use schemars::JsonSchema;
+use serde::Serialize;
 use serde_json::value::RawValue;
+use uuid::Uuid;
 
 use super::{key_param, name, queue_param, schema, timer_key};
 use crate::query::api::{AsString, MicroTimestamp};
@@ -15,7 +18,7 @@ use crate::types::{
 };
 use queen_api::openapi::{Batch, Doc, Tag};
 use queen_api::ttl::TTL;
-use queen_api::{ApiError, JsonResponse, ObjectWriter, Request, query_values};
+use queen_api::{ApiError, JsonResponse, Request, query_values};
 use queen_auth::{Access, Principal};
 use queen_types::limits::{TIMER_HORIZON_DAYS, TIMER_PAYLOAD_BYTES_MAX};
 
@@ -194,35 +197,67 @@ fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError
 }
 
 /// The DELETE route returns its result without the `results` array.
-pub fn response(results: &[TimerResult], is_single: bool) -> JsonResponse {
-    ObjectWriter::response(|body| match is_single {
-        true => put_result(body, &results[0]),
-        false => body.objects("results", results, put_result),
-    })
+pub(crate) fn response(results: &[TimerResult], is_single: bool) -> JsonResponse {
+    if is_single {
+        return JsonResponse::ok(&TimerResultView::new(&results[0]));
+    }
+    JsonResponse::ok(&TimerResults { results: results.iter().map(TimerResultView::new).collect() })
 }
 
-pub(crate) fn put_result(object: &mut ObjectWriter<'_>, result: &TimerResult) {
-    let status = match (result.scheduled, result.was_pending) {
-        (Some(_), false) => "scheduled",
-        (Some(_), true) => "rescheduled",
-        (None, true) => "cancelled",
-        (None, false) => "absent",
-    };
-    object.field("ok", status != "absent");
-    object.field("status", status);
-    object.field("queue", &*result.queue);
-    object.field("timerKey", &*result.key);
-    object.field("txn", result.transaction_id.as_deref());
-    if let Some((message_id, deliver_us)) = result.scheduled {
-        object.field("messageId", AsString(message_id));
-        object.field("deliverAt", MicroTimestamp(deliver_us));
+#[derive(Serialize, JsonSchema)]
+struct TimerResults<'a> {
+    results: Vec<TimerResultView<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "TimerResult")]
+pub(crate) struct TimerResultView<'a> {
+    ok: bool,
+    status: TimerStatus,
+    queue: &'a str,
+    timer_key: &'a str,
+    txn: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message_id: Option<AsString<Uuid>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deliver_at: Option<MicroTimestamp>,
+}
+
+#[derive(PartialEq, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+enum TimerStatus {
+    Scheduled,
+    Rescheduled,
+    Cancelled,
+    Absent,
+}
+
+impl<'a> TimerResultView<'a> {
+    pub(crate) fn new(result: &'a TimerResult) -> Self {
+        let status = match (result.scheduled, result.was_pending) {
+            (Some(_), false) => TimerStatus::Scheduled,
+            (Some(_), true) => TimerStatus::Rescheduled,
+            (None, true) => TimerStatus::Cancelled,
+            (None, false) => TimerStatus::Absent,
+        };
+        TimerResultView {
+            ok: status != TimerStatus::Absent,
+            status,
+            queue: &result.queue,
+            timer_key: &result.key,
+            txn: result.transaction_id.as_deref(),
+            message_id: result.scheduled.map(|(message_id, _)| AsString(message_id)),
+            deliver_at: result.scheduled.map(|(_, deliver_us)| MicroTimestamp(deliver_us)),
+        }
     }
 }
 
 pub const BATCH: Doc = Doc::new(Tag::State, "Run timer operations")
     .note("Cancellations need read-write access.")
     .body::<Batch<schema::TimerOperation>>()
-    .returns::<schema::TimerResults>();
+    .returns::<TimerResults<'_>>();
 pub const CANCEL: Doc = Doc::new(Tag::State, "Cancel a timer")
     .query::<schema::CancelParams>()
-    .returns::<schema::TimerResult>();
+    .returns::<TimerResultView<'_>>();

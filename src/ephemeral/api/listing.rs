@@ -8,10 +8,11 @@ use std::borrow::Cow;
 use bytes::BytesMut;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
+use super::bad_request;
 use super::options::{DeclaredOptionsView, OptionsView};
 use super::pop::clamped_param;
-use super::{bad_request, schema};
 use crate::types::{DropCounts, ListQueues, QueuePage, QueueRow, Tier};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::write_json::{put, put_member, put_text};
@@ -102,6 +103,21 @@ impl Listing {
     }
 }
 
+/// A listing merged from several brokers. [`ListWriter`] streams the same JSON.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct EphemeralQueueList<'a> {
+    #[schemars(with = "Vec<QueueView<'a>>")]
+    pub(super) queues: Vec<&'a RawValue>,
+    pub(super) count: usize,
+    /// Payload bytes in all queues.
+    pub(super) cell_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) truncated: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) next_after: Option<String>,
+}
+
 /// See [`QueueRow`] for the meaning of the fields.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -183,7 +199,7 @@ impl ListWriter {
 
 pub const DOC: Doc = Doc::new(Tag::Ephemeral, "List ephemeral queues")
     .query::<Params>()
-    .returns::<schema::EphemeralQueueList<'_>>();
+    .returns::<EphemeralQueueList<'_>>();
 
 #[cfg(test)]
 mod tests {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::exchange::write_sub_response;
-use super::listing::{ListRequest, QueueView};
+use super::listing::{EphemeralQueueList, ListRequest, QueueView};
 use crate::types::{Exchange, ListQueues, QueuePage};
 use queen_api::write_json::put;
 use queen_api::{JsonResponse, write_json_response};
@@ -166,18 +166,6 @@ impl<Row> ListingPart<Row> {
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct MergedListing<'a> {
-    queues: Vec<&'a RawValue>,
-    count: usize,
-    cell_bytes: u64,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    truncated: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next_after: Option<String>,
-}
-
 /// Selects the page to pass to [`listing_part`].
 pub fn scan(request: &ListRequest) -> ListQueues<'_> {
     ListQueues {
@@ -228,11 +216,11 @@ pub fn merge_listings(
     // Two brokers can report the same queue while they disagree about its owner.
     all.rows.dedup_by(|left, right| left.0 == right.0);
     all.truncate(limit);
-    let merged = MergedListing {
+    let merged = EphemeralQueueList {
         count: all.rows.len(),
         queues: all.rows.into_iter().map(|(_, row)| row).collect(),
         cell_bytes: all.bytes,
-        truncated: all.complete_through.is_some(),
+        truncated: all.complete_through.is_some().then_some(true),
         next_after: all.complete_through,
     };
     JsonResponse::ok(&merged).write(style, out);

@@ -5,7 +5,6 @@
 use schemars::JsonSchema;
 use serde_json::Value;
 
-use super::listing::QueueView;
 use queen_api::ErrorBody;
 use queen_api::openapi::Or;
 use queen_api::timestamp::Timestamp;
@@ -65,15 +64,4 @@ pub(crate) struct WithStatus<T> {
     status: u16,
     #[schemars(flatten)]
     body: T,
-}
-
-#[derive(JsonSchema)]
-#[schemars(rename_all = "camelCase")]
-pub(crate) struct EphemeralQueueList<'a> {
-    queues: Vec<QueueView<'a>>,
-    count: u64,
-    /// Payload bytes in all queues.
-    cell_bytes: u64,
-    truncated: Option<bool>,
-    next_after: Option<String>,
 }

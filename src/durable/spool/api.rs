@@ -36,7 +36,8 @@ pub fn encode_replay(replay: &SpoolReplay) -> Bytes {
 
 fn decode_replay(mut body: &[u8]) -> Option<SpoolReplay> {
     let spool_id = Uuid::from_u128(body.try_get_u128().ok()?);
-    let (from, to) = (body.try_get_u64().ok()?, body.try_get_u64().ok()?);
+    let from = body.try_get_u64().ok()?;
+    let to = body.try_get_u64().ok()?;
     let mut fields = Vec::new();
     while !body.is_empty() {
         let length = body.try_get_u32().ok()? as usize;

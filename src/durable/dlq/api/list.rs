@@ -109,7 +109,8 @@ pub fn dead_letters(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         for row in &rows {
             messages.extend(decode_row(context, row)?);
         }
-        let (total, end) = (rows[0].try_get("total")?, offset + messages.len() as i64);
+        let total = rows[0].try_get("total")?;
+        let end = offset + messages.len() as i64;
         Ok(JsonResponse::ok(&DeadLetterList {
             messages,
             pagination: Pagination { limit, offset },

@@ -63,7 +63,8 @@ pub fn groups(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
         )?;
         let mut groups = Vec::new();
         for row in rows.iter() {
-            let (name, queue_name) = (row.try_get("name")?, row.try_get("queue")?);
+            let name = row.try_get("name")?;
+            let queue_name = row.try_get("queue")?;
             let max_time_lag = time_lag_s(row)?;
             let mode = match row.try_get("mode")? {
                 "from" => "timestamp",

@@ -123,7 +123,8 @@ impl AdminOp for Seek {
             SeekTarget::Time { raw, time_us } => (Some(raw.as_str()), Some(*time_us), None),
             SeekTarget::Offset(offset) => (None, None, Some(*offset)),
         };
-        let (new_id, now_us) = (context.new_id, context.now_us);
+        let new_id = context.new_id;
+        let now_us = context.now_us;
         let rows = context.write(
             include_str!("../sql/seek.sql"),
             &[

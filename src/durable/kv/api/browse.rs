@@ -43,7 +43,8 @@ pub fn list(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     };
     let include_expired = body.flag("includeExpired")?;
     Ok(query::boxed(move |context| {
-        let (now_us, mut bytes_left) = (context.now_us()?, KV_READ_BYTES_MAX);
+        let now_us = context.now_us()?;
+        let mut bytes_left = KV_READ_BYTES_MAX;
         let live_at_us = if include_expired { 0 } else { now_us };
         let mut page = KvPage::default();
         scan.step(&mut page, context.tenant_uuid(), live_at_us, &mut bytes_left, |sql, params| {

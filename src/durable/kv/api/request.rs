@@ -83,7 +83,8 @@ pub(crate) fn in_transaction(array: &RawValue) -> Result<Vec<KvOp>, ApiError> {
 }
 
 fn decode_all(operations: &[Operation<'_>], keys_max: usize) -> Result<Vec<KvOp>, ApiError> {
-    let (mut ops, mut keys) = (Vec::with_capacity(operations.len()), 0);
+    let mut ops = Vec::with_capacity(operations.len());
+    let mut keys = 0;
     for operation in operations {
         let op = decode(operation)?;
         keys += match &op.action {
@@ -171,10 +172,9 @@ fn decode_action(
         "incr" => KvAction::Incr(increment(op)?),
         _ => KvAction::Put { ttl_us: lifetime(op)?, value: value(op, &namespace)? },
     };
-    let (expect, required) = match name.starts_with("get") {
-        true => (None, false),
-        false => (expected_version(op, name)?, op.flag("required")?),
-    };
+    let is_read = name.starts_with("get");
+    let expect = if is_read { None } else { expected_version(op, name)? };
+    let required = !is_read && op.flag("required")?;
     op.reject_unknown(fields_of(name))?;
     Ok(KvOp { name, namespace, key, action, expect, required })
 }
@@ -278,7 +278,8 @@ fn value(op: &Operation<'_>, namespace: &str) -> Result<Arc<str>, ApiError> {
     if json.len() <= max_bytes {
         return Ok(json.into());
     }
-    let (mut in_string, mut is_escaped) = (false, false);
+    let mut in_string = false;
+    let mut is_escaped = false;
     let significant = json.chars().filter(|&character| {
         in_string ^= character == '"' && !is_escaped;
         is_escaped = character == '\\' && !is_escaped;

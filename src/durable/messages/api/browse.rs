@@ -293,7 +293,8 @@ fn load_detail(
     let Some(message) = stored.or_else(|| dead_letter.as_ref()?.segment.messages().next()) else {
         return Ok(None);
     };
-    let (offset, is_encrypted) = (message.offset, message.record.encrypted);
+    let offset = message.offset;
+    let is_encrypted = message.record.encrypted;
     // The dead letter may belong to an earlier message with the same transaction id.
     let dead_letter = dead_letter.as_ref().filter(|dead| dead.segment.key.base_offset == offset);
 
@@ -666,7 +667,9 @@ mod tests {
 
     #[test]
     fn status_follows_group_cursors() {
-        let (done, leased, expired) = (&cursor(5, 0), &cursor(2, NOW_US + 1), &cursor(2, NOW_US));
+        let done = &cursor(5, 0);
+        let leased = &cursor(2, NOW_US + 1);
+        let expired = &cursor(2, NOW_US);
         assert_eq!(status(&[], 0), MessageStatus::Pending);
         assert_eq!(status(&[done], 4), MessageStatus::Completed);
         assert_eq!(status(&[done], 5), MessageStatus::Pending);

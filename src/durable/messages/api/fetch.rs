@@ -232,7 +232,8 @@ impl Fetch {
         let sizes: Vec<i64> =
             rows.iter().map(|row| row.try_get("bytes")).collect::<Result<_, _>>()?;
 
-        let (mut keys, mut entry_indexes) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut entry_indexes = Vec::new();
         for row in &rows[..segments_within(&sizes, self.max_bytes)] {
             let entry = &readable[array_index(row)?];
             entry_indexes.push(entry.index);

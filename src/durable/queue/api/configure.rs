@@ -355,7 +355,8 @@ struct EffectiveOptions<'a> {
 }
 
 pub fn response(configured: &Configured) -> JsonResponse {
-    let (namespace, task) = (&*configured.namespace, &*configured.task);
+    let namespace = &*configured.namespace;
+    let task = &*configured.task;
     JsonResponse::ok(&ConfigureResponse {
         configured: true,
         queue_id: configured.queue_id.to_string(),

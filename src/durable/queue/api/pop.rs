@@ -91,14 +91,12 @@ fn decode(
         .unwrap_or_else(|| default_timeout_ms.min(wait_max));
     let autopilot = flag("autopilot", autopilot)?;
     let partitions_max = u64::from(limits::POP_PARTITIONS_MAX);
-    let partitions_default = match autopilot {
-        true => limits::AUTOPILOT_PARTITIONS,
-        false => 1,
-    };
+    let partitions_default = if autopilot { limits::AUTOPILOT_PARTITIONS } else { 1 };
     let partitions = clamped_param("partitions", partitions, 1..=partitions_max)?;
     let group = group(consumer_group, || "consumerGroup".to_owned())?;
     let start = start_position(mode, from)?;
-    let (waits, auto_ack) = (flag("wait", wait)?, flag("autoAck", auto_ack)?);
+    let waits = flag("wait", wait)?;
+    let auto_ack = flag("autoAck", auto_ack)?;
     Ok(Pop {
         target: match target {
             Some(target) => target,
@@ -210,9 +208,10 @@ pub fn write_response(
         return write_json_response(204, style, out, |_| {});
     }
     write_json_response(200, style, out, |out| {
-        match popped.claims.is_empty() {
-            true => put(out, "{\"success\":true,\"messages\":[]"),
-            false => put_popped(out, popped, autopilot),
+        if popped.claims.is_empty() {
+            put(out, "{\"success\":true,\"messages\":[]");
+        } else {
+            put_popped(out, popped, autopilot);
         }
         if conflation {
             put(out, ",\"conflation\":true");

@@ -61,7 +61,8 @@ impl AdminOp for RegisterQuery {
     }
 
     fn run(&self, context: &mut AdminContext<'_>) -> Result<JsonResponse, DbError> {
-        let (new_id, reset) = (context.new_id, self.reset.unwrap_or(false));
+        let new_id = context.new_id;
+        let reset = self.reset.unwrap_or(false);
         let rows = context.write(
             include_str!("../sql/register.sql"),
             &[
@@ -74,7 +75,8 @@ impl AdminOp for RegisterQuery {
                 &reset,
             ],
         )?;
-        let (id, success): (i64, bool) = (rows[0].try_get("id")?, rows[0].try_get("matches")?);
+        let id: i64 = rows[0].try_get("id")?;
+        let success: bool = rows[0].try_get("matches")?;
         let fresh = Some(id) == new_id;
         let conflict = "config_hash mismatch: the query is registered with other operators or another \
             source; use a new name, or set reset to discard its state";

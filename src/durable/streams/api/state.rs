@@ -46,8 +46,8 @@ struct StreamStateRow<'a> {
 /// [`STREAM_STATE_READ_BYTES_MAX`] is a 413 rather than truncated.
 pub fn get(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
     let filter: StreamStateFilter = request.json()?;
-    let (query_id, partition_id) =
-        (id("query_id", &filter.query_id)?, id("partition_id", &filter.partition_id)?);
+    let query_id = id("query_id", &filter.query_id)?;
+    let partition_id = id("partition_id", &filter.partition_id)?;
     let keys = Vec::from_iter(filter.keys.into_iter().flatten().map(String::into_bytes));
     let prefix = filter.key_prefix.unwrap_or_default().into_bytes();
     let ripe_ms = filter.ripe_at_or_before;

@@ -20,7 +20,8 @@ const COUNT_PREFIX_BYTES_MAX: usize = 128;
 
 /// `GET /api/v1/timers/{queue}/{timerKey}`: one timer, with its payload as it was scheduled.
 pub fn peek(request: &Request<'_>) -> Result<Box<dyn Query>, ApiError> {
-    let (queue, key) = (queue_param(request)?, key_param(request)?);
+    let queue = queue_param(request)?;
+    let key = key_param(request)?;
     Ok(query::boxed(move |context| {
         let sql = "SELECT * FROM queen.timer WHERE tenant = $1 AND queue = $2 AND key = $3";
         let Some(row) = context.query(sql, &[&context.tenant_uuid(), &&*queue, &&*key])?.pop()

@@ -92,7 +92,8 @@ fn decode_all(
     principal: &Principal,
 ) -> Result<Vec<TimerOp>, ApiError> {
     let bytes_max = sent_bytes.max(EXPANDED_BYTES_MAX);
-    let (mut keys, mut bytes) = (HashSet::new(), 0);
+    let mut keys = HashSet::new();
+    let mut bytes = 0;
     let ops = operations.iter().map(|operation| {
         let op = decode(operation, principal)?;
         if !keys.insert((op.queue.clone(), op.key.clone())) {

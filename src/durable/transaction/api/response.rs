@@ -135,7 +135,8 @@ pub(crate) fn describe_rollback(err: &RollbackReason) -> (&'static str, String) 
             ("rejected_ack", text)
         }
         RollbackReason::Precondition(failure) => {
-            let (name, key) = (failure.result.name, &failure.result.key);
+            let name = failure.result.name;
+            let key = &failure.result.key;
             let text = format!("kv_precondition_failed: the required {name} of {key:?} failed");
             ("kv_precondition", text)
         }

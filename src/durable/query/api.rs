@@ -84,10 +84,10 @@ pub(crate) fn invalid_name(key: &str, err: NameError) -> ApiError {
 
 /// The requested page of a listing that is sorted by name.
 pub(crate) struct Page {
-    pub limit: i64,
+    pub(crate) limit: i64,
     pub(crate) offset: i64,
     /// Only names that sort after this one are listed.
-    pub after: Option<String>,
+    pub(crate) after: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -173,7 +173,7 @@ pub(crate) struct NextPage {
 /// The effective `limit` and `offset`, echoed in a response.
 #[derive(Clone, Copy, Serialize, JsonSchema)]
 pub(crate) struct Pagination {
-    pub limit: i64,
+    pub(crate) limit: i64,
     pub(crate) offset: i64,
 }
 

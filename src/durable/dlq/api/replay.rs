@@ -84,7 +84,7 @@ struct BulkReplayResponse {
 }
 
 /// Builds the response for any of the three routes.
-pub fn response(outcome: &ReplayOutcome) -> JsonResponse {
+pub(crate) fn response(outcome: &ReplayOutcome) -> JsonResponse {
     match outcome {
         ReplayOutcome::One(replayed) => single_response(replayed),
         ReplayOutcome::Bulk(totals) => JsonResponse::ok(&BulkReplayResponse {

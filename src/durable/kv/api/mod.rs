@@ -2,5 +2,5 @@
 
 pub mod browse;
 pub mod request;
-pub mod response;
-pub mod schema;
+pub(crate) mod response;
+pub(crate) mod schema;

@@ -37,7 +37,7 @@ pub fn ack_batch(request: &Request<'_>) -> Result<Command, ApiError> {
 #[schemars(rename = "Ack", rename_all = "camelCase")]
 pub(crate) struct AckFields<'a> {
     #[schemars(with = "String")]
-    pub transaction_id: Option<Option<Cow<'a, str>>>,
+    pub(crate) transaction_id: Option<Option<Cow<'a, str>>>,
     #[schemars(with = "String")]
     partition_id: Option<&'a RawValue>,
     /// `completed` (the default), `failed`, `retry` or `dlq`.

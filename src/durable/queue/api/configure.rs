@@ -354,7 +354,7 @@ struct EffectiveOptions<'a> {
     task: &'a str,
 }
 
-pub fn response(configured: &Configured) -> JsonResponse {
+pub(crate) fn response(configured: &Configured) -> JsonResponse {
     let namespace = &*configured.namespace;
     let task = &*configured.task;
     JsonResponse::ok(&ConfigureResponse {

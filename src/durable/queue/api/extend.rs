@@ -44,7 +44,7 @@ struct ExtendResponse<'a> {
     lease_expires_at: Option<Timestamp>,
 }
 
-pub fn response(extended: &Extended) -> JsonResponse {
+pub(crate) fn response(extended: &Extended) -> JsonResponse {
     let deadline = extended.expires_us.map(Timestamp);
     JsonResponse::ok(&ExtendResponse {
         lease_id: &extended.lease_id,

@@ -9,9 +9,9 @@ pub mod extend;
 mod options;
 pub mod pop;
 pub mod push;
-pub mod schema;
+mod schema;
 #[cfg(test)]
-pub mod testing;
+pub(crate) mod testing;
 pub(crate) mod validate;
 
 use bytes::BytesMut;

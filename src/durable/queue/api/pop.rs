@@ -195,7 +195,7 @@ pub struct Autopilot {
 }
 
 /// An empty pop is a 204, unless the response must report the group's conflation.
-pub fn write_response(
+pub(crate) fn write_response(
     popped: &Popped,
     autopilot: Option<Autopilot>,
     requested_conflation: Option<bool>,

@@ -66,7 +66,7 @@ impl<'a> Fields<'a> for PushBody<'a> {
 }
 
 /// Deserializes an array of at most [`limits::BATCH_ITEMS_MAX`] items.
-pub fn items<T>(key: &'static str) -> Items<T, T> {
+pub(crate) fn items<T>(key: &'static str) -> Items<T, T> {
     Items { key, max: limits::BATCH_ITEMS_MAX, finish: Ok }
 }
 
@@ -74,7 +74,7 @@ pub fn items<T>(key: &'static str) -> Items<T, T> {
 /// JSON null.
 #[derive(Default, JsonSchema)]
 #[schemars(rename = "PushItem", rename_all = "camelCase")]
-pub struct Item<'a> {
+pub(crate) struct Item<'a> {
     #[schemars(with = "String", length(min = 1))]
     queue: Option<Option<Cow<'a, str>>>,
     /// Defaults to `Default`.

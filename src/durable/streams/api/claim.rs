@@ -62,7 +62,7 @@ pub fn claim(request: &Request<'_>) -> Result<Command, ApiError> {
     }))
 }
 
-pub fn response(outcome: &ClaimOutcome) -> JsonResponse {
+pub(crate) fn response(outcome: &ClaimOutcome) -> JsonResponse {
     let partitions = outcome.partitions.iter().map(|result| {
         let (status, until_us) = match result.status {
             ClaimStatus::Claimed { until_us } => ("claimed", Some(until_us)),

@@ -224,7 +224,7 @@ struct CycleAckResult {
     dlq: bool,
 }
 
-pub fn response(CycleOutcome { cycle, result }: &CycleOutcome) -> JsonResponse {
+pub(crate) fn response(CycleOutcome { cycle, result }: &CycleOutcome) -> JsonResponse {
     let [query_id, partition_id] = [cycle.query_id, cycle.partition_id]
         .map(|id| id.map(|id| id.to_string()).unwrap_or_default());
     let response = CycleResponse { query_id, partition_id, ..CycleResponse::default() };

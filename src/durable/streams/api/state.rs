@@ -30,7 +30,7 @@ pub(crate) struct StreamStateFilter {
 }
 
 #[derive(Serialize, JsonSchema)]
-pub struct StreamState<'a> {
+struct StreamState<'a> {
     success: bool,
     rows: Vec<StreamStateRow<'a>>,
 }

@@ -3,7 +3,7 @@
 
 pub mod browse;
 pub mod schedule;
-pub mod schema;
+pub(crate) mod schema;
 
 use std::sync::Arc;
 

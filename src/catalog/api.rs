@@ -72,7 +72,8 @@ pub fn get(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
 
 pub fn put(request: &Request<'_>) -> Result<PolicyRequest, ApiError> {
     request.reject_query()?;
-    let (name, body): (_, PolicyBody<'_>) = (name_in_path(request)?, request.json()?);
+    let name = name_in_path(request)?;
+    let body: PolicyBody<'_> = request.json()?;
     if body.name.is_some_and(|sent| sent != name) {
         return Err(ApiError::bad_request("name must equal the name in the path, or be omitted"));
     }

@@ -94,7 +94,8 @@ impl ReadStatements {
             None => reader.for_each(&self.all_queues, &[], &mut declare).await?,
             Some(since) => {
                 let since = since.cast_signed();
-                let (changed, removed) = (&self.changed_queues, &self.removed_queues);
+                let changed = &self.changed_queues;
+                let removed = &self.removed_queues;
                 reader.for_each(changed, &[&since], &mut declare).await?;
                 let mut remove = |row: &Row| {
                     changes.removed.push((tenant_of(row)?, row.try_get("queue")?));

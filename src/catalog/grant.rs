@@ -67,7 +67,8 @@ impl GrantOp {
     pub(super) async fn run(&self, client: &Client) -> Result<GrantReply, Error> {
         match self {
             GrantOp::List { after, limit } => {
-                let (after, with_next) = (after.map(TenantId::as_uuid), *limit as i64 + 1);
+                let after = after.map(TenantId::as_uuid);
+                let with_next = *limit as i64 + 1;
                 let rows = client
                     .query(include_str!("sql/list_grants.sql"), &[&after, &with_next])
                     .await?;

@@ -98,7 +98,8 @@ impl PolicyRow {
 
     /// Compiles the pattern unless `current` already has it. Logs and skips an invalid one.
     pub(super) fn compile(self, current: &Policies) -> Option<(TenantId, QueuePolicy)> {
-        let (tenant, name) = (self.tenant, self.name);
+        let tenant = self.tenant;
+        let name = self.name;
         let mut known = current.of(tenant).iter().map(|policy| &policy.pattern);
         let known = known.find(|known| known.as_str() == self.pattern).cloned();
         let pattern = known.map_or_else(|| NamePattern::new(&self.pattern), Ok);

@@ -105,9 +105,10 @@ impl<S: Shards> CatalogQueue<S> {
         if self.has_unsent {
             timeout = timeout.min(Duration::from_millis(ENGINE_FLUSH_MS));
         }
-        let inbox = match self.requests.len() < ENGINE_REQUESTS_MAX {
-            true => &self.inbox,
-            false => &crossbeam_channel::never(),
+        let inbox = if self.requests.len() < ENGINE_REQUESTS_MAX {
+            &self.inbox
+        } else {
+            &crossbeam_channel::never()
         };
         select! {
             recv(inbox) -> request => self.requests.extend(request),

@@ -92,7 +92,8 @@ impl WriteStatements {
             let index = usize::try_from(index - 1).expect("ordinals start at 1");
             is_same[index] = Some(row.try_get::<_, Option<bool>>("is_same")?.unwrap_or(false));
         }
-        let (mut declared, mut removed) = (Columns::default(), Columns::default());
+        let mut declared = Columns::default();
+        let mut removed = Columns::default();
         for ((&key, &options), stored) in desired.iter().zip(is_same) {
             match (options, stored) {
                 (Some(_), Some(true)) | (None, None) => {}

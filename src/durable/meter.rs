@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn idle_buckets_are_zero_and_idle_tenants_are_evicted() {
-        let (mut meter, now_us) = (Meter::default(), 150_000_000);
+        let mut meter = Meter::default();
+        let now_us = 150_000_000;
         let traffic = Traffic { pushed: 60, ..Traffic::default() };
         let tenant = |number: usize| TenantId::from_u128(number as u128);
         (0..TENANTS_MAX).for_each(|number| meter.record(tenant(number), traffic, 0));

@@ -76,7 +76,8 @@ fn parse_url(rest: &str) -> Result<Parameters, &'static str> {
 
 /// Splits `host:port,...` into comma-separated host and port lists. Omitted ports are empty.
 fn parse_hosts(text: &str) -> Result<(String, String), &'static str> {
-    let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+    let mut hosts = Vec::new();
+    let mut ports = Vec::new();
     for entry in text.split(',') {
         let (host, port) = match entry.strip_prefix('[') {
             Some(rest) => {

@@ -62,9 +62,10 @@ impl DbError {
             // connection.
             let unsent = error.to_string().contains("error encoding")
                 || error.to_string().contains("error serializing");
-            return match unsent {
-                true => DbError::Statement { reason, retryable: false },
-                false => DbError::Connection { reason },
+            return if unsent {
+                DbError::Statement { reason, retryable: false }
+            } else {
+                DbError::Connection { reason }
             };
         };
         match classify(server_error.code().code()) {

@@ -19,7 +19,8 @@ pub(super) async fn reject_pooler(
     let mut options = options.clone();
     options.endpoints = vec![first.endpoint.clone()];
     let second = connect(&options).await.map_err(DbError::connection)?;
-    let (clients, mut pids) = ([&first.client, &second.client], [None, None]);
+    let clients = [&first.client, &second.client];
+    let mut pids = [None, None];
     // Querying the first connection twice in a row also detects a pooler that alternates between
     // two server connections.
     for index in [0, 0, 1].repeat(4) {

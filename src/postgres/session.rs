@@ -157,7 +157,8 @@ impl<S> Session<S> {
             return Err(DbError::connection(reason.clone()));
         }
         let runtime = self.runtime.0.as_ref().expect("taken only on drop");
-        let (connection, statements) = (&mut self.connection, &self.statements);
+        let connection = &mut self.connection;
+        let statements = &self.statements;
         let token = connection.client.cancel_token();
         let outcome = runtime.block_on(async {
             match timeout.run(work(connection, statements), keep_waiting).await {
@@ -271,7 +272,8 @@ async fn open(
 
 async fn apply_session_settings(client: &Client) -> Result<(), DbError> {
     let statement = (SESSION_STATEMENT_MS - SESSION_MARGIN_MS).to_string();
-    let (lock, idle) = (LOCK_TIMEOUT_MS.to_string(), IDLE_IN_TRANSACTION_TIMEOUT_MS.to_string());
+    let lock = LOCK_TIMEOUT_MS.to_string();
+    let idle = IDLE_IN_TRANSACTION_TIMEOUT_MS.to_string();
     let connection_error = |error: Error| DbError::connection(error_text(&error));
     // Set this first: a very short server default can cancel any statement, including this one.
     // The caller's timeout bounds the retries.

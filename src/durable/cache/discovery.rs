@@ -89,7 +89,8 @@ impl Cache {
         let Some(row) = queue.row.as_ref().filter(|_| !self.discoveries.keys.is_empty()) else {
             return;
         };
-        let (namespace, task) = (&*row.namespace, &*row.task);
+        let namespace = &*row.namespace;
+        let task = &*row.task;
         let mut matching = Vec::new();
         for (namespace, task) in [(namespace, task), (namespace, ""), ("", task)] {
             let first = Selector::new(row.tenant, namespace, task, "");

@@ -27,7 +27,9 @@ impl Cache {
             self.signal(key, None, None);
             self.queue_mut(key).is_stale = true;
             match change {
-                QueueChange::All => drop(self.remove_queue(key)),
+                QueueChange::All => {
+                    self.remove_queue(key);
+                }
                 QueueChange::Group { name, partition } => self.rewind_group(key, name, partition),
                 QueueChange::StreamQueries => {}
             }

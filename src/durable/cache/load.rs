@@ -150,7 +150,8 @@ impl Cache {
             let (index, capacity) = open_jobs.entry(discriminant(&load)).or_insert((0, 0));
             let weight = load.weight(self);
             if *capacity < weight {
-                (*index, *capacity) = (jobs.len(), READ_OFFSETS_MAX);
+                *index = jobs.len();
+                *capacity = READ_OFFSETS_MAX;
                 jobs.push(LoadJob { id: self.next_key(), loads: Vec::new() });
             }
             *capacity -= weight;
@@ -164,7 +165,8 @@ impl Cache {
     pub(crate) fn finish_loads(&mut self, job: LoadJob, results: Vec<Loaded>) {
         let mut results = results.into_iter();
         for load in job.loads {
-            let (key, result) = (load.key(), results.next());
+            let key = load.key();
+            let result = results.next();
             if self.loads_in_flight.get(&key) == Some(&job.id) {
                 self.loads_in_flight.remove(&key);
                 if let Some(result) = result {
@@ -270,7 +272,8 @@ impl Cache {
     }
 
     fn install_cursors(&mut self, key: QueueKey, read: CursorRead, rows: Vec<(i64, CursorState)>) {
-        let (id, queue) = (read.partition_id, self.queues.get_mut(&key));
+        let id = read.partition_id;
+        let queue = self.queues.get_mut(&key);
         if let Some(cached) = queue.and_then(|queue| queue.partitions.get_mut(&id)) {
             cached.add_cursors(read.group_id, rows);
             let entry = CacheEntry::Partition(PartitionRef { queue: key, id });

@@ -275,7 +275,8 @@ impl Cache {
 
     pub(crate) fn set_policies(&mut self, policies: Arc<Policies>) {
         if !Arc::ptr_eq(&self.policies, &policies) {
-            (self.policies, self.policies_applied_to_id) = (policies, 0);
+            self.policies = policies;
+            self.policies_applied_to_id = 0;
             self.note_due(DueKind::Policies, 0);
         }
     }
@@ -295,7 +296,8 @@ impl Cache {
         let queue = self.queue_mut(partition.queue);
         queue.update_partition(partition.id, |cached| cached.set_cursor(group_id, state));
         let cached = self.partition(partition);
-        let (bytes, has_more) = (cached.memory_bytes(), state.committed < cached.next_offset);
+        let bytes = cached.memory_bytes();
+        let has_more = state.committed < cached.next_offset;
         self.usage.charge(CacheEntry::Partition(partition), bytes);
         self.set_deadline(cursor, state.lease_id.map(|_| state.lease_until_us));
         if state.lease_id.is_none() && has_more {
@@ -469,9 +471,10 @@ impl Cache {
     /// Evicts entries until the budgets are met. Everything planned must have been committed.
     pub(crate) fn enforce_limits(&mut self, now_us: i64) {
         for entry in std::mem::take(&mut self.transient) {
-            match self.usage.is_pinned(entry) {
-                true => self.transient.push(entry),
-                false => self.evict(entry, now_us),
+            if self.usage.is_pinned(entry) {
+                self.transient.push(entry);
+            } else {
+                self.evict(entry, now_us);
             }
         }
         while let Some(entry) = self.usage.next_victim() {
@@ -491,11 +494,13 @@ impl Cache {
             }
             CacheEntry::Partition(partition) => self.remove_partition(partition),
             CacheEntry::PartitionOwner { partition_id } => {
-                drop(self.partition_owners.remove(&partition_id))
+                self.partition_owners.remove(&partition_id);
             }
             CacheEntry::State(id) => self.remove_state(id),
             CacheEntry::Discovery(key) => self.remove_discovery(key),
-            CacheEntry::Lease(lease_id) => drop(self.leases.remove(&lease_id)),
+            CacheEntry::Lease(lease_id) => {
+                self.leases.remove(&lease_id);
+            }
             CacheEntry::Segment { partition_id, base_offset } => {
                 self.segments.remove(&(partition_id, base_offset));
             }

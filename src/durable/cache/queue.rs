@@ -211,7 +211,8 @@ impl CachedQueue {
 
     /// Takes over the ready sets of the groups that still exist.
     pub(super) fn inherit_ready_sets(&mut self, stale: CachedQueue) {
-        (self.ready_sets, self.append_log) = (stale.ready_sets, stale.append_log);
+        self.ready_sets = stale.ready_sets;
+        self.append_log = stale.append_log;
         self.ready_sets.retain(|group_id, _| self.group_names.contains_key(group_id));
         self.measure_ready_sets();
     }

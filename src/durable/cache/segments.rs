@@ -115,9 +115,10 @@ impl Cache {
             return self.usage.charge(entry, index.memory_bytes());
         }
         self.usage.remove(entry);
-        match is_needed {
-            true => self.transient.push(entry),
-            false => drop(self.dedup.remove(&partition_id)),
+        if is_needed {
+            self.transient.push(entry);
+        } else {
+            self.dedup.remove(&partition_id);
         }
     }
 }

@@ -98,7 +98,8 @@ impl Usage {
 
     /// Adds an entry, or updates its size without changing its position.
     pub(super) fn charge(&mut self, entry: CacheEntry, bytes: usize) {
-        let (pool, bytes) = (self.pool(entry), bytes + ENTRY_OVERHEAD_BYTES);
+        let pool = self.pool(entry);
+        let bytes = bytes + ENTRY_OVERHEAD_BYTES;
         pool.bytes += bytes;
         pool.bytes -= pool.entries.replace(entry, bytes).unwrap_or(0);
     }
@@ -115,7 +116,9 @@ impl Usage {
         for entry in pins {
             match self.pins.get_mut(&entry) {
                 Some(count @ 2..) => *count -= 1,
-                _ => drop(self.pins.remove(&entry)),
+                _ => {
+                    self.pins.remove(&entry);
+                }
             }
         }
     }

@@ -21,13 +21,15 @@ impl Planner<'_> {
         replay: &Replay,
     ) -> Plan<Result<ReplayOutcome, RequestError>> {
         let Some(page) = self.scratch.dead_letters.clone() else {
-            let (tenant, replay) = (self.tenant, replay.clone());
+            let tenant = self.tenant;
+            let replay = replay.clone();
             return self.spawn(Task::new(TaskKind::Read, Scope::DeadLetters, move |store| {
                 let page = store.find_dead_letters(tenant, &replay)?;
                 Ok(Step::resume(|_, scratch| scratch.dead_letters = Some(page)))
             }));
         };
-        let (mut readable, mut errors) = (Vec::new(), Vec::new());
+        let mut readable = Vec::new();
+        let mut errors = Vec::new();
         for mut entry in page.rows {
             if let Replay::ById { queue, partition, .. } = replay {
                 entry.queue = queue.clone().unwrap_or(entry.queue);

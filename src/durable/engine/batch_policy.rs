@@ -175,7 +175,8 @@ mod tests {
     fn concurrent_clients_form_two_halves() {
         let mut policy = BatchPolicy::default();
         // One client arrives early. Each client sends again before the following batch ends.
-        let (mut queue, mut returning) = (VecDeque::from_iter(requests(1, 1)), 63);
+        let mut queue = VecDeque::from_iter(requests(1, 1));
+        let mut returning = 63;
         let mut sizes = Vec::new();
         for _ in 0..8 {
             let served = policy.take(&mut queue).len();

@@ -67,9 +67,10 @@ impl Engine {
         self.queue.unavailable = (self.role == Role::Follower)
             .then(|| "the leader is not reachable; retry shortly".to_owned());
         let connection = &self.config.status.connection;
-        match connection.get().connected {
-            true => connection.write_succeeded(),
-            false => connection.set_connected(),
+        if connection.get().connected {
+            connection.write_succeeded();
+        } else {
+            connection.set_connected();
         }
     }
 
@@ -183,9 +184,10 @@ impl Engine {
                     Progress::Initdb(line) => tracing::debug!("initdb: {line}"),
                     Progress::Waiting => {}
                 }
-                match self.queue.keep_waiting(&mut self.responder, &self.shutdown) {
-                    true => ControlFlow::Continue(()),
-                    false => ControlFlow::Break(()),
+                if self.queue.keep_waiting(&mut self.responder, &self.shutdown) {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
                 }
             })?;
             tracing::debug!(?started, "embedded PostgreSQL is ready");

@@ -61,7 +61,9 @@ pub(super) fn plan(
             if let Some(rewind) = op.rewind() {
                 planner.prepare_admin_rewind(rewind)?;
             }
-            let (op, tenant, now_us) = (op.clone(), planner.tenant, planner.now_us);
+            let op = op.clone();
+            let tenant = planner.tenant;
+            let now_us = planner.now_us;
             let new_id = planner.prepare_scope(&op.scope())?;
             return planner.spawn(Task::new(TaskKind::Write, op.scope(), move |store| {
                 let response = op.run(&mut AdminContext { store, tenant, now_us, new_id })?;

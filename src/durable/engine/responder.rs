@@ -110,9 +110,10 @@ impl Responder {
 
     /// Brings `deadline` forward if unsent replies need another flush.
     pub(super) fn next_flush(&self, deadline: Instant) -> Instant {
-        match self.has_unsent {
-            true => deadline.min(Instant::now() + Duration::from_millis(ENGINE_FLUSH_MS)),
-            false => deadline,
+        if self.has_unsent {
+            deadline.min(Instant::now() + Duration::from_millis(ENGINE_FLUSH_MS))
+        } else {
+            deadline
         }
     }
 }

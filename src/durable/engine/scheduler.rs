@@ -147,7 +147,6 @@ impl Scheduler {
             blocked: HashMap::new(),
             order: BTreeSet::new(),
             timers: BTreeSet::new(),
-
             long_polls: HashMap::new(),
             completed: Vec::new(),
             jobs: Vec::new(),
@@ -175,9 +174,10 @@ impl Scheduler {
         self.cache.activity.set_time(now_us);
         let wait_ms = match &*request.command {
             Command::Cancel { request_id } => {
-                return drop(
-                    self.long_polls.get(request_id).copied().and_then(|ticket| self.remove(ticket)),
-                );
+                if let Some(&ticket) = self.long_polls.get(request_id) {
+                    self.remove(ticket);
+                }
+                return;
             }
             Command::Pop(pop) => pop.wait_ms.unwrap_or(0).min(DURABLE_WAIT_MS_MAX),
             _ => 0,
@@ -351,9 +351,10 @@ impl Scheduler {
                 for timers in needs.deferred_timers {
                     self.submit_timers(timers, now_us);
                 }
-                return batch
-                    .done
-                    .extend(self.remove(ticket).map(|entry| (entry, RequestOutcome::Done(reply))));
+                if let Some(entry) = self.remove(ticket) {
+                    batch.done.push((entry, RequestOutcome::Done(reply)));
+                }
+                return;
             }
             Ok(Planned::Parked { until_us, left_messages }) => {
                 if let Command::Pop(pop) = &*entry.request.command {
@@ -534,14 +535,16 @@ impl Scheduler {
     }
 
     fn invalidate(&mut self, tenant: TenantId, scope: Scope) {
-        let (cache, named) = (&mut self.cache, |name| QueueName { tenant, name });
+        let cache = &mut self.cache;
+        let named = |name| QueueName { tenant, name };
         match scope {
             Scope::None | Scope::DeadLetters => {}
             Scope::Queue(name) => cache.invalidate_queue(named(name), QueueChange::All),
             Scope::Cursors { queue, group, partition } => {
                 // A seek stores expiry checks.
                 cache.note_due(DueKind::ExpiredMessages, 0);
-                let (name, partition) = (&*group, partition.as_deref());
+                let name = &*group;
+                let partition = partition.as_deref();
                 cache.invalidate_queue(named(queue), QueueChange::Group { name, partition });
             }
             Scope::Group { name, queue } => cache.invalidate_group(tenant, &name, queue.as_deref()),

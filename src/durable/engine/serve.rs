@@ -73,9 +73,10 @@ impl Engine {
         let has_spool = self.responder.spooler.has_pending();
         if pauses_loaded && leader.scheduler.runnable() < RUNNABLE_MAX {
             let spooled = &self.config.status.spooled_partitions;
-            let requests = match has_spool && !pauses.pushes && self.replay.retry_at.is_none() {
-                true => self.queue.take_during_replay(spooled),
-                false => self.queue.take_batch(),
+            let requests = if has_spool && !pauses.pushes && self.replay.retry_at.is_none() {
+                self.queue.take_during_replay(spooled)
+            } else {
+                self.queue.take_batch()
             };
             for request in requests {
                 if pauses.pushes && request.command.pushes() {
@@ -159,11 +160,13 @@ impl Engine {
         let result = match outcome {
             RequestOutcome::Done(None) => return,
             RequestOutcome::Done(Some(result)) => result,
+            RequestOutcome::Failed(DbError::Statement { reason, retryable: false })
+                if is_replay =>
+            {
+                Ok(Reply::SpoolReplayed(SpoolReplayResult::Rejected(reason)))
+            }
             RequestOutcome::Failed(DbError::Statement { reason, retryable: false }) => {
-                match is_replay {
-                    true => Ok(Reply::SpoolReplayed(SpoolReplayResult::Rejected(reason))),
-                    false => Err(RequestError::DurableFailed { reason }),
-                }
+                Err(RequestError::DurableFailed { reason })
             }
             RequestOutcome::Failed(error) | RequestOutcome::Unknown(error) if is_own_replay => {
                 return self.finish_replay_step(Err(error.to_string()));

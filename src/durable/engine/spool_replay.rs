@@ -74,8 +74,8 @@ impl Engine {
         if let Some(leader) = &mut self.leader {
             leader.submit_internal(Command::ReplaySpool(step));
         } else {
-            let (send, responses) =
-                (self.config.send_to_leader.clone(), self.replay.responses.0.clone());
+            let send = self.config.send_to_leader.clone();
+            let responses = self.replay.responses.0.clone();
             let thread = std::thread::Builder::new().name("spool-replay".into());
             thread.spawn(move || drop(responses.send(send(encode_replay(&step)))))?;
         }
@@ -84,8 +84,10 @@ impl Engine {
 
     /// A step whose outcome is unknown can be repeated, because the leader checks its position.
     pub(super) fn finish_replay_step(&mut self, result: Result<SpoolReplayResult, String>) {
-        let (replay, spooler) = (&mut self.replay, &mut self.responder.spooler);
-        let (entries, rejection) = (replay.in_flight.take().unwrap_or(0), replay.rejection.take());
+        let replay = &mut self.replay;
+        let spooler = &mut self.responder.spooler;
+        let entries = replay.in_flight.take().unwrap_or(0);
+        let rejection = replay.rejection.take();
         let handled = result.and_then(|result| match result {
             SpoolReplayResult::Position(position) => {
                 if std::mem::take(&mut replay.is_stuck) {
@@ -118,7 +120,8 @@ impl Engine {
                 Err(reason)
             }
             SpoolReplayResult::Rejected(reason) => {
-                (replay.step_entries, replay.rejection) = (1, Some(reason));
+                replay.step_entries = 1;
+                replay.rejection = Some(reason);
                 Ok(())
             }
         });

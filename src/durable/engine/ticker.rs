@@ -54,7 +54,8 @@ impl Ticker {
     /// Submits a step if one is due.
     pub(super) fn start(&mut self, scheduler: &mut Scheduler, now_us: i64) {
         if self.deadline_us(scheduler) <= now_us {
-            (self.started_us, self.not_before_us) = (now_us, i64::MAX);
+            self.started_us = now_us;
+            self.not_before_us = i64::MAX;
             scheduler.cache.next_due_us[self.next_step.kind as usize] = i64::MAX;
             let command = Command::Due(self.next_step.clone());
             scheduler
@@ -80,7 +81,8 @@ impl Ticker {
             step.rows_max = STEP_ROWS.min(2 * step.rows_max);
             return;
         }
-        (*next_due_us, self.not_before_us) = (0, now_us + RETRY_US);
+        *next_due_us = 0;
+        self.not_before_us = now_us + RETRY_US;
         if let RequestOutcome::Failed(DbError::Statement { reason, retryable: false }) = outcome
             && !was_rejection
         {

@@ -140,9 +140,11 @@ impl Worker {
             // Sending fails only after the term has ended.
             match job.run(store.map(|store| store as &mut dyn Store)) {
                 FinishedJob::Task(job, Ok(Step::Continue)) => {
-                    drop(self.jobs.0.send(Job::Task(job)))
+                    let _ = self.jobs.0.send(Job::Task(job));
                 }
-                finished => drop(self.finished.send(finished)),
+                finished => {
+                    let _ = self.finished.send(finished);
+                }
             }
         }
     }

@@ -23,7 +23,8 @@ impl Planner<'_> {
     /// limit of work.
     pub(crate) fn run_checks(&mut self, step: &DueStep) -> Plan<()> {
         let Some(mut checks) = self.scratch.checks.take() else {
-            let (kind, scan) = (step.kind, self.cache.begin_scan(step, self.now_us));
+            let kind = step.kind;
+            let scan = self.cache.begin_scan(step, self.now_us);
             return self.spawn_bounded_read(move |store| read_checks(store, kind, scan));
         };
         self.traffic().queues_expired += std::mem::take(&mut self.scratch.queues_expired);
@@ -99,13 +100,19 @@ impl Planner<'_> {
     /// Schedules a check for each partition of a page, and one for the next page.
     fn schedule_page(&mut self, queue: QueueKey, subject: &CheckSubject, page: &BacklogPage) {
         let is_rewound = matches!(subject, CheckSubject::RewoundPartitions { .. });
-        let partitions = page.partition_ids.iter().map(|&partition_id| match is_rewound {
-            true => CheckSubject::Rewound { partition_id, start: 0 },
-            false => CheckSubject::Head(partition_id),
+        let partitions = page.partition_ids.iter().map(|&partition_id| {
+            if is_rewound {
+                CheckSubject::Rewound { partition_id, start: 0 }
+            } else {
+                CheckSubject::Head(partition_id)
+            }
         });
-        let rest = page.continue_after.clone().map(|after| match is_rewound {
-            true => CheckSubject::RewoundPartitions { after },
-            false => CheckSubject::Partitions { after },
+        let rest = page.continue_after.clone().map(|after| {
+            if is_rewound {
+                CheckSubject::RewoundPartitions { after }
+            } else {
+                CheckSubject::Partitions { after }
+            }
         });
         for subject in partitions.chain(rest) {
             self.schedule_check(queue, subject, self.now_us);
@@ -130,7 +137,9 @@ impl Planner<'_> {
 fn read_checks(store: &mut dyn Store, kind: DueKind, scan: DueScan) -> Result<Step, DbError> {
     let page = store.find_due_checks(kind, scan)?;
     let first_due_us = page.first_due_us(|check| check.due_us);
-    let (mut checks, mut partitions, mut next_due_us) = (Vec::new(), 0, page.next_due_us);
+    let mut checks = Vec::new();
+    let mut partitions = 0;
+    let mut next_due_us = page.next_due_us;
     for check in page.rows {
         if partitions >= STEP_PARTITIONS {
             next_due_us = check.due_us;

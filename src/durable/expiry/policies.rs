@@ -19,8 +19,8 @@ impl Planner<'_> {
     /// Updates the outdated queues in the next page of `rows_max` rows.
     pub(crate) fn apply_policies(&mut self, rows_max: usize) -> Plan<()> {
         let Some(queues) = self.scratch.queues_to_update.clone() else {
-            let (policies, after_id) =
-                (self.cache.policies.clone(), self.cache.policies_applied_to_id);
+            let policies = self.cache.policies.clone();
+            let after_id = self.cache.policies_applied_to_id;
             return self.spawn_bounded_read(move |store| {
                 find_outdated(store, policies.clone(), after_id, rows_max)
             });
@@ -56,7 +56,8 @@ fn find_outdated(
         include_str!("sql/policy_page.sql"),
         &[&after_id, &(rows_max as i64), &has_expires],
     )?;
-    let (mut outdated, mut last_id) = (Vec::new(), after_id);
+    let mut outdated = Vec::new();
+    let mut last_id = after_id;
     for row in &rows {
         let queue = QueueName::from_row(row)?;
         let wanted = || policies.definition(queue.tenant, QueueClass::Durable, &queue.name);

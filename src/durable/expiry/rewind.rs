@@ -16,7 +16,8 @@ impl Planner<'_> {
             (Some(name), _) => vec![self.queue(name)?],
             (None, Some(queues)) => collect_all(queues.iter().map(|one| self.queue(&one.name)))?,
             (None, None) => {
-                let (tenant, group) = (self.tenant, rewind.group.to_owned());
+                let tenant = self.tenant;
+                let group = rewind.group.to_owned();
                 return self.spawn(Task::new(TaskKind::Read, Scope::None, move |store| {
                     find_queues_with_ttls(store, tenant, &group)
                 }));

@@ -23,7 +23,9 @@ impl Planner<'_> {
             // `used_us` can be a future lease deadline, but the lease may end sooner.
             return Ok(Some(used_us.min(self.now_us) + expires_us));
         }
-        let (id, tenant, name) = (queue.id, queue.tenant.as_uuid(), queue.name.clone());
+        let id = queue.id;
+        let tenant = queue.tenant.as_uuid();
+        let name = queue.name.clone();
         self.spawn(Task::new(TaskKind::Write, Scope::Queue((*name).into()), move |store| {
             let leased_until_us: i64 =
                 store.read(include_str!("sql/last_lease.sql"), &[&tenant, &name])?[0].try_get(0)?;

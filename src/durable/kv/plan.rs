@@ -94,9 +94,8 @@ impl Planner<'_> {
         let mut pages = self.scan_prefixes(prefix_scans(ops))?.into_iter();
 
         let mut order = Vec::from_iter(ops.iter().enumerate());
-        order.sort_by_key(|(_, op)| match op.reads_many() {
-            true => (true, "", ""),
-            false => (false, &*op.namespace, &*op.key),
+        order.sort_by_key(|(_, op)| {
+            if op.reads_many() { (true, "", "") } else { (false, &*op.namespace, &*op.key) }
         });
         let mut changes = KvChanges::new();
         let mut budget = ReadBudget { bytes_left: KV_READ_BYTES_MAX, misses: 0 };
@@ -165,7 +164,8 @@ impl Planner<'_> {
     fn get_many(&mut self, changes: &KvChanges, op: &KvOp, budget: &mut ReadBudget) -> KvOutcome {
         let mut keys = Vec::from_iter(op.keys().iter().zip(0..));
         keys.sort();
-        let (mut page, mut missing) = (KvPage::default(), BTreeMap::new());
+        let mut page = KvPage::default();
+        let mut missing = BTreeMap::new();
         for (key, position) in keys {
             if budget.bytes_left == 0 || budget.misses == GET_MANY_LOADS_MAX {
                 page.truncate(page.rows.len(), &Arc::default());
@@ -176,7 +176,9 @@ impl Planner<'_> {
                     budget.charge(&row);
                     page.rows.push((key.clone(), row));
                 }
-                Ok(None) => drop(missing.insert(position, key.clone())),
+                Ok(None) => {
+                    missing.insert(position, key.clone());
+                }
                 Err(Blocked) => budget.misses += 1,
             }
         }
@@ -274,9 +276,8 @@ fn merge_changes(page: &mut KvPage, changes: &KvChanges, op: &KvOp, request: &Pa
         if is_covered {
             let start = page.rows.partition_point(|(key, _)| key < name);
             let end = page.rows.partition_point(|(key, _)| key <= name);
-            let row = row.clone().map(|row| match request.keys_only {
-                true => KvRow { value: Arc::default(), ..row },
-                false => row,
+            let row = row.clone().map(|row| {
+                if request.keys_only { KvRow { value: Arc::default(), ..row } } else { row }
             });
             page.rows.splice(start..end, row.map(|row| (name.clone(), row)));
         }

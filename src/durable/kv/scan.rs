@@ -74,8 +74,10 @@ impl Planner<'_> {
         if self.scratch.kv_pages.len() == scans.len() {
             return Ok(self.scratch.kv_pages.clone());
         }
-        let (tenant, now_us) = (self.tenant.as_uuid(), self.now_us);
-        let (mut pages, mut bytes_left) = (Vec::new(), KV_READ_BYTES_MAX);
+        let tenant = self.tenant.as_uuid();
+        let now_us = self.now_us;
+        let mut pages = Vec::new();
+        let mut bytes_left = KV_READ_BYTES_MAX;
         let mut page = KvPage::default();
         self.spawn_bounded_read(move |store| {
             let is_complete = scans[pages.len()].step(

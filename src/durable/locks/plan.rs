@@ -51,7 +51,8 @@ impl Planner<'_> {
             return Ok(Err(RequestError::TooManyLockHolders));
         }
 
-        let (mut changes, mut results) = (KvChanges::new(), Vec::new());
+        let mut changes = KvChanges::new();
+        let mut results = Vec::new();
         for (op, mut held) in ops.iter().zip(held) {
             if op.action == LockAction::Get {
                 let rows = pages.next().expect("one page per scan").rows.into_iter();

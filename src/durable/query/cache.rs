@@ -64,7 +64,8 @@ impl<T: Clone> ResultCache<T> {
     ) {
         let mut state = lock(&self.0);
         state.entries.retain(|entry| entry.key != key);
-        let (mut total_bytes, mut tenant_bytes) = (bytes, bytes);
+        let mut total_bytes = bytes;
+        let mut tenant_bytes = bytes;
         for entry in &state.entries {
             total_bytes += entry.bytes;
             if entry.key.tenant == key.tenant {
@@ -94,7 +95,8 @@ mod tests {
 
     #[test]
     fn entries_match_their_key_until_expiry() {
-        let (cache, now) = (ResultCache::default(), Instant::now());
+        let cache = ResultCache::default();
+        let now = Instant::now();
         cache.insert(key(1, "a"), 7, 1, 0, now);
         assert_eq!(cache.get(&key(2, "a"), now), None);
         assert_eq!(cache.get(&key(1, "b"), now), None);
@@ -104,7 +106,8 @@ mod tests {
 
     #[test]
     fn byte_budgets_are_enforced() {
-        let (cache, now) = (ResultCache::default(), Instant::now());
+        let cache = ResultCache::default();
+        let now = Instant::now();
         let admits = |tenant, params, bytes| {
             cache.insert(key(tenant, params), (), bytes, 0, now);
             cache.get(&key(tenant, params), now).is_some()
@@ -118,7 +121,8 @@ mod tests {
 
     #[test]
     fn invalidation_covers_queries_in_flight() {
-        let (cache, now) = (ResultCache::default(), Instant::now());
+        let cache = ResultCache::default();
+        let now = Instant::now();
         let generation = cache.generation();
         cache.insert(key(1, "a"), (), 1, generation, now);
         cache.insert(key(2, "a"), (), 1, generation, now);

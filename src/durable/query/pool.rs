@@ -149,7 +149,8 @@ impl QueryPool {
         let mut threads = Vec::new();
         for index in 0..WORKERS {
             let worker = Worker::new(config.clone(), Arc::clone(&cache));
-            let (channels, shutdown) = (channels.clone(), Arc::clone(&config.shutdown));
+            let channels = channels.clone();
+            let shutdown = Arc::clone(&config.shutdown);
             let run = move || run_worker(worker, &channels, &shutdown);
             threads.push(spawn(format!("query-{index}"), Box::new(run))?);
         }

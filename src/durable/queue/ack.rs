@@ -89,7 +89,8 @@ impl Planner<'_> {
                     outcome.conflated =
                         conflated.filter(|_| result.error.is_none() && !result.noop);
                     outcome.lease_released = settled.released && result.error.is_none();
-                    (outcome.dead_lettered, outcome.noop) = (result.dead_lettered, result.noop);
+                    outcome.dead_lettered = result.dead_lettered;
+                    outcome.noop = result.noop;
                 }
                 let mut dead_letters = Vec::new();
                 for failure in settled.failed {

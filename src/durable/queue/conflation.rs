@@ -18,9 +18,10 @@ impl Planner<'_> {
     /// The offsets that the group's last pop delivered and that are not settled.
     pub(crate) fn delivered_range(&self, cursor: CursorRef) -> Range<i64> {
         let state = self.cache.cursor(cursor);
-        match self.is_conflated(cursor) {
-            true => state.committed.max(state.batch_end - 1)..state.batch_end,
-            false => state.committed..state.batch_end,
+        if self.is_conflated(cursor) {
+            state.committed.max(state.batch_end - 1)..state.batch_end
+        } else {
+            state.committed..state.batch_end
         }
     }
 

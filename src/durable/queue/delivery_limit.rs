@@ -16,7 +16,8 @@ impl Planner<'_> {
         if limit == 0 {
             return Ok(false);
         }
-        let (mut state, unsettled) = (self.cache.cursor(cursor), self.delivered_range(cursor));
+        let mut state = self.cache.cursor(cursor);
+        let unsettled = self.delivered_range(cursor);
         let offset = unsettled.start;
         if state.attempts >= limit
             && unsettled.end == offset + 1

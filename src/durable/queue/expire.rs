@@ -46,7 +46,8 @@ impl Planner<'_> {
         if !options.uses_ttl() {
             return;
         }
-        let (ttl, after) = (options.ttl(), "".into());
+        let ttl = options.ttl();
+        let after = "".into();
         if checks_own_ttls && options.has_message_ttl {
             self.schedule_check(queue, CheckSubject::RewoundPartitions { after }, self.now_us);
         } else if ttl.has_queue_ttl() {
@@ -140,7 +141,8 @@ impl Planner<'_> {
         range: Range<i64>,
         waiting_since_us: Option<i64>,
     ) -> Plan<Vec<(i64, Record)>> {
-        let (partition, delivered_end) = (cursor.partition, self.cache.cursor(cursor).batch_end);
+        let partition = cursor.partition;
+        let delivered_end = self.cache.cursor(cursor).batch_end;
         let ttl = self.options(partition.queue).ttl();
         let messages = self.read(partition, range, self.settings.pop_max_bytes)?;
         let due = messages.records().filter(|(offset, record)| {
@@ -181,7 +183,8 @@ impl Planner<'_> {
         partition: PartitionRef,
         range: Range<i64>,
     ) -> Plan<Option<i64>> {
-        let (ttl, grace_us) = (self.options(partition.queue).ttl(), self.settings.ttl_tick_us);
+        let ttl = self.options(partition.queue).ttl();
+        let grace_us = self.settings.ttl_tick_us;
         let start = range.start.max(self.cache.backlog_start(partition));
         let messages = self.read(partition, start..range.end, STEP_BYTES)?;
         let cached = self.cache.partition(partition);
@@ -217,7 +220,8 @@ impl Planner<'_> {
         let step =
             self.read(partition, start..consumed_before.min(start + STEP_OFFSETS), STEP_BYTES)?;
         if !step.range.is_empty() {
-            let (partition_id, end) = (partition.id, step.range.end);
+            let partition_id = partition.id;
+            let end = step.range.end;
             if let Some(due_us) = self.expire_range(partition, start..end)? {
                 let subject = CheckSubject::Segment { partition_id, start, end };
                 self.schedule_check(partition.queue, subject, due_us);
@@ -315,7 +319,8 @@ impl Planner<'_> {
         let deferred = expired
             .flat_map(|expired| expired.deferred.iter().copied())
             .filter(|&(_, group_id)| only_group_id.is_none_or(|only| only == group_id));
-        let (mut lease_ends_us, mut disposed) = (Vec::new(), None);
+        let mut lease_ends_us = Vec::new();
+        let mut disposed = None;
         for (offset, group_id) in Vec::from_iter(deferred) {
             let cursor = partition.cursor(group_id);
             if disposed == Some(offset) {
@@ -332,7 +337,8 @@ impl Planner<'_> {
                 && let Some(record) = self.read_one(partition, offset)?
                 && self.dispose(partition, offset, &record, &mut vec![group_id])?
             {
-                (disposed, resolved) = (Some(offset), (offset, 0)..=(offset, i64::MAX));
+                disposed = Some(offset);
+                resolved = (offset, 0)..=(offset, i64::MAX);
             }
             self.update_expired(partition, |expired| {
                 expired.deferred.extract_if(resolved, |_| true).for_each(drop)
@@ -379,7 +385,8 @@ impl Planner<'_> {
 
     /// Moves a cursor that has no lease past the expired messages in front of it.
     fn skip_holes(&mut self, cursor: CursorRef) {
-        let (cached, state) = (self.cache.partition(cursor.partition), self.cache.cursor(cursor));
+        let cached = self.cache.partition(cursor.partition);
+        let state = self.cache.cursor(cursor);
         if let Some(expired) = &cached.expired
             && let end = expired.skip(state.committed)
             && end > state.committed
@@ -399,7 +406,8 @@ impl Planner<'_> {
         previous: i64,
         lease_ended: bool,
     ) {
-        let (partition, committed) = (cursor.partition, self.cache.cursor(cursor).committed);
+        let partition = cursor.partition;
+        let committed = self.cache.cursor(cursor).committed;
         let Some(expired) = &self.cache.partition(partition).expired else {
             return;
         };

@@ -27,7 +27,8 @@ impl Planner<'_> {
                 self.batch.has_spent_expiry() || self.expire_subject(queue, subject).is_err()
             });
             checks.shrink_to_fit();
-            let (cached, is_done) = (self.cache.queue_mut(queue), checks.is_empty());
+            let cached = self.cache.queue_mut(queue);
+            let is_done = checks.is_empty();
             if !is_done || cached.next_due_us > since_us {
                 cached.due_checks = Some(checks);
                 return is_done.then_some(()).ok_or(Blocked);

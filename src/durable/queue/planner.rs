@@ -104,7 +104,8 @@ impl Planner<'_> {
             (Some(Load::Segments(last)), Load::Segments(next))
                 if last.partition_id == next.partition_id && last.required_end == next.start =>
             {
-                (last.required_end, last.end) = (next.required_end, next.end);
+                last.required_end = next.required_end;
+                last.end = next.end;
             }
             (Some(last), load) if *last == load => {}
             (_, load) => self.needs.loads.push(load),
@@ -318,11 +319,11 @@ impl Planner<'_> {
     /// Stores a queue under the policy that matches it, and schedules the checks for changed limits.
     pub(crate) fn save_queue(&mut self, queue: QueueKey, mut row: QueueRow) {
         let policy = self.cache.policies.definition(row.tenant, QueueClass::Durable, &row.name);
-        (row.options.policy_ttl_ms, row.options.policy_expires_ms) =
-            (policy.message_ttl_ms, policy.expires_ms);
+        row.options.policy_ttl_ms = policy.message_ttl_ms;
+        row.options.policy_expires_ms = policy.expires_ms;
         let old = self.options(queue).clone();
-        (row.options.expiry_cutoff, row.options.has_message_ttl) =
-            (old.expiry_cutoff, old.has_message_ttl);
+        row.options.expiry_cutoff = old.expiry_cutoff;
+        row.options.has_message_ttl = old.has_message_ttl;
         let ttl_changed = self.cache.queue(queue).row.is_some() && row.options.ttl() != old.ttl();
         if ttl_changed {
             row.options.expiry_cutoff = old.ttl().cutoff_at(self.now_us);

@@ -107,7 +107,8 @@ impl Planner<'_> {
             return Err(Blocked);
         }
         // A pop that waits gets a new expiry budget when it is woken.
-        (self.scratch.pop_expiry_work, self.scratch.full_since_us) = (None, None);
+        self.scratch.pop_expiry_work = None;
+        self.scratch.full_since_us = None;
         if is_empty && self.now_us < wait_us.end {
             return Ok(PopOutcome::Empty);
         }
@@ -393,7 +394,8 @@ impl Planner<'_> {
             start = self.cache.partition(cursor.partition).unconsumed(cursor.group_id).start;
             // The failures of a superseded message do not count against its successor.
             if before.batch_end != end {
-                (before.retries, before.attempts) = (0, 0);
+                before.retries = 0;
+                before.attempts = 0;
             }
         }
         before.isolated_end = self.isolated_end(cursor);

@@ -69,7 +69,8 @@ impl Planner<'_> {
         // uses these values to recognise messages that were stored after all.
         for (item, outcome) in items.iter_mut().zip(&outcomes) {
             if let PushStatus::Queued { offset } = outcome.status {
-                (item.message_id, item.planned_offset) = (outcome.message_id, Some(offset));
+                item.message_id = outcome.message_id;
+                item.planned_offset = Some(offset);
             }
         }
         Ok(Ok(Reply::Pushed(outcomes)))
@@ -127,9 +128,10 @@ impl Planner<'_> {
         let added = self.count_by_limited_queue(pushes).into_iter();
         collect_all(added.map(|(queue, requested)| {
             let cached = self.cache.queue(queue);
-            match cached.backlog > Some(cached.options().max_size as i64 - requested as i64) {
-                true => self.expire_due(queue),
-                false => Ok(()),
+            if cached.backlog > Some(cached.options().max_size as i64 - requested as i64) {
+                self.expire_due(queue)
+            } else {
+                Ok(())
             }
         }))
         .map(drop)
@@ -153,9 +155,12 @@ impl Planner<'_> {
         if queue.count_backlog().is_some() {
             return Ok(());
         }
-        let (queue_id, tenant, name) = (queue.id(), queue.tenant, queue.name.clone());
+        let queue_id = queue.id();
+        let tenant = queue.tenant;
+        let name = queue.name.clone();
         self.spawn(Task::new(TaskKind::Read, self.queue_scope(key), move |store| {
-            let (backlog, name) = (store.count_backlog(queue_id)?, name.clone());
+            let backlog = store.count_backlog(queue_id)?;
+            let name = name.clone();
             Ok(Step::resume(move |cache, _| {
                 if cache.find_queue(tenant, &name) == Some(key) {
                     cache.queue_mut(key).backlog = Some(backlog);
@@ -170,8 +175,9 @@ impl Planner<'_> {
         added.into_iter().find_map(|(key, requested)| {
             let cached = self.cache.queue(key);
             let backlog = cached.backlog.expect("validation counted it").max(0) as u64;
-            let (queue, option, limit) =
-                (cached.name.clone(), "maxSize", cached.options().max_size);
+            let queue = cached.name.clone();
+            let option = "maxSize";
+            let limit = cached.options().max_size;
             if requested > limit {
                 return Some(RequestError::PushTooLarge { queue, option, limit, requested });
             }

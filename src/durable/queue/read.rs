@@ -38,7 +38,8 @@ impl Messages {
     /// therefore ends before a message that sorts out of order (such as a fired timer), repeats a
     /// transaction id, or has expired.
     pub(super) fn keep_stream_order(&mut self, is_expired: impl Fn(i64) -> bool) {
-        let (mut previous, mut ids) = (None, HashSet::new());
+        let mut previous = None;
+        let mut ids = HashSet::new();
         let cut = self.records().find(|(offset, record)| {
             let key = Some((record.created_us / 1_000, record.message_id));
             is_expired(*offset)
@@ -62,7 +63,8 @@ impl Messages {
                 let to =
                     (from..slice.to).find(|&offset| expired.contains(offset)).unwrap_or(slice.to);
                 self.slices.push(SegmentSlice { from, to, ..slice.clone() });
-                (self.range.end, from) = (to, expired.skip(to));
+                self.range.end = to;
+                from = expired.skip(to);
             }
         }
     }
@@ -87,7 +89,8 @@ impl Planner<'_> {
     ) -> Plan<Messages> {
         let cached = self.cache.partition(partition);
         let next_offset = cached.next_offset;
-        let (start, end) = (range.start.max(cached.first_offset), range.end.min(next_offset));
+        let start = range.start.max(cached.first_offset);
+        let end = range.end.min(next_offset);
         let unpacked = self.batch.unpacked.get(&partition).map_or(0, Vec::len);
         if end > next_offset - unpacked as i64 {
             self.batch.pack(self.cache, &self.settings.cipher, partition);
@@ -147,8 +150,8 @@ impl Planner<'_> {
                 self.settings.cipher.decrypt(position, record).map(|record| writer.push(&record))
             });
             messages.error = decrypted.err();
-            let (from, to) =
-                (messages.range.start, messages.range.start + i64::from(writer.count()));
+            let from = messages.range.start;
+            let to = from + i64::from(writer.count());
             messages.range.end = to;
             messages.slices =
                 vec![SegmentSlice { segment: writer.finish(), base_offset: from, from, to }];

@@ -113,7 +113,8 @@ impl Planner<'_> {
             SearchExtent::WholePartition => i64::MIN,
         };
         let cached = self.cache.partition(partition);
-        let (mut start, end) = (cached.first_offset, cached.next_offset);
+        let mut start = cached.first_offset;
+        let end = cached.next_offset;
         let results = &self.scratch.searches.results;
         if !results.is_empty()
             && let Some(result) = results.get(&(partition.id, extent, transaction_id.into()))
@@ -133,7 +134,8 @@ impl Planner<'_> {
             if extent == SearchExtent::DedupWindow && index.frozen_until_us <= self.now_us {
                 // Pages grow, because the start of the window is not known in advance.
                 let page = (7 * (indexed.end - indexed.start)).clamp(512, READ_OFFSETS_MAX);
-                let (start, end) = (start.max(indexed.start - page), indexed.start);
+                let start = start.max(indexed.start - page);
+                let end = indexed.start;
                 return self.load(Load::Hashes(OffsetRange {
                     partition_id: partition.id,
                     start,
@@ -159,7 +161,8 @@ impl Planner<'_> {
         let search = requested
             .entry((partition.id, extent))
             .or_insert_with(|| PartitionSearch { since_us, ..PartitionSearch::default() });
-        (search.since_us, search.searched_to) = (search.since_us.min(since_us), end);
+        search.since_us = search.since_us.min(since_us);
+        search.searched_to = end;
         search.ranges.append(&mut uncached);
         search.add_id(hash, transaction_id);
         Err(Blocked)
@@ -242,7 +245,9 @@ type KeyedSearch = ((i64, SearchExtent), PartitionSearch);
 
 /// Reads the next page of hashes. Returns `false` if none were left.
 fn scan_hashes(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Result<bool, DbError> {
-    let (mut reads, mut owners, mut capacity) = (Vec::new(), Vec::new(), READ_OFFSETS_MAX);
+    let mut reads = Vec::new();
+    let mut owners = Vec::new();
+    let mut capacity = READ_OFFSETS_MAX;
     for (index, &((partition_id, _), ref search)) in searches.iter().enumerate() {
         for range in search.ranges.iter().rev() {
             if capacity <= 0 || search.ids.is_empty() {
@@ -272,7 +277,8 @@ fn scan_hashes(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Result<bo
 
 /// Reads the next messages whose hash matched. Returns `false` if none were left.
 fn compare_matches(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Result<bool, DbError> {
-    let (mut reads, mut owners) = (Vec::new(), Vec::new());
+    let mut reads = Vec::new();
+    let mut owners = Vec::new();
     for (index, &((partition_id, _), ref search)) in searches.iter().enumerate() {
         // A repeated request matches a run of consecutive offsets.
         let runs = search.matches.chunk_by(|newer, older| newer.0 == older.0 + 1);

@@ -104,7 +104,8 @@ impl Planner<'_> {
     /// Creates a missing queue if a policy sets `expires` for its name. A pop normally creates no
     /// queue, but groups expire only with their queue.
     pub(crate) fn create_queue_if_expiring(&mut self, key: QueueKey) {
-        let (queue, policies) = (self.cache.queue(key), &self.cache.policies);
+        let queue = self.cache.queue(key);
+        let policies = &self.cache.policies;
         let policy = || policies.definition(queue.tenant, QueueClass::Durable, &queue.name);
         if queue.row.is_none() && policy().expires_ms.is_some() {
             let row = self.new_queue_row(key);
@@ -116,7 +117,9 @@ impl Planner<'_> {
     /// until they signal a change.
     pub(super) fn select_by_discovery(&mut self, pop: &Pop, selection: &mut Selection) -> Plan<()> {
         let key = self.open_discovery(pop)?;
-        let (mut kept, mut examined, mut lock_holder) = (0, 0, None);
+        let mut kept = 0;
+        let mut examined = 0;
+        let mut lock_holder = None;
         while !selection.is_complete()
             && let Some(name) = self.cache.discovery(key).ready.iter().nth(kept).cloned()
         {
@@ -141,9 +144,10 @@ impl Planner<'_> {
                     true
                 }
             };
-            match is_ready {
-                true => kept += 1,
-                false => drop(self.cache.discovery(key).ready.remove(&name)),
+            if is_ready {
+                kept += 1;
+            } else {
+                self.cache.discovery(key).ready.remove(&name);
             }
         }
         self.wait_for(lock_holder.filter(|_| selection.is_empty() && !selection.is_blocked))
@@ -165,9 +169,8 @@ impl Planner<'_> {
         }
         let names: Vec<Arc<str>> =
             discovery.unvisited.iter().take(DISCOVERY_STEP_QUEUES).cloned().collect();
-        collect_all(names.iter().map(|name| match self.batch.is_full() {
-            true => Err(Blocked),
-            false => self.join_queue(key, name, pop),
+        collect_all(names.iter().map(|name| {
+            if self.batch.is_full() { Err(Blocked) } else { self.join_queue(key, name, pop) }
         }))?;
         let discovery = self.cache.discovery(key);
         discovery.ready.extend(discovery.unvisited.drain(..names.len()));
@@ -197,8 +200,8 @@ impl Planner<'_> {
     /// Moves a queue that a discovery pop has served to the end of the rotation.
     pub(super) fn rotate_discovery(&mut self, pop: &Pop, queue: QueueKey) {
         if let Some(selector) = selector_of(self.tenant, pop) {
-            let (key, name) =
-                (self.cache.discovery_key(&selector), self.cache.queue(queue).name.clone());
+            let key = self.cache.discovery_key(&selector);
+            let name = self.cache.queue(queue).name.clone();
             self.cache.discovery(key).ready.to_back(&name);
         }
     }

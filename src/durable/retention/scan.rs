@@ -66,7 +66,8 @@ impl Scan {
         };
         let row = rows.remove(0);
         self.is_complete = row.try_get("is_over")?;
-        (self.queue_id, self.partition) = (row.try_get("at_queue")?, row.try_get("at_partition")?);
+        self.queue_id = row.try_get("at_queue")?;
+        self.partition = row.try_get("at_partition")?;
         let targets = targets_of(&row)?;
         Ok(match self.kind {
             _ if targets.is_empty() => None,
@@ -78,10 +79,10 @@ impl Scan {
 }
 
 fn targets_of(row: &Row) -> Result<Vec<RetentionTarget>, DbError> {
-    let (tenants, queues): (Vec<Uuid>, Vec<Box<str>>) =
-        (row.try_get("tenants")?, row.try_get("queues")?);
-    let (ids, offsets): (Vec<i64>, Vec<i64>) =
-        (row.try_get("partition_ids")?, row.try_get("offsets")?);
+    let tenants: Vec<Uuid> = row.try_get("tenants")?;
+    let queues: Vec<Box<str>> = row.try_get("queues")?;
+    let ids: Vec<i64> = row.try_get("partition_ids")?;
+    let offsets: Vec<i64> = row.try_get("offsets")?;
     // A partition was created during the step. The next round finds it again.
     if queues.len() != ids.len() {
         return Ok(Vec::new());

@@ -46,7 +46,8 @@ fn run(
         .chain(config.idle.map(ScanKind::Idle));
     let mut scans: Vec<_> =
         kinds.map(|kind| (Instant::now() + config.interval, Scan::new(kind))).collect();
-    let (mut storage, mut resume_at) = (None, Instant::now());
+    let mut storage = None;
+    let mut resume_at = Instant::now();
     while let Some((due, scan)) = scans.iter_mut().min_by_key(|(due, _)| *due)
         && stopped.recv_deadline(resume_at.max(*due)) == Err(RecvTimeoutError::Timeout)
     {
@@ -61,8 +62,11 @@ fn run(
                 _ => config.interval,
             };
         match step {
-            // Sending fails only after the term has ended.
-            Ok(found) => drop(found.map(|found| results.send(found))),
+            Ok(Some(found)) => {
+                // Sending fails only after the term has ended.
+                let _ = results.send(found);
+            }
+            Ok(None) => {}
             Err(error) => tracing::warn!("retention failed, will retry: {error}"),
         }
     }

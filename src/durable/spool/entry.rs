@@ -31,7 +31,8 @@ impl SpoolEntry {
             let text = (length <= bytes.len()).then(|| bytes.split_to(length))?;
             Some(std::str::from_utf8(&text).ok()?.into())
         };
-        let (queue, partition) = (name()?, name()?);
+        let queue = name()?;
+        let partition = name()?;
         Some(SpoolEntry {
             tenant,
             queue,

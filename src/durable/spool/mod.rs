@@ -139,9 +139,10 @@ impl Spool {
         let last = intact_entries(&bytes, first).last();
         if last.is_none() && parse_header(&bytes) != Some(first) {
             // A crash while the file was created leaves a part of the header.
-            return match header(first).starts_with(&bytes) {
-                true => fs::remove_file(&path),
-                false => self.set_aside(&path),
+            return if header(first).starts_with(&bytes) {
+                fs::remove_file(&path)
+            } else {
+                self.set_aside(&path)
             };
         }
         let (mut next, mut complete) =
@@ -360,9 +361,10 @@ impl Spool {
                 self.create_file()?;
             }
             let file = self.files.pop_front().expect("checked above");
-            match file.is_damaged {
-                true => self.set_aside(&file.path)?,
-                false => fs::remove_file(&file.path)?,
+            if file.is_damaged {
+                self.set_aside(&file.path)?;
+            } else {
+                fs::remove_file(&file.path)?;
             }
         }
         Ok(())
@@ -453,7 +455,8 @@ struct IntactEntry<'a> {
 
 /// The intact entries of a file. After a damaged one, searches byte by byte for the next.
 fn intact_entries(bytes: &[u8], first: u64) -> impl Iterator<Item = IntactEntry<'_>> {
-    let (mut from, mut next) = (HEADER_BYTES as usize, first);
+    let mut from = HEADER_BYTES as usize;
+    let mut next = first;
     std::iter::from_fn(move || {
         let entry = (from..bytes.len()).find_map(|at| {
             let number = u64::from_le_bytes(*bytes.get(at + 8..)?.first_chunk()?);
@@ -465,7 +468,8 @@ fn intact_entries(bytes: &[u8], first: u64) -> impl Iterator<Item = IntactEntry<
             let end = at + ENTRY_HEADER_BYTES + message.len();
             Some(IntactEntry { number, message, end })
         })?;
-        (from, next) = (entry.end, entry.number + 1);
+        from = entry.end;
+        next = entry.number + 1;
         Some(entry)
     })
 }
@@ -475,7 +479,8 @@ fn is_incomplete_entry(mut tail: &[u8], number: u64) -> bool {
     if tail.len() < ENTRY_HEADER_BYTES {
         return true;
     }
-    let (length, checksum) = (tail.get_u32_le() as usize, tail.get_u32_le());
+    let length = tail.get_u32_le() as usize;
+    let checksum = tail.get_u32_le();
     // If the checksum matches, the entry is complete and its length is damaged.
     tail.len() < length
         && tail.starts_with(&number.to_le_bytes())
@@ -520,7 +525,8 @@ mod tests {
         let dir = TempDir::new();
         let mut spool = open(&dir);
         append(&mut spool, 0..3);
-        let (identity, path) = (spool.identity(), spool.files[0].path.clone());
+        let identity = spool.identity();
+        let path = spool.files[0].path.clone();
         drop(spool);
         fs::write(&path, b"damaged").expect("write");
         let spool = open(&dir);
@@ -544,7 +550,8 @@ mod tests {
         let dir = TempDir::new();
         let mut spool = open(&dir);
         append(&mut spool, 0..3);
-        let (identity, path) = (spool.identity(), spool.files[0].path.clone());
+        let identity = spool.identity();
+        let path = spool.files[0].path.clone();
         drop(spool);
         fs::remove_file(path).expect("remove file");
         let spool = open(&dir);

@@ -47,9 +47,10 @@ impl Admission {
         let is_write = !timers.is_empty()
             || kv.iter().any(KvOp::is_write)
             || locks.iter().any(|op| op.action != LockAction::Get);
-        let (per_second, setting) = match is_write {
-            true => (self.limits.writes_per_s, "QUEEN_KV_WRITE_RATE"),
-            false => (self.limits.reads_per_s, "QUEEN_KV_READ_RATE"),
+        let (per_second, setting) = if is_write {
+            (self.limits.writes_per_s, "QUEEN_KV_WRITE_RATE")
+        } else {
+            (self.limits.reads_per_s, "QUEEN_KV_READ_RATE")
         };
         if per_second == 0 {
             return Ok(());

@@ -87,11 +87,12 @@ impl Planner<'_> {
             after.replace(&self.cache.state(key).expect("validation loaded the row"), &new);
         }
         let limits = &self.settings.state;
-        let check = |total: fn(TenantUsage) -> i64, limit: u64, code, setting| match limit > 0
-            && total(after) > total(before).max(limit as i64)
-        {
-            true => Err(RequestError::StateQuotaExceeded { code, setting, limit }),
-            false => Ok(()),
+        let check = |total: fn(TenantUsage) -> i64, limit: u64, code, setting| {
+            if limit > 0 && total(after) > total(before).max(limit as i64) {
+                Err(RequestError::StateQuotaExceeded { code, setting, limit })
+            } else {
+                Ok(())
+            }
         };
         check(|usage| usage.kv_rows, limits.kv_rows, "kv_quota_exceeded", "QUEEN_KV_MAX_ROWS")?;
         check(|usage| usage.kv_bytes, limits.kv_bytes, "kv_quota_exceeded", "QUEEN_KV_MAX_BYTES")?;

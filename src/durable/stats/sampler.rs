@@ -52,10 +52,12 @@ impl DatabaseSampler {
         let sql = include_str!("sql/open_transactions.sql");
         let rows =
             self.worker.execute(TenantId::DEFAULT, |context| context.query_cached(sql, &[]))?;
-        let (previous, now) = (std::mem::take(&mut self.first_seen), Instant::now());
+        let previous = std::mem::take(&mut self.first_seen);
+        let now = Instant::now();
         let mut oldest = Duration::ZERO;
         for row in rows.iter() {
-            let (id, age_us): (String, Option<i64>) = (row.try_get("id")?, row.try_get("age_us")?);
+            let id: String = row.try_get("id")?;
+            let age_us: Option<i64> = row.try_get("age_us")?;
             let first_seen = previous.get(&id).copied().unwrap_or(now);
             oldest = oldest.max(age_us.map_or(now - first_seen, duration));
             self.first_seen.insert(id, first_seen);

@@ -29,7 +29,8 @@ pub(super) struct MessageCounts {
 
 impl MessageCounts {
     pub(super) fn from_row(row: &Row) -> QueryResult<MessageCounts> {
-        let (total, pending) = (row.try_get("stored")?, row.try_get("pending")?);
+        let total = row.try_get("stored")?;
+        let pending = row.try_get("pending")?;
         Ok(MessageCounts {
             total,
             pending,

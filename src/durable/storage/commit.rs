@@ -299,7 +299,8 @@ impl Storage {
 
     /// Commits a group together with its start position in every partition of its queue.
     pub(super) fn commit_group(&mut self, group: &NewGroup) -> Result<(), DbError> {
-        let (mut statement, groups) = (Statement::default(), std::slice::from_ref(group));
+        let mut statement = Statement::default();
+        let groups = std::slice::from_ref(group);
         statement.add_groups(groups);
         if group.start != StartPosition::All {
             add!(statement, "start_cursors.sql", groups, |row| [
@@ -324,8 +325,5 @@ fn start_columns(group: &NewGroup) -> (&'static str, Option<i64>) {
 
 /// JSON strings may contain NUL, but PostgreSQL text may not.
 pub(crate) fn replace_nul(text: &str) -> Cow<'_, str> {
-    match text.contains('\0') {
-        true => text.replace('\0', "\u{fffd}").into(),
-        false => text.into(),
-    }
+    if text.contains('\0') { text.replace('\0', "\u{fffd}").into() } else { text.into() }
 }

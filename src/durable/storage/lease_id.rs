@@ -24,7 +24,8 @@ pub struct LeaseScope {
 pub fn new_lease_id(scope: LeaseScope) -> Uuid {
     let group = u128::try_from(scope.group_id).expect("ids are counted from 1");
     assert!(group >> GROUP_BITS == 0, "group id exceeds 60 bits");
-    let (high, low) = (group >> 12, group & 0xFFF);
+    let high = group >> 12;
+    let low = group & 0xFFF;
     let random = Uuid::new_v4().as_u128() & (MULTI_QUEUE_FLAG - 1);
     let flag = if scope.is_multi_queue { MULTI_QUEUE_FLAG } else { 0 };
     // UUID version 8 (custom layout) with the standard variant.
@@ -58,7 +59,8 @@ mod tests {
         for group_id in [1, 0xFFF, 0x1000, 123_456_789_012, (1 << GROUP_BITS) - 1] {
             for is_multi_queue in [false, true] {
                 let scope = LeaseScope { group_id, is_multi_queue };
-                let (first, second) = (new_lease_id(scope), new_lease_id(scope));
+                let first = new_lease_id(scope);
+                let second = new_lease_id(scope);
                 assert_ne!(first, second);
                 assert_eq!((lease_scope(first), lease_scope(second)), (Some(scope), Some(scope)));
                 assert_eq!(first.get_version_num(), 8);

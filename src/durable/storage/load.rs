@@ -53,8 +53,8 @@ impl Store for Storage {
         &mut self,
         keys: &[QueueName],
     ) -> Result<Vec<Result<QueueLoad, DbError>>, DbError> {
-        let (tenants, names) =
-            (column(keys, |key| key.tenant.as_uuid()), column(keys, |key| &*key.name));
+        let tenants = column(keys, |key| key.tenant.as_uuid());
+        let names = column(keys, |key| &*key.name);
         self.bulk(include_str!("sql/load/queues.sql"), keys, &[&tenants, &names], |key, rows| {
             Ok(queue_of(key, &rows[0]))
         })
@@ -119,7 +119,8 @@ impl Store for Storage {
     }
 
     fn find_expired_keys(&mut self, scan: DueScan) -> Result<DuePage<(i64, StateKey)>, DbError> {
-        let (rows_max, end_us) = (scan.rows_max as i64, scan.now_us + LOOKAHEAD_US);
+        let rows_max = scan.rows_max as i64;
+        let end_us = scan.now_us + LOOKAHEAD_US;
         let rows = self.read(
             include_str!("sql/load/expired_keys.sql"),
             &[&scan.now_us, &rows_max, &scan.from_us, &end_us],
@@ -185,8 +186,8 @@ impl Store for Storage {
 
     fn read_hashes(&mut self, ranges: &[OffsetRange]) -> Result<Vec<Vec<HashRow>>, DbError> {
         let ids = column(ranges, |range| range.partition_id);
-        let (starts, ends) =
-            (column(ranges, |range| range.start), column(ranges, |range| range.end));
+        let starts = column(ranges, |range| range.start);
+        let ends = column(ranges, |range| range.end);
         let hashes_of = |row: Row| {
             Ok(HashRow {
                 base_offset: row.try_get("base_offset")?,
@@ -278,8 +279,8 @@ impl Store for Storage {
 }
 
 fn queue_of(key: &QueueName, row: &Row) -> Result<QueueLoad, DbError> {
-    let (ids, names): (Vec<i64>, Vec<&str>) =
-        (row.try_get("group_ids")?, row.try_get("group_names")?);
+    let ids: Vec<i64> = row.try_get("group_ids")?;
+    let names: Vec<&str> = row.try_get("group_names")?;
     let mut load = QueueLoad {
         queue: None,
         groups: ids.into_iter().zip(names.into_iter().map(Into::into)).collect(),

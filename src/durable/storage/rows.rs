@@ -367,7 +367,8 @@ impl SegmentLoad {
     ) -> SegmentLoad {
         let corrupt =
             |range| Segment { range, payload: Bytes::new(), content: SegmentContent::Corrupt };
-        let (mut segments, mut next) = (Vec::new(), read.start.max(first_offset));
+        let mut segments = Vec::new();
+        let mut next = read.start.max(first_offset);
         for (range, payload) in rows.into_iter().chain([(read.end..read.end, None)]) {
             segments.extend((next < range.start).then(|| corrupt(next..range.start)));
             let Some(payload) = payload else { break };

@@ -107,7 +107,9 @@ impl Planner<'_> {
         )?;
         self.finish_validation()?;
         let until_us = self.now_us + i64::from(claim.lease_s) * 1_000_000;
-        let (mut lease_id, mut leased, mut partitions) = (None, Vec::new(), Vec::new());
+        let mut lease_id = None;
+        let mut leased = Vec::new();
+        let mut partitions = Vec::new();
         for ((partition_id, _), source) in claim.partitions.iter().zip(sources) {
             let status = self.claimable(source.as_ref()).map(|cursor| {
                 let group_id = cursor.group_id;

@@ -34,7 +34,8 @@ pub(super) fn push_key(timer: &Timer) -> PushKey<'_> {
 impl Planner<'_> {
     /// Fires the earliest due timers. Those of a locked queue wait, without delaying the others.
     pub(crate) fn fire_due_timers(&mut self, step: &DueStep) -> Plan<()> {
-        let (now_us, locked) = (self.now_us, self.locks.locked_queues());
+        let now_us = self.now_us;
+        let locked = self.locks.locked_queues();
         if !locked.is_empty() || !self.fires_timers {
             self.cache.note_due(DueKind::Timers, now_us + 1);
         }

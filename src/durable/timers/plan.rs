@@ -63,9 +63,10 @@ impl Planner<'_> {
                 let created_us = previous.map_or(self.now_us, |timer| timer.created_us);
                 let timer = self.new_timer(key, schedule, created_us)?;
                 let scheduled = (timer.record.message_id, timer.deliver_us);
-                match self.fires_timers && timer.due_us <= self.now_us {
-                    true => timers.due.push(timer),
-                    false => timers.pending.push(timer),
+                if self.fires_timers && timer.due_us <= self.now_us {
+                    timers.due.push(timer);
+                } else {
+                    timers.pending.push(timer);
                 }
                 (Some(schedule.transaction_id.clone()), Some(scheduled))
             }
@@ -128,9 +129,8 @@ impl Planner<'_> {
         }
         // A due timer is stored only if its queue is full.
         let may_fail = !timers.due.is_empty() && self.check_max_size(pushes).is_some();
-        let due = timers.due.iter().map(|timer| match may_fail {
-            true => (&timer.key, timer.summary()),
-            false => (&timer.key, StateRow::Absent),
+        let due = timers.due.iter().map(|timer| {
+            if may_fail { (&timer.key, timer.summary()) } else { (&timer.key, StateRow::Absent) }
         });
         let pending = timers.pending.iter().map(|timer| (&timer.key, timer.summary()));
         let cancelled = timers.cancelled.iter().map(|key| (key, StateRow::Absent));

@@ -53,7 +53,8 @@ impl Planner<'_> {
         transaction: &'a Transaction,
     ) -> Plan<Result<Validated<'a>, RollbackReason>> {
         let Transaction { operations, required_leases, kv, timers } = transaction;
-        let (mut acks, mut items) = (Vec::new(), Vec::new());
+        let mut acks = Vec::new();
+        let mut items = Vec::new();
         for operation in operations {
             match operation {
                 TransactionOp::Ack(ack) => acks.push(ack),
@@ -64,7 +65,8 @@ impl Planner<'_> {
         let default_lease = required_leases.first().filter(|_| required_leases.len() == 1);
         let tenant = self.tenant;
         let leases = collect_all(required_leases.iter().map(|id| self.live_lease(id)));
-        let (kv, timers) = (self.validate_kv(kv), self.validate_timers(timers));
+        let kv = self.validate_kv(kv);
+        let timers = self.validate_timers(timers);
         let keys = items.iter().map(|item| PushKey::of(tenant, item));
         let pushes =
             self.validate_pushes(keys.chain(timers.iter().flat_map(ValidatedTimers::push_keys)));
@@ -74,7 +76,11 @@ impl Planner<'_> {
             Ok(pushes)
         });
         let acks = self.validate_acks(&acks, default_lease.map(|id| &**id));
-        let (leases, acks, kv, timers, pushes) = (leases?, acks?, kv?, timers?, pushes?);
+        let leases = leases?;
+        let acks = acks?;
+        let kv = kv?;
+        let timers = timers?;
+        let pushes = pushes?;
         self.finish_validation()?;
 
         if let Some(index) = leases.iter().position(Vec::is_empty) {
@@ -148,7 +154,9 @@ fn find_rollback(
     acks: &ValidatedAcks,
     pushes: &[ValidatedPush],
 ) -> Option<RollbackReason> {
-    let (mut outcomes, mut pushes, mut duplicate) = (acks.outcomes.iter(), pushes.iter(), None);
+    let mut outcomes = acks.outcomes.iter();
+    let mut pushes = pushes.iter();
+    let mut duplicate = None;
     for (index, operation) in operations.iter().enumerate() {
         match operation {
             TransactionOp::Ack(ack) => {

@@ -97,9 +97,10 @@ impl KvOp {
 
 /// Parses a JSON number of up to 28 significant digits.
 pub fn parse_counter(json: &str) -> Option<Decimal> {
-    match json.contains(['e', 'E']) {
-        true => Decimal::from_scientific(json).ok(),
-        false => Decimal::from_str_exact(json).ok(),
+    if json.contains(['e', 'E']) {
+        Decimal::from_scientific(json).ok()
+    } else {
+        Decimal::from_str_exact(json).ok()
     }
 }
 

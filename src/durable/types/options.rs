@@ -227,7 +227,8 @@ pub struct OptionChanges {
 impl OptionChanges {
     /// Returns a copy of `stored` with these changes applied.
     pub fn applied_to(&self, stored: &QueueOptions) -> QueueOptions {
-        let (mut options, default) = (stored.clone(), QueueOptions::default());
+        let mut options = stored.clone();
+        let default = QueueOptions::default();
         macro_rules! apply {
             ($($field:ident)+) => {$(
                 match &self.$field {

@@ -58,7 +58,8 @@ impl PayloadFormat {
     pub fn decode(self, payload: &Bytes) -> Result<Bytes, DecompressError> {
         let mut payload = payload.clone();
         if self.zstd {
-            let (mut decoder, mut input) = (FrameDecoder::new(), &*payload);
+            let mut decoder = FrameDecoder::new();
+            let mut input = &*payload;
             let limit = BlockDecodingStrategy::UptoBytes(TIMER_PAYLOAD_BYTES_MAX + 1);
             let is_finished =
                 decoder.init(&mut input).and_then(|()| decoder.decode_blocks(&mut input, limit));

@@ -74,7 +74,8 @@ impl QueueTtl {
 
     /// Removes the queue's TTL, so that only a message's own TTL yields a deadline.
     pub fn without_queue_ttl(mut self) -> QueueTtl {
-        (self.ttl_ms, self.cutoff.created_before_us) = (None, 0);
+        self.ttl_ms = None;
+        self.cutoff.created_before_us = 0;
         self
     }
 

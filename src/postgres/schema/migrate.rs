@@ -83,7 +83,8 @@ impl Schema {
         );
         client.batch_execute(&begin).await.map_err(classify)?;
         // Another broker may have migrated during the lock wait.
-        let (from, to) = (self.installed_version(client).await?, self.scripts.len());
+        let from = self.installed_version(client).await?;
+        let to = self.scripts.len();
         if (1..to).contains(&from) {
             check_no_broker_runs(client).await?;
             tracing::info!(from, to, "migrating the database schema");
@@ -112,12 +113,14 @@ impl Schema {
         };
         let sql =
             "SELECT coalesce(fingerprint::text, 'none') FROM queen.schema_version ORDER BY version";
-        let applied = match tables.contains(&"schema_version") {
-            true => client.query(sql, &[]).await.map_err(classify)?,
-            false => Vec::new(),
+        let applied = if tables.contains(&"schema_version") {
+            client.query(sql, &[]).await.map_err(classify)?
+        } else {
+            Vec::new()
         };
         for (row, script) in applied.iter().zip(&self.scripts) {
-            let (found, expected): (&str, _) = (row.get(0), &script.fingerprint);
+            let found: &str = row.get(0);
+            let expected = &script.fingerprint;
             if found != expected {
                 return Err(incompatible_schema(&format!(
                     "found fingerprint {found}, expected {expected}"

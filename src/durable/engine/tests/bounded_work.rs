@@ -99,7 +99,10 @@ fn replay_of_a_lost_commit_reads_only_the_end_of_the_partition() {
 #[test]
 fn spool_step_is_stored_once() {
     warm_and_cold(|engine| {
-        engine.configure(|options| (options.dedup_window_s, options.max_size) = (Set(0), Set(1)));
+        engine.configure(|options| {
+            options.dedup_window_s = Set(0);
+            options.max_size = Set(1);
+        });
         engine.push("other");
         let items = [PushItem { planned_offset: Some(0), ..item("1") }, item("2")];
         engine.submit(spool_replay(&items));

@@ -179,8 +179,8 @@ fn min_wait_ends_at_a_full_batch_or_a_deadline() {
     warm_and_cold(|engine| {
         engine.configure(|options| options.min_pop_wait_ms = Set(500));
         let pair = |target| Pop { batch: 2, auto_ack: true, ..pop(target) };
-        let (filling, single) =
-            (engine.park(pair("q/p")), engine.park(Pop { batch: 1, ..pair("q/p") }));
+        let filling = engine.park(pair("q/p"));
+        let single = engine.park(Pop { batch: 1, ..pair("q/p") });
         engine.push("1 other/x");
         assert_eq!(engine.received(single), ["1"], "a filling pop does not block others");
         engine.push("2");

@@ -34,7 +34,8 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
         "retries" => engine.configure(|options| options.retry_limit = Set(number() as u32)),
         "deliveries" => engine.configure(|options| options.max_deliveries = Set(number() as u32)),
         "keep" | "limit" => engine.configure(|options| {
-            (options.max_size, options.drop_oldest) = (Set(number()), Set(verb == "keep"))
+            options.max_size = Set(number());
+            options.drop_oldest = Set(verb == "keep");
         }),
         "forward" => {
             engine.configure(|options| options.on_expired = Set(OnExpired::Forward("r".into())))
@@ -83,7 +84,8 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
 fn run(scenarios: &[&str]) {
     for scenario in scenarios {
         warm_and_cold(|engine| {
-            let (mut leased, mut parked) = (Vec::new(), 0);
+            let mut leased = Vec::new();
+            let mut parked = 0;
             engine.start_tickers();
             for step in scenario.split(", ") {
                 eprintln!("{scenario}: {step}");
@@ -297,7 +299,8 @@ fn delivery_limit_spares_the_rest_of_a_batch() {
 fn million_messages_cost_nothing_until_due_and_then_expire_in_steps() {
     let mut engine = Harness::new(AMPLE_BYTES);
     engine.configure(|options| {
-        (options.message_ttl_ms, options.on_expired) = (Set(60_000), Set(OnExpired::Drop));
+        options.message_ttl_ms = Set(60_000);
+        options.on_expired = Set(OnExpired::Drop);
         options.dedup_window_s = Set(0);
     });
     for batch in 0..200 {
@@ -360,7 +363,8 @@ fn sweep_leaves_most_of_the_time_to_clients() {
     fill_expired(&mut engine, 20_000, 1, "live");
     engine.commit_us = |writes| 1_000 + 25 * writes.dead_letters.len() as i64;
     engine.tickers = Ticker::all(&engine.settings).into();
-    let (start_us, mut served) = (engine.now_us, 0);
+    let start_us = engine.now_us;
+    let mut served = 0;
     while engine.now_us < start_us + 1_000_000 {
         let request = engine.submit(push(&format!("other/p/{served}")));
         while !engine.is_done(request) {
@@ -394,8 +398,10 @@ fn dead_letters_of_many_groups_are_spread_over_commits() {
     for is_overflow in [false, true] {
         warm_and_cold(|engine| {
             limit_dead_letters_per_commit(engine);
-            engine
-                .configure(|options| (options.max_size, options.drop_oldest) = (Set(2), Set(true)));
+            engine.configure(|options| {
+                options.max_size = Set(2);
+                options.drop_oldest = Set(true);
+            });
             (0..7).for_each(|number| _ = engine.pop(of_group(number)));
             for path in ["a", "b"] {
                 push_large(engine, path, (!is_overflow).then_some(100));

@@ -25,10 +25,12 @@ fn failed_commit_leaves_no_trace() {
 #[test]
 fn rejected_request_fails_alone() {
     warm_and_cold(|engine| {
-        engine.commit_hook = |writes| match writes.partitions.iter().any(|row| &*row.name == "bad")
-        {
-            true => statement_error(false),
-            false => Ok(()),
+        engine.commit_hook = |writes| {
+            if writes.partitions.iter().any(|row| &*row.name == "bad") {
+                statement_error(false)
+            } else {
+                Ok(())
+            }
         };
         let requests = ["1", "2", "bad/x", "3", "4"].map(|path| engine.submit(push(path)));
         engine.run();
@@ -219,9 +221,10 @@ fn partition_of_an_expired_queue_does_not_join_its_successor() {
         engine.start(lock_queue("q"));
         engine.push("other/1");
         engine.start(lock_queue("q"));
-        engine.start(match is_ack {
-            true => Command::Ack(vec![old.ack()]),
-            false => Command::Retention(RetentionStep::Idle(vec![old.retention_target(0)])),
+        engine.start(if is_ack {
+            Command::Ack(vec![old.ack()])
+        } else {
+            Command::Retention(RetentionStep::Idle(vec![old.retention_target(0)]))
         });
         assert_eq!(engine.push("2"), [queued(0)]);
         engine.restart();

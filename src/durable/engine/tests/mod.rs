@@ -95,8 +95,11 @@ impl Harness {
         self.scheduler = Scheduler::new(self.settings.clone(), self.store.next_id.unwrap_or(1));
         self.jobs.clear();
         self.now_us += 20_000;
-        (self.store.reads, self.store.bytes_read, self.batch_work_max) = (0, 0, 0);
-        (self.store.cursors_read, self.store.pages_scanned) = (0, 0);
+        self.store.reads = 0;
+        self.store.bytes_read = 0;
+        self.batch_work_max = 0;
+        self.store.cursors_read = 0;
+        self.store.pages_scanned = 0;
     }
 
     fn submit(&mut self, command: Command) -> u64 {

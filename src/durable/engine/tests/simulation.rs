@@ -65,15 +65,18 @@ impl Model {
 }
 
 fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
-    let (mut engine, mut model, mut delayed) =
-        (Harness::new(cache_bytes), Model::default(), Vec::new());
+    let mut engine = Harness::new(cache_bytes);
+    let mut model = Model::default();
+    let mut delayed = Vec::new();
     let path = |n: usize| format!("ns.{}/{}/{}", n % 2, n / 2 % 3, n / 6 % 12);
     let long_poll =
         |target| Command::Pop(Pop { batch: 3, partitions: 2, wait_ms: Some(1), ..pop(target) });
     for &(action, n) in actions {
         match action {
             0..3 => _ = engine.submit(push(&format!("{} {}", path(n), path(n / 72)))),
-            3..5 => drop(engine.submit(long_poll(["ns.0", "ns.1", "ns.0/1", "ns.*"][n % 4]))),
+            3..5 => {
+                engine.submit(long_poll(["ns.0", "ns.1", "ns.0/1", "ns.*"][n % 4]));
+            }
             5 if n % 4 == 0 => {
                 engine.submit(lock_queue("ns.0"));
             }

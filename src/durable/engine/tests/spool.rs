@@ -13,7 +13,8 @@ fn replay_accepted(from: u64, accepted: &[(&str, i64)]) -> Command {
     for (entry, (_, accepted_us)) in replay.entries.iter_mut().zip(accepted) {
         entry.record.created_us = *accepted_us;
     }
-    (replay.from, replay.to) = (from, from + replay.to);
+    replay.from = from;
+    replay.to = from + replay.to;
     Command::ReplaySpool(replay)
 }
 
@@ -77,7 +78,8 @@ fn numbers(requests: impl IntoIterator<Item = EngineRequest>) -> Vec<u64> {
 
 #[test]
 fn only_pushes_behind_the_spool_wait_for_replay() {
-    let (mut queue, spooled) = (mixed_requests().into(), SpooledPartitions::default());
+    let mut queue = mixed_requests().into();
+    let spooled = SpooledPartitions::default();
     spooled.add(hash("a"), 1);
     let batch = BatchPolicy::take_during_replay(&mut queue, &spooled);
     assert_eq!(numbers(batch), [3, 4, 5]);

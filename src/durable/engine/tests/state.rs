@@ -95,11 +95,13 @@ fn writes_during_a_scan_take_precedence() {
 fn rejected_timer_backs_off_alone_and_is_dead_lettered() {
     warm_and_cold(|engine| {
         engine.start_tickers();
-        engine.commit_hook =
-            |writes| match writes.segments.iter().any(|row| row.payload.ends_with(b"bad\"")) {
-                true => statement_error(false),
-                false => Ok(()),
-            };
+        engine.commit_hook = |writes| {
+            if writes.segments.iter().any(|row| row.payload.ends_with(b"bad\"")) {
+                statement_error(false)
+            } else {
+                Ok(())
+            }
+        };
         engine.write(vec![], vec![schedule("x/bad", 1), schedule("good", 2)]);
         (0..10).for_each(|_| engine.advance(50));
         assert_eq!(engine.pop(pop("q")), ["good"]);

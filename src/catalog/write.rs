@@ -3,8 +3,9 @@
 
 use std::time::{Duration, Instant};
 
+use super::event_loop::WRITE_TIMEOUT;
 use super::queue::OUTCOME_UNKNOWN_SUFFIX;
-use super::{Catalog, CatalogOp, CatalogRequest, Shards, StoreItem, WRITE_TIMEOUT};
+use super::{Catalog, CatalogOp, CatalogRequest, Shards, StoreItem};
 use queen_ephemeral::registry::QueueReservation;
 use queen_ephemeral::types::{Configure, Declaration};
 use queen_postgres::DbError;

@@ -3,15 +3,19 @@
 //! Only the leader writes durable data, so a cached entry is authoritative. Requests change the
 //! cache first and are then committed as a batch; if the commit fails, the whole cache is
 //! discarded. Entries are loaded on demand (`load`) and evicted between batches to stay within byte
-//! budgets (`usage`). The cache performs no I/O on the engine thread.
+//! budgets (`evict`). The cache performs no I/O on the engine thread. This file has the state that
+//! the submodules share, and its lookups.
 //!
 //! A *cursor* is a consumer group's position in a partition. It is *ready* if a pop may find
-//! messages there, and has a *deadline* if it becomes ready when a lease or delay ends.
+//! messages there, and has a *deadline* if it becomes ready when a lease or delay ends (`cursors`).
 
 mod activity;
+mod cursors;
 mod dedup;
 mod discovery;
+mod evict;
 mod invalidate;
+mod keys;
 mod load;
 mod queue;
 mod ready;
@@ -28,67 +32,24 @@ use uuid::Uuid;
 
 use self::activity::Activity;
 pub(crate) use self::activity::sources_of;
+pub(crate) use self::cursors::Signal;
 use self::dedup::DedupIndex;
 use self::discovery::Discoveries;
 pub(crate) use self::discovery::DiscoveryKey;
 pub(crate) use self::invalidate::QueueChange;
-pub(crate) use self::load::Loaded;
-pub(crate) use self::load::{JOB_CURSORS_MAX, Load, LoadJob};
+pub(crate) use self::keys::{CursorRef, PartitionRef, QueueKey};
+pub(crate) use self::load::{JOB_CURSORS_MAX, Load, LoadJob, Loaded};
 pub(crate) use self::queue::{CachedPartition, CachedQueue};
-use self::ready::ReadySet;
 use self::state::{ScanStart, StateRows};
 pub(crate) use self::usage::CacheEntry;
 pub use self::usage::CacheLimits;
 use self::usage::Usage;
-use super::types::DueKind;
 pub(crate) use crate::storage::NO_GROUP_ID;
 use crate::storage::{
-    CursorRead, CursorState, ExpiredOffsets, LeasedCursor, NewGroup, PartitionLookup, PartitionRow,
-    QueueName, Segment, Selector,
+    CursorState, ExpiredOffsets, LeasedCursor, NewGroup, PartitionRow, QueueName, Segment,
 };
+use crate::types::DueKind;
 use queen_types::{Policies, TenantId};
-
-/// Maximum number of cursors that one batch marks as ready because their lease or delay ended.
-const DUE_CURSORS_MAX: usize = 4_096;
-/// Deadlines per queue that are kept exactly. Further ones are rounded up and compressed.
-const EXACT_DEADLINES_MAX: usize = if cfg!(test) { 1_024 } else { 65_536 };
-const COARSE_DEADLINE_US: i64 = 250_000;
-
-/// Identifies a cached queue. A reloaded queue gets a new key, so old references find nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct QueueKey(u64);
-
-/// A partition of a cached queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct PartitionRef {
-    pub queue: QueueKey,
-    pub id: i64,
-}
-
-impl PartitionRef {
-    pub(crate) fn cursor(self, group_id: i64) -> CursorRef {
-        CursorRef { partition: self, group_id }
-    }
-}
-
-/// A group's cursor in a partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct CursorRef {
-    pub partition: PartitionRef,
-    pub(crate) group_id: i64,
-}
-
-/// Reports that messages may have become available to waiting pops.
-#[derive(Debug)]
-pub(crate) enum Signal {
-    /// `None` stands for every partition or every group.
-    Queue {
-        queue: QueueName,
-        partition: Option<Arc<str>>,
-        group: Option<Arc<str>>,
-    },
-    Discovery(Selector),
-}
 
 #[derive(Debug)]
 pub(crate) struct CachedLease {
@@ -279,235 +240,5 @@ impl Cache {
             self.policies_applied_to_id = 0;
             self.note_due(DueKind::Policies, 0);
         }
-    }
-
-    /// Changes a cursor, and schedules it for the time at which it can next be popped.
-    pub(crate) fn set_cursor(&mut self, cursor: CursorRef, state: CursorState) {
-        let CursorRef { partition, group_id } = cursor;
-        if let Some(released) =
-            self.cursor(cursor).lease_id.filter(|id| Some(*id) != state.lease_id)
-            && let Some(lease) = self.leases.get_mut(&released)
-        {
-            lease.unreleased = lease.unreleased.saturating_sub(1);
-            if lease.unreleased == 0 {
-                self.evict(CacheEntry::Lease(released), 0);
-            }
-        }
-        let queue = self.queue_mut(partition.queue);
-        queue.update_partition(partition.id, |cached| cached.set_cursor(group_id, state));
-        let cached = self.partition(partition);
-        let bytes = cached.memory_bytes();
-        let has_more = state.committed < cached.next_offset;
-        self.usage.charge(CacheEntry::Partition(partition), bytes);
-        self.set_deadline(cursor, state.lease_id.map(|_| state.lease_until_us));
-        if state.lease_id.is_none() && has_more {
-            self.mark_ready(cursor);
-        }
-    }
-
-    /// Sets or clears the time at which a cursor becomes ready.
-    pub(crate) fn set_deadline(&mut self, cursor: CursorRef, time_us: Option<i64>) {
-        let CursorRef { partition, group_id } = cursor;
-        let queue = self.queues.get_mut(&partition.queue).expect("the queue is cached");
-        if let Some(previous_us) = queue.ready_at_us.remove(&(group_id, partition.id)) {
-            self.deadlines.remove(&(previous_us, cursor));
-        }
-        match time_us {
-            Some(time_us) if queue.ready_at_us.len() < EXACT_DEADLINES_MAX => {
-                queue.ready_at_us.insert((group_id, partition.id), time_us);
-                self.deadlines.insert((time_us, cursor));
-            }
-            Some(time_us) => {
-                queue.has_coarse_deadlines = true;
-                let rounded_us = time_us + (-time_us).rem_euclid(COARSE_DEADLINE_US);
-                let key = (rounded_us, partition.queue, group_id);
-                self.coarse_deadlines.entry(key).or_default().insert(partition.id as u64);
-            }
-            None => {}
-        }
-        self.charge_queue(partition.queue);
-    }
-
-    pub(crate) fn next_deadline_us(&self) -> Option<i64> {
-        let exact_us = self.deadlines.first().map(|deadline| deadline.0);
-        let coarse_us = self.coarse_deadlines.keys().next().map(|key| key.0);
-        exact_us.into_iter().chain(coarse_us).min()
-    }
-
-    /// Marks the cursors whose lease or delay has ended as ready.
-    pub(crate) fn advance_to(&mut self, now_us: i64) {
-        self.activity.set_time(now_us);
-        while let Some(due) =
-            self.coarse_deadlines.first_entry().filter(|entry| entry.key().0 <= now_us)
-        {
-            let ((_, key, group_id), partition_ids) = due.remove_entry();
-            if let Some(queue) = self.queues.get_mut(&key) {
-                if let Some(ready) = queue.ready_sets.get_mut(&group_id) {
-                    ready.insert_all(&partition_ids);
-                }
-                self.signal(key, None, Some(group_id));
-            }
-        }
-        for _ in 0..DUE_CURSORS_MAX {
-            let Some(&(_, cursor)) = self.deadlines.first().filter(|(at_us, _)| *at_us <= now_us)
-            else {
-                break;
-            };
-            self.set_deadline(cursor, None);
-            self.mark_ready(cursor);
-        }
-    }
-
-    fn existing_ready_set(&mut self, cursor: CursorRef) -> Option<&mut ReadySet> {
-        let queue = self.queue_mut(cursor.partition.queue);
-        queue.ready_sets.get_mut(&cursor.group_id)
-    }
-
-    pub(crate) fn unmark_ready(&mut self, cursor: CursorRef) {
-        if let Some(ready) = self.existing_ready_set(cursor) {
-            ready.remove(cursor.partition.id);
-        }
-    }
-
-    pub(crate) fn mark_ready(&mut self, cursor: CursorRef) {
-        if let Some(ready) = self.existing_ready_set(cursor) {
-            ready.insert(cursor.partition.id);
-        }
-        let PartitionRef { queue, id } = cursor.partition;
-        self.signal(queue, Some(id), Some(cursor.group_id));
-    }
-
-    /// Wakes the pops that wait on a queue, optionally only for one partition or one group.
-    pub(crate) fn signal(
-        &mut self,
-        key: QueueKey,
-        partition_id: Option<i64>,
-        group_id: Option<i64>,
-    ) {
-        let queue = self.queues.get_mut(&key).expect("the queue is cached");
-        self.signals.push(Signal::Queue {
-            queue: queue.qualified_name(),
-            // A pop that waits on a partition pins it, so no pop waits on one that is not cached.
-            partition: partition_id.map(|id| {
-                queue.partitions.get(&id).map(|one| one.name.clone()).unwrap_or_default()
-            }),
-            group: group_id.and_then(|id| queue.group_names.get(&id).cloned()),
-        });
-        if !queue.subscribers.is_empty() {
-            let name = queue.name.clone();
-            for discovery in std::mem::take(&mut queue.subscribers) {
-                self.notify_discovery(discovery, &name);
-            }
-        }
-    }
-
-    /// Makes every group examine the queue again, after its delivery delays changed.
-    pub(crate) fn reset_readiness(&mut self, key: QueueKey) {
-        for ready in self.queue_mut(key).ready_sets.values_mut() {
-            ready.scan_after = Some("".into());
-        }
-        self.discard_backlog_loads(key);
-        self.signal(key, None, None);
-    }
-
-    fn discard_backlog_loads(&mut self, key: QueueKey) {
-        self.loads_in_flight
-            .retain(|load, _| !matches!(load, Load::Backlog(queue, _) if *queue == key));
-    }
-
-    fn remove_queue(&mut self, key: QueueKey) -> CachedQueue {
-        self.usage.remove(CacheEntry::Queue(key));
-        let queue = self.queues.remove(&key).expect("the queue is cached");
-        for (&(group_id, id), &time_us) in &queue.ready_at_us {
-            let partition = PartitionRef { queue: key, id };
-            self.deadlines.remove(&(time_us, partition.cursor(group_id)));
-        }
-        let keys = self.queue_keys.get_mut(&queue.tenant).expect("the tenant has a queue");
-        keys.remove(&queue.name);
-        if keys.is_empty() {
-            self.queue_keys.remove(&queue.tenant);
-        }
-        *queue
-    }
-
-    fn remove_partition(&mut self, PartitionRef { queue: key, id }: PartitionRef) {
-        if self.partition_queues.get(&id) == Some(&key) {
-            self.partition_queues.remove(&id);
-        }
-        let Some(queue) = self.queues.get_mut(&key) else {
-            return;
-        };
-        let CachedPartition { name, exists, cursors, .. } =
-            queue.partitions.remove(&id).expect("it was charged");
-        queue.partition_ids.remove(&name);
-        if queue.partitions.len() < queue.partitions.capacity() / 8 {
-            queue.partitions.shrink_to_fit();
-            queue.partition_ids.shrink_to_fit();
-        }
-        if exists {
-            queue.is_complete = false;
-            for lookup in
-                [PartitionLookup::Id(id), PartitionLookup::Name { queue_id: queue.id(), name }]
-            {
-                self.loads_in_flight.remove(&Load::Partition(key, lookup));
-            }
-            // Only a cached cursor can have changed.
-            for group_id in cursors.iter().map(|cursor| Some(cursor.0)).chain([None]) {
-                let read = CursorRead { partition_id: id, group_id };
-                self.loads_in_flight.remove(&Load::Cursors(key, read));
-            }
-        }
-    }
-
-    /// Removes a partition that the current batch deletes.
-    pub(crate) fn delete_partition(&mut self, partition: PartitionRef) {
-        self.trim_partition(partition.id, i64::MAX);
-        self.signal(partition.queue, Some(partition.id), None);
-        let is_complete = self.queue(partition.queue).is_complete;
-        self.evict(CacheEntry::Partition(partition), 0);
-        self.queue_mut(partition.queue).is_complete = is_complete;
-    }
-
-    /// Evicts entries until the budgets are met. Everything planned must have been committed.
-    pub(crate) fn enforce_limits(&mut self, now_us: i64) {
-        for entry in std::mem::take(&mut self.transient) {
-            if self.usage.is_pinned(entry) {
-                self.transient.push(entry);
-            } else {
-                self.evict(entry, now_us);
-            }
-        }
-        while let Some(entry) = self.usage.next_victim() {
-            self.evict(entry, now_us);
-        }
-    }
-
-    fn evict(&mut self, entry: CacheEntry, now_us: i64) {
-        match entry {
-            CacheEntry::Queue(key) => {
-                // Waiting pops rely on the queue's deadlines, and must set them again.
-                let queue = self.queue(key);
-                if queue.has_coarse_deadlines || !queue.ready_at_us.is_empty() {
-                    self.signal(key, None, None);
-                }
-                self.remove_queue(key);
-            }
-            CacheEntry::Partition(partition) => self.remove_partition(partition),
-            CacheEntry::PartitionOwner { partition_id } => {
-                self.partition_owners.remove(&partition_id);
-            }
-            CacheEntry::State(id) => self.remove_state(id),
-            CacheEntry::Discovery(key) => self.remove_discovery(key),
-            CacheEntry::Lease(lease_id) => {
-                self.leases.remove(&lease_id);
-            }
-            CacheEntry::Segment { partition_id, base_offset } => {
-                self.segments.remove(&(partition_id, base_offset));
-            }
-            CacheEntry::Dedup { partition_id } => {
-                return self.shrink_dedup_index(partition_id, now_us);
-            }
-        }
-        self.usage.remove(entry);
     }
 }

@@ -8,11 +8,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use hashbrown::HashMap;
 use uuid::Uuid;
 
-use super::{LOCK_TIMEOUT_MS, Spool, SpoolEntry, SpoolError};
+use super::log::{LOCK_TIMEOUT_MS, Spool, SpoolError};
 use crate::status::SpooledPartitions;
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::types::{PushItem, PushOutcome, PushStatus, Reply};
-use crate::types::{QueueTtl, SpoolReplay, partition_hash};
+use crate::types::{QueueTtl, SpoolEntry, SpoolReplay, partition_hash};
 use queen_types::limits::SPOOL_READ_ENTRIES;
 use queen_types::{LogGroups, TenantId};
 

@@ -10,6 +10,7 @@ use std::fmt::Write;
 
 use tokio_postgres::types::ToSql;
 
+use super::connection::{COMMIT_TIMEOUT_MS, TASK_TIMEOUT_MS};
 use super::{NewGroup, Storage, WriteSet};
 use crate::types::StartPosition;
 use queen_postgres::DbError;
@@ -291,10 +292,8 @@ impl Storage {
             .chain(writes.kv.values().flatten().map(|row| row.value.len()))
             .chain(writes.timers.values().flatten().map(|row| row.record.packed_bytes()))
             .sum();
-        statement.execute(
-            self,
-            super::COMMIT_TIMEOUT_MS + (bytes / BYTES_PER_MS + writes.rows() / 8) as u64,
-        )
+        statement
+            .execute(self, COMMIT_TIMEOUT_MS + (bytes / BYTES_PER_MS + writes.rows() / 8) as u64)
     }
 
     /// Commits a group together with its start position in every partition of its queue.
@@ -310,7 +309,7 @@ impl Storage {
                 start_columns(row).1
             ]);
         }
-        statement.execute(self, super::TASK_TIMEOUT_MS)
+        statement.execute(self, TASK_TIMEOUT_MS)
     }
 }
 

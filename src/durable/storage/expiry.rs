@@ -6,12 +6,10 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut};
 use roaring::RoaringTreemap;
 use tokio_postgres::Row;
-use uuid::Uuid;
 
 use super::{BacklogPage, BacklogScan, DuePage, NO_GROUP_ID, NewPartition, QueueName, Store};
 use crate::types::{DueKind, ExpiredCounts};
 use queen_postgres::DbError;
-use queen_types::TenantId;
 
 /// Maximum number of checks loaded at once when a full queue tries to free space before the sweep.
 const SCAN_CHECKS_MAX: usize = 1_024;
@@ -215,15 +213,6 @@ impl ExpiryCheck {
                 }
             })?,
             queue: QueueName::from_row(row)?,
-        })
-    }
-}
-
-impl QueueName {
-    pub(crate) fn from_row(row: &Row) -> Result<QueueName, DbError> {
-        Ok(QueueName {
-            tenant: TenantId::from_u128(row.try_get::<_, Uuid>("tenant")?.as_u128()),
-            name: row.try_get::<_, &str>("name")?.into(),
         })
     }
 }

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use tokio_postgres::Row;
 use uuid::Uuid;
 
+use super::connection::LOAD_TIMEOUT_MS;
 use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
 use super::lease_id::lease_scope;
 use super::*;
-use crate::types::DueKind;
+use crate::types::{DueKind, Replay};
 use queen_postgres::DbError;
 use queen_types::TenantId;
 

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio_postgres::Row;
 use uuid::Uuid;
 
 use super::{ExpiredOffsets, ExpiryCheck, PartitionExpiry, StateKey, TenantUsage, Timer};
@@ -16,6 +17,7 @@ use crate::types::{
     DeadLetterReason, ExpiredCounts, KvRow, QueueOptions, StartPosition, StreamValue, is_intact,
     is_intact_plaintext,
 };
+use queen_postgres::DbError;
 use queen_types::TenantId;
 
 /// The stored hash of a transaction id. The function must never change.
@@ -85,6 +87,15 @@ impl WriteSet {
 pub struct QueueName {
     pub tenant: TenantId,
     pub name: Arc<str>,
+}
+
+impl QueueName {
+    pub(crate) fn from_row(row: &Row) -> Result<QueueName, DbError> {
+        Ok(QueueName {
+            tenant: TenantId::from_u128(row.try_get::<_, Uuid>("tenant")?.as_u128()),
+            name: row.try_get::<_, &str>("name")?.into(),
+        })
+    }
 }
 
 /// The key of one state value of a stream query.

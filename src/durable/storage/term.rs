@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{COMMIT_TIMEOUT_MS, Storage};
+use super::connection::{COMMIT_TIMEOUT_MS, Storage};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
 use queen_types::LogGroup;

@@ -1,0 +1,147 @@
+//! The resources of a running query: its connection, the result cache and the engine's status.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio_postgres::Row;
+use uuid::Uuid;
+
+use super::cache::{CacheKey, ResultCache};
+use super::session::ReadSession;
+use super::{QueryConfig, QueryResult};
+use crate::status::{EngineStatus, PopSource};
+use crate::storage::Params;
+use crate::storage::cipher::{AssociatedData, PayloadCipher};
+use crate::types::{PayloadError, QueueOptions, Record};
+use queen_metrics::{MessageRates, Window, lock, unix_now_us};
+use queen_postgres::DbError;
+use queen_types::{LogGroup, TenantId};
+
+/// Results that take less time than this to compute are not cached.
+const SLOW_QUERY: Duration = Duration::from_millis(250);
+
+/// Results of tenants with fewer partitions are not cached. Such a query is slow only when the
+/// server is busy, which must not cost a small deployment its read-your-writes listings.
+const CACHED_PARTITIONS_MIN: i64 = 2_000;
+
+/// Gives a running query access to the database, its tenant and the payload cipher.
+pub struct QueryContext<'a> {
+    pub(super) tenant: TenantId,
+    pub(super) session: &'a mut ReadSession,
+    pub(super) config: &'a QueryConfig,
+    pub(super) cache: &'a ResultCache<Arc<[Row]>>,
+    pub(super) cache_age: Duration,
+    /// Statistics may be stale, so they are sent without confirming that this broker still leads.
+    pub(super) is_statistics: bool,
+}
+
+impl QueryContext<'_> {
+    /// The requesting tenant as an SQL parameter. Every query must restrict its rows to this tenant.
+    pub fn tenant_uuid(&self) -> Uuid {
+        self.tenant.as_uuid()
+    }
+
+    /// Runs a statement, preparing it on first use. Each statement sees its own snapshot.
+    pub fn query(&mut self, sql: &'static str, params: Params<'_>) -> QueryResult<Vec<Row>> {
+        self.session.query(sql, params)
+    }
+
+    /// Like [`query`](Self::query), for statistics that visit every partition. If the statement is
+    /// slow and the tenant is large, its rows are reused for up to 5 s.
+    pub fn query_cached(
+        &mut self,
+        sql: &'static str,
+        params: Params<'_>,
+    ) -> QueryResult<Arc<[Row]>> {
+        self.is_statistics = true;
+        let key = CacheKey { tenant: self.tenant, sql, params: format!("{params:?}") };
+        let started = Instant::now();
+        if let Some((rows, age)) = self.cache.get(&key, started) {
+            self.cache_age = self.cache_age.max(age);
+            return Ok(rows);
+        }
+        let generation = self.cache.generation();
+        let rows: Arc<[Row]> = self.query(sql, params)?.into();
+        let finished = Instant::now();
+        if finished - started >= SLOW_QUERY && self.has_many_partitions()? {
+            let bytes = rows.iter().map(row_bytes).sum();
+            self.cache.insert(key, Arc::clone(&rows), bytes, generation, finished);
+        }
+        Ok(rows)
+    }
+
+    /// The age of the oldest cached result that this query has used, or zero.
+    pub fn cache_age(&self) -> Duration {
+        self.cache_age
+    }
+
+    /// Discards the tenant's cached results.
+    pub fn invalidate_cache(&self) {
+        self.cache.invalidate(self.tenant);
+    }
+
+    /// Engine time, in microseconds since the Unix epoch.
+    pub fn now_us(&mut self) -> QueryResult<i64> {
+        let sql = "SELECT queen.now_us()";
+        Ok(self.query(sql, &[])?[0].try_get(0)?)
+    }
+
+    /// Returns the record stored at `offset` with a plaintext payload.
+    ///
+    /// # Errors
+    /// The encryption key is missing or wrong, or the payload is corrupt.
+    pub fn decrypt(
+        &self,
+        partition_id: i64,
+        offset: i64,
+        record: Record,
+    ) -> Result<Record, PayloadError> {
+        self.config.cipher.decrypt(AssociatedData::stored(partition_id, offset), record)
+    }
+
+    pub fn cipher(&self) -> &PayloadCipher {
+        &self.config.cipher
+    }
+
+    /// The tenant's log group and its engine on this broker.
+    pub fn engine(&self) -> (LogGroup, &EngineStatus) {
+        let log_group = self.config.log_group(self.tenant);
+        (log_group, &self.config.engines[log_group])
+    }
+
+    /// Returns the start time and the tenant's message rates for each time bucket in the window.
+    pub fn message_rates(&mut self, window: Window) -> Vec<(i64, MessageRates)> {
+        self.is_statistics = true;
+        lock(&self.engine().1.meter).series(self.tenant, window, unix_now_us())
+    }
+
+    pub fn waiting_pops(&self, queue: &str) -> usize {
+        let source = PopSource::Queue(self.tenant, queue.into());
+        self.engine().1.waiting_pops.count(&source)
+    }
+
+    fn has_many_partitions(&mut self) -> QueryResult<bool> {
+        let sql = include_str!("sql/has_many_partitions.sql");
+        let rows = self.query(sql, &[&self.tenant_uuid(), &CACHED_PARTITIONS_MIN])?;
+        Ok(!rows.is_empty())
+    }
+}
+
+/// The memory that a row occupies: its wire data and the driver's byte range for each column.
+fn row_bytes(row: &Row) -> usize {
+    size_of::<Row>()
+        + row.raw_size_bytes()
+        + row.len() * size_of::<Option<std::ops::Range<usize>>>()
+}
+
+/// Parses the `options` column of a queue's row.
+///
+/// # Errors
+/// The stored JSON is invalid. Reporting defaults instead would hide the corruption.
+pub(crate) fn queue_options(row: &Row) -> QueryResult<QueueOptions> {
+    let name: &str = row.try_get("name")?;
+    serde_json::from_str(row.try_get("options")?).map_err(|err| DbError::Statement {
+        reason: format!("the stored options of queue {name} are invalid: {err}"),
+        retryable: false,
+    })
+}

@@ -1,0 +1,326 @@
+//! The handle that creates, starts, adopts and stops the embedded server.
+
+use std::fs;
+use std::io::Write;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::account::Account;
+use super::data_dir::{self, CLUSTER_NAME, DataDir, cluster_version};
+use super::deadline::sleep_poll_interval;
+use super::postmaster::{Postmaster, StartupOutcome, clean_up_dead_server, kill_orphans};
+use super::progress::StartupMonitor;
+use super::server_log::ServerLog;
+use super::{
+    CLEANUP_TIMEOUT, DATABASE, EmbeddedError, Installation, PORT, Progress, Stopped, USER, create,
+    socket_dir,
+};
+
+const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// File that records the current socket directory, for cleanup after a crash.
+const SOCKET_RECORD: &str = "socket-dir";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EmbeddedConfig {
+    /// Created if missing.
+    pub data_dir: PathBuf,
+    /// In order of preference. An existing cluster uses the first one with its major version.
+    pub installations: Vec<Installation>,
+    /// How long creation, startup or recovery may run without visible progress.
+    pub stall_timeout: Duration,
+}
+
+impl EmbeddedConfig {
+    pub fn new(data_dir: PathBuf, installations: Vec<Installation>) -> EmbeddedConfig {
+        EmbeddedConfig { data_dir, installations, stall_timeout: DEFAULT_STALL_TIMEOUT }
+    }
+}
+
+/// How [`EmbeddedPostgres::start`] obtained a running server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Started {
+    /// Created a new cluster and started it.
+    Created,
+    /// Started an existing cluster, with crash recovery if needed.
+    Started,
+    /// Took over a server that was already running.
+    Adopted,
+}
+
+/// Connection parameters of the embedded server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Address {
+    /// The `host` parameter of a connection string.
+    pub socket_dir: PathBuf,
+    pub port: u16,
+    pub user: &'static str,
+    pub database: &'static str,
+}
+
+/// Handle to the embedded server. Dropping it unlocks the data directory but leaves the server
+/// running.
+#[derive(Debug)]
+pub struct EmbeddedPostgres {
+    dir: DataDir,
+    installation: Installation,
+    stall_timeout: Duration,
+    postmaster: Option<Postmaster>,
+    /// Socket directory of the current or most recent server.
+    socket_dir: Option<PathBuf>,
+}
+
+impl EmbeddedPostgres {
+    /// Locks and checks the data directory without starting the server.
+    ///
+    /// # Errors
+    /// Fails if the directory is locked or unusable. These errors need operator action.
+    ///
+    /// # Panics
+    /// If `config.installations` is empty.
+    pub fn open(config: EmbeddedConfig) -> Result<EmbeddedPostgres, EmbeddedError> {
+        assert!(!config.installations.is_empty(), "no PostgreSQL installation");
+        let dir = DataDir::open(&config.data_dir)?;
+        let installation = choose_installation(dir.path(), &config.installations)?;
+        let account = &dir.account;
+        if let Some(blocked_at) =
+            account.find_inaccessible_ancestor(dir.path(), &installation.postgres())?
+        {
+            return Err(EmbeddedError::Inaccessible {
+                dir: dir.path().to_owned(),
+                blocked_at,
+                account: dir.account.name.clone(),
+            });
+        }
+        Ok(EmbeddedPostgres {
+            dir,
+            installation,
+            stall_timeout: config.stall_timeout,
+            postmaster: None,
+            socket_dir: None,
+        })
+    }
+
+    /// Creates, starts or adopts the server, and waits until it accepts connections. May be called
+    /// again after an error or a server crash.
+    ///
+    /// `report` is called at each step and every few milliseconds; returning `Break` cancels the
+    /// start.
+    pub fn start(
+        &mut self,
+        report: &mut dyn FnMut(Progress<'_>) -> ControlFlow<()>,
+    ) -> Result<Started, EmbeddedError> {
+        let monitor = &mut StartupMonitor {
+            report,
+            stall_timeout: self.stall_timeout,
+            log: ServerLog::from_end(&self.dir).path().to_owned(),
+        };
+        create::remove_incomplete(&self.dir);
+        let mut started = Started::Started;
+        if cluster_version(self.dir.path())?.is_none() {
+            create::create(&self.dir, &self.installation, monitor)?;
+            started = Started::Created;
+        }
+        let deadline = Instant::now() + CLEANUP_TIMEOUT;
+        loop {
+            if self.adopt(monitor)? {
+                return Ok(Started::Adopted);
+            }
+            match self.start_server(monitor)? {
+                None => return Ok(started),
+                Some(err) if Instant::now() >= deadline => return Err(err),
+                Some(err) => tracing::info!(%err, "retrying PostgreSQL startup"),
+            }
+            monitor.check_cancelled()?;
+            sleep_poll_interval();
+        }
+    }
+
+    /// Waits for an already running server to become ready. Returns `false` if there is none.
+    fn adopt(&mut self, monitor: &mut StartupMonitor<'_>) -> Result<bool, EmbeddedError> {
+        let cluster = self.dir.cluster();
+        if !self.is_running() {
+            self.postmaster = Postmaster::find(&cluster);
+        }
+        let Some(postmaster) = &mut self.postmaster else {
+            return Ok(false);
+        };
+        let pid = postmaster.process.number();
+        if postmaster.has_lost_socket(&cluster) {
+            monitor.step(&format!(
+                "stopping PostgreSQL (process {pid}) because its socket was deleted"
+            ))?;
+            postmaster.stop(&cluster, CLEANUP_TIMEOUT);
+            self.postmaster = None;
+            return Ok(false);
+        }
+        monitor.step(&format!("PostgreSQL is already running (process {pid})"))?;
+        let log = ServerLog::from_end(&self.dir);
+        match postmaster.wait_until_ready(&cluster, &log, monitor)? {
+            StartupOutcome::Ready => {
+                self.socket_dir = postmaster.socket_dir.clone();
+                Ok(true)
+            }
+            StartupOutcome::Exited(_) => {
+                self.postmaster = None;
+                Ok(false)
+            }
+        }
+    }
+
+    /// Spawns a server and waits until it is ready. Returns `Ok(None)` on success and `Ok(Some(_))`
+    /// for a retryable failure.
+    fn start_server(
+        &mut self,
+        monitor: &mut StartupMonitor<'_>,
+    ) -> Result<Option<EmbeddedError>, EmbeddedError> {
+        let cluster = self.dir.cluster();
+        clean_up_dead_server(&self.dir)?;
+        self.remove_socket_dir();
+        let (log, file) = ServerLog::open(&self.dir)?;
+        let socket_dir = self.create_socket_dir()?;
+        self.socket_dir = Some(socket_dir.clone());
+        monitor.step(&format!("starting PostgreSQL {}", self.installation.version()))?;
+        let spawned = Postmaster::spawn(&self.dir, &self.installation, file, &socket_dir)?;
+        let postmaster = self.postmaster.insert(spawned);
+        let status = match postmaster.wait_until_ready(&cluster, &log, monitor)? {
+            StartupOutcome::Ready => return Ok(None),
+            StartupOutcome::Exited(status) => status,
+        };
+        self.postmaster = None;
+        self.remove_socket_dir();
+        // A full disk may also have prevented the server from logging the error.
+        if log.reports_disk_full() || (log.has_no_errors() && self.dir.is_full()) {
+            return Err(EmbeddedError::DiskFull { dir: self.dir.path().to_owned() });
+        }
+        let err = EmbeddedError::StartFailed {
+            status,
+            log: log.path().to_owned(),
+            lines: log.error_summary(),
+        };
+        if !log.reports_in_use() {
+            return Err(err);
+        }
+        // The cluster is in use, either by orphans of a killed server or by one that just started.
+        if Postmaster::find(&cluster).is_none() {
+            kill_orphans(&cluster, Duration::ZERO);
+        }
+        Ok(Some(err))
+    }
+
+    /// Returns `None` before the first start and after a stop.
+    pub fn address(&self) -> Option<Address> {
+        let postmaster = self.postmaster.as_ref()?;
+        Some(Address {
+            socket_dir: postmaster.socket_dir.clone()?,
+            port: postmaster.port,
+            user: USER,
+            database: DATABASE,
+        })
+    }
+
+    /// Whether the server process exists. It may still be unresponsive.
+    pub fn is_running(&mut self) -> bool {
+        let cluster = self.dir.cluster();
+        self.postmaster.as_mut().is_some_and(|postmaster| postmaster.is_alive(&cluster))
+    }
+
+    pub fn pid(&self) -> Option<u32> {
+        let postmaster = self.postmaster.as_ref()?;
+        Some(postmaster.process.number())
+    }
+
+    /// Name of the OS user that the server runs as.
+    pub fn account(&self) -> &str {
+        &self.dir.account.name
+    }
+
+    /// Stops the server within `limit`, escalating from fast to immediate shutdown to SIGKILL.
+    pub fn stop(&mut self, limit: Duration) -> Stopped {
+        let cluster = self.dir.cluster();
+        let Some(mut postmaster) = self.postmaster.take() else {
+            // Do not remove the directory named in `SOCKET_RECORD`: it may belong to a running
+            // server that has not been adopted yet.
+            self.remove_last_socket_dir();
+            return Stopped::NotRunning;
+        };
+        if !postmaster.is_alive(&cluster) {
+            self.remove_socket_dir();
+            return Stopped::NotRunning;
+        }
+        let stopped = postmaster.stop(&cluster, limit);
+        match stopped {
+            Stopped::StillRunning => self.postmaster = Some(postmaster),
+            _ => self.remove_socket_dir(),
+        }
+        stopped
+    }
+
+    fn create_socket_dir(&self) -> Result<PathBuf, EmbeddedError> {
+        let path = socket_dir::create(&self.dir.account)?;
+        let record = self.socket_record_path();
+        let text = path.display().to_string();
+        if let Err(err) = write_record(&record, &text, &self.dir.account) {
+            socket_dir::remove(&path, &self.dir.account);
+            return Err(self.dir.io_error("writing", &record, err));
+        }
+        Ok(path)
+    }
+
+    /// Removes the socket directory named in `SOCKET_RECORD`, and the one this handle last used.
+    fn remove_socket_dir(&self) {
+        if let Ok(text) = fs::read_to_string(self.socket_record_path()) {
+            socket_dir::remove(Path::new(text.trim()), &self.dir.account);
+        }
+        // The record is lost if the data directory was deleted.
+        self.remove_last_socket_dir();
+    }
+
+    fn remove_last_socket_dir(&self) {
+        if let Some(dir) = &self.socket_dir {
+            socket_dir::remove(dir, &self.dir.account);
+        }
+    }
+
+    fn socket_record_path(&self) -> PathBuf {
+        self.dir.path().join(SOCKET_RECORD)
+    }
+}
+
+/// Returns the address of the server last started from `data_dir`, for other processes such as
+/// `queen backup` and the load tests.
+pub fn address_in(data_dir: &Path) -> Option<Address> {
+    let dir = fs::read_to_string(data_dir.join(SOCKET_RECORD)).ok()?;
+    Some(Address { socket_dir: dir.trim().into(), port: PORT, user: USER, database: DATABASE })
+}
+
+fn write_record(path: &Path, text: &str, account: &Account) -> std::io::Result<()> {
+    let mut options = fs::OpenOptions::new();
+    options.write(true).create(true).truncate(true);
+    let mut file = data_dir::open_nofollow(&mut options, path)?;
+    account.chown_file(&file)?;
+    file.write_all(text.as_bytes())
+}
+
+/// Picks the installation that matches the existing cluster's version, or the first for a new one.
+///
+/// # Errors
+/// The version cannot be read, or no installation has it.
+pub fn choose_installation(
+    data_dir: &Path,
+    found: &[Installation],
+) -> Result<Installation, EmbeddedError> {
+    let Some(required) = cluster_version(data_dir)? else {
+        return Ok(found[0].clone());
+    };
+    let versions = Vec::from_iter(found.iter().map(|each| each.version().to_string()));
+    match versions.iter().position(|version| *version == required) {
+        Some(index) => Ok(found[index].clone()),
+        None => Err(EmbeddedError::VersionMismatch {
+            cluster: data_dir.join(CLUSTER_NAME),
+            required,
+            found: versions.join(", "),
+        }),
+    }
+}

@@ -134,8 +134,9 @@ impl<S: Shards> Catalog<S> {
     /// Deletes the rows of some expired queues.
     pub(super) fn remove_expired(&mut self) -> Result<(), DbError> {
         self.collect_expired();
-        let step = self.expired.iter().take(EXPIRED_STEP_ROWS).cloned();
-        let items = Vec::from_iter(step.map(|(tenant, queue)| StoreItem::Remove { tenant, queue }));
+        let expired = self.expired.iter().take(EXPIRED_STEP_ROWS).cloned();
+        let items =
+            Vec::from_iter(expired.map(|(tenant, queue)| StoreItem::Remove { tenant, queue }));
         if let Some(store) = self.store.as_mut().filter(|_| !items.is_empty()) {
             self.queue.expire_queued();
             store.store(&items, WRITE_TIMEOUT)?;

@@ -51,8 +51,8 @@ impl Timeout {
         loop {
             let deadline = self.started.get() + self.limit;
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let step = remaining.min(Duration::from_millis(CANCEL_POLL_MS));
-            if let Ok(output) = timeout(step, work.as_mut()).await {
+            let interval = remaining.min(Duration::from_millis(CANCEL_POLL_MS));
+            if let Ok(output) = timeout(interval, work.as_mut()).await {
                 return Ok(output);
             }
             if !keep_waiting() {

@@ -4,7 +4,7 @@
 use crate::admin::Scope;
 use crate::queue::planner::{Plan, Planner};
 use crate::queue::push::PushKey;
-use crate::queue::task::{Step, Task, TaskKind};
+use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::storage::StoredDeadLetter;
 use crate::storage::cipher::AssociatedData;
 use crate::types::{
@@ -25,7 +25,7 @@ impl Planner<'_> {
             let replay = replay.clone();
             return self.spawn(Task::new(TaskKind::Read, Scope::DeadLetters, move |store| {
                 let page = store.find_dead_letters(tenant, &replay)?;
-                Ok(Step::resume(|_, scratch| scratch.dead_letters = Some(page)))
+                Ok(StepOutcome::resume(|_, scratch| scratch.dead_letters = Some(page)))
             }));
         };
         let mut readable = Vec::new();

@@ -6,7 +6,7 @@
 //!   half while PostgreSQL commits the other. Without this, single pushes from 64 clients took up
 //!   to twice as long.
 //! - **Under low load, delay the commit briefly.** The fixed cost of a commit dominates, and a few
-//!   clients that fall out of step each wait for two commits. So the engine waits for the clients
+//!   clients that are out of phase each wait for two commits. So the engine waits for the clients
 //!   of the previous batch, at most as long as that batch took. A single client is never delayed.
 
 use std::collections::VecDeque;

@@ -180,7 +180,7 @@ impl Engine {
         if !server.is_running() || server.address().is_none() {
             let started = server.start(&mut |progress| {
                 match progress {
-                    Progress::Step(step) => tracing::info!("{step}"),
+                    Progress::Phase(phase) => tracing::info!("{phase}"),
                     Progress::Initdb(line) => tracing::debug!("initdb: {line}"),
                     Progress::Waiting => {}
                 }

@@ -7,7 +7,7 @@ use std::ops::Range;
 use crate::admin::{AdminContext, Scope};
 use crate::queue::planner::{Plan, Planner};
 use crate::queue::pop::PopOutcome;
-use crate::queue::task::{Step, Task, TaskKind};
+use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::types::{
     Ack, Command, DueKind, DueStep, LOCKS_NAMESPACE, Pop, PopTarget, PushItem, Reply,
     SpoolReplayResult, TransactionOp,
@@ -67,7 +67,7 @@ pub(super) fn plan(
             let new_id = planner.prepare_scope(&op.scope())?;
             return planner.spawn(Task::new(TaskKind::Write, op.scope(), move |store| {
                 let response = op.run(&mut AdminContext { store, tenant, now_us, new_id })?;
-                Ok(Step::Reply(Reply::Admin(response)))
+                Ok(StepOutcome::Reply(Reply::Admin(response)))
             }));
         }
         Command::Release { lease_id } => {

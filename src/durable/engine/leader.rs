@@ -51,7 +51,7 @@ impl Leader {
         }
     }
 
-    /// Engine time. It follows the monotonic clock, so steps of a wall clock do not affect it.
+    /// Engine time. It follows the monotonic clock, so wall clock changes do not affect it.
     fn now_us(&self) -> i64 {
         self.start.time_us + self.start.instant.elapsed().as_micros() as i64
     }

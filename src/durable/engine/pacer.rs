@@ -1,11 +1,11 @@
-//! Throttles the *sweep*, the background job that expires messages past their TTL, so that it takes
-//! a limited share of the engine's time while clients are active.
+//! Throttles the *expiry scan*, the background job that expires messages past their TTL, so that it
+//! takes a limited share of the engine's time while clients are active.
 
 use std::ops::Range;
 
-/// The sweep pauses for this many times as long as expiry prolonged a batch.
+/// The expiry scan pauses for this many times as long as expiry prolonged a batch.
 const PAUSE_FACTOR: i64 = 4;
-/// Keeps a stalled commit from stopping the sweep for long.
+/// Keeps a stalled commit from stopping the expiry scan for long.
 const PAUSE_MAX_US: i64 = 1_000_000;
 /// A pause ends early once no client has been served for this long.
 const IDLE_US: i64 = 5_000;
@@ -20,7 +20,7 @@ pub(super) struct ExpiryPacer {
 }
 
 impl ExpiryPacer {
-    /// The sweep must not run before this time.
+    /// The expiry scan must not run before this time.
     pub(super) fn resume_us(&self) -> i64 {
         self.paused_until_us.min(self.idle_at_us)
     }

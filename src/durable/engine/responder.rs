@@ -108,7 +108,7 @@ impl Responder {
         self.has_unsent = self.replies.flush();
     }
 
-    /// Brings `deadline` forward if unsent replies need another flush.
+    /// Returns an earlier time than `deadline` if unsent replies need another flush.
     pub(super) fn next_flush(&self, deadline: Instant) -> Instant {
         if self.has_unsent {
             deadline.min(Instant::now() + Duration::from_millis(ENGINE_FLUSH_MS))

@@ -4,7 +4,7 @@
 //! request is *blocked* while it waits for a cache load, a task (database work that a worker runs
 //! for it) or an earlier request. A long poll is *parked* while it waits for messages.
 //!
-//! The scheduler performs no I/O and reads no clock. Its driver repeats four steps: deliver
+//! The scheduler performs no I/O and reads no clock. Its driver repeats four phases: deliver
 //! finished jobs and new requests, [`Scheduler::plan`] a batch, commit it, and report the outcome
 //! with [`Scheduler::finish`]. A blocked request delays only later requests that share one of its
 //! [`order_keys`], such as pushes to the same partition.
@@ -24,7 +24,7 @@ use crate::admin::Scope;
 use crate::cache::{Cache, CacheEntry, Load, LoadJob, Loaded, QueueChange};
 use crate::queue::batch::{IdGenerator, PendingBatch};
 use crate::queue::planner::{Blocked, DurableSettings, Needs, Planner};
-use crate::queue::task::{Locks, Scratch, Step, TaskKind, Ticket};
+use crate::queue::task::{Locks, Scratch, StepOutcome, TaskKind, Ticket};
 use crate::storage::{QueueName, Timer};
 use crate::types::{Command, DueKind, PopTarget, Reply};
 use queen_postgres::DbError;
@@ -517,9 +517,11 @@ impl Scheduler {
             self.invalidate(tenant, task.scope);
         }
         match result {
-            Ok(Step::Continue) => unreachable!("workers run a task to its end"),
-            Ok(Step::Reply(reply)) => self.complete(ticket, RequestOutcome::Done(Some(Ok(reply)))),
-            Ok(Step::Resume(resume)) => {
+            Ok(StepOutcome::Continue) => unreachable!("workers run a task to its end"),
+            Ok(StepOutcome::Reply(reply)) => {
+                self.complete(ticket, RequestOutcome::Done(Some(Ok(reply))))
+            }
+            Ok(StepOutcome::Resume(resume)) => {
                 if let Some(entry) = self.entries.get_mut(&ticket) {
                     resume(&mut self.cache, &mut entry.scratch);
                 }

@@ -2,7 +2,7 @@
 //!
 //! Each *step* is an internal request that scans for a bounded number of due rows and processes
 //! them. The cache knows the earliest time at which a row can be due: each scan reports it, and
-//! writes bring it forward. Nothing runs before that time, so rows that are not due cost nothing. A
+//! writes make it earlier. Nothing runs before that time, so rows that are not due cost nothing. A
 //! scan for timers or keys looks only a few seconds ahead, and is then repeated.
 
 use super::scheduler::{RequestOutcome, Scheduler};
@@ -13,7 +13,7 @@ use queen_types::{RequestId, TenantId};
 
 /// Maximum number of rows per step.
 const STEP_ROWS: usize = 512;
-const SWEEP_INTERVAL_US: i64 = 1_000_000;
+const KEY_CLEANUP_INTERVAL_US: i64 = 1_000_000;
 const RETRY_US: i64 = 1_000_000;
 
 /// Runs the steps for one kind of row, one at a time.
@@ -34,7 +34,7 @@ impl Ticker {
             (DueKind::ExpiredMessages, settings.ttl_tick_us),
             (DueKind::UnusedQueues, settings.ttl_tick_us),
             (DueKind::Policies, 0),
-            (DueKind::ExpiredKeys, SWEEP_INTERVAL_US),
+            (DueKind::ExpiredKeys, KEY_CLEANUP_INTERVAL_US),
         ]
         .map(|(kind, interval_us)| Ticker {
             next_step: DueStep { kind, rows_max: STEP_ROWS, rejection: None },

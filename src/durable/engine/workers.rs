@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender, select_biased, unbounded};
 
 use crate::cache::{LoadJob, Loaded};
-use crate::queue::task::{Step, Task, TaskKind, Ticket};
+use crate::queue::task::{StepOutcome, Task, TaskKind, Ticket};
 use crate::storage::{Storage, Store, Term};
 use queen_postgres::DbError;
 use queen_types::TenantId;
@@ -29,7 +29,7 @@ pub(super) struct TaskJob {
 
 pub(super) enum FinishedJob {
     Load(LoadJob, Result<Vec<Loaded>, DbError>),
-    Task(TaskJob, Result<Step, DbError>),
+    Task(TaskJob, Result<StepOutcome, DbError>),
 }
 
 impl Job {
@@ -139,7 +139,7 @@ impl Worker {
             });
             // Sending fails only after the term has ended.
             match job.run(store.map(|store| store as &mut dyn Store)) {
-                FinishedJob::Task(job, Ok(Step::Continue)) => {
+                FinishedJob::Task(job, Ok(StepOutcome::Continue)) => {
                     let _ = self.jobs.0.send(Job::Task(job));
                 }
                 finished => {

@@ -6,7 +6,7 @@
 
 use crate::cache::QueueKey;
 use crate::queue::planner::{Blocked, Plan, Planner};
-use crate::queue::task::Step;
+use crate::queue::task::StepOutcome;
 use crate::storage::{BacklogPage, CheckSubject, DueScan, ExpiryCheck, Store};
 use crate::types::{DueKind, DueStep};
 use queen_postgres::DbError;
@@ -134,7 +134,11 @@ impl Planner<'_> {
 }
 
 /// Reads a page of checks, and the partitions that each [`CheckSubject::Partitions`] covers.
-fn read_checks(store: &mut dyn Store, kind: DueKind, scan: DueScan) -> Result<Step, DbError> {
+fn read_checks(
+    store: &mut dyn Store,
+    kind: DueKind,
+    scan: DueScan,
+) -> Result<StepOutcome, DbError> {
     let page = store.find_due_checks(kind, scan)?;
     let first_due_us = page.first_due_us(|check| check.due_us);
     let mut checks = Vec::new();
@@ -149,7 +153,7 @@ fn read_checks(store: &mut dyn Store, kind: DueKind, scan: DueScan) -> Result<St
         partitions += found.partition_ids.len();
         checks.push((check, found));
     }
-    Ok(Step::resume(move |cache, scratch| {
+    Ok(StepOutcome::resume(move |cache, scratch| {
         cache.end_scan(kind, first_due_us);
         cache.note_due(kind, next_due_us);
         scratch.checks = Some(checks);

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use crate::queue::planner::{Plan, Planner, collect_all};
-use crate::queue::task::Step;
+use crate::queue::task::StepOutcome;
 use crate::storage::{QueueName, Store};
 use crate::types::DueKind;
 use queen_postgres::DbError;
@@ -47,7 +47,7 @@ fn find_outdated(
     policies: Arc<Policies>,
     after_id: i64,
     rows_max: usize,
-) -> Result<Step, DbError> {
+) -> Result<StepOutcome, DbError> {
     let has_expires = policies
         .tenants()
         .flat_map(|tenant| policies.of(tenant))
@@ -80,7 +80,7 @@ fn find_outdated(
         last_id = row.try_get("id")?;
     }
     let has_more = rows.len() == rows_max;
-    Ok(Step::resume(move |cache, scratch| {
+    Ok(StepOutcome::resume(move |cache, scratch| {
         if outdated.is_empty() && Arc::ptr_eq(&cache.policies, &policies) {
             cache.policies_applied_to_id = last_id;
         }

@@ -3,7 +3,7 @@
 
 use crate::admin::{Rewind, Scope};
 use crate::queue::planner::{Plan, Planner, collect_all};
-use crate::queue::task::{Step, Task, TaskKind};
+use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::storage::{QueueName, Store};
 use crate::types::QueueOptions;
 use queen_postgres::DbError;
@@ -36,7 +36,7 @@ fn find_queues_with_ttls(
     store: &mut dyn Store,
     tenant: TenantId,
     group: &str,
-) -> Result<Step, DbError> {
+) -> Result<StepOutcome, DbError> {
     let sql = include_str!("sql/group_queues.sql");
     let mut queues = Vec::new();
     for row in store.read(sql, &[&tenant.as_uuid(), &group])? {
@@ -45,5 +45,5 @@ fn find_queues_with_ttls(
             queues.push(QueueName::from_row(&row)?);
         }
     }
-    Ok(Step::resume(|_, scratch| scratch.queues_to_update = Some(queues)))
+    Ok(StepOutcome::resume(|_, scratch| scratch.queues_to_update = Some(queues)))
 }

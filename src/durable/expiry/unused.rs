@@ -3,7 +3,7 @@
 use crate::admin::Scope;
 use crate::cache::sources_of;
 use crate::queue::planner::{Plan, Planner};
-use crate::queue::task::{Step, Task, TaskKind};
+use crate::queue::task::{StepOutcome, Task, TaskKind};
 use crate::storage::QueueRow;
 
 impl Planner<'_> {
@@ -32,12 +32,12 @@ impl Planner<'_> {
             if leased_until_us > cutoff_us {
                 // Cap the deadline: a seek or a group deletion can end the lease early.
                 let used_us = leased_until_us.min(cutoff_us + 2 * expires_us);
-                return Ok(Step::resume(move |cache, _| {
+                return Ok(StepOutcome::resume(move |cache, _| {
                     _ = cache.activity.queues.insert(id, used_us)
                 }));
             }
             store.write(include_str!("../queue/sql/delete.sql"), &[&tenant, &name, &true])?;
-            Ok(Step::resume(|_, scratch| scratch.queues_expired += 1))
+            Ok(StepOutcome::resume(|_, scratch| scratch.queues_expired += 1))
         }))
     }
 }

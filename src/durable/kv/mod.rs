@@ -1,6 +1,6 @@
 //! The key-value store: versioned JSON values with a lifetime. See `docs/kv.md`.
 
 pub mod api;
+mod cleanup;
 pub(super) mod plan;
 pub(super) mod scan;
-mod sweep;

@@ -7,7 +7,7 @@ use tokio_postgres::Row;
 use uuid::Uuid;
 
 use crate::queue::planner::{Plan, Planner};
-use crate::queue::task::Step;
+use crate::queue::task::StepOutcome;
 use crate::storage::{Params, kv_row_of};
 use crate::types::{KvPage, PageRequest};
 use queen_postgres::DbError;
@@ -89,10 +89,10 @@ impl Planner<'_> {
             )?;
             pages.extend(is_complete.then(|| std::mem::take(&mut page)));
             if pages.len() < scans.len() {
-                return Ok(Step::Continue);
+                return Ok(StepOutcome::Continue);
             }
             let pages = std::mem::take(&mut pages);
-            Ok(Step::resume(|_, scratch| scratch.kv_pages = pages))
+            Ok(StepOutcome::resume(|_, scratch| scratch.kv_pages = pages))
         })
     }
 }

@@ -1,5 +1,5 @@
 //! Disposes of an expired message as the queue's `onExpired` option specifies: dead-letters it,
-//! forwards it to another queue, or drops it. This happens in the commit that marks it as expired,
+//! republishes it to another queue, or drops it. This happens in the commit that marks it as expired,
 //! unless `expire` defers it.
 
 use super::batch::BYTES_PER_EXPIRY_WORK;
@@ -11,15 +11,15 @@ use crate::storage::cipher::AssociatedData;
 use crate::storage::hash_of;
 use crate::types::{DeadLetterReason, ExpiredCounts, OnExpired, QUEUE_MODE_GROUP, Record};
 
-/// A longer chain of forwards is treated as a cycle.
-const FORWARDS_MAX: usize = 1_024;
+/// A longer chain of queues is treated as a cycle.
+const REPUBLISHES_MAX: usize = 1_024;
 
 impl Planner<'_> {
     /// Applies `onExpired` for the consumer groups with the ids in `groups`, which is empty if the
     /// queue has no groups. Groups that get a dead letter are removed from it; those that remain
     /// did not fit in the batch.
     ///
-    /// Returns `true` if the message was forwarded or dropped, which is done once for all groups.
+    /// Returns `true` if the message was republished or dropped, which is done once for all groups.
     pub(super) fn dispose(
         &mut self,
         partition: PartitionRef,
@@ -30,7 +30,7 @@ impl Planner<'_> {
         let mut counts = ExpiredCounts::default();
         match self.options(partition.queue).on_expired.clone() {
             OnExpired::Drop => counts.dropped = 1,
-            OnExpired::Forward(target) if self.forward(partition, offset, record, &target)? => {
+            OnExpired::Forward(target) if self.republish(partition, offset, record, &target)? => {
                 counts.forwarded = 1
             }
             OnExpired::Forward(_) | OnExpired::Dlq => {
@@ -92,21 +92,21 @@ impl Planner<'_> {
     }
 
     /// Appends a new message to the partition of the same name in `target`. Returns `false` if that
-    /// queue is full or has already forwarded the message, or if the payload is unreadable.
-    fn forward(
+    /// queue is full or has already republished the message, or if the payload is unreadable.
+    fn republish(
         &mut self,
         source: PartitionRef,
         offset: i64,
         record: &Record,
         target: &str,
     ) -> Plan<bool> {
-        let step = |queue: &str| hash_of(queue.as_bytes()).to_le_bytes();
+        let path_entry = |queue: &str| hash_of(queue.as_bytes()).to_le_bytes();
         let path = record.lifetime.as_ref().map_or(&[][..], |lifetime| &lifetime.path);
         let visited = path.as_chunks().0;
         let location = AssociatedData::stored(source.id, offset);
         let plaintext = self.settings.cipher.decrypt(location, record.clone()).ok();
-        let Some(plaintext) =
-            plaintext.filter(|_| visited.len() < FORWARDS_MAX && !visited.contains(&step(target)))
+        let Some(plaintext) = plaintext
+            .filter(|_| visited.len() < REPUBLISHES_MAX && !visited.contains(&path_entry(target)))
         else {
             return Ok(false);
         };
@@ -123,7 +123,7 @@ impl Planner<'_> {
         if self.check_max_size(&[push]).is_some() {
             return Ok(false);
         }
-        let path = [path, &step(&self.cache.queue(source.queue).name)].concat();
+        let path = [path, &path_entry(&self.cache.queue(source.queue).name)].concat();
         let record = Record {
             message_id: self.ids.next(self.now_us),
             transaction_id: transaction_id.into(),

@@ -1,7 +1,7 @@
 //! Expires messages whose TTL has passed, for all consumer groups at once.
 //!
 //! Due messages are found by pops and by *checks*: stored reminders to examine part of a queue at a
-//! given time, which a background *sweep* runs. Stored messages are immutable, so a partition
+//! given time, which the background *expiry scan* runs. Stored messages are immutable, so a partition
 //! records its expired offsets in [`ExpiredOffsets`], as a prefix and individual *holes* after it.
 //! To *dispose* of a message is to apply `onExpired` to it. That is *deferred* for a group that
 //! holds a lease on the message, or whose dead letter does not fit in the batch.
@@ -97,7 +97,7 @@ impl Planner<'_> {
     }
 
     /// Returns the range of a group's next `count` live messages, after expiring the others in it.
-    /// The range ends before an expired message that the pop must leave to the sweep.
+    /// The range ends before an expired message that the pop must leave to the expiry scan.
     pub(super) fn live_range(
         &mut self,
         cursor: CursorRef,
@@ -217,11 +217,11 @@ impl Planner<'_> {
         };
         let consumed_before = expired.consumed_before;
         let start = start.max(self.cache.backlog_start(partition));
-        let step =
+        let messages =
             self.read(partition, start..consumed_before.min(start + STEP_OFFSETS), STEP_BYTES)?;
-        if !step.range.is_empty() {
+        if !messages.range.is_empty() {
             let partition_id = partition.id;
-            let end = step.range.end;
+            let end = messages.range.end;
             if let Some(due_us) = self.expire_range(partition, start..end)? {
                 let subject = CheckSubject::Segment { partition_id, start, end };
                 self.schedule_check(partition.queue, subject, due_us);
@@ -352,7 +352,7 @@ impl Planner<'_> {
 
     /// Charges one unit of expiry work, or returns [`Blocked`] if the batch has reached its limit.
     /// Once a single pop has done `BATCH_EXPIRY_WORK` units, all pops of the queue skip partitions
-    /// with due messages for `ttl_tick_us`, and leave them to the sweep.
+    /// with due messages for `ttl_tick_us`, and leave them to the expiry scan.
     pub(super) fn reserve_expiry_work(&mut self, queue: QueueKey) -> Plan<()> {
         if let Some(work) = self.scratch.pop_expiry_work {
             let until_us = &mut self.cache.queue_mut(queue).pops_skip_until_us;

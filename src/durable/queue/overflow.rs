@@ -3,7 +3,7 @@
 //!
 //! `dropOldest` runs after the push that causes the excess. The excess is removed in the same
 //! commit if the cache has the data. Otherwise it is removed by the next pop, or by a *check*: a
-//! stored reminder that the background expiry sweep runs. The *head* of a partition is its oldest
+//! stored reminder that the background expiry scan runs. The *head* of a partition is its oldest
 //! message that is neither expired nor consumed by all groups.
 
 use super::planner::{Blocked, Plan, Planner, collect_all};
@@ -15,8 +15,8 @@ use crate::types::Record;
 const STEP_PARTITIONS: usize = 256;
 
 impl Planner<'_> {
-    /// Expires the queue's due messages now, by running its checks without waiting for the sweep.
-    /// The sweep deletes the checks later.
+    /// Expires the queue's due messages now, by running its checks without waiting for the expiry scan.
+    /// The expiry scan deletes the checks later.
     pub(super) fn expire_due(&mut self, queue: QueueKey) -> Plan<()> {
         if !self.options(queue).uses_ttl() {
             return Ok(());
@@ -37,7 +37,7 @@ impl Planner<'_> {
         }
         let scan = CheckScan {
             queue_id: self.cache.queue(queue).id(),
-            // The sweep postpones the checks of a locked queue by a tick.
+            // The expiry scan postpones the checks of a locked queue by a tick.
             until_us: self.now_us + self.settings.ttl_tick_us,
         };
         self.load(Load::Checks(queue, scan))

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use super::batch::{IdGenerator, PendingBatch};
-use super::task::{Locks, Scratch, Step, Task, TaskKind, Ticket};
+use super::task::{Locks, Scratch, StepOutcome, Task, TaskKind, Ticket};
 use crate::admin::Scope;
 use crate::cache::{
     Cache, CacheEntry, CacheLimits, CursorRef, JOB_CURSORS_MAX, Load, PartitionRef, QueueKey,
@@ -124,7 +124,7 @@ impl Planner<'_> {
     /// Like [`Self::spawn`], for a [`TaskKind::BoundedRead`] that locks nothing.
     pub(crate) fn spawn_bounded_read<T>(
         &mut self,
-        step: impl FnMut(&mut dyn Store) -> Result<Step, DbError> + Send + 'static,
+        step: impl FnMut(&mut dyn Store) -> Result<StepOutcome, DbError> + Send + 'static,
     ) -> Plan<T> {
         self.spawn(Task::new(TaskKind::BoundedRead, Scope::None, step))
     }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::planner::{Plan, Planner, collect_all};
 use super::search::{FoundMessage, SearchExtent};
-use super::task::{Step, Task, TaskKind};
+use super::task::{StepOutcome, Task, TaskKind};
 use crate::cache::{PartitionRef, QueueKey};
 use crate::storage::hash_of;
 use crate::types::{PushItem, PushOutcome, PushStatus, Record, Reply};
@@ -161,7 +161,7 @@ impl Planner<'_> {
         self.spawn(Task::new(TaskKind::Read, self.queue_scope(key), move |store| {
             let backlog = store.count_backlog(queue_id)?;
             let name = name.clone();
-            Ok(Step::resume(move |cache, _| {
+            Ok(StepOutcome::resume(move |cache, _| {
                 if cache.find_queue(tenant, &name) == Some(key) {
                     cache.queue_mut(key).backlog = Some(backlog);
                 }

@@ -12,7 +12,7 @@ use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::planner::{Blocked, Plan, Planner};
-use super::task::{Step, Task, TaskKind};
+use super::task::{StepOutcome, Task, TaskKind};
 use crate::admin::Scope;
 use crate::cache::{Load, PartitionRef};
 use crate::storage::{OffsetRange, READ_OFFSETS_MAX, Segment, SegmentRead, Store, hash_of};
@@ -222,10 +222,10 @@ impl Searches {
         }
         Some(Task::new(TaskKind::BoundedRead, Scope::None, move |store| {
             if compare_matches(store, &mut searches)? || scan_hashes(store, &mut searches)? {
-                return Ok(Step::Continue);
+                return Ok(StepOutcome::Continue);
             }
             let searches = std::mem::take(&mut searches);
-            Ok(Step::resume(|_, scratch| scratch.searches.store_results(searches)))
+            Ok(StepOutcome::resume(|_, scratch| scratch.searches.store_results(searches)))
         }))
     }
 

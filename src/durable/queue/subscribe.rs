@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::planner::{Blocked, Plan, Planner, collect_all};
 use super::pop::Selection;
-use super::task::{Step, Task, TaskKind};
+use super::task::{StepOutcome, Task, TaskKind};
 use crate::admin::Scope;
 use crate::cache::{DiscoveryKey, Load, PartitionRef, QueueKey};
 use crate::storage::{CursorState, DiscoveryRow, NewGroup, QueueName, Selector};
@@ -37,7 +37,7 @@ fn registration_task(group: NewGroup) -> Task {
     Task::new(TaskKind::Write, scope, move |store| {
         store.register_group(&group)?;
         let group = group.clone();
-        Ok(Step::resume(move |cache, _| {
+        Ok(StepOutcome::resume(move |cache, _| {
             if group.start == StartPosition::New {
                 cache.note_group_at_end(&group);
             }

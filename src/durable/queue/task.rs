@@ -56,7 +56,7 @@ pub(crate) enum TaskKind {
 }
 
 /// The outcome of one step of a task.
-pub(crate) enum Step {
+pub(crate) enum StepOutcome {
     /// Run another step after the jobs that are queued.
     Continue,
     /// Call this on the engine thread, then plan the request again.
@@ -66,9 +66,9 @@ pub(crate) enum Step {
 }
 
 type Continuation = dyn FnOnce(&mut Cache, &mut Scratch) + Send;
-type StepFn = dyn FnMut(&mut dyn Store) -> Result<Step, DbError> + Send;
+type StepFn = dyn FnMut(&mut dyn Store) -> Result<StepOutcome, DbError> + Send;
 
-/// Work whose `step` a worker calls until it returns something other than [`Step::Continue`]. It
+/// Work whose `step` a worker calls until it returns something other than [`StepOutcome::Continue`]. It
 /// starts after the current batch has committed. Requests within its scope wait until it ends.
 pub(crate) struct Task {
     pub kind: TaskKind,
@@ -80,15 +80,17 @@ impl Task {
     pub(crate) fn new(
         kind: TaskKind,
         scope: Scope,
-        step: impl FnMut(&mut dyn Store) -> Result<Step, DbError> + Send + 'static,
+        step: impl FnMut(&mut dyn Store) -> Result<StepOutcome, DbError> + Send + 'static,
     ) -> Task {
         Task { kind, scope, step: Box::new(step) }
     }
 }
 
-impl Step {
-    pub(crate) fn resume(then: impl FnOnce(&mut Cache, &mut Scratch) + Send + 'static) -> Step {
-        Step::Resume(Box::new(then))
+impl StepOutcome {
+    pub(crate) fn resume(
+        then: impl FnOnce(&mut Cache, &mut Scratch) + Send + 'static,
+    ) -> StepOutcome {
+        StepOutcome::Resume(Box::new(then))
     }
 }
 

@@ -50,8 +50,8 @@ impl Scan {
         let Scan { queue_id, partition, .. } = &*self;
         let mut rows = match self.kind {
             ScanKind::Leftovers => {
-                let swept = store.write("SELECT queen.sweep_leftovers($1)", &[&rows_max])?;
-                self.is_complete = swept[0].try_get::<_, i32>(0)? < rows_max;
+                let deleted = store.write("SELECT queen.sweep_leftovers($1)", &[&rows_max])?;
+                self.is_complete = deleted[0].try_get::<_, i32>(0)? < rows_max;
                 return Ok(None);
             }
             ScanKind::Consumed => store.write(

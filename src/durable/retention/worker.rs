@@ -25,7 +25,8 @@ pub(crate) struct RetentionWorker {
 
 impl RetentionWorker {
     pub(crate) fn spawn(config: RetentionConfig, term: Arc<Term>) -> RetentionWorker {
-        let ((sender, mut results), (_stop, stopped)) = (bounded(1), bounded(0));
+        let (sender, mut results) = bounded(1);
+        let (_stop, stopped) = bounded(0);
         let thread = std::thread::Builder::new().name("retention".into());
         if let Err(error) = thread.spawn(move || run(config, &term, &sender, &stopped)) {
             tracing::error!("cannot start the retention thread: {error}");

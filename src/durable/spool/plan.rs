@@ -8,7 +8,7 @@ use crate::queue::batch::BATCH_APPENDS_MAX;
 use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::queue::push::PushKey;
 use crate::queue::settle::FailedMessage;
-use crate::queue::task::Step;
+use crate::queue::task::StepOutcome;
 use crate::types::{DeadLetterReason, Record, SpoolEntry, SpoolReplay};
 
 /// The consumer group recorded for spooled messages that PostgreSQL rejects.
@@ -22,7 +22,7 @@ impl Planner<'_> {
             let spool_id = *spool_id;
             return self.spawn_bounded_read(move |store| {
                 let position = store.spool_position(spool_id)?;
-                Ok(Step::resume(move |_, scratch| scratch.spool_position = Some(position)))
+                Ok(StepOutcome::resume(move |_, scratch| scratch.spool_position = Some(position)))
             });
         };
         if position != replay.from || position == replay.to {

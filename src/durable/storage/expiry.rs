@@ -1,5 +1,5 @@
 //! The stored state of message expiry (TTL): which offsets of a partition have expired, and the
-//! scheduled *checks* that look for more. A background job, the *sweep*, runs the due checks.
+//! scheduled *checks* that look for more. The background *expiry scan* runs the due checks.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::{BacklogPage, BacklogScan, DuePage, NO_GROUP_ID, NewPartition, QueueN
 use crate::types::{DueKind, ExpiredCounts};
 use queen_postgres::DbError;
 
-/// Maximum number of checks loaded at once when a full queue tries to free space before the sweep.
+/// Maximum number of checks loaded at once when a full queue tries to free space before the expiry scan.
 const SCAN_CHECKS_MAX: usize = 1_024;
 
 /// The expired messages of a partition. They remain in their immutable segments until retention
@@ -172,7 +172,7 @@ impl CheckScan {
                 _ => {}
             }
         }
-        // Checks that did not fit are left to the sweep.
+        // Checks that did not fit are left to the expiry scan.
         let next_due_us = page.next_due_us.max(self.until_us);
         Ok(DuePage { rows, next_due_us })
     }

@@ -12,7 +12,7 @@ use hashbrown::HashSet;
 use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::queue::push::{Duplicate, PushKey, ValidatedPush};
 use crate::queue::settle::FailedMessage;
-use crate::queue::task::Step;
+use crate::queue::task::StepOutcome;
 use crate::storage::{StateRow, Timer};
 use crate::types::{DeadLetterReason, DueKind, DueStep, PayloadError, Record};
 
@@ -44,7 +44,7 @@ impl Planner<'_> {
             return self.spawn_bounded_read(move |store| {
                 let page = store.find_due_timers(scan, &locked)?;
                 let has_skipped = !locked.is_empty();
-                Ok(Step::resume(move |cache, scratch| {
+                Ok(StepOutcome::resume(move |cache, scratch| {
                     if !has_skipped {
                         cache.end_scan(DueKind::Timers, page.first_due_us(|timer| timer.due_us));
                     }

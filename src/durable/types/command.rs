@@ -34,7 +34,7 @@ pub enum Command {
         is_single: bool,
     },
     Locks(Vec<LockOp>),
-    /// Commits one processing step of a stream query.
+    /// Commits one cycle of a stream query.
     Cycle(Box<Cycle>),
     /// Leases idle partitions to a stream runner.
     Claim(StreamClaim),

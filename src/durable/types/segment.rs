@@ -42,7 +42,7 @@ impl Record {
         self.lifetime.as_ref()?.ttl_ms
     }
 
-    /// The lifetime of a replayed or forwarded copy, which does not inherit the TTL.
+    /// The lifetime of a replayed or republished copy, which does not inherit the TTL.
     pub fn next_lifetime(&self, path: Bytes) -> Box<Lifetime> {
         Box::new(Lifetime { ttl_ms: None, deaths: self.death_count(), path })
     }

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{RollbackReason, Transaction};
 
-/// One processing step on one source partition: state changes, pushes and an ack, which commit
+/// The result of processing one source partition: state changes, pushes and an ack, which commit
 /// atomically.
 #[derive(Clone, Debug)]
 pub struct Cycle {

@@ -9,9 +9,9 @@ use queen_types::{DEADLINE_STEP_MS, deadline_ms, lower_limit};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lifetime {
     pub ttl_ms: Option<u64>,
-    /// Times that the message was replayed from the DLQ or forwarded.
+    /// Times that the message was replayed from the DLQ or republished.
     pub deaths: u32,
-    /// Eight-byte hashes of the queues that have forwarded it, for detecting a cycle.
+    /// Eight-byte hashes of the queues that have republished it, for detecting a cycle.
     pub path: Bytes,
 }
 
@@ -92,7 +92,8 @@ impl QueueTtl {
     }
 }
 
-/// The `onExpired` option: the action for an expired message. `Forward` holds `expiredQueue`.
+/// The `onExpired` option: the action for an expired message. `Forward` *republishes* it to
+/// `expiredQueue`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnExpired {
@@ -106,6 +107,7 @@ pub enum OnExpired {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 pub struct ExpiredCounts {
     pub dlq: i64,
+    /// Republished by `onExpired: "forward"`.
     pub forwarded: i64,
     pub dropped: i64,
 }

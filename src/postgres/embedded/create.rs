@@ -26,7 +26,7 @@ pub(super) fn create(
     installation: &Installation,
     monitor: &mut StartupMonitor<'_>,
 ) -> Result<(), EmbeddedError> {
-    monitor.step(&format!(
+    monitor.begin_phase(&format!(
         "creating an embedded PostgreSQL {} cluster in {} as user {}",
         installation.version(),
         dir.cluster().display(),
@@ -118,7 +118,7 @@ fn summarize_initdb_errors(transcript: &str) -> String {
     summarize_errors(&if errors.is_empty() { transcript.to_owned() } else { errors.join("\n") })
 }
 
-/// Forwards lines from a background thread, so that the caller can wait with a timeout.
+/// Reads lines on a background thread, so that the caller can wait with a timeout.
 fn read_lines(output: PipeReader) -> std::io::Result<Receiver<String>> {
     let (sender, lines) = mpsc::channel();
     let mut output = BufReader::new(output).lines().map_while(Result::ok);

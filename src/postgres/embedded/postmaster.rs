@@ -138,7 +138,7 @@ impl Postmaster {
                 ProbeResult::NotReady => {
                     last_progress = Instant::now();
                     if !reported {
-                        monitor.step(
+                        monitor.begin_phase(
                             "waiting for PostgreSQL to finish startup, recovery or shutdown",
                         )?;
                         reported = true;

@@ -1,5 +1,5 @@
 //! Readiness probe, like `pg_isready`. It implements the startup handshake directly (PostgreSQL
-//! manual, "Frontend/Backend Protocol") so that every step has a timeout.
+//! manual, "Frontend/Backend Protocol") so that every read and write has a timeout.
 
 use std::io::{self, Read, Write};
 use std::path::Path;

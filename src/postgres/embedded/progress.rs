@@ -9,8 +9,8 @@ use super::error::EmbeddedError;
 /// An event passed to the callback of [`EmbeddedPostgres::start`](super::EmbeddedPostgres::start).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress<'a> {
-    /// A startup step, worded for the log.
-    Step(&'a str),
+    /// The start of a phase, worded for the log.
+    Phase(&'a str),
     /// A line of initdb's output.
     Initdb(&'a str),
     /// Sent every few milliseconds so that the callback can cancel.
@@ -27,8 +27,8 @@ pub(super) struct StartupMonitor<'a> {
 }
 
 impl StartupMonitor<'_> {
-    pub(super) fn step(&mut self, text: &str) -> Result<(), EmbeddedError> {
-        self.notify(Progress::Step(text))
+    pub(super) fn begin_phase(&mut self, text: &str) -> Result<(), EmbeddedError> {
+        self.notify(Progress::Phase(text))
     }
 
     pub(super) fn check_cancelled(&mut self) -> Result<(), EmbeddedError> {

@@ -105,7 +105,7 @@ impl EmbeddedPostgres {
     /// Creates, starts or adopts the server, and waits until it accepts connections. May be called
     /// again after an error or a server crash.
     ///
-    /// `report` is called at each step and every few milliseconds; returning `Break` cancels the
+    /// `report` is called at each phase and every few milliseconds; returning `Break` cancels the
     /// start.
     pub fn start(
         &mut self,
@@ -148,14 +148,14 @@ impl EmbeddedPostgres {
         };
         let pid = postmaster.process.number();
         if postmaster.has_lost_socket(&cluster) {
-            monitor.step(&format!(
+            monitor.begin_phase(&format!(
                 "stopping PostgreSQL (process {pid}) because its socket was deleted"
             ))?;
             postmaster.stop(&cluster, CLEANUP_TIMEOUT);
             self.postmaster = None;
             return Ok(false);
         }
-        monitor.step(&format!("PostgreSQL is already running (process {pid})"))?;
+        monitor.begin_phase(&format!("PostgreSQL is already running (process {pid})"))?;
         let log = ServerLog::from_end(&self.dir);
         match postmaster.wait_until_ready(&cluster, &log, monitor)? {
             StartupOutcome::Ready => {
@@ -181,7 +181,7 @@ impl EmbeddedPostgres {
         let (log, file) = ServerLog::open(&self.dir)?;
         let socket_dir = self.create_socket_dir()?;
         self.socket_dir = Some(socket_dir.clone());
-        monitor.step(&format!("starting PostgreSQL {}", self.installation.version()))?;
+        monitor.begin_phase(&format!("starting PostgreSQL {}", self.installation.version()))?;
         let spawned = Postmaster::spawn(&self.dir, &self.installation, file, &socket_dir)?;
         let postmaster = self.postmaster.insert(spawned);
         let status = match postmaster.wait_until_ready(&cluster, &log, monitor)? {

@@ -15,7 +15,7 @@ fn beside_bystander(engine: &mut Harness, command: Command) -> Reply {
     while !engine.is_done(request) {
         served += 1;
         let bystander = engine.submit(push(&format!("bystander/p/{served}")));
-        engine.step();
+        engine.run_once();
         engine.run_batch();
         assert!(engine.is_done(bystander));
     }
@@ -223,7 +223,7 @@ fn cursors_of_a_limited_queue_are_read_in_bounded_steps() {
     let request = engine.submit(Command::Ack(leased.iter().map(Message::ack).collect()));
     let mut total = 0;
     while !engine.is_done(request) {
-        engine.step();
+        engine.run_once();
         let read = std::mem::take(&mut engine.store.cursors_read);
         assert!(read <= JOB_CURSORS_MAX + 200, "{read}");
         total += read;
@@ -291,7 +291,7 @@ fn long_poll_expires_messages_in_bounded_steps() {
     engine.fill(20_000, |n| n.to_string());
     engine.advance(61_000);
     engine.push("fresh");
-    // Without the sweep, the pop takes one step per tick.
+    // Without the expiry scan, the pop takes one step per tick.
     engine.commit_us = |_| 50_000;
     let long_poll = Pop { wait_ms: Some(60_000), ..pop("q") };
     assert_eq!(messages(beside_bystander(&mut engine, Command::Pop(long_poll))), ["fresh"]);

@@ -19,9 +19,14 @@ fn nack(engine: &mut Harness, message: &Message, status: AckStatus) {
     assert_eq!(engine.ack(ack).error, None);
 }
 
-/// Interprets one step of a scenario. `leased` has the messages of the last pop.
-fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, step: &str) {
-    let (action, expected) = step.split_once(" =").unwrap_or((step, ""));
+/// Interprets one instruction of a scenario. `leased` has the messages of the last pop.
+fn run_instruction(
+    engine: &mut Harness,
+    leased: &mut Vec<Message>,
+    parked: &mut u64,
+    instruction: &str,
+) {
+    let (action, expected) = instruction.split_once(" =").unwrap_or((instruction, ""));
     let expected = Vec::from_iter(expected.split_whitespace());
     let (verb, argument) = action.split_once(' ').unwrap_or((action, ""));
     let number = || argument.parse::<u64>().unwrap();
@@ -43,9 +48,9 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
         "drop" => engine.configure(|options| options.on_expired = Set(OnExpired::Drop)),
         "push" => assert_eq!(engine.call(push_with_ttls(argument)).is_err(), expected == ["full"]),
         "wait" => engine.advance(number() as i64),
-        // The next step runs before any check.
+        // The next instruction runs before any check.
         "jump" => engine.now_us += number() as i64 * 1_000,
-        "nosweep" => engine.tickers.clear(),
+        "noscan" => engine.tickers.clear(),
         "restart" => engine.restart(),
         "park" => *parked = engine.park(short_lease("g")),
         "pop" | "woken" => {
@@ -76,20 +81,20 @@ fn run_step(engine: &mut Harness, leased: &mut Vec<Message>, parked: &mut u64, s
             });
             assert_eq!(Vec::from_iter(rows), expected);
         }
-        _ => panic!("unknown step"),
+        _ => panic!("unknown instruction"),
     }
 }
 
-/// Steps are separated by commas, and `=` introduces the expected result.
+/// Instructions are separated by commas, and `=` introduces the expected result.
 fn run(scenarios: &[&str]) {
     for scenario in scenarios {
         warm_and_cold(|engine| {
             let mut leased = Vec::new();
             let mut parked = 0;
             engine.start_tickers();
-            for step in scenario.split(", ") {
-                eprintln!("{scenario}: {step}");
-                run_step(engine, &mut leased, &mut parked, step);
+            for instruction in scenario.split(", ") {
+                eprintln!("{scenario}: {instruction}");
+                run_instruction(engine, &mut leased, &mut parked, instruction);
             }
         });
     }
@@ -133,8 +138,8 @@ fn changes_are_retroactive() {
 fn expired_messages_stay_expired_under_later_options() {
     run(&[
         "ttl 0, push a, jump 20, ttl off, restart, wait 100, dlq = a, push b, pop = b",
-        "nosweep, ttl 300, push a, jump 100, push b, jump 200, ttl 60000, ttl off, pop = b, dlq = a@g",
-        "nosweep, ttl 300, push a, jump 300, delay 1, jump 700, pop =, dlq = a@g",
+        "noscan, ttl 300, push a, jump 100, push b, jump 200, ttl 60000, ttl off, pop = b, dlq = a@g",
+        "noscan, ttl 300, push a, jump 300, delay 1, jump 700, pop =, dlq = a@g",
         "push a b:200 c, wait 300, other = a c, delay 2, wait 1700, pop = a c, dlq = b",
     ]);
 }
@@ -201,7 +206,7 @@ fn each_group_that_is_behind_gets_one_dead_letter() {
 }
 
 #[test]
-fn forwarding_makes_one_new_message() {
+fn republishing_makes_one_new_message() {
     run(&[
         "forward, pop =, other =, push a:200, wait 200, wait 900, target = a, push b:200, wait 200, target = b, dlq =",
         "forward, other =, push a:200, pop = a, wait 200, wait 2000, target = a",
@@ -210,7 +215,7 @@ fn forwarding_makes_one_new_message() {
 }
 
 #[test]
-fn forwarding_stops_at_a_cycle_or_a_full_queue() {
+fn republishing_stops_at_a_cycle_or_a_full_queue() {
     for (queues, is_cycle) in [(2, true), (200, true), (2, false)] {
         let mut engine = Harness::new(AMPLE_BYTES);
         engine.start_tickers();
@@ -253,13 +258,13 @@ fn size_limits() {
 }
 
 #[test]
-fn full_queue_expires_messages_ahead_of_the_sweep() {
+fn full_queue_expires_messages_ahead_of_the_expiry_scan() {
     run(&[
-        "nosweep, limit 2, push a:300 b:600, push y/c = full, jump 300, push y/c, push y/d = full, jump 300, push y/d",
-        "nosweep, limit 2, push a b:300, jump 300, push c, pop = a c",
-        "nosweep, limit 2, push x/a y/b, jump 300, ttl 300, push c d",
-        "nosweep, limit 1, ttl 300, push a, other = a, push x/b, push c = full, other = b, push c, jump 300, push x/d",
-        "nosweep, keep 2, push a b:300, jump 300, push c, dlq = b, pop = a c",
+        "noscan, limit 2, push a:300 b:600, push y/c = full, jump 300, push y/c, push y/d = full, jump 300, push y/d",
+        "noscan, limit 2, push a b:300, jump 300, push c, pop = a c",
+        "noscan, limit 2, push x/a y/b, jump 300, ttl 300, push c d",
+        "noscan, limit 1, ttl 300, push a, other = a, push x/b, push c = full, other = b, push c, jump 300, push x/d",
+        "noscan, keep 2, push a b:300, jump 300, push c, dlq = b, pop = a c",
     ]);
 }
 
@@ -314,7 +319,7 @@ fn million_messages_cost_nothing_until_due_and_then_expire_in_steps() {
     (0..400).for_each(|_| engine.advance(100));
     assert_eq!((cost(&engine), engine.store.bytes_read), (before, 0));
     engine.now_us += 20_000_000;
-    while engine.step() {}
+    while engine.run_once() {}
     assert_eq!(engine.store.queues.values().next().unwrap().expired.dropped, 1_000_000);
     assert!(engine.batch_work_max < 2_048 && engine.store.checks.is_empty());
 }
@@ -328,7 +333,7 @@ fn fill_expired(engine: &mut Harness, count: usize, partitions: usize, live: &st
 }
 
 #[test]
-fn pop_leaves_a_long_expired_backlog_to_the_sweep() {
+fn pop_leaves_a_long_expired_backlog_to_the_expiry_scan() {
     for partitions in [1, 2_000] {
         warm_and_cold(|engine| {
             let live = format!("{}/behind", partitions - 1);
@@ -358,7 +363,7 @@ fn pop_delivers_the_messages_before_and_beside_a_long_expired_backlog() {
 }
 
 #[test]
-fn sweep_leaves_most_of_the_time_to_clients() {
+fn expiry_scan_leaves_most_of_the_time_to_clients() {
     let mut engine = Harness::new(AMPLE_BYTES);
     fill_expired(&mut engine, 20_000, 1, "live");
     engine.commit_us = |writes| 1_000 + 25 * writes.dead_letters.len() as i64;
@@ -368,13 +373,13 @@ fn sweep_leaves_most_of_the_time_to_clients() {
     while engine.now_us < start_us + 1_000_000 {
         let request = engine.submit(push(&format!("other/p/{served}")));
         while !engine.is_done(request) {
-            engine.step();
+            engine.run_once();
         }
         served += 1;
     }
     let expired = engine.store.dead_letters.len();
     assert!(served > 700 && expired > 5_000, "{served}, {expired}");
-    // Without clients the sweep does not pause.
+    // Without clients the expiry scan does not pause.
     engine.advance(5);
     assert_eq!(engine.store.dead_letters.len(), 20_000);
 }

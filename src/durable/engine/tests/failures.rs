@@ -190,7 +190,7 @@ fn cursor_load_that_overlaps_an_eviction_is_repeated() {
     engine.push("2");
     engine.pop(consume("other"));
     let cancelled = engine.submit(Command::Pop(Pop { wait_ms: Some(1), ..consume("g") }));
-    (0..3).for_each(|_| _ = engine.step());
+    (0..3).for_each(|_| _ = engine.run_once());
     let stale = engine.jobs.pop_front().unwrap().run(Ok(&mut engine.store));
     assert!(
         matches!(&stale, FinishedJob::Load(job, _) if matches!(job.loads[0], Load::Cursors(..)))

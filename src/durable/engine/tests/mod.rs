@@ -18,7 +18,7 @@ use super::scheduler::{RequestOutcome, Scheduler};
 use super::ticker::Ticker;
 use super::workers::{FinishedJob, Job};
 use super::{CacheLimits, DurableSettings, EngineRequest};
-use crate::queue::task::Step;
+use crate::queue::task::StepOutcome;
 use crate::storage::WriteSet;
 use crate::storage::cipher::PayloadCipher;
 use crate::types::OptionChange::Set;
@@ -139,13 +139,15 @@ impl Harness {
 
     fn deliver(&mut self, finished: FinishedJob) {
         match finished {
-            FinishedJob::Task(job, Ok(Step::Continue)) => self.jobs.push_back(Job::Task(job)),
+            FinishedJob::Task(job, Ok(StepOutcome::Continue)) => {
+                self.jobs.push_back(Job::Task(job))
+            }
             finished => self.scheduler.finish_job(finished).unwrap(),
         }
     }
 
     /// Runs one step of every job, then one batch. Returns whether work remains.
-    fn step(&mut self) -> bool {
+    fn run_once(&mut self) -> bool {
         for job in std::mem::take(&mut self.jobs) {
             let finished = job.run(Ok(&mut self.store));
             self.deliver(finished);
@@ -157,7 +159,7 @@ impl Harness {
     }
 
     fn run(&mut self) {
-        assert!((0..5_000).any(|_| !self.step()), "the scheduler never became idle");
+        assert!((0..5_000).any(|_| !self.run_once()), "the scheduler never became idle");
     }
 
     fn advance(&mut self, ms: i64) {

@@ -106,7 +106,7 @@ fn simulate(cache_bytes: usize, actions: &[(u8, usize)]) {
         engine.submit(long_poll("ns.*"));
     }
     let became_idle = (0..5_000).any(|_| {
-        let is_busy = engine.step() || !engine.outcomes.is_empty();
+        let is_busy = engine.run_once() || !engine.outcomes.is_empty();
         model.observe(&mut engine);
         !is_busy
     });

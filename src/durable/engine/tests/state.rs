@@ -125,7 +125,7 @@ fn backlog_count_delays_only_the_timers_of_its_queue() {
         let mut counts = Vec::new();
         for _ in 0..50 {
             engine.now_us += 50_000;
-            engine.step();
+            engine.run_once();
             let (slow, others) = engine
                 .jobs
                 .drain(..)

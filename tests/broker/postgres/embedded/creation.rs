@@ -26,7 +26,7 @@ fn cluster_is_created_and_survives_restart() {
     let mut cluster = data_dir.open();
     let mut steps = Vec::new();
     let started = cluster.start(&mut |progress| {
-        if let Progress::Step(text) | Progress::Initdb(text) = progress {
+        if let Progress::Phase(text) | Progress::Initdb(text) = progress {
             steps.push(text.to_owned());
         }
         ControlFlow::Continue(())

@@ -116,7 +116,7 @@ fn child_main() {
     report("TAKEN");
     let started = cluster.start(&mut |progress| {
         match progress {
-            Progress::Step(text) => report(&format!("STEP {text}")),
+            Progress::Phase(text) => report(&format!("STEP {text}")),
             Progress::Initdb(line) => report(&format!("STEP initdb: {line}")),
             Progress::Waiting => {}
         }

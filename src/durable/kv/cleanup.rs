@@ -1,7 +1,7 @@
 //! Deletes expired KV entries. Reads already ignore them, so this only frees space and quota.
 
 use crate::queue::planner::{Plan, Planner, collect_all};
-use crate::queue::task::Step;
+use crate::queue::task::StepOutcome;
 use crate::types::{DueKind, DueStep};
 
 impl Planner<'_> {
@@ -12,7 +12,7 @@ impl Planner<'_> {
             let scan = self.cache.begin_scan(step, self.now_us);
             return self.spawn_bounded_read(move |store| {
                 let page = store.find_expired_keys(scan)?;
-                Ok(Step::resume(|cache, scratch| {
+                Ok(StepOutcome::resume(|cache, scratch| {
                     cache.end_scan(DueKind::ExpiredKeys, page.first_due_us(|row| row.0));
                     scratch.expired_keys = Some(page);
                 }))

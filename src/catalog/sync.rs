@@ -1,5 +1,8 @@
 //! Applies the stored catalog (ephemeral queue declarations, grants, policies and pause switches)
 //! to this broker: in full after connecting, then incrementally.
+//!
+//! The event loop calls [`Catalog::sync`] after connecting and at each poll, and `write` calls it
+//! after committing a policy or a grant. The changes are passed on to the shards.
 
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
 //! Commits queued catalog requests to PostgreSQL, then passes them to the shards, which apply them
 //! and reply. Consecutive declarations and removals of ephemeral queues share one transaction.
+//!
+//! The event loop calls [`Catalog::serve_queued`] in each iteration while it is connected.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,8 @@
 //! State for threads that keep a connection open: the server to use, connection health and
 //! reconnect backoff.
+//!
+//! The heartbeat calls [`ConnectOptions::reconnect_cycle`] to extend its failure timeout by the
+//! time that a reconnect may take.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -2,6 +2,9 @@
 //!
 //! The times are kept only in memory, so a new leader restarts every queue's idle period. They
 //! survive the eviction of a queue from the cache.
+//!
+//! The scheduler records each pop that ends, and the planner each queue that it saves and each
+//! lease that it ends. `expiry::unused` reads the times when the queue's expiry check is due.
 
 use hashbrown::HashMap;
 

@@ -1,4 +1,7 @@
 //! Cached state of *discovery* pops, which select queues by namespace or task instead of by name.
+//!
+//! `queue::subscribe` reads this state to choose a pop's queues. The rest of the cache reports new
+//! queues and messages here, which signals the scheduler to plan the waiting pops again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //! Rebuilding a group's ready set (the partitions in which it may have messages) takes a scan of
 //! all partitions. A changed queue therefore stays cached as *stale*: requests load it again, and
 //! the new entry inherits the unaffected ready sets.
+//!
+//! The scheduler calls the `invalidate_*` methods when a task that writes has ended, before it
+//! plans the requests that waited for the task.
 
 use super::{Cache, CachedQueue, Load, PartitionRef, QueueKey, Signal};
 use crate::storage::{NewGroup, QueueName};

@@ -6,6 +6,9 @@
 //! writes only entries that are cached, and a load never replaces a cached entry. A load can
 //! therefore be stale only if its entry was evicted or invalidated while it ran. Both events remove
 //! it from `Cache::loads_in_flight`, and its result is then discarded.
+//!
+//! The scheduler calls [`Cache::start_loads`] after a commit and passes the jobs to the workers. It
+//! installs their results with [`Cache::finish_loads`], and the blocked requests are planned again.
 
 use std::mem::discriminant;
 use std::sync::Arc;

@@ -3,6 +3,10 @@
 //!
 //! Committed messages never change and partition ids are never reused, so these entries stay valid
 //! when their queue is evicted or invalidated.
+//!
+//! `load` inserts the segments that workers have read, and `queue::batch` those that a batch
+//! writes. The planner reads them in `queue::read`, `queue::search` and `queue::ack`, and requests
+//! a load after a miss.
 
 use std::ops::Range;
 

@@ -2,6 +2,9 @@
 //!
 //! Also tracks when the next row of each [`DueKind`], such as a timer or an expiring key, is due,
 //! and where the database scan for such rows starts.
+//!
+//! `load` installs the rows, and the planner reads and replaces them in `state::plan`.
+//! `engine::ticker` starts a scan when a due time has passed.
 
 use hashbrown::HashMap;
 

@@ -1,5 +1,8 @@
 //! Plans replays, which move dead letters back into a queue. A worker first reads the dead letters.
 //! Each is then appended like an ordinary push, and deleted in the same commit.
+//!
+//! `engine::dispatch` calls [`Planner::replay_dead_letters`], and again once the worker has read
+//! them. The reply is sent after the batch has committed.
 
 use crate::admin::Scope;
 use crate::queue::planner::{Plan, Planner};

@@ -1,5 +1,8 @@
 //! Connects the engine to PostgreSQL, manages the embedded server, and starts a term (a period of
 //! exclusive write access) when this broker is elected leader.
+//!
+//! The event loop calls [`Engine::follow_role`] in each iteration. Once a term has started, `serve`
+//! runs batches.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

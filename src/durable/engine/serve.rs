@@ -1,5 +1,8 @@
 //! Passes queued requests to the leader's scheduler, and turns their outcomes into replies. Pushes
 //! that cannot be committed go to the spool, a log on local disk that is replayed later.
+//!
+//! The event loop calls [`Engine::serve`] in each iteration, then flushes the replies that it has
+//! passed to the responder.
 
 use std::time::Instant;
 

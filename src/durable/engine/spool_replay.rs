@@ -2,6 +2,10 @@
 //!
 //! Each *step* sends a run of entries to the leader, which may be this broker, and receives the new
 //! replay position. Only one step is in flight at a time.
+//!
+//! The event loop calls [`Engine::advance_replay`] in each iteration. `spool::plan` stores the
+//! entries on the leader, and [`Engine::finish_replay_step`] passes the new position to the
+//! spooler.
 
 use std::time::{Duration, Instant};
 

@@ -3,6 +3,10 @@
 //! A *check* is a row of `queen.expiry_check` that says when to examine a queue, a partition or a
 //! range of messages for expiry; see [`CheckSubject`]. It is deleted or rescheduled in the same
 //! commit as the changes that it causes.
+//!
+//! `engine::dispatch` calls [`Planner::run_checks`] for each step that `engine::ticker` submits. A
+//! worker reads the due checks, and the next call passes them to `queue::expire`, `queue::overflow`
+//! or `unused`.
 
 use crate::cache::QueueKey;
 use crate::queue::planner::{Blocked, Plan, Planner};

@@ -5,6 +5,9 @@
 //! leadership) in case they changed earlier. A worker does the matching, and only the queues that
 //! differ are loaded. The scan also finds groups whose queue does not exist, so that `expires`
 //! applies to them.
+//!
+//! `engine::dispatch` calls [`Planner::apply_policies`] for each step that `engine::ticker`
+//! submits. The changed queues commit with the batch.
 
 use std::sync::Arc;
 

@@ -1,5 +1,8 @@
 //! Schedules expiry checks before a *rewind*: an admin operation, such as a seek, that can make
 //! consumed messages pending again. Those messages may have outlived their TTL.
+//!
+//! `engine::dispatch` calls [`Planner::prepare_admin_rewind`] before it spawns the operation's
+//! task, so the checks commit before a worker runs the operation.
 
 use crate::admin::{Rewind, Scope};
 use crate::queue::planner::{Plan, Planner, collect_all};

@@ -1,4 +1,8 @@
 //! `queueExpiresMs`: deletes a queue that no consumer has used for that long.
+//!
+//! `checks` calls [`Planner::delete_if_unused`] when the queue's check is due. It either returns
+//! the time of the next check, or spawns a task that deletes the queue unless it was leased
+//! recently.
 
 use crate::admin::Scope;
 use crate::cache::sources_of;

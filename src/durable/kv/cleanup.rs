@@ -1,4 +1,7 @@
 //! Deletes expired KV entries. Reads already ignore them, so this only frees space and quota.
+//!
+//! `engine::dispatch` calls [`Planner::delete_expired_keys`] for each step that `engine::ticker`
+//! submits. A worker finds the keys, and the next call adds their deletion to the batch.
 
 use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::queue::task::StepOutcome;

@@ -2,6 +2,9 @@
 //!
 //! A request's writes are first collected in [`KvChanges`], and applied only if the whole request
 //! succeeds. A method that returns `Blocked` lacks data; the engine loads it and calls again.
+//!
+//! `engine::dispatch` calls [`Planner::kv`]; transactions and locks call its phases separately. The
+//! writes go through `state::plan`. The reply is sent after the batch has committed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! Lists KV entries by key prefix. Scans read PostgreSQL, because the engine's cache holds only
 //! individual keys.
+//!
+//! `kv::plan` and `locks::plan` call [`Planner::scan_prefixes`] during validation. The request is
+//! blocked while a worker reads the pages, and is then planned again.
 
 use std::sync::Arc;
 

@@ -2,6 +2,9 @@
 //!
 //! Each holder of a lock has a *permit*: a KV row with the key `name#slot`, whose version is the
 //! fencing token. The engine runs operations one at a time, so concurrent acquires cannot race.
+//!
+//! `engine::dispatch` calls [`Planner::locks`], which applies the changed permits through
+//! `kv::plan`. The reply is sent after the batch has committed.
 
 use serde::{Deserialize, Serialize};
 

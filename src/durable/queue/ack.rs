@@ -2,6 +2,9 @@
 //!
 //! Acks are grouped by cursor, a consumer group's position and lease in one partition. Validation
 //! computes each cursor's new state and dead letters; applying adds them to the pending commit.
+//!
+//! `engine::dispatch` calls [`Planner::ack`]; transactions call its two phases separately. The
+//! reply is sent after the batch has committed.
 
 use std::collections::BTreeMap;
 

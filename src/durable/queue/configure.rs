@@ -1,4 +1,7 @@
 //! Plans `configure`: creates a queue or changes its options.
+//!
+//! `engine::dispatch` calls [`Planner::configure`], which adds the queue's row to the batch. The
+//! reply is sent after the batch has committed.
 
 use super::planner::{Plan, Planner, split_queue_name};
 use crate::storage::QueueRow;

@@ -2,6 +2,9 @@
 //!
 //! Its lease covers the whole backlog, but only the last message is delivered. Settling that
 //! message therefore settles all before it, and none that arrived after the pop.
+//!
+//! `pop` calls [`Planner::read_newest`] for such a group, and delivers its result. `ack` and
+//! `delivery_limit` call [`Planner::delivered_range`] to learn which messages were delivered.
 
 use std::ops::Range;
 

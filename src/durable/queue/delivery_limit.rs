@@ -2,6 +2,9 @@
 //!
 //! An expired lease does not show which of its messages stopped the worker. They are therefore
 //! delivered again one at a time, and only a message that was leased alone is dead-lettered.
+//!
+//! `pop` calls [`Planner::apply_delivery_limit`] before it reads a partition, and takes a single
+//! message if the result is `true`. The dead letter commits with the batch.
 
 use super::planner::{Plan, Planner};
 use super::settle::{self, FailedMessage};

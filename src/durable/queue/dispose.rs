@@ -1,6 +1,9 @@
 //! Disposes of an expired message as the queue's `onExpired` option specifies: dead-letters it,
-//! republishes it to another queue, or drops it. This happens in the commit that marks it as expired,
-//! unless `expire` defers it.
+//! republishes it to another queue, or drops it. This happens in the commit that marks it as
+//! expired, unless `expire` defers it.
+//!
+//! `expire` calls [`Planner::dispose`] for each such message. The dead letters or the republished
+//! copy join the pending batch.
 
 use super::batch::BYTES_PER_EXPIRY_WORK;
 use super::planner::{Plan, Planner};

@@ -1,12 +1,16 @@
 //! Expires messages whose TTL has passed, for all consumer groups at once.
 //!
 //! Due messages are found by pops and by *checks*: stored reminders to examine part of a queue at a
-//! given time, which the background *expiry scan* runs. Stored messages are immutable, so a partition
-//! records its expired offsets in [`ExpiredOffsets`], as a prefix and individual *holes* after it.
-//! To *dispose* of a message is to apply `onExpired` to it. That is *deferred* for a group that
-//! holds a lease on the message, or whose dead letter does not fit in the batch.
+//! given time, which the background *expiry scan* runs. Stored messages are immutable, so a
+//! partition records its expired offsets in [`ExpiredOffsets`], as a prefix and individual *holes*
+//! after it. To *dispose* of a message is to apply `onExpired` to it. That is *deferred* for a
+//! group that holds a lease on the message, or whose dead letter does not fit in the batch.
 //!
 //! Expiry is not part of the request that triggers it, so it may happen during validation.
+//!
+//! `pop` calls [`Planner::live_range`] before it delivers, `expiry::checks` and `overflow` call the
+//! `expire_*` methods, and writes call [`Planner::schedule_check`]. Expired messages go to
+//! `dispose`, and the offsets commit with the batch.
 
 use std::ops::Range;
 

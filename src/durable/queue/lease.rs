@@ -1,5 +1,8 @@
 //! Extends and releases leases by id. A lease reserves the messages of one pop for its consumer,
 //! and is recorded in the group's cursor of each partition that the pop read.
+//!
+//! `engine::dispatch` calls [`Planner::extend`] for a client's request, and [`Planner::release`] if
+//! a pop's response could not be delivered. The changed cursors commit with the batch.
 
 use uuid::Uuid;
 

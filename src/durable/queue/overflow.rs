@@ -5,6 +5,10 @@
 //! commit if the cache has the data. Otherwise it is removed by the next pop, or by a *check*: a
 //! stored reminder that the background expiry scan runs. The *head* of a partition is its oldest
 //! message that is neither expired nor consumed by all groups.
+//!
+//! `push` calls [`Planner::expire_due`] before it rejects messages for a full queue. The scheduler
+//! calls [`Planner::trim_overflowed`] after each attempt to plan a request. Both remove messages
+//! through `expire`.
 
 use super::planner::{Blocked, Plan, Planner, collect_all};
 use crate::cache::{Load, NO_GROUP_ID, PartitionRef, QueueKey};
@@ -15,8 +19,8 @@ use crate::types::Record;
 const STEP_PARTITIONS: usize = 256;
 
 impl Planner<'_> {
-    /// Expires the queue's due messages now, by running its checks without waiting for the expiry scan.
-    /// The expiry scan deletes the checks later.
+    /// Expires the queue's due messages now, by running its checks without waiting for the expiry
+    /// scan. The expiry scan deletes the checks later.
     pub(super) fn expire_due(&mut self, queue: QueueKey) -> Plan<()> {
         if !self.options(queue).uses_ttl() {
             return Ok(());

@@ -4,6 +4,9 @@
 //! partitions that may have a deliverable message. A partition that has none is removed from the
 //! set; if it will have one later, its cursor gets a *deadline* at which it is added again. A
 //! *discovery* is a pop that selects its queues by namespace or task.
+//!
+//! `engine::dispatch` calls [`Planner::pop`]. The scheduler then either releases the reply after
+//! the batch has committed, or parks a long poll until the cache signals new messages.
 
 use std::ops::Range;
 use std::sync::Arc;

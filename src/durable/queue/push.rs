@@ -1,5 +1,9 @@
 //! Plans pushes: deduplicates messages by transaction id, enforces `maxSize`, and appends them to
 //! their partitions in the pending batch.
+//!
+//! `engine::dispatch` calls [`Planner::push`]; transactions, timers, replays and `dispose` call its
+//! phases separately. `batch` then packs the messages into segments. The reply is sent after the
+//! batch has committed.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,8 @@
 //! Reads messages from cached segments (rows of consecutive messages), and decrypts them for
 //! delivery. A cache miss requests a load and blocks the request.
+//!
+//! Pops, acks and expiry call [`Planner::read`] or [`Planner::read_one`] during validation, and are
+//! planned again once the segments have been loaded.
 
 use std::ops::Range;
 

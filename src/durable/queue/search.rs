@@ -4,6 +4,9 @@
 //! offset ranges, usually none. Cached ranges are checked at once. A worker searches the others,
 //! and the part of the partition that is not indexed, by the hashes stored with the messages. The
 //! result is exact however small the cache is.
+//!
+//! `push` and `ack` call [`Planner::find_message`] during validation. If a worker is needed, the
+//! scheduler runs all of the request's searches as one task, then plans the request again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,5 +1,9 @@
 //! Registers a consumer group on its first pop, and finds the queues of a *discovery* pop: one that
 //! selects its queues by namespace or task instead of by name.
+//!
+//! `pop` calls [`Planner::register_group`] or [`Planner::select_by_discovery`] first, and then
+//! selects messages from each queue. If a worker must register the group, the pop is planned again
+//! afterwards.
 
 use std::sync::Arc;
 

@@ -68,8 +68,9 @@ pub(crate) enum StepOutcome {
 type Continuation = dyn FnOnce(&mut Cache, &mut Scratch) + Send;
 type StepFn = dyn FnMut(&mut dyn Store) -> Result<StepOutcome, DbError> + Send;
 
-/// Work whose `step` a worker calls until it returns something other than [`StepOutcome::Continue`]. It
-/// starts after the current batch has committed. Requests within its scope wait until it ends.
+/// Work whose `step` a worker calls until it returns something other than
+/// [`StepOutcome::Continue`]. It starts after the current batch has committed. Requests within its
+/// scope wait until it ends.
 pub(crate) struct Task {
     pub kind: TaskKind,
     pub(crate) scope: Scope,

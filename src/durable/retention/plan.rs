@@ -1,6 +1,9 @@
 //! Applies the results of the retention thread on the engine: drops deleted messages from the
 //! cache, and removes idle partitions. Each idle partition is first checked against the cache,
 //! because it may have been used since the scan.
+//!
+//! The leader submits each result as an internal request, for which `engine::dispatch` calls
+//! [`Planner::apply_retention`]. The removals commit with the batch.
 
 use crate::cache::PartitionRef;
 use crate::queue::planner::{Plan, Planner, collect_all};

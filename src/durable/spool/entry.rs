@@ -1,4 +1,6 @@
 //! The binary encoding of one spooled message, used in spool files and in replay requests.
+//!
+//! `log` and `api` call these methods, and add their own framing around the bytes.
 
 use bytes::{Buf, BufMut, Bytes};
 

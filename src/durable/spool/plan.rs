@@ -3,6 +3,9 @@
 //!
 //! The spool's *position*, the number of its first entry that is not yet stored, commits with the
 //! messages. Each entry is therefore stored once, however often it is sent.
+//!
+//! `engine::dispatch` calls [`Planner::replay_spool`]. After the commit the new position returns to
+//! `engine::spool_replay` on the broker that owns the spool.
 
 use crate::queue::batch::BATCH_APPENDS_MAX;
 use crate::queue::planner::{Plan, Planner, collect_all};

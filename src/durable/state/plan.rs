@@ -3,6 +3,9 @@
 //!
 //! A row must be read during validation before it can be written, because the totals depend on
 //! what it replaces.
+//!
+//! The planning code of `kv`, `locks` and `timers` calls these methods. `storage::commit` then
+//! writes the rows and the totals together.
 
 use crate::cache::Load;
 use crate::queue::planner::{Plan, Planner};

@@ -4,6 +4,9 @@
 //! become common table expressions of a statement that checks the term (the leader's fencing
 //! token). A single statement is atomic, takes one round trip, and holds no lock while the server
 //! waits for the broker.
+//!
+//! `engine::leader` calls [`Storage::commit`] for each batch and reports the result to the
+//! scheduler, which releases the replies or discards the cache.
 
 use std::borrow::Cow;
 use std::fmt::Write;

@@ -11,7 +11,8 @@ use super::{BacklogPage, BacklogScan, DuePage, NO_GROUP_ID, NewPartition, QueueN
 use crate::types::{DueKind, ExpiredCounts};
 use queen_postgres::DbError;
 
-/// Maximum number of checks loaded at once when a full queue tries to free space before the expiry scan.
+/// Maximum number of checks loaded at once when a full queue tries to free space before the expiry
+/// scan.
 const SCAN_CHECKS_MAX: usize = 1_024;
 
 /// The expired messages of a partition. They remain in their immutable segments until retention

@@ -3,6 +3,9 @@
 //! Bulk statements take their keys as arrays and tag each result row with the 1-based position of
 //! its key, `n`. They look every key up by index: `OFFSET 0` keeps PostgreSQL's planner from
 //! turning that into a join.
+//!
+//! The engine's workers call these methods for cache loads and tasks, and the scheduler takes the
+//! results. The retention thread uses them too.
 
 use bytes::Bytes;
 use tokio_postgres::Row;

@@ -4,8 +4,8 @@
 //! replaced leader cannot commit. See "The fence" in `docs/architecture.md`. `postgres/schema/` has
 //! the tables and functions.
 //!
-//! [`Storage`] is one connection. The engine commits a [`WriteSet`] on it, and workers use it through
-//! the [`Store`] trait.
+//! [`Storage`] is one connection. The engine commits a [`WriteSet`] on it, and workers use it
+//! through the [`Store`] trait.
 
 pub mod cipher;
 mod commit;

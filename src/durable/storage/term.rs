@@ -2,6 +2,9 @@
 //!
 //! A *term* is one period of leadership. Its number is a fencing token: every write checks it, so
 //! nothing from an earlier term can commit once a new one has started.
+//!
+//! `engine::connect` calls [`Storage::begin_term`] when this broker is elected or has reconnected
+//! as the leader, and then starts a scheduler with an empty cache.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -3,6 +3,9 @@
 //! A *cycle* atomically commits a stream query's state changes, its pushes and the ack of its
 //! input. A *claim* leases partitions that have no unread messages, so that one client can close
 //! their windows.
+//!
+//! `engine::dispatch` calls [`Planner::cycle`], which builds on `transaction::plan`, and
+//! [`Planner::claim_partitions`]. The reply is sent after the batch has committed.
 
 use crate::cache::{CursorRef, PartitionRef};
 use crate::queue::planner::{Plan, Planner, collect_all};

@@ -4,6 +4,10 @@
 //!
 //! A timer that fails, for example because its queue is full, is retried with backoff and then
 //! dead-lettered. A queue is *locked* while a worker task, such as an admin write, operates on it.
+//!
+//! `engine::dispatch` calls [`Planner::fire_due_timers`] for each step that `engine::ticker`
+//! submits, and `plan` fires timers that are already due when they are scheduled. The messages are
+//! appended through `queue::push`.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,9 @@
 //!
 //! The three phases are separate so that transactions can use them too: `validate_timers` reads the
 //! existing rows, `check_timers` enforces the limits, and `apply_timers` writes and cannot fail.
+//!
+//! `engine::dispatch` calls [`Planner::timers`], which runs all three. The reply is sent after the
+//! batch has committed. `fire` delivers the timers when they are due.
 
 use bytes::Bytes;
 

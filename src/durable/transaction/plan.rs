@@ -1,6 +1,9 @@
 //! Plans a transaction: adds its acks, pushes, KV operations and timer operations to the engine's
 //! pending commit. Every part is validated before any part is applied, so a rollback has nothing to
 //! undo.
+//!
+//! `engine::dispatch` calls [`Planner::transaction`], and `streams::plan` uses it for cycles. The
+//! reply is sent after the batch has committed.
 
 use crate::kv::plan::ValidatedKv;
 use crate::queue::ack::{CursorUpdate, ValidatedAcks};

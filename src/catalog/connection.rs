@@ -83,7 +83,7 @@ impl CatalogStore {
     }
 
     /// Returns whether the change had an effect.
-    pub fn change_policy(
+    pub(crate) fn change_policy(
         &mut self,
         tenant: TenantId,
         change: &PolicyChange,

@@ -1,30 +1,38 @@
 //! The durable storage class: queues, consumer groups, KV, timers and transactions in PostgreSQL.
 //!
-//! Start with `engine`, which executes commands against the `cache` and commits them through
-//! `storage`. Listings and statistics bypass it and run in `query`. `docs/architecture.md` has an
-//! overview of the other modules.
+//! A route handler in a feature's `api` module turns a request into a [`types::Command`] or a
+//! [`query::Query`]. The [`engine`] executes commands against the `cache` and commits them through
+//! [`storage`], and [`api`] encodes its replies. Listings and statistics bypass the engine and run
+//! in the [`query`] pool. Start with [`engine`]; `docs/architecture.md` has the layers of modules.
 
-pub mod admin;
+// The threads that the server starts, and the values that it exchanges with them.
 pub mod api;
-mod cache;
-pub mod dlq;
 pub mod engine;
-mod expiry;
+pub mod meter;
+pub mod query;
+pub mod status;
+pub mod types;
+
+// Features. Each exports its route handlers as `api`, and keeps its planning code private.
+pub mod dlq;
 pub mod groups;
 pub mod kv;
 pub mod locks;
 pub mod messages;
-pub mod meter;
-pub mod query;
 pub mod queue;
-pub mod retention;
 pub mod spool;
-mod state;
 pub mod stats;
-pub mod status;
-pub mod storage;
 pub mod streams;
 pub mod timers;
 pub mod traces;
 pub mod transaction;
-pub mod types;
+
+// Database access. The server needs only settings and lease ids from these; the rest is exported
+// for the tests that run their SQL against PostgreSQL.
+pub mod admin;
+pub mod retention;
+pub mod storage;
+
+mod cache;
+mod expiry;
+mod state;

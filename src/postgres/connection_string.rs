@@ -4,7 +4,7 @@
 #[derive(PartialEq, Eq)]
 pub(crate) struct Parameter {
     pub(crate) keyword: String,
-    pub value: String,
+    pub(crate) value: String,
 }
 
 type Parameters = Vec<Parameter>;

@@ -25,7 +25,7 @@ pub(crate) struct Activity {
     pops_paused: bool,
     /// Time of last use, by queue id. An expiry check removes the entry once the queue is gone or
     /// can no longer expire.
-    pub queues: HashMap<i64, i64>,
+    pub(crate) queues: HashMap<i64, i64>,
     /// Time of the last pop that selected queues by each namespace and task.
     labels: HashMap<PopSource, i64>,
 }

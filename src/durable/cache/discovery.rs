@@ -21,13 +21,13 @@ pub(crate) struct DiscoveryKey(u64);
 #[derive(Debug)]
 pub(crate) struct Discovery {
     pub(crate) selector: Selector,
-    pub is_loaded: bool,
+    pub(crate) is_loaded: bool,
     /// `None` until the group first pops with this selector in subscription mode `new`.
     pub(crate) row: Option<DiscoveryRow>,
     /// Matching queues on which the group may still have to register.
     pub(crate) unvisited: VecDeque<Arc<str>>,
     /// Matching queues that may have messages, in the order in which they are served.
-    pub ready: LinkedHashSet<Arc<str>>,
+    pub(crate) ready: LinkedHashSet<Arc<str>>,
 }
 
 #[derive(Debug, Default)]

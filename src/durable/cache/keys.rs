@@ -7,8 +7,8 @@ pub(crate) struct QueueKey(pub(super) u64);
 /// A partition of a cached queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct PartitionRef {
-    pub queue: QueueKey,
-    pub id: i64,
+    pub(crate) queue: QueueKey,
+    pub(crate) id: i64,
 }
 
 impl PartitionRef {
@@ -20,6 +20,6 @@ impl PartitionRef {
 /// A group's cursor in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct CursorRef {
-    pub partition: PartitionRef,
+    pub(crate) partition: PartitionRef,
     pub(crate) group_id: i64,
 }

@@ -54,26 +54,26 @@ use queen_types::{Policies, TenantId};
 #[derive(Debug)]
 pub(crate) struct CachedLease {
     /// Every cursor that the lease covers, and possibly some that it has released.
-    pub cursors: Vec<LeasedCursor>,
+    pub(crate) cursors: Vec<LeasedCursor>,
     unreleased: usize,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
-    pub usage: Usage,
+    pub(crate) usage: Usage,
     /// The next id for a queue, partition or group, and the next KV version.
-    pub next_id: i64,
+    pub(crate) next_id: i64,
     /// By `DueKind`: no row is due before this time, apart from those of a step in progress.
     pub(crate) next_due_us: [i64; 5],
     /// By `DueKind`.
     scan_starts: [ScanStart; 5],
-    pub activity: Activity,
-    pub policies: Arc<Policies>,
+    pub(crate) activity: Activity,
+    pub(crate) policies: Arc<Policies>,
     /// `policies` has been applied to the queues up to this id.
     pub(crate) policies_applied_to_id: i64,
     state: StateRows,
     /// Wake-ups for long polls, which the scheduler drains.
-    pub signals: Vec<Signal>,
+    pub(crate) signals: Vec<Signal>,
     pub(crate) leases: HashMap<Uuid, CachedLease>,
     /// The queues of partitions that were looked up by id; `None` if there is no such partition.
     pub(crate) partition_owners: HashMap<i64, Option<QueueName>>,

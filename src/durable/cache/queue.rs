@@ -23,8 +23,8 @@ const INLINE_SCAN_MAX: usize = 32_768;
 
 #[derive(Debug)]
 pub(crate) struct CachedQueue {
-    pub tenant: TenantId,
-    pub name: Arc<str>,
+    pub(crate) tenant: TenantId,
+    pub(crate) name: Arc<str>,
     /// `None` if the queue does not exist. Groups can register before it does.
     pub(crate) row: Option<QueueRow>,
     pub(crate) group_ids: HashMap<Arc<str>, i64>,
@@ -33,14 +33,14 @@ pub(crate) struct CachedQueue {
     pub(crate) conflated_groups: HashSet<i64>,
     /// Ids and names of the stream queries that read this queue.
     pub(crate) stream_queries: Vec<(i64, Box<str>)>,
-    pub partitions: HashMap<i64, CachedPartition>,
+    pub(crate) partitions: HashMap<i64, CachedPartition>,
     pub(crate) partition_ids: HashMap<Arc<str>, i64>,
     /// Whether every partition and cursor is cached, so that an unknown name needs no lookup.
     pub(crate) is_complete: bool,
     /// Whether a worker has changed the queue. Only its ready sets and deadlines remain valid.
     pub(super) is_stale: bool,
     /// Messages that some group has not consumed. Counted on demand, for `maxSize`.
-    pub backlog: Option<i64>,
+    pub(crate) backlog: Option<i64>,
     /// For `dropOldest`: partition ids by the time of their oldest message, which may be outdated.
     pub(crate) heads: BTreeSet<(i64, i64)>,
     /// Expiry checks to run before the queue counts as full, since they may free space. `None`
@@ -69,7 +69,7 @@ pub(crate) struct CachedQueue {
 /// A partition, with the cursors that requests have needed.
 #[derive(Debug)]
 pub(crate) struct CachedPartition {
-    pub name: Arc<str>,
+    pub(crate) name: Arc<str>,
     /// `false` if the entry only records that the queue has no partition of this name.
     pub(crate) exists: bool,
     /// Retention has removed the messages before this offset.
@@ -78,7 +78,7 @@ pub(crate) struct CachedPartition {
     /// Creation time of the last message. The next message is never older.
     pub(crate) written_us: i64,
     /// `None` until a message has its own TTL or expires.
-    pub expired: Option<Box<ExpiredOffsets>>,
+    pub(crate) expired: Option<Box<ExpiredOffsets>>,
     /// Whether an expiry check of the partition's oldest messages is known to be scheduled.
     pub(crate) has_head_check: bool,
     /// Whether every stored cursor is in `cursors`, so that other groups are at offset 0.

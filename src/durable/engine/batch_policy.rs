@@ -44,7 +44,7 @@ pub(crate) struct BatchPolicy {
 /// An instruction to wait until `requests` are queued in total or `until` is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CommitDelay {
-    pub requests: usize,
+    pub(crate) requests: usize,
     pub(crate) until: Instant,
 }
 

@@ -30,9 +30,9 @@ pub(crate) type KvChanges = BTreeMap<StateKey, Option<KvRow>>;
 
 /// The writes and results of a request that has been evaluated but not yet applied.
 pub(crate) struct ValidatedKv {
-    pub changes: KvChanges,
+    pub(crate) changes: KvChanges,
     /// In request order.
-    pub results: Vec<KvResult>,
+    pub(crate) results: Vec<KvResult>,
     /// Whether memory for the values in `results` could be reserved from the response budget.
     fits_response_budget: bool,
 }

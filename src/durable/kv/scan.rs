@@ -21,9 +21,9 @@ use queen_types::limits::KV_READ_BYTES_MAX;
 const STEP_ROWS: i64 = 2_048;
 
 pub(crate) struct PrefixScan {
-    pub namespace: Arc<str>,
-    pub prefix: Arc<str>,
-    pub page: PageRequest,
+    pub(crate) namespace: Arc<str>,
+    pub(crate) prefix: Arc<str>,
+    pub(crate) page: PageRequest,
 }
 
 impl PrefixScan {

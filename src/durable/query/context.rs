@@ -37,18 +37,18 @@ pub struct QueryContext<'a> {
 
 impl QueryContext<'_> {
     /// The requesting tenant as an SQL parameter. Every query must restrict its rows to this tenant.
-    pub fn tenant_uuid(&self) -> Uuid {
+    pub(crate) fn tenant_uuid(&self) -> Uuid {
         self.tenant.as_uuid()
     }
 
     /// Runs a statement, preparing it on first use. Each statement sees its own snapshot.
-    pub fn query(&mut self, sql: &'static str, params: Params<'_>) -> QueryResult<Vec<Row>> {
+    pub(crate) fn query(&mut self, sql: &'static str, params: Params<'_>) -> QueryResult<Vec<Row>> {
         self.session.query(sql, params)
     }
 
     /// Like [`query`](Self::query), for statistics that visit every partition. If the statement is
     /// slow and the tenant is large, its rows are reused for up to 5 s.
-    pub fn query_cached(
+    pub(crate) fn query_cached(
         &mut self,
         sql: &'static str,
         params: Params<'_>,
@@ -71,17 +71,17 @@ impl QueryContext<'_> {
     }
 
     /// The age of the oldest cached result that this query has used, or zero.
-    pub fn cache_age(&self) -> Duration {
+    pub(crate) fn cache_age(&self) -> Duration {
         self.cache_age
     }
 
     /// Discards the tenant's cached results.
-    pub fn invalidate_cache(&self) {
+    pub(crate) fn invalidate_cache(&self) {
         self.cache.invalidate(self.tenant);
     }
 
     /// Engine time, in microseconds since the Unix epoch.
-    pub fn now_us(&mut self) -> QueryResult<i64> {
+    pub(crate) fn now_us(&mut self) -> QueryResult<i64> {
         let sql = "SELECT queen.now_us()";
         Ok(self.query(sql, &[])?[0].try_get(0)?)
     }
@@ -90,7 +90,7 @@ impl QueryContext<'_> {
     ///
     /// # Errors
     /// The encryption key is missing or wrong, or the payload is corrupt.
-    pub fn decrypt(
+    pub(crate) fn decrypt(
         &self,
         partition_id: i64,
         offset: i64,
@@ -99,23 +99,23 @@ impl QueryContext<'_> {
         self.config.cipher.decrypt(AssociatedData::stored(partition_id, offset), record)
     }
 
-    pub fn cipher(&self) -> &PayloadCipher {
+    pub(crate) fn cipher(&self) -> &PayloadCipher {
         &self.config.cipher
     }
 
     /// The tenant's log group and its engine on this broker.
-    pub fn engine(&self) -> (LogGroup, &EngineStatus) {
+    pub(crate) fn engine(&self) -> (LogGroup, &EngineStatus) {
         let log_group = self.config.log_group(self.tenant);
         (log_group, &self.config.engines[log_group])
     }
 
     /// Returns the start time and the tenant's message rates for each time bucket in the window.
-    pub fn message_rates(&mut self, window: Window) -> Vec<(i64, MessageRates)> {
+    pub(crate) fn message_rates(&mut self, window: Window) -> Vec<(i64, MessageRates)> {
         self.is_statistics = true;
         lock(&self.engine().1.meter).series(self.tenant, window, unix_now_us())
     }
 
-    pub fn waiting_pops(&self, queue: &str) -> usize {
+    pub(crate) fn waiting_pops(&self, queue: &str) -> usize {
         let source = PopSource::Queue(self.tenant, queue.into());
         self.engine().1.waiting_pops.count(&source)
     }

@@ -4,7 +4,7 @@
 //! the query on its own PostgreSQL connection and encodes the response, so a slow listing delays
 //! neither the engine nor a shard. Queries take no leases and move no cursors.
 
-pub mod api;
+pub(crate) mod api;
 mod cache;
 mod context;
 mod pool;
@@ -17,7 +17,7 @@ use std::time::Duration;
 pub use self::context::QueryContext;
 pub(crate) use self::context::queue_options;
 pub use self::pool::{PoolUsage, QueryConfig, QueryHandle, QueryPool};
-pub use self::worker::Worker;
+pub(crate) use self::worker::Worker;
 use queen_api::JsonResponse;
 use queen_postgres::DbError;
 
@@ -57,7 +57,7 @@ impl<F: Fn(&mut QueryContext<'_>) -> QueryResult + Send> Query for F {
 }
 
 /// Creates a query that runs `run` once and sends its response.
-pub fn boxed(
+pub(crate) fn boxed(
     run: impl Fn(&mut QueryContext<'_>) -> QueryResult + Send + 'static,
 ) -> Box<dyn Query> {
     Box::new(run)

@@ -14,7 +14,7 @@ use queen_types::{LogGroup, TenantId};
 /// After a failed connection attempt, queries fail immediately for this long.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-pub struct Worker {
+pub(crate) struct Worker {
     config: QueryConfig,
     cache: Arc<ResultCache<Arc<[Row]>>>,
     /// The endpoint that `session` and `connect_failure` refer to.
@@ -29,13 +29,13 @@ impl Worker {
     }
 
     /// Creates a worker outside the pool.
-    pub fn standalone(config: &QueryConfig) -> Worker {
+    pub(crate) fn standalone(config: &QueryConfig) -> Worker {
         Worker::new(config.clone(), Arc::default())
     }
 
     /// Runs `query` in a read-only transaction. Unless it read statistics, which may be stale, then
     /// confirms that this broker is still the leader, so that a replaced one returns no old data.
-    pub fn execute<T>(
+    pub(crate) fn execute<T>(
         &mut self,
         tenant: TenantId,
         query: impl FnOnce(&mut QueryContext<'_>) -> QueryResult<T>,

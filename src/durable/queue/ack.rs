@@ -23,13 +23,13 @@ use queen_types::limits::ACK_DEAD_LETTER_BYTES_MAX;
 /// The effects of a request's acks, not yet applied.
 pub(crate) struct ValidatedAcks {
     /// One per ack, in request order.
-    pub outcomes: Vec<AckOutcome>,
+    pub(crate) outcomes: Vec<AckOutcome>,
     pub(crate) updates: Vec<CursorUpdate>,
 }
 
 pub(crate) struct CursorUpdate {
-    pub cursor: CursorRef,
-    pub state: CursorState,
+    pub(crate) cursor: CursorRef,
+    pub(crate) state: CursorState,
     dead_letters: Vec<(FailedMessage, Record)>,
 }
 

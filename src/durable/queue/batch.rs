@@ -39,10 +39,10 @@ pub(crate) struct PendingBatch {
     pub(crate) writes: WriteSet,
     /// Messages at the end of each partition that are not yet packed into `writes.segments`.
     pub(crate) unpacked: LinkedHashMap<PartitionRef, Vec<Record>>,
-    pub traffic: HashMap<TenantId, Traffic>,
-    pub bytes: usize,
+    pub(crate) traffic: HashMap<TenantId, Traffic>,
+    pub(crate) bytes: usize,
     /// Roughly the number of messages and partitions examined; limited by `BATCH_WORK`.
-    pub work: usize,
+    pub(crate) work: usize,
     pub(crate) expiry_work: usize,
     /// Partitions whose expired offsets are not yet in `writes`.
     pub(super) expired_partitions: BTreeSet<PartitionRef>,

@@ -60,11 +60,11 @@ pub(crate) struct Needs {
     /// Cache misses for the workers to fetch.
     pub(crate) loads: Vec<Load>,
     /// The number of cursors requested by those `loads` that cover all groups of a partition.
-    pub cursors: usize,
+    pub(crate) cursors: usize,
     /// Loads that later requests will probably need. The request does not wait for them.
     pub(crate) prefetch: Vec<Load>,
     /// A task, and the tenant that its scope belongs to.
-    pub task: Option<(TenantId, Task)>,
+    pub(crate) task: Option<(TenantId, Task)>,
     /// An earlier request that must go first.
     pub(crate) predecessor: Option<Ticket>,
     /// The pop may expire no more messages, so it skips the partition instead of waiting.
@@ -75,17 +75,17 @@ pub(crate) struct Needs {
 
 /// The context of one attempt to plan one request. Each feature adds its operations to this type.
 pub(crate) struct Planner<'a> {
-    pub settings: &'a DurableSettings,
-    pub cache: &'a mut Cache,
-    pub batch: &'a mut PendingBatch,
+    pub(crate) settings: &'a DurableSettings,
+    pub(crate) cache: &'a mut Cache,
+    pub(crate) batch: &'a mut PendingBatch,
     pub(crate) ids: &'a mut IdGenerator,
     /// The queues and groups that running tasks have locked.
-    pub locks: &'a Locks,
+    pub(crate) locks: &'a Locks,
     pub(crate) scratch: &'a mut Scratch,
     pub(crate) needs: Needs,
-    pub tenant: TenantId,
+    pub(crate) tenant: TenantId,
     /// The broker that forwarded the request.
-    pub peer: Option<PeerSlot>,
+    pub(crate) peer: Option<PeerSlot>,
     /// Engine time of the batch, in Unix microseconds.
     pub(crate) now_us: i64,
     /// `false` while the operator has paused timer firing or pushes.

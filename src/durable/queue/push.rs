@@ -21,17 +21,17 @@ use queen_types::{RequestError, TenantId};
 /// The destination and deduplication key of a message.
 #[derive(Clone, Copy)]
 pub(crate) struct PushKey<'a> {
-    pub tenant: TenantId,
-    pub queue: &'a str,
-    pub partition: &'a str,
-    pub transaction_id: &'a [u8],
+    pub(crate) tenant: TenantId,
+    pub(crate) queue: &'a str,
+    pub(crate) partition: &'a str,
+    pub(crate) transaction_id: &'a [u8],
 }
 
 /// A message whose partition is cached and whose transaction id has been looked up.
 #[derive(Clone, Copy)]
 pub(crate) struct ValidatedPush {
-    pub partition: PartitionRef,
-    pub duplicate: Option<Duplicate>,
+    pub(crate) partition: PartitionRef,
+    pub(crate) duplicate: Option<Duplicate>,
 }
 
 #[derive(Clone, Copy)]

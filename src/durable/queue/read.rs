@@ -24,9 +24,9 @@ pub(crate) struct Messages {
     pub(crate) range: Range<i64>,
     pub(crate) slices: Vec<SegmentSlice>,
     /// Size of the segments that the slices refer to.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
     /// Why the message at `range.end` cannot be read.
-    pub error: Option<PayloadError>,
+    pub(crate) error: Option<PayloadError>,
     is_encrypted: bool,
 }
 

@@ -18,10 +18,10 @@ use crate::types::{AckError, AckStatus, DeadLetterReason, QueueOptions};
 pub(crate) struct AckItem<'a> {
     /// `None` if no message has the ack's transaction id.
     pub(crate) offset: Option<i64>,
-    pub status: AckStatus,
-    pub lease: LeaseCheck,
+    pub(crate) status: AckStatus,
+    pub(crate) lease: LeaseCheck,
     /// The consumer's error message.
-    pub error: Option<&'a str>,
+    pub(crate) error: Option<&'a str>,
 }
 
 /// The lease check that an ack requests.
@@ -56,7 +56,7 @@ impl LeaseCheck {
 /// The result of one ack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ItemResult {
-    pub error: Option<AckError>,
+    pub(crate) error: Option<AckError>,
     pub(crate) noop: bool,
     pub(crate) dead_lettered: bool,
 }
@@ -65,19 +65,19 @@ pub(crate) struct ItemResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FailedMessage {
     pub(crate) offset: i64,
-    pub error: String,
+    pub(crate) error: String,
     pub(crate) retries: i32,
-    pub reason: DeadLetterReason,
+    pub(crate) reason: DeadLetterReason,
 }
 
 /// The combined effect of a request's acks on one cursor.
 #[derive(Clone, Debug)]
 pub(crate) struct Settled {
-    pub state: CursorState,
+    pub(crate) state: CursorState,
     /// One per ack, in request order.
-    pub outcomes: Vec<ItemResult>,
+    pub(crate) outcomes: Vec<ItemResult>,
     /// In offset order.
-    pub failed: Vec<FailedMessage>,
+    pub(crate) failed: Vec<FailedMessage>,
     /// Whether the lease ends.
     pub(crate) released: bool,
 }

@@ -24,7 +24,7 @@ pub(crate) type Ticket = u64;
 pub(crate) struct Scratch {
     pub(crate) searches: Searches,
     /// The dead letters that a replay will move.
-    pub dead_letters: Option<DeadLetterPage>,
+    pub(crate) dead_letters: Option<DeadLetterPage>,
     /// The stored replay position of the disk spool.
     pub(crate) spool_position: Option<u64>,
     /// The results of KV prefix reads.
@@ -32,7 +32,7 @@ pub(crate) struct Scratch {
     pub(crate) expired_keys: Option<DuePage<(i64, StateKey)>>,
     /// The expiry checks that are due.
     pub(crate) checks: Option<Vec<(ExpiryCheck, BacklogPage)>>,
-    pub queues_expired: u64,
+    pub(crate) queues_expired: u64,
     /// When the request first found a queue full. It waits only for the expiry of messages that
     /// were due by then.
     pub(super) full_since_us: Option<i64>,
@@ -72,7 +72,7 @@ type StepFn = dyn FnMut(&mut dyn Store) -> Result<StepOutcome, DbError> + Send;
 /// [`StepOutcome::Continue`]. It starts after the current batch has committed. Requests within its
 /// scope wait until it ends.
 pub(crate) struct Task {
-    pub kind: TaskKind,
+    pub(crate) kind: TaskKind,
     pub(crate) scope: Scope,
     pub(crate) step: Box<StepFn>,
 }

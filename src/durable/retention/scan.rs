@@ -12,7 +12,7 @@ use queen_postgres::DbError;
 use queen_types::TenantId;
 
 /// Partitions that one step examines.
-pub const STEP_PARTITIONS: i32 = 256;
+pub(crate) const STEP_PARTITIONS: i32 = 256;
 
 #[derive(Clone, Copy, Debug)]
 pub enum ScanKind {

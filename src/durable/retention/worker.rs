@@ -19,7 +19,7 @@ const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Handle of the retention thread. Dropping it ends the thread after its current step.
 pub(crate) struct RetentionWorker {
-    pub results: Receiver<RetentionStep>,
+    pub(crate) results: Receiver<RetentionStep>,
     _stop: Sender<()>,
 }
 

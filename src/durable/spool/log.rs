@@ -1,8 +1,8 @@
 //! The files of one spool: appending with fsync, reading, deleting, and recovery after a crash.
 //!
-//! A crash can leave the last entry incomplete. It was never acknowledged and is discarded. Any other
-//! missing entry means that the file is damaged. Its intact entries are still replayed, and it is
-//! then renamed instead of deleted.
+//! A crash can leave the last entry incomplete. It was never acknowledged and is discarded. Any
+//! other missing entry means that the file is damaged. Its intact entries are still replayed, and
+//! it is then renamed instead of deleted.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};

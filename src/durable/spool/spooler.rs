@@ -59,8 +59,8 @@ impl SpoolConfig {
 /// The messages of one push request.
 #[derive(Debug)]
 pub(crate) struct PushToSpool {
-    pub tenant: TenantId,
-    pub items: Vec<PushItem>,
+    pub(crate) tenant: TenantId,
+    pub(crate) items: Vec<PushItem>,
 }
 
 /// Tenant, queue, partition and transaction id.

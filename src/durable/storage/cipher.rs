@@ -52,7 +52,7 @@ impl fmt::Debug for PayloadCipher {
 
 /// A payload's storage location. Decryption requires the same value as encryption.
 #[derive(Clone, Copy, Debug)]
-pub enum AssociatedData<'a> {
+pub(crate) enum AssociatedData<'a> {
     /// In a partition. A dead letter keeps the location of the original message.
     Stored {
         partition_id: i64,
@@ -93,7 +93,7 @@ impl PayloadCipher {
         }
     }
 
-    pub fn has_key(&self) -> bool {
+    pub(crate) fn has_key(&self) -> bool {
         self.material.is_some()
     }
 

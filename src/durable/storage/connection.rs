@@ -69,7 +69,7 @@ impl Storage {
     ///
     /// # Errors
     /// [`DbError::Incompatible`] if the database has a different number.
-    pub fn init_log_groups(&mut self, LogGroups(count): LogGroups) -> Result<(), DbError> {
+    pub(crate) fn init_log_groups(&mut self, LogGroups(count): LogGroups) -> Result<(), DbError> {
         let rows =
             self.query("SELECT queen.init_log_groups($1)", &[&(count as i32)], COMMIT_TIMEOUT_MS)?;
         match rows[0].try_get::<_, i32>(0)? {
@@ -81,7 +81,7 @@ impl Storage {
     }
 
     /// Checks that the server responds.
-    pub fn ping(&mut self) -> Result<(), DbError> {
+    pub(crate) fn ping(&mut self) -> Result<(), DbError> {
         self.query("SELECT", &[], COMMIT_TIMEOUT_MS).map(drop)
     }
 

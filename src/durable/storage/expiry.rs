@@ -37,7 +37,7 @@ impl ExpiredOffsets {
     }
 
     /// Counts the entries of `holes` at or after `offset`.
-    pub fn holes_from(&self, offset: i64) -> i64 {
+    pub(crate) fn holes_from(&self, offset: i64) -> i64 {
         let earlier = (offset as u64).checked_sub(1).map_or(0, |last| self.holes.rank(last));
         (self.holes.len() - earlier) as i64
     }
@@ -57,7 +57,7 @@ impl ExpiredOffsets {
     }
 
     /// Drops the holes that no longer matter, given the position of the slowest group.
-    pub fn compact(&mut self, first_offset: i64, slowest: i64) {
+    pub(crate) fn compact(&mut self, first_offset: i64, slowest: i64) {
         self.before = self.skip(first_offset);
         self.consumed_before = self.consumed_before.max(slowest);
         self.holes.remove_range(..self.before.max(slowest) as u64);
@@ -157,7 +157,7 @@ pub struct CheckScan {
 
 impl CheckScan {
     /// Returns a bounded number of [`CheckSubject::Head`] and [`CheckSubject::Segment`] subjects.
-    pub fn fetch(self, store: &mut dyn Store) -> Result<DuePage<CheckSubject>, DbError> {
+    pub(crate) fn fetch(self, store: &mut dyn Store) -> Result<DuePage<CheckSubject>, DbError> {
         let page = store.find_queue_checks(self, SCAN_CHECKS_MAX)?;
         let mut rows = Vec::new();
         for check in page.rows {
@@ -181,7 +181,7 @@ impl CheckScan {
 
 impl ExpiryCheck {
     /// Reads the next page of partitions, if the check concerns all of them.
-    pub fn scan_partitions(&self, store: &mut dyn Store) -> Result<BacklogPage, DbError> {
+    pub(crate) fn scan_partitions(&self, store: &mut dyn Store) -> Result<BacklogPage, DbError> {
         let (CheckSubject::Partitions { after } | CheckSubject::RewoundPartitions { after }) =
             &self.subject
         else {

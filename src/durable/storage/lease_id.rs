@@ -33,7 +33,7 @@ pub fn new_lease_id(scope: LeaseScope) -> Uuid {
 }
 
 /// Decodes a lease id. Returns `None` if [`new_lease_id`] cannot have produced it.
-pub fn lease_scope(lease_id: Uuid) -> Option<LeaseScope> {
+pub(crate) fn lease_scope(lease_id: Uuid) -> Option<LeaseScope> {
     let bits = lease_id.as_u128();
     if bits >> 76 & 0xF != 8 || bits >> 62 & 3 != 2 {
         return None;

@@ -24,9 +24,19 @@ pub use self::connection::Storage;
 pub(crate) use self::connection::TASK_TIMEOUT_MS;
 pub(crate) use self::dead_letters::filter_params;
 pub use self::dead_letters::{DeadLetterPage, StoredDeadLetter};
-pub use self::expiry::*;
-pub use self::rows::*;
-pub use self::state::*;
+pub(crate) use self::expiry::expired_counts_of;
+pub use self::expiry::{CheckScan, CheckSubject, ExpiredOffsets, ExpiryCheck, PartitionExpiry};
+pub use self::rows::{
+    BacklogPage, BacklogScan, CursorRead, CursorState, DiscoveryLoad, DiscoveryRow, HashRow,
+    LeasedCursor, NewDeadLetter, NewGroup, NewPartition, NewSegment, OffsetRange, PartitionLookup,
+    PartitionRow, QueueLoad, QueueName, QueueRow, Segment, SegmentContent, SegmentLoad,
+    SegmentRead, Selector, StreamKey, WriteSet,
+};
+pub(crate) use self::rows::{NO_GROUP_ID, hash_of};
+pub(crate) use self::state::kv_row_of;
+pub use self::state::{
+    DuePage, DueScan, StateKey, StateKind, StateRow, TenantUsage, Timer, TimerSummary,
+};
 pub use self::store::Store;
 pub(crate) use self::store::{Params, READ_OFFSETS_MAX};
 pub use self::term::{CLOCK_CHECKPOINT_US, Term, TermStart};

@@ -21,7 +21,7 @@ use queen_postgres::DbError;
 use queen_types::TenantId;
 
 /// The stored hash of a transaction id. The function must never change.
-pub fn hash_of(transaction_id: &[u8]) -> u64 {
+pub(crate) fn hash_of(transaction_id: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(transaction_id)
 }
 
@@ -63,7 +63,7 @@ pub struct WriteSet {
 }
 
 impl WriteSet {
-    pub fn rows(&self) -> usize {
+    pub(crate) fn rows(&self) -> usize {
         self.queues.len()
             + self.partitions.len()
             + self.removed_partitions.len()
@@ -205,11 +205,11 @@ pub struct CursorState {
 
 impl CursorState {
     /// A cursor that has settled everything before `offset`.
-    pub fn at(offset: i64) -> CursorState {
+    pub(crate) fn at(offset: i64) -> CursorState {
         CursorState { committed: offset, batch_end: offset, ..CursorState::default() }
     }
 
-    pub fn is_leased(&self, now_us: i64) -> bool {
+    pub(crate) fn is_leased(&self, now_us: i64) -> bool {
         self.lease_id.is_some() && self.lease_until_us > now_us
     }
 }
@@ -222,7 +222,7 @@ pub struct LeasedCursor {
 
 /// An id that no group has. It has no cursors, so a backlog scan for it finds every partition with
 /// messages.
-pub const NO_GROUP_ID: i64 = 0;
+pub(crate) const NO_GROUP_ID: i64 = 0;
 
 /// One page of the search for partitions in which a group has unconsumed messages.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -371,7 +371,7 @@ pub struct SegmentLoad {
 impl SegmentLoad {
     /// Validates the rows that overlap a read, in offset order. A row without a payload was over
     /// the byte limit. Gaps become corrupt segments.
-    pub fn new(
+    pub(crate) fn new(
         read: &SegmentRead,
         first_offset: i64,
         rows: Vec<(Range<i64>, Option<Bytes>)>,

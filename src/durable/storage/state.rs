@@ -32,7 +32,7 @@ pub struct StateKey {
 }
 
 impl StateKind {
-    pub fn key(self, tenant: TenantId, scope: &Arc<str>, name: &Arc<str>) -> StateKey {
+    pub(crate) fn key(self, tenant: TenantId, scope: &Arc<str>, name: &Arc<str>) -> StateKey {
         StateKey { kind: self, tenant, scope: scope.clone(), name: name.clone() }
     }
 
@@ -47,7 +47,7 @@ impl StateKind {
 }
 
 impl StateKey {
-    pub fn usage(tenant: TenantId) -> StateKey {
+    pub(crate) fn usage(tenant: TenantId) -> StateKey {
         StateKind::Usage.key(tenant, &Arc::default(), &Arc::default())
     }
 }
@@ -180,7 +180,7 @@ impl Timer {
         })
     }
 
-    pub fn summary(&self) -> StateRow {
+    pub(crate) fn summary(&self) -> StateRow {
         StateRow::Timer(TimerSummary {
             message_id: self.record.message_id,
             transaction_id: String::from_utf8_lossy(&self.record.transaction_id).into(),
@@ -190,7 +190,7 @@ impl Timer {
     }
 
     /// The location to which an encrypted payload is bound.
-    pub fn location(&self) -> AssociatedData<'_> {
+    pub(crate) fn location(&self) -> AssociatedData<'_> {
         AssociatedData::Timer { tenant: self.key.tenant, queue: &self.key.scope }
     }
 }

@@ -63,12 +63,12 @@ pub enum Command {
 }
 
 impl Command {
-    pub fn admin(op: impl AdminOp + 'static) -> Command {
+    pub(crate) fn admin(op: impl AdminOp + 'static) -> Command {
         Command::Admin(Arc::new(op))
     }
 
     /// The command's KV, lock and timer operations.
-    pub fn state_ops(&self) -> (&[KvOp], &[LockOp], &[TimerOp]) {
+    pub(crate) fn state_ops(&self) -> (&[KvOp], &[LockOp], &[TimerOp]) {
         match self {
             Command::Kv { ops, .. } => (ops, &[], &[]),
             Command::Locks(ops) => (&[], ops, &[]),
@@ -112,7 +112,7 @@ impl Command {
 
 /// Identifies a partition in the spool's bookkeeping, so that a push does not overtake spooled
 /// messages of the same partition. A collision only makes a push wait needlessly.
-pub fn partition_hash(tenant: TenantId, queue: &str, partition: &str) -> u64 {
+pub(crate) fn partition_hash(tenant: TenantId, queue: &str, partition: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((tenant, queue, partition))
 }
 
@@ -148,7 +148,7 @@ pub struct PushItem {
 
 impl PushItem {
     /// The message as it is stored, before any encryption.
-    pub fn to_record(&self, message_id: Uuid, created_us: i64) -> Record {
+    pub(crate) fn to_record(&self, message_id: Uuid, created_us: i64) -> Record {
         let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         Record {
             message_id,

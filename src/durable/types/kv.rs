@@ -9,7 +9,7 @@ use serde::Serialize;
 use queen_types::Charge;
 
 /// The KV namespace that holds lock permits, under the keys `<name>#<slot>`.
-pub const LOCKS_NAMESPACE: &str = "queen-locks";
+pub(crate) const LOCKS_NAMESPACE: &str = "queen-locks";
 
 /// A stored value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct KvRow {
 
 impl KvRow {
     /// An expired row is absent for every operation, even before it is deleted.
-    pub fn is_live(&self, now_us: i64) -> bool {
+    pub(crate) fn is_live(&self, now_us: i64) -> bool {
         self.expires_us.is_none_or(|expires_us| expires_us > now_us)
     }
 }
@@ -77,11 +77,11 @@ pub struct Increment {
 }
 
 impl KvOp {
-    pub fn is_write(&self) -> bool {
+    pub(crate) fn is_write(&self) -> bool {
         matches!(self.action, KvAction::Put { .. } | KvAction::Delete | KvAction::Incr(_))
     }
 
-    pub fn reads_many(&self) -> bool {
+    pub(crate) fn reads_many(&self) -> bool {
         matches!(self.action, KvAction::GetMany(_) | KvAction::GetPrefix(_))
     }
 
@@ -96,7 +96,7 @@ impl KvOp {
 }
 
 /// Parses a JSON number of up to 28 significant digits.
-pub fn parse_counter(json: &str) -> Option<Decimal> {
+pub(crate) fn parse_counter(json: &str) -> Option<Decimal> {
     if json.contains(['e', 'E']) {
         Decimal::from_scientific(json).ok()
     } else {
@@ -203,7 +203,7 @@ pub enum LockAction {
 
 impl LockOp {
     /// The slots that the operation may change.
-    pub fn slots(&self) -> std::ops::Range<u32> {
+    pub(crate) fn slots(&self) -> std::ops::Range<u32> {
         match self.action {
             LockAction::Acquire { limit, .. } => 0..limit,
             LockAction::Renew { slot, .. } | LockAction::Release { slot, .. } => slot..slot + 1,
@@ -211,7 +211,7 @@ impl LockOp {
         }
     }
 
-    pub fn key(&self, slot: u32) -> Arc<str> {
+    pub(crate) fn key(&self, slot: u32) -> Arc<str> {
         format!("{}#{slot}", self.name).into()
     }
 }

@@ -13,30 +13,29 @@ mod stream;
 mod timer;
 mod ttl;
 
+pub(crate) use command::partition_hash;
 pub use command::{
     Ack, AckStatus, Command, Configure, Extend, Pop, PopTarget, PushItem, StartPosition,
-    Transaction, TransactionOp, partition_hash,
+    Transaction, TransactionOp,
 };
 pub use internal::{
     DueKind, DueStep, RetentionStep, RetentionTarget, SpoolEntry, SpoolReplay, SpoolReplayResult,
 };
 pub use kv::{
     FailedPrecondition, Increment, KvAction, KvConflict, KvOp, KvOutcome, KvPage, KvResult, KvRow,
-    KvWrite, LOCKS_NAMESPACE, LockAction, LockOp, LockOutcome, PageRequest, Permit, parse_counter,
+    KvWrite, LockAction, LockOp, LockOutcome, PageRequest, Permit,
 };
+pub(crate) use kv::{LOCKS_NAMESPACE, parse_counter};
 pub use options::{OptionChange, OptionChanges, QueueOptions};
 pub use queen_types::PayloadError;
-pub use replay::{
-    BulkReplay, DeadLetterFilter, MessageAddress, Replay, ReplayOutcome, Replayed,
-    replay_transaction_id,
-};
+pub(crate) use replay::replay_transaction_id;
+pub use replay::{BulkReplay, DeadLetterFilter, MessageAddress, Replay, ReplayOutcome, Replayed};
 pub use reply::{
     AckError, AckOutcome, Configured, Extended, PartitionClaim, Popped, PushOutcome, PushStatus,
     Reply, RollbackReason, SegmentSlice, TransactionOpResult, TransactionOutcome,
 };
-pub use segment::{
-    Record, SegmentWriter, is_intact, is_intact_plaintext, records, records_from, transaction_ids,
-};
+pub use segment::{Record, SegmentWriter, records, transaction_ids};
+pub(crate) use segment::{is_intact, is_intact_plaintext, records_from};
 pub use stream::{
     ClaimOutcome, ClaimResult, ClaimStatus, CommittedCycle, Cycle, CycleError, CycleLease,
     CycleOutcome, StreamClaim, StreamValue,
@@ -45,10 +44,10 @@ pub use timer::{DecompressError, PayloadFormat, Schedule, TimerAction, TimerOp, 
 pub use ttl::{DeadLetterReason, ExpiredCounts, ExpiryCutoff, Lifetime, OnExpired, QueueTtl};
 
 /// The partition used when a push does not specify one.
-pub const DEFAULT_PARTITION: &str = "Default";
+pub(crate) const DEFAULT_PARTITION: &str = "Default";
 
 /// The consumer group used when a pop or ack does not specify one.
-pub const QUEUE_MODE_GROUP: &str = "__QUEUE_MODE__";
+pub(crate) const QUEUE_MODE_GROUP: &str = "__QUEUE_MODE__";
 
 /// A stream query's default consumer group is this prefix followed by the query name.
-pub const STREAM_GROUP_PREFIX: &str = "streams.";
+pub(crate) const STREAM_GROUP_PREFIX: &str = "streams.";

@@ -121,7 +121,7 @@ impl QueueOptions {
 
     /// The queue's TTL rules. The TTL is the lowest of `message_ttl_ms`, `policy_ttl_ms` and
     /// `max_wait_s`.
-    pub fn ttl(&self) -> QueueTtl {
+    pub(crate) fn ttl(&self) -> QueueTtl {
         let max_wait_ms = (self.max_wait_s > 0).then(|| u64::from(self.max_wait_s) * 1_000);
         QueueTtl {
             ttl_ms: lower_limit(lower_limit(self.message_ttl_ms, self.policy_ttl_ms), max_wait_ms),
@@ -131,22 +131,22 @@ impl QueueOptions {
     }
 
     /// Whether any message of the queue can have a deadline.
-    pub fn uses_ttl(&self) -> bool {
+    pub(crate) fn uses_ttl(&self) -> bool {
         self.has_message_ttl || self.ttl().has_queue_ttl()
     }
 
     /// How long the queue may be unused before it is deleted.
-    pub fn expires_ms(&self) -> Option<u64> {
+    pub(crate) fn expires_ms(&self) -> Option<u64> {
         lower_limit(self.queue_expires_ms, self.policy_expires_ms)
     }
 
     /// The backlog above which the oldest messages expire.
-    pub fn overflow_size(&self) -> Option<u64> {
+    pub(crate) fn overflow_size(&self) -> Option<u64> {
         (self.drop_oldest && self.max_size > 0).then_some(self.max_size)
     }
 
     /// Whether messages that exhaust their retries go to the DLQ instead of being dropped.
-    pub fn keeps_dead_letters(&self) -> bool {
+    pub(crate) fn keeps_dead_letters(&self) -> bool {
         self.dead_letter_queue || self.dead_letter_after_retries
     }
 }
@@ -172,7 +172,7 @@ impl<T> OptionChange<T> {
     }
 
     /// Converts the value, if there is one.
-    pub fn try_map<U, E>(
+    pub(crate) fn try_map<U, E>(
         self,
         convert: impl FnOnce(T) -> Result<U, E>,
     ) -> Result<OptionChange<U>, E> {
@@ -226,7 +226,7 @@ pub struct OptionChanges {
 
 impl OptionChanges {
     /// Returns a copy of `stored` with these changes applied.
-    pub fn applied_to(&self, stored: &QueueOptions) -> QueueOptions {
+    pub(crate) fn applied_to(&self, stored: &QueueOptions) -> QueueOptions {
         let mut options = stored.clone();
         let default = QueueOptions::default();
         macro_rules! apply {

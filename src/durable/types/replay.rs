@@ -81,6 +81,6 @@ pub struct BulkReplay {
 }
 
 /// The transaction id of a replayed message. It is deterministic so that retries are deduplicated.
-pub fn replay_transaction_id(dead_letter_id: i64) -> Box<str> {
+pub(crate) fn replay_transaction_id(dead_letter_id: i64) -> Box<str> {
     format!("dlq:{dead_letter_id}").into()
 }

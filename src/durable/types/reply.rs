@@ -117,7 +117,7 @@ pub struct SegmentSlice {
 
 impl SegmentSlice {
     /// The records with their offsets.
-    pub fn records(&self) -> impl Iterator<Item = (i64, Record)> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = (i64, Record)> {
         let skipped = usize::try_from(self.from - self.base_offset).unwrap_or(0);
         (self.from..self.to).zip(records_from(&self.segment, skipped))
     }

@@ -38,22 +38,22 @@ pub struct Record {
 
 impl Record {
     /// The message's own TTL.
-    pub fn ttl_ms(&self) -> Option<u64> {
+    pub(crate) fn ttl_ms(&self) -> Option<u64> {
         self.lifetime.as_ref()?.ttl_ms
     }
 
     /// The lifetime of a replayed or republished copy, which does not inherit the TTL.
-    pub fn next_lifetime(&self, path: Bytes) -> Box<Lifetime> {
+    pub(crate) fn next_lifetime(&self, path: Bytes) -> Box<Lifetime> {
         Box::new(Lifetime { ttl_ms: None, deaths: self.death_count(), path })
     }
 
     /// The number of times that the message has failed or expired, counting the present failure.
-    pub fn death_count(&self) -> u32 {
+    pub(crate) fn death_count(&self) -> u32 {
         self.lifetime.as_ref().map_or(1, |lifetime| lifetime.deaths.saturating_add(1))
     }
 
     /// The encoded size, including the length prefix.
-    pub fn packed_bytes(&self) -> usize {
+    pub(crate) fn packed_bytes(&self) -> usize {
         let trace = self.trace_id.map_or(0, |_| 16);
         let producer = self.producer.as_ref().map_or(0, |name| 2 + name.len());
         let lifetime = self.lifetime.as_ref().map_or(0, |lifetime| 8 + 4 + 2 + lifetime.path.len());
@@ -135,7 +135,7 @@ pub fn records(segment: &Bytes) -> impl Iterator<Item = Record> {
 }
 
 /// Like [`records`], but skips the first `count` records without decoding them.
-pub fn records_from(segment: &Bytes, count: usize) -> impl Iterator<Item = Record> {
+pub(crate) fn records_from(segment: &Bytes, count: usize) -> impl Iterator<Item = Record> {
     let mut rest = segment.clone();
     let complete = (0..count).all(|_| split_record(&mut rest).is_some());
     std::iter::from_fn(move || {
@@ -156,13 +156,13 @@ pub fn transaction_ids(mut segment: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Whether `segment` consists of exactly `count` well-formed records.
-pub fn is_intact(segment: &Bytes, count: i32) -> bool {
+pub(crate) fn is_intact(segment: &Bytes, count: i32) -> bool {
     all_records(segment, count, |_| true)
 }
 
 /// Like [`is_intact`], and also checks that no payload is encrypted. This does not rely on the flag
 /// alone: ciphertext always starts with a control byte, and stored JSON never does.
-pub fn is_intact_plaintext(segment: &Bytes, count: i32) -> bool {
+pub(crate) fn is_intact_plaintext(segment: &Bytes, count: i32) -> bool {
     all_records(segment, count, |record| {
         let first = record.payload.first();
         !record.encrypted && first.is_some_and(|byte| *byte >= b' ')

@@ -74,7 +74,7 @@ impl PayloadFormat {
 }
 
 impl TimerOp {
-    pub fn schedule(&self) -> Option<&Schedule> {
+    pub(crate) fn schedule(&self) -> Option<&Schedule> {
         match &self.action {
             TimerAction::Schedule(schedule) => Some(schedule),
             TimerAction::Cancel { .. } => None,

@@ -16,7 +16,7 @@ pub struct Lifetime {
 }
 
 impl Lifetime {
-    pub fn of_ttl(ttl_ms: Option<u64>) -> Option<Box<Lifetime>> {
+    pub(crate) fn of_ttl(ttl_ms: Option<u64>) -> Option<Box<Lifetime>> {
         ttl_ms.map(|_| Box::new(Lifetime { ttl_ms, ..Lifetime::default() }))
     }
 }
@@ -46,7 +46,7 @@ pub struct ExpiryCutoff {
 
 impl ExpiryCutoff {
     /// Whether a message with this creation time and TTL had expired at the cutoff.
-    pub fn covers(self, created_us: i64, message_ttl_ms: Option<u64>) -> bool {
+    pub(crate) fn covers(self, created_us: i64, message_ttl_ms: Option<u64>) -> bool {
         created_us < self.created_before_us
             || (created_us < self.at_us
                 && message_ttl_ms
@@ -60,7 +60,7 @@ fn deadline_us(base_us: i64, ttl_ms: u64) -> i64 {
 }
 
 impl QueueTtl {
-    pub fn deadline_us(self, created_us: i64, message_ttl_ms: Option<u64>) -> Option<i64> {
+    pub(crate) fn deadline_us(self, created_us: i64, message_ttl_ms: Option<u64>) -> Option<i64> {
         let current_us = lower_limit(self.ttl_ms, message_ttl_ms)
             .map(|ttl_ms| deadline_us(created_us.saturating_add(self.delay_us), ttl_ms));
         let is_covered = self.cutoff.covers(created_us, message_ttl_ms);
@@ -68,19 +68,19 @@ impl QueueTtl {
     }
 
     /// Whether messages without their own TTL can expire.
-    pub fn has_queue_ttl(self) -> bool {
+    pub(crate) fn has_queue_ttl(self) -> bool {
         self.ttl_ms.is_some() || self.cutoff.created_before_us > 0
     }
 
     /// Removes the queue's TTL, so that only a message's own TTL yields a deadline.
-    pub fn without_queue_ttl(mut self) -> QueueTtl {
+    pub(crate) fn without_queue_ttl(mut self) -> QueueTtl {
         self.ttl_ms = None;
         self.cutoff.created_before_us = 0;
         self
     }
 
     /// Extends the cutoff to every message that has expired by `now_us`.
-    pub fn cutoff_at(self, now_us: i64) -> ExpiryCutoff {
+    pub(crate) fn cutoff_at(self, now_us: i64) -> ExpiryCutoff {
         let next_deadline_us = deadline_us(now_us - self.delay_us, DEADLINE_STEP_MS);
         let created_before_us =
             self.ttl_ms.map_or(0, |ttl_ms| next_deadline_us - ttl_ms as i64 * 1_000);
@@ -146,7 +146,7 @@ impl DeadLetterReason {
         }
     }
 
-    pub fn expiry(self) -> Option<(i64, &'static str)> {
+    pub(crate) fn expiry(self) -> Option<(i64, &'static str)> {
         match self {
             DeadLetterReason::Expired { at_us, source } => Some((at_us, source)),
             _ => None,

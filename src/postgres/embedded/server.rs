@@ -231,11 +231,6 @@ impl EmbeddedPostgres {
         Some(postmaster.process.number())
     }
 
-    /// Name of the OS user that the server runs as.
-    pub fn account(&self) -> &str {
-        &self.dir.account.name
-    }
-
     /// Stops the server within `limit`, escalating from fast to immediate shutdown to SIGKILL.
     pub fn stop(&mut self, limit: Duration) -> Stopped {
         let cluster = self.dir.cluster();

@@ -67,7 +67,7 @@ fn long_polls_are_served_oldest_first() {
         warm_and_cold(|engine| {
             let pop = Pop { lease_s: Some(1), start: Some(StartPosition::New), ..pop(target) };
             let [cancelled, first, second, last] = [(); 4].map(|()| engine.park(pop.clone()));
-            engine.start(Command::Cancel { client: client(cancelled) });
+            engine.start(Command::Cancel { request_id: request_id(cancelled) });
             engine.push("ns.q/p/1");
             assert_eq!(engine.received(first), ["1"]);
             assert!(!engine.is_done(second));

@@ -195,7 +195,7 @@ fn cursor_load_that_overlaps_an_eviction_is_repeated() {
     assert!(
         matches!(&stale, FinishedJob::Load(job, _) if matches!(job.loads[0], Load::Cursors(..)))
     );
-    engine.submit(Command::Cancel { client: client(cancelled) });
+    engine.submit(Command::Cancel { request_id: request_id(cancelled) });
 
     // With a TTL, the pop loads all cursors instead of waiting for its own.
     engine.configure(|options| options.max_wait_s = Set(60));

@@ -222,9 +222,9 @@ pub(super) fn dlq(client: &Client, command: DlqCommand) -> CliResult {
     // replayed forever.
     if let Some(to) = dead_letters_end(client, &queue)? {
         loop {
-            let step: Value = client.call(method, path, json!({"queue": queue, "to": to}))?;
-            progress.inc(step[counter].as_u64().unwrap_or(0));
-            if step["more"] != true || step[counter] == 0 {
+            let response: Value = client.call(method, path, json!({"queue": queue, "to": to}))?;
+            progress.inc(response[counter].as_u64().unwrap_or(0));
+            if response["more"] != true || response[counter] == 0 {
                 break;
             }
         }

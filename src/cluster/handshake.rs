@@ -76,12 +76,12 @@ impl Handshake {
         }
     }
 
-    fn sign(&self, step: &str) -> hmac::Tag {
-        hmac::sign(&self.key, &[step.as_bytes(), &self.transcript].concat())
+    fn sign(&self, label: &str) -> hmac::Tag {
+        hmac::sign(&self.key, &[label.as_bytes(), &self.transcript].concat())
     }
 
-    fn verify(&self, step: &str, mac: &[u8]) -> io::Result<()> {
-        hmac::verify(&self.key, &[step.as_bytes(), &self.transcript].concat(), mac)
+    fn verify(&self, label: &str, mac: &[u8]) -> io::Result<()> {
+        hmac::verify(&self.key, &[label.as_bytes(), &self.transcript].concat(), mac)
             .map_err(|_| io::Error::other("the peer does not know the cluster secret"))
     }
 

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::link::{CHUNK_BYTES, Link};
-use super::{Cluster, ForwardError, Handshake, Host};
+use super::{Cluster, Handshake, Host, LeaderError};
 use queen_runtime::{self as runtime, Stream};
 use queen_types::RequestId;
 
@@ -265,7 +265,7 @@ impl Inbound {
                     self.reject(request_id(number));
                 } else if peer.link.is_congested(0) {
                     // Large responses are limited by the response budget instead.
-                    self.host.fail(request_id(number), &request.payload, ForwardError::Overloaded);
+                    self.host.fail(request_id(number), &request.payload, LeaderError::Overloaded);
                 } else {
                     self.execute_in_order(peer, request_id(number), request);
                 }
@@ -340,8 +340,8 @@ mod tests {
         fn cancel(&self, _: RequestId) {}
         fn on_half_close(&self, _: RequestId) {}
         fn release(&self, _: Uuid) {}
-        fn relay(&self, _: RequestId, _: PeerResponse) {}
-        fn fail(&self, _: RequestId, _: &[u8], _: ForwardError) {}
+        fn on_leader_response(&self, _: RequestId, _: PeerResponse) {}
+        fn fail(&self, _: RequestId, _: &[u8], _: LeaderError) {}
 
         fn budgets(&self) -> BufferBudgets {
             BufferBudgets::default()

@@ -9,11 +9,11 @@
 //! Each shard core has its own peer connections, so forwarding adds no thread hop:
 //!
 //! ```text
-//! follower core                                 leader core
-//! client -> forwarder -> outbound == link ==>   inbound -> engine
+//! follower core                                     leader core
+//! client -> leader_client -> outbound == link ==>   inbound -> engine
 //! ```
 //!
-//! Ephemeral requests take the same path to the owner of their queue, through `peers`.
+//! Ephemeral requests take the same path to the owner of their queue, through `owner_client`.
 //!
 //! A `link` starts with a `handshake` on the peer's HTTP port and then carries `frame`s. Requests
 //! and responses are opaque here; the [`Host`] encodes and executes them.
@@ -21,14 +21,14 @@
 mod blocking;
 mod credits;
 mod detector;
-mod forwarder;
 mod frame;
 mod handshake;
 mod heartbeat;
 mod inbound;
+mod leader_client;
 mod link;
 mod outbound;
-mod peers;
+mod owner_client;
 mod store;
 #[doc(hidden)]
 pub mod testing;
@@ -40,13 +40,13 @@ use uuid::Uuid;
 
 use queen_types::{BufferBudgets, LogGroup, RequestId};
 
-pub use forwarder::{Forwarder, RequestKind};
 pub use frame::{PeerRequest, PeerResponse};
 pub use handshake::{Handshake, PEER_PATH};
 pub use heartbeat::{EngineHealth, HeartbeatConfig, HeartbeatThread};
 pub use inbound::Inbound;
+pub use leader_client::{LeaderClient, RequestKind};
 pub use outbound::RemoteDelivery;
-pub use peers::{MemberStatus, OwnerHost, OwnerRequest, PeerError, Peers, Target};
+pub use owner_client::{MemberStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
 pub use view::{Cluster, Role};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -71,11 +71,11 @@ pub trait Host {
     /// Releases, on this broker, a lease whose messages did not reach the client.
     fn release(&self, lease_id: Uuid);
 
-    /// Passes a peer's response on to the client.
-    fn relay(&self, request_id: RequestId, response: PeerResponse);
+    /// Passes the leader's response on to the client.
+    fn on_leader_response(&self, request_id: RequestId, response: PeerResponse);
 
     /// Responds with an error.
-    fn fail(&self, request_id: RequestId, payload: &[u8], error: ForwardError);
+    fn fail(&self, request_id: RequestId, payload: &[u8], error: LeaderError);
 
     fn budgets(&self) -> BufferBudgets;
 
@@ -101,8 +101,9 @@ pub enum SpoolState {
     Paused,
 }
 
+/// Why a [`LeaderClient`] has no response for a request.
 #[derive(Debug)]
-pub enum ForwardError {
+pub enum LeaderError {
     /// Not executed, because too many bytes are in transit.
     Overloaded,
     /// Not executed, for the given reason.

@@ -95,7 +95,7 @@ impl ChunkedDecoder {
                     };
                 }
                 _ => {
-                    self.state = match self.step(input[at]) {
+                    self.state = match self.next_state(input[at]) {
                         Ok(state) => state,
                         Err(err) => State::Failed(*err),
                     };
@@ -106,7 +106,7 @@ impl ChunkedDecoder {
     }
 
     /// Returns the state after one framing byte.
-    fn step(&mut self, byte: u8) -> Result<State, &'static ParseError> {
+    fn next_state(&mut self, byte: u8) -> Result<State, &'static ParseError> {
         match (self.state, byte) {
             (State::Size { value, digits }, _) => self.step_size(value, digits, byte),
             (State::Extension { value }, b'\r') => Ok(State::SizeLineFeed { value }),

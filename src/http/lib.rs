@@ -18,6 +18,6 @@ pub use head::{FieldSlots, Framing, Head, HeadScan, Method, ParsedHead, Version}
 pub use parse::parse_head;
 pub use percent::{FormPairs, decode_path_segment, form_pairs};
 pub use response::{
-    CONTINUE, ResponseHead, ResponseStyle, end_streamed_response, insert_header, relay_response,
+    CONTINUE, ResponseHead, ResponseStyle, convert_response, end_streamed_response, insert_header,
     response_head_len, start_streamed_response, write_chunk, write_head, write_response,
 };

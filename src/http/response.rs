@@ -139,7 +139,7 @@ pub fn write_head(out: &mut BytesMut, head: &ResponseHead, body_bytes: usize) {
 }
 
 /// Appends a complete `response` that has no `Connection` header, converted to `style`.
-pub fn relay_response(out: &mut BytesMut, response: &[u8], style: ResponseStyle) {
+pub fn convert_response(out: &mut BytesMut, response: &[u8], style: ResponseStyle) {
     let response =
         if style.head_only { &response[..response_head_len(response)] } else { response };
     let status_line_len = memchr::memchr(b'\n', response).map_or(0, |index| index + 1);

@@ -72,7 +72,7 @@ pub struct CoreCounters {
     pub queues_expired: LocalCounter,
     /// Consumer groups deleted by `groupExpiresMs`.
     pub groups_expired: LocalCounter,
-    /// Ephemeral requests relayed to the brokers that own their queues.
+    /// Ephemeral requests forwarded to the brokers that own their queues.
     pub forwarded: LocalCounter,
     /// Messages dropped at their retry limit, once per group.
     pub dropped_retry: LocalCounter,

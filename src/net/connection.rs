@@ -15,10 +15,10 @@ use super::body::PendingBody;
 use super::deadline::TimeoutKind;
 use super::handle::WaitReason;
 use super::input::Input;
-use super::linger::linger;
 use super::listener::Permit;
 use super::pace::Pace;
 use super::registry::{HandleOf, Shared};
+use super::staged_close::close_in_stages;
 use super::{Body, CallOutcome, Decoded, Deferral, Request, Service};
 use queen_http::{
     self as http, FieldSlots, Framing, Head, HeadScan, ParseError, ParsedHead, ResponseStyle,
@@ -100,7 +100,7 @@ struct ConnectionTask<S: Service> {
     _permit: Permit,
 }
 
-/// The connection was lost or is unusable, and is closed without lingering.
+/// The connection was lost or is unusable, and is closed at once, not in stages.
 struct Disconnected;
 
 /// The reason request dispatch stopped.
@@ -113,7 +113,7 @@ enum BlockedOn {
 }
 
 /// Whether an attempt to dispatch the next request advanced, or has to wait.
-enum Step {
+enum Dispatch {
     Progress,
     Incomplete,
 }
@@ -136,7 +136,10 @@ impl<S: Service> ConnectionTask<S> {
                 let mut response = BytesMut::new();
                 core.service().write_error(&TLS_REQUIRED, ResponseStyle::CLOSING, &mut response);
                 if tls.plain().write_all(response).await.0.is_ok() {
-                    linger(tls.plain(), core.pool.take(), || handle.expired.get().is_some()).await;
+                    close_in_stages(tls.plain(), core.pool.take(), || {
+                        handle.expired.get().is_some()
+                    })
+                    .await;
                 }
             }
         }
@@ -213,8 +216,8 @@ impl<S: Service> ConnectionTask<S> {
             }
             drop(outbox);
             match self.dispatch_next(&mut slots) {
-                Step::Progress => (self.head_started_at, self.body_pace) = (None, None),
-                Step::Incomplete => break BlockedOn::Input,
+                Dispatch::Progress => (self.head_started_at, self.body_pace) = (None, None),
+                Dispatch::Incomplete => break BlockedOn::Input,
             }
         };
         let partial = !self.input.is_empty() || self.body.is_some() || self.undecoded.is_some();
@@ -231,16 +234,16 @@ impl<S: Service> ConnectionTask<S> {
     }
 
     /// Parses the next buffered request and dispatches it if it is complete.
-    fn dispatch_next(&mut self, slots: &mut FieldSlots) -> Step {
+    fn dispatch_next(&mut self, slots: &mut FieldSlots) -> Dispatch {
         if self.body.is_some() {
             return self.continue_body(slots);
         }
         let unread = self.input.unread();
         if unread.is_empty() || unread.len() < self.request_len {
-            return Step::Incomplete;
+            return Dispatch::Incomplete;
         }
         let (head, length) = match http::parse_head(unread, &mut self.scan, slots) {
-            ParsedHead::Partial => return Step::Incomplete,
+            ParsedHead::Partial => return Dispatch::Incomplete,
             ParsedHead::Bad(err) => return self.reject(&err, ResponseStyle::CLOSING),
             ParsedHead::Complete { head, length } => (head, length),
         };
@@ -248,7 +251,7 @@ impl<S: Service> ConnectionTask<S> {
             && let Some(deferral) = self.core.service().defer(&head)
         {
             self.deferral = Some(deferral);
-            return Step::Incomplete;
+            return Dispatch::Incomplete;
         }
         let max_body_bytes = self.core.settings.max_body_bytes;
         let body_bytes = match head.framing {
@@ -260,12 +263,12 @@ impl<S: Service> ConnectionTask<S> {
             Framing::Length(bytes) => bytes as usize,
             Framing::Chunked => {
                 if self.rejected_before_body(&head, false) {
-                    return Step::Progress;
+                    return Dispatch::Progress;
                 }
                 self.continue_due = head.expect_continue;
                 self.body = Some(PendingBody::chunked(&unread[..length], max_body_bytes));
                 self.input.consume(length);
-                return Step::Progress;
+                return Dispatch::Progress;
             }
         };
         let total = length + body_bytes;
@@ -276,22 +279,22 @@ impl<S: Service> ConnectionTask<S> {
             self.request_len = 0;
             self.continue_due = false;
             self.input.consume(total);
-            return Step::Progress;
+            return Dispatch::Progress;
         }
         if self.request_len == 0 {
             if self.rejected_before_body(&head, false) {
-                return Step::Progress;
+                return Dispatch::Progress;
             }
             self.continue_due = head.expect_continue;
         }
         if unread.len() < total && total <= INLINE_REQUEST_BYTES_MAX {
             self.request_len = total;
-            return Step::Incomplete;
+            return Dispatch::Incomplete;
         }
         self.request_len = 0;
         self.body = Some(PendingBody::sized(&unread[..length], body_bytes));
         self.input.consume(length);
-        Step::Progress
+        Dispatch::Progress
     }
 
     /// Passes a request to the service. `is_last` means that no further input is buffered.
@@ -313,7 +316,7 @@ impl<S: Service> ConnectionTask<S> {
     }
 
     /// Queues an error as the connection's final response.
-    fn reject(&self, err: &ParseError, style: ResponseStyle) -> Step {
+    fn reject(&self, err: &ParseError, style: ResponseStyle) -> Dispatch {
         let style = ResponseStyle { keep_alive: false, ..style };
         self.queue_final_response(style, |out| self.core.service().write_error(err, style, out))
     }
@@ -334,14 +337,14 @@ impl<S: Service> ConnectionTask<S> {
         &self,
         style: ResponseStyle,
         write: impl FnOnce(&mut BytesMut),
-    ) -> Step {
+    ) -> Dispatch {
         let mut outbox = self.handle.outbox.borrow_mut();
         outbox.seal();
         let mut buffer = outbox.begin_call(style);
         drop(outbox);
         write(&mut buffer.bytes);
         self.handle.outbox.borrow_mut().end_call(buffer, CallOutcome::Responded(None));
-        Step::Progress
+        Dispatch::Progress
     }
 
     /// Queues `100 Continue` once all earlier responses are queued. It is omitted if the body has
@@ -501,8 +504,8 @@ impl<S: Service> ConnectionTask<S> {
     /// Waits for the response to a pending request or for more input. Only readiness is polled, so
     /// a long poll ties up no read buffer.
     ///
-    /// EOF counts as a disconnect if a request is parked (a long poll). If all pending requests are
-    /// forwarded (to another thread), it is a half-close and their responses are still sent.
+    /// EOF counts as a disconnect if a request is parked (a long poll). Otherwise it is a
+    /// half-close, and the pending requests still receive their responses.
     async fn wait_for_response(&mut self, blocked_on: BlockedOn) -> Result<(), Disconnected> {
         self.input.release(&self.core.pool);
         self.handle.outbox.borrow_mut().release();
@@ -548,7 +551,7 @@ impl<S: Service> ConnectionTask<S> {
         Ok(())
     }
 
-    /// Stops accepting requests and asks the service to finish the forwarded ones without
+    /// Stops accepting requests and asks the service to finish the pending ones without
     /// long-polling.
     fn handle_half_close(&mut self) {
         self.half_closed = true;
@@ -639,13 +642,14 @@ impl<S: Service> ConnectionTask<S> {
 
     /// Closes gracefully after the last response has been written.
     async fn close(&mut self) {
-        self.handle.waiting.set(WaitReason::Lingering);
+        self.handle.waiting.set(WaitReason::Closing);
         self.handle.expired.set(None);
-        let end = runtime::now().after_ms(limits::LINGER_MS);
-        self.core.set_deadline(&self.handle, TimeoutKind::Linger, end);
+        let end = runtime::now().after_ms(limits::STAGED_CLOSE_MS);
+        self.core.set_deadline(&self.handle, TimeoutKind::StagedClose, end);
         let buffer = self.core.pool.take();
         let handle = &self.handle;
-        let buffer = linger(&handle.stream, buffer, || handle.expired.get().is_some()).await;
+        let buffer =
+            close_in_stages(&handle.stream, buffer, || handle.expired.get().is_some()).await;
         self.core.pool.put(buffer);
     }
 }

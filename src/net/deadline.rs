@@ -19,7 +19,7 @@ pub(super) enum TimeoutKind {
     /// A write made no progress.
     Write,
     /// The peer has not closed after our FIN.
-    Linger,
+    StagedClose,
     /// The shutdown grace period.
     Drain,
 }

@@ -18,8 +18,8 @@ pub(super) enum WaitReason {
     Response,
     /// A write.
     Writing,
-    /// The peer's FIN, during a lingering close.
-    Lingering,
+    /// The peer's FIN, during a staged close.
+    Closing,
 }
 
 /// A registry entry. `D` and `S` are the service's delivery and stream state types.
@@ -78,7 +78,7 @@ impl<D, S> ConnectionHandle<D, S> {
     pub(super) fn expire(&self, kind: TimeoutKind) {
         self.expired.set(Some(kind));
         match self.waiting.get() {
-            WaitReason::Reading | WaitReason::Lingering => self.stream.shutdown_read(),
+            WaitReason::Reading | WaitReason::Closing => self.stream.shutdown_read(),
             WaitReason::Handshake => self.stream.shutdown_both(),
             WaitReason::Response => self.wake.notify(),
             WaitReason::Writing => {

@@ -9,12 +9,12 @@ mod connection;
 mod deadline;
 mod handle;
 mod input;
-mod linger;
 pub mod listener;
 mod outbox;
 mod pace;
 mod port_holder;
 mod registry;
+mod staged_close;
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -84,10 +84,10 @@ pub trait Service: 'static {
     /// Appends the next chunk of a streamed response. Returns `false` after the last one.
     fn write_next_chunk(&self, stream_state: &mut Self::StreamState, out: &mut BytesMut) -> bool;
 
-    /// Cancels a parked or forwarded request because its connection has closed.
+    /// Cancels a parked or pending request because its connection has closed.
     fn cancel(&self, request_id: RequestId);
 
-    /// Called once for each pending forwarded request when the client half-closes the connection.
+    /// Called once for each [`CallOutcome::Pending`] request when the client half-closes.
     ///
     /// The service must finish the request without long-polling: with [`Connections::respond`] if
     /// it can be served now, otherwise with [`Connections::drop_request`]. Either may be called

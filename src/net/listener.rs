@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::Service;
-use super::linger::linger;
 use super::port_holder::{self, PortHolder};
 use super::registry::Connections;
+use super::staged_close::close_in_stages;
 use queen_http::{ParseError, ResponseStyle};
 use queen_runtime::{self as runtime, Listener, Stream};
 use queen_types::limits;
@@ -266,7 +266,7 @@ impl<S: Service> Acceptor<S> {
             let stream = std::rc::Rc::new(stream);
             let weak = std::rc::Rc::downgrade(&stream);
             runtime::spawn(async move {
-                runtime::sleep(Duration::from_millis(limits::LINGER_MS)).await;
+                runtime::sleep(Duration::from_millis(limits::STAGED_CLOSE_MS)).await;
                 if let Some(stream) = weak.upgrade() {
                     stream.shutdown_both();
                 }
@@ -277,9 +277,9 @@ impl<S: Service> Acceptor<S> {
             };
             if is_established && stream.write_all(bytes).await.0.is_ok() {
                 let started = runtime::now();
-                let end = started.after_ms(limits::LINGER_MS);
+                let end = started.after_ms(limits::STAGED_CLOSE_MS);
                 let buffer = connections.core.pool.take();
-                let buffer = linger(&stream, buffer, || runtime::now() >= end).await;
+                let buffer = close_in_stages(&stream, buffer, || runtime::now() >= end).await;
                 connections.core.pool.put(buffer);
             }
             connections.core.add_aux_tasks(-1);

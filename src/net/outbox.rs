@@ -72,9 +72,9 @@ pub(super) struct Outbox<D, S> {
 /// The state of one request's response.
 #[derive(Debug)]
 enum Slot<D, S> {
-    /// No response yet. The request is either forwarded to another thread or parked (a long poll).
-    /// Only forwarded requests survive a half-close.
-    Pending { style: ResponseStyle, forwarded: bool, tag: RequestTag },
+    /// No response yet. Another thread is executing the request, or it is parked (a long poll).
+    /// Parked requests do not survive a half-close.
+    Pending { style: ResponseStyle, is_parked: bool, tag: RequestTag },
     /// Completed, but waiting for earlier responses.
     Ready(Box<QueuedResponse<D, S>>),
     /// Neither this request nor any later one receives a response.
@@ -166,9 +166,9 @@ impl<D, S> Outbox<D, S> {
         !self.slots.is_empty()
     }
 
-    /// Whether any pending request is parked rather than forwarded.
+    /// Whether any pending request is parked.
     pub(super) fn has_parked(&self) -> bool {
-        let parked = |slot: &Slot<D, S>| matches!(slot, Slot::Pending { forwarded: false, .. });
+        let parked = |slot: &Slot<D, S>| matches!(slot, Slot::Pending { is_parked: true, .. });
         self.slots.iter().any(parked)
     }
 
@@ -186,9 +186,11 @@ impl<D, S> Outbox<D, S> {
         }
     }
 
-    pub(super) fn is_forwarded(&self, request: u64) -> bool {
-        self.index(request)
-            .is_some_and(|index| matches!(self.slots[index], Slot::Pending { forwarded: true, .. }))
+    /// Whether a request is pending and not parked.
+    pub(super) fn is_executing(&self, request: u64) -> bool {
+        self.index(request).is_some_and(|index| {
+            matches!(self.slots[index], Slot::Pending { is_parked: false, .. })
+        })
     }
 
     /// Numbers of the requests whose responses are not yet in `out`.
@@ -228,7 +230,7 @@ impl<D, S> Outbox<D, S> {
         assert!(self.slots.len() < limits::PIPELINE_REQUESTS_MAX);
         assert!(!self.lent);
         let request = self.request_count();
-        self.slots.push_back(Slot::Pending { style, forwarded: false, tag: RequestTag::UNMATCHED });
+        self.slots.push_back(Slot::Pending { style, is_parked: true, tag: RequestTag::UNMATCHED });
         self.lend(request, style, self.slots.len() == 1)
     }
 
@@ -242,19 +244,19 @@ impl<D, S> Outbox<D, S> {
                 }
                 self.complete(buffer, None, stream_state);
             }
-            CallOutcome::Parked => self.defer(buffer, false),
-            CallOutcome::Pending => self.defer(buffer, true),
+            CallOutcome::Parked => self.defer(buffer, true),
+            CallOutcome::Pending => self.defer(buffer, false),
         }
     }
 
-    /// Leaves a parked or forwarded request pending. The service may already have responded
+    /// Leaves a request without a response. The service may already have responded
     /// re-entrantly.
-    fn defer(&mut self, buffer: ResponseBuffer, is_forwarded: bool) {
+    fn defer(&mut self, buffer: ResponseBuffer, parked: bool) {
         assert!(buffer.bytes.len() == buffer.start, "service wrote output for a deferred request");
         if let Some(index) = self.index(buffer.request)
-            && let Slot::Pending { forwarded, .. } = &mut self.slots[index]
+            && let Slot::Pending { is_parked, .. } = &mut self.slots[index]
         {
-            *forwarded = is_forwarded;
+            *is_parked = parked;
         }
         if buffer.direct {
             self.restore_out(buffer.bytes);
@@ -508,7 +510,7 @@ mod tests {
         for order in [[0, 1, 2], [2, 1, 0]] {
             let budget = BufferBudget::default();
             let mut outbox = TestOutbox::new(budget.clone());
-            (0..3).for_each(|_| _ = forward(&mut outbox));
+            (0..3).for_each(|_| _ = leave_pending(&mut outbox));
             for request in order {
                 let mut buffer = outbox.begin_response(request.into()).unwrap();
                 buffer.bytes.extend_from_slice(&[request]);
@@ -531,7 +533,7 @@ mod tests {
         defer(outbox, CallOutcome::Parked)
     }
 
-    fn forward(outbox: &mut TestOutbox) -> u64 {
+    fn leave_pending(outbox: &mut TestOutbox) -> u64 {
         defer(outbox, CallOutcome::Pending)
     }
 
@@ -605,25 +607,25 @@ mod tests {
     #[test]
     fn completed_request_is_not_parked() {
         let mut outbox = TestOutbox::new(BufferBudget::default());
-        let forwarded = forward(&mut outbox);
+        let pending = leave_pending(&mut outbox);
         assert!(outbox.has_pending() && !outbox.has_parked());
         let parked = park(&mut outbox);
         assert!(outbox.has_parked());
         assert!(respond_later(&mut outbox, parked, b"1", 'b'));
         assert!(!outbox.has_parked());
-        assert!(!outbox.is_pending(parked) && outbox.is_pending(forwarded));
-        assert_eq!(outbox.outstanding(), forwarded..parked + 1);
-        assert!(respond_later(&mut outbox, forwarded, b"0", 'a'));
-        assert!(!outbox.has_pending() && !outbox.is_pending(forwarded));
+        assert!(!outbox.is_pending(parked) && outbox.is_pending(pending));
+        assert_eq!(outbox.outstanding(), pending..parked + 1);
+        assert!(respond_later(&mut outbox, pending, b"0", 'a'));
+        assert!(!outbox.has_pending() && !outbox.is_pending(pending));
         assert_eq!(written(&mut outbox), b"01");
     }
 
     #[test]
     fn dropped_request_blocks_later_responses() {
         let mut outbox = TestOutbox::new(BufferBudget::default());
-        let (first, dropped) = (forward(&mut outbox), forward(&mut outbox));
+        let (first, dropped) = (leave_pending(&mut outbox), leave_pending(&mut outbox));
         respond_now(&mut outbox, b"2", 'c');
-        let (later, last) = (forward(&mut outbox), forward(&mut outbox));
+        let (later, last) = (leave_pending(&mut outbox), leave_pending(&mut outbox));
         outbox.drop_request(dropped);
         outbox.drop_request(dropped);
         assert!(outbox.is_sealed() && !outbox.is_aborted());
@@ -648,7 +650,7 @@ mod tests {
         assert!(respond_later(&mut outbox, 0, b"0", 'a'));
         outbox.end_call(buffer, CallOutcome::Pending);
         assert_eq!(written(&mut outbox), b"0");
-        let earlier = forward(&mut outbox);
+        let earlier = leave_pending(&mut outbox);
         let buffer = outbox.begin_call(STYLE);
         assert!(respond_later(&mut outbox, buffer.request, b"2", 'c'));
         assert!(respond_later(&mut outbox, earlier, b"1", 'b'));

@@ -129,7 +129,7 @@ impl<S: Service> Connections<S> {
         runtime::spawn(connection::run(Rc::clone(&self.core), handle, permit));
     }
 
-    /// Completes a parked or forwarded request.
+    /// Completes a parked or pending request.
     ///
     /// `write` appends the whole response and returns the delivery to requeue if sending fails.
     /// Returns `false`, without calling `write`, if the request is no longer pending.
@@ -177,7 +177,7 @@ impl<S: Service> Connections<S> {
         }
     }
 
-    /// Ends a forwarded request without a response, following [`Service::on_half_close`].
+    /// Ends a pending request without a response, following [`Service::on_half_close`].
     ///
     /// The connection closes once all earlier responses are written. Later responses are requeued
     /// and later pending requests cancelled; [`Service::cancel`] is not called for this one. Does
@@ -364,7 +364,7 @@ impl<S: Service> Shared<S> {
             WaitReason::Handshake => {
                 self.set_deadline(handle, TimeoutKind::Drain, self.drain_deadline(handle))
             }
-            WaitReason::Lingering => {}
+            WaitReason::Closing => {}
         }
     }
 

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::request::forwarding::payload;
-use crate::request::respond::RELAY_STYLE;
+use crate::request::respond::CANONICAL_STYLE;
 use crate::routing::router::{POST, Routed, Router};
 use crate::routing::routes::{ROUTES, SPOOL_REPLAY_PATH};
 use queen_api::{ApiError, BodyBytes, Request};
@@ -52,6 +52,11 @@ pub fn merge_responses(response: &[u8]) {
     let body = br#"{"acks":[{"queue":"a","acks":[]}],"pop":{"queue":"b"}}"#;
     let exchange = exchange::decode(BodyBytes::borrowed(body), 0).expect("a valid exchange");
     let (responses, mut out) = ([response; 2].map(Bytes::copy_from_slice), BytesMut::new());
-    ExchangeLayout::new(&exchange, str::to_owned).merge(&responses, None, RELAY_STYLE, &mut out);
-    merge_listings(&responses, Some(1), RELAY_STYLE, &mut out);
+    ExchangeLayout::new(&exchange, str::to_owned).merge(
+        &responses,
+        None,
+        CANONICAL_STYLE,
+        &mut out,
+    );
+    merge_listings(&responses, Some(1), CANONICAL_STYLE, &mut out);
 }

@@ -122,7 +122,7 @@ pub const MEDIUM_BUFFER_BYTES: usize = 1024 * 1024;
 pub const WRITE_STALL_MS: u64 = 30_000;
 
 /// How long input is drained after the last response, so that a TCP reset does not discard it.
-pub const LINGER_MS: u64 = 1_000;
+pub const STAGED_CLOSE_MS: u64 = 1_000;
 
 /// How long clients have to read their responses during shutdown.
 pub const DRAIN_WRITE_MS: u64 = 5_000;
@@ -320,7 +320,7 @@ const _: () = assert!(WINDOW_MS_MAX <= POP_WAIT_MS_MAX);
 const _: () = assert!(DURABLE_WAIT_MS_MAX <= POP_WAIT_MS_MAX);
 const _: () = assert!(AUTOPILOT_PARTITIONS <= POP_PARTITIONS_MAX);
 const _: () = assert!(MIN_POP_WAIT_MS_MAX as u64 <= DURABLE_WAIT_MS_MAX);
-const _: () = assert!(DRAIN_WRITE_MS + DRAIN_PARTIAL_MS + LINGER_MS < SHUTDOWN_MS_MAX);
+const _: () = assert!(DRAIN_WRITE_MS + DRAIN_PARTIAL_MS + STAGED_CLOSE_MS < SHUTDOWN_MS_MAX);
 const _: () = assert!(QUEUE_CURSORS_MAX <= CURSORS_MAX && QUEUES_MAX <= CURSORS_MAX);
 const _: () = assert!(PARTITIONS_MAX <= QUEUE_CURSORS_MAX && GROUPS_MAX <= QUEUE_CURSORS_MAX);
 const _: () = assert!(CORES_MAX as u32 <= u64::BITS);

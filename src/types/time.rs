@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use super::{DEADLINE_STEP_MS, deadline_ms};
 
 /// [`MonoTime::ZERO`] on the monotonic clock and in Unix microseconds. It is a multiple of the
-/// deadline step, so that a deadline rounds to the same moment on both clocks.
+/// deadline resolution, so that a deadline rounds to the same moment on both clocks.
 static ORIGIN: LazyLock<(Instant, u64)> = LazyLock::new(|| {
     let (now, unix) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed());
     let unix_us = unix.unwrap_or_default().as_micros() as u64;

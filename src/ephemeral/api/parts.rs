@@ -14,7 +14,7 @@ use super::listing::{EphemeralQueueList, ListRequest, QueueView};
 use crate::types::{Exchange, ListQueues, QueuePage};
 use queen_api::write_json::put;
 use queen_api::{JsonResponse, write_json_response};
-use queen_http::{ResponseStyle, relay_response, response_head_len};
+use queen_http::{ResponseStyle, convert_response, response_head_len};
 use queen_types::RequestError;
 
 /// The number of queues that each broker examines for one page of a listing.
@@ -205,7 +205,7 @@ pub fn merge_listings(
     let mut all = ListingPart { rows: Vec::new(), bytes: 0, complete_through: None };
     for response in responses {
         let Ok(part) = serde_json::from_slice::<ListingPart<&RawValue>>(body(response)) else {
-            return relay_response(out, response, style);
+            return convert_response(out, response, style);
         };
         all.rows.extend(part.rows);
         all.bytes = all.bytes.saturating_add(part.bytes);

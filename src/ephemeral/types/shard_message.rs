@@ -48,7 +48,7 @@ pub enum ShardMessage {
     /// must run the timer that expires an unused queue or group.
     Reload(QueueRef),
     /// Hands leased messages to the wildcard pops parked on the home shard. Used if their TTL is so
-    /// short that they would expire before a forwarded pop could fetch them.
+    /// short that they would expire before a pop from another shard could fetch them.
     Offer(Popped),
     /// Reply to [`ShardMessage::Offer`]: ends the leases that no client will acknowledge.
     OfferDone {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::{ConnectionTask, Disconnected, Step, parse_again};
+use super::{ConnectionTask, Disconnected, Dispatch, parse_again};
 use crate::body::PendingBody;
 use crate::{Body, Decoded, Service};
 use queen_http::{FieldSlots, Head, ParseError, ResponseStyle};
@@ -66,25 +66,25 @@ impl<S: Service> ConnectionTask<S> {
     }
 
     /// Feeds input to the pending body and dispatches the request once the body is complete.
-    pub(super) fn continue_body(&mut self, slots: &mut FieldSlots) -> Step {
+    pub(super) fn continue_body(&mut self, slots: &mut FieldSlots) -> Dispatch {
         let Some(mut pending) = self.body.take() else {
-            return Step::Incomplete;
+            return Dispatch::Incomplete;
         };
         match pending.feed(&mut self.input) {
             Err(err) => return self.reject(&err, ResponseStyle::CLOSING),
             Ok(false) => {
                 self.body = Some(pending);
-                return Step::Incomplete;
+                return Dispatch::Incomplete;
             }
             Ok(true) => self.continue_due = false,
         }
         if self.core.service().is_expensive(&parse_again(&pending.head, slots), pending.bytes()) {
             self.undecoded = Some(pending);
-            return Step::Incomplete;
+            return Dispatch::Incomplete;
         }
         let (head, body, charge) = pending.into_parts();
         self.call_charged(&parse_again(&head, slots), body, charge, None);
-        Step::Progress
+        Dispatch::Progress
     }
 
     /// Has the service decode an expensive request without blocking the core, then dispatches it.
@@ -102,14 +102,14 @@ impl<S: Service> ConnectionTask<S> {
         }
     }
 
-    /// Dispatches a request. If it is forwarded to another thread, its body stays charged to the
+    /// Dispatches a request. If another thread serves it, its body stays charged to the
     /// budget until the response.
     fn call_charged(&self, head: &Head<'_>, body: Bytes, charge: Charge, decoded: Decoded) {
         let request = self.handle.outbox.borrow().request_count();
         let request_id = self.handle.request_id(request);
         self.core.body_charges.borrow_mut().insert(request_id, charge);
         self.call(head, Body::Owned(body), decoded, self.input.is_empty());
-        if !self.handle.outbox.borrow().is_forwarded(request) {
+        if !self.handle.outbox.borrow().is_executing(request) {
             self.core.release_body(request_id);
         }
     }

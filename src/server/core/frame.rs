@@ -11,16 +11,16 @@ pub enum Frame {
     Request(Box<ShardRequest>),
     /// Sub-requests of one exchange, in order.
     Requests(Vec<ShardRequest>),
-    /// The client of a forwarded long poll has disconnected.
+    /// The client of a long poll that was sent to this shard has disconnected.
     Cancel(RequestId),
-    /// The client of a forwarded long poll has sent FIN, so the poll must stop waiting.
+    /// The client of such a long poll has sent FIN, so the poll must stop waiting.
     HalfClose(RequestId),
     /// Popped messages whose response could not be delivered.
     Requeue(Box<Popped>),
     Reply(Box<ReplyFrame<Reply>>),
     Replies(Vec<ReplyFrame<Reply>>),
     WorkerReply(Box<ReplyFrame<WorkerReply>>),
-    /// An internal message for the shard, such as a step of a whole-queue command.
+    /// An internal message for the shard, such as its part of a whole-queue command.
     Shard(Box<ShardMessage>),
     /// Ephemeral queues have been paused, so all parked long polls must be rejected.
     Pause,

@@ -1,5 +1,5 @@
 //! The logic of one shard core: runs an ephemeral command on the local shard (this core's share of
-//! the partitions) or forwards it to the owning core, and matches the replies to their requests.
+//! the partitions) or sends it to the owning core, and matches the replies to their requests.
 //!
 //! A long poll is *parked* while it waits for messages. A queue's *home shard* owns its default
 //! partition, and coordinates whole-queue commands and pops that name no partition.
@@ -120,7 +120,7 @@ impl ShardCore {
         self.command(now, request_id, tenant, command)
     }
 
-    /// Runs a command from one of this core's connections, or forwards it to its owner.
+    /// Runs a command from one of this core's connections, or sends it to the core that owns it.
     ///
     /// This may also complete other requests, such as a long poll that a push satisfies.
     pub fn command<'a>(
@@ -137,11 +137,11 @@ impl ShardCore {
                 // The queue must not expire while the declaration is being committed.
                 queue.renew(now);
             }
-            return self.forward_to_catalog(request_id, tenant, command);
+            return self.run_through_catalog(request_id, tenant, command);
         }
         match routing::route(tenant, &command, self.shards) {
             ShardTarget::Shard(owner) if owner != self.core => {
-                self.forward(now, owner, request_id, tenant, command)
+                self.send_to_owner(now, owner, request_id, tenant, command)
             }
             ShardTarget::Split => self.split_acks(now, request_id, tenant, command),
             ShardTarget::Shard(_) | ShardTarget::Any => {
@@ -155,9 +155,9 @@ impl ShardCore {
         engine.is_some_and(|engine| engine.needs_catalog(&self.registry, tenant, command))
     }
 
-    /// The catalog commits the change and then forwards the command to the queue's home shard,
+    /// The catalog commits the change and then sends the command to the queue's home shard,
     /// which replies.
-    fn forward_to_catalog<'a>(
+    fn run_through_catalog<'a>(
         &mut self,
         request_id: RequestId,
         tenant: TenantId,
@@ -195,8 +195,9 @@ impl ShardCore {
         switches: &[(PauseTarget, bool)],
     ) -> Option<Result<(), RequestError>> {
         self.engine.as_ref()?;
-        let clients = std::iter::repeat_n(RequestId::NONE, switches.len() - 1).chain([request_id]);
-        Some(clients.zip(switches).try_for_each(|(request_id, &(target, enabled))| {
+        let request_ids =
+            std::iter::repeat_n(RequestId::NONE, switches.len() - 1).chain([request_id]);
+        Some(request_ids.zip(switches).try_for_each(|(request_id, &(target, enabled))| {
             self.send_to_catalog(
                 request_id,
                 TenantId::DEFAULT,
@@ -238,7 +239,7 @@ impl ShardCore {
         cores_of(others).any(|core| !self.mesh.has_capacity(core))
     }
 
-    fn forward<'a>(
+    fn send_to_owner<'a>(
         &mut self,
         now: MonoTime,
         owner: u16,
@@ -321,11 +322,11 @@ impl ShardCore {
     /// Processes a frame from another thread.
     pub fn receive(&mut self, now: MonoTime, from: u16, frame: Frame) {
         match frame {
-            Frame::Request(request) => self.run_forwarded(now, from, *request),
+            Frame::Request(request) => self.run_received(now, from, *request),
             Frame::Requests(requests) => {
                 self.open_batches();
                 for request in requests {
-                    self.run_forwarded(now, from, request);
+                    self.run_received(now, from, request);
                 }
                 self.send_batches();
             }
@@ -362,9 +363,9 @@ impl ShardCore {
         true
     }
 
-    /// Runs a forwarded command. Senders numbered above the shards are worker threads; their
+    /// Runs a command from another thread. Senders numbered above the shards are worker threads; their
     /// commands are already committed and must not be rejected.
-    fn run_forwarded(&mut self, now: MonoTime, from: u16, request: ShardRequest) {
+    fn run_received(&mut self, now: MonoTime, from: u16, request: ShardRequest) {
         let ShardRequest { request_id, tenant, mut command } = request;
         if let Command::Pop(pop) = &mut command
             && self.stopping

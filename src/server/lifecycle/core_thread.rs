@@ -97,8 +97,12 @@ async fn serve(
     });
     listen(socket, &connections, &count, tls)?;
     if connections.service().status.get().database != Database::Off {
-        connections.service().forwarders.iter().try_for_each(|forwarder| forwarder.start())?;
-        connections.service().peers.start()?;
+        connections
+            .service()
+            .leader_clients
+            .iter()
+            .try_for_each(|leader_client| leader_client.start())?;
+        connections.service().owner_client.start()?;
     }
     let for_timer = connections.clone();
     runtime::spawn(async move { run_timer(for_timer.service()).await });
@@ -113,7 +117,7 @@ async fn serve(
     connections.service().end_long_polls();
     connections.service().inbound.drained().await;
     connections.drained().await;
-    connections.service().peers.close().await;
+    connections.service().owner_client.close().await;
     // Keep running, because requests on other cores may still need this shard.
     draining.fetch_sub(1, Ordering::SeqCst);
     connections.service().event_loop.wake_all_cores();

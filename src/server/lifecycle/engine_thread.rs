@@ -176,8 +176,8 @@ impl ShardCores {
         };
         let shards = self.registry.config().shards;
         let home = routing::owner(tenant, queue.as_str(), DEFAULT_PARTITION, shards);
-        let forwarded = ShardRequest { request_id, tenant, command };
-        self.sender.mesh().send(home, Frame::Request(Box::new(forwarded)));
+        let request = ShardRequest { request_id, tenant, command };
+        self.sender.mesh().send(home, Frame::Request(Box::new(request)));
     }
 
     /// Tells the queue's shards to reload its options from the registry.

@@ -22,7 +22,7 @@ use crate::system::BrokerView;
 use crate::system::monitoring::Monitor;
 use queen_api::{ApiError, BodyBytes};
 use queen_auth::{Authenticator, OriginPolicy, TokenVerifier};
-use queen_cluster::{Cluster, Forwarder, Inbound, Peers};
+use queen_cluster::{Cluster, Inbound, LeaderClient, OwnerClient};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::api::listing::Listing;
 use queen_ephemeral::registry::QueueRegistry;
@@ -67,9 +67,9 @@ pub(crate) struct RequestHandler {
     pub(crate) cluster: Arc<Cluster>,
     /// Send durable requests to the leader. Indexed by log group (a set of tenants with one
     /// leader).
-    pub(crate) forwarders: Vec<Rc<Forwarder>>,
+    pub(crate) leader_clients: Vec<Rc<LeaderClient>>,
     /// Sends ephemeral requests to the brokers that own their queues.
-    pub(crate) peers: Rc<Peers>,
+    pub(crate) owner_client: Rc<OwnerClient>,
     pub(crate) relays: RefCell<Relays>,
     /// Receives the requests that other brokers forward.
     pub(crate) inbound: Rc<Inbound>,
@@ -99,15 +99,13 @@ impl RequestHandler {
             event_loop: EventLoop::new(parts.core, parts.notifiers, parts.spin_us),
             registry: parts.registry,
             status: parts.status,
-            forwarders: Vec::from_iter(
-                parts
-                    .cluster
-                    .log_groups
-                    .all()
-                    .map(|log_group| Forwarder::new(Arc::clone(&parts.cluster), log_group, host())),
+            leader_clients: Vec::from_iter(
+                parts.cluster.log_groups.all().map(|log_group| {
+                    LeaderClient::new(Arc::clone(&parts.cluster), log_group, host())
+                }),
             ),
             core_id: parts.core_id,
-            peers: Peers::new(Arc::clone(&parts.cluster), host()),
+            owner_client: OwnerClient::new(Arc::clone(&parts.cluster), host()),
             relays: RefCell::default(),
             inbound: Inbound::new(parts.core_id, Arc::clone(&parts.cluster), host()),
             cluster: parts.cluster,
@@ -142,8 +140,8 @@ impl RequestHandler {
             status: &self.status,
             registry: &self.registry,
             cluster: &self.cluster,
-            forwarders: &self.forwarders,
-            peers: &self.peers,
+            leader_clients: &self.leader_clients,
+            owner_client: &self.owner_client,
             queries: self.queries.as_ref(),
             metrics: &self.metrics,
             monitor: &self.monitor,
@@ -157,7 +155,7 @@ impl RequestHandler {
 
     /// Completes all long polls with an empty result, for shutdown.
     pub(crate) fn end_long_polls(&self) {
-        self.end_forwarded_long_polls();
+        self.end_leader_long_polls();
         self.with_core(ShardCore::stop);
         self.end_relayed_long_polls();
     }
@@ -196,8 +194,8 @@ impl RequestHandler {
             None => route.decode(&request, |tenant| self.registry.admits(tenant)),
             Some(prepared) => match *prepared.downcast().expect("returned by `decode`") {
                 Prepared::Local(call) => call,
-                Prepared::Leader(forwarded) => {
-                    let outcome = self.forward(request.tenant, forwarded, request_id);
+                Prepared::Leader(for_leader) => {
+                    let outcome = self.forward(request.tenant, for_leader, request_id);
                     return self.responder().write(request_id, outcome, style, out);
                 }
                 Prepared::Owners(split) => {
@@ -227,7 +225,7 @@ impl RequestHandler {
         out: &mut BytesMut,
     ) -> Handled {
         let tenant = request.tenant;
-        let may_relay = self.registry.has_peers() || self.peers.has_waiting();
+        let may_relay = self.registry.has_peers() || self.owner_client.has_waiting();
         let outcome = match call {
             Err(err) => Outcome::error(err),
             Ok(call) if may_relay && self.needs_relay(tenant, &call, request_id) => {
@@ -240,7 +238,7 @@ impl RequestHandler {
                 }
             }
             Ok(call @ (Call::Durable(_) | Call::Query(..)))
-                if self.forwarder(tenant).is_active() =>
+                if self.leader_client(tenant).is_active() =>
             {
                 self.forward(tenant, LeaderRequest::new(route, request, call), request_id)
             }
@@ -327,7 +325,7 @@ impl Service for RequestHandler {
     }
 
     fn cancel(&self, request_id: RequestId) {
-        if self.forwarders.iter().any(|forwarder| forwarder.cancel(request_id)) {
+        if self.leader_clients.iter().any(|leader_client| leader_client.cancel(request_id)) {
             return;
         }
         self.cancel_relay(request_id);

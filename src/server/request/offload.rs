@@ -80,7 +80,7 @@ impl RequestHandler {
             };
         let (registry, pop_default_timeout_ms) =
             (Arc::clone(&self.registry), self.router.pop_default_timeout_ms);
-        let is_follower = self.forwarder(tenant).is_active();
+        let is_follower = self.leader_client(tenant).is_active();
         let thread = self.offload.for_bytes(body.len());
         let decode = move || {
             let head = parse_again(&head, &mut slots);

@@ -18,7 +18,7 @@ use super::handler::{Handled, RequestHandler};
 use super::offload::INLINE_BODY_BYTES_MAX;
 use crate::core::frame::WorkerReply;
 use crate::core::{Completion, Delivery, Outcome, Response};
-use queen_cluster::{PeerError, PeerResponse, RemoteDelivery};
+use queen_cluster::{OwnerError, PeerResponse, RemoteDelivery};
 use queen_durable::storage::lease_id::lease_log_group;
 use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
 use queen_http::{self as http, ResponseStyle};
@@ -28,8 +28,8 @@ use queen_types::limits::UNBUDGETED_BYTES;
 use queen_types::{Charge, Origin, RESPONSE_BUDGET_FULL, RequestError, RequestId};
 
 /// The HTTP version and header options for responses that are encoded away from their connection.
-/// [`http::relay_response`] can convert this style to any other.
-pub(crate) const RELAY_STYLE: ResponseStyle =
+/// [`http::convert_response`] can convert this style to any other.
+pub(crate) const CANONICAL_STYLE: ResponseStyle =
     ResponseStyle { http_1_0: false, keep_alive: true, head_only: false, cors: false };
 
 /// Larger responses are encoded on an offload thread. This limit is higher than the one for bodies,
@@ -160,7 +160,7 @@ impl Responder<'_> {
     }
 
     /// Runs `encode` on an offload thread and sends the response that it returns, which must be in
-    /// [`RELAY_STYLE`]. Meanwhile `charged_bytes` count against the response budget. `delivery` has
+    /// [`CANONICAL_STYLE`]. Meanwhile `charged_bytes` count against the response budget. `delivery` has
     /// the messages of the response, unless `encode` returns them.
     pub(super) fn send_off_core(
         self,
@@ -181,7 +181,7 @@ impl Responder<'_> {
         });
     }
 
-    /// Sends a response in [`RELAY_STYLE`], which contains the messages of `delivery`.
+    /// Sends a response in [`CANONICAL_STYLE`], which contains the messages of `delivery`.
     pub(super) fn send_encoded(
         self,
         request_id: RequestId,
@@ -214,7 +214,7 @@ impl Responder<'_> {
         let is_large = http.len() > INLINE_BODY_BYTES_MAX;
         let body = is_large.then(|| http.split_off(http::response_head_len(&http)));
         connections.respond_shared(request_id, body, |style, out| {
-            http::relay_response(out, &http, style);
+            http::convert_response(out, &http, style);
             delivery.take()
         });
         delivery
@@ -249,7 +249,7 @@ impl Responder<'_> {
     pub(super) fn reject_misrouted(self, request_id: RequestId) {
         match request_id.origin() {
             Origin::Peer => self.handler.inbound.reject(request_id),
-            Origin::Part(part) => self.handler.fail_part(part, PeerError::Rejected),
+            Origin::Part(part) => self.handler.fail_part(part, OwnerError::Rejected),
             Origin::Connection | Origin::SubRequest(_) | Origin::Internal => {
                 self.send(request_id, Response::Error(RequestError::OwnerMoved.into()));
             }
@@ -263,8 +263,8 @@ impl Responder<'_> {
             None => {}
             Some(UnsentDelivery::Remote(delivery)) => delivery.release(),
             Some(UnsentDelivery::Local(Delivery::Durable { lease_id })) => {
-                let forwarder = handler.forwarders.get(lease_log_group(lease_id));
-                if !forwarder.is_some_and(|forwarder| forwarder.release(lease_id)) {
+                let leader_client = handler.leader_clients.get(lease_log_group(lease_id));
+                if !leader_client.is_some_and(|leader_client| leader_client.release(lease_id)) {
                     handler.with_core(|core, now| core.release(now, lease_id));
                 }
             }
@@ -299,9 +299,9 @@ impl Responder<'_> {
     }
 }
 
-/// Encodes a response in [`RELAY_STYLE`].
+/// Encodes a response in [`CANONICAL_STYLE`].
 fn encode(response: Response<'_>, capacity_bytes: usize) -> (Bytes, Option<Delivery>) {
     let mut out = BytesMut::with_capacity(capacity_bytes);
-    let delivery = response.write(RELAY_STYLE, &mut out);
+    let delivery = response.write(CANONICAL_STYLE, &mut out);
     (out.freeze(), delivery)
 }

@@ -37,10 +37,10 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
     let mut state = broker.status.get();
     state.reason = state.reason.or_else(|| {
         broker
-            .forwarders
+            .leader_clients
             .iter()
-            .find_map(|forwarder| forwarder.degraded_reason())
-            .or_else(|| broker.peers.members().into_iter().find_map(|member| member.error))
+            .find_map(|leader_client| leader_client.degraded_reason())
+            .or_else(|| broker.owner_client.members().into_iter().find_map(|member| member.error))
             .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_damage()))
     });
     let (http_status, status) = health_status(broker.is_stopping, state.is_degraded());

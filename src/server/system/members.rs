@@ -15,7 +15,7 @@ struct ClusterMembers {
 }
 
 pub(crate) fn list(broker: &BrokerView<'_>) -> JsonResponse {
-    JsonResponse::ok(&ClusterMembers { members: broker.peers.members() })
+    JsonResponse::ok(&ClusterMembers { members: broker.owner_client.members() })
 }
 
 pub(crate) const DOC: Doc =

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::Status;
 use monitoring::Monitor;
 use queen_api::JSON;
-use queen_cluster::{Cluster, Forwarder, Peers};
+use queen_cluster::{Cluster, LeaderClient, OwnerClient};
 use queen_durable::query::QueryHandle;
 use queen_ephemeral::registry::QueueRegistry;
 use queen_metrics::MetricsRegistry;
@@ -26,9 +26,9 @@ pub(crate) struct BrokerView<'a> {
     pub(crate) registry: &'a QueueRegistry,
     pub(crate) cluster: &'a Cluster,
     /// This core's links to the leaders, by log group.
-    pub(crate) forwarders: &'a [Rc<Forwarder>],
+    pub(crate) leader_clients: &'a [Rc<LeaderClient>],
     /// This core's links to the other brokers.
-    pub(crate) peers: &'a Peers,
+    pub(crate) owner_client: &'a OwnerClient,
     /// `None` without a database.
     pub(crate) queries: Option<&'a QueryHandle>,
     pub(crate) metrics: &'a MetricsRegistry,

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use queen_cluster::testing::{accepts_hello, is_valid_view, reencode_frames};
 use queen_durable::types::{SpoolEntry, SpoolReplay};
-use queen_http::{ResponseStyle, relay_response};
+use queen_http::{ResponseStyle, convert_response};
 use queen_server::testing::{
     decode_request, is_valid_payload, merge_responses, spool_replay_payload,
 };
@@ -69,7 +69,7 @@ fn frames(data: &[u8]) {
 fn response(data: &[u8]) {
     merge_responses(data);
     for head_only in [false, true] {
-        relay_response(
+        convert_response(
             &mut BytesMut::new(),
             data,
             ResponseStyle { head_only, ..ResponseStyle::CLOSING },

@@ -23,7 +23,7 @@ use crate::routing::routes::SPOOL_REPLAY_PATH;
 use queen_api::{ApiError, BodyBytes, ErrorKind, Request};
 use queen_auth::Principal;
 use queen_cluster::{
-    Cluster, Decoded, ForwardError, Forwarder, Host, PeerRequest, PeerResponse, Preparation,
+    Cluster, Decoded, Host, LeaderClient, LeaderError, PeerRequest, PeerResponse, Preparation,
     RequestKind, Role, SpoolState,
 };
 use queen_durable::types::Command;
@@ -71,11 +71,11 @@ fn keep_if_expensive(request: &Request<'_>, call: Call<'_>) -> Decoded {
 }
 
 impl RequestHandler {
-    pub(crate) fn forwarder(&self, tenant: TenantId) -> &Forwarder {
-        &self.forwarders[self.cluster.log_groups.of(tenant)]
+    pub(crate) fn leader_client(&self, tenant: TenantId) -> &LeaderClient {
+        &self.leader_clients[self.cluster.log_groups.of(tenant)]
     }
 
-    /// Hands a durable request or a query to the forwarder.
+    /// Hands a durable request or a query to the [`LeaderClient`] of the tenant's log group.
     #[inline(never)]
     pub(crate) fn forward(
         &self,
@@ -85,21 +85,21 @@ impl RequestHandler {
     ) -> Outcome<Response<'static>> {
         let LeaderRequest { kind, payload, decoded } = request;
         let is_long_poll = kind == RequestKind::LongPoll;
-        self.forwarder(tenant).submit(request_id, kind, payload, decoded);
+        self.leader_client(tenant).submit(request_id, kind, payload, decoded);
         self.event_loop.record_activity();
         if !is_long_poll {
             return Outcome::Pending;
         }
         if self.connections.is_stopping() {
-            self.end_forwarded_long_polls();
+            self.end_leader_long_polls();
         }
         Outcome::Parked
     }
 
-    pub(crate) fn end_forwarded_long_polls(&self) {
-        for forwarder in &self.forwarders {
-            for request_id in forwarder.long_polls() {
-                forwarder.cancel(request_id);
+    pub(crate) fn end_leader_long_polls(&self) {
+        for leader_client in &self.leader_clients {
+            for request_id in leader_client.long_polls() {
+                leader_client.cancel(request_id);
                 self.responder().send(request_id, Response::NoContent);
             }
         }
@@ -205,18 +205,18 @@ impl Host for ClusterHost {
         self.handler().with_core(|core, now| core.release(now, lease_id));
     }
 
-    fn relay(&self, request_id: RequestId, response: PeerResponse) {
+    fn on_leader_response(&self, request_id: RequestId, response: PeerResponse) {
         let delivery = response.lease_id.map(|lease_id| Delivery::Durable { lease_id }.into());
         self.handler().responder().send_encoded(request_id, response.http, delivery);
     }
 
-    fn fail(&self, request_id: RequestId, payload: &[u8], error: ForwardError) {
+    fn fail(&self, request_id: RequestId, payload: &[u8], error: LeaderError) {
         let mut err = ApiError::from(match error {
-            ForwardError::Overloaded => PEER_OVERLOADED,
-            ForwardError::Unavailable(reason) => {
+            LeaderError::Overloaded => PEER_OVERLOADED,
+            LeaderError::Unavailable(reason) => {
                 RequestError::DurableUnavailable { reason, outcome_unknown: false }
             }
-            ForwardError::OutcomeUnknown(reason) => RequestError::DurableUnavailable {
+            LeaderError::OutcomeUnknown(reason) => RequestError::DurableUnavailable {
                 reason: format!(
                     "the leader's response was lost ({reason}); the request may have been executed"
                 ),

@@ -14,11 +14,11 @@ use super::{ClusterHost, keep_if_expensive, payload};
 use crate::core::{Response, ShardCore};
 use crate::request::handler::RequestHandler;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
-use crate::request::respond::{RELAY_STYLE, Responder, UnsentDelivery};
+use crate::request::respond::{CANONICAL_STYLE, Responder, UnsentDelivery};
 use crate::routing::router::{Call, Route};
 use queen_api::Request;
 use queen_cluster::{
-    Decoded, Host, OwnerHost, OwnerRequest, PeerError, PeerRequest, RemoteDelivery, Target,
+    Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
 };
 use queen_ephemeral::api::listing::ListRequest;
 use queen_ephemeral::api::parts::{self, ExchangeLayout};
@@ -199,11 +199,13 @@ impl Merge {
         let mut out = BytesMut::new();
         match (self, pop) {
             _ if self.is_identity(&responses, pop) => return responses.swap_remove(0),
-            (Merge::Single, Some(pop)) => pop.write(RELAY_STYLE, &mut out),
+            (Merge::Single, Some(pop)) => pop.write(CANONICAL_STYLE, &mut out),
             (Merge::Single, None) => return responses.swap_remove(0),
-            (Merge::Exchange(layout), pop) => layout.merge(&responses, pop, RELAY_STYLE, &mut out),
+            (Merge::Exchange(layout), pop) => {
+                layout.merge(&responses, pop, CANONICAL_STYLE, &mut out)
+            }
             (Merge::Listing { limit }, _) => {
-                parts::merge_listings(&responses, *limit, RELAY_STYLE, &mut out)
+                parts::merge_listings(&responses, *limit, CANONICAL_STYLE, &mut out)
             }
         }
         out.freeze()
@@ -235,7 +237,7 @@ impl RequestHandler {
             Call::Listing(_) => request_id.origin() == Origin::Connection,
             _ => return false,
         };
-        involves_peer || self.peers.must_wait(request_id, None, runtime::now())
+        involves_peer || self.owner_client.must_wait(request_id, None, runtime::now())
     }
 
     /// Submits each part to its broker. [`Self::complete_part`] sends the response.
@@ -270,7 +272,7 @@ impl RequestHandler {
             !has_writes_with_pop && long_poll.as_ref().is_some_and(|pop| !pop.auto_ack);
         let deadline = long_poll.and_then(|pop| pop.wait_ms).map(|wait_ms| now.after_ms(wait_ms));
         for (id, (target, payload, decoded)) in (first_id..).zip(parts) {
-            self.peers.submit(
+            self.owner_client.submit(
                 OwnerRequest {
                     id,
                     request_id,
@@ -321,22 +323,22 @@ impl RequestHandler {
     }
 
     /// Completes a part with an error.
-    pub(crate) fn fail_part(&self, id: u64, error: PeerError) {
+    pub(crate) fn fail_part(&self, id: u64, error: OwnerError) {
         if let Some((relay, index)) = self.relays.borrow_mut().find(id)
             && index + 1 == relay.responses.len()
         {
             relay.is_pop_interrupted =
-                matches!(error, PeerError::Rejected | PeerError::OutcomeUnknown(_));
+                matches!(error, OwnerError::Rejected | OwnerError::OutcomeUnknown(_));
         }
         let error = match error {
-            PeerError::Overloaded => super::PEER_OVERLOADED,
-            PeerError::Rejected => RequestError::OwnerMoved,
-            PeerError::Unreachable => RequestError::ForwardFailed {
+            OwnerError::Overloaded => super::PEER_OVERLOADED,
+            OwnerError::Rejected => RequestError::OwnerMoved,
+            OwnerError::Unreachable => RequestError::ForwardFailed {
                 reason: "the queue's broker is unreachable and nothing has changed; retry, or see \
                          GET /api/v1/cluster"
                     .into(),
             },
-            PeerError::OutcomeUnknown(reason) => RequestError::ForwardFailed {
+            OwnerError::OutcomeUnknown(reason) => RequestError::ForwardFailed {
                 reason: format!(
                     "the queue's broker did not respond ({reason}); the request may have been executed"
                 ),
@@ -370,14 +372,14 @@ impl RequestHandler {
             let gone = Response::Ephemeral(EphemeralResponse::Gone);
             self.responder().send(request_id, gone);
         } else if let Some(id) = waiting_pop {
-            self.peers.half_close(id);
+            self.owner_client.half_close(id);
             let part = RequestId::part(self.core_id, id);
             self.with_core(|core, now| core.on_half_close(now, part));
         }
     }
 
     fn cancel_part(&self, id: u64) {
-        self.peers.cancel(id);
+        self.owner_client.cancel(id);
         let part = RequestId::part(self.core_id, id);
         self.with_core(|core, now| core.cancel(now, part));
     }
@@ -388,7 +390,7 @@ impl RequestHandler {
         let waiting = Vec::from_iter(self.relays.borrow().pending.iter().filter_map(pop_part));
         for id in waiting {
             self.cancel_part(id);
-            self.fail_part(id, PeerError::OutcomeUnknown("this broker is stopping".into()));
+            self.fail_part(id, OwnerError::OutcomeUnknown("this broker is stopping".into()));
         }
     }
 }
@@ -413,7 +415,7 @@ impl OwnerHost for ClusterHost {
         handler.responder().send_encoded(part, http, delivery);
     }
 
-    fn on_error(&self, id: u64, error: PeerError) {
+    fn on_error(&self, id: u64, error: OwnerError) {
         self.handler().fail_part(id, error);
     }
 

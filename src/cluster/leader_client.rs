@@ -29,7 +29,7 @@ use uuid::Uuid;
 use super::link::CHUNK_BYTES;
 use super::outbound::{ForwardOutcome, Outbound};
 use super::view::State;
-use super::{Cluster, Decoded, ForwardError, Host, NO_LEADER, PeerRequest, Role, SpoolState};
+use super::{Cluster, Decoded, Host, LeaderError, NO_LEADER, PeerRequest, Role, SpoolState};
 use queen_runtime::{self as runtime, Notify};
 use queen_types::{LogGroup, MonoTime, RequestId};
 
@@ -63,10 +63,10 @@ pub enum RequestKind {
 }
 
 /// Holds one core's requests for a log group's leader until they complete.
-pub struct Forwarder {
+pub struct LeaderClient {
     cluster: Arc<Cluster>,
     log_group: LogGroup,
-    /// May call back into the forwarder, so nothing is borrowed while it runs.
+    /// May call back into this client, so nothing is borrowed while it runs.
     host: Rc<dyn Host>,
     requests: RefCell<Requests>,
     connection: RefCell<Connection>,
@@ -109,7 +109,7 @@ struct Pending {
     overtaken: bool,
 }
 
-/// The next step for a queued request.
+/// What to do with a queued request.
 enum Action {
     Send(Rc<Outbound>),
     /// Pass to this broker's engine, which spools a push unless it leads.
@@ -118,9 +118,9 @@ enum Action {
     Wait,
 }
 
-impl Forwarder {
-    pub fn new(cluster: Arc<Cluster>, log_group: LogGroup, host: Rc<dyn Host>) -> Rc<Forwarder> {
-        Rc::new(Forwarder {
+impl LeaderClient {
+    pub fn new(cluster: Arc<Cluster>, log_group: LogGroup, host: Rc<dyn Host>) -> Rc<LeaderClient> {
+        Rc::new(LeaderClient {
             cluster,
             log_group,
             host,
@@ -130,13 +130,13 @@ impl Forwarder {
         })
     }
 
-    /// Spawns the forwarder's tasks on this thread. They stay asleep while this broker leads.
+    /// Spawns the tasks on this thread. They stay asleep while this broker leads.
     pub fn start(self: &Rc<Self>) -> io::Result<()> {
         let changes = self.cluster.subscribe()?;
-        let forwarder = Rc::clone(self);
+        let leader_client = Rc::clone(self);
         runtime::spawn(async move {
             while let Ok(1..) = changes.wait().await {
-                forwarder.wake.notify();
+                leader_client.wake.notify();
             }
         });
         runtime::spawn(Rc::clone(self).run());
@@ -162,7 +162,7 @@ impl Forwarder {
         if self.requests.borrow().bytes > share * PENDING_BYTES_MAX
             || self.link().is_some_and(|link| link.is_congested(payload.len()))
         {
-            return self.host.fail(request_id, &payload, ForwardError::Overloaded);
+            return self.host.fail(request_id, &payload, LeaderError::Overloaded);
         }
         self.requests.borrow_mut().insert(request_id, kind, payload, decoded);
         self.wake.notify();
@@ -268,11 +268,11 @@ impl Forwarder {
         link.run(|request_id, outcome| match outcome {
             ForwardOutcome::Responded(response) => {
                 self.requests.borrow_mut().remove_executed(request_id);
-                self.host.relay(request_id, response);
+                self.host.on_leader_response(request_id, response);
             }
             ForwardOutcome::Unknown(reason) => {
                 let pending = self.requests.borrow_mut().remove_executed(request_id);
-                self.host.fail(request_id, &pending.payload, ForwardError::OutcomeUnknown(reason));
+                self.host.fail(request_id, &pending.payload, LeaderError::OutcomeUnknown(reason));
             }
             ForwardOutcome::Rejected => {
                 self.requests.borrow_mut().requeue(request_id);
@@ -319,7 +319,7 @@ impl Forwarder {
                     requests.remove(request_id);
                     drop(requests);
                     let reason = self.degraded_reason().unwrap_or_else(|| NO_LEADER.to_owned());
-                    self.host.fail(request_id, &request.payload, ForwardError::Unavailable(reason));
+                    self.host.fail(request_id, &request.payload, LeaderError::Unavailable(reason));
                 }
                 Action::Send(_) | Action::ExecuteLocally | Action::Wait => {
                     waiting_connections.insert(request_id.connection);
@@ -445,10 +445,10 @@ mod tests {
     use queen_types::{BufferBudgets, LogGroups};
 
     /// Cancels request 1 when a request fails.
-    struct CancellingHost(Weak<Forwarder>);
+    struct CancellingHost(Weak<LeaderClient>);
 
     impl Host for CancellingHost {
-        fn fail(&self, _: RequestId, _: &[u8], _: ForwardError) {
+        fn fail(&self, _: RequestId, _: &[u8], _: LeaderError) {
             assert!(self.0.upgrade().unwrap().cancel(RequestId::part(0, 1)));
         }
 
@@ -456,7 +456,7 @@ mod tests {
         fn cancel(&self, _: RequestId) {}
         fn on_half_close(&self, _: RequestId) {}
         fn release(&self, _: Uuid) {}
-        fn relay(&self, _: RequestId, _: PeerResponse) {}
+        fn on_leader_response(&self, _: RequestId, _: PeerResponse) {}
 
         fn prepare(&self, _: &PeerRequest) -> Option<Preparation> {
             None
@@ -478,15 +478,15 @@ mod tests {
             heartbeat_error: Some("no database".to_owned()),
             ..State::default()
         });
-        let forwarder = Rc::new_cyclic(|forwarder| {
-            let host = Rc::new(CancellingHost(Weak::clone(forwarder)));
-            Rc::into_inner(Forwarder::new(cluster, 0, host)).unwrap()
+        let leader_client = Rc::new_cyclic(|leader_client| {
+            let host = Rc::new(CancellingHost(Weak::clone(leader_client)));
+            Rc::into_inner(LeaderClient::new(cluster, 0, host)).unwrap()
         });
         for request in 0..2 {
             let request_id = RequestId::part(0, request);
-            forwarder.submit(request_id, RequestKind::Other, Bytes::new(), None);
+            leader_client.submit(request_id, RequestKind::Other, Bytes::new(), None);
         }
-        forwarder.dispatch_queue();
-        assert!(!forwarder.is_active());
+        leader_client.dispatch_queue();
+        assert!(!leader_client.is_active());
     }
 }

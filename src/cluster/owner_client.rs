@@ -38,7 +38,7 @@ const PAUSE_MS: u64 = 3_000;
 /// How long a core waits for a current view after a pause longer than [`PAUSE_MS`].
 const REFRESH_TIMEOUT_MS: u64 = 1_000;
 
-/// The callbacks through which [`Peers`] uses the server. They may call back into [`Peers`].
+/// The callbacks through which [`OwnerClient`] uses the server. They may call back into it.
 pub trait OwnerHost: Host {
     /// Returns `None` if this broker owns the queue.
     fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber>;
@@ -46,7 +46,7 @@ pub trait OwnerHost: Host {
     /// Executes a request whose target is this broker. No other callback follows for it.
     fn execute_part(&self, id: u64, request: &PeerRequest, decoded: Decoded);
     fn on_response(&self, id: u64, http: Bytes, delivery: Option<RemoteDelivery>);
-    fn on_error(&self, id: u64, error: PeerError);
+    fn on_error(&self, id: u64, error: OwnerError);
     /// Frees some of the queues that have moved between brokers. Returns `false` if none is left.
     fn discard_moved_queues(&self) -> bool;
 }
@@ -60,8 +60,9 @@ pub enum Target {
     Local,
 }
 
+/// Why an [`OwnerClient`] has no response for a request.
 #[derive(Debug)]
-pub enum PeerError {
+pub enum OwnerError {
     /// Not executed, because too many bytes are in transit.
     Overloaded,
     /// Not executed, because there is no link.
@@ -106,7 +107,7 @@ pub struct MemberStatus {
 }
 
 /// Sends one core's ephemeral requests to their brokers, and keeps the links connected.
-pub struct Peers {
+pub struct OwnerClient {
     cluster: Arc<Cluster>,
     host: Rc<dyn OwnerHost>,
     connections: RefCell<HashMap<MemberNumber, Connection>>,
@@ -144,9 +145,9 @@ struct Waiting {
     bytes: usize,
 }
 
-impl Peers {
-    pub fn new(cluster: Arc<Cluster>, host: Rc<dyn OwnerHost>) -> Rc<Peers> {
-        Rc::new(Peers {
+impl OwnerClient {
+    pub fn new(cluster: Arc<Cluster>, host: Rc<dyn OwnerHost>) -> Rc<OwnerClient> {
+        Rc::new(OwnerClient {
             cluster,
             host,
             connections: RefCell::default(),
@@ -161,11 +162,12 @@ impl Peers {
 
     /// Spawns the tasks on this thread. They stay asleep while this broker is alone.
     pub fn start(self: &Rc<Self>) -> io::Result<()> {
-        let (changes, peers) = (self.cluster.subscribe()?, Rc::clone(self));
+        let changes = self.cluster.subscribe()?;
+        let owner_client = Rc::clone(self);
         runtime::spawn(async move {
             loop {
-                peers.follow_view();
-                while peers.host.discard_moved_queues() {
+                owner_client.follow_view();
+                while owner_client.host.discard_moved_queues() {
                     runtime::yield_now().await;
                 }
                 let Ok(1..) = changes.wait().await else {
@@ -216,7 +218,7 @@ impl Peers {
             None => self.host.execute_part(id, &for_peer(request.payload), request.decoded),
             Some(None) => self.wait(request, member, now),
             Some(Some(link)) if link.is_congested(request.payload.len()) => {
-                self.host.on_error(id, PeerError::Overloaded)
+                self.host.on_error(id, OwnerError::Overloaded)
             }
             Some(Some(link)) => {
                 link.send(id, RequestId { request: id, ..request_id }, for_peer(request.payload));
@@ -230,9 +232,10 @@ impl Peers {
 
     /// Cancels a request here and at its owner, if it is pending.
     pub fn cancel(&self, id: u64) {
-        match self.take_in_flight(id) {
-            Some(link) => link.cancel(id),
-            None => drop(self.remove_waiting(id)),
+        if let Some(link) = self.take_in_flight(id) {
+            link.cancel(id);
+        } else {
+            self.remove_waiting(id);
         }
     }
 
@@ -242,7 +245,7 @@ impl Peers {
             return request.link.half_close(id);
         }
         if self.remove_waiting(id) {
-            self.host.on_error(id, PeerError::Unreachable);
+            self.host.on_error(id, OwnerError::Unreachable);
         }
     }
 
@@ -308,14 +311,14 @@ impl Peers {
                 .after_ms(WAIT_TIMEOUT_MS)
                 .min(request.deadline.unwrap_or(MonoTime::NEVER))
         {
-            return self.host.on_error(request.id, PeerError::Unreachable);
+            return self.host.on_error(request.id, OwnerError::Unreachable);
         }
         let charge = owner.map_or(Some(Charge::NONE), |owner| {
             let requests = self.host.budgets().requests;
             requests.share(PeerSlot::of(owner)).try_charge(request.payload.len())
         });
         if charge.is_none() || self.waiting.borrow().bytes > WAITING_BYTES_MAX {
-            return self.host.on_error(request.id, PeerError::Overloaded);
+            return self.host.on_error(request.id, OwnerError::Overloaded);
         }
         let mut waiting = self.waiting.borrow_mut();
         waiting.bytes += size_of::<OwnerRequest>() + request.payload.len();
@@ -400,11 +403,11 @@ impl Peers {
                 response.lease_id.map(|lease_id| link.delivery(lease_id)),
             ),
             ForwardOutcome::Unknown(reason) => {
-                self.host.on_error(id, PeerError::OutcomeUnknown(reason))
+                self.host.on_error(id, OwnerError::OutcomeUnknown(reason))
             }
             ForwardOutcome::Rejected => {
                 self.cluster.refresh();
-                self.host.on_error(id, PeerError::Rejected);
+                self.host.on_error(id, OwnerError::Rejected);
             }
         }
     }
@@ -439,7 +442,7 @@ impl Peers {
             Vec::from_iter(self.deadlines.borrow().range(..(now, 0)).filter(is_due).copied());
         for (_, id) in overdue {
             self.cancel(id);
-            self.host.on_error(id, PeerError::OutcomeUnknown("the long poll timed out".into()));
+            self.host.on_error(id, OwnerError::OutcomeUnknown("the long poll timed out".into()));
         }
     }
 }

@@ -1,6 +1,5 @@
-//! Lingering close (RFC 9112 section 9.6). Closing a socket with unread data sends RST, which can
-//! make the peer discard our last response. Many clients read it only after sending their whole
-//! body.
+//! Staged close (RFC 9112 section 9.6). Closing a socket with unread data sends RST, which can make
+//! the peer discard our last response. Many clients read it only after sending their whole body.
 
 use bytes::BytesMut;
 
@@ -11,7 +10,7 @@ const STEP_BYTES: usize = 64 * 1024;
 
 /// Sends FIN, then discards input until EOF or `timed_out`. The caller must shut
 /// the socket down at the timeout to interrupt a blocked read.
-pub(super) async fn linger(
+pub(super) async fn close_in_stages(
     mut stream: &Stream,
     mut buffer: BytesMut,
     timed_out: impl Fn() -> bool,

@@ -301,7 +301,8 @@ impl<'a, F: Fields<'a>, T> Visitor<'a> for Items<F, T> {
     }
 
     fn visit_seq<A: SeqAccess<'a>>(self, mut array: A) -> Result<Vec<T>, A::Error> {
-        let (mut items, mut nested_items) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut nested_items = 0;
         while let Some(fields) = array.next_element_seed(Object::<F>(PhantomData))? {
             if items.len() == self.max {
                 let text = format_args!("{} has more than {} items", self.key, self.max);

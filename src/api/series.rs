@@ -24,7 +24,8 @@ pub fn parse_window(request: &Request<'_>) -> Result<Window, ApiError> {
         let text = text.filter(|text| !text.is_empty());
         text.map(|text| parse_time_us(key, &text)).transpose()
     };
-    let (from_us, to_us) = (parse("from", params.from)?, parse("to", params.to)?);
+    let from_us = parse("from", params.from)?;
+    let to_us = parse("to", params.to)?;
     Ok(Window::new(params.interval, from_us, to_us, unix_now_us()))
 }
 

@@ -83,7 +83,8 @@ fn receive_is_round_robin_with_replies_first() {
     let frames = std::iter::from_fn(|| endpoints[2].receive());
     let order: Vec<(u16, usize, u64)> =
         frames.map(|(from, (kind, number))| (from, kind, number)).collect();
-    let (first, second) = (REPLIES, REQUESTS);
+    let first = REPLIES;
+    let second = REQUESTS;
     let from_both = |kind, number| [(0, kind, number), (1, kind, number)];
     assert_eq!(order[..4], [from_both(first, 0), from_both(first, 1)].concat());
     assert_eq!(order[4..], [from_both(second, 0), from_both(second, 1)].concat());
@@ -150,7 +151,8 @@ struct TestCore {
 impl TestCore {
     fn new(endpoint: MeshEndpoint<Frame>, seed: u64, frames_each: u64) -> TestCore {
         let counts = || [REQUESTS, REPLIES].map(|_| vec![0; usize::from(endpoint.cores())]);
-        let (sent, received) = (counts(), counts());
+        let sent = counts();
+        let received = counts();
         let random = (seed << 8) + u64::from(endpoint.core()) + 1;
         TestCore { endpoint, random, frames_each, sent, received }
     }
@@ -276,7 +278,9 @@ fn on_threads(endpoints: Vec<MeshEndpoint<Frame>>, body: fn(MeshEndpoint<Frame>,
     let (done, all_done) = channel();
     let progress = Arc::new(AtomicU64::new(0));
     for (endpoint, own) in endpoints.into_iter().zip(receivers) {
-        let (all, done, received) = (all.clone(), done.clone(), Arc::clone(&progress));
+        let all = all.clone();
+        let done = done.clone();
+        let received = Arc::clone(&progress);
         thread::spawn(move || {
             body(endpoint, &Wakers { own, all, received });
             done.send(()).expect("test thread is receiving");
@@ -306,8 +310,10 @@ fn three_threads_lose_no_frames_or_wakeups() {
 fn wakeup_racing_with_sleep_is_not_lost() {
     const FRAMES: u64 = 200_000;
     on_threads(mesh(2, 1, 1), |mut endpoint, wakers| {
-        let (own, other) = (endpoint.core(), 1 - endpoint.core());
-        let (mut moved, mut spins) = (0, 0);
+        let own = endpoint.core();
+        let other = 1 - endpoint.core();
+        let mut moved = 0;
+        let mut spins = 0;
         while moved < FRAMES || endpoint.overflow_len() > 0 {
             endpoint.flush();
             let can_send = own == 0 && endpoint.overflow_len() == 0;
@@ -323,7 +329,8 @@ fn wakeup_racing_with_sleep_is_not_lost() {
                 }
                 continue;
             }
-            (moved, spins) = (moved + 1, 0);
+            moved += 1;
+            spins = 0;
             wakers.wake(endpoint.take_wakeups());
         }
         wakers.wake(endpoint.take_wakeups());

@@ -52,7 +52,8 @@ impl Client {
         columns: &[Column],
         fetch: impl Fn(Option<&str>) -> CliResult<Json>,
     ) -> CliResult {
-        let (mut rows, mut after) = (Rows::new(&self.options, columns), None::<String>);
+        let mut rows = Rows::new(&self.options, columns);
+        let mut after = None::<String>;
         loop {
             let page = fetch(after.as_deref())?;
             rows.add(json::at(&page, &format!("/{key}")))?;
@@ -66,7 +67,8 @@ impl Client {
     /// Prints a listing that is paged by `offset`. It reads until a page is empty, because the
     /// response size limit can shorten any page.
     fn list_by_offset(&self, path: &str, pointer: &str, columns: &[Column]) -> CliResult {
-        let (mut rows, mut offset) = (Rows::new(&self.options, columns), 0);
+        let mut rows = Rows::new(&self.options, columns);
+        let mut offset = 0;
         loop {
             let page: Json = self.get(&format!("{path}&limit={PAGE_ROWS}&offset={offset}"))?;
             match rows.add(json::at(&page, pointer))? {
@@ -82,10 +84,12 @@ impl Client {
     }
 
     pub(super) fn group_path(&self, queue: &str, group: &str) -> String {
-        let (queue, group) = (escape(queue), escape(group));
-        match self.options.ephemeral {
-            true => format!("ephemeral/queues/{queue}/groups/{group}"),
-            false => format!("consumer-groups/{group}/queues/{queue}"),
+        let queue = escape(queue);
+        let group = escape(group);
+        if self.options.ephemeral {
+            format!("ephemeral/queues/{queue}/groups/{group}")
+        } else {
+            format!("consumer-groups/{group}/queues/{queue}")
         }
     }
 }
@@ -102,10 +106,10 @@ fn filter(name: &str, value: Option<String>) -> String {
 pub(super) fn status(client: &Client) -> CliResult {
     let health: Value = client.get("/health")?;
     output::object(&client.options, &health)?;
-    match health["status"] == "healthy" {
-        true => Ok(()),
-        false => Err(CliError::Failed("the broker is degraded".to_owned())),
+    if health["status"] != "healthy" {
+        return Err(CliError::Failed("the broker is degraded".to_owned()));
     }
+    Ok(())
 }
 
 pub(super) fn queue(client: &Client, command: QueueCommand) -> CliResult {

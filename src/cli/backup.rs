@@ -130,9 +130,12 @@ impl Database {
         if let Some(TemporaryServer(server)) = &mut server {
             let _progress = output::progress("{spinner} starting PostgreSQL", 0);
             server
-                .start(&mut |_| match signals.interrupted() {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
+                .start(&mut |_| {
+                    if signals.interrupted() {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
                 })
                 .map_err(failed)?;
         }
@@ -171,10 +174,12 @@ impl Database {
             tick();
             thread::sleep(POLL_INTERVAL);
         }
-        match tool.wait()?.success() {
-            true => Ok(()),
-            false if self.signals.interrupted() => Err(failed("interrupted")),
-            false => Err(failed(errors.join().expect("a panic aborts").trim())),
+        if tool.wait()?.success() {
+            Ok(())
+        } else if self.signals.interrupted() {
+            Err(failed("interrupted"))
+        } else {
+            Err(failed(errors.join().expect("a panic aborts").trim()))
         }
     }
 }

@@ -21,8 +21,8 @@ pub(super) fn run(client: &Client, args: &BenchArgs) -> CliResult {
         output::progress("{wide_bar} {human_pos}/{human_len} messages, {eta} left", args.messages);
     let signals = Signals::catch()?;
     let connection = || {
-        let (client, queue) =
-            (Client::new(client.options.clone()), format!("bench-{}", Uuid::new_v4()));
+        let client = Client::new(client.options.clone());
+        let queue = format!("bench-{}", Uuid::new_v4());
         let latencies = cycle(&client, &queue, args, &progress, &signals);
         let elapsed = progress.elapsed();
         let deleted = client.delete(&client.queue_path(&queue));

@@ -50,13 +50,12 @@ impl Client {
             )
             .join(",")
         };
-        match self.options.ephemeral {
-            true => {
-                self.post("ephemeral/push", format!(r#"{{{target}"messages":[{}]}}"#, items("")))
-            }
-            false => self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target))),
-        }
-        .map(drop::<Value>)
+        let response: CliResult<Value> = if self.options.ephemeral {
+            self.post("ephemeral/push", format!(r#"{{{target}"messages":[{}]}}"#, items("")))
+        } else {
+            self.post("push", format!(r#"{{"items":[{}]}}"#, items(&target)))
+        };
+        response.map(drop)
     }
 
     pub(super) fn pop(
@@ -66,10 +65,12 @@ impl Client {
         batch: usize,
         wait: Duration,
     ) -> CliResult<Vec<Message>> {
-        let (queue, group) = (escape(queue), escape(group));
-        let path = match self.options.ephemeral {
-            true => format!("ephemeral/pop?queue={queue}&group={group}"),
-            false => format!("pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all"),
+        let queue = escape(queue);
+        let group = escape(group);
+        let path = if self.options.ephemeral {
+            format!("ephemeral/pop?queue={queue}&group={group}")
+        } else {
+            format!("pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all")
         };
         let path = format!(
             "{path}&batch={batch}&wait={}&timeout={}",
@@ -112,11 +113,10 @@ impl Client {
     }
 
     fn print(&self, message: &Message) -> CliResult {
-        match self.options.json {
-            true => output::json_line(&serde_json::value::to_raw_value(message)?),
-            false => output::json_line(
-                message.get("data").map_or(field(message, "payload"), |data| data),
-            ),
+        if self.options.json {
+            output::json_line(&serde_json::value::to_raw_value(message)?)
+        } else {
+            output::json_line(message.get("data").map_or(field(message, "payload"), |data| data))
         }
     }
 
@@ -152,7 +152,10 @@ pub(super) fn push(client: &Client, args: &PushArgs) -> CliResult {
 /// the input pauses.
 fn read_batches(send: impl Fn(&[Box<RawValue>]) -> CliResult) -> CliResult {
     let mut input = BufReader::with_capacity(BATCH_BYTES, io::stdin());
-    let (mut batch, mut bytes, mut line, mut number) = (Vec::new(), 0, String::new(), 0_u64);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    let mut line = String::new();
+    let mut number = 0_u64;
     while input.read_line(&mut line)? > 0 {
         number += 1;
         if !line.trim().is_empty() {
@@ -187,7 +190,8 @@ pub(super) fn tail(client: &Client, args: &TailArgs) -> CliResult {
     if !client.options.ephemeral {
         return tail_durable(client, args, left);
     }
-    let (group, signals) = (format!("tail-{}", Uuid::new_v4()), Signals::catch()?);
+    let group = format!("tail-{}", Uuid::new_v4());
+    let signals = Signals::catch()?;
     let mut result = Ok(());
     while left > 0 && result.is_ok() && !signals.interrupted() {
         result =
@@ -205,7 +209,8 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
         entries: Vec<Popped>,
     }
 
-    let (mut offsets, mut since) = (HashMap::new(), Value::Null);
+    let mut offsets = HashMap::new();
+    let mut since = Value::Null;
     while left > 0 {
         let skips_stored = since.is_null() && !args.from_start;
         let mut unread = VecDeque::new();
@@ -250,7 +255,8 @@ fn tail_durable(client: &Client, args: &TailArgs, mut left: usize) -> CliResult 
 /// Lists the partitions written since the time `since` (all of them if it is null), and sets
 /// `since` to the value for the next call.
 fn changed_partitions(client: &Client, queue: &str, since: &mut Value) -> CliResult<Vec<Value>> {
-    let (mut partitions, mut entry) = (Vec::new(), json!({"queue": queue, "since": since.take()}));
+    let mut partitions = Vec::new();
+    let mut entry = json!({"queue": queue, "since": since.take()});
     loop {
         let page: Value = client.post("partitions/changed", json!({"entries": [entry]}))?;
         if since.is_null() {

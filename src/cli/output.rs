@@ -126,8 +126,8 @@ pub(super) fn confirm(options: &Options, action: &str) -> CliResult {
         write!(io::stderr(), "Really {action}? [y/N] ")?;
         io::stdin().read_line(&mut reply)?;
     }
-    match options.yes || ["y", "yes"].contains(&reply.trim()) {
-        true => Ok(()),
-        false => Err(CliError::Usage(format!("pass --yes to {action}"))),
+    if options.yes || ["y", "yes"].contains(&reply.trim()) {
+        return Ok(());
     }
+    Err(CliError::Usage(format!("pass --yes to {action}")))
 }

@@ -16,7 +16,8 @@ const POLL_MS: u128 = 30_000;
 const TTL_MARGIN_MS: u128 = 100;
 
 pub(super) fn request(client: &Client, args: &RequestArgs) -> CliResult {
-    let (inbox, timeout_ms) = (format!("_inbox.{}", Uuid::new_v4()), args.timeout.as_millis());
+    let inbox = format!("_inbox.{}", Uuid::new_v4());
+    let timeout_ms = args.timeout.as_millis();
     let request = format!(
         r#"{{"id":1,"replyTo":"{inbox}","timeoutMs":{timeout_ms},"data":{}}}"#,
         args.payload
@@ -57,7 +58,8 @@ pub(super) fn reply(client: &Client, args: &ReplyArgs) -> CliResult {
 }
 
 fn send(client: &Client, queue: &str, envelope: &str, timeout_ms: u128) -> CliResult {
-    let (queue, ttl_ms) = (json!(queue), timeout_ms + TTL_MARGIN_MS);
+    let queue = json!(queue);
+    let ttl_ms = timeout_ms + TTL_MARGIN_MS;
     client
         .post(
             "ephemeral/push",

@@ -41,7 +41,8 @@ pub(super) fn fetch_view(peer: &Member, current: &View, timeout: Duration) -> io
 fn call(stream: &mut (impl Read + Write), request: &Frame, timeout: Duration) -> io::Result<Bytes> {
     send(stream, request)?;
     let deadline = Instant::now() + timeout;
-    let (mut decoder, mut input) = (Decoder::default(), BytesMut::new());
+    let mut decoder = Decoder::default();
+    let mut input = BytesMut::new();
     let mut chunk = vec![0; CHUNK_BYTES];
     while Instant::now() < deadline {
         match decoder.next(&mut input)? {

@@ -37,9 +37,8 @@ impl FailureDetector {
             self.reset();
         }
         let resumed_at = *self.resumed_at.get_or_insert(now);
-        let timeout = |since| match since == resumed_at {
-            true => FAILURE_TIMEOUT + reconnect_cycle,
-            false => FAILURE_TIMEOUT,
+        let timeout = |since| {
+            if since == resumed_at { FAILURE_TIMEOUT + reconnect_cycle } else { FAILURE_TIMEOUT }
         };
         self.first_seen = counters
             .iter()
@@ -67,7 +66,8 @@ mod tests {
     /// Observes a live member and one that freezes at `frozen_at`, at the given seconds. Returns
     /// when the latter fails.
     fn detection_time(frozen_at: u64, mut seconds: impl Iterator<Item = u64>) -> Option<u64> {
-        let (mut detector, start) = (FailureDetector::default(), Instant::now());
+        let mut detector = FailureDetector::default();
+        let start = Instant::now();
         seconds.find(|&second| {
             let counters = [("live", second), ("frozen", second.min(frozen_at))]
                 .map(|(name, counter)| (name.into(), counter as i64));

@@ -276,7 +276,8 @@ mod tests {
         ];
         let mut encoded = BytesMut::new();
         frames.iter().for_each(|frame| frame.encode(&mut encoded));
-        let (mut decoder, mut input) = (Decoder::default(), BytesMut::new());
+        let mut decoder = Decoder::default();
+        let mut input = BytesMut::new();
         let decoded = encoded.iter().filter_map(|&byte| {
             input.put_u8(byte);
             decoder.next(&mut input).unwrap()

@@ -256,7 +256,8 @@ impl Heartbeat {
         if !report.can_lead {
             return None;
         }
-        let (cluster, leaders) = (&self.config.cluster, &snapshot.view.leaders);
+        let cluster = &self.config.cluster;
+        let leaders = &snapshot.view.leaders;
         let led_by = |incarnation: &str| {
             leaders.values().filter(|leader| leader.incarnation == incarnation).count()
         };

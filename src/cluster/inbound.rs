@@ -289,7 +289,9 @@ impl Inbound {
                 peer.link.send(&Frame::Response { id: 0, response });
             }
             Frame::Release { lease_id } => self.release(peer, lease_id),
-            Frame::Delivered { lease_id } => drop(peer.requeues.borrow_mut().remove(&lease_id)),
+            Frame::Delivered { lease_id } => {
+                peer.requeues.borrow_mut().remove(&lease_id);
+            }
             _ => return Err(frame::protocol_error()),
         }
         Ok(())
@@ -330,7 +332,8 @@ mod tests {
 
         fn prepare(&self, request: &PeerRequest) -> Option<Preparation> {
             request.payload.first()?;
-            let (decoded, connection) = (Rc::clone(&self.decoded), request.connection as usize);
+            let decoded = Rc::clone(&self.decoded);
+            let connection = request.connection as usize;
             Some(Box::pin(async move {
                 decoded[connection].notified().await;
                 Some(Box::new(()) as _)

@@ -284,7 +284,8 @@ impl LeaderClient {
     }
 
     fn dispatch_queue(&self) {
-        let (state, now) = (self.cluster.state(), runtime::now());
+        let state = self.cluster.state();
+        let now = runtime::now();
         let mut waiting_connections = HashSet::new();
         let queue: Vec<_> = self.requests.borrow().queue.values().copied().collect();
         for request_id in queue {

@@ -177,7 +177,8 @@ impl Link {
         &self,
         mut on_frame: impl FnMut(Frame) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (mut decoder, mut input) = (Decoder::default(), BytesMut::new());
+        let mut decoder = Decoder::default();
+        let mut input = BytesMut::new();
         let mut bytes_since_yield = 0;
         while self.is_open() {
             input.reserve(CHUNK_BYTES);
@@ -325,7 +326,8 @@ mod tests {
     fn large_frames_leave_room_for_small_ones() {
         let request =
             PeerRequest { payload: vec![0; CONGESTED_BYTES].into(), waited_ms: 0, connection: 1 };
-        let (frame, mut queue) = (Frame::Request { id: 1, request }, SendQueue::default());
+        let frame = Frame::Request { id: 1, request };
+        let mut queue = SendQueue::default();
         for rejects_small in [false, false, false, false, true] {
             queue.push(Some(1), &frame, Charge::NONE);
             assert!(queue.is_congested(CHUNK_BYTES + 1));
@@ -338,9 +340,11 @@ mod tests {
         let request =
             PeerRequest { payload: vec![7; 20 * CHUNK_BYTES].into(), waited_ms: 0, connection: 1 };
         let large = Frame::Request { id: 1, request };
-        let (same, other) = (Frame::Cancel { id: 1 }, Frame::Cancel { id: 2 });
+        let same = Frame::Cancel { id: 1 };
+        let other = Frame::Cancel { id: 2 };
         let mut queue = SendQueue::default();
-        let (mut input, mut output) = (BytesMut::new(), BytesMut::new());
+        let mut input = BytesMut::new();
+        let mut output = BytesMut::new();
         queue.push(Some(1), &large, Charge::NONE);
         queue.next_write(&mut input);
         queue.push(Some(1), &same, Charge::NONE);

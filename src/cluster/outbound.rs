@@ -200,7 +200,9 @@ impl Outbound {
                     report(request_id, ForwardOutcome::Rejected);
                 }
             }
-            Frame::Announce { id } => drop(self.announced.borrow_mut().insert(id)),
+            Frame::Announce { id } => {
+                self.announced.borrow_mut().insert(id);
+            }
             Frame::GoAway => self.retire(),
             _ => return Err(frame::protocol_error()),
         }

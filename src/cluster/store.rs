@@ -92,7 +92,8 @@ impl MembershipStore {
         report: &Report,
         commit: Commit,
     ) -> Result<Option<Snapshot>, DbError> {
-        let (me, replicated) = (self.incarnation.clone(), commit == Commit::Replicated);
+        let me = self.incarnation.clone();
+        let replicated = commit == Commit::Replicated;
         let rows = self.query(
             |all| &all.heartbeat,
             &[&me, &report.can_lead, &report.error, &replicated, &report.is_stopping],
@@ -150,7 +151,8 @@ impl MembershipStore {
     }
 
     pub(super) fn join(&mut self, address: &str) -> Result<(), DbError> {
-        let (me, secret) = (self.incarnation.clone(), Secret::generate());
+        let me = self.incarnation.clone();
+        let secret = Secret::generate();
         self.query(|all| &all.join, &[&me, &address, &secret.0, &env!("CARGO_PKG_VERSION")])
             .map(drop)
     }

@@ -9,7 +9,9 @@ use queen_http::Head;
 
 /// Decodes a stream up to its first error, and encodes the frames again.
 pub fn reencode_frames<'a>(reads: impl IntoIterator<Item = &'a [u8]>) -> BytesMut {
-    let (mut decoder, mut input, mut out) = (Decoder::default(), BytesMut::new(), BytesMut::new());
+    let mut decoder = Decoder::default();
+    let mut input = BytesMut::new();
+    let mut out = BytesMut::new();
     for read in reads {
         input.extend_from_slice(read);
         while let Some(frame) = decoder.next(&mut input).transpose() {

@@ -35,7 +35,8 @@ impl CgroupLimits {
     }
 
     fn read(read_file: impl Fn(&Path) -> Option<String>) -> CgroupLimits {
-        let (mut cpus, mut memory) = (Vec::new(), Vec::new());
+        let mut cpus = Vec::new();
+        let mut memory = Vec::new();
         for line in read_file("/proc/self/cgroup".as_ref()).unwrap_or_default().lines() {
             let [_, controllers, group] = Vec::from_iter(line.splitn(3, ':'))[..] else {
                 continue;

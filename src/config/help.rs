@@ -17,7 +17,8 @@ pub(super) fn command() -> Command {
         .next_line_help(true);
     let mut secrets = "Secrets (environment only, because other users can see flags):".to_owned();
     for arg in Settings::command().get_arguments() {
-        let (names, help) = (env_names(arg).join(", "), description(arg));
+        let names = env_names(arg).join(", ");
+        let help = description(arg);
         let values =
             accepted_values(arg).map(|values| format!(" [values: {values}]")).unwrap_or_default();
         if is_secret(arg) {

@@ -168,7 +168,8 @@ impl Loader {
     }
 
     fn pin_plan(&mut self, args: &CpuArgs, host: &Host<'_>, embedded: bool) -> PinPlan {
-        let (usable_cpus, quota) = (host.usable_cpus, host.cpu_quota());
+        let usable_cpus = host.usable_cpus;
+        let quota = host.cpu_quota();
         let shards = match args.shards {
             Some(shards) => Some(shards as u16),
             // The value was invalid; avoid follow-up errors based on the default.

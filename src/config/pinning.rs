@@ -25,7 +25,8 @@ impl Pin {
         let mut cpus = Vec::new();
         for part in text.split(',') {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last) = (cpu_number(first)?, cpu_number(last)?);
+            let first = cpu_number(first)?;
+            let last = cpu_number(last)?;
             if first > last {
                 return None;
             }

@@ -145,10 +145,10 @@ impl ChunkedDecoder {
             if value > self.budget_bytes {
                 return Err(&ParseError::BODY_TOO_LARGE);
             }
-            return match digits < SIZE_DIGITS_MAX {
-                true => Ok(State::Size { value, digits: digits + 1 }),
-                false => Err(&ParseError::BAD_CHUNK),
-            };
+            if digits >= SIZE_DIGITS_MAX {
+                return Err(&ParseError::BAD_CHUNK);
+            }
+            return Ok(State::Size { value, digits: digits + 1 });
         }
         match byte {
             _ if digits == 0 => Err(&ParseError::BAD_CHUNK),
@@ -182,9 +182,10 @@ impl ChunkedDecoder {
             (State::TrailerStart, b'\r') => Ok(State::EndLineFeed),
             (State::TrailerStart, _) if TOKEN[usize::from(byte)] => {
                 self.trailer_fields += 1;
-                match self.trailer_fields <= limits::HEAD_FIELDS_MAX {
-                    true => Ok(State::TrailerName),
-                    false => Err(&ParseError::TOO_MANY_FIELDS),
+                if self.trailer_fields <= limits::HEAD_FIELDS_MAX {
+                    Ok(State::TrailerName)
+                } else {
+                    Err(&ParseError::TOO_MANY_FIELDS)
                 }
             }
             (State::TrailerStart, _) if is_blank(byte) => Err(&ParseError::FOLDED_HEADER),

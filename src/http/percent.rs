@@ -39,7 +39,9 @@ impl<'a> Iterator for FormPairs<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         // Pairs are short, so one plain pass is faster than a vectorized search for each delimiter.
         while !self.rest.is_empty() {
-            let (mut end, mut equals, mut has_escapes) = (0, None, false);
+            let mut end = 0;
+            let mut equals = None;
+            let mut has_escapes = false;
             for &byte in self.rest {
                 match byte {
                     b'&' => break,
@@ -55,11 +57,10 @@ impl<'a> Iterator for FormPairs<'a> {
                 continue;
             }
             let (key, value) = equals.map_or((0..end, end..end), |at| (0..at, at + 1..end));
-            return Some(match has_escapes {
-                false => as_text(pair).map(|pair| (pair[key].into(), pair[value].into())),
-                true => {
-                    decode_form(&pair[key]).and_then(|key| Ok((key, decode_form(&pair[value])?)))
-                }
+            return Some(if has_escapes {
+                decode_form(&pair[key]).and_then(|key| Ok((key, decode_form(&pair[value])?)))
+            } else {
+                as_text(pair).map(|pair| (pair[key].into(), pair[value].into()))
             });
         }
         None

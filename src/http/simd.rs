@@ -22,7 +22,8 @@ pub(super) enum Run {
 /// Concatenates two half-width chunks.
 #[inline]
 pub(super) fn halves(first: &[u8; WIDTH / 2], last: &[u8; WIDTH / 2]) -> [u8; WIDTH] {
-    let (first, last) = (u64::from_le_bytes(*first), u64::from_le_bytes(*last));
+    let first = u64::from_le_bytes(*first);
+    let last = u64::from_le_bytes(*last);
     (u128::from(first) | u128::from(last) << 64).to_le_bytes()
 }
 

@@ -18,10 +18,10 @@ pub(super) fn split<'a>(
     question: Option<usize>,
 ) -> Result<Target<'a>, &'static ParseError> {
     if method == Method::Connect {
-        return match is_authority(target) {
-            true => Ok(Target { path: target, query: None }),
-            false => Err(&ParseError::BAD_TARGET),
-        };
+        if !is_authority(target) {
+            return Err(&ParseError::BAD_TARGET);
+        }
+        return Ok(Target { path: target, query: None });
     }
     let (hierarchy, query) = match question {
         Some(at) => (&target[..at], Some(&target[at + 1..])),

@@ -232,7 +232,8 @@ mod tests {
     #[test]
     fn backlog_is_sent_minus_received() {
         let metrics = MetricsRegistry::new(3);
-        let (sender, receiver) = (metrics.core(0), metrics.core(2));
+        let sender = metrics.core(0);
+        let receiver = metrics.core(2);
         sender.sent_to(2).set(7);
         assert_eq!(sender.queued_for(receiver), 7);
         receiver.received_from(0).set(5);

@@ -84,7 +84,8 @@ impl Exposition {
     }
 
     pub fn into_text(self) -> String {
-        let (mut registry, mut out) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut out = String::new();
         registry.register_collector(Box::new(self));
         text::encode(&mut out, &registry).expect("writing to a string cannot fail");
         out

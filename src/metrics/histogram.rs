@@ -43,7 +43,8 @@ impl Distribution {
 
     fn new<'a>(parts: impl Iterator<Item = &'a LocalHistogram>, unit: f64) -> Distribution {
         let bounds = BOUNDS.iter().map(|&bound| bound as f64 / unit).chain([f64::INFINITY]);
-        let (mut buckets, mut sum) = (Vec::from_iter(bounds.map(|bound| (bound, 0))), 0.0);
+        let mut buckets = Vec::from_iter(bounds.map(|bound| (bound, 0)));
+        let mut sum = 0.0;
         for part in parts {
             for ((_, total), count) in buckets.iter_mut().zip(&part.counts) {
                 *total += count.get();

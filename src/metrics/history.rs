@@ -80,7 +80,8 @@ pub struct History<T>([VecDeque<(i64, T)>; 3]);
 impl<T: Default> History<T> {
     /// Returns the bucket for `now_us`, which must not decrease, and discards expired buckets.
     pub fn current(&mut self, interval: Interval, now_us: i64) -> &mut T {
-        let (series, start_us) = (&mut self.0[interval as usize], interval.start_us(now_us));
+        let series = &mut self.0[interval as usize];
+        let start_us = interval.start_us(now_us);
         if series.back().is_none_or(|(last_us, _)| *last_us < start_us) {
             let expired =
                 series.partition_point(|(us, _)| *us <= start_us - interval.retention_us());
@@ -129,7 +130,8 @@ mod tests {
     #[test]
     fn history_is_bounded_and_covers_every_window() {
         for (interval, buckets) in Interval::ALL.into_iter().zip([300, 240, 168]) {
-            let (mut history, step_us) = (History::<u32>::default(), interval.width_us() / 2);
+            let mut history = History::<u32>::default();
+            let step_us = interval.width_us() / 2;
             (0..2_000).for_each(|step| *history.current(interval, step * step_us) += 1);
             assert_eq!(history.0[interval as usize].len(), buckets);
             let window = Window::new(interval, Some(i64::MIN), Some(i64::MAX), 1_999 * step_us);

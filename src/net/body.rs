@@ -76,7 +76,8 @@ impl PendingBody {
 
     /// Lets the body grow to `bytes`, which `charge` has reserved in the budget.
     pub(super) fn admit(&mut self, bytes: usize, charge: Charge) {
-        (self.admitted_bytes, self.charge) = (bytes, charge);
+        self.admitted_bytes = bytes;
+        self.charge = charge;
         // Growing a large buffer later would copy it. Pages become resident only when written.
         let missing = bytes.saturating_sub(self.bytes.len());
         if matches!(self.framing, BodyFraming::Length(_)) || bytes > MEDIUM_BUFFER_BYTES {

@@ -121,7 +121,8 @@ enum Dispatch {
 impl<S: Service> ConnectionTask<S> {
     /// Runs the TLS handshake, which has the same time limit as a request head.
     async fn accept_tls(&self) -> Result<(), Disconnected> {
-        let (core, handle) = (&self.core, &self.handle);
+        let core = &self.core;
+        let handle = &self.handle;
         let tls = handle.stream.tls().ok_or(Disconnected)?;
         let end = handle.accepted_at.after_ms(core.settings.head_timeout_ms);
         handle.waiting.set(WaitReason::Handshake);
@@ -216,7 +217,10 @@ impl<S: Service> ConnectionTask<S> {
             }
             drop(outbox);
             match self.dispatch_next(&mut slots) {
-                Dispatch::Progress => (self.head_started_at, self.body_pace) = (None, None),
+                Dispatch::Progress => {
+                    self.head_started_at = None;
+                    self.body_pace = None;
+                }
                 Dispatch::Incomplete => break BlockedOn::Input,
             }
         };
@@ -413,7 +417,8 @@ impl<S: Service> ConnectionTask<S> {
                         // minimum-rate deadline.
                         runtime::yield_now().await;
                         let piece = self.handle.outbox.borrow_mut().take_output();
-                        (bytes, sent) = (piece.expect("checked above"), 0);
+                        bytes = piece.expect("checked above");
+                        sent = 0;
                     }
                     now = runtime::now();
                     pace.record(now, count);

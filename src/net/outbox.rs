@@ -563,7 +563,8 @@ mod tests {
     fn responses_are_written_in_request_order() {
         let mut outbox = Outbox::new(BufferBudget::default());
         respond_now(&mut outbox, b"0", 'a');
-        let (first, second) = (park(&mut outbox), park(&mut outbox));
+        let first = park(&mut outbox);
+        let second = park(&mut outbox);
         respond_now(&mut outbox, b"3", 'd');
         assert_eq!(written(&mut outbox), b"0");
         assert!(respond_later(&mut outbox, second, b"2", 'c'));
@@ -593,7 +594,8 @@ mod tests {
     #[test]
     fn last_response_after_seal_closes_connection() {
         let mut outbox = TestOutbox::new(BufferBudget::default());
-        let (first, second) = (park(&mut outbox), park(&mut outbox));
+        let first = park(&mut outbox);
+        let second = park(&mut outbox);
         outbox.seal();
         let buffer = outbox.begin_response(first).unwrap();
         assert!(buffer.style.keep_alive);
@@ -623,9 +625,11 @@ mod tests {
     #[test]
     fn dropped_request_blocks_later_responses() {
         let mut outbox = TestOutbox::new(BufferBudget::default());
-        let (first, dropped) = (leave_pending(&mut outbox), leave_pending(&mut outbox));
+        let first = leave_pending(&mut outbox);
+        let dropped = leave_pending(&mut outbox);
         respond_now(&mut outbox, b"2", 'c');
-        let (later, last) = (leave_pending(&mut outbox), leave_pending(&mut outbox));
+        let later = leave_pending(&mut outbox);
+        let last = leave_pending(&mut outbox);
         outbox.drop_request(dropped);
         outbox.drop_request(dropped);
         assert!(outbox.is_sealed() && !outbox.is_aborted());

@@ -202,7 +202,9 @@ pub(super) fn probe_operations(flags: &io_uring::Builder) -> io::Result<()> {
 /// Spawns a detached task on this thread.
 pub fn spawn(task: impl Future<Output = ()> + 'static) {
     match current() {
-        Driver::Uring | Driver::Epoll => drop(monoio::spawn(task)),
+        Driver::Uring | Driver::Epoll => {
+            monoio::spawn(task);
+        }
         #[cfg(feature = "glommio")]
         Driver::Glommio => glommio::spawn(task),
     }

@@ -48,7 +48,8 @@ pub(crate) fn spawn_pinned(
     cpus: &[usize],
     run: impl FnOnce() + Send + 'static,
 ) -> io::Result<JoinHandle<()>> {
-    let (name, cpus) = (name.to_owned(), cpus.to_vec());
+    let name = name.to_owned();
+    let cpus = cpus.to_vec();
     thread::Builder::new().name(name.clone()).spawn(move || {
         pin_or_warn(&cpus, &name);
         run();

@@ -51,7 +51,8 @@ pub fn spool_replay_payload(replay: &SpoolReplay) -> Bytes {
 pub fn merge_responses(response: &[u8]) {
     let body = br#"{"acks":[{"queue":"a","acks":[]}],"pop":{"queue":"b"}}"#;
     let exchange = exchange::decode(BodyBytes::borrowed(body), 0).expect("a valid exchange");
-    let (responses, mut out) = ([response; 2].map(Bytes::copy_from_slice), BytesMut::new());
+    let responses = [response; 2].map(Bytes::copy_from_slice);
+    let mut out = BytesMut::new();
     ExchangeLayout::new(&exchange, str::to_owned).merge(
         &responses,
         None,

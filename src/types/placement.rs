@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn join_moves_one_share_to_the_new_member() {
-        let (before, after) = (view(&[1, 2, 3, 4], 1, 4), view(&[1, 2, 3, 4, 5], 1, 5));
+        let before = view(&[1, 2, 3, 4], 1, 4);
+        let after = view(&[1, 2, 3, 4, 5], 1, 5);
         let moved = Vec::from_iter(
             keys().filter(|&key| before.remote_owner(key) != after.remote_owner(key)),
         );
@@ -98,8 +99,10 @@ mod tests {
 
     #[test]
     fn missed_views_count_as_moves() {
-        let (before, missed) = (view(&[1, 2], 1, 2), view(&[1, 2, 3], 1, 3));
-        let (after, rejoined) = (view(&[1, 2], 1, 3), view(&[2, 3], 3, 3));
+        let before = view(&[1, 2], 1, 2);
+        let missed = view(&[1, 2, 3], 1, 3);
+        let after = view(&[1, 2], 1, 3);
+        let rejoined = view(&[2, 3], 3, 3);
         for key in keys() {
             assert_eq!(before.keeps(&after, key), missed.owns(key));
             assert!(!before.keeps(&rejoined, key));

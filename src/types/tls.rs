@@ -84,7 +84,8 @@ impl CertificateFiles {
 
 /// rustls checks the validity period before it looks for an issuer, so this needs no roots.
 fn check_validity_period(certificate: &CertificateDer<'_>) -> Result<(), Error> {
-    let (parsed, roots) = (ParsedCertificate::try_from(certificate)?, RootCertStore::empty());
+    let parsed = ParsedCertificate::try_from(certificate)?;
+    let roots = RootCertStore::empty();
     match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::now(), &[]) {
         Err(Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
             Err(CertificateError::Expired.into())

@@ -208,7 +208,8 @@ mod tests {
     #[test]
     fn pages_shrink_to_fit_the_response_budget() {
         let request = decode(&Request::for_test("/", "/", "")).unwrap();
-        let (style, out) = (ResponseStyle::CLOSING, &mut BytesMut::new());
+        let style = ResponseStyle::CLOSING;
+        let out = &mut BytesMut::new();
         let listing = Listing::begin(TenantId::DEFAULT, request, style, out);
         for (bytes_max, rows) in [(usize::MAX, 256), (queen_types::limits::UNBUDGETED_BYTES, 8)] {
             assert_eq!(listing.next_page(bytes_max).limit, rows);

@@ -87,7 +87,8 @@ impl ExchangeLayout {
             parts[part].1.pushes.push(raw);
         }
         let last = &mut parts[self.parts - 1];
-        (last.0.pop, last.1.pop) = (exchange.pop, whole.pop);
+        last.0.pop = exchange.pop;
+        last.1.pop = whole.pop;
         let encode = |raw| serde_json::to_vec(&raw).expect("raw values serialize");
         Ok(parts.into_iter().map(|(part, raw)| (part, encode(raw).into())).collect())
     }

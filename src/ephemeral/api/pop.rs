@@ -78,7 +78,8 @@ pub(super) fn write_body(popped: &Popped, out: &mut BytesMut) {
         if index > 0 {
             put(out, ",");
         }
-        let (start, partition) = (out.len(), escape(&run[0].partition));
+        let start = out.len();
+        let partition = escape(&run[0].partition);
         // The id is `e:<incarnation>:<partition>:<sequence>`; see `MessageId`.
         put(out, "{\"id\":\"e:");
         put_hex(out, popped.incarnation.0);

@@ -128,7 +128,8 @@ pub(super) fn validate<'a>(
     };
     let messages = required(fields.messages, "messages")?;
     let mut payloads = Vec::with_capacity(messages.len());
-    let (default_ttl_ms, mut ttls_ms) = (fields.ttl.read_or(None)?, Vec::new());
+    let default_ttl_ms = fields.ttl.read_or(None)?;
+    let mut ttls_ms = Vec::new();
     for (position, (raw, ttl)) in messages.into_iter().enumerate() {
         let ttl_ms = ttl
             .read_or(default_ttl_ms)
@@ -315,7 +316,8 @@ mod tests {
     #[test]
     fn only_large_payloads_share_the_body() {
         let body_of = |large: usize, small: usize| {
-            let (large, small) = ("a".repeat(large), "b".repeat(small));
+            let large = "a".repeat(large);
+            let small = "b".repeat(small);
             let text = format!(
                 "{{\"queue\":\"q\",\"messages\":[{{\"payload\":\"{large}\"}},{{\"payload\":\"{small}\"}}]}}"
             );

@@ -55,10 +55,7 @@ impl Overhead {
 
     /// Fails unless `bytes` more fit.
     pub(crate) fn check_storage(&self, bytes: i64) -> Result<(), RequestError> {
-        match self.storage.load(Ordering::Relaxed) + bytes <= self.limit {
-            true => Ok(()),
-            false => Err(FULL),
-        }
+        if self.storage.load(Ordering::Relaxed) + bytes <= self.limit { Ok(()) } else { Err(FULL) }
     }
 
     /// Fails once less than an eighth of the limit is free. That part is left for the consumer
@@ -69,9 +66,10 @@ impl Overhead {
 
     /// Fails if leases and redeliveries use more than half of the limit.
     pub(crate) fn check_leases(&self) -> Result<(), RequestError> {
-        match self.leases.load(Ordering::Relaxed) <= self.limit / 2 {
-            true => Ok(()),
-            false => Err(TOO_MANY_LEASES),
+        if self.leases.load(Ordering::Relaxed) <= self.limit / 2 {
+            Ok(())
+        } else {
+            Err(TOO_MANY_LEASES)
         }
     }
 }

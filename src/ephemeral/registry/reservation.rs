@@ -101,7 +101,8 @@ impl QueueRegistry {
     /// Creates and declares the reserved queue; shards attach to it on first use. An existing queue
     /// is left unchanged, because only its home shard may reconfigure it.
     pub fn create_reserved(&self, reservation: QueueReservation, options: &QueueOptions) {
-        let (tenant, name) = (&reservation.tenant, &reservation.name);
+        let tenant = &reservation.tenant;
+        let name = &reservation.name;
         let mut stripe = lock(self.stripe((tenant.id(), name)));
         let created = self.get_or_insert(&mut stripe, tenant, name, QuotaCheck::Enforce);
         let (queue, is_new) = created.expect("quota is reserved");
@@ -175,7 +176,8 @@ mod tests {
     #[test]
     fn name_is_counted_once() {
         let registry = registry(1);
-        let (first, second) = (reservation(&registry, "q"), reservation(&registry, "q"));
+        let first = reservation(&registry, "q");
+        let second = reservation(&registry, "q");
         assert_eq!(create(&registry, "q"), Ok(()), "implicit creation");
         assert_eq!(queue_counts(&registry), (1, 1));
         let queue = registry.peek(TENANT, "q").expect("a queue");
@@ -233,7 +235,8 @@ mod tests {
         const THREADS: usize = 8;
         const ROUNDS: usize = 4_000;
         let registry = registry(ALLOWED);
-        let (created, rejected) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let created = AtomicUsize::new(0);
+        let rejected = AtomicUsize::new(0);
         let record = |is_created: bool| {
             let counter = if is_created { &created } else { &rejected };
             counter.fetch_add(1, Ordering::Relaxed);

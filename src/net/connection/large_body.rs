@@ -40,8 +40,10 @@ impl<S: Service> ConnectionTask<S> {
             }
             ResponseStyle::of(&head)
         };
-        let (budgets, grace_ms) = (&core.budgets, core.settings.head_timeout_ms);
-        let (deadline, mut interval_ms) = (runtime::now().after_ms(grace_ms), 1);
+        let budgets = &core.budgets;
+        let grace_ms = core.settings.head_timeout_ms;
+        let deadline = runtime::now().after_ms(grace_ms);
+        let mut interval_ms = 1;
         while !self.handle.outbox.borrow().is_sealed() {
             let now = runtime::now();
             // Check the response budget too: the response to a write, such as a push, grows with
@@ -91,7 +93,8 @@ impl<S: Service> ConnectionTask<S> {
     pub(super) async fn decode_and_call(&mut self, pending: Box<PendingBody>) {
         let (head, body, charge) = pending.into_parts();
         let decoded = self.wait_for(self.core.service().decode(head.clone(), body.clone())).await;
-        (self.head_started_at, self.body_pace) = (None, None);
+        self.head_started_at = None;
+        self.body_pace = None;
         if !self.handle.outbox.borrow().is_sealed() {
             self.call_charged(
                 &parse_again(&head, &mut self.core.slots.borrow_mut()),

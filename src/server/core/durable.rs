@@ -361,7 +361,8 @@ mod tests {
     #[test]
     fn release_is_retried_while_inbox_is_full() {
         let mut fixture = fixture(1);
-        let (start, lease_id) = (MonoTime::from_us(1_000), Uuid::from_u128(9));
+        let start = MonoTime::from_us(1_000);
+        let lease_id = Uuid::from_u128(9);
         fixture.submit(1, pop(None));
         fixture.core.release(start, lease_id);
         let due = start.after_ms(NOTIFY_RETRY_MS);

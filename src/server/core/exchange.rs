@@ -321,7 +321,8 @@ impl ShardCore {
             else {
                 continue;
             };
-            let (request_id, tenant) = (exchange.request_id, exchange.tenant);
+            let request_id = exchange.request_id;
+            let tenant = exchange.tenant;
             let half_closed = exchange.half_closed;
             let id = self.exchanges.next_id(self.core).with_peer_of(request_id);
             self.exchanges.pending[key].pop_state = PopState::Running(id);

@@ -298,7 +298,8 @@ impl ShardCore {
         let Command::Ack(ack) = command else {
             unreachable!("only acks can be split");
         };
-        let (core, shards) = (self.core, self.shards);
+        let core = self.core;
+        let shards = self.shards;
         let queue = ack.queue.as_str().to_owned();
         let owner = |id: &str| routing::owner_of_id(tenant, &queue, id, shards);
         let full = |id: &str| owner(id) != core && !self.mesh.has_capacity(owner(id));
@@ -487,7 +488,8 @@ impl ShardCore {
             let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get(&request_id) else {
                 continue;
             };
-            let (core, half_closed) = (wait.core, wait.half_closed);
+            let core = wait.core;
+            let half_closed = wait.half_closed;
             let expired = self.stopping || wait.deadline <= now;
             let (tenant, pop) = wait.to_retry(now).expect("only pops without a partition can miss");
             if half_closed || expired {
@@ -585,7 +587,8 @@ impl ShardCore {
     /// Returns undelivered messages to their owning shards, without charging a delivery attempt.
     pub fn requeue(&mut self, now: MonoTime, mut popped: Popped) {
         while let Some(first) = popped.messages.first() {
-            let (tenant, queue) = (popped.tenant, Arc::clone(&popped.queue));
+            let tenant = popped.tenant;
+            let queue = Arc::clone(&popped.queue);
             let owner = |partition: &str| routing::owner(tenant, &queue, partition, self.shards);
             let owner_of_first = owner(&first.partition);
             let (current, rest) = popped

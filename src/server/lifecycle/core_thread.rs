@@ -56,7 +56,8 @@ pub(crate) enum CoreError {
 /// # Errors
 /// The I/O driver is unavailable, or a socket cannot be registered with it.
 pub(crate) fn run(parts: CoreParts, started: Sender<()>) -> Result<(), CoreError> {
-    let (io, core) = (parts.io, parts.handler.core_id);
+    let io = parts.io;
+    let core = parts.handler.core_id;
     // Started before pinning, so that they can run on other CPUs.
     let offload = OffloadThreads::start(core).map_err(CoreError::Offload)?;
     if let Some(Err(err)) = parts.pin.map(|cpu| pinning::pin_current_thread(&[cpu])) {

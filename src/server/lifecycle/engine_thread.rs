@@ -253,7 +253,8 @@ impl Shards for ShardCores {
     }
 
     fn load(&mut self, declaration: Declaration, configure: Configure<'static>) {
-        let (tenant, queue) = (declaration.tenant, declaration.queue.as_str());
+        let tenant = declaration.tenant;
+        let queue = declaration.queue.as_str();
         if self.serving.load(Ordering::SeqCst) {
             // Go through the home shard to stay in order with commands already sent to it.
             self.send_home(RequestId::NONE, tenant, Command::Configure(configure));

@@ -107,7 +107,8 @@ fn serve_clients(
     let (exit_sender, exits) = mpsc::channel();
     let (start_sender, starts) = mpsc::channel();
     for part in parts.map_err(os_error("preparing the shard threads"))? {
-        let (start_sender, exit_sender) = (start_sender.clone(), exit_sender.clone());
+        let start_sender = start_sender.clone();
+        let exit_sender = exit_sender.clone();
         thread::Builder::new()
             .name(format!("shard-{}", part.handler.core_id))
             .spawn(move || exit_sender.send(core_thread::run(part, start_sender)))

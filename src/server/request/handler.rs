@@ -282,7 +282,8 @@ impl Service for RequestHandler {
 
     fn call(&self, request: &Request<'_>, request_id: RequestId, out: &mut BytesMut) -> Handled {
         self.counters.requests.add(1);
-        let (start, mut tag) = (out.len(), RequestTag::UNMATCHED);
+        let start = out.len();
+        let mut tag = RequestTag::UNMATCHED;
         let outcome = self.dispatch(request, request_id, &mut tag, out);
         match &out[start..] {
             [] => self.connections.set_tag(request_id, self.deferred_tag.get()),

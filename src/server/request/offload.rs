@@ -78,8 +78,8 @@ impl RequestHandler {
                 Ok(Routed::Matched(route, request)) => (route, request.tenant, request.principal),
                 _ => return None,
             };
-        let (registry, pop_default_timeout_ms) =
-            (Arc::clone(&self.registry), self.router.pop_default_timeout_ms);
+        let registry = Arc::clone(&self.registry);
+        let pop_default_timeout_ms = self.router.pop_default_timeout_ms;
         let is_follower = self.leader_client(tenant).is_active();
         let thread = self.offload.for_bytes(body.len());
         let decode = move || {

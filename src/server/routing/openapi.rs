@@ -26,7 +26,8 @@ fn document() -> Value {
     let settings = SchemaSettings::draft2020_12()
         .with(|settings| settings.definitions_path = "/components/schemas".into());
     let generator = &mut settings.into_generator();
-    let (mut paths, mut tags) = (json!({}), BTreeSet::new());
+    let mut paths = json!({});
+    let mut tags = BTreeSet::new();
     for route in ROUTES {
         let Some(doc) = route.doc else { continue };
         paths[route.pattern.replace('*', "")][route.method().to_lowercase()] =

@@ -47,7 +47,8 @@ pub(crate) fn list(request: &Request<'_>) -> Result<GrantOp, ApiError> {
 }
 
 pub(crate) fn put(request: &Request<'_>) -> Result<GrantOp, ApiError> {
-    let (tenant, body): (_, GrantBody) = (tenant_in_path(request)?, request.json()?);
+    let tenant = tenant_in_path(request)?;
+    let body: GrantBody = request.json()?;
     if body.tenant.is_some_and(|sent| TenantId::parse(&sent) != Some(tenant)) {
         return Err(ApiError::bad_request(
             "tenant must equal the tenant in the path, or be omitted",

@@ -28,7 +28,8 @@ pub(super) fn join(
     shared: &Shared,
     listen_addr: SocketAddr,
 ) -> Result<HeartbeatThread, Fatal> {
-    let (leaderships, status) = (shared.leaderships.clone(), Arc::clone(&shared.status));
+    let leaderships = shared.leaderships.clone();
+    let status = Arc::clone(&shared.status);
     let engine_health = Box::new(move || EngineHealth {
         last_progress: leaderships
             .iter()
@@ -44,7 +45,8 @@ pub(super) fn join(
             Role::Unknown => engine::Role::Unknown,
         });
     });
-    let (registry, status) = (Arc::clone(&shared.registry), Arc::clone(&shared.status));
+    let registry = Arc::clone(&shared.registry);
+    let status = Arc::clone(&shared.status);
     let on_placement = Box::new(move |placement: Placement| {
         // The previous owner of a queue may have declared it since the last poll.
         if registry.has_peers() || placement.peers().next().is_some() {

@@ -100,7 +100,8 @@ fn engine_configs(
         .split(log_groups)
         .map_err(|error| Fatal::Configuration { errors: vec![error] })?;
     let engine = |(log_group, spool): (usize, _)| {
-        let (cluster, endpoint) = (Arc::clone(&shared.cluster), Arc::clone(&shared.endpoint));
+        let cluster = Arc::clone(&shared.cluster);
+        let endpoint = Arc::clone(&shared.endpoint);
         let (database, endpoint) = match log_group {
             0 => (database.clone(), endpoint),
             _ => (DatabaseMode::Shared(endpoint), Arc::default()),
@@ -193,9 +194,10 @@ fn durable_settings(config: &Config, shared: &Shared, log_group: usize) -> Durab
             segment_bytes: config.durable.cache_bytes / 2 / groups,
             dedup_bytes: config.durable.dedup_cache_bytes / groups,
         },
-        default_start: match config.durable.starts_at_oldest {
-            true => StartPosition::All,
-            false => StartPosition::New,
+        default_start: if config.durable.starts_at_oldest {
+            StartPosition::All
+        } else {
+            StartPosition::New
         },
     }
 }

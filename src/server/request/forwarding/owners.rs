@@ -117,10 +117,8 @@ impl<'a> Split<'a> {
                 (Merge::Exchange(layout), parts.collect())
             }
             Call::Listing(ListRequest { limit, .. }) => {
-                let (members, payload) = (
-                    placement.peers().map(Target::Member).chain([Target::Local]),
-                    payload::encode_with_body(route.methods, request, b""),
-                );
+                let members = placement.peers().map(Target::Member).chain([Target::Local]);
+                let payload = payload::encode_with_body(route.methods, request, b"");
                 (
                     Merge::Listing { limit },
                     members.map(|target| (target, payload.clone(), None)).collect(),
@@ -358,7 +356,8 @@ impl RequestHandler {
 
     /// Keeps the pop of a relay from waiting for messages.
     pub(crate) fn half_close_relay(&self, request_id: RequestId) {
-        let (now, relays) = (runtime::now(), self.relays.borrow());
+        let now = runtime::now();
+        let relays = self.relays.borrow();
         let Some(&first_id) = relays.by_request.get(&request_id) else {
             return;
         };

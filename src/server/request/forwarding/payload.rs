@@ -51,7 +51,9 @@ pub(crate) fn decode(mut payload: &[u8]) -> Option<(&'static Route, Request<'_>)
         let length = payload.try_get_u32().ok()?;
         payload.split_off(..length as usize)
     };
-    let (subject, raw_path, raw_query) = (str::from_utf8(field()?).ok()?, field()?, field()?);
+    let subject = str::from_utf8(field()?).ok()?;
+    let raw_path = field()?;
+    let raw_query = field()?;
     let route = router::find_forwarded(methods, raw_path)?;
     let request = Request {
         tenant,

@@ -77,7 +77,8 @@ impl TopQueues {
 }
 
 pub(super) fn run(monitor: &Monitor, sources: &Sources) {
-    let (mut database, mut pause) = (None, Duration::ZERO);
+    let mut database = None;
+    let mut pause = Duration::ZERO;
     loop {
         std::thread::sleep(pause.clamp(INTERVAL_MIN, PAUSE_MAX));
         let mut sample = Sample::default();

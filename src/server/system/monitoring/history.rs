@@ -83,7 +83,8 @@ impl OpenBucket {
     }
 
     fn load_until(&self, end: &Reading, sources: &Sources) -> BrokerLoad {
-        let (start, latencies) = (&self.start, &self.latencies.0);
+        let start = &self.start;
+        let latencies = &self.latencies.0;
         let period_us = (end.time_us - start.time_us).max(1);
         let rates = |start: [u64; 3], end: [u64; 3]| {
             // A delivery that is requeued may be subtracted from the totals.
@@ -119,7 +120,8 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
     loop {
         let second_us = Interval::Second.width_us();
         std::thread::sleep(Duration::from_micros((second_us - unix_now_us() % second_us) as u64));
-        let (now, mut latencies) = (Reading::take(sources), Latencies::default());
+        let now = Reading::take(sources);
+        let mut latencies = Latencies::default();
         for core in sources.metrics.cores() {
             latencies.0 += core.responses.take_latencies().0;
         }

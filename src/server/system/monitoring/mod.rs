@@ -40,7 +40,8 @@ impl Monitor {
     pub(crate) fn start(sources: &Sources, cpus: &[usize]) -> io::Result<Arc<Monitor>> {
         let monitor = Arc::new(Monitor::default());
         let spawn = |name, run: fn(&Monitor, &Sources)| {
-            let (monitor, sources) = (Arc::clone(&monitor), sources.clone());
+            let monitor = Arc::clone(&monitor);
+            let sources = sources.clone();
             pinning::spawn_pinned(name, cpus, move || run(&monitor, &sources))
         };
         spawn("history", history::run)?;

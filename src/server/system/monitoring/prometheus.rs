@@ -44,7 +44,8 @@ pub(crate) fn detailed(
 
 fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     *lock(&broker.monitor.last_scrape) = Some(Instant::now());
-    let (mut out, totals) = (Exposition::default(), broker.metrics.totals());
+    let mut out = Exposition::default();
+    let totals = broker.metrics.totals();
     requests(&mut out, broker, &totals);
     long_polls(&mut out, broker, &totals, naming);
     ephemeral(&mut out, broker, &totals);
@@ -148,7 +149,8 @@ fn expiry(out: &mut Exposition, totals: &Totals, status: &Status) {
 }
 
 fn durable(out: &mut Exposition, status: &Status) {
-    let (totals, state) = (status.totals(), status.get());
+    let totals = status.totals();
+    let state = status.get();
     out.gauge("queen_database_up", "1 while connected to PostgreSQL")
         .value(u64::from(state.database == Database::Connected));
     out.gauge("queen_degraded", "1 while the database is unusable")

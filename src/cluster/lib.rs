@@ -24,6 +24,7 @@ mod detector;
 mod frame;
 mod handshake;
 mod heartbeat;
+mod host;
 mod inbound;
 mod leader_client;
 mod link;
@@ -36,13 +37,10 @@ mod view;
 
 use std::time::Duration;
 
-use uuid::Uuid;
-
-use queen_types::{BufferBudgets, LogGroup, RequestId};
-
 pub use frame::{PeerRequest, PeerResponse};
 pub use handshake::{Handshake, PEER_PATH};
 pub use heartbeat::{EngineHealth, HeartbeatConfig, HeartbeatThread};
+pub use host::{Decoded, Host, LeaderError, Preparation, SpoolState};
 pub use inbound::Inbound;
 pub use leader_client::{LeaderClient, RequestKind};
 pub use outbound::RemoteDelivery;
@@ -52,62 +50,3 @@ pub use view::{Cluster, Role};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NO_LEADER: &str = "no broker is currently serving as leader";
-
-/// The callbacks through which forwarding uses the server on one core.
-pub trait Host {
-    /// Executes a request on this broker and responds to it, now or later.
-    fn execute(&self, request_id: RequestId, request: &PeerRequest, decoded: Decoded);
-
-    /// Returns a future that decodes the request, if that is too expensive for this core.
-    fn prepare(&self, request: &PeerRequest) -> Option<Preparation>;
-
-    /// Cancels a request passed to [`Self::execute`].
-    fn cancel(&self, request_id: RequestId);
-
-    /// Stops a request passed to [`Self::execute`] from waiting for messages, because its client
-    /// has closed its sending side.
-    fn on_half_close(&self, request_id: RequestId);
-
-    /// Releases, on this broker, a lease whose messages did not reach the client.
-    fn release(&self, lease_id: Uuid);
-
-    /// Passes the leader's response on to the client.
-    fn on_leader_response(&self, request_id: RequestId, response: PeerResponse);
-
-    /// Responds with an error.
-    fn fail(&self, request_id: RequestId, payload: &[u8], error: LeaderError);
-
-    fn budgets(&self) -> BufferBudgets;
-
-    /// Returns the state of the spool for a push to the partitions with these hashes.
-    fn spool_state(&self, log_group: LogGroup, partitions: &[u64]) -> SpoolState;
-}
-
-/// The [`Host`]'s decoded form of an expensive request. It travels with the request within one
-/// broker, so that the core never decodes it.
-pub type Decoded = Option<Box<dyn std::any::Any + Send>>;
-
-/// The future returned by [`Host::prepare`].
-pub type Preparation = std::pin::Pin<Box<dyn Future<Output = Decoded>>>;
-
-/// The state of this broker's spool, the disk buffer for pushes that cannot be committed yet.
-/// Pushes on their way into the spool count as spooled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SpoolState {
-    Empty,
-    /// Earlier pushes await replay, and a new push must not overtake them.
-    Draining,
-    /// An operator has diverted all pushes to the spool.
-    Paused,
-}
-
-/// Why a [`LeaderClient`] has no response for a request.
-#[derive(Debug)]
-pub enum LeaderError {
-    /// Not executed, because too many bytes are in transit.
-    Overloaded,
-    /// Not executed, for the given reason.
-    Unavailable(String),
-    /// Sent, but the link closed for the given reason before the response arrived.
-    OutcomeUnknown(String),
-}

@@ -1,6 +1,6 @@
 //! Per-core HTTP server: accepts connections, reads requests and writes responses in request order.
 //!
-//! Requests are handled by a [`Service`]; this module knows nothing about queues or other cores.
+//! Requests are handled by a [`Service`]; this crate knows nothing about queues or other cores.
 //! `listener` accepts sockets, `registry` tracks the connections of a core, and `connection` is the
 //! task that serves one socket using `input`, `body` and `outbox`. `deadline` implements timeouts.
 
@@ -14,20 +14,13 @@ mod outbox;
 mod pace;
 mod port_holder;
 mod registry;
+mod service;
 mod staged_close;
-
-use std::any::Any;
-use std::cell::RefCell;
-use std::pin::Pin;
-
-use bytes::{Bytes, BytesMut};
-
-use queen_http as http;
-use queen_types::{RequestId, RequestTag};
 
 pub use connection::parse_again;
 pub use port_holder::PortHolder;
 pub use registry::Connections;
+pub use service::{Body, CallOutcome, Decoded, Deferral, Request, Service};
 
 /// Configurable connection limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,120 +36,4 @@ pub struct Settings {
     pub idle_timeout_ms: u64,
     /// Process-wide connection limit. Further connections receive 503.
     pub max_connections: usize,
-}
-
-/// Handles the requests of one core. Implemented by the broker and by the benchmarks' null
-/// responder.
-pub trait Service: 'static {
-    /// Identifies the messages in a response, so that they can be requeued if it cannot be sent.
-    type Delivery;
-    /// Progress of a response that is produced chunk by chunk.
-    type StreamState;
-
-    /// Lets the service postpone a request as soon as its head is known. The connection waits for
-    /// the returned future, and then continues with the request without asking again.
-    fn defer(&self, _head: &http::Head<'_>) -> Option<Deferral> {
-        None
-    }
-
-    /// Whether a complete request should pass through [`Self::decode`] before [`Self::call`].
-    fn is_expensive(&self, _head: &http::Head<'_>, _body: &[u8]) -> bool {
-        false
-    }
-
-    /// Decodes a request without blocking the core. Later requests on its connection wait.
-    fn decode(&self, _head: Vec<u8>, _body: Bytes) -> impl Future<Output = Decoded> {
-        async { None }
-    }
-
-    /// Handles a complete request. An immediate response, head and body, is appended to `out`.
-    fn call(
-        &self,
-        request: &Request<'_>,
-        request_id: RequestId,
-        out: &mut BytesMut,
-    ) -> CallOutcome<Self::Delivery, Self::StreamState>;
-
-    /// Called after [`Connections::respond`] has encoded a response, with the metrics tag from
-    /// [`Connections::set_tag`].
-    fn on_deferred_response(&self, _tag: RequestTag, _response: &[u8]) {}
-
-    /// Appends the next chunk of a streamed response. Returns `false` after the last one.
-    fn write_next_chunk(&self, stream_state: &mut Self::StreamState, out: &mut BytesMut) -> bool;
-
-    /// Cancels a parked or pending request because its connection has closed.
-    fn cancel(&self, request_id: RequestId);
-
-    /// Called once for each [`CallOutcome::Pending`] request when the client half-closes.
-    ///
-    /// The service must finish the request without long-polling: with [`Connections::respond`] if
-    /// it can be served now, otherwise with [`Connections::drop_request`]. Either may be called
-    /// from within this method.
-    fn on_half_close(&self, request_id: RequestId);
-
-    /// Reports the current and cumulative connection counts after each accept or close.
-    fn connections_changed(&self, _open: usize, _accepted: u64) {}
-
-    /// Requeues the messages of a response that was not completely written.
-    fn requeue(&self, delivery: Self::Delivery);
-
-    /// Lets the service reject a request whose body has not arrived yet, for example for a bad
-    /// token. It is asked again, with `is_large`, before the body may use the request budget.
-    ///
-    /// To reject, append a response to `out` and return `true`; the connection then closes.
-    fn reject_before_body(
-        &self,
-        _head: &http::Head<'_>,
-        _is_large: bool,
-        _style: http::ResponseStyle,
-        _out: &mut BytesMut,
-    ) -> bool {
-        false
-    }
-
-    /// Appends the response for a protocol or connection-level error to `out`.
-    fn write_error(&self, err: &http::ParseError, style: http::ResponseStyle, out: &mut BytesMut);
-}
-
-/// Result of [`Service::defer`]. Once polled, it is run to completion.
-pub type Deferral = Pin<Box<dyn Future<Output = ()>>>;
-
-/// Result of [`Service::decode`], in a type of the service's choice.
-pub type Decoded = Option<Box<dyn Any>>;
-
-/// Result of [`Service::call`].
-#[derive(Debug)]
-pub enum CallOutcome<Delivery, StreamState> {
-    /// The response is in the buffer. The delivery is tracked until the kernel accepts the last
-    /// byte.
-    Responded(Option<Delivery>),
-    /// The head and first chunk of a streamed response are in the buffer; `Some` if more chunks
-    /// follow. On HTTP/1.0 the body ends when the connection closes.
-    Streaming(Option<StreamState>),
-    /// The request is a long poll, to be completed by [`Connections::respond`]. Nothing was
-    /// written. A half-close counts as a disconnect.
-    Parked,
-    /// Another thread is serving the request, to be completed by [`Connections::respond`]. Nothing
-    /// was written. A client that half-closes still receives the response, unless the connection
-    /// also has a parked request; see [`Service::on_half_close`].
-    Pending,
-}
-
-/// A fully received request.
-#[derive(Debug)]
-pub struct Request<'a> {
-    pub head: &'a http::Head<'a>,
-    pub body: Body<'a>,
-    pub style: http::ResponseStyle,
-    /// The result of [`Service::decode`], if it was called. The service takes it out of the cell.
-    pub decoded: RefCell<Decoded>,
-}
-
-/// A request body with any chunk framing removed.
-#[derive(Debug)]
-pub enum Body<'a> {
-    /// A slice of the connection's read buffer, valid only during the call.
-    Borrowed(&'a [u8]),
-    /// A separate allocation, which the service may keep.
-    Owned(Bytes),
 }

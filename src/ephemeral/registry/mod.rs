@@ -13,24 +13,25 @@
 
 mod admission;
 mod budget;
+mod config;
 mod groups;
 mod key;
 mod overhead;
-
 mod ownership;
+mod page;
 mod reservation;
 mod rules;
 mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
-use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use arc_swap::ArcSwap;
 
 pub use budget::Budget;
+pub use config::RegistryConfig;
 pub use groups::SharedGroup;
 pub use overhead::Overhead;
 pub use queen_types::RateLimit;
@@ -43,63 +44,6 @@ use self::key::{Key, QueueByName, QueueKey};
 use crate::types::{EffectiveOptions, Grant, Policy, QueueOptions, QueueRef, Tier};
 use queen_types::limits;
 use queen_types::{RequestError, TenantId};
-
-/// Limits and defaults of ephemeral queues, fixed at startup.
-#[derive(Clone, Copy, Debug)]
-pub struct RegistryConfig {
-    /// Maximum payload bytes across all queues. Also limits their [`Overhead`].
-    pub broker_bytes: u64,
-    /// Default and maximum of a queue's `maxBytes`.
-    pub queue_bytes: u64,
-    /// Default and maximum of a queue's `maxLength`.
-    pub queue_length: u64,
-    /// Default lease duration.
-    pub lease_ms: u64,
-    /// Default number of delivery attempts.
-    pub retry_limit: u32,
-    /// Upper bound on TTLs. It does not give a TTL to messages that have none.
-    pub max_ttl_ms: Option<u64>,
-    /// Default of a queue's `groupExpiresMs`.
-    pub group_expires_ms: Option<u64>,
-    /// Default push rate limit per tenant; `None` means unlimited.
-    pub rate: Option<RateLimit>,
-    /// Whether tenants without a grant are rejected.
-    pub require_grant: bool,
-    /// Maximum number of tenants.
-    pub tenants: usize,
-    /// Number of shards.
-    pub shards: u16,
-}
-
-impl RegistryConfig {
-    pub fn clamp_ttl(&self, ttl_ms: Option<u64>) -> Option<u64> {
-        ttl_ms.map(|ms| ms.min(self.max_ttl_ms.unwrap_or(limits::TTL_MS_MAX)))
-    }
-
-    /// Fills in defaults and clamps the options to their limits. See `docs/ephemeral-queues.md`.
-    pub fn effective(&self, requested: &QueueOptions) -> EffectiveOptions {
-        let clamp = |requested: Option<u64>, default: u64, ceiling: u64| match requested {
-            None | Some(0) => default,
-            Some(value) => value.clamp(1, ceiling),
-        };
-        let mut window_buffer = requested.window_buffer;
-        window_buffer.ms = window_buffer.ms.min(limits::WINDOW_MS_MAX);
-        window_buffer.count = window_buffer.count.min(limits::WINDOW_COUNT_MAX);
-        EffectiveOptions {
-            max_bytes: clamp(requested.max_bytes, self.queue_bytes, self.queue_bytes),
-            max_length: clamp(requested.max_length, self.queue_length, self.queue_length),
-            policy: requested.policy,
-            ttl_ms: self.clamp_ttl(requested.ttl_ms),
-            queue_expires_ms: requested.queue_expires_ms,
-            group_expires_ms: requested.group_expires_ms.or(self.group_expires_ms),
-            lease_ms: clamp(requested.lease_ms, self.lease_ms, limits::LEASE_MS_MAX),
-            retry_limit: requested
-                .retry_limit
-                .map_or(self.retry_limit, |limit| limit.min(limits::RETRY_LIMIT_MAX) as u32),
-            window_buffer,
-        }
-    }
-}
 
 /// All queues and tenants of one broker.
 #[derive(Debug)]
@@ -480,63 +424,6 @@ impl QueueRegistry {
         let matching = declared.values().filter(|queue| queue.tenant().id() == tenant);
         matching.take(limit).map(Arc::clone).collect()
     }
-
-    /// Returns up to `limit` queues that match `prefix` and sort after `after`, in name order, and
-    /// whether more follow.
-    ///
-    /// Each stripe contributes a limited number of rows, which bounds lock hold times and keeps the
-    /// cost proportional to `limit`. If a stripe has more, the page ends at its last contributed
-    /// name. A page may therefore be short, but is empty only if nothing matches.
-    pub fn page(
-        &self,
-        tenant: TenantId,
-        after: Option<&str>,
-        prefix: &str,
-        limit: usize,
-    ) -> (Vec<Arc<SharedQueue>>, bool) {
-        let after_key = after.map(|after| (tenant, after));
-        let prefix_key = (tenant, prefix);
-        let start: Bound<&dyn Key> = match &after_key {
-            Some(key) if key.1 >= prefix => Bound::Excluded(key),
-            _ => Bound::Included(&prefix_key),
-        };
-        let stripe_limit = rows_per_stripe(limit);
-        let mut found = Vec::new();
-        // `found` is complete only up to this name.
-        let mut complete_through: Option<Arc<str>> = None;
-        for stripe in &self.stripes {
-            let stripe = lock(stripe);
-            let mut matching = stripe
-                .queues
-                .range::<dyn Key, _>((start, Bound::Unbounded))
-                .map(|QueueByName(queue)| queue)
-                .take_while(|queue| {
-                    queue.tenant().id() == tenant && queue.name().starts_with(prefix)
-                })
-                .map(Arc::clone);
-            found.extend(matching.by_ref().take(stripe_limit));
-            if matching.next().is_some() {
-                let last = found.last().map(|queue: &Arc<SharedQueue>| queue.name());
-                let earlier =
-                    last.filter(|last| complete_through.as_ref().is_none_or(|at| *last < at));
-                complete_through = earlier.map(Arc::clone).or(complete_through);
-            }
-        }
-        found.sort_unstable_by(|left, right| left.name().cmp(right.name()));
-        let complete = match &complete_through {
-            None => found.len(),
-            Some(last) => found.partition_point(|queue| queue.name() <= last),
-        };
-        let more = complete_through.is_some() || complete > limit;
-        found.truncate(complete.min(limit));
-        (found, more)
-    }
-}
-
-/// Maximum rows per stripe in one page. Names hash evenly, so twice the average plus a margin
-/// rarely truncates a page.
-fn rows_per_stripe(limit: usize) -> usize {
-    (2 * limit / STRIPES + 8).min(limit.max(1))
 }
 
 #[cfg(test)]
@@ -560,7 +447,7 @@ mod tests {
         }
     }
 
-    fn registry() -> QueueRegistry {
+    pub(super) fn registry() -> QueueRegistry {
         QueueRegistry::new(config())
     }
 
@@ -641,48 +528,6 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_sorted_bounded_and_exclusive() {
-        let registry = registry();
-        let tenant = registry.tenant(TenantId::DEFAULT).expect("within quota");
-        for number in 0..100 {
-            registry.find_or_create(0, &tenant, &format!("q{number:03}")).expect("within quota");
-        }
-        registry.find_or_create(0, &tenant, "zebra").expect("within quota");
-        let (page, more) = registry.page(TenantId::DEFAULT, None, "q", 40);
-        assert_eq!((page.len(), more), (40, true));
-        assert_eq!(page[0].name().as_ref(), "q000");
-        let (page, more) = registry.page(TenantId::DEFAULT, Some("q089"), "q", 40);
-        assert_eq!((page.len(), more), (10, false));
-        assert_eq!(page[0].name().as_ref(), "q090");
-        let (page, _) = registry.page(TenantId::DEFAULT, Some("a"), "z", 40);
-        assert_eq!(page.len(), 1);
-    }
-
-    #[test]
-    fn pages_cover_all_queues_at_bounded_cost() {
-        let registry = registry();
-        let tenant = registry.tenant(TenantId::DEFAULT).expect("a tenant");
-        let names: Vec<String> = (0..1_000).map(|number| format!("q{number:04}")).collect();
-        for name in &names {
-            registry.find_or_create(0, &tenant, name).expect("a queue");
-        }
-        for limit in [1, 7, 256, 5_000] {
-            assert!(rows_per_stripe(limit) * STRIPES <= 2 * limit + 8 * STRIPES);
-            let mut listed: Vec<String> = Vec::new();
-            loop {
-                let after = listed.last().map(String::as_str);
-                let (page, more) = registry.page(TenantId::DEFAULT, after, "", limit);
-                assert!(page.len() <= limit && (!page.is_empty() || !more));
-                listed.extend(page.iter().map(|queue| queue.name().to_string()));
-                if !more {
-                    break;
-                }
-            }
-            assert_eq!(listed, names, "{limit}");
-        }
-    }
-
-    #[test]
     fn queue_with_waiter_is_not_collected() {
         let registry = registry();
         let tenant = registry.tenant(TenantId::DEFAULT).expect("within quota");
@@ -694,23 +539,6 @@ mod tests {
         assert!(!queue.add_waiter(), "a dead queue accepts no waiters");
         let next = registry.find_or_create(0, &tenant, "q").expect("within quota");
         assert!(next.generation() > queue.generation());
-    }
-
-    #[test]
-    fn options_are_clamped_and_zero_means_default() {
-        let config = *registry().config();
-        let requested = QueueOptions {
-            max_bytes: Some(1_000_000),
-            max_length: Some(0),
-            retry_limit: Some(0),
-            ttl_ms: Some(0),
-            lease_ms: Some(u64::MAX),
-            ..QueueOptions::default()
-        };
-        let effective = config.effective(&requested);
-        assert_eq!((effective.max_bytes, effective.max_length), (100, 10));
-        assert_eq!((effective.retry_limit, effective.ttl_ms), (0, Some(0)));
-        assert_eq!(effective.lease_ms, limits::LEASE_MS_MAX);
     }
 
     #[test]

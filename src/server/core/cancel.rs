@@ -1,0 +1,93 @@
+//! Ends requests early and requeues undelivered messages. `request` calls this after a disconnect,
+//! a half-close or a pause, and at shutdown. Work on another thread is ended by a message to it.
+
+use std::sync::Arc;
+
+use super::ShardCore;
+use super::frame::Frame;
+use super::in_flight::PendingRequest;
+use queen_ephemeral::routing;
+use queen_ephemeral::types::Popped;
+use queen_types::{MonoTime, RequestId};
+
+impl ShardCore {
+    /// Cancels an unfinished request whose client has disconnected. Work that has started continues,
+    /// and may still produce a completion, whose messages the caller must requeue.
+    pub fn cancel(&mut self, now: MonoTime, request_id: RequestId) {
+        if self.cancel_exchange(now, request_id) {
+            return;
+        }
+        match self.in_flight.remove(&request_id) {
+            Some(PendingRequest::LongPoll(wait)) if wait.core != self.core => {
+                self.mesh.send(wait.core, Frame::Cancel(request_id));
+            }
+            Some(PendingRequest::Durable(pending)) => {
+                self.cancel_durable(now, request_id, &pending)
+            }
+            _ => self.run(|shard, effects| shard.cancel(now, request_id, effects)),
+        }
+        self.run_deferred(now);
+    }
+
+    /// Ends a long poll early because its client has sent FIN. Other requests continue.
+    pub fn on_half_close(&mut self, now: MonoTime, request_id: RequestId) {
+        if self.half_close_exchange(now, request_id) {
+            return;
+        }
+        let mut core = self.core;
+        if let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get_mut(&request_id) {
+            wait.half_closed = true;
+            core = wait.core;
+        }
+        if core == self.core {
+            self.run(|shard, effects| shard.on_half_close(now, request_id, effects));
+        } else {
+            self.mesh.send(core, Frame::HalfClose(request_id));
+        }
+        self.run_deferred(now);
+    }
+
+    /// Returns undelivered messages to their owning shards, without charging a delivery attempt.
+    pub fn requeue(&mut self, now: MonoTime, mut popped: Popped) {
+        while let Some(first) = popped.messages.first() {
+            let tenant = popped.tenant;
+            let queue = Arc::clone(&popped.queue);
+            let owner = |partition: &str| routing::owner(tenant, &queue, partition, self.shards);
+            let owner_of_first = owner(&first.partition);
+            let (current, rest) = popped
+                .messages
+                .into_iter()
+                .partition(|message| owner(&message.partition) == owner_of_first);
+            let part = Popped {
+                charge: Default::default(),
+                queue: Arc::clone(&queue),
+                messages: current,
+                ..popped
+            };
+            if owner_of_first == self.core {
+                self.run(|shard, effects| shard.requeue(now, part, effects));
+            } else {
+                self.mesh.send(owner_of_first, Frame::Requeue(Box::new(part)));
+            }
+            popped.messages = rest;
+            popped.queue = queue;
+        }
+        self.run_deferred(now);
+    }
+
+    /// Rejects the ephemeral long polls of all shards after a pause.
+    pub fn reject_all_waiters(&mut self, now: MonoTime) {
+        for core in (0..self.shards).filter(|&core| core != self.core) {
+            self.mesh.send(core, Frame::Pause);
+        }
+        self.run(|shard, effects| shard.reject_all_waiters(now, effects));
+    }
+
+    /// Begins shutdown: parked long polls return empty, and new ones do not wait.
+    pub fn stop(&mut self, now: MonoTime) {
+        self.stopping = true;
+        self.run(|shard, effects| shard.drain_waiters(now, effects));
+        self.end_durable_long_polls(now);
+        self.run_deferred(now);
+    }
+}

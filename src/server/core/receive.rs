@@ -1,0 +1,89 @@
+//! Processes the frames that other threads send to this core. `request::event_loop` calls this, and
+//! then sends the completions that the frames caused.
+
+use super::frame::{Frame, ReplyFrame, ShardRequest};
+use super::{SHARD_OVERLOADED, ShardCore};
+use queen_catalog::CatalogOp;
+use queen_ephemeral::shard::Effect;
+use queen_ephemeral::types::{Command, Reply};
+use queen_types::{MonoTime, RequestError};
+
+impl ShardCore {
+    /// Processes a frame from another thread.
+    pub fn receive(&mut self, now: MonoTime, from: u16, frame: Frame) {
+        match frame {
+            Frame::Request(request) => self.run_received(now, from, *request),
+            Frame::Requests(requests) => {
+                self.open_batches();
+                for request in requests {
+                    self.run_received(now, from, request);
+                }
+                self.send_batches();
+            }
+            Frame::Replies(replies) => {
+                for ReplyFrame { request_id, reply } in replies {
+                    self.on_reply(from, request_id, reply);
+                }
+            }
+            Frame::Cancel(request_id) => {
+                self.run(|shard, effects| shard.cancel(now, request_id, effects))
+            }
+            Frame::HalfClose(request_id) => {
+                self.run(|shard, effects| shard.on_half_close(now, request_id, effects))
+            }
+            Frame::Requeue(popped) => {
+                self.run(|shard, effects| shard.requeue(now, *popped, effects));
+            }
+            Frame::Reply(frame) => self.on_reply(from, frame.request_id, frame.reply),
+            Frame::WorkerReply(frame) => self.on_worker_reply(frame.request_id, frame.reply),
+            Frame::Shard(message) => {
+                self.run(|shard, effects| shard.on_message(now, from, *message, effects));
+            }
+            Frame::Pause => self.run(|shard, effects| shard.reject_all_waiters(now, effects)),
+        }
+        self.run_deferred(now);
+    }
+
+    /// Processes the next incoming frame. Returns `false` if there is none.
+    pub fn receive_next(&mut self, now: MonoTime) -> bool {
+        let Some((from, frame)) = self.mesh.receive() else {
+            return false;
+        };
+        self.receive(now, from, frame);
+        true
+    }
+
+    /// Runs a command from another thread. Senders numbered above the shards are worker threads; their
+    /// commands are already committed and must not be rejected.
+    fn run_received(&mut self, now: MonoTime, from: u16, request: ShardRequest) {
+        let ShardRequest { request_id, tenant, mut command } = request;
+        if let Command::Pop(pop) = &mut command
+            && self.stopping
+        {
+            pop.wait_ms = None;
+        }
+        let rejection = if from >= self.shards {
+            None
+        } else if self.registry.paused() {
+            // The sender admitted the request before the pause began.
+            Some(Reply::Rejected(RequestError::Paused))
+        } else if let Command::Delete(queue) = &command
+            && self.needs_catalog(tenant, &command)
+        {
+            // The queue was declared after the sender checked.
+            let Err(err) =
+                self.send_to_catalog(request_id, tenant, CatalogOp::Remove(queue.clone()))
+            else {
+                return;
+            };
+            Some(Reply::Rejected(err))
+        } else {
+            self.any_channel_full(tenant, &command).then_some(Reply::Rejected(SHARD_OVERLOADED))
+        };
+        match rejection {
+            Some(reply) => self.effects.push(Effect::Reply { request_id, reply }),
+            None => self.shard.apply(now, request_id, tenant, &mut command, &mut self.effects),
+        }
+        self.dispatch_effects(None);
+    }
+}

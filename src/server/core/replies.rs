@@ -1,0 +1,136 @@
+//! Routes the shard's effects, and matches replies to the requests of this core. The other modules
+//! of `core` call this after each input to the shard. A matched reply becomes a [`Completion`].
+
+use super::frame::Frame;
+use super::in_flight::PendingRequest;
+use super::{Completion, Response, ShardCore};
+use queen_ephemeral::api::Response as EphemeralResponse;
+use queen_ephemeral::shard::Effect;
+use queen_ephemeral::types::{Command, Pop, Reply, ShardMessage};
+use queen_types::{MonoTime, RequestError, RequestId, TenantId};
+
+impl ShardCore {
+    /// Routes the shard's effects to their destinations. The reply to `current` is returned
+    /// instead.
+    pub(super) fn dispatch_effects(&mut self, current: Option<RequestId>) -> Option<Reply> {
+        // Most commands produce only their own reply.
+        if let [Effect::Reply { request_id, reply }] = &self.effects[..]
+            && Some(*request_id) == current
+            && !matches!(reply, Reply::Missed)
+            && let Some(Effect::Reply { reply, .. }) = self.effects.pop()
+        {
+            return Some(reply);
+        }
+        let mut current_reply = None;
+        let mut effects = std::mem::take(&mut self.effects);
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Reply { request_id, reply } if Some(request_id) == current => match reply {
+                    Reply::Missed => self.missed.push_back(request_id),
+                    reply => {
+                        assert!(current_reply.is_none(), "duplicate reply");
+                        current_reply = Some(reply);
+                    }
+                },
+                Effect::Reply { request_id, .. } if request_id == RequestId::NONE => {}
+                Effect::Reply { request_id, reply } if request_id.core == self.core => {
+                    self.on_reply(self.core, request_id, reply);
+                }
+                Effect::Reply { request_id, reply } => self.send_reply(request_id, reply),
+                Effect::Send { shard, message } => self.send_message(shard, message),
+            }
+        }
+        self.effects = effects;
+        current_reply
+    }
+
+    fn send_message(&mut self, shard: u16, message: ShardMessage) {
+        let is_reply =
+            matches!(message, ShardMessage::EvictDone { .. } | ShardMessage::OpDone { .. });
+        let frame = Frame::Shard(Box::new(message));
+        if is_reply {
+            self.mesh.reply(shard, frame);
+        } else {
+            self.mesh.send(shard, frame);
+        }
+    }
+
+    /// Handles a reply to one of this core's requests. Split acks complete with their last part.
+    pub(super) fn on_reply(&mut self, from: u16, request_id: RequestId, reply: Reply) {
+        if matches!(reply, Reply::Missed) {
+            self.missed.push_back(request_id);
+            return;
+        }
+        let response = match self.in_flight.remove(&request_id) {
+            Some(PendingRequest::Acks(mut parts)) => {
+                if !parts.join(from, reply) {
+                    self.in_flight.insert(request_id, PendingRequest::Acks(parts));
+                    return;
+                }
+                parts.finish()
+            }
+            Some(PendingRequest::Command(command)) => EphemeralResponse::new(command, reply),
+            // If the reply needs a command that is no longer kept, the request has been cancelled.
+            _ => EphemeralResponse::standalone(reply).unwrap_or(EphemeralResponse::Gone),
+        };
+        self.complete(request_id, response);
+    }
+
+    /// Queues a completion, or adds the response to the exchange that it belongs to.
+    pub(super) fn complete(&mut self, request_id: RequestId, response: EphemeralResponse<'static>) {
+        if let Some((request_id, response)) = self.exchanges.gather(request_id, response) {
+            self.completions
+                .push_back(Completion { request_id, response: Response::Ephemeral(response) });
+        }
+    }
+
+    /// Runs follow-up work that cannot start while effects are being dispatched.
+    #[inline]
+    pub(super) fn run_deferred(&mut self, now: MonoTime) {
+        while !self.missed.is_empty() || !self.exchanges.ready_pops.is_empty() {
+            self.retry_missed(now);
+            self.run_ready_pops(now);
+        }
+    }
+
+    /// Parks missed long polls again on their home shard, unless they have timed out or their
+    /// client has left.
+    fn retry_missed(&mut self, now: MonoTime) {
+        while let Some(request_id) = self.missed.pop_front() {
+            let Some(PendingRequest::LongPoll(wait)) = self.in_flight.get(&request_id) else {
+                continue;
+            };
+            let core = wait.core;
+            let half_closed = wait.half_closed;
+            let expired = self.stopping || wait.deadline <= now;
+            let (tenant, pop) = wait.to_retry(now).expect("only pops without a partition can miss");
+            if half_closed || expired {
+                let reply = if half_closed {
+                    Reply::Gone
+                } else {
+                    Reply::Popped(self.shard.empty_pop(tenant, &pop))
+                };
+                self.on_reply(self.core, request_id, reply);
+            } else if core == self.core {
+                self.park_again(now, request_id, tenant, pop);
+            } else {
+                self.send_request(core, request_id, tenant, Command::Pop(pop));
+            }
+        }
+    }
+
+    fn park_again(
+        &mut self,
+        now: MonoTime,
+        request_id: RequestId,
+        tenant: TenantId,
+        pop: Pop<'static>,
+    ) {
+        if self.registry.paused() {
+            self.on_reply(self.core, request_id, Reply::Rejected(RequestError::Paused));
+            return;
+        }
+        let mut command = Command::Pop(pop);
+        self.run(|shard, effects| shard.apply(now, request_id, tenant, &mut command, effects));
+    }
+}

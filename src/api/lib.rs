@@ -1,9 +1,9 @@
 //! Building blocks for route handlers: [`Request`], [`JsonResponse`], [`ApiError`] and JSON
 //! helpers.
 //!
-//! The handlers live with their features, and `server::routing` lists them. Most use serde derive
-//! through [`Request::json`] and [`JsonResponse::new`]. Push, pop and ack use the hand-written
-//! helpers in `json` and `write_json`, which avoid allocation.
+//! The handlers live with their features, and `queen_server::routing` lists them. Most use serde
+//! derive through [`Request::json`] and [`JsonResponse::new`]. Push, pop and ack use the
+//! hand-written helpers in `json` and `write_json`, which avoid allocation.
 
 mod error;
 pub mod json;
@@ -18,8 +18,7 @@ pub mod ttl;
 pub mod unknown;
 pub mod write_json;
 
-pub use error::{ApiError, ErrorEnvelope, ErrorKind, OperationError};
-pub use error::{ErrorBody, ROLLED_BACK};
+pub use error::{ApiError, ErrorBody, ErrorEnvelope, ErrorKind, OperationError, ROLLED_BACK};
 pub use request::{BodyBytes, Request};
 pub use request::{query_flag, query_values};
 pub use response::JsonResponse;

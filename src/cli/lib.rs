@@ -1,4 +1,6 @@
 //! The entry point. Plain `queen` runs the broker, and `queen COMMAND` is a client for it.
+//!
+//! `args` defines the commands, `client` sends their HTTP requests and `output` prints the results.
 
 mod admin;
 mod args;

@@ -11,6 +11,8 @@
 //! | `routing` | The route table |
 //! | `system` | Routes about the broker itself |
 //! | `core` | Runs commands on the local shard or sends them to other threads, without I/O |
+//!
+//! [`startup::serve`] runs a broker. [`core`] is public for the simulations and benchmarks.
 
 pub mod core;
 mod lifecycle;
@@ -25,7 +27,6 @@ pub mod testing;
 
 pub use core::engine_handle::EngineHandle;
 pub use core::{Completion, Outcome, Response, ShardCore};
-pub use lifecycle::{fatal, shutdown, startup};
-pub use notifiers::CoreNotifiers;
+pub use lifecycle::{fatal, startup};
 pub use pinning::usable_cpus;
-pub use status::{Database, State, Status, Totals};
+pub use status::Status;

@@ -7,10 +7,10 @@ use queen_types::cores_of;
 
 /// One [`Notifier`] per shard core, indexed by core number.
 #[derive(Clone, Debug)]
-pub struct CoreNotifiers(Arc<[Notifier]>);
+pub(crate) struct CoreNotifiers(Arc<[Notifier]>);
 
 impl CoreNotifiers {
-    pub fn new(notifiers: Vec<Notifier>) -> CoreNotifiers {
+    pub(crate) fn new(notifiers: Vec<Notifier>) -> CoreNotifiers {
         CoreNotifiers(notifiers.into())
     }
 

@@ -10,7 +10,7 @@ use queen_postgres::ConnectionHealth;
 use queen_types::LogGroups;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Database {
+pub(crate) enum Database {
     /// The broker runs without a database.
     Off,
     Connected,
@@ -20,44 +20,44 @@ pub enum Database {
 
 /// A snapshot of [`Status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct State {
-    pub database: Database,
+pub(crate) struct State {
+    pub(crate) database: Database,
     /// Why the database is off, unavailable or rejecting writes.
-    pub reason: Option<String>,
+    pub(crate) reason: Option<String>,
     /// Whether this broker's pause switches are known to match the database.
-    pub mirrored: bool,
-    pub pushes_paused: bool,
-    pub pops_paused: bool,
+    pub(crate) mirrored: bool,
+    pub(crate) pushes_paused: bool,
+    pub(crate) pops_paused: bool,
     is_intentionally_off: bool,
 }
 
 impl State {
-    pub fn is_degraded(&self) -> bool {
+    pub(crate) fn is_degraded(&self) -> bool {
         !self.is_intentionally_off && self.reason.is_some()
     }
 }
 
 /// Counters since startup.
 #[derive(Clone, Copy, Debug)]
-pub struct Totals {
+pub(crate) struct Totals {
     /// Connections opened by the engine and the catalog.
-    pub sessions: u64,
+    pub(crate) sessions: u64,
     /// Catalog transactions.
-    pub transactions: u64,
+    pub(crate) transactions: u64,
     /// Requests committed by those transactions.
-    pub changes: u64,
-    pub messages: Traffic,
-    pub spool_failures: u64,
+    pub(crate) changes: u64,
+    pub(crate) messages: Traffic,
+    pub(crate) spool_failures: u64,
 }
 
 /// The live status, shared by all threads.
 #[derive(Debug)]
 pub struct Status {
     /// The first of `engines`. The pause switches of all engines are read and set through it.
-    pub durable: Arc<EngineStatus>,
+    pub(crate) durable: Arc<EngineStatus>,
     /// Indexed by log group (a set of tenants with one leader).
-    pub engines: Vec<Arc<EngineStatus>>,
-    pub catalog: Arc<CatalogStatus>,
+    pub(crate) engines: Vec<Arc<EngineStatus>>,
+    pub(crate) catalog: Arc<CatalogStatus>,
     off_reason: Option<String>,
     is_intentionally_off: bool,
 }
@@ -84,12 +84,12 @@ impl Status {
         }
     }
 
-    pub fn log_groups(&self) -> LogGroups {
+    pub(crate) fn log_groups(&self) -> LogGroups {
         LogGroups(self.engines.len())
     }
 
     /// The connection health of the first engine that has an error, or else of the first engine.
-    pub fn engine_connection(&self) -> Arc<ConnectionHealth> {
+    pub(crate) fn engine_connection(&self) -> Arc<ConnectionHealth> {
         let connections = self.engines.iter().map(|engine| engine.connection.get());
         connections
             .min_by_key(|health| health.error.is_none())
@@ -100,7 +100,7 @@ impl Status {
         self.engines.iter().map(|engine| count(engine)).sum()
     }
 
-    pub fn get(&self) -> State {
+    pub(crate) fn get(&self) -> State {
         // Read in the order in which they change after a restart of PostgreSQL.
         let catalog = self.catalog.connection.get();
         let is_unverified = self.engines.iter().any(|engine| engine.needs_ping());
@@ -125,16 +125,16 @@ impl Status {
     }
 
     /// Number of spooled messages, and the size of the spool in bytes.
-    pub fn spooled(&self) -> (u64, u64) {
+    pub(crate) fn spooled(&self) -> (u64, u64) {
         (self.sum(|engine| engine.spooled().0), self.sum(|engine| engine.spooled().1))
     }
 
     /// Number of parked durable long polls.
-    pub fn waiting(&self) -> u64 {
+    pub(crate) fn waiting(&self) -> u64 {
         self.sum(EngineStatus::waiting)
     }
 
-    pub fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> Totals {
         let mut messages = Traffic::default();
         self.engines.iter().for_each(|engine| messages += engine.traffic());
         Totals {

@@ -1,5 +1,7 @@
-//! Small types shared by all modules: names, ids, time and request errors. They do no I/O and
-//! depend only on `limits`.
+//! Small types shared by all crates: names, ids, time, request errors and memory budgets.
+//!
+//! [`limits`] has the broker's fixed limits. [`tls`] loads certificates, and is the only module
+//! here that does I/O.
 
 mod buffer_budget;
 mod connect_settings;
@@ -35,8 +37,7 @@ pub use pause::PauseTarget;
 pub use payload_error::PayloadError;
 pub use placement::{MemberNumber, Placement, PlacementKey};
 pub use policy::{NamePattern, Policies, PolicyClass, PolicyDefinition, QueueClass, QueuePolicy};
-pub use rate::Bucket;
-pub use rate::RateLimit;
+pub use rate::{Bucket, RateLimit};
 pub use reply_sink::ReplySink;
 pub use request_id::{Origin, PeerSlot, RequestId, RequestTag};
 pub use shutdown::ShutdownToken;

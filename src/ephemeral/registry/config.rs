@@ -31,7 +31,7 @@ pub struct RegistryConfig {
 }
 
 impl RegistryConfig {
-    pub fn clamp_ttl(&self, ttl_ms: Option<u64>) -> Option<u64> {
+    pub(crate) fn clamp_ttl(&self, ttl_ms: Option<u64>) -> Option<u64> {
         ttl_ms.map(|ms| ms.min(self.max_ttl_ms.unwrap_or(limits::TTL_MS_MAX)))
     }
 

@@ -64,11 +64,11 @@ impl SharedGroup {
     }
 
     /// Distinguishes the groups that have had the same index.
-    pub fn serial(&self) -> u32 {
+    pub(crate) fn serial(&self) -> u32 {
         self.serial
     }
 
-    pub fn is_deleted(&self) -> bool {
+    pub(crate) fn is_deleted(&self) -> bool {
         self.is_deleted.load(Ordering::SeqCst)
     }
 
@@ -77,11 +77,11 @@ impl SharedGroup {
     }
 
     /// Records that the group now has leases or parked pops on one more partition.
-    pub fn begin_use(&self) {
+    pub(crate) fn begin_use(&self) {
         self.rings_in_use.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub fn end_use(&self, now: MonoTime) {
+    pub(crate) fn end_use(&self, now: MonoTime) {
         self.touch(now);
         self.rings_in_use.fetch_sub(1, Ordering::SeqCst);
     }
@@ -109,7 +109,7 @@ impl SharedGroup {
     }
 
     /// Publishes the number of messages available on `shard` and returns the previous value.
-    pub fn set_available(&self, shard: u16, shards: u16, count: u32) -> u32 {
+    pub(crate) fn set_available(&self, shard: u16, shards: u16, count: u32) -> u32 {
         let counts =
             self.available.get_or_init(|| (0..shards).map(|_| AtomicU32::new(0)).collect());
         let before = counts[usize::from(shard)].swap(count, Ordering::SeqCst);
@@ -118,7 +118,7 @@ impl SharedGroup {
     }
 
     /// Sums the counts published by all shards except `shard`.
-    pub fn available_elsewhere(&self, shard: u16) -> usize {
+    pub(crate) fn available_elsewhere(&self, shard: u16) -> usize {
         let counts = self.available.get().map_or(&[][..], |counts| counts);
         let others = counts.iter().enumerate();
         others
@@ -129,7 +129,7 @@ impl SharedGroup {
 
     /// Zeroes the counts of the shards in a bitmask, because a pop is about to take those messages.
     /// This keeps them from filling another pop's window until the shards republish.
-    pub fn clear_available(&self, shards: u64) {
+    pub(crate) fn clear_available(&self, shards: u64) {
         let counts = self.available.get().map_or(&[][..], |counts| counts);
         for (_, count) in (0..).zip(counts).filter(|(at, _)| shards & (1 << at) != 0) {
             count.store(0, Ordering::SeqCst);
@@ -138,21 +138,21 @@ impl SharedGroup {
 
     /// Returns `true` if `shard` should send a `Ready` notification, or `false` if one is in
     /// flight.
-    pub fn begin_notification(&self, shard: u16) -> bool {
+    pub(crate) fn begin_notification(&self, shard: u16) -> bool {
         let bit = 1 << shard;
         self.notified.fetch_or(bit, Ordering::SeqCst) & bit == 0
     }
 
     /// Records receipt of the notification from `shard`. The caller must read `ready` afterwards.
-    pub fn end_notification(&self, shard: u16) {
+    pub(crate) fn end_notification(&self, shard: u16) {
         self.notified.fetch_and(!(1 << shard), Ordering::SeqCst);
     }
 
-    pub fn add_waiter(&self) {
+    pub(crate) fn add_waiter(&self) {
         self.waiters.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub fn remove_waiter(&self) {
+    pub(crate) fn remove_waiter(&self) {
         let before = self.waiters.fetch_sub(1, Ordering::SeqCst);
         assert!(before > 0, "no waiter to remove");
     }

@@ -134,7 +134,7 @@ impl QueueRegistry {
         &self.config
     }
 
-    pub fn implicit_options(&self) -> &EffectiveOptions {
+    pub(crate) fn implicit_options(&self) -> &EffectiveOptions {
         &self.implicit.effective
     }
 
@@ -163,12 +163,12 @@ impl QueueRegistry {
     }
 
     /// The number of times that the pause switch has been set.
-    pub fn pause_changes(&self) -> u64 {
+    pub(crate) fn pause_changes(&self) -> u64 {
         self.pause_changes.load(Ordering::SeqCst)
     }
 
     /// Records that a declared queue was deleted because it was unused.
-    pub fn report_expired(&self, queue: QueueRef) {
+    pub(crate) fn report_expired(&self, queue: QueueRef) {
         lock(&self.expired).push(queue);
     }
 
@@ -284,7 +284,7 @@ impl QueueRegistry {
     }
 
     /// The generation that the next queue will have.
-    pub fn next_generation(&self) -> u64 {
+    pub(crate) fn next_generation(&self) -> u64 {
         self.generation.load(Ordering::Relaxed)
     }
 
@@ -374,11 +374,11 @@ impl QueueRegistry {
         true
     }
 
-    pub fn add_cursors(&self, count: usize) {
+    pub(crate) fn add_cursors(&self, count: usize) {
         self.cursors.fetch_add(count, Ordering::Relaxed);
     }
 
-    pub fn release_cursors(&self, count: usize) {
+    pub(crate) fn release_cursors(&self, count: usize) {
         let before = self.cursors.fetch_sub(count, Ordering::Relaxed);
         assert!(before >= count, "released {count} of {before} cursors");
     }

@@ -53,7 +53,7 @@ impl QueueRegistry {
     ///
     /// # Errors
     /// Fails if the broker's tenant or queue limit has been reached.
-    pub fn reserve_stored_queue(
+    pub(crate) fn reserve_stored_queue(
         self: &Arc<QueueRegistry>,
         tenant: TenantId,
         name: &str,

@@ -261,7 +261,7 @@ impl SharedQueue {
     }
 
     /// Incremented on every configuration change, so that shards can validate their cached options.
-    pub fn configuration_version(&self) -> u32 {
+    pub(crate) fn configuration_version(&self) -> u32 {
         self.config_version.load(Ordering::Acquire)
     }
 
@@ -276,12 +276,12 @@ impl SharedQueue {
     }
 
     /// Whether shards must publish their oldest message with [`Self::set_oldest`].
-    pub fn tracks_oldest(&self) -> bool {
+    pub(crate) fn tracks_oldest(&self) -> bool {
         self.oldest_per_shard().is_some()
     }
 
     /// Publishes the push time of the oldest message on `shard`.
-    pub fn set_oldest(&self, shard: u16, pushed: Option<MonoTime>) {
+    pub(crate) fn set_oldest(&self, shard: u16, pushed: Option<MonoTime>) {
         if let Some(oldest) = self.oldest_per_shard() {
             let us = pushed.map_or(NONE_US, MonoTime::as_us);
             oldest[usize::from(shard)].store(us, Ordering::Release);
@@ -289,18 +289,18 @@ impl SharedQueue {
     }
 
     /// Returns the shard and push time of the oldest message outside `shard`.
-    pub fn oldest_elsewhere(&self, shard: u16) -> Option<(u16, MonoTime)> {
+    pub(crate) fn oldest_elsewhere(&self, shard: u16) -> Option<(u16, MonoTime)> {
         earliest_elsewhere(self.oldest_per_shard()?, shard)
     }
 
     /// Publishes a lower bound on the time at which `shard` can next expire a message.
-    pub fn set_next_expiry(&self, shard: u16, shards: u16, at: MonoTime) {
+    pub(crate) fn set_next_expiry(&self, shard: u16, shards: u16, at: MonoTime) {
         let times = self.cold().next_expiry.get_or_init(|| times_per_shard(shards));
         times[usize::from(shard)].store(at.as_us(), Ordering::Release);
     }
 
     /// Returns another shard that may have expired messages.
-    pub fn expired_elsewhere(&self, shard: u16, now: MonoTime) -> Option<u16> {
+    pub(crate) fn expired_elsewhere(&self, shard: u16, now: MonoTime) -> Option<u16> {
         let (other, at) = earliest_elsewhere(self.cold.get()?.next_expiry.get()?, shard)?;
         (at <= now).then_some(other)
     }
@@ -365,12 +365,12 @@ impl SharedQueue {
     }
 
     /// Counts a parked pop. Returns `false` if the queue is dead.
-    pub fn add_waiter(&self) -> bool {
+    pub(crate) fn add_waiter(&self) -> bool {
         let add = |state: u64| (state & DEAD == 0).then_some(state + WAITER);
         self.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).is_ok()
     }
 
-    pub fn remove_waiter(&self) {
+    pub(crate) fn remove_waiter(&self) {
         let state = self.state.fetch_sub(WAITER, Ordering::AcqRel);
         assert!(state & WAITERS != 0, "no waiter to remove");
     }
@@ -411,16 +411,16 @@ impl SharedQueue {
         u64::from(self.partitions.load(Ordering::Relaxed))
     }
 
-    pub fn add_partition(&self) {
+    pub(crate) fn add_partition(&self) {
         self.partitions.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn remove_partition(&self) {
+    pub(crate) fn remove_partition(&self) {
         let before = self.partitions.fetch_sub(1, Ordering::Relaxed);
         assert!(before > 0, "no partition to remove");
     }
 
-    pub fn count_drops(&self, cause: DropCause, messages: u64) {
+    pub(crate) fn count_drops(&self, cause: DropCause, messages: u64) {
         let cold = self.cold();
         let counter = match cause {
             DropCause::Bounds => &cold.dropped_bounds,
@@ -453,18 +453,18 @@ impl SharedQueue {
     }
 
     /// The number of consumer groups.
-    pub fn group_count(&self) -> usize {
+    pub(crate) fn group_count(&self) -> usize {
         self.groups.count()
     }
 
     /// Changes whenever a group is deleted or its index is reused.
-    pub fn group_replacements(&self) -> u32 {
+    pub(crate) fn group_replacements(&self) -> u32 {
         self.groups.replacements()
     }
 
     /// Deletes the groups for which `should_delete` is true, and returns their number. The caller
     /// must notify [`Self::shards`].
-    pub fn delete_groups(&self, should_delete: impl FnMut(&SharedGroup) -> bool) -> u64 {
+    pub(crate) fn delete_groups(&self, should_delete: impl FnMut(&SharedGroup) -> bool) -> u64 {
         self.groups.delete(should_delete)
     }
 

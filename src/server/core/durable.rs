@@ -35,7 +35,7 @@ impl PendingNotifications {
 }
 
 impl ShardCore {
-    pub fn has_engine(&self) -> bool {
+    pub(crate) fn has_engine(&self) -> bool {
         self.engine.is_some()
     }
 
@@ -48,7 +48,7 @@ impl ShardCore {
     ///
     /// # Panics
     /// If there is no engine.
-    pub fn durable(
+    pub(crate) fn durable(
         &mut self,
         request_id: RequestId,
         tenant: TenantId,
@@ -114,7 +114,7 @@ impl ShardCore {
     }
 
     /// Releases a lease whose response could not be delivered.
-    pub fn release(&mut self, now: MonoTime, lease_id: Uuid) {
+    pub(crate) fn release(&mut self, now: MonoTime, lease_id: Uuid) {
         self.notify_engine(now, lease_log_group(lease_id), Command::Release { lease_id });
     }
 

@@ -72,7 +72,7 @@ impl EngineHandle {
     }
 
     /// Queues a durable command. Fails if the engine's inbox is full.
-    pub fn send(
+    pub(crate) fn send(
         &self,
         request_id: RequestId,
         tenant: TenantId,

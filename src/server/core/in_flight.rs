@@ -37,9 +37,9 @@ pub(crate) struct LongPoll {
     pub(crate) core: u16,
     /// The request to resend after [`Reply::Missed`], which means that a search of the other shards
     /// found no messages. `None` if the pop names a partition, since it involves only one shard.
-    pub pop: Option<(TenantId, Pop<'static>)>,
+    pub(crate) pop: Option<(TenantId, Pop<'static>)>,
     /// Arrival time, preserved when the pop is resent.
-    pub since: MonoTime,
+    pub(crate) since: MonoTime,
     pub(crate) deadline: MonoTime,
     pub(crate) half_closed: bool,
 }

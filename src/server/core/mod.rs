@@ -9,9 +9,9 @@
 
 mod batch;
 mod cancel;
-pub mod durable;
+pub(crate) mod durable;
 pub(super) mod engine_handle;
-pub mod exchange;
+mod exchange;
 pub mod frame;
 mod in_flight;
 mod policies;

@@ -11,7 +11,7 @@ use queen_types::{MonoTime, RequestError, RequestId, TenantId};
 
 impl ShardCore {
     /// Reads or changes a tenant's policies. Without a database, they are kept in memory.
-    pub fn policies(
+    pub(crate) fn policies(
         &mut self,
         now: MonoTime,
         request_id: RequestId,
@@ -51,7 +51,11 @@ impl ShardCore {
     }
 
     /// Sends a grant request to the catalog, which replies to the client.
-    pub fn grants(&self, request_id: RequestId, op: Box<GrantOp>) -> Result<(), RequestError> {
+    pub(crate) fn grants(
+        &self,
+        request_id: RequestId,
+        op: Box<GrantOp>,
+    ) -> Result<(), RequestError> {
         let Some(engine) = &self.engine else {
             return Err(RequestError::DurableUnavailable {
                 reason: "grants need PostgreSQL; start the broker with a database".to_owned(),

@@ -128,7 +128,7 @@ impl Response<'_> {
     }
 
     /// Copies what is borrowed from the request.
-    pub fn into_owned(self) -> Response<'static> {
+    pub(crate) fn into_owned(self) -> Response<'static> {
         match self {
             Response::Ephemeral(response) => Response::Ephemeral(response.into_owned()),
             Response::Worker(reply, context) => Response::Worker(reply, context),
@@ -140,7 +140,7 @@ impl Response<'_> {
 
     /// Estimates the cost of [`Self::write`], in bytes copied.
     #[inline(always)]
-    pub fn cost_bytes(&self) -> usize {
+    pub(crate) fn cost_bytes(&self) -> usize {
         match self {
             Response::Ephemeral(response) => response.cost_bytes(),
             Response::Worker(WorkerReply::Durable(reply), _) => durable_reply_bytes(reply),

@@ -109,7 +109,7 @@ impl ShardCore {
 
     /// Sends changes of pause switches to the catalog. Only the last change gets a reply. Returns
     /// `None` if the broker has no database.
-    pub fn set_enabled(
+    pub(crate) fn set_enabled(
         &self,
         request_id: RequestId,
         switches: &[(PauseTarget, bool)],

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
 
+use crate::pinning;
 use crate::request::event_loop::{run_mesh, run_timer};
 use crate::request::handler::{HandlerParts, RequestHandler};
 use crate::request::offload::OffloadThreads;
-use crate::{Database, pinning};
+use crate::status::Database;
 use queen_net::listener::{ConnectionCount, listen};
 use queen_net::{Connections, Settings};
 use queen_runtime::{self as runtime, IoChoice, RuntimeError, WakeReceiver};
@@ -20,18 +21,18 @@ use queen_types::tls::ServerTls;
 
 /// The arguments of [`run`].
 pub(crate) struct CoreParts {
-    pub io: IoChoice,
+    pub(crate) io: IoChoice,
     /// The CPU to pin the thread to, if any.
     pub(crate) pin: Option<usize>,
     /// This core's `SO_REUSEPORT` listener.
     pub(crate) socket: TcpListener,
     /// Becomes readable or is closed when shutdown begins.
-    pub stop: UnixStream,
-    pub settings: Settings,
+    pub(crate) stop: UnixStream,
+    pub(crate) settings: Settings,
     pub(crate) budgets: BufferBudgets,
-    pub tls: Option<Arc<ServerTls>>,
+    pub(crate) tls: Option<Arc<ServerTls>>,
     /// Counts the connections of all cores.
-    pub count: ConnectionCount,
+    pub(crate) count: ConnectionCount,
     pub(crate) handler: HandlerParts,
     /// Other threads write to this socket to wake the core.
     pub(crate) wake_socket: UnixStream,

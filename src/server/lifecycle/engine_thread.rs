@@ -40,7 +40,7 @@ pub(crate) struct EngineParts {
     /// The settings and inbox of each log group's engine.
     pub(crate) engines: Vec<(EngineConfig, Receiver<EngineRequest>)>,
     pub(crate) catalog_inbox: Receiver<CatalogRequest>,
-    pub status: Arc<Status>,
+    pub(crate) status: Arc<Status>,
     /// CPU affinity of the threads and the embedded server. Empty means unrestricted.
     pub(crate) cpus: Vec<usize>,
     pub(crate) mesh: MeshEndpoint<Frame>,

@@ -46,7 +46,7 @@ pub enum Fatal {
 }
 
 impl Fatal {
-    pub const fn exit_code(&self) -> i32 {
+    pub(crate) const fn exit_code(&self) -> i32 {
         match self {
             Fatal::Configuration { .. } => 78,
             Fatal::AddressInUse { .. } => 69,

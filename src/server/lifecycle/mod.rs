@@ -6,6 +6,6 @@
 mod core_thread;
 mod engine_thread;
 pub mod fatal;
-pub mod shutdown;
+mod shutdown;
 pub mod startup;
 mod worker_sink;

@@ -13,29 +13,29 @@ use super::fatal::Fatal;
 
 /// Receives SIGTERM and SIGINT.
 #[derive(Debug)]
-pub struct StopSignals {
+pub(crate) struct StopSignals {
     signals: iterator::Signals,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopSignal {
+pub(crate) enum StopSignal {
     Terminate,
     Interrupt,
 }
 
 impl StopSignals {
     /// Installs the handlers. Call this before listening, so that no signal can bypass the drain.
-    pub fn register() -> io::Result<StopSignals> {
+    pub(crate) fn register() -> io::Result<StopSignals> {
         Ok(StopSignals { signals: iterator::Signals::new([SIGTERM, SIGINT])? })
     }
 
     /// Consumes a pending signal without blocking, and returns whether there was one.
-    pub fn take_pending(&mut self) -> bool {
+    pub(crate) fn take_pending(&mut self) -> bool {
         self.signals.pending().next().is_some()
     }
 
     /// Blocks until a signal arrives. Returns `None` if cancelled through a [`WaitCanceller`].
-    pub fn wait(&mut self) -> Option<StopSignal> {
+    pub(crate) fn wait(&mut self) -> Option<StopSignal> {
         loop {
             // Spurious wakeups are possible.
             match self.signals.wait().next() {
@@ -48,24 +48,24 @@ impl StopSignals {
         }
     }
 
-    pub fn canceller(&self) -> WaitCanceller {
+    pub(crate) fn canceller(&self) -> WaitCanceller {
         WaitCanceller(self.signals.handle())
     }
 }
 
 /// Cancels [`StopSignals::wait`] from another thread.
 #[derive(Clone, Debug)]
-pub struct WaitCanceller(iterator::Handle);
+pub(crate) struct WaitCanceller(iterator::Handle);
 
 impl WaitCanceller {
-    pub fn cancel(&self) {
+    pub(crate) fn cancel(&self) {
         self.0.close();
     }
 }
 
 /// A shutdown watchdog, disarmed when dropped.
 #[derive(Debug)]
-pub struct DrainGuard {
+pub(crate) struct DrainGuard {
     /// Dropping the sender stops the watchdog thread.
     _done: mpsc::Sender<()>,
     watchdog: Option<thread::JoinHandle<()>>,
@@ -74,7 +74,7 @@ pub struct DrainGuard {
 
 impl DrainGuard {
     /// Arms the watchdog: the process exits after `limit` or on the next signal.
-    pub fn start(mut signals: StopSignals, limit: Duration) -> io::Result<DrainGuard> {
+    pub(crate) fn start(mut signals: StopSignals, limit: Duration) -> io::Result<DrainGuard> {
         let (done, finished) = mpsc::channel::<()>();
         let handle = signals.signals.handle();
         let watchdog = thread::Builder::new().name("drain-watchdog".into()).spawn(move || {
@@ -93,7 +93,7 @@ impl DrainGuard {
     }
 
     /// Disarms the watchdog and joins its thread.
-    pub fn finish(mut self) {
+    pub(crate) fn finish(mut self) {
         self.handle.close();
         let watchdog = self.watchdog.take();
         drop(self);

@@ -38,7 +38,7 @@ pub(super) type Handled = CallOutcome<UnsentDelivery, Streamed>;
 pub(crate) struct HandlerParts {
     pub(crate) core: ShardCore,
     pub(crate) registry: Arc<QueueRegistry>,
-    pub status: Arc<Status>,
+    pub(crate) status: Arc<Status>,
     pub(crate) cluster: Arc<Cluster>,
     /// `None` without a database.
     pub(crate) queries: Option<QueryHandle>,
@@ -50,7 +50,7 @@ pub(crate) struct HandlerParts {
     /// Whether requests must carry the tenant header.
     pub(crate) tenancy: bool,
     /// `None` if authentication is disabled.
-    pub tokens: Option<Arc<TokenVerifier>>,
+    pub(crate) tokens: Option<Arc<TokenVerifier>>,
     pub(crate) origins: OriginPolicy,
     /// The timeout of long polls that do not specify one.
     pub(crate) pop_default_timeout_ms: u64,
@@ -63,7 +63,7 @@ pub(crate) struct RequestHandler {
     pub(crate) event_loop: EventLoop,
     pub(crate) core_id: u16,
     pub(crate) registry: Arc<QueueRegistry>,
-    pub status: Arc<Status>,
+    pub(crate) status: Arc<Status>,
     pub(crate) cluster: Arc<Cluster>,
     /// Send durable requests to the leader. Indexed by log group (a set of tenants with one
     /// leader).
@@ -74,7 +74,7 @@ pub(crate) struct RequestHandler {
     /// Receives the requests that other brokers forward.
     pub(crate) inbound: Rc<Inbound>,
     pub(crate) queries: Option<QueryHandle>,
-    pub connections: Connections<RequestHandler>,
+    pub(crate) connections: Connections<RequestHandler>,
     metrics: MetricsRegistry,
     monitor: Arc<Monitor>,
     pub(crate) counters: Arc<CoreCounters>,

@@ -38,7 +38,7 @@ pub(crate) struct Route {
     pub(crate) methods: MethodSet,
     /// A path in which `{name}` matches any one segment, and a final `{*name}` the rest of the
     /// path.
-    pub pattern: &'static str,
+    pub(crate) pattern: &'static str,
     /// The part of `pattern` before its first parameter.
     prefix: &'static str,
     /// `None` if the route needs no token.
@@ -46,7 +46,7 @@ pub(crate) struct Route {
     handler: Handler,
     body_bytes_max: usize,
     /// The JSON format of this route's tenant and validation errors.
-    pub envelope: ErrorEnvelope,
+    pub(crate) envelope: ErrorEnvelope,
     /// `None` if the route is not part of the API.
     pub(crate) doc: Option<&'static Doc>,
 }

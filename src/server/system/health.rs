@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::BrokerView;
-use crate::{Database, Status};
+use crate::status::{Database, Status};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::unknown::{first_unknown_key, unknown_name};
 use queen_api::{ApiError, JsonResponse, Request};

@@ -22,7 +22,7 @@ use queen_types::BufferBudgets;
 
 /// What these routes may read of the broker, as seen from the core that serves the request.
 pub(crate) struct BrokerView<'a> {
-    pub status: &'a Status,
+    pub(crate) status: &'a Status,
     pub(crate) registry: &'a QueueRegistry,
     pub(crate) cluster: &'a Cluster,
     /// This core's links to the leaders, by log group.
@@ -44,7 +44,7 @@ pub(crate) struct BrokerView<'a> {
 /// A 200 response.
 pub(crate) struct LocalResponse {
     pub(crate) content_type: &'static str,
-    pub body: Bytes,
+    pub(crate) body: Bytes,
 }
 
 impl LocalResponse {

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::BrokerView;
-use crate::Database;
+use crate::status::Database;
 use queen_api::JsonResponse;
 use queen_api::openapi::{Doc, Tag};
 

@@ -23,7 +23,7 @@ use queen_metrics::{History, MetricsRegistry};
 pub(crate) struct Sources {
     pub(crate) metrics: MetricsRegistry,
     pub(crate) registry: Arc<QueueRegistry>,
-    pub status: Arc<Status>,
+    pub(crate) status: Arc<Status>,
     pub(crate) queries: Option<QueryHandle>,
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::backlog::{OTHER_QUEUES, Sample, TopQueues};
+use crate::status::{Database, Status};
 use crate::system::{BrokerView, LocalResponse};
-use crate::{Database, Status};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, Request};
 use queen_durable::stats::sampler::Backlog;

@@ -1,5 +1,6 @@
 //! Client commands that show the broker's health, and inspect and change queues, consumer groups,
-//! dead letters, keys, timers, policies and grants (per-tenant quotas).
+//! dead letters, keys, timers, policies and grants (per-tenant quotas). `run` in the crate root
+//! calls one per invocation, and `output` prints its result.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,6 @@
 //! The `push`, `pop` and `tail` commands. Payloads pass through as text, so numbers and key order
-//! are preserved.
+//! are preserved. `run` in the crate root calls them; `bench` and `request_reply` reuse their
+//! `Client` methods.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, BufRead, BufReader};

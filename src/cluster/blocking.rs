@@ -1,4 +1,5 @@
-//! Blocking calls to other brokers, for background threads that have no async runtime.
+//! Blocking calls to other brokers, for background threads that have no async runtime. The server's
+//! spool replay calls this to reach the leader, and waits for the response.
 
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};

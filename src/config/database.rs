@@ -1,4 +1,5 @@
-//! Durable-queue settings, and the choice between external, embedded and no PostgreSQL.
+//! Durable-queue settings, and the choice between external, embedded and no PostgreSQL. `load`
+//! calls this, and reports its errors together with those of the other settings.
 
 use std::path::PathBuf;
 use std::time::Duration;

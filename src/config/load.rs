@@ -1,4 +1,5 @@
 //! Builds a [`Config`] from parsed settings: computes dependent defaults and checks combinations.
+//! The entry point calls [`Config::load`] and starts the broker with the result.
 
 use std::ffi::OsString;
 use std::path::Path;

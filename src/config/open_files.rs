@@ -1,4 +1,5 @@
-//! Raises `RLIMIT_NOFILE` and fits the connection limit within it.
+//! Raises `RLIMIT_NOFILE` and fits the connection limit within it. The entry point calls this
+//! between loading the configuration and starting the broker.
 
 use super::Config;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

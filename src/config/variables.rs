@@ -1,4 +1,5 @@
-//! Warns about environment variables that look like settings but are not, such as misspellings.
+//! Warns about environment variables that look like settings but are not, such as misspellings. The
+//! entry point calls this after loading the configuration, and startup logs the warnings.
 
 use std::ffi::OsString;
 

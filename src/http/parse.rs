@@ -1,4 +1,5 @@
-//! Single-pass, allocation-free request head parser (RFC 9112 sections 2 to 5).
+//! Single-pass, allocation-free request head parser (RFC 9112 sections 2 to 5). A connection calls
+//! [`parse_head`] after each read, until the head is complete or invalid.
 //!
 //! An error depends only on the input up to the offending byte. Fragmentation can therefore delay
 //! an error, but never changes the result.

@@ -1,7 +1,8 @@
 //! Building blocks for monitoring: counters, histograms, time series, the Prometheus format and
 //! logs.
 //!
-//! Each thread writes only its own counters. `server::system::monitoring` sums and reports them.
+//! Each thread writes only its own counters. `queen_server::system::monitoring` sums and reports
+//! them.
 
 mod counters;
 mod exposition;

@@ -1,7 +1,7 @@
 //! Accumulates request bodies that are chunked or too large for the read buffer.
 //!
 //! A large body must be *admitted* before it is read: its size is charged to the broker's memory
-//! budget for requests (see `types::BufferBudget`).
+//! budget for requests (see [`queen_types::BufferBudget`]).
 
 use bytes::{Bytes, BytesMut};
 

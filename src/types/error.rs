@@ -1,5 +1,5 @@
-//! Errors with which the ephemeral and durable storage classes reject a request. `api::ApiError`
-//! maps them to HTTP.
+//! Errors with which the ephemeral and durable storage classes reject a request.
+//! `queen_api::ApiError` maps them to HTTP.
 
 use std::sync::Arc;
 

@@ -112,7 +112,7 @@ pub const PIPELINE_REQUESTS_MAX: usize = 64;
 pub const PIPELINE_RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Request bodies and responses up to this size succeed even when their memory budget (see
-/// `types::BufferBudget`) is used up. Routes without payloads or lists accept no larger body.
+/// [`crate::BufferBudget`]) is used up. Routes without payloads or lists accept no larger body.
 pub const UNBUDGETED_BYTES: usize = 16 * 1024;
 
 /// A quarter of each budget is reserved for request bodies and responses up to this size.

@@ -1,7 +1,7 @@
 //! `POST /api/v1/ephemeral/exchange`: acks, pushes and a pop in one round trip.
 //!
-//! Each sub-request has the body and the response of its standalone route. `server::core::exchange`
-//! executes them.
+//! Each sub-request has the body and the response of its standalone route.
+//! `queen_server::core::exchange` executes them.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,6 @@
-//! Tracks which queues this broker owns in a cluster, and *wipes* (empties) those that move.
+//! Tracks which queues this broker owns in a cluster, and *wipes* (empties) those that move. The
+//! server calls `set_placement` when the cluster's view changes, and each shard then frees its part
+//! of the wiped queues.
 //!
 //! The [`Placement`] assigns each queue to one broker. Messages are not transferred when it
 //! changes. A declared queue exists on every broker, but only its owner receives requests for it.

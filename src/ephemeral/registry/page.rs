@@ -1,5 +1,5 @@
-//! Lists a tenant's queues in name order, one page at a time. Queue listings and `rules` call this,
-//! and continue after the last name of each page.
+//! Lists a tenant's queues in name order, one page at a time. Listings, the queue metrics and
+//! `rules` call this, and continue after the last name of each page.
 
 use std::ops::Bound;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
-//! Quota reservations for queues about to be declared, and loading of persisted declarations.
+//! Quota reservations for queues about to be declared, and loading of persisted declarations. The
+//! catalog thread reserves a name before it commits a declaration, and creates the queue
+//! afterwards.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! Derives a queue's configuration from its declaration, its tenant's defaults and the policies
 //! (rules that limit the TTL and idle time of matching queues). When defaults or policies change, a
-//! *rematch* recomputes the configuration of the tenant's existing queues.
+//! *rematch* recomputes the configuration of the tenant's existing queues. The catalog thread, or a
+//! shard if there is no database, runs it page by page and notifies the shards of each changed
+//! queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

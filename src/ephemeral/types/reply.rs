@@ -1,4 +1,4 @@
-//! Replies to ephemeral commands. `ephemeral::api` encodes them as JSON.
+//! Replies to ephemeral commands. [`crate::api`] encodes them as JSON.
 
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
 //! Handles request bodies that are received outside the connection's read buffer: reserves their
-//! memory in the request budget, collects their bytes and passes them to the service.
+//! memory in the request budget, collects their bytes and passes them to the service. The
+//! connection's loop calls this until the body is complete, and then continues with the next
+//! request.
 
 use std::rc::Rc;
 

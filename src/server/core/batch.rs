@@ -1,5 +1,6 @@
 //! Combines the sub-requests of an exchange (acks, pushes and a pop in one HTTP request), and the
-//! replies they cause, into one channel frame per core.
+//! replies they cause, into one channel frame per core. `exchange` and `receive` open the batches,
+//! run their commands, and then send the batches.
 
 use super::ShardCore;
 use super::frame::{Frame, ReplyFrame, ShardRequest};

@@ -1,6 +1,6 @@
 //! A shard core's side of durable requests: sends them to the engine (the thread that commits them
 //! to PostgreSQL), receives the replies of the worker threads, and notifies the engine when a
-//! client has disconnected.
+//! client has disconnected. `request::execute` calls this, and each reply becomes a [`Completion`].
 
 use std::collections::VecDeque;
 

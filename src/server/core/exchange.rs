@@ -1,5 +1,6 @@
 //! Executes an exchange: several ephemeral acks, pushes and a pop that share one HTTP request and
-//! response.
+//! response. `request::execute` calls this, and the last sub-request to finish completes the
+//! exchange.
 //!
 //! Each sub-request runs as an ordinary command under a synthetic [`RequestId`], so shards need no
 //! knowledge of exchanges. This module intercepts their completions and combines them.

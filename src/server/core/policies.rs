@@ -1,5 +1,6 @@
 //! Serves the routes for policies (queue options applied by name pattern) and grants (tenant
-//! quotas). Changes go to the catalog thread, which stores them in PostgreSQL.
+//! quotas). Changes go to the catalog thread, which stores them in PostgreSQL. `request::execute`
+//! calls this, and the reply of the catalog arrives through `durable`.
 
 use std::sync::Arc;
 

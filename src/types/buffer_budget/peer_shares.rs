@@ -1,5 +1,6 @@
 //! Limits the buffers held for any one peer (another broker of the cluster) to half of a budget, so
-//! that a slow peer cannot block other traffic.
+//! that a slow peer cannot block other traffic. Shards, the engine and peer links call this before
+//! they hold a buffer for a peer, and keep the charge until they free it.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! Forwards requests to other brokers and executes theirs, by connecting the request handler to
-//! [`queen_cluster`]. Durable requests go to the leader, and ephemeral ones to the broker that
-//! owns the queue (`owners`).
+//! [`queen_cluster`]. Durable requests go to the leader, and ephemeral ones to the broker that owns
+//! the queue (`owners`). `handler` calls this, and the responses leave through `respond`.
 //!
 //! A follower forwards every route with a `Durable` or `Query` handler. It runs the handler first,
 //! to reject invalid requests locally and to recognize pushes and long polls. The leader runs the

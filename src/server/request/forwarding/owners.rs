@@ -1,6 +1,7 @@
-//! Relays ephemeral requests to the brokers that own their queues.
+//! Forwards ephemeral requests to the brokers that own their queues. `handler` starts them,
+//! `respond` reports each finished part, and the last part sends the merged response.
 //!
-//! A relay is a client request in progress, and has one part per broker: an exchange (acks, pushes
+//! A *relay* is such a request in progress, and has one part per broker: an exchange (acks, pushes
 //! and a pop in one request) is split by owner, and a queue listing goes to all brokers. Each part
 //! is an ordinary request with an HTTP response, even if it runs on this broker.
 
@@ -124,7 +125,7 @@ impl<'a> Split<'a> {
                     members.map(|target| (target, payload.clone(), None)).collect(),
                 )
             }
-            _ => unreachable!("only ephemeral calls are relayed"),
+            _ => unreachable!("only ephemeral calls have owners"),
         };
         Ok(Split { merge, parts, long_poll, has_writes_with_pop })
     }

@@ -4,11 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::assert_none;
-use crate::source::{File, files, project_root};
-
-fn read(path: &str) -> String {
-    std::fs::read_to_string(project_root().join(path)).expect("the page exists")
-}
+use crate::source::{File, files, project_root, read_text};
 
 fn pages_and_sources() -> (Vec<File>, Vec<File>) {
     files().into_iter().partition(|file| file.path.ends_with(".md"))
@@ -20,16 +16,8 @@ fn identifiers(text: &str) -> impl Iterator<Item = &str> {
 
 #[test]
 fn readme_is_short() {
-    let words = read("README.md").split_whitespace().count();
+    let words = read_text("README.md").split_whitespace().count();
     assert!(words <= 1_200, "the README has {words} words; move details to docs/");
-}
-
-#[test]
-fn code_map_names_every_module() {
-    let (page, files) = (read("docs/architecture.md"), files());
-    let modules = files.iter().filter_map(|file| file.path.strip_prefix("src/")?.split_once('/'));
-    let missing = modules.map(|(name, _)| format!("{name}/")).filter(|name| !page.contains(name));
-    assert_none("missing from docs/architecture.md", &Vec::from_iter(BTreeSet::from_iter(missing)));
 }
 
 /// Covers settings, metrics, error codes and test names.

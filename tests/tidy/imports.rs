@@ -1,40 +1,7 @@
-//! Enforces the import rules in `docs/architecture.md`.
+//! Enforces the import rules inside a crate. `crates` checks those between crates.
 
 use crate::assert_none;
 use crate::source::{code_of, rust_files};
-
-/// Each module and what it may import besides itself, `types`, `limits` and `tls`.
-///
-/// The longest matching row applies. A nested module also gets the imports of its top-level row,
-/// and a feature's `api` module may import `api`, `http` and `auth`.
-const RULES: &[(&str, &str)] = &[
-    ("cli", "server config postgres"),
-    (
-        "server",
-        "cluster catalog ephemeral durable api auth net http runtime channel postgres metrics config",
-    ),
-    ("cluster", "http runtime postgres"),
-    ("catalog", "ephemeral::types ephemeral::registry postgres"),
-    ("ephemeral", "ephemeral::types"),
-    ("ephemeral::api", ""),
-    ("ephemeral::shard", "ephemeral::registry ephemeral::routing"),
-    ("ephemeral::registry", ""),
-    ("ephemeral::routing", ""),
-    ("ephemeral::types", ""),
-    ("durable", "postgres metrics api::JsonResponse"),
-    ("api", "http auth metrics"),
-    ("net", "http runtime"),
-    ("auth", "http"),
-    ("channel", ""),
-    ("config", ""),
-    ("http", ""),
-    ("limits", ""),
-    ("metrics", ""),
-    ("postgres", ""),
-    ("runtime", ""),
-    ("tls", ""),
-    ("types", ""),
-];
 
 /// The layers of `durable`, highest first. A module may import only from lower layers.
 const DURABLE_LAYERS: &[&str] = &[
@@ -58,15 +25,21 @@ const SERVER_LAYERS: &[&str] = &[
     "routing",
     "system",
     "core EngineHandle ShardCore",
-    "status notifiers pinning CoreNotifiers Database Status",
+    "status notifiers pinning Status",
 ];
 
-/// Exceptions to the rules above: commands carry admin operations, which build their own responses.
-const EXCEPTIONS: &[(&str, &str)] = &[
-    ("durable::types", "durable::admin::AdminOp"),
-    ("durable::types", "api::JsonResponse"),
-    ("durable::admin", "api::JsonResponse"),
-];
+/// The layers of `ephemeral`, likewise.
+const EPHEMERAL_LAYERS: &[&str] = &["shard", "api registry routing", "types"];
+
+const LAYERS: [(&str, &[&str]); 3] =
+    [("durable", DURABLE_LAYERS), ("server", SERVER_LAYERS), ("ephemeral", EPHEMERAL_LAYERS)];
+
+/// Further rules: the first module imports nothing from the second, apart from its own items.
+const FORBIDDEN: &[(&str, &str)] =
+    &[("ephemeral::shard", "ephemeral::api"), ("ephemeral::shard::partition", "ephemeral::shard")];
+
+/// Exceptions to the layers: commands carry admin operations.
+const EXCEPTIONS: &[(&str, &str)] = &[("durable::types", "durable::admin::AdminOp")];
 
 fn is_within(path: &str, module: &str) -> bool {
     path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
@@ -85,21 +58,20 @@ fn may_import(module: &str, path: &str) -> bool {
         return true;
     }
 
-    for (parent, layers) in [("durable", DURABLE_LAYERS), ("server", SERVER_LAYERS)] {
+    if FORBIDDEN
+        .iter()
+        .any(|(from, to)| is_within(module, from) && is_within(path, to) && !is_within(path, from))
+    {
+        return false;
+    }
+    for (parent, layers) in LAYERS {
         if let Some((from, high)) = layer(parent, layers, module)
             && let Some((to, low)) = layer(parent, layers, path)
         {
             return from == to || high < low;
         }
     }
-    let rules: Vec<_> = RULES.iter().filter(|(name, _)| is_within(module, name)).collect();
-    let (own, _) = rules.last().unwrap_or_else(|| panic!("{module} has no import rule"));
-    let mut allowed = vec![*own, "types", "limits", "tls"];
-    allowed.extend(rules.iter().flat_map(|(_, imports)| imports.split_whitespace()));
-    if module.split("::").any(|name| name == "api") {
-        allowed.extend(["api", "http", "auth"]);
-    }
-    allowed.iter().any(|prefix| is_within(path, prefix))
+    true
 }
 
 /// Reads one path or `use` tree from the front of `code`, and adds its leaves to `paths`.
@@ -119,7 +91,7 @@ fn read_tree<'a>(code: &mut &'a str, mut path: Vec<&'a str>, paths: &mut Vec<Str
         }
         let rest = code.trim_start_matches(is_identifier_char);
         match &code[..code.len() - rest.len()] {
-            "crate" => path.clear(),
+            "crate" => path.truncate(1),
             "super" => drop(path.pop()),
             "self" | "" => {}
             name => path.push(name),
@@ -135,7 +107,8 @@ fn is_identifier_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// The absolute form of every `crate::` and `super::` path in a module's code.
+/// The absolute form of every `crate::` and `super::` path in a module's code. Modules and paths
+/// start with the crate's folder.
 fn imported_paths(module: &str, code: &str) -> Vec<String> {
     let mut paths = Vec::new();
     for (at, _) in code.match_indices("crate::").chain(code.match_indices("super::")) {
@@ -157,10 +130,7 @@ fn modules_follow_the_import_rules() {
         };
         let module = name.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
         // Unit tests may drive a module through a higher layer.
-        if ["lib", "main"].contains(&&*module)
-            || module.ends_with("_test")
-            || module.contains("::tests")
-        {
+        if module.ends_with("::lib") || module.ends_with("_test") || module.contains("::tests") {
             continue;
         }
         let code = file.code();
@@ -172,12 +142,44 @@ fn modules_follow_the_import_rules() {
     assert_none("forbidden imports", &violations);
 }
 
+/// Logic and SQL stay independent of the protocol. Admin operations build their own responses.
+#[test]
+fn only_api_modules_use_the_protocol_crates() {
+    let mut violations = Vec::new();
+    for file in rust_files() {
+        let is_feature = ["src/durable/", "src/ephemeral/", "src/catalog/"]
+            .iter()
+            .any(|folder| file.path.starts_with(folder));
+        let is_exempt =
+            ["/api/", "/api.rs", "/tests", "_test.rs"].iter().any(|part| file.path.contains(part));
+        if !is_feature || is_exempt {
+            continue;
+        }
+        let code = file.code().replace("queen_api::JsonResponse", "");
+        let code = code.split("mod tests {").next().unwrap_or_default();
+        let used = ["queen_api", "queen_auth", "queen_http"]
+            .into_iter()
+            .filter(|name| code.contains(name));
+        violations.extend(used.map(|name| format!("{}: {name}", file.path)));
+    }
+    assert_none("forbidden outside an api module", &violations);
+}
+
+#[test]
+fn catalog_uses_only_the_shared_state_of_ephemeral() {
+    for file in rust_files().iter().filter(|file| file.path.starts_with("src/catalog/")) {
+        for path in file.code().split("queen_ephemeral::").skip(1) {
+            assert!(path.starts_with("types") || path.starts_with("registry"), "{}", file.path);
+        }
+    }
+}
+
 #[test]
 fn nested_and_relative_paths_are_resolved() {
     let code = code_of(
         "use crate::{http, a::{self, B as C,}}; use super::super::d; my_crate::no(); // crate::e",
     );
-    assert_eq!(imported_paths("x::y::z", &code), ["http", "a", "a::B", "x::d"]);
+    assert_eq!(imported_paths("x::y::z", &code), ["x::http", "x::a", "x::a::B", "x::d"]);
 }
 
 #[test]
@@ -187,9 +189,10 @@ fn rules_apply_to_nested_modules() {
         ("durable::storage::commit", "durable::engine", false),
         ("durable::dlq", "durable::groups", false),
         ("server::system::health", "server::request::handler", false),
-        ("durable::dlq::api::list", "api::Request", true),
-        ("durable::dlq::replay", "api::Request", false),
-        ("durable::queue", "ephemeral::types", false),
+        ("ephemeral::shard::pop", "ephemeral::shard::partition::Ring", true),
+        ("ephemeral::shard::partition::ring", "ephemeral::shard::partition::slots", true),
+        ("ephemeral::shard::partition::ring", "ephemeral::shard::Shard", false),
+        ("ephemeral::shard::pop", "ephemeral::api", false),
         ("ephemeral::registry", "ephemeral::shard", false),
     ] {
         assert_eq!(may_import(module, path), allowed, "{module} imports {path}");

@@ -1,5 +1,6 @@
 //! Repository lints: import rules, size limits, unsafe code and documentation.
 
+mod crates;
 mod docs;
 mod imports;
 mod manifest;

@@ -40,6 +40,11 @@ fn root_has_no_stray_entries() {
     assert_none("unexpected in the repository root", &violations);
 }
 
+/// An inherited dependency has its reason in the root manifest, and our own crates need none.
+fn needs_reason(line: &str) -> bool {
+    !line.contains("workspace = true") && !line.contains("path = \"src/")
+}
+
 #[test]
 fn every_dependency_has_a_reason() {
     let mut violations = Vec::new();
@@ -47,13 +52,15 @@ fn every_dependency_has_a_reason() {
         if !file.path.ends_with("Cargo.toml") {
             continue;
         }
-        let (mut in_dependencies, mut previous_line) = (false, "");
+        let mut in_dependencies = false;
+        let mut previous_line = "";
         for line in file.text.lines() {
             if line.starts_with('[') {
                 in_dependencies = line.contains("dependencies]");
             } else if in_dependencies
                 && line.starts_with(|c: char| c.is_ascii_alphanumeric())
                 && line.contains('=')
+                && needs_reason(line)
                 && !previous_line.starts_with('#')
             {
                 violations.push(format!("{}: {line}", file.path));

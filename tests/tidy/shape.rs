@@ -133,6 +133,19 @@ fn code_does_not_sleep() {
 }
 
 #[test]
+fn statements_are_plain() {
+    let mut violations = Vec::new();
+    for file in rust_files().iter().filter(|file| file.path.starts_with("src/")) {
+        for (number, line) in file.code().lines().enumerate() {
+            if line.trim_start().starts_with("true =>") || line.contains("return drop(") {
+                violations.push(format!("{}:{}", file.path, number + 1));
+            }
+        }
+    }
+    assert_none("use `if` instead of `match` on a bool, and no `return drop(...)`", &violations);
+}
+
+#[test]
 fn no_stubs_or_ignored_tests() {
     for word in ["todo!", "unimplemented!", "dbg!"] {
         let violations: Vec<String> = occurrences(word.trim_end_matches('!'), &[])

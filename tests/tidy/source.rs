@@ -29,6 +29,11 @@ pub(crate) fn project_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
+/// Reads a file, given its path from the repository root.
+pub(crate) fn read_text(path: &str) -> String {
+    fs::read_to_string(project_root().join(path)).expect("the file exists")
+}
+
 /// All files that are not generated, sorted by path.
 pub(crate) fn files() -> Vec<File> {
     let mut files = Vec::new();

@@ -1,6 +1,5 @@
 //! The `push`, `pop` and `tail` commands. Payloads pass through as text, so numbers and key order
-//! are preserved. `run` in the crate root calls them; `bench` reuses their
-//! `Client` methods.
+//! are preserved. `run` in the crate root calls them, and `bench` reuses their `Client` methods.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, BufRead, BufReader};

@@ -57,7 +57,7 @@ pub struct Status {
     pub(crate) durable: Arc<EngineStatus>,
     /// Indexed by log group (a set of tenants with one leader).
     pub(crate) engines: Vec<Arc<EngineStatus>>,
-    pub(crate) catalog: Arc<CatalogStatus>,
+    pub catalog: Arc<CatalogStatus>,
     off_reason: Option<String>,
     is_intentionally_off: bool,
 }

@@ -38,8 +38,14 @@ const LAYERS: [(&str, &[&str]); 3] =
 const FORBIDDEN: &[(&str, &str)] =
     &[("ephemeral::shard", "ephemeral::api"), ("ephemeral::shard::partition", "ephemeral::shard")];
 
-/// Exceptions to the layers: commands carry admin operations.
-const EXCEPTIONS: &[(&str, &str)] = &[("durable::types", "durable::admin::AdminOp")];
+/// Imports that are allowed despite the rules above.
+const EXCEPTIONS: &[(&str, &str)] = &[
+    // Commands carry admin operations.
+    ("durable::types", "durable::admin::AdminOp"),
+    // Key types, and a collection indexed by one.
+    ("ephemeral::shard::partition", "ephemeral::shard::keys"),
+    ("ephemeral::shard::partition", "ephemeral::shard::per_group"),
+];
 
 fn is_within(path: &str, module: &str) -> bool {
     path.strip_prefix(module).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
@@ -54,7 +60,7 @@ fn layer<'a>(parent: &str, layers: &[&str], path: &'a str) -> Option<(&'a str, u
 }
 
 fn may_import(module: &str, path: &str) -> bool {
-    if EXCEPTIONS.iter().any(|(from, to)| is_within(module, from) && path == *to) {
+    if EXCEPTIONS.iter().any(|(from, to)| is_within(module, from) && is_within(path, to)) {
         return true;
     }
 

@@ -26,8 +26,8 @@ impl MessageTtl {
         let by_queue = queue_ttl_ms.map_or(MonoTime::NEVER, |ttl_ms| pushed.ttl_deadline(ttl_ms));
         match self {
             MessageTtl::NONE => by_queue,
-            MessageTtl(intervals) => {
-                by_queue.min(pushed.ttl_deadline(u64::from(intervals) * DEADLINE_STEP_MS))
+            MessageTtl(steps) => {
+                by_queue.min(pushed.ttl_deadline(u64::from(steps) * DEADLINE_STEP_MS))
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Building blocks for route handlers: [`Request`], [`JsonResponse`], [`ApiError`] and JSON
 //! helpers.
 //!
-//! The handlers live with their features, and `server::routing` lists them. Most use serde derive
+//! The handlers live with their features, and `queen_server` lists them. Most use serde derive
 //! through [`Request::json`] and [`JsonResponse::new`]. Push, pop and ack use the hand-written
 //! helpers in `json` and `write_json`, which avoid allocation.
 

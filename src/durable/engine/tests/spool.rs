@@ -14,7 +14,7 @@ fn replay_accepted(from: u64, accepted: &[(&str, i64)]) -> Command {
         entry.record.created_us = *accepted_us;
     }
     replay.from = from;
-    replay.to = from + replay.to;
+    replay.to += from;
     Command::ReplaySpool(replay)
 }
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs the slow checks: clippy, long fault runs, every benchmark at a tiny size, and the glommio build.
-# Installs wrk, k6, Redis, NATS, HAProxy, nginx and valgrind if they are missing.
+# Runs the slow checks: clippy, cargo-deny, long fault runs, the Debian package, the dashboard, every
+# benchmark at a tiny size, and the glommio build.
+# Installs the tools that they need, such as wrk, k6, Redis, NATS, HAProxy, nginx and valgrind.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tests/support/steps.sh

@@ -1,4 +1,5 @@
-//! JWT authentication settings and validation of the verification key.
+//! JWT authentication settings and validation of the verification key. `load` calls
+//! `Loader::jwt`, and the server passes the result to `queen_auth`.
 
 use std::time::Duration;
 

@@ -1,5 +1,7 @@
 //! Reads stored messages from PostgreSQL, by segment or by transaction id. A *segment* is an
 //! immutable row that contains consecutive messages of one partition.
+//!
+//! The queries in `api::browse` and `api::fetch` call these functions on a query worker.
 
 use bytes::Bytes;
 use tokio_postgres::Row;

@@ -45,4 +45,4 @@ pub use spelling::closest_name;
 pub use state_limits::StateLimits;
 pub use tenant::TenantId;
 pub use time::MonoTime;
-pub use ttl::{DEADLINE_STEP_MS, deadline_ms, lower_limit};
+pub use ttl::{DEADLINE_RESOLUTION_MS, deadline_ms, lower_limit};

@@ -3,15 +3,15 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::{DEADLINE_STEP_MS, deadline_ms};
+use super::{DEADLINE_RESOLUTION_MS, deadline_ms};
 
 /// [`MonoTime::ZERO`] on the monotonic clock and in Unix microseconds. It is a multiple of the
-/// deadline step, so that a deadline rounds to the same moment on both clocks.
+/// deadline resolution, so that a deadline rounds to the same moment on both clocks.
 static ORIGIN: LazyLock<(Instant, u64)> = LazyLock::new(|| {
     let now = Instant::now();
     let unix = SystemTime::UNIX_EPOCH.elapsed();
     let unix_us = unix.unwrap_or_default().as_micros() as u64;
-    let excess_us = unix_us % (DEADLINE_STEP_MS * 1_000);
+    let excess_us = unix_us % (DEADLINE_RESOLUTION_MS * 1_000);
     (now.checked_sub(Duration::from_micros(excess_us)).unwrap_or(now), unix_us - excess_us)
 });
 

@@ -1,7 +1,7 @@
 //! The TTL arithmetic of both storage classes (see docs/ttl.md).
 
 /// Deadlines are rounded down to a multiple of this.
-pub const DEADLINE_STEP_MS: u64 = 100;
+pub const DEADLINE_RESOLUTION_MS: u64 = 100;
 
 /// Returns the lower of two limits, where `None` means unlimited.
 pub fn lower_limit<T: Ord>(first: Option<T>, second: Option<T>) -> Option<T> {
@@ -12,7 +12,7 @@ pub fn lower_limit<T: Ord>(first: Option<T>, second: Option<T>) -> Option<T> {
 /// is expired. If that is not after `base_ms`, only a pop that was already waiting can receive the
 /// message.
 pub const fn deadline_ms(base_ms: u64, ttl_ms: u64) -> u64 {
-    base_ms.saturating_add(ttl_ms) / DEADLINE_STEP_MS * DEADLINE_STEP_MS
+    base_ms.saturating_add(ttl_ms) / DEADLINE_RESOLUTION_MS * DEADLINE_RESOLUTION_MS
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use queen_types::{DEADLINE_STEP_MS, deadline_ms, lower_limit};
+use queen_types::{DEADLINE_RESOLUTION_MS, deadline_ms, lower_limit};
 
 /// The optional part of a stored message: its own TTL, and its history of failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl QueueTtl {
 
     /// Extends the cutoff to every message that has expired by `now_us`.
     pub(crate) fn cutoff_at(self, now_us: i64) -> ExpiryCutoff {
-        let next_deadline_us = deadline_us(now_us - self.delay_us, DEADLINE_STEP_MS);
+        let next_deadline_us = deadline_us(now_us - self.delay_us, DEADLINE_RESOLUTION_MS);
         let created_before_us =
             self.ttl_ms.map_or(0, |ttl_ms| next_deadline_us - ttl_ms as i64 * 1_000);
         ExpiryCutoff {

@@ -19,7 +19,7 @@ use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::registry::SharedQueue;
 use crate::types::{Configure, Depth, ListQueues, QueuePage, QueueRow, Reply, ShardOp, Tier};
 use queen_types::limits;
-use queen_types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId};
+use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId};
 
 impl Shard {
     /// Declares a queue or replaces its options, keeping its messages.
@@ -59,7 +59,7 @@ impl Shard {
             && after.ttl_ms != before.ttl_ms
         {
             // Expire under the old TTL first, so that a longer TTL cannot revive messages.
-            let next_tick_us = event.now.ttl_deadline(DEADLINE_STEP_MS).as_us();
+            let next_tick_us = event.now.ttl_deadline(DEADLINE_RESOLUTION_MS).as_us();
             let cutoff =
                 MonoTime::from_us(next_tick_us.saturating_sub(ttl_ms * 1_000)).min(event.now);
             let mut steps = limits::EXPIRE_STEP_MAX;

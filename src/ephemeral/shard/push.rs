@@ -10,7 +10,9 @@ use super::event::Event;
 use super::keys::{QueueId, RingId};
 use super::{LOOKUP_ATTEMPTS_MAX, Shard};
 use crate::types::{MessageTtl, Push, Pushed, Reply};
-use queen_types::{DEADLINE_STEP_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit};
+use queen_types::{
+    DEADLINE_RESOLUTION_MS, MonoTime, RequestError, RequestId, TenantId, lower_limit,
+};
 
 /// Maximum steps per event for updating cursors, at one step per push and consumer group. An
 /// exchange has up to 1,000 pushes; those beyond this limit wait for a later event.
@@ -186,7 +188,7 @@ impl Shard {
         }
         if let Some(ttl_ms) = lowest_ttl_ms {
             result.expires_at = pushed.ttl_deadline(ttl_ms);
-            self.arriving = (ttl_ms < DEADLINE_STEP_MS).then_some(key);
+            self.arriving = (ttl_ms < DEADLINE_RESOLUTION_MS).then_some(key);
             self.overhead.update_ring(ring);
         }
         self.highest_sequence = self.highest_sequence.max(ring.slots.tail());

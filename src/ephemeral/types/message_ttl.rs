@@ -1,22 +1,22 @@
 //! The compact form in which a message stores its own TTL.
 
 use queen_types::limits::TTL_MS_MAX;
-use queen_types::{DEADLINE_STEP_MS, MonoTime};
+use queen_types::{DEADLINE_RESOLUTION_MS, MonoTime};
 
-/// A message's own TTL, as the number of [`DEADLINE_STEP_MS`] intervals after the one in which it
+/// A message's own TTL, as the number of [`DEADLINE_RESOLUTION_MS`] intervals after the one in which it
 /// was pushed. At that resolution it fits into the padding of the stored message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageTtl(u32);
 
-const _: () = assert!(TTL_MS_MAX / DEADLINE_STEP_MS + 1 < u32::MAX as u64);
+const _: () = assert!(TTL_MS_MAX / DEADLINE_RESOLUTION_MS + 1 < u32::MAX as u64);
 
 impl MessageTtl {
     pub const NONE: MessageTtl = MessageTtl(u32::MAX);
 
     pub fn new(pushed: MonoTime, ttl_ms: Option<u64>) -> MessageTtl {
         ttl_ms.map_or(MessageTtl::NONE, |ttl_ms| {
-            let offset_ms = pushed.as_us() / 1_000 % DEADLINE_STEP_MS;
-            MessageTtl(((offset_ms + ttl_ms.min(TTL_MS_MAX)) / DEADLINE_STEP_MS) as u32)
+            let offset_ms = pushed.as_us() / 1_000 % DEADLINE_RESOLUTION_MS;
+            MessageTtl(((offset_ms + ttl_ms.min(TTL_MS_MAX)) / DEADLINE_RESOLUTION_MS) as u32)
         })
     }
 
@@ -26,8 +26,8 @@ impl MessageTtl {
         let by_queue = queue_ttl_ms.map_or(MonoTime::NEVER, |ttl_ms| pushed.ttl_deadline(ttl_ms));
         match self {
             MessageTtl::NONE => by_queue,
-            MessageTtl(steps) => {
-                by_queue.min(pushed.ttl_deadline(u64::from(steps) * DEADLINE_STEP_MS))
+            MessageTtl(intervals) => {
+                by_queue.min(pushed.ttl_deadline(u64::from(intervals) * DEADLINE_RESOLUTION_MS))
             }
         }
     }

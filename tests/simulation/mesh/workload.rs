@@ -5,7 +5,9 @@ use queen_ephemeral::types::{
     Ack, AckItem, AckStatus, Command, Configure, ListQueues, MessageId, Policy, Push, QueueOptions,
     WindowBuffer,
 };
-use queen_types::{DEADLINE_STEP_MS, GroupName, PartitionName, QueueName, RequestId, TenantId};
+use queen_types::{
+    DEADLINE_RESOLUTION_MS, GroupName, PartitionName, QueueName, RequestId, TenantId,
+};
 
 use super::cores::MeshConfig;
 use super::generations::Name;
@@ -569,7 +571,7 @@ impl Workload {
         queue_history.length_max = queue_history.length_max.max(effective.max_length);
         queue_history.lease_ms = queue_history.lease_ms.min(effective.lease_ms);
         queue_history.expires |= effective.ttl_ms.is_some();
-        queue_history.offers |= effective.ttl_ms.is_some_and(|ms| ms < DEADLINE_STEP_MS);
+        queue_history.offers |= effective.ttl_ms.is_some_and(|ms| ms < DEADLINE_RESOLUTION_MS);
         queue_history.evicts |= effective.policy == Policy::DropOldest;
         let command = Command::Configure(Configure {
             queue: QueueName::new(queue).expect("a name"),

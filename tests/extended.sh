@@ -27,7 +27,7 @@ required_step "building the load generator" "${cargo_test[@]}" --no-run
 step "tests of the load generator" cargo test --package queen --package queen-loadtest --no-fail-fast --locked \
   --lib --bin queen-loadtest --test generator
 
-step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test broker kills
+step "repeated kills" env QUEEN_TEST_KILLS=50 "${cargo_test[@]}" --test broker durable::kills
 step "random API requests" env QUEEN_RANDOM_API_SECONDS=60 "${cargo_test[@]}" --test broker random_api
 step "cluster history" "${cargo_test[@]}" --test history -- --nocapture
 

@@ -125,6 +125,10 @@ impl Shard {
         }
         let fits = match ring {
             Some(_) => Ok(()),
+            // The queue has moved since the push was routed. A move frees every ring.
+            None if self.registry.has_peers() && !self.registry.owns(tenant, name) => {
+                Err(RequestError::OwnerMoved)
+            }
             // The tenant's defaults may have given a new queue lower limits.
             None => self
                 .check_fits_empty(Some(queue), name, needed.messages, needed.bytes)

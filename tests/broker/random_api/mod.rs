@@ -57,6 +57,8 @@ fn run(broker_count: usize, shards: u16) {
         .set("JWT_SECRET", SECRET)
         .set("QUEEN_TENANCY_HEADER", "on")
         .set("QUEEN_EPHEMERAL_REQUIRE_GRANT", "off")
+        // A pop that races with a move leaves an empty queue on the former owner until it is idle.
+        .set("QUEEN_EPHEMERAL_IMPLICIT_IDLE_S", 20)
         .set("POP_DEFAULT_TIMEOUT_MS", 20)
         .set("RETENTION_INTERVAL", 500);
     let mut brokers = Vec::from_iter((0..broker_count).map(|_| builder.clone().start()));

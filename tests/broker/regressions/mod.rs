@@ -25,6 +25,7 @@ use crate::support::{Client, eventually};
 /// A single shard with a manual clock.
 struct TestShard {
     shard: Shard,
+    registry: Arc<QueueRegistry>,
     now: MonoTime,
     requests: u64,
     effects: Vec<Effect>,
@@ -46,7 +47,8 @@ impl TestShard {
             implicit_idle_ms: 600_000,
         };
         TestShard {
-            shard: Shard::new(settings, registry),
+            shard: Shard::new(settings, Arc::clone(&registry)),
+            registry,
             now: MonoTime::ZERO,
             requests: 0,
             effects: Vec::new(),
@@ -112,6 +114,26 @@ impl TestShard {
 
     fn pop(&mut self, ms: u64, pop: Pop<'_>) -> Option<Reply> {
         self.apply(ms, queen_ephemeral::types::Command::Pop(pop))
+    }
+}
+
+/// A push that was between cores when its queue moved to another broker was stored on the former
+/// owner. No request could reach those messages, so they held their memory for good.
+#[test]
+fn push_that_races_with_a_move_is_rejected() {
+    for is_declared in [false, true] {
+        let mut shard = TestShard::new();
+        if is_declared {
+            shard.configure(0, QueueOptions::default());
+        }
+        shard.push(0, "p", 1);
+        let placement = queen_types::Placement { owners: vec![2], local: Some(1), last_joined: 2 };
+        shard.registry.set_placement(placement);
+        let reply = shard.push(1, "p", 1);
+        let moved = queen_types::RequestError::OwnerMoved;
+        assert!(matches!(&reply, Some(Reply::Rejected(err)) if *err == moved), "{reply:?}");
+        assert_eq!(shard.registry.broker().used(), 0);
+        assert_eq!(shard.registry.queue_count(), usize::from(is_declared));
     }
 }
 

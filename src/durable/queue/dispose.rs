@@ -37,6 +37,7 @@ impl Planner<'_> {
                 counts.forwarded = 1
             }
             OnExpired::Forward(_) | OnExpired::Dlq => {
+                // Group id 0 records a dead letter of a queue that has no group.
                 for &group_id in if groups.is_empty() { &[0] } else { &groups[..] } {
                     self.dead_letter_expired(partition, group_id, offset, record);
                     counts.dlq += 1;

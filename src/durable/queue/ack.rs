@@ -3,12 +3,16 @@
 //! Acks are grouped by cursor, a consumer group's position and lease in one partition. Validation
 //! computes each cursor's new state and dead letters; applying adds them to the pending commit.
 //!
+//! Transaction ids can repeat in a partition, but `pop` keeps those under one lease distinct. A
+//! lease id and a transaction id therefore name one message of a partition.
+//!
 //! `engine::dispatch` calls [`Planner::ack`]; transactions call its two phases separately. The
 //! reply is sent after the batch has committed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hashbrown::HashMap;
+use uuid::Uuid;
 
 use super::planner::{Plan, Planner, collect_all};
 use super::search::SearchExtent;
@@ -16,7 +20,7 @@ use super::settle::{AckItem, FailedMessage, LeaseCheck, Settled, settle};
 use crate::cache::{CursorRef, PartitionRef};
 use crate::storage::cipher::AssociatedData;
 use crate::storage::{CursorState, NewDeadLetter};
-use crate::types::{Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter, transaction_ids};
+use crate::types::{Ack, AckError, AckOutcome, AckStatus, Record, SegmentWriter};
 use queen_types::RequestError;
 use queen_types::limits::ACK_DEAD_LETTER_BYTES_MAX;
 
@@ -48,7 +52,7 @@ impl ValidatedAcks {
 
 impl Planner<'_> {
     pub(crate) fn ack(&mut self, acks: &[Ack]) -> Plan<Result<Vec<AckOutcome>, RequestError>> {
-        let validated = self.validate_acks(&Vec::from_iter(acks), None)?;
+        let validated = self.validate_acks(&Vec::from_iter(acks), &[])?;
         self.finish_validation()?;
         Ok(validated.check_size().map(|()| {
             self.apply_acks(validated.updates);
@@ -56,13 +60,14 @@ impl Planner<'_> {
         }))
     }
 
-    /// Validates acks. `default_lease` applies to those that name no lease.
+    /// Validates acks. Those that name no lease must be under one of `required_leases`, if any.
     pub(crate) fn validate_acks(
         &mut self,
         acks: &[&Ack],
-        default_lease: Option<&str>,
+        required_leases: &[Box<str>],
     ) -> Plan<ValidatedAcks> {
         self.batch.work += acks.len();
+        let required = required_leases.iter().filter_map(|id| Uuid::try_parse(id).ok()).collect();
         let mut by_cursor: BTreeMap<(i64, &str), Vec<usize>> = BTreeMap::new();
         let mut outcomes = Vec::with_capacity(acks.len());
         for (index, ack) in acks.iter().enumerate() {
@@ -84,7 +89,7 @@ impl Planner<'_> {
                     return Ok(None);
                 };
                 let own: Vec<&Ack> = indexes.iter().map(|&index| acks[index]).collect();
-                let settled = self.settle_cursor(cursor, &own, default_lease)?;
+                let settled = self.settle_cursor(cursor, &own, &required)?;
                 let conflated = self.count_conflated(cursor, &settled);
                 for (index, result) in indexes.into_iter().zip(settled.outcomes) {
                     let outcome = &mut outcomes[index];
@@ -117,24 +122,22 @@ impl Planner<'_> {
         &mut self,
         cursor: CursorRef,
         acks: &[&Ack],
-        default_lease: Option<&str>,
+        required_leases: &BTreeSet<Uuid>,
     ) -> Plan<Settled> {
         let state = self.cache.cursor(cursor);
+        let default_lease = LeaseCheck::any_of(required_leases, &state);
         let delivered = self.find_delivered(cursor, acks.iter().map(|ack| &*ack.transaction_id))?;
         let items = collect_all(acks.iter().map(|ack| {
-            let lease = LeaseCheck::of(ack.lease_id.as_deref().or(default_lease));
+            let lease = match LeaseCheck::of(ack.lease_id.as_deref()) {
+                LeaseCheck::Unchecked => default_lease,
+                own => own,
+            };
             let id = ack.transaction_id.as_bytes();
             let mut offset = delivered[id];
             // The message is not awaiting an ack. This search only decides whether the ack is a
             // no-op or an error, and which error.
             if offset.is_none() && lease.admits(&state, self.now_us) {
-                let found = self.find_message(
-                    cursor.partition,
-                    id,
-                    SearchExtent::WholePartition,
-                    self.now_us,
-                )?;
-                offset = found.map(|found| found.offset);
+                offset = self.find_outside_delivery(cursor, id, lease)?;
             }
             // A message that fails after its deadline expires, whatever its retry count.
             let status = match (ack.status, offset) {
@@ -158,19 +161,43 @@ impl Planner<'_> {
     ) -> Plan<HashMap<&'i [u8], Option<i64>>> {
         let mut offsets: HashMap<_, _> = ids.map(|id| (id.as_bytes(), None)).collect();
         let mut unresolved = offsets.len();
-        for slice in self.read(cursor.partition, self.delivered_range(cursor), usize::MAX)?.slices {
-            let stored = (slice.base_offset..slice.to).zip(transaction_ids(&slice.segment));
-            for (offset, id) in stored.filter(|(offset, _)| *offset >= slice.from) {
-                if let Some(slot @ None) = offsets.get_mut(id) {
-                    *slot = Some(offset);
-                    unresolved -= 1;
-                }
+        let messages = self.read(cursor.partition, self.delivered_range(cursor), usize::MAX)?;
+        for (offset, id) in messages.transaction_ids() {
+            if let Some(slot @ None) = offsets.get_mut(id) {
+                *slot = Some(offset);
+                unresolved -= 1;
             }
             if unresolved == 0 {
                 break;
             }
         }
         Ok(offsets)
+    }
+
+    /// Finds a message that [`Self::find_delivered`] did not. Under a lease, a settled message takes
+    /// precedence over a later one with the same id, because the ack may have been resent.
+    fn find_outside_delivery(
+        &mut self,
+        cursor: CursorRef,
+        id: &[u8],
+        lease: LeaseCheck,
+    ) -> Plan<Option<i64>> {
+        let CursorState { committed, batch_end, .. } = self.cache.cursor(cursor);
+        let is_conflated = self.is_conflated(cursor);
+        let mut find = |extent| -> Plan<Option<i64>> {
+            let found = self.find_message(cursor.partition, id, extent, self.now_us)?;
+            Ok(found.map(|found| found.offset))
+        };
+        // Only a lease keeps `batch_end` constant while a worker searches.
+        if lease == LeaseCheck::Unchecked {
+            return find(SearchExtent::From(0));
+        }
+        match find(SearchExtent::Before(batch_end))? {
+            // The lease skipped this message, so it is rejected like one that is not yet delivered.
+            Some(offset) if is_conflated && offset >= committed => Ok(Some(batch_end)),
+            Some(offset) => Ok(Some(offset)),
+            None => find(SearchExtent::From(batch_end)),
+        }
     }
 
     pub(crate) fn apply_acks(&mut self, updates: Vec<CursorUpdate>) {

@@ -392,8 +392,9 @@ impl Planner<'_> {
         let cached = self.cache.partition(cursor.partition);
         let state = self.cache.cursor(cursor);
         if let Some(expired) = &cached.expired
-            && let end = expired.skip(state.committed)
-            && end > state.committed
+            && let start = cached.unconsumed(cursor.group_id).start
+            && let end = expired.skip(start)
+            && (end > start || expired.contains(state.committed))
             && !state.is_leased(self.now_us)
             && expired.deferred.iter().all(|&(_, group_id)| group_id != cursor.group_id)
         {

@@ -59,6 +59,9 @@ pub(super) struct Selection {
     conflation: Option<bool>,
     /// When a long poll arrived.
     waiting_since_us: Option<i64>,
+    auto_ack: bool,
+    /// A partition's messages end before a repeated transaction id, so waiting cannot add any.
+    has_repeated_id: bool,
 }
 
 impl Selection {
@@ -101,6 +104,8 @@ impl Planner<'_> {
             is_partial: false,
             conflation: None,
             waiting_since_us: pop.wait_ms.map(|_| wait_us.start),
+            auto_ack: pop.auto_ack,
+            has_repeated_id: false,
         };
         self.scratch.pop_expiry_work.get_or_insert(0);
         let queue = self.select(pop, &mut selection)?;
@@ -120,7 +125,7 @@ impl Planner<'_> {
         }
         let min_wait_ms = queue.map_or(0, |queue| self.options(queue).min_pop_wait_ms);
         let until_us = wait_us.end.min(wait_us.start + i64::from(min_wait_ms) * 1_000);
-        if self.now_us < until_us && !selection.has_full_batch() {
+        if self.now_us < until_us && !selection.has_full_batch() && !selection.has_repeated_id {
             return Ok(PopOutcome::Filling { until_us });
         }
         let queue = queue.map(|queue| self.cache.queue(queue).name.clone());
@@ -275,6 +280,14 @@ impl Planner<'_> {
             messages = self.read_newest(cursor, selection.waiting_since_us)?;
         } else if self.may_be_stream_group(cursor) {
             messages.keep_stream_order(|offset| self.cache.partition(partition).is_expired(offset));
+        }
+        // An ack names its message by transaction id, so the ids under one lease must differ. Expired
+        // messages count too: an ack cannot tell whether they expired before or after the pop.
+        if !selection.auto_ack
+            && let Some(end) = messages.first_repeated_id()
+        {
+            messages.truncate(end);
+            selection.has_repeated_id = true;
         }
         if messages.bytes > selection.bytes_left && !selection.picks.is_empty() {
             selection.bytes_left = 0;

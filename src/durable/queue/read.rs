@@ -12,7 +12,7 @@ use super::planner::{Plan, Planner};
 use crate::cache::{Load, PartitionRef};
 use crate::storage::cipher::AssociatedData;
 use crate::storage::{ExpiredOffsets, SegmentContent, SegmentRead};
-use crate::types::{PayloadError, Record, SegmentSlice, SegmentWriter};
+use crate::types::{PayloadError, Record, SegmentSlice, SegmentWriter, transaction_ids};
 use queen_types::RequestError;
 
 /// Maximum number of messages to read ahead after a cache miss.
@@ -36,18 +36,32 @@ impl Messages {
         self.slices.iter().flat_map(SegmentSlice::records)
     }
 
+    /// The transaction ids with their offsets. Much faster than [`Self::records`].
+    pub(super) fn transaction_ids(&self) -> impl Iterator<Item = (i64, &[u8])> {
+        self.slices.iter().flat_map(|slice| {
+            let stored = (slice.base_offset..slice.to).zip(transaction_ids(&slice.segment));
+            stored.skip((slice.from - slice.base_offset) as usize)
+        })
+    }
+
+    /// The offset of the first message that has the transaction id of an earlier one.
+    pub(super) fn first_repeated_id(&self) -> Option<i64> {
+        let count = self.count() as usize;
+        if count < 2 {
+            return None;
+        }
+        let mut ids = HashSet::with_capacity(count);
+        self.transaction_ids().find(|(_, id)| !ids.insert(*id)).map(|(offset, _)| offset)
+    }
+
     /// Truncates the messages so that a stream client processes them in offset order. Such a client
-    /// sorts a batch by (`createdAt`, `id`), acks by transaction id and counts messages. The batch
-    /// therefore ends before a message that sorts out of order (such as a fired timer), repeats a
-    /// transaction id, or has expired.
+    /// sorts a batch by (`createdAt`, `id`) and counts messages. The batch therefore ends before a
+    /// message that sorts out of order (such as a fired timer) or has expired.
     pub(super) fn keep_stream_order(&mut self, is_expired: impl Fn(i64) -> bool) {
         let mut previous = None;
-        let mut ids = HashSet::new();
         let cut = self.records().find(|(offset, record)| {
             let key = Some((record.created_us / 1_000, record.message_id));
-            is_expired(*offset)
-                || std::mem::replace(&mut previous, key) >= key
-                || !ids.insert(record.transaction_id.clone())
+            is_expired(*offset) || std::mem::replace(&mut previous, key) >= key
         });
         if let Some((end, _)) = cut {
             self.truncate(end);
@@ -78,6 +92,7 @@ impl Messages {
             slice.to = slice.to.min(end);
             slice.from < end
         });
+        self.bytes = self.slices.iter().map(|slice| slice.segment.len()).sum();
     }
 }
 

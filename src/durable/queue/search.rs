@@ -29,7 +29,20 @@ const INLINE_SEARCH_OFFSETS_MAX: i64 = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum SearchExtent {
     DedupWindow,
-    WholePartition,
+    /// All messages before this offset.
+    Before(i64),
+    /// All messages at or after this offset.
+    From(i64),
+}
+
+impl SearchExtent {
+    fn offsets(self) -> Range<i64> {
+        match self {
+            SearchExtent::DedupWindow => 0..i64::MAX,
+            SearchExtent::Before(end) => 0..end,
+            SearchExtent::From(start) => start..i64::MAX,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,12 +63,19 @@ impl FoundMessage {
         }
     }
 
-    /// Finds the newest message with this id in a segment.
-    fn in_segment(segment: &Segment, transaction_id: &[u8]) -> Option<FoundMessage> {
-        let ids = transaction_ids(&segment.payload).enumerate();
-        let (index, _) = ids.filter(|(_, id)| *id == transaction_id).last()?;
+    /// Finds the newest message with this id in the part of a segment that is within `extent`.
+    fn in_segment(
+        segment: &Segment,
+        transaction_id: &[u8],
+        extent: SearchExtent,
+    ) -> Option<FoundMessage> {
+        let offsets = extent.offsets();
+        let ids = segment.range.clone().zip(transaction_ids(&segment.payload));
+        let (offset, _) =
+            ids.filter(|(offset, id)| *id == transaction_id && offsets.contains(offset)).last()?;
+        let index = (offset - segment.range.start) as usize;
         let record = records_from(&segment.payload, index).next()?;
-        Some(FoundMessage::new(segment.range.start + index as i64, &record))
+        Some(FoundMessage::new(offset, &record))
     }
 }
 
@@ -113,17 +133,17 @@ impl Planner<'_> {
         let since_us = match extent {
             SearchExtent::DedupWindow if window_us == 0 => return Ok(None),
             SearchExtent::DedupWindow => accepted_us - window_us,
-            SearchExtent::WholePartition => i64::MIN,
+            SearchExtent::Before(_) | SearchExtent::From(_) => i64::MIN,
         };
         let cached = self.cache.partition(partition);
-        let mut start = cached.first_offset;
-        let end = cached.next_offset;
+        let mut start = cached.first_offset.max(extent.offsets().start);
+        let end = cached.next_offset.min(extent.offsets().end);
         let results = &self.scratch.searches.results;
         if !results.is_empty()
             && let Some(result) = results.get(&(partition.id, extent, transaction_id.into()))
         {
             let found = result.found.filter(|found| found.created_us >= since_us);
-            if found.is_some() || extent == SearchExtent::WholePartition {
+            if found.is_some() || extent != SearchExtent::DedupWindow {
                 return Ok(found);
             }
             start = start.max(result.searched_to);
@@ -151,7 +171,7 @@ impl Planner<'_> {
         let mut uncached = Vec::new();
         for range in ranges {
             let range = range.start.max(start)..range.end.min(end);
-            match self.search_cache(partition, range.clone(), transaction_id) {
+            match self.search_cache(partition, range.clone(), transaction_id, extent) {
                 Ok(Some(found)) if found.created_us >= since_us => return Ok(Some(found)),
                 Ok(_) => {}
                 Err(Blocked) => uncached.push(range),
@@ -177,6 +197,7 @@ impl Planner<'_> {
         partition: PartitionRef,
         mut range: Range<i64>,
         transaction_id: &[u8],
+        extent: SearchExtent,
     ) -> Plan<Option<FoundMessage>> {
         if range.end - range.start > INLINE_SEARCH_OFFSETS_MAX {
             return Err(Blocked);
@@ -193,7 +214,7 @@ impl Planner<'_> {
         }
         while !range.is_empty() {
             let segment = self.cache.segment(partition.id, range.end - 1).ok_or(Blocked)?;
-            if let Some(found) = FoundMessage::in_segment(segment, transaction_id) {
+            if let Some(found) = FoundMessage::in_segment(segment, transaction_id, extent) {
                 return Ok(Some(found));
             }
             range.end = segment.range.start;
@@ -294,7 +315,7 @@ fn compare_matches(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Resul
         return Ok(false);
     }
     for (load, index) in store.read_segments(&reads)?.into_iter().zip(owners) {
-        let PartitionSearch { ids, matches, found, .. } = &mut searches[index].1;
+        let ((_, extent), PartitionSearch { ids, matches, found, .. }) = &mut searches[index];
         matches.retain(|&(offset, hash)| {
             let position = load.segments.partition_point(|one| one.range.end <= offset);
             let Some(segment) = load.segments.get(position).filter(|one| one.range.start <= offset)
@@ -302,9 +323,8 @@ fn compare_matches(store: &mut dyn Store, searches: &mut [KeyedSearch]) -> Resul
                 return offset >= load.first_offset;
             };
             for id in ids.get(&hash).into_iter().flatten() {
-                found.extend(
-                    FoundMessage::in_segment(segment, id).map(|message| (id.clone(), message)),
-                );
+                let message = FoundMessage::in_segment(segment, id, *extent);
+                found.extend(message.map(|message| (id.clone(), message)));
             }
             false
         });

@@ -31,8 +31,8 @@ pub(crate) enum LeaseCheck {
     Unchecked,
     /// This lease must be current.
     Lease(Uuid),
-    /// The lease id is not a UUID.
-    Malformed,
+    /// No lease can pass, as when the lease id is not a UUID.
+    Invalid,
 }
 
 impl LeaseCheck {
@@ -40,7 +40,7 @@ impl LeaseCheck {
         match self {
             LeaseCheck::Unchecked => true,
             LeaseCheck::Lease(id) => cursor.lease_id == Some(id) && cursor.lease_until_us > now_us,
-            LeaseCheck::Malformed => false,
+            LeaseCheck::Invalid => false,
         }
     }
 
@@ -48,7 +48,17 @@ impl LeaseCheck {
         match lease_id.map(Uuid::try_parse) {
             None => LeaseCheck::Unchecked,
             Some(Ok(lease_id)) => LeaseCheck::Lease(lease_id),
-            Some(Err(_)) => LeaseCheck::Malformed,
+            Some(Err(_)) => LeaseCheck::Invalid,
+        }
+    }
+
+    /// The check for an ack that names no lease. If its transaction requires leases, the cursor's
+    /// must be one of them.
+    pub(crate) fn any_of(required: &BTreeSet<Uuid>, cursor: &CursorState) -> LeaseCheck {
+        match cursor.lease_id {
+            _ if required.is_empty() => LeaseCheck::Unchecked,
+            Some(lease_id) if required.contains(&lease_id) => LeaseCheck::Lease(lease_id),
+            _ => LeaseCheck::Invalid,
         }
     }
 }
@@ -411,7 +421,7 @@ mod tests {
         for (state, lease) in [
             (&expired, LeaseCheck::Lease(LEASE)),
             (&leased(), LeaseCheck::Lease(Uuid::from_u128(8))),
-            (&leased(), LeaseCheck::Malformed),
+            (&leased(), LeaseCheck::Invalid),
         ] {
             let item = AckItem { lease, ..item(9, AckStatus::Completed) };
             let settled = apply(state, &[item]);

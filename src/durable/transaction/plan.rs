@@ -64,8 +64,6 @@ impl Planner<'_> {
                 TransactionOp::Push(item) => items.push(item),
             }
         }
-        // If exactly one lease is required, acks that name no lease are checked against it.
-        let default_lease = required_leases.first().filter(|_| required_leases.len() == 1);
         let tenant = self.tenant;
         let leases = collect_all(required_leases.iter().map(|id| self.live_lease(id)));
         let kv = self.validate_kv(kv);
@@ -78,7 +76,7 @@ impl Planner<'_> {
             self.free_space(&pushes[..items.len()])?;
             Ok(pushes)
         });
-        let acks = self.validate_acks(&acks, default_lease.map(|id| &**id));
+        let acks = self.validate_acks(&acks, required_leases);
         let leases = leases?;
         let acks = acks?;
         let kv = kv?;

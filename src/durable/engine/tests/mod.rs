@@ -1,5 +1,6 @@
 //! Runs the real scheduler, planner and cache against an in-memory store and a manual clock.
 
+mod acks;
 mod bounded_work;
 mod delivery;
 mod expiry;

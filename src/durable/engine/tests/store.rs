@@ -241,8 +241,9 @@ impl Store for MemoryStore {
                 .as_ref()
                 .is_some_and(|row| store.partitions_after(row.id, "").next().is_some());
             let groups = store.groups_of(key).map(|group| (group.id, group.name.clone())).collect();
+            let conflating = store.groups_of(key).filter(|group| group.conflation);
             Ok(QueueLoad {
-                conflated_groups: Vec::new(),
+                conflated_groups: conflating.map(|group| group.id).collect(),
                 stream_queries: Vec::new(),
                 queue,
                 groups,

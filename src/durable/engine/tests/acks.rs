@@ -1,0 +1,111 @@
+//! An ack with its lease names one message, whether or not the data is cached.
+
+use super::*;
+
+/// Turns deduplication off, and pushes one message per id.
+fn push_repeats(engine: &mut Harness, ids: &str) {
+    engine.configure(|options| options.dedup_window_s = Set(0));
+    engine.push(ids);
+}
+
+#[test]
+fn leased_batch_ends_before_a_repeated_id() {
+    warm_and_cold(|engine| {
+        push_repeats(engine, "a b");
+        engine.push("c a b b other/a");
+        assert_eq!(engine.pop(auto_ack(of_group("h"))).len(), 7);
+        assert_eq!(engine.pop(pop("q/other")), ["a"]);
+        for expected in [&["a", "b", "c"][..], &["a", "b"], &["b"]] {
+            let messages = engine.pop(pop("q"));
+            assert_eq!(messages, expected);
+            assert!(engine.ack(messages.last().unwrap().ack()).lease_released);
+        }
+        assert_eq!(engine.pop(pop("q")), NOTHING);
+    });
+}
+
+#[test]
+fn id_can_repeat_after_the_dedup_window() {
+    warm_and_cold(|engine| {
+        engine.configure(|options| options.dedup_window_s = Set(1));
+        engine.push("a");
+        engine.advance(1_001);
+        engine.push("a");
+        assert_eq!(engine.pop(pop("q")), ["a"]);
+    });
+}
+
+#[test]
+fn batch_with_a_repeated_id_does_not_wait_to_fill() {
+    warm_and_cold(|engine| {
+        push_repeats(engine, "a a");
+        engine.configure(|options| options.min_pop_wait_ms = Set(500));
+        assert_eq!(engine.pop(Pop { wait_ms: Some(1_000), ..pop("q") }), ["a"]);
+    });
+}
+
+#[test]
+fn resent_ack_is_a_noop_despite_later_messages_with_its_id() {
+    for dedup_window_s in [0, 1] {
+        warm_and_cold(|engine| {
+            push_repeats(engine, "a b a c");
+            let messages = engine.pop(pop("q"));
+            engine.fill(600, |_| "a".to_owned());
+            engine.configure(|options| options.dedup_window_s = Set(dedup_window_s));
+            engine.push("indexed");
+            assert!(!engine.ack(messages[0].ack()).noop);
+            let other = |id: &str| Ack { transaction_id: id.into(), ..messages[0].ack() };
+            for _ in 0..2 {
+                assert!(engine.ack(messages[0].ack()).noop);
+                let failed = Ack { status: AckStatus::Failed, ..messages[0].ack() };
+                assert_eq!(engine.ack(failed).error, Some(AckError::Committed));
+                assert_eq!(engine.ack(other("c")).error, Some(AckError::NotDelivered));
+                assert_eq!(engine.ack(other("d")).error, Some(AckError::Unresolved));
+                engine.restart();
+            }
+        });
+    }
+}
+
+#[test]
+fn ack_does_not_name_an_expired_message_with_the_same_id() {
+    warm_and_cold(|engine| {
+        push_repeats(engine, "a");
+        let expiring = PushItem { ttl_ms: Some(100), ..item("b") };
+        engine.call(Command::Push(vec![expiring, item("c"), item("b")])).unwrap();
+        engine.advance(200);
+        for expected in [&["a", "c"][..], &["b"]] {
+            let messages = engine.pop(pop("q"));
+            assert_eq!(messages, expected);
+            assert!(engine.ack(messages.last().unwrap().ack()).lease_released);
+        }
+    });
+}
+
+#[test]
+fn conflating_lease_covers_only_the_delivered_message() {
+    warm_and_cold(|engine| {
+        push_repeats(engine, "b a a b");
+        let newest = engine.pop(Pop { conflation: Some(true), ..pop("q") }).remove(0);
+        let skipped = Ack { transaction_id: "a".into(), ..newest.ack() };
+        assert_eq!(engine.ack(skipped).error, Some(AckError::NotDelivered));
+        assert_eq!(engine.ack(newest.ack()).conflated, Some(3));
+    });
+}
+
+#[test]
+fn expired_message_after_a_removed_one_does_not_end_the_batch() {
+    warm_and_cold(|engine| {
+        push_repeats(engine, "a");
+        let expiring = PushItem { ttl_ms: Some(100), ..item("b") };
+        engine.call(Command::Push(vec![expiring, item("b")])).unwrap();
+        engine.start_tickers();
+        let first = engine.pop(pop("q")).remove(0);
+        engine.ack(first.ack());
+        engine.advance(200);
+        engine.store.segments.pop_first();
+        engine.start(Command::Retention(RetentionStep::Trimmed(vec![first.retention_target(1)])));
+        let messages = engine.pop(of_group("late"));
+        assert_eq!(Vec::from_iter(messages.iter().map(|one| one.offset)), [2]);
+    });
+}

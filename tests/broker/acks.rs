@@ -1,0 +1,95 @@
+//! The effects that commit with an ack apply once per message.
+
+use crate::tenant::*;
+
+/// Pushes transaction ids with their payloads to a partition of `q`, without deduplication.
+fn push_all(tenant: &Tenant, partition: &str, messages: &[(&str, u64)]) {
+    tenant.configure(json!({"dedupWindowSeconds": 0}));
+    let items = Value::from_iter(messages.iter().map(|(id, payload)| {
+        json!({"queue": "q", "partition": partition, "transactionId": id, "payload": payload})
+    }));
+    tenant.post("push", json!({"items": items})).expect(201);
+}
+
+fn ack(message: &Value, status: &str) -> Value {
+    json!({
+        "transactionId": message["transactionId"], "partitionId": message["partitionId"],
+        "leaseId": message["leaseId"], "status": status,
+    })
+}
+
+fn ack_op(message: &Value, status: &str) -> Value {
+    with(ack(message, status), json!({"type": "ack"}))
+}
+
+/// A transaction that completes a message and adds its payload to the key `sum`.
+fn add(message: &Value) -> Value {
+    json!({"operations": [ack_op(message, "completed")], "kv": [incr("sum", message["data"].clone())]})
+}
+
+#[track_caller]
+fn commit(tenant: &Tenant, body: &Value) {
+    assert_fields(&tenant.post("transaction", body).expect(200), json!({"success": true}));
+}
+
+#[track_caller]
+fn assert_rejected(tenant: &Tenant, body: &Value) {
+    let response = tenant.post("transaction", body).expect(200);
+    assert_fields(&response, json!({"success": false, "reason": "rejected_ack"}));
+}
+
+#[test]
+fn repeated_ids_take_effect_once_across_restarts() {
+    let mut fixture = start(&[]);
+    let mut tenant = Tenant::on(&fixture.broker);
+    push_all(&tenant, "p", &[("a", 1), ("b", 10), ("a", 100)]);
+    let leased = tenant.pop("q", "batch=10");
+    commit(&tenant, &add(&leased[0]));
+    tenant.restart(&mut fixture, &[]);
+    assert_rejected(&tenant, &add(&leased[0]));
+    assert_fields(
+        &tenant.post("ack", ack(&leased[0], "completed")).expect(200),
+        json!([{"success": true, "noop": true}]),
+    );
+    commit(&tenant, &add(&leased[1]));
+
+    let last = tenant.pop("q", "batch=10");
+    assert_rejected(&tenant, &add(&leased[0]));
+    commit(&tenant, &add(&last[0]));
+    assert_eq!(tenant.read("sum")["value"], 111);
+    assert_eq!(tenant.pop("q", ""), json!([]));
+}
+
+#[test]
+fn dead_letter_of_a_repeated_id_is_the_acked_message() {
+    let tenant = Tenant::new();
+    push_all(&tenant, "p", &[("a", 1), ("a", 10)]);
+    for _ in 0..2 {
+        let leased = tenant.pop("q", "batch=10");
+        let acks =
+            Value::from_iter(leased.as_array().unwrap().iter().map(|message| {
+                ack(message, if message["data"] == 10 { "dlq" } else { "completed" })
+            }));
+        tenant.post("ack/batch", json!({"acknowledgments": acks})).expect(200);
+        if leased.as_array().unwrap().last().unwrap()["data"] == 10 {
+            break;
+        }
+    }
+    assert_eq!(column(&tenant.get("dlq?queue=q")["messages"], "data"), [10]);
+}
+
+#[test]
+fn acks_without_a_lease_id_are_bound_to_the_required_leases() {
+    let tenant = Tenant::new();
+    push_all(&tenant, "x", &[("a", 1)]);
+    push_all(&tenant, "y", &[("a", 1)]);
+    let pop = |partition| tenant.pop(&format!("q/partition/{partition}"), "batch=1")[0].take();
+    let first = pop("x");
+    let other = pop("y");
+    let unleased = |message| with(ack_op(message, "completed"), json!({"leaseId": OMITTED}));
+    let leases = [&other["leaseId"], &other["leaseId"]];
+    assert_rejected(&tenant, &json!({"operations": [unleased(&first)], "requiredLeases": leases}));
+    let leases = [&first["leaseId"], &other["leaseId"]];
+    let operations = [unleased(&first), unleased(&other)];
+    commit(&tenant, &json!({"operations": operations, "requiredLeases": leases}));
+}

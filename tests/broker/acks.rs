@@ -93,3 +93,25 @@ fn acks_without_a_lease_id_are_bound_to_the_required_leases() {
     let operations = [unleased(&first), unleased(&other)];
     commit(&tenant, &json!({"operations": operations, "requiredLeases": leases}));
 }
+
+#[test]
+fn transaction_cannot_settle_a_message_behind_a_failure() {
+    let tenant = Tenant::new();
+    push_all(&tenant, "p", &[("a", 1), ("b", 10)]);
+    let leased = tenant.pop("q", "batch=10");
+    let step = |acks: [(usize, &str); 2]| {
+        let operations = acks.map(|(index, status)| ack_op(&leased[index], status));
+        json!({"operations": operations, "kv": [incr("sum", 1)]})
+    };
+    for acks in [
+        [(0, "failed"), (1, "completed")],
+        [(1, "completed"), (0, "retry")],
+        [(0, "failed"), (1, "dlq")],
+        [(1, "completed"), (1, "failed")],
+    ] {
+        assert_rejected(&tenant, &step(acks));
+    }
+    commit(&tenant, &step([(1, "failed"), (0, "completed")]));
+    assert_eq!(tenant.read("sum")["value"], 1);
+    assert_eq!(tenant.consume(), ["b"]);
+}

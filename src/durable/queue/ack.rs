@@ -28,6 +28,8 @@ use queen_types::limits::ACK_DEAD_LETTER_BYTES_MAX;
 pub(crate) struct ValidatedAcks {
     /// One per ack, in request order.
     pub(crate) outcomes: Vec<AckOutcome>,
+    /// Indexes of the acks that complete or dead-letter a message that will be delivered again.
+    redelivered: BTreeSet<usize>,
     pub(crate) updates: Vec<CursorUpdate>,
 }
 
@@ -38,6 +40,16 @@ pub(crate) struct CursorUpdate {
 }
 
 impl ValidatedAcks {
+    /// Why the ack at `index` rolls back a transaction. This is stricter than its outcome, because
+    /// the transaction's effects must commit only once per message.
+    pub(crate) fn rollback_cause(&self, index: usize) -> Option<AckError> {
+        let outcome = &self.outcomes[index];
+        // A no-op means that an earlier attempt of the transaction has committed.
+        let repeated = outcome.noop.then_some(AckError::Committed);
+        let redelivered = self.redelivered.contains(&index).then_some(AckError::Redelivered);
+        outcome.error.or(repeated).or(redelivered)
+    }
+
     /// Rejects a request whose dead letters are too large for one commit, since a request is never
     /// split. A request for a single cursor is exempt, because the size of a pop already bounds it.
     pub(crate) fn check_size(&self) -> Result<(), RequestError> {
@@ -83,6 +95,7 @@ impl Planner<'_> {
                 conflated: None,
             });
         }
+        let mut redelivered = BTreeSet::new();
         let updates =
             collect_all(by_cursor.into_iter().map(|((partition_id, group), indexes)| {
                 let Some(cursor) = self.cursor_of_group(partition_id, group)? else {
@@ -99,6 +112,7 @@ impl Planner<'_> {
                     outcome.lease_released = settled.released && result.error.is_none();
                     outcome.dead_lettered = result.dead_lettered;
                     outcome.noop = result.noop;
+                    redelivered.extend(result.is_redelivered.then_some(index));
                 }
                 let mut dead_letters = Vec::new();
                 for failure in settled.failed {
@@ -107,7 +121,11 @@ impl Planner<'_> {
                 }
                 Ok(Some(CursorUpdate { cursor, state: settled.state, dead_letters }))
             }))?;
-        Ok(ValidatedAcks { outcomes, updates: updates.into_iter().flatten().collect() })
+        Ok(ValidatedAcks {
+            outcomes,
+            redelivered,
+            updates: updates.into_iter().flatten().collect(),
+        })
     }
 
     fn cursor_of_group(&mut self, partition_id: i64, group: &str) -> Plan<Option<CursorRef>> {

@@ -69,6 +69,8 @@ pub(crate) struct ItemResult {
     pub(crate) error: Option<AckError>,
     pub(crate) noop: bool,
     pub(crate) dead_lettered: bool,
+    /// The ack completes or dead-letters its message, which nevertheless stays unsettled.
+    pub(crate) is_redelivered: bool,
 }
 
 /// A message to copy to the dead-letter queue.
@@ -148,6 +150,11 @@ pub(crate) fn settle(
     }
     if let Some(failure) = failure {
         fail(&mut settled, failure, options, now_us, items);
+    }
+    for (item, outcome) in items.iter().zip(&mut settled.outcomes) {
+        outcome.is_redelivered =
+            matches!(item.status, AckStatus::Completed | AckStatus::DeadLetter)
+                && item.offset >= Some(settled.state.committed);
     }
     settled.released = before.lease_id.is_some() && settled.state.lease_id.is_none();
     settled

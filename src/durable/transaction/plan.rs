@@ -11,7 +11,7 @@ use crate::queue::planner::{Plan, Planner, collect_all};
 use crate::queue::push::{Duplicate, PushKey, ValidatedPush};
 use crate::timers::plan::ValidatedTimers;
 use crate::types::{
-    AckError, PushItem, Reply, RollbackReason, Transaction, TransactionOp, TransactionOpResult,
+    PushItem, Reply, RollbackReason, Transaction, TransactionOp, TransactionOpResult,
     TransactionOutcome,
 };
 use queen_types::RequestError;
@@ -155,16 +155,13 @@ fn find_rollback(
     acks: &ValidatedAcks,
     pushes: &[ValidatedPush],
 ) -> Option<RollbackReason> {
-    let mut outcomes = acks.outcomes.iter();
+    let mut causes = (0..acks.outcomes.len()).map(|index| acks.rollback_cause(index));
     let mut pushes = pushes.iter();
     let mut duplicate = None;
     for (index, operation) in operations.iter().enumerate() {
         match operation {
             TransactionOp::Ack(ack) => {
-                let outcome = outcomes.next().expect("one outcome per ack");
-                // A no-op means that an earlier attempt of this transaction has committed.
-                if let Some(reason) = outcome.error.or(outcome.noop.then_some(AckError::Committed))
-                {
+                if let Some(reason) = causes.next().expect("one outcome per ack") {
                     return Some(RollbackReason::Ack {
                         index,
                         reason,

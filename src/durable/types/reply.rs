@@ -152,6 +152,8 @@ pub enum AckError {
     NotDelivered,
     /// The partition does not exist, or the group has never popped from it.
     NoConsumer,
+    /// In a transaction only: another of its acks causes this message to be delivered again.
+    Redelivered,
 }
 
 /// The result of a lease extension.

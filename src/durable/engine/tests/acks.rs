@@ -1,4 +1,5 @@
-//! An ack with its lease names one message, whether or not the data is cached.
+//! An ack with its lease names one message, and a transaction settles the messages that it
+//! completes. Both hold whether or not the data is cached.
 
 use super::*;
 
@@ -108,4 +109,57 @@ fn expired_message_after_a_removed_one_does_not_end_the_batch() {
         let messages = engine.pop(of_group("late"));
         assert_eq!(Vec::from_iter(messages.iter().map(|one| one.offset)), [2]);
     });
+}
+
+/// Leases three messages, and returns an ack for each pair of an offset and a status.
+fn lease_three(retry_limit: u32, acks: [(usize, AckStatus); 2]) -> (Harness, Vec<Ack>) {
+    let mut engine = Harness::new(0);
+    engine.configure(|options| options.retry_limit = Set(retry_limit));
+    engine.push("0 1 2");
+    let leased = engine.pop(pop("q"));
+    (engine, acks.map(|(offset, status)| Ack { status, ..leased[offset].ack() }).into())
+}
+
+/// The offsets that are delivered once the lease has ended.
+fn remaining(engine: &mut Harness) -> Vec<usize> {
+    engine.advance(LEASE_MS);
+    engine.pop(pop("q")).iter().map(|one| one.offset as usize).collect()
+}
+
+/// Compares a transaction with a batch of the same acks, which never rolls back.
+fn assert_rolls_back_only_if_redelivered(retry_limit: u32, pair: [(usize, AckStatus); 2]) {
+    let (mut engine, acks) = lease_three(retry_limit, pair);
+    engine.call(Command::Ack(acks)).unwrap();
+    let mut expected = remaining(&mut engine);
+    let is_redelivered = pair.iter().any(|(offset, status)| {
+        matches!(status, AckStatus::Completed | AckStatus::DeadLetter) && expected.contains(offset)
+    });
+    if is_redelivered {
+        expected = vec![0, 1, 2];
+    }
+
+    let (mut engine, acks) = lease_three(retry_limit, pair);
+    let operations = acks.into_iter().map(TransactionOp::Ack).collect();
+    let transaction = Transaction { operations, ..Transaction::default() };
+    let Ok(Reply::Transaction(outcome)) = engine.call(Command::Transaction(transaction)) else {
+        panic!("the transaction was rejected")
+    };
+    let is_rolled_back =
+        matches!(outcome.result, Err(RollbackReason::Ack { reason: AckError::Redelivered, .. }));
+    assert_eq!(is_rolled_back, is_redelivered, "{pair:?}, retry limit {retry_limit}");
+    assert_eq!(remaining(&mut engine), expected, "{pair:?}, retry limit {retry_limit}");
+}
+
+#[test]
+fn transaction_rolls_back_exactly_if_a_settled_message_would_return() {
+    let statuses =
+        [AckStatus::Completed, AckStatus::Retry, AckStatus::Failed, AckStatus::DeadLetter];
+    let acks = Vec::from_iter((0..3).flat_map(|offset| statuses.map(|status| (offset, status))));
+    for retry_limit in [0, 1] {
+        for &first in &acks {
+            for &second in &acks {
+                assert_rolls_back_only_if_redelivered(retry_limit, [first, second]);
+            }
+        }
+    }
 }

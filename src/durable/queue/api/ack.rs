@@ -197,6 +197,10 @@ pub(crate) fn ack_error_message(err: AckError) -> &'static str {
         AckError::NoConsumer => {
             "consumer not found: the partition does not exist or the group has never popped from it"
         }
+        AckError::Redelivered => {
+            "the message would be delivered again, because the transaction fails or retries it or \
+             an earlier message of its partition; complete only the messages before that one"
+        }
     }
 }
 

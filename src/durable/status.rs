@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use hashbrown::HashMap;
 
+use super::clock::ClockStatus;
 use super::meter::{Meter, Traffic};
 use queen_metrics::{LocalCounter, LocalHistogram, lock};
 use queen_postgres::ConnectionStatus;
@@ -72,6 +73,7 @@ impl<K: Eq + Hash> SharedCounts<K> {
 #[derive(Debug, Default)]
 pub struct EngineStatus {
     pub connection: ConnectionStatus,
+    pub clock: ClockStatus,
     pub meter: Mutex<Meter>,
     /// Commit latency. Like `batch_requests`, it excludes the periodic commits of an idle leader.
     pub commit_us: LocalHistogram,

@@ -14,7 +14,7 @@ const DURABLE_LAYERS: &[&str] = &[
     "queue",
     "cache query admin",
     "storage status",
-    "meter",
+    "meter clock",
     "types",
 ];
 

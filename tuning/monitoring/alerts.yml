@@ -30,6 +30,13 @@ groups:
         annotations:
           summary: "Leadership changes often; check the connection to PostgreSQL."
 
+      - alert: QueenClockOffset
+        expr: abs(queen_clock_offset_seconds) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.clock }} clock differs from that of {{ $labels.instance }}; see Clocks in docs/operations.md."
+
       - alert: QueenSpoolNotDraining
         expr: queen_durable_spooled > 0
         for: 5m

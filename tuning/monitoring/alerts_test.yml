@@ -8,6 +8,7 @@ tests:
       - {series: 'queen_degraded', values: 1x30}
       - {series: 'queen_leader', values: 0x30}
       - {series: 'queen_leader_changes_total', values: 0+1x30}
+      - {series: 'queen_clock_offset_seconds', values: -60x30}
       - {series: 'queen_durable_spooled', values: 5x30}
       - {series: 'queen_http_responses_total{status="503"}', values: 0+9x30}
       - {series: 'queen_http_request_duration_seconds_bucket{le="1.0"}', values: 0x30}
@@ -25,7 +26,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 15}]
+        exp_samples: [{labels: "{}", value: 16}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -34,6 +35,7 @@ tests:
       - {series: 'queen_degraded', values: 0x30}
       - {series: 'queen_leader', values: 1x30}
       - {series: 'queen_leader_changes_total', values: 0x30}
+      - {series: 'queen_clock_offset_seconds', values: 0.02x30}
       - {series: 'queen_durable_spooled', values: 0x30}
       - {series: 'queen_http_responses_total{status="503"}', values: 0x30}
       - {series: 'queen_http_request_duration_seconds_bucket{le="1.0"}', values: 0x30}

@@ -102,9 +102,16 @@ impl Engine {
             Ok(Some(start)) => {
                 let log_group = self.config.log_group;
                 tracing::info!(log_group, term = start.number, "leading the durable class");
-                let term =
-                    Term { log_group, number: start.number, options, rules: self.config.rules };
+                let term = Term {
+                    log_group,
+                    number: start.number,
+                    clock: start.clock,
+                    options,
+                    rules: self.config.rules,
+                };
                 self.leader = Some(Leader::new(&self.config, term, start));
+                self.config.status.clock.set_engine(Some(start.clock));
+                self.report_clock_offset();
                 self.config.status.set_term(Some(start.number));
                 return self.mark_available();
             }

@@ -156,6 +156,12 @@ impl Engine {
         if self.leader.is_none() {
             self.ping();
         }
+        self.report_clock_offset();
+    }
+
+    pub(super) fn report_clock_offset(&self) {
+        let offset_us = self.storage.as_ref().and_then(|storage| storage.clock_offset_us);
+        self.config.status.clock.set_database_offset_us(offset_us);
     }
 
     fn ping(&mut self) {

@@ -2,7 +2,7 @@
 //! its batches.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crossbeam_channel::Select;
 
@@ -10,10 +10,11 @@ use super::scheduler::Scheduler;
 use super::ticker::Ticker;
 use super::workers::Workers;
 use super::{EngineConfig, EngineRequest};
+use crate::clock::{CLOCK_CHECKPOINT_US, EngineClock};
 use crate::retention::worker::RetentionWorker;
 use crate::state::admission::Admission;
 use crate::status::{EngineStatus, Pauses};
-use crate::storage::{CLOCK_CHECKPOINT_US, Storage, Term, TermStart};
+use crate::storage::{Storage, Term, TermStart};
 use crate::types::Command;
 use queen_metrics::{lock, unix_now_us};
 use queen_postgres::DbError;
@@ -29,7 +30,7 @@ pub(super) struct Leader {
     retention: RetentionWorker,
     tickers: [Ticker; 5],
     admission: Admission,
-    start: TermStart,
+    clock: EngineClock,
     /// Engine time as stored in the database.
     checkpoint_us: i64,
     /// When to commit even if there is no work.
@@ -45,15 +46,15 @@ impl Leader {
             workers: Workers::new(term),
             tickers: Ticker::all(&config.settings),
             admission: Admission::new(config.settings.state),
-            start,
+            clock: start.clock,
             checkpoint_us: 0,
-            idle_commit_us: start.time_us + IDLE_COMMIT_US,
+            idle_commit_us: start.clock.now_us() + IDLE_COMMIT_US,
         }
     }
 
     /// Engine time. It follows the monotonic clock, so wall clock changes do not affect it.
     fn now_us(&self) -> i64 {
-        self.start.time_us + self.start.instant.elapsed().as_micros() as i64
+        self.clock.now_us()
     }
 
     /// Adds the channels whose messages need [`Leader::poll_workers`], and returns the time at
@@ -64,7 +65,7 @@ impl Leader {
         let ticks_us = self.tickers.iter().map(|ticker| ticker.deadline_us(&self.scheduler));
         let due_us =
             ticks_us.chain(self.scheduler.next_deadline_us()).fold(self.idle_commit_us, i64::min);
-        self.start.instant + Duration::from_micros((due_us - self.start.time_us).max(0) as u64)
+        self.clock.instant_of(due_us)
     }
 
     /// Applies the pause switches and rate limits for KV and timer operations.

@@ -137,6 +137,7 @@ impl Engine {
         };
         tracing::info!("leader term ended: {cause}");
         self.config.status.set_term(None);
+        self.config.status.clock.set_engine(None);
         let unexecuted = leader.scheduler.abort(cause);
         for (request, outcome) in std::mem::take(&mut leader.scheduler.completed) {
             self.reply(request, outcome);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::{QueryConfig, QueryResult};
+use crate::clock::EngineClock;
 use crate::storage::Params;
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, Session};
@@ -29,12 +30,17 @@ impl ReadSession {
         })
     }
 
-    pub(super) fn begin(&mut self, log_group: LogGroup) -> QueryResult<()> {
+    pub(super) fn begin(
+        &mut self,
+        log_group: LogGroup,
+        clock: Option<EngineClock>,
+    ) -> QueryResult<()> {
         // The server times out first, because a client-side timeout closes the connection.
         let timeout_ms = QUERY_STATEMENT_TIMEOUT_MS - SESSION_MARGIN_MS;
         let begin = include_str!("sql/begin.sql");
+        let set_time = clock.map(EngineClock::set_local_sql).unwrap_or_default();
         let sql = format!(
-            "{begin}SET LOCAL statement_timeout = {timeout_ms}; SET queen.log_group = {log_group}"
+            "{begin}SET LOCAL statement_timeout = {timeout_ms}; SET queen.log_group = {log_group}; {set_time}"
         );
         self.execute(&sql)
     }

@@ -74,14 +74,15 @@ impl Worker {
             self.session = None;
             self.connect_failure = None;
         }
+        let clock = self.config.engines[log_group].clock.engine();
         // A connection that broke while idle is replaced without failing the request.
         if let Some(mut session) = self.session.take()
-            && session.begin(log_group).is_ok()
+            && session.begin(log_group, clock).is_ok()
         {
             return Ok(session);
         }
         let mut session = self.connect()?;
-        session.begin(log_group)?;
+        session.begin(log_group, clock)?;
         Ok(session)
     }
 

@@ -15,6 +15,7 @@ use tokio_postgres::types::ToSql;
 
 use super::connection::{COMMIT_TIMEOUT_MS, TASK_TIMEOUT_MS};
 use super::{NewGroup, Storage, WriteSet};
+use crate::clock::broker_now_us;
 use crate::types::StartPosition;
 use queen_postgres::DbError;
 
@@ -264,14 +265,17 @@ impl<'a> Statement<'a> {
             sql.push_str(") ");
         }
         let check = if self.fragments.is_empty() { "confirm_term" } else { "check_term" };
-        let _ = write!(sql, "SELECT queen.{check}(${})", self.params.len() + 1);
+        sql.push_str("SELECT queen.unix_us(statement_timestamp()), ");
+        let _ = write!(sql, "queen.{check}(${})", self.params.len() + 1);
         sql
     }
 
     fn execute(self, storage: &mut Storage, timeout_ms: u64) -> Result<(), DbError> {
         let term = storage.term;
         let params = self.params.iter().map(|param| &**param).chain([&term as _]);
-        storage.query(&self.sql(), &Vec::from_iter(params), timeout_ms).map(drop)
+        let sent_us = broker_now_us();
+        let rows = storage.query(&self.sql(), &Vec::from_iter(params), timeout_ms)?;
+        storage.record_clock(sent_us, &rows)
     }
 }
 

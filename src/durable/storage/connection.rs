@@ -6,6 +6,7 @@ use hashbrown::HashMap;
 use tokio_postgres::{Client, Row, Statement};
 
 use super::Params;
+use crate::clock::{EngineClock, broker_now_us};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{DbError, Session};
 use queen_types::{LogGroup, LogGroups};
@@ -25,6 +26,10 @@ pub struct Storage {
     pub(super) statements: StatementCache,
     /// Zero, which is never current, until a term is started or joined.
     pub(super) term: i64,
+    /// The clock of that term.
+    pub(super) clock: Option<EngineClock>,
+    /// How far the server's clock was ahead of the broker's at the last commit or ping.
+    pub(crate) clock_offset_us: Option<i64>,
     pub(super) used_at: Instant,
 }
 
@@ -57,6 +62,8 @@ impl Storage {
             session,
             statements: StatementCache::default(),
             term: 0,
+            clock: None,
+            clock_offset_us: None,
             used_at: Instant::now(),
         };
         // Timeouts differ per statement. The session cancels a statement that exceeds its own.
@@ -82,7 +89,22 @@ impl Storage {
 
     /// Checks that the server responds.
     pub(crate) fn ping(&mut self) -> Result<(), DbError> {
-        self.query("SELECT", &[], COMMIT_TIMEOUT_MS).map(drop)
+        let sql = "SELECT queen.unix_us(statement_timestamp())";
+        let sent_us = broker_now_us();
+        match self.query(sql, &[], COMMIT_TIMEOUT_MS) {
+            // A rejection is a response too.
+            Err(DbError::Statement { .. }) => Ok(()),
+            result => self.record_clock(sent_us, &result?),
+        }
+    }
+
+    /// Updates `clock_offset_us` from a response whose first column is the server's time.
+    pub(super) fn record_clock(&mut self, sent_us: i64, rows: &[Row]) -> Result<(), DbError> {
+        let server_us: i64 = rows[0].try_get(0)?;
+        // Any time within the round trip counts as agreement, so latency is not taken for an offset.
+        let nearest_us = server_us.max(sent_us).min(broker_now_us());
+        self.clock_offset_us = Some(server_us - nearest_us);
+        Ok(())
     }
 
     pub(super) fn query(
@@ -105,7 +127,8 @@ impl Storage {
         sql: &str,
         params: Params<'_>,
     ) -> Result<Vec<Row>, DbError> {
-        let begin = format!("BEGIN; SELECT queen.confirm_term({})", self.term);
+        let set_time = self.clock.map(EngineClock::set_local_sql).unwrap_or_default();
+        let begin = format!("BEGIN; SELECT queen.confirm_term({}); {set_time}", self.term);
         self.used_at = Instant::now();
         self.session.run(
             &Timeout::from_ms(TASK_TIMEOUT_MS),

@@ -39,4 +39,4 @@ pub use self::state::{
 };
 pub use self::store::Store;
 pub(crate) use self::store::{Params, READ_OFFSETS_MAX};
-pub use self::term::{CLOCK_CHECKPOINT_US, Term, TermStart};
+pub use self::term::{Term, TermStart};

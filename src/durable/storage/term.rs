@@ -7,17 +7,14 @@
 //! as the leader, and then starts a scheduler with an empty cache.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use super::WriteSet;
 use super::connection::{COMMIT_TIMEOUT_MS, Storage};
+use crate::clock::{Checkpoint, EngineClock, broker_now_us};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
 use queen_types::LogGroup;
-
-/// A commit stores engine time (the leader's clock) if the stored value is older than this. The
-/// next term starts at least this much later than the stored value, so the clock never runs
-/// backwards.
-pub const CLOCK_CHECKPOINT_US: i64 = 20_000;
 
 /// A worker's connection is tested before use if it has been idle for this long.
 const IDLE_CHECK: Duration = Duration::from_millis(500);
@@ -28,9 +25,7 @@ pub struct TermStart {
     pub number: i64,
     /// The next id for a queue, partition or group.
     pub next_id: i64,
-    /// Engine time at `instant`, in Unix microseconds.
-    pub time_us: i64,
-    pub instant: Instant,
+    pub clock: EngineClock,
 }
 
 /// What a worker needs to connect on behalf of a term.
@@ -38,6 +33,7 @@ pub struct TermStart {
 pub struct Term {
     pub log_group: LogGroup,
     pub number: i64,
+    pub clock: EngineClock,
     pub options: Arc<ConnectOptions>,
     pub rules: ServerRules,
 }
@@ -56,13 +52,8 @@ impl Storage {
             &Timeout::from_ms(COMMIT_TIMEOUT_MS),
             keep_waiting,
             async |connection, ()| {
-                connection
-                    .client
-                    .query_opt(
-                        "SELECT * FROM queen.begin_term($1, $2)",
-                        &[&incarnation, &CLOCK_CHECKPOINT_US],
-                    )
-                    .await
+                let sql = "SELECT * FROM queen.begin_term($1)";
+                connection.client.query_opt(sql, &[&incarnation]).await
             },
         );
         // The server has just responded to a read, so the likely cause is the wait for a standby.
@@ -75,13 +66,19 @@ impl Storage {
         let Some(row) = row else { return Ok(None) };
         self.term = row.try_get("term")?;
         // Read separately, because starting the term may have waited for the standbys.
-        let time_us = self.query("SELECT queen.now_us()", &[], COMMIT_TIMEOUT_MS)?[0].try_get(0)?;
-        Ok(Some(TermStart {
-            number: self.term,
-            next_id: row.try_get("first_id")?,
-            time_us,
-            instant: Instant::now(),
-        }))
+        let sql = "SELECT next_id, engine_us, database_us, queen.unix_us(clock_timestamp()) AS now_us \
+            FROM queen.engine_state WHERE log_group = queen.log_group()";
+        let state = &self.query(sql, &[], COMMIT_TIMEOUT_MS)?[0];
+        let checkpoint = Checkpoint {
+            engine_us: state.try_get("engine_us")?,
+            database_us: state.try_get("database_us")?,
+        };
+        let start_us = checkpoint.next_start_us(broker_now_us(), state.try_get("now_us")?);
+        let clock = EngineClock::starting_at(start_us);
+        self.clock = Some(clock);
+        // A worker may store a time before the first batch commits.
+        self.commit(&WriteSet { clock_us: Some(start_us), ..WriteSet::default() })?;
+        Ok(Some(TermStart { number: self.term, next_id: state.try_get("next_id")?, clock }))
     }
 }
 
@@ -98,6 +95,7 @@ impl Term {
         let session = Session::open(&self.options, &self.rules, &mut || true)?;
         let mut storage = Storage::new(session, self.log_group)?;
         storage.term = self.number;
+        storage.clock = Some(self.clock);
         // After a failover the same address may lead to a different server.
         storage.query("SELECT queen.check_term($1)", &[&self.number], COMMIT_TIMEOUT_MS)?;
         Ok(slot.insert(storage))

@@ -43,6 +43,9 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
             .or_else(|| broker.owner_client.members().into_iter().find_map(|member| member.error))
             .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_damage()))
     });
+    state.reason = state
+        .reason
+        .or_else(|| broker.status.engines.iter().find_map(|engine| engine.clock.disagreement()));
     let (http_status, status) = health_status(broker.is_stopping, state.is_degraded());
     let health = Health {
         status,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use regex::Regex;
 use serde_json::{Value, json};
 
+use crate::durable::clock::set_database_clock;
 use crate::durable::fixture::{Fixture, durable_broker, wait_until_connected};
 use crate::support::token::{SECRET, bearer, bearer_with};
 use crate::support::{
@@ -133,6 +134,7 @@ fn every_metric_moves() {
     use_durable_queue(client);
     use_ephemeral_queues(client);
     start_deadlines(client);
+    set_database_clock(&database, "1 second");
     client.get("/api/v1/missing");
     let _uploads = [(); 8].map(|()| start_upload(&broker));
     waiter.send("GET", "/api/v1/ephemeral/pop?queue=w&wait=true&timeout=300000", None);

@@ -9,6 +9,7 @@ use crate::status::{Database, Status};
 use crate::system::{BrokerView, LocalResponse};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, Request};
+use queen_durable::clock::ClockStatus;
 use queen_durable::stats::sampler::Backlog;
 use queen_metrics::{
     CoreCounters, Distribution, Exposition, Family, Labels, MetricsRegistry, ProcessStats, Totals,
@@ -52,6 +53,7 @@ fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     expiry(&mut out, &totals, broker.status);
     durable(&mut out, broker.status);
     engines(&mut out, broker.status);
+    clocks(&mut out, broker.status);
     backlog(&mut out, &broker.monitor.backlog.load(), naming);
     cores(&mut out, broker.metrics);
     buffers(&mut out, broker.budgets);
@@ -178,6 +180,18 @@ fn engines(out: &mut Exposition, status: &Status) {
     if status.get().database != Database::Off {
         for (log_group, engine) in engines().enumerate() {
             family.series(&[("log_group", &log_group)], u64::from(engine.term().is_some()));
+        }
+    }
+}
+
+fn clocks(out: &mut Exposition, status: &Status) {
+    let family = out.gauge("queen_clock_offset_seconds", "Lead of a clock over the broker's");
+    let clocks = || status.engines.iter().map(|engine| &engine.clock);
+    let database_us = clocks().find_map(ClockStatus::database_offset_us);
+    let engine_us = clocks().filter_map(ClockStatus::engine_offset_us).max_by_key(|us| us.abs());
+    for (clock, offset_us) in [("database", database_us), ("engine", engine_us)] {
+        if let Some(offset_us) = offset_us {
+            family.series(&[("clock", &clock)], Value::Seconds(offset_us as f64 / 1e6));
         }
     }
 }

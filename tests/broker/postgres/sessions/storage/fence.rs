@@ -1,5 +1,7 @@
 //! Terms, the barrier, engine time, and commits that no standby confirms.
 
+use queen_durable::clock::CLOCK_CHECKPOINT_US;
+
 use super::*;
 
 #[test]
@@ -49,7 +51,7 @@ fn engine_time_continues_after_the_server_clock_is_set_back() {
     let server_us = fixture.database.value("SELECT queen.unix_us(now())");
     let engine_us = server_us.parse::<i64>().unwrap() + 3_600_000_000;
     fixture.commit(&WriteSet { clock_us: Some(engine_us), ..WriteSet::default() });
-    let elapsed_us = lead(&fixture.database, "b").1.time_us - engine_us;
+    let elapsed_us = lead(&fixture.database, "b").1.clock.now_us() - engine_us;
     assert!((CLOCK_CHECKPOINT_US..600_000_000).contains(&elapsed_us), "{elapsed_us}");
 }
 

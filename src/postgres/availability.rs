@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::ConnectOptions;
 use super::connection::CONNECT_TIMEOUT_MS;
@@ -69,6 +69,7 @@ pub struct ConnectionHealth {
 #[derive(Debug)]
 pub struct ConnectionStatus {
     health: ArcSwap<ConnectionHealth>,
+    disk_full: ArcSwapOption<String>,
     connects: AtomicU64,
 }
 
@@ -79,6 +80,7 @@ impl Default for ConnectionStatus {
         let error = Some(NOT_CONNECTED_YET.to_owned());
         ConnectionStatus {
             health: ArcSwap::from_pointee(ConnectionHealth { connected: false, error }),
+            disk_full: ArcSwapOption::empty(),
             connects: AtomicU64::new(0),
         }
     }
@@ -113,7 +115,15 @@ impl ConnectionStatus {
         }
     }
 
+    /// Sets or clears an error that takes precedence over the outcomes of writes.
+    pub fn set_disk_full(&self, reason: Option<String>) {
+        self.disk_full.store(reason.map(Arc::new));
+        self.write_succeeded();
+    }
+
     fn set(&self, connected: bool, error: Option<&str>) {
+        let disk_full = self.disk_full.load_full().filter(|_| connected);
+        let error = disk_full.as_deref().map(String::as_str).or(error);
         let previous = self.get();
         if previous.error.as_deref() != error {
             let thread = std::thread::current();

@@ -41,6 +41,12 @@ impl DbError {
         matches!(self, DbError::Connection { .. })
     }
 
+    /// Whether the statement failed because the server has no disk space left.
+    pub fn is_disk_full(&self) -> bool {
+        // `error_text` appends the code.
+        matches!(self, DbError::Statement { reason, .. } if reason.ends_with("(SQLSTATE 53100)"))
+    }
+
     pub fn connection(reason: impl Into<String>) -> DbError {
         let reason = reason.into();
         DbError::Connection { reason }

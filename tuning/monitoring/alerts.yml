@@ -44,6 +44,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has acknowledged messages that exist only on its disk."
 
+      - alert: QueenDiskSpaceLow
+        expr: queen_disk_free_bytes / queen_disk_size_bytes < 0.1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.directory }} disk of {{ $labels.instance }} has less than 10% free space."
+
+      # Set this well below the size of the database's disk, which also holds the WAL.
+      - alert: QueenDatabaseLarge
+        expr: max by (job) (queen_database_size_bytes) > 50 * 1024 * 1024 * 1024
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The database is larger than 50 GiB; check its free disk space, retention and consumer lag."
+
       - alert: QueenServerErrors
         expr: sum by (job, instance) (rate(queen_http_responses_total{status=~"5.."}[5m]))
           / sum by (job, instance) (rate(queen_http_responses_total[5m])) > 0.01

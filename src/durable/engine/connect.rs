@@ -113,7 +113,8 @@ impl Engine {
                 self.config.status.clock.set_engine(Some(start.clock));
                 self.report_clock_offset();
                 self.config.status.set_term(Some(start.number));
-                return self.mark_available();
+                self.mark_available();
+                return self.probe_disk();
             }
             // Another broker has been elected, and the role is about to change.
             Ok(None) => {}

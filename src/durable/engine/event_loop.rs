@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Select, Sender, TryRecvError};
 
+use super::disk::DiskWatch;
 use super::leader::Leader;
 use super::request_queue::RequestQueue;
 use super::responder::Responder;
@@ -42,6 +43,7 @@ pub struct Engine {
     /// `Some` during a term.
     pub(super) leader: Option<Leader>,
     pub(super) replay: ReplayProgress,
+    pub(super) disk: DiskWatch,
     housekeeping_at: Instant,
 }
 
@@ -70,6 +72,7 @@ impl Engine {
             role: Role::Unknown,
             leader: None,
             replay: ReplayProgress::default(),
+            disk: DiskWatch::default(),
             housekeeping_at: now,
             config,
         }
@@ -157,6 +160,15 @@ impl Engine {
             self.ping();
         }
         self.report_clock_offset();
+        if self.disk.is_probe_due() {
+            self.probe_disk();
+        }
+    }
+
+    pub(super) fn probe_disk(&mut self) {
+        if let Err(error) = self.disk.probe(self.storage.as_mut(), &self.config.status.connection) {
+            self.handle_error(error);
+        }
     }
 
     pub(super) fn report_clock_offset(&self) {
@@ -171,6 +183,7 @@ impl Engine {
     }
 
     pub(super) fn handle_error(&mut self, error: DbError) {
+        self.disk.record(&error, &self.config.status.connection);
         match &error {
             // Health stays degraded until a commit succeeds.
             DbError::Statement { reason, .. } => self.config.status.connection.write_failed(reason),

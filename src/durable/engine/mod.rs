@@ -14,6 +14,7 @@
 mod batch_policy;
 mod config;
 mod connect;
+mod disk;
 mod dispatch;
 mod event_loop;
 mod leader;

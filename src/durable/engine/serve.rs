@@ -159,6 +159,9 @@ impl Engine {
     }
 
     fn reply(&mut self, request: EngineRequest, outcome: RequestOutcome) {
+        if let RequestOutcome::Failed(error) = &outcome {
+            self.disk.record(error, &self.config.status.connection);
+        }
         let is_replay = matches!(*request.command, Command::ReplaySpool(_));
         let is_own_replay = is_replay && request.request_id == RequestId::NONE;
         let result = match outcome {

@@ -1,5 +1,5 @@
-//! Samples queue backlogs, timer lag and the oldest open transaction from PostgreSQL, for the
-//! Prometheus metrics. A *log group* is a set of tenants that share one leader.
+//! Samples queue backlogs, timer lag, the oldest open transaction and the size of the database, for
+//! the Prometheus metrics. A *log group* is a set of tenants that share one leader.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -63,6 +63,14 @@ impl DatabaseSampler {
             self.first_seen.insert(id, first_seen);
         }
         Ok(oldest)
+    }
+
+    /// The disk space of the database's tables and indexes, which excludes the WAL.
+    pub fn size_bytes(&mut self) -> QueryResult<u64> {
+        let sql = "SELECT pg_database_size(current_database())";
+        self.worker.execute(TenantId::DEFAULT, |context| {
+            Ok(context.query_cached(sql, &[])?[0].try_get::<_, i64>(0)?.cast_unsigned())
+        })
     }
 
     /// How long the earliest timer of a log group has been due. It reads from the start of the index,

@@ -107,6 +107,14 @@ impl Storage {
         Ok(())
     }
 
+    /// Writes a temporary file on the database's disk.
+    pub(crate) fn probe_disk(&mut self) -> Result<(), DbError> {
+        let timeout = Timeout::from_ms(COMMIT_TIMEOUT_MS);
+        self.session.run(&timeout, &mut || true, async |connection, ()| {
+            connection.client.batch_execute(include_str!("sql/probe_disk.sql")).await
+        })
+    }
+
     pub(super) fn query(
         &mut self,
         sql: &str,

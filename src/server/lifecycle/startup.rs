@@ -308,6 +308,7 @@ fn start_monitor(config: &Config, shared: &Shared) -> io::Result<(MetricsRegistr
         registry: Arc::clone(&shared.registry),
         status: Arc::clone(&shared.status),
         queries: shared.queries.clone(),
+        directories: database::directories(config),
     };
     let monitor = Monitor::start(&sources, &config.server.engine_cpus)?;
     Ok((sources.metrics, monitor))

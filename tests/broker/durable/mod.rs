@@ -7,6 +7,7 @@ mod conflation;
 mod dlq;
 mod encryption;
 pub(crate) mod fixture;
+mod full_disk;
 mod groups;
 mod idle_partitions;
 mod kills;

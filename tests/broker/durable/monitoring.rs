@@ -16,9 +16,10 @@ use crate::support::{
 /// On a busy machine, the backlog sampler pauses for up to two minutes.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A setting, and two gauges that are above zero for too short a time to be scraped reliably.
-const NOT_DRIVEN: [&str; 3] = [
+/// Two constants, and two gauges that are above zero for too short a time to be scraped reliably.
+const NOT_DRIVEN: [&str; 4] = [
     "queen_ephemeral_limit_bytes",
+    "queen_disk_size_bytes",
     "queen_core_channel_frames",
     "queen_core_channel_overflow_frames",
 ];
@@ -125,8 +126,13 @@ fn every_metric_moves() {
     wait_until_idle(&broker, &database);
     let mut unmoved = Unmoved(&broker, family_sums(&broker));
     let on_restart = ["queen_engine_sessions", "queen_leader_changes"];
-    let on_outage =
-        ["queen_database_up", "queen_degraded", "queen_leader", "queen_durable_spooled"];
+    let on_outage = [
+        "queen_database_up",
+        "queen_degraded",
+        "queen_leader",
+        "queen_durable_spooled",
+        "queen_disk_free_bytes",
+    ];
     let on_join = ["queen_ephemeral_forwarded", "queen_ephemeral_wipes"];
 
     let (client, mut waiter, mut session) =

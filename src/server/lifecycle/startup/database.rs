@@ -216,6 +216,16 @@ fn spool_config(config: &Config) -> SpoolConfig {
     }
 }
 
+/// The directories in which this broker stores durable data, each with its label in the metrics.
+pub(super) fn directories(config: &Config) -> Vec<(&'static str, PathBuf)> {
+    let spool = ("spool", spool_config(config).dir);
+    match config.durable.choice {
+        DatabaseChoice::Off { .. } => Vec::new(),
+        DatabaseChoice::Server(_) => vec![spool],
+        DatabaseChoice::Embedded => vec![("database", data_dir(config)), spool],
+    }
+}
+
 fn retention_config(config: &Config) -> RetentionConfig {
     RetentionConfig {
         interval: config.durable.retention_interval,

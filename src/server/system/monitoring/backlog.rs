@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,6 +39,30 @@ pub(super) struct Sample {
     pub(super) durable: Option<TopQueues>,
     pub(super) timer_lag: Option<Duration>,
     pub(super) oldest_transaction: Option<Duration>,
+    pub(super) database_bytes: Option<u64>,
+    pub(super) disks: Vec<DiskSpace>,
+}
+
+/// The file system that holds one of [`Sources::directories`].
+#[derive(Debug)]
+pub(super) struct DiskSpace {
+    pub(super) directory: &'static str,
+    /// Excludes the space that is reserved for root.
+    pub(super) free_bytes: u64,
+    pub(super) size_bytes: u64,
+}
+
+impl DiskSpace {
+    /// The directory may not exist yet; the spool's is created on first use.
+    fn read(directory: &'static str, path: &Path) -> Option<DiskSpace> {
+        let path = std::path::absolute(path).ok()?;
+        let disk = path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
+        Some(DiskSpace {
+            directory,
+            free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+            size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+        })
+    }
 }
 
 /// The [`QUEUE_SERIES_MAX`] queues with the most unconsumed messages and dead letters.
@@ -92,6 +117,10 @@ pub(super) fn run(monitor: &Monitor, sources: &Sources) {
         // This also connects, which must not lengthen the pause.
         sample.oldest_transaction =
             database.as_mut().and_then(|database| database.oldest_transaction().ok());
+        if is_scraped {
+            let directories = sources.directories.iter();
+            sample.disks.extend(directories.filter_map(|(name, path)| DiskSpace::read(name, path)));
+        }
         let started = Instant::now();
         sample.ephemeral = is_scraped.then(|| sample_ephemeral(&sources.registry));
         if let Some(database) = database.as_mut().filter(|_| sample.oldest_transaction.is_some())
@@ -129,6 +158,7 @@ fn sample_durable(
     status: &Status,
     sample: &mut Sample,
 ) -> QueryResult<()> {
+    sample.database_bytes = database.size_bytes().ok();
     let mut queues = TopQueues::default();
     for log_group in
         status.log_groups().all().filter(|&group| status.engines[group].term().is_some())

@@ -8,6 +8,7 @@ pub(crate) mod prometheus;
 pub(crate) mod summary;
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -25,6 +26,8 @@ pub(crate) struct Sources {
     pub(crate) registry: Arc<QueueRegistry>,
     pub(crate) status: Arc<Status>,
     pub(crate) queries: Option<QueryHandle>,
+    /// The directories whose disk space is reported, each with its label.
+    pub(crate) directories: Vec<(&'static str, PathBuf)>,
 }
 
 /// The sampled values, shared by all cores.

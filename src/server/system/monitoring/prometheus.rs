@@ -55,6 +55,7 @@ fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     engines(&mut out, broker.status);
     clocks(&mut out, broker.status);
     backlog(&mut out, &broker.monitor.backlog.load(), naming);
+    disks(&mut out, &broker.monitor.backlog.load());
     cores(&mut out, broker.metrics);
     buffers(&mut out, broker.budgets);
     process(&mut out, broker.metrics, &totals);
@@ -218,6 +219,21 @@ fn backlog(out: &mut Exposition, sample: &Sample, naming: QueueLabels) {
     );
     if let Some(age) = sample.oldest_transaction {
         family.value(age);
+    }
+}
+
+fn disks(out: &mut Exposition, sample: &Sample) {
+    let family = out.gauge("queen_database_size_bytes", "Size of the database, without the WAL");
+    if let Some(bytes) = sample.database_bytes {
+        family.value(bytes);
+    }
+    let family = out.gauge("queen_disk_free_bytes", "Free space of a directory's file system");
+    for disk in &sample.disks {
+        family.series(&[("directory", &disk.directory)], disk.free_bytes);
+    }
+    let family = out.gauge("queen_disk_size_bytes", "Size of a directory's file system");
+    for disk in &sample.disks {
+        family.series(&[("directory", &disk.directory)], disk.size_bytes);
     }
 }
 

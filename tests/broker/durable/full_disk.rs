@@ -1,0 +1,88 @@
+//! Health and metrics while the database's disk is full, using a small tmpfs.
+
+use std::fs;
+
+use serde_json::json;
+
+use crate::durable::fixture::{
+    WAIT_TIMEOUT, durable_broker, wait_until_connected, wait_until_drained,
+};
+use crate::support::data_dir::{DataDir, note};
+use crate::support::{Broker, BrokerBuilder, Database, Server, eventually_within};
+
+fn reports_full_disk(broker: &Broker) -> bool {
+    let health = broker.plain_client().get("/health").json();
+    health["status"] == "degraded" && health["reason"].to_string().contains("disk is full")
+}
+
+/// Waits for commits of the idle leader, which need no new space.
+fn wait_for_checkpoints(database: &Database, count: usize) {
+    let mut session = database.client();
+    let mut checkpoint_us = || -> i64 {
+        session.query_one("SELECT max(engine_us) FROM queen.engine_state", &[]).unwrap().get(0)
+    };
+    for _ in 0..count {
+        let previous_us = checkpoint_us();
+        eventually_within(WAIT_TIMEOUT, "a checkpoint", || checkpoint_us() > previous_us);
+    }
+}
+
+#[test]
+fn health_is_degraded_until_there_is_space() {
+    let mut data_dir = DataDir::empty();
+    if !data_dir.mount("160m") {
+        return note("skipped the durable disk-full test: cannot mount tmpfs");
+    }
+    data_dir.copy_template_cluster();
+    let server = Server::start_in(data_dir, &[]);
+    let database = server.database();
+    let broker = durable_broker(&database).start();
+    wait_until_connected(&broker);
+    let follower = durable_broker(&database).start();
+    wait_until_connected(&follower);
+    // Unlike a push, this is not spooled and retried.
+    let write = |broker: &Broker| {
+        let put = json!({"op": "put", "ns": "n", "key": "k", "value": 1, "ttlSeconds": 600});
+        broker.plain_client().post("/api/v1/kv", &json!({"operations": [put]})).status
+    };
+    assert_eq!(broker.plain_client().get("/api/v1/kv/n/k").status, 200);
+
+    let filler = server.data_dir().fill();
+    assert_eq!(write(&broker), 503);
+    // The first probe is due after three of them.
+    wait_for_checkpoints(&database, 5);
+    assert!(reports_full_disk(&broker));
+    assert!(reports_full_disk(&follower));
+    assert_eq!(broker.sample("queen_degraded"), 1.0);
+    let push = json!({"items": [{"queue": "q"}]});
+    assert_eq!(
+        broker.plain_client().post("/api/v1/push", &push).expect(201)[0]["status"],
+        "buffered"
+    );
+
+    fs::remove_file(filler).unwrap();
+    wait_until_drained(&broker);
+    wait_until_connected(&follower);
+    assert_eq!(write(&follower), 200);
+    broker.plain_client().get("/api/v1/pop/queue/q").expect(200);
+}
+
+#[test]
+fn embedded_database_and_spool_report_their_space() {
+    let data_dir = DataDir::with_cluster();
+    let builder =
+        BrokerBuilder::any().set("QUEEN_DURABLE", "on").set("QUEEN_ALLOW_FSYNC_OFF", "on");
+    let broker = builder.set("QUEEN_DATA_DIR", data_dir.data().display()).start();
+    eventually_within(WAIT_TIMEOUT, "the database is sampled", || {
+        broker.metrics().contains("\nqueen_database_size_bytes ")
+    });
+    assert!(broker.sample("queen_database_size_bytes") > 1e6);
+    let disk = rustix::fs::statvfs(data_dir.data()).unwrap();
+    for directory in ["database", "spool"] {
+        let sample = |name| broker.sample(&format!("{name}{{directory=\"{directory}\"}}"));
+        let size_bytes = sample("queen_disk_size_bytes");
+        assert_eq!(size_bytes, (disk.f_blocks * disk.f_frsize) as f64);
+        assert!((1.0..size_bytes).contains(&sample("queen_disk_free_bytes")));
+    }
+    broker.terminate();
+}

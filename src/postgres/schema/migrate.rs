@@ -54,6 +54,18 @@ impl Schema {
         Schema { scripts: scripts.collect() }
     }
 
+    /// Returns the schema without any migration. Tests use this to create a database to upgrade.
+    pub fn version_1() -> Schema {
+        let mut schema = Schema::extended_by(&[]);
+        schema.scripts.truncate(1);
+        schema
+    }
+
+    /// The number of scripts.
+    pub fn version(&self) -> usize {
+        self.scripts.len()
+    }
+
     /// Returns the time limit for [`Schema::migrate`], or `None` if the database is up to date.
     ///
     /// # Errors

@@ -22,3 +22,4 @@ mod restarts;
 mod retention;
 mod traces;
 mod ttl;
+pub(crate) mod upgrade;

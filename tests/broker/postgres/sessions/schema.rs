@@ -23,7 +23,8 @@ fn concurrent_brokers_create_schema_once() {
     for count in [2, 8, 2, 8, 2] {
         let database = server.database();
         open_concurrently(&database, count);
-        assert_eq!(database.value("SELECT count(*) FROM queen.schema_version"), "1");
+        let applied = database.value("SELECT count(*) FROM queen.schema_version");
+        assert_eq!(applied, Schema::current().version().to_string());
     }
 }
 
@@ -53,7 +54,7 @@ fn schema_from_numbered_migrations_is_rejected() {
 fn different_fingerprint_is_rejected() {
     let database = Server::shared().database();
     drop(database.open());
-    let fingerprint = "SELECT fingerprint FROM queen.schema_version";
+    let fingerprint = "SELECT fingerprint FROM queen.schema_version WHERE version = 1";
     let expected = database.value(fingerprint);
     database.run("UPDATE queen.schema_version SET fingerprint = 'other'");
     let reason = assert_rejected(&database);

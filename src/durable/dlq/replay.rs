@@ -105,6 +105,11 @@ impl Planner<'_> {
         if let Some(error) = self.check_max_size(&pushes) {
             return Ok(Err(error));
         }
+        for ((entry, _), record) in entries.iter().zip(&records) {
+            if entry.is_encrypted() {
+                self.batch.keep_encrypted.insert(record.message_id);
+            }
+        }
         self.batch.writes.replayed_dead_letters.extend(entries.iter().map(|(entry, _)| entry.id));
         let results = self.append_all(&pushes, records).into_iter().zip(pushes).zip(entries);
         Ok(Ok(Vec::from_iter(results.map(|((appended, push), (entry, original))| Replayed {

@@ -239,8 +239,10 @@ impl Planner<'_> {
     ) {
         let FailedMessage { offset, error, retries, reason } = failure;
         let queue = self.cache.queue(partition.queue);
-        // The message may have been stored before encryption was enabled.
-        if queue.options().encryption && !record.encrypted {
+        let must_encrypt =
+            queue.options().encryption || self.batch.keep_encrypted.contains(&record.message_id);
+        // The message may have been stored before encryption was enabled, or not at all.
+        if must_encrypt && !record.encrypted {
             record =
                 self.settings.cipher.encrypt(AssociatedData::stored(partition.id, offset), record);
         }

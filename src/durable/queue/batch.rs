@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use hashlink::LinkedHashMap;
 use uuid::{Builder, Uuid};
 
@@ -39,6 +39,9 @@ pub(crate) struct PendingBatch {
     pub(crate) writes: WriteSet,
     /// Messages at the end of each partition that are not yet packed into `writes.segments`.
     pub(crate) unpacked: LinkedHashMap<PartitionRef, Vec<Record>>,
+    /// The ids of new messages and dead letters whose payload comes from an encrypted one. They are
+    /// stored encrypted even if their queue does not have `encryptionEnabled`.
+    pub(crate) keep_encrypted: HashSet<Uuid>,
     pub(crate) traffic: HashMap<TenantId, Traffic>,
     pub(crate) bytes: usize,
     /// Roughly the number of messages and partitions examined; limited by `BATCH_WORK`.
@@ -124,10 +127,17 @@ impl PendingBatch {
         let partition_id = partition.id;
         let mut base_offset = cache.partition(partition).next_offset - records.len() as i64;
         let mut content = SegmentContent::Plaintext;
-        if cache.queue(partition.queue).options().encryption && cipher.has_key() {
+        let encrypts_all = cache.queue(partition.queue).options().encryption;
+        let must_encrypt =
+            |record: &Record| encrypts_all || self.keep_encrypted.contains(&record.message_id);
+        if cipher.has_key() && records.iter().any(must_encrypt) {
             content = SegmentContent::Encrypted;
             let encrypt = |(offset, record)| {
-                cipher.encrypt(AssociatedData::stored(partition_id, offset), record)
+                if must_encrypt(&record) {
+                    cipher.encrypt(AssociatedData::stored(partition_id, offset), record)
+                } else {
+                    record
+                }
             };
             records = (base_offset..).zip(records).map(encrypt).collect();
         }

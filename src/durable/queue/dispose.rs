@@ -128,8 +128,12 @@ impl Planner<'_> {
             return Ok(false);
         }
         let path = [path, &path_entry(&self.cache.queue(source.queue).name)].concat();
+        let message_id = self.ids.next(self.now_us);
+        if record.encrypted {
+            self.batch.keep_encrypted.insert(message_id);
+        }
         let record = Record {
-            message_id: self.ids.next(self.now_us),
+            message_id,
             transaction_id: transaction_id.into(),
             created_us: self.now_us,
             lifetime: Some(record.next_lifetime(path.into())),

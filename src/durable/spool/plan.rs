@@ -51,6 +51,11 @@ impl Planner<'_> {
             (key, accepted_us(entry))
         }))?;
 
+        // With a key, the spool has encrypted every payload. The queue's options do not show which
+        // of them needed that, because the queue may have been changed or deleted since.
+        if self.settings.cipher.has_key() {
+            self.batch.keep_encrypted.extend(entries.iter().map(|entry| entry.record.message_id));
+        }
         let records = entries
             .iter()
             .map(|entry| Record { created_us: accepted_us(entry), ..entry.record.clone() });

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::Store;
 use crate::storage::replace_nul;
-use crate::types::{DEFAULT_PARTITION, DeadLetterFilter, Replay};
+use crate::types::{DEFAULT_PARTITION, DeadLetterFilter, Replay, records};
 use queen_postgres::DbError;
 use queen_types::limits::{DLQ_BULK_BYTES_MAX, DLQ_BULK_ROWS_MAX};
 
@@ -34,6 +34,10 @@ pub struct StoredDeadLetter {
 }
 
 impl StoredDeadLetter {
+    pub(crate) fn is_encrypted(&self) -> bool {
+        records(&self.record).any(|record| record.encrypted)
+    }
+
     fn from_row(row: &Row) -> Result<StoredDeadLetter, Error> {
         let partition: Option<Box<str>> = row.try_get("partition")?;
         Ok(StoredDeadLetter {

@@ -14,7 +14,8 @@ use crate::storage::lease_id::{LeaseScope, new_lease_id};
 use crate::storage::{CursorState, LeasedCursor, StreamKey};
 use crate::types::{
     ClaimOutcome, ClaimResult, ClaimStatus, CommittedCycle, Cycle, CycleError, CycleLease,
-    CycleOutcome, Reply, STREAM_GROUP_PREFIX, StreamClaim, TransactionOp, TransactionOpResult,
+    CycleOutcome, PushStatus, Reply, STREAM_GROUP_PREFIX, StreamClaim, TransactionOp,
+    TransactionOpResult,
 };
 use queen_types::RequestError;
 
@@ -71,6 +72,16 @@ impl Planner<'_> {
         source: &Source,
         results: &[TransactionOpResult],
     ) -> CommittedCycle {
+        // The output of a query may repeat its input.
+        if self.options(source.partition.queue).encryption {
+            for result in results {
+                if let TransactionOpResult::Pushed { outcome } = result
+                    && matches!(outcome.status, PushStatus::Queued { .. })
+                {
+                    self.batch.keep_encrypted.insert(outcome.message_id);
+                }
+            }
+        }
         self.batch.work += cycle.state.len();
         for (key, value) in &cycle.state {
             self.batch.bytes += key.len() + value.as_ref().map_or(0, |value| value.json.len());

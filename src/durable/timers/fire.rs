@@ -142,6 +142,9 @@ impl Planner<'_> {
 
     /// Fires, reschedules or dead-letters one timer. Returns whether its message was appended.
     fn fire(&mut self, timer: Timer, push: ValidatedPush) -> bool {
+        if timer.record.encrypted {
+            self.batch.keep_encrypted.insert(timer.record.message_id);
+        }
         match (self.message_of(&timer), self.check_max_size(&[push])) {
             // An unreadable payload cannot be dead-lettered either, so the timer stays.
             (Err(cause), _) => self.postpone(timer, format!("the payload {}", cause.text())),

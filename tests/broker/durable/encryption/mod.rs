@@ -1,6 +1,8 @@
 //! Encryption at rest. Plaintext reaches neither PostgreSQL nor the spool, and a message that
 //! cannot be decrypted causes an error without being consumed.
 
+mod copies;
+
 use serde_json::{Value, json};
 
 use crate::durable::fixture::{

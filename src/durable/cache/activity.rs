@@ -23,8 +23,8 @@ pub(crate) struct Activity {
     since_us: Option<i64>,
     now_us: i64,
     pops_paused: bool,
-    /// Time of last use, by queue id. An expiry check removes the entry once the queue is gone or
-    /// can no longer expire.
+    /// Time of last use, by queue id. The entry is removed once the queue is gone or can no longer
+    /// expire.
     pub(crate) queues: HashMap<i64, i64>,
     /// Time of the last pop that selected queues by each namespace and task.
     labels: HashMap<PopSource, i64>,
@@ -87,6 +87,15 @@ impl Cache {
                     [namespace, task].map(|label| label.as_deref().unwrap_or("").into());
                 self.activity.record_discovery(PopSource::Labels(tenant, namespace, task));
             }
+        }
+    }
+
+    /// Removes the entry of a deleted queue, whose expiry check may never run.
+    pub(crate) fn forget_use(&mut self, tenant: TenantId, queue: &str) {
+        if let Some(key) = self.queue_key(tenant, queue)
+            && let Some(row) = &self.queues[&key].row
+        {
+            self.activity.queues.remove(&row.id);
         }
     }
 

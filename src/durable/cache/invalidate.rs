@@ -9,6 +9,7 @@
 
 use super::{Cache, CachedQueue, Load, PartitionRef, QueueKey, Signal};
 use crate::storage::{NewGroup, QueueName};
+use crate::types::STREAM_GROUP_PREFIX;
 use queen_types::TenantId;
 
 /// What a worker may have changed in a queue.
@@ -60,14 +61,19 @@ impl Cache {
         }
     }
 
-    /// Invalidates a group in one queue or in all of them.
+    /// Invalidates a group in one queue or in all of them. The latter includes the stream query
+    /// that owns the group.
     pub(crate) fn invalidate_group(&mut self, tenant: TenantId, group: &str, queue: Option<&str>) {
         self.remove_discoveries_of(tenant, group);
         let change = QueueChange::Group { name: group, partition: None };
         match queue.map(Into::into) {
             Some(name) => self.invalidate_queue(QueueName { tenant, name }, change),
             None => {
-                self.invalidate_queues(tenant, change, |queue| queue.group_ids.contains_key(group))
+                let query = group.strip_prefix(STREAM_GROUP_PREFIX);
+                self.invalidate_queues(tenant, change, |queue| {
+                    queue.group_ids.contains_key(group)
+                        || queue.stream_queries.iter().any(|(_, name)| query == Some(&**name))
+                })
             }
         }
     }

@@ -513,6 +513,10 @@ impl Scheduler {
         self.end_task(&job);
         let TaskJob { ticket, tenant, task } = job;
         let is_write = task.kind == TaskKind::Write;
+        // Deletion is the only admin operation on a whole queue.
+        if let (Scope::Queue(name), Ok(StepOutcome::Reply(_))) = (&task.scope, &result) {
+            self.cache.forget_use(tenant, name);
+        }
         if is_write {
             self.invalidate(tenant, task.scope);
         }

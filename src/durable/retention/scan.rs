@@ -1,5 +1,5 @@
 //! The scans of the retention thread. A scan makes a full pass (a *round*) in bounded *steps*, each
-//! of which calls one SQL function. The deletion rules are in `postgres/schema/functions/`.
+//! of which runs one statement. Most deletion rules are in `postgres/schema/functions/`.
 
 use std::time::Duration;
 
@@ -13,11 +13,15 @@ use queen_types::TenantId;
 
 /// Partitions that one step examines.
 pub(crate) const STEP_PARTITIONS: i32 = 256;
+/// Expired queues that one step examines.
+const STEP_EXPIRED_QUEUES: i32 = 256;
 
 #[derive(Clone, Copy, Debug)]
 pub enum ScanKind {
     /// Deletes the rows of deleted queues, groups and partitions.
     Leftovers,
+    /// Deletes the rows that expired queues keep for their dead letters, once those are gone.
+    ExpiredQueues,
     /// Deletes messages that every group has consumed and that are past their retention.
     Consumed,
 
@@ -52,6 +56,14 @@ impl Scan {
             ScanKind::Leftovers => {
                 let deleted = store.write("SELECT queen.sweep_leftovers($1)", &[&rows_max])?;
                 self.is_complete = deleted[0].try_get::<_, i32>(0)? < rows_max;
+                return Ok(None);
+            }
+            ScanKind::ExpiredQueues => {
+                let sql = include_str!("sql/expired_queues.sql");
+                let rows = store.write(sql, &[queue_id, &STEP_EXPIRED_QUEUES])?;
+                let continue_after: Option<i64> = rows[0].try_get("continue_after")?;
+                self.is_complete = continue_after.is_none();
+                self.queue_id = continue_after.unwrap_or(0);
                 return Ok(None);
             }
             ScanKind::Consumed => store.write(

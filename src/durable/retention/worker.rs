@@ -42,7 +42,7 @@ fn run(
     results: &Sender<RetentionStep>,
     stopped: &Receiver<()>,
 ) {
-    let kinds = [ScanKind::Leftovers, ScanKind::Consumed]
+    let kinds = [ScanKind::Leftovers, ScanKind::ExpiredQueues, ScanKind::Consumed]
         .into_iter()
         .chain(config.idle.map(ScanKind::Idle));
     let mut scans: Vec<_> =

@@ -220,7 +220,13 @@ impl<'a> Statement<'a> {
             &*key.scope,
             &*key.name
         ]);
-        add!(self, "tenant_usage.sql", writes.usage, |(tenant, row)| [
+    }
+
+    fn add_usage(&mut self, writes: &'a WriteSet) {
+        let (empty, used): (Vec<_>, Vec<_>) =
+            writes.usage.iter().partition(|(_, row)| row.kv_rows == 0 && row.timer_rows == 0);
+        add!(self, "removed_tenant_usage.sql", empty, |&(tenant, _)| [tenant.as_uuid()]);
+        add!(self, "tenant_usage.sql", used, |&(tenant, row)| [
             tenant.as_uuid(),
             row.kv_rows,
             row.kv_bytes,
@@ -291,6 +297,7 @@ impl Storage {
         statement.add_messages(writes);
         statement.add_checks(writes);
         statement.add_state(writes);
+        statement.add_usage(writes);
         statement.add_stream_state(writes);
         let segments = writes.segments.iter().map(|row| row.payload.len());
         let bytes: usize = segments

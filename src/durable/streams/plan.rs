@@ -178,8 +178,10 @@ impl Planner<'_> {
         let Some((_, name)) = queries.iter().find(|(id, _)| *id == query_id) else {
             return Ok(None);
         };
-        let group: Box<str> =
-            group.map_or_else(|| format!("{STREAM_GROUP_PREFIX}{name}").into(), Into::into);
+        let own_group: Box<str> = format!("{STREAM_GROUP_PREFIX}{name}").into();
+        // Deleting the query locks this group, so a runner that uses another must wait for it too.
+        self.group(partition.queue, &own_group)?;
+        let group = group.map_or(own_group, Into::into);
         let cursor = self.cursor_of(partition, &group)?;
         Ok(Some(Source { query_id, partition, group, cursor }))
     }

@@ -70,6 +70,7 @@ pub(crate) static ROUTES: &[Route] = &[
     route(POST, "/streams/v1/state/partitions", Read, Query(streams::state::partitions)).envelope(ErrorEnvelope::Stream).doc(&streams::state::PARTITIONS),
     route(POST, "/streams/v1/claim", ReadWrite, Durable(streams::claim::claim)).envelope(ErrorEnvelope::Stream).large_body().doc(&streams::claim::DOC),
     route(POST, "/streams/v1/queries", ReadWrite, Durable(streams::register::register)).envelope(ErrorEnvelope::Stream).doc(&streams::register::DOC),
+    route(DELETE, "/streams/v1/queries/{name}", Admin, Durable(streams::delete::delete_query)).envelope(ErrorEnvelope::Stream).doc(&streams::delete::DOC),
 
     // Ephemeral queues
     route(POST, "/api/v1/ephemeral/configure", ReadWrite, Ephemeral(ephemeral::configure::decode)).large_body().doc(&ephemeral::configure::DOC),

@@ -4,6 +4,7 @@ mod access;
 mod auth;
 mod clock;
 mod conflation;
+mod deletion;
 mod dlq;
 mod encryption;
 pub(crate) mod fixture;

@@ -3,6 +3,7 @@
 
 pub mod claim;
 pub mod cycle;
+pub mod delete;
 pub mod register;
 pub mod state;
 

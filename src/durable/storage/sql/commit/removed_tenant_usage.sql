@@ -1,0 +1,1 @@
+DELETE FROM queen.tenant_usage WHERE tenant = ANY ($1::uuid[])

@@ -1,0 +1,99 @@
+-- Extends the background sweep to the expiry checks of deleted queues and the state of deleted stream
+-- queries, and frees the rows that earlier deletions left behind.
+ALTER TABLE queen.durable_leftover
+  DROP CONSTRAINT durable_leftover_kind_check,
+  ADD CONSTRAINT durable_leftover_kind_check
+    CHECK (kind IN ('check', 'group', 'partition', 'queue', 'stream_query', 'trace', 'trace_name'));
+
+INSERT INTO queen.durable_leftover (kind, id, log_group)
+SELECT DISTINCT 'check', queue_id, log_group FROM queen.expiry_check
+WHERE NOT EXISTS (SELECT FROM queen.durable_queue WHERE id = queue_id);
+
+DELETE FROM queen.tenant_usage WHERE kv_rows = 0 AND timer_rows = 0;
+
+UPDATE queen.durable_discovery SET excepted = ARRAY(SELECT id FROM queen.durable_queue WHERE id = ANY (excepted))
+WHERE excepted <> '{}';
+
+-- Deletes up to rows_max rows that belonged to deleted queues, partitions, groups and stream queries,
+-- and returns the count. A count below rows_max means that no unlocked work remains.
+--
+-- durable_leftover is scanned once per call. Rescanning it for each entry would revisit the rows
+-- just deleted: 50 ms per 1,000 rows instead of 12.
+CREATE OR REPLACE FUNCTION queen.sweep_leftovers(rows_max integer) RETURNS integer
+LANGUAGE plpgsql AS $$
+DECLARE
+  leftover record;
+  removed integer;
+  total integer := 0;
+BEGIN
+  FOR leftover IN
+    SELECT kind, id FROM queen.durable_leftover WHERE log_group = queen.log_group()
+    ORDER BY kind, id LIMIT rows_max FOR UPDATE SKIP LOCKED
+  LOOP
+    EXIT WHEN total >= rows_max;
+    CASE leftover.kind
+    WHEN 'check' THEN
+      -- The engine deletes checks that are due. Waiting for its commit could cause a deadlock.
+      DELETE FROM queen.expiry_check WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.expiry_check WHERE queue_id = leftover.id AND queue_id <> 0
+        ORDER BY queue_id, due_us LIMIT rows_max - total FOR UPDATE SKIP LOCKED
+      ));
+    WHEN 'group' THEN
+      DELETE FROM queen.durable_cursor WHERE group_id = leftover.id AND partition_id <= (
+        SELECT max(chunk.partition_id) FROM (
+          SELECT partition_id FROM queen.durable_cursor WHERE group_id = leftover.id
+          ORDER BY partition_id LIMIT rows_max - total
+        ) AS chunk
+      );
+    WHEN 'partition' THEN
+      DELETE FROM queen.stream_state WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.stream_state WHERE partition_id = leftover.id AND query_id <> 0
+        LIMIT rows_max - total
+      ));
+      GET DIAGNOSTICS removed = ROW_COUNT;
+      total := total + removed;
+      DELETE FROM queen.durable_segment WHERE partition_id = leftover.id AND base_offset <= (
+        SELECT max(chunk.base_offset) FROM (
+          SELECT base_offset FROM queen.durable_segment WHERE partition_id = leftover.id
+          ORDER BY base_offset LIMIT rows_max - total
+        ) AS chunk
+      );
+    WHEN 'queue' THEN
+      DELETE FROM queen.dead_letter WHERE queue_id = leftover.id AND id <= (
+        SELECT max(chunk.id) FROM (
+          SELECT id FROM queen.dead_letter WHERE queue_id = leftover.id
+          ORDER BY id LIMIT rows_max - total
+        ) AS chunk
+      );
+    WHEN 'stream_query' THEN
+      DELETE FROM queen.stream_state WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.stream_state WHERE query_id = leftover.id
+        ORDER BY query_id, partition_id, key LIMIT rows_max - total
+      ));
+    WHEN 'trace' THEN
+      DELETE FROM queen.trace WHERE queue_id = leftover.id AND id <= (
+        SELECT max(chunk.id) FROM (
+          SELECT id FROM queen.trace WHERE queue_id = leftover.id
+          ORDER BY id LIMIT rows_max - total
+        ) AS chunk
+      );
+    WHEN 'trace_name' THEN
+      DELETE FROM queen.trace_name WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.trace_name WHERE queue_id = leftover.id
+        ORDER BY queue_id, trace_id LIMIT rows_max - total
+      ));
+    END CASE;
+    GET DIAGNOSTICS removed = ROW_COUNT;
+    total := total + removed;
+    -- Staying under the limit normally means that the entry is finished. Segments are rechecked
+    -- because retention may have deleted some of the selected rows concurrently.
+    IF total < rows_max AND NOT (leftover.kind = 'partition' AND EXISTS (
+      SELECT FROM queen.durable_segment WHERE partition_id = leftover.id
+    )) THEN
+      DELETE FROM queen.durable_leftover
+      WHERE log_group = queen.log_group() AND kind = leftover.kind AND id = leftover.id;
+      total := total + 1;
+    END IF;
+  END LOOP;
+  RETURN total;
+END $$;

@@ -339,7 +339,7 @@ pub(super) struct TenancyArgs {
     #[arg(long, env = "QUEEN_TENANCY_HEADER", default_value = "off")]
     #[arg(value_parser = switch)]
     pub tenancy_header: Switch,
-    /// Maximum number of tenants; further tenants receive 503.
+    /// Maximum number of tenants that have ephemeral queues or policies; further tenants receive 503.
     #[arg(long, env = "QUEEN_KV_MAX_TENANTS", default_value = "10000")]
     #[arg(value_parser = integer(1, limits::TENANTS_MAX as u64))]
     pub kv_max_tenants: u64,

@@ -37,7 +37,7 @@ pub use overhead::Overhead;
 pub use queen_types::RateLimit;
 pub use reservation::QueueReservation;
 pub use rules::OptionRules;
-pub use shared::{Configuration, DropCause, QueueRemoved, SharedQueue, SharedTenant};
+pub use shared::{Configuration, DropCause, PushRate, QueueRemoved, SharedQueue, SharedTenant};
 
 use self::admission::AdmissionControl;
 use self::key::{Key, QueueByName, QueueKey};
@@ -204,7 +204,8 @@ impl QueueRegistry {
         self.admission.admits(tenant)
     }
 
-    /// Returns the tenant's state, creating it on first use.
+    /// Returns the tenant's state, creating it on first use. At the limit, it replaces the tenants
+    /// that hold nothing.
     ///
     /// # Errors
     /// [`RequestError::Unavailable`] if [`RegistryConfig::tenants`] would be exceeded.
@@ -212,6 +213,9 @@ impl QueueRegistry {
         let mut tenants = lock(&self.tenants);
         if let Some(shared) = tenants.get(&tenant) {
             return Ok(Arc::clone(shared));
+        }
+        if tenants.len() >= self.config.tenants {
+            self.remove_unused_tenants(&mut tenants);
         }
         if tenants.len() >= self.config.tenants {
             return Err(RequestError::Unavailable {
@@ -223,6 +227,24 @@ impl QueueRegistry {
         shared.set_grant(self.admission.grant_of(tenant).as_ref());
         tenants.insert(tenant, Arc::clone(&shared));
         Ok(shared)
+    }
+
+    /// Removes the tenants that have no queue, reservation, reserved bytes or policy.
+    fn remove_unused_tenants(&self, tenants: &mut BTreeMap<TenantId, Arc<SharedTenant>>) {
+        let policies = self.policies();
+        let candidates = tenants.extract_if(.., |id, shared| {
+            Arc::strong_count(shared) == 1 && policies.of(*id).is_empty()
+        });
+        for (id, shared) in Vec::from_iter(candidates) {
+            // Until this succeeds, a shard can upgrade its weak reference.
+            let kept = match Arc::try_unwrap(shared) {
+                Ok(tenant) if tenant.budget().used() == 0 => continue,
+                // A blocked push has reserved bytes for a queue that has been deleted since.
+                Ok(tenant) => Arc::new(tenant),
+                Err(shared) => shared,
+            };
+            tenants.insert(id, kept);
+        }
     }
 
     pub fn tenant_ids(&self) -> Vec<TenantId> {
@@ -486,21 +508,23 @@ mod tests {
             registry.find_or_create(0, &tenant, "a").is_ok(),
             "an existing queue needs no quota"
         );
-        assert_eq!(tenant.charge(10, MonoTime::ZERO), Ok(()));
+        assert_eq!(tenant.rate().charge(10, MonoTime::ZERO), Ok(()));
         let wait = Err(RequestError::RateLimited { retry_after_s: 1 });
-        assert_eq!(tenant.charge(1, MonoTime::ZERO), wait);
-        assert!(other.budget().fits(1_000_000) && other.charge(1_000, MonoTime::ZERO).is_ok());
+        assert_eq!(tenant.rate().charge(1, MonoTime::ZERO), wait);
+        assert!(
+            other.budget().fits(1_000_000) && other.rate().charge(1_000, MonoTime::ZERO).is_ok()
+        );
         grant(100, 1, 20);
         assert_eq!((tenant.budget().used(), tenant.queues().used()), (200, 2));
         assert!(!tenant.budget().fits(1));
-        assert_eq!(tenant.charge(20, MonoTime::ZERO), Ok(()), "a full bucket");
-        assert_eq!(tenant.charge(1, MonoTime::ZERO), wait);
+        assert_eq!(tenant.rate().charge(20, MonoTime::ZERO), Ok(()), "a full bucket");
+        assert_eq!(tenant.rate().charge(1, MonoTime::ZERO), wait);
         grant(100, 1, 0);
-        let none = tenant.charge(1, MonoTime::ZERO);
+        let none = tenant.rate().charge(1, MonoTime::ZERO);
         assert!(matches!(none, Err(RequestError::QuotaExceeded { .. })));
         registry.set_grants(Vec::new());
         assert!(tenant.budget().fits(1_000_000), "back at the defaults");
-        assert!(tenant.charge(1_000, MonoTime::ZERO).is_ok());
+        assert!(tenant.rate().charge(1_000, MonoTime::ZERO).is_ok());
         assert!(registry.find_or_create(0, &tenant, "c").is_ok());
     }
 
@@ -523,8 +547,8 @@ mod tests {
         });
         let tenant = registry.tenant(TenantId::DEFAULT).expect("a tenant");
         registry.set_grants(vec![(TenantId::DEFAULT, grant_with_max_queues(1))]);
-        assert_eq!(tenant.charge(2, MonoTime::ZERO), Ok(()));
-        assert!(tenant.charge(1, MonoTime::ZERO).is_err());
+        assert_eq!(tenant.rate().charge(2, MonoTime::ZERO), Ok(()));
+        assert!(tenant.rate().charge(1, MonoTime::ZERO).is_err());
     }
 
     #[test]
@@ -542,12 +566,15 @@ mod tests {
     }
 
     #[test]
-    fn tenants_are_bounded() {
+    fn only_tenants_that_hold_something_count_towards_the_limit() {
         let registry = registry();
-        for text in ["00000000-0000-0000-0000-000000000002", "00000000-0000-0000-0000-000000000003"]
-        {
-            assert!(registry.tenant(TenantId::parse(text).expect("a UUID")).is_ok());
-        }
-        assert!(registry.tenant(TenantId::DEFAULT).is_err());
+        let tenant = |number| registry.tenant(TenantId::from_u128(number));
+        let queue = registry.find_or_create(0, &tenant(1).unwrap(), "q").expect("within quota");
+        assert!(tenant(2).unwrap().budget().reserve(1));
+        assert!(tenant(3).is_err());
+        assert!(registry.delete(&queue));
+        drop(queue);
+        assert!(tenant(3).is_ok());
+        assert_eq!(tenant(2).unwrap().budget().used(), 1);
     }
 }

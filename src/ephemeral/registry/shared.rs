@@ -33,19 +33,27 @@ pub struct Configuration {
 }
 
 /// A tenant's quotas: payload bytes, queue count and push rate.
+///
+/// Each queue and reservation holds a reference, which keeps the tenant in the registry.
 #[derive(Debug)]
 pub struct SharedTenant {
     id: TenantId,
     budget: Budget,
     queues: Budget,
+    rate: Arc<PushRate>,
+    /// The broker-wide counter. Queues reach it through their tenant, which saves a pointer in
+    /// each.
+    overhead: Arc<Overhead>,
+}
+
+/// A tenant's rate limit. Shards can hold it without keeping the tenant in the registry.
+#[derive(Debug)]
+pub struct PushRate {
     /// Applies if the grant sets no rate.
     default_rate: Option<RateLimit>,
     /// The grant's messages per second, also used as the burst size, or [`NOT_GRANTED`].
     granted_rate: AtomicU64,
     bucket: Bucket,
-    /// The broker-wide counter. Queues reach it through their tenant, which saves a pointer in
-    /// each.
-    overhead: Arc<Overhead>,
 }
 
 const NOT_GRANTED: u64 = u64::MAX;
@@ -56,13 +64,12 @@ impl SharedTenant {
         default_rate: Option<RateLimit>,
         overhead: Arc<Overhead>,
     ) -> SharedTenant {
+        let granted_rate = AtomicU64::new(NOT_GRANTED);
         SharedTenant {
             id,
             budget: Budget::new(None),
             queues: Budget::new(None),
-            default_rate,
-            granted_rate: AtomicU64::new(NOT_GRANTED),
-            bucket: Bucket::default(),
+            rate: Arc::new(PushRate { default_rate, granted_rate, bucket: Bucket::default() }),
             overhead,
         }
     }
@@ -74,8 +81,8 @@ impl SharedTenant {
         self.queues.set_cap(grant.and_then(|grant| grant.max_queues));
         let rate = grant.and_then(|grant| grant.messages_per_second);
         let rate = rate.unwrap_or(NOT_GRANTED);
-        if self.granted_rate.swap(rate, Ordering::Relaxed) != rate {
-            self.bucket.fill();
+        if self.rate.granted_rate.swap(rate, Ordering::Relaxed) != rate {
+            self.rate.bucket.fill();
         }
     }
 
@@ -93,6 +100,12 @@ impl SharedTenant {
         &self.queues
     }
 
+    pub fn rate(&self) -> &Arc<PushRate> {
+        &self.rate
+    }
+}
+
+impl PushRate {
     /// Charges a push of at least one message to the rate limit.
     ///
     /// # Errors

@@ -218,7 +218,8 @@ impl Shard {
     /// Releases any tenant and broker bytes reserved for a rejected push.
     pub(super) fn release_budgets(&mut self, tenant: TenantId, needed: CapacityRequest) {
         if needed.budgets_reserved {
-            let tenant = self.tenant(tenant).expect("tenant is cached");
+            let tenant = self.tenants.get(&self.registry, tenant);
+            let tenant = tenant.expect("a tenant with reserved bytes stays registered");
             tenant.budget().release(needed.bytes);
             self.registry.broker().release(needed.bytes);
         }

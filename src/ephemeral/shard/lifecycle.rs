@@ -113,7 +113,7 @@ impl Shard {
         if let Some(key) = self.find_queue(event, tenant, name) {
             return Ok(key);
         }
-        let shared_tenant = self.tenant(tenant)?;
+        let shared_tenant = self.tenants.get(&self.registry, tenant)?;
         let shard = self.settings.shard;
         let shared = self.registry.find_or_create(shard, &shared_tenant, name)?;
         shared.touch(event.now);

@@ -37,7 +37,7 @@
 //! | Time, effects and budgets | `event` |
 //! | One partition | `partition` |
 //! | Queue state | `queue`, `partition_map`, `lifecycle`, `hibernate` |
-//! | Keys and collections | `keys`, `chunked_slab`, `per_group`, `name_index`, `ring_index` |
+//! | Keys and collections | `keys`, `chunked_slab`, `per_group`, `name_index`, `ring_index`, `tenants` |
 //! | Push | `push`, `capacity`, `overhead`, `blocked_pushes`, `immediate` |
 //! | Pop and ack | `pop`, `cross_shard_pop`, `settle`, `response_size` |
 //! | Long polls | `long_poll`, `waiters`, `window` |
@@ -75,14 +75,13 @@ mod ring_index;
 mod scatter_gather;
 mod settle;
 mod sweep;
+mod tenants;
 mod unused;
 mod waiters;
 mod window;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-use hashbrown::HashMap;
 
 use self::blocked_pushes::BlockedPushes;
 use self::chunked_slab::ChunkedSlab;
@@ -99,11 +98,12 @@ use self::push::PushSteps;
 use self::queue::LocalQueue;
 use self::scatter_gather::ScatterGathers;
 use self::sweep::Sweeps;
+use self::tenants::TenantCache;
 use self::unused::Unused;
 pub use self::unused::reloads;
 use self::waiters::Waiters;
 use self::window::WindowCounts;
-use crate::registry::{QueueRegistry, SharedTenant};
+use crate::registry::QueueRegistry;
 use crate::types::{Command, DropCounts, GroupId, Incarnation, Reply, ShardMessage};
 use queen_types::{BufferBudget, DEFAULT_PARTITION, MonoTime, RequestError, RequestId, TenantId};
 
@@ -146,7 +146,7 @@ pub struct Statistics {
 pub struct Shard {
     settings: ShardSettings,
     registry: Arc<QueueRegistry>,
-    tenants: HashMap<TenantId, Arc<SharedTenant>>,
+    tenants: TenantCache,
     queues: ChunkedSlab<QueueId, LocalQueue>,
     /// Idle queues in compact form. They have no entry in `queues` or `rings`.
     hibernated: ChunkedSlab<HibernatedId, HibernatedQueue>,
@@ -201,7 +201,7 @@ impl Shard {
         Shard {
             settings,
             registry,
-            tenants: HashMap::new(),
+            tenants: TenantCache::default(),
             queues: ChunkedSlab::new(),
             hibernated: ChunkedSlab::new(),
             hibernated_next_shard: BTreeMap::new(),
@@ -352,31 +352,17 @@ impl Shard {
         self.waiters.len()
     }
 
-    /// Returns the tenant's shared state, cached to avoid the registry lock.
-    fn tenant(&mut self, tenant: TenantId) -> Result<Arc<SharedTenant>, RequestError> {
-        if let Some(shared) = self.tenants.get(&tenant) {
-            return Ok(Arc::clone(shared));
-        }
-        let shared = self.registry.tenant(tenant)?;
-        self.tenants.insert(tenant, Arc::clone(&shared));
-        Ok(shared)
-    }
-
     /// Charges a push to the tenant's rate limit. Called on the receiving core, before routing.
     ///
     /// # Errors
-    /// See [`QueueRegistry::tenant`] and [`SharedTenant::charge`].
+    /// See [`QueueRegistry::tenant`] and [`PushRate::charge`](crate::registry::PushRate::charge).
     pub fn charge(
         &mut self,
         now: MonoTime,
         tenant: TenantId,
         messages: u64,
     ) -> Result<(), RequestError> {
-        // Cloning the `Arc` would write to a cache line that all shards share.
-        match self.tenants.get(&tenant) {
-            Some(shared) => shared.charge(messages, now),
-            None => self.tenant(tenant)?.charge(messages, now),
-        }
+        self.tenants.charge(&self.registry, tenant, messages, now)
     }
 
     /// Whether local state remains for a removed queue. True only while the notification is in

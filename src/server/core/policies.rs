@@ -35,8 +35,9 @@ impl ShardCore {
                 .send_to_catalog(request_id, tenant, CatalogOp::Policy(change))
                 .map(|()| Outcome::Pending),
             (PolicyRequest::Change(change), None) => {
-                // Fails if this tenant is new and would exceed the limit on tenants.
-                self.registry.tenant(tenant)?;
+                // Fails if this tenant is new and would exceed the limit on tenants. The reference
+                // keeps it registered until it has the policy.
+                let _registered = self.registry.tenant(tenant)?;
                 let mut had_effect = false;
                 self.registry.update_rules(|rules| {
                     let changed = change.apply(tenant, &rules.policies);

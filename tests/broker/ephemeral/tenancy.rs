@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 
+use crate::support::poll::eventually;
 use crate::support::{Broker, Client, Queue, each_builder, each_setup, shared};
 
 const FIRST: &str = "11111111-2222-4333-8444-555555555555";
@@ -128,5 +129,28 @@ fn tenant_limit_rejects_only_new_tenants() {
         response.assert_error(503, "ephemeral_unavailable");
         assert_eq!(first.pop_payloads(""), [json!(1)]);
         assert_eq!(second.pop_payloads(""), [json!(2)]);
+    });
+}
+
+#[test]
+fn tenants_that_hold_nothing_do_not_count_towards_the_limit() {
+    each_builder(|builder| {
+        let broker =
+            builder.set("QUEEN_TENANCY_HEADER", "true").set("QUEEN_KV_MAX_TENANTS", 2).start();
+        let kept = queue_of(&broker, FIRST, "q");
+        kept.push(&[json!("kept")]);
+        // Each tenant returns after it has been replaced.
+        for number in (0..5).chain(0..5) {
+            let tenant = format!("99999999-2222-4333-8444-55555555555{number}");
+            let queue = queue_of(&broker, &tenant, "q");
+            for partition in ["a", "b", "c"] {
+                eventually("the previous tenant is freed", || {
+                    queue.try_push(Some(partition), &[json!(number)]).status == 201
+                });
+            }
+            let mut client = broker.plain_client().with_header("x-queen-tenant", &tenant);
+            client.delete("/api/v1/ephemeral/queue/q").expect(200);
+        }
+        assert_eq!(kept.pop_payloads(""), [json!("kept")]);
     });
 }

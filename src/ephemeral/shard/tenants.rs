@@ -1,0 +1,54 @@
+//! A shard's cache of tenants, which avoids the registry lock. Its references are weak, so that the
+//! registry can remove a tenant that holds nothing.
+
+use std::sync::{Arc, Weak};
+
+use hashbrown::HashMap;
+
+use crate::registry::{PushRate, QueueRegistry, SharedTenant};
+use queen_types::{MonoTime, RequestError, TenantId};
+
+#[derive(Debug, Default)]
+pub(super) struct TenantCache {
+    entries: HashMap<TenantId, CachedTenant>,
+}
+
+#[derive(Debug)]
+struct CachedTenant {
+    shared: Weak<SharedTenant>,
+    rate: Arc<PushRate>,
+}
+
+impl TenantCache {
+    pub(super) fn get(
+        &mut self,
+        registry: &QueueRegistry,
+        tenant: TenantId,
+    ) -> Result<Arc<SharedTenant>, RequestError> {
+        if let Some(shared) = self.entries.get(&tenant).and_then(|cached| cached.shared.upgrade()) {
+            return Ok(shared);
+        }
+        let shared = registry.tenant(tenant)?;
+        // At least half of the entries are then for removed tenants.
+        if self.entries.len() / 2 >= registry.config().tenants {
+            self.entries.retain(|_, cached| cached.shared.strong_count() > 0);
+        }
+        let rate = Arc::clone(shared.rate());
+        self.entries.insert(tenant, CachedTenant { shared: Arc::downgrade(&shared), rate });
+        Ok(shared)
+    }
+
+    pub(super) fn charge(
+        &mut self,
+        registry: &QueueRegistry,
+        tenant: TenantId,
+        messages: u64,
+        now: MonoTime,
+    ) -> Result<(), RequestError> {
+        // Upgrading the reference would write to a cache line that all shards share.
+        match self.entries.get(&tenant).filter(|cached| cached.shared.strong_count() > 0) {
+            Some(cached) => cached.rate.charge(messages, now),
+            None => self.get(registry, tenant)?.rate().charge(messages, now),
+        }
+    }
+}

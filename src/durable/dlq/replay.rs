@@ -46,6 +46,7 @@ impl Planner<'_> {
         if readable.is_empty() && !errors.is_empty() {
             return Ok(Err(errors.swap_remove(0)));
         }
+        let repeated: usize = readable.iter().map(|(entry, _)| entry.duplicate_ids.len()).sum();
         Ok(self.move_dead_letters(readable)?.map(|mut moved| match replay {
             Replay::Newest(address) => moved
                 .pop()
@@ -57,7 +58,7 @@ impl Planner<'_> {
                 let duplicates = moved.iter().filter(|one| one.duplicate).count() as u64;
                 ReplayOutcome::Bulk(BulkReplay {
                     moved: moved.len() as u64 - duplicates,
-                    duplicates,
+                    duplicates: duplicates + repeated as u64,
                     unreadable: errors.len() as u64,
                     more: page.more,
                 })
@@ -109,8 +110,9 @@ impl Planner<'_> {
             if entry.is_encrypted() {
                 self.batch.keep_encrypted.insert(record.message_id);
             }
+            self.batch.writes.replayed_dead_letters.push(entry.id);
+            self.batch.writes.replayed_dead_letters.extend(&entry.duplicate_ids);
         }
-        self.batch.writes.replayed_dead_letters.extend(entries.iter().map(|(entry, _)| entry.id));
         let results = self.append_all(&pushes, records).into_iter().zip(pushes).zip(entries);
         Ok(Ok(Vec::from_iter(results.map(|((appended, push), (entry, original))| Replayed {
             dead_letter_id: entry.id,

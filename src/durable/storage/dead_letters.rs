@@ -1,6 +1,7 @@
 //! Loads dead letters from PostgreSQL so that they can be replayed, that is, pushed again.
 
 use bytes::Bytes;
+use hashbrown::{HashMap, HashSet};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, Row};
 use uuid::Uuid;
@@ -10,6 +11,9 @@ use crate::storage::replace_nul;
 use crate::types::{DEFAULT_PARTITION, DeadLetterFilter, Replay, records};
 use queen_postgres::DbError;
 use queen_types::limits::{DLQ_BULK_BYTES_MAX, DLQ_BULK_ROWS_MAX};
+
+/// A bulk replay takes no further message once it deletes this many dead letters.
+const REMOVED_ROWS_MAX: usize = 16 * DLQ_BULK_ROWS_MAX as usize;
 
 /// Loaded dead letters, oldest first.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +35,8 @@ pub struct StoredDeadLetter {
     pub group: Box<str>,
     /// The message, encoded as a segment with one record.
     pub record: Bytes,
+    /// In a bulk replay, the other matching dead letters of the same message.
+    pub duplicate_ids: Vec<i64>,
 }
 
 impl StoredDeadLetter {
@@ -49,6 +55,7 @@ impl StoredDeadLetter {
             offset: row.try_get("message_offset")?,
             group: row.try_get("group_name")?,
             record: Bytes::copy_from_slice(row.try_get("record")?),
+            duplicate_ids: Vec::new(),
         })
     }
 }
@@ -96,5 +103,45 @@ pub(super) fn find(
         }
     };
     let rows = rows.iter().map(StoredDeadLetter::from_row).collect::<Result<_, _>>()?;
-    Ok(DeadLetterPage { rows, more })
+    let page = DeadLetterPage { rows, more };
+    match replay {
+        Replay::Matching(filter) => group_by_message(store, filter, page),
+        Replay::ById { .. } | Replay::Newest(_) => Ok(page),
+    }
+}
+
+/// Keeps the oldest dead letter of each message, and gives it the ids of the others. That includes
+/// those beyond the page, which would otherwise make a later request append the message again.
+fn group_by_message(
+    store: &mut dyn Store,
+    filter: &DeadLetterFilter,
+    mut page: DeadLetterPage,
+) -> Result<DeadLetterPage, DbError> {
+    let page_ids = Vec::from_iter(page.rows.iter().map(|entry| entry.id));
+    let rows = store.read(
+        include_str!("sql/load/dead_letters_of_messages.sql"),
+        &[&page_ids, &filter.group, &filter.from_us, &filter.last_us],
+    )?;
+    let mut ids_by_message = HashMap::<(i64, i64), Vec<i64>>::new();
+    for row in rows {
+        let message = (row.try_get("partition_id")?, row.try_get("message_offset")?);
+        ids_by_message.insert(message, row.try_get("ids")?);
+    }
+    let mut removed = HashSet::new();
+    for mut entry in std::mem::take(&mut page.rows) {
+        if removed.contains(&entry.id) {
+            continue;
+        }
+        if removed.len() >= REMOVED_ROWS_MAX {
+            page.more = true;
+            break;
+        }
+        let message = (entry.partition_id, entry.offset);
+        entry.duplicate_ids = ids_by_message.remove(&message).unwrap_or_default();
+        entry.duplicate_ids.retain(|&id| id != entry.id);
+        removed.insert(entry.id);
+        removed.extend(entry.duplicate_ids.iter().copied());
+        page.rows.push(entry);
+    }
+    Ok(page)
 }

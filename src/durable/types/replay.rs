@@ -16,7 +16,8 @@ pub enum Replay {
         queue: Option<Box<str>>,
         partition: Option<Box<str>>,
     },
-    /// The oldest matching dead letters that fit in one commit, to their original partitions.
+    /// The oldest matching dead letters that fit in one commit, to their original partitions. A
+    /// message with several matching dead letters is appended once.
     Matching(DeadLetterFilter),
 }
 
@@ -72,7 +73,8 @@ pub struct Replayed {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BulkReplay {
     pub moved: u64,
-    /// Removed from the DLQ, but deduplicated in the destination.
+    /// Removed from the DLQ, but deduplicated in the destination, or a further dead letter of a
+    /// message that was moved.
     pub duplicates: u64,
     /// Left in the DLQ because they are corrupt or cannot be decrypted.
     pub unreadable: u64,

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::durable::fixture::{Queue, address};
-use crate::support::encode;
+use crate::durable::fixture::{Queue, WAIT_TIMEOUT, address};
+use crate::support::{encode, eventually_within};
 
 /// Creates a queue in which group `g` has dead-lettered these messages.
 fn queue_with_dead_letters(numbers: &[u64]) -> (Queue, Vec<Value>) {
@@ -175,4 +175,33 @@ fn truncated_diagnostic_text_is_accepted() {
         get("dlq?queue=")["messages"][0]["errorMessage"],
         "\u{fffd} \u{1f600} \u{fffd}\n cut \u{fffd}"
     );
+}
+
+#[test]
+fn bulk_replay_appends_each_message_once() {
+    let queue = Queue::configured(json!({"dedupWindowSeconds": 0}));
+    let groups = ["a", "b", "c"];
+    for group in groups {
+        queue.pop(group, "");
+    }
+    // Their dead letters need two requests, and the first ends among those of one message.
+    let item = |number| json!({"queue": queue.name, "transactionId": "same", "payload": number, "ttlMs": 1});
+    queue.post("push", &json!({"items": Vec::from_iter((0..340).map(item))})).expect(201);
+    let total =
+        || queue.get(&format!("dlq?queue={}", encode(&queue.name))).expect(200)["total"].take();
+    eventually_within(WAIT_TIMEOUT, "all messages expire", || total() == 1_020);
+    for (moved, more) in [(334, true), (6, false)] {
+        let response = queue.post("dlq/replay", &json!({"queue": queue.name})).expect(200);
+        let expected = json!({
+            "success": true, "replayed": 3 * moved, "moved": moved, "duplicates": 2 * moved,
+            "unreadable": 0, "more": more,
+        });
+        assert_eq!(response, expected);
+    }
+    assert_eq!(total(), 0);
+    for group in groups {
+        let messages = queue.pop(group, "batch=2000");
+        let numbers = Vec::from_iter(messages.iter().map(|message| message["data"].clone()));
+        assert_eq!(numbers, Vec::from_iter(0..340));
+    }
 }

@@ -376,6 +376,7 @@ impl Store for MemoryStore {
             offset: row.offset,
             group: row.group.clone(),
             record: row.record.clone(),
+            duplicate_ids: Vec::new(),
         });
         Ok(DeadLetterPage { rows: rows.collect(), more: false })
     }

@@ -12,10 +12,9 @@ use super::view::{Member, View};
 use super::{CONNECT_TIMEOUT, Cluster, NO_LEADER, handshake};
 use queen_types::LogGroup;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-
 impl Cluster {
-    /// Sends one request to the leader on a new connection and returns the HTTP response.
+    /// Sends one request to the leader on a new connection and returns the HTTP response. A large
+    /// commit can take any time, so this waits as long as that broker leads and sends pings.
     ///
     /// # Errors
     /// No other broker leads, or it did not respond. The request may have been executed.
@@ -27,7 +26,9 @@ impl Cluster {
         stream.socket.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         stream.socket.set_write_timeout(Some(SILENCE_TIMEOUT))?;
         let request = PeerRequest { payload, waited_ms: 0, connection: 0 };
-        call(&mut stream, &Frame::Request { id: 0, request }, RESPONSE_TIMEOUT)
+        let still_leads =
+            || self.state().remote_leader(log_group).is_some_and(|(current, _)| current == leader);
+        call(&mut stream, &Frame::Request { id: 0, request }, still_leads)
     }
 }
 
@@ -35,17 +36,17 @@ impl Cluster {
 pub(super) fn fetch_view(peer: &Member, current: &View, timeout: Duration) -> io::Result<View> {
     let mut stream = handshake::dial(peer, current, timeout)?;
     stream.socket.set_read_timeout(Some(timeout))?;
-    let json = call(&mut stream, &Frame::GetView, timeout)?;
+    let deadline = Instant::now() + timeout;
+    let json = call(&mut stream, &Frame::GetView, || Instant::now() < deadline)?;
     Ok(serde_json::from_slice(&json)?)
 }
 
-fn call(stream: &mut (impl Read + Write), request: &Frame, timeout: Duration) -> io::Result<Bytes> {
+fn call(stream: &mut (impl Read + Write), request: &Frame, keep_waiting: impl Fn() -> bool) -> io::Result<Bytes> {
     send(stream, request)?;
-    let deadline = Instant::now() + timeout;
     let mut decoder = Decoder::default();
     let mut input = BytesMut::new();
     let mut chunk = vec![0; CHUNK_BYTES];
-    while Instant::now() < deadline {
+    while keep_waiting() {
         match decoder.next(&mut input)? {
             Some(Frame::Response { response, .. }) => return Ok(response.http),
             Some(Frame::Rejected { .. }) => return Err(io::Error::other(NO_LEADER)),

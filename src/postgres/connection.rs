@@ -4,6 +4,7 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Context;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -29,9 +30,23 @@ pub struct Connection {
     pub(super) endpoint: Endpoint,
     /// Drives the socket; its result is the reason the connection closed.
     pub(crate) io_task: JoinHandle<Result<(), Error>>,
-    standby_wait_cancelled: Arc<AtomicBool>,
+    pub(super) events: Arc<Events>,
     /// The TLS connector, if any, which cancel requests must also use.
     pub(super) connector: Option<MakeRustlsConnect>,
+}
+
+/// The events that the I/O task of a connection has observed.
+#[derive(Default)]
+pub(super) struct Events {
+    standby_wait_cancelled: AtomicBool,
+    has_activity: AtomicBool,
+}
+
+impl Events {
+    /// Whether the connection has sent or received data since the last call.
+    pub(super) fn take_activity(&self) -> bool {
+        self.has_activity.swap(false, Ordering::Relaxed)
+    }
 }
 
 impl Connection {
@@ -66,7 +81,7 @@ impl Connection {
     /// Whether any commit's wait for a synchronous standby was cancelled. The flag is set before
     /// that commit returns.
     pub(crate) fn standby_wait_cancelled(&self) -> bool {
-        self.standby_wait_cancelled.load(Ordering::Relaxed)
+        self.events.standby_wait_cancelled.load(Ordering::Relaxed)
     }
 }
 
@@ -74,20 +89,26 @@ impl Connection {
 /// Unlike the warning's text, this name does not depend on the locale.
 const STANDBY_WAIT_ROUTINE: &str = "SyncRepWaitForLSN";
 
-/// Drives the connection until it closes, watching for cancelled standby waits.
+/// Drives the connection until it closes, and records its events.
 async fn drive<S, T>(
     mut connection: tokio_postgres::Connection<S, T>,
-    standby_wait_cancelled: Arc<AtomicBool>,
+    events: Arc<Events>,
 ) -> Result<(), Error>
 where
     S: AsyncRead + AsyncWrite + Unpin,
     T: AsyncRead + AsyncWrite + Unpin,
 {
-    while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
+    let mut poll_message = |context: &mut Context<'_>| {
+        // The driver does not expose its socket. However, this task is woken only by a new request,
+        // by input, or by free space in the send buffer.
+        events.has_activity.store(true, Ordering::Relaxed);
+        connection.poll_message(context)
+    };
+    while let Some(message) = poll_fn(&mut poll_message).await {
         if let AsyncMessage::Notice(notice) = message?
             && notice.routine() == Some(STANDBY_WAIT_ROUTINE)
         {
-            standby_wait_cancelled.store(true, Ordering::Relaxed);
+            events.standby_wait_cancelled.store(true, Ordering::Relaxed);
         }
     }
     Ok(())
@@ -168,28 +189,23 @@ async fn try_connect(
         Transport::Tls => Encryption::Require,
     });
     let limit = Duration::from_millis(CONNECT_TIMEOUT_MS);
-    let standby_wait_cancelled = Arc::new(AtomicBool::new(false));
-    let flag = Arc::clone(&standby_wait_cancelled);
+    let events = Arc::new(Events::default());
     let connected = tokio::time::timeout(limit, async {
         match &connector {
             None => {
                 let (client, connection) = config.connect(NoTls).await?;
-                Ok((client, tokio::spawn(drive(connection, flag))))
+                Ok((client, tokio::spawn(drive(connection, Arc::clone(&events)))))
             }
             Some(connector) => {
                 let (client, connection) = config.connect(connector.clone()).await?;
-                Ok((client, tokio::spawn(drive(connection, flag))))
+                Ok((client, tokio::spawn(drive(connection, Arc::clone(&events)))))
             }
         }
     });
     match connected.await {
-        Ok(Ok((client, io_task))) => Ok(Connection {
-            client,
-            endpoint: endpoint.clone(),
-            io_task,
-            standby_wait_cancelled,
-            connector,
-        }),
+        Ok(Ok((client, io_task))) => {
+            Ok(Connection { client, endpoint: endpoint.clone(), io_task, events, connector })
+        }
         Ok(Err(err)) => {
             Err(AttemptError { is_rejection: is_rejection(&err), message: error_text(&err) })
         }

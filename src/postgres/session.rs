@@ -1,6 +1,7 @@
 //! A blocking PostgreSQL session with client-side timeouts, built on a private Tokio runtime.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
@@ -160,6 +161,13 @@ impl<S> Session<S> {
         let connection = &mut self.connection;
         let statements = &self.statements;
         let token = connection.client.cancel_token();
+        let events = Arc::clone(&connection.events);
+        let keep_waiting = &mut || {
+            if timeout.resets_on_activity && events.take_activity() {
+                timeout.reset();
+            }
+            keep_waiting()
+        };
         let outcome = runtime.block_on(async {
             match timeout.run(work(connection, statements), keep_waiting).await {
                 Ok(Ok(_)) if connection.standby_wait_cancelled() => {

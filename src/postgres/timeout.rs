@@ -20,12 +20,20 @@ pub enum WaitError {
 pub struct Timeout {
     limit: Duration,
     started: Cell<Instant>,
+    /// Whether a session restarts the countdown when its connection sends or receives data.
+    pub(crate) resets_on_activity: bool,
 }
 
 impl Timeout {
     /// Starts counting immediately.
     pub fn new(limit: Duration) -> Timeout {
-        Timeout { limit, started: Cell::new(Instant::now()) }
+        Timeout { limit, started: Cell::new(Instant::now()), resets_on_activity: false }
+    }
+
+    /// Limits the time without network activity in [`Session::run`](crate::Session::run), so that a
+    /// transfer of any size can complete on a slow link.
+    pub fn of_inactivity(limit: Duration) -> Timeout {
+        Timeout { resets_on_activity: true, ..Timeout::new(limit) }
     }
 
     pub fn from_ms(limit_ms: u64) -> Timeout {

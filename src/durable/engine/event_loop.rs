@@ -13,7 +13,7 @@ use super::responder::Responder;
 use super::spool_replay::ReplayProgress;
 use super::{DatabaseMode, EngineChannels, EngineConfig, Role, StartupEvent};
 use crate::spool::spooler::Spooler;
-use crate::storage::Storage;
+use crate::storage::{CommitTimeout, Storage};
 use crate::types::Reply;
 use queen_postgres::{Backoff, ConnectOptions, DbError, EmbeddedPostgres};
 use queen_types::{ReplySink, ShutdownToken};
@@ -39,6 +39,7 @@ pub struct Engine {
     pub(super) server: Option<Arc<ConnectOptions>>,
     /// Paces attempts to connect and to start a term.
     pub(super) backoff: Backoff,
+    pub(super) commit_timeout: CommitTimeout,
     pub(super) role: Role,
     /// `Some` during a term.
     pub(super) leader: Option<Leader>,
@@ -69,6 +70,7 @@ impl Engine {
             storage: None,
             server: None,
             backoff: Backoff::new(now),
+            commit_timeout: CommitTimeout::default(),
             role: Role::Unknown,
             leader: None,
             replay: ReplayProgress::default(),
@@ -106,7 +108,7 @@ impl Engine {
         }
         self.responder.flush();
         self.advance_replay();
-        if !self.can_serve_all() {
+        if !self.can_serve() {
             self.queue.expire_queued(&mut self.responder);
             self.spool_pushes();
             self.responder.flush();
@@ -118,10 +120,12 @@ impl Engine {
         }
     }
 
+    fn can_serve(&self) -> bool {
+        self.leader.is_some() && self.config.status.pauses_loaded()
+    }
+
     fn can_serve_all(&self) -> bool {
-        self.leader.is_some()
-            && self.config.status.pauses_loaded()
-            && self.replay.in_flight.is_none()
+        self.can_serve() && self.replay.in_flight.is_none()
     }
 
     /// Blocks until there is work. Returns `false` if the engine must exit.

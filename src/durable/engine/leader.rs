@@ -14,7 +14,7 @@ use crate::clock::{CLOCK_CHECKPOINT_US, EngineClock};
 use crate::retention::worker::RetentionWorker;
 use crate::state::admission::Admission;
 use crate::status::{EngineStatus, Pauses};
-use crate::storage::{Storage, Term, TermStart};
+use crate::storage::{CommitTimeout, Storage, Term, TermStart};
 use crate::types::Command;
 use queen_metrics::{lock, unix_now_us};
 use queen_postgres::DbError;
@@ -112,6 +112,8 @@ impl Leader {
         &mut self,
         storage: &mut Storage,
         status: &EngineStatus,
+        timeout: &mut CommitTimeout,
+        keep_waiting: &mut dyn FnMut() -> bool,
     ) -> Result<bool, DbError> {
         let now_us = self.now_us();
         for ticker in &mut self.tickers {
@@ -127,7 +129,7 @@ impl Leader {
                 (now_us - self.checkpoint_us >= CLOCK_CHECKPOINT_US).then(|| self.now_us());
             self.idle_commit_us = now_us + IDLE_COMMIT_US;
             let started = Instant::now();
-            committed = storage.commit(writes);
+            committed = storage.commit_while(writes, timeout, keep_waiting);
             if let (Ok(()), Some(clock_us)) = (&committed, writes.clock_us) {
                 self.checkpoint_us = clock_us;
             }

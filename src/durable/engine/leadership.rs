@@ -44,8 +44,8 @@ impl Leadership {
         self.state().0
     }
 
-    /// When the engine last completed an iteration or polled a connection attempt. An idle engine
-    /// does so at least once a second; a commit can take as long as its timeout.
+    /// When the engine last completed an iteration or polled a connection attempt or a commit.
+    /// An idle engine does so at least once a second.
     pub fn last_progress(&self) -> Instant {
         self.state().1
     }

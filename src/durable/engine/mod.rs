@@ -26,6 +26,7 @@ mod responder;
 mod scheduler;
 mod serve;
 mod spool_replay;
+mod step_size;
 #[cfg(test)]
 mod tests;
 mod ticker;

@@ -87,6 +87,11 @@ impl RequestQueue {
     /// Spools overdue pushes and rejects other overdue requests. Called while they cannot be served.
     pub(super) fn expire_queued(&mut self, responder: &mut Responder) {
         self.receive();
+        self.expire_received(responder);
+    }
+
+    /// Like [`Self::expire_queued`], but leaves the requests in the inbox alone.
+    pub(super) fn expire_received(&mut self, responder: &mut Responder) {
         let (timeout, reason) = match &self.unavailable {
             Some(reason) => (Duration::ZERO, reason.as_str()),
             None => {

@@ -4,16 +4,20 @@
 //! The event loop calls [`Engine::serve`] in each iteration, then flushes the replies that it has
 //! passed to the responder.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::scheduler::RequestOutcome;
 use super::{Engine, EngineRequest};
 use crate::types::{Command, Popped, Reply, SpoolReplayResult};
 use queen_postgres::DbError;
+use queen_types::limits::SHUTDOWN_MS_MAX;
 use queen_types::{RequestError, RequestId};
 
 /// With this many requests runnable, new ones stay in the inbox, which gives backpressure.
 const RUNNABLE_MAX: usize = 1_024;
+
+/// A slow commit is abandoned this long after shutdown has begun, which leaves time to exit.
+const SHUTDOWN_COMMIT_LIMIT: Duration = Duration::from_millis(SHUTDOWN_MS_MAX - 2_000);
 
 const BEHIND_SPOOL: &str = "earlier pushes to the partition are still spooled; retry shortly";
 
@@ -33,7 +37,14 @@ impl Engine {
         let (Some(leader), Some(storage)) = (&mut self.leader, &mut self.storage) else {
             return Ok(());
         };
-        let committed = match leader.run_batch(storage, &self.config.status) {
+        // A commit has its own timeout, so waiting for it is not a stall that needs another leader.
+        let keep_waiting = &mut || {
+            self.config.leadership.record_progress();
+            !self.shutdown.remaining(SHUTDOWN_COMMIT_LIMIT).is_zero()
+        };
+        let timeout = &mut self.commit_timeout;
+        let committed = match leader.run_batch(storage, &self.config.status, timeout, keep_waiting)
+        {
             // The replay isolates the rejected entry, and reports it if that does not help.
             Err(DbError::Statement { retryable: false, .. }) if self.replay.in_flight.is_some() => {
                 Ok(false)
@@ -76,7 +87,8 @@ impl Engine {
         let has_spool = self.responder.spooler.has_pending();
         if pauses_loaded && leader.scheduler.runnable() < RUNNABLE_MAX {
             let spooled = &self.config.status.spooled_partitions;
-            let requests = if has_spool && !pauses.pushes && self.replay.retry_at.is_none() {
+            let is_replaying = has_spool && !pauses.pushes && self.replay.retry_at.is_none();
+            let requests = if is_replaying {
                 self.queue.take_during_replay(spooled)
             } else {
                 self.queue.take_batch()
@@ -96,6 +108,10 @@ impl Engine {
                 } else {
                     leader.submit(request);
                 }
+            }
+            if is_replaying {
+                // Only the requests that wait for the spool are left.
+                self.queue.expire_received(&mut self.responder);
             }
         }
     }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
 
+use super::step_size::StepSize;
 use super::{Engine, Role};
 use crate::spool::SpoolError;
 use crate::spool::api::{decode_result, encode_replay};
@@ -22,13 +23,20 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 type Response = Result<Bytes, String>;
 
+/// A step that awaits its result.
+pub(super) struct StepInFlight {
+    entries: usize,
+    bytes: usize,
+    started: Instant,
+}
+
 pub(super) struct ReplayProgress {
-    /// The number of entries in the step that awaits its result.
-    pub(super) in_flight: Option<usize>,
+    pub(super) in_flight: Option<StepInFlight>,
     /// When to retry, if the last step failed.
     pub(super) retry_at: Option<Instant>,
     /// Entries per step. Halved to isolate an entry that PostgreSQL rejects.
     step_entries: usize,
+    step_size: StepSize,
     /// Why the next entry was rejected. It is dead-lettered instead of appended.
     rejection: Option<String>,
     consecutive_rejections: u32,
@@ -44,6 +52,7 @@ impl Default for ReplayProgress {
             in_flight: None,
             retry_at: None,
             step_entries: SPOOL_READ_ENTRIES,
+            step_size: StepSize::INITIAL,
             rejection: None,
             is_stuck: false,
             consecutive_rejections: 0,
@@ -72,9 +81,13 @@ impl Engine {
     fn start_replay_step(&mut self) -> Result<(), SpoolError> {
         let step = SpoolReplay {
             rejection: self.replay.rejection.clone(),
-            ..self.responder.spooler.next_step(self.replay.step_entries)?
+            ..self.responder.spooler.next_step(self.replay.step_entries, self.replay.step_size.0)?
         };
-        self.replay.in_flight = Some(step.entries.len());
+        self.replay.in_flight = Some(StepInFlight {
+            entries: step.entries.len(),
+            bytes: step.entries.iter().map(|entry| entry.record.packed_bytes()).sum(),
+            started: Instant::now(),
+        });
         if let Some(leader) = &mut self.leader {
             leader.submit_internal(Command::ReplaySpool(step));
         } else {
@@ -90,7 +103,8 @@ impl Engine {
     pub(super) fn finish_replay_step(&mut self, result: Result<SpoolReplayResult, String>) {
         let replay = &mut self.replay;
         let spooler = &mut self.responder.spooler;
-        let entries = replay.in_flight.take().unwrap_or(0);
+        let step = replay.in_flight.take();
+        let entries = step.as_ref().map_or(0, |step| step.entries);
         let rejection = replay.rejection.take();
         let handled = result.and_then(|result| match result {
             SpoolReplayResult::Position(position) => {
@@ -129,6 +143,12 @@ impl Engine {
                 Ok(())
             }
         });
+        replay.step_size = match step {
+            Some(step) if handled.is_ok() && spooler.has_pending() => {
+                StepSize::after(step.bytes, step.started.elapsed())
+            }
+            _ => StepSize::INITIAL,
+        };
         replay.retry_at = handled.is_err().then(|| Instant::now() + RETRY_INTERVAL);
         if let Err(reason) = handled {
             spooler.log_replay_error(reason);

@@ -300,9 +300,9 @@ impl Spooler {
         (entries, Reply::Pushed(outcomes))
     }
 
-    /// Reads up to `count` entries and the position change to commit with them. An entry that
-    /// cannot be decrypted blocks the replay, to preserve order.
-    pub(crate) fn next_step(&mut self, count: usize) -> Result<SpoolReplay, SpoolError> {
+    /// Reads up to `count` entries of about `bytes` in total, and the position change to commit
+    /// with them. An entry that cannot be decrypted blocks the replay, to preserve order.
+    pub(crate) fn next_step(&mut self, count: usize, bytes: usize) -> Result<SpoolReplay, SpoolError> {
         let spool = self.spool.as_mut().expect("a spool with pending entries is open");
         let empty = SpoolReplay {
             spool_id: spool.identity(),
@@ -320,7 +320,7 @@ impl Spooler {
         let mut entries = Vec::new();
         // If only damaged entries are left, the step skips them.
         let mut next = spool.next();
-        for (number, entry) in spool.read(position, count, REPLAY_BATCH_BYTES)? {
+        for (number, entry) in spool.read(position, count, bytes)? {
             let location = location_of(spool.identity(), number, &entry);
             match self.cipher.decrypt(location, entry.record.clone()) {
                 Ok(record) => entries.push(SpoolEntry { record, ..entry }),
@@ -431,7 +431,7 @@ mod tests {
     /// Asserts that the next entries have these message ids, and marks them replayed.
     #[track_caller]
     fn replay(spooler: &mut Spooler, ids: &[u128], from: u64, to: u64) {
-        let step = spooler.next_step(SPOOL_READ_ENTRIES).unwrap();
+        let step = spooler.next_step(SPOOL_READ_ENTRIES, usize::MAX).unwrap();
         let found: Vec<u128> =
             step.entries.iter().map(|entry| entry.record.message_id.as_u128()).collect();
         assert_eq!((&*found, step.from, step.to), (ids, from, to));
@@ -480,7 +480,7 @@ mod tests {
             broker.set_position(0).unwrap();
             let mut ids = Vec::new();
             while broker.has_pending() {
-                let step = broker.next_step(2).unwrap();
+                let step = broker.next_step(2, usize::MAX).unwrap();
                 ids.extend(step.entries.iter().map(|one| one.record.message_id.as_u128()));
                 broker.set_position(step.to).unwrap();
             }

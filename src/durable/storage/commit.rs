@@ -5,22 +5,20 @@
 //! token). A single statement is atomic, takes one round trip, and holds no lock while the server
 //! waits for the broker.
 //!
-//! `engine::leader` calls [`Storage::commit`] for each batch and reports the result to the
+//! `engine::leader` calls [`Storage::commit_while`] for each batch and reports the result to the
 //! scheduler, which releases the replies or discards the cache.
 
 use std::borrow::Cow;
 use std::fmt::Write;
+use std::time::{Duration, Instant};
 
 use tokio_postgres::types::ToSql;
 
-use super::connection::{COMMIT_TIMEOUT_MS, TASK_TIMEOUT_MS};
-use super::{NewGroup, Storage, WriteSet};
+use super::connection::TASK_TIMEOUT_MS;
+use super::{CommitTimeout, NewGroup, Storage, WriteSet};
 use crate::clock::broker_now_us;
 use crate::types::StartPosition;
 use queen_postgres::DbError;
-
-/// The write rate assumed when the timeout is extended for a large batch.
-const BYTES_PER_MS: usize = 16 * 1024;
 
 /// The fragments and parameters of one statement.
 #[derive(Default)]
@@ -276,11 +274,17 @@ impl<'a> Statement<'a> {
         sql
     }
 
-    fn execute(self, storage: &mut Storage, timeout_ms: u64) -> Result<(), DbError> {
+    fn execute(
+        self,
+        storage: &mut Storage,
+        timeout: Duration,
+        keep_waiting: &mut dyn FnMut() -> bool,
+    ) -> Result<(), DbError> {
         let term = storage.term;
         let params = self.params.iter().map(|param| &**param).chain([&term as _]);
         let sent_us = broker_now_us();
-        let rows = storage.query(&self.sql(), &Vec::from_iter(params), timeout_ms)?;
+        let params = Vec::from_iter(params);
+        let rows = storage.query_while(&self.sql(), &params, timeout, keep_waiting)?;
         storage.record_clock(sent_us, &rows)
     }
 }
@@ -292,6 +296,17 @@ impl Storage {
     /// # Errors
     /// Nothing was written unless [`DbError::outcome_unknown`].
     pub fn commit(&mut self, writes: &WriteSet) -> Result<(), DbError> {
+        self.commit_while(writes, &mut CommitTimeout::default(), &mut || true)
+    }
+
+    /// Like [`Storage::commit`], with a timeout that adapts to earlier commits. `keep_waiting` is
+    /// polled meanwhile, and abandons the commit by returning `false`.
+    pub(crate) fn commit_while(
+        &mut self,
+        writes: &WriteSet,
+        timeout: &mut CommitTimeout,
+        keep_waiting: &mut dyn FnMut() -> bool,
+    ) -> Result<(), DbError> {
         let mut statement = Statement::default();
         statement.add_metadata(writes);
         statement.add_messages(writes);
@@ -306,8 +321,16 @@ impl Storage {
             .chain(writes.kv.values().flatten().map(|row| row.value.len()))
             .chain(writes.timers.values().flatten().map(|row| row.record.packed_bytes()))
             .sum();
-        statement
-            .execute(self, COMMIT_TIMEOUT_MS + (bytes / BYTES_PER_MS + writes.rows() / 8) as u64)
+        let started = Instant::now();
+        let normal = CommitTimeout::normal(bytes, writes.rows());
+        let factor = timeout.factor(started);
+        let result = statement.execute(self, normal * factor, keep_waiting);
+        let elapsed = started.elapsed();
+        if elapsed >= normal {
+            let has_timed_out = result.is_err() && elapsed >= normal * factor;
+            timeout.record_slow_commit(factor, has_timed_out, started + elapsed);
+        }
+        result
     }
 
     /// Commits a group together with its start position in every partition of its queue.
@@ -323,7 +346,7 @@ impl Storage {
                 start_columns(row).1
             ]);
         }
-        statement.execute(self, TASK_TIMEOUT_MS)
+        statement.execute(self, Duration::from_millis(TASK_TIMEOUT_MS), &mut || true)
     }
 }
 

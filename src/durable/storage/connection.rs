@@ -1,6 +1,6 @@
 //! A connection of the engine or of one of its workers, with its prepared statements and timeouts.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 use tokio_postgres::{Client, Row, Statement};
@@ -115,14 +115,26 @@ impl Storage {
         })
     }
 
+    /// Runs a statement, which fails after `timeout_ms` without network activity.
     pub(super) fn query(
         &mut self,
         sql: &str,
         params: Params<'_>,
         timeout_ms: u64,
     ) -> Result<Vec<Row>, DbError> {
+        self.query_while(sql, params, Duration::from_millis(timeout_ms), &mut || true)
+    }
+
+    /// Like [`Storage::query`], but also fails as soon as `keep_waiting` returns `false`.
+    pub(super) fn query_while(
+        &mut self,
+        sql: &str,
+        params: Params<'_>,
+        timeout: Duration,
+        keep_waiting: &mut dyn FnMut() -> bool,
+    ) -> Result<Vec<Row>, DbError> {
         self.used_at = Instant::now();
-        self.session.run(&Timeout::from_ms(timeout_ms), &mut || true, async |connection, ()| {
+        self.session.run(&Timeout::of_inactivity(timeout), keep_waiting, async |connection, ()| {
             let statement = self.statements.prepare(&connection.client, sql).await?;
             connection.client.query(&statement, params).await
         })

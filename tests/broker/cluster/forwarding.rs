@@ -182,21 +182,14 @@ fn forwarded_push_with_unknown_outcome_is_not_spooled() {
 fn spool_delays_only_pushes_to_its_partitions() {
     let pair = Pair::start();
     let brokers = [&pair.leader, &pair.follower];
-    let pause = |enabled: bool| {
-        for broker in brokers {
-            let body = json!({"enabled": enabled});
-            let mut client = broker.plain_client();
-            client.post("/api/v1/system/maintenance", &body).expect(200);
-        }
-    };
-    pause(true);
+    pair.pause_pushes(true);
     for broker in brokers {
         assert_eq!(push(broker, 1), "buffered");
     }
     // No replay can read its position.
     let mut lock = pair.database.client();
     lock.batch_execute("BEGIN; LOCK queen.durable_spool").unwrap();
-    pause(false);
+    pair.pause_pushes(false);
     for broker in brokers {
         fill_partitions(&mut broker.plain_client(), 0..1);
         assert_eq!(push(broker, 2), "buffered");

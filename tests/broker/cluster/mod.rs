@@ -7,6 +7,7 @@ mod ephemeral;
 mod forwarding;
 mod log_groups;
 mod peers;
+mod slow_database;
 mod slow_links;
 mod tls;
 
@@ -39,6 +40,14 @@ impl Pair {
         let plan = on_database(plan, &database);
         let (leader, follower) = (start_as(&plan, "leader"), start_as(&plan, "follower"));
         Pair { follower, leader, plan, database }
+    }
+
+    /// Diverts all pushes to the spool, or ends that.
+    fn pause_pushes(&self, enabled: bool) {
+        for broker in [&self.leader, &self.follower] {
+            let body = json!({"enabled": enabled});
+            broker.plain_client().post("/api/v1/system/maintenance", &body).expect(200);
+        }
     }
 
     /// Starts a long poll at the follower and waits until it is parked at the leader.

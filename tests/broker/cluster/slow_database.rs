@@ -1,0 +1,107 @@
+//! Spool replays and large commits on a database that is slow but working.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::support::eventually;
+use crate::support::link::Link;
+
+/// A link forwards at most 64 KiB in 50 ms, so this is close to its highest limit.
+const BYTES_PER_S: usize = 1_300_000;
+
+/// Returns the brokers, and the link over which both reach the database.
+fn start() -> (Pair, Arc<Link>) {
+    let database = Server::start().database();
+    let link = Link::start();
+    link.set_target(database.server().port());
+    let plan = on_database(BrokerBuilder::any(), &database)
+        .set("DATABASE_URL", database.proxy_url(link.port));
+    let leader = start_as(&plan, "leader");
+    let follower = start_as(&plan, "follower");
+    (Pair { follower, leader, plan, database }, link)
+}
+
+fn terms_started(pair: &Pair) -> f64 {
+    let brokers = [&pair.leader, &pair.follower];
+    brokers.iter().map(|broker| broker.sample("queen_leader_changes_total")).sum()
+}
+
+fn stored_messages(pair: &Pair) -> i64 {
+    select_count(&pair.database, "SELECT coalesce(sum(count), 0) FROM queen.durable_segment")
+}
+
+/// Spools `count` messages of `bytes` each at `broker`, and replays them over the slow link while
+/// another client writes.
+fn replay_slowly(pair: &Pair, link: &Link, broker: &Broker, count: usize, bytes: usize) {
+    let terms = terms_started(pair);
+    pair.pause_pushes(true);
+    let items = vec![json!({"queue": "q", "payload": "x".repeat(bytes)}); count];
+    let outcomes = broker.plain_client().post(PUSH, &json!({"items": items})).expect(201);
+    assert_eq!(outcomes[0]["status"], "buffered");
+    link.set_rates(Some(BYTES_PER_S), None);
+    pair.pause_pushes(false);
+
+    let mut client = pair.leader.plain_client();
+    eventually_within(WAIT_TIMEOUT, "the spool drains", || {
+        client.post("/api/v1/configure", &json!({"queue": "other", "options": {}})).expect(200);
+        health(broker).get("buffered").is_none()
+    });
+    assert_eq!(terms_started(pair), terms);
+    assert_eq!(stored_messages(pair), count as i64);
+}
+
+#[test]
+fn replay_takes_small_steps_on_a_slow_link() {
+    let (pair, link) = start();
+    replay_slowly(&pair, &link, &pair.leader, 400, 10_000);
+    let largest = "SELECT max(bytes)::bigint FROM (
+        SELECT sum(length(payload)) AS bytes FROM queen.durable_segment GROUP BY xmin::text) commits";
+    assert!(select_count(&pair.database, largest) < BYTES_PER_S as i64);
+}
+
+/// Its commit takes longer than the time after which a stalled leader is replaced.
+#[test]
+fn follower_replays_a_huge_message_without_a_failover() {
+    let (pair, link) = start();
+    replay_slowly(&pair, &link, &pair.follower, 1, 6 * BYTES_PER_S);
+}
+
+#[test]
+fn large_push_commits_on_a_slow_link() {
+    let (pair, link) = start();
+    let terms = terms_started(&pair);
+    link.set_rates(Some(BYTES_PER_S), None);
+    assert_eq!(push(&pair.follower, "x".repeat(3 * BYTES_PER_S)), "queued");
+    assert_eq!(terms_started(&pair), terms);
+}
+
+#[test]
+fn large_commit_times_out_if_the_database_stops_responding() {
+    let (pair, link) = start();
+    assert_eq!(push(&pair.leader, 1), "queued");
+    link.set_rates(Some(BYTES_PER_S), None);
+    let mut client = pair.leader.plain_client();
+    client.send("POST", PUSH, Some(push_body("x".repeat(BYTES_PER_S)).to_string().as_bytes()));
+    eventually("the commit is being sent", || link.is_saturated());
+    link.set_blocked(true);
+    assert_eq!(client.read().expect(201)[0]["status"], "buffered");
+
+    link.set_rates(None, None);
+    link.set_blocked(false);
+    wait_until_drained(&pair.leader);
+    assert_eq!(stored_messages(&pair), 2);
+}
+
+#[test]
+fn timeout_grows_until_a_slow_commit_succeeds() {
+    let pair = Pair::start();
+    pair.database.execute(
+        "CREATE FUNCTION public.delay() RETURNS trigger LANGUAGE plpgsql
+         AS 'BEGIN PERFORM pg_sleep(2.5); RETURN NEW; END';
+         CREATE TRIGGER delay BEFORE INSERT ON queen.durable_segment FOR EACH ROW
+         EXECUTE FUNCTION public.delay()",
+    );
+    assert_eq!(push(&pair.leader, 1), "buffered");
+    wait_until_drained(&pair.leader);
+    assert_eq!(consume(&pair.leader), [1]);
+}

@@ -17,6 +17,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use super::detector::{FAILURE_TIMEOUT, FailureDetector};
+use super::reachability::Reachability;
 use super::store::{Commit, MembershipStore, Report, Snapshot};
 use super::view::{Member, State, View};
 use super::{Cluster, Role, blocking, handshake};
@@ -75,6 +76,7 @@ impl HeartbeatThread {
             config,
             connection: None,
             detector: FailureDetector::default(),
+            reachability: Reachability::default(),
             state: State::default(),
             asked_peer_at: Instant::now(),
             peers_asked: 0,
@@ -122,6 +124,7 @@ struct Heartbeat {
     config: HeartbeatConfig,
     connection: Option<Connection>,
     detector: FailureDetector,
+    reachability: Reachability,
     state: State,
     asked_peer_at: Instant,
     /// Number of view requests so far, which selects the next peer to ask.
@@ -149,6 +152,7 @@ impl Heartbeat {
                 self.detector.reset();
             }
             self.state.heartbeat_error = result.err().map(|error| error.to_string());
+            self.check_reachability();
             self.config.cluster.publish(&self.state);
             if self.state.heartbeat_error.is_some()
                 && let Some(view) = self.newer_view_from_peer()
@@ -165,6 +169,19 @@ impl Heartbeat {
         if let Some(Err(error)) = self.connection.map(|connection| connection.store.leave()) {
             tracing::debug!(%error, "could not leave the cluster");
         }
+    }
+
+    fn check_reachability(&mut self) {
+        let cluster = &self.config.cluster;
+        // The peers close their links to a broker that is stopping.
+        let has_peers = !self.resigning.load(Ordering::Relaxed)
+            && self.state.view.as_ref().is_some_and(|view| view.placement.peers().next().is_some());
+        let links = cluster.inbound_links.load(Ordering::Relaxed);
+        let is_unreachable = self.reachability.observe(has_peers, links, Instant::now());
+        if is_unreachable && !self.state.is_unreachable {
+            tracing::warn!("no other broker can connect to this one");
+        }
+        self.state.is_unreachable = is_unreachable;
     }
 
     /// Reconnects whenever the engine has, so that both use the same server after a failover.
@@ -305,12 +322,9 @@ impl Heartbeat {
                 (self.config.on_role_change)(log_group, role);
             }
         }
-        self.state = State {
-            view: Some(Arc::new(view)),
-            roles,
-            heartbeat_error: self.state.heartbeat_error.take(),
-            ..State::default()
-        };
+        self.state.view = Some(Arc::new(view));
+        self.state.roles = roles;
+        self.state.leader_errors.clear();
         self.config.cluster.publish(&self.state);
     }
 

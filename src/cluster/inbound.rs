@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hashbrown::HashMap;
@@ -221,7 +222,9 @@ impl Inbound {
             peer.link.send(&Frame::GoAway);
         }
 
+        self.cluster.inbound_links.fetch_add(1, Ordering::Relaxed);
         let reason = peer.link.run(|frame| self.on_frame(&peer, generation, frame)).await;
+        self.cluster.inbound_links.fetch_sub(1, Ordering::Relaxed);
         tracing::debug!(reason, "inbound peer link closed");
 
         self.peers.borrow_mut().remove(&generation);

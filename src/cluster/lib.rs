@@ -30,6 +30,7 @@ mod leader_client;
 mod link;
 mod outbound;
 mod owner_client;
+mod reachability;
 mod store;
 #[doc(hidden)]
 pub mod testing;

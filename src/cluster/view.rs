@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
@@ -61,6 +61,8 @@ pub(super) struct State {
     pub(super) heartbeat_error: Option<String>,
     /// Why a leader cannot commit, according to its latest heartbeat.
     pub(super) leader_errors: BTreeMap<LogGroup, String>,
+    /// There are other brokers, but none of them can connect to this one.
+    pub(super) is_unreachable: bool,
 }
 
 impl State {
@@ -84,6 +86,8 @@ pub struct Cluster {
     subscribers: Mutex<Vec<Notifier>>,
     pub(super) heartbeat_thread: OnceLock<Thread>,
     pub(super) heartbeat_attempts: AtomicU64,
+    /// The open links that other brokers have made to any core.
+    pub(super) inbound_links: AtomicUsize,
 }
 
 impl Cluster {
@@ -95,6 +99,7 @@ impl Cluster {
             subscribers: Mutex::default(),
             heartbeat_thread: OnceLock::new(),
             heartbeat_attempts: AtomicU64::new(0),
+            inbound_links: AtomicUsize::new(0),
         }
     }
 
@@ -106,6 +111,18 @@ impl Cluster {
     pub fn overall_role(&self) -> Role {
         let state = self.state();
         if state.roles.contains(&Role::Leader) { Role::Leader } else { state.role(0) }
+    }
+
+    /// The reason for `/health`, if no other broker can connect to this one.
+    pub fn unreachable_reason(&self) -> Option<String> {
+        let state = self.state();
+        let view = state.view.as_ref().filter(|_| state.is_unreachable)?;
+        let local = view.members.iter().find(|member| member.incarnation == self.incarnation)?;
+        Some(format!(
+            "no other broker can connect to this one at {}, so the requests that they must forward \
+             to it fail; check the network and QUEEN_ADVERTISE_ADDR",
+            local.address
+        ))
     }
 
     /// Checks a request for [`PEER_PATH`](super::PEER_PATH). Returns `None` unless it was signed

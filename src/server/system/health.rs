@@ -41,6 +41,7 @@ pub(crate) fn health(broker: &BrokerView<'_>) -> JsonResponse {
             .iter()
             .find_map(|leader_client| leader_client.degraded_reason())
             .or_else(|| broker.owner_client.members().into_iter().find_map(|member| member.error))
+            .or_else(|| broker.cluster.unreachable_reason())
             .or_else(|| broker.status.engines.iter().find_map(|engine| engine.spool_damage()))
     });
     state.reason = state

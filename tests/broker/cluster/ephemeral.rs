@@ -312,8 +312,7 @@ fn only_the_owner_expires_a_queue() {
 #[test]
 fn unreachable_member_shows_in_health() {
     let (pair, ..) = start();
-    let _third =
-        start_as(&pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1"), "follower");
+    let _third = pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1").start();
     eventually_within(WAIT_TIMEOUT, "health has advice", || {
         health(&pair.leader).to_string().contains("QUEEN_ADVERTISE_ADDR")
     });
@@ -326,8 +325,7 @@ fn unreachable_member_shows_in_health() {
 #[test]
 fn unreachable_owner_delays_only_its_own_requests() {
     let (pair, ..) = start();
-    let _third =
-        start_as(&pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1"), "follower");
+    let _third = pair.plan.clone().set("QUEEN_ADVERTISE_ADDR", "127.0.0.1:1").start();
     for broker in [&pair.leader, &pair.follower] {
         eventually_within(WAIT_TIMEOUT, "the third has joined", || broker.members().len() == 3);
     }

@@ -146,6 +146,27 @@ fn unreachable_leader_degrades_the_follower() {
 }
 
 #[test]
+fn leader_is_degraded_while_no_peer_can_reach_it() {
+    let database = Server::start().database();
+    let plan = on_database(BrokerBuilder::any(), &database);
+    let link = crate::support::link::Link::start();
+    let address = format!("127.0.0.1:{}", link.port);
+    let leader = start_as(&plan.clone().set("QUEEN_ADVERTISE_ADDR", &address), "leader");
+    link.set_target(leader.address().port());
+    let follower = start_as(&plan, "follower");
+    assert_eq!(push(&follower, 1), "queued");
+
+    link.set_blocked(true);
+    link.cut();
+    wait_for_health(&leader, "status", "degraded");
+    let reason = health(&leader)["reason"].to_string();
+    assert!(reason.contains(&format!("can connect to this one at {address}")), "{reason}");
+
+    link.set_blocked(false);
+    wait_for_health(&leader, "status", "healthy");
+}
+
+#[test]
 fn paused_pushes_are_spooled_and_replayed_through_the_leader() {
     let pair = Pair::start_with(BrokerBuilder::any().set("QUEEN_BIND_ADDR", "0.0.0.0"));
     let pause = |enabled: bool| {

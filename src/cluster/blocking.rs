@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::frame::{self, Decoder, Frame, PeerRequest};
 use super::link::{CHUNK_BYTES, SILENCE_TIMEOUT};
-use super::view::{Member, View};
+use super::view::{Member, PeerStatus, View};
 use super::{CONNECT_TIMEOUT, Cluster, NO_LEADER, handshake};
 use queen_types::LogGroup;
 
@@ -32,8 +32,12 @@ impl Cluster {
     }
 }
 
-/// Returns the view that `peer` has adopted, without the secret.
-pub(super) fn fetch_view(peer: &Member, current: &View, timeout: Duration) -> io::Result<View> {
+/// Returns the view that `peer` has adopted, without the secret, and its spool reports.
+pub(super) fn fetch_status(
+    peer: &Member,
+    current: &View,
+    timeout: Duration,
+) -> io::Result<PeerStatus> {
     let mut stream = handshake::dial(peer, current, timeout)?;
     stream.socket.set_read_timeout(Some(timeout))?;
     let deadline = Instant::now() + timeout;
@@ -41,7 +45,11 @@ pub(super) fn fetch_view(peer: &Member, current: &View, timeout: Duration) -> io
     Ok(serde_json::from_slice(&json)?)
 }
 
-fn call(stream: &mut (impl Read + Write), request: &Frame, keep_waiting: impl Fn() -> bool) -> io::Result<Bytes> {
+fn call(
+    stream: &mut (impl Read + Write),
+    request: &Frame,
+    keep_waiting: impl Fn() -> bool,
+) -> io::Result<Bytes> {
     send(stream, request)?;
     let mut decoder = Decoder::default();
     let mut input = BytesMut::new();

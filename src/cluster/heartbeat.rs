@@ -18,11 +18,12 @@ use std::time::{Duration, Instant};
 
 use super::detector::{FAILURE_TIMEOUT, FailureDetector};
 use super::reachability::Reachability;
+use super::spool_reports::{SpoolReport, SpoolReporter};
 use super::store::{Commit, MembershipStore, Report, Snapshot};
 use super::view::{Member, State, View};
 use super::{Cluster, Role, blocking, handshake};
 use queen_postgres::{ActiveEndpoint, ConnectOptions, DbError, ServerRules};
-use queen_types::{LogGroup, Placement};
+use queen_types::{LogGroup, Placement, SpoolBacklog};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -56,6 +57,7 @@ pub struct EngineHealth {
     pub last_progress: Instant,
     /// Why the engine cannot commit.
     pub error: Option<String>,
+    pub spool_backlogs: Vec<SpoolBacklog>,
 }
 
 /// Dropping the handle leaves the cluster and joins the thread.
@@ -77,6 +79,7 @@ impl HeartbeatThread {
             connection: None,
             detector: FailureDetector::default(),
             reachability: Reachability::default(),
+            spool_reporter: SpoolReporter::default(),
             state: State::default(),
             asked_peer_at: Instant::now(),
             peers_asked: 0,
@@ -125,6 +128,7 @@ struct Heartbeat {
     connection: Option<Connection>,
     detector: FailureDetector,
     reachability: Reachability,
+    spool_reporter: SpoolReporter,
     state: State,
     asked_peer_at: Instant,
     /// Number of view requests so far, which selects the next peer to ask.
@@ -142,6 +146,7 @@ impl Heartbeat {
     fn run(mut self) {
         self.config.cluster.heartbeat_thread.get_or_init(thread::current);
         while !self.exiting.load(Ordering::Relaxed) {
+            self.measure_spools();
             let result = self.take_connection().and_then(|mut connection| {
                 self.beat(&mut connection)?;
                 self.connection = Some(connection);
@@ -166,9 +171,36 @@ impl Heartbeat {
                 && state.leader_errors.is_empty();
             thread::park_timeout(if is_alone { LONE_INTERVAL } else { INTERVAL });
         }
-        if let Some(Err(error)) = self.connection.map(|connection| connection.store.leave()) {
-            tracing::debug!(%error, "could not leave the cluster");
+        if let Some(Connection { mut store, .. }) = self.connection.take() {
+            self.measure_spools();
+            let reported = self.spool_reporter.store(&mut store, &self.state.spool_reports);
+            if let Err(error) = reported.and(store.leave()) {
+                tracing::debug!(%error, "could not leave the cluster");
+            }
         }
+    }
+
+    /// Updates this broker's spool reports. An evicted broker still reports under its former name.
+    fn measure_spools(&mut self) {
+        let member = self.state.member(&self.config.cluster.incarnation);
+        let earlier = self.state.spool_reports.first().map(|report| &report.member);
+        let Some(member) = member.or(earlier).cloned() else {
+            return;
+        };
+        let backlogs = (self.config.engine_health)().spool_backlogs.into_iter();
+        self.state.spool_reports =
+            backlogs.map(|backlog| SpoolReport { member: member.clone(), backlog }).collect();
+    }
+
+    /// Stores new spool reports, and reads those of the former members.
+    fn sync_spools(
+        &mut self,
+        store: &mut MembershipStore,
+        has_departed: bool,
+    ) -> Result<(), DbError> {
+        self.spool_reporter.store(store, &self.state.spool_reports)?;
+        self.state.departed = if has_departed { store.departed()? } else { Vec::new() };
+        Ok(())
     }
 
     fn check_reachability(&mut self) {
@@ -196,6 +228,7 @@ impl Heartbeat {
                 let exiting = Arc::clone(&self.exiting);
                 let store =
                     MembershipStore::open(&options, &self.config.rules, incarnation, exiting)?;
+                self.spool_reporter.on_reconnect();
                 Ok(Connection { store, options })
             }
             (None, None) => Err(DbError::connection("not connected to PostgreSQL")),
@@ -228,7 +261,14 @@ impl Heartbeat {
                     .into_iter()
                     .filter_map(|(log_group, status)| Some((log_group, status.error?)))
                     .collect();
-                return Ok(());
+                return match self.sync_spools(store, snapshot.has_departed) {
+                    // The heartbeat itself has succeeded, and the next one tries again.
+                    Err(error @ DbError::Statement { .. }) => {
+                        tracing::debug!(%error, "could not update the spool reports");
+                        Ok(())
+                    }
+                    result => result,
+                };
             } else if commit == Commit::Replicated {
                 self.state.heartbeat_error = None;
                 self.adopt(snapshot.view);
@@ -241,7 +281,7 @@ impl Heartbeat {
 
     /// Asks the next peer for its view, and returns it if it is newer. If only this broker has lost
     /// the database, the peers will evict it, and it must then forward the requests for its former
-    /// queues.
+    /// queues. Also keeps the peer's spool reports.
     fn newer_view_from_peer(&mut self) -> Option<View> {
         if self.asked_peer_at.elapsed() < PEER_VIEW_INTERVAL {
             return None;
@@ -250,11 +290,13 @@ impl Heartbeat {
         let is_local = |member: &&Member| member.incarnation == self.config.cluster.incarnation;
         let peers = Vec::from_iter(current.members.iter().filter(|member| !is_local(member)));
         let peer = peers[self.peers_asked.checked_rem(peers.len())?];
-        let result = blocking::fetch_view(peer, current, PROBE_TIMEOUT);
+        let result = blocking::fetch_status(peer, current, PROBE_TIMEOUT);
         self.asked_peer_at = Instant::now();
         self.peers_asked += 1;
 
-        let mut view = result.ok().filter(|view| view.version > current.version)?;
+        let status = result.ok()?;
+        self.spool_reporter.receive(status.spool_reports);
+        let mut view = status.view.filter(|view| view.version > current.version)?;
         let number = view.members.iter().find(is_local).map(|member| member.number);
         view.placement.local = number.or(current.placement.local);
         view.secret = current.secret.clone();
@@ -262,7 +304,7 @@ impl Heartbeat {
     }
 
     fn report(&self) -> Report {
-        let EngineHealth { last_progress, error } = (self.config.engine_health)();
+        let EngineHealth { last_progress, error, .. } = (self.config.engine_health)();
         let stalled = last_progress.elapsed() > FAILURE_TIMEOUT;
         let is_stopping = self.resigning.load(Ordering::Relaxed);
         Report { can_lead: !stalled && !is_stopping, is_stopping, error }

@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::frame::{self, Frame, PeerRequest, PeerResponse};
 use super::link::{CHUNK_BYTES, Link};
+use super::view::PeerStatus;
 use super::{Cluster, Handshake, Host, LeaderError};
 use queen_runtime::{self as runtime, Stream};
 use queen_types::RequestId;
@@ -287,7 +288,11 @@ impl Inbound {
                 }
             }
             Frame::GetView => {
-                let json = serde_json::to_vec(&self.cluster.state().view.as_deref())?;
+                let state = self.cluster.state();
+                let json = serde_json::to_vec(&PeerStatus {
+                    view: state.view.as_deref().cloned(),
+                    spool_reports: state.spool_reports.clone(),
+                })?;
                 let response = PeerResponse { http: json.into(), lease_id: None };
                 peer.link.send(&Frame::Response { id: 0, response });
             }

@@ -31,6 +31,7 @@ mod link;
 mod outbound;
 mod owner_client;
 mod reachability;
+mod spool_reports;
 mod store;
 #[doc(hidden)]
 pub mod testing;
@@ -46,6 +47,7 @@ pub use inbound::Inbound;
 pub use leader_client::{LeaderClient, RequestKind};
 pub use outbound::RemoteDelivery;
 pub use owner_client::{MemberStatus, OwnerClient, OwnerError, OwnerHost, OwnerRequest, Target};
+pub use spool_reports::DepartedBroker;
 pub use view::{Cluster, Role};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

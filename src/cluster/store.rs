@@ -12,8 +12,10 @@ use std::time::Duration;
 
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, Statement};
+use uuid::Uuid;
 
 use super::handshake::Secret;
+use super::spool_reports::{DepartedBroker, SpoolReport};
 use super::view::{Member, View};
 use queen_postgres::timeout::Timeout;
 use queen_postgres::{ConnectOptions, DbError, ServerRules, Session};
@@ -50,6 +52,8 @@ pub(super) struct Snapshot {
     pub(super) leaders: BTreeMap<LogGroup, Report>,
     /// The members whose last heartbeat came from a connection that no longer exists.
     pub(super) disconnected: Vec<Member>,
+    /// Whether a former member has left a spool report.
+    pub(super) has_departed: bool,
 }
 
 pub(super) struct MembershipStore {
@@ -64,6 +68,7 @@ struct Statements {
     join: Statement,
     elect: Statement,
     remove: Statement,
+    report_spools: Statement,
 }
 
 impl MembershipStore {
@@ -81,6 +86,7 @@ impl MembershipStore {
                 join: client.prepare(include_str!("sql/join.sql")).await?,
                 elect: client.prepare(include_str!("sql/elect.sql")).await?,
                 remove: client.prepare(include_str!("sql/remove.sql")).await?,
+                report_spools: client.prepare(include_str!("sql/report_spools.sql")).await?,
             })
         })?;
         Ok(MembershipStore { session, incarnation, exiting })
@@ -114,6 +120,7 @@ impl MembershipStore {
             },
             counters: Vec::new(),
             disconnected: Vec::new(),
+            has_departed: first.try_get("has_departed")?,
             leaders: BTreeMap::new(),
         };
         for row in &rows {
@@ -166,6 +173,42 @@ impl MembershipStore {
     /// Removes members, unless `view` is out of date.
     pub(super) fn evict(&mut self, view: &View, incarnations: &[String]) -> Result<(), DbError> {
         self.query(|all| &all.remove, &[&incarnations, &view.version]).map(drop)
+    }
+
+    pub(super) fn report_spools(&mut self, reports: &[&SpoolReport]) -> Result<(), DbError> {
+        let me = self.incarnation.clone();
+        let members = || reports.iter().map(|report| &report.member);
+        let backlogs = || reports.iter().map(|report| report.backlog);
+        self.query(
+            |all| &all.report_spools,
+            &[
+                &me,
+                &Vec::from_iter(backlogs().map(|backlog| Uuid::from_u128(backlog.identity))),
+                &Vec::from_iter(members().map(|member| &member.incarnation)),
+                &Vec::from_iter(members().map(|member| &member.address)),
+                &Vec::from_iter(backlogs().map(|backlog| backlog.end_position as i64)),
+                &Vec::from_iter(backlogs().map(|backlog| backlog.messages as i64)),
+            ],
+        )
+        .map(drop)
+    }
+
+    /// Lists the former members whose spools have not been replayed. The statement is not prepared
+    /// in advance, so that a lock on the replay positions cannot keep a broker from joining.
+    pub(super) fn departed(&mut self) -> Result<Vec<DepartedBroker>, DbError> {
+        let keep_waiting = &mut || !self.exiting.load(Ordering::Relaxed);
+        let timeout = Timeout::new(STATEMENT_TIMEOUT);
+        let rows = self.session.run(&timeout, keep_waiting, async |connection, _| {
+            connection.client.query_typed(include_str!("sql/departed.sql"), &[]).await
+        })?;
+        let broker_of = |row: &Row| {
+            Ok(DepartedBroker {
+                id: row.try_get("broker")?,
+                address: row.try_get("address")?,
+                buffered: row.try_get::<_, i64>("messages")? as u64,
+            })
+        };
+        rows.iter().map(broker_of).collect()
     }
 
     pub(super) fn leave(mut self) -> Result<(), DbError> {

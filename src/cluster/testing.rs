@@ -4,7 +4,7 @@ use bytes::BytesMut;
 
 use super::frame::Decoder;
 use super::handshake::{Handshake, Secret};
-use super::view::View;
+use super::view::PeerStatus;
 use queen_http::Head;
 
 /// Decodes a stream up to its first error, and encodes the frames again.
@@ -31,5 +31,5 @@ pub fn accepts_hello(head: &Head<'_>) -> bool {
 
 /// Whether a peer's response to a request for its view can be decoded.
 pub fn is_valid_view(json: &[u8]) -> bool {
-    serde_json::from_slice::<View>(json).is_ok()
+    serde_json::from_slice::<PeerStatus>(json).is_ok()
 }

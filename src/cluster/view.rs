@@ -12,6 +12,7 @@ use arc_swap::{ArcSwap, Guard};
 use serde::{Deserialize, Serialize};
 
 use super::handshake::{Handshake, Secret};
+use super::spool_reports::{DepartedBroker, SpoolReport};
 use queen_http::Head;
 use queen_runtime::{self as runtime, Notifier, WakeReceiver};
 use queen_types::{LogGroup, LogGroups, MemberNumber, MonoTime, Placement};
@@ -40,6 +41,13 @@ pub(super) struct View {
     pub(super) secret: Secret,
 }
 
+/// The response to `GetView`: what a broker can tell a peer that has no database connection.
+#[derive(Serialize, Deserialize)]
+pub(super) struct PeerStatus {
+    pub(super) view: Option<View>,
+    pub(super) spool_reports: Vec<SpoolReport>,
+}
+
 /// This broker's role for the durable requests of one log group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
@@ -63,11 +71,18 @@ pub(super) struct State {
     pub(super) leader_errors: BTreeMap<LogGroup, String>,
     /// There are other brokers, but none of them can connect to this one.
     pub(super) is_unreachable: bool,
+    /// This broker's own reports.
+    pub(super) spool_reports: Vec<SpoolReport>,
+    pub(super) departed: Vec<DepartedBroker>,
 }
 
 impl State {
     pub(super) fn role(&self, log_group: LogGroup) -> Role {
         self.roles.get(log_group).copied().unwrap_or_default()
+    }
+
+    pub(super) fn member(&self, incarnation: &str) -> Option<&Member> {
+        self.view.as_ref()?.members.iter().find(|member| member.incarnation == incarnation)
     }
 
     /// The leader, if it is another broker, and the view for connecting to it.
@@ -116,13 +131,17 @@ impl Cluster {
     /// The reason for `/health`, if no other broker can connect to this one.
     pub fn unreachable_reason(&self) -> Option<String> {
         let state = self.state();
-        let view = state.view.as_ref().filter(|_| state.is_unreachable)?;
-        let local = view.members.iter().find(|member| member.incarnation == self.incarnation)?;
+        let local = state.member(&self.incarnation).filter(|_| state.is_unreachable)?;
         Some(format!(
             "no other broker can connect to this one at {}, so the requests that they must forward \
              to it fail; check the network and QUEEN_ADVERTISE_ADDR",
             local.address
         ))
+    }
+
+    /// The former members whose spools have not been replayed, as of the latest heartbeat.
+    pub fn departed(&self) -> Vec<DepartedBroker> {
+        self.state().departed.clone()
     }
 
     /// Checks a request for [`PEER_PATH`](super::PEER_PATH). Returns `None` unless it was signed

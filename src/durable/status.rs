@@ -12,7 +12,7 @@ use super::clock::ClockStatus;
 use super::meter::{Meter, Traffic};
 use queen_metrics::{LocalCounter, LocalHistogram, lock};
 use queen_postgres::ConnectionStatus;
-use queen_types::{LogGroups, Policies, TenantId};
+use queen_types::{LogGroups, Policies, SpoolBacklog, TenantId};
 
 /// The operator's pause switches for durable queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,6 +91,7 @@ pub struct EngineStatus {
     spool_failures: AtomicU64,
     spooled: AtomicU64,
     spooled_bytes: AtomicU64,
+    spool_backlogs: Mutex<Vec<SpoolBacklog>>,
     waiting: AtomicU64,
 }
 
@@ -173,6 +174,15 @@ impl EngineStatus {
     pub(crate) fn set_spooled(&self, (messages, bytes): (u64, u64)) {
         self.spooled.store(messages, Relaxed);
         self.spooled_bytes.store(bytes, Relaxed);
+    }
+
+    /// The spool identities that have messages to replay.
+    pub fn spool_backlogs(&self) -> Vec<SpoolBacklog> {
+        lock(&self.spool_backlogs).clone()
+    }
+
+    pub(crate) fn set_spool_backlogs(&self, backlogs: Vec<SpoolBacklog>) {
+        *lock(&self.spool_backlogs) = backlogs;
     }
 
     /// Describes a damaged spool file, if there is one.

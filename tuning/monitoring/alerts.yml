@@ -44,6 +44,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has acknowledged messages that exist only on its disk."
 
+      - alert: QueenDepartedSpool
+        expr: max by (job) (queen_departed_spooled) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A former broker has acknowledged messages on its disk; see /api/v1/cluster."
+
       - alert: QueenDiskSpaceLow
         expr: queen_disk_free_bytes / queen_disk_size_bytes < 0.1
         for: 2m

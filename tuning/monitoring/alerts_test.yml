@@ -13,6 +13,7 @@ tests:
       - {series: 'queen_disk_free_bytes', values: 5x30}
       - {series: 'queen_disk_size_bytes', values: 100x30}
       - {series: 'queen_database_size_bytes', values: 60000000000x30}
+      - {series: 'queen_departed_spooled', values: 5x30}
       - {series: 'queen_http_responses_total{status="503"}', values: 0+9x30}
       - {series: 'queen_http_request_duration_seconds_bucket{le="1.0"}', values: 0x30}
       - {series: 'queen_http_request_duration_seconds_bucket{le="+Inf"}', values: 0+60x30}
@@ -29,7 +30,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 20m
-        exp_samples: [{labels: "{}", value: 18}]
+        exp_samples: [{labels: "{}", value: 19}]
 
   - name: an idle broker raises no alert
     interval: 1m
@@ -43,6 +44,7 @@ tests:
       - {series: 'queen_disk_free_bytes', values: 50x30}
       - {series: 'queen_disk_size_bytes', values: 100x30}
       - {series: 'queen_database_size_bytes', values: 9000000x30}
+      - {series: 'queen_departed_spooled', values: 0x30}
       - {series: 'queen_http_responses_total{status="503"}', values: 0x30}
       - {series: 'queen_http_request_duration_seconds_bucket{le="1.0"}', values: 0x30}
       - {series: 'queen_http_request_duration_seconds_bucket{le="+Inf"}', values: 0x30}

@@ -13,7 +13,11 @@ SELECT c.view_version, c.secret, b.incarnation, b.address, b.heartbeats, b.can_l
        CASE WHEN b.incarnation <> $1 THEN
          b.server_started_at <> pg_postmaster_start_time()
          OR NOT EXISTS (SELECT FROM pg_stat_get_activity(b.backend_pid))
-       ELSE false END AS is_disconnected
+       ELSE false END AS is_disconnected,
+       EXISTS (
+         SELECT FROM queen.spool_report r
+         WHERE NOT EXISTS (SELECT FROM queen.broker m WHERE m.incarnation = r.broker)
+       ) AS has_departed
 FROM heartbeat, queen.cluster c, queen.broker b
 CROSS JOIN LATERAL (
   SELECT ARRAY(SELECT log_group FROM queen.leader WHERE broker = b.incarnation) AS log_groups

@@ -105,6 +105,7 @@ impl Responder {
     pub(super) fn flush(&mut self) {
         self.spool_buffered();
         self.status.set_spooled(self.spooler.size());
+        self.status.set_spool_backlogs(self.spooler.backlogs());
         self.has_unsent = self.replies.flush();
     }
 

@@ -14,7 +14,7 @@ use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::types::{PushItem, PushOutcome, PushStatus, Reply};
 use crate::types::{QueueTtl, SpoolEntry, SpoolReplay, partition_hash};
 use queen_types::limits::SPOOL_READ_ENTRIES;
-use queen_types::{LogGroups, TenantId};
+use queen_types::{LogGroups, SpoolBacklog, TenantId};
 
 const REPLAY_BATCH_BYTES: usize = 8 * 1024 * 1024;
 
@@ -176,6 +176,16 @@ impl Spooler {
         (self.pending.len() as u64, bytes)
     }
 
+    /// The identities that have messages to replay.
+    pub(crate) fn backlogs(&self) -> Vec<SpoolBacklog> {
+        let backlog = self.spool.as_ref().map(|spool| SpoolBacklog {
+            identity: spool.identity().as_u128(),
+            end_position: spool.next(),
+            messages: self.pending.len() as u64,
+        });
+        Vec::from_iter(backlog.filter(|backlog| backlog.messages > 0))
+    }
+
     /// See [`Spool::damage`].
     pub(crate) fn damage(&self) -> Option<String> {
         self.spool.as_ref()?.damage()
@@ -302,7 +312,11 @@ impl Spooler {
 
     /// Reads up to `count` entries of about `bytes` in total, and the position change to commit
     /// with them. An entry that cannot be decrypted blocks the replay, to preserve order.
-    pub(crate) fn next_step(&mut self, count: usize, bytes: usize) -> Result<SpoolReplay, SpoolError> {
+    pub(crate) fn next_step(
+        &mut self,
+        count: usize,
+        bytes: usize,
+    ) -> Result<SpoolReplay, SpoolError> {
         let spool = self.spool.as_mut().expect("a spool with pending entries is open");
         let empty = SpoolReplay {
             spool_id: spool.identity(),

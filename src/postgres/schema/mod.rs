@@ -49,8 +49,11 @@ const SCHEMA_SQL: &str = concat!(
 
 /// The scripts that follow [`SCHEMA_SQL`], oldest first. Append only: databases record a
 /// fingerprint of each script, and are rejected if one differs.
-const MIGRATIONS: &[&str] =
-    &[include_str!("migrations/002_leftovers.sql"), include_str!("migrations/004_engine_time.sql")];
+const MIGRATIONS: &[&str] = &[
+    include_str!("migrations/002_leftovers.sql"),
+    include_str!("migrations/003_spool_report.sql"),
+    include_str!("migrations/004_engine_time.sql"),
+];
 
 /// PostgreSQL 12, as a `server_version_num`.
 const SERVER_VERSION_MIN: i32 = 120_000;

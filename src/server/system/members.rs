@@ -6,16 +6,21 @@ use serde::Serialize;
 use super::BrokerView;
 use queen_api::JsonResponse;
 use queen_api::openapi::{Doc, Tag};
-use queen_cluster::MemberStatus;
+use queen_cluster::{DepartedBroker, MemberStatus};
 
 #[derive(Serialize, JsonSchema)]
 struct ClusterMembers {
     /// Oldest first. Empty without a database.
     members: Vec<MemberStatus>,
+    /// Former members whose spools have not been replayed.
+    departed: Vec<DepartedBroker>,
 }
 
 pub(crate) fn list(broker: &BrokerView<'_>) -> JsonResponse {
-    JsonResponse::ok(&ClusterMembers { members: broker.owner_client.members() })
+    JsonResponse::ok(&ClusterMembers {
+        members: broker.owner_client.members(),
+        departed: broker.cluster.departed(),
+    })
 }
 
 pub(crate) const DOC: Doc =

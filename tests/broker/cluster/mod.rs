@@ -1,6 +1,7 @@
 //! Several brokers on one database: election, forwarding and the peer protocol.
 
 mod buffers;
+mod departed;
 mod disconnects;
 mod election;
 mod ephemeral;

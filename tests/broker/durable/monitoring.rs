@@ -133,7 +133,7 @@ fn every_metric_moves() {
         "queen_durable_spooled",
         "queen_disk_free_bytes",
     ];
-    let on_join = ["queen_ephemeral_forwarded", "queen_ephemeral_wipes"];
+    let on_join = ["queen_ephemeral_forwarded", "queen_ephemeral_wipes", "queen_departed_spooled"];
 
     let (client, mut waiter, mut session) =
         (&mut broker.plain_client(), broker.plain_client(), database.client());
@@ -153,12 +153,16 @@ fn every_metric_moves() {
 
     database.server().stop();
     let push = json!({"items": [{"queue": "q"}]});
-    unmoved.wait(&[on_restart, on_join].concat(), || _ = client.post("/api/v1/push", &push));
+    unmoved.wait(&[&on_restart[..], &on_join].concat(), || _ = client.post("/api/v1/push", &push));
     database.server().restart();
     unmoved.wait(&on_join, || ());
     use_ephemeral_queues(client);
-    let _second = builder.start();
-    unmoved.wait(&[], || use_ephemeral_queues(client));
+    let second = builder.start();
+    unmoved.wait(&["queen_departed_spooled"], || use_ephemeral_queues(client));
+    post(&mut second.plain_client(), "system/maintenance", json!({"enabled": true}));
+    post(&mut second.plain_client(), "push", push);
+    second.terminate();
+    unmoved.wait(&[], || ());
 }
 
 #[test]

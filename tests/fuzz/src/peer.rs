@@ -16,8 +16,9 @@ const RESPONSE_BODIES: [&str; 2] = [
     r#"{"acks":[{}],"pushes":[],"pop":{}}"#,
     r#"{"rows":[["a",{}],["b",{}]],"bytes":1,"complete_through":"b"}"#,
 ];
-const VIEW: &str = r#"{"version":1,"members":[],"placement":{"owners":[1],"last_joined":1},
-    "leaders":{"0":{"incarnation":"i","address":"a:1","version":"1","number":1}}}"#;
+const VIEW: &str = r#"{"spool_reports":[],"view":{"version":1,"members":[],
+    "placement":{"owners":[1],"last_joined":1},
+    "leaders":{"0":{"incarnation":"i","address":"a:1","version":"1","number":1}}}}"#;
 
 pub(crate) fn checks() -> Vec<Check> {
     let frame = |tag: u8, fields: &[u8]| [&[0, 0, 0, fields.len() as u8 + 1, tag], fields].concat();

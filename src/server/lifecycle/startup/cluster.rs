@@ -36,6 +36,7 @@ pub(super) fn join(
             .map(|engine| engine.last_progress())
             .fold(Instant::now(), Instant::min),
         error: status.engine_connection().error.clone(),
+        spool_backlogs: status.engines.iter().flat_map(|engine| engine.spool_backlogs()).collect(),
     });
     let leaderships = shared.leaderships.clone();
     let on_role_change = Box::new(move |log_group: usize, role| {

@@ -52,6 +52,8 @@ fn render(broker: &BrokerView<'_>, naming: QueueLabels) -> LocalResponse {
     ephemeral(&mut out, broker, &totals);
     expiry(&mut out, &totals, broker.status);
     durable(&mut out, broker.status);
+    out.gauge("queen_departed_spooled", "Messages in the spools of former members")
+        .value(broker.cluster.departed().iter().map(|former| former.buffered).sum::<u64>());
     engines(&mut out, broker.status);
     clocks(&mut out, broker.status);
     backlog(&mut out, &broker.monitor.backlog.load(), naming);

@@ -231,6 +231,10 @@ pub const ENGINE_QUEUE_TIMEOUT_MS: u64 = 1_500;
 /// Spooled messages replayed per batch.
 pub const SPOOL_READ_ENTRIES: usize = 2_000;
 
+/// The largest payload that is spooled. PostgreSQL limits a statement to 1 GiB, and a replayed
+/// message shares its statement with others.
+pub const SPOOL_PAYLOAD_BYTES_MAX: usize = 512 << 20;
+
 /// Consecutive spooled messages that are dead-lettered when PostgreSQL rejects them. More
 /// rejections suggest a database problem, so the replay waits instead.
 pub const SPOOL_DEAD_LETTERS_MAX: u32 = 8;

@@ -8,9 +8,6 @@
 
 use bytes::Buf;
 
-/// Larger than any request body, so a greater length means corruption.
-const ENTRY_BYTES_MAX: usize = 80 * 1024 * 1024;
-
 const MAGIC: &[u8; 8] = b"QSPOOL1\n";
 pub(super) const HEADER_BYTES: u64 = 16;
 /// The length, checksum and number that precede a message.
@@ -31,9 +28,6 @@ pub fn body_at(bytes: &[u8], at: usize) -> Option<&[u8]> {
     let head = bytes.get(at..at + 8)?;
     let length = u32::from_le_bytes(head[..4].try_into().ok()?) as usize;
     let checksum = u32::from_le_bytes(head[4..].try_into().ok()?);
-    if length > ENTRY_BYTES_MAX {
-        return None;
-    }
     let body = bytes.get(at + 8..at + 8 + length)?;
     (crc32fast::hash(body) == checksum).then_some(body)
 }

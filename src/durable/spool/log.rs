@@ -20,6 +20,7 @@ use super::format::{
     parse_header,
 };
 use crate::types::SpoolEntry;
+use queen_types::limits::SPOOL_PAYLOAD_BYTES_MAX;
 
 /// Kept small because every replay batch reads the whole file in which it starts.
 const FILE_ROTATION_BYTES: u64 = 2 * 1024 * 1024;
@@ -33,6 +34,8 @@ const DAMAGED_EXTENSION: &str = "damaged";
 pub(crate) enum SpoolError {
     #[error("the spool is full (limit {bytes_max} bytes)")]
     Full { bytes_max: u64 },
+    #[error("a payload over {SPOOL_PAYLOAD_BYTES_MAX} bytes cannot be spooled; send a smaller one")]
+    TooLarge,
     #[error("replay is blocked: spool entry {number} {text}")]
     Undecryptable {
         number: u64,

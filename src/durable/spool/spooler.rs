@@ -13,7 +13,7 @@ use crate::status::SpooledPartitions;
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::types::{PushItem, PushOutcome, PushStatus, Reply};
 use crate::types::{QueueTtl, SpoolEntry, SpoolReplay, partition_hash};
-use queen_types::limits::SPOOL_READ_ENTRIES;
+use queen_types::limits::{SPOOL_PAYLOAD_BYTES_MAX, SPOOL_READ_ENTRIES};
 use queen_types::{LogGroups, SpoolBacklog, TenantId};
 
 const REPLAY_BATCH_BYTES: usize = 8 * 1024 * 1024;
@@ -256,6 +256,9 @@ impl Spooler {
         if entries.is_empty() {
             return Ok(());
         }
+        if entries.iter().any(|entry| entry.record.payload.len() > SPOOL_PAYLOAD_BYTES_MAX) {
+            return Err(SpoolError::TooLarge);
+        }
         let cipher = self.cipher.clone();
         let position = self.position;
         let spool = self.open()?;
@@ -440,6 +443,17 @@ mod tests {
         assert_eq!(outcomes[0].status, PushStatus::Buffered);
         assert_eq!(outcomes[0].message_id, Uuid::from_u128(10));
         assert_eq!(spooler.size().0, 1);
+    }
+
+    #[test]
+    fn payload_that_cannot_be_replayed_is_rejected() {
+        let dir = TempDir::new();
+        let mut spooler = spooler(&dir);
+        let mut large = push(1);
+        large.items[0].payload = vec![0; SPOOL_PAYLOAD_BYTES_MAX + 1].into();
+        let accepted = spooler.accept(&[large, push(10)]);
+        assert_eq!(accepted[0].as_ref().err(), Some(&SpoolError::TooLarge.to_string()));
+        assert!(accepted[1].is_ok(), "{accepted:?}");
     }
 
     /// Asserts that the next entries have these message ids, and marks them replayed.

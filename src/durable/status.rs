@@ -41,9 +41,6 @@ pub struct SharedCounts<K>(Mutex<HashMap<K, usize>>);
 /// The number of parked long polls of each source.
 pub type WaitingPops = SharedCounts<PopSource>;
 
-/// The number of spooled messages of each partition, by partition hash.
-pub type SpooledPartitions = SharedCounts<u64>;
-
 impl<K> Default for SharedCounts<K> {
     fn default() -> Self {
         SharedCounts(Mutex::default())
@@ -55,16 +52,67 @@ impl<K: Eq + Hash> SharedCounts<K> {
         lock(&self.0).get(key).copied().unwrap_or(0)
     }
 
-    pub fn contains_any(&self, keys: &[K]) -> bool {
-        let counts = lock(&self.0);
-        keys.iter().any(|key| counts.contains_key(key))
-    }
-
     pub fn add(&self, key: K, change: isize) {
         let mut counts = lock(&self.0);
         let count = counts.remove(&key).unwrap_or(0);
         let count = count.saturating_add_signed(change);
         counts.extend((count > 0).then_some((key, count)));
+    }
+}
+
+/// The partitions, by hash, in which a push must not overtake the spool. It may include others: all
+/// of them while the spool is loaded, or has more partitions than are tracked.
+///
+/// Messages are identified by their ordinal, which counts from 0 in the order of replay.
+#[derive(Debug, Default)]
+pub struct SpooledPartitions(Mutex<PartitionIndex>);
+
+#[derive(Debug, Default)]
+struct PartitionIndex {
+    /// The last message of each partition.
+    last: HashMap<u64, u64>,
+    /// The partitions of the messages before this one are not tracked.
+    tracked_from: u64,
+    /// The first pending message.
+    replayed: u64,
+    is_loading: bool,
+}
+
+impl SpooledPartitions {
+    pub fn contains_any(&self, partitions: &[u64]) -> bool {
+        let index = lock(&self.0);
+        let contains_all = index.is_loading || index.replayed < index.tracked_from;
+        partitions.iter().any(|partition| {
+            contains_all || index.last.get(partition).is_some_and(|&last| last >= index.replayed)
+        })
+    }
+
+    /// Records a spooled message, and tracks at most `capacity` partitions.
+    pub(crate) fn add(&self, partition: u64, ordinal: u64, capacity: usize) {
+        let index = &mut *lock(&self.0);
+        if index.last.len() >= capacity {
+            index.last.retain(|_, last| *last >= index.replayed);
+            // Freeing less than half would make this pass too frequent.
+            if index.last.len() > capacity / 2 {
+                index.last.clear();
+                index.tracked_from = ordinal;
+            }
+        }
+        index.last.insert(partition, ordinal);
+    }
+
+    pub(crate) fn set_replayed(&self, replayed: u64) {
+        lock(&self.0).replayed = replayed;
+    }
+
+    pub(crate) fn set_loading(&self, is_loading: bool) {
+        lock(&self.0).is_loading = is_loading;
+    }
+
+    pub(crate) fn clear(&self) {
+        let mut index = lock(&self.0);
+        index.last = HashMap::new();
+        index.tracked_from = 0;
     }
 }
 

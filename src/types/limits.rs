@@ -231,6 +231,13 @@ pub const ENGINE_QUEUE_TIMEOUT_MS: u64 = 1_500;
 /// Spooled messages replayed per batch.
 pub const SPOOL_READ_ENTRIES: usize = 2_000;
 
+/// The most recent spooled messages whose transaction ids and partitions a broker keeps in memory.
+pub const SPOOL_INDEX_ENTRIES: usize = 100_000;
+
+/// Spool identities whose replay positions the database keeps. Lowering this is safe. After raising
+/// it, a deleted position would be taken for that of a spool that was never replayed.
+pub const SPOOL_POSITIONS_MAX: i64 = 100_000;
+
 /// The largest payload that is spooled. PostgreSQL limits a statement to 1 GiB, and a replayed
 /// message shares its statement with others.
 pub const SPOOL_PAYLOAD_BYTES_MAX: usize = 512 << 20;

@@ -10,6 +10,7 @@ use crate::storage::Store;
 use crate::types::{RetentionStep, RetentionTarget};
 use queen_postgres::DbError;
 use queen_types::TenantId;
+use queen_types::limits::SPOOL_POSITIONS_MAX;
 
 /// Partitions that one step examines.
 pub(crate) const STEP_PARTITIONS: i32 = 256;
@@ -27,6 +28,8 @@ pub enum ScanKind {
 
     /// Finds consumed partitions that have been unused for this long.
     Idle(Duration),
+    /// Deletes the oldest replay positions of spools, in one step.
+    SpoolPositions,
 }
 
 #[derive(Debug)]
@@ -64,6 +67,11 @@ impl Scan {
                 let continue_after: Option<i64> = rows[0].try_get("continue_after")?;
                 self.is_complete = continue_after.is_none();
                 self.queue_id = continue_after.unwrap_or(0);
+                return Ok(None);
+            }
+            ScanKind::SpoolPositions => {
+                store.write(include_str!("sql/spool_positions.sql"), &[&SPOOL_POSITIONS_MAX])?;
+                self.is_complete = true;
                 return Ok(None);
             }
             ScanKind::Consumed => store.write(

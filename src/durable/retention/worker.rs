@@ -42,9 +42,14 @@ fn run(
     results: &Sender<RetentionStep>,
     stopped: &Receiver<()>,
 ) {
-    let kinds = [ScanKind::Leftovers, ScanKind::ExpiredQueues, ScanKind::Consumed]
-        .into_iter()
-        .chain(config.idle.map(ScanKind::Idle));
+    let kinds = [
+        ScanKind::Leftovers,
+        ScanKind::ExpiredQueues,
+        ScanKind::Consumed,
+        ScanKind::SpoolPositions,
+    ]
+    .into_iter()
+    .chain(config.idle.map(ScanKind::Idle));
     let mut scans: Vec<_> =
         kinds.map(|kind| (Instant::now() + config.interval, Scan::new(kind))).collect();
     let mut storage = None;
@@ -59,7 +64,7 @@ fn run(
         *due = Instant::now()
             + match (&step, scan.kind) {
                 (Ok(_), _) if !scan.is_complete => STEP_PAUSE,
-                (Ok(_), ScanKind::Idle(_)) => IDLE_SCAN_INTERVAL,
+                (Ok(_), ScanKind::Idle(_) | ScanKind::SpoolPositions) => IDLE_SCAN_INTERVAL,
                 _ => config.interval,
             };
         match step {

@@ -1,12 +1,18 @@
 //! The files of one spool: appending with fsync, reading, deleting, and recovery after a crash.
 //!
+//! The files form *series*, each with its own identity and its own entry numbers. Only the process
+//! that starts a series appends to it, so an identity and a number name the same message in every
+//! copy of the directory. Series are replayed in order, and leave nothing on disk.
+//!
+//! In memory, an entry also has an *ordinal*, which counts from 0 across all series.
+//!
 //! A crash can leave the last entry incomplete. It was never acknowledged and is discarded. Any
 //! other missing entry means that the file is damaged. Its intact entries are still replayed, and
 //! it is then renamed instead of deleted.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -15,11 +21,10 @@ use std::time::{Duration, Instant};
 use rustix::fs::FlockOperation;
 use uuid::Uuid;
 
-use super::format::{
-    ENTRY_HEADER_BYTES, HEADER_BYTES, IntactEntry, header, intact_entries, is_incomplete_entry,
-    parse_header,
-};
-use crate::types::SpoolEntry;
+use super::file::{FileName, SpoolFile, inspect, list};
+use super::format::{HEADER_BYTES, IntactEntry, header, intact_entries};
+use crate::types::{SpoolEntry, SpoolReplayResult};
+use queen_types::SpoolBacklog;
 use queen_types::limits::SPOOL_PAYLOAD_BYTES_MAX;
 
 /// Kept small because every replay batch reads the whole file in which it starts.
@@ -27,8 +32,10 @@ const FILE_ROTATION_BYTES: u64 = 2 * 1024 * 1024;
 
 pub(super) const LOCK_TIMEOUT_MS: u64 = 1_000;
 
+/// Holds the identity of series 0.
 const IDENTITY_FILE: &str = "identity";
 const DAMAGED_EXTENSION: &str = "damaged";
+const EXPIRED_EXTENSION: &str = "expired";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SpoolError {
@@ -42,12 +49,6 @@ pub(crate) enum SpoolError {
         /// The cause and its remedy.
         text: &'static str,
     },
-    /// The database's replay position is past the end of the spool.
-    #[error(
-        "the spool is an outdated copy (the database has replayed {position} entries); move its \
-         directory away and restart the broker"
-    )]
-    Outdated { position: u64 },
     /// A disk error, or another broker has locked the directory.
     #[error("the spool cannot be used: {0}")]
     Io(#[from] io::Error),
@@ -57,26 +58,19 @@ pub(crate) enum SpoolError {
 #[derive(Debug)]
 pub(crate) struct Spool {
     dir: PathBuf,
-    identity: Uuid,
     /// Held as long as the spool is open.
     _lock: File,
     bytes_max: u64,
+    /// Each has at least one entry.
     files: VecDeque<SpoolFile>,
-    /// The last file, or `None` if the next append must open one.
+    /// The last file, or `None` if the next append must start a series.
     writer: Option<File>,
-    /// The number of the next entry.
-    next: u64,
-    /// Damaged files that have been renamed.
-    damaged: Vec<PathBuf>,
-}
-
-#[derive(Debug)]
-struct SpoolFile {
-    path: PathBuf,
-    /// The number of its first entry.
-    first: u64,
-    bytes: u64,
-    is_damaged: bool,
+    /// The replay position of the oldest series, or `None` if it must be read from the database.
+    position: Option<u64>,
+    /// The ordinal of the next entry.
+    appended: u64,
+    /// Files that have been renamed and kept for the operator.
+    set_aside: Vec<PathBuf>,
 }
 
 impl SpoolFile {
@@ -95,108 +89,129 @@ impl Spool {
         let lock = lock_dir(dir, lock_timeout)?;
         let mut spool = Spool {
             dir: dir.to_owned(),
-            identity: Uuid::nil(),
             _lock: lock,
             bytes_max,
             files: VecDeque::new(),
             writer: None,
-            next: 0,
-            damaged: list_files(dir, DAMAGED_EXTENSION)?,
+            position: None,
+            appended: 0,
+            set_aside: [list(dir, DAMAGED_EXTENSION)?, list(dir, EXPIRED_EXTENSION)?].concat(),
         };
-        for path in list_files(dir, "spool")? {
-            spool.recover_file(path)?;
+        for mut file in inspect(dir)? {
+            if file.entries() == 0 {
+                spool.discard(&file)?;
+                continue;
+            }
+            if file.is_damaged {
+                tracing::error!("{}", damage_text(&file.path));
+            }
+            if file.name.series == 0 {
+                file.name.identity = load_identity(dir)?;
+            }
+            spool.appended += file.entries();
+            spool.files.push_back(file);
         }
-        // Must follow recovery: if no file was readable, numbering restarts under a new identity.
-        spool.identity = load_identity(dir, spool.files.is_empty())?;
         Ok(spool)
     }
 
-    /// Registers an existing file and truncates an incomplete last entry.
-    fn recover_file(&mut self, path: PathBuf) -> io::Result<()> {
-        let bytes = fs::read(&path)?;
-        let name = path.file_stem().and_then(|name| name.to_str());
-        let Some(first) = name.and_then(|name| name.parse().ok()) else {
-            return self.set_aside(&path);
-        };
-        let last = intact_entries(&bytes, first).last();
-        if last.is_none() && parse_header(&bytes) != Some(first) {
-            // A crash while the file was created leaves a part of the header.
-            return if header(first).starts_with(&bytes) {
-                fs::remove_file(&path)
-            } else {
-                self.set_aside(&path)
-            };
+    /// Deletes a file, unless it is damaged.
+    fn discard(&mut self, file: &SpoolFile) -> io::Result<()> {
+        if file.is_damaged {
+            self.set_aside(&file.path, DAMAGED_EXTENSION)
+        } else {
+            fs::remove_file(&file.path)
         }
-        let (mut next, mut complete) =
-            last.map_or((first, HEADER_BYTES as usize), |last| (last.number + 1, last.end));
-        let tail = &bytes[complete..];
-        if !is_incomplete_entry(tail, next) {
-            // The lost entries may have been replayed, so their numbers must not be used again.
-            next += (tail.len() / ENTRY_HEADER_BYTES) as u64;
-            complete = bytes.len();
-        } else if !tail.is_empty() {
-            tracing::warn!(
-                path = %path.display(),
-                bytes = tail.len(),
-                "incomplete record at end of spool file; it was never acknowledged"
-            );
-            let file = OpenOptions::new().write(true).open(&path)?;
-            file.set_len(complete as u64)?;
-            file.sync_all()?;
-        }
-        // If the previous file overlaps this one, its extra entries come from a failed write and
-        // were never acknowledged.
-        self.next = next;
-        self.files.push_back(SpoolFile { path, first, bytes: complete as u64, is_damaged: false });
-        Ok(())
     }
 
-    /// Keeps a damaged file for the operator.
-    fn set_aside(&mut self, path: &Path) -> io::Result<()> {
-        let renamed = path.with_extension(DAMAGED_EXTENSION);
+    fn set_aside(&mut self, path: &Path, extension: &str) -> io::Result<()> {
+        let renamed = path.with_extension(extension);
         fs::rename(path, &renamed)?;
         tracing::error!("{}", damage_text(&renamed));
-        self.damaged.push(renamed);
+        self.set_aside.push(renamed);
         Ok(())
     }
 
-    /// Describes a damaged file, until the operator has removed them all.
+    /// Describes a damaged or expired file, until the operator has removed them all.
     pub(crate) fn damage(&self) -> Option<String> {
         let in_use = self.files.iter().filter(|file| file.is_damaged);
-        let mut paths = in_use.map(|file| &file.path).chain(&self.damaged);
+        let mut paths = in_use.map(|file| &file.path).chain(&self.set_aside);
         paths.find(|path| path.exists()).map(|path| damage_text(path))
     }
 
-    /// The key under which the database stores this spool's replay position.
+    /// The key under which the database stores the replay position of the oldest series. Nil if the
+    /// spool is empty.
     pub(crate) fn identity(&self) -> Uuid {
-        self.identity
+        self.files.front().map_or(Uuid::nil(), |file| file.name.identity)
     }
 
-    /// The number of the oldest entry; equal to [`Self::next`] if the spool is empty.
-    pub(crate) fn first(&self) -> u64 {
-        self.files.front().map_or(self.next, |file| file.first)
+    fn oldest_series(&self) -> impl Iterator<Item = &SpoolFile> {
+        let identity = self.identity();
+        self.files.iter().take_while(move |file| file.name.identity == identity)
     }
 
-    /// The number of the next entry.
-    pub(crate) fn next(&self) -> u64 {
-        self.next
+    /// The number after that of the last entry of the oldest series.
+    pub(crate) fn end(&self) -> u64 {
+        self.oldest_series().last().map_or(0, |file| file.end)
+    }
+
+    pub(crate) fn position(&self) -> Option<u64> {
+        self.position
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
+    /// The number of entries that are not known to be replayed.
+    pub(crate) fn pending(&self) -> u64 {
+        let position = self.position.unwrap_or(0);
+        let replayed = |file: &SpoolFile| position.min(file.end).saturating_sub(file.name.first);
+        self.files.iter().map(SpoolFile::entries).sum::<u64>()
+            - self.oldest_series().map(replayed).sum::<u64>()
+    }
+
+    /// The pending entries of each series.
+    pub(crate) fn backlogs(&self) -> Vec<SpoolBacklog> {
+        let files = Vec::from_iter(&self.files);
+        let mut position = self.position;
+        let series = files.chunk_by(|file, next| file.name.identity == next.name.identity);
+        Vec::from_iter(series.map(|files| {
+            let end_position = files[files.len() - 1].end;
+            let first = position.take().unwrap_or(0).max(files[0].name.first);
+            SpoolBacklog {
+                identity: files[0].name.identity.as_u128(),
+                end_position,
+                messages: end_position.saturating_sub(first),
+            }
+        }))
+    }
+
+    /// The ordinal of the first pending entry.
+    pub(crate) fn replayed(&self) -> u64 {
+        self.appended - self.pending()
     }
 
     pub(crate) fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Appends the entries and waits for fsync.
+    /// Appends the entries, which must not be empty, and waits for fsync. `encrypt` receives the
+    /// identity and number of each. Returns the ordinal of the first.
     ///
     /// # Errors
     /// If the spool is full or the write fails. A partial write is truncated.
-    pub(crate) fn append(&mut self, entries: &[SpoolEntry]) -> Result<(), SpoolError> {
+    pub(crate) fn append(
+        &mut self,
+        entries: &[SpoolEntry],
+        encrypt: impl Fn(Uuid, u64, &SpoolEntry) -> SpoolEntry,
+    ) -> Result<u64, SpoolError> {
+        let next = self.next_name();
         let mut bytes = Vec::new();
-        for (number, entry) in (self.next..).zip(entries) {
+        for (number, entry) in (next.first..).zip(entries) {
             let start = bytes.len();
             bytes.extend_from_slice(&[0; 8]);
             bytes.extend_from_slice(&number.to_le_bytes());
-            entry.write(&mut bytes);
+            encrypt(next.identity, number, entry).write(&mut bytes);
             let body = &bytes[start + 8..];
             let length = u32::try_from(body.len()).expect("entry size fits in u32");
             let checksum = crc32fast::hash(body);
@@ -207,85 +222,88 @@ impl Spool {
         if total_bytes > self.bytes_max {
             return Err(SpoolError::Full { bytes_max: self.bytes_max });
         }
-        if self.files.back().is_none_or(|file| file.bytes >= FILE_ROTATION_BYTES) {
-            self.writer = None;
-        }
-        let written = self.write(&bytes);
-        if written.is_err() {
-            self.truncate_failed_write();
-        } else {
-            self.next += entries.len() as u64;
-        }
-        Ok(written?)
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.writer.is_none() {
-            self.open_file()?;
-        }
-        let writer = self.writer.as_mut().expect("opened above");
-        writer.write_all(bytes)?;
-        writer.sync_data()?;
+        // A failed write ends the series. A copy of the directory may have its entries, so their
+        // numbers must not be used again.
+        let writer = match self.writer.take().zip(self.files.back()) {
+            Some((writer, last)) if last.bytes < FILE_ROTATION_BYTES => {
+                extend_file(writer, last.bytes, &bytes)?
+            }
+            _ => self.create_file(next, &bytes)?,
+        };
+        self.writer = Some(writer);
         let file = self.files.back_mut().expect("writer has a file");
         file.bytes += bytes.len() as u64;
-        Ok(())
+        file.end += entries.len() as u64;
+        let ordinal = self.appended;
+        self.appended += entries.len() as u64;
+        Ok(ordinal)
     }
 
-    /// Starts a new file, or reuses the last one if it is empty, since both would have the same
-    /// name.
-    fn open_file(&mut self) -> io::Result<()> {
-        let last = self.files.back();
-        let Some(empty) = last.filter(|file| file.first == self.next) else {
-            return self.create_file();
-        };
-        assert_eq!(empty.bytes, HEADER_BYTES, "file must be empty");
-        let mut file = OpenOptions::new().write(true).open(&empty.path)?;
-        // A failed write may have left bytes after the header.
-        file.set_len(HEADER_BYTES)?;
-        file.seek(SeekFrom::End(0))?;
-        self.writer = Some(file);
-        Ok(())
+    /// The name of a file that would start with the next entry.
+    fn next_name(&self) -> FileName {
+        match self.files.back() {
+            Some(last) if self.writer.is_some() => FileName { first: last.end, ..last.name },
+            last => FileName {
+                series: last.map_or(1, |last| last.name.series.saturating_add(1)),
+                // Ordered by time, because the database keeps the positions of the greatest.
+                identity: Uuid::now_v7(),
+                first: 0,
+            },
+        }
     }
 
-    fn create_file(&mut self) -> io::Result<()> {
-        let path = self.dir.join(format!("{:020}.spool", self.next));
+    /// Writes a new file, and registers it as if it had only a header.
+    fn create_file(&mut self, name: FileName, entries: &[u8]) -> io::Result<File> {
+        let path = name.path_in(&self.dir);
         let mut file = OpenOptions::new()
-            .create(true)
-            .truncate(true)
+            .create_new(true)
             .write(true)
             // The file contains payloads, and the directory may be world-readable.
             .mode(0o600)
             .open(&path)?;
-        file.write_all(&header(self.next))?;
-        file.sync_all()?;
-        // Make the directory entry durable too.
-        File::open(&self.dir)?.sync_all()?;
+        let mut write = || {
+            file.write_all(&header(name.first))?;
+            // Otherwise a crash could leave a file without a header, which would count as damaged.
+            file.sync_all()?;
+            file.write_all(entries)?;
+            file.sync_data()?;
+            // Make the directory entry durable too.
+            File::open(&self.dir)?.sync_all()
+        };
+        if let Err(err) = write() {
+            if let Err(err) = fs::remove_file(&path) {
+                tracing::warn!("failed to remove a spool file after a write error: {err}");
+            }
+            return Err(err);
+        }
         self.files.push_back(SpoolFile {
             path,
-            first: self.next,
+            name,
+            end: name.first,
             bytes: HEADER_BYTES,
             is_damaged: false,
         });
-        self.writer = Some(file);
+        Ok(file)
+    }
+
+    /// Passes each intact entry of a spool that has just been opened to `visit`, with its ordinal.
+    pub(crate) fn scan(&self, mut visit: impl FnMut(u64, SpoolEntry)) -> io::Result<()> {
+        let mut ordinal = 0;
+        for file in &self.files {
+            let first = file.name.first;
+            let text = fs::read(&file.path)?;
+            for intact in intact_entries(&text, first).take_while(|entry| entry.number < file.end) {
+                if let Some(entry) = SpoolEntry::read(intact.message) {
+                    visit(ordinal + intact.number - first, entry);
+                }
+            }
+            ordinal += file.entries();
+        }
         Ok(())
     }
 
-    fn truncate_failed_write(&mut self) {
-        let Some(writer) = &mut self.writer else {
-            return;
-        };
-        let end = self.files.back().map_or(HEADER_BYTES, |file| file.bytes);
-        let truncated =
-            writer.set_len(end).and_then(|()| writer.seek(SeekFrom::Start(end)).map(drop));
-        if let Err(err) = truncated {
-            tracing::warn!("failed to truncate the spool after a write error: {err}");
-            // Continue in a new file, so that no entry follows an incomplete one.
-            self.writer = None;
-        }
-    }
-
-    /// Reads the intact entries starting at `from`, with their numbers. Stops after `count` entries
-    /// or once `bytes` is reached.
+    /// Reads the intact entries of the oldest series starting at `from`, with their numbers. Stops
+    /// after `count` entries or once `bytes` is reached.
     pub(crate) fn read(
         &mut self,
         from: u64,
@@ -294,17 +312,17 @@ impl Spool {
     ) -> io::Result<Vec<(u64, SpoolEntry)>> {
         let mut entries = Vec::new();
         let mut read_bytes = 0;
-        for index in 0..self.files.len() {
-            let end = self.files.get(index + 1).map_or(self.next, |next| next.first);
+        for index in 0..self.oldest_series().count() {
+            let end = self.files[index].end;
             if end <= from {
                 continue;
             }
             let file = &mut self.files[index];
             let mut text = Vec::new();
             File::open(&file.path)?.take(file.bytes).read_to_end(&mut text)?;
-            let mut expected = file.first;
+            let mut expected = file.name.first;
             for IntactEntry { number, message, .. } in
-                intact_entries(&text, file.first).take_while(|entry| entry.number < end)
+                intact_entries(&text, file.name.first).take_while(|entry| entry.number < end)
             {
                 if number != expected {
                     file.mark_damaged();
@@ -331,39 +349,49 @@ impl Spool {
         Ok(entries)
     }
 
-    /// Deletes the files that contain only entries before `number`. Always leaves a file, possibly
-    /// empty, so that numbering continues after a restart.
-    pub(crate) fn remove_before(&mut self, number: u64) -> io::Result<()> {
-        while let Some(file) = self.files.front() {
-            let end = self.files.get(1).map_or(self.next, |next| next.first);
-            if end > number || file.first == self.next {
-                break;
+    /// Records the replay position of the oldest series, and deletes its files before that position.
+    /// The position is past the end if another copy of the directory had more entries.
+    pub(crate) fn set_position(&mut self, position: u64) -> io::Result<()> {
+        self.position = Some(position);
+        while self.position.is_some()
+            && self.files.front().is_some_and(|file| file.end <= position)
+            && let Some(file) = self.files.pop_front()
+        {
+            if self.identity() != file.name.identity {
+                self.position = None;
             }
-            if self.files.len() == 1 {
-                self.create_file()?;
+            if self.files.is_empty() {
+                self.writer = None;
             }
-            let file = self.files.pop_front().expect("checked above");
-            if file.is_damaged {
-                self.set_aside(&file.path)?;
+            if position == SpoolReplayResult::EXPIRED_POSITION {
+                self.set_aside(&file.path, EXPIRED_EXTENSION)?;
             } else {
-                fs::remove_file(&file.path)?;
+                self.discard(&file)?;
             }
         }
         Ok(())
     }
 }
 
-/// The files with this extension, sorted by name.
-fn list_files(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
-    let mut paths: Vec<PathBuf> = fs::read_dir(dir)?
-        .filter_map(|entry| entry.ok().map(|entry| entry.path()))
-        .filter(|path| path.extension().is_some_and(|found| found == extension))
-        .collect();
-    paths.sort();
-    Ok(paths)
+/// Appends to a file of `length` bytes and waits for fsync. Truncates it again if that fails.
+fn extend_file(mut file: File, length: u64, entries: &[u8]) -> io::Result<File> {
+    let written = file.write_all(entries).and_then(|()| file.sync_data());
+    if written.is_err()
+        && let Err(err) = file.set_len(length)
+    {
+        tracing::warn!("failed to truncate the spool after a write error: {err}");
+    }
+    written.map(|()| file)
 }
 
 fn damage_text(path: &Path) -> String {
+    if path.extension() == Some(EXPIRED_EXTENSION.as_ref()) {
+        return format!(
+            "the spool file {} was not replayed, because it is too old for the database to know \
+             whether its messages are stored; remove it, or see \"The spool\" in the documentation",
+            path.display()
+        );
+    }
     format!(
         "the spool file {} is damaged, so buffered messages may be lost; after its intact messages \
          are replayed, it is kept as *.{DAMAGED_EXTENSION} until you remove it",
@@ -385,16 +413,15 @@ fn lock_dir(dir: &Path, lock_timeout: Duration) -> io::Result<File> {
     Ok(lock)
 }
 
-/// Reads the spool's identity, or generates one if the spool has no files. Numbering then restarts
-/// at 0, so the old replay position must not apply.
-fn load_identity(dir: &Path, is_empty: bool) -> io::Result<Uuid> {
+/// Reads the identity of series 0, or generates one if its file is missing.
+fn load_identity(dir: &Path) -> io::Result<Uuid> {
     let path = dir.join(IDENTITY_FILE);
     match fs::read_to_string(&path) {
-        Ok(text) if !is_empty => Uuid::try_parse(text.trim())
+        Ok(text) => Uuid::try_parse(text.trim())
             .map_err(|err| io::Error::new(io::ErrorKind::InvalidData, err.to_string())),
         Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
-        _ => {
-            let identity = Uuid::new_v4();
+        Err(_) => {
+            let identity = Uuid::now_v7();
             let temp_path = dir.join("identity.new");
             let mut file = File::create(&temp_path)?;
             file.write_all(identity.to_string().as_bytes())?;
@@ -420,37 +447,57 @@ mod tests {
         Spool::open(dir, 1 << 20, LOCK_TIMEOUT).expect("open spool")
     }
 
+    fn try_append(spool: &mut Spool, numbers: std::ops::Range<u64>) -> Result<u64, SpoolError> {
+        spool.append(&Vec::from_iter(numbers.map(entry)), |_, _, entry| entry.clone())
+    }
+
     fn append(spool: &mut Spool, numbers: std::ops::Range<u64>) {
-        let entries: Vec<SpoolEntry> = numbers.map(entry).collect();
-        spool.append(&entries).expect("append");
+        try_append(spool, numbers).expect("append");
     }
 
     #[test]
     fn entries_survive_reopen() {
         let dir = TempDir::new();
         let mut spool = open(&dir);
-        let identity = spool.identity();
         append(&mut spool, 0..3);
         append(&mut spool, 3..5);
+        let identity = spool.identity();
         drop(spool);
         let mut spool = open(&dir);
-        assert_eq!((spool.identity(), spool.next()), (identity, 5));
+        assert_eq!((spool.identity(), spool.pending()), (identity, 5));
         let entries = spool.read(2, 2, usize::MAX).expect("read");
         assert_eq!(entries, [(2, entry(2)), (3, entry(3))]);
     }
 
     #[test]
-    fn unreadable_files_reset_identity() {
+    fn series_spans_files() {
+        let dir = TempDir::new();
+        let reopen = || Spool::open(&dir, u64::MAX, LOCK_TIMEOUT).expect("open spool");
+        let mut spool = reopen();
+        append(&mut spool, 0..30_000);
+        append(&mut spool, 30_000..30_002);
+        drop(spool);
+        let mut spool = reopen();
+        append(&mut spool, 0..1);
+        assert_eq!((spool.files.len(), spool.pending()), (3, 30_003));
+        let numbers = spool.read(29_999, 9, usize::MAX).expect("read").into_iter().map(|one| one.0);
+        assert!(numbers.eq(29_999..30_002));
+        spool.set_position(30_001).expect("remove files");
+        assert_eq!((spool.files.len(), spool.pending()), (2, 2));
+        let backlogs = spool.backlogs().into_iter().map(|one| (one.end_position, one.messages));
+        assert!(backlogs.eq([(30_002, 1), (1, 1)]));
+    }
+
+    #[test]
+    fn unreadable_file_is_set_aside() {
         let dir = TempDir::new();
         let mut spool = open(&dir);
         append(&mut spool, 0..3);
-        let identity = spool.identity();
         let path = spool.files[0].path.clone();
         drop(spool);
         fs::write(&path, b"damaged").expect("write");
         let spool = open(&dir);
-        assert_eq!(spool.next(), 0);
-        assert_ne!(spool.identity(), identity);
+        assert!(spool.is_empty());
         assert!(path.with_extension(DAMAGED_EXTENSION).exists());
         assert!(spool.damage().is_some());
     }
@@ -465,25 +512,24 @@ mod tests {
     }
 
     #[test]
-    fn missing_files_reset_identity() {
+    fn failed_write_ends_the_series() {
         let dir = TempDir::new();
         let mut spool = open(&dir);
-        append(&mut spool, 0..3);
-        let identity = spool.identity();
-        let path = spool.files[0].path.clone();
-        drop(spool);
-        fs::remove_file(path).expect("remove file");
-        let spool = open(&dir);
-        assert!(spool.identity() != identity && spool.next() == 0);
+        append(&mut spool, 0..1);
+        spool.writer = Some(File::open(&spool.files[0].path).expect("open read-only"));
+        assert!(try_append(&mut spool, 1..2).is_err());
+        append(&mut spool, 2..3);
+        assert_eq!(spool.read(0, 9, usize::MAX).expect("read"), [(0, entry(0))]);
+        spool.set_position(1).expect("remove files");
+        assert_eq!(spool.read(0, 9, usize::MAX).expect("read"), [(0, entry(2))]);
     }
 
     #[test]
-    fn incomplete_entry_is_truncated() {
+    fn incomplete_entry_is_discarded() {
         let dir = TempDir::new();
         let mut spool = open(&dir);
         append(&mut spool, 0..2);
         let path = spool.files[0].path.clone();
-        let complete = fs::read(&path).expect("read");
         let complete_bytes = spool.files[0].bytes;
         append(&mut spool, 2..3);
         let torn = fs::read(&path).expect("read");
@@ -491,13 +537,9 @@ mod tests {
         for end in complete_bytes as usize..torn.len() {
             fs::write(&path, &torn[..end]).expect("write");
             let mut spool = open(&dir);
-            assert_eq!(spool.next(), 2, "torn at {end}");
-            assert_eq!(fs::read(&path).expect("read"), complete);
-            append(&mut spool, 2..3);
-            assert_eq!(spool.read(0, 9, usize::MAX).expect("read").len(), 3);
+            assert_eq!(spool.end(), 2, "torn at {end}");
+            assert_eq!(spool.read(0, 9, usize::MAX).expect("read").len(), 2);
             assert_eq!(spool.damage(), None);
-            fs::remove_file(dir.join(format!("{:020}.spool", 2)))
-                .expect("append created a new file");
         }
     }
 
@@ -524,7 +566,7 @@ mod tests {
                 "bit {bit}"
             );
             assert_eq!(spool.damage().is_some(), lost.is_some(), "bit {bit}");
-            assert!(spool.next() >= 3, "bit {bit}");
+            assert_eq!(spool.end(), if lost == Some(2) { 2 } else { 3 }, "bit {bit}");
             assert_eq!(fs::read(&path).expect("read"), bytes);
         }
     }
@@ -534,39 +576,15 @@ mod tests {
         let dir = TempDir::new();
         let mut spool = Spool::open(&dir, 400, LOCK_TIMEOUT).expect("open spool");
         append(&mut spool, 0..2);
-        let many: Vec<SpoolEntry> = (2..20).map(entry).collect();
-        assert!(matches!(spool.append(&many), Err(SpoolError::Full { bytes_max: 400 })));
-        assert_eq!(spool.next(), 2);
-        spool.remove_before(1).expect("nothing to remove yet");
+        assert!(matches!(try_append(&mut spool, 2..20), Err(SpoolError::Full { bytes_max: 400 })));
+        assert_eq!(spool.pending(), 2);
+        let identity = spool.identity();
+        spool.set_position(1).expect("nothing to remove yet");
         assert_eq!(spool.read(1, 9, usize::MAX).expect("read"), [(1, entry(1))]);
-        spool.remove_before(2).expect("remove files");
-        assert_eq!(spool.bytes(), HEADER_BYTES);
-        drop(spool);
-        // Numbering must continue, or new entries would look already replayed.
-        let mut spool = Spool::open(&dir, 400, LOCK_TIMEOUT).expect("open spool");
-        assert_eq!(spool.next(), 2);
+        spool.set_position(2).expect("remove files");
+        assert_eq!(fs::read_dir(&*dir).expect("list").count(), 1, "only the lock remains");
         append(&mut spool, 2..4);
-        assert_eq!(spool.read(2, 9, usize::MAX).expect("read").len(), 2);
-    }
-
-    #[test]
-    fn reused_empty_file_is_kept_until_replayed() {
-        let dir = TempDir::new();
-        let mut spool = open(&dir);
-        append(&mut spool, 0..2);
-        spool.remove_before(2).expect("remove files");
-        drop(spool);
-        let mut spool = open(&dir);
-        append(&mut spool, 2..5);
-        for position in 2..5 {
-            spool.remove_before(position).expect("nothing to remove yet");
-            let left: Vec<_> = (position..5).map(|number| (number, entry(number))).collect();
-            assert_eq!(spool.read(position, 9, usize::MAX).expect("read"), left);
-        }
-        drop(spool);
-        let mut spool = open(&dir);
-        assert_eq!(spool.read(4, 9, usize::MAX).expect("read"), [(4, entry(4))]);
-        spool.remove_before(5).expect("remove files");
-        assert_eq!((spool.bytes(), spool.next()), (HEADER_BYTES, 5));
+        assert_ne!(spool.identity(), identity);
+        assert_eq!((spool.position(), spool.pending()), (None, 2));
     }
 }

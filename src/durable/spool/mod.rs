@@ -4,11 +4,14 @@
 //! the replay position is committed together with the replayed messages, so a crash never stores an
 //! entry twice.
 //!
-//! `spooler` decides what to write and replay, `log` manages the files, and `format` and `entry`
-//! define their contents. `api` carries a replay to the leader, where `plan` stores it.
+//! `spooler` decides what to write and replay, and `dedup` recognizes repeated pushes. `log` manages
+//! the files, `file` finds them, and `format` and `entry` define their contents. `api` carries a
+//! replay to the leader, where `plan` stores it.
 
 pub mod api;
+mod dedup;
 mod entry;
+mod file;
 mod format;
 mod log;
 mod plan;

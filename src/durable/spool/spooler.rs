@@ -8,15 +8,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use hashbrown::HashMap;
 use uuid::Uuid;
 
+use super::dedup::{DedupKey, RecentIds};
+use super::file::measure;
 use super::log::{LOCK_TIMEOUT_MS, Spool, SpoolError};
-use crate::status::SpooledPartitions;
+use crate::status::{EngineStatus, SpooledPartitions};
 use crate::storage::cipher::{AssociatedData, PayloadCipher};
 use crate::types::{PushItem, PushOutcome, PushStatus, Reply};
 use crate::types::{QueueTtl, SpoolEntry, SpoolReplay, partition_hash};
-use queen_types::limits::{SPOOL_PAYLOAD_BYTES_MAX, SPOOL_READ_ENTRIES};
+use queen_types::limits::SPOOL_PAYLOAD_BYTES_MAX;
 use queen_types::{LogGroups, SpoolBacklog, TenantId};
-
-const REPLAY_BATCH_BYTES: usize = 8 * 1024 * 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpoolConfig {
@@ -24,10 +24,13 @@ pub struct SpoolConfig {
     pub dir: PathBuf,
     /// Limit on the total size of the spool files.
     pub bytes_max: u64,
+    /// How many of the most recent messages are remembered, for deduplication and for the order of
+    /// their partitions. Memory use is proportional to it.
+    pub index_entries: usize,
 }
 
 impl SpoolConfig {
-    /// Gives each log group its own directory and an equal share of the size limit.
+    /// Gives each log group its own directory and an equal share of the limits.
     ///
     /// # Errors
     /// There is a spool for a different number of log groups, which would never be replayed.
@@ -38,6 +41,7 @@ impl SpoolConfig {
                 _ => self.dir.join(format!("group-{group}-of-{count}")),
             },
             bytes_max: self.bytes_max / count as u64,
+            index_entries: self.index_entries / count,
         }));
         let list = |dir: &PathBuf| {
             std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
@@ -54,6 +58,13 @@ impl SpoolConfig {
             )),
         }
     }
+
+    /// Publishes the size of the spool that a previous run has left. Call this before the broker
+    /// serves requests, because the engine opens the spool later.
+    pub fn report_size(&self, status: &EngineStatus) {
+        status.spooled_partitions.set_loading(true);
+        status.set_spooled(measure(&self.dir));
+    }
 }
 
 /// The messages of one push request.
@@ -63,38 +74,33 @@ pub(crate) struct PushToSpool {
     pub(crate) items: Vec<PushItem>,
 }
 
-/// Tenant, queue, partition and transaction id.
-type DedupKey = (TenantId, Box<str>, Box<str>, Box<str>);
-
 #[derive(Debug)]
 pub(crate) struct Spooler {
     config: SpoolConfig,
     /// Applied to all queues, because their options cannot be read during an outage.
     cipher: PayloadCipher,
     spool: Option<Spool>,
-    /// Number of the first entry not yet replayed, or `None` if it must be read from the database.
-    position: Option<u64>,
-    /// Message ids of the entries not yet replayed, for deduplication.
-    pending: HashMap<DedupKey, Uuid>,
-    /// The number of `pending` entries in each partition.
+    /// The result of [`Self::size`] until the spool is open.
+    unopened_size: (u64, u64),
+    recent_ids: RecentIds,
     partitions: Arc<SpooledPartitions>,
     /// Suppresses repeated log lines.
     last_error: Option<String>,
 }
 
 impl Spooler {
-    /// Does no I/O. The spool is opened by the first push or by [`Self::recover`].
+    /// Only measures the spool. It is opened by the first push or by [`Self::recover`].
     pub(crate) fn new(
         config: SpoolConfig,
         cipher: PayloadCipher,
         partitions: Arc<SpooledPartitions>,
     ) -> Spooler {
         Spooler {
+            unopened_size: measure(&config.dir),
+            recent_ids: RecentIds::new(config.index_entries),
             config,
             cipher,
             spool: None,
-            position: None,
-            pending: HashMap::new(),
             partitions,
             last_error: None,
         }
@@ -114,6 +120,8 @@ impl Spooler {
 
     fn recover_within(&mut self, lock_timeout: Duration) {
         if !self.config.dir.is_dir() {
+            self.unopened_size = (0, 0);
+            self.partitions.set_loading(false);
             return;
         }
         if let Err(err) = self.open_within(lock_timeout) {
@@ -131,59 +139,49 @@ impl Spooler {
 
     fn open_within(&mut self, lock_timeout: Duration) -> Result<&mut Spool, SpoolError> {
         if self.spool.is_none() {
-            let mut spool = Spool::open(&self.config.dir, self.config.bytes_max, lock_timeout)?;
-            let mut next = 0;
-            loop {
-                let chunk = spool.read(next, SPOOL_READ_ENTRIES, REPLAY_BATCH_BYTES)?;
-                let Some(&(last, _)) = chunk.last() else {
-                    break;
-                };
-                next = last + 1;
-                for (_, entry) in chunk {
-                    self.add_pending(&entry);
-                }
+            let loaded = self.load(lock_timeout);
+            self.partitions.set_loading(false);
+            if loaded.is_err() {
+                self.unopened_size = measure(&self.config.dir);
             }
-            self.spool = Some(spool);
+            self.spool = Some(loaded?);
         }
         Ok(self.spool.as_mut().expect("opened above"))
     }
 
-    fn add_pending(&mut self, entry: &SpoolEntry) {
-        let key = key_of(entry);
-        let partition = partition_of(&key);
-        if self.pending.insert(key, entry.record.message_id).is_none() {
-            self.partitions.add(partition, 1);
-        }
+    fn load(&mut self, lock_timeout: Duration) -> Result<Spool, SpoolError> {
+        let spool = Spool::open(&self.config.dir, self.config.bytes_max, lock_timeout)?;
+        self.partitions.set_loading(true);
+        self.clear_index();
+        spool.scan(|ordinal, entry| self.index(&entry, ordinal))?;
+        Ok(spool)
+    }
+
+    fn index(&mut self, entry: &SpoolEntry, ordinal: u64) {
+        self.recent_ids.insert(entry, ordinal);
+        let partition = partition_hash(entry.tenant, &entry.queue, &entry.partition);
+        self.partitions.add(partition, ordinal, self.config.index_entries);
+    }
+
+    fn clear_index(&mut self) {
+        self.recent_ids = RecentIds::new(self.config.index_entries);
+        self.partitions.clear();
     }
 
     /// Whether there may be entries to replay. Also true while the position is unknown.
     pub(crate) fn has_pending(&self) -> bool {
-        let Some(spool) = &self.spool else {
-            return false;
-        };
-        match self.position {
-            None => spool.next() > 0,
-            // A position before the first entry means that the deleted entries were replayed into
-            // another database. A position past the end counts as pending, because the spool is
-            // outdated.
-            Some(position) => position.max(spool.first()) != spool.next(),
-        }
+        self.spool.as_ref().is_some_and(|spool| !spool.is_empty())
     }
 
-    /// Returns the number of pending messages and the size of the files in bytes.
+    /// Returns the number of pending messages and the size of the files in bytes. The number may
+    /// include damaged entries, and replayed ones until their position has been read.
     pub(crate) fn size(&self) -> (u64, u64) {
-        let bytes = self.spool.as_ref().map_or(0, Spool::bytes);
-        (self.pending.len() as u64, bytes)
+        self.spool.as_ref().map_or(self.unopened_size, |spool| (spool.pending(), spool.bytes()))
     }
 
     /// The identities that have messages to replay.
     pub(crate) fn backlogs(&self) -> Vec<SpoolBacklog> {
-        let backlog = self.spool.as_ref().map(|spool| SpoolBacklog {
-            identity: spool.identity().as_u128(),
-            end_position: spool.next(),
-            messages: self.pending.len() as u64,
-        });
-        Vec::from_iter(backlog.filter(|backlog| backlog.messages > 0))
+        self.spool.as_ref().map(Spool::backlogs).unwrap_or_default()
     }
 
     /// See [`Spool::damage`].
@@ -191,42 +189,19 @@ impl Spooler {
         self.spool.as_ref()?.damage()
     }
 
-    /// Sets the replay position read from the database, and drops earlier entries that a crash left
-    /// behind.
+    /// Sets the replay position that the database returned for the last step, and drops the entries
+    /// before it.
     pub(crate) fn set_position(&mut self, position: u64) -> Result<(), SpoolError> {
         self.last_error = None;
-        if self.position.replace(position) == Some(position) {
-            return Ok(());
-        }
         let Some(spool) = &mut self.spool else {
             return Ok(());
         };
-        if position > spool.next() {
-            return Ok(());
+        let removed = spool.set_position(position);
+        self.partitions.set_replayed(spool.replayed());
+        if spool.is_empty() {
+            self.clear_index();
         }
-        let mut next = spool.first();
-        while next < position {
-            let chunk = spool.read(next, SPOOL_READ_ENTRIES, REPLAY_BATCH_BYTES)?;
-            let Some(&(last, _)) = chunk.last() else {
-                break;
-            };
-            next = last + 1;
-            for (_, entry) in chunk.iter().filter(|(number, _)| *number < position) {
-                let key = key_of(entry);
-                // A later entry with the same key may still be pending.
-                if self.pending.get(&key) == Some(&entry.record.message_id) {
-                    self.pending.remove(&key);
-                    self.partitions.add(partition_of(&key), -1);
-                }
-            }
-        }
-        if position == spool.next() {
-            // Any keys that remain belong to entries that were damaged after they were written.
-            for (key, _) in self.pending.drain() {
-                self.partitions.add(partition_of(&key), -1);
-            }
-        }
-        Ok(spool.remove_before(position)?)
+        Ok(removed?)
     }
 
     /// Spools the requests with a single fsync and returns one result for each.
@@ -260,23 +235,12 @@ impl Spooler {
             return Err(SpoolError::TooLarge);
         }
         let cipher = self.cipher.clone();
-        let position = self.position;
-        let spool = self.open()?;
-        // Entries numbered below the database's position would never be replayed.
-        if let Some(position) = position.filter(|position| *position > spool.next()) {
-            return Err(SpoolError::Outdated { position });
-        }
-        let numbered = (spool.next()..).zip(entries);
-        let encrypted: Vec<SpoolEntry> = numbered
-            .map(|(number, entry)| SpoolEntry {
-                record: cipher
-                    .encrypt(location_of(spool.identity(), number, entry), entry.record.clone()),
-                ..entry.clone()
-            })
-            .collect();
-        spool.append(&encrypted)?;
-        for entry in entries {
-            self.add_pending(entry);
+        let first = self.open()?.append(entries, |identity, number, entry| SpoolEntry {
+            record: cipher.encrypt(location_of(identity, number, entry), entry.record.clone()),
+            ..entry.clone()
+        })?;
+        for (ordinal, entry) in (first..).zip(entries) {
+            self.index(entry, ordinal);
         }
         Ok(())
     }
@@ -291,10 +255,12 @@ impl Spooler {
     ) -> (Vec<SpoolEntry>, Reply) {
         let mut entries = Vec::new();
         let mut outcomes = Vec::with_capacity(push.items.len());
+        let replayed = self.spool.as_ref().map_or(0, Spool::replayed);
         for item in &push.items {
             let entry = entry_of(push, item, now_us);
-            let key = key_of(&entry);
-            let pending = self.pending.get(&key).or_else(|| unwritten.get(&key)).copied();
+            let key = self.recent_ids.key_of(&entry);
+            let spooled = self.recent_ids.get(&key, replayed);
+            let pending = spooled.or_else(|| unwritten.get(&key).copied());
             outcomes.push(PushOutcome {
                 queue: Arc::from(&*item.queue),
                 message_id: pending.unwrap_or(item.message_id),
@@ -328,15 +294,12 @@ impl Spooler {
             entries: Vec::new(),
             rejection: None,
         };
-        let Some(position) = self.position else {
+        let Some(position) = spool.position() else {
             return Ok(empty);
         };
-        if position > spool.next() {
-            return Err(SpoolError::Outdated { position });
-        }
         let mut entries = Vec::new();
         // If only damaged entries are left, the step skips them.
-        let mut next = spool.next();
+        let mut next = spool.end().max(position);
         for (number, entry) in spool.read(position, count, bytes)? {
             let location = location_of(spool.identity(), number, &entry);
             match self.cipher.decrypt(location, entry.record.clone()) {
@@ -370,15 +333,6 @@ fn location_of(identity: Uuid, number: u64, entry: &SpoolEntry) -> AssociatedDat
     }
 }
 
-fn key_of(entry: &SpoolEntry) -> DedupKey {
-    let transaction_id = String::from_utf8_lossy(&entry.record.transaction_id);
-    (entry.tenant, entry.queue.clone(), entry.partition.clone(), transaction_id.into())
-}
-
-fn partition_of((tenant, queue, partition, _): &DedupKey) -> u64 {
-    partition_hash(*tenant, queue, partition)
-}
-
 fn entry_of(push: &PushToSpool, item: &PushItem, now_us: i64) -> SpoolEntry {
     SpoolEntry {
         tenant: push.tenant,
@@ -398,10 +352,18 @@ fn wall_us() -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::spool::file::list;
     use crate::spool::test::TempDir;
+    use queen_types::limits::SPOOL_READ_ENTRIES;
+
+    const INDEX_ENTRIES: usize = 8;
 
     fn spooler(dir: &TempDir) -> Spooler {
-        let config = SpoolConfig { dir: dir.to_path_buf(), bytes_max: 1 << 20 };
+        let config = SpoolConfig {
+            dir: dir.to_path_buf(),
+            bytes_max: 1 << 20,
+            index_entries: INDEX_ENTRIES,
+        };
         let mut spooler = Spooler::new(config, PayloadCipher::default(), Arc::default());
         spooler.recover();
         spooler
@@ -468,22 +430,63 @@ mod tests {
     }
 
     #[test]
-    fn entries_replayed_into_another_database_are_not_pending() {
+    fn each_start_writes_under_a_new_identity() {
         let dir = TempDir::new();
-        let mut first = spooler(&dir);
-        assert!(first.accept(&[push(10)])[0].is_ok());
-        first.set_position(0).expect("read");
-        assert!(first.has_pending());
-        replay(&mut first, &[10], 0, 1);
-        drop(first);
-        let mut other = spooler(&dir);
-        assert!(other.has_pending(), "position is still unknown");
-        other.set_position(0).expect("read");
-        assert!(!other.has_pending());
-        // The next replay advances from this database's position.
-        assert!(other.accept(&[push(11)])[0].is_ok());
-        assert!(other.has_pending());
-        replay(&mut other, &[11], 0, 2);
+        for id in [10, 11] {
+            assert!(spooler(&dir).accept(&[distinct_push(id)])[0].is_ok());
+        }
+        let mut broker = spooler(&dir);
+        let first = broker.next_step(1, usize::MAX).unwrap().spool_id;
+        // Another copy of the directory had more entries, and has replayed them.
+        broker.set_position(3).unwrap();
+        assert_eq!(broker.size().0, 1);
+        assert_ne!(broker.next_step(1, usize::MAX).unwrap().spool_id, first);
+        broker.set_position(0).unwrap();
+        replay(&mut broker, &[11], 0, 1);
+    }
+
+    fn status_of(spooler: &mut Spooler, push: PushToSpool) -> PushStatus {
+        let Some(Ok(Reply::Pushed(outcomes))) = spooler.accept(&[push]).pop() else {
+            panic!("the push was rejected");
+        };
+        outcomes[0].status
+    }
+
+    #[test]
+    fn only_recent_pending_ids_are_duplicates() {
+        let dir = TempDir::new();
+        let count = 3 * INDEX_ENTRIES;
+        spooler(&dir).accept(&Vec::from_iter((1..=count).map(distinct_push)));
+        let mut broker = spooler(&dir);
+        for id in count - INDEX_ENTRIES + 1..=count {
+            assert_eq!(status_of(&mut broker, distinct_push(id)), PushStatus::BufferedDuplicate);
+        }
+        assert_eq!(status_of(&mut broker, distinct_push(1)), PushStatus::Buffered);
+        broker.set_position(count as u64 - 1).unwrap();
+        assert_eq!(status_of(&mut broker, distinct_push(count)), PushStatus::BufferedDuplicate);
+        assert_eq!(status_of(&mut broker, distinct_push(count - 1)), PushStatus::Buffered);
+        assert_eq!(broker.size().0, 3);
+    }
+
+    #[test]
+    fn partitions_beyond_the_index_stay_ordered() {
+        let dir = TempDir::new();
+        let mut broker = spooler(&dir);
+        let count = 2 * INDEX_ENTRIES + 2;
+        for number in 0..count {
+            let mut push = push(10);
+            push.items[0].partition = number.to_string().into();
+            assert_eq!(status_of(&mut broker, push), PushStatus::Buffered);
+        }
+        let is_spooled = |broker: &Spooler, number: usize| {
+            let hash = partition_hash(TenantId::DEFAULT, "orders", &number.to_string());
+            broker.partitions.contains_any(&[hash])
+        };
+        for position in 0..count {
+            broker.set_position(position as u64).unwrap();
+            assert!((position..count).all(|number| is_spooled(&broker, number)), "{position}");
+        }
+        assert!(!is_spooled(&broker, 0));
     }
 
     #[test]
@@ -495,7 +498,7 @@ mod tests {
                 assert!(broker.accept(&[distinct_push(id)])[0].is_ok());
             }
             // Damages the second and third entries, and the last.
-            let path = dir.join(format!("{:020}.spool", 0));
+            let path = list(&dir, "spool").unwrap().remove(0);
             let mut bytes = std::fs::read(&path).unwrap();
             let length = bytes.len();
             bytes[length / 4..length * 5 / 12].fill(0);
@@ -519,20 +522,6 @@ mod tests {
     }
 
     #[test]
-    fn outdated_spool_rejects_pushes() {
-        let dir = TempDir::new();
-        let mut spooler = spooler(&dir);
-        assert!(spooler.accept(&[push(10)])[0].is_ok());
-        spooler.set_position(3).expect("read");
-        assert!(spooler.has_pending());
-        // More entries would eventually reach the position and look replayed.
-        for number in 11..14 {
-            assert!(spooler.accept(&[distinct_push(number)])[0].is_err());
-        }
-        assert!(spooler.has_pending());
-    }
-
-    #[test]
     fn recovers_after_lock_is_released() {
         let dir = TempDir::new();
         let mut before = spooler(&dir);
@@ -541,6 +530,7 @@ mod tests {
             Spooler::new(before.config.clone(), before.cipher.clone(), Arc::default());
         successor.retry_recovery();
         assert!(!successor.has_pending());
+        assert_eq!(successor.size().0, 1);
         drop(before);
         successor.retry_recovery();
         assert!(successor.has_pending());

@@ -15,9 +15,10 @@ use super::connection::LOAD_TIMEOUT_MS;
 use super::expiry::{ExpiredOffsets, ExpiryCheck, expired_counts_of};
 use super::lease_id::lease_scope;
 use super::*;
-use crate::types::{DueKind, Replay};
+use crate::types::{DueKind, Replay, SpoolReplayResult};
 use queen_postgres::DbError;
 use queen_types::TenantId;
+use queen_types::limits::SPOOL_POSITIONS_MAX;
 
 /// Payload bytes after which a segment read stops.
 const READ_BYTES_MAX: i64 = 16 << 20;
@@ -265,8 +266,10 @@ impl Store for Storage {
     }
 
     fn spool_position(&mut self, spool_id: Uuid) -> Result<u64, DbError> {
-        let sql = "SELECT coalesce(max(stored), 0) FROM queen.durable_spool WHERE identity = $1";
-        Ok(self.read(sql, &[&spool_id])?[0].try_get::<_, i64>(0)? as u64)
+        let sql = include_str!("sql/load/spool_position.sql");
+        let expired = SpoolReplayResult::EXPIRED_POSITION as i64;
+        let rows = self.read(sql, &[&spool_id, &SPOOL_POSITIONS_MAX, &expired])?;
+        Ok(rows[0].try_get::<_, i64>(0)? as u64)
     }
 
     fn read(&mut self, sql: &str, params: Params<'_>) -> Result<Vec<Row>, DbError> {

@@ -37,6 +37,11 @@ pub enum SpoolReplayResult {
     Rejected(String),
 }
 
+impl SpoolReplayResult {
+    /// The position of a spool that is older than all whose positions the database keeps.
+    pub(crate) const EXPIRED_POSITION: u64 = i64::MAX as u64;
+}
+
 /// The findings of one step of the retention worker.
 #[derive(Debug)]
 pub enum RetentionStep {

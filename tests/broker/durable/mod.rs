@@ -21,6 +21,7 @@ mod reads;
 mod replication;
 mod restarts;
 mod retention;
+mod spool_recovery;
 mod traces;
 mod ttl;
 pub(crate) mod upgrade;

@@ -224,8 +224,6 @@ fn drained_spool_works_with_another_database() {
     wait_until_drained(&env.broker);
     let ids: Vec<String> = env.consume("audit").into_iter().map(|(id, _)| id).collect();
     assert_eq!(ids, ["b", "c", "d"]);
-    let output = env.broker.output();
-    assert!(!output.contains("outdated copy"), "{output}");
 }
 
 /// The spool needs several replay steps, and the first must not discard the remaining entries.

@@ -80,7 +80,7 @@ fn numbers(requests: impl IntoIterator<Item = EngineRequest>) -> Vec<u64> {
 fn only_pushes_behind_the_spool_wait_for_replay() {
     let mut queue = mixed_requests().into();
     let spooled = SpooledPartitions::default();
-    spooled.add(hash("a"), 1);
+    spooled.add(hash("a"), 0, 1);
     let batch = BatchPolicy::take_during_replay(&mut queue, &spooled);
     assert_eq!(numbers(batch), [3, 4, 5]);
     assert_eq!(numbers(queue), [1, 2]);

@@ -99,7 +99,8 @@ fn engine_configs(
     let spools = spool_config(config)
         .split(log_groups)
         .map_err(|error| Fatal::Configuration { errors: vec![error] })?;
-    let engine = |(log_group, spool): (usize, _)| {
+    let engine = |(log_group, spool): (usize, SpoolConfig)| {
+        spool.report_size(&shared.status.engines[log_group]);
         let cluster = Arc::clone(&shared.cluster);
         let endpoint = Arc::clone(&shared.endpoint);
         let (database, endpoint) = match log_group {
@@ -213,6 +214,7 @@ fn spool_config(config: &Config) -> SpoolConfig {
     SpoolConfig {
         dir: durable.spool_dir.clone().unwrap_or_else(default_dir),
         bytes_max: durable.spool_bytes_max,
+        index_entries: limits::SPOOL_INDEX_ENTRIES,
     }
 }
 

@@ -1,0 +1,135 @@
+//! Names the files of a spool, and finds the entries that each contains without changing it.
+//!
+//! ```text
+//! name      series "_" identity "_" number of the first entry ".spool"
+//! ```
+//!
+//! Version 0.1.0 named a file after its first entry alone, and kept one identity in a separate
+//! file. Such files form series 0.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use uuid::Uuid;
+
+use super::format::{
+    ENTRY_HEADER_BYTES, HEADER_BYTES, header, intact_entries, is_incomplete_entry, parse_header,
+};
+
+pub(super) const SPOOL_EXTENSION: &str = "spool";
+
+/// Sorts in the order of replay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FileName {
+    /// Orders the identities of one directory, even if the clock was set back.
+    pub(super) series: u64,
+    pub(super) identity: Uuid,
+    /// The number of the first entry.
+    pub(super) first: u64,
+}
+
+impl FileName {
+    fn parse(path: &Path) -> Option<FileName> {
+        let parts = Vec::from_iter(path.file_stem()?.to_str()?.split('_'));
+        match parts[..] {
+            [first] => Some(FileName { first: first.parse().ok()?, ..FileName::default() }),
+            [series, identity, first] => Some(FileName {
+                series: series.parse().ok()?,
+                identity: identity.parse().ok()?,
+                first: first.parse().ok()?,
+            }),
+            _ => None,
+        }
+    }
+
+    pub(super) fn path_in(self, dir: &Path) -> PathBuf {
+        let FileName { series, identity, first } = self;
+        dir.join(format!("{series:010}_{identity}_{first:020}.{SPOOL_EXTENSION}"))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct SpoolFile {
+    pub(super) path: PathBuf,
+    pub(super) name: FileName,
+    /// The number after that of its last entry.
+    pub(super) end: u64,
+    pub(super) bytes: u64,
+    pub(super) is_damaged: bool,
+}
+
+impl SpoolFile {
+    /// The number of entries, including damaged ones.
+    pub(super) fn entries(&self) -> u64 {
+        self.end - self.name.first
+    }
+
+    /// Sets `end` after the last intact entry. Replay must not move the position further, because
+    /// another copy of the file may have the entries that follow.
+    fn find_end(&mut self) -> io::Result<()> {
+        let bytes = fs::read(&self.path)?;
+        let first = self.name.first;
+        let last = intact_entries(&bytes, first).last();
+        if last.is_none() && parse_header(&bytes) != Some(first) {
+            // A crash while the file was created leaves a part of the header.
+            self.is_damaged = !header(first).starts_with(&bytes);
+            return Ok(());
+        }
+        self.end = last.as_ref().map_or(first, |last| last.number + 1);
+        let tail = &bytes[last.map_or(HEADER_BYTES as usize, |last| last.end)..];
+        self.is_damaged = !is_incomplete_entry(tail, self.end);
+        Ok(())
+    }
+}
+
+/// Lists the spool files in the order of replay. Reads only the last of each series, because the
+/// others end where their successors start.
+pub(super) fn inspect(dir: &Path) -> io::Result<Vec<SpoolFile>> {
+    let mut files = Vec::new();
+    for path in list(dir, SPOOL_EXTENSION)? {
+        let parsed = FileName::parse(&path);
+        let name = parsed.unwrap_or_default();
+        let bytes = fs::metadata(&path)?.len();
+        files.push(SpoolFile { path, name, end: name.first, bytes, is_damaged: parsed.is_none() });
+    }
+    files.sort_by_key(|file| file.name);
+    let mut successor: Option<FileName> = None;
+    for file in files.iter_mut().rev().filter(|file| !file.is_damaged) {
+        let name = file.name;
+        match successor.filter(|next| next.series == name.series && next.identity == name.identity)
+        {
+            Some(next) => file.end = next.first,
+            None => file.find_end()?,
+        }
+        if file.entries() > 0 {
+            successor = Some(name);
+        }
+    }
+    Ok(files)
+}
+
+/// Returns the number of entries and their size in bytes, without locking the directory. If the
+/// files cannot be read, returns the most entries that they can contain.
+pub(super) fn measure(dir: &Path) -> (u64, u64) {
+    if let Ok(files) = inspect(dir) {
+        let entries = files.iter().map(SpoolFile::entries).sum();
+        return (entries, files.iter().map(|file| file.bytes).sum());
+    }
+    let paths = list(dir, SPOOL_EXTENSION).unwrap_or_default();
+    let bytes: u64 = paths.iter().flat_map(fs::metadata).map(|metadata| metadata.len()).sum();
+    (bytes / ENTRY_HEADER_BYTES as u64, bytes)
+}
+
+/// The files with this extension, sorted by name.
+pub(super) fn list(dir: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|found| found == extension) {
+            paths.push(path);
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}

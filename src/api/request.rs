@@ -9,7 +9,7 @@ use super::unknown::{field_names, unknown_name};
 use super::{ApiError, strict_json};
 use queen_auth::Principal;
 use queen_http::{Head, ParseError, decode_path_segment, form_pairs};
-use queen_types::TenantId;
+use queen_types::{TenantId, TimerLimits};
 
 /// A routed and authorized request. It borrows from the connection's read buffer.
 #[derive(Debug)]
@@ -25,6 +25,7 @@ pub struct Request<'a> {
     pub body: BodyBytes<'a>,
     /// The broker's timeout for long polls that do not specify one.
     pub pop_default_timeout_ms: u64,
+    pub timer_limits: TimerLimits,
     /// The request line and headers. `None` for requests that are sent between brokers.
     pub head: Option<&'a Head<'a>>,
 }
@@ -113,6 +114,7 @@ impl<'a> Request<'a> {
             raw_query: query.as_bytes(),
             body: BodyBytes::borrowed(body.as_bytes()),
             pop_default_timeout_ms: 30_000,
+            timer_limits: TimerLimits::MAX,
             head: None,
         }
     }

@@ -8,7 +8,7 @@ use super::Host;
 use super::parse::Loader;
 use super::secret::EncryptionKey;
 use super::settings::{PostgresArgs, Settings, TenancyArgs};
-use queen_types::{ConnectSettings, LogGroups, StateLimits};
+use queen_types::{ConnectSettings, LogGroups, StateLimits, TimerLimits};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DurableConfig {
@@ -26,6 +26,7 @@ pub struct DurableConfig {
     pub pop_max_bytes: usize,
     /// Per-tenant rate limits and quotas for KV, locks and timers.
     pub state_limits: StateLimits,
+    pub timer_limits: TimerLimits,
     /// Shortest interval between scans for due timers.
     pub timer_tick: Duration,
     /// Number of groups that the tenants are divided into, each with its own leader.
@@ -82,6 +83,10 @@ impl Loader {
                 kv_rows: settings.state.kv_max_rows,
                 kv_bytes: settings.state.kv_max_bytes,
                 timer_rows: settings.state.timers_max_rows,
+            },
+            timer_limits: TimerLimits {
+                horizon_s: settings.state.timers_max_horizon_s as u32,
+                payload_bytes: settings.state.timers_max_payload_bytes as u32,
             },
             timer_tick: Duration::from_millis(settings.state.timer_tick_ms),
             log_groups: LogGroups(args.log_groups as usize),

@@ -219,6 +219,14 @@ pub(super) struct StateArgs {
     #[arg(long, env = "QUEEN_TIMERS_MAX_ROWS", default_value = "0")]
     #[arg(value_parser = integer(0, 1 << 50))]
     pub timers_max_rows: u64,
+    /// Longest delay of a timer, in seconds. The default is 90 days.
+    #[arg(long, env = "QUEEN_TIMERS_MAX_HORIZON_S", default_value = "7776000")]
+    #[arg(value_parser = integer(1, u64::from(limits::TIMER_HORIZON_S_MAX)))]
+    pub timers_max_horizon_s: u64,
+    /// Largest payload of a timer, both before and after decompression.
+    #[arg(long, env = "QUEEN_TIMERS_MAX_PAYLOAD_BYTES", default_value = "1048576")]
+    #[arg(value_parser = integer(1, u64::from(limits::TIMER_PAYLOAD_BYTES_MAX)))]
+    pub timers_max_payload_bytes: u64,
     /// Shortest interval between two scans for due timers, unless there is a backlog.
     #[arg(long, env = "QUEEN_TIMER_TICK_MS", default_value = "50")]
     #[arg(value_parser = integer(1, 60_000))]

@@ -13,6 +13,7 @@ use queen_durable::types::SpoolReplay;
 use queen_ephemeral::api::exchange;
 use queen_ephemeral::api::parts::{ExchangeLayout, merge_listings};
 use queen_http::Head;
+use queen_types::TimerLimits;
 
 /// The method, pattern and required access of every route.
 pub fn routes() -> impl Iterator<Item = (&'static str, &'static str, Option<Access>)> {
@@ -26,6 +27,7 @@ pub fn decode_request(head: &Head<'_>, body: &[u8]) -> Result<Option<Bytes>, Api
         authenticator: None,
         origins: OriginPolicy { origins: Vec::new(), hosts: Some(Vec::new()) },
         pop_default_timeout_ms: 0,
+        timer_limits: TimerLimits::MAX,
     };
     let Routed::Matched(route, request) = router.route(head, BodyBytes::borrowed(body))? else {
         return Ok(None);

@@ -44,7 +44,7 @@ pub use request_id::{Origin, PeerSlot, RequestId, RequestTag};
 pub use shutdown::ShutdownToken;
 pub use spelling::closest_name;
 pub use spool_backlog::SpoolBacklog;
-pub use state_limits::StateLimits;
+pub use state_limits::{StateLimits, TimerLimits};
 pub use tenant::TenantId;
 pub use time::MonoTime;
 pub use ttl::{DEADLINE_RESOLUTION_MS, deadline_ms, lower_limit};

@@ -321,10 +321,10 @@ pub const STREAM_KEY_BYTES_MAX: usize = 2_048;
 pub const STREAM_STATE_READ_BYTES_MAX: i64 = 64 << 20;
 /// Permits of a semaphore.
 pub const LOCK_SLOTS_MAX: usize = 1_024;
-/// Size of a timer's payload, both before and after decompression.
-pub const TIMER_PAYLOAD_BYTES_MAX: usize = 1 << 20;
-/// The longest delay of a timer.
-pub const TIMER_HORIZON_DAYS: u32 = 90;
+/// The highest configurable size of a timer's payload, which the engine thread decompresses.
+pub const TIMER_PAYLOAD_BYTES_MAX: u32 = 16 << 20;
+/// The longest configurable delay of a timer: 100 years.
+pub const TIMER_HORIZON_S_MAX: u32 = 100 * 365 * 86_400;
 
 const _: () = assert!(WINDOW_COUNT_MAX as usize <= BATCH_ITEMS_MAX);
 const _: () = assert!(WINDOW_MS_MAX <= POP_WAIT_MS_MAX);

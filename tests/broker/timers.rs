@@ -280,6 +280,60 @@ fn invalid_operation_rejects_batch() {
     assert_eq!(tenant.peek("valid")["found"], false);
 }
 
+const LOW_LIMITS: [(&str, &str); 2] =
+    [("QUEEN_TIMERS_MAX_HORIZON_S", "60"), ("QUEEN_TIMERS_MAX_PAYLOAD_BYTES", "100")];
+
+#[test]
+fn lowered_limits_apply_on_every_path() {
+    let fixture = start(&LOW_LIMITS);
+    // This follower has the default limits, so it forwards the requests that the leader rejects.
+    let follower = start_broker(&fixture.database, &[]);
+    for broker in [&fixture.broker, &follower] {
+        let tenant = Tenant::on(broker);
+        for fields in [payload(string_of(100).to_string()), compressed_digits(1, 100)] {
+            tenant.run("timers", with(schedule("k", 60_000), fields), json!({"ok": true}));
+        }
+        for (fields, status, error) in [
+            (json!({"delayMs": 60_001}), 403, "timer_horizon_exceeded"),
+            (payload(string_of(101).to_string()), 413, "payload_too_large"),
+            (compressed_digits(1, 101), 413, "payload_too_large"),
+        ] {
+            let timers = json!([with(schedule("rejected", 60_000), fields)]);
+            assert_eq!(tenant.post("timers", &timers).expect(status)["error"], error);
+            assert_fields(
+                &tenant.post("transaction", transaction(json!({"timers": timers}))).expect(200),
+                json!({"success": false, "reason": error}),
+            );
+        }
+        assert_eq!(tenant.peek("rejected")["found"], false);
+    }
+}
+
+#[test]
+fn timers_above_the_default_limits_outlast_their_settings() {
+    let raised = [
+        ("QUEEN_TIMERS_MAX_HORIZON_S", "3153600000"),
+        ("QUEEN_TIMERS_MAX_PAYLOAD_BYTES", "5000000"),
+    ];
+    let mut fixture = start(&raised);
+    let follower = start_broker(&fixture.database, &raised);
+    let mut tenant = Tenant::on(&follower);
+    tenant.post("system/kv-timers", json!({"timersFireEnabled": false})).expect(200);
+    tenant.batch("timers", json!([schedule("distant", 3_153_600_000_000)]));
+    let timers = json!([with(schedule("large", 1), compressed_digits(50, 100_000))]);
+    let response = tenant.post("transaction", transaction(json!({"timers": timers})));
+    assert_eq!(response.expect(200)["success"], true);
+
+    follower.terminate();
+    tenant.restart(&mut fixture, &LOW_LIMITS);
+    assert_eq!(tenant.peek("large")["found"], true);
+    tenant.post("system/kv-timers", json!({"timersFireEnabled": true})).expect(200);
+    // The payload is too large a number to parse.
+    let popped = tenant.request("GET", "pop/queue/q?wait=true", "").text();
+    assert!(popped.contains(&"7".repeat(5_000_000)), "{popped:.200}");
+    assert_eq!(tenant.peek("distant")["found"], true);
+}
+
 #[test]
 fn encrypted_timer_waits_for_its_key() {
     let key = "ab".repeat(32);

@@ -19,6 +19,7 @@ use crate::queue::settle::FailedMessage;
 use crate::queue::task::StepOutcome;
 use crate::storage::{StateRow, Timer};
 use crate::types::{DeadLetterReason, DueKind, DueStep, PayloadError, Record};
+use queen_types::limits::TIMER_PAYLOAD_BYTES_MAX;
 
 /// The consumer group recorded for dead-lettered timers.
 const TIMER_GROUP: &str = "__timer__";
@@ -171,7 +172,10 @@ impl Planner<'_> {
 
     fn message_of(&self, timer: &Timer) -> Result<Record, PayloadError> {
         let record = self.settings.cipher.decrypt_bytes(timer.location(), timer.record.clone())?;
-        let payload = timer.format.decode(&record.payload).map_err(|_| PayloadError::Corrupt)?;
+        // The configured limit may have been lowered since the timer was scheduled.
+        let bytes_max = TIMER_PAYLOAD_BYTES_MAX as usize;
+        let payload =
+            timer.format.decode(&record.payload, bytes_max).map_err(|_| PayloadError::Corrupt)?;
         Ok(Record { created_us: self.now_us, payload, ..record })
     }
 

@@ -19,7 +19,7 @@ use crate::{kv, timers};
 use queen_api::json::{Fields, NullableText, parse_body, store};
 use queen_api::openapi::{Doc, Tag};
 use queen_api::{ApiError, BodyBytes, ErrorKind, ROLLED_BACK, Request, strict_json};
-use queen_auth::{Access, Principal};
+use queen_auth::Access;
 use queen_types::limits;
 
 /// Applies acks, pushes, KV operations and timer operations atomically.
@@ -28,7 +28,7 @@ use queen_types::limits;
 /// one timer and contains nothing else but pushes.
 pub fn transaction(request: &Request<'_>) -> Result<Command, ApiError> {
     reject_binary(request)?;
-    let mut transaction = decode(request.body, &request.principal)?;
+    let mut transaction = decode(request)?;
     let is_ack = |operation| matches!(operation, &TransactionOp::Ack(_));
     if transaction.timers.is_empty()
         || !transaction.kv.is_empty()
@@ -135,13 +135,13 @@ impl<'a> Fields<'a> for Operation<'a> {
     }
 }
 
-fn decode(body: BodyBytes<'_>, principal: &Principal) -> Result<Transaction, ApiError> {
+fn decode(request: &Request<'_>) -> Result<Transaction, ApiError> {
+    let body = request.body;
     let fields: TransactionBody<'_> = parse_body(body).map_err(ApiError::bad_request)?;
     let operations = required(fields.operations, || "operations".to_owned())?;
     let kv = decode_array(fields.kv, kv::api::request::in_transaction)?;
-    let timers = decode_array(fields.timers, |array| {
-        timers::api::schedule::in_transaction(array, principal)
-    })?;
+    let timers =
+        decode_array(fields.timers, |array| timers::api::schedule::in_transaction(array, request))?;
     let mut validated = Vec::with_capacity(operations.len());
     for (position, operation) in operations.into_iter().enumerate() {
         operation.validate(position, body, &mut validated)?;
@@ -245,7 +245,7 @@ mod tests {
     use crate::types::{Ack, AckStatus, PushItem};
 
     fn transaction(body: &str) -> Result<Transaction, ApiError> {
-        decode(BodyBytes::borrowed(body.as_bytes()), &Principal::UNCHECKED)
+        decode(&Request::for_test("", "", body))
     }
 
     fn pushes(transaction: Transaction) -> Vec<PushItem> {

@@ -6,8 +6,6 @@ use bytes::Bytes;
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use uuid::Uuid;
 
-use queen_types::limits::TIMER_PAYLOAD_BYTES_MAX;
-
 #[derive(Clone, Debug)]
 pub struct TimerOp {
     pub queue: Arc<str>,
@@ -54,13 +52,13 @@ pub enum DecompressError {
 
 impl PayloadFormat {
     /// Returns the payload of the timer's message. Decompression stops with the block that exceeds
-    /// the size limit; a streaming decoder would first fill a window whose size the client chooses.
-    pub fn decode(self, payload: &Bytes) -> Result<Bytes, DecompressError> {
+    /// `bytes_max`; a streaming decoder would first fill a window whose size the client chooses.
+    pub fn decode(self, payload: &Bytes, bytes_max: usize) -> Result<Bytes, DecompressError> {
         let mut payload = payload.clone();
         if self.zstd {
             let mut decoder = FrameDecoder::new();
             let mut input = &*payload;
-            let limit = BlockDecodingStrategy::UptoBytes(TIMER_PAYLOAD_BYTES_MAX + 1);
+            let limit = BlockDecodingStrategy::UptoBytes(bytes_max + 1);
             let is_finished =
                 decoder.init(&mut input).and_then(|()| decoder.decode_blocks(&mut input, limit));
             payload = match is_finished {

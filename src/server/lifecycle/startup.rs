@@ -382,6 +382,7 @@ fn core_parts(
                 tokens: shared.tokens.clone(),
                 origins: origin_policy(config),
                 pop_default_timeout_ms: config.ephemeral.pop_default_timeout_ms,
+                timer_limits: config.durable.timer_limits,
                 spin_us: config.server.spin_us,
             },
             wake_socket,

@@ -30,7 +30,7 @@ use queen_http::{Head, ParseError, ResponseHead, ResponseStyle, write_response};
 use queen_metrics::{CoreCounters, MetricsRegistry, RequestRecorder};
 use queen_net::{Body, CallOutcome, Connections, Decoded, Deferral, Request, Service};
 use queen_runtime::{self as runtime, TurnQueue};
-use queen_types::{RequestId, RequestTag};
+use queen_types::{RequestId, RequestTag, TimerLimits};
 
 pub(super) type Handled = CallOutcome<UnsentDelivery, Streamed>;
 
@@ -54,6 +54,7 @@ pub(crate) struct HandlerParts {
     pub(crate) origins: OriginPolicy,
     /// The timeout of long polls that do not specify one.
     pub(crate) pop_default_timeout_ms: u64,
+    pub(crate) timer_limits: TimerLimits,
     /// How long the core busy-polls after its last event before it sleeps. 0 disables this.
     pub(crate) spin_us: u64,
 }
@@ -127,6 +128,7 @@ impl RequestHandler {
                 tenancy: parts.tenancy,
                 authenticator: parts.tokens.map(Authenticator::new),
                 pop_default_timeout_ms: parts.pop_default_timeout_ms,
+                timer_limits: parts.timer_limits,
             },
         }
     }

@@ -80,6 +80,7 @@ impl RequestHandler {
             };
         let registry = Arc::clone(&self.registry);
         let pop_default_timeout_ms = self.router.pop_default_timeout_ms;
+        let timer_limits = self.router.timer_limits;
         let is_follower = self.leader_client(tenant).is_active();
         let thread = self.offload.for_bytes(body.len());
         let decode = move || {
@@ -96,6 +97,7 @@ impl RequestHandler {
                     _ => BodyBytes::owned(&body),
                 },
                 pop_default_timeout_ms,
+                timer_limits,
                 head: Some(&head),
             };
             match route.decode(&request, |tenant| registry.admits(tenant)).map(Call::into_owned) {
@@ -115,10 +117,11 @@ impl RequestHandler {
     /// Decodes a request from another broker on an offload thread.
     pub(crate) async fn decode_forwarded_off_core(&self, payload: Bytes) -> DecodedPayload {
         let registry = Arc::clone(&self.registry);
+        let timer_limits = self.router.timer_limits;
         self.offload
             .for_bytes(payload.len())
             .run(move || {
-                forwarding::decode(&registry, &payload)
+                forwarding::decode(&registry, timer_limits, &payload)
                     .map(|(tenant, call)| (tenant, call.into_owned()))
             })
             .await

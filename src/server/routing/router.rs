@@ -23,7 +23,7 @@ use queen_ephemeral::api::{exchange, push};
 use queen_ephemeral::types::{Ack, Command, Exchange, Pop, Push};
 use queen_http::{Head, Method, ParseError};
 use queen_types::limits::UNBUDGETED_BYTES;
-use queen_types::{PauseTarget, RequestError, RequestTag, TenantId};
+use queen_types::{PauseTarget, RequestError, RequestTag, TenantId, TimerLimits};
 
 /// Routes below this path affect all tenants, so tokens that are bound to one cannot use them.
 const BROKER_WIDE_PREFIX: &str = "/api/v1/system/";
@@ -383,6 +383,7 @@ pub(crate) struct Router {
     pub(crate) authenticator: Option<Authenticator>,
     pub(crate) origins: OriginPolicy,
     pub(crate) pop_default_timeout_ms: u64,
+    pub(crate) timer_limits: TimerLimits,
 }
 
 impl Router {
@@ -409,6 +410,7 @@ impl Router {
             raw_query: head.query.unwrap_or_default(),
             body,
             pop_default_timeout_ms: self.pop_default_timeout_ms,
+            timer_limits: self.timer_limits,
             head: Some(head),
         };
         Ok(Routed::Matched(route, request))

@@ -21,6 +21,7 @@ fn routed<T>(
         authenticator: None,
         origins: OriginPolicy::default(),
         pop_default_timeout_ms: 30_000,
+        timer_limits: queen_types::TimerLimits::MAX,
     };
     let bytes = format!("{line} HTTP/1.1\r\nhost: a\r\n\r\n");
     let mut slots = FieldSlots::new();

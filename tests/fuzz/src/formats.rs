@@ -114,7 +114,10 @@ fn segment(data: &[u8]) {
 
 fn zstd(data: &[u8]) {
     let format = PayloadFormat { zstd: true, client_encrypted: false, bytes: 0 };
-    assert!(format.decode(&Bytes::copy_from_slice(data)).is_ok() || !ZSTD_FRAMES.contains(&data));
+    assert!(
+        format.decode(&Bytes::copy_from_slice(data), 1 << 20).is_ok()
+            || !ZSTD_FRAMES.contains(&data)
+    );
 }
 
 fn message_id(data: &[u8]) {

@@ -19,14 +19,13 @@ use crate::types::{
 use queen_api::openapi::{Batch, Doc, Tag};
 use queen_api::ttl::TTL;
 use queen_api::{ApiError, JsonResponse, Request, query_values};
-use queen_auth::{Access, Principal};
-use queen_types::limits::{TIMER_HORIZON_DAYS, TIMER_PAYLOAD_BYTES_MAX};
+use queen_auth::Access;
 
 const OPS_MAX: usize = 256;
-/// The payloads of a request may expand to this size, or to the size of the request if that is
-/// larger. Due timers are decompressed on the engine thread and written in one commit.
+/// The payloads of a request may expand to this size, or to the size of the request or the limit
+/// for one payload if larger. Due timers are decompressed on the engine thread and written in one
+/// commit.
 const EXPANDED_BYTES_MAX: usize = 4 << 20;
-const PAYLOAD_BASE64_BYTES_MAX: usize = TIMER_PAYLOAD_BYTES_MAX.div_ceil(3) * 4;
 const FIELDS: &[&str] = &[
     "op",
     "queue",
@@ -61,7 +60,7 @@ const RESERVED_FIELDS: [&str; 15] = [
 /// `POST /api/v1/timers`. Cancellations need read-write access.
 pub fn batch(request: &Request<'_>) -> Result<Command, ApiError> {
     let operations = TIMERS.batch(request, OPS_MAX)?;
-    let ops = decode_all(&operations, request.body.text.len(), &request.principal)?;
+    let ops = decode_all(&operations, request.body.text.len(), request)?;
     Ok(Command::Timers { ops, is_single: false })
 }
 
@@ -80,22 +79,23 @@ pub fn cancel(request: &Request<'_>) -> Result<Command, ApiError> {
 /// Decodes the `timers` array of a transaction.
 pub(crate) fn in_transaction(
     array: &RawValue,
-    principal: &Principal,
+    request: &Request<'_>,
 ) -> Result<Vec<TimerOp>, ApiError> {
     let operations = TIMERS.operations(array, "timers", OPS_MAX)?;
-    decode_all(&operations, array.get().len(), principal)
+    decode_all(&operations, array.get().len(), request)
 }
 
 fn decode_all(
     operations: &[Operation<'_>],
     sent_bytes: usize,
-    principal: &Principal,
+    request: &Request<'_>,
 ) -> Result<Vec<TimerOp>, ApiError> {
-    let bytes_max = sent_bytes.max(EXPANDED_BYTES_MAX);
+    let bytes_max =
+        sent_bytes.max(EXPANDED_BYTES_MAX).max(request.timer_limits.payload_bytes as usize);
     let mut keys = HashSet::new();
     let mut bytes = 0;
     let ops = operations.iter().map(|operation| {
-        let op = decode(operation, principal)?;
+        let op = decode(operation, request)?;
         if !keys.insert((op.queue.clone(), op.key.clone())) {
             return Err(operation.invalid(
                 "timerKey",
@@ -116,7 +116,7 @@ fn decode_all(
     ops.collect()
 }
 
-fn decode(op: &Operation<'_>, principal: &Principal) -> Result<TimerOp, ApiError> {
+fn decode(op: &Operation<'_>, request: &Request<'_>) -> Result<TimerOp, ApiError> {
     let verb = op.required_text("op", "bad_op")?;
     if !matches!(&*verb, "schedule" | "reschedule" | "cancel") {
         return Err(op.invalid("op", "bad_op", "must be schedule, reschedule or cancel"));
@@ -128,27 +128,29 @@ fn decode(op: &Operation<'_>, principal: &Principal) -> Result<TimerOp, ApiError
     let queue = name(op.required_text("queue", "queue_required")?, op.path("queue"))?.into();
     let key = timer_key(op.required_text("timerKey", "key_required")?, &op.path("timerKey"))?;
     let action = if verb == "cancel" {
-        principal.require(Access::ReadWrite)?;
+        request.principal.require(Access::ReadWrite)?;
         TimerAction::Cancel { transaction_id: op.text("txn", "bad_txn")?.map(Into::into) }
     } else {
-        TimerAction::Schedule(decode_schedule(op, principal)?)
+        TimerAction::Schedule(decode_schedule(op, request)?)
     };
     Ok(TimerOp { queue, key, action })
 }
 
-fn decode_schedule(op: &Operation<'_>, principal: &Principal) -> Result<Schedule, ApiError> {
+fn decode_schedule(op: &Operation<'_>, request: &Request<'_>) -> Result<Schedule, ApiError> {
     let delay_ms =
         op.convert("delayMs", "delay_required", "a number", |json| json.parse::<f64>().ok())?;
     let delay_ms =
         delay_ms.ok_or_else(|| op.invalid("delayMs", "delay_required", "is required"))?;
-    if delay_ms > f64::from(TIMER_HORIZON_DAYS) * 86_400_000.0 {
-        let message = format!("{} must be at most {TIMER_HORIZON_DAYS} days", op.path("delayMs"));
+    let horizon_ms = f64::from(request.timer_limits.horizon_s) * 1_000.0;
+    if delay_ms > horizon_ms {
+        let field = op.path("delayMs");
+        let message = format!("{field} must be at most {horizon_ms} (QUEEN_TIMERS_MAX_HORIZON_S)");
         return Err(TIMERS.error(403, "timer_horizon_exceeded", "horizon", message));
     }
     // The same rule as for a push. A message with a longer id could never be acked.
     let transaction_id = name(op.required_text("txn", "txn_required")?, op.path("txn"))?;
     let partition = op.text("partition", "bad_name")?.unwrap_or_else(|| DEFAULT_PARTITION.into());
-    let (payload, format) = decode_payload(op)?;
+    let (payload, format) = decode_payload(op, request.timer_limits.payload_bytes as usize)?;
     Ok(Schedule {
         partition: name(partition, op.path("partition"))?,
         delay_us: (delay_ms * 1_000.0).round() as i64,
@@ -156,19 +158,21 @@ fn decode_schedule(op: &Operation<'_>, principal: &Principal) -> Result<Schedule
         transaction_id: transaction_id.into(),
         payload,
         format,
-        producer: principal.subject().cloned(),
+        producer: request.principal.subject().cloned(),
     })
 }
 
 /// Checks that the payload will make a valid message, so that the client learns of a mistake now.
-fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError> {
+fn decode_payload(
+    op: &Operation<'_>,
+    bytes_max: usize,
+) -> Result<(Bytes, PayloadFormat), ApiError> {
     let invalid = |reason, problem| op.invalid("payload", reason, problem);
-    let too_large =
-        || TIMERS.too_large("payload_too_large", &op.path("payload"), TIMER_PAYLOAD_BYTES_MAX);
+    let too_large = || TIMERS.too_large("payload_too_large", &op.path("payload"), bytes_max);
     let text = op
         .text("payload", "payload_required")?
         .ok_or_else(|| invalid("payload_required", "is required"))?;
-    if text.len() > PAYLOAD_BASE64_BYTES_MAX {
+    if text.len() > bytes_max.div_ceil(3) * 4 {
         return Err(too_large());
     }
     let payload: Bytes = BASE64_STANDARD
@@ -180,14 +184,14 @@ fn decode_payload(op: &Operation<'_>) -> Result<(Bytes, PayloadFormat), ApiError
         client_encrypted: op.flag("encrypted")?,
         bytes: 0,
     };
-    let message = format.decode(&payload).map_err(|err| match err {
+    let message = format.decode(&payload, bytes_max).map_err(|err| match err {
         DecompressError::Invalid => {
             invalid("payload_not_zstd", "must be one zstd frame if payloadZstd is set")
         }
         DecompressError::TooLarge => too_large(),
     })?;
     let bytes = payload.len().max(message.len());
-    if bytes > TIMER_PAYLOAD_BYTES_MAX {
+    if bytes > bytes_max {
         return Err(too_large());
     }
     let json = serde_json::from_slice(&message)

@@ -31,7 +31,7 @@ use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command as EphemeralCommand, Exchange};
 use queen_http as http;
 use queen_net::{Connections, Service};
-use queen_types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId};
+use queen_types::{BufferBudgets, LogGroup, RequestError, RequestId, TenantId, TimerLimits};
 
 const PEER_OVERLOADED: RequestError =
     RequestError::Overloaded { text: "too much data is in transit between brokers; retry shortly" };
@@ -166,7 +166,7 @@ impl Host for ClusterHost {
         let responder = handler.responder();
         let call = match decoded {
             Some(call) => *call.downcast::<DecodedPayload>().expect("created by this module"),
-            None => decode(&handler.registry, &request.payload),
+            None => decode(&handler.registry, handler.router.timer_limits, &request.payload),
         };
         let (tenant, mut call) = match call {
             Ok(call) => call,
@@ -250,11 +250,14 @@ impl Host for ClusterHost {
     }
 }
 
+/// Decodes a forwarded request under this broker's limits. The sender has applied its own.
 pub(crate) fn decode<'a>(
     registry: &QueueRegistry,
+    timer_limits: TimerLimits,
     payload: &'a [u8],
 ) -> Result<(TenantId, Call<'a>), ApiError> {
     let (route, request) = payload::decode(payload).ok_or_else(unsupported)?;
+    let request = Request { timer_limits, ..request };
     match route.decode(&request, |tenant| registry.admits(tenant))? {
         call @ (Call::Ephemeral(_)
         | Call::Exchange(_)
@@ -287,6 +290,7 @@ pub(crate) fn replay_at_leader(
         raw_query: b"",
         body: BodyBytes::borrowed(body),
         pop_default_timeout_ms: 0,
+        timer_limits: TimerLimits::MAX,
         head: None,
     };
     let response = cluster

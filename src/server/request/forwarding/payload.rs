@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut, Bytes};
 use crate::routing::router::{self, MethodSet, Route};
 use queen_api::{BodyBytes, Request};
 use queen_auth::{Access, Principal};
-use queen_types::TenantId;
+use queen_types::{TenantId, TimerLimits};
 
 /// Room for the fixed-size fields and the length prefixes.
 const FIXED_BYTES: usize = 40;
@@ -63,6 +63,7 @@ pub(crate) fn decode(mut payload: &[u8]) -> Option<(&'static Route, Request<'_>)
         raw_query,
         body: BodyBytes::borrowed(payload),
         pop_default_timeout_ms,
+        timer_limits: TimerLimits::MAX,
         head: None,
     };
     Some((route, request))

@@ -120,6 +120,7 @@ fn rejected_cycles_change_nothing() {
         (json!({"state_ops": [{"type": "merge", "key": "k"}]}), 400, "state_ops[0].type"),
         (json!({"state_ops": [upsert(&"k".repeat(2_049), 1)]}), 400, "state_ops[0].key"),
         (json!({"push_items": [{"queue": 1}]}), 400, "push_items[0]"),
+        (json!({"push_items": [{"queue": "sink", "link": {}}]}), 400, "push_items[0].link"),
     ] {
         let body = with(with(stream.ids.clone(), cycle.clone()), fields);
         let response = stream.tenant.post("/streams/v1/cycle", body).expect(status);
@@ -131,6 +132,19 @@ fn rejected_cycles_change_nothing() {
     stream.commit(with(cycle.clone(), ack(json!({"status": "retry"}))));
     stream.assert_effects(&[]);
     assert_eq!(column(&stream.tenant.pop("q", POP), "transactionId"), ["a", "b", "c"]);
+}
+
+#[test]
+fn link_beside_a_payload_is_ignored_only_in_cycles() {
+    let stream = Stream::on(Tenant::new());
+    let link = json!({"partitionId": stream.ids["partition_id"], "offset": 0});
+    let items = json!([
+        {"queue": "sink", "link": link, "payload": "copy"},
+        {"queue": "sink", "payload": null, "link": link, "messageId": "m"},
+    ]);
+    stream.commit(with(stream.cycle("c", 3), json!({"push_items": items})));
+    assert_eq!(column(&stream.tenant.pop("sink", ""), "data"), [json!("copy"), Value::Null]);
+    stream.tenant.post("push", json!({"items": [items[0]]})).expect(400);
 }
 
 #[test]

@@ -148,6 +148,10 @@ impl<'a> Item<'a> {
         Item { transaction_id: text, ..self }
     }
 
+    pub(crate) fn has_payload(&self) -> bool {
+        self.payload.is_some() || self.data.is_some()
+    }
+
     /// Adapts an item that a stream query emits. Returns `None` if its queue name is empty. An
     /// empty partition name selects the default partition, and `default_id` replaces a missing
     /// transaction id.

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use hashlink::LinkedHashMap;
 use schemars::JsonSchema;
-use serde::de::MapAccess;
+use serde::de::{IgnoredAny, MapAccess};
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
 use serde_json::value::RawValue;
@@ -33,7 +33,7 @@ pub(crate) struct CycleRequest<'a> {
     /// Applied in order.
     #[serde(borrow)]
     state_ops: Option<Vec<StateOp<'a>>>,
-    /// Items as in a push, where `messageId` is the default `transactionId`. One with an empty `queue` is skipped.
+    /// Items as in a push, where `messageId` is the default `transactionId`. One with an empty `queue` is skipped. A `link` beside a payload is ignored.
     #[serde(borrow)]
     #[schemars(with = "Option<Vec<Item<'a>>>")]
     push_items: Option<Vec<&'a RawValue>>,
@@ -151,12 +151,15 @@ impl StateOp<'_> {
 struct SinkItem<'a> {
     item: Item<'a>,
     message_id: Option<Option<Cow<'a, str>>>,
+    /// Refers to a stored copy of the payload. SDKs send both, for brokers that have no links.
+    link: Option<IgnoredAny>,
 }
 
 impl<'a> Fields<'a> for SinkItem<'a> {
     const NAME: &'static str = Item::NAME;
     const KEYS: &'static [&'static str] = &{
-        let mut keys = ["messageId"; Item::KEYS.len() + 1];
+        let mut keys = ["messageId"; Item::KEYS.len() + 2];
+        keys[Item::KEYS.len() + 1] = "link";
         keys.split_at_mut(Item::KEYS.len()).0.copy_from_slice(Item::KEYS);
         keys
     };
@@ -169,6 +172,7 @@ impl<'a> Fields<'a> for SinkItem<'a> {
                 let text = map.next_value_seed(NullableText(name))?;
                 store(&mut self.message_id, name, text)
             }
+            name @ "link" => store(&mut self.link, name, map.next_value()?),
             _ => self.item.read(key, map),
         }
     }
@@ -180,8 +184,13 @@ fn push_item<'a>(
     request: &Request<'a>,
 ) -> Result<Option<PushItem>, ApiError> {
     let path = |field: &str| format!("push_items[{index}].{field}");
-    let SinkItem { item, message_id } = parse_body(BodyBytes::borrowed(item.get().as_bytes()))
-        .map_err(|error| ApiError::bad_request(format!("push_items[{index}]: {error}")))?;
+    let SinkItem { item, message_id, link } =
+        parse_body(BodyBytes::borrowed(item.get().as_bytes()))
+            .map_err(|error| ApiError::bad_request(format!("push_items[{index}]: {error}")))?;
+    if link.is_some() && !item.has_payload() {
+        let text = format!("{} is not supported; send the payload with it", path("link"));
+        return Err(ApiError::bad_request(text));
+    }
     let Some(item) = item.for_stream(message_id.flatten()) else {
         return Ok(None);
     };

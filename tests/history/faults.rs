@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use crate::cluster::{BROKERS, Cluster, RECOVERY_TIMEOUT};
 use crate::state_workload::MAX_TIMER_DELAY_MS;
-use crate::support::data_dir::signal;
+use crate::support::data_dir::{DataDir, copy, signal};
 use crate::support::eventually_within;
 use crate::support::poll::sleep;
 use crate::workload::{Session, Workload};
@@ -26,16 +26,19 @@ pub(crate) enum Fault {
     CrashPrimary,
     FreezeStandby,
     PromoteStandby,
+    /// Rolls a broker's data directory back to a copy, as restoring a disk snapshot does.
+    RestoreDataDir,
 }
 
 /// Every run includes these, however short it is.
-pub(crate) const REQUIRED: [Fault; 6] = [
+pub(crate) const REQUIRED: [Fault; 7] = [
     Fault::KillBroker,
     Fault::FreezeBroker,
     Fault::CutConnections,
     Fault::OneWayCut,
     Fault::DelayCommit,
     Fault::PromoteStandby,
+    Fault::RestoreDataDir,
 ];
 const OTHERS: [Fault; 4] =
     [Fault::TerminateBroker, Fault::IsolateBroker, Fault::CrashPrimary, Fault::FreezeStandby];
@@ -117,6 +120,7 @@ impl Injector<'_> {
             }
             Fault::DelayCommit => self.delay_commit(),
             Fault::PromoteStandby => self.promote_standby(),
+            Fault::RestoreDataDir => self.restore_data_dir(victim),
         }
     }
 
@@ -148,6 +152,50 @@ impl Injector<'_> {
         self.cluster.nodes[successor].kill();
         self.cluster.nodes[old_leader].to_database.set_blocked(false);
         self.cluster.nodes[successor].restart();
+    }
+
+    /// The broker spools pushes before the copy is taken, after that, and after it is restored.
+    fn restore_data_dir(&mut self, victim: usize) {
+        let snapshot = DataDir::empty();
+        self.spool_pushes(victim);
+        // Otherwise the copy has messages that will have been replayed when it is restored.
+        if self.rng.bool() {
+            let _paused = self.workload.pause();
+            self.cluster.wait_until_drained();
+        }
+        let node = &mut self.cluster.nodes[victim];
+        node.kill();
+        copy(node.broker.data_dir(), snapshot.data());
+        node.restart();
+        self.spool_pushes(victim);
+
+        // Messages that are only in the replaced directory would be lost with it.
+        let paused = self.workload.pause();
+        self.cluster.wait_until_drained();
+        let node = &mut self.cluster.nodes[victim];
+        node.kill();
+        std::fs::remove_dir_all(node.broker.data_dir()).unwrap();
+        copy(snapshot.data(), node.broker.data_dir());
+        node.restart();
+        drop(paused);
+        self.spool_pushes(victim);
+        let _paused = self.workload.pause();
+        self.cluster.wait_until_drained();
+    }
+
+    /// Separates all brokers from PostgreSQL until `broker` has spooled a push.
+    fn spool_pushes(&mut self, broker: usize) {
+        let links = self.cluster.nodes.each_ref().map(|node| &node.to_database);
+        let spooled = self.workload.count_spooled(broker);
+        for link in links {
+            link.set_blocked(true);
+            link.cut();
+        }
+        eventually_within(RECOVERY_TIMEOUT, "a push is spooled", || {
+            self.workload.count_spooled(broker) > spooled
+        });
+        sleep_up_to(&mut self.rng, 1_000);
+        links.iter().for_each(|link| link.set_blocked(false));
     }
 
     /// Fails over while the primary has unreplicated commits. In half of the cases the old primary

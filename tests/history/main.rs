@@ -18,6 +18,7 @@ mod ephemeral_workload;
 mod faults;
 mod operations;
 mod state_workload;
+mod transfer_workload;
 mod workload;
 
 use queen_test_support as support;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::checker::ephemeral::EphemeralHistory;
 use crate::checker::state::StateHistory;
+use crate::checker::transfers::TransferHistory;
 
 /// The duration of every lease.
 pub(crate) const LEASE: Duration = Duration::from_secs(2);
@@ -20,6 +21,7 @@ pub(crate) struct History {
     /// By `queue/partition`.
     pub(crate) ephemeral: BTreeMap<String, EphemeralHistory>,
     pub(crate) state: StateHistory,
+    pub(crate) transfers: TransferHistory,
 }
 
 /// The operations on one partition, which has one consumer group.

@@ -178,34 +178,20 @@ fn transact(
 
 /// Processes the remaining inputs, waits for the timers and records the final state.
 pub(crate) fn finish(session: &mut Session<'_>) {
-    let mut last_activity = Instant::now();
-    eventually_within(RECOVERY_TIMEOUT, "all inputs are processed", || {
-        let leases_expired = last_activity.elapsed() > LEASE * 3 / 2;
-        match pop(session, INPUT_QUEUE, "batch=1&wait=true&timeout=300").as_deref() {
-            Some([]) => return leases_expired,
-            Some([input, ..]) => _ = transact(session, session.broker, input, false),
-            None => {}
-        }
-        last_activity = Instant::now();
-        false
+    drain(session, INPUT_QUEUE, 1, |session, inputs| {
+        transact(session, session.broker, &inputs[0], false);
     });
     eventually_within(RECOVERY_TIMEOUT, "all timers fire", || {
         let (_, page) = send(session, session.broker, &format!("timers/{TIMER_QUEUE}"), None);
         page.is_some_and(|page| page["rows"] == json!([]))
     });
-    let mut stored = FinalState {
+    let markers = read_prefix(session, "id");
+    let stored = FinalState {
         fired: count_messages(session, TIMER_QUEUE),
         pushed: count_messages(session, OUTPUT_QUEUE),
         counter: number(&read_kv(session, &kv_operation("get", "counter"))["value"]),
-        ..FinalState::default()
+        markers: markers.iter().map(|row| text(&row["key"]).to_owned()).collect(),
     };
-    let mut scan = json!({"op": "getPrefix", "ns": "history", "prefix": "id", "after": ""});
-    while !scan["after"].is_null() {
-        let page = read_kv(session, &scan);
-        let rows = page["rows"].as_array().unwrap();
-        stored.markers.extend(rows.iter().map(|row| text(&row["key"]).to_owned()));
-        scan["after"] = page["nextAfter"].clone();
-    }
 
     let state = &mut session.workload.history().state;
     let results = state.keys.values().flatten().filter_map(|op| op.result);
@@ -219,6 +205,37 @@ pub(crate) fn finish(session: &mut Session<'_>) {
         assert!(count > 0, "the history contains no {what}");
     }
     state.stored = stored;
+}
+
+/// Passes batches to `process` until the queue stays empty for longer than a lease.
+pub(crate) fn drain(
+    session: &mut Session<'_>,
+    queue: &str,
+    batch: usize,
+    process: fn(&mut Session<'_>, &[Value]),
+) {
+    let mut last_activity = Instant::now();
+    eventually_within(RECOVERY_TIMEOUT, &format!("all {queue} are processed"), || {
+        let leases_expired = last_activity.elapsed() > LEASE * 3 / 2;
+        match pop(session, queue, &format!("batch={batch}&wait=true&timeout=300")).as_deref() {
+            Some([]) => return leases_expired,
+            Some(messages) => process(session, messages),
+            None => {}
+        }
+        last_activity = Instant::now();
+        false
+    });
+}
+
+pub(crate) fn read_prefix(session: &mut Session<'_>, prefix: &str) -> Vec<Value> {
+    let mut rows = Vec::new();
+    let mut scan = json!({"op": "getPrefix", "ns": "history", "prefix": prefix, "after": ""});
+    while !scan["after"].is_null() {
+        let page = read_kv(session, &scan);
+        rows.extend_from_slice(page["rows"].as_array().unwrap());
+        scan["after"] = page["nextAfter"].clone();
+    }
+    rows
 }
 
 fn count_messages(session: &mut Session<'_>, queue: &str) -> BTreeMap<MessageId, usize> {
@@ -238,7 +255,7 @@ fn read_kv(session: &mut Session<'_>, operation: &Value) -> Value {
     result.unwrap()
 }
 
-fn pop(session: &mut Session<'_>, queue: &str, query: &str) -> Option<Vec<Value>> {
+pub(crate) fn pop(session: &mut Session<'_>, queue: &str, query: &str) -> Option<Vec<Value>> {
     let path =
         format!("pop/queue/{queue}?consumerGroup=g&subscriptionMode=all&partitions=1&{query}");
     let body = send(session, session.broker, &path, None).1?;
@@ -251,7 +268,7 @@ fn execute(session: &mut Session<'_>, route: &str, operation: &Value) -> (Call, 
     (call, body.map(|body| body["results"][0].clone()))
 }
 
-fn send(
+pub(crate) fn send(
     session: &mut Session<'_>,
     broker: usize,
     path: &str,
@@ -267,8 +284,8 @@ fn kv_operation(op: &str, key: &str) -> Value {
     json!({"op": op, "ns": "history", "key": key})
 }
 
-fn kv_write(op: &str, key: &str, field: &str, value: usize) -> Value {
-    json!({"op": op, "ns": "history", "key": key, field: value, "forever": true})
+pub(crate) fn kv_write(op: &str, key: &str, field: &str, value: impl Into<Value>) -> Value {
+    json!({"op": op, "ns": "history", "key": key, field: value.into(), "forever": true})
 }
 
 fn timer_operation(key: &str, id: &str, delay_ms: u64) -> Value {
@@ -289,7 +306,7 @@ fn number(value: &Value) -> usize {
     value.as_u64().unwrap_or(0) as usize
 }
 
-fn unique_number() -> usize {
+pub(crate) fn unique_number() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }

@@ -15,7 +15,7 @@ use crate::cluster::{BROKERS, Cluster, RECOVERY_TIMEOUT};
 use crate::operations::{Ack, Call, Delivery, History, LEASE, Message, Push, PushOutcome};
 use crate::support::poll::sleep;
 use crate::support::{Client, eventually_within};
-use crate::{admin_workload, ephemeral_workload, state_workload};
+use crate::{admin_workload, ephemeral_workload, state_workload, transfer_workload};
 
 /// Producers retry pushes to this queue, also at other brokers.
 const DEDUP_QUEUE: &str = "dedup";
@@ -56,7 +56,9 @@ pub(crate) struct Workload {
 impl Workload {
     pub(crate) fn new(cluster: &Cluster) -> Workload {
         let brokers = cluster.nodes.each_ref().map(|node| &node.broker);
-        for queue in QUEUES.into_iter().chain(state_workload::QUEUES) {
+        for queue in
+            QUEUES.into_iter().chain(state_workload::QUEUES).chain([transfer_workload::QUEUE])
+        {
             let window_s = if queue == DEDUP_QUEUE { 86_400 } else { 0 };
             let options = json!({"dedupWindowSeconds": window_s, "leaseTime": LEASE.as_secs(), "retryLimit": 1_000});
             let body = json!({"queue": queue, "options": options});
@@ -88,6 +90,7 @@ impl Workload {
                 for operation in OPERATIONS
                     .into_iter()
                     .chain(state_workload::OPERATIONS)
+                    .chain(transfer_workload::OPERATIONS)
                     .chain(ephemeral_workload::OPERATIONS)
                     .chain(admin_workload::OPERATIONS)
                 {
@@ -122,6 +125,15 @@ impl Workload {
         })
     }
 
+    /// The number of messages that a broker has reported as spooled.
+    pub(crate) fn count_spooled(&self, broker: usize) -> usize {
+        let history = self.history();
+        let pushes = history.partitions.values().flat_map(|partition| &partition.pushes);
+        pushes
+            .filter(|push| push.call.broker == broker && push.outcome == PushOutcome::Spooled)
+            .count()
+    }
+
     /// Consumes the remaining messages and reads the logs. The spools must have drained.
     pub(crate) fn finish(self) -> History {
         sleep(LEASE);
@@ -137,6 +149,7 @@ impl Workload {
         }
         ephemeral_workload::finish(&mut session);
         state_workload::finish(&mut session);
+        transfer_workload::finish(&mut session);
         for (partition, history) in &mut self.history().partitions {
             history.log = session.read_log(partition);
         }

@@ -6,6 +6,7 @@ mod queue;
 pub(crate) mod state;
 mod state_tests;
 mod tests;
+pub(crate) mod transfers;
 
 use std::time::Duration;
 
@@ -48,6 +49,10 @@ pub(crate) enum Rule {
     TimerCancellation,
     /// A transaction's ack, push, KV writes and timer take effect together or not at all.
     Atomicity,
+    /// An accepted transfer is applied once if it is valid, and otherwise dead-lettered once.
+    TransfersSettleOnce,
+    /// Each balance is the sum of the applied transfers, so no money appears or disappears.
+    Balances,
 }
 
 #[derive(Debug)]
@@ -69,7 +74,9 @@ pub(crate) fn check(history: &History) -> Vec<Violation> {
             violations.push(Violation { rule, detail: format!("partition {name}: {detail}") });
         });
     }
-    state::check(&history.state, &mut |rule, detail| violations.push(Violation { rule, detail }));
+    let mut report = |rule, detail| violations.push(Violation { rule, detail });
+    state::check(&history.state, &mut report);
+    transfers::check(&history.transfers, &mut report);
     violations.sort_by_key(|violation| violation.rule);
     violations
 }

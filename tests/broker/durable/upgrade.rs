@@ -21,7 +21,8 @@ pub(crate) fn populated_version_1() -> Database {
     database.execute(&rows.replace("{now}", &now_us.to_string()));
 
     let records = ["a", "b", "c"].map(|id| Record {
-        message_id: Uuid::new_v4(),
+        // The queue has a stream query, so a batch ends where the ids are out of order.
+        message_id: Uuid::now_v7(),
         transaction_id: id.into(),
         created_us: now_us,
         trace_id: None,

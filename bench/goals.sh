@@ -4,9 +4,9 @@
 # about 30 minutes and needs an idle machine. Exits with status 1 if a goal is missed.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-bin_dir=${CARGO_TARGET_DIR:-target}/dist
+bin_dir=${CARGO_TARGET_DIR:-target}/release
 
-cargo build --profile dist --locked --workspace --bins
+cargo build --release --locked --workspace --bins
 missed=()
 check() {
   printf '\n==> %s s: %s\n' "$SECONDS" "$*"
@@ -16,7 +16,7 @@ check "$bin_dir/queen-loadtest" peers --broker "$bin_dir/queen"
 check env QUEEN_SPIN_US=0 "$bin_dir/queen-loadtest" compare --broker "$bin_dir/queen"
 check "$bin_dir/queen-loadtest" compare --broker "$bin_dir/queen"
 check "$bin_dir/queen-loadtest" memory --broker "$bin_dir/queen"
-check cargo bench --profile dist --locked --bench in_process
+check cargo bench --locked --bench in_process
 check bash bench/instructions.sh
 
 printf '\n'

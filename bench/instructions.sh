@@ -11,7 +11,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 few=2000
 many=6000
-build=(build --profile dist)
+build=(build --release)
 tiny=
 if [ "${1:-}" = --tiny ]; then
   few=10

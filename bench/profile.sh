@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Profiles one broker thread while a command runs, and prints its CPU time by category.
 #
-#   cargo build --profile dist --workspace --bins
-#   bash bench/profile.sh target/dist/queen-loadtest peers --rows request-reply1 --rounds 2
-#   THREAD=null-responder bash bench/profile.sh target/dist/queen-loadtest compare --connections 16
+#   cargo build --release --workspace --bins
+#   bash bench/profile.sh target/release/queen-loadtest peers --rows request-reply1 --rounds 2
+#   THREAD=null-responder bash bench/profile.sh target/release/queen-loadtest compare --connections 16
 #
 # The command's output goes to stderr. All CPUs are sampled, so the command may restart the broker;
 # only threads named THREAD (default: shard-0) are counted.

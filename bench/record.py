@@ -30,9 +30,9 @@ GOALS = {"p50, us": "at most 0.8", "p99, us": "at most 0.8", RATE: "at least 2"}
 
 def build(workspace, package):
     target = workspace / "target"
-    arguments = ["--profile", "dist", "--locked", "-p", package, "--target-dir", target]
+    arguments = ["--release", "--locked", "-p", package, "--target-dir", target]
     check_call(["cargo", "build", *arguments], cwd=workspace)
-    return target / "dist" / package
+    return target / "release" / package
 
 
 def on_cpus(cpus, command):
@@ -140,7 +140,7 @@ def main():
     languages = ["rust", "python", "javascript"]
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     for name in ("--broker", "--loadtest", "--rust-bench"):
-        parser.add_argument(name, type=os.path.abspath, help="default: build with --profile dist")
+        parser.add_argument(name, type=os.path.abspath, help="default: build with --release")
     parser.add_argument("--nats-server", default="nats-server", type=shutil.which)
     parser.add_argument("--redis-server")
     parser.add_argument("--rounds", type=int, default=3)

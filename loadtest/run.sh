@@ -7,7 +7,7 @@
 #
 #   TOOL SCENARIO   wrk push is loadtest/wrk/push.lua, k6 mixed is loadtest/k6/mixed.js
 #   --tiny          one-second smoke run
-#   --broker PATH   broker executable (default: build it with the dist profile)
+#   --broker PATH   broker executable (default: build it with the release profile)
 #   --port PORT     use the broker or load balancer on this loopback port instead
 #   --install       only install missing tools: wrk from Debian, k6 from conda-forge
 #
@@ -131,8 +131,8 @@ install_tools() {
 build_broker() {
   if [ -n "$broker" ]; then return; fi
   command -v cargo >/dev/null || fail "cargo is missing: install a Rust toolchain, with rustup"
-  cargo build --profile dist --locked --package queen --bin queen
-  broker=$target/dist/queen
+  cargo build --release --locked --package queen --bin queen
+  broker=$target/release/queen
 }
 
 # --- CPUs ----------------------------------------------------------------------------------------

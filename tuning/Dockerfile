@@ -4,7 +4,7 @@
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --profile dist --locked --bin queen
+RUN cargo build --release --locked --bin queen
 
 FROM debian:bookworm-slim
 # The major version is fixed, because no other can open the data directory.
@@ -15,7 +15,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 6632 --user-group --home-dir /var/lib/queen queen \
     && install -d -o queen -g queen -m 0700 /var/lib/queen
-COPY --from=build /src/target/dist/queen /usr/local/bin/queen
+COPY --from=build /src/target/release/queen /usr/local/bin/queen
 
 # Containers on one host would all pin their threads to the same CPUs.
 ENV QUEEN_BIND_ADDR=0.0.0.0 QUEEN_DATA_DIR=/var/lib/queen QUEEN_PIN=off

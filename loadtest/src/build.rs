@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::LoadError;
 
-/// Returns `explicit_path` if set. Otherwise builds the broker with the `dist` profile and an
+/// Returns `explicit_path` if set. Otherwise builds the broker with the `release` profile and an
 /// optional cargo `feature`, and returns the path of the executable.
 pub fn broker(explicit_path: Option<&Path>, feature: Option<&str>) -> Result<PathBuf, LoadError> {
     if let Some(explicit_path) = explicit_path {
@@ -16,7 +16,7 @@ pub fn broker(explicit_path: Option<&Path>, feature: Option<&str>) -> Result<Pat
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     // Selecting both packages resolves the same dependency features as a workspace build.
     let built = Command::new(cargo)
-        .args(["build", "--profile", "dist", "--package", "queen"])
+        .args(["build", "--release", "--package", "queen"])
         .args(["--package", "queen-loadtest", "--bin", "queen"])
         .args(feature.map(|feature| format!("--features={feature}")))
         .arg("--manifest-path")
@@ -28,5 +28,5 @@ pub fn broker(explicit_path: Option<&Path>, feature: Option<&str>) -> Result<Pat
     // This executable is in `<target>/<profile>/`.
     let executable = env::current_exe()?;
     let target_dir = executable.parent().and_then(Path::parent).unwrap_or(Path::new("target"));
-    Ok(target_dir.join("dist/queen"))
+    Ok(target_dir.join("release/queen"))
 }

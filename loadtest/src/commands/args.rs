@@ -15,7 +15,7 @@ const DELIVERY_PRODUCERS: usize = 8;
 
 #[derive(Args, Debug)]
 pub(crate) struct CommonArgs {
-    /// Broker executable. Default: build it with the dist profile.
+    /// Broker executable. Default: build it with the release profile.
     #[arg(long)]
     pub(crate) broker: Option<PathBuf>,
     /// CPU for the servers. Default: the first available CPU.

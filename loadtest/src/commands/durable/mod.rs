@@ -27,7 +27,7 @@ use scenario::{Environment, Params, Scenario, ScenarioName};
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Broker executable. Default: build it with the dist profile.
+    /// Broker executable. Default: build it with the release profile.
     #[arg(long)]
     broker: Option<PathBuf>,
     /// Number of rounds; the median is reported.

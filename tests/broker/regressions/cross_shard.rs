@@ -141,10 +141,12 @@ fn push_and_reset(shard: &mut Shard, partition: &str, payloads: Vec<Bytes>) -> R
     };
     run(Command::Push(push));
     run(Command::Reset(QueueName::new("q").expect("valid name")));
-    match effects.swap_remove(0) {
-        Effect::Reply { reply, .. } => reply,
-        other => panic!("{other:?}"),
-    }
+    // A rejected push that removes its new queue first notifies the other shard.
+    let reply = effects.into_iter().find_map(|effect| match effect {
+        Effect::Reply { reply, .. } => Some(reply),
+        Effect::Send { .. } => None,
+    });
+    reply.expect("a reply to the push")
 }
 
 /// A rejected push briefly reserved capacity, causing concurrent pushes to be rejected.

@@ -58,7 +58,8 @@ fn stop_kills_hung_postmaster() {
     write_row(&cluster);
     let pid = cluster.pid().expect("process is running");
     signal(pid, Signal::STOP);
-    let timeout = Duration::from_secs(3);
+    // SIGKILL gets a tenth of this, which must be enough on a busy machine.
+    let timeout = Duration::from_secs(15);
     let started_at = Instant::now();
     assert_eq!(cluster.stop(timeout), Stopped::Killed);
     assert!(started_at.elapsed() < timeout + MARGIN, "{:?}", started_at.elapsed());

@@ -130,6 +130,23 @@ pub const DRAIN_WRITE_MS: u64 = 5_000;
 /// How long shutdown waits for the rest of a partially received request.
 pub const DRAIN_PARTIAL_MS: u64 = 2_000;
 
+// Sessions
+
+/// Frames per WebSocket message.
+pub const SESSION_FRAMES_MAX: usize = 1_000;
+/// Subscriptions per session.
+pub const SUBSCRIPTIONS_MAX: usize = 16_384;
+/// The credit that a subscription can hold.
+pub const CREDIT_MAX: u32 = 1_000_000;
+/// One pop of a subscription takes no further message once it has this many bytes.
+pub const SUBSCRIPTION_BATCH_BYTES: usize = 1 << 20;
+/// The timeout of a subscription's pop, after which it is repeated.
+pub const SUBSCRIPTION_WAIT_MS: u64 = 60_000;
+/// Replies that wait to be written to the owner of a reply address.
+pub const UNSENT_REPLY_BYTES_MAX: usize = 64 << 20;
+/// How long clients have to close their sessions during shutdown.
+pub const DRAIN_SESSION_MS: u64 = 5_000;
+
 // Ephemeral queue options
 
 /// Size of the options JSON, which is stored as sent.

@@ -15,7 +15,6 @@ use super::body::PendingBody;
 use super::deadline::TimeoutKind;
 use super::handle::WaitReason;
 use super::input::Input;
-use super::listener::Permit;
 use super::pace::Pace;
 use super::registry::{HandleOf, Shared};
 use super::staged_close::close_in_stages;
@@ -39,7 +38,7 @@ const TLS_REQUIRED: ParseError = ParseError {
     text: "this port requires TLS; use an https:// URL",
 };
 
-pub(super) async fn run<S: Service>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>, permit: Permit) {
+pub(super) async fn run<S: Service>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>) {
     let mut task = ConnectionTask {
         core,
         handle,
@@ -56,7 +55,6 @@ pub(super) async fn run<S: Service>(core: Rc<Shared<S>>, handle: Rc<HandleOf<S>>
         half_closed: false,
         discarded_bytes: 0,
         immediate_reads: 0,
-        _permit: permit,
     };
     if task.handle.stream.tls().is_some() && Box::pin(task.accept_tls()).await.is_err() {
         return;
@@ -97,7 +95,6 @@ struct ConnectionTask<S: Service> {
     discarded_bytes: usize,
     /// Consecutive reads that completed without waiting.
     immediate_reads: u32,
-    _permit: Permit,
 }
 
 /// The connection was lost or is unusable, and is closed at once, not in stages.

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 
 use super::deadline::{ConnectionKey, Deadline, TimeoutKind};
+use super::listener::Permit;
 use super::outbox::Outbox;
 use queen_runtime::{Notify, Stream};
 use queen_types::{BufferBudget, MonoTime, RequestId};
@@ -29,6 +30,8 @@ pub(super) struct ConnectionHandle<D, S> {
     pub(super) core: u16,
     pub(super) accepted_at: MonoTime,
     pub(super) stream: Stream,
+    /// Taken if the connection becomes a WebSocket.
+    pub(super) permit: RefCell<Option<Permit>>,
     /// Must not be borrowed across a call into the service, which may respond re-entrantly.
     pub(super) outbox: RefCell<Outbox<D, S>>,
     /// Wakes the task from [`WaitReason::Response`].
@@ -47,6 +50,7 @@ impl<D, S> ConnectionHandle<D, S> {
         key: ConnectionKey,
         accepted_at: MonoTime,
         stream: Stream,
+        permit: Permit,
         responses: BufferBudget,
     ) -> ConnectionHandle<D, S> {
         ConnectionHandle {
@@ -54,6 +58,7 @@ impl<D, S> ConnectionHandle<D, S> {
             core,
             accepted_at,
             stream,
+            permit: RefCell::new(Some(permit)),
             outbox: RefCell::new(Outbox::new(responses)),
             wake: Notify::new(),
             waiting: Cell::new(WaitReason::Reading),

@@ -3,6 +3,7 @@
 //! Requests are handled by a [`Service`]; this crate knows nothing about queues or other cores.
 //! `listener` accepts sockets, `registry` tracks the connections of a core, and `connection` is the
 //! task that serves one socket using `input`, `body` and `outbox`. `deadline` implements timeouts.
+//! [`websocket`] serves a connection that has been upgraded.
 
 mod body;
 mod connection;
@@ -16,6 +17,7 @@ mod port_holder;
 mod registry;
 mod service;
 mod staged_close;
+pub mod websocket;
 
 pub use connection::parse_again;
 pub use port_holder::PortHolder;

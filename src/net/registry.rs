@@ -18,6 +18,7 @@ use super::deadline::{ConnectionKey, Deadlines, TimeoutKind};
 use super::handle::{ConnectionHandle, WaitReason};
 use super::input::BufferPool;
 use super::listener::Permit;
+use super::websocket::WebSocket;
 use super::{Service, Settings};
 use queen_http::{FieldSlots, ResponseStyle};
 use queen_runtime::{self as runtime, Notify, Stream, TurnQueue};
@@ -125,8 +126,8 @@ impl<S: Service> Connections<S> {
 
     /// Registers a socket and spawns its task, which holds `permit` until the connection closes.
     pub fn serve(&self, stream: Stream, permit: Permit) {
-        let handle = self.core.register(stream);
-        runtime::spawn(connection::run(Rc::clone(&self.core), handle, permit));
+        let handle = self.core.register(stream, permit);
+        runtime::spawn(connection::run(Rc::clone(&self.core), handle));
     }
 
     /// Completes a parked or pending request.
@@ -198,7 +199,19 @@ impl<S: Service> Connections<S> {
     pub fn upgrade(&self, request_id: RequestId) -> io::Result<Stream> {
         let handle = self.handle_for(request_id).ok_or(io::ErrorKind::NotConnected)?;
         self.drop_request(request_id);
-        handle.stream.try_clone()
+        handle.stream.hand_over()
+    }
+
+    /// Like [`Self::upgrade`], for a WebSocket that starts by sending `response`. It still counts
+    /// towards the connection limit.
+    pub fn upgrade_to_websocket(
+        &self,
+        request_id: RequestId,
+        response: Bytes,
+    ) -> io::Result<WebSocket<S::Delivery>> {
+        let stream = self.upgrade(request_id)?;
+        let permit = self.handle_for(request_id).and_then(|handle| handle.permit.take());
+        Ok(WebSocket::new(stream, permit, response, self.core.settings, self.core.budgets.clone()))
     }
 
     fn handle_for(&self, request_id: RequestId) -> Option<Rc<HandleOf<S>>> {
@@ -284,7 +297,7 @@ impl<S: Service> Shared<S> {
         }
     }
 
-    fn register(&self, stream: Stream) -> Rc<HandleOf<S>> {
+    fn register(&self, stream: Stream, permit: Permit) -> Rc<HandleOf<S>> {
         let mut handles = self.handles.borrow_mut();
         let entry = handles.vacant_entry();
         let generation = self.next_generation.get();
@@ -296,6 +309,7 @@ impl<S: Service> Shared<S> {
             key,
             runtime::now(),
             stream,
+            permit,
             self.budgets.responses.clone(),
         ));
         entry.insert(Rc::clone(&handle));

@@ -85,6 +85,16 @@ impl Stream {
         }
     }
 
+    /// Like [`Self::try_clone`], for a clone that outlives this stream. Input must have arrived since
+    /// the last call of [`Self::readable`].
+    pub fn hand_over(&self) -> io::Result<Stream> {
+        self.poll_abandoned.set(false);
+        if let Some(tls) = self.tls() {
+            tls.plain().poll_abandoned.set(false);
+        }
+        self.try_clone()
+    }
+
     /// Reads up to `bytes_max` bytes into the spare capacity of `buffer`. Returns 0 at EOF, and
     /// `Interrupted` if the data that arrived completes no TLS record.
     ///
@@ -133,6 +143,28 @@ impl Stream {
                 let result = Box::pin(tls.write(&buffer[start..])).await;
                 (result, buffer)
             }
+        }
+    }
+
+    /// Like [`Self::write`], but a read may be in flight. Returns at least 1 on success.
+    pub async fn send(&self, bytes: &[u8]) -> io::Result<usize> {
+        match self.tls() {
+            Some(tls) => Box::pin(tls.send(bytes)).await,
+            None => self.send_plain(bytes).await,
+        }
+    }
+
+    /// Bypasses the runtime unless the socket is full. Only then does it need a second descriptor.
+    pub(super) async fn send_plain(&self, bytes: &[u8]) -> io::Result<usize> {
+        const WAITING_BYTES_MAX: usize = 16 * 1024;
+        match SockRef::from(self).send_with_flags(bytes, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            result => return result,
+        }
+        let buffer = BytesMut::from(&bytes[..bytes.len().min(WAITING_BYTES_MAX)]);
+        match Box::pin(async { self.try_clone()?.write(buffer, 0).await.0 }).await {
+            Ok(0) => Err(io::ErrorKind::WriteZero.into()),
+            result => result,
         }
     }
 

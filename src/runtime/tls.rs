@@ -6,7 +6,7 @@ use std::mem;
 use std::net::TcpStream;
 use std::rc::Rc;
 
-use bytes::{BufMut, BytesMut};
+use bytes::{Buf, BufMut, BytesMut};
 use rustls::{ClientConnection, Connection};
 use socket2::SockRef;
 
@@ -118,6 +118,18 @@ impl TlsStream {
         let bytes = &bytes[..bytes.len().min(BULK_BYTES)];
         let count = self.session.borrow_mut().connection.writer().write(bytes)?;
         self.flush(count).await?;
+        Ok(count)
+    }
+
+    /// Like [`Self::write`], but a read may be in flight.
+    pub(super) async fn send(&self, bytes: &[u8]) -> io::Result<usize> {
+        let bytes = &bytes[..bytes.len().min(BULK_BYTES)];
+        let count = self.session.borrow_mut().connection.writer().write(bytes)?;
+        let mut output = self.session.borrow_mut().take_output(count)?;
+        while !output.is_empty() {
+            let sent = self.plain.send_plain(&output).await?;
+            output.advance(sent);
+        }
         Ok(count)
     }
 

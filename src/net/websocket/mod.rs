@@ -1,0 +1,247 @@
+//! The server's side of a WebSocket (RFC 6455) whose messages are JSON.
+//!
+//! One task reads with a [`Reader`], another calls [`WebSocket::write_next`], and any task of the
+//! core can queue output. The owner calls [`WebSocket::tick`] once per second for pings and timeouts.
+
+pub mod decoder;
+pub mod handshake;
+mod outbox;
+mod reader;
+
+pub use outbox::SharedPayloads;
+pub use reader::{Message, ReadEnd, Reader};
+
+use std::cell::{Cell, RefCell};
+use std::io;
+
+use bytes::{Buf, Bytes, BytesMut};
+use tungstenite::protocol::frame::coding::Control;
+
+use super::Settings;
+use super::listener::Permit;
+use super::pace::Pace;
+use outbox::Outbox;
+use queen_runtime::{self as runtime, Notify, Stream};
+use queen_types::{BufferBudgets, limits};
+
+/// Ticks without input after which a ping is sent. Counting ticks instead of time keeps a pause of
+/// the broker from closing every session.
+const PING_TICKS: u8 = 2;
+/// Ticks without input after which the client counts as frozen. One that is blocked for 7 s still
+/// answers in time.
+const FROZEN_TICKS: u8 = PING_TICKS + 9;
+/// Ticks that the closing handshake may take.
+const CLOSE_TICKS: u8 = 2;
+
+/// A single write is limited to this, so that it does not delay other clients.
+const WRITE_BYTES_MAX: usize = 256 * 1024;
+
+/// The contents of a close frame (RFC 6455 section 7.4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CloseReason {
+    pub code: u16,
+    /// At most 123 bytes.
+    pub text: &'static str,
+}
+
+impl CloseReason {
+    pub const NORMAL: CloseReason = CloseReason { code: 1000, text: "" };
+    const TOO_LARGE: CloseReason =
+        CloseReason { code: 1009, text: "the message is too large; see maxMessageBytes" };
+    const BUDGET_FULL: CloseReason = CloseReason {
+        code: 1013,
+        text: "too many large transfers are in progress (QUEEN_REQUEST_BUFFER_BYTES); retry shortly",
+    };
+    const TOO_SLOW: CloseReason = CloseReason { code: 1008, text: "a message arrived too slowly" };
+    const UNRESPONSIVE: CloseReason =
+        CloseReason { code: 1008, text: "the client does not answer pings or read its messages" };
+}
+
+/// An upgraded connection. `D` identifies delivered messages, so that they can be requeued.
+#[derive(Debug)]
+pub struct WebSocket<D> {
+    stream: Stream,
+    settings: Settings,
+    budgets: BufferBudgets,
+    outbox: RefCell<Outbox<D>>,
+    /// Wakes the writing task.
+    pub output: Notify,
+    /// Wakes the reading task from backpressure.
+    progress: Notify,
+    /// The size of the responses to the client's input since it last caught up with the output.
+    response_bytes: Cell<usize>,
+    silent_ticks: Cell<u8>,
+    /// The ticks since [`Self::close`].
+    closing_ticks: Cell<Option<u8>>,
+    /// Set while a message is incomplete.
+    read_pace: Cell<Option<Pace>>,
+    /// Set while output is waiting.
+    write_pace: Cell<Option<Pace>>,
+    _permit: Option<Permit>,
+}
+
+impl<D> WebSocket<D> {
+    pub(super) fn new(
+        stream: Stream,
+        permit: Option<Permit>,
+        response: Bytes,
+        settings: Settings,
+        budgets: BufferBudgets,
+    ) -> WebSocket<D> {
+        let mut outbox = Outbox::new(budgets.responses.clone());
+        outbox.push_raw(response);
+        WebSocket {
+            stream,
+            settings,
+            budgets,
+            outbox: RefCell::new(outbox),
+            output: Notify::new(),
+            progress: Notify::new(),
+            response_bytes: Cell::new(0),
+            silent_ticks: Cell::new(0),
+            closing_ticks: Cell::new(None),
+            read_pace: Cell::new(None),
+            write_pace: Cell::new(None),
+            _permit: permit,
+        }
+    }
+
+    /// Queues the JSON value that `write` appends. It returns the messages in that value, if any.
+    /// The socket must not be closing.
+    #[inline]
+    pub fn send(&self, write: impl FnOnce(&mut BytesMut, &mut SharedPayloads) -> Option<D>) {
+        self.outbox.borrow_mut().push_item(write);
+        self.output.notify();
+    }
+
+    /// Like [`Self::send`], for the response to some input. Reading pauses while the client leaves
+    /// too many of these unread. Does nothing once the socket is closing.
+    pub fn respond(&self, write: impl FnOnce(&mut BytesMut)) {
+        if self.is_closing() {
+            return;
+        }
+        self.send(|out, _| {
+            let start = out.len();
+            write(out);
+            self.response_bytes.update(|bytes| bytes + out.len() - start);
+            None
+        });
+    }
+
+    pub fn unsent_bytes(&self) -> usize {
+        self.outbox.borrow().unsent_bytes()
+    }
+
+    /// Writes some of the output, and returns the number of bytes: 0 if there is no output. Not
+    /// cancel-safe.
+    ///
+    /// # Errors
+    /// The connection has failed.
+    pub async fn write_next(&self) -> io::Result<usize> {
+        let Some(mut piece) = self.outbox.borrow_mut().take() else {
+            self.write_pace.set(None);
+            return Ok(0);
+        };
+        let rate = self.settings.min_transfer_bytes_per_s;
+        let start = || Pace::start(runtime::now(), limits::WRITE_STALL_MS, rate);
+        let mut pace = self.write_pace.get().unwrap_or_else(start);
+        self.write_pace.set(Some(pace));
+        let ticks_before = self.silent_ticks.get();
+        let result = self.stream.send(&piece.bytes[..piece.bytes.len().min(WRITE_BYTES_MAX)]).await;
+        if let Ok(count) = result {
+            piece.bytes.advance(count);
+            piece.deliveries.clear();
+            piece.is_start = false;
+            pace.record(runtime::now(), count);
+            self.write_pace.set(Some(pace));
+            // A write that had to wait shows that the client is reading, although a ping is still
+            // behind other output.
+            if self.silent_ticks.get() > ticks_before {
+                self.silent_ticks.set(0);
+            }
+        }
+        if !piece.bytes.is_empty() {
+            self.outbox.borrow_mut().put_back(piece);
+        }
+        if self.unsent_bytes() < limits::PIPELINE_RESPONSE_BYTES_MAX {
+            self.response_bytes.set(0);
+            self.progress.notify();
+        }
+        result
+    }
+
+    /// Removes the messages of which nothing has been written, and returns their deliveries.
+    pub fn discard_output(&self) -> Vec<D> {
+        self.outbox.borrow_mut().discard()
+    }
+
+    /// Queues a close frame as the last output, and ends reading. Only the first call counts.
+    pub fn close(&self, reason: CloseReason) {
+        let payload = [&reason.code.to_be_bytes(), reason.text.as_bytes()].concat();
+        self.send_control(Control::Close, &payload);
+        self.closing_ticks.update(|ticks| ticks.or(Some(0)));
+        self.progress.notify();
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.closing_ticks.get().is_some()
+    }
+
+    /// Closes the sending half, after the last write.
+    pub fn finish_writing(&self) {
+        if let Some(tls) = self.stream.tls() {
+            tls.notify_close();
+        }
+        self.stream.shutdown_write();
+    }
+
+    /// Restarts the timeouts for input, because the broker itself has not been reading.
+    pub fn excuse_silence(&self) {
+        self.silent_ticks.set(0);
+        self.read_pace.set(None);
+    }
+
+    /// Sends a ping if one is due, and ends a closing handshake that takes too long.
+    ///
+    /// # Errors
+    /// The client is frozen or too slow, and must be closed for this reason.
+    pub fn tick(&self) -> Result<(), CloseReason> {
+        if let Some(ticks) = self.closing_ticks.get() {
+            self.closing_ticks.set(Some(ticks.saturating_add(1)));
+            if ticks == CLOSE_TICKS - 1 {
+                self.stream.reset_on_close();
+                self.stream.shutdown_both();
+            }
+            return Ok(());
+        }
+        let now = runtime::now();
+        let is_late =
+            |pace: &Cell<Option<Pace>>| pace.get().is_some_and(|pace| pace.deadline < now);
+        self.silent_ticks.update(|ticks| ticks.saturating_add(1));
+        if self.silent_ticks.get() >= FROZEN_TICKS || is_late(&self.write_pace) {
+            return Err(CloseReason::UNRESPONSIVE);
+        }
+        if is_late(&self.read_pace) {
+            return Err(CloseReason::TOO_SLOW);
+        }
+        if self.silent_ticks.get() == PING_TICKS {
+            self.send_control(Control::Ping, b"");
+        }
+        Ok(())
+    }
+
+    fn send_control(&self, kind: Control, payload: &[u8]) {
+        /// The memory of a queued control frame, apart from its payload.
+        const OVERHEAD_BYTES: usize = 128;
+        if self.is_closing() {
+            return;
+        }
+        self.outbox.borrow_mut().push_control(kind, payload);
+        self.response_bytes.update(|bytes| bytes + OVERHEAD_BYTES + payload.len());
+        self.output.notify();
+    }
+
+    fn has_unread_responses(&self) -> bool {
+        self.response_bytes.get() > limits::PIPELINE_RESPONSE_BYTES_MAX && !self.is_closing()
+    }
+}

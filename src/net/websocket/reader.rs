@@ -1,0 +1,153 @@
+//! The reading half of a WebSocket: receives messages within the request budget, and answers pings.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use tungstenite::protocol::frame::coding::Control;
+
+use super::decoder::{Decoder, Event};
+use super::{CloseReason, WebSocket};
+use crate::pace::Pace;
+use queen_runtime as runtime;
+use queen_types::Charge;
+
+/// The buffer of an idle session. It must hold a control frame.
+const READ_BYTES_MIN: usize = 1024;
+const READ_BYTES_MAX: usize = 64 * 1024;
+
+/// Reads after which the task yields, because on epoll they need not suspend it.
+const READS_PER_TURN: u32 = 64;
+
+/// The request budget is polled, because other cores can free space in it.
+const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A complete message from the client.
+#[derive(Debug)]
+pub struct Message {
+    pub bytes: Bytes,
+    /// Counts the message against the request budget.
+    pub charge: Charge,
+}
+
+/// Why no further message will arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadEnd {
+    /// The client has closed the WebSocket or the connection, and processes no more output.
+    Left,
+    /// The client must be told this reason.
+    Failed(CloseReason),
+}
+
+/// Reads the messages of one [`WebSocket`].
+#[derive(Debug, Default)]
+pub struct Reader {
+    input: BytesMut,
+    decoder: Decoder,
+    charge: Charge,
+    read_bytes: usize,
+    /// Small reads since the last yield. A large one counts as several.
+    reads: u32,
+}
+
+impl Reader {
+    /// Waits for the next message of up to `bytes_max`. Not cancel-safe.
+    pub async fn next<D>(
+        &mut self,
+        socket: &WebSocket<D>,
+        bytes_max: usize,
+    ) -> Result<Message, ReadEnd> {
+        while !socket.is_closing() {
+            match self.decoder.next(&mut self.input, bytes_max).map_err(ReadEnd::Failed)? {
+                Event::NeedsInput => self.receive(socket).await?,
+                Event::NeedsCapacity(bytes) => {
+                    self.charge = match socket.budgets.requests.try_charge(bytes) {
+                        Some(charge) => charge,
+                        None => Box::pin(wait_for_budget(socket, bytes)).await?,
+                    };
+                    self.decoder.reserve(bytes);
+                }
+                Event::Message(bytes) => {
+                    socket.read_pace.set(None);
+                    return Ok(Message { bytes, charge: std::mem::take(&mut self.charge) });
+                }
+                Event::Ping(payload) => socket.send_control(Control::Pong, &payload),
+                Event::Pong => {}
+                Event::Close => break,
+            }
+        }
+        Err(ReadEnd::Left)
+    }
+
+    /// Discards input until the client closes the connection. Closing first would send a reset,
+    /// which can destroy output that the client has not read.
+    pub async fn finish<D>(self, socket: &WebSocket<D>) {
+        drop(self);
+        let mut reader = Reader::default();
+        while reader.receive(socket).await.is_ok() {
+            reader.input.clear();
+        }
+    }
+
+    async fn receive<D>(&mut self, socket: &WebSocket<D>) -> Result<(), ReadEnd> {
+        while socket.has_unread_responses() {
+            socket.progress.notified().await;
+        }
+        if self.reads >= READS_PER_TURN {
+            self.reads = 0;
+            runtime::yield_now().await;
+        }
+        if self.decoder.is_in_message() && socket.read_pace.get().is_none() {
+            let grace_ms = socket.settings.head_timeout_ms;
+            let rate = socket.settings.min_transfer_bytes_per_s;
+            socket.read_pace.set(Some(Pace::start(runtime::now(), grace_ms, rate)));
+        }
+        let buffer = self.take_buffer();
+        let (result, buffer) = socket.stream.read(buffer, usize::MAX).await;
+        let is_full = buffer.len() == buffer.capacity();
+        self.input = buffer;
+        let count = match result {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
+            Ok(0) | Err(_) => return Err(ReadEnd::Left),
+            Ok(count) => count,
+        };
+        self.reads += 1 + (count / READ_BYTES_MIN) as u32;
+        if is_full {
+            self.read_bytes = READ_BYTES_MAX;
+        } else if count < READ_BYTES_MIN / 16 {
+            // A pong is that small, so an idle session returns to the small buffer.
+            self.read_bytes = READ_BYTES_MIN;
+        }
+        socket.silent_ticks.set(0);
+        if let Some(mut pace) = socket.read_pace.get() {
+            pace.record(runtime::now(), count);
+            socket.read_pace.set(Some(pace));
+        }
+        Ok(())
+    }
+
+    /// Returns a buffer of the current read size that starts with the unconsumed input.
+    fn take_buffer(&mut self) -> BytesMut {
+        let size = self.read_bytes.max(READ_BYTES_MIN);
+        let mut input = std::mem::take(&mut self.input);
+        if input.try_reclaim(size - input.len()) && input.capacity() == size {
+            return input;
+        }
+        let mut buffer = BytesMut::with_capacity(size);
+        buffer.extend_from_slice(&input);
+        buffer
+    }
+}
+
+/// The socket is not read meanwhile, so TCP slows the client down.
+async fn wait_for_budget<D>(socket: &WebSocket<D>, bytes: usize) -> Result<Charge, ReadEnd> {
+    let deadline = runtime::now().after_ms(socket.settings.head_timeout_ms);
+    while runtime::now() < deadline && !socket.is_closing() {
+        socket.excuse_silence();
+        runtime::sleep(BUDGET_POLL_INTERVAL).await;
+        if let Some(charge) = socket.budgets.requests.try_charge(bytes) {
+            return Ok(charge);
+        }
+    }
+    Err(ReadEnd::Failed(CloseReason::BUDGET_FULL))
+}

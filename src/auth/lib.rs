@@ -17,7 +17,9 @@ pub use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 pub use keys::{KeyStore, Keys};
 pub use origin::{LinkRisk, OriginError, OriginPolicy};
 pub use settings::TokenSettings;
-pub use token::{AuthError, Authenticator, Principal, TokenState, TokenVerifier};
+pub use token::{
+    AuthError, Authenticator, Principal, SessionToken, TokenState, TokenVerifier, bearer_token,
+};
 pub use verification_key::parse_key;
 
 use queen_http::Head;

@@ -250,6 +250,16 @@ pub enum TokenState<'a> {
     Missing,
 }
 
+/// The verified token of a session, which outlives the request that presented it.
+#[derive(Debug)]
+pub struct SessionToken {
+    pub principal: Principal,
+    text: Box<[u8]>,
+    /// Relative to the Unix epoch, and including the clock skew.
+    expires_at: Duration,
+    keys_version: u64,
+}
+
 /// Per-core token checker. Caches verified tokens, because verifying a signature costs more than
 /// serving a request.
 #[derive(Debug)]
@@ -269,10 +279,42 @@ impl Authenticator {
     /// Reports whether the request's token still needs a signature check, without performing it.
     pub fn token_state<'a>(&self, head: &Head<'a>) -> TokenState<'a> {
         match bearer_token(head) {
-            Ok(token) if self.cache().contains_key(token) => TokenState::Cached,
+            Ok(token) if self.is_cached(token) => TokenState::Cached,
             Ok(token) => TokenState::Unverified(token),
             Err(_) => TokenState::Missing,
         }
+    }
+
+    pub fn is_cached(&self, token: &[u8]) -> bool {
+        self.cache().contains_key(token)
+    }
+
+    /// Like [`Self::authorize`], for the token of a session.
+    pub fn authorize_session(
+        &self,
+        text: Box<[u8]>,
+        needed: Access,
+    ) -> Result<SessionToken, AuthError> {
+        let principal = self.authorize_token(&text, needed, SystemTime::now())?;
+        let expires_at = self.verified.borrow().get(&text).map(|token| token.expires_at);
+        Ok(SessionToken {
+            principal,
+            text,
+            expires_at: expires_at
+                .unwrap_or_default()
+                .saturating_add(self.verifier.settings.clock_skew),
+            keys_version: self.keys_version.get(),
+        })
+    }
+
+    /// Whether a session may continue. The signature is verified again only if the keys have changed.
+    pub fn is_still_valid(&self, token: &mut SessionToken) -> bool {
+        let now = SystemTime::now();
+        let version = self.verifier.keys.version();
+        if std::mem::replace(&mut token.keys_version, version) != version {
+            return self.principal(&token.text, now).is_ok();
+        }
+        now.duration_since(UNIX_EPOCH).unwrap_or_default() < token.expires_at
     }
 
     /// Whether `path` is in `JWT_SKIP_PATHS`.
@@ -326,7 +368,16 @@ impl Authenticator {
         if self.skips(head.path) {
             return Ok(Principal::UNCHECKED);
         }
-        let principal = self.principal(bearer_token(head)?, now)?;
+        self.authorize_token(bearer_token(head)?, needed, now)
+    }
+
+    fn authorize_token(
+        &self,
+        token: &[u8],
+        needed: Access,
+        now: SystemTime,
+    ) -> Result<Principal, AuthError> {
+        let principal = self.principal(token, now)?;
         principal.require(needed)?;
         if self.verifier.settings.requires_tenant
             && principal.tenant.is_none()
@@ -354,7 +405,7 @@ impl Authenticator {
 }
 
 /// Extracts the token from the `Authorization` header (RFC 6750 section 2.1).
-fn bearer_token<'a>(head: &Head<'a>) -> Result<&'a [u8], AuthError> {
+pub fn bearer_token<'a>(head: &Head<'a>) -> Result<&'a [u8], AuthError> {
     const SCHEME: &[u8] = b"Bearer";
     let mut values = head.fields("authorization");
     let value = values.next().ok_or(AuthError::Missing)?;

@@ -39,6 +39,7 @@ fn run_traffic(
         batch: 1,
         wait_ms: None,
         since: None,
+        is_subscription: false,
         auto_ack: true,
     };
     let started = Instant::now();

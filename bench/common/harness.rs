@@ -100,6 +100,7 @@ impl Harness {
             batch: 1,
             wait_ms,
             since: None,
+            is_subscription: false,
             auto_ack,
         }))
     }

@@ -89,6 +89,7 @@ impl ManyCores {
             batch: 1,
             wait_ms: Some(30_000),
             since: None,
+            is_subscription: false,
             auto_ack: true,
         };
         let exchange = Exchange {

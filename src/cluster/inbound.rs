@@ -154,6 +154,12 @@ impl Inbound {
         });
     }
 
+    /// Whether any broker has a link to this core.
+    #[inline]
+    pub fn has_links(&self) -> bool {
+        !self.peers.borrow().is_empty()
+    }
+
     /// Sends the response to a forwarded request. Returns `false` if it is no longer awaited.
     pub fn respond(&self, request_id: RequestId, response: PeerResponse) -> bool {
         self.complete(request_id, |id| Frame::Response { id, response })

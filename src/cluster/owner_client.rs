@@ -326,6 +326,7 @@ impl OwnerClient {
         waiting.owners.entry(request.request_id.connection).or_default().insert(owner);
         waiting.requests.push(request);
         self.has_waiting.set(true);
+        self.start_ticking.notify();
     }
 
     fn remove_waiting(&self, id: u64) -> bool {

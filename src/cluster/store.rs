@@ -134,6 +134,9 @@ impl MembershipStore {
             if !is_stopping {
                 snapshot.view.placement.owners.push(member.number);
             }
+            if let Ok(incarnation) = u64::from_str_radix(&member.incarnation, 16) {
+                snapshot.view.placement.incarnations.push((member.number, incarnation));
+            }
             if row.try_get("is_disconnected")? {
                 snapshot.disconnected.push(member.clone());
             }

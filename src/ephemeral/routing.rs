@@ -118,6 +118,7 @@ mod tests {
             batch: 1,
             wait_ms: None,
             since: None,
+            is_subscription: false,
             auto_ack: false,
         });
         let route = |command| route(TenantId::DEFAULT, command, 64);

@@ -5,25 +5,30 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::TenantId;
+use super::{ReplyAddress, TenantId};
 
 /// Identifies a broker in the cluster. Numbers are assigned in order of joining, from 1. A broker
 /// that is evicted rejoins with a new number.
 pub type MemberNumber = i64;
 
-/// The hash of a tenant and a queue name.
+/// Determines the broker of a queue or a reply address.
 #[derive(Clone, Copy, Debug)]
-pub struct PlacementKey(u64);
+pub struct PlacementKey {
+    /// The hash of the tenant and the name.
+    hash: u64,
+    /// A reply address names its broker, and never moves.
+    address: Option<ReplyAddress>,
+}
 
 impl PlacementKey {
     pub fn new(tenant: TenantId, queue: &str) -> PlacementKey {
         let seed = mix((tenant.as_u128() >> 64) as u64) ^ tenant.as_u128() as u64;
         let fnv = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-        PlacementKey(queue.bytes().fold(mix(seed), fnv))
+        PlacementKey { hash: queue.bytes().fold(mix(seed), fnv), address: ReplyAddress::of(queue) }
     }
 
     fn score(self, member: MemberNumber) -> u64 {
-        mix(self.0 ^ mix(member as u64))
+        mix(self.hash ^ mix(member as u64))
     }
 }
 
@@ -44,6 +49,9 @@ pub struct Placement {
     pub local: Option<MemberNumber>,
     /// The latest member to join. It may have left again.
     pub last_joined: MemberNumber,
+    /// All members, including those that are stopping, and the incarnations of their processes.
+    #[serde(default)]
+    pub incarnations: Vec<(MemberNumber, u64)>,
 }
 
 impl Placement {
@@ -54,8 +62,19 @@ impl Placement {
 
     /// Returns the member that owns the queue, or `None` if that is this broker.
     pub fn remote_owner(&self, key: PlacementKey) -> Option<MemberNumber> {
-        let owner = self.owners.iter().copied().max_by_key(|&member| key.score(member));
+        let owner = match key.address {
+            None => self.owners.iter().copied().max_by_key(|&member| key.score(member)),
+            Some(address) => self.member_with(address),
+        };
         owner.filter(|_| owner != self.local)
+    }
+
+    /// Returns the member that has issued a reply address, unless it has left.
+    fn member_with(&self, address: ReplyAddress) -> Option<MemberNumber> {
+        let mut members = self.incarnations.iter();
+        let known = members.find(|(_, incarnation)| *incarnation == address.incarnation);
+        let is_newer_than_view = self.local.is_some() && address.member > self.last_joined;
+        known.map(|(member, _)| *member).or(is_newer_than_view.then_some(address.member))
     }
 
     pub fn owns(&self, key: PlacementKey) -> bool {
@@ -79,7 +98,12 @@ mod tests {
     use super::*;
 
     fn view(owners: &[MemberNumber], local: MemberNumber, last_joined: MemberNumber) -> Placement {
-        Placement { owners: owners.to_vec(), local: Some(local), last_joined }
+        Placement {
+            owners: owners.to_vec(),
+            local: Some(local),
+            last_joined,
+            ..Placement::default()
+        }
     }
 
     fn keys() -> impl Iterator<Item = PlacementKey> {

@@ -30,6 +30,8 @@ impl PeerSlot {
 pub enum Origin {
     /// A client's connection.
     Connection,
+    /// A client's session, with its slot on the core.
+    Session(usize),
     /// Another broker, which forwarded it over a peer link.
     Peer,
     /// One broker's part of a request that may involve several brokers, with the part's number.
@@ -63,6 +65,7 @@ impl RequestId {
     const PEER_LINK: u32 = u32::MAX;
     const PART: u32 = u32::MAX - 1;
     const SUB_REQUEST: u32 = u32::MAX - 2;
+    const FIRST_SESSION: u32 = 1 << 31;
 
     #[inline]
     pub const fn origin(self) -> Origin {
@@ -70,9 +73,20 @@ impl RequestId {
             Self::PEER_LINK => Origin::Peer,
             Self::PART => Origin::Part(self.request),
             Self::SUB_REQUEST => Origin::SubRequest(self.request),
+            Self::FIRST_SESSION.. => Origin::Session(self.session_slot()),
             _ if self.core == Self::NONE.core => Origin::Internal,
             _ => Origin::Connection,
         }
+    }
+
+    /// Identifies a session, whose requests differ from this only in `request`.
+    pub const fn session(core: u16, slot: usize, generation: u64) -> RequestId {
+        RequestId { core, connection: Self::FIRST_SESSION + slot as u32, request: 0, generation }
+    }
+
+    /// The `slot` of [`Self::session`].
+    pub const fn session_slot(self) -> usize {
+        (self.connection - Self::FIRST_SESSION) as usize
     }
 
     /// See [`Origin::Part`].

@@ -20,9 +20,9 @@ use queen_types::{GroupName, RequestError};
 #[schemars(rename = "EphemeralAck")]
 pub(crate) struct AckBody<'a> {
     #[schemars(with = "String", length(min = 1))]
-    queue: Option<Cow<'a, str>>,
+    pub(super) queue: Option<Cow<'a, str>>,
     /// The consumer group. Defaults to `__QUEUE_MODE__`.
-    group: Option<Option<Cow<'a, str>>>,
+    pub(super) group: Option<Option<Cow<'a, str>>>,
     #[schemars(with = "Vec<Item<'a>>")]
     acks: Option<Vec<AckItem<'a>>>,
 }

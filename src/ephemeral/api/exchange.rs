@@ -195,6 +195,7 @@ fn validate_pop(fields: PopBody<'_>, default_timeout_ms: u64) -> Result<Pop<'_>,
         batch: batch.unwrap_or(1) as u32,
         wait_ms: (is_true(fields.wait) && timeout_ms > 0).then_some(timeout_ms),
         since: None,
+        is_subscription: false,
         auto_ack: is_true(fields.auto_ack) || is_true(fields.commit_on_delivery),
     })
 }

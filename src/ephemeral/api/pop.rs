@@ -47,6 +47,7 @@ fn parse_query(query: &[u8], default_timeout_ms: u64) -> Result<Pop<'_>, Request
         batch: batch.unwrap_or(1) as u32,
         wait_ms: (flag("wait", wait.as_deref())? && timeout_ms > 0).then_some(timeout_ms),
         since: None,
+        is_subscription: false,
         auto_ack: flag("autoAck", auto_ack.as_deref())?
             | flag("commitOnDelivery", commit_on_delivery.as_deref())?,
     })

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::de::MapAccess;
 use serde_json::value::RawValue;
 
-use super::{put_expires_at, queue_name, read_ttl, schema};
+use super::{put_expires_at, queue_or_address, read_ttl, schema};
 use crate::types::{Push, Pushed};
 use queen_api::BodyBytes;
 use queen_api::json::{Fields, Items, NullableText, Text, parse_object, required, store};
@@ -23,11 +23,11 @@ use queen_types::{PartitionName, RequestError};
 #[schemars(rename = "EphemeralPush")]
 pub(crate) struct PushBody<'a> {
     #[schemars(with = "String", length(min = 1))]
-    queue: Option<Cow<'a, str>>,
+    pub(super) queue: Option<Cow<'a, str>>,
     /// Defaults to `Default`.
-    partition: Option<Option<Cow<'a, str>>>,
+    pub(super) partition: Option<Option<Cow<'a, str>>>,
     #[schemars(with = "Vec<Message<'a>>")]
-    messages: Option<Vec<(&'a RawValue, RawTtl<'a>)>>,
+    pub(super) messages: Option<Vec<(&'a RawValue, RawTtl<'a>)>>,
     #[schemars(flatten)]
     ttl: RawTtl<'a>,
 }
@@ -75,7 +75,7 @@ struct Message<'a> {
 }
 
 #[derive(Default, JsonSchema)]
-struct RawTtl<'a> {
+pub(super) struct RawTtl<'a> {
     /// The time to live. With 0, only a waiting pop receives the message.
     #[schemars(with = "Option<u64>", rename = "ttlMs")]
     ms: Option<&'a RawValue>,
@@ -120,7 +120,7 @@ pub(super) fn validate<'a>(
     fields: PushBody<'a>,
     body: BodyBytes<'a>,
 ) -> Result<Push<'a>, RequestError> {
-    let queue = queue_name(required(fields.queue, "queue")?)?;
+    let queue = queue_or_address(required(fields.queue, "queue")?)?;
     let partition = match fields.partition.flatten() {
         None => PartitionName::DEFAULT,
         Some(text) => PartitionName::new(text)
@@ -154,6 +154,9 @@ pub(super) fn write_body(pushed: &Pushed, out: &mut BytesMut) {
     put_number(out, u64::from(pushed.count));
     if pushed.expired > 0 {
         put_member(out, "expired", u64::from(pushed.expired));
+    }
+    if pushed.discarded > 0 {
+        put_member(out, "discarded", u64::from(pushed.discarded));
     }
     put_expires_at(out, pushed.expires_at);
     put(out, "}");

@@ -90,6 +90,7 @@ fn popped() {
         ttl: MessageTtl::NONE,
     };
     let mut popped = Popped {
+        is_subscription: false,
         charge: Default::default(),
         queue: Arc::from("presence"),
         tenant: TenantId::DEFAULT,

@@ -15,6 +15,8 @@ pub(crate) struct EphemeralPushed {
     pushed: u32,
     /// Messages that were already due on arrival.
     expired: Option<u32>,
+    /// Messages for a reply address that has ended.
+    discarded: Option<u32>,
     /// The earliest deadline of the messages.
     expires_at: Option<Timestamp>,
 }

@@ -174,7 +174,6 @@ impl Shard {
         if let Some(queue) = self.find_group_of(event, &pop.popped) {
             self.queues[queue].shared.touch(event.now);
             self.mark_window_dirty(queue);
-            self.begin_take(event, pop.request_id.peer(), &pop.popped.messages);
             self.take_local(event, queue, &mut pop);
             is_over_budget = event.response_size.is_full;
             pop.popped.charge = self.charge_response(pop.request_id.peer(), &pop.popped.messages);
@@ -214,13 +213,15 @@ impl Shard {
     }
 
     fn take_local(&mut self, event: &mut Event<'_>, queue: QueueId, pop: &mut CrossShardPop) {
-        let Popped { group, auto_ack, messages, .. } = &mut pop.popped;
+        let Popped { group, auto_ack, is_subscription, messages, .. } = &mut pop.popped;
         let take = TakeParams {
             group: *group,
             auto_ack: *auto_ack,
+            is_subscription: *is_subscription,
             batch: pop.batch as usize,
             peer: pop.request_id.peer(),
         };
+        self.begin_take(event, take, messages);
         let before = messages.len();
         let youngest = Some(WaiterId::YOUNGEST);
         self.take_round_robin(event, queue, take, youngest, messages);

@@ -181,6 +181,7 @@ impl Shards {
             batch: params.batch,
             wait_ms: params.wait_ms,
             since: None,
+            is_subscription: false,
             auto_ack: params.auto_ack,
         });
         self.command(self.owner(params.partition.unwrap_or(HOME_PARTITION)), pop)

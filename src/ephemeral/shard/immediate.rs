@@ -35,10 +35,15 @@ impl Shard {
             if home == self.settings.shard || !shared.has_waiters() {
                 continue;
             }
-            let take =
-                TakeParams { group, auto_ack: false, batch: limits::BATCH_ITEMS_MAX, peer: None };
+            let take = TakeParams {
+                group,
+                auto_ack: false,
+                is_subscription: false,
+                batch: limits::BATCH_ITEMS_MAX,
+                peer: None,
+            };
             let mut messages = Vec::new();
-            self.begin_take(event, take.peer, &messages);
+            self.begin_take(event, take, &messages);
             self.take_from_ring(event, ring, take, &mut messages);
             if !messages.is_empty() {
                 let selector = RingSelector { queue, ring: None, group };

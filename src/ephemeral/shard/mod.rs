@@ -333,6 +333,11 @@ impl Shard {
         self.deadlines.next().map(|at| at.max(self.paused_until))
     }
 
+    /// Identifies this process.
+    pub fn incarnation(&self) -> Incarnation {
+        self.settings.incarnation
+    }
+
     pub fn statistics(&self) -> Statistics {
         self.statistics
     }

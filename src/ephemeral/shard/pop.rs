@@ -68,9 +68,13 @@ impl Shard {
         let take = TakeParams {
             group: selector.group,
             auto_ack: pop.auto_ack,
+            is_subscription: pop.is_subscription,
             batch: pop.batch as usize,
             peer: request_id.peer(),
         };
+        if pop.batch == 0 {
+            return PopAttempt::Done(Reply::Popped(self.popped(selector, take, Vec::new())));
+        }
         let wait_ms = pop.wait_ms.unwrap_or(0);
         let windowed = pop.wait_ms.is_some() && self.queues[selector.queue].has_window();
         if !windowed {
@@ -94,6 +98,7 @@ impl Shard {
             selector,
             batch: pop.batch,
             auto_ack: pop.auto_ack,
+            is_subscription: pop.is_subscription,
             waits: wait_ms > 0,
             deadline: event.now.after_ms(wait_ms),
             wake_at: None,
@@ -210,7 +215,7 @@ impl Shard {
         waiter: Option<WaiterId>,
     ) -> Vec<Delivered> {
         let mut delivered = Vec::new();
-        self.begin_take(event, take.peer, &delivered);
+        self.begin_take(event, take, &delivered);
         match selector.ring {
             Some(ring) => {
                 self.take_from_ring(event, ring, take, &mut delivered);
@@ -298,6 +303,7 @@ impl Shard {
             group_serial: 0,
             incarnation: self.settings.incarnation,
             auto_ack: false,
+            is_subscription: false,
             messages: Vec::new(),
             charge: Charge::NONE,
         }
@@ -318,6 +324,7 @@ impl Shard {
             group_serial: groups[selector.group].shared.serial(),
             incarnation: self.settings.incarnation.for_generation(shared.generation()),
             auto_ack: take.auto_ack,
+            is_subscription: take.is_subscription,
             charge: self.charge_response(take.peer, &messages),
             messages,
         }

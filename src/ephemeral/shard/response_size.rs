@@ -10,9 +10,9 @@
 use super::Shard;
 use super::event::Event;
 use super::keys::QueueId;
-use super::partition::ResponseSize;
+use super::partition::{ResponseSize, TakeParams};
 use crate::types::{Delivered, Reply};
-use queen_types::{BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError};
+use queen_types::{BufferBudget, Charge, PeerSlot, RESPONSE_BUDGET_FULL, RequestError, limits};
 
 /// Estimated size of a partition or group in a depth report, excluding its name.
 const DEPTH_ROW_BYTES: usize = 64;
@@ -23,15 +23,14 @@ impl Shard {
     }
 
     /// Sets [`Event::response_size`] for a pop that already has the messages in `taken`.
-    pub(super) fn begin_take(
-        &self,
-        event: &mut Event<'_>,
-        peer: Option<PeerSlot>,
-        taken: &[Delivered],
-    ) {
-        let bytes_left =
-            self.responses.allowed_bytes_for(peer).saturating_sub(response_bytes(taken));
-        event.response_size = ResponseSize::new(bytes_left);
+    pub(super) fn begin_take(&self, event: &mut Event<'_>, take: TakeParams, taken: &[Delivered]) {
+        let taken_bytes = response_bytes(taken);
+        let batch_bytes =
+            if take.is_subscription { limits::SUBSCRIPTION_BATCH_BYTES } else { usize::MAX };
+        event.response_size = ResponseSize::new(
+            self.responses.allowed_bytes_for(take.peer).saturating_sub(taken_bytes),
+            batch_bytes.saturating_sub(taken_bytes),
+        );
     }
 
     pub(super) fn charge_response(&self, peer: Option<PeerSlot>, messages: &[Delivered]) -> Charge {

@@ -50,6 +50,8 @@ pub struct Pushed {
     pub count: u32,
     /// How many of the messages expired on arrival, because no pop was waiting for them.
     pub expired: u32,
+    /// How many were not delivered, because their reply address has ended.
+    pub discarded: u32,
     /// The earliest deadline of the messages, or [`MonoTime::NEVER`].
     pub expires_at: MonoTime,
 }
@@ -57,7 +59,7 @@ pub struct Pushed {
 impl Pushed {
     /// A push of `count` messages that never expire.
     pub const fn without_ttl(count: u32) -> Pushed {
-        Pushed { count, expired: 0, expires_at: MonoTime::NEVER }
+        Pushed { count, expired: 0, discarded: 0, expires_at: MonoTime::NEVER }
     }
 }
 
@@ -76,6 +78,8 @@ pub struct Popped {
     pub incarnation: Incarnation,
     /// Whether the messages were acknowledged on delivery instead of leased.
     pub auto_ack: bool,
+    /// See [`Pop::is_subscription`](super::Pop::is_subscription).
+    pub is_subscription: bool,
     /// In delivery order.
     pub messages: Vec<Delivered>,
     /// Counts the messages against the response budget until they are encoded.

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use super::QueueOptions;
-use queen_types::{GroupName, MonoTime, PartitionName, QueueName};
+use queen_types::{GroupName, MonoTime, PartitionName, QueueName, limits};
 
 /// A decoded and validated request.
 #[derive(Clone, Debug)]
@@ -98,18 +98,38 @@ pub struct Pop<'a> {
     /// `None` is a wildcard pop, which reads from any partition.
     pub partition: Option<PartitionName<'a>>,
     pub group: GroupName<'a>,
-    /// Maximum number of messages, 1 to 10,000.
+    /// Maximum number of messages, up to 10,000. With 0, the pop only creates the group.
     pub batch: u32,
     /// Long-poll timeout; `None` returns immediately.
     pub wait_ms: Option<u64>,
     /// Original arrival time of a resubmitted long poll, which preserves its position among
     /// waiters.
     pub since: Option<MonoTime>,
+    /// The pop belongs to a session's subscription. Its reply is smaller, and has another format.
+    pub is_subscription: bool,
     /// Acknowledge on delivery instead of leasing.
     pub auto_ack: bool,
 }
 
-impl Pop<'_> {
+impl<'a> Pop<'a> {
+    /// Returns the pop that a subscription with this much credit runs next.
+    pub fn with_credit(self, credit: u32) -> Pop<'a> {
+        Pop {
+            batch: credit.min(limits::BATCH_ITEMS_MAX as u32),
+            wait_ms: (credit > 0).then_some(limits::SUBSCRIPTION_WAIT_MS),
+            ..self
+        }
+    }
+
+    pub fn borrowed(&self) -> Pop<'_> {
+        Pop {
+            queue: self.queue.borrowed(),
+            partition: self.partition.as_ref().map(PartitionName::borrowed),
+            group: self.group.borrowed(),
+            ..*self
+        }
+    }
+
     pub fn into_owned(self) -> Pop<'static> {
         Pop {
             queue: self.queue.into_owned(),

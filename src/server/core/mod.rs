@@ -17,6 +17,7 @@ mod in_flight;
 mod policies;
 mod receive;
 mod replies;
+mod reply_addresses;
 mod response;
 mod submit;
 
@@ -34,6 +35,8 @@ use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::shard::{Effect, Shard, Statistics};
 use queen_ephemeral::types::ShardMessage;
 use queen_types::{LogGroups, MonoTime, RequestError, RequestId};
+pub(crate) use reply_addresses::Recipient;
+use reply_addresses::ReplyAddresses;
 pub use response::{Completion, Delivery, Outcome, Response};
 
 /// A shard, its channels to the other threads, and the unfinished requests of its connections.
@@ -45,6 +48,7 @@ pub struct ShardCore {
     mesh: MeshEndpoint<Frame>,
     registry: Arc<QueueRegistry>,
     exchanges: Exchanges,
+    pub(crate) reply_addresses: ReplyAddresses,
     batches: Batches,
     /// Number of durable pushes in `in_flight`, indexed by log group.
     durable_pushes: Vec<usize>,
@@ -74,6 +78,7 @@ impl ShardCore {
             mesh,
             registry,
             exchanges: Exchanges::default(),
+            reply_addresses: ReplyAddresses::default(),
             durable_pushes: vec![0; LogGroups::MAX as usize],
             engine: None,
             notifications: PendingNotifications::default(),

@@ -6,7 +6,7 @@ use super::{SHARD_OVERLOADED, ShardCore};
 use queen_catalog::CatalogOp;
 use queen_ephemeral::shard::Effect;
 use queen_ephemeral::types::{Command, Reply};
-use queen_types::{MonoTime, RequestError};
+use queen_types::{MonoTime, ReplyAddress, RequestError};
 
 impl ShardCore {
     /// Processes a frame from another thread.
@@ -62,11 +62,15 @@ impl ShardCore {
         {
             pop.wait_ms = None;
         }
-        let rejection = if from >= self.shards {
+        let early_reply = if from >= self.shards {
             None
         } else if self.registry.paused() {
             // The sender admitted the request before the pause began.
             Some(Reply::Rejected(RequestError::Paused))
+        } else if let Command::Push(push) = &mut command
+            && let Some(address) = ReplyAddress::of(push.queue.as_str())
+        {
+            Some(self.reply_addresses.deliver(tenant, address, push, &mut self.completions))
         } else if let Command::Delete(queue) = &command
             && self.needs_catalog(tenant, &command)
         {
@@ -80,7 +84,7 @@ impl ShardCore {
         } else {
             self.any_channel_full(tenant, &command).then_some(Reply::Rejected(SHARD_OVERLOADED))
         };
-        match rejection {
+        match early_reply {
             Some(reply) => self.effects.push(Effect::Reply { request_id, reply }),
             None => self.shard.apply(now, request_id, tenant, &mut command, &mut self.effects),
         }

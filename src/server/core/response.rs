@@ -1,6 +1,6 @@
 //! The result of a request, from the moment it is known until it is encoded.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use uuid::Uuid;
 
 use super::frame::WorkerReply;
@@ -75,6 +75,8 @@ pub enum Response<'a> {
     Json(JsonResponse),
     Error(ApiError),
     NoContent,
+    /// The payloads of a push to a reply address, for its owner.
+    Replies(Vec<Bytes>),
 }
 
 /// The messages in a response, to be requeued if it does not reach the client.
@@ -100,7 +102,7 @@ impl Response<'_> {
                 response.write(style, out);
             }
             Response::Error(err) => err.write(style, out),
-            Response::NoContent => {
+            Response::NoContent | Response::Replies(_) => {
                 http::write_response(out, &ResponseHead::new(204, "", style), |_| ());
             }
         }
@@ -135,6 +137,7 @@ impl Response<'_> {
             Response::Json(response) => Response::Json(response),
             Response::Error(err) => Response::Error(err),
             Response::NoContent => Response::NoContent,
+            Response::Replies(payloads) => Response::Replies(payloads),
         }
     }
 

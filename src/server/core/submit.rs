@@ -8,15 +8,17 @@ use queen_catalog::CatalogOp;
 use queen_ephemeral::api::Response as EphemeralResponse;
 use queen_ephemeral::routing::{self, ShardTarget};
 use queen_ephemeral::types::{Command, Pushed};
-use queen_types::{MonoTime, PauseTarget, RequestError, RequestId, TenantId, cores_of};
+use queen_types::{
+    MonoTime, PauseTarget, ReplyAddress, RequestError, RequestId, TenantId, cores_of,
+};
 
 fn rejected<'a>(err: RequestError) -> Outcome<EphemeralResponse<'a>> {
     Outcome::Ready(EphemeralResponse::Rejected(err))
 }
 
 impl ShardCore {
-    /// Like [`ShardCore::command`], but first charges a push to the tenant's rate limit, and
-    /// disables long polling during shutdown.
+    /// Like [`ShardCore::command`], but first charges a push to the tenant's rate limit, delivers
+    /// pushes to reply addresses, and disables long polling during shutdown.
     #[inline]
     pub fn submit<'a>(
         &mut self,
@@ -32,6 +34,14 @@ impl ShardCore {
             Command::Push(push) => {
                 if let Err(err) = self.shard.charge(now, tenant, push.payloads.len() as u64) {
                     return rejected(err);
+                }
+                if let Some(address) = ReplyAddress::of(push.queue.as_str()) {
+                    if address.shard != self.core && address.shard < self.shards {
+                        return self.send_to_owner(now, address.shard, request_id, tenant, command);
+                    }
+                    let completions = &mut self.completions;
+                    let reply = self.reply_addresses.deliver(tenant, address, push, completions);
+                    return Outcome::Ready(EphemeralResponse::new(command, reply));
                 }
             }
             Command::Pop(pop) if self.stopping => pop.wait_ms = None,

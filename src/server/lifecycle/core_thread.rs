@@ -115,10 +115,12 @@ async fn serve(
     drop(started);
     stop.wait().await?;
     connections.stop();
+    connections.service().sessions.stop();
     connections.service().inbound.stop();
     connections.service().end_long_polls();
     connections.service().inbound.drained().await;
     connections.drained().await;
+    connections.service().sessions.drained().await;
     connections.service().owner_client.close().await;
     // Keep running, because requests on other cores may still need this shard.
     draining.fetch_sub(1, Ordering::SeqCst);

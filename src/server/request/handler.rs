@@ -12,6 +12,7 @@ use super::execute::Execution;
 use super::forwarding::{ClusterHost, LeaderRequest, Relays, Split};
 use super::offload::{self, OffloadThreads, Prepared};
 use super::respond::{Responder, UnsentDelivery};
+use super::session::Sessions;
 use super::streamed::{self, Streamed};
 use super::verification::VerificationQueue;
 use crate::Status;
@@ -83,7 +84,8 @@ pub(crate) struct RequestHandler {
     /// The metrics tag of the request being dispatched, used if its response is deferred.
     deferred_tag: Cell<RequestTag>,
     pub(crate) router: Router,
-    verifications: VerificationQueue,
+    pub(super) verifications: VerificationQueue,
+    pub(crate) sessions: Sessions,
     pub(crate) offload: OffloadThreads,
     /// Spreads large responses and requeues over iterations of the event loop.
     pub(crate) deliveries: TurnQueue,
@@ -121,6 +123,7 @@ impl RequestHandler {
             monitor: parts.monitor,
             metrics: parts.metrics,
             verifications: VerificationQueue::default(),
+            sessions: Sessions::default(),
             offload,
             deliveries: TurnQueue::default(),
             router: Router {
@@ -227,10 +230,9 @@ impl RequestHandler {
         out: &mut BytesMut,
     ) -> Handled {
         let tenant = request.tenant;
-        let may_relay = self.registry.has_peers() || self.owner_client.has_waiting();
         let outcome = match call {
             Err(err) => Outcome::error(err),
-            Ok(call) if may_relay && self.needs_relay(tenant, &call, request_id) => {
+            Ok(call) if self.may_relay() && self.needs_relay(tenant, &call, request_id) => {
                 match Split::new(&self.registry, route, request, call) {
                     Ok(split) => {
                         self.relay(tenant, split, request_id);
@@ -245,6 +247,10 @@ impl RequestHandler {
                 self.forward(tenant, LeaderRequest::new(route, request, call), request_id)
             }
             Ok(Call::PeerLink) => self.accept_peer(request, request_id),
+            Ok(Call::Session) => match self.sessions.accept(self, request, request_id) {
+                Ok(()) => Outcome::Pending,
+                Err(err) => Outcome::error(err),
+            },
             Ok(Call::Listing(listing)) => {
                 let mut listing = Streamed::Listing(Listing::begin(tenant, listing, style, out));
                 let has_more = !style.head_only && self.write_next_chunk(&mut listing, out);

@@ -7,7 +7,8 @@
 //!
 //! `handler` routes and decodes a client's request, and passes it to `forwarding` if another broker
 //! must run it. `execute` starts it on this broker. Its result, whether immediate or picked up later
-//! by `event_loop`, leaves through `respond`.
+//! by `event_loop`, leaves through `respond`. `session` does the work of `handler` for the frames of a
+//! WebSocket.
 
 pub(super) mod event_loop;
 mod execute;
@@ -15,5 +16,6 @@ pub(super) mod forwarding;
 pub(super) mod handler;
 pub(super) mod offload;
 pub(super) mod respond;
+mod session;
 mod streamed;
 mod verification;

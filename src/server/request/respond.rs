@@ -1,4 +1,4 @@
-//! The one path by which a response leaves: to a client's connection, to the broker that forwarded
+//! The one path by which a response leaves: to a client's connection or session, to the broker that forwarded
 //! the request, or into a response that several brokers contribute to.
 //!
 //! The requester may have left at any time. Messages in a response that nobody receives are
@@ -20,7 +20,7 @@ use crate::core::frame::WorkerReply;
 use crate::core::{Completion, Delivery, Outcome, Response};
 use queen_cluster::{OwnerError, PeerResponse, RemoteDelivery};
 use queen_durable::storage::lease_id::lease_log_group;
-use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
+use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse, session};
 use queen_http::{self as http, ResponseStyle};
 use queen_net::CallOutcome;
 use queen_runtime as runtime;
@@ -113,7 +113,9 @@ impl Responder<'_> {
         {
             *reply = WorkerReply::Rejected(RESPONSE_BUDGET_FULL);
         }
-        if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX {
+        // A session does not copy large payloads.
+        let is_session = matches!(request_id.origin(), Origin::Session(_));
+        if response.cost_bytes() > INLINE_RESPONSE_BYTES_MAX && !is_session {
             self.send_large(request_id, response);
         } else {
             self.send_small(request_id, response);
@@ -133,6 +135,9 @@ impl Responder<'_> {
                 });
                 let undelivered = unsent.and_then(Response::into_delivery);
                 self.requeue(undelivered.map(UnsentDelivery::from));
+            }
+            (Origin::Session(slot), response) => {
+                self.requeue(self.handler.sessions.send(slot, request_id, response));
             }
             (Origin::Peer, Response::Worker(WorkerReply::Rejected(RequestError::NotLeader), _)) => {
                 self.reject_misrouted(request_id);
@@ -191,6 +196,9 @@ impl Responder<'_> {
         self.handler.event_loop.record_activity();
         let undelivered = match request_id.origin() {
             Origin::Connection => self.write_to_client(request_id, http, delivery),
+            Origin::Session(slot) => {
+                self.handler.sessions.send_encoded(slot, request_id, http, delivery)
+            }
             Origin::Peer => self.send_to_peer(request_id, http, delivery),
             Origin::Part(part) => self.handler.complete_part(part, http, delivery),
             // The core handles a sub-request itself, unless its exchange has been cancelled.
@@ -250,7 +258,7 @@ impl Responder<'_> {
         match request_id.origin() {
             Origin::Peer => self.handler.inbound.reject(request_id),
             Origin::Part(part) => self.handler.fail_part(part, OwnerError::Rejected),
-            Origin::Connection | Origin::SubRequest(_) | Origin::Internal => {
+            Origin::Connection | Origin::Session(_) | Origin::SubRequest(_) | Origin::Internal => {
                 self.send(request_id, Response::Error(RequestError::OwnerMoved.into()));
             }
         }
@@ -302,6 +310,12 @@ impl Responder<'_> {
 /// Encodes a response in [`CANONICAL_STYLE`].
 fn encode(response: Response<'_>, capacity_bytes: usize) -> (Bytes, Option<Delivery>) {
     let mut out = BytesMut::with_capacity(capacity_bytes);
-    let delivery = response.write(CANONICAL_STYLE, &mut out);
+    let delivery = match &response {
+        Response::Ephemeral(EphemeralResponse::Popped(popped)) if popped.is_subscription => {
+            session::encode::forwarded_messages(popped, runtime::now(), CANONICAL_STYLE, &mut out);
+            response.into_delivery()
+        }
+        _ => response.write(CANONICAL_STYLE, &mut out),
+    };
     (out.freeze(), delivery)
 }

@@ -29,14 +29,22 @@ impl VerificationQueue {
     /// Returns a future that completes when the request may run, or `None` if it can run at once.
     pub(crate) fn defer(&self, router: &Router, head: &Head<'_>) -> Option<Deferral> {
         let authenticator = router.authenticator.as_ref()?;
-        let (queue, reload) = match authenticator.token_state(head) {
-            TokenState::Cached => return None,
-            TokenState::Missing if router.skips_authentication(head) => return None,
-            TokenState::Missing => (self.anonymous_turns.clone(), None),
-            TokenState::Unverified(token) => {
-                (self.turns.clone(), authenticator.reload_keys_for(token))
+        match authenticator.token_state(head) {
+            TokenState::Cached => None,
+            TokenState::Missing if router.skips_authentication(head) => None,
+            TokenState::Missing => {
+                let queue = self.anonymous_turns.clone();
+                Some(Box::pin(async move { queue.take_turn().await }))
             }
-        };
+            TokenState::Unverified(token) => self.defer_token(router, token),
+        }
+    }
+
+    /// Like [`Self::defer`], for a token that is not in a header.
+    pub(crate) fn defer_token(&self, router: &Router, token: &[u8]) -> Option<Deferral> {
+        let authenticator = router.authenticator.as_ref().filter(|auth| !auth.is_cached(token))?;
+        let reload = authenticator.reload_keys_for(token);
+        let queue = self.turns.clone();
         Some(Box::pin(async move {
             if let Some(is_finished) = reload {
                 let deadline = runtime::now().after_ms(RELOAD_WAIT_MS);

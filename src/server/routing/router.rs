@@ -83,6 +83,8 @@ pub(crate) enum Handler {
     Dashboard,
     /// Upgrades the connection to a link from another broker.
     PeerLink,
+    /// Upgrades the connection to a client's session, which authenticates the client itself.
+    Session,
 }
 
 type QueryHandler = fn(&Request<'_>) -> Result<Box<dyn Query>, ApiError>;
@@ -104,6 +106,7 @@ pub(crate) enum Call<'a> {
     SetEnabled(Vec<(PauseTarget, bool)>),
     Asset(&'static Asset),
     PeerLink,
+    Session,
 }
 
 impl Call<'_> {
@@ -138,6 +141,7 @@ impl Call<'_> {
             Call::SetEnabled(switches) => Call::SetEnabled(switches),
             Call::Asset(asset) => Call::Asset(asset),
             Call::PeerLink => Call::PeerLink,
+            Call::Session => Call::Session,
         }
     }
 }
@@ -240,7 +244,7 @@ impl Route {
     #[inline]
     fn rejects_query(&self) -> bool {
         match (self.methods, self.handler) {
-            (POST, _) => true,
+            (POST, _) | (_, Handler::Session) => true,
             (GET, Handler::Query(_) | Handler::Policies(_) | Handler::System(_)) => {
                 self.access.is_some()
                     && self.doc.is_some_and(|doc| doc.queries.iter().all(Option::is_none))
@@ -294,6 +298,7 @@ impl Route {
             Handler::System(handler) => Call::System(handler),
             Handler::Local(handler) => Call::Local(handler),
             Handler::PeerLink => Call::PeerLink,
+            Handler::Session => Call::Session,
             Handler::Dashboard => Call::Asset(dashboard::find(request)?),
             Handler::Pause(target) => {
                 Call::SetEnabled(vec![(target, health::decode_enabled(target, request)?)])
@@ -465,7 +470,8 @@ impl Router {
             | Handler::Pause(_)
             | Handler::PauseKvTimers
             | Handler::Dashboard
-            | Handler::PeerLink => Ok(TenantId::DEFAULT),
+            | Handler::PeerLink
+            | Handler::Session => Ok(TenantId::DEFAULT),
             Handler::Ephemeral(_)
             | Handler::EphemeralPush
             | Handler::Exchange

@@ -7,7 +7,7 @@
 use super::openapi;
 use super::router::Handler::{
     Dashboard, Durable, Ephemeral, EphemeralPush, Exchange, Grants, Listing, Local, Pause,
-    PauseKvTimers, PeerLink, Policies, Query, System,
+    PauseKvTimers, PeerLink, Policies, Query, Session, System,
 };
 use super::router::{DELETE, GET, GET_NO_HEAD, POST, PUT, Route, public, route};
 use crate::system::monitoring::{history, prometheus, summary};
@@ -79,6 +79,7 @@ pub(crate) static ROUTES: &[Route] = &[
     route(GET, "/api/v1/ephemeral/queues", Read, Listing).doc(&ephemeral::listing::DOC),
     route(GET, "/api/v1/ephemeral/queues/{queue}/depth", Read, Ephemeral(ephemeral::depth::decode)).doc(&ephemeral::depth::DOC),
     route(DELETE, "/api/v1/ephemeral/queues/{queue}/groups/{group}", ReadWrite, Ephemeral(ephemeral::delete_group::decode)).doc(&ephemeral::delete_group::DOC),
+    public(GET_NO_HEAD, "/api/v1/ephemeral/session", Session),
 
     // Policies
     route(GET, "/api/v1/policies", Admin, Policies(policies::get)).doc(&policies::LIST),
@@ -170,7 +171,11 @@ pub(crate) static ROUTES: &[Route] = &[
 ];
 
 pub(crate) const SPOOL_REPLAY_PATH: &str = "/internal/v1/spool";
+pub(crate) const SESSION_COMMAND_PATH: &str = "/internal/v1/session";
 
 /// Routes that can be reached only over a peer link.
-pub(crate) static PEER_ROUTES: &[Route] =
-    &[route(POST, SPOOL_REPLAY_PATH, Admin, Durable(spool::replay)).large_body()];
+pub(crate) static PEER_ROUTES: &[Route] = &[
+    route(POST, SPOOL_REPLAY_PATH, Admin, Durable(spool::replay)).large_body(),
+    route(POST, SESSION_COMMAND_PATH, Admin, Ephemeral(ephemeral::session::decode_forwarded))
+        .large_body(),
+];

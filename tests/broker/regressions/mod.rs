@@ -127,7 +127,12 @@ fn push_that_races_with_a_move_is_rejected() {
             shard.configure(0, QueueOptions::default());
         }
         shard.push(0, "p", 1);
-        let placement = queen_types::Placement { owners: vec![2], local: Some(1), last_joined: 2 };
+        let placement = queen_types::Placement {
+            owners: vec![2],
+            local: Some(1),
+            last_joined: 2,
+            ..Default::default()
+        };
         shard.registry.set_placement(placement);
         let reply = shard.push(1, "p", 1);
         let moved = queen_types::RequestError::OwnerMoved;
@@ -165,6 +170,7 @@ fn pop_of(group: &str) -> Pop<'_> {
         batch: 10_000,
         wait_ms: None,
         since: None,
+        is_subscription: false,
         auto_ack: false,
     }
 }

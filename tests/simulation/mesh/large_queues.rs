@@ -56,6 +56,7 @@ fn pop(group: &'static str) -> Pop<'static> {
         batch: 100,
         wait_ms: None,
         since: None,
+        is_subscription: false,
         auto_ack: true,
     }
 }

@@ -372,6 +372,7 @@ impl Simulation {
             batch: params.batch,
             wait_ms: params.wait_ms,
             since: None,
+            is_subscription: false,
             auto_ack: params.auto_ack,
         });
         let (request_id, reply) = self.command(params.tenant, command)?;

@@ -148,6 +148,7 @@ fn pop(partition: Option<&str>, group: &str, batch: u32, wait_ms: Option<u64>) -
         batch,
         wait_ms,
         since: None,
+        is_subscription: false,
         auto_ack: false,
     })
 }

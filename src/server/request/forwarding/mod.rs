@@ -275,6 +275,21 @@ pub(super) fn unsupported() -> ApiError {
     )
 }
 
+/// Builds a request for one of the routes that only brokers can reach.
+fn internal_request<'a>(tenant: TenantId, path: &'static str, body: &'a [u8]) -> Request<'a> {
+    Request {
+        tenant,
+        principal: Principal::UNCHECKED,
+        pattern: path,
+        raw_path: path.as_bytes(),
+        raw_query: b"",
+        body: BodyBytes::borrowed(body),
+        pop_default_timeout_ms: 0,
+        timer_limits: TimerLimits::MAX,
+        head: None,
+    }
+}
+
 /// Sends one request of a spool replay, which commits pushes that were buffered on disk, to the
 /// leader. Blocks, and returns the response body.
 pub(crate) fn replay_at_leader(
@@ -282,17 +297,8 @@ pub(crate) fn replay_at_leader(
     log_group: LogGroup,
     body: &[u8],
 ) -> Result<Bytes, String> {
-    let request = Request {
-        tenant: cluster.log_groups.any_tenant(log_group),
-        principal: Principal::UNCHECKED,
-        pattern: SPOOL_REPLAY_PATH,
-        raw_path: SPOOL_REPLAY_PATH.as_bytes(),
-        raw_query: b"",
-        body: BodyBytes::borrowed(body),
-        pop_default_timeout_ms: 0,
-        timer_limits: TimerLimits::MAX,
-        head: None,
-    };
+    let request =
+        internal_request(cluster.log_groups.any_tenant(log_group), SPOOL_REPLAY_PATH, body);
     let response = cluster
         .call_leader(log_group, payload::encode(POST, &request))
         .map_err(|err| format!("no response from the leader: {err}"))?;

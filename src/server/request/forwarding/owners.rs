@@ -11,19 +11,20 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 
-use super::{ClusterHost, keep_if_expensive, payload};
+use super::{ClusterHost, internal_request, keep_if_expensive, payload};
 use crate::core::{Response, ShardCore};
 use crate::request::handler::RequestHandler;
 use crate::request::offload::INLINE_BODY_BYTES_MAX;
 use crate::request::respond::{CANONICAL_STYLE, Responder, UnsentDelivery};
-use crate::routing::router::{Call, Route};
+use crate::routing::router::{Call, POST, Route};
+use crate::routing::routes::SESSION_COMMAND_PATH;
 use queen_api::Request;
 use queen_cluster::{
     Decoded, Host, OwnerError, OwnerHost, OwnerRequest, PeerRequest, RemoteDelivery, Target,
 };
 use queen_ephemeral::api::listing::ListRequest;
 use queen_ephemeral::api::parts::{self, ExchangeLayout};
-use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse};
+use queen_ephemeral::api::{NO_RESPONSE, Response as EphemeralResponse, session};
 use queen_ephemeral::registry::QueueRegistry;
 use queen_ephemeral::types::{Command, Exchange, Pop};
 use queen_runtime as runtime;
@@ -129,6 +130,23 @@ impl<'a> Split<'a> {
         };
         Ok(Split { merge, parts, long_poll, has_writes_with_pop })
     }
+
+    /// Like [`Split::new`], for the push, ack or pop of a session, which has no HTTP request.
+    #[inline(never)]
+    pub(crate) fn for_session(tenant: TenantId, call: Call<'a>) -> Split<'a> {
+        let Call::Ephemeral(command) = &call else {
+            unreachable!("a session has only ephemeral commands");
+        };
+        let long_poll = match command {
+            Command::Pop(pop) => pop.wait_ms.map(|_| pop.clone()),
+            _ => None,
+        };
+        let target = Target::Owner(PlacementKey::new(tenant, command.queue().unwrap_or_default()));
+        let body = session::encode::forwarded(command);
+        let request = internal_request(tenant, SESSION_COMMAND_PATH, &body);
+        let part = (target, payload::encode(POST, &request), keep_if_expensive(&request, call));
+        Split { merge: Merge::Single, parts: vec![part], long_poll, has_writes_with_pop: false }
+    }
 }
 
 /// Whether the call names an ephemeral queue of another broker.
@@ -221,6 +239,13 @@ impl Merge {
 }
 
 impl RequestHandler {
+    /// A cheap test that rules out [`Self::needs_relay`] on a lone broker. A peer can have a link
+    /// before it is in the view, and replies to it must not be discarded.
+    #[inline(always)]
+    pub(crate) fn may_relay(&self) -> bool {
+        self.registry.has_peers() || self.owner_client.has_waiting() || self.inbound.has_links()
+    }
+
     /// Whether an ephemeral call cannot run on this broker right away.
     #[inline(never)]
     pub(crate) fn needs_relay(

@@ -88,6 +88,7 @@ impl Script {
                 batch: 3,
                 wait_ms: number(2),
                 since: None,
+                is_subscription: false,
                 auto_ack: words[0] == "pop",
             }),
             "ack" | "nack" => {

@@ -1,0 +1,215 @@
+//! Encodes the frames that the broker sends, and the commands that a session forwards to the broker
+//! that owns their queue.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::Echo;
+use crate::api::{Response, ack, push};
+use crate::types::{Ack, AckStatus, Command, Pop, Popped, Push};
+use queen_api::write_json::{escape, put, put_flag, put_hex, put_member, put_number, put_text};
+use queen_api::{ApiError, write_json_response};
+use queen_http::ResponseStyle;
+use queen_types::{DEFAULT_PARTITION, MonoTime, ReplyAddress};
+
+pub const RECONNECT: &str = r#"{"op":"reconnect"}"#;
+
+/// Precedes the number of messages in the response to a forwarded subscription.
+const COUNT_PREFIX: &str = "{\"count\":";
+
+/// Appends a successful result that has no other fields.
+pub fn success(echo: &Echo<'_>, out: &mut BytesMut) {
+    begin_result(echo, 200, out);
+    put(out, "}");
+}
+
+pub fn connected(echo: &Echo<'_>, address: ReplyAddress, bytes_max: u64, out: &mut BytesMut) {
+    begin_result(echo, 200, out);
+    put(out, ",\"replyTo\":");
+    put_text(out, &address.to_string());
+    put_member(out, "maxMessageBytes", bytes_max);
+    put(out, "}");
+}
+
+/// Appends the result of a push or an ack.
+pub fn response(echo: &Echo<'_>, response: &Response<'_>, out: &mut BytesMut) {
+    match response {
+        Response::Pushed(pushed) => result(echo, 201, out, |out| push::write_body(pushed, out)),
+        Response::Acked(acks, outcomes) => {
+            result(echo, 200, out, |out| ack::write_body(acks, outcomes, out));
+        }
+        Response::Rejected(err) => failure(echo, &err.clone().into(), out),
+        _ => success(echo, out),
+    }
+}
+
+pub fn failure(echo: &Echo<'_>, err: &ApiError, out: &mut BytesMut) {
+    result(echo, err.status(), out, |out| err.write_embedded(out));
+}
+
+/// Appends a result with the members of the object that `write_body` appends.
+pub fn result(
+    echo: &Echo<'_>,
+    status: u16,
+    out: &mut BytesMut,
+    write_body: impl FnOnce(&mut BytesMut),
+) {
+    begin_result(echo, status, out);
+    merge_object(out, write_body);
+}
+
+/// Appends an `ended` frame. `error` is the body of an error response.
+pub fn ended(subscription: u64, status: u16, error: &[u8], out: &mut BytesMut) {
+    put(out, "{\"op\":\"ended\"");
+    put_member(out, "subscription", subscription);
+    put_member(out, "status", status.into());
+    merge_object(out, |out| out.put_slice(error));
+}
+
+fn begin_result(echo: &Echo<'_>, status: u16, out: &mut BytesMut) {
+    put(out, "{\"op\":\"result\",\"id\":");
+    put(out, echo.id.as_deref().unwrap_or("null"));
+    if let Some(queue) = echo.queue.as_ref().filter(|_| status >= 400) {
+        put(out, ",\"queue\":");
+        put_text(out, queue);
+    }
+    put_member(out, "status", status.into());
+}
+
+/// Ends an object with the members of the one that `write_object` appends.
+fn merge_object(out: &mut BytesMut, write_object: impl FnOnce(&mut BytesMut)) {
+    let start = out.len();
+    write_object(out);
+    match out.get_mut(start) {
+        Some(brace) => *brace = b',',
+        None => put(out, "}"),
+    }
+}
+
+/// Appends a `reply` frame. `put_payload` appends a payload, so that a large one need not be copied.
+pub fn reply(payload: &Bytes, out: &mut BytesMut, put_payload: impl FnOnce(&mut BytesMut, &Bytes)) {
+    put(out, "{\"op\":\"reply\",\"payload\":");
+    put_payload(out, payload);
+    put(out, "}");
+}
+
+/// Appends the start of a `messages` frame. Its end comes from [`end_messages`] or [`split_count`].
+pub fn begin_messages(subscription: u64, out: &mut BytesMut) {
+    put(out, "{\"op\":\"messages\",\"subscription\":");
+    put_number(out, subscription);
+}
+
+pub fn end_messages(
+    popped: &Popped,
+    now: MonoTime,
+    out: &mut BytesMut,
+    mut put_payload: impl FnMut(&mut BytesMut, &Bytes),
+) {
+    put(out, ",\"messages\":[");
+    for (index, message) in popped.messages.iter().enumerate() {
+        put(out, if index > 0 { ",{\"payload\":" } else { "{\"payload\":" });
+        put_payload(out, &message.payload);
+        if &*message.partition != DEFAULT_PARTITION {
+            put(out, ",\"partition\":");
+            put_text(out, &message.partition);
+        }
+        if message.expires_at != MonoTime::NEVER {
+            put_member(out, "ttlMs", message.expires_at.since(now).as_millis() as u64);
+        }
+        if !popped.auto_ack {
+            // See `MessageId`.
+            put(out, ",\"id\":\"e:");
+            put_hex(out, popped.incarnation.0);
+            put(out, ":");
+            put(out, &escape(&message.partition));
+            put(out, ":");
+            put_number(out, message.sequence);
+            put(out, "\"");
+            put_member(out, "attempts", message.attempts.into());
+        }
+        put(out, "}");
+    }
+    put(out, "]}");
+}
+
+/// Appends the HTTP response to the pop of a subscription on another broker, which can pass it on
+/// without parsing the messages.
+pub fn forwarded_messages(
+    popped: &Popped,
+    now: MonoTime,
+    style: ResponseStyle,
+    out: &mut BytesMut,
+) {
+    write_json_response(200, style, out, |out| {
+        put(out, COUNT_PREFIX);
+        put_number(out, popped.messages.len() as u64);
+        end_messages(popped, now, out, |out, payload| out.put_slice(payload));
+    });
+}
+
+/// Splits a body from [`forwarded_messages`] into the number of messages and the end of their frame.
+pub fn split_count(body: &Bytes) -> Option<(u32, Bytes)> {
+    let rest = body.strip_prefix(COUNT_PREFIX.as_bytes())?;
+    let (digits, end) = rest.split_at(memchr::memchr(b',', rest)?);
+    Some((str::from_utf8(digits).ok()?.parse().ok()?, body.slice_ref(end)))
+}
+
+/// Encodes a push, an ack or the pop of a subscription for [`super::decode_forwarded`].
+pub fn forwarded(command: &Command<'_>) -> BytesMut {
+    let mut frame = BytesMut::with_capacity(512);
+    let out = &mut frame;
+    put(out, "{\"queue\":");
+    put_text(out, command.queue().unwrap_or_default());
+    match command {
+        Command::Push(push) => forwarded_push(push, out),
+        Command::Ack(ack) => forwarded_ack(ack, out),
+        Command::Pop(pop) => forwarded_pop(pop, out),
+        _ => unreachable!("not the command of a session"),
+    }
+    put(out, "}");
+    frame
+}
+
+fn forwarded_push(push: &Push<'_>, out: &mut BytesMut) {
+    put(out, ",\"op\":\"push\",\"partition\":");
+    put_text(out, push.partition.as_str());
+    put(out, ",\"messages\":[");
+    for (index, payload) in push.payloads.iter().enumerate() {
+        put(out, if index > 0 { ",{\"payload\":" } else { "{\"payload\":" });
+        out.put_slice(payload);
+        if let Some(&Some(ttl_ms)) = push.ttls_ms.get(index) {
+            put_member(out, "ttlMs", ttl_ms);
+        }
+        put(out, "}");
+    }
+    put(out, "]");
+}
+
+fn forwarded_ack(ack: &Ack<'_>, out: &mut BytesMut) {
+    put(out, ",\"op\":\"ack\",\"group\":");
+    put_text(out, ack.group.as_str());
+    put(out, ",\"acks\":[");
+    for (index, item) in ack.acks.iter().enumerate() {
+        put(out, if index > 0 { ",{\"id\":" } else { "{\"id\":" });
+        put_text(out, &item.id);
+        if item.status == AckStatus::Retry {
+            put(out, ",\"status\":\"retry\"");
+        }
+        if let Some(attempts) = item.attempts {
+            put_member(out, "attempts", attempts.into());
+        }
+        put(out, "}");
+    }
+    put(out, "]");
+}
+
+fn forwarded_pop(pop: &Pop<'_>, out: &mut BytesMut) {
+    put(out, ",\"op\":\"subscribe\",\"id\":0,\"group\":");
+    put_text(out, pop.group.as_str());
+    if let Some(partition) = &pop.partition {
+        put(out, ",\"partition\":");
+        put_text(out, partition.as_str());
+    }
+    put_member(out, "credit", pop.batch.into());
+    put(out, ",\"autoAck\":");
+    put_flag(out, pop.auto_ack);
+}

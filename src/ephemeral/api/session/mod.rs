@@ -1,0 +1,88 @@
+//! The frames of a session, as docs/sessions.md specifies them. `decode` reads those of the client,
+//! and `encode` writes those of the broker.
+
+mod decode;
+pub mod encode;
+
+pub use decode::{MalformedMessage, decode, decode_forwarded};
+
+use std::borrow::Cow;
+
+use crate::types::{Command, Pop};
+use queen_types::RequestError;
+
+/// A frame from the client.
+#[derive(Debug)]
+pub struct Frame<'a> {
+    pub echo: Echo<'a>,
+    pub operation: Result<Operation<'a>, RequestError>,
+}
+
+/// The parts of a frame that are needed to encode its result.
+#[derive(Clone, Debug, Default)]
+pub struct Echo<'a> {
+    /// The frame's id, as JSON.
+    id: Option<Cow<'a, str>>,
+    /// The queue of a push, which is repeated if it fails.
+    queue: Option<Cow<'a, str>>,
+    /// The result is sent even if the operation succeeds.
+    pub wants_success: bool,
+}
+
+#[derive(Debug)]
+pub enum Operation<'a> {
+    Connect {
+        token: Option<String>,
+        tenant: Option<String>,
+    },
+    Renew {
+        token: String,
+    },
+    /// A push or an ack.
+    Command(Command<'a>),
+    Subscribe {
+        subscription: u64,
+        pop: Pop<'a>,
+        credit: u32,
+    },
+    Credit {
+        subscription: u64,
+        credit: u32,
+    },
+    Unsubscribe {
+        subscription: u64,
+    },
+    Ping,
+}
+
+impl Frame<'_> {
+    /// Copies what is borrowed from the message.
+    pub fn into_owned(self) -> Frame<'static> {
+        Frame { echo: self.echo.into_owned(), operation: self.operation.map(Operation::into_owned) }
+    }
+}
+
+impl Echo<'_> {
+    pub fn into_owned(self) -> Echo<'static> {
+        let owned = |text: Cow<'_, str>| Cow::Owned(text.into_owned());
+        Echo { id: self.id.map(owned), queue: self.queue.map(owned), ..self }
+    }
+}
+
+impl Operation<'_> {
+    fn into_owned(self) -> Operation<'static> {
+        match self {
+            Operation::Connect { token, tenant } => Operation::Connect { token, tenant },
+            Operation::Renew { token } => Operation::Renew { token },
+            Operation::Command(command) => Operation::Command(command.into_owned()),
+            Operation::Subscribe { subscription, pop, credit } => {
+                Operation::Subscribe { subscription, pop: pop.into_owned(), credit }
+            }
+            Operation::Credit { subscription, credit } => {
+                Operation::Credit { subscription, credit }
+            }
+            Operation::Unsubscribe { subscription } => Operation::Unsubscribe { subscription },
+            Operation::Ping => Operation::Ping,
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! The reply addresses of one core. A push to such an address is not stored: it becomes a
+//! [`Completion`] for the client that owns the address. `submit` and `receive` call this.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use hashbrown::HashMap;
+
+use super::{Completion, Response};
+use queen_ephemeral::types::{Push, Pushed, Reply};
+use queen_types::{
+    BufferBudget, RESPONSE_BUDGET_FULL, ReplyAddress, RequestError, RequestId, TenantId, limits,
+};
+
+const TOO_MANY_REPLIES: RequestError =
+    RequestError::Overloaded { text: "the caller has not read its earlier replies; retry shortly" };
+
+/// The open addresses, by their secret.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyAddresses(HashMap<u128, Recipient>);
+
+/// The owner of a reply address.
+#[derive(Debug)]
+pub(crate) struct Recipient {
+    pub(crate) tenant: TenantId,
+    /// Receives the completions.
+    pub(crate) request_id: RequestId,
+    /// The output that waits to be written to the client. Only this core uses it.
+    pub(crate) unsent_bytes: Arc<AtomicUsize>,
+    pub(crate) budget: BufferBudget,
+}
+
+impl ReplyAddresses {
+    pub(crate) fn open(&mut self, address: ReplyAddress, recipient: Recipient) {
+        self.0.insert(address.secret, recipient);
+    }
+
+    pub(crate) fn close(&mut self, address: ReplyAddress) {
+        self.0.remove(&address.secret);
+    }
+
+    /// Moves the payloads of `push` into a completion, unless the address has ended.
+    pub(super) fn deliver(
+        &self,
+        tenant: TenantId,
+        address: ReplyAddress,
+        push: &mut Push<'_>,
+        completions: &mut VecDeque<Completion>,
+    ) -> Reply {
+        let count = push.payloads.len() as u32;
+        let recipient = self.0.get(&address.secret).filter(|recipient| recipient.tenant == tenant);
+        let Some(recipient) = recipient else {
+            return Reply::Pushed(Pushed { discarded: count, ..Pushed::without_ttl(count) });
+        };
+        let bytes: usize = push.payloads.iter().map(|payload| payload.len()).sum();
+        let unsent_bytes = recipient.unsent_bytes.load(Ordering::Relaxed);
+        if unsent_bytes > 0 && unsent_bytes + bytes > limits::UNSENT_REPLY_BYTES_MAX {
+            return Reply::Rejected(TOO_MANY_REPLIES);
+        }
+        if !recipient.budget.allows(unsent_bytes + bytes) {
+            return Reply::Rejected(RESPONSE_BUDGET_FULL);
+        }
+        recipient.unsent_bytes.store(unsent_bytes + bytes, Ordering::Relaxed);
+        let response = Response::Replies(std::mem::take(&mut push.payloads));
+        completions.push_back(Completion { request_id: recipient.request_id, response });
+        Reply::Pushed(Pushed::without_ttl(count))
+    }
+}

@@ -1,0 +1,110 @@
+//! Authenticates a session and keeps its token up to date.
+
+use crate::routing::router::Router;
+use queen_api::ApiError;
+use queen_auth::{self as auth, Access, AuthError, Principal, SessionToken, TenantError};
+use queen_http::Head;
+use queen_types::{ReplyAddress, RequestError, TenantId};
+
+/// The role that opens a session. Operations that consume messages need more.
+const SESSION_ACCESS: Access = Access::Write;
+
+/// The token and tenant that a client has named.
+pub(super) struct Credentials {
+    pub(super) token: Option<Box<[u8]>>,
+    tenant: Result<TenantId, TenantError>,
+    /// Authentication is disabled, or `JWT_SKIP_PATHS` has the route.
+    is_exempt: bool,
+}
+
+/// The client of a connected session.
+pub(super) struct Identity {
+    pub(super) tenant: TenantId,
+    pub(super) address: ReplyAddress,
+    /// `None` if the session needs no token.
+    token: Option<SessionToken>,
+}
+
+impl Credentials {
+    /// Reads the headers of a handshake, which may be missing because browsers cannot send them.
+    ///
+    /// # Errors
+    /// There is a token, and it does not permit a session.
+    pub(super) fn of(router: &Router, head: &Head<'_>) -> Result<Credentials, AuthError> {
+        let authenticator = router.authenticator.as_ref().filter(|auth| !auth.skips(head.path));
+        let token = match (authenticator, auth::bearer_token(head)) {
+            (None, _) | (_, Err(AuthError::Missing)) => None,
+            (Some(authenticator), token) => {
+                authenticator.authorize(head, Some(SESSION_ACCESS))?;
+                Some(token?.into())
+            }
+        };
+        let tenant = auth::tenant(head, router.tenancy);
+        Ok(Credentials { token, tenant, is_exempt: authenticator.is_none() })
+    }
+
+    /// Applies the fields of a `connect` frame, which take precedence over the headers.
+    pub(super) fn replace(&mut self, router: &Router, token: Option<String>, tenant: Option<&str>) {
+        if let Some(token) = token {
+            self.token = Some(token.into_bytes().into());
+        }
+        if let Some(tenant) = tenant.filter(|_| router.tenancy) {
+            self.tenant = TenantId::parse(tenant).ok_or(TenantError::Malformed);
+        }
+    }
+
+    pub(super) fn verify(
+        self,
+        router: &Router,
+        address: ReplyAddress,
+    ) -> Result<Identity, ApiError> {
+        let mut token = None;
+        if let Some(authenticator) = router.authenticator.as_ref().filter(|_| !self.is_exempt) {
+            let text = self.token.ok_or(AuthError::Missing)?;
+            token = Some(authenticator.authorize_session(text, SESSION_ACCESS)?);
+        }
+        let bound = token.as_ref().and_then(|token| token.principal.tenant());
+        let tenant = match (bound, self.tenant) {
+            (Some(bound), Err(TenantError::Missing)) => bound,
+            (Some(bound), Ok(tenant)) if tenant != bound => Err(AuthError::OtherTenant)?,
+            (_, Ok(tenant)) => tenant,
+            (_, Err(_)) => Err(RequestError::bad_request(
+                "connect needs a UUID as its tenant, or in one x-queen-tenant header",
+            ))?,
+        };
+        Ok(Identity { tenant, address, token })
+    }
+}
+
+impl Identity {
+    pub(super) fn principal(&self) -> &Principal {
+        static UNCHECKED: Principal = Principal::UNCHECKED;
+        self.token.as_ref().map_or(&UNCHECKED, |token| &token.principal)
+    }
+
+    pub(super) fn is_valid(&mut self, router: &Router) -> bool {
+        match (&router.authenticator, &mut self.token) {
+            (Some(authenticator), Some(token)) => authenticator.is_still_valid(token),
+            _ => true,
+        }
+    }
+
+    /// Replaces the token. Subscriptions outlive it, so the new one must permit them if there are any.
+    pub(super) fn renew(
+        &mut self,
+        router: &Router,
+        text: String,
+        has_subscriptions: bool,
+    ) -> Result<(), AuthError> {
+        let (Some(authenticator), Some(token)) = (&router.authenticator, &mut self.token) else {
+            return Ok(());
+        };
+        let needed = if has_subscriptions { Access::ReadWrite } else { SESSION_ACCESS };
+        let renewed = authenticator.authorize_session(text.into_bytes().into(), needed)?;
+        if renewed.principal.tenant().is_some_and(|bound| bound != self.tenant) {
+            return Err(AuthError::OtherTenant);
+        }
+        *token = renewed;
+        Ok(())
+    }
+}

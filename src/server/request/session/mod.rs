@@ -1,0 +1,281 @@
+//! Sessions: ephemeral pushes, subscriptions and acks over a WebSocket (docs/sessions.md).
+//!
+//! ```text
+//! tasks::read -> operations -> execute or forwarding -> respond -> results -> tasks::write
+//!                   ^                                                             |
+//!                   +---------------- renews the subscriptions -------------------+
+//! ```
+//!
+//! An operation is an ordinary command whose `Origin` is the session. A subscription is a pop that
+//! the writing task repeats just before it writes, so messages that arrive together leave together.
+//!
+//! The core can complete a request of any session while it runs another. No `RefCell` of a session
+//! is therefore borrowed across a call into the core.
+
+mod identity;
+mod operations;
+mod results;
+mod subscriptions;
+mod tasks;
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use bytes::Bytes;
+use slab::Slab;
+
+use super::handler::RequestHandler;
+use super::respond::UnsentDelivery;
+use crate::core::Response;
+use identity::{Credentials, Identity};
+use queen_api::write_json::put;
+use queen_api::{ApiError, Request};
+use queen_ephemeral::api::session::encode;
+use queen_net::websocket::{CloseReason, WebSocket, handshake};
+use queen_net::{Connections, Service};
+use queen_runtime::{self as runtime, Notify};
+use queen_types::{MonoTime, RequestError, RequestId, limits};
+use results::{Finished, PendingOperations};
+use subscriptions::Subscriptions;
+
+/// Each session is checked once per second, in one of this many slices.
+const TICK_SLICES: usize = 10;
+const SLICE_INTERVAL: Duration = Duration::from_millis(100);
+
+const CONNECT_TIMEOUT_MS: u64 = 5_000;
+
+const STOPPING: RequestError =
+    RequestError::Unavailable { text: "this broker is stopping; connect to another one" };
+const GOING_AWAY: CloseReason = CloseReason { code: 1001, text: "the broker is stopping" };
+const NOT_CONNECTED: CloseReason =
+    CloseReason { code: 1008, text: "a session must start with a successful connect frame" };
+const TOKEN_INVALID: CloseReason =
+    CloseReason { code: 1008, text: "the token is no longer valid; send renew before it expires" };
+
+/// The sessions of one core.
+#[derive(Default)]
+pub(crate) struct Sessions {
+    /// A session stays here until its socket is closed.
+    all: RefCell<Slab<Rc<Session>>>,
+    last_generation: Cell<u64>,
+    is_ticking: Cell<bool>,
+    /// Notified when a session is removed.
+    removed: Notify,
+}
+
+/// One client's session.
+struct Session {
+    connections: Connections<RequestHandler>,
+    /// The id of its requests, apart from their number.
+    id: RequestId,
+    socket: WebSocket<UnsentDelivery>,
+    /// A copy of the socket's count, for the reply address.
+    unsent_bytes: Arc<AtomicUsize>,
+    /// When the broker closes the session, unless it has connected or has ended by then.
+    deadline: Cell<Option<(MonoTime, CloseReason)>>,
+    /// The headers of the handshake, until `connect` takes them.
+    credentials: Cell<Option<Credentials>>,
+    /// `None` until `connect` has succeeded.
+    identity: RefCell<Option<Identity>>,
+    pending: PendingOperations,
+    subscriptions: RefCell<Subscriptions>,
+    running_tasks: Cell<u8>,
+}
+
+impl Sessions {
+    /// Turns the connection of a handshake into a session.
+    ///
+    /// # Errors
+    /// The request is not a handshake or has an invalid token, or the broker is stopping.
+    #[cold]
+    pub(super) fn accept(
+        &self,
+        handler: &RequestHandler,
+        request: &Request<'_>,
+        request_id: RequestId,
+    ) -> Result<(), ApiError> {
+        let head = request.head.expect("sessions are not forwarded");
+        let credentials = Credentials::of(&handler.router, head)?;
+        let response = handshake::accept(head).map_err(|err| ApiError::from(&err))?;
+        let connections = &handler.connections;
+        if connections.is_stopping() {
+            return Err(STOPPING.into());
+        }
+        let socket = match connections.upgrade_to_websocket(request_id, response) {
+            Ok(socket) => socket,
+            Err(err) => {
+                tracing::warn!("failed to open a session: {err}");
+                return Ok(());
+            }
+        };
+        self.last_generation.update(|generation| generation + 1);
+        let slot = self.all.borrow().vacant_key();
+        let session = Rc::new(Session {
+            connections: connections.clone(),
+            id: RequestId::session(handler.core_id, slot, self.last_generation.get()),
+            socket,
+            unsent_bytes: Arc::default(),
+            deadline: Cell::new(Some((runtime::now().after_ms(CONNECT_TIMEOUT_MS), NOT_CONNECTED))),
+            credentials: Cell::new(Some(credentials)),
+            identity: RefCell::new(None),
+            pending: PendingOperations::default(),
+            subscriptions: RefCell::default(),
+            running_tasks: Cell::new(0),
+        });
+        self.all.borrow_mut().insert(Rc::clone(&session));
+        tasks::start(&session);
+        if !self.is_ticking.replace(true) {
+            let connections = connections.clone();
+            runtime::spawn(async move { connections.service().sessions.tick().await });
+        }
+        Ok(())
+    }
+
+    /// Passes a response to its session. Returns its messages if the session cannot take them.
+    pub(super) fn send(
+        &self,
+        slot: usize,
+        request_id: RequestId,
+        response: Response<'_>,
+    ) -> Option<UnsentDelivery> {
+        self.complete(slot, request_id, Finished::Local(response))
+    }
+
+    /// Like [`Self::send`], for the HTTP response of another broker.
+    pub(super) fn send_encoded(
+        &self,
+        slot: usize,
+        request_id: RequestId,
+        http: Bytes,
+        delivery: Option<UnsentDelivery>,
+    ) -> Option<UnsentDelivery> {
+        self.complete(slot, request_id, Finished::from_http(&http, delivery))
+    }
+
+    /// Ends all subscriptions and asks the clients to reconnect, for shutdown.
+    pub(crate) fn stop(&self) {
+        let deadline = runtime::now().after_ms(limits::DRAIN_SESSION_MS);
+        let all = Vec::from_iter(self.all.borrow().iter().map(|(_, session)| Rc::clone(session)));
+        for session in all {
+            if session.identity.borrow().is_none() {
+                session.close(GOING_AWAY);
+                continue;
+            }
+            session.deadline.set(Some((deadline, GOING_AWAY)));
+            let running = session.subscriptions.borrow_mut().stop();
+            for subscription in running {
+                session.handler().on_half_close(session.pop_id(subscription));
+            }
+            session.socket.respond(|out| put(out, encode::RECONNECT));
+        }
+    }
+
+    /// Waits until all sessions have ended after [`Self::stop`].
+    pub(crate) async fn drained(&self) {
+        while !self.all.borrow().is_empty() {
+            self.removed.notified().await;
+        }
+    }
+
+    fn complete(
+        &self,
+        slot: usize,
+        request_id: RequestId,
+        finished: Finished<'_>,
+    ) -> Option<UnsentDelivery> {
+        match self.get(slot).filter(|session| session.id.generation == request_id.generation) {
+            Some(session) => session.complete(request_id.request, finished),
+            None => finished.into_delivery(),
+        }
+    }
+
+    fn get(&self, slot: usize) -> Option<Rc<Session>> {
+        self.all.borrow().get(slot).cloned()
+    }
+
+    fn remove(&self, session: &Session) {
+        self.all.borrow_mut().remove(session.id.session_slot());
+        self.removed.notify();
+    }
+
+    /// Runs while there are sessions.
+    async fn tick(&self) {
+        for slice in (0..TICK_SLICES).cycle() {
+            runtime::sleep(SLICE_INTERVAL).await;
+            if self.all.borrow().is_empty() {
+                break;
+            }
+            let slots = (slice..self.all.borrow().capacity()).step_by(TICK_SLICES);
+            for session in slots.filter_map(|slot| self.get(slot)) {
+                session.tick();
+            }
+        }
+        self.all.borrow_mut().shrink_to_fit();
+        self.is_ticking.set(false);
+    }
+}
+
+impl Session {
+    fn handler(&self) -> &RequestHandler {
+        self.connections.service()
+    }
+
+    fn tick(&self) {
+        if let Err(reason) = self.socket.tick() {
+            return self.abandon(reason);
+        }
+        if let Some((deadline, reason)) = self.deadline.get()
+            && deadline <= runtime::now()
+        {
+            self.close(reason);
+        }
+        self.check_token();
+    }
+
+    /// Closes the session if its token has expired, or its key has been removed.
+    fn check_token(&self) {
+        let router = &self.handler().router;
+        let is_valid = self.identity.borrow_mut().as_mut().is_none_or(|id| id.is_valid(router));
+        if !is_valid {
+            self.close(TOKEN_INVALID);
+        }
+    }
+
+    /// Ends the session after the output that is already queued.
+    fn close(&self, reason: CloseReason) {
+        if self.socket.is_closing() {
+            return;
+        }
+        self.socket.close(reason);
+        self.pending.clear();
+        let handler = self.handler();
+        let subscriptions = self.subscriptions.take();
+        for subscription in subscriptions.running() {
+            handler.cancel(self.pop_id(subscription));
+        }
+        if let Some(identity) = self.identity.take() {
+            handler.with_core(|core, _| core.reply_addresses.close(identity.address));
+        }
+    }
+
+    /// Ends the session of a client that no longer processes output, and requeues the messages that
+    /// have not been written to it.
+    fn abandon(&self, reason: CloseReason) {
+        // The close frame of an earlier call must stay. `tasks::write` discards what it cannot send.
+        if self.socket.is_closing() {
+            return;
+        }
+        let undelivered = self.socket.discard_output();
+        self.close(reason);
+        self.requeue(undelivered);
+    }
+
+    fn requeue(&self, deliveries: Vec<UnsentDelivery>) {
+        for delivery in deliveries {
+            self.handler().responder().requeue(Some(delivery));
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The two tasks of a session. One reads and executes frames; the other renews subscriptions and
+//! writes.
+
+use std::rc::Rc;
+
+use super::Session;
+use crate::request::offload::INLINE_BODY_BYTES_MAX;
+use queen_api::BodyBytes;
+use queen_ephemeral::api::session::{Frame, MalformedMessage, Operation, decode};
+use queen_net::websocket::{CloseReason, Message, ReadEnd, Reader};
+use queen_runtime as runtime;
+use queen_types::limits;
+
+/// Reading pauses while this many operations wait for other cores, so that one session does not
+/// fill the channels to them.
+const LOCAL_OPERATIONS_MAX: usize = 256;
+
+/// Subscriptions are not renewed while this much output is unsent.
+const RENEW_BELOW_BYTES: usize = 1 << 20;
+
+/// The writing task yields after this much work. A write or a pop counts as [`STEP_BYTES`].
+const TURN_BYTES: usize = 256 * 1024;
+const STEP_BYTES: usize = 1024;
+
+const MALFORMED: CloseReason =
+    CloseReason { code: 1007, text: "a message must be a JSON frame, or an array of up to 1000" };
+
+pub(super) fn start(session: &Rc<Session>) {
+    session.running_tasks.set(2);
+    runtime::spawn(read(Rc::clone(session)));
+    runtime::spawn(write(Rc::clone(session)));
+}
+
+fn finish_task(session: &Session) {
+    session.running_tasks.update(|count| count - 1);
+    if session.running_tasks.get() == 0 {
+        session.handler().sessions.remove(session);
+    }
+}
+
+async fn read(session: Rc<Session>) {
+    let mut reader = Reader::default();
+    let end = loop {
+        let bytes_max = match *session.identity.borrow() {
+            Some(_) => session.connections.settings().max_body_bytes as usize,
+            None => limits::UNBUDGETED_BYTES,
+        };
+        let message = match reader.next(&session.socket, bytes_max).await {
+            Ok(message) => message,
+            Err(end) => break end,
+        };
+        // Boxed, to keep the task of an idle session small.
+        if Box::pin(execute_message(&session, message)).await.is_err() {
+            break ReadEnd::Failed(MALFORMED);
+        }
+    };
+    match end {
+        ReadEnd::Left => session.abandon(CloseReason::NORMAL),
+        ReadEnd::Failed(reason) => session.close(reason),
+    }
+    Box::pin(reader.finish(&session.socket)).await;
+    finish_task(&session);
+}
+
+async fn execute_message(session: &Rc<Session>, message: Message) -> Result<(), MalformedMessage> {
+    let handler = session.handler();
+    let frames = if message.bytes.len() <= INLINE_BODY_BYTES_MAX {
+        decode(BodyBytes::owned(&message.bytes))?
+    } else {
+        let bytes = message.bytes.clone();
+        let job = move || {
+            let frames = decode(BodyBytes::owned(&bytes))?;
+            Ok(Vec::from_iter(frames.into_iter().map(Frame::into_owned)))
+        };
+        let frames = handler.offload.for_bytes(message.bytes.len()).run(job).await?;
+        session.socket.excuse_silence();
+        frames
+    };
+    session.check_token();
+    for frame in frames {
+        session.pending.wait_for_local(LOCAL_OPERATIONS_MAX).await;
+        if let Ok(Operation::Connect { token: Some(token), .. } | Operation::Renew { token }) =
+            &frame.operation
+            && let Some(turn) = handler.verifications.defer_token(&handler.router, token.as_bytes())
+        {
+            turn.await;
+        }
+        if session.socket.is_closing() {
+            break;
+        }
+        session.execute(frame);
+    }
+    if message.charge.bytes() > 0 {
+        // The payloads count against the request budget until they are stored.
+        session.pending.wait_for_local(0).await;
+    }
+    Ok(())
+}
+
+async fn write(session: Rc<Session>) {
+    let socket = &session.socket;
+    let mut work_bytes = 0;
+    loop {
+        while work_bytes < TURN_BYTES && socket.unsent_bytes() < RENEW_BELOW_BYTES {
+            let Some(subscription) = session.subscriptions.borrow_mut().next_due() else {
+                break;
+            };
+            session.renew(subscription);
+            work_bytes += STEP_BYTES;
+        }
+        let Ok(written_bytes) = socket.write_next().await else {
+            break;
+        };
+        session.publish_unsent_bytes();
+        work_bytes += STEP_BYTES + written_bytes;
+        if work_bytes >= TURN_BYTES {
+            work_bytes = 0;
+            runtime::yield_now().await;
+        } else if written_bytes == 0 {
+            if socket.is_closing() {
+                break;
+            }
+            work_bytes = 0;
+            socket.output.notified().await;
+        }
+    }
+    session.close(CloseReason::NORMAL);
+    session.requeue(socket.discard_output());
+    socket.finish_writing();
+    finish_task(&session);
+}

@@ -1,42 +1,35 @@
-"""HTTP connections that fail over between brokers."""
+"""Provides a session whenever one is needed, and holds the calls that have not been written."""
 
 import asyncio
-import json
+import random
 import ssl
+from collections import OrderedDict
 from time import monotonic
 from urllib.parse import urlsplit
 
-import httptools
-import orjson
+from ._protocol import QueenError, closed_error, fail, log
+from ._session import BATCH_FRAMES, Session
 
-CONNECT_TIMEOUT_S = 2
-# The limit on silence during a request. A broker needs up to 5 s to report a frozen peer.
-RESPONSE_TIMEOUT_S = 6
-# A large request may still be in transit.
-LARGE_REQUEST_BYTES, LARGE_REQUEST_TIMEOUT_S = 64 * 1024, 15
-# Closes idle connections before the broker's idle timeout can race with a request.
-IDLE_TIMEOUT_S = 15
+BACKOFF_MIN_S = 0.02
+BACKOFF_MAX_S = 1
 
 
-class QueenError(Exception):
-    """A failed call.
+class Backoff:
+    """A delay before each attempt, which grows while attempts follow each other closely."""
 
-    `code` is "handler_error", "timeout", "outcome_unknown", "unavailable", "closed" or an error
-    code of the broker. `status` is the HTTP status of a broker error, and otherwise None.
-    """
+    def __init__(self):
+        self.delay_s = self.last_attempt = 0
 
-    def __init__(self, code: str, message: str, status: int | None = None):
-        super().__init__(code, message)
-        self.code, self.message, self.status = code, message, status
+    async def wait(self):
+        if monotonic() - self.last_attempt > BACKOFF_MAX_S:
+            self.delay_s = 0
+        await asyncio.sleep(self.delay_s * random.uniform(0.5, 1))
+        self.delay_s = min(max(2 * self.delay_s, BACKOFF_MIN_S), BACKOFF_MAX_S)
+        self.last_attempt = monotonic()
 
-    def __str__(self):
-        return f"{self.code}: {self.message}"
 
-
-class Brokers:
-    """The addresses and credentials that a client's connections share."""
-
-    def __init__(self, urls, tenant, tls):
+class Connection:
+    def __init__(self, urls, tenant, tls, partitions):
         self.urls = [urlsplit(url) for url in ([urls] if isinstance(urls, str) else urls)]
         if not self.urls or any(
             url.scheme not in ("http", "https") or not url.hostname or url.port == 0
@@ -45,128 +38,136 @@ class Brokers:
             raise ValueError(f"expected URLs such as http://127.0.0.1:6632, got {urls!r}")
         if tls is None and any(url.scheme == "https" for url in self.urls):
             tls = ssl.create_default_context()
-        self.tenant, self.tls = tenant, tls
-        self.current = 0
-        self.headers = b""
+        self.tls = tls
+        self.tenant = tenant
+        self.token = None
+        self.partitions = partitions
+        self.loop = asyncio.get_running_loop()
+        self.session = None  # The session for new work. Its URL is the first of `urls`.
+        self.sessions = []  # Includes retired sessions.
+        self.attempt = self.last_error = None
+        self.backoff = Backoff()
+        self.outbox = OrderedDict()  # An ordered set.
+        self.is_flush_scheduled = self.is_closed = False
 
     def set_token(self, token):
-        lines = [f"authorization: Bearer {token}"] if token else []
-        lines += [f"x-queen-tenant: {self.tenant}"] if self.tenant else []
-        if not "".join(lines).isprintable():
+        if not f"{token}{self.tenant}".isprintable():
             raise ValueError("the token and tenant must not contain control characters")
-        self.headers = "".join(line + "\r\n" for line in lines).encode()
+        self.token = token
+        for session in self.sessions:
+            self.renew(session)
 
-    def skip(self, index):
-        if self.current == index:
-            self.current = (index + 1) % len(self.urls)
+    def renew(self, session):
+        def report(result):
+            if error := result.exception():
+                log.warning("cannot renew the token: %s", error)
+
+        if self.token and session.is_open:
+            session.execute({"op": "renew", "token": self.token}).add_done_callback(report)
+
+    def submit(self, call, is_alone):
+        """Queues a call. Unless it is alone, it shares a write with those of other ready tasks."""
+        self.outbox[call] = None
+        if is_alone or len(self.outbox) >= BATCH_FRAMES:
+            self.flush()
+        elif not self.is_flush_scheduled:
+            self.is_flush_scheduled = True
+            self.loop.call_soon(self.flush)
+
+    def flush(self):
+        self.is_flush_scheduled = False
+        if not self.outbox:
+            return
+        if not (session := self.session):
+            return self.start_attempt()
+        if session.is_failing():
+            return
+        partition_field = b""
+        if self.partitions > 1:
+            partition_field = b',"partition":"%d"' % random.randrange(self.partitions)
+        while self.outbox and not session.is_paused:
+            call, _ = self.outbox.popitem(last=False)
+            if call.result.done():
+                continue
+            try:
+                session.send(call.encode(session.reply_to, partition_field))
+            except QueenError as error:
+                fail(call.result, error)
+            else:
+                call.session = session
+                session.calls[call.id] = call
+        session.flush()
 
     async def connect(self):
-        """Tries each broker once, starting with the last one that worked."""
-        first = self.current
-        for offset in range(len(self.urls)):
-            index = (first + offset) % len(self.urls)
-            url = self.urls[index]
-            tls, port = (self.tls, 443) if url.scheme == "https" else (None, 80)
-            connecting = asyncio.get_running_loop().create_connection(
-                lambda: Connection(self, index), url.hostname, url.port or port, ssl=tls
-            )
-            try:
-                return (await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S))[1]
-            except Exception as error:  # Includes UnicodeError for an invalid host name.
-                reason = f"cannot connect to {url.netloc}: {error!r}"
-                self.skip(index)
-        raise QueenError("unavailable", reason)
+        """Returns the session for new work, or raises the error of the next attempt to open one."""
+        while not self.session:
+            if self.is_closed:
+                raise closed_error()
+            self.start_attempt()
+            await asyncio.wait([attempt := self.attempt])
+            if not attempt.cancelled() and (error := attempt.result()):
+                raise QueenError(error.code, error.message, error.status)
+        return self.session
 
+    def start_attempt(self):
+        if not (self.attempt or self.is_closed):
+            self.attempt = self.loop.create_task(self.run_attempt())
 
-def decode(body):
-    try:
-        return orjson.loads(body)
-    except ValueError:
-        # orjson rejects lone surrogates and huge numbers. One such payload must not lose its batch.
-        return json.loads(body, parse_int=lambda text: int(text) if len(text) < 21 else float(text))
+    async def run_attempt(self):
+        """Tries each broker once, and returns the error if no session was opened."""
+        await self.backoff.wait()
+        for _ in self.urls:
+            error = await self.open_session()
+            if not error or error.code != "unavailable":
+                break
+            self.skip_broker()
+        if error and not self.last_error:
+            log.warning("%s", error)
+        if error and error.code != "unavailable":
+            for call in self.outbox:
+                fail(call.result, error)
+            self.outbox.clear()
+        self.last_error = error
+        self.attempt = None
+        self.flush()
+        return error
 
-
-class Connection(asyncio.BufferedProtocol):
-    """A keep-alive connection with at most one request in flight."""
-
-    def __init__(self, brokers, index):
-        url = brokers.urls[index]
-        self.brokers, self.index = brokers, index
-        self.host = url.netloc.encode()
-        self.prefix = url.path.rstrip("/").encode()
-        self.loop = asyncio.get_running_loop()
-        self.buffer = memoryview(bytearray(64 * 1024))
-        self.chunks = []
-        self.on_body = self.chunks.append
-        self.parser = httptools.HttpResponseParser(self)
-        self.transport = self.response = self.parse = self.timer = None
-        self.deadline = monotonic() + IDLE_TIMEOUT_S
-
-    def is_usable(self):
-        """Closes the connection if another one has given up on its broker."""
-        if self.index != self.brokers.current:
-            self.close()
-        return self.transport is not None
-
-    def request(self, method, path, body=b"", parse=lambda json: json):
-        """Returns a future of the parsed response, which fails unless the status is 200."""
-        self.response, self.parse = self.loop.create_future(), parse
-        is_large = len(body) > LARGE_REQUEST_BYTES
-        self.deadline = monotonic() + (LARGE_REQUEST_TIMEOUT_S if is_large else RESPONSE_TIMEOUT_S)
-        self.transport.write(
-            b"%b %b/api/v1/ephemeral/%b HTTP/1.1\r\nhost: %b\r\n%bcontent-length: %d\r\n\r\n%b"
-            % (method, self.prefix, path, self.host, self.brokers.headers, len(body), body)
-        )
-        return self.response
-
-    def close(self, reason=None):
-        self.timer.cancel()
-        if self.transport:
-            self.transport.abort()
-            self.transport = None
-        if self.response and not self.response.done():
-            self.brokers.skip(self.index)
-            message = f"no response from {self.host.decode()}: {reason or 'connection closed'}"
-            self.response.set_exception(QueenError("outcome_unknown", message))
-
-    connection_lost = close
-
-    def eof_received(self):
-        self.close()
-
-    def connection_made(self, transport):
-        self.transport = transport
-        self.timer = self.loop.call_later(RESPONSE_TIMEOUT_S, self.check_timeout)
-
-    def check_timeout(self):
-        remaining = self.deadline - monotonic()
-        if remaining > 0:
-            # The next request can set an earlier deadline.
-            delay = min(remaining, RESPONSE_TIMEOUT_S)
-            self.timer = self.loop.call_later(delay, self.check_timeout)
-        else:
-            self.close("timed out")
-
-    def get_buffer(self, _size_hint):
-        return self.buffer
-
-    def buffer_updated(self, length):
-        self.deadline = monotonic() + RESPONSE_TIMEOUT_S
+    async def open_session(self):
+        """Returns None, the broker's rejection of the credentials, or an "unavailable" error."""
+        session = Session(self.urls[0], self.flush, self.on_retired)
+        credentials = {"token": self.token, "tenant": self.tenant}
         try:
-            self.parser.feed_data(self.buffer[:length])
-        except httptools.HttpParserError:
-            # Includes exceptions from on_message_complete, such as a proxy's HTML error page.
-            self.close(f"unexpected response with status {self.parser.get_status_code()}")
+            await session.open(self.tls, {key: text for key, text in credentials.items() if text})
+            if session.is_retired:
+                raise ConnectionError("the broker is stopping")
+        except asyncio.CancelledError:
+            session.abort("cancelled")
+            raise
+        except Exception as error:  # Includes UnicodeError for an invalid host name.
+            session.abort("cannot connect")
+            if isinstance(error, QueenError) and error.status in (400, 401, 403):
+                return error if credentials["token"] == self.token else await self.open_session()
+            return QueenError("unavailable", f"cannot connect to {session.url.netloc}: {error!r}")
+        self.session = session
+        self.sessions = [old for old in self.sessions if not old.closed.is_set()] + [session]
+        if credentials["token"] != self.token:
+            self.renew(session)
 
-    def on_message_complete(self):
-        status, body = self.parser.get_status_code(), decode(b"".join(self.chunks))
-        self.chunks.clear()
-        self.deadline = monotonic() + IDLE_TIMEOUT_S
-        if status == 503:
-            self.brokers.skip(self.index)
-        if status == 200:
-            self.response.set_result(self.parse(body))
-        else:
-            self.response.set_exception(QueenError(body["code"], body["error"], status))
-        if status == 503 or not self.parser.should_keep_alive():
-            self.close()
+    def skip_broker(self):
+        self.urls.append(self.urls.pop(0))
+
+    def on_retired(self, session):
+        if session is self.session:
+            self.session = None
+            self.skip_broker()
+            self.flush()
+
+    async def close(self):
+        self.is_closed = True
+        if self.attempt:
+            self.attempt.cancel()
+            await asyncio.wait([self.attempt])
+        for session in self.sessions:
+            session.close()
+        for session in self.sessions:
+            await session.closed.wait()

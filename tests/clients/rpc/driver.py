@@ -4,6 +4,7 @@ import asyncio
 import json
 import ssl
 import sys
+import time
 
 from queen_rpc import Client, QueenError
 
@@ -45,6 +46,8 @@ async def main(urls, ca=None, maxPending=1024, **options):
                 await consumers[queue].close()
             case "cancel":
                 tasks[data].cancel()
+            case "busy":
+                time.sleep(data / 1000)
             case "release":
                 released.set()
             case "token":

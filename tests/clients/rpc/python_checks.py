@@ -6,7 +6,7 @@ import sys
 from unittest import TestCase, mock
 
 from queen_rpc import Client, QueenError
-from queen_rpc._roles import Requester
+from queen_rpc._calls import STALE_DEADLINES_MAX, Request
 
 check = TestCase()
 
@@ -18,12 +18,23 @@ async def invalid_timeout_takes_no_slot(url, queue):
         check.assertEqual(await client.request(queue, 2, timeout=60), 2)
 
 
-async def channel_survives_an_unexpected_exception(url, queue):
+async def client_survives_an_unexpected_exception(url, queue):
     async with Client(url) as client:
-        with mock.patch.object(Requester, "on_popped", side_effect=RuntimeError):
-            with check.assertRaisesRegex(QueenError, "outcome_unknown: RuntimeError"):
+        with mock.patch.object(Request, "on_reply", side_effect=RuntimeError):
+            with check.assertRaisesRegex(QueenError, "outcome_unknown: .*RuntimeError"):
                 await client.request(queue, 1, timeout=60)
         check.assertEqual(await client.request(queue, 2, timeout=60), 2)
+
+
+async def timeout_outlasts_other_calls_which_leave_no_deadlines(url, queue):
+    async with Client(url) as client:
+        await client.request(queue, 0, timeout=60)
+        unanswered = asyncio.create_task(client.request(f"{queue}.unserved", 0, timeout=1))
+        for _ in range(30):
+            await asyncio.gather(*(client.request(queue, n, timeout=60) for n in range(50)))
+        check.assertLess(len(client._requests.deadlines), STALE_DEADLINES_MAX + 200)
+        with check.assertRaisesRegex(QueenError, "^timeout"):
+            await asyncio.wait_for(unanswered, 30)
 
 
 async def work_per_call_does_not_grow_with_the_backlog(url, queue):
@@ -43,7 +54,8 @@ async def main(url, queue):
     async with Client(url) as responder:
         await responder.serve(queue, lambda payload: payload, concurrency=500)
         await invalid_timeout_takes_no_slot(url, queue)
-        await channel_survives_an_unexpected_exception(url, queue)
+        await client_survives_an_unexpected_exception(url, queue)
+        await timeout_outlasts_other_calls_which_leave_no_deadlines(url, queue)
         await work_per_call_does_not_grow_with_the_backlog(url, queue)
 
 

@@ -1,153 +1,197 @@
-// HTTP connections that fail over between brokers.
+// Keeps a session open while the client has work for it, on whichever broker is available.
 
-import { once } from "node:events";
-import net from "node:net";
-import tls from "node:tls";
-import { HTTPParser } from "http-parser-js";
+import { QueenError } from "./errors.js";
+import { platform } from "./platform.js";
+import { Session } from "./session.js";
 
-const CONNECT_TIMEOUT_MS = 2000;
-// The limit on silence during a request. A broker needs up to 5 s to report a frozen peer.
-const RESPONSE_TIMEOUT_MS = 6000;
-// A large request may still be in transit.
-const LARGE_REQUEST_BYTES = 64 * 1024;
-const LARGE_REQUEST_TIMEOUT_MS = 15_000;
-// Closes idle connections before the broker's idle timeout can race with a request.
-const IDLE_TIMEOUT_MS = 15_000;
+const BACKOFF_MIN_MS = 20;
+const BACKOFF_MAX_MS = 1000;
+const BACKOFF_RESET_MS = 3000;
+const DELETE_TIMEOUT_MS = 6000;
 
-export class QueenError extends Error {
-  constructor(code, message, status) {
-    super(message);
-    Object.assign(this, { name: "QueenError", code, status });
+/** Delays that start at zero, and grow for as long as attempts follow each other closely. */
+export class Backoff {
+  #delayMs = 0;
+  #lastAt = -Infinity;
+
+  nextMs() {
+    const now = performance.now();
+    const doubledMs = Math.min(Math.max(2 * this.#delayMs, BACKOFF_MIN_MS), BACKOFF_MAX_MS);
+    this.#delayMs = now - this.#lastAt > BACKOFF_RESET_MS ? 0 : doubledMs;
+    this.#lastAt = now;
+    return (this.#delayMs * (1 + Math.random())) / 2;
   }
 }
 
-/** The addresses and credentials that a client's connections share. */
-export class Brokers {
-  current = 0;
+function apiUrl(text) {
+  const { protocol, origin, pathname } = new URL(text);
+  if (/^https?:$/.test(protocol)) return `${origin}${pathname.replace(/\/$/, "")}/api/v1/ephemeral`;
+  throw new TypeError(`expected a URL such as http://127.0.0.1:6632, got "${text}"`);
+}
 
-  constructor(urls, options) {
-    this.urls = [urls].flat().map((url) => new URL(url));
-    if (!this.urls.length || this.urls.some((url) => !/^https?:$/.test(url.protocol))) {
-      throw new TypeError(`expected URLs such as http://127.0.0.1:6632, got "${urls}"`);
-    }
-    this.options = options;
-    this.onError = options.onError ?? ((error) => process.emitWarning(error));
-    this.setToken(options.token);
+/** Whether the broker has refused the client itself, so that waiting would not help. */
+const isRefusal = ({ status }) => status < 500 && status !== 408 && status !== 429;
+
+export class Connection {
+  /** The session for new work, if there is one. */
+  session = null;
+  consumers = new Set();
+  /** Why there is no session. */
+  lastError = null;
+  /** Includes those that are connecting or retired. */
+  #sessions = new Set();
+  /** Pushes that wait for a session. */
+  #backlog = [];
+  #backoff = new Backoff();
+  /** Resolves when the current attempt to connect has ended. */
+  #attempt = null;
+  #isClosed = false;
+  #index = 0;
+  #urls;
+  #settings;
+  #onError;
+  #listener;
+
+  /** `listener` has `onReply`, `onPushResult` and `onLost`. */
+  constructor(urls, { token, tenant, tls, onError }, listener) {
+    this.#urls = [urls].flat().map(apiUrl);
+    if (!this.#urls.length) throw new TypeError("expected at least one URL");
+    this.#settings = { tenant: tenant || undefined, tls };
+    this.#onError = onError ?? platform.warn;
+    this.#listener = {
+      ...listener,
+      onRetired: (session) => this.#onRetired(session),
+      onClosed: (session, error, unsentPushes) => this.#onClosed(session, error, unsentPushes),
+    };
+    this.setToken(token);
+  }
+
+  /** Calls `onError` later, so that it cannot interrupt the library. */
+  report(error) {
+    queueMicrotask(() => this.#onError(error));
   }
 
   setToken(token) {
-    const { tenant } = this.options;
-    if (/\p{Cc}/u.test(`${token}${tenant}`)) {
+    if (/\p{Cc}/u.test(`${token}${this.#settings.tenant}`)) {
       throw new TypeError("the token and tenant must not contain control characters");
     }
-    this.headers = token ? `authorization: Bearer ${token}\r\n` : "";
-    if (tenant) this.headers += `x-queen-tenant: ${tenant}\r\n`;
+    this.#settings = { ...this.#settings, token: token || undefined };
+    if (token) this.session?.execute({ op: "renew", token }).catch((error) => this.report(error));
   }
 
-  skip(index) {
-    if (this.current === index) this.current = (index + 1) % this.urls.length;
+  /** Prefers `session` for as long as it is open. */
+  send(push, session = null) {
+    if (session?.isOpen) return session.send(push);
+    if (this.session) return this.session.send(push);
+    this.#backlog.push(push);
+    this.#connectIfNeeded();
   }
 
-  /** Tries each broker once, starting with the last one that worked. */
-  async connect() {
-    const first = this.current;
-    let reason;
-    for (const offset of this.urls.keys()) {
-      const index = (first + offset) % this.urls.length;
-      const url = this.urls[index];
-      const secure = url.protocol === "https:";
-      const host = url.hostname.replace(/^\[|\]$/g, "");
-      const servername = net.isIP(host) ? undefined : host;
-      let socket;
+  add(consumer) {
+    this.consumers.add(consumer);
+    if (this.session) consumer.attach(this.session);
+    else this.#connectIfNeeded();
+  }
+
+  /** Waits until the brokers have received the pushes so far, or have failed. */
+  async flush() {
+    if (this.#backlog.length) await this.#attempt;
+    const sessions = [...this.#sessions].filter((session) => session.isOpen);
+    await Promise.allSettled(sessions.map((session) => session.execute({ op: "ping" })));
+  }
+
+  /** Sessions have no operation for this. */
+  async deleteGroup(queue, group) {
+    const { token, tenant, tls } = this.#settings;
+    const path = `queues/${encodeURIComponent(queue)}/groups/${encodeURIComponent(group)}`;
+    const headers = {};
+    if (token) headers.authorization = `Bearer ${token}`;
+    if (tenant) headers["x-queen-tenant"] = tenant;
+    const options = { headers, tls, signal: AbortSignal.timeout(DELETE_TIMEOUT_MS) };
+    const status = await platform.httpDelete(`${this.#urls[this.#index]}/${path}`, options);
+    if (status < 300 || status === 404) return;
+    throw new QueenError("unavailable", `cannot remove the group ${group}`, status);
+  }
+
+  async close() {
+    this.#isClosed = true;
+    const sessions = [...this.#sessions];
+    for (const session of sessions) session.retire();
+    await Promise.all(sessions.map((session) => session.closed));
+  }
+
+  #connectIfNeeded() {
+    if (this.session || this.#attempt || this.#isClosed) return;
+    this.#backlog = this.#backlog.filter((push) => push.isWanted());
+    if (!this.#backlog.length && !this.consumers.size) return;
+    this.#attempt = this.#connect().then(() => {
+      this.#attempt = null;
+      this.#connectIfNeeded();
+    });
+  }
+
+  /** Tries each broker once, after the backoff. */
+  async #connect() {
+    const delayMs = this.#backoff.nextMs();
+    // Browsers slow down the timers of hidden pages, even those of zero length.
+    await new Promise((resolve) => (delayMs ? setTimeout(resolve, delayMs) : resolve()));
+    for (let remaining = this.#urls.length; remaining > 0 && !this.#isClosed; remaining--) {
+      const settings = this.#settings;
+      const url = `${this.#urls[this.#index].replace("http", "ws")}/session`;
+      let session;
       try {
-        socket = secure
-          ? tls.connect({ host, port: url.port || 443, servername, ...this.options.tls })
-          : net.connect({ host, port: url.port || 80 });
-        const signal = AbortSignal.timeout(CONNECT_TIMEOUT_MS);
-        await once(socket, secure ? "secureConnect" : "connect", { signal });
-        return new Connection(this, index, socket);
+        session = new Session(url, settings, this.#listener);
+        this.#sessions.add(session);
+        await session.connected;
+        if (session.acceptsWork) return this.#use(session, settings);
+        throw new QueenError("unavailable", `${session.host} is stopping`);
       } catch (error) {
-        socket?.destroy();
-        reason = `cannot connect to ${url.host}: ${(error.cause ?? error).message || error.code}`;
-        this.skip(index);
+        session?.retire();
+        // The next attempt has the new token.
+        if (settings !== this.#settings || this.#isClosed) return;
+        this.#skipBroker();
+        if (isRefusal(error) || remaining === 1) return this.#onAttemptFailed(error);
       }
     }
-    throw new QueenError("unavailable", reason);
-  }
-}
-
-/** A keep-alive connection with at most one request in flight. */
-class Connection {
-  response = null;
-
-  constructor(brokers, index, socket) {
-    const { host, pathname } = brokers.urls[index];
-    Object.assign(this, { brokers, index, socket, host, prefix: pathname.replace(/\/$/, "") });
-    const parser = new HTTPParser(HTTPParser.RESPONSE);
-    let head, chunks;
-    parser.onHeadersComplete = (parsed) => {
-      head = parsed;
-      chunks = [];
-    };
-    parser.onBody = (chunk, start, length) => chunks.push(chunk.subarray(start, start + length));
-    parser.onMessageComplete = () =>
-      this.finish(head, chunks.length === 1 ? chunks[0] : Buffer.concat(chunks));
-    socket.setNoDelay().setTimeout(IDLE_TIMEOUT_MS);
-    socket.on("timeout", () => {
-      if (!this.response) return this.close();
-      // After the event loop was blocked, timers run before pending input is read.
-      const { bytesRead } = socket;
-      setImmediate(() => socket.bytesRead === bytesRead && this.close("timed out"));
-    });
-    socket.on("error", (error) => this.close(error.message)).on("end", () => this.close());
-    socket.on("data", (data) => {
-      try {
-        if (parser.execute(data) instanceof Error) this.close("malformed response");
-      } catch {
-        // For example, a proxy's HTML error page.
-        this.close(`unexpected response with status ${head?.statusCode}`);
-      }
-    });
   }
 
-  /** Closes the connection if another one has given up on its broker. */
-  isUsable() {
-    if (this.index !== this.brokers.current) this.close();
-    return !this.socket.destroyed;
+  #use(session, { token }) {
+    this.session = session;
+    this.lastError = null;
+    if (token !== this.#settings.token) this.setToken(this.#settings.token);
+    for (const consumer of this.consumers) consumer.attach(session);
+    for (const push of this.#backlog.splice(0)) session.send(push);
   }
 
-  /** Resolves to the decoded response, and rejects unless the status is 200 and `isValid` holds. */
-  request(method, path, body = "", isValid = () => true) {
-    return new Promise((resolve, reject) => {
-      this.response = { resolve, reject, isValid };
-      const bytes = Buffer.byteLength(body);
-      const isLarge = bytes > LARGE_REQUEST_BYTES;
-      this.socket.setTimeout(isLarge ? LARGE_REQUEST_TIMEOUT_MS : RESPONSE_TIMEOUT_MS);
-      this.socket.write(
-        `${method} ${this.prefix}/api/v1/ephemeral/${path} HTTP/1.1\r\nhost: ${this.host}\r\n` +
-          `${this.brokers.headers}content-length: ${bytes}\r\n\r\n${body}`,
-      );
-    });
+  #onAttemptFailed(error) {
+    const isNew = error.code !== this.lastError?.code;
+    this.lastError = error;
+    if (isNew && [...this.consumers].some((consumer) => !consumer.starting)) this.report(error);
+    for (const consumer of this.consumers) consumer.starting?.reject(error);
+    if (isRefusal(error)) for (const push of [...this.#backlog]) push.fail?.(error);
   }
 
-  finish({ statusCode: status, shouldKeepAlive }, bytes) {
-    const body = JSON.parse(bytes.toString());
-    const isValid = status === 200 ? this.response.isValid(body) : body.code;
-    if (!isValid) return this.close(`unexpected response with status ${status}`);
-    this.socket.setTimeout(IDLE_TIMEOUT_MS);
-    if (status === 503) this.brokers.skip(this.index);
-    if (status === 200) this.response.resolve(body);
-    else this.response.reject(new QueenError(body.code, body.error, status));
-    this.response = null;
-    if (status === 503 || !shouldKeepAlive) this.close();
+  #skipBroker() {
+    this.#index = (this.#index + 1) % this.#urls.length;
   }
 
-  close(reason = "connection closed") {
-    this.socket.destroy();
-    if (!this.response) return;
-    this.brokers.skip(this.index);
-    const message = `no response from ${this.host}: ${reason}`;
-    this.response.reject(new QueenError("outcome_unknown", message));
-    this.response = null;
+  #onRetired(session) {
+    if (session !== this.session) return;
+    this.session = null;
+    if (session.hasFailed) this.#skipBroker();
+    for (const consumer of this.consumers) consumer.detach();
+    this.#connectIfNeeded();
+  }
+
+  #onClosed(session, error, unsentPushes) {
+    this.#sessions.delete(session);
+    if (session === this.session) {
+      this.lastError = error;
+      if (this.consumers.size) this.report(error);
+      for (const consumer of this.consumers) consumer.starting?.reject(error);
+      this.#onRetired(session);
+    }
+    for (const push of unsentPushes) this.send(push);
+    this.#listener.onLost(session, error);
   }
 }

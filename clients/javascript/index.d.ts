@@ -1,17 +1,15 @@
-import type { ConnectionOptions } from "node:tls";
-
 export interface ClientOptions {
   /** A bearer token. */
   token?: string;
-  /** The `x-queen-tenant` header. */
+  /** The tenant, if the broker requires one and the token does not name it. */
   tenant?: string;
-  /** Applies to https URLs, for example `{ ca }`. */
-  tls?: ConnectionOptions;
+  /** Options of `tls.connect` for https URLs, for example `{ ca }`. Browsers ignore them. */
+  tls?: object;
   /** Requests in progress, and likewise publishes; further ones wait. Default: 1024. */
   maxPending?: number;
   /** Spreads requests over this many partitions of their queue. Default: 1. */
   partitions?: number;
-  /** Receives background errors, such as a lost connection. Default: `process.emitWarning`. */
+  /** Receives background errors, such as a lost connection. By default they are logged. */
   onError?: (error: Error) => void;
 }
 

@@ -1,76 +1,45 @@
-// Request/reply and publish/subscribe on queen's ephemeral queues. index.d.ts documents the API.
+// The entry point for Node.js. Browsers import client.js.
 
-import { closedError } from "./channel.js";
-import { Brokers } from "./connection.js";
-import { Publisher, Requester, Responder, Subscriber } from "./roles.js";
+import { randomBytes } from "node:crypto";
+import { once } from "node:events";
+import http from "node:http";
+import https from "node:https";
+import { json } from "node:stream/consumers";
+import WebSocket from "ws";
+import { platform } from "./platform.js";
 
-export { QueenError } from "./connection.js";
+export * from "./client.js";
 
-function positive(name, value) {
-  if (Number.isSafeInteger(value) && value > 0) return value;
-  throw new RangeError(`${name} must be a positive integer`);
-}
+/** Adds what a browser hides: the progress of a large message, and why a handshake failed. */
+class Socket extends WebSocket {
+  #stream;
 
-export class Client {
-  #brokers;
-  #requester;
-  #publisher;
-  #closers = new Set();
-
-  constructor(urls = "http://127.0.0.1:6632", options = {}) {
-    const maxPending = positive("maxPending", options.maxPending ?? 1024);
-    const partitions = positive("partitions", options.partitions ?? 1);
-    this.#brokers = new Brokers(urls, options);
-    this.#requester = new Requester(this.#brokers, maxPending, partitions);
-    this.#publisher = new Publisher(this.#brokers, maxPending);
+  constructor(url, tls) {
+    super(url, { ...tls, maxPayload: 0, perMessageDeflate: false, skipUTF8Validation: true });
+    this.on("upgrade", (response) => (this.#stream = response.socket));
+    this.on("unexpected-response", async (_request, response) => {
+      const status = response.statusCode;
+      const body = await json(response).catch(() => null);
+      this.rejection = { error: `unexpected response with status ${status}`, ...body, status };
+      this.terminate();
+    });
   }
 
-  setToken(token) {
-    this.#brokers.setToken(token);
-  }
-
-  request(queue, payload, options = {}) {
-    return this.#requester.call(queue, payload, options);
-  }
-
-  publish(queue, payload, options = {}) {
-    return this.#publisher.call(queue, payload, options, options.ttlMs ?? 60_000);
-  }
-
-  async serve(queue, handler, { concurrency = 64 } = {}) {
-    positive("concurrency", concurrency);
-    return { close: await this.#start(new Responder(this.#brokers, queue, handler, concurrency)) };
-  }
-
-  async subscribe(queue) {
-    const channel = new Subscriber(this.#brokers, queue);
-    const close = await this.#start(channel);
-    const subscription = {
-      close,
-      next: () => channel.next(),
-      return: () => close().then(() => ({ done: true })),
-      [Symbol.asyncIterator]: () => subscription,
-    };
-    return subscription;
-  }
-
-  /** Waits for the channel's first pop, and returns a function that closes it. */
-  async #start(channel) {
-    let closed;
-    const close = () => (closed ??= channel.close().finally(() => this.#closers.delete(close)));
-    this.#closers.add(close);
-    try {
-      if (this.#requester.closing) throw closedError();
-      await new Promise((resolve, reject) => (channel.starting = { resolve, reject }));
-    } catch (error) {
-      await close();
-      throw error;
-    }
-    return close;
-  }
-
-  async close() {
-    await Promise.all([...this.#closers].map((close) => close()));
-    await Promise.all([this.#requester.close(), this.#publisher.close()]);
+  get bytesRead() {
+    return this.#stream?.bytesRead;
   }
 }
+
+Object.assign(platform, {
+  openSocket: (url, tls) => new Socket(url, tls),
+  // `fetch` accepts no TLS options.
+  async httpDelete(url, { headers, signal, tls }) {
+    const { request } = url.startsWith("https:") ? https : http;
+    const options = { ...tls, method: "DELETE", headers, signal, agent: false };
+    const [response] = await once(request(url, options).end(), "response");
+    return response.resume().statusCode;
+  },
+  randomBase64: (length) => randomBytes(length).toString("base64"),
+  defer: process.nextTick,
+  warn: (error) => process.emitWarning(error),
+});

@@ -26,6 +26,7 @@ async function execute({ op, queue, data, timeoutMs }, signal) {
     next: async () => (await consumers[queue].next()).value,
     close: () => consumers[queue].close(),
     cancel: () => controllers[data].abort(),
+    busy: () => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, data),
     token: () => client.setToken(data),
     release,
   };

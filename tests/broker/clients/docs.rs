@@ -1,8 +1,8 @@
 //! Runs the examples of the README and `docs/` against a real broker.
 //!
-//! An example is a `python` or `rust` block, or an `sh` block that calls `curl`. The `text` block
-//! after it is the expected output, in which `...` matches anything and whitespace is ignored. Each
-//! page gets a new broker and database, and its shell examples share their variables.
+//! An example is a `js`, `python` or `rust` block, or an `sh` block that calls `curl`. The `text`
+//! block after it is the expected output, in which `...` matches anything and whitespace is ignored.
+//! Each page gets a new broker and database, and its shell examples share their variables.
 
 #[allow(dead_code, unreachable_pub, clippy::print_stdout, reason = "a standalone program")]
 #[path = "docs_example.rs"]
@@ -12,10 +12,20 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::clients::scripts::python;
+use crate::clients::scripts::{node, python};
 use crate::support::{Broker, BrokerBuilder, Server, eventually};
 
 const DOCUMENTED_URL: &str = "http://127.0.0.1:6632";
+const DOCUMENTED_SESSION_URL: &str = "ws://127.0.0.1:6632";
+
+/// Supplies the globals that Node.js lacks before version 22, and ends an example that hangs.
+const JS_PRELUDE: &str = concat!(
+    "import { createRequire } from 'node:module';",
+    "const load = createRequire(process.argv[1]);",
+    "globalThis.WebSocket ??= load('ws');",
+    "globalThis.crypto ??= load('node:crypto').webcrypto;",
+    "setTimeout(() => process.exit(1), 60_000).unref();\n",
+);
 
 struct Example<'a> {
     language: &'a str,
@@ -28,7 +38,8 @@ fn examples(page: &str) -> Vec<Example<'_>> {
     let mut blocks = fenced.map(|block| block.split_once('\n').expect("a code block"));
     let mut examples = Vec::new();
     while let Some((language, code)) = blocks.next() {
-        if ["python", "rust"].contains(&language) || (language == "sh" && code.contains("curl ")) {
+        let calls_curl = language == "sh" && code.contains("curl ");
+        if ["js", "python", "rust"].contains(&language) || calls_curl {
             let Some(("text", output)) = blocks.next() else {
                 panic!("this example needs a `text` block with its output:\n{code}");
             };
@@ -61,10 +72,16 @@ fn run(example: &Example<'_>, broker: &Broker, variables: &mut String) -> String
             let runtime = tokio::runtime::Runtime::new().unwrap();
             runtime.block_on(rust_example::round_trip(&broker.url())).unwrap().to_string()
         }
-        "python" => interpret(&python(), &code),
+        "python" => interpret(&python(), &["-c", &code]),
+        "js" => {
+            let url = broker.url().replacen("http", "ws", 1);
+            let script = JS_PRELUDE.to_owned() + &code.replace(DOCUMENTED_SESSION_URL, &url);
+            let package = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/javascript/package.json");
+            interpret(&node(), &["--input-type=module", "--eval", &script, package])
+        }
         _ => {
             let script = format!("set -aeuo pipefail\n{variables}{code}printf '\\0'; export -p");
-            let stdout = interpret(Path::new("bash"), &script);
+            let stdout = interpret(Path::new("bash"), &["-c", &script]);
             let (output, exports) = stdout.split_once('\0').expect("the script ran to its end");
             *variables = exports.to_owned();
             output.to_owned()
@@ -72,15 +89,15 @@ fn run(example: &Example<'_>, broker: &Broker, variables: &mut String) -> String
     }
 }
 
-fn interpret(interpreter: &Path, code: &str) -> String {
+fn interpret(interpreter: &Path, arguments: &[&str]) -> String {
     let output = Command::new(interpreter)
-        .args(["-c", code])
+        .args(arguments)
         // Keeps proxy settings from affecting the examples.
         .env_clear()
         .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
         .output()
         .expect("`bash tests/all.sh` installs the interpreters");
-    assert!(output.status.success(), "{code}\n{output:?}");
+    assert!(output.status.success(), "{}\n{output:?}", arguments.join(" "));
     String::from_utf8(output.stdout).unwrap()
 }
 

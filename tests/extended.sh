@@ -36,6 +36,7 @@ step "Debian package" bash tests/package.sh
 step "alert rules and Grafana queries" bash tests/support/promtool.sh
 step "Schemathesis" bash tests/support/schemathesis.sh
 step "dashboard" bash tests/clients/dashboard.sh
+step "JavaScript library in Chromium" bash tests/clients/browser.sh
 
 step "installing wrk and k6" bash loadtest/run.sh --install
 step "wrk and k6 scripts" "${cargo_test[@]}" --test scripts

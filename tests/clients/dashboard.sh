@@ -3,12 +3,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 source tuning/prerequisites.sh
-
-require_programs curl python3 chromium
-python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
-venv=$PWD/target/playwright
-[ -d "$venv" ] || python3 -m venv "$venv"
-"$venv/bin/python" -m pip install --quiet --disable-pip-version-check playwright==1.66.1
+source tests/support/playwright.sh
 
 export QUEEN_TENANCY_HEADER=on JWT_ENABLED=true JWT_SECRET=a-secret-for-the-dashboard-test-only
 source tests/support/broker.sh

@@ -1,0 +1,90 @@
+"""Loads the JavaScript library in Chromium, as plain modules. Run by browser.sh.
+
+Usage: browser.py URL TOKEN
+
+The pages are on http://app.example, which the broker allows, and on http://other.example.
+Both are insecure origins, which lack parts of the Web Crypto API.
+"""
+
+import json
+import shutil
+import sys
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from threading import Thread
+from urllib.request import Request, urlopen
+
+from playwright.sync_api import sync_playwright
+
+URL, TOKEN = sys.argv[1:]
+TENANT = "6f0c1c1e-8d2b-4a57-9c3e-2f4b7a1d5e90"
+
+REQUEST_REPLY = """async () => {
+  await client.serve("echo", async (data) => data, { concurrency: 8 });
+  const payloads = [...Array(100).keys(), "é".repeat(1_000_000)];
+  const calls = payloads.map((data) => client.request("echo", data, { timeoutMs: 60_000 }));
+  return (await Promise.all(calls)).every((reply, index) => reply === payloads[index]);
+}"""
+
+SUBSCRIBE = """async () => {
+  window.subscription = await client.subscribe("news");
+  await client.publish("news", { title: "hello" }, { timeoutMs: 60_000 });
+  return (await subscription.next()).value;
+}"""
+
+SERVE_ERROR = "client.serve('refused', () => {}).then(() => 'accepted', (error) => error.code)"
+
+
+class Files(SimpleHTTPRequestHandler):
+    def log_message(self, *_):
+        pass
+
+
+def open_page(host, token):
+    page = browser.new_page()
+    page.on("pageerror", lambda error: errors.append(error))
+    page.expose_function("report", lambda message: errors.append(message))
+    page.goto(f"http://{host}/")
+    assert not page.evaluate("isSecureContext")
+    page.evaluate(
+        """async ([url, token, tenant]) => {
+          const { Client } = await import("/client.js");
+          window.client = new Client(url, { token, tenant, onError: (error) => report(`${error}`) });
+        }""",
+        [URL, token, TENANT],
+    )
+    return page
+
+
+def groups(queue):
+    headers = {"authorization": f"Bearer {TOKEN}", "x-queen-tenant": TENANT}
+    with urlopen(Request(f"{URL}/api/v1/ephemeral/queues/{queue}/depth", headers=headers)) as response:
+        return json.load(response)["groups"]
+
+
+def check_allowed_origin():
+    page = open_page("app.example", TOKEN)
+    assert page.evaluate(REQUEST_REPLY)
+    assert page.evaluate(SUBSCRIBE) == {"title": "hello"}
+    assert len(groups("news")) == 1
+    page.evaluate("subscription.close()")
+    assert groups("news") == []
+    page.evaluate("client.close()")
+
+
+def check_refusals():
+    assert open_page("app.example", "invalid").evaluate(SERVE_ERROR) == "unauthorized"
+    # A browser does not tell a page why a handshake failed.
+    assert open_page("other.example", TOKEN).evaluate(SERVE_ERROR) == "unavailable"
+
+
+files = ThreadingHTTPServer(("127.0.0.1", 0), partial(Files, directory="clients/javascript"))
+Thread(target=files.serve_forever, daemon=True).start()
+errors = []
+with sync_playwright() as playwright:
+    arguments = ["--no-proxy-server", f"--host-resolver-rules=MAP *.example 127.0.0.1:{files.server_port}"]
+    browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=arguments)
+    check_allowed_origin()
+    check_refusals()
+    assert not errors, errors
+print("ok")

@@ -1,0 +1,11 @@
+#!/usr/bin/env bash
+# Tests the JavaScript library in Chromium, against target/debug/queen.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+source tuning/prerequisites.sh
+source tests/support/playwright.sh
+
+export QUEEN_CORS_ORIGINS=http://app.example QUEEN_TENANCY_HEADER=on
+export JWT_ENABLED=true JWT_SECRET=a-secret-for-the-browser-test-only
+source tests/support/broker.sh
+"$venv/bin/python" tests/clients/browser.py "$url" "$(target/debug/queen token admin)"

@@ -4,6 +4,7 @@
 //! writes `[tag, outcome]` for each. Its handler echoes the payload, except that it fails on "fail",
 //! fails without a usable message on "panic", and waits for a `release` command on "block". Where
 //! the language allows it, a driver empties an array payload as soon as it has made the request.
+//! The `busy` command blocks the client's event loop for a number of milliseconds.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
@@ -20,6 +21,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinHandle;
 
 use crate::clients::scripts::{node, python, script_dir};
+use crate::support::poll::sleep;
 
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 pub(super) const LANGUAGES: [Language; 3] = [Language::Rust, Language::Python, Language::Node];
@@ -125,6 +127,11 @@ impl Driver {
         self.finished.remove(&tag).unwrap()
     }
 
+    pub(super) fn has_finished(&mut self, tag: u64) -> bool {
+        self.finished.extend(self.outcomes.try_iter());
+        self.finished.contains_key(&tag)
+    }
+
     /// Returns the value of a command, or its error code.
     #[track_caller]
     pub(super) fn wait(&mut self, tag: u64) -> Value {
@@ -219,6 +226,7 @@ impl RustDriver {
                 None => self.service.lock().await.take().unwrap().close().await,
             },
             "release" => self.blocked.close(),
+            "busy" => sleep(Duration::from_millis(data.as_u64().unwrap())),
             "token" => client.set_token(data.as_str().unwrap())?,
             op => assert_eq!(op, "cancel"),
         }

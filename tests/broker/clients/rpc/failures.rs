@@ -1,11 +1,10 @@
 //! Rejections, malformed messages, credentials and broker failures.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
-
 use super::*;
+use crate::support::queue::name_with_owners;
 use crate::support::tls::Certificate;
 use crate::support::token::{SECRET, bearer};
+use crate::support::{Server, eventually};
 
 #[test]
 fn rejection_affects_only_its_own_call() {
@@ -28,9 +27,13 @@ fn rejected_reply_becomes_an_error() {
     each_client(json!({}), |client, queue| {
         let tag = client.start(request(queue, "x".repeat(2000)));
         let envelope = take(queue);
-        inbox_of(&envelope).configure(json!({"maxBytes": 1000}));
-        queue.push(&[envelope]);
+        let inbox = broker().queue("small");
+        inbox.configure(json!({"maxBytes": 1000}));
+        queue.push(&[
+            json!({"id": envelope["id"], "replyTo": inbox.name, "data": envelope["data"]}),
+        ]);
         client.run("serve", &queue.name, 1);
+        inbox_of(&envelope).push(&[take(&inbox)]);
         let (_, text) = client.outcome(tag).unwrap_err();
         assert!(text.starts_with("reply rejected: queue_full"), "{text}");
     });
@@ -49,10 +52,7 @@ fn malformed_envelopes_do_not_affect_their_batch() {
             r#"{"id":"a","replyTo":"unused","timeoutMs":"soon"}"#,
             r#"{"id":"a","replyTo":"unused","timeoutMs":-1e999,"data":"\ud83d"}"#,
         ] {
-            let name = json!(queue.name);
-            let body = format!(r#"{{"queue":{name},"messages":[{{"payload":{payload}}}]}}"#);
-            let response = queue.post_raw("/api/v1/ephemeral/push", body.as_bytes());
-            assert_eq!(response.status, 201);
+            push_raw(queue, payload);
         }
     };
     each_client(json!({}), |client, queue| {
@@ -61,7 +61,8 @@ fn malformed_envelopes_do_not_affect_their_batch() {
         push_malformed(&inbox_of(&envelope));
         push_malformed(queue);
         queue.push(&[envelope]);
-        client.run("serve", &queue.name, 64);
+        // Skipped messages must also free their slots.
+        client.run("serve", &queue.name, 3);
         assert_eq!(client.wait(tag), "valid");
     });
 }
@@ -76,12 +77,10 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
         let [first, second] = brokers.each_ref().map(|broker| broker.queue_named("jobs"));
         client.run("serve", "echo", 1);
         client.run("subscribe", "events", ());
-        let tag = client.start(request(&first, "lost").timeout_ms(20_000));
+        let tag = client.start(request(&first, "lost"));
         take(&first);
         brokers[0].kill();
-        // A kill between two polls loses no response, so the call keeps waiting for its reply.
-        let code = client.wait(tag);
-        assert!(code == "outcome_unknown" || code == "timeout", "{code}");
+        assert_eq!(client.wait(tag), "outcome_unknown");
         assert_eq!(client.run("request", "echo", 1), 1);
         client.run("publish", "events", 2);
         assert_eq!(client.run("next", "events", ()), 2);
@@ -100,131 +99,60 @@ fn killed_broker_fails_sent_calls_without_resending_them() {
     });
 }
 
-fn fake_broker() -> (TcpListener, String) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    (listener, url)
-}
-
-/// Accepts a connection and returns its first request.
-fn accept(listener: &TcpListener) -> (TcpStream, String) {
-    let mut accepted = None;
-    listener.set_nonblocking(true).unwrap();
-    eventually_within(DEADLINE, "the client connects", || {
-        accepted = listener.accept().ok();
-        accepted.is_some()
-    });
-    let (stream, mut text) = (accepted.unwrap().0, String::new());
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    let mut reader = BufReader::new(&stream);
-    while !text.ends_with("\r\n\r\n") {
-        assert!(reader.read_line(&mut text).unwrap() > 0);
-    }
-    let (_, length) = text.rsplit_once("content-length: ").unwrap();
-    let mut body = reader.take(length.trim().parse().unwrap());
-    body.read_to_string(&mut text).unwrap();
-    (stream, text)
-}
-
-fn respond(mut stream: &TcpStream, status: u16, body: &Value) {
-    let body = body.to_string();
-    let head = format!("HTTP/1.1 {status} \r\ncontent-length: {}", body.len());
-    write!(stream, "{head}\r\n\r\n{body}").unwrap();
-}
-
 #[test]
-fn large_request_does_not_interrupt_polling() {
-    each_language(|language| {
-        let (listener, url) = fake_broker();
-        let mut client = Driver::new(language, json!({"urls": [url]}));
-        client.start(command("request", "large", "x".repeat(1_100_000)));
-        assert!(accept(&listener).1.contains(r#""pop":{"queue":"_inbox."#));
+fn frozen_owner_delays_only_calls_to_its_own_queues() {
+    let database = Server::start().database();
+    let builder = BrokerBuilder::any().set("QUEEN_DURABLE", "on");
+    let builder = builder.set("DATABASE_URL", database.url());
+    let first = builder.clone().start();
+    first.wait_for_members(1);
+    let second = builder.start();
+    first.wait_for_members(2);
+    second.wait_for_members(2);
+    let mut clients = LANGUAGES.map(|language| {
+        let mut client = connect(language, &first);
+        let [local, remote] = [name_with_owners(1, 2, 2), name_with_owners(2, 1, 2)];
+        client.run("serve", &local, 1);
+        eventually("the owner responds", || client.call(command("publish", &remote, 0)).is_null());
+        (client, local, remote)
     });
-}
-
-#[test]
-fn client_fails_over_from_an_invalid_host_and_malformed_responses() {
-    let broker = broker();
-    let empty_pop = json!({"status": 200, "messages": []});
-    let responses = [
-        (200, json!({})),
-        (404, json!({})),
-        (200, json!({"pushes": [{"status": 201}]})),
-        (200, json!({"pushes": [], "pop": empty_pop})),
-    ];
-    each_language(|language| {
-        for (status, body) in &responses {
-            let ((listener, url), queue) = (fake_broker(), broker.queue("echo"));
-            let urls = ["http://broker..example", &url, &broker.url()];
-            let mut client = Driver::new(language, json!({"urls": urls}));
-            let tag = client.start(request(&queue, 1));
-            let (stream, _) = accept(&listener);
-            respond(&stream, *status, body);
-            assert_eq!(client.wait(tag), "outcome_unknown");
-            client.run("serve", &queue.name, 1);
-            assert_eq!(client.call(request(&queue, 2)), 2);
+    second.while_stopped(|| {
+        for (client, local, remote) in &mut clients {
+            let tags =
+                client.start_all([command("request", remote, 1), command("request", local, 2)]);
+            assert_eq!(client.wait(tags[1]), 2);
+            assert_eq!(client.run("request", local, 3), 3);
+            assert!(!client.has_finished(tags[0]));
         }
     });
 }
 
-#[test]
-fn frozen_broker_is_abandoned_by_all_connections() {
-    let broker = broker();
-    each_language(|language| {
-        let ((listener, url), queue) = (fake_broker(), broker.queue("events"));
-        let mut client = Driver::new(language, json!({"urls": [url, broker.url()]}));
-        let published = client.start(command("publish", &queue.name, 1));
-        let (idle, _) = accept(&listener);
-        respond(&idle, 200, &json!({"pushes": [{"status": 201}]}));
-        client.outcome(published).unwrap();
-        // Shorter than the timeouts for large requests and idle connections.
-        let code = client.call(request(&queue, 2).timeout_ms(14_000));
-        assert_eq!(code, "outcome_unknown");
-        client.run("publish", &queue.name, 3);
-        assert_eq!(take(&queue), 3);
-    });
+fn broker_with_authentication() -> Arc<Broker> {
+    shared(BrokerBuilder::any().set("JWT_ENABLED", "true").set("JWT_SECRET", SECRET))
+}
+
+fn token(role: &str) -> String {
+    bearer(role, "ada").replace("Bearer ", "")
 }
 
 #[test]
-fn unanswered_poll_does_not_delay_calls_and_its_loss_is_reported() {
+fn token_is_renewed_without_ending_the_session() {
+    let broker = broker_with_authentication();
     each_language(|language| {
-        let (listener, url) = fake_broker();
-        let mut client = Driver::new(language, json!({"urls": [url], "tenant": "acme"}));
-        let first = client.start(command("request", "first", ()));
-        let (mut poll, text) = accept(&listener);
-        assert!(text.contains("x-queen-tenant: acme\r\n"), "{text}");
-        let second = client.start(command("request", "second", ()));
-        let (push, text) = accept(&listener);
-        assert!(text.contains("second"), "{text}");
-        poll.set_nonblocking(true).unwrap();
-        assert!(poll.peek(&mut [0]).is_err(), "the poll is still open");
-        drop(push);
-        assert_eq!(client.wait(second), "outcome_unknown");
-        write!(poll, "HTTP/1.1 502 \r\ncontent-length: 6\r\n\r\n<html>").unwrap();
-        assert_eq!(client.wait(first), "outcome_unknown");
-    });
-}
-
-#[test]
-fn failed_forwarding_is_an_unknown_outcome() {
-    each_language(|language| {
-        let (listener, url) = fake_broker();
-        let mut client = Driver::new(language, json!({"urls": [url]}));
-        let tag = client.start(command("request", "remote", ()));
-        let push =
-            json!({"status": 503, "code": "ephemeral_forward_failed", "error": "no response"});
-        let pop = json!({"status": 200, "messages": []});
-        let (stream, _) = accept(&listener);
-        respond(&stream, 200, &json!({"acks": [], "pushes": [push], "pop": pop}));
-        assert_eq!(client.wait(tag), "outcome_unknown");
+        let options = json!({"urls": [broker.url()], "token": token("write-only")});
+        let (mut client, queue) = (Driver::new(language, options), broker.queue("echo"));
+        // Only the session that has sent this request can receive its reply.
+        let tag = client.start(request(&queue, 1));
+        assert_eq!(client.call(command("serve", &queue.name, 1)), "forbidden");
+        client.run("token", "", token("read-write"));
+        client.run("serve", &queue.name, 1);
+        assert_eq!(client.wait(tag), 1);
     });
 }
 
 #[test]
 fn token_is_sent_and_can_be_replaced() {
-    let builder = BrokerBuilder::any().set("JWT_ENABLED", "true");
-    let broker = builder.set("JWT_SECRET", SECRET).start();
-    let token = |role| bearer(role, "ada").replace("Bearer ", "");
+    let broker = broker_with_authentication();
     each_language(|language| {
         let options = json!({"urls": [broker.url()], "token": token("read-only")});
         let (mut client, queue) = (Driver::new(language, options), broker.queue("echo"));

@@ -3,6 +3,7 @@
 mod driver;
 mod examples;
 mod failures;
+mod protocol;
 
 use std::sync::Arc;
 
@@ -52,6 +53,12 @@ fn take(queue: &Queue) -> Value {
 
 fn inbox_of(envelope: &Value) -> Queue {
     broker().queue_named(envelope["replyTo"].as_str().unwrap())
+}
+
+#[track_caller]
+fn push_raw(queue: &Queue, payload: &str) {
+    let body = format!(r#"{{"queue":{},"messages":[{{"payload":{payload}}}]}}"#, json!(queue.name));
+    queue.post_raw("/api/v1/ephemeral/push", body.as_bytes()).expect(201);
 }
 
 /// Echoes a request without using a library.
@@ -110,17 +117,15 @@ fn published_sdk_can_respond() {
     }
 }
 
-/// Each push picks one of many partitions, so the partitions in use count the pushes.
 #[test]
-fn concurrent_calls_share_an_inbox_and_batches() {
+fn concurrent_calls_share_a_reply_address_and_spread_over_partitions() {
     each_client(json!({"partitions": 1_000_000}), |client, queue| {
         let mut tags = Vec::new();
         for round in 1..=3 {
             tags.extend(client.start_all((0..50).map(|_| request(queue, round))));
             wait_for_pending(queue, 50 * round);
         }
-        let pushes = queue.depth()["partitionsPending"].as_u64().unwrap();
-        assert!((2..=12).contains(&pushes), "{pushes}");
+        assert!(queue.depth()["partitionsPending"].as_u64().unwrap() > 1);
         let envelopes = Vec::from_iter(tags.iter().map(|_| take(queue)));
         for envelope in envelopes.iter().rev() {
             assert_eq!(envelope["replyTo"], envelopes[0]["replyTo"]);
@@ -130,6 +135,49 @@ fn concurrent_calls_share_an_inbox_and_batches() {
             assert_eq!(client.wait(tag), index / 50 + 1);
         }
     });
+}
+
+#[test]
+fn replies_are_private() {
+    each_client(json!({}), |client, queue| {
+        let tags = client.start_all([request(queue, 1), request(queue, 2)]);
+        let envelopes = [take(queue), take(queue)];
+        let inbox = inbox_of(&envelopes[0]);
+        reply(&envelopes[0]);
+        assert_eq!(client.wait(tags[0]), 1);
+        assert_eq!(inbox.row(), None);
+        let popped = inbox.get(&inbox.pop_target("group=other"));
+        assert!((400..500).contains(&popped.status), "{}", popped.text());
+
+        // One id does not reveal the next.
+        let [used, pending] = envelopes.each_ref().map(|envelope| envelope["id"].as_str().unwrap());
+        let differences = used.chars().zip(pending.chars()).filter(|(a, b)| a != b).count();
+        assert!(differences >= 10, "{used} and {pending}");
+        for id in [json!(1), json!(2), json!("2"), json!(null), json!(used), json!(pending[1..])] {
+            inbox.push(&[json!({"id": id, "data": "forged"})]);
+        }
+        reply(&envelopes[1]);
+        assert_eq!(client.wait(tags[1]), 2);
+    });
+}
+
+#[test]
+fn busy_caller_receives_all_large_replies() {
+    let data = "x".repeat(1_000_000);
+    // In turn, so that the replies need memory for only one caller.
+    for language in LANGUAGES {
+        let (mut client, queue) = (connect(language, &broker()), broker().queue("large"));
+        let tags = client.start_all((0..40).map(|_| request(&queue, ())));
+        let envelopes = Vec::from_iter(tags.iter().map(|_| take(&queue)));
+        client.start(command("busy", "", 2000));
+        for envelope in envelopes {
+            let payload = format!(r#"{{"id":{},"data":"{data}"}}"#, envelope["id"]);
+            push_raw(&inbox_of(&envelope), &payload);
+        }
+        for tag in tags {
+            assert!(client.wait(tag) == data, "{language:?}");
+        }
+    }
 }
 
 #[test]
@@ -177,7 +225,7 @@ fn payload_is_encoded_before_the_call_waits_for_a_slot() {
 }
 
 #[test]
-fn batched_requests_keep_their_own_ttl() {
+fn concurrent_requests_keep_their_own_ttl() {
     each_client(json!({}), |client, queue| {
         client.start_all([7_200_000, 200_000].map(|ms| request(queue, ms).timeout_ms(ms)));
         wait_for_pending(queue, 2);

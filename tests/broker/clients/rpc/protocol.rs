@@ -1,0 +1,247 @@
+//! The libraries' side of the session protocol, checked by a scripted broker.
+
+use std::collections::VecDeque;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+
+use tungstenite::{Message, WebSocket};
+
+use super::*;
+
+const MAX_MESSAGE_BYTES: usize = 200_000;
+
+struct FakeBroker {
+    listener: TcpListener,
+    url: String,
+}
+
+impl FakeBroker {
+    fn start() -> FakeBroker {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        FakeBroker { url: format!("http://{}", listener.local_addr().unwrap()), listener }
+    }
+
+    fn accept_connection(&self) -> TcpStream {
+        let mut accepted = None;
+        eventually_within(DEADLINE, "the client connects", || {
+            accepted = self.listener.accept().ok();
+            accepted.is_some()
+        });
+        let (stream, _) = accepted.unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream
+    }
+
+    /// Returns a session that has connected, and its `connect` frame.
+    fn accept(&self) -> (FakeSession, Value) {
+        let socket = tungstenite::accept(self.accept_connection()).unwrap();
+        let mut session = FakeSession { socket, frames: VecDeque::new(), messages: 0 };
+        let connect = session.expect("connect");
+        session.send(json!({"op": "result", "id": connect["id"], "status": 200,
+            "replyTo": "_reply.fake", "maxMessageBytes": MAX_MESSAGE_BYTES}));
+        (session, connect)
+    }
+}
+
+struct FakeSession {
+    socket: WebSocket<TcpStream>,
+    /// The unread frames of the last WebSocket message.
+    frames: VecDeque<Value>,
+    messages: usize,
+}
+
+impl FakeSession {
+    fn send(&mut self, frame: Value) {
+        self.socket.send(Message::text(json!([frame]).to_string())).unwrap();
+    }
+
+    fn confirm(&mut self, frame: &Value) {
+        let status = if frame["op"] == "push" { 201 } else { 200 };
+        self.send(json!({"op": "result", "id": frame["id"], "status": status}));
+    }
+
+    /// Returns the next frame other than a ping, or `None` once the client has disconnected.
+    fn receive(&mut self) -> Option<Value> {
+        loop {
+            match self.frames.pop_front() {
+                Some(frame) if frame["op"] == "ping" => self.confirm(&frame),
+                Some(frame) => return Some(frame),
+                None => self.read_message()?,
+            }
+        }
+    }
+
+    fn read_message(&mut self) -> Option<()> {
+        let message = self.socket.read().ok().filter(|message| !message.is_close())?;
+        if message.is_text() || message.is_binary() {
+            assert!(message.len() <= MAX_MESSAGE_BYTES, "{} bytes", message.len());
+            self.frames = match serde_json::from_slice(&message.into_data()).unwrap() {
+                Value::Array(frames) => frames.into(),
+                frame => [frame].into(),
+            };
+            assert!(self.frames.len() <= 1000, "{} frames", self.frames.len());
+            self.messages += 1;
+        }
+        Some(())
+    }
+
+    /// Returns the next frame with this `op`.
+    #[track_caller]
+    fn expect(&mut self, op: &str) -> Value {
+        std::iter::from_fn(|| self.receive()).find(|frame| frame["op"] == op).expect(op)
+    }
+
+    fn accept_subscription(&mut self) -> Value {
+        let subscribe = self.expect("subscribe");
+        self.confirm(&subscribe);
+        subscribe
+    }
+
+    fn echo(&mut self, push: &Value) {
+        let request = payload_of(push);
+        self.send(
+            json!({"op": "reply", "payload": {"id": request["id"], "data": request["data"]}}),
+        );
+    }
+}
+
+fn payload_of(push: &Value) -> &Value {
+    push.get("payload").unwrap_or(&push["messages"][0]["payload"])
+}
+
+#[test]
+fn calls_share_messages_within_the_limits() {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        let options = json!({"urls": [fake.url], "maxPending": 2000, "tenant": "acme"});
+        let mut client = Driver::new(language, options);
+        // The last ten need several messages together.
+        let lengths = (0..1210).map(|index| if index < 1200 { 1 } else { MAX_MESSAGE_BYTES / 3 });
+        let payloads = Vec::from_iter(lengths.map(|length| "x".repeat(length)));
+        let oversized = client.start(command("request", "q", "x".repeat(MAX_MESSAGE_BYTES)));
+        let tags = client.start_all(payloads.iter().map(|data| command("request", "q", data)));
+        let (mut session, connect) = fake.accept();
+        assert_eq!(connect["tenant"], "acme");
+        for _ in &tags {
+            let push = session.expect("push");
+            assert_eq!(push["quiet"], true);
+            assert_eq!(payload_of(&push)["replyTo"], "_reply.fake");
+            session.echo(&push);
+        }
+        assert!(session.messages < tags.len() / 4, "{} messages", session.messages);
+        assert_eq!(client.wait(oversized), "body_too_large");
+        for (tag, data) in tags.into_iter().zip(payloads) {
+            assert!(client.wait(tag) == data);
+        }
+    });
+}
+
+#[test]
+fn worker_sends_credit_with_its_reply_and_resubscribes_when_ended() {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
+        let serving = client.start(command("serve", "q", 1));
+        let (mut session, _) = fake.accept();
+        let id = session.accept_subscription()["id"].take();
+        client.outcome(serving).unwrap();
+        let request = json!({"payload": {"id": 7, "replyTo": "inbox", "data": 1}});
+        session.send(json!({"op": "messages", "subscription": id, "messages": [request]}));
+        assert_eq!(*payload_of(&session.expect("push")), json!({"id": 7, "data": 1}));
+        let messages = session.messages;
+        assert_eq!(session.expect("credit")["credit"], 1);
+        assert_eq!(session.messages, messages);
+
+        session.send(json!({"op": "from_a_later_version", "messages": 1}));
+        session.send(json!({"op": "ended", "subscription": id, "status": 403,
+            "code": "feature_gated", "error": "no grant"}));
+        assert_eq!(session.accept_subscription()["queue"], "q");
+    });
+}
+
+#[test]
+fn calls_in_progress_finish_on_a_stopping_broker() {
+    let broker = broker();
+    each_language(|language| {
+        let (fake, queue) = (FakeBroker::start(), broker.queue("echo"));
+        let mut client = Driver::new(language, json!({"urls": [fake.url, broker.url()]}));
+        let serving = client.start(command("serve", &queue.name, 1));
+        let (mut session, _) = fake.accept();
+        session.accept_subscription();
+        client.outcome(serving).unwrap();
+        let tag = client.start(request(&queue, "old"));
+        let push = session.expect("push");
+        session.send(json!({"op": "reconnect"}));
+        eventually_within(DEADLINE, "the worker has moved", || queue.row().is_some());
+        assert_eq!(client.call(request(&queue, "new")), "new");
+        session.echo(&push);
+        assert_eq!(client.wait(tag), "old");
+        while let Some(frame) = session.receive() {
+            assert_ne!(frame["op"], "push");
+        }
+    });
+}
+
+#[test]
+fn call_is_sent_to_the_first_broker_that_opens_a_session() {
+    let broker = broker();
+    each_language(|language| {
+        for status in [200, 404, 502] {
+            let (fake, queue) = (FakeBroker::start(), broker.queue("echo"));
+            let urls = ["http://broker..example", &fake.url, &broker.url()];
+            let mut client = Driver::new(language, json!({"urls": urls}));
+            let tag = client.start(request(&queue, 1));
+            let mut stream = fake.accept_connection();
+            assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
+            write!(stream, "HTTP/1.1 {status} No\r\ncontent-length: 6\r\n\r\n<html>").unwrap();
+            reply(&take(&queue));
+            assert_eq!(client.wait(tag), 1);
+        }
+    });
+}
+
+/// Injects a fault after a request was sent. The call must fail, and the next one use another broker.
+fn assert_fails_over(fault: impl Fn(&mut FakeSession) + Sync) {
+    let broker = broker();
+    each_language(|language| {
+        let (fake, queue) = (FakeBroker::start(), broker.queue("events"));
+        let mut client = Driver::new(language, json!({"urls": [fake.url, broker.url()]}));
+        let tag = client.start(request(&queue, 1));
+        let (mut session, _) = fake.accept();
+        session.expect("push");
+        fault(&mut session);
+        assert_eq!(client.wait(tag), "outcome_unknown");
+        client.run("publish", &queue.name, 2);
+        assert_eq!(take(&queue), 2);
+    });
+}
+
+#[test]
+fn frozen_broker_is_abandoned() {
+    assert_fails_over(|_| {});
+}
+
+#[test]
+fn malformed_message_ends_the_session() {
+    assert_fails_over(|session| session.socket.send(Message::text("<html>")).unwrap());
+}
+
+#[test]
+fn closed_session_fails_sent_calls() {
+    assert_fails_over(|session| session.socket.close(None).unwrap());
+}
+
+#[test]
+fn failed_forwarding_is_an_unknown_outcome() {
+    each_language(|language| {
+        let fake = FakeBroker::start();
+        let mut client = Driver::new(language, json!({"urls": [fake.url]}));
+        let tag = client.start(command("request", "remote", ()));
+        let (mut session, _) = fake.accept();
+        let push = session.expect("push");
+        session.send(json!({"op": "result", "id": push["id"], "queue": "remote", "status": 503,
+            "code": "ephemeral_forward_failed", "error": "no response"}));
+        assert_eq!(client.wait(tag), "outcome_unknown");
+    });
+}

@@ -1,172 +1,192 @@
-//! Services and subscriptions.
+//! Keeps a subscription open across sessions, and gives it credit for each free slot.
 
-use std::fmt::Display;
-use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::{Pin, pin};
-use std::sync::Arc;
-use std::task::Poll;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{json, value::RawValue};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 
-use crate::channel::{BATCH_MESSAGES, Channel, Deliver, Permit, Role};
-use crate::wire::{self, Envelope, Reply};
-use crate::{Client, DURATION_MAX, Error, unique_name};
+use crate::Error;
+use crate::connector::{Backoff, Connector};
+use crate::session::{Session, Subscriber};
 
-const DEFAULT_REPLY_TTL_MS: u64 = 30_000;
+/// The broker's limit for one subscription.
+const CREDIT_MAX: usize = 1_000_000;
 
-/// A running responder. Dropping it closes it in the background.
-#[must_use = "the service stops when it is dropped"]
-pub struct Service {
-    channel: Arc<Channel>,
+/// Receives a message's payload, its slot, and the session that it arrived on.
+pub(crate) type Deliver = Box<dyn Fn(&RawValue, Slot, &Arc<Session>) + Send + Sync>;
+
+pub(crate) struct Settings {
+    pub(crate) queue: String,
+    /// A group of the consumer's own, which is removed when it closes.
+    pub(crate) group: Option<String>,
+    pub(crate) slots: usize,
+    /// Credit is sent once this many slots have been freed.
+    pub(crate) credit_step: usize,
+    pub(crate) deliver: Deliver,
+}
+
+/// A running consumer. Dropping it closes it in the background.
+pub(crate) struct Consumer {
+    shared: Arc<Shared>,
     task: JoinHandle<()>,
 }
 
-impl Service {
-    /// Stops taking requests and finishes those in progress.
-    pub async fn close(mut self) {
-        self.channel.update(|state| state.closing = true);
+struct Shared {
+    connector: Connector,
+    settings: Settings,
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    subscription: Option<(Arc<Session>, u64)>,
+    used_slots: usize,
+    unsent_credit: usize,
+    is_closing: bool,
+}
+
+/// Counts a message against its consumer's slots until dropped.
+pub(crate) struct Slot(Arc<Shared>);
+
+impl Slot {
+    pub(crate) fn connector(&self) -> &Connector {
+        &self.0.connector
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let state = &mut *self.0.state();
+        state.used_slots -= 1;
+        state.unsent_credit += 1;
+        if state.is_closing {
+            self.0.changed.notify_one();
+        } else if state.unsent_credit >= self.0.settings.credit_step
+            && let Some((session, id)) = &state.subscription
+        {
+            session.add_credit(*id, std::mem::take(&mut state.unsent_credit));
+        }
+    }
+}
+
+impl Consumer {
+    /// Fails if the first attempt to subscribe does.
+    pub(crate) async fn start(connector: Connector, settings: Settings) -> Result<Consumer, Error> {
+        let state = Mutex::default();
+        let shared = Arc::new(Shared { connector, settings, state, changed: Notify::new() });
+        let (started, result) = oneshot::channel();
+        let consumer = Consumer { task: tokio::spawn(Arc::clone(&shared).run(started)), shared };
+        result.await.map_err(Error::invalid)??;
+        Ok(consumer)
+    }
+
+    pub(crate) fn stop(&self) {
+        self.shared.state().is_closing = true;
+        self.shared.changed.notify_one();
+    }
+
+    /// Stops the consumer, and waits until all slots are free.
+    pub(crate) async fn close(mut self) {
+        self.stop();
         let _ = (&mut self.task).await;
     }
 }
 
-impl Drop for Service {
+impl Drop for Consumer {
     fn drop(&mut self) {
-        self.channel.update(|state| state.closing = true);
+        self.stop();
     }
 }
 
-/// A subscriber with its own consumer group. Dropping it closes it in the background.
-pub struct Subscription {
-    consumer: Service,
-    received: mpsc::UnboundedReceiver<(Option<Box<RawValue>>, Permit)>,
-}
-
-impl Subscription {
-    /// Waits for the next message. Cancel safe.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] if the message is not a `T`; it is skipped.
-    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<T, Error> {
-        let (payload, _) = self.received.recv().await.expect("self owns the sender");
-        wire::decode(payload.as_deref())
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("not poisoned")
     }
 
-    /// Stops receiving and removes the consumer group.
-    pub async fn close(self) {
-        drop(self.received);
-        self.consumer.close().await;
-    }
-}
-
-impl Client {
-    /// Replies to the requests on `queue`, running up to `concurrency` handlers as separate tasks.
-    /// The text of a handler's error is returned to the caller.
-    ///
-    /// # Errors
-    /// Fails if the first pop does. Later failures are logged and retried.
-    pub async fn serve<T, R, E, F>(
-        &self,
-        queue: &str,
-        handler: impl Fn(T) -> F + Send + Sync + 'static,
-        concurrency: usize,
-    ) -> Result<Service, Error>
-    where
-        T: DeserializeOwned + Send,
-        R: Serialize,
-        E: Display,
-        F: Future<Output = Result<R, E>> + Send,
-    {
-        let handler = Arc::new(handler);
-        let deliver = move |request: Envelope<'_>, permit: Permit| {
-            let (Some(id), Some(inbox)) = (request.id, request.reply_to) else {
-                return tracing::warn!("skipped a message that is not a request");
-            };
-            let ttl = Duration::from_millis(request.timeout_ms.unwrap_or(DEFAULT_REPLY_TTL_MS));
-            let expires_at = Instant::now() + ttl.min(DURATION_MAX);
-            let (id, data) = (id.to_owned(), request.data.map(RawValue::to_owned));
-            let handler = Arc::clone(&handler);
-            tokio::spawn(async move {
-                let reply = pin!(async {
-                    let result = handler(wire::decode(data.as_deref())?).await;
-                    let data = result.map_err(Error::invalid)?;
-                    wire::encode(&Reply { id: &id, data })
-                });
-                let reply = catch_panic(reply).await;
-                let reply =
-                    reply.unwrap_or_else(|error| wire::error_reply(&id, &error.to_string()));
-                // Dropping the permit wakes the channel.
-                let mut state = permit.0.state();
-                let id = state.next_id();
-                state.enqueue(id, inbox, reply, expires_at);
-            });
-        };
-        self.consume(queue, None, concurrency, Box::new(deliver)).await
-    }
-
-    /// Returns once the subscriber is registered, so it receives every later message.
-    ///
-    /// # Errors
-    /// Fails if the first pop does. Later failures are logged and retried.
-    pub async fn subscribe(&self, queue: &str) -> Result<Subscription, Error> {
-        let (sender, received) = mpsc::unbounded_channel();
-        let deliver: Deliver = Box::new(move |message, permit| {
-            let _ = sender.send((message.data.map(RawValue::to_owned), permit));
-        });
-        let group = Some(unique_name("subscriber"));
-        let consumer = self.consume(queue, group, BATCH_MESSAGES, deliver).await?;
-        Ok(Subscription { consumer, received })
-    }
-
-    async fn consume(
-        &self,
-        queue: &str,
-        group: Option<String>,
-        capacity: usize,
-        deliver: Deliver,
-    ) -> Result<Service, Error> {
-        if capacity == 0 {
-            return Err(Error::invalid("concurrency must be at least 1"));
+    async fn wait_until(&self, condition: impl Fn(&State) -> bool) {
+        while !condition(&self.state()) {
+            self.changed.notified().await;
         }
-        let source = format!(r#""queue":{},"group":{}"#, json!(queue), json!(group));
-        let role = Role::Consumer { capacity, has_envelopes: group.is_none(), deliver };
-        let channel = Channel::new(role, source);
-        let (starting, started) = oneshot::channel();
-        channel.state().starting = Some(starting);
-        let brokers = Arc::clone(&self.brokers);
-        let running = Arc::clone(&channel).run(Arc::clone(&brokers));
-        let queue = utf8_percent_encode(queue, NON_ALPHANUMERIC).to_string();
-        let task = tokio::spawn(async move {
-            running.await;
-            let Some(group) = group else { return };
-            let path = format!("queues/{queue}/groups/{group}");
-            let deleted = async {
-                let mut connection = brokers.connect().await?;
-                connection.request("DELETE", &path, b"").await.map(drop)
-            };
-            match deleted.await {
-                Ok(()) | Err(Error::Rejected { status: 404, .. }) => {}
-                Err(error) => tracing::warn!(%error, group, "cannot remove the group"),
-            }
-        });
-        let service = Service { channel, task };
-        started.await.expect("the service owns the sender")?;
-        Ok(service)
     }
-}
 
-async fn catch_panic<T>(
-    mut reply: Pin<&mut impl Future<Output = Result<T, Error>>>,
-) -> Result<T, Error> {
-    poll_fn(|context| {
-        catch_unwind(AssertUnwindSafe(|| reply.as_mut().poll(context)))
-            .unwrap_or_else(|_| Poll::Ready(Err(Error::invalid("the handler panicked"))))
-    })
-    .await
+    async fn run(self: Arc<Self>, started: oneshot::Sender<Result<(), Error>>) {
+        tokio::select! {
+            biased;
+            () = self.wait_until(|state| state.is_closing) => {}
+            () = self.stay_subscribed(started) => {}
+        }
+        let session = self.unsubscribe().await;
+        self.wait_until(|state| state.used_slots == 0).await;
+        if let Some(group) = &self.settings.group {
+            if let Err(error) = self.connector.delete_group(&self.settings.queue, group).await {
+                tracing::warn!(%error, group, "cannot remove the group");
+            }
+        } else if let Some(session) = session {
+            // The process may exit next, so the last replies must have been sent.
+            session.flush().await;
+        }
+    }
+
+    async fn stay_subscribed(self: &Arc<Self>, started: oneshot::Sender<Result<(), Error>>) {
+        let mut started = Some(started);
+        let mut last_error = None;
+        let mut backoff = Backoff::new();
+        loop {
+            backoff.wait().await;
+            let attempt = async {
+                let ended = self.subscribe().await?;
+                started.take().map(|started| started.send(Ok(())));
+                last_error = None;
+                ended.await.unwrap_or(Ok(()))
+            };
+            if let Err(error) = attempt.await {
+                if let Some(started) = started {
+                    let _ = started.send(Err(error));
+                    return;
+                }
+                if last_error.as_ref() != Some(&error) {
+                    tracing::warn!(%error, queue = self.settings.queue, "not subscribed; retrying");
+                }
+                last_error = Some(error);
+            }
+            self.unsubscribe().await;
+        }
+    }
+
+    /// Returns a future that completes when the subscription ends.
+    async fn subscribe(self: &Arc<Self>) -> Result<oneshot::Receiver<Result<(), Error>>, Error> {
+        let session = self.connector.session().await?;
+        let shared = Arc::clone(self);
+        let origin = Arc::clone(&session);
+        let deliver = Arc::new(move |payload: &RawValue| {
+            shared.state().used_slots += 1;
+            (shared.settings.deliver)(payload, Slot(Arc::clone(&shared)), &origin);
+        });
+        let (ended, end) = oneshot::channel();
+        let Settings { queue, group, slots, .. } = &self.settings;
+        // The lock keeps the credit of a slot that is freed now from preceding the frame.
+        let result = {
+            let mut state = self.state();
+            let credit = CREDIT_MAX.min(*slots).saturating_sub(state.used_slots);
+            let frame = json!({"op": "subscribe", "queue": queue, "group": group,
+                "autoAck": true, "credit": credit});
+            let id = session.next_id();
+            let result = session.subscribe(id, frame, Subscriber { deliver, ended });
+            state.subscription = Some((session, id));
+            state.unsent_credit = 0;
+            result
+        };
+        result.await?;
+        Ok(end)
+    }
+
+    /// Cancel safe. Returns the session of the subscription, if there was one.
+    async fn unsubscribe(&self) -> Option<Arc<Session>> {
+        let (session, id) = self.state().subscription.clone()?;
+        session.unsubscribe(id).await;
+        self.state().subscription = None;
+        Some(session)
+    }
 }

@@ -2,33 +2,36 @@
 //!
 //! Start with [`Client`]. docs/request-reply.md describes the guarantees and the message format.
 
-mod channel;
-mod connection;
+mod connector;
 mod consumer;
 mod error;
+mod outbox;
+mod service;
+mod session;
+mod subscription;
+mod transport;
 mod wire;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-use channel::{Channel, Outcome, Role};
-use connection::Brokers;
-pub use consumer::{Service, Subscription};
+use connector::Connector;
 pub use error::Error;
-
-/// Longer timeouts and TTLs are clamped.
-const DURATION_MAX: Duration = Duration::from_secs(86_400);
+pub use service::Service;
+use session::Outcome;
+pub use subscription::Subscription;
+use wire::{Call, CallKind, DURATION_MAX};
 
 /// The settings of a [`Client`].
 #[derive(Clone)]
 pub struct Options {
     /// A bearer token.
     pub token: Option<String>,
-    /// The `x-queen-tenant` header.
+    /// The tenant, as in the `x-queen-tenant` header.
     pub tenant: Option<String>,
     /// Certificates to trust for https URLs, instead of the system's.
     pub ca_pem: Option<Vec<u8>>,
@@ -53,13 +56,13 @@ impl Default for Options {
     }
 }
 
-/// A client of one broker or cluster. Clones share an inbox, and their calls are batched together.
+/// A client of one broker or cluster. Clones share one session.
 #[derive(Clone)]
 pub struct Client {
-    brokers: Arc<Brokers>,
-    inbox: Arc<str>,
-    requester: Arc<Caller>,
-    publisher: Arc<Caller>,
+    connector: Connector,
+    request_slots: Arc<Semaphore>,
+    publish_slots: Arc<Semaphore>,
+    partitions: u32,
     publish_timeout: Duration,
 }
 
@@ -69,33 +72,25 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] for an invalid URL or option.
     pub fn new(urls: &[impl AsRef<str>], options: Options) -> Result<Client, Error> {
-        let (max_pending, partitions) = (options.max_pending, options.partitions);
+        let Options { max_pending, partitions, publish_timeout, .. } = options;
         if urls.is_empty() || max_pending == 0 || partitions == 0 {
             return Err(Error::invalid(
                 "expected at least one URL, and positive max_pending and partitions",
             ));
         }
-        let brokers = Arc::new(Brokers::new(urls, &options)?);
-        brokers.set_token(options.token.as_deref())?;
-        let inbox = unique_name("_inbox");
-        let start = |role| {
-            let channel = Channel::new(role, format!(r#""queue":"{inbox}""#));
-            tokio::spawn(Arc::clone(&channel).run(Arc::clone(&brokers)));
-            let slots = Semaphore::new(max_pending.min(Semaphore::MAX_PERMITS));
-            Arc::new(Caller { channel, slots })
-        };
+        let slots = || Arc::new(Semaphore::new(max_pending.min(Semaphore::MAX_PERMITS)));
         Ok(Client {
-            requester: start(Role::Requester { partitions }),
-            publisher: start(Role::Publisher),
-            publish_timeout: options.publish_timeout,
-            inbox: inbox.into(),
-            brokers,
+            connector: Connector::start(urls, options)?,
+            request_slots: slots(),
+            publish_slots: slots(),
+            partitions,
+            publish_timeout: publish_timeout.min(DURATION_MAX),
         })
     }
 
     /// Replaces the bearer token, including that of running services and subscriptions.
     pub fn set_token(&self, token: &str) -> Result<(), Error> {
-        self.brokers.set_token(Some(token))
+        self.connector.set_token(token)
     }
 
     /// Sends a request at most once and returns the reply. Drop the future to abandon it.
@@ -108,15 +103,12 @@ impl Client {
         payload: impl Serialize,
         timeout: Duration,
     ) -> Result<R, Error> {
-        let encode = |id| {
-            wire::encode(&wire::Request {
-                id,
-                reply_to: &self.inbox,
-                timeout_ms: timeout.min(DURATION_MAX).as_millis() as u64,
-                data: payload,
-            })
-        };
-        let reply = self.requester.call(queue, encode, timeout, timeout).await?;
+        let timeout = timeout.min(DURATION_MAX);
+        let deadline = Instant::now() + timeout;
+        let partition = (self.partitions > 1).then(|| fastrand::u32(..self.partitions));
+        let kind = CallKind::Request { timeout, partition };
+        let call = Call { queue, data: wire::encode(payload)?, expires_at: deadline, kind };
+        let reply = self.call(&call, &self.request_slots, deadline).await?;
         wire::decode(reply.as_deref())
     }
 
@@ -130,69 +122,25 @@ impl Client {
         payload: impl Serialize,
         ttl: Duration,
     ) -> Result<(), Error> {
-        let (encode, timeout) = (move |_| wire::encode(&payload), self.publish_timeout);
-        self.publisher.call(queue, encode, timeout, ttl).await?;
+        let now = Instant::now();
+        let expires_at = now + ttl.min(DURATION_MAX);
+        let call =
+            Call { queue, data: wire::encode(payload)?, expires_at, kind: CallKind::Publish };
+        self.call(&call, &self.publish_slots, now + self.publish_timeout).await?;
         Ok(())
     }
-}
 
-fn unique_name(prefix: &str) -> String {
-    format!("{prefix}.{}", uuid::Uuid::new_v4().simple())
-}
-
-struct Caller {
-    channel: Arc<Channel>,
-    slots: Semaphore,
-}
-
-impl Caller {
-    async fn call(
-        &self,
-        queue: &str,
-        encode: impl FnOnce(u64) -> Result<Vec<u8>, Error>,
-        timeout: Duration,
-        ttl: Duration,
-    ) -> Outcome {
-        let (channel, now) = (&*self.channel, Instant::now());
-        let deadline = now + timeout.min(DURATION_MAX);
-        let Ok(_slot) = timeout_at(deadline, self.slots.acquire()).await else {
+    async fn call(&self, call: &Call<'_>, slots: &Semaphore, deadline: Instant) -> Outcome {
+        let Ok(_slot) = timeout_at(deadline, slots.acquire()).await else {
             return Err(Error::Unavailable("too many pending calls".to_owned()));
         };
-        let id = channel.state().next_id();
-        let (payload, (sender, outcome)) = (encode(id)?, oneshot::channel());
-        let _guard = CallGuard { channel, id };
-        channel.update(|state| {
-            state.calls.insert(id, sender);
-            state.enqueue(id, queue.to_owned(), payload, now + ttl.min(DURATION_MAX));
-        });
-        if let Ok(Ok(outcome)) = timeout_at(deadline, outcome).await {
-            return outcome;
+        loop {
+            let session = self.connector.session_before(deadline).await?;
+            match session.call(call, deadline).await {
+                // The session ended before the frame was written.
+                Err(Error::Unavailable(_)) if Instant::now() < deadline => {}
+                outcome => return outcome,
+            }
         }
-        let mut state = channel.state();
-        Err(match (state.outbox.remove(&id), &state.last_error) {
-            (None, _) => Error::Timeout,
-            (_, Some(error @ Error::Unavailable(_))) => error.clone(),
-            _ => Error::Unavailable("timed out".to_owned()),
-        })
-    }
-}
-
-impl Drop for Caller {
-    fn drop(&mut self) {
-        self.channel.update(|state| state.closing = true);
-    }
-}
-
-/// Withdraws a call when its future is dropped.
-struct CallGuard<'a> {
-    channel: &'a Channel,
-    id: u64,
-}
-
-impl Drop for CallGuard<'_> {
-    fn drop(&mut self) {
-        let mut state = self.channel.state();
-        state.calls.remove(&self.id);
-        state.outbox.remove(&self.id);
     }
 }

@@ -1,0 +1,464 @@
+//! One WebSocket session. Callers append frames to its outbox, and its task does all I/O.
+//!
+//! A session is *retired* when it takes no new work, because its broker is stopping or its
+//! connection has ended. Calls and handlers hold a reference to it, and dropping the last closes it.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::mem;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::stream::{SplitSink, SplitStream};
+use futures_util::{SinkExt, Stream, StreamExt};
+use serde_json::{Value, json, value::RawValue};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_tungstenite::tungstenite::{self, Message, Utf8Bytes};
+use uuid::Uuid;
+
+use crate::Error;
+use crate::outbox::{BATCH_FRAMES, Outbox, Position};
+use crate::transport::{Broker, Credentials, SILENCE_LIMIT_S, Socket};
+use crate::wire::{self, Call, Frame, Id, IncomingReply, Json, Reply};
+
+/// For frames other than pushes. A broker needs up to 5 s to report a frozen peer.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) type Outcome = Result<Option<Box<RawValue>>, Error>;
+type Deliver = Arc<dyn Fn(&RawValue) + Send + Sync>;
+
+/// Receives the messages of a subscription, and then the reason for its end.
+pub(crate) struct Subscriber {
+    pub(crate) deliver: Deliver,
+    pub(crate) ended: oneshot::Sender<Result<(), Error>>,
+}
+
+pub(crate) struct Session {
+    shared: Arc<Shared>,
+    /// The reply address, as a JSON string.
+    reply_to: String,
+    last_id: AtomicU64,
+}
+
+struct Shared {
+    state: Mutex<State>,
+    is_retired: AtomicBool,
+    is_dropped: AtomicBool,
+    retired: Notify,
+    has_output: Notify,
+    has_earlier_deadline: Notify,
+}
+
+struct State {
+    outbox: Outbox,
+    pending: HashMap<Id, Pending>,
+    subscribers: HashMap<u64, Subscriber>,
+    /// No deadline in `pending` is earlier, so one timer serves all calls.
+    next_expiry: Instant,
+    is_closed: bool,
+}
+
+/// A frame that awaits its result or reply.
+struct Pending {
+    position: Position,
+    deadline: Instant,
+    outcome: oneshot::Sender<Outcome>,
+}
+
+impl Pending {
+    /// Reports `error` only if the broker may have received the frame.
+    fn fail(self, outbox: &mut Outbox, error: Error) {
+        let is_unsent = outbox.withdraw(&self.position);
+        let _ = self.outcome.send(Err(if is_unsent { not_sent() } else { error }));
+    }
+}
+
+fn not_sent() -> Error {
+    Error::Unavailable("the connection is closed or not accepting data".to_owned())
+}
+
+/// Withdraws a frame when its future is dropped.
+struct CancelGuard<'a>(&'a Shared, Id);
+
+impl Drop for CancelGuard<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        if let Some(pending) = state.pending.remove(&self.1) {
+            state.outbox.withdraw(&pending.position);
+        }
+    }
+}
+
+impl Session {
+    pub(crate) async fn open(broker: &Broker, credentials: &Credentials) -> Result<Session, Error> {
+        fn failed(error: impl ToString) -> Error {
+            Error::Unavailable(error.to_string())
+        }
+        let mut socket = broker.open_socket().await.map_err(failed)?;
+        let Credentials { token, tenant } = credentials;
+        let connect = json!({"op": "connect", "id": 0, "token": token, "tenant": tenant});
+        socket.send(Message::text(connect.to_string())).await.map_err(failed)?;
+        let text = next_text(&mut socket).await.map_err(failed)?;
+        let mut frames = Frame::parse_all(&text).map_err(failed)?;
+        if frames.iter().any(|frame| frame.op == "reconnect") {
+            return Err(failed("the broker is stopping"));
+        }
+        frames.retain(|frame| frame.op == "result");
+        frames.iter().try_for_each(Frame::check)?;
+        let [Frame { reply_to: Some(reply_to), max_message_bytes: Some(limit), .. }] = &frames[..]
+        else {
+            return Err(failed("malformed result of `connect`"));
+        };
+        let shared = Arc::new(Shared {
+            state: Mutex::new(State {
+                outbox: Outbox::new(*limit),
+                pending: HashMap::new(),
+                subscribers: HashMap::new(),
+                next_expiry: Instant::now(),
+                is_closed: false,
+            }),
+            is_retired: AtomicBool::new(false),
+            is_dropped: AtomicBool::new(false),
+            retired: Notify::new(),
+            has_output: Notify::new(),
+            has_earlier_deadline: Notify::new(),
+        });
+        let reason = "the client's runtime has shut down".to_owned();
+        tokio::spawn(SessionTask { shared: Arc::clone(&shared), reason }.run(socket));
+        Ok(Session { shared, reply_to: json!(reply_to).to_string(), last_id: AtomicU64::new(0) })
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.shared.is_retired.load(Relaxed)
+    }
+
+    /// Waits until the session is retired. Supports one waiter.
+    pub(crate) async fn retired(&self) {
+        self.shared.retired.notified().await;
+    }
+
+    /// Returns the reply to a request, or `None` for a publish.
+    pub(crate) async fn call(&self, call: &Call<'_>, deadline: Instant) -> Outcome {
+        let id = Uuid::new_v4();
+        let write = |out: &mut Json<'_>| call.write(out, id, &self.reply_to);
+        let outcome = self.shared.submit(Id::Call(id), deadline, write)?;
+        let guard = CancelGuard(&self.shared, Id::Call(id));
+        let outcome = outcome.await.expect("every pending frame gets an outcome");
+        mem::forget(guard);
+        outcome
+    }
+
+    /// Returns false if the connection has ended.
+    pub(crate) fn reply(&self, reply: &Reply<'_>) -> bool {
+        let sent = self.shared.send(|out| reply.write(out, true));
+        if let Err(error @ Error::Rejected { .. }) = &sent {
+            self.shared.replace_reply(reply.id, reply.queue, error);
+        }
+        !matches!(sent, Err(Error::Unavailable(_)))
+    }
+
+    pub(crate) fn add_credit(&self, subscription: u64, credit: usize) {
+        self.shared.state().outbox.add_credit(subscription, credit);
+        self.shared.has_output.notify_one();
+    }
+
+    pub(crate) fn renew(&self, token: &str) {
+        let _ = self.shared.send(|out| _ = out.value(json!({"op": "renew", "token": token})));
+    }
+
+    pub(crate) fn next_id(&self) -> u64 {
+        self.last_id.fetch_add(1, Relaxed) + 1
+    }
+
+    /// Sends a frame at once, and returns a future of its result.
+    fn execute(&self, id: u64, mut frame: Value) -> impl Future<Output = Outcome> + use<> {
+        frame["id"] = id.into();
+        let deadline = Instant::now() + OPERATION_TIMEOUT;
+        let outcome = self.shared.submit(Id::Operation(id), deadline, |out| _ = out.value(frame));
+        async { outcome?.await.expect("every pending frame gets an outcome") }
+    }
+
+    /// Sends a `subscribe` frame at once. Call `unsubscribe` afterwards, whatever the result.
+    pub(crate) fn subscribe(
+        &self,
+        id: u64,
+        frame: Value,
+        subscriber: Subscriber,
+    ) -> impl Future<Output = Outcome> + use<> {
+        let mut state = self.shared.state();
+        if !self.is_retired() {
+            state.subscribers.insert(id, subscriber);
+        }
+        drop(state);
+        self.execute(id, frame)
+    }
+
+    /// Returns after the subscription's last message has been delivered.
+    pub(crate) async fn unsubscribe(&self, id: u64) {
+        if self.shared.state().subscribers.contains_key(&id) {
+            let frame = json!({"op": "unsubscribe", "subscription": id});
+            let _ = self.execute(self.next_id(), frame).await;
+            self.shared.end_subscription(id, Ok(()));
+        }
+    }
+
+    /// Waits until the broker has received all earlier frames, or the connection has failed.
+    pub(crate) async fn flush(&self) {
+        let _ = self.execute(self.next_id(), json!({"op": "ping"})).await;
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.shared.is_dropped.store(true, Relaxed);
+        self.shared.has_output.notify_one();
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("not poisoned")
+    }
+
+    /// Queues a frame without waiting for its result.
+    fn send(&self, write: impl FnOnce(&mut Json<'_>)) -> Result<(), Error> {
+        let mut state = self.state();
+        if state.is_closed {
+            return Err(not_sent());
+        }
+        state.outbox.push(write)?;
+        drop(state);
+        self.has_output.notify_one();
+        Ok(())
+    }
+
+    /// Queues a frame of new work.
+    fn submit(
+        &self,
+        id: Id,
+        deadline: Instant,
+        write: impl FnOnce(&mut Json<'_>),
+    ) -> Result<oneshot::Receiver<Outcome>, Error> {
+        let (outcome, receiver) = oneshot::channel();
+        let mut state = self.state();
+        if self.is_retired.load(Relaxed) {
+            return Err(not_sent());
+        }
+        let position = state.outbox.push(write)?;
+        state.pending.insert(id, Pending { position, deadline, outcome });
+        if deadline < state.next_expiry {
+            state.next_expiry = deadline;
+            self.has_earlier_deadline.notify_one();
+        }
+        drop(state);
+        self.has_output.notify_one();
+        Ok(receiver)
+    }
+
+    fn settle(&self, id: Id, outcome: Outcome) {
+        let pending = self.state().pending.remove(&id);
+        if let Some(pending) = pending {
+            let _ = pending.outcome.send(outcome);
+        }
+    }
+
+    fn replace_reply(&self, id: &RawValue, queue: &str, error: &Error) {
+        tracing::warn!(%error, queue, "cannot reply");
+        let _ = self.send(|out| Reply::rejected(id, queue, error).write(out, false));
+    }
+
+    fn end_subscription(&self, id: u64, result: Result<(), Error>) {
+        let subscriber = self.state().subscribers.remove(&id);
+        if let Some(subscriber) = subscriber {
+            let _ = subscriber.ended.send(result);
+        }
+    }
+
+    fn retire(&self) {
+        let mut state = self.state();
+        self.is_retired.store(true, Relaxed);
+        let subscribers = mem::take(&mut state.subscribers);
+        drop(state);
+        self.retired.notify_one();
+        for subscriber in subscribers.into_values() {
+            let _ = subscriber.ended.send(Ok(()));
+        }
+    }
+}
+
+/// Drives the connection. Dropping it fails the frames that are still pending.
+struct SessionTask {
+    shared: Arc<Shared>,
+    /// Why the session has ended.
+    reason: String,
+}
+
+impl SessionTask {
+    async fn run(mut self, socket: Socket) {
+        let seconds_left = Arc::clone(&socket.get_ref().seconds_left);
+        let (sink, stream) = socket.split();
+        let reason = tokio::select! {
+            biased;
+            reason = self.write(sink) => reason,
+            reason = self.read(stream) => reason,
+            reason = self.detect_silence(&seconds_left) => reason,
+            reason = self.expire_calls() => reason,
+        };
+        if !self.shared.is_dropped.load(Relaxed) {
+            tracing::warn!(reason, "the session has ended");
+        }
+        self.reason = reason;
+    }
+
+    async fn write(&self, mut sink: SplitSink<Socket, Message>) -> String {
+        loop {
+            let is_dropped = self.shared.is_dropped.load(Relaxed);
+            let message = self.shared.state().outbox.take();
+            let written = match message {
+                Some(message) => sink.send(Message::binary(message)).await,
+                None if is_dropped => break,
+                None => {
+                    self.shared.has_output.notified().await;
+                    continue;
+                }
+            };
+            if let Err(error) = written {
+                return error.to_string();
+            }
+        }
+        let _ = sink.close().await;
+        // Closing the socket before the broker's close frame arrives could discard unsent data.
+        pending().await
+    }
+
+    async fn read(&self, mut stream: SplitStream<Socket>) -> String {
+        let mut handled = 0;
+        loop {
+            let text = match next_text(&mut stream).await {
+                Ok(text) => text,
+                Err(reason) => return reason,
+            };
+            let Ok(frames) = Frame::parse_all(&text) else {
+                return "malformed message from the broker".to_owned();
+            };
+            for frame in frames {
+                if frame.op != "messages" {
+                    self.handle(&frame);
+                    pace(&mut handled).await;
+                    continue;
+                }
+                let deliver = self.deliver_for(frame.subscription);
+                for message in frame.messages {
+                    deliver.iter().for_each(|deliver| deliver(message.payload));
+                    pace(&mut handled).await;
+                }
+            }
+        }
+    }
+
+    fn deliver_for(&self, subscription: u64) -> Option<Deliver> {
+        Some(Arc::clone(&self.shared.state().subscribers.get(&subscription)?.deliver))
+    }
+
+    fn handle(&self, frame: &Frame<'_>) {
+        match frame.op {
+            "reply" => {
+                if let Ok(reply) = wire::decode::<IncomingReply<'_>>(frame.payload)
+                    && let Ok(id) = reply.id.parse()
+                {
+                    self.shared.settle(Id::Call(id), reply.into_result());
+                }
+            }
+            "result" => self.handle_result(frame),
+            "ended" => self.shared.end_subscription(frame.subscription, frame.check()),
+            "reconnect" => self.shared.retire(),
+            _ => {}
+        }
+    }
+
+    fn handle_result(&self, frame: &Frame<'_>) {
+        if let Some(id) = frame.own_id() {
+            return self.shared.settle(id, frame.check().map(|()| None));
+        }
+        match (frame.check(), frame.id, &frame.queue) {
+            (Err(error @ Error::Rejected { .. }), Some(id), Some(queue)) => {
+                self.shared.replace_reply(id, queue, &error);
+            }
+            (Err(error), _, queue) => tracing::warn!(%error, queue, "an operation has failed"),
+            (Ok(()), ..) => {}
+        }
+    }
+
+    /// Counts ticks instead of elapsed time, so that a pause of this process is not a failure.
+    async fn detect_silence(&self, seconds_left: &AtomicU32) -> String {
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            match seconds_left.fetch_sub(1, Relaxed) {
+                0 => return "the broker does not respond".to_owned(),
+                left if left == SILENCE_LIMIT_S - 1 => {
+                    let _ = self.shared.send(|out| _ = out.raw(r#"{"op":"ping","id":0}"#));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    async fn expire_calls(&self) -> String {
+        loop {
+            let next_expiry = self.shared.state().expire(Instant::now());
+            let _ = timeout_at(next_expiry, self.shared.has_earlier_deadline.notified()).await;
+        }
+    }
+}
+
+impl State {
+    /// Fails the frames whose deadline has passed, and returns when to call it again.
+    fn expire(&mut self, now: Instant) -> Instant {
+        if now >= self.next_expiry {
+            for (_, pending) in self.pending.extract_if(|_, pending| pending.deadline <= now) {
+                pending.fail(&mut self.outbox, Error::Timeout);
+            }
+            let earliest = self.pending.values().map(|pending| pending.deadline).min();
+            self.next_expiry = earliest.unwrap_or(now + wire::DURATION_MAX);
+        }
+        self.next_expiry
+    }
+}
+
+impl Drop for SessionTask {
+    fn drop(&mut self) {
+        self.shared.retire();
+        let state = &mut *self.shared.state();
+        state.is_closed = true;
+        for (_, pending) in state.pending.drain() {
+            pending.fail(&mut state.outbox, Error::OutcomeUnknown(self.reason.clone()));
+        }
+    }
+}
+
+/// After each batch, lets the woken callers run and their frames be written. The broker then works
+/// on those while this task handles the next batch.
+async fn pace(handled: &mut usize) {
+    *handled += 1;
+    if *handled == BATCH_FRAMES {
+        *handled = 0;
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Returns the next text message, or the reason why there is none.
+async fn next_text(
+    stream: &mut (impl Stream<Item = tungstenite::Result<Message>> + Unpin),
+) -> Result<Utf8Bytes, String> {
+    loop {
+        match stream.next().await {
+            Some(Ok(Message::Text(text))) => return Ok(text),
+            Some(Ok(Message::Close(Some(frame)))) => return Err(format!("closed: {frame}")),
+            Some(Ok(Message::Close(None))) | None => return Err("closed".to_owned()),
+            Some(Ok(_)) => {}
+            Some(Err(error)) => return Err(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! TCP, TLS and WebSocket connections to one broker.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::task::{Context, Poll, ready};
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_tungstenite::tungstenite::{self, http::Uri, protocol::WebSocketConfig};
+use tokio_tungstenite::{WebSocketStream, client_async_with_config};
+
+use crate::Error;
+
+pub(crate) const SILENCE_LIMIT_S: u32 = 6;
+/// A ping may be waiting behind a large message in the network's buffers.
+const SILENCE_LIMIT_AFTER_LARGE_WRITE_S: u32 = 15;
+const LARGE_WRITE_BYTES: usize = 64 * 1024;
+/// tungstenite zeroes this many bytes before every read.
+const READ_BYTES: usize = 16 * 1024;
+/// Twice the largest message that a broker can be configured to accept.
+const MAX_INCOMING_BYTES: usize = 2 << 30;
+
+pub(crate) type Socket = WebSocketStream<MonitoredStream>;
+
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+#[derive(Clone)]
+pub(crate) struct Credentials {
+    pub(crate) token: Option<String>,
+    pub(crate) tenant: Option<String>,
+}
+
+pub(crate) struct Broker {
+    pub(crate) url: Uri,
+    tls: Option<TlsConnector>,
+}
+
+impl Broker {
+    pub(crate) fn new(text: &str, ca_pem: Option<&[u8]>) -> Result<Broker, Error> {
+        let url: Uri = text.parse().unwrap_or_default();
+        let tls = match url.scheme_str() {
+            Some("http") => None,
+            Some("https") => Some(tls_connector(ca_pem)?),
+            _ => return Err(Error::Invalid(format!("not an http(s) URL: {text}"))),
+        };
+        Ok(Broker { url, tls })
+    }
+
+    fn authority(&self) -> &str {
+        self.url.authority().map_or("", |authority| authority.as_str())
+    }
+
+    fn api_path(&self) -> String {
+        format!("{}/api/v1/ephemeral", self.url.path().trim_end_matches('/'))
+    }
+
+    async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+        let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
+        let socket = TcpStream::connect((host, port)).await?;
+        socket.set_nodelay(true)?;
+        let Some(tls) = &self.tls else {
+            return Ok(Box::new(socket));
+        };
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        Ok(Box::new(tls.connect(name, socket).await?))
+    }
+
+    pub(crate) async fn open_socket(&self) -> tungstenite::Result<Socket> {
+        let seconds_left = Arc::new(AtomicU32::new(SILENCE_LIMIT_S));
+        let stream = MonitoredStream { stream: self.connect().await?, seconds_left };
+        let config = WebSocketConfig::default()
+            .read_buffer_size(READ_BYTES)
+            .max_frame_size(Some(MAX_INCOMING_BYTES))
+            .max_message_size(Some(MAX_INCOMING_BYTES));
+        let url = format!("ws://{}{}/session", self.authority(), self.api_path());
+        Ok(client_async_with_config(url, stream, Some(config)).await?.0)
+    }
+
+    /// Uses HTTP, because sessions have no frame for this.
+    pub(crate) async fn delete_group(
+        &self,
+        queue: &str,
+        group: &str,
+        credentials: Credentials,
+    ) -> io::Result<()> {
+        let queue = utf8_percent_encode(queue, NON_ALPHANUMERIC).to_string();
+        let path = format!("{}/queues/{queue}/groups/{group}", self.api_path());
+        let mut head = format!("DELETE {path} HTTP/1.1\r\nhost: {}\r\n", self.authority());
+        head.extend(credentials.token.map(|token| format!("authorization: Bearer {token}\r\n")));
+        head.extend(credentials.tenant.map(|tenant| format!("x-queen-tenant: {tenant}\r\n")));
+        head.push_str("\r\n");
+        let mut stream = self.connect().await?;
+        stream.write_all(head.as_bytes()).await?;
+        stream.flush().await?;
+        let mut status_line = *b"HTTP/1.1 000";
+        stream.read_exact(&mut status_line).await?;
+        match &status_line[9..] {
+            b"200" | b"404" => Ok(()),
+            _ => Err(io::Error::other(String::from_utf8_lossy(&status_line))),
+        }
+    }
+}
+
+fn tls_connector(ca_pem: Option<&[u8]>) -> Result<TlsConnector, Error> {
+    let certificates = match ca_pem {
+        Some(pem) => CertificateDer::pem_slice_iter(pem).flatten().collect(),
+        None => rustls_native_certs::load_native_certs().certs,
+    };
+    let mut roots = RootCertStore::empty();
+    if roots.add_parsable_certificates(certificates).0 == 0 {
+        return Err(Error::invalid("no trusted certificates; check `ca_pem`"));
+    }
+    #[allow(deprecated, reason = "the other provider needs more build tools")]
+    let builder = ClientConfig::builder_with_provider(crypto::ring::default_provider().into());
+    let builder = builder.with_safe_default_protocol_versions();
+    let builder = builder.map_err(Error::invalid)?;
+    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into())
+}
+
+/// Records progress in bytes, so that a slow transfer is not mistaken for a frozen broker.
+pub(crate) struct MonitoredStream {
+    stream: Box<dyn Stream>,
+    /// Raised by progress, and counted down by the session.
+    pub(crate) seconds_left: Arc<AtomicU32>,
+}
+
+impl AsyncRead for MonitoredStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        self.seconds_left.fetch_max(SILENCE_LIMIT_S, Relaxed);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for MonitoredStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
+        if bytes.len() > LARGE_WRITE_BYTES {
+            self.seconds_left.store(SILENCE_LIMIT_AFTER_LARGE_WRITE_S, Relaxed);
+        }
+        Poll::Ready(written)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

@@ -10,9 +10,6 @@ use crate::Error;
 use crate::connector::{Backoff, Connector};
 use crate::session::{Session, Subscriber};
 
-/// The broker's limit for one subscription.
-const CREDIT_MAX: usize = 1_000_000;
-
 /// Receives a message's payload, its slot, and the session that it arrived on.
 pub(crate) type Deliver = Box<dyn Fn(&RawValue, Slot, &Arc<Session>) + Send + Sync>;
 
@@ -43,8 +40,19 @@ struct Shared {
 struct State {
     subscription: Option<(Arc<Session>, u64)>,
     used_slots: usize,
-    unsent_credit: usize,
+    /// The credit that `subscription` has left.
+    credit: usize,
     is_closing: bool,
+}
+
+impl State {
+    fn take_slot(&mut self, origin: &Arc<Session>, id: u64) {
+        self.used_slots += 1;
+        // The message may be one of the last from a previous subscription.
+        if matches!(&self.subscription, Some(now) if Arc::ptr_eq(&now.0, origin) && now.1 == id) {
+            self.credit = self.credit.saturating_sub(1);
+        }
+    }
 }
 
 /// Counts a message against its consumer's slots until dropped.
@@ -60,13 +68,14 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let state = &mut *self.0.state();
         state.used_slots -= 1;
-        state.unsent_credit += 1;
+        let free = self.0.settings.slots.saturating_sub(state.used_slots + state.credit);
         if state.is_closing {
             self.0.changed.notify_one();
-        } else if state.unsent_credit >= self.0.settings.credit_step
+        } else if free >= self.0.settings.credit_step
             && let Some((session, id)) = &state.subscription
         {
-            session.add_credit(*id, std::mem::take(&mut state.unsent_credit));
+            session.add_credit(*id, free);
+            state.credit += free;
         }
     }
 }
@@ -117,13 +126,16 @@ impl Shared {
             () = self.wait_until(|state| state.is_closing) => {}
             () = self.stay_subscribed(started) => {}
         }
-        let session = self.unsubscribe().await;
+        let subscription = self.state().subscription.take();
+        if let Some((session, id)) = &subscription {
+            session.unsubscribe(*id).await;
+        }
         self.wait_until(|state| state.used_slots == 0).await;
         if let Some(group) = &self.settings.group {
             if let Err(error) = self.connector.delete_group(&self.settings.queue, group).await {
                 tracing::warn!(%error, group, "cannot remove the group");
             }
-        } else if let Some(session) = session {
+        } else if let Some((session, _)) = subscription {
             // The process may exit next, so the last replies must have been sent.
             session.flush().await;
         }
@@ -151,17 +163,20 @@ impl Shared {
                 }
                 last_error = Some(error);
             }
-            self.unsubscribe().await;
+            if let Some((session, id)) = self.state().subscription.take() {
+                tokio::spawn(async move { session.unsubscribe(id).await });
+            }
         }
     }
 
     /// Returns a future that completes when the subscription ends.
     async fn subscribe(self: &Arc<Self>) -> Result<oneshot::Receiver<Result<(), Error>>, Error> {
         let session = self.connector.session().await?;
+        let id = session.next_id();
         let shared = Arc::clone(self);
         let origin = Arc::clone(&session);
         let deliver = Arc::new(move |payload: &RawValue| {
-            shared.state().used_slots += 1;
+            shared.state().take_slot(&origin, id);
             (shared.settings.deliver)(payload, Slot(Arc::clone(&shared)), &origin);
         });
         let (ended, end) = oneshot::channel();
@@ -169,24 +184,15 @@ impl Shared {
         // The lock keeps the credit of a slot that is freed now from preceding the frame.
         let result = {
             let mut state = self.state();
-            let credit = CREDIT_MAX.min(*slots).saturating_sub(state.used_slots);
+            let credit = slots.saturating_sub(state.used_slots);
             let frame = json!({"op": "subscribe", "queue": queue, "group": group,
                 "autoAck": true, "credit": credit});
-            let id = session.next_id();
-            let result = session.subscribe(id, frame, Subscriber { deliver, ended });
+            let result = session.subscribe(id, frame, Subscriber { deliver, ended: Some(ended) });
             state.subscription = Some((session, id));
-            state.unsent_credit = 0;
+            state.credit = credit;
             result
         };
         result.await?;
         Ok(end)
-    }
-
-    /// Cancel safe. Returns the session of the subscription, if there was one.
-    async fn unsubscribe(&self) -> Option<Arc<Session>> {
-        let (session, id) = self.state().subscription.clone()?;
-        session.unsubscribe(id).await;
-        self.state().subscription = None;
-        Some(session)
     }
 }

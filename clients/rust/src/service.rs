@@ -22,6 +22,8 @@ use crate::{Client, Error};
 const INLINE_POLL_MAX: Duration = Duration::from_micros(200);
 /// How long a reply waits for a new session, which also delays closing.
 const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The broker's limit for one subscription.
+const CREDIT_MAX: usize = 1_000_000;
 
 /// A running responder. Dropping it closes it in the background.
 #[must_use = "the service stops when it is dropped"]
@@ -84,7 +86,7 @@ impl Client {
         let settings = Settings {
             queue: queue.to_owned(),
             group: None,
-            slots: concurrency,
+            slots: concurrency.min(CREDIT_MAX),
             credit_step: 1,
             deliver: Box::new(deliver),
         };

@@ -29,10 +29,10 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) type Outcome = Result<Option<Box<RawValue>>, Error>;
 type Deliver = Arc<dyn Fn(&RawValue) + Send + Sync>;
 
-/// Receives the messages of a subscription, and then the reason for its end.
+/// Receives the messages of a subscription. `ended` is dropped when the session is retired.
 pub(crate) struct Subscriber {
     pub(crate) deliver: Deliver,
-    pub(crate) ended: oneshot::Sender<Result<(), Error>>,
+    pub(crate) ended: Option<oneshot::Sender<Result<(), Error>>>,
 }
 
 pub(crate) struct Session {
@@ -188,7 +188,7 @@ impl Session {
         subscriber: Subscriber,
     ) -> impl Future<Output = Outcome> + use<> {
         let mut state = self.shared.state();
-        if !self.is_retired() {
+        if !state.is_closed {
             state.subscribers.insert(id, subscriber);
         }
         drop(state);
@@ -234,7 +234,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Queues a frame of new work.
+    /// Queues a frame that awaits an outcome.
     fn submit(
         &self,
         id: Id,
@@ -243,7 +243,7 @@ impl Shared {
     ) -> Result<oneshot::Receiver<Outcome>, Error> {
         let (outcome, receiver) = oneshot::channel();
         let mut state = self.state();
-        if self.is_retired.load(Relaxed) {
+        if state.is_closed || (matches!(id, Id::Call(_)) && self.is_retired.load(Relaxed)) {
             return Err(not_sent());
         }
         let position = state.outbox.push(write)?;
@@ -271,19 +271,17 @@ impl Shared {
 
     fn end_subscription(&self, id: u64, result: Result<(), Error>) {
         let subscriber = self.state().subscribers.remove(&id);
-        if let Some(subscriber) = subscriber {
-            let _ = subscriber.ended.send(result);
+        if let Some(Subscriber { ended: Some(ended), .. }) = subscriber {
+            let _ = ended.send(result);
         }
     }
 
+    /// Subscribers remain until they unsubscribe, because their last messages may still arrive.
     fn retire(&self) {
-        let mut state = self.state();
         self.is_retired.store(true, Relaxed);
-        let subscribers = mem::take(&mut state.subscribers);
-        drop(state);
         self.retired.notify_one();
-        for subscriber in subscribers.into_values() {
-            let _ = subscriber.ended.send(Ok(()));
+        for subscriber in self.state().subscribers.values_mut() {
+            subscriber.ended = None;
         }
     }
 }
@@ -430,9 +428,10 @@ impl State {
 impl Drop for SessionTask {
     fn drop(&mut self) {
         self.shared.retire();
-        let state = &mut *self.shared.state();
+        let mut state = self.shared.state();
         state.is_closed = true;
-        for (_, pending) in state.pending.drain() {
+        state.subscribers.clear();
+        for pending in mem::take(&mut state.pending).into_values() {
             pending.fail(&mut state.outbox, Error::OutcomeUnknown(self.reason.clone()));
         }
     }

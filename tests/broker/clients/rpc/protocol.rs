@@ -179,6 +179,9 @@ fn calls_in_progress_finish_on_a_stopping_broker() {
         assert_eq!(client.wait(tag), "old");
         while let Some(frame) = session.receive() {
             assert_ne!(frame["op"], "push");
+            if frame["op"] == "unsubscribe" {
+                session.confirm(&frame);
+            }
         }
     });
 }

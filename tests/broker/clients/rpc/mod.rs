@@ -163,10 +163,12 @@ fn replies_are_private() {
 
 #[test]
 fn busy_caller_receives_all_large_replies() {
+    let broker = broker();
     let data = "x".repeat(1_000_000);
     // In turn, so that the replies need memory for only one caller.
     for language in LANGUAGES {
-        let (mut client, queue) = (connect(language, &broker()), broker().queue("large"));
+        let mut client = connect(language, &broker);
+        let queue = broker.queue("large");
         let tags = client.start_all((0..40).map(|_| request(&queue, ())));
         let envelopes = Vec::from_iter(tags.iter().map(|_| take(&queue)));
         client.start(command("busy", "", 2000));

@@ -127,7 +127,9 @@ impl Session {
         });
         let reason = "the client's runtime has shut down".to_owned();
         tokio::spawn(SessionTask { shared: Arc::clone(&shared), reason }.run(socket));
-        Ok(Session { shared, reply_to: json!(reply_to).to_string(), last_id: AtomicU64::new(0) })
+        // The result of a reply repeats an id that another client chose, which must not match ours.
+        let last_id = AtomicU64::new(fastrand::u64(1 << 32..1 << 40));
+        Ok(Session { shared, reply_to: json!(reply_to).to_string(), last_id })
     }
 
     pub(crate) fn is_retired(&self) -> bool {

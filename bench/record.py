@@ -1,121 +1,127 @@
-"""Compares queen with NATS and Redis, saves the results, and updates the charts and tables.
-
-Each program in bench/clients takes URL, CALLERS and SECONDS. It runs a requester and a responder,
-warms up for at least SECONDS, measures for SECONDS, and prints a JSON array of latencies in ns.
-"""
+"""Compares queen with NATS and Redis, saves the results, and updates the charts and tables."""
 
 import argparse
 import json
 import os
 import platform
 import re
+import resource
 import shutil
-import socket
+import signal
 import sys
 import tempfile
-import time
-from contextlib import contextmanager
-from importlib.metadata import version
+from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
-from subprocess import DEVNULL, Popen, check_call, check_output
+from subprocess import DEVNULL, check_call, check_output
 
 import report
-from report import PERCENTILES, RATE, ROOT
-
-CLIENTS = ROOT / "bench/clients"
-CPUS = sorted(os.sched_getaffinity(0))[:2]
-GOALS = {"p50, us": "at most 0.8", "p99, us": "at most 0.8", RATE: "at least 2"}
+from report import ROOT
+from systems import CPUS, Nats, Queen, Redis, RunError, build, idle_loop, prepare_clients
+from workloads import WORKLOADS, Round
 
 
-def build(workspace, package):
-    target = workspace / "target"
-    arguments = ["--release", "--locked", "-p", package, "--target-dir", target]
-    check_call(["cargo", "build", *arguments], cwd=workspace)
-    return target / "release" / package
+def find_redis():
+    if path := shutil.which("valkey-server") or shutil.which("redis-server"):
+        return path
+    # Debian's redis-tools has the server under another name, and it starts no system service.
+    link = ROOT / "target/redis-server"
+    link.parent.mkdir(exist_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(shutil.which("redis-check-rdb") or sys.exit("pass --redis-server"))
+    return link
 
 
-def on_cpus(cpus, command):
-    return ["taskset", "-c", ",".join(map(str, cpus)), *map(str, command)]
-
-
-@contextmanager
-def server(options, is_queen):
-    """Starts a server as `queen-loadtest peers` does, and yields its URL."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        host, port = probe.getsockname()
-    if is_queen:
-        # The broker only busy-polls if it has a spare CPU. Its other threads are idle.
-        command = on_cpus(CPUS, [options.broker])
-        env = {"PORT": str(port), "QUEEN_BIND_ADDR": host, "QUEEN_DURABLE": "off"}
-        env |= {"QUEEN_SHARDS": "1", "QUEEN_PIN": str(CPUS[0])}
-    else:
-        command = on_cpus(CPUS[:1], [options.nats_server, "--addr", host, "--port", port])
-        env = {"GOMAXPROCS": "1"}
-    with Popen(command, env=env, stdout=DEVNULL, stderr=DEVNULL) as process:
-        try:
-            deadline = time.monotonic() + 60
-            while not is_listening((host, port)):
-                if process.poll() is not None or time.monotonic() > deadline:
-                    sys.exit(f"the server did not start: {' '.join(command)}")
-                time.sleep(0.02)
-            yield f"{'http' if is_queen else 'nats'}://{host}:{port}"
-        finally:
-            process.kill()
-
-
-def is_listening(address):
-    with socket.socket() as probe:
-        return probe.connect_ex(address) == 0
-
-
-def measure(options, program, callers, is_queen):
-    with server(options, is_queen) as url:
-        command = on_cpus(CPUS[-1:], [*program, url, callers, options.duration_s])
-        latencies = sorted(json.loads(check_output(command)))
-    if callers > 1:
-        # Each caller's last request starts after the measured interval.
-        return {RATE: max(1, len(latencies) - callers) / options.duration_s}
-    return {f"p{p}, us": latencies[int(len(latencies) * p / 100)] / 1000 for p in PERCENTILES}
-
-
-def compare_client(options, language, peer, program):
-    for callers, label in ((1, "1 caller"), (64, "64 callers")):
-        samples = {True: [], False: []}
-        for number in range(options.rounds):
-            # Alternating the order cancels drift.
-            for is_queen in sorted(samples, reverse=number % 2):
-                samples[is_queen].append(measure(options, program, callers, is_queen))
-        for metric in samples[True][0]:
-            ours, theirs = ([sample[metric] for sample in side] for side in samples.values())
-            yield {
-                "workload": f"{language}, {label}",
-                "metric": metric,
-                "spin": "Default",
-                "peer": peer,
-                "queen": median(ours),
-                "other": median(theirs),
-                "ratio": median(a / b for a, b in zip(ours, theirs)),
-                "goal": GOALS.get(metric),
-            }
-
-
-def compare_clients(options):
-    rust = re.search(r'async-nats = .*?"=(.+?)"', (CLIENTS / "Cargo.toml").read_text())[1]
-    js = re.search(r'transport-node": "(.+?)"', (CLIENTS / "package.json").read_text())[1]
-    python = version("nats-py")
-    programs = {
-        "rust": ("Rust", f"async-nats {rust}", [options.rust_bench]),
-        "python": ("Python", f"nats-py {python}", [sys.executable, CLIENTS / "round_trips.py"]),
-        "javascript": ("JavaScript", f"nats.js {js}", ["node", CLIENTS / "round_trips.js"]),
+def prepare_systems(options, workloads):
+    languages = {workload.language for workload in workloads}
+    clients = prepare_clients(ROOT, languages, options.rust_bench)
+    systems = {
+        "queen": Queen(options.broker, clients),
+        "nats": Nats(options.nats_server, clients),
+        "redis": Redis(options.redis_server, clients),
     }
-    rows = [row for name in options.languages for row in compare_client(options, *programs[name])]
-    nats = check_output([options.nats_server, "--version"], text=True).strip()
+    if options.baseline:
+        broker = options.baseline_broker or build(options.baseline, "queen", "--locked")
+        clients = prepare_clients(options.baseline, languages, options.baseline_rust_bench)
+        systems["baseline"] = Queen(broker, clients)
+    return systems
+
+
+def compare(options, workload, systems):
+    """Measures the systems in turn, and yields a row per metric."""
+    names = [name for name in ("queen", workload.peer, "baseline") if name in systems]
+    samples = {name: [] for name in names}
+    for number in range(options.rounds if workload.peer else 1):
+        # Alternating the order cancels drift.
+        for name in names[:: -1 if number % 2 else 1]:
+            run = Round(systems[name], workload.language, options.duration_s)
+            samples[name].append(workload.measure(run))
+    for metric, goal in workload.goals.items():
+        values = {name: [sample[metric] for sample in samples[name]] for name in names}
+        theirs = values.get(workload.peer)
+
+        def ratio(name):
+            return theirs and median(a / b for a, b in zip(values[name], theirs))
+
+        row = {
+            "workload": workload.name,
+            "metric": metric,
+            "spin": "Default",
+            "peer": theirs and systems[workload.peer].label(workload.language),
+            "queen": median(values["queen"]),
+            "other": theirs and median(theirs),
+            "ratio": ratio("queen"),
+        }
+        row["goal"] = goal and f"at {'least' if report.is_rate(row) else 'most'} {goal}"
+        if "baseline" in values:
+            row["baseline"] = {"queen": median(values["baseline"]), "ratio": ratio("baseline")}
+        yield row
+
+
+def save(options, part, results):
+    text = json.dumps(results).replace('{"', '\n{"').replace(" \n", "\n").strip()
+    report.write(options.out / f"bench/results/{part}.json", text + "\n")
+
+
+def save_client_rows(options, versions, rows):
+    """Replaces the saved rows of the same workloads, and keeps the others."""
+    results = {"rounds": options.rounds, "duration_s": options.duration_s}
+    rows = [{key: value for key, value in row.items() if key != "baseline"} for row in rows]
+    path = options.out / "bench/results/clients.json"
+    saved = json.loads(path.read_text()) if path.exists() else {}
+    order = [workload.name for workload in WORKLOADS]
+    others = set(order) - {row["workload"] for row in rows}
+    kept = [row for row in saved.get("rows", []) if row["workload"] in others]
+    if kept and saved["versions"] == versions:
+        results = {key: min(value, saved[key]) for key, value in results.items()}
+        rows = sorted(rows + kept, key=lambda row: order.index(row["workload"]))
+    save(options, "clients", results | {"versions": versions, "rows": rows})
+
+
+def compare_clients(options, workloads, systems):
+    """Returns whether all workloads ran. The failure of one does not discard the others."""
     node = check_output(["node", "--version"], text=True).strip()
-    return {"versions": f"{nats}; Python {platform.python_version()}; Node.js {node}", "rows": rows}
+    versions = [systems["nats"].version(), systems["redis"].version()]
+    versions += [f"Python {platform.python_version()}", f"Node.js {node}"]
+    rows = []
+    succeeded = True
+    with ExitStack() as loops:
+        for cpu in CPUS:
+            loops.enter_context(idle_loop(cpu))
+        for workload in workloads:
+            print(f"measuring {workload.name}", file=sys.stderr)
+            try:
+                rows += list(compare(options, workload, systems))
+                save_client_rows(options, "; ".join(versions), rows)
+            except RunError as error:
+                print(error, file=sys.stderr)
+                succeeded = False
+    print(report.baseline_table(rows) if options.baseline else report.table(rows))
+    return succeeded
 
 
 def compare_servers(options):
+    print("measuring the servers", file=sys.stderr)
     with tempfile.NamedTemporaryFile() as saved:
         arguments = {
             "broker": options.broker,
@@ -129,38 +135,57 @@ def compare_servers(options):
             "messages": options.messages,
             "waiting": max(50, options.messages // 100),
         }
-        flags = [f"--{name}={value}" for name, value in arguments.items() if value]
-        loadtest = options.loadtest or build(ROOT, "queen-loadtest")
-        check_call([loadtest, "peers", "--no-verdict", *flags], stdout=DEVNULL)
-        return json.load(saved)
+        flags = [f"--{name}={value}" for name, value in arguments.items()]
+        check_call([options.loadtest, "peers", "--no-verdict", *flags], stdout=DEVNULL)
+        results = {"rounds": options.rounds, "duration_s": options.duration_s} | json.load(saved)
+    save(options, "servers", results)
+    print(report.table(results["rows"]))
+
+
+def parse_options():
+    def path(text):
+        return Path(text).resolve()
+
+    parts = ["clients", "servers"]
+    parser = argparse.ArgumentParser(description=__doc__)
+    add = parser.add_argument
+    add("--parts", nargs="+", choices=parts, default=parts)
+    add("--rows", default="", metavar="REGEX", help="only the client workloads with such a name")
+    add("--rounds", type=int, default=3)
+    add("--duration-s", type=float, default=2, help="of each round")
+    add("--messages", type=int, default=200_000, help="per push or pop measurement")
+    add("--baseline", type=path, help="another checkout to measure; overwrites its bench/clients")
+    for name in ("broker", "loadtest", "rust-bench", "baseline-broker", "baseline-rust-bench"):
+        add(f"--{name}", type=path, help="default: build with --release")
+    add("--nats-server", default="nats-server", type=shutil.which)
+    add("--redis-server", type=os.path.abspath, help="Redis or Valkey")
+    add("--prepare", action="store_true", help="only build and install")
+    add("--out", type=Path, default=ROOT, help="default: this repository")
+    return parser.parse_args()
 
 
 def main():
-    parts = {"clients": compare_clients, "servers": compare_servers}
-    languages = ["rust", "python", "javascript"]
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    for name in ("--broker", "--loadtest", "--rust-bench"):
-        parser.add_argument(name, type=os.path.abspath, help="default: build with --release")
-    parser.add_argument("--nats-server", default="nats-server", type=shutil.which)
-    parser.add_argument("--redis-server")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--duration-s", type=float, default=0.5, help="of each measurement")
-    parser.add_argument("--messages", type=int, default=200_000, help="per push or pop measurement")
-    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
-    parser.add_argument("--languages", nargs="+", choices=languages, default=languages)
-    parser.add_argument("--out", type=Path, default=ROOT, help="default: this repository")
-    options = parser.parse_args()
-    options.broker = options.broker or build(ROOT, "queen")
-    if "clients" in options.parts and "rust" in options.languages:
-        options.rust_bench = options.rust_bench or build(CLIENTS, "queen-rpc-bench")
-    for name in options.parts:
-        print(f"measuring {name}", flush=True)
-        results = {"rounds": options.rounds, "duration_s": options.duration_s}
-        results |= parts[name](options)
-        text = json.dumps(results).replace('{"', '\n{"').strip()
-        report.write(options.out / f"bench/results/{name}.json", text + "\n")
-        print(report.table(results["rows"]))
+    options = parse_options()
+    workloads = [each for each in WORKLOADS if re.search(options.rows, each.name, re.IGNORECASE)]
+    if not workloads:
+        sys.exit("\n  ".join(["--rows matches none of:", *(each.name for each in WORKLOADS)]))
+    # Exit through the code that stops the servers and clients.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    options.broker = options.broker or build(ROOT, "queen", "--locked")
+    options.redis_server = options.redis_server or find_redis()
+    if "servers" in options.parts:
+        options.loadtest = options.loadtest or build(ROOT, "queen-loadtest", "--locked")
+    if "clients" in options.parts:
+        systems = prepare_systems(options, workloads)
+    if options.prepare:
+        return
+    succeeded = "clients" not in options.parts or compare_clients(options, workloads, systems)
+    if "servers" in options.parts:
+        compare_servers(options)
     report.generate(options.out)
+    sys.exit(0 if succeeded else "some workloads failed")
 
 
 if __name__ == "__main__":

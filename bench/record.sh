@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the benchmark's dependencies and runs bench/record.py. Pass --help for the options.
+# Installs the benchmark's system packages and runs bench/record.py. Pass --help for the options.
 set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 source "$root/tuning/prerequisites.sh"
@@ -7,11 +7,6 @@ source "$root/tuning/prerequisites.sh"
 require_rust
 require_programs python3 node:nodejs npm
 [[ "$*" == *--nats-server* ]] || require_programs nats-server
+[[ "$*" == *--redis-server* ]] || require_programs redis-check-rdb:redis-tools
 python3 -c 'import venv, ensurepip' 2>/dev/null || apt_install python3-venv
-venv=$root/bench/clients/.venv
-[ -x "$venv/bin/pip" ] || python3 -m venv "$venv"
-"$venv/bin/pip" install --quiet --disable-pip-version-check nats-py==2.17.0 -e "$root/clients/python"
-for dir in clients/javascript bench/clients; do
-  (cd "$root/$dir" && npm install --loglevel=error --no-package-lock --no-audit --no-fund)
-done
-PATH=$PATH:/usr/sbin exec "$venv/bin/python" "$root/bench/record.py" "$@"
+PATH=$PATH:/usr/sbin exec python3 "$root/bench/record.py" "$@"

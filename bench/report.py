@@ -12,7 +12,14 @@ RATE = "round trips/s"
 WIDTH = 840
 QUEEN, NATS, REDIS, TEXT = "#6f42c1", "#2a9d8f", "#e07b39", "#24292f"
 SETTINGS = {"Polling": "Polling", "Off": "No polling"}
-README_WORKLOADS = re.compile(r"caller|both sides|plain push")
+# Each workload that the README shows, as a pattern, with its metrics.
+README_ROWS = {
+    "caller|open loop|both sides|plain push": (RATE, "p50, us"),
+    "uneven": ("p99, us",),
+    "Fan-out": ("deliveries/s",),
+}
+# A ratio that is worse than the baseline's by more than this is not noise.
+REGRESSION = 0.2
 
 
 def write(path, content):
@@ -41,19 +48,50 @@ def group(rows, *fields):
 
 
 def ratio_cell(row):
+    if not row["peer"]:
+        return ""
     loses = row["ratio"] < 1 if is_rate(row) else row["ratio"] > 1
     return ("**{:.2f}**" if loses else "{:.2f}").format(row["ratio"])
 
 
 def goal_cell(row):
     limit = float(row["goal"].split()[-1])
-    missed = row["ratio"] < limit if is_rate(row) else row["ratio"] > limit
+    value = row["ratio"] if row["peer"] else row["queen"]
+    missed = value < limit if is_rate(row) else value > limit
     setting = f" ({SETTINGS[row['spin']].lower()})" if row["spin"] in SETTINGS else ""
     return f"{limit:g}{setting}{', missed' if missed else ''}"
 
 
+def peer_cell(row):
+    return f"{row['peer']}: {number(row['other'])}" if row["peer"] else ""
+
+
+def without_chart_rows(rows):
+    return [row for row in rows if not row["metric"].startswith(("p90", "p99.9"))]
+
+
+def baseline_table(rows):
+    """Shows each result beside that of the baseline, in aligned columns."""
+    lines = [["Workload", "Metric", "Peer", "Old", "New", "Old ratio", "New ratio", "Goal", ""]]
+    for row in without_chart_rows(rows):
+        old = row | row["baseline"]
+        change = row["ratio"] - old["ratio"] if row["peer"] and row["goal"] else 0
+        is_worse = (-change if is_rate(row) else change) > REGRESSION
+        lines.append([
+            row["workload"],
+            row["metric"],
+            peer_cell(row),
+            *(number(side["queen"]) for side in (old, row)),
+            *(ratio_cell(side).strip("*") for side in (old, row)),
+            goal_cell(row) if row["goal"] else "",
+            "REGRESSION" if is_worse else "",
+        ])
+    widths = [max(map(len, column)) for column in zip(*lines)]
+    return "\n".join("  ".join(map(str.ljust, cells, widths)).rstrip() for cells in lines)
+
+
 def table(rows):
-    rows = [row for row in rows if not row["metric"].startswith(("p90", "p99.9"))]
+    rows = without_chart_rows(rows)
     spins = [spin for spin in SETTINGS if any(row["spin"] == spin for row in rows)]
     lines = [
         ["Workload", "Metric", "queen", "Compared with", "Ratio", *map(SETTINGS.get, spins), "Goal"],
@@ -66,7 +104,7 @@ def table(rows):
             title(row["workload"]),
             row["metric"].replace(", us", ", µs"),
             number(row["queen"]),
-            f"{row['peer']}: {number(row['other'])}",
+            peer_cell(row),
             *(ratio_cell(by_spin[spin]) if spin in by_spin else "" for spin in ["Default", *spins]),
             "; ".join(goal_cell(row) for row in variants if row["goal"]),
         ])
@@ -74,7 +112,7 @@ def table(rows):
 
 
 def color(name):
-    return QUEEN if name == "queen" else REDIS if name.startswith("Redis") else NATS
+    return QUEEN if name == "queen" else REDIS if name.startswith(("Redis", "Valkey")) else NATS
 
 
 def text(x, y, content, anchor="start", fill=TEXT, weight="normal"):
@@ -142,10 +180,12 @@ def latency_panel(rows, left, right):
 
 
 def latency_chart(rows, versions):
-    panels = group((row for row in rows if row["metric"].endswith(", us")), "workload")
-    width = WIDTH // len(panels)
+    metrics = {f"p{percentile}, us" for percentile in PERCENTILES}
+    panels = group((row for row in rows if row["metric"] in metrics), "workload")
+    panels = [panel for panel in panels if {row["metric"] for row in panel} == metrics]
     elements = []
     for index, panel in enumerate(panels):
+        width = WIDTH // len(panels)
         elements += latency_panel(panel, index * width + 60, (index + 1) * width - 30)
     return svg("Latency in µs, logarithmic scale: lower is better.", versions, 362, elements)
 
@@ -159,6 +199,11 @@ def update_page(out, page, sections):
     write(out / page, content)
 
 
+def is_in_readme(row):
+    patterns = (pattern for pattern, metrics in README_ROWS.items() if row["metric"] in metrics)
+    return any(re.search(pattern, row["workload"]) for pattern in patterns)
+
+
 def generate(out):
     sections = {}
     summary = []
@@ -167,20 +212,21 @@ def generate(out):
         results = json.loads(path.read_text())
         versions = re.sub(r"( server|:)? v=?(?=\d)", " ", results["versions"])
         rows = [row for row in results["rows"] if row["spin"] == "Default"]
-        blocks = [f"{versions}. Medians of {results['rounds']} rounds of {results['duration_s']} s."]
+        rounds = f"{results['rounds']} rounds of {results['duration_s']:g} s"
+        blocks = [f"{versions}. Medians of at least {rounds}."]
         for kind, chart in (("throughput", throughput_chart), ("latency", latency_chart)):
             write(out / f"docs/charts/{path.stem}-{kind}.svg", chart(rows, versions))
             blocks.append(f"![{title(kind)} of the {path.stem}](charts/{path.stem}-{kind}.svg)")
         sections[path.stem] = "\n\n".join([*blocks, table(results["rows"])])
-        summary += [row for row in rows if README_WORKLOADS.search(row["workload"])]
+        summary += filter(is_in_readme, rows)
     assert sections, "no saved results; run bench/record.sh"
     update_page(out, "docs/benchmarks.md", sections)
     lines = ["| Workload | Compared with | queen |", "|---|---|--:|"]
     for row in summary:
-        if row["metric"] in (RATE, "p50, us"):
-            unit, quantity = ("/s", "throughput") if is_rate(row) else (" µs", "median latency")
-            peer = f"{row['peer']}, {number(row['other'])}{unit}"
-            lines.append(f"| {title(row['workload'])} | {peer} | {ratio_cell(row)} × {quantity} |")
+        latency = "median latency" if row["metric"] == "p50, us" else "p99 latency"
+        unit, quantity = ("/s", "throughput") if is_rate(row) else (" µs", latency)
+        peer = f"{row['peer']}, {number(row['other'])}{unit}"
+        lines.append(f"| {title(row['workload'])} | {peer} | {ratio_cell(row)} × {quantity} |")
     update_page(out, "README.md", {"summary": "\n".join(lines)})
 
 

@@ -59,8 +59,8 @@ smoke_run() {
 briefly=(--duration-s 0.3 --warmup-s 0.1)
 delivery=(--delivery-rate 200 --delivery-duration-s 0.5)
 smoke_run compare --no-verdict "${briefly[@]}" "${delivery[@]}" --connections 1,4 --parked 4
-# Includes `queen-loadtest peers`. Leaves out the Rust client, whose benchmark is a separate build.
-step "comparison with NATS and Redis" bash bench/record.sh --languages python javascript \
+# Includes `queen-loadtest peers`. Leaves out the Rust clients, which are a separate build.
+step "comparison with NATS and Redis" bash bench/record.sh --rows 'python|javascript' \
   --broker target/debug/queen --loadtest target/debug/queen-loadtest \
   --rounds 1 --duration-s 0.3 --messages 10000 --out target/bench-smoke
 smoke_run cluster "${briefly[@]}"

@@ -1,0 +1,291 @@
+//! Minimal publish/subscribe clients for sessions, long polling and Redis.
+//!
+//! They share the socket and buffer code, parse in place, and decode each payload once.
+
+use std::collections::VecDeque;
+use std::io::Write;
+
+use serde::Deserialize;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::{Payload, Result};
+
+const API: &str = "/api/v1/ephemeral";
+/// A session's subscriber starts with twice this credit, and returns it in steps of this size.
+const CREDIT_STEP: u32 = 256;
+const WEBSOCKET_TEXT: u8 = 0x81;
+const WEBSOCKET_PING: u8 = 0x89;
+const WEBSOCKET_PONG: u8 = 0x8a;
+
+#[derive(Clone, Copy)]
+enum Protocol {
+    Session,
+    LongPolling,
+    Redis,
+}
+
+pub(crate) enum Event {
+    /// A command has succeeded.
+    Completed,
+    Message(Payload),
+}
+
+/// A session frame or an HTTP response body.
+#[derive(Deserialize)]
+struct Frame {
+    error: Option<String>,
+    #[serde(default)]
+    messages: Vec<Message>,
+}
+
+#[derive(Deserialize)]
+struct Message {
+    payload: Payload,
+}
+
+pub(crate) struct Connection {
+    protocol: Protocol,
+    socket: TcpStream,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    events: VecDeque<Event>,
+    used_credit: u32,
+    /// The request to repeat after each HTTP response.
+    long_poll: String,
+}
+
+impl Connection {
+    pub(crate) async fn open(url: &str) -> Result<Connection> {
+        let (protocol, address) = match url.split_once("://") {
+            Some(("ws", address)) => (Protocol::Session, address),
+            Some(("http", address)) => (Protocol::LongPolling, address),
+            Some(("redis", address)) => (Protocol::Redis, address),
+            _ => return Err(format!("unsupported URL {url}").into()),
+        };
+        let socket = TcpStream::connect(address).await?;
+        socket.set_nodelay(true)?;
+        let mut connection = Connection {
+            protocol,
+            socket,
+            input: Vec::with_capacity(4096),
+            output: Vec::new(),
+            events: VecDeque::new(),
+            used_credit: 0,
+            long_poll: String::new(),
+        };
+        if let Protocol::Session = protocol {
+            connection.start_session().await?;
+        }
+        Ok(connection)
+    }
+
+    async fn start_session(&mut self) -> Result<()> {
+        write!(
+            &mut self.output,
+            "GET {API}/session HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n\
+             upgrade: websocket\r\nsec-websocket-version: 13\r\n\
+             sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+        )?;
+        let head_end = loop {
+            match self.input.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+                Some(position) => break position + 4,
+                None => self.transfer().await?,
+            }
+        };
+        if !self.input.starts_with(b"HTTP/1.1 101") {
+            return Err(String::from_utf8_lossy(&self.input).into());
+        }
+        self.input.drain(..head_end);
+        self.queue_websocket(WEBSOCKET_TEXT, br#"{"op":"connect","id":0}"#);
+        self.next().await.map(drop)
+    }
+
+    /// Returns once the server has registered the subscriber.
+    pub(crate) async fn subscribe(url: &str, topic: &str, group: &str) -> Result<Connection> {
+        let mut connection = Connection::open(url).await?;
+        match connection.protocol {
+            Protocol::Session => {
+                let source = format!(r#""queue":"{topic}","group":"{group}","autoAck":true"#);
+                let credit = 2 * CREDIT_STEP;
+                let frame = format!(r#"{{"op":"subscribe","id":1,{source},"credit":{credit}}}"#);
+                connection.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+            }
+            Protocol::LongPolling => {
+                let pop = format!("GET {API}/pop?queue={topic}&group={group}&autoAck=true");
+                let rest = "HTTP/1.1\r\nhost: localhost\r\n\r\n";
+                write!(&mut connection.output, "{pop} {rest}")?;
+                connection.long_poll = format!("{pop}&wait=true {rest}");
+            }
+            Protocol::Redis => connection.queue_redis(&[b"SUBSCRIBE", topic.as_bytes()])?,
+        }
+        connection.next().await?;
+        Ok(connection)
+    }
+
+    /// Returns once the server has accepted the message.
+    pub(crate) async fn publish(&mut self, topic: &str, payload: &Payload) -> Result<()> {
+        let json = String::from_utf8(payload.encode())?;
+        match self.protocol {
+            Protocol::Session => {
+                let frame = format!(r#"{{"op":"push","id":1,"queue":"{topic}","payload":{json}}}"#);
+                self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+            }
+            Protocol::LongPolling => {
+                let body = format!(r#"{{"queue":"{topic}","messages":[{{"payload":{json}}}]}}"#);
+                let headers = format!("host: localhost\r\ncontent-length: {}", body.len());
+                write!(&mut self.output, "POST {API}/push HTTP/1.1\r\n{headers}\r\n\r\n{body}")?;
+            }
+            Protocol::Redis => {
+                self.queue_redis(&[b"PUBLISH", topic.as_bytes(), json.as_bytes()])?;
+            }
+        }
+        self.next().await.map(drop)
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Event> {
+        loop {
+            if let Some(event) = self.events.pop_front() {
+                return Ok(event);
+            }
+            let parsed_bytes = match self.protocol {
+                Protocol::Session => self.parse_websocket()?,
+                Protocol::LongPolling => self.parse_http()?,
+                Protocol::Redis => self.parse_redis()?,
+            };
+            match parsed_bytes {
+                Some(length) => drop(self.input.drain(..length)),
+                None => self.transfer().await?,
+            }
+        }
+    }
+
+    /// Writes the queued output, and reads once.
+    async fn transfer(&mut self) -> Result<()> {
+        self.socket.write_all(&self.output).await?;
+        self.output.clear();
+        if self.socket.read_buf(&mut self.input).await? == 0 {
+            return Err("the server closed the connection".into());
+        }
+        Ok(())
+    }
+
+    fn queue_websocket(&mut self, kind: u8, body: &[u8]) {
+        const MASK: [u8; 4] = [1, 2, 3, 4];
+        if body.len() < 126 {
+            self.output.extend([kind, 0x80 | body.len() as u8]);
+        } else {
+            self.output.extend([kind, 0x80 | 126]);
+            self.output.extend((body.len() as u16).to_be_bytes());
+        }
+        self.output.extend(MASK);
+        self.output.extend(body.iter().zip(MASK.iter().cycle()).map(|(byte, mask)| byte ^ mask));
+    }
+
+    fn queue_redis(&mut self, arguments: &[&[u8]]) -> Result<()> {
+        write!(&mut self.output, "*{}\r\n", arguments.len())?;
+        for argument in arguments {
+            write!(&mut self.output, "${}\r\n", argument.len())?;
+            self.output.extend_from_slice(argument);
+            self.output.extend_from_slice(b"\r\n");
+        }
+        Ok(())
+    }
+
+    /// Like the other parsers, returns the length of the first message, if it is complete.
+    fn parse_websocket(&mut self) -> Result<Option<usize>> {
+        let (kind, start, length) = match self.input[..] {
+            [kind, length @ 0..=125, ..] => (kind, 2, usize::from(length)),
+            [kind, 126, high, low, ..] => (kind, 4, usize::from(u16::from_be_bytes([high, low]))),
+            [_, 127..=255, ..] => return Err("unexpected WebSocket frame length".into()),
+            _ => return Ok(None),
+        };
+        let Some(body) = self.input.get(start..start + length) else { return Ok(None) };
+        match kind {
+            WEBSOCKET_TEXT => {
+                for frame in serde_json::from_slice::<Vec<Frame>>(body)? {
+                    self.used_credit += frame.messages.len() as u32;
+                    self.accept(frame)?;
+                }
+            }
+            WEBSOCKET_PING => {
+                let body = body.to_vec();
+                self.queue_websocket(WEBSOCKET_PONG, &body);
+            }
+            _ => return Err(format!("unexpected WebSocket frame {kind:#x}").into()),
+        }
+        if self.used_credit >= CREDIT_STEP {
+            let credit = std::mem::take(&mut self.used_credit);
+            let frame = format!(r#"{{"op":"credit","subscription":1,"credit":{credit}}}"#);
+            self.queue_websocket(WEBSOCKET_TEXT, frame.as_bytes());
+        }
+        Ok(Some(start + length))
+    }
+
+    fn parse_http(&mut self) -> Result<Option<usize>> {
+        let mut rest = &self.input[..];
+        let mut length = 0;
+        loop {
+            let Some(line) = take_line(&mut rest) else { return Ok(None) };
+            match line.split_at_checked(16) {
+                Some((name, value)) if name.eq_ignore_ascii_case(b"content-length: ") => {
+                    length = str::from_utf8(value)?.parse()?;
+                }
+                _ if line.is_empty() => break,
+                _ => {}
+            }
+        }
+        let Some(body) = rest.get(..length) else { return Ok(None) };
+        let end = self.input.len() - rest.len() + length;
+        self.accept(serde_json::from_slice(body)?)?;
+        self.output.extend_from_slice(self.long_poll.as_bytes());
+        Ok(Some(end))
+    }
+
+    fn accept(&mut self, frame: Frame) -> Result<()> {
+        if let Some(error) = frame.error {
+            return Err(error.into());
+        }
+        if frame.messages.is_empty() {
+            self.events.push_back(Event::Completed);
+        }
+        let payloads = frame.messages.into_iter().map(|message| message.payload);
+        self.events.extend(payloads.map(Event::Message));
+        Ok(())
+    }
+
+    fn parse_redis(&mut self) -> Result<Option<usize>> {
+        let mut rest = &self.input[..];
+        let event = match take_line(&mut rest) {
+            None => return Ok(None),
+            Some([b':', ..]) => Event::Completed,
+            Some(b"*3") => match [(); 3].map(|()| take_redis_value(&mut rest)) {
+                [Some(b"message"), Some(_), Some(json)] => {
+                    Event::Message(serde_json::from_slice(json)?)
+                }
+                [Some(_), Some(_), Some(_)] => Event::Completed,
+                _ => return Ok(None),
+            },
+            Some(line) => return Err(String::from_utf8_lossy(line).into()),
+        };
+        self.events.push_back(event);
+        Ok(Some(self.input.len() - rest.len()))
+    }
+}
+
+fn take_line<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let end = input.iter().position(|&byte| byte == b'\n')?;
+    let line = &input[..end];
+    *input = &input[end + 1..];
+    line.strip_suffix(b"\r")
+}
+
+/// Takes a bulk string or an integer.
+fn take_redis_value<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let line = take_line(input)?;
+    let Some(digits) = line.strip_prefix(b"$") else { return Some(line) };
+    let length: usize = str::from_utf8(digits).ok()?.parse().ok()?;
+    let (value, rest) = input.split_at_checked(length + 2)?;
+    *input = rest;
+    Some(&value[..length])
+}
